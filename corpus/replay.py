@@ -33,7 +33,7 @@ def replay(recording: Path) -> Report:
         session = ReplaySession(Config(), Recording.open(recording), start=inf)
         await session.start()
         diagnosis = await session.final_diagnosis(WHOLE_RUN)
-        return make_report(session, WHOLE_RUN.window, diagnosis)
+        return make_report(session, WHOLE_RUN, diagnosis)
 
     return json.loads(format_json(asyncio.run(report()), is_full=True))
 

@@ -1,82 +1,307 @@
-"""Notices, at almost no cost, that a target has begun to behave differently.
+"""Finds the last change of a run. The time window starts again there.
 
-A metric has changed if all of its newest readings lie far outside the range of those before. So a
-load that is noisy, or comes in regular bursts, does not count as a change again and again.
+A metric has changed if all of its newest readings lie far outside the range of those since the last
+change. So what is noisy, or comes in bursts, is no change once it has been seen. A change that
+turns out to be a burst, a stall or a phase of a cycle is taken back.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from itertools import pairwise
-from math import inf
+from math import floor, inf
+from typing import NamedTuple
 
 from kvtop.analysis import time_series
+from kvtop.analysis.function_trends import self_samples
+from kvtop.analysis.profiles import profile_of
+from kvtop.analysis.services import intervals_between
+from kvtop.model.events import MarkerKind
+from kvtop.model.profile.ring import SampleFilter
+from kvtop.model.profile.scope import DEFAULT_WINDOW, Change, TimeRange
 from kvtop.model.profile.series import Points
 from kvtop.model.state.run_state import RunState
-from kvtop.util.scheduler import STARTUP_SECONDS
 
-_NEW_READINGS = 2
-"""A single one may be an outlier."""
-SECONDS_TO_NOTICE = 3.0
-"""A change is noticed at most this late: after the reading that it falls into, and the new ones."""
-_SECONDS_OF_NEWS = 1.5
-"""Changes are looked for once a second, so an event is found within this time."""
-_SECONDS_COMPARED = 12.0
+SETTLE_SECONDS = 2.0
+"""After a fault or its end, clients time out (1 s), find the leader and work off their backlog.
+For about as long after its own start, kvtop competes with the target."""
+_SECONDS_TO_FILL = 1.0
+"""A marker starts the window this late, so that the panes are never empty."""
 _MIN_FACTOR = 1.5
-# Differences below these are too small for any rule, however large the factor.
-_MIN_CORES = 0.1
-_MIN_EVENTS_PER_SECOND = 20.0
-_MIN_REQUESTS_PER_SECOND = 2.0
-_MIN_LATENCY_SECONDS = 0.002
-_MIN_BYTES_PER_READING = 1e6
+_READINGS_OF_LEVEL = 1, 4
+"""A change lasts twice as long as the levels that it is compared with. A single reading may be an
+outlier, and the longer comparison finds a lasting change in a window that has seen bursts."""
+_MAX_SECONDS_OF_BURST = 4.5
+"""What is over this soon belongs to the time around it. The window has to keep a stall."""
+_MIN_SECONDS_BETWEEN_READINGS = 0.75
+"""Most come once a second. Faster ones are thinned out, so that they count for as long."""
+_SECONDS_KEPT = 2 * DEFAULT_WINDOW
+_MIN_SAMPLES_PER_READING = 15
+"""With fewer, two seconds in a row differ from all others by chance."""
+_MAX_SAMPLE_DELAY = 1.5
+"""Seconds, until perf has delivered a sample."""
+
+_CAUSES = {
+    MarkerKind.ELECTION: "the election",
+    MarkerKind.KILL: "the kill",
+    MarkerKind.PAUSE: "the pause",
+    MarkerKind.RESUME: "the pause ended",
+    MarkerKind.RESTART: "the restart",
+    MarkerKind.EXIT: "the exit",
+    MarkerKind.PARTITION: "the partition",
+    MarkerKind.HEAL: "the partition ended",
+    MarkerKind.SLOW_DISK: "the slow disk",
+    MarkerKind.DISK_RESTORED: "the disk recovered",
+    MarkerKind.LOAD: "the new load",
+    MarkerKind.HOTSPOT: "the hotspot",
+    MarkerKind.HOTSPOT_REMOVED: "the hotspot ended",
+}
 
 
-def has_load_changed(state: RunState) -> bool:
-    """Return whether the use of a resource, the throughput, the latency or a wait just changed."""
-    if state.newest - state.threads.quiet_thread_blocked_at < _SECONDS_OF_NEWS:
-        return True  # One worker among many shows in no sum.
-    start, settled_at = state.newest - _SECONDS_COMPARED, state.info.started + STARTUP_SECONDS
-    return any(has_left_range(*metric) for metric in _metrics_of_work(state, start)) or any(
-        has_left_range(*metric, settled_at) for metric in _metrics_of_pressure(state, start)
-    )
+class Metric(NamedTuple):
+    """Something that is measured about once a second."""
+
+    name: str
+    min_difference: float
+    """Less is too small for any rule, however large the factor."""
+    is_pressure: bool = False
+    """Whether it is high while kvtop or the target starts."""
+    min_earlier_levels: int = 3
+    """Fewer do not show how much it varies."""
+    only_rises: bool = False
 
 
-def has_left_range(points: Points, min_difference: float, settled_at: float = -inf) -> bool:
-    """Return whether the newest values are all far above, or all far below, the earlier ones.
+REQUESTS = Metric("the load", 2.0, min_earlier_levels=1)
+"""People start their load generator right after kvtop."""
+CPU_CORES = Metric("CPU use", 0.1)
+LATENCY = Metric("latency", 0.002, is_pressure=True)
+RUN_QUEUE = Metric("CPU contention", 0.3, is_pressure=True)
+MEMORY_GROWTH = Metric("memory growth", 1e6, is_pressure=True, only_rises=True)
+"""Every heap stops growing at some time, and that changes nothing else."""
+DISK_BUSY = Metric("disk use", 0.1, is_pressure=True)
+SHARE_OF_PROFILE = Metric("the profile", 0.2)
 
-    A fall from before ``settled_at`` does not count: while kvtop starts, it competes with the
-    target, which then waits longer and is switched out more often.
+_Reading = tuple[float, float]
+"""The end of an interval, and its value."""
+
+
+def last_fault(state: RunState, until: float = inf) -> Change | None:
+    """Return a cluster's last fault, election or new load up to a time; else its load's start."""
+    if not state.cluster.nodes:
+        return None
+    began_at = state.throughput.began_at
+    markers = [marker for marker in state.markers.items if marker.kind in _CAUSES]
+    # Every run has a marker for its first leader, however long ago that was elected.
+    first_election = next((each for each in markers if each.kind is MarkerKind.ELECTION), None)
+    for marker in reversed(markers):
+        if marker is not first_election and (began_at or -inf) < marker.time <= until:
+            return Change(marker.time, _CAUSES[marker.kind])
+    return None if began_at is None else Change(began_at)
+
+
+def direction_of_change(metric: Metric, earlier: Sequence[float], new: Sequence[float]) -> str:
+    """Return "rose" or "fell" if all new values are far from the earlier ones, and otherwise "".
+
+    Only a level that the earlier ones held for half as many readings counts.
     """
-    known = [(time, value) for time, value in points if value is not None]
-    # The change may have come in the middle of the reading before the new ones.
-    earlier, new = known[: -_NEW_READINGS - 1], [value for _, value in known[-_NEW_READINGS:]]
-    if not earlier:
-        return False
-    highest = max(value for _, value in earlier)
-    lowest = min(value for _, value in earlier)
-    has_risen = min(new) > _MIN_FACTOR * highest + min_difference
-    has_fallen = lowest > _MIN_FACTOR * max(new) + min_difference
-    last_earlier_time, _ = earlier[-1]
-    return has_risen or (has_fallen and last_earlier_time > settled_at)
+    length = len(new) // 2
+    levels = [earlier[start : start + length] for start in range(len(earlier) - length + 1)]
+    if not length or not levels:
+        return ""
+    if min(new) > _MIN_FACTOR * max(map(min, levels)) + metric.min_difference:
+        return "rose"
+    has_fallen = min(map(max, levels)) > _MIN_FACTOR * max(new) + metric.min_difference
+    return "fell" if has_fallen and not metric.only_rises else ""
 
 
-def _metrics_of_work(state: RunState, start: float) -> Iterator[tuple[Points, float]]:
-    """Yield the points of each metric with the smallest difference that matters."""
-    yield state.throughput.rate.since(start), _MIN_REQUESTS_PER_SECOND
-    yield time_series.cpu_cores(state, start), _MIN_CORES
+class ChangeTracker:
+    """Follows one run. It costs almost nothing, unless there is a new reading."""
+
+    def __init__(self, state: RunState) -> None:
+        self._state = state
+        self._worker_blocked_at = -inf
+        self._start_over(None)
+
+    def _start_over(self, fault: Change | None) -> None:
+        self._fault = fault
+        self._origin = fault or Change(self._state.info.started)
+        self._changes: list[Change] = []
+        """Those that were measured since the origin, oldest first. Each begins a phase."""
+        self._readings = _Readings(self._state)
+        self._compared_until = self._origin.time
+
+    def latest(self) -> Change | None:
+        """Return where the window starts; None if nothing has changed, or the run is over."""
+        state, now = self._state, self._state.newest
+        if state.ended is not None and not state.info.has_cluster:
+            return None
+        fault = last_fault(state, now - _SECONDS_TO_FILL)
+        if fault != self._fault or now < self._compared_until:  # A replay can go back.
+            self._start_over(fault)
+        since = max(self._compared_until, now - _SECONDS_KEPT)
+        if now > since and self._readings.extend(self._origin.time, now):
+            for second in range(floor(since) + 2, floor(now)):  # A replay can also skip.
+                self._compare(second)
+            self._compare(now)
+        self._compared_until = now
+        self._look_for_blocked_worker()
+        return self._changes[-1] if self._changes else self._fault
+
+    def _look_for_blocked_worker(self) -> None:
+        """One worker among many shows in no sum. Where workers often block, it is no change."""
+        before = self._worker_blocked_at
+        self._worker_blocked_at = blocked_at = self._state.threads.quiet_thread_blocked_at
+        if blocked_at > before + _SECONDS_KEPT:
+            self._changes.append(Change(blocked_at - _SECONDS_TO_FILL, "a worker blocked"))
+
+    def _compare(self, now: float) -> None:
+        start = self._changes[-1] if self._changes else self._origin
+        found = self._find_change(start.time, now)
+        if found is None:
+            return
+        metric, change = found
+        phase = self._resumed_phase(change, metric is REQUESTS, now)
+        if phase is None:
+            self._changes.append(change)
+            # An older one is needed only as the start of a phase that is still compared.
+            while len(self._changes) > 1 and self._changes[1].time < now - _SECONDS_KEPT:
+                del self._changes[0]
+        else:
+            del self._changes[phase:]
+
+    def _find_change(self, start: float, now: float) -> tuple[Metric, Change] | None:
+        for metric, readings in self._series(start, now):
+            for length in _READINGS_OF_LEVEL:
+                # The change may have come in the middle of the reading before the new ones.
+                earlier, new = readings[: -2 * length - 1], readings[-2 * length :]
+                if len(earlier) < metric.min_earlier_levels * length:
+                    continue
+                if direction := direction_of_change(metric, _values(earlier), _values(new)):
+                    verb = "changed" if metric is SHARE_OF_PROFILE else direction
+                    # The first new reading may have some of the time before, so it is left out.
+                    end_of_first, _ = new[0]
+                    return metric, Change(end_of_first, f"{metric.name} {verb}")
+        return None
+
+    def _resumed_phase(self, change: Change, is_load: bool, now: float) -> int | None:
+        """Return how many changes to keep, if the run is just back in an earlier phase.
+
+        The first return after a long phase is a change: nothing says yet that it will repeat. And
+        a load is no phase of the program, so whoever starts and stops one sees each of them.
+        """
+        phases = list(enumerate(pairwise([self._origin, *self._changes])))
+        for number, (start, end) in reversed(phases):
+            was_burst = change.time - end.time < _MAX_SECONDS_OF_BURST
+            is_cycle = number > 0 and not is_load and change.time - start.time <= DEFAULT_WINDOW
+            if (was_burst or is_cycle) and self._is_like(start.time, end.time, now):
+                return number
+        return None
+
+    def _is_like(self, start: float, end: float, now: float) -> bool:
+        """Return whether the newest readings of all metrics would be no change to a phase."""
+        for metric, readings in self._series(start, now):
+            # Its last two readings may have some of the next phase.
+            earlier = [reading for reading in readings if reading[0] <= end][:-2]
+            if direction_of_change(metric, _values(earlier), _values(readings[-2:])):
+                return False
+        return True
+
+    def _series(self, start: float, end: float) -> Iterator[tuple[Metric, list[_Reading]]]:
+        settled_at = self._origin.time + SETTLE_SECONDS
+        for metric, readings in self._readings.series():
+            is_unsettled = metric.is_pressure or self._fault is not None
+            first = max(start, settled_at) if is_unsettled else start
+            yield metric, [reading for reading in readings if first < reading[0] <= end]
 
 
-def _metrics_of_pressure(state: RunState, start: float) -> Iterator[tuple[Points, float]]:
-    """Like `_metrics_of_work`, for those that are high while kvtop or the target starts."""
-    yield state.throughput.p50.since(start), _MIN_LATENCY_SECONDS
-    yield state.throughput.p99.since(start), _MIN_LATENCY_SECONDS
-    yield time_series.counter_rate(state, "context-switches", start), _MIN_EVENTS_PER_SECOND
-    yield time_series.activity_metric(state, lambda each: each.run_queue_length, start), _MIN_CORES
-    yield _growth(time_series.resident_bytes(state, start)), _MIN_BYTES_PER_READING
+def _values(readings: Sequence[_Reading]) -> list[float]:
+    return [value for _, value in readings]
+
+
+class _Readings:
+    """The recent readings of all metrics. Adding up many processes is slow, so it is done once."""
+
+    def __init__(self, state: RunState) -> None:
+        self._state = state
+        self._metrics: dict[Metric, list[_Reading]] = {}
+        self._shares: list[tuple[float, dict[object, float]]] = []
+        """For each second with enough samples: the share of each function, or of each service."""
+        self._read_until = self._counted_until = -inf
+
+    def extend(self, start: float, now: float) -> bool:
+        """Add the readings after ``start``, and return whether there are new ones."""
+        oldest = max(start, now - _SECONDS_KEPT)
+        has_new = self._add_shares(oldest, now)
+        since = max(oldest, self._read_until - time_series.MAX_AGE_SECONDS)
+        self._read_until = now
+        for metric, points in _metrics(self._state, since):
+            readings = [each for each in self._metrics.get(metric, ()) if each[0] > oldest]
+            for time, value in points:
+                is_new = not readings or time - readings[-1][0] >= _MIN_SECONDS_BETWEEN_READINGS
+                if value is not None and is_new:
+                    readings.append((time, value))
+                    has_new = True
+            self._metrics[metric] = readings
+        return has_new
+
+    def series(self) -> Iterator[tuple[Metric, list[_Reading]]]:
+        """Yield the readings of each metric, and of each share that is ever large enough."""
+        yield from self._metrics.items()
+        large = {
+            key
+            for _, shares in self._shares
+            for key, share in shares.items()
+            if share > SHARE_OF_PROFILE.min_difference
+        }
+        for key in large:
+            yield SHARE_OF_PROFILE, [(time, shares.get(key, 0.0)) for time, shares in self._shares]
+
+    def _add_shares(self, oldest: float, now: float) -> bool:
+        first = floor(max(oldest, self._counted_until))
+        delivered_until = max(self._state.perf.last_time or -inf, now - _MAX_SAMPLE_DELAY)
+        seconds = range(first, floor(min(now, delivered_until)))
+        for second in seconds:
+            if shares := _shares_during(self._state, TimeRange(second, second + 1)):
+                self._shares.append((second + 1, shares))
+            self._counted_until = second + 1
+        self._shares = [each for each in self._shares if each[0] > oldest]
+        return bool(seconds)
+
+
+def _metrics(state: RunState, start: float) -> Iterator[tuple[Metric, Points]]:
+    yield REQUESTS, _request_rates(state, start)
+    yield CPU_CORES, time_series.cpu_cores(state, start)
+    yield LATENCY, state.throughput.p50.since(start)
+    yield RUN_QUEUE, time_series.activity_metric(state, lambda each: each.run_queue_length, start)
+    yield MEMORY_GROWTH, _growth(time_series.resident_bytes(state, start))
     if state.info.is_machine:
-        yield time_series.machine_metric(state, lambda m: m.disk_busy_share, start), _MIN_CORES
+        yield DISK_BUSY, time_series.machine_metric(state, lambda m: m.disk_busy_share, start)
+
+
+def _request_rates(state: RunState, start: float) -> Points:
+    """Return the throughput, which for a server was measured as 0 before its first request."""
+    rates = state.throughput.rate.since(start)
+    first_time = rates[0][0] if rates else inf
+    idle = (each for each in state.served.items if start <= each.time < first_time)
+    return [*((each.time, 0.0) for each in idle), *rates]
 
 
 def _growth(points: Points) -> Points:
     known = [(time, value) for time, value in points if value is not None]
     return [(time, max(0.0, after - before)) for (_, before), (time, after) in pairwise(known)]
+
+
+def _shares_during(state: RunState, time: TimeRange) -> dict[object, float]:
+    """Return the shares of the CPU time; {} if too little was measured."""
+    weights: dict[object, float] = {}
+    if state.info.is_machine:
+        for interval in intervals_between(state, time.start, time.end)[-1:]:
+            weights = {each.service.pid: each.cpu_cores for each in interval.services}
+        is_enough = sum(weights.values()) >= CPU_CORES.min_difference
+    else:
+        profile = profile_of(state, SampleFilter(time.start, time.last))
+        weights = dict(self_samples(profile).items())
+        samples = profile.runtime.effective_samples if profile.runtime.samples else profile.total
+        is_enough = samples >= _MIN_SAMPLES_PER_READING
+    total = sum(weights.values())
+    return {key: weight / total for key, weight in weights.items()} if is_enough else {}

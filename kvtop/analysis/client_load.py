@@ -1,6 +1,6 @@
 """Assesses how well a cluster serves kvtop's stress clients.
 
-The results are rounded, and depend on the previous result, so that noise does not change them.
+A verdict depends on the previous one, so that noise does not change it.
 """
 
 from __future__ import annotations
@@ -12,22 +12,16 @@ from msgspec import Struct
 
 from kvtop.model.events import StressStats
 from kvtop.model.state.run_state import RunState
-from kvtop.util.formatting import significant
 
 MIN_INTERVALS = 3
 """The median of three ignores one bad interval, such as the first after the clients connect."""
 MIN_SHARE_OF_TARGET = 0.9
 RECOVERED_SHARE_OF_TARGET = 0.97
 """Below the first share of the target rate a cluster is overloaded, until it reaches the second."""
-RATE_TOLERANCE = 0.2
-"""A rounded rate stays until the measured one differs by this share."""
-LATENCY_BOUNDS = (0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0)
-BOUND_HEADROOM = 2.0
-"""A new latency bound is at least this many times the measured value, so that it lasts."""
-MAX_BOUND_SLACK = 8.0
-"""A bound that is this many times the measured value says too little, and is lowered."""
-MIN_SLOW_BOUND = 0.2
-"""This bound takes a p99 of at least 25 ms, ten times that of a healthy local cluster."""
+MIN_SLOW_SECONDS = 0.05
+RECOVERED_SLOW_SECONDS = 0.025
+"""A cluster is slow from the first typical p99 on, until that falls below the second, which is
+still ten times that of a healthy local cluster."""
 
 SPIKE_SECONDS = 0.025
 """An interval with a higher p99 has a spike. Scheduling noise on a desktop stays below it."""
@@ -39,25 +33,12 @@ MIN_STALL_SECONDS = 0.2
 
 
 class LoadSummary(Struct, frozen=True):
-    """The throughput and latency that the stress clients get, rounded for display."""
+    """Whether the stress clients get their throughput, and a low latency."""
 
     target_rate: float
     """Operations per second; 0 is unlimited."""
-    rate: float
-    """The measured rate, to two significant digits."""
     is_overloaded: bool
-    p99_bound: float | None
-    """Most intervals had a p99 below this many seconds."""
-
-    @property
-    def p99_floor(self) -> float | None:
-        """The typical p99 is above this many seconds, or `p99_bound` would have been lowered."""
-        return None if self.p99_bound is None else self.p99_bound / MAX_BOUND_SLACK
-
-    @property
-    def is_slow(self) -> bool:
-        """Whether the typical p99 is far above that of a healthy cluster."""
-        return self.p99_bound is not None and self.p99_bound >= MIN_SLOW_BOUND
+    is_slow: bool = False
 
 
 def client_intervals(state: RunState, start: float, end: float) -> list[StressStats]:
@@ -87,11 +68,12 @@ def summarize_load(
     # At a low rate, whether one more operation falls into an interval is a matter of rounding.
     rounding = intervals[0].clients / sum(stats.interval for stats in intervals)
     best_rate = max(rate, _mean_rate(intervals) + rounding)
+    was_slow = previous is not None and previous.is_slow
     return LoadSummary(
         target_rate=target,
-        rate=_steady_rate(rate, previous),
         is_overloaded=best_rate < needed_share * target,
-        p99_bound=_steady_p99_bound(intervals, previous),
+        is_slow=_typical_p99(intervals)
+        > (RECOVERED_SLOW_SECONDS if was_slow else MIN_SLOW_SECONDS),
     )
 
 
@@ -100,26 +82,14 @@ def _mean_rate(intervals: Sequence[StressStats]) -> float:
     return sum(stats.operations for stats in intervals) / seconds
 
 
-def _steady_rate(rate: float, previous: LoadSummary | None) -> float:
-    if previous is not None and abs(rate - previous.rate) <= RATE_TOLERANCE * rate:
-        return previous.rate
-    return significant(rate, 2)
-
-
-def _steady_p99_bound(
-    intervals: Sequence[StressStats], previous: LoadSummary | None
-) -> float | None:
+def _typical_p99(intervals: Sequence[StressStats]) -> float:
     p99s = [stats.p99 for stats in intervals if stats.p99 is not None]
     if not p99s:
-        return None
-    p99 = median(p99s)
+        return 0.0
     if all((stats.p50 or 0.0) >= SPIKE_SECONDS for stats in intervals[:MIN_INTERVALS]):
         # A queue is building up. The median of all intervals would show that only much later.
-        p99 = max(p99, median(p99s[:MIN_INTERVALS]))
-    bound = previous.p99_bound if previous else None
-    if bound is not None and p99 < bound < MAX_BOUND_SLACK * p99:
-        return bound
-    return next((bound for bound in LATENCY_BOUNDS if bound >= BOUND_HEADROOM * p99), None)
+        return max(median(p99s), median(p99s[:MIN_INTERVALS]))
+    return median(p99s)
 
 
 def has_latency_problem(intervals: Sequence[StressStats], had_problem: bool) -> bool:

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from kvtop.analysis.function_tables import shown_stacks
 from kvtop.analysis.profiles import Measure, profile_of
 from kvtop.model.profile.frames import Frame
+from kvtop.model.profile.model import Profile
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.profile.scope import Scope, TimeRange
 from kvtop.model.profile.stacks import remap_counts
@@ -67,17 +68,23 @@ class FunctionTrends:
         return buckets
 
     def _count(self, time: TimeRange, selection: SampleFilter, raw: bool) -> SelfSamples | None:
-        state, table = self._state, self._state.table
+        state = self._state
         if not state.sampled_seconds(time.start, time.end):
             return None
         samples = replace(selection, start=time.start, end=time.last)
         profile = profile_of(state, samples, Measure.NATIVE if raw else Measure.CPU)
-        counts = profile.counts
-        if not raw:
-            counts = remap_counts(counts, shown_stacks(table, counts))
-        leaves = Counter[Frame]()
-        for stack, weight in counts.items():
-            for leaf in table.frames(stack)[-1:]:
-                # The sampling rate may differ between buckets.
-                leaves[table.frame(leaf).function] += round(weight * (profile.period or 1))
-        return leaves
+        # The sampling rate may differ between buckets.
+        period = profile.period or 1
+        return {frame: round(count * period) for frame, count in self_samples(profile, raw).items()}
+
+
+def self_samples(profile: Profile, raw: bool = False) -> SelfSamples:
+    """Count each sample for its row of perf top, or if ``raw`` for its innermost frame."""
+    table, counts = profile.table, profile.counts
+    if not raw:
+        counts = remap_counts(counts, shown_stacks(table, counts))
+    leaves = Counter[Frame]()
+    for stack, weight in counts.items():
+        for leaf in table.frames(stack)[-1:]:
+            leaves[table.frame(leaf).function] += weight
+    return leaves

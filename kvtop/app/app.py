@@ -11,7 +11,7 @@ from kvtop.app.base import ScreenApp
 from kvtop.app.shown_run import ShownRun
 from kvtop.model.events import REQUEST_TRACER, Health
 from kvtop.model.events.trace import TraceView
-from kvtop.model.profile.scope import TimeRange, shown_event
+from kvtop.model.profile.scope import shown_event
 from kvtop.session.base import Session
 from kvtop.widgets.dialogs import YES_OR_NO, AskScreen, TextScreen
 from kvtop.widgets.keys import KEYS, SECONDARY_KEYS, Key
@@ -119,16 +119,8 @@ class KvtopApp(ScreenApp):
             await super().action_back()
 
     def action_pause(self) -> None:
-        """Freeze the time window and stop redrawing, or resume. Collection continues."""
-        run = self.shown
-        run.paused = not run.paused
-        start, end = run.scope.bounds(run.state.newest)
-        chosen = None
-        if run.paused and start is not None and end is not None:
-            chosen = run.scope.range or TimeRange(start, end + 1e-6)
-        run.scope = run.scope.limited_to(chosen)
-        self.top.set_banner(run.banner)
-        self.call_after_refresh(lambda: self.top.on_scope_changed())
+        """Freeze the screen, or resume."""
+        self.shown.toggle_pause()
 
     def action_change_load(self, faster: bool) -> None:
         """Raise or lower the rate of the stress clients by one step."""

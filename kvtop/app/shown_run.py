@@ -15,6 +15,8 @@ from importlib import import_module
 from time import monotonic
 from typing import TYPE_CHECKING, TypeVar, cast
 
+from msgspec.structs import replace
+
 from kvtop.app import faults
 from kvtop.app.base import ScreenApp
 from kvtop.app.screens.base import SCREENS, ProfileScreen
@@ -23,7 +25,7 @@ from kvtop.config.settings import UsageError
 from kvtop.model.events import Health, Service
 from kvtop.model.events.trace import TraceView
 from kvtop.model.profile.frames import Frame
-from kvtop.model.profile.scope import Scope
+from kvtop.model.profile.scope import Change, Scope
 from kvtop.model.state.run_state import RunState
 from kvtop.session.base import Session
 from kvtop.session.errors import StartError
@@ -73,6 +75,8 @@ class ShownRun:
         self.covered_by: ShownRun | None = None
         """The run that was opened from this one, until the user goes back."""
         self.scope: Scope = Scope(origin.scope.window if origin else session.config.window)
+        self._followed_change: Change | None = None
+        self._shown_until = session.state.sampled_until
         self.label: str | None = None
         self.thread_name = ""
         self.paused = False
@@ -142,10 +146,35 @@ class ShownRun:
         self.top.show_hints()
         if self.paused:
             return
-        if only_due:
-            self.top.refresh_due()
-        else:
+        self._shown_until = self.state.sampled_until
+        if self._follow_change() or not only_due:
             self.top.refresh_data()
+        else:
+            self.top.refresh_due()
+
+    def _follow_change(self) -> bool:
+        """Start the window again if the run has changed, and return whether it has."""
+        change = self.session.latest_change
+        if change == self._followed_change:
+            return False  # The user may have lengthened the window beyond it.
+        self._followed_change, self.scope = change, replace(self.scope, since=change)
+        return True
+
+    def toggle_pause(self) -> None:
+        """Freeze the screen and its time window as they are, or resume. Collection continues."""
+        self.paused = not self.paused
+        if not self.paused:
+            self.scope = self.scope.limited_to(None)
+        elif self.scope.range is None:
+            self.scope = self.session.freeze(self.scope, self._shown_until)
+        self.dashboard.keep_frozen_data()
+        self.top.set_banner(self.banner)
+        if not self.paused:
+            self.app.call_after_refresh(self._resume)
+
+    def _resume(self) -> None:
+        self._follow_change()
+        self.top.on_scope_changed()
 
     def start_refreshing(self) -> None:
         """Start what cannot wait for the application's next `tick`."""

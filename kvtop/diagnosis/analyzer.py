@@ -6,13 +6,12 @@ This is the expensive part of a diagnosis. Its result has no text and no functio
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from math import inf
 
 from msgspec import Struct, field
 
 from kvtop.analysis.requests.blocking_thread import explain_slow_requests
 from kvtop.analysis.requests.cluster_stalls import Explanation
-from kvtop.analysis.requests.routes import Traffic, measure_traffic
+from kvtop.analysis.requests.routes import Traffic, traffic_in
 from kvtop.analysis.services import intervals_between
 from kvtop.analysis.wall_time.breakdown import Breakdown
 from kvtop.collectors.runtimes.registry import RUNTIMES
@@ -38,14 +37,10 @@ SECONDS_FOR_PROBLEMS = 4.0
 """Every process is busy while it starts, and sockets have been polled too rarely before this."""
 MAX_SECONDS_WITHOUT_RUNTIME_STACKS = 10.0
 """The sampler normally delivers within 1 s. If it has not by now, the diagnosis does without it."""
-CLUSTER_WARM_UP_SECONDS = 4.0
-"""Nodes import their code and elect a leader in this time, which is left out of the diagnosis."""
-CLUSTER_MIN_WARM_UP_SECONDS = 1.5
-"""The first summary leaves out only this much, so that it comes within 6 s."""
+SECONDS_FOR_PROBLEMS_AFTER_CHANGE = 1.5
+"""Two readings. The program has long started, and the user is waiting for the answer."""
 SECONDS_FOR_CLUSTER_PROBLEMS = 10.0
-"""Until then, the slowest requests are still those that waited for the nodes to start."""
-SECONDS_OF_MACHINE_MEANS = 12.0
-"""A live diagnosis of a machine is about the present. A longer mean would hide a new cause."""
+"""Of load. Until then, the slowest requests are still those that waited for the nodes to start."""
 
 
 class Analysis(Struct):
@@ -82,6 +77,12 @@ class Analyzer(Struct, frozen=True):
         has_ended = not self.state.targets and not self.state.info.is_machine
         return self.is_final or scope.range is not None or has_ended
 
+    def seconds_for_problems(self, scope: Scope) -> float:
+        """Return for how long a program must have been measured before it is accused."""
+        if self.is_complete(scope):
+            return 0.0
+        return SECONDS_FOR_PROBLEMS_AFTER_CHANGE if has_restarted(scope) else SECONDS_FOR_PROBLEMS
+
     def analyze(self, scope: Scope, previous: Analysis) -> Analysis:
         """Run the rules. The result stays close to ``previous`` unless the evidence has changed."""
         state, analysis = self.state, Analysis()
@@ -90,11 +91,13 @@ class Analyzer(Struct, frozen=True):
         if state.info.is_machine:
             return self._analyze_machine(scope, previous)
         start, end = self.time_range(scope)
-        analysis.traffic = measure_traffic(state, start, self.requests_end(scope, end))
+        analysis.traffic = traffic_in(state, scope)
         summary = self._analyze_program(analysis, scope, _headline_of(previous.shown))
 
-        analysis.requests = explain_slow_requests(state, start, self.requests_end(scope, end))
-        # A live diagnosis leaves out what led up to the last fault, which may have been undone.
+        # The newest requests may be later than the last poll of /proc.
+        until = end if scope.range else max(end, state.newest)
+        analysis.requests = explain_slow_requests(state, start, until)
+        # What a fault has held up is not held against the cluster once the fault is undone.
         recent = start if self.is_complete(scope) else max(start, self.cluster.settled_at())
         if summary is not None:
             requests = (
@@ -106,8 +109,10 @@ class Analyzer(Struct, frozen=True):
             )
         if scope.range is None:
             _drop_what_clients_do_not_notice(analysis, self.cluster.client_impact(recent, end))
-        if not self.is_final and state.info.has_cluster:
-            _drop_during_cluster_start(analysis, scope)
+        if not self.is_complete(scope) and state.info.has_cluster:
+            _drop_during_cluster_start(
+                analysis, end - (state.throughput.began_at or state.info.started)
+            )
         analysis.problems = stabilize(previous.problems, rank(analysis.problems))
         return analysis
 
@@ -115,13 +120,10 @@ class Analyzer(Struct, frozen=True):
         """Apply the rules for a whole machine."""
         state, analysis = self.state, Analysis()
         start, end = self.time_range(scope)
-        is_present = scope.range is None and scope.window < inf
-        recent = max(start, end - SECONDS_OF_MACHINE_MEANS) if is_present else start
-        if intervals := intervals_between(state, recent, end):
-            longer = intervals_between(state, start, end)
-            snapshot = MachineSnapshot(state, self.stacks, intervals, longer)
+        if intervals := intervals_between(state, start, end):
+            snapshot = MachineSnapshot(state, self.stacks, intervals)
             analysis.seconds = snapshot.machine.interval
-            if analysis.seconds >= SECONDS_FOR_PROBLEMS or self.is_complete(scope):
+            if analysis.seconds >= self.seconds_for_problems(scope):
                 result = diagnose_machine(snapshot)
                 analysis.evaluations += result.evaluations
                 analysis.problems += result.problems
@@ -129,11 +131,6 @@ class Analyzer(Struct, frozen=True):
         by_cost = sorted(analysis.problems, key=lambda problem: problem.cost, reverse=True)
         analysis.problems = stabilize(previous.problems, by_cost)
         return analysis
-
-    def requests_end(self, scope: Scope, end: float) -> float:
-        """Include the newest measured requests, which may be later than the last poll of /proc."""
-        served = self.state.served.items
-        return max(end, served[-1].time) if served and scope.range is None else end
 
     def time_range(self, scope: Scope) -> tuple[float, float]:
         """Return the start and the end of what the rules look at. There must be a reading."""
@@ -145,9 +142,7 @@ class Analyzer(Struct, frozen=True):
         start, end = scope.bounds(newest)
         assert start is not None and end is not None
         if state.info.has_cluster and scope.range is None:
-            affordable = newest - state.info.started - SECONDS_FOR_SUMMARY
-            warm_up = min(CLUSTER_WARM_UP_SECONDS, max(CLUSTER_MIN_WARM_UP_SECONDS, affordable))
-            start = max(start, state.info.started + warm_up)
+            start = max(start, state.throughput.began_at or state.info.started)
         return start, end
 
     def _analyze_program(
@@ -164,13 +159,11 @@ class Analyzer(Struct, frozen=True):
         if not running:
             return None
 
-        is_complete = self.is_complete(scope)
-        mature = [
-            process for process in running if is_complete or process.seconds >= SECONDS_FOR_PROBLEMS
-        ]
+        needed_seconds = self.seconds_for_problems(scope)
+        mature = [process for process in running if process.seconds >= needed_seconds]
         snapshot = take_snapshot(self.state, self.stacks, mature or running, span, analysis.traffic)
         analysis.breakdown = snapshot.whole_breakdown
-        if not is_complete and not self._has_enough_data(snapshot.program.seconds):
+        if not self._has_enough_data(scope, snapshot.program.seconds):
             return None
 
         result = diagnose(snapshot, previous, self.exhaustive)
@@ -181,7 +174,9 @@ class Analyzer(Struct, frozen=True):
             analysis.problems += self._without_replication_waits(result.problems)
         return result.summary
 
-    def _has_enough_data(self, seconds: float) -> bool:
+    def _has_enough_data(self, scope: Scope, seconds: float) -> bool:
+        if self.is_complete(scope) or has_restarted(scope):
+            return True
         if seconds < SECONDS_FOR_SUMMARY:
             return False
         return seconds >= MAX_SECONDS_WITHOUT_RUNTIME_STACKS or not awaited_language(self.state)
@@ -193,6 +188,11 @@ class Analyzer(Struct, frozen=True):
         replication = list(filter(_waits_for_other_nodes, problems))
         _reject(replication, "cluster nodes always wait for each other")
         return [problem for problem in problems if not _waits_for_other_nodes(problem)]
+
+
+def has_restarted(scope: Scope) -> bool:
+    """Return whether a window starts at a change in the middle of the run."""
+    return scope.since is not None and bool(scope.since.cause)
 
 
 def _waits_for_other_nodes(problem: Detection) -> bool:
@@ -254,8 +254,8 @@ def _is_harmless(evidence: Rule, impact: ClientImpact) -> bool:
     return impact is ClientImpact.NONE and evidence.needs_impact
 
 
-def _drop_during_cluster_start(analysis: Analysis, scope: Scope) -> None:
-    if analysis.seconds < min(SECONDS_FOR_CLUSTER_PROBLEMS, scope.window):
+def _drop_during_cluster_start(analysis: Analysis, seconds_of_load: float) -> None:
+    if seconds_of_load < SECONDS_FOR_CLUSTER_PROBLEMS:
         _reject(analysis.problems, "the cluster is still starting")
         analysis.problems.clear()
 

@@ -8,6 +8,7 @@ from math import inf
 
 from msgspec import Struct
 
+from kvtop.analysis.changes import SETTLE_SECONDS, last_fault
 from kvtop.analysis.client_load import (
     MIN_INTERVALS,
     MIN_SHARE_OF_TARGET,
@@ -18,14 +19,11 @@ from kvtop.analysis.client_load import (
 )
 from kvtop.analysis.cluster_health import ClusterHealth, assess_cluster
 from kvtop.analysis.node_functions import NodeFunction
+from kvtop.analysis.run_metrics import ClientLoad, client_totals
 from kvtop.diagnosis.model import LoadVerdict
 from kvtop.model.events import MarkerKind
 from kvtop.model.state.run_state import RunState
 
-SETTLE_SECONDS = 2.0
-"""After a fault or its end, clients time out (1 s), find the leader and work off their backlog."""
-LOAD_WINDOW_SECONDS = 30.0
-"""The summary describes the load of at most this much time."""
 _SATURATED_SHARE = 0.95
 """Of the host's CPU time. From here on, nodes and clients wait for a CPU."""
 _UNRELATED_MARKERS = (MarkerKind.GAP, MarkerKind.NOTE)
@@ -51,11 +49,13 @@ class ClusterState(Struct, frozen=True):
     has_new_load: bool = False
     """Whether `load` is missing because the user has just changed it."""
     hottest: NodeFunction | None = None
-    """The function with the most self time in one node; in a live run, of the last seconds."""
+    """The function with the most self time in one node."""
     was_below_target: bool = False
     """Whether `load` is missing, and the stress clients have missed their rate in every recent
     report."""
     is_host_saturated: bool = False
+    totals: ClientLoad | None = None
+    """What the clients measured in the time window."""
 
     @property
     def load_verdict(self) -> LoadVerdict | None:
@@ -75,18 +75,27 @@ class ClusterMonitor:
         self._load: LoadSummary | None = None
         self._had_latency_problem = False
 
-    def current_state(self, hottest: NodeFunction | None = None) -> ClusterState | None:
-        """Return the state now; None without a cluster. This is cheap enough for every redraw."""
+    def current_state(self, start: float, hottest: NodeFunction | None) -> ClusterState | None:
+        """Return the state now, and the load since ``start``; None without a cluster.
+
+        This is cheap enough for every redraw.
+        """
         health = assess_cluster(self._state)
         if health is None:
             return None
-        start = max(self.settled_at(), health.time - LOAD_WINDOW_SECONDS)
-        load = summarize_load(client_intervals(self._state, start, inf), self._load)
+        settled = client_intervals(self._state, max(start, self.settled_at()), inf)
+        load = summarize_load(settled, self._load)
         self._load = load or self._load
         has_new_load = load is None and self._load_changed_last()
         was_below_target = load is None and self._was_below_target()
         return ClusterState(
-            health, load, has_new_load, hottest, was_below_target, self._is_host_saturated()
+            health,
+            load,
+            has_new_load,
+            hottest,
+            was_below_target,
+            self._is_host_saturated(),
+            client_totals(self._state, start),
         )
 
     def _was_below_target(self) -> bool:
@@ -121,16 +130,7 @@ class ClusterMonitor:
 
     def settled_at(self) -> float:
         """Return when the effects of the last fault, election or change of load were over."""
-        if not self._state.cluster.nodes:
+        fault = last_fault(self._state)
+        if fault is None:
             return -inf
-        first_election = None
-        for marker in self._state.markers.items:
-            if marker.kind is MarkerKind.ELECTION:
-                first_election = marker
-                break
-        for marker in reversed(self._state.markers.items):
-            if marker is first_election:
-                return marker.time  # The clients start after it.
-            if marker.kind not in _UNRELATED_MARKERS:
-                return marker.time + SETTLE_SECONDS
-        return -inf
+        return fault.time + SETTLE_SECONDS if fault.cause else fault.time

@@ -13,21 +13,21 @@ from kvtop.analysis.command.account import account_for_run
 from kvtop.analysis.command.parts import RunAccount
 from kvtop.analysis.crashes import as_at_exit
 from kvtop.analysis.function_tables import CpuFunctions, WaitFunction, cpu_functions, wait_functions
-from kvtop.analysis.node_functions import NodeFunction, hottest_node_function
+from kvtop.analysis.node_functions import hottest_node_function
 from kvtop.analysis.profiles import profile_of
-from kvtop.analysis.requests.routes import measure_traffic
+from kvtop.analysis.requests.routes import Traffic, traffic_in
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.timeline import timeline_of
 from kvtop.analysis.wall_time.slices import Slice
 from kvtop.config.crash_log import report_crash
 from kvtop.diagnosis import reasons
 from kvtop.diagnosis.analyzer import (
-    CLUSTER_WARM_UP_SECONDS,
     SECONDS_FOR_PROBLEMS,
     SECONDS_FOR_SUMMARY,
     Analysis,
     Analyzer,
     awaited_language,
+    has_restarted,
     stopped_targets,
 )
 from kvtop.diagnosis.cluster_state import ClientImpact, ClusterMonitor, ClusterState
@@ -35,7 +35,6 @@ from kvtop.diagnosis.command import command_findings, command_summary
 from kvtop.diagnosis.detection import Detection, standalone_detection
 from kvtop.diagnosis.engine import diagnose_cluster
 from kvtop.diagnosis.model import Diagnosis, Finding, Kind
-from kvtop.diagnosis.onset import Onset
 from kvtop.diagnosis.ranking import pair_with_cpu_saturation
 from kvtop.diagnosis.render import render
 from kvtop.diagnosis.rhythm import MAX_SECONDS_BETWEEN_CHECKS, SECONDS_BETWEEN_CHECKS, Rhythm
@@ -47,13 +46,14 @@ from kvtop.diagnosis.thresholds import Evaluation
 from kvtop.model.events import ThreadState
 from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.ring import SampleFilter
-from kvtop.model.profile.scope import Scope, shown_event_other_than_time
+from kvtop.model.profile.scope import Scope, TimeRange, shown_event_other_than_time
 from kvtop.model.state.run_state import RunState
 from kvtop.util.formatting import duration_text, plural
 from kvtop.util.scheduler import HURRIED_SHARE, Job
 
-RECENT_SECONDS = 5.0
-"""A hot function in a node is noticed, and forgotten, within this time."""
+_MIN_NEW_SHARE_OF_TRAFFIC = 1 / 8
+_MAX_SECONDS_BETWEEN_TRAFFIC = 4.0
+"""Adding up requests costs in proportion to the window, so a long one is renewed less often."""
 _SECONDS_SHOWN = 2.0
 """A table of waits or of slow requests counts as shown for this long after it was asked for."""
 _SECONDS_FOR_STANDING_VERDICT = 8.0
@@ -73,10 +73,11 @@ class _ScopeCache(Struct):
     moved_at: float = -inf
     """When a row of perf top was last found to have moved."""
     details_shown_at: float = -inf
-    onset: Onset | None = None
     cluster_settled_at: float = -inf
-    hottest: NodeFunction | None = None
-    hottest_revision: object = None
+    traffic: Traffic | None = None
+    """What the table of requests shows: the analysis's, or newer."""
+    traffic_until: float = -inf
+    traffic_revision: object = None
     diagnosis: Diagnosis = field(default_factory=Diagnosis)
     diagnosed_at: float = -inf
     diagnosed_event: object = None
@@ -91,6 +92,10 @@ class _ScopeCache(Struct):
     slices_job: Job = field(
         default_factory=lambda: Job(1.0, MAX_SECONDS_BETWEEN_CHECKS, share=HURRIED_SHARE)
     )
+
+    def set_traffic(self, traffic: Traffic | None, until: float) -> None:
+        """Keep the requests up to a time."""
+        self.traffic, self.traffic_until = traffic, until
 
     def shows_details(self, state: RunState) -> bool:
         """Return whether the waits or the slow requests are on the screen."""
@@ -127,14 +132,17 @@ class Diagnoser:
         self._account: tuple[object, RunAccount | None] = None, None
         """With the revision that it was computed for."""
         self._failure = "", Diagnosis()
+        self._frozen: tuple[TimeRange | None, Diagnosis] = None, Diagnosis()
 
     def diagnosis(self, scope: Scope) -> Diagnosis:
         """Return the diagnosis: the same object as last time, unless something in it has changed.
 
         An internal error is written to the crash log and shown as `Diagnosis.pending`.
         """
+        frozen_range, frozen = self._frozen
         try:
-            return self._diagnosis(scope.of_threads(None))
+            diagnosis = self._diagnosis(scope.of_threads(None))
+            return frozen if scope.range is not None and scope.range == frozen_range else diagnosis
         except Exception as error:
             if self._failure[0] != repr(error):
                 message = f"Internal error in the diagnosis: {report_crash(error)}"
@@ -169,6 +177,15 @@ class Diagnoser:
             )
         return cache.cpu_tables[label]
 
+    def traffic(self, scope: Scope) -> Traffic | None:
+        """Return the measured requests that the diagnosis quotes; None if none was traced."""
+        self.diagnosis(scope)
+        return self._cache(scope.of_threads(None)).traffic
+
+    def freeze(self, scope: Scope, fixed: Scope) -> None:
+        """Make the last diagnosis of a moving window that of the fixed range that it covered."""
+        self._frozen = fixed.range, self._cache(scope.of_threads(None)).diagnosis
+
     def wait_functions(self, scope: Scope, label: str | None = None) -> tuple[WaitFunction, ...]:
         """Return where threads are blocked, for one target or for all."""
         self.diagnosis(scope)
@@ -192,7 +209,9 @@ class Diagnoser:
 
     def _cache(self, scope: Scope) -> _ScopeCache:
         scope = replace(scope, all_frames=False)  # It changes only how stacks are drawn.
-        cache = self._caches.pop(scope, None) or _ScopeCache(Rhythm(self._state, self._is_live))
+        changed_at = scope.since.time if scope.since else self._state.info.started
+        cache = self._caches.pop(scope, None)
+        cache = cache or _ScopeCache(Rhythm(self._state, self._is_live, changed_at))
         self._caches[scope] = cache  # The most recently used one is last.
         if len(self._caches) > MAX_CACHED_SCOPES:
             del self._caches[next(iter(self._caches))]
@@ -215,14 +234,14 @@ class Diagnoser:
         if is_new_analysis:
             with cache.rhythm.analyzing():
                 cache.analysis = self._analyzer.analyze(scope, cache.analysis)
-                self._update_onset(scope, cache, is_due=True)
             cache.analysis_revision = revision
+            cache.set_traffic(cache.analysis.traffic, self._state.newest)
             self._set_slices(cache, cache.analysis.breakdown.slices)
             if not self._analyzer.is_complete(scope) and not self._state.info.is_machine:
                 cache.analyzed_functions = self.cpu_functions(scope)
         else:
             self._update_shown_waits(scope, cache)
-            self._update_onset(scope, cache, is_due=False)
+            self._update_traffic(scope, cache)
         settled_at = self._cluster.settled_at() if scope.range is None else -inf
         if settled_at != cache.cluster_settled_at and not is_new_analysis:
             # They describe the time before a fault. A new analysis now would delay showing it.
@@ -253,18 +272,17 @@ class Diagnoser:
             impact = self._cluster.client_impact(max(start, self._cluster.settled_at()), end)
             return bool(analysis.problems) or impact is not ClientImpact.NONE
 
-        changed_at = max(cache.rhythm.changed_at, cache.moved_at)
-        if changed_at > max(start, state.info.started):
+        if cache.moved_at > start:
             return True  # The window is still filling with the time since then.
         if reasons.is_host_short(state, start, end):
             return True
-        traffic = measure_traffic(state, start, self._analyzer.requests_end(scope, end))
-        if reasons.do_clients_suffer(state, traffic, start, end):
+        self._update_traffic(scope, cache)
+        if reasons.do_clients_suffer(state, cache.traffic, start, end):
             return True
         if self._has_row_moved(scope, cache):
             cache.moved_at = end
             return True
-        return reasons.has_traffic_moved(analysis.traffic, traffic)
+        return reasons.has_traffic_moved(analysis.traffic, cache.traffic)
 
     def _has_row_moved(self, scope: Scope, cache: _ScopeCache) -> bool:
         """Compare the functions and the waits of perf top with those that the rules saw."""
@@ -296,41 +314,32 @@ class Diagnoser:
                 window = SampleFilter(*self._analyzer.time_range(scope))
                 self._set_slices(cache, self._stacks.timeline.slices(window))
 
-    def _update_onset(self, scope: Scope, cache: _ScopeCache, is_due: bool) -> None:
-        """Follow the last change while the window also holds time before it.
+    def _update_traffic(self, scope: Scope, cache: _ScopeCache) -> None:
+        state = self._state
+        revision = state.served.revision, state.requests.revision, int(state.newest)
+        seconds = cache.traffic.seconds if cache.traffic else 0.0
+        rest = min(_MIN_NEW_SHARE_OF_TRAFFIC * seconds, _MAX_SECONDS_BETWEEN_TRAFFIC)
+        is_resting = self._is_live and state.newest - cache.traffic_until < rest
+        if revision != cache.traffic_revision and not is_resting:
+            cache.set_traffic(traffic_in(state, scope), state.newest)
+            cache.traffic_revision = revision
 
-        The diagnoses of a cluster and of a machine are about the last seconds anyway.
-        """
-        state, start = self._state, cache.rhythm.load_changed_at
-        window_start = max(state.newest - scope.window, state.info.started + SECONDS_FOR_PROBLEMS)
-        is_program = not state.info.has_cluster and not state.info.is_machine
-        if not is_program or start <= window_start or self._analyzer.is_complete(scope):
-            cache.onset = None
-            return
-        if cache.onset is None or cache.onset.start != start:
-            cache.onset = Onset(self._analyzer, start)
-        cache.onset.update(is_due)
-
-    def _cluster_state(self, scope: Scope, cache: _ScopeCache) -> ClusterState | None:
+    def _cluster_state(self, scope: Scope) -> ClusterState | None:
         """Return the state of the cluster now. A fixed range is history, and has none."""
         state = self._state
         if scope.range is not None or not state.cluster.nodes:
             return None
-        end = state.sampled_until
-        revision = int(end)
-        if revision != cache.hottest_revision:
-            seconds = scope.window if self._analyzer.is_final else min(scope.window, RECENT_SECONDS)
-            start = max(end - seconds, state.info.started + CLUSTER_WARM_UP_SECONDS)
-            hottest = None
-            if start < end and not shown_event_other_than_time(state.perf):
-                hottest = hottest_node_function(state, self._stacks.locator, start, end)
-            cache.hottest, cache.hottest_revision = hottest, revision
-        return self._cluster.current_state(cache.hottest)
+        nodes = () if shown_event_other_than_time(state.perf) else state.cluster.nodes
+        hottest = hottest_node_function({node: self.cpu_functions(scope, node) for node in nodes})
+        if hottest is not None:
+            self._stacks.locator.request(hottest.function.frame)
+        start, _ = scope.span(-inf, state.newest)
+        return self._cluster.current_state(start, hottest)
 
     def _crash(self, scope: Scope) -> list[Detection]:
         """Return the detection of the latest crash in a scope, if there is one."""
-        start, _ = scope.bounds(self._state.sampled_until)
-        assert start is not None
+        # A crash changes the load, so the window soon starts after it.
+        start, _ = replace(scope, since=None).span(-inf, self._state.sampled_until)
         end = inf if scope.range is None else scope.range.end
         state = self._state
         crashes = [one for one in state.markers.items if one.signal and start <= one.time < end]
@@ -347,7 +356,8 @@ class Diagnoser:
         """Return whether a live view has too little data for an analysis that may find problems."""
         if self._analyzer.is_complete(scope):
             return False
-        return analysis.summary is None or analysis.seconds < SECONDS_FOR_PROBLEMS
+        needed_seconds = self._analyzer.seconds_for_problems(scope)
+        return analysis.summary is None or analysis.seconds < needed_seconds
 
     def _analysis_revision(self) -> object:
         """Return a value that changes whenever the rules have to run again at once."""
@@ -364,7 +374,9 @@ class Diagnoser:
 
     def _render(self, scope: Scope, cache: _ScopeCache) -> Diagnosis:
         analysis = cache.analysis
-        tables = Tables(lambda: self.cpu_functions(scope), lambda: self._wait_table(cache, None))
+        tables = Tables(
+            lambda: self.cpu_functions(scope), lambda: self._wait_table(cache, None), cache.traffic
+        )
         if scope.range is None and (account := self._command_account()) is not None:
             detections = [*self._crash(scope), *analysis.problems]
             return Diagnosis(
@@ -380,11 +392,7 @@ class Diagnoser:
         problems = analysis.problems if is_machine else pair_with_cpu_saturation(analysis.problems)
         findings = [render(problem, tables, caveat) for problem in problems[:1]]
         findings += [render(problem, tables) for problem in problems[1:]]
-        if cache.onset is not None:
-            findings = list(map(cache.onset.with_update, findings, problems))
-            if (new := cache.onset.finding_beyond(analysis)) is not None:
-                findings.insert(0, new)
-        cluster = self._cluster_state(scope, cache)  # It outranks the time window.
+        cluster = self._cluster_state(scope)  # It outranks the time window.
         # A cluster has a rule for paused nodes, and a machine's stopped jobs are no problem.
         if scope.range is None and cluster is None and not is_machine:
             findings += [render(problem, tables) for problem in self._stopped_process()]
@@ -452,6 +460,8 @@ class Diagnoser:
         has_begun = bool(self._state.activity.machine)
         if self._analyzer.is_final or (has_begun and self._analyzer.is_complete(scope)):
             return f"Too short for a diagnosis ({self._sample_count()})"
+        if has_restarted(scope):
+            return "Measuring"
         if self._state.info.is_machine:
             return f"Measuring ({max(1, ceil(SECONDS_FOR_PROBLEMS - analysis.seconds))} s left)"
         if analysis.seconds >= SECONDS_FOR_SUMMARY and (language := awaited_language(self._state)):

@@ -48,8 +48,6 @@ class MachineSnapshot(Struct, frozen=True, dict=True):
     stacks: StackQueries
     intervals: Sequence[MachineActivity]
     """Those that the means are of. There is at least one."""
-    longer_intervals: Sequence[MachineActivity]
-    """Those of the whole time window, for trends that take longer to show."""
 
     @cached_property
     def machine(self) -> MachineActivity:

@@ -74,7 +74,7 @@ def have_threads_moved(before: ThreadsByRow, now: ThreadsByRow) -> bool:
 
 
 def has_traffic_moved(before: Traffic | None, now: Traffic | None) -> bool:
-    """Return whether the rate or the latencies that a summary quotes are no longer the table's."""
+    """Return whether the rate or the latencies are no longer those that the rules saw."""
     if before is None or now is None:
         return before is not now
     old, new = before.total, now.total

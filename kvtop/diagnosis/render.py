@@ -39,6 +39,10 @@ def render(detection: Detection, tables: Tables, note: str = "", headline: str =
 
 
 def _render_alone(detection: Detection, tables: Tables, headline: str = "") -> Finding:
+    if tables.traffic is not None:  # It may have moved since the rules ran.
+        route = detection.route and detection.route.with_latency_in(tables.traffic)
+        evidence = detection.evidence.with_traffic(tables.traffic)
+        detection = dataclasses.replace(detection, evidence=evidence, route=route)
     message = detection.evidence.message()
     statement = make_statement(detection.context, tables) if detection.context else None
     if detection.route is not None:
@@ -74,6 +78,7 @@ def _render_alone(detection: Detection, tables: Tables, headline: str = "") -> F
         hot_path=(*path.functions[:-1], function) if path and function else (),
         hot_path_sentence=safe_text(steps_sentence(path)) if path and function else "",
         route=detection.route_name,
+        node=detection.evidence.node,
     )
 
 

@@ -6,7 +6,6 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from math import inf
 
-from kvtop.analysis.changes import SECONDS_TO_NOTICE, has_load_changed
 from kvtop.diagnosis.reasons import is_process_short
 from kvtop.model.state.run_state import RunState
 from kvtop.util.scheduler import Job
@@ -30,8 +29,11 @@ _SECONDS_TO_CONFIRM_LEAK, _SECONDS_BETWEEN_LOOKS_AT_LEAK = (8.0, 15.0), 2.0
 class Rhythm:
     """The times of the analyses of one scope, on the clock of the run's readings."""
 
-    def __init__(self, state: RunState, is_live: bool) -> None:
-        """Only a live run is slowed down by its cost: a replay must not depend on the CPU."""
+    def __init__(self, state: RunState, is_live: bool, changed_at: float) -> None:
+        """Run the rules more often soon after ``changed_at``, when the window started.
+
+        Only a live run is slowed down by their cost: a replay must not depend on the CPU.
+        """
         self._state = state
         self._is_live = is_live
         is_machine = state.info.is_machine
@@ -41,16 +43,10 @@ class Rhythm:
         self._had_reason = False
         self._analyzed_until = self._checked_until = -inf
         """The time of the last reading that was analyzed, and of the last that was checked."""
-        self.changed_at = state.info.started
-        """When a change of the load or a marker was last noticed, or else the start of the run."""
-        self.load_changed_at = -inf
-        """When the load last began to change."""
-        self._compared_second = 0
-        self._markers = state.markers.revision
+        self._changed_at = changed_at
 
     def is_due(self, is_first: bool, has_reason: Callable[[], bool]) -> bool:
         """Return whether to analyze now. Until the ``is_first`` diagnosis, every reading counts."""
-        self._look_for_change()
         last_reading = self._state.activity.last_time
         if last_reading <= self._analyzed_until or is_first:
             return last_reading != self._analyzed_until  # A replay may also have gone back.
@@ -58,7 +54,7 @@ class Rhythm:
         now = max(last_reading, self._state.newest) if self._is_live else last_reading
         if now - self._analyzed_until >= self._longest_rest(now):
             return True
-        rest = _MAX_REST_PER_SECOND_UNCHANGED * max(0.0, now - self.changed_at)
+        rest = _MAX_REST_PER_SECOND_UNCHANGED * max(0.0, now - self._changed_at)
         # The cost of the rules delays only their repetition, and not the answer to a new reason.
         job = self._rules if self._had_reason else self._check
         interval = job.shortened_interval(rest, _MAX_CPU_SHARE_AFTER_CHANGE)
@@ -78,22 +74,7 @@ class Rhythm:
 
     def _longest_rest(self, now: float) -> float:
         earliest, latest = _SECONDS_TO_CONFIRM_LEAK
-        may_confirm_leak = earliest <= now - self.changed_at <= latest
+        may_confirm_leak = earliest <= now - self._changed_at <= latest
         if may_confirm_leak and is_process_short(self._state, now - earliest, now):
             return _SECONDS_BETWEEN_LOOKS_AT_LEAK
         return MAX_SECONDS_BETWEEN_ANALYSES
-
-    def _look_for_change(self) -> None:
-        state = self._state
-        if (second := int(state.newest)) == self._compared_second:
-            return
-        if second < self._compared_second:  # A replay has gone back, maybe to before the change.
-            self.changed_at, self.load_changed_at = state.info.started, -inf
-        self._compared_second = second
-        markers, self._markers = self._markers, state.markers.revision
-        if has_changed := has_load_changed(state):
-            began_at = state.newest - SECONDS_TO_NOTICE
-            if began_at > self.load_changed_at + SECONDS_TO_NOTICE:  # Else it is the same change.
-                self.load_changed_at = began_at
-        if has_changed or markers != self._markers:
-            self.changed_at = state.newest

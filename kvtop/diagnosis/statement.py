@@ -8,6 +8,7 @@ from msgspec import Struct
 
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.function_tables import CpuFunctions, WaitFunction
+from kvtop.analysis.requests.routes import Traffic
 from kvtop.diagnosis.context import Context
 from kvtop.diagnosis.messages.phrases import (
     activity,
@@ -23,10 +24,11 @@ MIN_SAMPLES_FOR_SHARE = 20
 
 
 class Tables(Struct, frozen=True):
-    """The only source of function percentages. Each table is computed when it is first needed."""
+    """The panes' tables, which findings quote. Those of functions are computed when needed."""
 
     cpu: Callable[[], CpuFunctions]
     waits: Callable[[], Sequence[WaitFunction]]
+    traffic: Traffic | None = None
 
 
 class Statement(Struct, frozen=True):

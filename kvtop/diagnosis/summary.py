@@ -62,7 +62,7 @@ def summarize_cluster(cluster: ClusterState) -> Detection | None:
         return None
     view = View.TIMELINE if cluster.load is None else View.SLOW_REQUESTS
     healthy = ClusterHealthy(
-        cluster.health, cluster.load, cluster.has_new_load, cluster.was_below_target
+        cluster.health, cluster.load, cluster.has_new_load, cluster.was_below_target, cluster.totals
     )
     return Detection(healthy, Kind.SUMMARY, view, 0.0)
 

@@ -7,17 +7,20 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from functools import cached_property
-from math import inf
+from math import inf, nextafter
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from kvtop.linux.output_files import OutputDirectory
 from kvtop.model.events import WaitSite
+from kvtop.model.profile.scope import Change, Scope, TimeRange
 from kvtop.session import debug_log
 from kvtop.session.errors import FaultError
 
 if TYPE_CHECKING:
+    from kvtop.analysis.changes import ChangeTracker
     from kvtop.analysis.function_tables import CpuFunctions, WaitFunction
+    from kvtop.analysis.requests.routes import Traffic
     from kvtop.collectors.perf.annotate.resolver import NativeLines
     from kvtop.collectors.perf.annotate.source_lines import SampleRange
     from kvtop.collectors.symbols.objects import CodeAddress
@@ -28,7 +31,6 @@ if TYPE_CHECKING:
     from kvtop.model.events.trace import TraceView
     from kvtop.model.profile.frames import Frame
     from kvtop.model.profile.listing import Listing
-    from kvtop.model.profile.scope import Scope
     from kvtop.model.state.run_state import RunState
     from kvtop.session.recorder import Recorder
     from kvtop.workload.supervisor.protocol import Fault
@@ -174,6 +176,29 @@ class Session(ABC):
         last = self.state.ring.last_time if self.ended else self._finished_at
         return self.now if last is None else last
 
+    @property
+    def latest_change(self) -> Change | None:
+        """Where the time window starts again; None if the run has been steady, or is over."""
+        return self._changes.latest()
+
+    def window(self) -> Scope:
+        """Return the time that a live view describes: the last seconds, since the last change."""
+        return Scope(self.config.window, since=self.latest_change)
+
+    @cached_property
+    def _changes(self) -> ChangeTracker:
+        # Imported late, so that a command starts sooner.
+        from kvtop.analysis.changes import ChangeTracker
+
+        return ChangeTracker(self.state)
+
+    def freeze(self, scope: Scope, until: float) -> Scope:
+        """Return a moving window as it was at a time, as a fixed range that keeps its diagnosis."""
+        start, _ = scope.span(self.state.info.started, until)
+        fixed = scope.limited_to(TimeRange(start, nextafter(max(start, until), inf)))
+        self._diagnoser.freeze(scope, fixed)
+        return fixed
+
     def diagnosis(self, scope: Scope) -> Diagnosis:
         """Return why the targets are slow.
 
@@ -197,6 +222,10 @@ class Session(ABC):
     def wait_functions(self, scope: Scope, label: str | None = None) -> tuple[WaitFunction, ...]:
         """Return where threads are blocked, the longest wait first. Findings quote these shares."""
         return self._diagnoser.wait_functions(scope, label)
+
+    def traffic(self, scope: Scope) -> Traffic | None:
+        """Return a server's measured requests. Findings quote their rates and latencies."""
+        return self._diagnoser.traffic(scope)
 
     async def final_diagnosis(self, scope: Scope) -> Diagnosis:
         """Diagnose what has been measured, however little, and wait for its source lines."""

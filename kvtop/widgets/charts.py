@@ -79,7 +79,13 @@ class ChartPane(Pane):
     @override
     def data_revision(self) -> object:
         state, viewer = self.state, self.viewer
-        return state.newest, state.markers.revision, viewer.label, viewer.scope
+        return (
+            state.newest,
+            state.served.revision,
+            state.markers.revision,
+            viewer.label,
+            viewer.scope,
+        )
 
     @override
     def update_data(self) -> None:
@@ -96,14 +102,19 @@ class ChartPane(Pane):
         return [self._value_label(track) for track in reversed(self._tracks) if track.has_values]
 
     def _value_label(self, track: Track) -> Label:
-        name = track.name
-        if not tracks.is_live(self.viewer):
-            name = f"{'max' if track.peaks else 'avg'} {name}"
-        value = track.show(tracks.shown_value(track, self.viewer))
+        name, number = self.named_value(track)
+        value = track.show(number)
         style = f"{track.style} bold"
         if track.name.endswith("/s"):
             return Label(((value, style), (f" {name}", "dim")))
         return value_label(name, value, style)
+
+    def named_value(self, track: Track) -> tuple[str, float | None]:
+        """Return what the frame calls a metric, and its value in the time window."""
+        is_peak = track.peaks and not tracks.is_live(self.viewer)
+        return f"max {track.name}" if is_peak else track.name, tracks.shown_value(
+            track, self.viewer
+        )
 
     def _time_axis(self, width: int) -> TimeSpan:
         """Return the time axis, with one column for each column of dots."""
@@ -241,6 +252,11 @@ class ThroughputChart(ChartPane):
         return [tracks.throughput(self.state, start)]
 
     @override
+    def named_value(self, track: Track) -> tuple[str, float | None]:
+        load = tracks.shown_load(self.viewer)
+        return track.name, load.rate if load else None
+
+    @override
     def tick_text(self, value: float) -> str:
         return count(value)
 
@@ -279,6 +295,13 @@ class LatencyChart(ChartPane):
     @override
     def read_tracks(self, start: float) -> list[Track]:
         return [tracks.median_latency(self.state, start), tracks.tail_latency(self.state, start)]
+
+    @override
+    def named_value(self, track: Track) -> tuple[str, float | None]:
+        load = tracks.shown_load(self.viewer)
+        if load is None:
+            return track.name, None
+        return track.name, load.p99 if track.peaks else load.p50
 
     @override
     def scale_for(self, plotted: Sequence[float]) -> Scale:

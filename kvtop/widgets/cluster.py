@@ -159,6 +159,9 @@ class ClusterPane(TargetTable):
     def __init__(self, viewer: RunViewer) -> None:
         super().__init__(viewer)
         self._health: ClusterHealth | None = None
+        self._rows: dict[str, Row] = {}
+        """Made with the data and not when drawing, so that they stand still during a pause."""
+        self._history_seconds = shown_seconds(viewer)
         self._user_moved_cursor = False
         self._pinned: str | None = None
         self._pinned_fault_was_seen = False
@@ -172,7 +175,9 @@ class ClusterPane(TargetTable):
     def update_data(self) -> None:
         self._health = assess_cluster(self.state)
         self.read_cpu_usage(self.state.cluster.nodes)
-        self.update_items(sorted(self.state.cluster.nodes))
+        self._history_seconds = shown_seconds(self.viewer)
+        self._rows = {name: self._node_row(name) for name in self.state.cluster.nodes}
+        self.update_items(sorted(self._rows))
         if not self._user_moved_cursor:
             self._release_recovered_node()
             self.select(self._pinned or self.state.cluster.leader or self.chosen)
@@ -289,18 +294,21 @@ class ClusterPane(TargetTable):
         ]
 
     def _history_title(self) -> str:
-        return f"role, last {span_text(shown_seconds(self.viewer))}"
+        return f"role, last {span_text(self._history_seconds)}"
 
     def _history_width(self) -> int:
         return max(14, self.inner_width // 5)
 
     @override
     def row(self, item: str) -> Row:
+        return self._rows[item]
+
+    def _node_row(self, item: str) -> Row:
         node = self.state.cluster.nodes[item]
         appearance = _appearance_of(node)
         color = appearance.style.split()[0]
         changes = list(self.state.cluster.role_history.get(item, ()))
-        history = partial(role_history, changes, self.state.newest, shown_seconds(self.viewer))
+        history = partial(role_history, changes, self.state.newest, self._history_seconds)
         return (
             self.usage_cells(item, color)
             | self._log_cells(node, color)

@@ -10,7 +10,7 @@ from kvtop.analysis.cluster_health import ClusterCondition, assess_cluster
 from kvtop.diagnosis.model import Diagnosis, Kind, LoadVerdict, Severity
 from kvtop.util.formatting import moment
 from kvtop.util.sanitize import safe_text
-from kvtop.widgets.time_labels import time_text
+from kvtop.widgets.time_labels import window_text
 from kvtop.widgets.toolkit.line import Span, clip, width_of
 from kvtop.widgets.toolkit.pane import Pane
 from kvtop.widgets.viewer import RunViewer
@@ -69,12 +69,12 @@ class Header(Pane, can_focus=False):
             items.append(_Item(f" only {viewer.thread_name} (esc: all) ", "brand"))
         elif viewer.label is not None:
             items.append(_Item(f" only {safe_text(viewer.label)} (esc: all) ", "brand"))
-        items.append(_Item(f"up {moment(state.newest - state.info.started)[1:]}", rank=1))
+        items.append(_Item(f"up {moment(state.newest - state.info.started)[1:]}", rank=2))
         if state.pipeline is not None:
             items.append(_Item(state.pipeline.rate_text, rank=3))
-        shown_time = time_text(state, viewer.scope)
+        shown_time = window_text(state, viewer.scope)
         if viewer.scope.range is None or viewer.paused:
-            items.append(_Item(shown_time, rank=2))
+            items.append(_Item(shown_time, "", rank=1))
         else:
             items.append(_Item(f" {shown_time} (esc: now) ", "brand"))
         return items

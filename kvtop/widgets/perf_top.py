@@ -108,6 +108,8 @@ class PerfTopPane(LiveTable[TopRow]):
         self.mode = Mode.FUNCTIONS
         self._user_chose_mode = False
         self._mode_chosen_for: object = None
+        self._label: str | None = None
+        """The target whose samples the functions are of; None for all."""
         self._samples = 0
         self._unnamed_share = 0.0
         self._unobserved_note = ""
@@ -121,7 +123,15 @@ class PerfTopPane(LiveTable[TopRow]):
     def data_revision(self) -> object:
         state, viewer = self.state, self._viewer
         data = state.sample_revision, int(state.newest)
-        return data, viewer.scope, viewer.label, self.mode, state.sources.revision
+        self._label = viewer.label or self._accused_node()
+        return data, viewer.scope, self._label, self.mode, state.sources.revision
+
+    def _accused_node(self) -> str | None:
+        """Return the node that the headline quotes a share of, so that the rows have that share."""
+        scope = self._viewer.scope
+        findings = self._viewer.session.diagnosis(scope).findings
+        nodes = (finding.node for finding in findings if finding.node)
+        return next(nodes, None) if scope.tids is None and self.mode is Mode.FUNCTIONS else None
 
     @override
     def update_data(self) -> None:
@@ -159,7 +169,7 @@ class PerfTopPane(LiveTable[TopRow]):
         self.mode = Mode.WAITS if waits_there and mostly_waits else Mode.FUNCTIONS
 
     def _function_rows(self) -> list[TopRow]:
-        table = self._viewer.session.cpu_functions(self._viewer.scope, self._viewer.label)
+        table = self._viewer.session.cpu_functions(self._viewer.scope, self._label)
         self._samples = table.profile.total
         self._unnamed_share = table.profile.runtime.unnamed_share
         # A runtime's sampler may run too rarely to show a trend.
@@ -195,6 +205,13 @@ class PerfTopPane(LiveTable[TopRow]):
         self.redraw()
 
     # The frame
+
+    @override
+    def title_label(self) -> Label:
+        title = super().title_label()
+        if self._label is None:
+            return title
+        return title._replace(spans=(*title.spans, (f" {safe_text(self._label)}", "accent bold")))
 
     @override
     def status_labels(self) -> Sequence[Label]:
@@ -329,7 +346,7 @@ class PerfTopPane(LiveTable[TopRow]):
         if self._trend_buckets is None:
             viewer = self._viewer
             raw = self.mode is Mode.SYMBOLS
-            self._trend_buckets = self._trends.buckets(viewer.scope, viewer.label, raw)
+            self._trend_buckets = self._trends.buckets(viewer.scope, self._label, raw)
         counts = [
             None if bucket is None else bucket.get(frame, 0) for bucket in self._trend_buckets
         ]

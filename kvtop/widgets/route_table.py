@@ -11,7 +11,7 @@ from textual.strip import Strip
 from typing_extensions import override
 
 from kvtop.analysis.app_frames import AppFunction
-from kvtop.analysis.requests.routes import Route, measure_traffic
+from kvtop.analysis.requests.routes import Route
 from kvtop.analysis.requests.table import RouteTable
 from kvtop.model.events import PORT_PREFIX, REQUEST_TRACER, UNIX_SOCKET
 from kvtop.report.tables.route_table import (
@@ -25,7 +25,6 @@ from kvtop.report.tables.route_table import (
 from kvtop.report.tables.routes import RouteRow, errors_text, route_row
 from kvtop.util.formatting import duration_text, rounded_number
 from kvtop.util.sanitize import safe_text
-from kvtop.widgets import tracks
 from kvtop.widgets.requests import function_finder
 from kvtop.widgets.time_labels import time_text
 from kvtop.widgets.toolkit.border import Label, text_label, value_label
@@ -111,7 +110,7 @@ class RouteTablePane(LiveTable[_Line]):
         self.update_items(lines)
 
     def _find_route(self) -> Route | None:
-        traffic = measure_traffic(self.state, *tracks.shown_time(self._viewer))
+        traffic = self._viewer.session.traffic(self._viewer.scope)
         return None if traffic is None else traffic.route(self.route)
 
     @override

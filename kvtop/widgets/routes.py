@@ -19,7 +19,6 @@ from kvtop.analysis.requests.routes import (
     QUEUES,
     WAITING,
     Traffic,
-    measure_traffic,
     part_of_route,
 )
 from kvtop.model.events import REQUEST_TRACER
@@ -27,7 +26,6 @@ from kvtop.report.tables.route_table import PART_MARK
 from kvtop.report.tables.routes import RouteRow, errors_text, method_text, shares_text, traffic_rows
 from kvtop.util.formatting import MISSING, duration_text, rounded_number
 from kvtop.util.sanitize import safe_text
-from kvtop.widgets import tracks
 from kvtop.widgets.toolkit.border import Label, key_label, text_label
 from kvtop.widgets.toolkit.glyphs import stacked_bar
 from kvtop.widgets.toolkit.line import Span, fit, width_of
@@ -89,19 +87,11 @@ class RoutesPane(LiveTable[RouteRow]):
 
     @override
     def data_revision(self) -> object:
-        state, viewer = self.state, self._viewer
-        revisions = state.served.revision, state.requests.revision
-        return revisions, self._is_outdated, viewer.scope, viewer.label
-
-    @property
-    def _is_outdated(self) -> bool:
-        """Whether the time window has moved past the last measurement."""
-        served = self.state.served.items
-        return not served or served[-1].time < tracks.shown_time(self._viewer)[0]
+        self._traffic = self._viewer.session.traffic(self._viewer.scope)
+        return self._traffic, self._viewer.label
 
     @override
     def update_data(self) -> None:
-        self._traffic = measure_traffic(self.state, *tracks.shown_time(self._viewer))
         rows = [] if self._traffic is None else traffic_rows(self._traffic)
         self._highest_p99 = max((row.p99 or 0.0 for row in rows), default=0.0)
         self._name_width = max([self._name_width, *(width_of(safe_text(row.name)) for row in rows)])

@@ -29,8 +29,6 @@ from kvtop.widgets.toolkit.plot import trend
 from kvtop.widgets.toolkit.table import Cell, ColumnLayout, LiveTable, Row, widened
 from kvtop.widgets.viewer import RunViewer
 
-_SECONDS_OF_MEANS = 3.0
-"""Values of single seconds would make the rows trade places all the time."""
 _MIN_SHOWN_CORES = 0.005
 _MIN_SHOWN_RATE = 1e3
 _MIN_TREND_TOP_CORES = 1.0
@@ -126,9 +124,6 @@ class ServicesPane(LiveTable[ServiceActivity]):
                 if activity.cpu_cores:
                     points = self._cpu_points.setdefault(activity.service.pid, {})
                     points[interval.time] = activity.cpu_cores
-        if intervals and tracks.is_live(self._viewer):
-            since = intervals[-1].time - _SECONDS_OF_MEANS
-            intervals = [each for each in intervals if each.time - each.interval / 2 > since]
         if not intervals:
             return []
         self.machine = services.mean_activity(self.state, intervals)

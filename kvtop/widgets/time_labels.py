@@ -22,5 +22,13 @@ def time_text(state: RunState, scope: Scope) -> str:
     """Return "last 30 s" for a live window, or the start and end of a fixed one."""
     if scope.range is not None:
         return range_text(scope.range, state.info.wall_offset)
-    age = max(1, round(state.newest - state.info.started))
-    return f"last {span_text(min(scope.window, age))}"
+    start, end = scope.span(state.info.started, state.newest)
+    return f"last {span_text(max(1, round(end - start)))}"
+
+
+def window_text(state: RunState, scope: Scope) -> str:
+    """Return the `time_text`, with the change at which it starts: "last 6 s, since the kill"."""
+    text, since = time_text(state, scope), scope.since
+    start, _ = scope.span(state.info.started, state.newest)
+    is_cut_short = scope.range is None and since is not None and since.time == start
+    return f"{text}, since {since.cause}" if is_cut_short and since and since.cause else text

@@ -2,9 +2,20 @@
 
 from __future__ import annotations
 
+from math import inf, nextafter
+
 from kvtop.analysis import time_series
+from kvtop.analysis.requests.routes import Route
+from kvtop.analysis.run_metrics import ClientLoad, client_totals
 from kvtop.model.state.run_state import RunState
-from kvtop.util.formatting import duration_text, integer_text, percent_text, size_text
+from kvtop.util.formatting import (
+    MISSING,
+    duration_text,
+    integer_text,
+    percent_text,
+    rounded_number,
+    size_text,
+)
 from kvtop.widgets.toolkit.plot import Track
 from kvtop.widgets.viewer import RunViewer
 
@@ -14,12 +25,16 @@ def cpu_text(cores: float | None) -> str:
     return percent_text(cores, 0)
 
 
+def _rate_text(rate: float | None) -> str:
+    return MISSING if rate is None else rounded_number(rate)
+
+
 def throughput(state: RunState, start: float) -> Track:
     """Return the operations per second of a cluster, or the responses per second of a server."""
     name = "ops/s" if state.throughput.has_latencies else "commits/s"
     if state.serves_requests:
         name = "req/s"
-    return Track(name, integer_text, state.throughput.rate.since(start), "first")
+    return Track(name, _rate_text, state.throughput.rate.since(start), "first")
 
 
 def median_latency(state: RunState, start: float) -> Track:
@@ -75,13 +90,21 @@ def is_live(viewer: RunViewer) -> bool:
 
 def shown_time(viewer: RunViewer) -> tuple[float, float]:
     """Return the start and end of the time window, without the part before the run began."""
-    start, end = viewer.scope.bounds(viewer.state.newest)
-    assert start is not None and end is not None
-    return max(start, viewer.state.info.started), end
+    return viewer.scope.span(viewer.state.info.started, viewer.state.newest)
 
 
 def shown_value(track: Track, viewer: RunViewer) -> float | None:
-    """Return the current value of a metric, or its mean or peak if a past time is shown."""
-    if is_live(viewer):
+    """Return the mean of a rate in the time window. A level has its current value, or its peak."""
+    if track.peaks and is_live(viewer):
         return time_series.latest(track.points, viewer.state.newest)
-    return track.value_between(*shown_time(viewer))
+    start, end = shown_time(viewer)
+    # A reading that ends where the window starts is of the time before it.
+    return track.value_between(nextafter(start, inf), end)
+
+
+def shown_load(viewer: RunViewer) -> Route | ClientLoad | None:
+    """Return the rate and the latencies in the time window, as the diagnosis quotes them."""
+    if not viewer.state.serves_requests:
+        return client_totals(viewer.state, *shown_time(viewer))
+    traffic = viewer.session.traffic(viewer.scope)
+    return None if traffic is None else traffic.total

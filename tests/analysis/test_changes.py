@@ -1,39 +1,238 @@
-"""What counts as a change of a metric."""
+"""Where the time window starts again, and where it does not."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
+from itertools import groupby
+
 import pytest
 
-from kvtop.analysis.changes import has_left_range
+from kvtop.analysis.changes import CPU_CORES, ChangeTracker, direction_of_change
+from kvtop.model.events import (
+    MarkerKind,
+    ProcessUsage,
+    RouteStats,
+    SampleBatch,
+    ServedRequests,
+    StackSample,
+    TargetsChanged,
+)
+from kvtop.model.profile.scope import Change
+from kvtop.util.histogram import Histogram
+from tests.diagnosis.scenario import PID, RUNNING, Scenario
+from tests.diagnosis.stacks import app
+from tests.factories.cluster import FakeCluster
+from tests.factories.run import START
+
+SAMPLES_PER_SECOND = 30
+
+
+class Program:
+    """Runs second by second, and keeps the start of the window after each."""
+
+    def __init__(self) -> None:
+        self.scenario = Scenario(0)
+        self.tracker = ChangeTracker(self.scenario.state)
+        self.starts: list[Change | None] = []
+
+    def run(
+        self,
+        seconds: int,
+        function: str = "parse",
+        cores: float = 1.0,
+        requests: int | None = None,
+        samples: int = SAMPLES_PER_SECOND,
+    ) -> None:
+        for _ in range(seconds):
+            self.add_second(function, cores, requests, samples)
+            self.starts.append(self.tracker.latest())
+
+    def add_second(self, function: str, cores: float, requests: int | None, count: int) -> None:
+        scenario = self.scenario.extend(1, RUNNING, cpu=cores)
+        now, table = float(scenario.seconds), scenario.state.table
+        scenario.event(ProcessUsage(now, "shop", PID, 100 * cores, 1, 1, "running"))
+        stack = table.stack_id([table.intern(app(function))])
+        times = (now - index / (count + 1) for index in range(count, 0, -1))
+        samples = (StackSample(time, PID, PID, "shop", "cpu-clock", 1, stack) for time in times)
+        scenario.event(SampleBatch(tuple(samples)))
+        if requests is not None:
+            scenario.event(ServedRequests(now, 1.0, 1.0, _routes(requests)))
+
+    @property
+    def history(self) -> list[Change | None]:
+        """Each start of the window, once."""
+        return [start for start, _ in groupby(self.starts)]
+
+
+def _routes(requests: int) -> tuple[RouteStats, ...]:
+    histogram = Histogram()
+    for _ in range(requests):
+        histogram.add(0.001)
+    return (RouteStats("GET /", tuple(histogram.buckets.items()), 0.001),) if requests else ()
+
+
+def serving(rates: Iterable[int]) -> Program:
+    program = Program()
+    for rate in rates:
+        program.run(1, requests=rate)
+    return program
 
 
 @pytest.mark.parametrize(
-    ("values", "expected"),
+    ("earlier", "new", "expected"),
     [
-        pytest.param([0, 0, 0, 0.4, 1, 1], True, id="a rise"),
-        pytest.param([1, 1, 1, 0.6, 0, 0], True, id="a fall"),
-        pytest.param([0, 0, 0, 0, 1, 0], False, id="an outlier"),
-        pytest.param([1, 1.2, 0.9, 1, 1.3, 1.3], False, id="noise"),
-        pytest.param([0, 1, 1, 0, 0, 1, 1], False, id="regular bursts"),
-        pytest.param([0.01, 0.01, 0.01, 0.05, 0.05], False, id="too small to matter"),
-        pytest.param([0, 1, 1], False, id="too few readings"),
+        pytest.param([0, 0, 0], [1, 1], "rose", id="a rise"),
+        pytest.param([1, 1, 1], [0, 0], "fell", id="a fall"),
+        pytest.param([0, 0, 0], [1, 0], "", id="an outlier"),
+        pytest.param([1, 1.2, 0.9], [1.3, 1.3], "", id="noise"),
+        pytest.param([0, 1, 1, 0], [1, 1], "", id="regular bursts"),
+        pytest.param([0, 1, 0, 0], [1, 1, 1, 1], "rose", id="longer than the bursts"),
+        pytest.param([0.01, 0.01, 0.01], [0.05, 0.05], "", id="too small to matter"),
+        pytest.param([], [1, 1], "", id="nothing to compare with"),
     ],
 )
 def test_a_change_leaves_the_range_of_the_earlier_readings(
-    values: list[float], expected: bool
+    earlier: Sequence[float], new: Sequence[float], expected: str
 ) -> None:
-    assert has_left_range(list(enumerate(values)), min_difference=0.1) is expected
+    assert direction_of_change(CPU_CORES, earlier, new) == expected
 
 
+def test_the_window_starts_after_the_second_in_which_a_load_began() -> None:
+    assert serving([0] * 10 + [30, 100]).starts[-1] == Change(11.0, "the load rose")
+
+
+def test_a_load_that_begins_right_after_the_start_is_a_change() -> None:
+    assert serving([0, 0, 100, 100]).starts[-1] == Change(3.0, "the load rose")
+
+
+def test_every_start_and_stop_of_a_load_is_a_change() -> None:
+    program = serving(([0] * 6 + [100] * 6) * 3)
+
+    assert [start.time for start in program.history if start] == [7, 13, 19, 25, 31]
+
+
+def test_a_stall_stays_in_the_window() -> None:
+    program = serving(([100] * 7 + [0] * 3) * 5)
+
+    assert program.history == [None, Change(8.0, "the load fell"), None]
+
+
+def test_a_lasting_load_is_a_change_after_a_burst_of_the_same_size() -> None:
+    program = serving([0] * 10 + [100] * 2 + [0] * 8 + [100] * 8)
+
+    assert program.starts[-1] == Change(21.0, "the load rose")
+
+
+def test_another_hot_function_at_the_same_load_is_a_change() -> None:
+    program = Program()
+    program.run(10)
+    program.run(3, "render")
+
+    assert program.starts[-1] == Change(11.0, "the profile changed")
+
+
+def test_a_few_samples_change_no_profile() -> None:
+    program = Program()
+    program.run(10, samples=3)
+    program.run(10, "render", samples=3)
+
+    assert program.history == [None]
+
+
+def test_the_end_of_a_hot_function_is_a_change_too() -> None:
+    program = Program()
+    for function in ("parse", "render", "parse"):
+        program.run(10, function)
+
+    assert program.starts[-1] == Change(21.0, "the profile changed")
+
+
+@pytest.mark.parametrize("seconds", [1, 2, 3, 4, 5, 7, 10, 14])
 @pytest.mark.parametrize(
-    ("values", "settled_at", "expected"),
+    "phases",
     [
-        pytest.param([1, 1, 1, 0.6, 0, 0], 2.5, False, id="a fall from the start"),
-        pytest.param([1, 1, 1, 0.6, 0, 0], 1.5, True, id="a later fall"),
-        pytest.param([0, 0, 0, 0.4, 1, 1], 2.5, True, id="a rise from the start"),
+        pytest.param([("parse", 1.0), ("render", 1.0)], id="two functions"),
+        pytest.param([("parse", 1.0), ("parse", 0.0)], id="work and rest"),
     ],
 )
-def test_the_end_of_our_own_start_is_no_change(
-    values: list[float], settled_at: float, expected: bool
+def test_phases_restart_nothing_once_they_have_repeated(
+    phases: Sequence[tuple[str, float]], seconds: int
 ) -> None:
-    assert has_left_range(list(enumerate(values)), 0.1, settled_at) is expected
+    program = Program()
+    for function, cores in phases * 8:
+        program.run(seconds, function, cores)
+
+    assert len(set(program.starts[4 * seconds :])) == 1
+
+
+def test_three_phases_restart_nothing_once_they_have_repeated() -> None:
+    program = Program()
+    for function in ("read", "parse", "render") * 6:
+        program.run(7, function)
+
+    assert len(set(program.starts[5 * 7 :])) == 1
+
+
+def test_a_replay_that_skips_finds_the_same_change() -> None:
+    program = Program()
+    for cores in [0.2] * 20 + [1.0] * 15:
+        program.add_second("parse", cores, None, 0)
+
+    assert program.tracker.latest() == Change(21.0, "CPU use rose")
+
+
+def test_a_replay_that_goes_back_forgets_a_later_change() -> None:
+    program, earlier = serving([0] * 10 + [100] * 3), serving([0] * 8)
+
+    vars(program.scenario.state).update(vars(earlier.scenario.state))  # As the player does.
+
+    assert program.tracker.latest() is None
+
+
+def test_a_program_that_has_ended_is_shown_with_its_earlier_phases() -> None:
+    program = serving([0] * 10 + [100] * 3)
+
+    program.scenario.event(TargetsChanged(13.0, ()))
+
+    assert program.tracker.latest() is None
+
+
+@pytest.mark.parametrize(("times", "start"), [([10.0], 9.0), ([10.0, 20.0], 9.0)])
+def test_the_first_worker_that_blocks_among_many_is_a_change(
+    times: Sequence[float], start: float
+) -> None:
+    program = Program()
+    for time in times:
+        program.run(10)
+        program.scenario.state.threads.quiet_thread_blocked_at = time
+    program.run(1)
+
+    assert program.starts[-1] == Change(start, "a worker blocked")
+
+
+def test_the_window_of_a_cluster_starts_with_its_load() -> None:
+    assert ChangeTracker(FakeCluster().state).latest() == Change(START)
+
+
+@pytest.mark.parametrize(("seconds", "cause"), [(0.5, ""), (1.0, "the hotspot")])
+def test_a_fault_starts_the_window_once_there_is_a_second_to_show(
+    seconds: float, cause: str
+) -> None:
+    cluster = FakeCluster()
+    cluster.mark(MarkerKind.HOTSPOT, "node0", "hotspot planted")
+    cluster.run(seconds)
+
+    change = ChangeTracker(cluster.state).latest()
+
+    assert change is not None and change.cause == cause
+
+
+def test_what_a_fault_causes_is_no_further_change() -> None:
+    cluster = FakeCluster()
+    planted_at, tracker = cluster.now, ChangeTracker(cluster.state)
+    cluster.mark(MarkerKind.HOTSPOT, "node0", "hotspot planted")
+    cluster.run(2)
+    cluster.rate = 200
+    cluster.run(10)
+
+    assert tracker.latest() == Change(planted_at, "the hotspot")

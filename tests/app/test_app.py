@@ -37,6 +37,8 @@ from kvtop.model.events import (
     Health,
     KernelState,
     MachineActivity,
+    Marker,
+    MarkerKind,
     PipelineStats,
     Precision,
     ProcessActivity,
@@ -377,6 +379,28 @@ async def test_screens_ignore_new_data_while_paused(run: Run) -> None:
         assert sum(graph.counts().values()) == weight
         await run.press("space")
         assert run.app.shown.scope.range is None and "PAUSED" not in await run.text()
+
+
+async def test_pausing_changes_nothing_but_the_footer(run: Run) -> None:
+    async with run.app.run_test(size=SIZE) as run.pilot:
+        *before, _ = (await run.text()).splitlines()
+        run.advance()
+
+        await run.press("space", "4")
+        *after, _ = (await run.press("4", "1", "1")).splitlines()
+
+    assert after == before
+
+
+async def test_a_longer_window_reaches_across_the_last_change(run: Run) -> None:
+    state = run.session.state
+    state.apply(Marker(state.newest - 5, MarkerKind.HOTSPOT, "node0 hotspot planted", "node0"))
+    async with run.app.run_test(size=SIZE) as run.pilot:
+        assert "last 5 s, since the hotspot" in await run.text()
+
+        await run.app.run_action("window(1)")
+
+        assert "since the hotspot" not in await run.text()
 
 
 async def test_a_narrow_footer_says_how_to_quit_while_recording(run: Run) -> None:

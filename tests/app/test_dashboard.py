@@ -154,12 +154,17 @@ async def test_a_fault_is_marked_on_the_time_axis(cluster: Run) -> None:
     assert re.search(r"-60 s .*node0 paused ▲.* now", axis)
 
 
-async def test_the_throughput_is_the_current_one_and_not_a_mean(cluster: Run) -> None:
+async def test_the_throughput_is_that_since_the_last_fault(cluster: Run) -> None:
     state = cluster.session.state
-    assert state.throughput.last is not None
-    state.apply(replace(state.throughput.last, time=state.newest + 0.5, operations=0))
+    last, now = state.throughput.last, state.newest
+    assert last is not None
+    state.apply(Marker(now, MarkerKind.PAUSE, "node0 paused", "node0"))
+    state.apply(replace(last, time=now + 1, interval=1, operations=0))
     async with cluster.app.run_test(size=SIZE) as cluster.pilot:
-        assert " 0 ops/s" in await cluster.text()
+        text = await cluster.text()
+
+    assert " 0 ops/s" in text
+    assert "last 1 s, since the pause" in text
 
 
 # perf top

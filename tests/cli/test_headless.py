@@ -33,6 +33,7 @@ from kvtop.model.events import (
     Target,
     TargetsChanged,
 )
+from kvtop.model.profile.scope import Scope
 from kvtop.model.state.run_state import RunState
 from kvtop.report.once.data import make_report, run_outcome
 from kvtop.report.once.json_output import format_json
@@ -72,11 +73,11 @@ def hostile_state() -> RunState:
 
 
 def report_text(fake: FakeSession) -> str:
-    return format_report(make_report(fake, fake.config.window))
+    return format_report(make_report(fake, fake.window()))
 
 
 def report_json(fake: FakeSession) -> Any:
-    return json.loads(format_json(make_report(fake, fake.config.window), is_full=True))
+    return json.loads(format_json(make_report(fake, fake.window()), is_full=True))
 
 
 async def test_json_lines_are_one_object_each(capsys: pytest.CaptureFixture[str]) -> None:
@@ -118,7 +119,7 @@ def test_tables_fit_the_terminal(width: int) -> None:
     )  # fmt: skip
     long = CollectorStatus(1061.0, "perf_stat", Health.DEGRADED, "word " * 60)
     state.apply(long)
-    text = format_report(make_report(session(state=state), 30.0), width)
+    text = format_report(make_report(session(state=state), Scope(30.0)), width)
     assert max(map(len, text.splitlines())) <= width
     assert "candidate" in text and "node1" in text and "SkipList._find" in text
 
@@ -187,7 +188,7 @@ def test_the_time_in_which_perf_waits_for_a_command_does_not_count_as_sampled() 
 def test_a_busy_command_that_perf_could_not_follow_is_not_called_idle() -> None:
     state = unsampled_command(seconds=2.0, cpu_seconds=2.0)
 
-    assert "idle" not in make_report(session(state=state), 10).profile.no_samples
+    assert "idle" not in make_report(session(state=state), Scope(10)).profile.no_samples
 
 
 def test_common_stack_issues_are_explained() -> None:
@@ -209,7 +210,7 @@ def test_an_interpreters_missing_symbols_matter_only_without_its_functions(
     state = make_state()
     issue = StackIssue(StackIssueKind.UNSYMBOLIZED_LEAF, "php8.2", 60, "php is stripped", "fix it")
     state.apply(PipelineStats(state.info.started, 100, 0, 0, 60, 0.0, "cycles", 99, "fp", (issue,)))
-    report = make_report(session(state=state), 10)
+    report = make_report(session(state=state), Scope(10))
     report = replace(report, profile=replace(report.profile, runtime_sampled_percent=named_percent))
     assert ("php is stripped" in format_report(report, 100)) is is_shown
 
@@ -223,7 +224,7 @@ def test_truncated_stacks_do_not_matter_in_an_interpreter_whose_functions_are_na
     issue = StackIssue(StackIssueKind.TRUNCATED, "php8.2", 60, "no frame pointers", "fix it")
     state.apply(PipelineStats(now, 100, 0, 60, 0, 0.0, "cycles", 99, "fp", (issue,)))
     state.apply(CollectorStatus(now, "perf_record", Health.DEGRADED, "Cut.", truncated_in=culprit))
-    report = make_report(session(state=state), 10)
+    report = make_report(session(state=state), Scope(10))
     report = replace(report, profile=replace(report.profile, runtime_sampled_percent=100))
     assert ("perf_record: Cut." in format_report(report, 100)) is is_shown
 
@@ -338,7 +339,7 @@ def test_json_calls_waiting_for_a_cpu_queued() -> None:
 
 
 def test_short_json_has_the_table_of_the_main_route() -> None:
-    report = make_report(session("--attach", "1", state=Shop().state()), 30.0)
+    report = make_report(session("--attach", "1", state=Shop().state()), Scope(30.0))
 
     (table,) = parse_valid(REPORT, format_json(report, is_full=False))["requests"]["tables"]
 
@@ -388,7 +389,7 @@ def test_a_server_has_no_stress_clients() -> None:
 
 
 def test_a_cluster_has_no_requests_object() -> None:
-    assert make_report(session(), 30.0).requests is None
+    assert make_report(session(), Scope(30.0)).requests is None
 
 
 def test_a_multiplexed_port_has_no_rate() -> None:

@@ -19,6 +19,7 @@ from kvtop.diagnosis.model import Diagnosis
 from kvtop.diagnosis.render import render
 from kvtop.formats.recording.reader import Recording
 from kvtop.model.events import REQUEST_TRACER, CollectorStatus, CommandExit, Health
+from kvtop.model.profile.scope import WHOLE_RUN
 from kvtop.model.state.run_state import RunState
 from kvtop.report.once.data import make_report
 from kvtop.report.once.json_output import format_json
@@ -71,14 +72,14 @@ def test_the_schema_command_prints_a_valid_schema(schema: Schema, capsys: Captur
 
 @pytest.fixture(scope="module")
 def empty_report() -> RunReport:
-    return make_report(FakeSession(config(), make_state()), inf)
+    return make_report(FakeSession(config(), make_state()), WHOLE_RUN)
 
 
 @for_each_run
 async def test_a_real_run_gives_a_valid_report_with_a_short_form(path: Path) -> None:
     session = ReplaySession(config(), Recording.open(path), inf)
     await session.start()
-    report = make_report(session, inf)
+    report = make_report(session, WHOLE_RUN)
 
     short, full = format_json(report, is_full=False), format_json(report, is_full=True)
 

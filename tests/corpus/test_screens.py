@@ -27,7 +27,7 @@ from tests.widgets.render import screen_text
 async def once(case: str) -> str:
     session = ReplaySession(Config(), Recording.open(RECORDINGS / f"{case}.kvtop"), start=inf)
     await session.start()
-    report = make_report(session, WHOLE_RUN.window, await session.final_diagnosis(WHOLE_RUN))
+    report = make_report(session, WHOLE_RUN, await session.final_diagnosis(WHOLE_RUN))
     return " ".join(format_report(report, 200).split())
 
 

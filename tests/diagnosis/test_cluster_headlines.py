@@ -7,7 +7,8 @@ from collections.abc import Callable
 
 import pytest
 
-from kvtop.analysis.client_load import MIN_STALL_SECONDS, SPIKE_SECONDS
+from kvtop.analysis.changes import ChangeTracker
+from kvtop.analysis.client_load import MIN_SLOW_SECONDS, MIN_STALL_SECONDS, SPIKE_SECONDS
 from kvtop.diagnosis.cluster_state import ClientImpact, ClusterMonitor
 from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.diagnosis.messages.base import MAX_HEADLINE_LENGTH
@@ -21,7 +22,7 @@ from tests.factories.cluster import POLL_SECONDS, RATE, FakeCluster
 from tests.factories.run import START
 
 WINDOW = Scope(30)
-HEALTHY = "Healthy: keeping up with 1,000 ops/s, p99 typically under 10 ms"
+HEALTHY = "Healthy: 1,000 ops/s, p50 1 ms, p99 4 ms"
 ELECTED = "node2 elected (term 2) after 480 ms"
 Inject = Callable[[FakeCluster, str], None]
 OUTAGES = [
@@ -152,7 +153,7 @@ def test_an_outage_is_forgotten_while_it_is_still_in_the_time_window() -> None:
 
     cluster.run(NewLeader.MAX_AGE.limit + 1)
 
-    assert headline(cluster) == HEALTHY
+    assert headline(cluster).startswith("Healthy")
 
 
 @pytest.mark.parametrize("lost", [1, 3])
@@ -167,19 +168,20 @@ def test_headlines_fit_with_long_endpoint_names(lost: int) -> None:
     assert len(headline(cluster)) <= MAX_HEADLINE_LENGTH
 
 
-def test_the_summary_stays_the_same_while_latency_and_rate_are_noisy() -> None:
+def test_the_verdict_stays_the_same_while_latency_and_rate_are_noisy() -> None:
     cluster, noise = FakeCluster(), random.Random(1)
     diagnoser = Diagnoser(cluster.state)
-    lines = set()
+    cluster.p99 = 2 * MIN_SLOW_SECONDS
+    cluster.run(30)
+    verdicts = {first_line(diagnoser).partition(":")[0]}
 
     for _ in range(600):
-        # The median is on a step of the ladder of bounds.
-        cluster.p99 = 0.005 * noise.lognormvariate(0, 0.5)
+        cluster.p99 = MIN_SLOW_SECONDS * noise.lognormvariate(0, 0.5)
         cluster.rate = round(RATE * noise.uniform(0.9, 1.1))
         cluster.run(POLL_SECONDS)
-        lines.add(first_line(diagnoser))
+        verdicts.add(first_line(diagnoser).partition(":")[0])
 
-    assert lines == {HEALTHY}
+    assert verdicts == {"Slow"}
 
 
 def test_the_summary_follows_a_lasting_change_in_latency() -> None:
@@ -190,17 +192,17 @@ def test_the_summary_follows_a_lasting_change_in_latency() -> None:
     cluster.p99 = 0.02
     cluster.run(30)
 
-    assert first_line(diagnoser).endswith("under 50 ms")
+    assert first_line(diagnoser).endswith("p99 20 ms")
 
 
-def test_a_slow_cluster_states_what_its_latency_exceeds() -> None:
+def test_a_slow_cluster_states_its_latency() -> None:
     cluster = FakeCluster()
     cluster.p99 = 0.08
     cluster.run(30)
 
     summary = Diagnoser(cluster.state).diagnosis(WINDOW).summary
 
-    assert summary is not None and summary.headline.endswith("but p99 is typically over 25 ms")
+    assert summary is not None and summary.headline == "Slow: 1,000 ops/s, p50 20 ms, p99 80 ms"
 
 
 def test_a_cluster_that_misses_its_target_rate_is_overloaded() -> None:
@@ -333,8 +335,9 @@ def test_a_live_diagnosis_follows_a_hot_function_within_seconds(
 
     cluster.run(4)
     sample_nodes(scenario, cluster, after, since=cluster.now - 4)
+    window = Scope(since=ChangeTracker(scenario.state).latest())
 
-    assert bool(diagnoser.diagnosis(WINDOW).findings) is is_named
+    assert bool(diagnoser.diagnosis(window).findings) is is_named
 
 
 def test_an_overloaded_cluster_names_its_hottest_function() -> None:

@@ -24,6 +24,8 @@ from kvtop.model.events import (
     FunctionSource,
     Health,
     KernelState,
+    Marker,
+    MarkerKind,
     ProcessUsage,
     Role,
     Target,
@@ -31,7 +33,7 @@ from kvtop.model.events import (
     ThreadState,
 )
 from kvtop.model.profile.frames import Frame
-from kvtop.model.profile.scope import Scope, TimeRange
+from kvtop.model.profile.scope import Change, Scope, TimeRange
 from tests.diagnosis.scenario import (
     PID,
     READING,
@@ -80,11 +82,11 @@ def test_after_four_seconds_problems_are_reported() -> None:
     assert young(4).rule_ids == [CpuHotspot.id]
 
 
-def test_a_cluster_has_a_summary_after_five_seconds() -> None:
-    assert young(5, has_cluster=True).diagnose().summary is not None
+def test_a_cluster_has_a_summary_after_three_seconds() -> None:
+    assert young(3, has_cluster=True).diagnose().summary is not None
 
 
-@pytest.mark.parametrize(("seconds", "expected"), [(14, True), (13, False)])
+@pytest.mark.parametrize(("seconds", "expected"), [(10, True), (9, False)])
 def test_a_clusters_problems_are_reported_once_it_has_settled(seconds: int, expected: bool) -> None:
     assert bool(young(seconds, has_cluster=True).rule_ids) is expected
 
@@ -209,19 +211,6 @@ def use_cpu(scenario: Scenario, seconds: int, cpu: float, **fields: Any) -> None
         scenario.event(ProcessUsage(scenario.seconds, "shop", PID, 100 * cpu, 1, 1, "running"))
 
 
-@pytest.mark.parametrize("is_live", [False, True])
-@pytest.mark.parametrize(("cpu", "expected"), [(1.0, True), (0.11, False)])
-def test_the_rules_run_again_at_once_when_the_load_changes(
-    is_live: bool, cpu: float, expected: bool
-) -> None:
-    scenario = Scenario(0)
-    use_cpu(scenario, SECONDS, cpu=0.1)
-    diagnoser = Diagnoser(scenario.state, is_live=is_live)
-    before = diagnoser.diagnosis(SCOPE).breakdown
-    use_cpu(scenario, 2, cpu)
-    assert (diagnoser.diagnosis(SCOPE).breakdown is not before) is expected
-
-
 def test_rare_readings_do_not_double_the_time_between_two_runs_of_the_rules() -> None:
     scenario = Scenario(0)
     use_cpu(scenario, SECONDS, cpu=0.1)
@@ -235,33 +224,37 @@ def test_rare_readings_do_not_double_the_time_between_two_runs_of_the_rules() ->
     assert diagnoser.diagnosis(SCOPE).breakdown is not before
 
 
-def test_a_new_problem_is_shown_before_it_dominates_the_window() -> None:
+@pytest.mark.parametrize(("seconds", "kinds"), [(1, []), (2, [Kind.CPU_WAIT])])
+def test_a_new_problem_is_reported_two_seconds_after_a_change(
+    seconds: int, kinds: list[Kind]
+) -> None:
     scenario = Scenario(0, busy_cores=2.0)
     use_cpu(scenario, 30, cpu=1.0)
-    diagnoser = Diagnoser(scenario.state)
-    for _ in range(3):
-        diagnoser.diagnosis(SCOPE)
-        use_cpu(scenario, 1, cpu=0.3, runnable=0.7)
+    use_cpu(scenario, seconds, cpu=0.3, runnable=0.7)
 
-    first = diagnoser.diagnosis(SCOPE).findings[0]
+    diagnosis = scenario.diagnose(Scope(since=Change(30.0, "CPU use fell")))
 
-    assert first.kind is Kind.CPU_WAIT
-    assert first.detail.startswith("New: measured over 4 s since the load changed.")
-    assert not any(each.kind is Kind.CPU_WAIT for each in scenario.diagnose().findings)
+    assert diagnosis.summary is not None
+    assert [finding.kind for finding in diagnosis.findings] == kinds
 
 
-def test_a_problem_that_has_ended_is_marked_while_the_window_still_has_it() -> None:
+def test_a_problem_from_before_a_change_is_gone() -> None:
     scenario = Scenario(0, busy_cores=2.0)
     use_cpu(scenario, 30, cpu=0.3, runnable=0.7)
-    diagnoser = Diagnoser(scenario.state)
-    for _ in range(3):
-        assert "Not seen" not in diagnoser.diagnosis(SCOPE).findings[0].detail
-        use_cpu(scenario, 1, cpu=1.0)
+    use_cpu(scenario, 2, cpu=1.0)
 
-    first = diagnoser.diagnosis(SCOPE).findings[0]
+    findings = scenario.diagnose(Scope(since=Change(30.0, "CPU use rose"))).findings
 
-    assert first.kind is Kind.CPU_WAIT
-    assert first.detail.startswith("Not seen since the load changed")
+    assert not any(finding.kind is Kind.CPU_WAIT for finding in findings)
+
+
+def test_a_crash_stays_in_the_diagnosis_after_the_change_that_it_caused() -> None:
+    scenario = Scenario().process(SLEEPING)
+    scenario.event(Marker(20.0, MarkerKind.EXIT, "worker crashed", "worker", "SIGSEGV"))
+
+    findings = scenario.diagnose(Scope(since=Change(22.0, "CPU use fell"))).findings
+
+    assert [finding.kind for finding in findings] == [Kind.CRASH]
 
 
 def test_a_live_table_of_waits_moves_between_two_runs_of_the_rules() -> None:
@@ -276,21 +269,6 @@ def test_a_live_table_of_waits_moves_between_two_runs_of_the_rules() -> None:
 
     assert after.seconds == pytest.approx(before.seconds + 1)
     assert diagnoser.diagnosis(scope).breakdown is breakdown
-
-
-def test_a_replay_that_goes_back_forgets_a_later_change_of_the_load() -> None:
-    scenario, earlier = Scenario(0, busy_cores=2.0), Scenario(0, busy_cores=2.0)
-    use_cpu(scenario, 30, cpu=1.0)
-    use_cpu(earlier, 20, cpu=1.0)
-    diagnoser = Diagnoser(scenario.state)
-    for _ in range(4):
-        use_cpu(scenario, 1, cpu=0.3, runnable=0.7)
-        diagnoser.diagnosis(SCOPE)
-    assert diagnoser.diagnosis(SCOPE).findings[0].detail.startswith("New:")
-
-    vars(scenario.state).update(vars(earlier.state))  # As the player does.
-
-    assert not any(each.detail.startswith("New:") for each in diagnoser.diagnosis(SCOPE).findings)
 
 
 def test_a_change_of_the_load_without_readings_of_the_machine_is_no_error() -> None:

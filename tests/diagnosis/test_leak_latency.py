@@ -14,7 +14,7 @@ def test_growth_since_the_start_is_looked_at_again_after_ten_seconds(
 ) -> None:
     growth = {"rss": bytes_per_second}
     scenario = Scenario(9).process(IN_EPOLL, growth=growth)
-    rhythm = Rhythm(scenario.state, is_live=False)
+    rhythm = Rhythm(scenario.state, is_live=False, changed_at=0.0)
     with rhythm.analyzing():
         scenario.extend(2, IN_EPOLL, growth=growth)
 

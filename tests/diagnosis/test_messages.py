@@ -34,6 +34,7 @@ from kvtop.analysis.requests.evidence import (
 from kvtop.analysis.requests.slow_route import RouteLatency, SlowRoute, Statistic
 from kvtop.analysis.requests.stages import Phase
 from kvtop.analysis.requests.table import Reason, RouteTable, Row, Times
+from kvtop.analysis.run_metrics import client_totals
 from kvtop.analysis.runtime_threads import own_thread_frames
 from kvtop.analysis.spinning import CpuUse
 from kvtop.collectors.symbols.runtimes import JIT_RUNTIMES
@@ -160,6 +161,7 @@ from tests.diagnosis.stacks import (
     app,
     package,
 )
+from tests.factories.cluster import FakeCluster
 from tests.widgets import golden
 
 GOLDEN = Path(__file__).with_name("messages.txt")
@@ -188,16 +190,17 @@ def cluster_examples() -> list[Rule]:
         for rule in NodeRule.__subclasses__()
     ]
     stall = CommonStall(ThreadState.DISK, ("node2",), Affected(12, 71, "write", 0.203, 0.205))
+    totals = client_totals(FakeCluster().state)
     return [
         NoQuorum(no_quorum),
         NoLeader(healthy),
         *node_problems,
         NewLeader(healthy, ELECTION),
         NodeRestarted(healthy, "node0", ELECTION),
-        Overloaded(healthy, LoadSummary(10_000, 5200, is_overloaded=True, p99_bound=None)),
+        Overloaded(healthy, LoadSummary(10_000, is_overloaded=True)),
         ClusterHealthy(healthy, None, has_new_load=True),
         SlowRequests(ThreadState.DISK, stall, 0.9),
-        ClusterHealthy(healthy, LoadSummary(1000, 1000, is_overloaded=False, p99_bound=0.01)),
+        ClusterHealthy(healthy, LoadSummary(1000, is_overloaded=False), totals=totals),
     ]
 
 
@@ -416,7 +419,7 @@ DETECTIONS = [
     about(
         ClusterHotspot(
             ClusterHealth(9.0, ClusterCondition.HEALTHY, 3, 3, "node2", 2, 1000),
-            NodeFunction("node2", SELL._replace(self_share=0.62), 5.0),
+            NodeFunction("node2", SELL._replace(self_share=0.62)),
         ),
         None,
     ),

@@ -11,8 +11,6 @@ from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.diagnosis.rhythm import Rhythm
 from kvtop.model.events import (
     KernelState,
-    Marker,
-    MarkerKind,
     RouteStats,
     SampleBatch,
     ServedRequests,
@@ -118,12 +116,6 @@ def test_a_thread_that_begins_to_block_is_a_reason() -> None:
     assert Run().rules_run_after(5, thread={KernelState.DISK: 20})
 
 
-def test_a_marker_is_a_reason() -> None:
-    run = Run(latencies=FAST)
-    run.scenario.event(Marker(float(SETTLED_SECONDS), MarkerKind.NOTE, "deployed"))
-    assert run.rules_run_after(1, latencies=FAST)
-
-
 @pytest.mark.parametrize(
     "symptom",
     [
@@ -185,7 +177,7 @@ def test_expensive_rules_answer_a_new_reason_as_soon_but_repeat_less_often(
 ) -> None:
     clocks, scenario = Clocks(), Scenario(SETTLED_SECONDS).process(RUNNING, cpu=1.0)
     monkeypatch.setattr(scheduler, "time", clocks)
-    rhythm, ran_at = Rhythm(scenario.state, is_live=True), []
+    rhythm, ran_at = Rhythm(scenario.state, is_live=True, changed_at=0.0), []
 
     for second in range(25):
         if rhythm.is_due(is_first=False, has_reason=lambda: True):

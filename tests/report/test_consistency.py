@@ -18,6 +18,7 @@ import pytest
 
 from kvtop.cli.main import main
 from kvtop.formats.recording.reader import Recording
+from kvtop.model.profile.scope import WHOLE_RUN
 from kvtop.report.once.data import make_report
 from kvtop.report.once.json_output import format_json
 from kvtop.report.once.text import format_report
@@ -114,7 +115,7 @@ async def outputs(path: Path, capsys: pytest.CaptureFixture[str]) -> dict[str, A
     """Render the whole run in every output format."""
     session = ReplaySession(config(), Recording.open(path), inf)
     await session.start()
-    report = make_report(session, inf)
+    report = make_report(session, WHOLE_RUN)
     result: dict[str, Any] = {
         "--json": json.loads(format_json(report, is_full=True)),
         "--once": format_report(report),

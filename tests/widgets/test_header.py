@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.analysis.client_load import MIN_SLOW_BOUND
+from kvtop.analysis.client_load import MIN_SLOW_SECONDS
 from kvtop.analysis.cluster_health import ClusterCondition
 from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.model.events import MarkerKind
@@ -13,7 +13,7 @@ from kvtop.widgets.header import cluster_badge
 from tests.factories.cluster import FakeCluster
 
 
-@pytest.mark.parametrize(("p99", "verdict"), [(0.003, "healthy"), (MIN_SLOW_BOUND, "slow")])
+@pytest.mark.parametrize(("p99", "verdict"), [(0.003, "healthy"), (2 * MIN_SLOW_SECONDS, "slow")])
 def test_the_badge_of_a_cluster_has_the_verdict_of_its_summary(p99: float, verdict: str) -> None:
     cluster = FakeCluster()
     cluster.p99 = p99

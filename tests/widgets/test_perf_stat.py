@@ -64,10 +64,10 @@ async def test_a_multiplexed_counter_is_marked_as_an_estimate(tmp_path: Path) ->
     assert await rows(state, tmp_path) == ["all a b", "task-clock ~75% 50% ~25%"]
 
 
-async def test_an_old_reading_is_neither_shown_nor_added(tmp_path: Path) -> None:
+async def test_a_reading_from_before_the_window_is_neither_shown_nor_added(tmp_path: Path) -> None:
     state = state_with_targets("a", "b")
     count(state, "a", "page-faults", 1430, second=1)
-    count(state, "b", "page-faults", 7, second=9)
+    count(state, "b", "page-faults", 7, second=40)
 
     assert (await rows(state, tmp_path))[1] == "page-faults 7 – 7"
 

@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache, cached_property, partial
-from math import inf
+from math import inf, nextafter
 
 from kvtop.analysis.requests.attribution import measured_requests, renamed_routes
 from kvtop.analysis.requests.functions import FunctionFinder
@@ -24,6 +24,7 @@ from kvtop.model.events import (
 from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.labels import strip_arguments
 from kvtop.model.profile.ring import SampleFilter
+from kvtop.model.profile.scope import Scope
 from kvtop.model.state.run_state import RunState
 from kvtop.util.histogram import Histogram
 
@@ -119,6 +120,8 @@ class Traffic:
     traced_seconds: float
     traced_share: float
     explain: Callable[[], Sequence[Request]] = field(default=tuple, compare=False, repr=False)
+    seconds: float = 0.0
+    """The length of all intervals."""
 
     @property
     def requests(self) -> Sequence[Request]:
@@ -154,6 +157,13 @@ def whole_route(name: str) -> str:
 def served_traffic(state: RunState, start: float = -inf) -> Traffic | None:
     """Return all requests since a time, or None if the target has served none."""
     return measure_traffic(state, start, inf) if state.serves_requests else None
+
+
+def traffic_in(state: RunState, scope: Scope) -> Traffic | None:
+    """Return the requests of a scope, the newest included; None if none was traced."""
+    start, end = scope.span(-inf, state.newest)
+    # An interval that ends where the window starts is of the time before it.
+    return measure_traffic(state, nextafter(start, inf), end if scope.range else inf)
 
 
 def measure_traffic(state: RunState, start: float, end: float) -> Traffic | None:
@@ -195,6 +205,7 @@ def measure_traffic(state: RunState, start: float, end: float) -> Traffic | None
         traced_seconds,
         traced_share=min(1.0, traced_seconds / seconds) if seconds > 0 else 0.0,
         explain=explain,
+        seconds=seconds,
     )
 
 

@@ -86,6 +86,19 @@ class SlowRoute:
         """Whether most of the route's requests are fast, so that the slowest are what counts."""
         return self.latency.statistic in _OF_TAIL
 
+    def with_latency_in(self, traffic: Traffic) -> SlowRoute:
+        """Return it with the same statistic of other, newer measurements, if they have one."""
+        route = traffic.route(self.name) if self.name else traffic.total
+        if route is None:
+            return self
+        percentiles = {Statistic.P50: route.p50, Statistic.P99: route.p99}
+        seconds = percentiles.get(self.latency.statistic, route.max)
+        if seconds is None:
+            return self
+        return replace(
+            self, latency=RouteLatency(self.latency.statistic, seconds, route.unanswered)
+        )
+
     @property
     def reason(self) -> Reason | None:
         """The largest part of ``row``."""

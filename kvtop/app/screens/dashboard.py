@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import ClassVar
 
 from msgspec.structs import replace
@@ -103,7 +103,9 @@ class DashboardScreen(ProfileScreen):
         self.perf_stat = PerfStatPane(viewer)
         self.flamegraph = FlamegraphPane(viewer)
         self._table_job = Job(1.0, LONGEST_REFRESH_INTERVAL)
-        """For the requests or the processes, whose cost grows with their number."""
+        """For the processes, whose cost grows with their number."""
+        self._frozen: tuple[object, Collection[DashboardPane]] = None, ()
+        """What was selected when the user paused, and the panes that were visible."""
         self.maximized_slot: Slot | None = None
         self._layout: dict[Slot, Region] = {}
         """Where the panes are while none is maximized. Their numbers follow from it."""
@@ -215,17 +217,24 @@ class DashboardScreen(ProfileScreen):
     @override
     def _refresh_on_tick(self) -> None:
         for pane in self._panes_to_refresh():
-            if isinstance(pane, RoutesPane | ProcessesPane):
+            if isinstance(pane, ProcessesPane):
                 self._table_job.run_if_due(pane.refresh_data)
             else:
                 pane.refresh_data()
 
     def _panes_to_refresh(self) -> list[DashboardPane]:
-        """Lay the panes out, and return the header and those that are visible."""
+        """Lay the panes out, and return the header and those that are visible and not frozen."""
         if not self.header.is_mounted:
             return []
         self._place_panes()
-        return [self.header, *self._regions]
+        panes: list[DashboardPane] = [self.header, *self._regions]
+        selection, frozen = self._frozen
+        is_frozen = self.viewer.paused and selection == (self.viewer.scope, self.viewer.label)
+        return [pane for pane in panes if not (is_frozen and pane in frozen)]
+
+    def keep_frozen_data(self) -> None:
+        """Let the visible panes keep their data while paused, until the user selects other data."""
+        self._frozen = (self.viewer.scope, self.viewer.label), (self.header, *self._regions)
 
     def refresh_cluster_state(self) -> None:
         """Refresh only the panes that show the state of the cluster."""

@@ -17,7 +17,7 @@ from kvtop.session.base import Session
 
 def print_window(session: Session, config: Config) -> None:
     """Report on the last seconds."""
-    _print(make_report(session, config.window), config)
+    _print(make_report(session, session.window()), config)
 
 
 async def print_whole_run(
@@ -31,7 +31,7 @@ async def print_whole_run(
 
     The profile covers only what the sample ring still holds: ten minutes, or an hour of a command.
     """
-    report = make_report(session, WHOLE_RUN.window, diagnosis)
+    report = make_report(session, WHOLE_RUN, diagnosis)
     outcome = run_outcome(session.state, seconds, interrupted)
     if (recorder := session.recorder) is not None:
         recording = await recorder.stop()

@@ -10,6 +10,7 @@ from msgspec import StructMeta
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.command.parts import RunAccount
 from kvtop.analysis.hot_path import HotPath
+from kvtop.analysis.requests.routes import Traffic
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
 from kvtop.diagnosis.bottleneck import Bottleneck
 from kvtop.diagnosis.messages.base import Message
@@ -58,6 +59,10 @@ class Rule(PartlyCompared, frozen=True, metaclass=_AbstractStructMeta):
         """Return a recommendation for this function's language or package, to replace its own."""
         return ""
 
+    def with_traffic(self, traffic: Traffic) -> Self:
+        """Return the evidence with the numbers that the table of requests shows now."""
+        return self
+
     def over_whole_run(self, account: RunAccount, checks: Evaluation) -> Self | None:
         """Return the evidence for a command that has ended; None if it hardly waited for this."""
         return self
@@ -75,6 +80,11 @@ class Rule(PartlyCompared, frozen=True, metaclass=_AbstractStructMeta):
     @property
     def route_name(self) -> str | None:
         """The route that it is about, if it has picked one by itself."""
+        return None
+
+    @property
+    def node(self) -> str | None:
+        """The node of a cluster whose CPU time it quotes a share of."""
         return None
 
     @property

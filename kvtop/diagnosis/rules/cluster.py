@@ -20,6 +20,7 @@ from kvtop.analysis.cluster_health import (
     NodeProblem,
     ProblemKind,
 )
+from kvtop.analysis.run_metrics import ClientLoad
 from kvtop.diagnosis.cluster_state import ClusterState
 from kvtop.diagnosis.messages.base import Message, first_that_fits
 from kvtop.diagnosis.messages.phrases import join_sentences
@@ -325,28 +326,26 @@ class ClusterHealthy(Summary, frozen=True):
     has_new_load: bool = False
     """Whether the load has changed too recently to say that."""
     was_below_target: bool = False
+    totals: ClientLoad | None = None
 
     def message(self) -> Message:
         """Describe a healthy cluster, with its load if kvtop generates that."""
-        health, load = self.health, self.load
+        health, load, totals = self.health, self.load, self.totals
         if self.has_new_load:
             return Message("The load has changed: measuring", _availability(health))
         if self.was_below_target:
             return Message("Below the target rate: measuring again", _availability(health))
         term = "" if health.term is None else f" in term {health.term}"
         leads = f"{health.leader} leads{term}"
-        if load is None:
+        if load is None or totals is None:
             headline = first_that_fits(f"Healthy: {leads}", "Healthy: the cluster has a leader")
             return Message(headline, _availability(health))
         verdict = "Slow" if load.is_slow else "Healthy"
-        if load.target_rate:
-            headline = f"{verdict}: keeping up with {load.target_rate:,.0f} ops/s"
-        else:
-            headline = f"{verdict} at full load: about {load.rate:,.0f} ops/s"
-        if load.is_slow:
-            headline += f", but p99 is typically over {duration_text(load.p99_floor)}"
-        elif load.p99_bound is not None:
-            headline += f", p99 typically under {duration_text(load.p99_bound)}"
+        headline = (
+            f"{verdict}{'' if load.target_rate else ' at full load'}: {totals.rate:,.0f} ops/s"
+        )
+        if totals.p50 is not None and totals.p99 is not None:
+            headline += f", p50 {duration_text(totals.p50)}, p99 {duration_text(totals.p99)}"
         return Message(headline, join_sentences(f"{leads}.", _availability(health)))
 
 

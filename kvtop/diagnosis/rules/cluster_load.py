@@ -24,7 +24,6 @@ from kvtop.diagnosis.rules.cluster import HAS_LEADER, ClusterRule
 from kvtop.diagnosis.thresholds import AtLeast, Evaluation
 from kvtop.diagnosis.units import Unit, percent
 from kvtop.model.events import StallCause, StallKind
-from kvtop.util.formatting import span_text
 
 
 class Overloaded(ClusterRule, frozen=True):
@@ -54,15 +53,12 @@ class Overloaded(ClusterRule, frozen=True):
     def message(self) -> Message:
         """Describe a cluster that misses the target rate of its stress clients.
 
-        The rate that it reaches is left to the chart. An average would contradict that.
+        The rate that it reaches is left to the chart.
         """
         hottest = self.hottest
         advice, detail = "lower the load", ""
         if hottest is not None:
-            detail = (
-                f"{function_location(hottest.function)} {_uses(hottest)}, "
-                f"the most self time in {_period(hottest)}."
-            )
+            detail = f"{function_location(hottest.function)} {_uses(hottest)}."
             if hottest.function.self_share >= MIN_SELF_SHARE:
                 advice += f", or save CPU time, first in {function_name(hottest.function)}"
         if self.is_host_saturated:
@@ -79,9 +75,13 @@ class Overloaded(ClusterRule, frozen=True):
     def blamed(self) -> AppFunction | None:
         return self.hottest.function if self.hottest else None
 
+    @property
+    def node(self) -> str | None:
+        return self.hottest.node if self.hottest else None
+
 
 class ClusterHotspot(ClusterRule, frozen=True):
-    """One function uses much of a node's CPU time. A live run is judged by its last seconds."""
+    """One function uses much of a node's CPU time."""
 
     id = "cluster-hotspot"
     kind = Kind.CPU
@@ -117,10 +117,9 @@ class ClusterHotspot(ClusterRule, frozen=True):
         location = function_location(function)
         uses = _uses(self.hottest)
         headline = first_that_fits(f"{location} {uses}", f"{function_name(function)} {uses}")
-        period = f"That is its self time in {_period(self.hottest)}."
         return Message(
             headline,
-            join_sentences(period, "The cluster still keeps up." if self.is_harmless else ""),
+            "The cluster still keeps up." if self.is_harmless else "",
             f"speed up {location}, or move its work out of the nodes",
         )
 
@@ -132,6 +131,10 @@ class ClusterHotspot(ClusterRule, frozen=True):
     @property
     def blamed(self) -> AppFunction | None:
         return self.hottest.function
+
+    @property
+    def node(self) -> str | None:
+        return self.hottest.node
 
 
 class SlowRequests(StandaloneRule, frozen=True):
@@ -170,7 +173,3 @@ class SlowRequests(StandaloneRule, frozen=True):
 
 def _uses(hottest: NodeFunction) -> str:
     return f"uses {percent(hottest.function.self_share)} of {hottest.node}'s CPU time"
-
-
-def _period(hottest: NodeFunction) -> str:
-    return f"the last {span_text(round(hottest.seconds))}"

@@ -7,7 +7,9 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import Self
 
-from kvtop.analysis.requests.routes import SLOW_SECONDS, Route
+from msgspec.structs import replace
+
+from kvtop.analysis.requests.routes import SLOW_SECONDS, Route, Traffic
 from kvtop.analysis.requests.slow_route import SlowRoute
 from kvtop.analysis.requests.stages import Request
 from kvtop.diagnosis.messages import endpoints
@@ -123,6 +125,12 @@ class FailingEndpoint(StandaloneRule, frozen=True):
             return None
         codes = (status for status, _ in statuses.most_common() if re.fullmatch(r"5\d\d", status))
         return cls(route.name, route.error_share, route.count, next(codes, ""))
+
+    def with_traffic(self, traffic: Traffic) -> Self:
+        route = traffic.route(self.route)
+        return (
+            replace(self, error_share=route.error_share, responses=route.count) if route else self
+        )
 
     def message(self) -> Message:
         """Say that most responses of a route are errors."""

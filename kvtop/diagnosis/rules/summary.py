@@ -5,8 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Self
 
+from msgspec.structs import replace
+
 from kvtop.analysis.app_frames import AppFunction, with_application_names
 from kvtop.analysis.command.parts import RunAccount
+from kvtop.analysis.requests.routes import Traffic
 from kvtop.analysis.requests.slow_route import SlowRoute
 from kvtop.diagnosis.messages import endpoints
 from kvtop.diagnosis.messages.base import Message
@@ -60,6 +63,13 @@ class ServesRequests(Summary, frozen=True):
     busy_share: float
     main_route: SlowRoute | None = None
     """The route that takes the most time in total, if one row has most of that."""
+
+    def with_traffic(self, traffic: Traffic) -> Self:
+        total = traffic.total
+        if total.p50 is None or total.p99 is None:
+            return self
+        main_route = self.main_route and self.main_route.with_latency_in(traffic)
+        return replace(self, rate=total.rate, p50=total.p50, p99=total.p99, main_route=main_route)
 
     def message(self) -> Message:
         latencies = f"p50 {duration_text(self.p50)}, p99 {duration_text(self.p99)}"

@@ -24,7 +24,6 @@ from kvtop.fleet.prometheus.snapshot import MAX_AGE_SECONDS, MetricsSnapshot
 from kvtop.fleet.prometheus.stress import StressCounters
 from kvtop.fleet.prometheus.wall_time import BreakdownReader
 from kvtop.model.events import REQUEST_TRACER, Health, LogLine, NodeStatus, ThreadState
-from kvtop.model.profile.scope import Scope
 from kvtop.session.base import Session
 from kvtop.util.scheduler import seconds_until_tick
 
@@ -140,7 +139,7 @@ class SessionReader:
 
     def _diagnose(self) -> dict[str, Severity] | None:
         """Return the highest severity of each rule that matches; None without a diagnosis."""
-        diagnosis = self._session.diagnosis(Scope(self._session.config.window))
+        diagnosis = self._session.diagnosis(self._session.window())
         if diagnosis.pending:
             return None
         mildest_first = sorted(diagnosis.findings, key=lambda finding: finding.severity)

@@ -16,6 +16,7 @@ from kvtop.model.profile.ring import SampleFilter, SampleIndex
 
 WINDOWS = (5.0, 10.0, 30.0, 60.0, 120.0, 300.0, 600.0)
 """The window lengths that the user can step through, in seconds."""
+DEFAULT_WINDOW = 30.0
 _NS_PER_MS = 1_000_000
 
 
@@ -35,15 +36,25 @@ class TimeRange(Struct, frozen=True):
         return nextafter(self.end, -inf)
 
 
+class Change(Struct, frozen=True):
+    """A moment from which on a run behaves differently."""
+
+    time: float
+    cause: str = ""
+    """It completes "since ...", as "the hotspot" does. It is empty for the start of the load."""
+
+
 class Scope(Struct, frozen=True):
     """What the views show: a fixed ``range`` if one is set, else the last ``window`` seconds."""
 
-    window: float = 30.0
+    window: float = DEFAULT_WINDOW
     range: TimeRange | None = None
     all_frames: bool = False
     """Whether to show library, kernel and interpreter frames as well as the application's."""
     tids: frozenset[int] | None = None
     """The threads whose stacks are shown; None for all. The diagnosis is always about all."""
+    since: Change | None = None
+    """The moving window reaches back no further than this. See `Session.window`."""
 
     def bounds(self, newest: float | None) -> tuple[float | None, float | None]:
         """Return the inclusive start and end, given the time of the newest sample.
@@ -56,7 +67,13 @@ class Scope(Struct, frozen=True):
             return None, None
         if self.window == inf:
             return -inf, inf
-        return newest - self.window, newest
+        return max(newest - self.window, self.since.time if self.since else -inf), newest
+
+    def span(self, started: float, newest: float) -> tuple[float, float]:
+        """Return the `bounds` within a run that has data from ``started`` to ``newest``."""
+        start, end = self.bounds(newest)
+        assert start is not None and end is not None
+        return max(start, started), end if self.range else newest
 
     def filter(self, newest: float | None, label: str | None = None) -> SampleFilter:
         """Return a filter for the samples in scope, optionally of only one target."""
@@ -73,9 +90,12 @@ class Scope(Struct, frozen=True):
         return replace(self, range=time_range)
 
     def longer(self) -> Scope:
-        """Return this scope with the next longer window. A fixed range keeps its end."""
+        """Return this scope with the next longer window, which also reaches across a change.
+
+        A fixed range keeps its end.
+        """
         longer_windows = (window for window in WINDOWS if window > self.window)
-        return self._with_window(min(longer_windows, default=self.window))
+        return replace(self._with_window(min(longer_windows, default=self.window)), since=None)
 
     def shorter(self) -> Scope:
         """Return this scope with the next shorter window. A fixed range keeps its end."""

@@ -211,6 +211,8 @@ class ThroughputHistory:
 
     def __init__(self, points: int) -> None:
         self.revision = 0
+        self.began_at: float | None = None
+        """The start of the first interval with operations."""
         self.last: StressStats | None = None
         self.intervals: deque[StressStats] = deque(maxlen=points)
         self.has_latencies = True
@@ -229,6 +231,8 @@ class ThroughputHistory:
         self.intervals.append(stats)
         if stats.operations:
             self.has_latencies = stats.p50 is not None
+            if self.began_at is None:
+                self.began_at = stats.time - stats.interval
         self.operations.add(stats.time - stats.interval, stats.time, stats.operations)
         self.rate.append(stats.time, stats.rate)
         self.p50.append(stats.time, stats.p50)

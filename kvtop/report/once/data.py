@@ -12,11 +12,10 @@ from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.function_tables import listed_symbols, located_rows
 from kvtop.analysis.profiles import Measure, profile_of
 from kvtop.analysis.requests.functions import FunctionFinder
-from kvtop.analysis.requests.routes import served_traffic
+from kvtop.analysis.requests.routes import traffic_in
 from kvtop.analysis.run_metrics import client_totals
 from kvtop.analysis.services import machine_means
 from kvtop.analysis.source_locations import SourceLocator
-from kvtop.diagnosis.analyzer import SECONDS_OF_MACHINE_MEANS
 from kvtop.diagnosis.explain import explain
 from kvtop.diagnosis.model import Diagnosis
 from kvtop.model.events import REQUEST_TRACER, Health
@@ -44,14 +43,14 @@ _MAX_TABLES = 3
 _MAX_TABLE_ROWS = 6
 
 
-def make_report(session: Session, window: float, diagnosis: Diagnosis | None = None) -> RunReport:
+def make_report(session: Session, scope: Scope, diagnosis: Diagnosis | None = None) -> RunReport:
     """Return what the UI would show now.
 
-    ``window`` is in seconds, and infinite for the whole run. ``diagnosis`` replaces the live one.
+    ``scope`` is a moving window or the whole run. ``diagnosis`` replaces the live one.
     """
     state = session.state
-    diagnosis = diagnosis or session.diagnosis(Scope(window))
-    seconds_of_means = window if window == inf else min(window, SECONDS_OF_MACHINE_MEANS)
+    diagnosis = diagnosis or session.diagnosis(scope)
+    start, _ = scope.span(-inf, state.newest)
     return RunReport(
         unix_time=state.wall_time(time.monotonic()),
         target=state.title,
@@ -61,19 +60,19 @@ def make_report(session: Session, window: float, diagnosis: Diagnosis | None = N
         nodes=[node for _, node in sorted(state.cluster.nodes.items())],
         usage=list(state.processes.usage.values()),
         stress=None if state.serves_requests else state.throughput.last,
-        requests=_requests(state, diagnosis, start=session.measured_until - window),
+        requests=_requests(session, scope, diagnosis),
         counters=[
             reading
             for label in state.counters.labels
             for event in state.counters.events
             if (reading := state.counters.last(label, event)) is not None
         ],
-        profile=_profile(session, window),
+        profile=_profile(session, scope),
         explain=explain(diagnosis) if session.config.explain else None,
         wall_time=located_rows(diagnosis.breakdown.active, SourceLocator(state)),
         overhead=state.overhead,
         collectors=dict(state.collectors),
-        machine=machine_means(state, state.newest - seconds_of_means),
+        machine=machine_means(state, start),
     )
 
 
@@ -108,11 +107,12 @@ def _percentile_range(median: float | None, worst: float | None) -> PercentileRa
     return None if median is None else PercentileRange(median, worst)
 
 
-def _requests(state: RunState, diagnosis: Diagnosis, start: float) -> RequestSummary | None:
-    """Return a server's requests since a time, or why they are unknown; None without a server."""
-    traffic = served_traffic(state, start)
-    functions = FunctionFinder(state, SampleFilter(max(start, state.info.started)))
-    if traffic is not None:
+def _requests(session: Session, scope: Scope, diagnosis: Diagnosis) -> RequestSummary | None:
+    """Return a server's requests, or why they are unknown; None without a server."""
+    state = session.state
+    if state.serves_requests and (traffic := traffic_in(state, scope)) is not None:
+        start, _ = scope.span(state.info.started, state.newest)
+        functions = FunctionFinder(state, SampleFilter(start))
         return RequestSummary(
             total_row(traffic),
             [route_row(route) for route in traffic.routes],
@@ -128,17 +128,17 @@ def _requests(state: RunState, diagnosis: Diagnosis, start: float) -> RequestSum
     return None
 
 
-def _profile(session: Session, window: float) -> ProfileSummary:
+def _profile(session: Session, scope: Scope) -> ProfileSummary:
     state, stats = session.state, session.state.pipeline
-    selection = Scope(window).filter(state.sampled_until)
+    selection = scope.filter(state.sampled_until)
     native = profile_of(state, selection, Measure.NATIVE)
     samples = native.total
-    seconds = _sampled_seconds(session, window)
-    cpu = session.cpu_functions(Scope(window))
+    seconds = _sampled_seconds(session, scope)
+    cpu = session.cpu_functions(scope)
     functions = _top(cpu.functions)
     symbols = _top(listed_symbols(state.table, native.counts))
     return ProfileSummary(
-        window=min(window, seconds),
+        window=min(scope.window, seconds),
         seconds=seconds,
         samples=samples,
         no_samples=None if samples else reason_for_no_samples(state),
@@ -154,9 +154,10 @@ def _profile(session: Session, window: float) -> ProfileSummary:
     )
 
 
-def _sampled_seconds(session: Session, window: float) -> float:
+def _sampled_seconds(session: Session, scope: Scope) -> float:
     """Return the sampled part of the window. perf also runs before a command and after it."""
-    state, start = session.state, session.measured_until - window
+    state = session.state
+    start, _ = scope.span(-inf, session.measured_until)
     command, last_sample = state.command_exit, state.perf.last_time
     if command is None:
         return state.sampled_seconds(max(start, session.command_started_at))

@@ -33,7 +33,7 @@ class FlameSnapshot:
         """The viewer's scope, with a fixed range in place of its moving window."""
         if viewer.scope.range is None:
             self.title = f"snapshot at {clock(state.wall_time(state.newest))}"
-            start = max(state.newest - viewer.scope.window, state.info.started)
+            start, _ = viewer.scope.span(state.info.started, state.newest)
             self.scope = self.scope.limited_to(TimeRange(start, state.newest + _RANGE_END_MARGIN_S))
 
     def profile(self, measure: Measure) -> Profile:
