@@ -93,10 +93,7 @@ def with_runtime_names(
     if incomplete:
         of_incomplete = replace(samples, pids=frozenset(origin.pid for origin in incomplete))
         uncovered = uncovered_samples(state.ring, runtime_samples, of_incomplete, weight)
-        covered, missed = dict(incomplete), CountsByThread()
-        for origin in filter(incomplete.__contains__, uncovered):
-            covered[origin] = dict(Counter(incomplete[origin]) - uncovered[origin])
-            missed[origin] = dict(Counter(incomplete[origin]) & uncovered[origin])
+        covered, missed = _split_by_coverage(incomplete, uncovered)
         covered = with_inlined(table, covered, sample_weight)
         threads |= covered
         for origin, counts in with_inlined(table, missed, sample_weight).items():
@@ -109,6 +106,17 @@ def with_runtime_names(
         missed_share=total_weight(uncovered) / total,
         unnamed_share=total_weight(unnamed) / total,
     )
+
+
+def _split_by_coverage(
+    measured: CountsByThread, uncovered: Mapping[Origin, Counter[int]]
+) -> tuple[CountsByThread, CountsByThread]:
+    """Return the samples from times at which the runtime's sampler ran, and all others."""
+    covered, missed = dict(measured), CountsByThread()
+    for origin in filter(measured.__contains__, uncovered):
+        covered[origin] = dict(Counter(measured[origin]) - uncovered[origin])
+        missed[origin] = dict(Counter(measured[origin]) & uncovered[origin])
+    return covered, missed
 
 
 def _split_by_completeness(

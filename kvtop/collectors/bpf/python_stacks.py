@@ -30,6 +30,7 @@ from kvtop.collectors.bpf.python_program import (
     instruction_of,
     why_not_in_kernel,
 )
+from kvtop.collectors.runtimes.interface import TRUNCATED
 from kvtop.model.events import StackSample
 from kvtop.model.profile.frames import Frame, managed_frame
 from kvtop.model.profile.languages.python import PYTHON
@@ -49,7 +50,7 @@ _MAX_BYTES_PARSED_AT_ONCE, _MAX_OBJECTS_PARSED_AT_ONCE = 2 << 20, 4000
 """More than the start of a large program has. The others are copied again later."""
 _MAX_CACHED_FRAMES = 100_000
 _BYTES_PER_OBJECT = 400  # besides its data
-_TRUNCATED = managed_frame("[truncated]", "", language=PYTHON.name)
+_TRUNCATED = managed_frame(TRUNCATED.function, "", language=PYTHON.name)
 _TIME = attrgetter("time")
 
 
