@@ -21,8 +21,8 @@ from kvtop.collectors.proc.machine_collector import MachineCollector
 STEPS = (
     ("pause", b" ", "PAUSED"),
     ("resume", b" ", "quit"),
-    ("maximize the services", b"5", "5 Services"),
-    ("restore", b"5", "1 CPU"),
+    ("maximize the services", b"1", "1 Services"),
+    ("restore", b"1", "2 CPU"),
 )
 """The name, the key, and the text that shows its result."""
 SCANS = 5

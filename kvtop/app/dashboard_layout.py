@@ -11,8 +11,8 @@ From the top down::
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from enum import Enum, auto
+from collections.abc import Sequence
+from enum import Enum
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -20,19 +20,19 @@ from textual.geometry import Region
 
 
 class Slot(Enum):
-    """A place on the dashboard."""
+    """A place on the dashboard. Its value is the key that maximizes it, on every screen."""
 
-    DIAGNOSIS = auto()
-    TARGETS = auto()
-    LEFT_CHART = auto()
-    RIGHT_CHART = auto()
-    PERF_TOP = auto()
-    PERF_STAT = auto()
-    FLAMEGRAPH = auto()
-    SOURCE = auto()
-    DISK_CHART = auto()
+    DIAGNOSIS = 0
+    TARGETS = 1
+    LEFT_CHART = 2
+    RIGHT_CHART = 3
+    PERF_TOP = 4
+    PERF_STAT = 5
+    FLAMEGRAPH = 6
+    SOURCE = 7
+    DISK_CHART = 8
     """Like the next, only the machine screen has it."""
-    NETWORK_CHART = auto()
+    NETWORK_CHART = 9
 
 
 MIN_WIDTH_FOR_TWO_COLUMNS = 60
@@ -105,12 +105,6 @@ def _regions(bands: Sequence[_Band], width: int, height: int) -> dict[Slot, Regi
             x += cells
         y += band_height
     return regions
-
-
-def numbered_slots(layout: Mapping[Slot, Region]) -> list[Slot]:
-    """Return all slots by their number: those on the screen in reading order, then the others."""
-    shown = sorted(layout, key=lambda slot: (layout[slot].y, layout[slot].x))
-    return [*shown, *(slot for slot in Slot if slot not in layout)]
 
 
 def _bands_that_fit(width: int, height: int, target_rows: int) -> list[_Band]:

@@ -32,6 +32,10 @@ from tests.widgets.render import screen_text, widget_text
 
 SIZE = (120, 40)
 SIZES = [(80, 24), (120, 40), (200, 50)]
+PANES = [
+    ("0", "Diagnosis"), ("1", "Raft"), ("2", "Throughput"), ("3", "Latency"), ("4", "perf top"),
+    ("5", "perf stat"), ("6", "Flamegraph"), ("7", "Source"),
+]  # fmt: skip
 
 
 @pytest.fixture
@@ -115,11 +119,7 @@ async def test_a_target_without_requests_charts_cpu_and_memory(service: Run) -> 
         assert re.search(r"2 CPU.*3 Memory", await service.text())
 
 
-@pytest.mark.parametrize(
-    ("key", "title"),
-    [("0", "Diagnosis"), ("1", "Raft"), ("2", "Throughput"), ("3", "Latency"), ("4", "perf top"),
-     ("5", "perf stat"), ("6", "Flamegraph"), ("7", "Source")],
-)  # fmt: skip
+@pytest.mark.parametrize(("key", "title"), PANES)
 async def test_a_number_maximizes_its_pane(cluster: Run, key: str, title: str) -> None:
     async with cluster.app.run_test(size=(80, 24)) as cluster.pilot:
         text = await cluster.press(key)
@@ -285,15 +285,16 @@ async def test_readonly_does_not_plant_a_hotspot(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("size", [(50, 16), *SIZES], ids=size_id)
-async def test_panes_are_numbered_in_reading_order_as_the_footer_says(
+async def test_a_pane_has_the_same_number_at_every_size(
     cluster: Run, size: tuple[int, int]
 ) -> None:
     async with cluster.app.run_test(size=size) as cluster.pilot:
         text = await cluster.text()
 
-    numbers = [int(number) for number in re.findall(r"╭ (\d) ", text)]
-    assert numbers == list(range(len(numbers)))
-    assert f"0-{numbers[-1]} maximize" in text
+    shown = set(re.findall(r"╭ (\d [A-Za-z]+(?: top| stat)?) ", text))
+    assert {"0 Diagnosis", "4 perf top"} <= shown
+    assert shown <= {f"{key} {title}" for key, title in PANES}
+    assert "0-7 maximize" in text
 
 
 async def test_the_maximized_raft_pane_has_a_chart_for_each_node_and_the_events(

@@ -11,7 +11,7 @@ from textual.app import ComposeResult
 from textual.geometry import Region
 from typing_extensions import override
 
-from kvtop.app.dashboard_layout import Slot, dashboard_layout, numbered_slots
+from kvtop.app.dashboard_layout import Slot, dashboard_layout
 from kvtop.app.screens.base import LONGEST_REFRESH_INTERVAL, ProfileScreen
 from kvtop.util.scheduler import Job
 from kvtop.widgets.charts import CpuChart, LatencyChart, MemoryChart, ThroughputChart
@@ -107,8 +107,6 @@ class DashboardScreen(ProfileScreen):
         self._frozen: tuple[object, Collection[DashboardPane]] = None, ()
         """What was selected when the user paused, and the panes that were visible."""
         self.maximized_slot: Slot | None = None
-        self._layout: dict[Slot, Region] = {}
-        """Where the panes are while none is maximized. Their numbers follow from it."""
         self._regions: dict[DashboardPane, Region] = {}
         self._prefers_processes = False
         """Whether the user chose to see a server's processes in place of its requests."""
@@ -177,10 +175,10 @@ class DashboardScreen(ProfileScreen):
     def _slot_regions(self) -> dict[Slot, Region]:
         width, height = self.app.size
         height = max(0, height - _HEADER_LINES - _FOOTER_LINES)
-        self._layout = self._lay_out(width, height)
+        layout = self._lay_out(width, height)
         if self.maximized_slot is not None:
             return {self.maximized_slot: Region(0, 0, width, height)}
-        return self._layout
+        return layout
 
     def _lay_out(self, width: int, height: int) -> dict[Slot, Region]:
         rows = len(self.output.lines) or self.targets.rows_needed()
@@ -193,7 +191,7 @@ class DashboardScreen(ProfileScreen):
         regions = {}
         for slot, region in self._slot_regions().items():
             pane = self.pane_in(slot)
-            pane.number = numbered_slots(self._layout).index(slot)
+            pane.number = slot.value
             regions[pane] = region
         if regions == self._regions:
             return
@@ -246,7 +244,7 @@ class DashboardScreen(ProfileScreen):
 
     def action_maximize_pane(self, number: int) -> None:
         """Give the whole screen to one pane; the same key again restores the dashboard."""
-        slot = numbered_slots(self._layout)[number]
+        slot = Slot(number)
         if slot not in self._panes_by_slot():
             return
         self._set_maximized(None if slot is self.maximized_slot else slot)
@@ -274,8 +272,8 @@ class DashboardScreen(ProfileScreen):
 
     @override
     def hints(self) -> list[KeyHint]:
-        """Offer only the numbers of the panes that fit the terminal."""
-        count = len(self._layout)
+        """Offer only the numbers of the panes that this screen has."""
+        count = len(self._panes_by_slot())
         return [
             replace(hint, key=f"0-{count - 1}", runs=hint.runs[:count])
             if hint.key == _ALL_NUMBERS
