@@ -13,7 +13,7 @@ from kvtop.model.events import REQUEST_TRACER, Health
 from kvtop.model.events.trace import TraceView
 from kvtop.model.profile.scope import shown_event
 from kvtop.session.base import Session
-from kvtop.widgets.dialogs import YES_OR_NO, AskScreen, TextScreen
+from kvtop.widgets.dialogs import AskScreen, TextScreen
 from kvtop.widgets.keys import KEYS, SECONDARY_KEYS, Key
 from kvtop.workload.supervisor.protocol import PlantHotspot
 
@@ -139,12 +139,12 @@ class KvtopApp(ScreenApp):
             self.exit(0)
             return
 
-        def exit_if_confirmed(answer: str | None) -> None:
-            if answer == "y":
+        def exit_if_confirmed(is_confirmed: bool | None) -> None:
+            if is_confirmed:
                 self.exit(0)
 
         question = f"Quit and terminate {command[0]}, which kvtop started?"
-        self.push_screen(AskScreen(question, "Quit", YES_OR_NO), exit_if_confirmed)
+        self.push_screen(AskScreen(question, "Quit", ("y", "q")), exit_if_confirmed)
 
     # Saving files. `save` is imported on first use, to keep start-up fast.
 

@@ -7,7 +7,7 @@ from kvtop.config.settings import Config
 from kvtop.session.base import Session
 from kvtop.session.errors import FaultError
 from kvtop.util.formatting import as_sentence
-from kvtop.widgets.dialogs import YES_OR_NO, AskScreen
+from kvtop.widgets.dialogs import AskScreen
 from kvtop.workload.supervisor.protocol import (
     Fault,
     Kill,
@@ -39,11 +39,11 @@ def inject(app: ScreenApp, session: Session, fault: Fault) -> None:
     if isinstance(fault, Restart) and session.nodes_share_launcher:
         question = "Restart all nodes? One program starts all of them."
 
-    def inject_if_confirmed(answer: str | None) -> None:
-        if answer == "y":
+    def inject_if_confirmed(is_confirmed: bool | None) -> None:
+        if is_confirmed:
             _inject_now(app, session, fault)
 
-    app.push_screen(AskScreen(question, fault.name, YES_OR_NO), inject_if_confirmed)
+    app.push_screen(AskScreen(question, fault.name), inject_if_confirmed)
 
 
 def _is_throwaway(config: Config) -> bool:

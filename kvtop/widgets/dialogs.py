@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from textual import events
@@ -105,11 +105,10 @@ class PromptScreen(DismissesOnce, ModalScreen[str | None]):
         self.dismiss(None)
 
 
-class AskScreen(DismissesOnce, ModalScreen[str]):
-    """Asks a question with one key per answer; returns that key. Escape gives the first."""
+class AskScreen(DismissesOnce, ModalScreen[bool]):
+    """Asks a question, and returns whether the answer is yes. Enter and escape say no."""
 
     BINDINGS: ClassVar[list[BindingType]] = [
-        Binding("escape", "leave", "leave", show=False),
         Binding("left,up", "app.focus_previous", "other", show=False),
         Binding("right,down", "app.focus_next", "other", show=False),
     ]
@@ -130,38 +129,29 @@ class AskScreen(DismissesOnce, ModalScreen[str]):
     }
     """
 
-    def __init__(self, question: str, title: str, answers: Mapping[str, str]) -> None:
+    def __init__(self, question: str, title: str, yes_keys: Sequence[str] = ("y",)) -> None:
         super().__init__()
         self._question = safe_text(question)
         self._box_title = safe_text(title)
-        self._answers = answers
+        self._yes_keys = yes_keys
 
     @override
     def compose(self) -> ComposeResult:
         with Vertical() as box:
             box.border_title = Content(self._box_title)
             yield Label(Content(self._question))
-            for index, (key, text) in enumerate(self._answers.items()):
-                button = Button(f"{text}  ({key})", id=f"key-{key}", compact=True)
-                button.variant = "warning" if index else "default"
-                yield button
+            yield Button("No  (n)", compact=True)
+            yield Button(f"Yes  ({' or '.join(self._yes_keys)})", "warning", id="yes", compact=True)
 
     def on_key(self, event: events.Key) -> None:
         """Answer by key."""
-        if event.key in self._answers:
+        if event.key in ("n", "escape", *self._yes_keys):
             event.stop()
-            self.dismiss(event.key)
-
-    def action_leave(self) -> None:
-        """Give the first answer, which is the harmless one."""
-        self.dismiss(next(iter(self._answers)))
+            self.dismiss(event.key in self._yes_keys)
 
     def on_button_pressed(self, event: Button.Pressed) -> None:
         """Answer by button."""
-        self.dismiss((event.button.id or "").removeprefix("key-"))
-
-
-YES_OR_NO = {"n": "No", "y": "Yes"}
+        self.dismiss(event.button.id == "yes")
 
 
 class TextScreen(DismissesOnce, ModalScreen[None]):

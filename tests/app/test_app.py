@@ -431,14 +431,15 @@ async def test_capital_s_saves_perf_data_and_the_files_derived_from_it(run: Run)
 # Quitting
 
 
-async def test_quitting_needs_confirmation_if_it_terminates_a_command(run: Run) -> None:
+@pytest.mark.parametrize("yes", ["y", "q"])
+async def test_quitting_needs_confirmation_if_it_terminates_a_command(run: Run, yes: str) -> None:
     run.session.config = dataclasses.replace(run.session.config, command=("python3", "app.py"))
     async with run.app.run_test(size=SIZE) as run.pilot:
         text = await run.press("q")
         assert "Quit and terminate python3, which kvtop started?" in text
-        await run.press("q", "enter")
+        await run.press("enter")
         assert run.app.return_code is None and run.app.screen is run.app.shown.dashboard
-        await run.pilot.press("q", "y")
+        await run.pilot.press("q", yes)
         await run.pilot.pause()
         assert run.app.return_code == 0
 

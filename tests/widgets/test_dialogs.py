@@ -7,7 +7,6 @@ import re
 import pytest
 
 from kvtop.widgets.dialogs import (
-    YES_OR_NO,
     AskScreen,
     Pattern,
     PromptScreen,
@@ -23,57 +22,57 @@ from tests.widgets.render import screen_text, widget_text
 @pytest.mark.parametrize(
     ("keys", "answer"),
     [
-        (["y"], "y"),
-        (["n"], "n"),
-        (["escape"], "n"),
-        (["enter"], "n"),
-        (["tab", "enter"], "y"),
+        (["y"], True),
+        (["n"], False),
+        (["escape"], False),
+        (["enter"], False),
+        (["tab", "enter"], True),
         (["q"], None),
     ],
 )
-async def test_a_confirmation_defaults_to_no(keys: list[str], answer: str | None) -> None:
+async def test_a_confirmation_defaults_to_no(keys: list[str], answer: bool | None) -> None:
     app = WidgetApp()
     async with app.run_test(size=(80, 24)) as pilot:
-        answers: list[str | None] = []
+        answers: list[bool | None] = []
         question = "Kill leader node1 (PID 123)? [red]"
-        await app.push_screen(AskScreen(question, "Kill", YES_OR_NO), answers.append)
+        await app.push_screen(AskScreen(question, "Kill"), answers.append)
         await pilot.pause()
         assert question in screen_text(app)
         await pilot.press(*keys)
         await pilot.pause()
-        assert answers == ([answer] if answer else [])
+        assert answers == ([] if answer is None else [answer])
 
 
 async def test_dismissing_affects_only_the_top_dialog_and_only_once() -> None:
     """On a busy machine, a second key may arrive before the first has closed the dialog."""
     app = WidgetApp()
     async with app.run_test() as pilot:
-        answers: list[str | None] = []
-        below, above = AskScreen("Below?", "", YES_OR_NO), TextScreen("text", "Above")
+        answers: list[bool | None] = []
+        below, above = AskScreen("Below?", ""), TextScreen("text", "Above")
         await app.push_screen(below, answers.append)
         await app.push_screen(above)
-        below.dismiss("y")
+        below.dismiss(True)
         await pilot.pause()
         assert app.screen is above and not answers
         above.dismiss()
         above.dismiss()
         await pilot.pause()
         assert app.screen is below
-        below.dismiss("y")
-        below.dismiss("y")
+        below.dismiss(True)
+        below.dismiss(True)
         await pilot.pause()
-        assert answers == ["y"]
+        assert answers == [True]
 
 
 async def test_an_answer_can_be_clicked() -> None:
     app = WidgetApp()
     async with app.run_test(size=(80, 24)) as pilot:
-        answers: list[str | None] = []
-        await app.push_screen(AskScreen("Kill it?", "", YES_OR_NO), answers.append)
+        answers: list[bool | None] = []
+        await app.push_screen(AskScreen("Kill it?", ""), answers.append)
         await pilot.pause()
-        await pilot.click("#key-y")
+        await pilot.click("#yes")
         await pilot.pause()
-        assert answers == ["y"]
+        assert answers == [True]
 
 
 @pytest.mark.parametrize(
