@@ -15,7 +15,6 @@ from kvtop.model.profile.scope import shown_event
 from kvtop.session.base import Session
 from kvtop.widgets.dialogs import AskScreen, TextScreen
 from kvtop.widgets.keys import KEYS, SECONDARY_KEYS, Key
-from kvtop.workload.supervisor.protocol import PlantHotspot
 
 _NOT_FOR_MACHINE = "open('requests')", "open('threads')", "open('waits')", "show_tasks"
 """These need all threads of a service, which only attaching to it provides."""
@@ -87,8 +86,6 @@ class KvtopApp(ScreenApp):
             # For a server that cannot be traced, the screen says why.
             can_explain = is_untraced and state.activity.has_server
             return has_requests or can_explain or session.load is not None
-        if action == "toggle_hotspot":
-            return PlantHotspot in session.supported_faults
         if action == "toggle_processes":
             return state.serves_requests
         if action == "next_event":

@@ -32,7 +32,7 @@ _QUESTIONS: dict[type, str] = {
 def inject(app: ScreenApp, session: Session, fault: Fault) -> None:
     """Inject a fault, or show why that is not possible."""
     needs_confirmation = type(fault) in _QUESTIONS and not _is_throwaway(session.config)
-    if session.why_no_faults or not needs_confirmation:
+    if type(fault) not in session.supported_faults or not needs_confirmation:
         _inject_now(app, session, fault)
         return
     question = _QUESTIONS[type(fault)].format(name=fault.name)

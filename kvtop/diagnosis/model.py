@@ -8,6 +8,7 @@ from enum import Enum, IntEnum, StrEnum, auto
 from msgspec import Struct
 
 from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.cluster_health import NodeProblem
 from kvtop.analysis.command.parts import RunAccount, RunPart
 from kvtop.analysis.requests.cluster_stalls import Explanation
 from kvtop.analysis.wall_time.breakdown import Breakdown
@@ -117,6 +118,8 @@ class Finding(Struct, frozen=True):
     """Set if its share is of one node's CPU time. perf top then shows only that node."""
     restated_part: RunPart | None = None
     """The part of a command's run, if the headline says no more than where that time went."""
+    node_problems: tuple[NodeProblem, ...] = ()
+    """What the recommendation would end, so that a dashboard can name the key for it."""
 
     @property
     def text(self) -> str:

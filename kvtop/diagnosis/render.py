@@ -79,6 +79,7 @@ def _render_alone(detection: Detection, tables: Tables, headline: str = "") -> F
         hot_path_sentence=safe_text(steps_sentence(path)) if path and function else "",
         route=detection.route_name,
         node=detection.evidence.node,
+        node_problems=detection.evidence.node_problems,
     )
 
 

@@ -5,20 +5,25 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 from itertools import groupby
-from typing import ClassVar, NamedTuple
+from typing import NamedTuple
 
 from msgspec import Struct
 from textual.strip import Strip
 from typing_extensions import override
 
-from kvtop.analysis.cluster_health import ClusterCondition, ClusterHealth, assess_cluster
+from kvtop.analysis.cluster_health import (
+    ClusterCondition,
+    ClusterHealth,
+    NodeProblem,
+    ProblemKind,
+    assess_cluster,
+)
 from kvtop.model.events import NodeState, NodeStatus, Role
 from kvtop.model.state.history import RoleChange
 from kvtop.util.formatting import MISSING, duration_text, integer_text, span_text
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.charts import shown_seconds
 from kvtop.widgets.cluster_detail import detail_lines
-from kvtop.widgets.keys import Key
 from kvtop.widgets.processes import TargetTable
 from kvtop.widgets.toolkit.border import Label, key_label, text_label, value_label
 from kvtop.widgets.toolkit.glyphs import bar
@@ -44,6 +49,12 @@ _MIN_LAG_TO_WARN = 1000
 """In log entries. Nodes are polled in turn, so a smaller lag may be a polling artifact."""
 _MIN_LINES_FOR_DETAIL = 8
 """Only a maximized pane has this many below its rows."""
+_REMEDY_KEYS = {
+    ProblemKind.DOWN: "x",
+    ProblemKind.PAUSED: "p",
+    ProblemKind.PARTITIONED: "n",
+    ProblemKind.SLOW_DISK: "d",
+}
 
 
 class _Appearance(NamedTuple):
@@ -106,40 +117,37 @@ class FaultKey(Struct, frozen=True):
     fault: Fault
 
 
-def fault_keys(node: NodeStatus) -> dict[str, FaultKey]:
-    """Return the fault of each key that applies to a node in its present state."""
-    name = node.name
-    if node.state is NodeState.DOWN:
-        return {"x": FaultKey("restart", Restart(name)), "X": FaultKey("", Restart(name))}
-    # The footer offers the hotspot. The frame has room only for the way to remove it.
-    if node.hotspot:
-        keys = {"h": FaultKey("remove hotspot", RemoveHotspot(name))}
-    else:
-        keys = {"h": FaultKey("", PlantHotspot(name))}
-    keys["x"] = FaultKey("kill", Kill(name))
-    if node.state is NodeState.PAUSED:
-        keys["p"] = FaultKey("resume", Resume(name))
-    else:
-        keys["p"] = FaultKey("pause", Pause(name))
-    if node.partitioned:
-        keys["n"] = FaultKey("heal network", Heal(name))
-    else:
-        keys["n"] = FaultKey("cut network", Partition(name))
-    if node.disk_delay:
-        keys["d"] = FaultKey("restore disk", RestoreDisk(name))
-    else:
-        keys["d"] = FaultKey("slow disk", SlowDisk(name))
-    keys["X"] = FaultKey("restart", Restart(name))
-    return keys
+def _fault_key(key: str, node: NodeStatus) -> FaultKey:
+    name, is_down = node.name, node.state is NodeState.DOWN
+    match key:
+        case "h" if node.hotspot:
+            return FaultKey("remove hotspot", RemoveHotspot(name))
+        case "h":
+            return FaultKey("plant hotspot", PlantHotspot(name))
+        case "x" if not is_down:
+            return FaultKey("kill", Kill(name))
+        case "p" if node.state is NodeState.PAUSED:
+            return FaultKey("resume", Resume(name))
+        case "p":
+            return FaultKey("pause", Pause(name))
+        case "n" if node.partitioned:
+            return FaultKey("heal network", Heal(name))
+        case "n":
+            return FaultKey("cut network", Partition(name))
+        case "d" if node.disk_delay:
+            return FaultKey("restore disk", RestoreDisk(name))
+        case "d":
+            return FaultKey("slow disk", SlowDisk(name))
+        case _:
+            return FaultKey("restart", Restart(name))
 
 
 def _is_faulty(node: NodeStatus) -> bool:
-    has_internal_fault = node.partitioned or bool(node.disk_delay) or node.hotspot
-    return node.state is not NodeState.UP or has_internal_fault
+    return node.state is not NodeState.UP or node.partitioned or bool(node.disk_delay)
 
 
 class ClusterPane(TargetTable):
-    """One row for each node.
+    """One row for each node. The fault keys act on the selected one, whichever pane has the focus.
 
     The cursor follows the leader until the user moves it. After a fault it stays on that node
     until the fault is undone, so that the same key undoes it and does not hit the next leader.
@@ -148,13 +156,6 @@ class ClusterPane(TargetTable):
     NAME = "Raft"
     COLLECTORS = ("supervisor", "cluster")
     SORTABLE = False
-    KEYS: ClassVar[tuple[Key, ...]] = (
-        Key("x", "fault('x')", "Kill the selected node, or start it again"),
-        Key("p", "fault('p')", "Pause the selected node, or resume it"),
-        Key("n", "fault('n')", "Cut the selected node off from its peers, or heal the partition"),
-        Key("d", "fault('d')", "Slow down the selected node's disk, or restore it"),
-        Key("X", "fault('X')", "Kill and restart the selected node"),
-    )
 
     def __init__(self, viewer: RunViewer) -> None:
         super().__init__(viewer)
@@ -163,8 +164,10 @@ class ClusterPane(TargetTable):
         """Made with the data and not when drawing, so that they stand still during a pause."""
         self._history_seconds = shown_seconds(viewer)
         self._user_moved_cursor = False
-        self._pinned: str | None = None
-        self._pinned_fault_was_seen = False
+
+    @property
+    def _selected(self) -> NodeStatus | None:
+        return self.state.cluster.nodes.get(self.chosen or "")
 
     @override
     def data_revision(self) -> object:
@@ -177,22 +180,16 @@ class ClusterPane(TargetTable):
         self.read_cpu_usage(self.state.cluster.nodes)
         self._history_seconds = shown_seconds(self.viewer)
         self._rows = {name: self._node_row(name) for name in self.state.cluster.nodes}
+        selected = self._selected  # None at first, and not the first row.
         self.update_items(sorted(self._rows))
         if not self._user_moved_cursor:
-            self._release_recovered_node()
-            self.select(self._pinned or self.state.cluster.leader or self.chosen)
+            stays = selected is not None and _is_faulty(selected)
+            self.select(self.chosen if stays else self.state.cluster.leader or self.chosen)
 
     @override
     def rows_needed(self) -> int:
         is_starting = not self.state.cluster.nodes and not self.state.info.watched
         return 1 + self.viewer.session.config.nodes if is_starting else super().rows_needed()
-
-    def _release_recovered_node(self) -> None:
-        node = self.state.cluster.nodes.get(self._pinned or "")
-        if node is not None and _is_faulty(node):
-            self._pinned_fault_was_seen = True
-        elif self._pinned_fault_was_seen:
-            self._pinned, self._pinned_fault_was_seen = None, False
 
     @override
     def move_cursor_to(self, index: int) -> None:
@@ -225,43 +222,52 @@ class ClusterPane(TargetTable):
 
     @override
     def footer_labels(self) -> Sequence[Label]:
-        if not self.has_focus or self.chosen is None:
+        node = self._selected
+        if node is None:
             return []
-        hints = [
-            key_label(key, action.description, f"fault({key!r})")
-            for key, action in self._fault_keys().items()
-            if action.description
+        labels = [
+            key_label(key, _fault_key(key, node).description, f"screen.fault({key!r})")
+            for key in ("x" if node.state is NodeState.DOWN else "xpndX")
+            if self.offers_fault(key)
         ]
-        if hints:
-            return [text_label(f"{safe_text(self.chosen)}:", "bold"), *hints, self.filter_label()]
-        return [self.filter_label()]
+        if labels:
+            labels.insert(0, text_label(f"{safe_text(node.name)}:", "bold"))
+        return [*labels, self.filter_label()] if self.has_focus else labels
 
     # Faults
 
-    def _fault_keys(self) -> dict[str, FaultKey]:
-        node = self.state.cluster.nodes.get(self.chosen or "")
-        if node is None:
-            return {}
-        supported = self.viewer.session.supported_faults
-        return {
-            key: action
-            for key, action in fault_keys(node).items()
-            if type(action.fault) in supported
-        }
+    def fault_of(self, key: str) -> Fault | None:
+        """Return what a fault key would do now; None while there are no nodes."""
+        node = self._selected
+        if key == "h":  # There is one hotspot, wherever the cursor has gone since.
+            node = next((each for each in self.state.cluster.nodes.values() if each.hotspot), node)
+        return None if node is None else _fault_key(key, node).fault
 
-    @override
-    def offers(self, action: str) -> bool:
-        if action.startswith("fault("):
-            return any(action == f"fault({key!r})" for key in self._fault_keys())
-        return True
+    def offers_fault(self, key: str) -> bool:
+        """Return whether this cluster supports the fault of a key."""
+        return type(self.fault_of(key)) in self.viewer.session.supported_faults
 
-    def action_fault(self, key: str) -> None:
-        """Inject or undo the fault of a key on the selected node."""
-        node = self.state.cluster.nodes.get(self.chosen or "")
-        action = None if node is None else fault_keys(node).get(key)
-        if action is not None:
-            self._pinned = self.chosen
-            self.viewer.inject(action.fault)
+    def invitation(self) -> str:
+        """Return a sentence that suggests the first faults to try; '' if they are not on offer."""
+        if not isinstance(self.fault_of("h"), PlantHotspot) or not self.offers_fault("h"):
+            return ""
+        victim = "the leader" if self.chosen == self.state.cluster.leader else self.chosen
+        return f"Press h to plant a hotspot, or x to kill {victim}."
+
+    def remedy(self, problems: Sequence[NodeProblem]) -> str:
+        """Return which keys end these problems, such as "press x"; '' if none does."""
+        undoable = [
+            problem
+            for problem in problems
+            if problem.kind is ProblemKind.DOWN or problem.injected
+            if problem.kind in _REMEDY_KEYS and self.offers_fault(_REMEDY_KEYS[problem.kind])
+        ]
+        if not undoable:
+            return ""
+        keys = " or ".join(dict.fromkeys(_REMEDY_KEYS[problem.kind] for problem in undoable))
+        if all(problem.node == self.chosen for problem in undoable):
+            return f"press {keys}"
+        return f"select it in the Raft pane, and press {keys}"
 
     # Rows
 

@@ -18,6 +18,7 @@ from kvtop.diagnosis.model import Diagnosis, Finding, Severity
 from kvtop.model.events import ThreadState
 from kvtop.report.tables.routes import findings_about
 from kvtop.util.sanitize import safe_text
+from kvtop.widgets.cluster import ClusterPane
 from kvtop.widgets.keys import Key
 from kvtop.widgets.profile_quality import ProfileQuality
 from kvtop.widgets.toolkit.border import Label, key_label, text_label
@@ -25,6 +26,7 @@ from kvtop.widgets.toolkit.line import Piece, clip_middle, width_of, wrap
 from kvtop.widgets.toolkit.pane import Pane
 from kvtop.widgets.toolkit.syntax import highlight_line
 from kvtop.widgets.viewer import RunViewer
+from kvtop.workload.supervisor.protocol import RemoveHotspot
 
 _MAX_TEXT_LENGTH = 600
 _INDENT = "  "
@@ -39,12 +41,13 @@ _SYMBOL_AND_STYLE = {
     _HEADLINE,
     _SOURCE,
     _QUALITY,
+    _INVITATION,
     _DETAIL,
     _RECOMMENDATION,
     _REST_OF_DETAIL,
     _CONTINUATION,
     _OTHER_FINDING,
-) = range(8)
+) = range(9)
 
 
 class _Line(Struct, frozen=True):
@@ -62,14 +65,17 @@ class DiagnosisPane(Pane):
     DEFAULT_CSS = """
     DiagnosisPane {
         padding: 0 1;
-        &.warning:blur { border: round $warning; & > .pane--frame { color: $warning; } }
-        &.critical:blur { border: round $error; & > .pane--frame { color: $error; } }
+        &.warning { border: round $warning; & > .pane--frame { color: $warning; } }
+        &.critical { border: round $error; & > .pane--frame { color: $error; } }
     }
     """
 
-    def __init__(self, viewer: RunViewer) -> None:
+    def __init__(self, viewer: RunViewer, cluster: ClusterPane | None = None) -> None:
+        """With the pane of a ``cluster``, it also says which fault keys to press."""
         super().__init__(viewer.state)
         self._viewer = viewer
+        self._cluster = cluster
+        self._has_problems = False
         self.quality = ProfileQuality(viewer.state)
         self.findings: Sequence[Finding] = ()
         """The problems, the worst first; without any, the summary."""
@@ -86,7 +92,15 @@ class DiagnosisPane(Pane):
         self.findings = _shown_findings(diagnosis)
         self._pending = (session.epilogue if session.ended else "") or diagnosis.pending
         self._quality_problem = self.quality.problem(_unsymbolized_share(diagnosis))
-        return self.findings, self._pending, self._quality_problem, self.state.sources.revision
+        self._has_problems = bool(diagnosis.findings)
+        texts = self.findings, self._pending, self._quality_problem
+        keys = None if self._cluster is None else (self._cluster.chosen, self._can_remove_hotspot)
+        return texts, keys, self._invitation(), self.state.sources.revision
+
+    def _invitation(self) -> str:
+        if self._cluster is None or not self._viewer.session.is_example:
+            return ""
+        return self._cluster.invitation() if self.findings and not self._has_problems else ""
 
     @override
     def update_data(self) -> None:
@@ -109,13 +123,21 @@ class DiagnosisPane(Pane):
 
     @override
     def footer_labels(self) -> Sequence[Label]:
-        if not self.has_focus or not self.findings:
-            # A cluster's dashboard starts with the focus on its nodes, where enter filters.
-            if self.state.info.has_cluster and self.chosen and self.chosen.function:
-                return [key_label("0 enter", "source")]
-            return [_OWN_PROGRAM_HINT] if self._viewer.session.is_example else []
-        has_function = self.findings[self._cursor].function is not None
-        return [key_label("enter", "source" if has_function else "evidence", "app.open_selection")]
+        labels = []
+        if self.has_focus and self.chosen is not None:
+            opens = "source" if self.chosen.function else "evidence"
+            labels.append(key_label("enter", opens, "app.open_selection"))
+        if self._can_remove_hotspot:
+            labels.append(key_label("h", "remove hotspot", "screen.fault('h')"))
+        elif self._viewer.session.is_example and not self._has_problems:
+            labels.append(_OWN_PROGRAM_HINT)
+        return labels
+
+    @property
+    def _can_remove_hotspot(self) -> bool:
+        if self._cluster is None or not self._cluster.offers_fault("h"):
+            return False
+        return isinstance(self._cluster.fault_of("h"), RemoveHotspot)
 
     @override
     def draw(self, width: int, height: int) -> list[Strip]:
@@ -144,6 +166,7 @@ class DiagnosisPane(Pane):
                 lines.append(_Line(headline, _OTHER_FINDING, index))
         if not self.findings:
             lines += self._paragraph("○ ", self._pending, "dim", _HEADLINE, width)
+        lines += self._paragraph(_INDENT, self._invitation(), "", _INVITATION, width)
         return lines + self._paragraph("! ", self._quality_problem, "warn", _QUALITY, width)
 
     def _finding_lines(self, index: int, width: int, path_first: bool) -> list[_Line]:
@@ -164,8 +187,13 @@ class DiagnosisPane(Pane):
             lines += self._paragraph(_INDENT, detail, "", _DETAIL, width)
         lines += self._source_line(finding)
         prefix = f"{_INDENT}Try: "
-        lines += self._paragraph(prefix, finding.recommendation, "", _RECOMMENDATION, width)
+        lines += self._paragraph(prefix, self._recommendation(finding), "", _RECOMMENDATION, width)
         return [replace(line, finding=index) for line in lines]
+
+    def _recommendation(self, finding: Finding) -> str:
+        """Add the key that carries out the advice. Rules leave it out, since reports have none."""
+        keys = "" if self._cluster is None else self._cluster.remedy(finding.node_problems)
+        return f"{finding.recommendation} ({keys})" if keys else finding.recommendation
 
     def _hot_path_line(self, finding: Finding, width: int) -> _Line:
         """Abbreviate the hot path to one line. Its last calls matter most."""

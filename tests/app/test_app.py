@@ -387,7 +387,7 @@ async def test_pausing_changes_nothing_but_the_footer(run: Run) -> None:
         run.advance()
 
         await run.press("space", "4")
-        *after, _ = (await run.press("4", "1", "1")).splitlines()
+        *after, _ = (await run.press("4", "1", "1", "shift+tab")).splitlines()
 
     assert after == before
 

@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from kvtop.app.screens.function import FunctionScreen
+from kvtop.diagnosis.model import Diagnosis, Finding, Kind, Severity
 from kvtop.model.events import (
     Marker,
     MarkerKind,
@@ -268,11 +269,10 @@ async def test_the_same_key_undoes_a_fault_after_another_node_was_elected(
     assert cluster.session.faults[1:] == [f"{undo} node1"]
 
 
-async def test_the_hotspot_key_works_in_every_pane(cluster: Run) -> None:
+async def test_the_footer_offers_the_hotspot_in_every_pane(cluster: Run) -> None:
     async with cluster.app.run_test(size=(80, 24)) as cluster.pilot:
-        text = await cluster.press("4", "h")
+        text = await cluster.press("4")
 
-    assert cluster.session.faults == ["planthotspot node1"]
     assert "h hotspot" in text.splitlines()[-1]
 
 
@@ -317,17 +317,91 @@ async def test_the_cursor_follows_the_leader(cluster: Run) -> None:
 
 async def test_the_cursor_stays_on_a_node_that_the_user_selected(cluster: Run) -> None:
     async with cluster.app.run_test(size=SIZE) as cluster.pilot:
-        await cluster.press("down")
+        await cluster.press("tab", "down")
         report(cluster, "node0", role=Role.LEADER, term=8)
 
         assert "node2:  x kill" in await cluster.text()
 
 
-async def test_fault_keys_do_nothing_outside_the_raft_pane(cluster: Run) -> None:
-    async with cluster.app.run_test(size=SIZE) as cluster.pilot:
-        text = await cluster.press("tab", "x", "p", "n", "d")
+@pytest.mark.parametrize("pane", [key for key, _ in PANES])
+async def test_the_fault_keys_work_in_every_pane(cluster: Run, pane: str) -> None:
+    async with cluster.app.run_test(size=(80, 24)) as cluster.pilot:
+        await cluster.press(pane, *"hxpndX")
 
-    assert not cluster.session.faults and "x kill" not in text
+    faults = "planthotspot", "kill", "pause", "partition", "slowdisk", "restart"
+    assert cluster.session.faults == [f"{fault} node1" for fault in faults]
+
+
+async def test_n_selects_the_next_match_while_the_flamegraph_is_searched(cluster: Run) -> None:
+    async with cluster.app.run_test(size=SIZE) as cluster.pilot:
+        await cluster.press("6", "slash", *"flush", "enter")
+        await cluster.press("n")
+
+    assert not cluster.session.faults
+
+
+async def test_a_fault_key_hits_the_new_leader_while_the_raft_pane_is_hidden(cluster: Run) -> None:
+    async with cluster.app.run_test(size=SIZE) as cluster.pilot:
+        await cluster.press("4")
+        report(cluster, "node1", role=Role.FOLLOWER, term=8)
+        report(cluster, "node0", role=Role.LEADER, term=8)
+        await cluster.text()
+        await cluster.press("x")
+
+    assert cluster.session.faults == ["kill node0"]
+
+
+async def test_h_removes_the_hotspot_of_a_node_that_is_not_selected(cluster: Run) -> None:
+    report(cluster, "node0", hotspot=True)
+    async with cluster.app.run_test(size=SIZE) as cluster.pilot:
+        bottom_of_diagnosis = re.findall(r"╰.*", await cluster.text())[0]
+        assert "h remove hotspot" in bottom_of_diagnosis
+        await cluster.press("h")
+
+    assert cluster.session.faults == ["removehotspot node0"]
+
+
+async def test_a_fault_key_says_that_it_needs_a_cluster(service: Run) -> None:
+    async with service.app.run_test(size=SIZE) as service.pilot:
+        await service.press("x")
+
+        assert "only into a Raft cluster" in service.toasts()
+
+
+@pytest.mark.parametrize(("keys", "victim"), [((), "the leader"), (("tab", "down"), "node2")])
+async def test_a_healthy_demo_suggests_the_first_faults(
+    cluster: Run, keys: tuple[str, ...], victim: str
+) -> None:
+    async with cluster.app.run_test(size=(80, 24)) as cluster.pilot:
+        assert f"Press h to plant a hotspot, or x to kill {victim}." in await cluster.press(*keys)
+
+
+@pytest.mark.parametrize(
+    ("node", "advice"),
+    [
+        ("node1", "Try: restart node1 (press x)"),
+        ("node0", "Try: restart node0 (select it in the Raft pane, and press x)"),
+    ],
+)
+async def test_the_advice_to_restart_a_node_names_its_key(
+    cluster: Run, node: str, advice: str
+) -> None:
+    async with cluster.app.run_test(size=SIZE) as cluster.pilot:
+        await cluster.text()
+        report(cluster, node, state=NodeState.DOWN, role=Role.UNKNOWN, pid=None)
+
+        assert advice in await cluster.text()
+
+
+async def test_enter_opens_the_finding_of_a_cluster(cluster: Run) -> None:
+    shown = cluster.app.shown
+    hottest = cluster.session.cpu_functions(shown.scope).functions[0]
+    finding = Finding("cluster-hotspot", Kind.CPU, Severity.WARNING, "Hot", function=hottest)
+    cluster.session.diagnosis = lambda scope: Diagnosis((finding,))  # type: ignore[method-assign]
+    async with cluster.app.run_test(size=SIZE) as cluster.pilot:
+        await cluster.press("h", "enter")
+
+        assert isinstance(cluster.app.screen, FunctionScreen) and shown.label is None
 
 
 @pytest.mark.parametrize(("answer", "faults"), [("enter", []), ("y", ["kill node1"])])

@@ -158,7 +158,6 @@ async def test_the_flamegraph_follows_the_playback_position(file: Path, tmp_path
 async def test_faults_cannot_be_injected_into_a_replay(file: Path, tmp_path: Path) -> None:
     app = await opened(file, tmp_path)
     async with app.run_test(size=SIZE) as pilot:
-        app.shown.dashboard.targets.focus()
         await shown(pilot, "x")
         assert toasts(app) == "Faults cannot be injected into a replay."
         assert app.screen is app.shown.dashboard

@@ -45,7 +45,7 @@ def test_a_new_user_kills_the_leader_opens_source_and_saves_the_svg(tmp_path: Pa
 def test_a_lost_quorum_is_shown_until_it_is_restored(tmp_path: Path) -> None:
     with Terminal([*KVTOP, "--rate", "200"], 80, 24, tmp_path) as terminal:
         terminal.wait_for(LEADER)
-        terminal.keys("Home", "x")
+        terminal.keys("Tab", "Home", "x")
         terminal.wait_for(r"node0 +down")
 
         terminal.keys("Down", "p")

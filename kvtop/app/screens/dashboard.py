@@ -42,6 +42,11 @@ class FlamegraphPane(LiveFlamegraph):
     """The live flamegraph, with the dashboard's keys in its frame."""
 
     @override
+    def check_action(self, action: str, parameters: tuple[object, ...]) -> bool:
+        """Leave ``n`` to the dashboard, unless there is a search whose next match it can select."""
+        return action != "match" or self.offers(action)
+
+    @override
     def status_labels(self) -> Sequence[Label]:
         return (
             [text_label("live", "good")]
@@ -78,12 +83,12 @@ class DashboardScreen(ProfileScreen):
             "maximize",
             shown=_ALL_NUMBERS,
         ),
-        Key(
-            "h",
-            "toggle_hotspot",
-            "Plant a CPU hotspot in the selected node, or remove it",
-            "hotspot",
-        ),
+        Key("h", "fault('h')", "Plant a CPU hotspot in the selected node, or remove it", "hotspot"),
+        Key("x", "fault('x')", "Kill the selected node, or start it again"),
+        Key("p", "fault('p')", "Pause the selected node, or resume it"),
+        Key("n", "fault('n')", "Cut the selected node off from its peers, or heal the partition"),
+        Key("d", "fault('d')", "Slow down the selected node's disk, or restore it"),
+        Key("X", "fault('X')", "Kill and restart the selected node"),
         Key("P", "toggle_processes", "Switch between a server's requests and its processes"),
     )
     DEFAULT_CSS = "DashboardScreen { overflow: hidden; & > .placed { position: absolute; } }"
@@ -92,8 +97,9 @@ class DashboardScreen(ProfileScreen):
     def __init__(self, viewer: RunViewer) -> None:
         super().__init__(viewer)
         self.header = Header(viewer)
-        self.diagnosis = DiagnosisPane(viewer)
-        self.targets = ClusterPane(viewer) if self.state.info.has_cluster else ProcessesPane(viewer)
+        self.cluster = ClusterPane(viewer) if self.state.info.has_cluster else None
+        self.diagnosis = DiagnosisPane(viewer, self.cluster)
+        self.targets = ProcessesPane(viewer) if self.cluster is None else self.cluster
         self.routes = RoutesPane(viewer)
         self.output = OutputPane(viewer)
         self.throughput, self.latency = ThroughputChart(viewer), LatencyChart(viewer)
@@ -134,7 +140,7 @@ class DashboardScreen(ProfileScreen):
         self.set_focus(self._first_focus())  # At once, because a key may be waiting.
 
     def _first_focus(self) -> DashboardPane:
-        return self.targets if self.state.info.has_cluster else self.diagnosis
+        return self.diagnosis
 
     def on_resize(self, event: events.Resize) -> None:
         """Lay the panes out for the new size."""
@@ -226,6 +232,9 @@ class DashboardScreen(ProfileScreen):
             return []
         self._place_panes()
         panes: list[DashboardPane] = [self.header, *self._regions]
+        if self.cluster is not None:
+            # Even while it is hidden, it selects the node that keys and hints are about.
+            panes.insert(1, self.cluster)
         selection, frozen = self._frozen
         is_frozen = self.viewer.paused and selection == (self.viewer.scope, self.viewer.label)
         return [pane for pane in panes if not (is_frozen and pane in frozen)]
@@ -236,8 +245,8 @@ class DashboardScreen(ProfileScreen):
 
     def refresh_cluster_state(self) -> None:
         """Refresh only the panes that show the state of the cluster."""
-        for pane in (self.header, self.diagnosis, self.targets):
-            if pane.is_mounted and pane.display:
+        for pane in (self.header, self.targets, self.diagnosis):
+            if pane.is_mounted:
                 pane.refresh_data()
 
     # Keys
@@ -250,11 +259,20 @@ class DashboardScreen(ProfileScreen):
         self._set_maximized(None if slot is self.maximized_slot else slot)
         self.set_focus(self.pane_in(slot))  # At once, because the next key may be waiting.
 
-    def action_toggle_hotspot(self) -> None:
-        """Plant a hotspot in the node that the Raft pane has selected, or remove it."""
-        if isinstance(self.targets, ClusterPane):
-            self.targets.refresh_data()  # It is hidden while another pane is maximized.
-            self.targets.action_fault("h")
+    def action_fault(self, key: str) -> None:
+        """Inject or undo the fault of a key, or say why that is not possible."""
+        if self.cluster is None:
+            self.notify(f"{key} injects a fault, but only into a Raft cluster.", timeout=3)
+        elif (fault := self.cluster.fault_of(key)) is None:
+            self.notify("The nodes have not started yet.", timeout=3)
+        else:
+            self.viewer.inject(fault)
+
+    @override
+    def _offers(self, node: object, key: Key) -> bool:
+        if key.action.startswith("fault("):
+            return self.cluster is not None and self.cluster.offers_fault(key.key)
+        return super()._offers(node, key)
 
     def action_toggle_processes(self) -> None:
         """Show a server's processes in place of its requests, or the requests again."""

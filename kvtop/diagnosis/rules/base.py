@@ -8,6 +8,7 @@ from typing import ClassVar, Self
 from msgspec import StructMeta
 
 from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.cluster_health import NodeProblem
 from kvtop.analysis.command.parts import RunAccount
 from kvtop.analysis.hot_path import HotPath
 from kvtop.analysis.requests.routes import Traffic
@@ -86,6 +87,11 @@ class Rule(PartlyCompared, frozen=True, metaclass=_AbstractStructMeta):
     def node(self) -> str | None:
         """The node of a cluster whose CPU time it quotes a share of."""
         return None
+
+    @property
+    def node_problems(self) -> tuple[NodeProblem, ...]:
+        """The problems of a cluster's nodes that its recommendation would end."""
+        return ()
 
     @property
     def spinning_tids(self) -> frozenset[int]:

@@ -92,8 +92,7 @@ class NoQuorum(ClusterRule, frozen=True):
 
     def message(self) -> Message:
         """Describe the loss of the quorum, and the nodes that are missing from it."""
-        health = self.health
-        lost = [problem for problem in health.problems if problem.kind.loses_vote]
+        health, lost = self.health, self.node_problems
         headline = first_that_fits(
             "NO QUORUM: " + ", ".join(map(_what_happened, lost)),
             "NO QUORUM: " + ", ".join(map(_state, lost)),
@@ -107,6 +106,10 @@ class NoQuorum(ClusterRule, frozen=True):
         return Message(
             headline, join_sentences(count, *reasons), ", or ".join(map(_recommend, lost))
         )
+
+    @property
+    def node_problems(self) -> tuple[NodeProblem, ...]:
+        return tuple(problem for problem in self.health.problems if problem.kind.loses_vote)
 
     @property
     def severity(self) -> Severity:
@@ -177,6 +180,10 @@ class NodeRule(ClusterRule, frozen=True):
         return Message(
             headline, join_sentences(reason, _impact(problem, health)), _recommend(problem)
         )
+
+    @property
+    def node_problems(self) -> tuple[NodeProblem, ...]:
+        return (self.problem,)
 
     @property
     def severity(self) -> Severity:
