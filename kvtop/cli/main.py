@@ -70,11 +70,12 @@ SUMMARY = "Show why a program is slow: a live perf profile of any Linux process.
 SHORT_HELP = f"""\
 {SUMMARY}
 
-  kvtop 4211 | nginx | :6379   a running service, by PID, name or port
-  kvtop ./app ARGS             start a program (or: kvtop -- python3 app.py)
+  kvtop                        the demo: a Raft key-value store under load
+  kvtop --attach PID           a running process, or in short:
+  kvtop 4211 | nginx | :6379   a service, by PID, name or port
+  kvtop -- COMMAND ARGS        start a program (with a path: kvtop ./app ARGS)
   kvtop -a                     the machine screen: what uses this machine
   kvtop run.kvtop              open a recording, perf.data or another profile
-  kvtop                        the demo: a Raft key-value store under load
 
 options (before a program to start; otherwise anywhere):
   --once, --json               print a report instead of starting the UI
@@ -84,14 +85,43 @@ options (before a program to start; otherwise anywhere):
   --unit NAME, --container ID  profile a systemd unit or a container
 
 commands:
-  record       watch                (as in perf: record, stat, top)
-  analyze      view, replay, report, flame, diff
-  Raft store   server, kv, stress, simple-stress, bench
-  set up       doctor, schema, completion, man
+  record, stat, top, watch                   as in perf; watch runs for days
+  view, replay, report, flame, diff          for recordings and profiles
+  server, kv, stress, simple-stress, bench   for the Raft store
+  doctor, schema, completion, man            for setting kvtop up
 
 More: kvtop help COMMAND, kvtop help all (every option), man kvtop.
 """
 """It fits on a screen of 80x24, together with the next prompt."""
+_PERF_COMMAND_HELP = {
+    "record": f"""\
+usage: kvtop record [options] [COMMAND [ARG ...]]
+
+Record a command until it ends, and print a report. The file is {targets.DEFAULT_RECORDING}, or
+that of -o FILE. Without a target, record the whole machine until Ctrl-C.
+
+  kvtop record -F 99 -g ./app
+  kvtop record -p 4211 -- sleep 30     a running process, for 30 seconds
+""",
+    "stat": """\
+usage: kvtop stat [options] [COMMAND [ARG ...]]
+
+Run a command to its end, and print its counters and where its time went.
+Without a target, measure the whole machine until Ctrl-C.
+
+  kvtop stat ./app
+  kvtop stat -e cycles,cache-misses ./app
+  kvtop stat -p 4211 -- sleep 30       a running process, for 30 seconds
+""",
+    "top": """\
+usage: kvtop top [options] [PID | NAME | [HOST]:PORT]
+
+Show the dashboard of a running program. Without one, show the whole machine.
+
+  kvtop top
+  kvtop top -p 4211
+""",
+}
 _USAGE = """\
 kvtop [options] [PID | NAME | [HOST]:PORT | FILE]
        kvtop [options] (./PROGRAM | -- PROGRAM) [ARG ...]
@@ -150,8 +180,10 @@ class _Parser(argparse.ArgumentParser):
 class _MainParser(_Parser):
     """Answers ``--help`` with one screen. ``kvtop help all`` prints `format_help`."""
 
+    short_help = SHORT_HELP
+
     def print_help(self, file: object = None) -> None:
-        sys.stdout.write(SHORT_HELP)
+        sys.stdout.write(self.short_help)
 
 
 def _did_you_mean(word: str, candidates: Iterable[str]) -> str:
@@ -162,7 +194,7 @@ def _did_you_mean(word: str, candidates: Iterable[str]) -> str:
     return f"; did you mean {matches[0]}?" if matches else ""
 
 
-def build_parser() -> argparse.ArgumentParser:
+def build_parser() -> _MainParser:
     """Return the parser for ``kvtop`` without a subcommand."""
     listing = "\n".join(f"  kvtop {name:<15}{entry.summary}" for name, entry in COMMANDS.items())
     parser = _MainParser(
@@ -253,7 +285,9 @@ def _dispatch(argv: Sequence[str]) -> int:
         argv = [*argv[1:], "--help"]
     is_perf_command = bool(argv) and argv[0] in targets.PERF_COMMANDS
     if is_perf_command:
-        argv = targets.from_perf_command(build_parser(), argv[0], argv[1:])
+        parser = build_parser()
+        parser.short_help = f"{_PERF_COMMAND_HELP[argv[0]]}\nkvtop help all lists the options.\n"
+        argv = targets.from_perf_command(parser, argv[0], argv[1:])
     if not argv or argv[0] not in COMMANDS:
         parser = build_parser()
         file_command = targets.as_file_command(parser, argv)

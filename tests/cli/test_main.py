@@ -15,6 +15,7 @@ from typing import NoReturn
 import pytest
 
 from kvtop.cli.main import COMMANDS, SHORT_HELP, build_parser, main
+from kvtop.cli.targets import PERF_COMMANDS
 from kvtop.config.settings import OPTIONS
 from tests.collectors.helpers import KVTOP, kvtop
 
@@ -32,6 +33,23 @@ def test_help_fits_on_one_screen_and_names_every_command() -> None:
     assert len(text.splitlines()) < 24
     assert max(map(len, text.splitlines())) <= 80
     assert set(COMMANDS) <= set(text.partition("commands:")[2].replace(",", " ").split())
+
+
+def test_help_shows_how_to_attach_and_how_to_start_a_command() -> None:
+    assert "kvtop --attach PID" in SHORT_HELP and "kvtop -- COMMAND" in SHORT_HELP
+
+
+def test_each_line_of_commands_in_the_help_begins_with_a_command() -> None:
+    lines = SHORT_HELP.partition("commands:\n")[2].splitlines()
+    listed = {name for line in lines if line[:1] == " " for name in line.split("  ")[1].split(", ")}
+    assert listed == {*COMMANDS, *PERF_COMMANDS}
+
+
+@pytest.mark.parametrize("name", PERF_COMMANDS)
+def test_a_command_of_perf_has_its_own_help(name: str, capfd: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit):
+        main(["help", name])
+    assert capfd.readouterr().out.startswith(f"usage: kvtop {name} ")
 
 
 def test_the_short_help_has_only_options_that_exist() -> None:
