@@ -96,7 +96,10 @@ class KvtopApp(ScreenApp):
 
     def action_open(self, name: str) -> None:
         """Open one of the `SCREENS`."""
-        self.shown.open_named(name)
+        if name == "requests" and not self.offers("open('requests')"):
+            self.notify("No single requests are traced in this run.", timeout=3)
+        else:
+            self.shown.open_named(name)
 
     def action_open_machine(self) -> None:
         """Show the whole machine, or return to it."""
@@ -121,6 +124,9 @@ class KvtopApp(ScreenApp):
 
     def action_change_load(self, faster: bool) -> None:
         """Raise or lower the rate of the stress clients by one step."""
+        if self.shown.session.load is None:
+            self.notify("kvtop does not control the load of this run.", timeout=3)
+            return
         self.shown.session.change_load(faster)
         self.shown.dashboard.throughput.redraw()
 

@@ -437,3 +437,13 @@ async def test_a_service_is_offered_neither_load_nor_requests(service: Run) -> N
         footer = (await service.text()).splitlines()[-1]
 
     assert "load" not in footer and "requests" not in footer
+
+
+@pytest.mark.parametrize(
+    ("key", "reason"), [("r", "No single requests"), ("plus", "does not control the load")]
+)
+async def test_a_key_that_is_not_offered_says_why(service: Run, key: str, reason: str) -> None:
+    async with service.app.run_test(size=SIZE) as service.pilot:
+        await service.press(key)
+
+        assert service.app.screen is service.app.shown.dashboard and reason in service.toasts()
