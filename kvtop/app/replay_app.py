@@ -44,6 +44,7 @@ class ReplayApp(KvtopApp):
         super().__init__(session)
         self.replay = session
         self._advanced_at = 0.0
+        self.shown.scope = self.shown.scope.limited_to(session.whole_run)
 
     @override
     def offers(self, action: str) -> bool:
@@ -74,6 +75,7 @@ class ReplayApp(KvtopApp):
     @override
     def action_pause(self) -> None:
         self.replay.toggle()
+        self._follow_position()
         self.tick()
 
     def action_skip(self, seconds: int) -> None:
@@ -90,7 +92,15 @@ class ReplayApp(KvtopApp):
         self.replay.change_speed(bool(faster))
         self.tick()
 
+    def _follow_position(self) -> None:
+        """Show the whole run only at its end, and the moving window before that."""
+        run, whole_run = self.shown, self.replay.whole_run
+        if run.scope.range in (None, whole_run):
+            is_at_end = self.replay.now >= self.replay.player.end
+            run.scope = run.scope.limited_to(whole_run if is_at_end else None)
+
     def _seek(self, time: float) -> None:
         self.replay.seek(time)
+        self._follow_position()
         self.top.on_scope_changed()
         self.tick()

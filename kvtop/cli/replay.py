@@ -12,7 +12,7 @@ This is the same as kvtop view --replay.
 
   kvtop replay out.kvtop
   kvtop replay out.kvtop --start 1:30
-  kvtop replay out.kvtop --to-end
+  kvtop replay out.kvtop --to-end                the whole run, like kvtop out.kvtop
   kvtop replay /var/lib/kvtop --at 03:12         a directory of kvtop watch
 
 Space pauses and resumes, and the , and . keys seek by 5 s. Press ? for the other keys.

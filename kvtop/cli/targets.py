@@ -95,7 +95,7 @@ def as_file_command(parser: ArgumentParser, argv: Sequence[str]) -> list[str] | 
         others = [word for word in argv if word != "--once"]
         return ["report", "--format", "markdown", "-o", "-", *others]
     is_recording = argv[index].endswith(".kvtop") or Path(argv[index]).is_dir()
-    return ["replay" if is_recording else "view", *argv]
+    return ["replay", "--to-end", *argv] if is_recording else ["view", *argv]
 
 
 def reject_live_options(live: ArgumentParser, of_file: ArgumentParser, argv: Sequence[str]) -> None:

@@ -54,7 +54,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument_group("replay").add_argument
     add("--replay", action="store_true", help="play a recording in the dashboard, from --start")
     add("--at", type=time_of_day, metavar="TIME", help="replay from this time of day: 03:12")
-    add("--to-end", action="store_true", help="replay the whole recording at once")
+    add("--to-end", action="store_true", help="show the whole run, unless a time is given")
     add_options(parser, _UI_OPTIONS)
 
 
@@ -80,7 +80,7 @@ def _replay(arguments: argparse.Namespace, config: Config) -> int:
     from kvtop.session.replay import ReplaySession
 
     config = replace(config, no_stress=True, record=None)
-    start = inf if arguments.to_end else arguments.start
+    start = inf if arguments.to_end and not arguments.start else arguments.start
     session = ReplaySession(config, recording, start, location.at, location.following)
     if recording.path.stat().st_size > _SLOW_FILE_BYTES:
         print(f"kvtop: reading {safe_text(arguments.file)} …", file=sys.stderr)

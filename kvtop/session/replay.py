@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import cached_property
+from math import inf, nextafter
 from pathlib import Path
 from typing import NoReturn
 
@@ -11,6 +13,7 @@ from kvtop.collectors.runtimes.async_tasks import TaskListError
 from kvtop.collectors.runtimes.lines import line_samples, with_line_samples
 from kvtop.config.settings import Config, UsageError
 from kvtop.config.values import TimeOfDay
+from kvtop.diagnosis.model import Diagnosis
 from kvtop.formats.recording.meta import RecordingError
 from kvtop.formats.recording.player import Player
 from kvtop.formats.recording.reader import Recording
@@ -20,6 +23,7 @@ from kvtop.model.events.trace import TraceView
 from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.listing import Listing, SourceFile
 from kvtop.model.profile.ring import SampleFilter
+from kvtop.model.profile.scope import WHOLE_RUN, Scope, TimeRange
 from kvtop.session.base import Collectors, Session
 from kvtop.util.formatting import clock, moment
 from kvtop.util.sanitize import safe_text
@@ -53,6 +57,8 @@ class ReplaySession(Session):
         self._time_of_day = time_of_day
         self._following = following
         self.player: Player
+        self.whole_run: TimeRange | None = None
+        """All of the recording, if it was opened at its end."""
 
     async def start(self) -> None:
         """Load the recording, and seek to the starting position."""
@@ -63,6 +69,11 @@ class ReplaySession(Session):
         self.collectors = ReplayCollectors(self.player)
         start = self.player.start + self._start_offset
         self.seek(start if self._time_of_day is None else self._position_of(self._time_of_day))
+        if self.now >= self.player.end:
+            self.playing = False
+            first = min(self.player.start, self.state.info.started)
+            last = max(self.player.end, self.state.newest)
+            self.whole_run = TimeRange(nextafter(first, -inf), nextafter(last, inf))
 
     def _load(self) -> Player:
         player = Player(self._recording)
@@ -92,6 +103,19 @@ class ReplaySession(Session):
     async def stop(self) -> None:
         """Do nothing: a replay has no processes."""
 
+    def diagnosis(self, scope: Scope) -> Diagnosis:
+        """Give the verdict of ``kvtop report`` for the `whole_run`.
+
+        Another fixed range is history, which says nothing on how a command or a cluster ended up.
+        """
+        if scope.range is not None and scope.range == self.whole_run:
+            return self._verdict
+        return super().diagnosis(scope)
+
+    @cached_property
+    def _verdict(self) -> Diagnosis:
+        return self._new_diagnoser(is_final=True).diagnosis(WHOLE_RUN)
+
     def available_view(self, view: str) -> str:
         """Return a view if its data was recorded, and otherwise the most similar flamegraph."""
         if self._was_recorded(view):
@@ -113,6 +137,8 @@ class ReplaySession(Session):
     @property
     def banner(self) -> str:
         """The playback state, position and time of day."""
+        if self.now >= self.player.end:
+            return f" {moment(self.now - self.player.start)[1:]} recorded · space replays "
         state = f"▶ {self.speed:g}x" if self.playing else "⏸"
         position, length = (moment(t - self.player.start)[1:] for t in (self.now, self.player.end))
         time_of_day = clock(self.state.wall_time(self.now))

@@ -127,9 +127,8 @@ class ProcessesPane(TargetTable):
     @override
     def update_data(self) -> None:
         targets = self.state.targets
-        self._root_commands |= {
-            label: target.command for label, target in targets.items() if target.parent is None
-        }
+        roots = (target for target in self.state.all_targets.values() if target.parent is None)
+        self._root_commands |= {target.label: target.command for target in roots}
         labels = [*targets, *(label for label in self._root_commands if label not in targets)]
         self.read_cpu_usage(labels)
         # Keep the order stable if all rows fit. Otherwise, put the busiest first.

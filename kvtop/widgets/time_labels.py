@@ -21,6 +21,8 @@ def range_text(range: TimeRange, wall_offset: float) -> str:
 def time_text(state: RunState, scope: Scope) -> str:
     """Return "last 30 s" for a live window, or the start and end of a fixed one."""
     if scope.range is not None:
+        if scope.range.start < state.info.started and state.newest < scope.range.end:
+            return "whole run"
         return range_text(scope.range, state.info.wall_offset)
     start, end = scope.span(state.info.started, state.newest)
     return f"last {span_text(max(1, round(end - start)))}"

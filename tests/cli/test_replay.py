@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import os
+import re
+from math import inf
 from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
 from textual.pilot import Pilot
 
+from corpus.case import RECORDINGS
 from kvtop.app.replay_app import REPLAY_KEYS, ReplayApp
 from kvtop.app.screens.flamegraph import FlamegraphScreen
 from kvtop.app.screens.requests import RequestsScreen
@@ -92,7 +95,7 @@ async def test_seeking_moves_forwards_and_backwards(file: Path, tmp_path: Path) 
         assert "0:00/2:00" in await shown(pilot)
         assert len(state.ring) <= 1
         app.action_edge(1)
-        assert "2:00/2:00" in await shown(pilot)
+        assert "2:00 recorded" in await shown(pilot)
 
 
 async def test_playback_pauses_and_resumes(file: Path, tmp_path: Path) -> None:
@@ -108,12 +111,47 @@ async def test_playback_pauses_and_resumes(file: Path, tmp_path: Path) -> None:
             if not session.playing:
                 break
         assert session.now == session.player.end
-        assert "⏸" in await shown(pilot)
+        assert "space replays" in await shown(pilot)
         await shown(pilot, "space")
         assert session.playing
         assert session.now < session.player.end
         await shown(pilot, "space")
         assert not session.playing
+
+
+@pytest.mark.parametrize("case", ["stress", "demo-kill", "row-lock", "machine-leak"])
+async def test_the_whole_run_has_the_headline_of_the_report(case: str, tmp_path: Path) -> None:
+    file, report = RECORDINGS / f"{case}.kvtop", tmp_path / "report.md"
+    assert main(["report", str(file), "--no-limits", "-o", str(report)]) == 0
+    app = await opened(file, tmp_path, start=inf)
+    async with app.run_test(size=SIZE) as pilot:
+        text = await shown(pilot)
+
+    headline = app.shown.dashboard.diagnosis.findings[0].headline
+    assert headline in text and headline in report.read_text().replace("\\", "")
+    assert "whole run" in text.splitlines()[0]
+
+
+async def test_the_whole_run_lists_a_command_that_has_exited(tmp_path: Path) -> None:
+    app = await opened(RECORDINGS / "stress.kvtop", tmp_path, start=inf)
+    async with app.run_test(size=SIZE) as pilot:
+        assert re.search(r"│ stress\(7\) +exited", await shown(pilot))
+
+
+@pytest.mark.parametrize("key", ["space", "comma"])
+async def test_playing_or_seeking_leaves_the_whole_run(
+    key: str, file: Path, tmp_path: Path
+) -> None:
+    app = await opened(file, tmp_path, start=inf)
+    async with app.run_test(size=SIZE) as pilot:
+        assert "REPLAY" in await shown(pilot, key)
+        assert app.shown.scope.range is None
+
+
+async def test_seeking_to_the_end_returns_to_the_whole_run(file: Path, tmp_path: Path) -> None:
+    app = await opened(file, tmp_path, start=inf)
+    async with app.run_test(size=SIZE) as pilot:
+        assert "whole run" in await shown(pilot, "comma", "full_stop")
 
 
 async def test_every_view_works_on_it(file: Path, tmp_path: Path) -> None:

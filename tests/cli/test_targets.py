@@ -124,7 +124,7 @@ def test_a_guess_is_offered_as_a_command_instead_of_being_run(line: str, command
 @pytest.mark.parametrize(
     ("line", "command"),
     [
-        ("run.kvtop --start 5", ["replay", "run.kvtop", "--start", "5"]),
+        ("run.kvtop --start 5", ["replay", "--to-end", "run.kvtop", "--start", "5"]),
         ("--theme light a.folded", ["view", "--theme", "light", "a.folded"]),
         ("-o run.kvtop ./prog a.folded", None),
         ("idle.py", None),
