@@ -38,6 +38,8 @@ class Detection:
     route: SlowRoute | None = None
     """The measured requests whose time it explains. They make the headline."""
     slow_clients: SlowClients | None = None
+    is_harmless: bool = False
+    """Whether the requests were measured, and are served quickly all the same."""
     process: str = ""
     """The process that a `ProcessRule` matched, if the program has several."""
     pid: int = field(default=0, compare=False)

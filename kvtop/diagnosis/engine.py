@@ -14,7 +14,7 @@ from kvtop.diagnosis.bottleneck import Bottleneck, find_hot_functions, select_bo
 from kvtop.diagnosis.cluster_state import ClusterState
 from kvtop.diagnosis.context import describe
 from kvtop.diagnosis.detection import Detection, SlowClients, standalone_detection
-from kvtop.diagnosis.impact import Impact, assess_impact
+from kvtop.diagnosis.impact import Impact, assess_impact, serves_quickly
 from kvtop.diagnosis.machine_snapshot import MachineSnapshot
 from kvtop.diagnosis.model import Kind, View
 from kvtop.diagnosis.route_bottleneck import route_bottleneck
@@ -227,6 +227,8 @@ def diagnose(
             problems.append(detection)
     if alarm is not None:
         problems = runner.explain_route(alarm, bottlenecks or hot_functions, problems)
+    if alarm is None and serves_quickly(snapshot):
+        problems = [replace(each, is_harmless=each.evidence.needs_impact) for each in problems]
     for failure in runner.check_errors():
         problems = _with_failure(problems, failure)
 

@@ -74,6 +74,18 @@ def assess_impact(
     return Impact.NONE
 
 
+def serves_quickly(snapshot: Snapshot) -> bool:
+    """Return whether a server's requests were measured, and are quick however busy it is.
+
+    A latency includes the time in the socket's queue, but a request that is never read has none.
+    """
+    slow_share = _slow_request_share(snapshot)
+    if slow_share is None or not snapshot.has_measured_requests:
+        return False
+    has_backlog = any(process.unread_request_share for process in snapshot.program.processes)
+    return not has_backlog and not ImpactThresholds.MIN_SLOW_CLIENT_SHARE.accepts(slow_share)
+
+
 def busiest_thread_share(program: ProgramMetrics, slices: Iterable[Slice]) -> float:
     """Return the largest share of any one thread's wall time that these slices take."""
     processes = {process.pid: process for process in program.processes}
@@ -88,15 +100,21 @@ def busiest_thread_share(program: ProgramMetrics, slices: Iterable[Slice]) -> fl
 
 def _clients_wait(snapshot: Snapshot, factor: float, checks: Evaluation) -> bool:
     threshold = ImpactThresholds.MIN_SLOW_CLIENT_SHARE.scaled(factor)
-    traffic = snapshot.traffic
-    if traffic is not None and traffic.total.max is not None:
-        slow_seconds = traffic.total.histogram.total_seconds(SLOW_SECONDS)
-        if checks.passes(threshold, ratio(slow_seconds, traffic.traced_seconds)):
-            return True
+    slow_share = _slow_request_share(snapshot)
+    if slow_share is not None and checks.passes(threshold, slow_share):
+        return True
     if snapshot.has_measured_requests:
         # The tracer learns of a request only when the server reads it.
         return checks.passes(threshold, snapshot.program.unread_request_share)
     return _clients_seem_to_wait(snapshot.program, factor, checks)
+
+
+def _slow_request_share(snapshot: Snapshot) -> float | None:
+    """Return the seconds of slow requests per traced second; None if no latency was measured."""
+    traffic = snapshot.traffic
+    if traffic is None or traffic.total.max is None:
+        return None
+    return ratio(traffic.total.histogram.total_seconds(SLOW_SECONDS), traffic.traced_seconds)
 
 
 def _clients_seem_to_wait(program: ProgramMetrics, factor: float, checks: Evaluation) -> bool:

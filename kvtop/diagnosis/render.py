@@ -18,7 +18,7 @@ from kvtop.diagnosis.messages.phrases import (
     hot_path_sentences,
     steps_sentence,
 )
-from kvtop.diagnosis.model import Finding, Kind
+from kvtop.diagnosis.model import Finding, Kind, Severity
 from kvtop.diagnosis.rules.base import FallbackRule
 from kvtop.diagnosis.rules.summary import Summary
 from kvtop.diagnosis.statement import Statement, Tables, make_statement
@@ -67,7 +67,7 @@ def _render_alone(detection: Detection, tables: Tables, headline: str = "") -> F
     return Finding(
         rule_id=detection.evidence.id,
         kind=detection.kind,
-        severity=detection.evidence.severity,
+        severity=Severity.INFO if detection.is_harmless else detection.evidence.severity,
         headline=safe_text(headline, MAX_HEADLINE_LENGTH),
         detail=_join(sentences),
         recommendation=safe_text(advice or message.recommendation),

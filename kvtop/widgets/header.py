@@ -93,7 +93,7 @@ class Header(Pane, can_focus=False):
             return [_Item(" CRASH ", "loud")]
         if any(finding.severity is not Severity.INFO for finding in diagnosis.findings):
             return [_Item(*_LOAD_BADGES[LoadVerdict.SLOW])]
-        return []
+        return [_Item("● busy", "bold")] if diagnosis.findings else []
 
     @override
     def draw(self, width: int, height: int) -> list[Strip]:

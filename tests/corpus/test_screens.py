@@ -158,3 +158,14 @@ async def test_a_hostile_name_of_a_service_is_shown_as_text() -> None:
 
     assert "\\x1b[31m[bold]evil[/]\\n" in text
     assert "\x1b" not in text
+
+
+@pytest.mark.parametrize(
+    ("case", "badge", "mark"), [("small-commands", "● busy", "●"), ("redis-loop", "▲ slow", "▲")]
+)
+async def test_a_server_is_called_slow_only_if_its_requests_are(
+    case: str, badge: str, mark: str, tmp_path: Path
+) -> None:
+    header, _, headline, *_ = (await screen(case, tmp_path)).splitlines()
+
+    assert badge in header and headline.startswith(f"│ {mark} ")
