@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 
 class Area(StrEnum):
-    """The heading under which a check is listed, in output order."""
+    """What a check is about, in output order."""
 
     PERF = "perf"
     PERMISSIONS = "permissions"
@@ -45,15 +45,18 @@ class Check(Struct, frozen=True):
     """The exact command if there is one, or else advice."""
     required: bool = False
     """Whether programs cannot be profiled if this is missing."""
+    needs_root: bool = False
+    """Whether running kvtop with sudo would end this problem too."""
 
     @property
     def is_fatal(self) -> bool:
         """Whether this result keeps kvtop from profiling."""
         return self.required and self.state is CheckState.MISSING
 
-    def degraded(self, detail: str, impact: str, fix: str = "") -> Check:
+    def degraded(self, detail: str, impact: str, fix: str = "", needs_root: bool = False) -> Check:
         """Return a copy that reports a feature that partly works."""
-        return replace(self, state=CheckState.DEGRADED, detail=detail, impact=impact, fix=fix)
+        check = replace(self, state=CheckState.DEGRADED, detail=detail, impact=impact, fix=fix)
+        return replace(check, needs_root=needs_root)
 
     def missing(self, detail: str, impact: str, fix: str = "") -> Check:
         """Return a copy that reports a feature that does not work."""

@@ -10,12 +10,12 @@ import shutil
 import sys
 import textwrap
 from collections.abc import Iterator, Sequence
-from itertools import groupby
 
 from msgspec import to_builtins
 
 from kvtop.cli.doctor.check import Area, Check, CheckState
 from kvtop.cli.doctor.environment import all_checks
+from kvtop.cli.doctor.perf import sudo_kvtop
 from kvtop.cli.doctor.trial_run import check_trial_run
 from kvtop.config.settings import OPTIONS, read_options
 from kvtop.util.formatting import plural
@@ -23,27 +23,26 @@ from kvtop.util.sanitize import safe_text
 
 _DESCRIPTION = """\
 Check everything that kvtop needs: perf, permissions, limits, events, BPF, stack unwinding,
-symbols, Python and the terminal. For each problem, print its impact and the command that fixes it.
-Then profile a short program. Nothing is changed. The exit code is 1 if perf or that run fails.
+symbols, Python and the terminal. Then profile a short program. Print the verdict, and each
+problem with its fix. Nothing is changed. The exit code is 1 if perf or that run fails.
 
   kvtop doctor
   kvtop doctor --json | jq '.checks[] | select(.state != "ok")'
 """
-_LABELS = {CheckState.OK: "ok", CheckState.DEGRADED: "degraded", CheckState.MISSING: "MISSING"}
-_ANSI_COLOURS = {CheckState.OK: "32", CheckState.DEGRADED: "33", CheckState.MISSING: "31;1"}
+_LABELS = {CheckState.DEGRADED: "Warning", CheckState.MISSING: "MISSING"}
+_ANSI_COLOURS = {CheckState.DEGRADED: "33", CheckState.MISSING: "31;1"}
 _COMMAND_PREFIXES = (
     "sudo ", "sysctl ", "mount ", "apt-get ", "on the host: ", "export ", "ulimit ", "docker ",
 )  # fmt: skip
-_NAME_WIDTH = 18
-_LABEL_WIDTH = 9
-_MIN_TEXT_WIDTH = 20
-_MAX_WIDTH = 100
+_MIN_WIDTH, _MAX_WIDTH = 20, 100
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the command's arguments."""
     parser.description = _DESCRIPTION
-    parser.add_argument("--json", action="store_true", help="print JSON")
+    parser.add_argument(
+        "--json", action="store_true", help="print all checks, also those that passed, as JSON"
+    )
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -77,22 +76,27 @@ def _print_json(checks: Sequence[Check]) -> None:
 
 def _print_text(checks: Sequence[Check]) -> None:
     colour = sys.stdout.isatty() and not os.environ.get("NO_COLOR")
-    width = min(shutil.get_terminal_size().columns, _MAX_WIDTH)
+    width = min(max(_MIN_WIDTH, shutil.get_terminal_size().columns), _MAX_WIDTH)
     print("\n".join(report_lines(checks, width, colour)))
 
 
 def report_lines(checks: Sequence[Check], width: int = 80, colour: bool = False) -> Iterator[str]:
-    """Yield the checks under the headings of their areas, and then the summary."""
-    for area, group in groupby(checks, lambda check: check.area):
-        yield f"{area}:"
-        for check in group:
-            yield from _check_lines(check, width, colour)
-    yield ""
-    yield from _wrap(summary(checks), width)
+    """Yield the verdict, and then the problems. Those that root does not have share one fix."""
+    yield from _wrap(verdict(checks), width)
+    if only_for_root := [check for check in checks if check.needs_root]:
+        yield ""
+        yield "Without root:"
+        for check in only_for_root:
+            yield from _wrap(check.impact, width, "  - ")
+        yield f"  fix: {safe_text(sudo_kvtop())}"
+    for check in checks:
+        if check.state is not CheckState.OK and not check.needs_root:
+            yield ""
+            yield from _problem_lines(check, width, colour)
 
 
-def summary(checks: Sequence[Check]) -> str:
-    """Return the last line of the report."""
+def verdict(checks: Sequence[Check]) -> str:
+    """Return whether kvtop can profile here, in a sentence or two."""
     for check in checks:
         if check.is_fatal and check.area is Area.TRIAL_RUN:
             return "Not ready: the trial run failed."
@@ -101,29 +105,32 @@ def summary(checks: Sequence[Check]) -> str:
                 f"perf does not work: {check.detail.rstrip('.')}. "
                 "Without it, kvtop names only the functions of Python, Ruby and PHP."
             )
+    if any(check.needs_root for check in checks):
+        return "Ready: you can profile your own programs. As root, kvtop sees more."
     warnings = [check for check in checks if check.state is not CheckState.OK]
     if warnings:
         return f"Ready, with {plural(len(warnings), 'warning')}."
     return "Ready. All checks passed."
 
 
-def _check_lines(check: Check, width: int, colour: bool) -> Iterator[str]:
-    label = _LABELS[check.state].ljust(_LABEL_WIDTH)
+def _problem_lines(check: Check, width: int, colour: bool) -> Iterator[str]:
+    label = _LABELS[check.state]
+    first, *rest = _wrap(f"{label} ({check.name}): {check.detail}", width)
     if colour:
-        label = f"\x1b[{_ANSI_COLOURS[check.state]}m{label}\x1b[0m"
-    indent = " " * (2 + _LABEL_WIDTH + _NAME_WIDTH + 1)
-    text_width = max(_MIN_TEXT_WIDTH, width - len(indent))
-
-    first, *rest = _wrap(check.detail, text_width) or [""]
-    if check.impact:
-        rest += _wrap(f"impact: {check.impact}", text_width)
+        first = first.replace(label, f"\x1b[{_ANSI_COLOURS[check.state]}m{label}\x1b[0m", 1)
+    yield from (first, *rest)
+    yield from _wrap(check.impact, width, "  - ")
     if check.fix.startswith(_COMMAND_PREFIXES):
-        rest.append(f"fix:    {safe_text(check.fix)}")  # Not wrapped, so that it can be copied.
-    elif check.fix:
-        rest += _wrap(f"fix:    {check.fix}", text_width)
-    yield f"  {label}{safe_text(check.name):<{_NAME_WIDTH}} {first}"
-    yield from (indent + line for line in rest)
+        yield f"  fix: {safe_text(check.fix)}"  # Not wrapped, so that it can be copied.
+    else:
+        yield from _wrap(check.fix, width, "  fix: ")
 
 
-def _wrap(text: str, width: int) -> list[str]:
-    return textwrap.wrap(safe_text(text), width, break_on_hyphens=False)
+def _wrap(text: str, width: int, prefix: str = "") -> list[str]:
+    return textwrap.wrap(
+        safe_text(text),
+        width,
+        initial_indent=prefix,
+        subsequent_indent=" " * len(prefix),
+        break_on_hyphens=False,
+    )

@@ -76,7 +76,8 @@ def adapt_fix(check: Check, permissions: Permissions) -> Check:
         fix = f"on the host: {fix}"
     elif permissions.uid == 0:
         fix = fix.replace("sudo ", "")
-    return replace(check, fix=fix)
+    can_gain_root = permissions.uid != 0 and permissions.sudo_helps
+    return replace(check, fix=fix, needs_root=check.needs_root and can_gain_root)
 
 
 def _missing_perf(message: str) -> Check:
@@ -131,6 +132,7 @@ def check_paranoid(paranoid: int | None, permissions: Permissions) -> Check:
         f"{setting}: user space only",
         impact="no kernel frames, no context-switches counter",
         fix=_LOWER_PARANOID,
+        needs_root=True,
     )
 
 
@@ -143,7 +145,8 @@ def check_capabilities(permissions: Permissions) -> Check:
     return check.degraded(
         f"cannot be profiled ({held or 'no capabilities'})",
         impact="--attach works only for your own processes; no per-core counters",
-        fix=_sudo_kvtop() if permissions.sudo_helps else _container_fix(permissions),
+        fix=sudo_kvtop() if permissions.sudo_helps else _container_fix(permissions),
+        needs_root=True,
     )
 
 
@@ -159,7 +162,7 @@ def _container_run_command(options: str) -> str:
     return f"{runtime} run {options} ..."
 
 
-def _sudo_kvtop() -> str:
+def sudo_kvtop() -> str:
     """Return the command that starts this kvtop as root; sudo has its own PATH."""
     if shutil.which("kvtop", path=_SUDO_PATH):
         return "sudo kvtop"
@@ -214,6 +217,7 @@ def _check_ring_buffer() -> Check:
         f"limited to {allowed_kib:,} KiB per CPU; {preferred_kib:,} KiB is recommended",
         impact="samples with DWARF stacks can be lost under load",
         fix=f"sudo sysctl kernel.perf_event_mlock_kb={preferred_kib + _CONTROL_PAGE_KIB}",
+        needs_root=True,
     )
 
 
@@ -261,9 +265,13 @@ def check_kernel_symbols(
         return check
     impact = "kernel frames are unsymbolized"
     if kptr_restrict == "0":
-        return check.degraded("/proc/kallsyms hides kernel addresses", impact, _LOWER_PARANOID)
+        detail = "/proc/kallsyms hides kernel addresses"
+        return check.degraded(detail, impact, _LOWER_PARANOID, needs_root=True)
     setting = f"kernel.kptr_restrict is {kptr_restrict or 'unknown'}"
-    return check.degraded(setting, impact, "sudo sysctl kernel.kptr_restrict=0")
+    # At 2, the addresses are hidden even from root.
+    return check.degraded(
+        setting, impact, "sudo sysctl kernel.kptr_restrict=0", needs_root=kptr_restrict == "1"
+    )
 
 
 def _first_kernel_symbol() -> str:
@@ -317,10 +325,12 @@ def check_tracepoints(permissions: Permissions, directory: Path = tracefs.MOUNT_
         fix = f"sudo mount -t tracefs tracefs {directory}"
         if not permissions.on_host:
             fix = _container_run_command(f"-v {directory}:{directory}")
-        return check.degraded(f"{directory} is not mounted", impact, fix)
+        return check.degraded(
+            f"{directory} is not mounted", impact, fix, needs_root=permissions.on_host
+        )
     except OSError:
         fix = perf_errors.tracefs_access_command(directory)
-        return check.degraded(f"{directory} is not readable", impact, fix)
+        return check.degraded(f"{directory} is not readable", impact, fix, needs_root=True)
     return replace(check, detail=f"{len(subsystems):,} subsystems in {directory}")
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from kvtop.cli.doctor.check import Area, Check, ok
+from kvtop.collectors.bpf.program import NEEDS_ROOT
 from kvtop.collectors.bpf.python_program import PythonProgram, why_not_in_kernel
 
 _IMPACT = "Python's stacks lack native frames, and threads that seldom run have no names"
@@ -19,7 +20,9 @@ def check_python_frames(
     check = ok(Area.PYTHON, "frames", detail)
     if (obstacle := find_obstacle()) is not None:
         reason, fix = obstacle
-        return check.degraded(f"polled, without BPF: {reason}", _IMPACT, fix)
+        return check.degraded(
+            f"polled, without BPF: {reason}", _IMPACT, fix, needs_root=obstacle == NEEDS_ROOT
+        )
     try:
         load().close()
     except OSError as error:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from contextlib import closing
 
 from kvtop.cli.doctor.check import Area, Check, ok
-from kvtop.collectors.bpf.program import why_unavailable
+from kvtop.collectors.bpf.program import NEEDS_ROOT, why_unavailable
 from kvtop.collectors.bpf.tracer import Tracer
 from kvtop.model.events import REQUEST_TRACER
 
@@ -22,7 +22,7 @@ def check_request_tracer(
     check = ok(Area.EVENTS, REQUEST_TRACER, "measured in the kernel, with BPF")
     if (obstacle := find_obstacle()) is not None:
         reason, fix = obstacle
-        return check.degraded(reason, _NOT_MEASURED, fix)
+        return check.degraded(reason, _NOT_MEASURED, fix, needs_root=obstacle == NEEDS_ROOT)
     try:
         with closing(load()) as tracer:
             tracer.load_request_hooks()

@@ -19,6 +19,8 @@ SYSCALL_HOOKS = ("tcp_segment", "syscall_exit")
 _TCP_HOOKS = ("state_changed", "acknowledged")
 EXCHANGE_LISTING = "list_exchanges"
 REQUEST_PROGRAMS = (*SOCKET_HOOKS, *SYSCALL_HOOKS, *_TCP_HOOKS, EXCHANGE_LISTING)
+NEEDS_ROOT = "measuring needs root", "run kvtop with sudo"
+"""The result of `why_unavailable` for an ordinary user."""
 
 
 class KernelFeature(Enum):
@@ -56,7 +58,7 @@ def why_unavailable() -> tuple[str, str] | None:
         return "measuring needs a kernel with BTF and the BPF features of Linux 5.15", ""
     if not may_load_bpf():
         if may_load_bpf(read_permissions().root_capabilities):
-            return "measuring needs root", "run kvtop with sudo"
+            return NEEDS_ROOT
         fix = "run kvtop on the host, or add --cap-add BPF --cap-add PERFMON to the container"
         return "measuring needs CAP_BPF and CAP_PERFMON", fix
     if load_library() is None:

@@ -12,6 +12,7 @@ import pytest
 from kvtop.cli.doctor import command as doctor
 from kvtop.cli.doctor.check import Area, Check, CheckState
 from kvtop.cli.doctor.environment import all_checks
+from kvtop.cli.doctor.perf import sudo_kvtop
 from kvtop.cli.main import main
 from tests.machine import NOBODY, on_machine
 
@@ -28,20 +29,30 @@ FATAL = Check(
 
 def test_a_warning_shows_its_impact_and_an_unwrapped_command() -> None:
     lines = list(doctor.report_lines([OK, DEGRADED], 80))
-    text = "\n".join(lines)
-    assert "ok" in lines[1] and "version 6.1" in lines[1]
-    assert "impact: lost samples" in text
-    assert any(line.endswith(f"fix:    {DEGRADED.fix}") for line in lines)
+    assert lines[0] == "Ready, with 1 warning."
+    assert lines[-2:] == ["  - lost samples", f"  fix: {DEGRADED.fix}"]
     assert all(len(line) <= 80 for line in lines if "fix:" not in line)
-    assert lines[-1] == "Ready, with 1 warning."
+
+
+def test_a_check_that_passed_is_not_printed() -> None:
+    assert list(doctor.report_lines([OK], 80)) == ["Ready. All checks passed."]
+
+
+def test_the_problems_that_root_does_not_have_share_one_fix() -> None:
+    limits = [OK.degraded("", impact, "sudo sysctl", needs_root=True) for impact in ("a", "b")]
+
+    verdict, *rest = doctor.report_lines(limits, 80)
+
+    assert verdict.startswith("Ready: you can profile your own programs.")
+    assert rest == ["", "Without root:", "  - a", "  - b", f"  fix: {sudo_kvtop()}"]
 
 
 def test_only_required_checks_make_a_host_unusable() -> None:
     assert doctor.usable([OK, DEGRADED])
     assert not doctor.usable([OK, FATAL])
-    assert "perf does not work" in doctor.summary([OK, FATAL])
-    assert "only the functions of Python" in doctor.summary([OK, FATAL])
-    assert "All checks passed" in doctor.summary([OK])
+    assert "perf does not work" in doctor.verdict([OK, FATAL])
+    assert "only the functions of Python" in doctor.verdict([OK, FATAL])
+    assert "All checks passed" in doctor.verdict([OK])
 
 
 def test_details_cannot_inject_terminal_sequences() -> None:
@@ -76,7 +87,7 @@ def test_a_python_on_which_kvtop_crashes_is_not_ready(
     output = " ".join(capsys.readouterr().out.split())
     assert code == 1
     assert "has no attribute 'pipe'" in output
-    assert output.endswith("Not ready: the trial run failed.")
+    assert output.startswith("Not ready: the trial run failed.")
 
 
 @pytest.mark.e2e
@@ -126,3 +137,5 @@ def test_an_ordinary_user_sees_the_limits_that_apply_to_them() -> None:
     elif paranoid == 2:
         assert doctor.usable(results) and checks["own processes"].state is CheckState.OK
         assert "perf_event_paranoid=1" in checks["kernel"].fix
+        left_to_the_user = [check.fix for check in results if not check.needs_root]
+        assert not any("paranoid" in fix or "with sudo" in fix for fix in left_to_the_user)
