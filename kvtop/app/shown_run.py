@@ -12,6 +12,7 @@ from collections.abc import Callable
 from contextlib import AsyncExitStack
 from functools import partial
 from importlib import import_module
+from math import ceil
 from time import monotonic
 from typing import TYPE_CHECKING, TypeVar, cast
 
@@ -76,6 +77,7 @@ class ShownRun:
         """The run that was opened from this one, until the user goes back."""
         self.scope: Scope = Scope(origin.scope.window if origin else session.config.window)
         self._followed_change: Change | None = None
+        self._had_finished = False
         self._shown_until = session.state.sampled_until
         self.label: str | None = None
         self.thread_name = ""
@@ -154,11 +156,21 @@ class ShownRun:
 
     def _follow_change(self) -> bool:
         """Start the window again if the run has changed, and return whether it has."""
+        self._cover_finished_command()
         change = self.session.latest_change
         if change == self._followed_change:
             return False  # The user may have lengthened the window beyond it.
         self._followed_change, self.scope = change, replace(self.scope, since=change)
         return True
+
+    def _cover_finished_command(self) -> None:
+        """Lengthen the window to all of a command's run, which its headline then describes."""
+        state = self.state
+        has_finished = state.command_exit is not None and state.ended is not None
+        if has_finished and not self._had_finished:
+            seconds = min(ceil(state.newest - state.info.started), state.ring.seconds)
+            self.scope = replace(self.scope, window=max(self.scope.window, seconds))
+        self._had_finished = has_finished
 
     def toggle_pause(self) -> None:
         """Freeze the screen and its time window as they are, or resume. Collection continues."""

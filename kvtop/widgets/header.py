@@ -10,13 +10,15 @@ from kvtop.analysis.cluster_health import ClusterCondition, assess_cluster
 from kvtop.diagnosis.model import Diagnosis, Kind, LoadVerdict, Severity
 from kvtop.util.formatting import moment
 from kvtop.util.sanitize import safe_text
-from kvtop.widgets.time_labels import window_text
+from kvtop.widgets.time_labels import is_whole_run, window_text
 from kvtop.widgets.toolkit.line import Span, clip, width_of
 from kvtop.widgets.toolkit.pane import Pane
 from kvtop.widgets.viewer import RunViewer
 
 _BRAND = " kvtop "
 _GAP = 3
+_MIN_TITLE_WIDTH = 8
+_RANK_OF_WINDOW = 1
 _LOAD_BADGES = {
     LoadVerdict.OVERLOADED: ("▲ overloaded", "warn bold"),
     LoadVerdict.SLOW: ("▲ slow", "warn bold"),
@@ -73,8 +75,8 @@ class Header(Pane, can_focus=False):
         if state.pipeline is not None:
             items.append(_Item(state.pipeline.rate_text, rank=3))
         shown_time = window_text(state, viewer.scope)
-        if viewer.scope.range is None or viewer.paused:
-            items.append(_Item(shown_time, "", rank=1))
+        if viewer.scope.range is None or viewer.paused or is_whole_run(state, viewer.scope):
+            items.append(_Item(shown_time, "", _RANK_OF_WINDOW))
         else:
             items.append(_Item(f" {shown_time} (esc: now) ", "brand"))
         return items
@@ -99,15 +101,15 @@ class Header(Pane, can_focus=False):
     def draw(self, width: int, height: int) -> list[Strip]:
         title, items = safe_text(self.state.title), list(self._shown)
         room = width - len(_BRAND) - 2
-        title_width = min(width_of(title), room // 2)
-        while len(items) > 1 and title_width + _width_of(items) > room:
-            if (
-                self._viewer.scope.tids is not None
-                and not any(item.rank for item in items)
-                and _width_of(items) <= room
-            ):
-                break  # The filters matter more than the title.
-            items.remove(max(reversed(items), key=lambda item: item.rank))
+        while len(items) > 1:
+            last = max(reversed(items), key=lambda item: item.rank)
+            # What is shown matters more than the title.
+            title_width = _MIN_TITLE_WIDTH if last.rank <= _RANK_OF_WINDOW else room // 2
+            if min(width_of(title), title_width) + _width_of(items) <= room:
+                break
+            items.remove(last)
+        if width_of(title) > room - _width_of(items):
+            title, _, _ = title.partition(", ")
         title = clip(title, max(0, room - _width_of(items)))
         name, separator, details = title.partition(", ")
         spans: list[Span] = [(_BRAND, "brand"), (f" {name}", "bold"), (separator + details, "dim")]
@@ -119,9 +121,14 @@ class Header(Pane, can_focus=False):
 
 def cluster_badge(condition: ClusterCondition, diagnosis: Diagnosis) -> tuple[str, str]:
     """Return the text and style of a cluster's badge, which agrees with the diagnosis's verdict."""
-    if condition is ClusterCondition.HEALTHY and diagnosis.load_verdict is not None:
+    if condition is not ClusterCondition.HEALTHY:
+        return _CLUSTER_BADGES[condition]
+    if diagnosis.load_verdict is not None:
         return _LOAD_BADGES[diagnosis.load_verdict]
-    return _CLUSTER_BADGES[condition]
+    # A past election, which is of the cluster's own kind, leaves it healthy.
+    others = (finding for finding in diagnosis.findings if finding.kind is not Kind.CLUSTER)
+    is_slow = any(finding.severity is not Severity.INFO for finding in others)
+    return _LOAD_BADGES[LoadVerdict.SLOW] if is_slow else _CLUSTER_BADGES[condition]
 
 
 def _width_of(items: list[_Item]) -> int:

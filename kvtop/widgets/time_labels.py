@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from math import inf
+
 from kvtop.model.profile.scope import Scope, TimeRange
 from kvtop.model.state.run_state import RunState
 from kvtop.util.formatting import clock, span_text
@@ -18,11 +20,19 @@ def range_text(range: TimeRange, wall_offset: float) -> str:
     return f"{clock_text(range.start + wall_offset)}–{clock_text(range.end + wall_offset)}"
 
 
+def is_whole_run(state: RunState, scope: Scope) -> bool:
+    """Return whether a scope has all of a run that will not go on."""
+    start, end = scope.span(-inf, state.newest)
+    has_ended = state.command_exit is not None and state.ended is not None
+    is_over = state.newest < end if scope.range else has_ended
+    return start <= state.info.started and is_over
+
+
 def time_text(state: RunState, scope: Scope) -> str:
     """Return "last 30 s" for a live window, or the start and end of a fixed one."""
+    if is_whole_run(state, scope):
+        return "whole run"
     if scope.range is not None:
-        if scope.range.start < state.info.started and state.newest < scope.range.end:
-            return "whole run"
         return range_text(scope.range, state.info.wall_offset)
     start, end = scope.span(state.info.started, state.newest)
     return f"last {span_text(max(1, round(end - start)))}"

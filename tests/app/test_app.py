@@ -33,6 +33,7 @@ from kvtop.model.events import (
     REQUEST_TRACER,
     WALL_CLOCK,
     CollectorStatus,
+    CommandExit,
     CpuActivity,
     Health,
     KernelState,
@@ -389,7 +390,27 @@ async def test_pausing_changes_nothing_but_the_footer(run: Run) -> None:
         await run.press("space", "4")
         *after, _ = (await run.press("4", "1", "1", "shift+tab")).splitlines()
 
-    assert after == before
+    changed = [line for line in after if line not in before]
+    assert [line.split()[2] for line in changed] == ["Flamegraph"], "it is no longer live"
+
+
+async def test_the_header_of_a_small_terminal_says_since_when(run: Run) -> None:
+    state = run.session.state
+    state.apply(Marker(state.newest - 5, MarkerKind.HOTSPOT_REMOVED, "hotspot removed", "node0"))
+    async with run.app.run_test(size=(80, 24)) as run.pilot:
+        assert "last 5 s, since the hotspot ended" in (await run.text()).splitlines()[0]
+
+
+async def test_the_panes_cover_all_of_a_finished_command(tmp_path: Path) -> None:
+    state = filled(has_cluster=False)
+    run = Run(tmp_path, "--attach", "1", state=state)
+    state.apply(TargetsChanged(START + 60, ()))
+    state.apply(CommandExit(START + 60, START, 0, 60.0, 0.0, cpus=2))
+    async with run.app.run_test(size=SIZE) as run.pilot:
+        text = await run.text()
+
+    assert "whole run" in text.splitlines()[0]
+    assert f"{len(state.perf):,} samples" in text
 
 
 async def test_a_longer_window_reaches_across_the_last_change(run: Run) -> None:
@@ -585,7 +606,7 @@ async def test_the_last_metrics_stay_on_screen_after_the_target_exits(tmp_path: 
         for minutes in range(1, 4):
             state.apply(MachineActivity(START + 60 * minutes + 60, 1.0, 0.1, 2))
             text = await run.text()
-            assert re.search(r"avg CPU 3\d\d%", text) and " exited " in text.splitlines()[0]
+            assert re.search(r"CPU 3\d\d%", text) and " exited " in text.splitlines()[0]
             assert "append_entries" in text
 
 

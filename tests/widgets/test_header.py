@@ -7,6 +7,7 @@ import pytest
 from kvtop.analysis.client_load import MIN_SLOW_SECONDS
 from kvtop.analysis.cluster_health import ClusterCondition
 from kvtop.diagnosis.diagnoser import Diagnoser
+from kvtop.diagnosis.model import Diagnosis, Finding, Kind, Severity
 from kvtop.model.events import MarkerKind
 from kvtop.model.profile.scope import Scope
 from kvtop.widgets.header import cluster_badge
@@ -25,6 +26,12 @@ def test_the_badge_of_a_cluster_has_the_verdict_of_its_summary(p99: float, verdi
     assert diagnosis.summary is not None
     assert diagnosis.summary.headline.lower().startswith(verdict)
     assert text.endswith(verdict)
+
+
+def test_a_cluster_with_a_warning_about_its_requests_has_no_healthy_badge() -> None:
+    finding = Finding("slow-requests", Kind.REQUESTS, Severity.WARNING, "p99 spike")
+
+    assert cluster_badge(ClusterCondition.HEALTHY, Diagnosis((finding,)))[0] == "▲ slow"
 
 
 def test_a_cluster_that_is_measured_again_has_no_healthy_badge() -> None:
