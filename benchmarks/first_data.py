@@ -17,6 +17,7 @@ from itertools import pairwise
 from benchmarks.tables import Line, show
 from benchmarks.targets import running
 from benchmarks.terminal_run import KVTOP, SAMPLES_SHOWN, TerminalRun, compile_kvtop
+from kvtop.widgets.flamegraph.rows import RIGHT_EDGE
 
 PROGRAM = """
 import sys, time
@@ -25,7 +26,7 @@ while True:
     time.sleep(float(sys.argv[1]))
 """
 PAUSE_SECONDS = {"a program that uses a whole core": 0.0, "one that uses a quarter": 0.003}
-IN_EVERY_PANE = (SAMPLES_SHOWN, r"task-clock +~?\d", "all( ›| ·|  )")
+IN_EVERY_PANE = (SAMPLES_SHOWN, r"task-clock +~?\d", RIGHT_EDGE)
 
 
 def shows_diagnosis(screen: list[str]) -> bool:

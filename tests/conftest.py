@@ -30,7 +30,7 @@ os.environ.pop("SUDO_UID", None)
 TESTS = Path(__file__).parent
 HEAVY_FILES = {
     *("corpus/test_verdicts.py", "corpus/test_invariants.py"),
-    *("corpus/test_screens.py", "corpus/test_one_number.py"),
+    *("corpus/test_screens.py", "corpus/test_one_number.py", "corpus/test_live_flamegraph.py"),
     *("app/test_app.py", "app/test_route_screen.py", "app/test_flamegraph_screen.py"),
     *("app/test_kept_screens.py", "app/test_server_dashboard.py", "app/test_threads_screen.py"),
     *("cli/test_replay.py", "cli/test_diff.py", "cli/test_diff_commands.py", "cli/test_flame.py"),

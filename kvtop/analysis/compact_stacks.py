@@ -1,127 +1,133 @@
-"""Shorten stacks to fit a pane of a few rows, so that those rows show where the time splits.
+"""Choose the functions that a flamegraph of a few rows draws.
 
-Two steps run, each only while the stacks are too deep. The first removes the trunk: the outermost
-frames that nearly all samples share. The second removes pass-through frames, which spend nearly all
-their time in one callee. Every remaining frame is still a true ancestor of the frames below it.
+A function is kept in all stacks or in none. So it is as wide as its total share in perf top, and
+what it calls is below it, never beside it. The time of the others counts for their callers.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
-from itertools import chain, pairwise
+from collections.abc import Iterable, Mapping, Set
+from itertools import pairwise
 
-from msgspec import Struct
-
-from kvtop.model.profile.categories import Category, category
-from kvtop.model.profile.frames import Frame
+from kvtop.analysis.trim_stacks import trimmer_for
+from kvtop.model.profile.categories import category
+from kvtop.model.profile.code_origin import CodeOrigin, code_origin, is_placeholder
 from kvtop.model.profile.stacks import StackTable, pack
 
-_MIN_SHARE_TO_COLLAPSE = 0.9
-_MIN_SHARE_TO_STAY_COLLAPSED = 0.75
-"""Lower than the share to collapse, so that noise does not flip a live view between layouts."""
-_MAX_CUT_OFF_SHARE = 0.05
-"""The deepest stacks, up to this share of the samples, may be cut off at the bottom."""
+_ADVANTAGE_OF_DRAWN = 1.15
+"""A function needs this many times the weight to take a place as to keep it, so that sampling noise
+does not flip a live view between layouts."""
 
-_Stacks = list[tuple[Sequence[int], int]]
-"""Frame IDs, outermost first, and the weight of each stack."""
+_Paths = Counter[tuple[int, ...]]
+"""The weight of each sequence of frame IDs, outermost first."""
 
 
-class Compacted(Struct, frozen=True):
-    """The shortened stack counts, and what was removed from them."""
-
-    counts: dict[int, int]
-    trunk: tuple[Frame, ...] = ()
-    """The removed trunk, outermost frame first."""
-    skipped_calls: frozenset[tuple[int, int]] = frozenset()
-    """The (caller, callee) frame IDs whose caller was removed."""
-
-
-def compact(
-    table: StackTable, counts: Mapping[int, int], rows: int, previous: Compacted | None = None
-) -> Compacted:
-    """Shorten stacks toward ``rows`` frames. ``previous`` is the last result of a live view."""
-    previous = previous or Compacted({})
-    stacks: _Stacks = [(table.frames(stack), weight) for stack, weight in counts.items()]
-    excess_rows = _typical_depth(stacks) - rows
-    if excess_rows <= 0:
-        return Compacted(dict(counts))
-    trunk = _trunk(table, stacks, excess_rows, previous)
-    if trunk:
-        stacks = [(_without_prefix(frames, trunk), weight) for frames, weight in stacks]
-    skipped_calls: frozenset[tuple[int, int]] = frozenset()
-    if len(trunk) < excess_rows:
-        skipped_calls = _pass_through_calls(table, stacks, previous)
-    shortened = Counter[int]()
-    for frames, weight in stacks:
-        callers = [call[0] for call in pairwise(frames) if call not in skipped_calls]
-        shortened[table.packed_id(pack([*callers, *frames[-1:]]))] += weight
-    return Compacted(dict(shortened), tuple(map(table.frame, trunk)), skipped_calls)
+def named_functions(table: StackTable, counts: Mapping[int, int]) -> set[int]:
+    """Return the frame IDs in some stacks, except placeholders and an interpreter's calls."""
+    return {
+        function
+        for function in set[int]().union(*map(table.frames, counts))
+        if function not in table.interpreter_frames and not is_placeholder(table.frame(function))
+    }
 
 
-def _typical_depth(stacks: _Stacks) -> int:
-    """Return the number of rows that holds all stacks but the deepest few."""
-    max_cut_off = _MAX_CUT_OFF_SHARE * sum(weight for _, weight in stacks)
-    deeper = 0
-    for frames, weight in sorted(stacks, key=lambda stack: -len(stack[0])):
-        deeper += weight
-        if deeper > max_cut_off:
-            return len(frames)
-    return 0
+def drawable_functions(
+    table: StackTable, counts: Mapping[int, int], all_frames: bool, min_weight: float
+) -> set[int]:
+    """Return the functions that have at least ``min_weight`` in a complete flamegraph.
+
+    The runtime's functions are left out where they mostly lead up to the application, and
+    placeholders where their stacks have names.
+    """
+    trimmed = trimmer_for(table).trim(counts, all_frames)
+    named = named_functions(table, trimmed)
+    stacks = ((table.frames(stack), weight) for stack, weight in trimmed.items())
+    drawn = _totals((named.intersection(frames) or frames, weight) for frames, weight in stacks)
+    functions = {
+        each for each in drawn.keys() - table.interpreter_frames if drawn[each] >= min_weight
+    }
+    totals = _totals(_paths_through(table, counts, functions).items())
+    return {
+        function
+        for function in functions
+        if drawn[function] > totals[function] / 2
+        or code_origin(table.frame(function)) in (CodeOrigin.LIBRARY, CodeOrigin.APPLICATION)
+    }
 
 
-def _min_share(was_collapsed: bool) -> float:
-    return _MIN_SHARE_TO_STAY_COLLAPSED if was_collapsed else _MIN_SHARE_TO_COLLAPSE
+def fit_to_rows(
+    table: StackTable,
+    counts: Mapping[int, int],
+    functions: Set[int],
+    rows: int,
+    min_weight: float,
+    drawn: Set[int] = frozenset(),
+) -> set[int]:
+    """Return those of the functions that say most about the time, and fit into ``rows``.
+
+    First come the functions in which the time is spent or divides, then those that pass it on.
+    Less than ``min_weight`` is not visible: it makes no function important, and may overflow.
+    ``drawn`` is the last choice of a live view.
+    """
+    paths = _paths_through(table, counts, functions)
+    totals, passed_on = _totals(paths.items()), _passed_on(table, paths)
+
+    def rank(function: int) -> tuple[int, bool, float, int]:
+        kept = handicapped(totals[function] - passed_on[function], function in drawn)
+        if kept >= min_weight:
+            return -1, False, -kept, function
+        return category(table.frame(function)), function not in drawn, -kept, function
+
+    chosen = set[int]()
+    for function in sorted(functions, key=rank):
+        overflow = sum(
+            weight
+            for path, weight in paths.items()
+            if function in path and len(chosen.intersection(path)) >= rows
+        )
+        if overflow < min(min_weight, totals[function] / 2):
+            chosen.add(function)
+    return chosen
 
 
-def _trunk(table: StackTable, stacks: _Stacks, max_length: int, previous: Compacted) -> list[int]:
-    total = sum(weight for _, weight in stacks)
-    trunk: list[int] = []
-    for depth in range(max_length):
-        # A leaf is where time is spent, so it is never part of the trunk.
-        stacks = [(frames, weight) for frames, weight in stacks if len(frames) > depth + 1]
-        weights = Counter[int]()
-        for frames, weight in stacks:
-            weights[frames[depth]] += weight
-        if not weights:
-            break
-        frame, weight = weights.most_common(1)[0]
-        if weight < total * _min_share(table.frame(frame) in previous.trunk):
-            break
-        trunk.append(frame)
-        stacks = [(frames, weight) for frames, weight in stacks if frames[depth] == frame]
-    return trunk
+def with_only(table: StackTable, counts: Mapping[int, int], functions: Set[int]) -> dict[int, int]:
+    """Return the same weights on stacks of only these functions. A recursion is one frame."""
+    paths = _paths_through(table, counts, functions)
+    return {table.packed_id(pack(path)): weight for path, weight in paths.items()}
 
 
-def _without_prefix(frames: Sequence[int], trunk: Sequence[int]) -> Sequence[int]:
-    """Remove as much of the trunk as the stack starts with, but never its leaf."""
-    shared = 0
-    for frame, trunk_frame in zip(frames[:-1], trunk, strict=False):
-        if frame != trunk_frame:
-            break
-        shared += 1
-    return frames[shared:]
+def handicapped(weight: float, is_drawn: bool) -> float:
+    """Return the weight with which a frame competes for a place in a live view."""
+    return weight if is_drawn else weight / _ADVANTAGE_OF_DRAWN
 
 
-def _pass_through_calls(
-    table: StackTable, stacks: _Stacks, previous: Compacted
-) -> frozenset[tuple[int, int]]:
-    """Find the calls that take nearly all the time of their caller."""
-    call_weights: dict[tuple[int, int], int] = {}
-    frame_weights = dict.fromkeys(chain.from_iterable(frames for frames, _ in stacks), 0)
-    for frames, weight in stacks:
-        for frame in frames:
-            frame_weights[frame] += weight
-        for call in pairwise(frames):
-            call_weights[call] = call_weights.get(call, 0) + weight
-    return frozenset(
-        call
-        for call, weight in call_weights.items()
-        if weight >= frame_weights[call[0]] * _min_share(call in previous.skipped_calls)
-        if _may_skip(table.frame(call[0]), table.frame(call[1]))
-    )
+def _paths_through(table: StackTable, counts: Mapping[int, int], functions: Set[int]) -> _Paths:
+    paths: _Paths = Counter()
+    for stack, weight in trimmer_for(table).trim(counts, all_frames=True).items():
+        paths[tuple(dict.fromkeys(filter(functions.__contains__, table.frames(stack))))] += weight
+    return paths
 
 
-def _may_skip(caller: Frame, callee: Frame) -> bool:
-    """Keep the frames where the application calls a library, or a library calls the kernel."""
-    return category(caller) in (category(callee), Category.UNSYMBOLIZED)
+def _totals(paths: Iterable[tuple[Iterable[int], int]]) -> Counter[int]:
+    totals = Counter[int]()
+    for path, weight in paths:
+        for function in set(path):
+            totals[function] += weight
+    return totals
+
+
+def _passed_on(table: StackTable, paths: _Paths) -> Counter[int]:
+    """Return the weight of each function's heaviest callee.
+
+    A call from the application to a library, or on to the kernel, is the caller's own work.
+    """
+    calls = Counter[tuple[int, int]]()
+    for path, weight in paths.items():
+        for call in pairwise(path):
+            calls[call] += weight
+    heaviest = Counter[int]()
+    for (caller, callee), weight in calls.items():
+        if category(table.frame(callee)) <= category(table.frame(caller)):
+            heaviest[caller] = max(heaviest[caller], weight)
+    return heaviest

@@ -146,6 +146,16 @@ def place(sources: SourceIndex, frame: Frame, full: bool = False) -> str:
     return f"{name}:{line}" if line else name
 
 
+def has_source(viewer: Viewer, frame: Frame) -> bool:
+    """Return whether a function's source file is known. A compiled one's may be found later."""
+    return bool(frame.file or viewer.source_of(frame))
+
+
+def open_label(viewer: Viewer, frame: Frame) -> str:
+    """Return the word for what `Viewer.show_function` opens."""
+    return "source" if has_source(viewer, frame) else "callers"
+
+
 def location(viewer: Viewer, frame: Frame, detailed: bool = False) -> str:
     """Return a frame's `place`, or its source line from debug information once that is known.
 

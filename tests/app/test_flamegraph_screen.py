@@ -239,9 +239,9 @@ async def test_enter_on_a_caller_selects_it(tmp_path: Path) -> None:
         assert "Callers of parse" in await run.press("tab", "tab", "enter")
 
 
-async def test_enter_on_a_row_opens_the_source(tmp_path: Path) -> None:
+async def test_enter_on_a_row_opens_the_function(tmp_path: Path) -> None:
     async with flamegraph(tmp_path, c_program()) as (run, _):
-        assert "enter source" in footer(await run.press("tab"))
+        assert "enter callers" in footer(await run.press("tab"))
         await run.press("enter")
 
         assert isinstance(run.app.screen, FunctionScreen)
@@ -286,7 +286,7 @@ async def test_the_footer_names_what_enter_does(tmp_path: Path) -> None:
     async with flamegraph(tmp_path, c_program()) as (run, _):
         assert "enter" not in footer(await run.text())
         assert "enter zoom" in footer(await run.press("down"))
-        assert "enter source" in footer(await run.press("enter"))
+        assert "enter callers" in footer(await run.press("enter"))
 
 
 async def test_compare_is_offered_only_with_something_to_compare(tmp_path: Path) -> None:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from hypothesis import strategies as st
 
+from kvtop.model.profile.lazy_tree import LazyTree
 from kvtop.model.profile.stacks import StackTable
-from kvtop.model.profile.tree import CallTree
+from kvtop.model.profile.tree import ROOT, CallTree
 
 ANY_TEXT = st.text(st.characters(exclude_categories=()))
 Stacks = dict[tuple[str, ...], int]
@@ -50,6 +51,15 @@ def stack(table: StackTable, *symbols: str, dso: str = "/bin/x") -> int:
             for s in symbols
         ]
     )
+
+
+def nodes_of(tree: LazyTree) -> list[int]:
+    """Return all nodes, depth first."""
+    nodes, pending = [], [ROOT]
+    while pending:
+        nodes.append(pending.pop())
+        pending += reversed(tree.children(nodes[-1]))
+    return nodes
 
 
 def paths_of(tree: CallTree) -> list[tuple[str, ...]]:

@@ -15,7 +15,7 @@ from kvtop.model.profile.model import ProfileMeta
 from kvtop.model.profile.stacks import StackTable
 from kvtop.model.profile.tree import TreeOptions
 from kvtop.widgets.flamegraph.state import DiffState
-from tests.factories.stacks import STACKS, Stacks, stack, stack_counts
+from tests.factories.stacks import STACKS, Stacks, nodes_of, stack, stack_counts
 from tests.formats.test_svg import META, SVG, frames_of
 
 TIMED = DiffMeta("calm", "busy", (10.0, 20.0))
@@ -113,7 +113,7 @@ def test_weights_and_colors_match_the_terminal_and_read_back_as_deltas(
         f"{state.tree.frame_at(node).symbol} {change.before:,} → {change.after:,}": color_level(
             change
         )
-        for node in list(state.tree.walk())[1:]
+        for node in nodes_of(state.tree)[1:]
         if (change := state.change(node)).after
     }
     drawn = boxes(text)

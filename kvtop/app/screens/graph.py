@@ -21,7 +21,7 @@ from kvtop.analysis.function_tables import listed_functions, listed_symbols
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.trim_stacks import trimmer_for
 from kvtop.app.screens.base import ProfileScreen
-from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.neighbors import neighbors
 from kvtop.model.profile.stacks import PinnedStacks, merge_counts
 from kvtop.model.profile.tree import ROOT, Groups, ViewOptions
@@ -31,7 +31,7 @@ from kvtop.widgets.flamegraph.tables import FunctionTable, NeighborTable, TopFun
 from kvtop.widgets.flamegraph.widget import Flamegraph
 from kvtop.widgets.key_bar import KeyBar, KeyHint
 from kvtop.widgets.keys import ALL_FRAMES_HELP, Key
-from kvtop.widgets.samples import location
+from kvtop.widgets.samples import location, open_label
 from kvtop.widgets.viewer import Viewer
 
 _MIN_HEIGHT_FOR_TABLES = 18
@@ -40,6 +40,7 @@ _MIN_WIDTH_FOR_THREE_TABLES = 170
 _MAX_SHARE_OF_GRAPHS = {1: 0.63, 2: 0.7}
 """By the number of graphs. The rest of the height shows six or four functions at 80x24."""
 _BORDER_LINES = 2
+_BORDER_AND_SCROLLBAR_CELLS = 3
 _MIN_GRAPH_HEIGHT = 7
 _RARELY_NEEDED_KEYS = ("f", "H", "t", "r", "w", "space", "[ ]", "+/-")
 """Keys of all screens that yield their place in the footer to this screen's keys."""
@@ -104,7 +105,7 @@ class GraphScreen(ProfileScreen):
 
     def open_label(self, function: Frame) -> str:
         """Return the footer's word for `open_function`."""
-        return "source" if function.kind in (FrameKind.MANAGED, FrameKind.NATIVE) else "callers"
+        return open_label(self.viewer, function)
 
     # Layout
 
@@ -158,7 +159,7 @@ class GraphScreen(ProfileScreen):
             return
         free_lines = int((height - 1) * _MAX_SHARE_OF_GRAPHS[len(graphs)])
         for graph in graphs:
-            wanted = graph.preferred_height + _BORDER_LINES
+            wanted = graph.preferred_height(width - _BORDER_AND_SCROLLBAR_CELLS) + _BORDER_LINES
             if not may_shrink:
                 wanted = max(wanted, graph.outer_size.height)
             reserved = 0 if graph is graphs[-1] else max(_MIN_GRAPH_HEIGHT, free_lines // 3)
@@ -241,8 +242,9 @@ class GraphScreen(ProfileScreen):
             self._follow_graph()
 
     def on_flamegraph_selection_changed(self) -> None:
-        """Select the frame's function in the tables."""
+        """Select the frame's function in the tables, and make room for what a zoom reveals."""
         self._follow_graph()
+        self.arrange_panes(may_shrink=False)
 
     def on_top_functions_cursor_moved(self) -> None:
         """Select the table's function in the graph."""

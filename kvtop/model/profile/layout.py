@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import NamedTuple
 
 from msgspec import Struct
@@ -33,11 +34,18 @@ class FlameLayout(Struct, frozen=True):
         return next((box for box in self.rows[row] if box.x0 <= x < box.x1), None)
 
 
-def layout(tree: LazyTree, width: float, zoom: int = ROOT, min_width: float = 0.125) -> FlameLayout:
+def layout(
+    tree: LazyTree,
+    width: float,
+    zoom: int = ROOT,
+    min_width: float = 0.125,
+    is_drawn: Callable[[Box, Box], bool] = lambda parent, child: True,
+) -> FlameLayout:
     """Lay out a tree across ``width`` cells, with ``zoom`` and its ancestors at full width.
 
     Siblings are in name order, so a box keeps its position between refreshes. A node narrower than
-    ``min_width`` leaves a gap. Only the children of drawn nodes are visited.
+    ``min_width`` is left out, and so is one that ``is_drawn`` refuses; like self time, their weight
+    is the space at the right of their siblings. Only the children of drawn nodes are visited.
     """
     rows = [[Box(node, row, 0.0, float(width))] for row, node in enumerate(tree.path(zoom))]
     totals = tree.total
@@ -49,16 +57,17 @@ def layout(tree: LazyTree, width: float, zoom: int = ROOT, min_width: float = 0.
     while True:
         row = len(rows)
         boxes: list[Box] = []
-        for parent, _, parent_left, _ in rows[-1]:
+        for parent in rows[-1]:
             weight_on_left = 0
-            for child in tree.children(parent):
+            for child in tree.children(parent.node):
                 weight = totals[child]
-                if weight >= min_weight:
-                    left = parent_left + weight_on_left * cells_per_weight
-                    boxes.append(Box(child, row, left, left + weight * cells_per_weight))
+                left = parent.x0 + weight_on_left * cells_per_weight
+                box = Box(child, row, left, left + weight * cells_per_weight)
+                if weight >= min_weight and is_drawn(parent, box):
+                    boxes.append(box)
+                    weight_on_left += weight
                 elif weight:
                     pruned += 1
-                weight_on_left += weight
         if not boxes:
             return FlameLayout(tuple(map(tuple, rows)), pruned)
         rows.append(boxes)

@@ -12,7 +12,7 @@ from __future__ import annotations
 import sys
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator, Set
+from collections.abc import Iterable, Set
 from functools import cached_property
 from heapq import heappop, heappush
 from itertools import accumulate, filterfalse
@@ -37,9 +37,9 @@ _ROOT_FRAME_ID = (1 << 8 * _BYTES_PER_FRAME) - 1
 class LazyTree:
     """A call tree. A node is an index into the lists, which grow when `children` is called.
 
-    Each named group gets a node below the root. Interpreter frames are hidden, and their time
-    counts toward their callers. ``reverse`` puts the leaf functions first. The stacks must stay in
-    the table for as long as the tree is used.
+    Each named group gets a node below the root, in the order given. Interpreter frames are hidden,
+    and their time counts toward their callers. ``reverse`` puts the leaf functions first. The
+    stacks must stay in the table for as long as the tree is used.
     """
 
     def __init__(self, groups: Groups, table: StackTable, reverse: bool = False) -> None:
@@ -84,7 +84,7 @@ class LazyTree:
         return self._callees(node).get(b"", range(0))
 
     def children(self, node: int) -> range:
-        """Return a node's children in name order."""
+        """Return a node's children, from left to right."""
         if node not in self._children:
             first, left = len(self.frame), self.left[node]
             callees = [
@@ -93,7 +93,7 @@ class LazyTree:
                 if packed_frame
             ]
             if len(callees) > 1:
-                callees.sort(key=lambda callee: NAME_ORDER(self._frame(callee[0])))
+                callees.sort(key=lambda callee: self._position(callee[0]))
             for frame_id, stacks in callees:
                 self.frame.append(frame_id)
                 self.parent.append(node)
@@ -104,6 +104,12 @@ class LazyTree:
                 left += self.total[-1]
             self._children[node] = range(first, len(self.frame))
         return self._children[node]
+
+    def _position(self, frame_id: int) -> tuple[object, ...]:
+        """Put groups in the order given, and functions in name order."""
+        if frame_id in self._own_frames:
+            return 0, -frame_id
+        return 1, NAME_ORDER(self._table.frame(frame_id))
 
     def _callees(self, node: int) -> dict[bytes, range]:
         """Divide a node's stacks by their next packed frame, which is empty if they end there."""
@@ -124,15 +130,6 @@ class LazyTree:
     def frame_at(self, node: int) -> Frame:
         """Return a node's frame."""
         return self._frame(self.frame[node])
-
-    def walk(self, min_weight: float = 0) -> Iterator[int]:
-        """Yield the root and all nodes with at least this total weight, depth first."""
-        pending = [ROOT]
-        while pending:
-            node = pending.pop()
-            yield node
-            children = reversed(self.children(node))
-            pending += (child for child in children if self.total[child] >= min_weight)
 
     def path(self, node: int) -> list[int]:
         """Return the nodes from the root to this node, including both."""

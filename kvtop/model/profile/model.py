@@ -10,6 +10,7 @@ from typing import Self
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from kvtop.model.events import Role
 from kvtop.model.profile.differences import is_difference, split_by_sign
 from kvtop.model.profile.ring import Origin
 from kvtop.model.profile.stacks import StackTable, merge_counts, remap_counts
@@ -18,6 +19,7 @@ from kvtop.model.profile.units import NANOSECONDS_PER_UNIT, SAMPLES_UNIT
 
 _MIN_SAMPLING_PERIOD_NS = 100_000
 """That of 10 kHz. Real counts have rare stacks, so if no weight is smaller, they are periods."""
+_GROUP_OF_ROLE = {Role.FOLLOWER: "followers", Role.CANDIDATE: "candidates", Role.CLIENT: "clients"}
 
 
 class ProfileMeta(Struct, frozen=True):
@@ -54,8 +56,10 @@ class Split(StrEnum):
         """Return the display name of the group that a thread belongs to."""
         program = thread.label or thread.comm
         match self:
+            case Split.ROLE if thread.role is Role.LEADER:
+                return f"leader {program}"  # After an election, each leader has its own samples.
             case Split.ROLE:
-                return thread.role.value
+                return _GROUP_OF_ROLE.get(thread.role, thread.role.value)
             case Split.COMMAND:
                 return program
             case Split.PROCESS:
@@ -203,7 +207,7 @@ class Profile(Struct, dict=True):
         return [Split.NONE, *useful]
 
     def groups(self, split: Split) -> dict[str, dict[int, int]]:
-        """Return the stack counts of each group, sorted by the group's name."""
+        """Return the stack counts of each group, sorted by name. Of roles, the leader is first."""
         return self._grouped(self.counts_by_thread, split)
 
     def sample_groups(self, split: Split) -> dict[str, dict[int, int]]:
@@ -231,7 +235,8 @@ class Profile(Struct, dict=True):
             group = groups.setdefault(names.get(thread, split.group_of(thread)), {})
             for stack, weight in counts.items():
                 group[stack] = group.get(stack, 0) + weight
-        return dict(sorted(groups.items()))
+        # Backwards, the alphabet has the leader, the followers and then the clients.
+        return dict(sorted(groups.items(), reverse=split is Split.ROLE))
 
     def positive_groups(self, split: Split) -> Groups:
         """Return `groups` without negative weights. A delta profile is split by sign."""

@@ -60,11 +60,12 @@ class ViewOptions(Struct, frozen=True):
 class CallTree(Struct, dict=True):
     """A call tree. A node is an index into ``frame``, ``depth``, ``self_weight`` and ``total``.
 
-    Nodes are in depth-first order, starting with `ROOT`. Siblings are in name order.
+    Nodes are in depth-first order, starting with `ROOT`. Groups are in the order given, and
+    functions in name order.
     """
 
     frames: list[Frame]
-    """The distinct frames in name order, followed by the root's frame."""
+    """The distinct frames in that order, followed by the root's frame."""
     frame: list[int]
     """For each node, an index into ``frames``."""
     depth: list[int]
@@ -92,7 +93,7 @@ class CallTree(Struct, dict=True):
         return ends
 
     def children(self, node: int) -> list[int]:
-        """Return a node's children in name order."""
+        """Return a node's children, from left to right."""
         ends = self.ends
         children = []
         child, end = node + 1, ends[node]
@@ -128,7 +129,8 @@ def call_tree(
     frame_ids = array(FRAME_CODE, b"".join(packed_stacks))
     frames_by_id = {each: table.display_frame(table.frame(each)) for each in set(frame_ids)}
     group_frames = {name: group_frame(name) for name in groups if name}
-    frames = sorted({*frames_by_id.values(), *group_frames.values()}, key=NAME_ORDER)
+    frames = [*dict.fromkeys(group_frames.values())]
+    frames += sorted(set(frames_by_id.values()).difference(frames), key=NAME_ORDER)
     characters = {frame: chr(index) for index, frame in enumerate(frames)}
 
     # Looking frame IDs up in a list is twice as fast as in a dict.

@@ -2,45 +2,60 @@
 
 from __future__ import annotations
 
+from collections.abc import Set
 from functools import partial
 
 from textual import events
 from typing_extensions import override
 
-from kvtop.analysis.compact_stacks import Compacted, compact
+from kvtop.analysis.compact_stacks import drawable_functions, fit_to_rows, handicapped, with_only
 from kvtop.analysis.services import default_split, grouped
-from kvtop.analysis.trim_stacks import trimmer_for
 from kvtop.model.profile.frames import Frame
-from kvtop.model.profile.tree import ROOT
+from kvtop.model.profile.layout import Box
+from kvtop.model.profile.tree import ROOT, TreeOptions
+from kvtop.util.user_regex import Pattern
+from kvtop.widgets.flamegraph.state import READABLE_CELLS, FlameState
 from kvtop.widgets.flamegraph.widget import Flamegraph
 from kvtop.widgets.samples import has_too_few_samples, location, shown_profile
 from kvtop.widgets.toolkit.errors import report_survived
-from kvtop.widgets.toolkit.line import width_of
 from kvtop.widgets.viewer import RunViewer
 
 _MIN_NEW_SHARE_OF_WINDOW = 1 / 10
-"""Rebuild once this share of the window is new. That is every 3 s by default."""
-_MIN_NEW_SHARE_OF_RUN = 1 / 4
-"""A young run's graph still changes its shape, so it is rebuilt sooner."""
+"""Rebuild once this share of the window is new: every 3 s of 30, and each tick of a young one."""
 _MIN_HEIGHT_FOR_DETAILS = 14
-_TRUNK_SEPARATOR = " › "
+
+
+class _ReadableState(FlameState):
+    """Leaves out the frames that have no room for their names."""
+
+    drawn: Set[tuple[Frame, ...]] = frozenset()
+    """The paths of the frames that were drawn of the previous tree."""
+
+    @override
+    def _is_drawn(self, selected_path: Set[int], parent: Box, child: Box) -> bool:
+        if self.pattern is not None or child.node in selected_path:
+            return True
+        cells = handicapped(child.x1 - child.x0, self.tree.names(child.node) in self.drawn)
+        return self._is_readable(child.node, int(cells))
 
 
 class LiveFlamegraph(Flamegraph):
     """Follows the viewer's time window and target. Call ``refresh_data`` on every tick.
 
-    If the stacks are deeper than the pane, the trunk that nearly all samples share moves into the
-    label of the root, and frames that only pass a call on are left out.
+    It draws the functions that fit its rows, and whose names can be read. Zooming or searching
+    brings the others back.
     """
 
     DEFAULT_CSS = "LiveFlamegraph { scrollbar-size-vertical: 0; }"
+    state: _ReadableState
 
     def __init__(self, viewer: RunViewer, *, id: str | None = None) -> None:
         super().__init__(viewer.state.table, id=id)
+        self.state = _ReadableState(viewer.state.table, TreeOptions())
         self._viewer = viewer
         self.locate = partial(location, viewer)
-        self._compacted: dict[str, Compacted] = {}
-        """By group."""
+        self._functions: set[int] = set()
+        """The frame IDs of the functions that were last chosen for the overview."""
         self._built_for: object = None
         self._built_revision: object = None
         self._built_until = 0.0
@@ -61,7 +76,8 @@ class LiveFlamegraph(Flamegraph):
             viewer.label,
             state.perf.event,
             state.table.rename_count,
-            self.visible_rows,
+            self.size,
+            self._is_overview,
         )
         revision = state.sample_revision, state.newest
         if view == self._built_for:
@@ -69,6 +85,10 @@ class LiveFlamegraph(Flamegraph):
                 return
             if self._has_too_little_new_data():
                 return
+        shown = self.state
+        shown.drawn = {shown.tree.names(box.node) for row in shown.layout.rows for box in row}
+        if state.newest < self._built_until:  # A replay went back, and must show what it did then.
+            self._functions, shown.drawn = set(), set()
         self._built_for, self._built_revision = view, revision
         self._built_until = state.newest
         try:
@@ -80,26 +100,46 @@ class LiveFlamegraph(Flamegraph):
 
     def _has_too_little_new_data(self) -> bool:
         state = self._viewer.state
-        if not self.state.tree.total[ROOT]:
+        if has_too_few_samples(self.state.tree.total[ROOT]) or state.ended is not None:
             return False
-        if state.ended is not None:
-            return False
-        min_seconds = min(
-            _MIN_NEW_SHARE_OF_WINDOW * self._viewer.scope.window,
-            _MIN_NEW_SHARE_OF_RUN * (state.newest - state.info.started),
-        )
-        return 0 <= state.newest - self._built_until < min_seconds
+        start, end = self._viewer.scope.span(state.info.started, state.newest)
+        return 0 <= state.newest - self._built_until < _MIN_NEW_SHARE_OF_WINDOW * (end - start)
+
+    @property
+    def _is_overview(self) -> bool:
+        return self.state.zoom == ROOT and self.state.pattern is None
 
     def _rebuild(self) -> None:
-        state = self._viewer.state
-        trimmer = trimmer_for(state.table)
-        groups = grouped(state, shown_profile(self._viewer), default_split(state)) or {"": {}}
-        previous, self._compacted = self._compacted, {}
-        for name, stacks in groups.items():
-            counts = trimmer.trim(stacks, self._viewer.scope.all_frames)
-            rows = self.visible_rows - (2 if name else 1)
-            self._compacted[name] = compact(state.table, counts, rows, previous.get(name))
-        self.set_groups({name: group.counts for name, group in self._compacted.items()})
+        state, all_frames = self._viewer.state, self._viewer.scope.all_frames
+        table, profile = state.table, shown_profile(self._viewer)
+        groups = grouped(state, profile, default_split(state))
+        if self._is_overview:
+            rows = self.visible_rows - (1 if any(groups) else 0)
+            min_weight = profile.total * READABLE_CELLS / max(1, self.inner_width)
+            # A short name needs less room.
+            wide = drawable_functions(table, profile.counts, all_frames, min_weight / 2)
+            functions = fit_to_rows(table, profile.counts, wide, rows, min_weight, self._functions)
+            self._functions = functions
+        else:
+            functions = drawable_functions(table, profile.counts, all_frames, min_weight=0)
+        self.set_groups({name: with_only(table, groups[name], functions) for name in groups})
+
+    @override
+    def _zoom_changed(self) -> None:
+        self.refresh_data()
+        super()._zoom_changed()
+
+    @override
+    def search(self, pattern: Pattern | None) -> None:
+        super().search(pattern)
+        self.refresh_data()
+
+    @property
+    @override
+    def first_row(self) -> int:
+        """The root takes a row only to say that there is little to show."""
+        is_sparse = has_too_few_samples(self.state.tree.total[ROOT])
+        return 0 if is_sparse or not self.state.boxes_in(1) else 1
 
     @property
     @override
@@ -113,23 +153,3 @@ class LiveFlamegraph(Flamegraph):
     @override
     def open_source(self, frame: Frame) -> None:
         self._viewer.show_function(frame)
-
-    @override
-    def _root_label(self, width: int) -> str:
-        """Append the collapsed frames, dropping the outermost ones that do not fit.
-
-        The sample count is left to perf top, which is refreshed more often, unless it is a warning.
-        """
-        is_sparse = has_too_few_samples(self.state.tree.total[ROOT], self.unit)
-        label = super()._root_label(width) if is_sparse else "all"
-        hides_frames = any(
-            group.skipped_calls or (name and group.trunk) for name, group in self._compacted.items()
-        )
-        note = " · pass-through frames hidden" if hides_frames else ""
-        names = [self._frame_name(frame) for frame in self._compacted.get("", Compacted({})).trunk]
-        for skipped in range(len(names)):
-            ellipsis = ["…"] if skipped else []
-            with_trunk = _TRUNK_SEPARATOR.join([label, *ellipsis, *names[skipped:]]) + note
-            if width_of(with_trunk) < width:
-                return with_trunk
-        return label + note

@@ -5,6 +5,9 @@ Zoom and selection are stored as paths of frames, so they survive when the tree 
 
 from __future__ import annotations
 
+from collections.abc import Set
+from functools import partial
+
 from typing_extensions import override
 
 from kvtop.model.profile.diff import Change, Comparator, Side
@@ -14,9 +17,13 @@ from kvtop.model.profile.lazy_tree import LazyTree
 from kvtop.model.profile.stacks import PinnedStacks, StackTable
 from kvtop.model.profile.tree import ROOT, Groups, TreeOptions
 from kvtop.util.user_regex import Pattern
+from kvtop.widgets.samples import function_name
+from kvtop.widgets.toolkit.line import MIN_LABEL_WIDTH, clip, shorten
 
 _MIN_FRAME_CELLS = 0.5
 """A narrower frame would be exaggerated more than twofold if it were rounded up to a cell."""
+READABLE_CELLS = 7
+"""Besides its edge and an ellipsis, such a frame has five letters: about a name's first word."""
 
 
 def snap_to_cells(exact: FlameLayout) -> FlameLayout:
@@ -97,11 +104,31 @@ class FlameState:
     @property
     def layout(self) -> FlameLayout:
         """The boxes of the present tree and zoom, also for a key that arrives before the paint."""
-        key = self.revision, self.zoom, self._width
+        key = self.revision, self.zoom, self._width, self.selected, self.pattern
         if key != self._layout_key:
-            exact = layout(self.tree, self._width, self.zoom, _MIN_FRAME_CELLS)
+            is_drawn = partial(self._is_drawn, set(self.tree.path(self.selected)))
+            exact = layout(self.tree, self._width, self.zoom, _MIN_FRAME_CELLS, is_drawn)
             self._layout, self._layout_key = snap_to_cells(exact), key
         return self._layout
+
+    def _is_drawn(self, selected_path: Set[int], parent: Box, child: Box) -> bool:
+        """Cut thin towers short, unless the selection or a search leads into them."""
+        if self.pattern is not None or parent.node in selected_path:
+            return True
+        return self._is_readable(parent.node, round(parent.x1) - round(parent.x0))
+
+    def _is_readable(self, node: int, cells: int) -> bool:
+        """Return whether a frame of this width has a label that identifies its function."""
+        if cells >= READABLE_CELLS:
+            return True
+        return cells > MIN_LABEL_WIDTH and "…" not in self.label(node, cells - 1)
+
+    def label(self, node: int, width: int) -> str:
+        """Return a node's name in at most ``width`` cells."""
+        frame = self.tree.frame_at(node)
+        name = function_name(self.table, frame)
+        # shorten() would leave only "py" of a module's file name.
+        return clip(name, width) if frame.symbol == "<module>" else shorten(name, width)
 
     def boxes_in(self, row: int) -> tuple[Box, ...]:
         """Return the frames that are drawn in a row; row 0 is the root."""

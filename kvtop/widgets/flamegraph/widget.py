@@ -30,13 +30,11 @@ from kvtop.widgets.flamegraph.rows import draw_row
 from kvtop.widgets.flamegraph.state import FlameState
 from kvtop.widgets.keys import NEXT_MATCH_HELP, Key
 from kvtop.widgets.samples import has_too_few_samples, share_text
-from kvtop.widgets.toolkit.line import Piece, clip, clip_middle, shorten, width_of, wrap
+from kvtop.widgets.toolkit.line import Piece, clip, clip_middle, width_of, wrap
 from kvtop.widgets.toolkit.pane import LineWidget
 
 _CALLERS_ABOVE_ZOOM = 2
 _MIN_TERMINAL_HEIGHT_FOR_LEGEND = 30
-_MIN_SHARE_FOR_HEIGHT = 0.015
-"""Narrower frames have no room for a label, so the pane does not grow for them."""
 _RIGHT_MOUSE_BUTTON = 3
 
 
@@ -185,12 +183,15 @@ class Flamegraph(LineWidget):
         """The lines below the frames: details and, if there is room, the legend."""
         return 2 if self.app.size.height >= _MIN_TERMINAL_HEIGHT_FOR_LEGEND else 1
 
+    def preferred_height(self, width: int) -> int:
+        """Return the number of lines that shows all frames at a width, without the border."""
+        self.state.lay_out(self.inner_width or width)
+        return len(self.state.layout.rows) + self.footer_height
+
     @property
-    def preferred_height(self) -> int:
-        """The number of lines that shows all but the narrowest frames, without the border."""
-        tree = self.state.tree
-        min_weight = _MIN_SHARE_FOR_HEIGHT * tree.total[ROOT]
-        return max(tree.depth[node] for node in tree.walk(min_weight)) + 1 + self.footer_height
+    def first_row(self) -> int:
+        """The first row that is shown; 0 is the root."""
+        return 0
 
     @property
     def visible_rows(self) -> int:
@@ -200,13 +201,16 @@ class Flamegraph(LineWidget):
     @property
     def _row_count(self) -> int:
         """The number of rows to scroll through, including blank ones."""
-        return max(len(self.state.layout.rows), self.visible_rows)
+        return max(len(self.state.layout.rows) - self.first_row, self.visible_rows)
 
     def _line_of(self, row: int) -> int:
-        return self._row_count - 1 - row if self.root_at_bottom else row
+        return self._flipped(row - self.first_row)
 
     def _row_at(self, y: int) -> int:
-        return self._line_of(y + self.scroll_offset.y)
+        return self._flipped(y + self.scroll_offset.y) + self.first_row
+
+    def _flipped(self, line: int) -> int:
+        return self._row_count - 1 - line if self.root_at_bottom else line
 
     def _node_at(self, cell: Offset | None) -> int | None:
         if cell is None:
@@ -239,9 +243,9 @@ class Flamegraph(LineWidget):
             for box in boxes
             if box.node == self._hovered or state.is_selected_function(box.node)
         ]
-        key = state.revision, state.zoom, width, state.pattern, marked
+        key = state.revision, state.zoom, width, state.pattern, self.unit, boxes, marked
         cached = self._row_cache.get(row)
-        if cached is None or cached[0] != key or row == 0:  # Subclasses vary the root's label.
+        if cached is None or cached[0] != key:
             strip = draw_row(boxes, width, self._frame_style, self._label, self.plain)
             cached = self._row_cache[row] = key, strip
         return cached[1]
@@ -289,24 +293,11 @@ class Flamegraph(LineWidget):
         return FrameStyle(style, style.bgcolor)
 
     def _label(self, node: int, width: int) -> str:
-        if node == ROOT:
-            return clip(self._root_label(width), width)
-        frame = self.state.tree.frame_at(node)
-        if frame.symbol == "<module>":
-            return clip(self._frame_name(frame), width)  # shorten() would leave only "py".
-        return shorten(self._frame_name(frame), width)
-
-    def _root_label(self, width: int) -> str:
+        if node != ROOT:
+            return self.state.label(node, width)
         total = self.state.tree.total[ROOT]
-        if has_too_few_samples(total, self.unit):
-            return f"all · only {self._amount(total)}"
-        return f"all · {self._amount(total)}"
-
-    def _frame_name(self, frame: Frame) -> str:
-        frame = self.state.table.display_frame(frame)
-        if frame.kind is FrameKind.MANAGED and frame.symbol == "<module>":
-            return object_name(frame.object)
-        return frame.symbol
+        only = "only " if has_too_few_samples(total, self.unit) else ""
+        return clip(f"all · {only}{self._amount(total)}", width)
 
     # Footer
 
@@ -405,9 +396,9 @@ class Flamegraph(LineWidget):
 
     def _reveal_selection(self) -> None:
         self._mouse = None
+        self._lay_out()
         if self.state.is_selection_drawn:
             self.scroll_into_view(self._line_of(self.state.selected_row), self.visible_rows)
-        self.redraw()
 
     def _selection_changed(self) -> None:
         self._reveal_selection()
@@ -446,7 +437,7 @@ class Flamegraph(LineWidget):
     def search(self, pattern: Pattern | None) -> None:
         """Highlight the frames whose name matches. None ends the search."""
         self.state.search(pattern)
-        self.redraw()
+        self._lay_out()
 
     def _scroll_to_root(self) -> None:
         self.scroll_to(

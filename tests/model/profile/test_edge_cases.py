@@ -27,7 +27,7 @@ def test_sample_keeps_the_role_that_its_node_had_at_the_time() -> None:
     append(ring, 2.0, Role.LEADER)
 
     by_role = grouped(ring, ALL_SAMPLES, Split.ROLE)
-    assert by_role == {"follower": {stack: 1}, "leader": {stack: 1}}
+    assert by_role == {"followers": {stack: 1}, "leader node0": {stack: 1}}
 
 
 def test_ring_revision_increases_with_a_new_sample() -> None:

@@ -11,7 +11,7 @@ from kvtop.model.profile.layout import layout
 from kvtop.model.profile.lazy_tree import LazyTree
 from kvtop.model.profile.stacks import StackTable
 from kvtop.model.profile.tree import ROOT
-from tests.factories.stacks import STACKS, Stacks, stack_counts
+from tests.factories.stacks import STACKS, Stacks, nodes_of, stack_counts
 
 
 def build_tree(stacks: Stacks) -> LazyTree:
@@ -24,7 +24,7 @@ def test_boxes_are_as_wide_as_their_share_and_inside_their_parents(stacks: Stack
     tree = build_tree(stacks)
     flamegraph = layout(tree, 100, min_width=0)
     boxes = {box.node: box for row in flamegraph.rows for box in row}
-    nonempty = {node for node in tree.walk() if tree.total[node]}
+    nonempty = {node for node in nodes_of(tree) if tree.total[node]}
     assert set(boxes) == nonempty | {ROOT}
     for node, box in boxes.items():
         assert box.row == tree.depth[node]
@@ -51,7 +51,9 @@ def test_a_box_under_the_pointer_is_found(stacks: Stacks) -> None:
 def test_zoom_shows_the_node_and_its_ancestors_at_full_width() -> None:
     tree = build_tree({("a", "b"): 1, ("a", "c", "c"): 3, ("b",): 6})
     zoomed = next(
-        node for node in tree.walk() if [frame.symbol for frame in tree.names(node)] == ["a", "c"]
+        node
+        for node in nodes_of(tree)
+        if [frame.symbol for frame in tree.names(node)] == ["a", "c"]
     )
     flamegraph = layout(tree, 40, zoom=zoomed)
     rows = [
@@ -60,8 +62,8 @@ def test_zoom_shows_the_node_and_its_ancestors_at_full_width() -> None:
     assert rows == [[("all", 0, 40)], [("a", 0, 40)], [("c", 0, 40)], [("c", 0, 40)]]
 
 
-def test_narrow_boxes_leave_a_gap_and_are_counted() -> None:
+def test_narrow_boxes_leave_a_gap_at_the_right_and_are_counted() -> None:
     tree = build_tree({("a",): 1, ("b",): 999})
     flamegraph = layout(tree, 100)
-    assert [(tree.frame_at(box.node).symbol, box.x0) for box in flamegraph.rows[1]] == [("b", 0.1)]
+    assert [(tree.frame_at(box.node).symbol, box.x0) for box in flamegraph.rows[1]] == [("b", 0)]
     assert flamegraph.pruned == 1

@@ -12,7 +12,14 @@ from kvtop.model.profile.layout import layout
 from kvtop.model.profile.lazy_tree import LazyTree
 from kvtop.model.profile.stacks import StackTable
 from kvtop.model.profile.tree import ROOT, CallTree, TreeOptions, call_tree
-from tests.factories.stacks import INTERPRETER_FUNCTION, PYTHON, STACKS, Stacks, stack_counts
+from tests.factories.stacks import (
+    INTERPRETER_FUNCTION,
+    PYTHON,
+    STACKS,
+    Stacks,
+    nodes_of,
+    stack_counts,
+)
 
 GROUPS = st.dictionaries(st.sampled_from(["", "node\x1b1", "b"]), STACKS)
 
@@ -45,7 +52,7 @@ def test_it_has_the_nodes_of_the_full_tree_in_its_order(trees: tuple[LazyTree, C
 
     assert [
         (lazy.frame_at(n), lazy.depth[n], lazy.total[n], lazy.weight_of(lazy.self_stacks(n)))
-        for n in lazy.walk()
+        for n in nodes_of(lazy)
     ] == [
         (full.frame_at(n), full.depth[n], full.total[n], full.self_weight[n])
         for n in range(len(full))
@@ -57,7 +64,7 @@ def test_a_search_finds_what_the_full_tree_has(
     trees: tuple[LazyTree, CallTree], data: st.DataObject
 ) -> None:
     lazy, full = trees
-    nodes = list(lazy.walk())
+    nodes = nodes_of(lazy)
     start = data.draw(st.integers(0, len(full) - 1))
     wanted = {each for each in lazy.frame_ids.values() if data.draw(st.booleans())}
     found = [n for n in range(start + 1, full.ends[start]) if lazy.frame[nodes[n]] in wanted]
@@ -82,7 +89,7 @@ def test_calls_are_counted_as_in_the_full_tree(trees: tuple[LazyTree, CallTree])
 def test_a_node_is_found_by_its_names(trees: tuple[LazyTree, CallTree]) -> None:
     lazy, _ = trees
 
-    assert all(lazy.find(lazy.names(node)) == node for node in lazy.walk())
+    assert all(lazy.find(lazy.names(node)) == node for node in nodes_of(lazy))
 
 
 def test_the_callees_of_a_frame_that_is_too_narrow_get_no_nodes() -> None:
@@ -96,7 +103,7 @@ def test_the_callees_of_a_frame_that_is_too_narrow_get_no_nodes() -> None:
 def test_depth_has_no_limit() -> None:
     tree = tree_of(StackTable(), {tuple(f"f{n % 7}" for n in range(2000)): 3})
 
-    *_, leaf = tree.walk()
+    *_, leaf = nodes_of(tree)
 
     assert len(tree.path(leaf)) == 2001 and tree.find(tree.names(leaf)) == leaf
 
@@ -106,7 +113,7 @@ def test_a_selection_is_found_again_after_frames_are_hidden_or_shown() -> None:
     others: Stacks = {("a", "b"): 1, ("b",): 5}
     trimmed = tree_of(table, {("a", INTERPRETER_FUNCTION, "c", "b"): 2, **others})
     complete = tree_of(table, {("a", "adapter", "c", "b"): 2, **others})
-    selected = max(trimmed.walk(), key=lambda node: trimmed.depth[node])
+    selected = max(nodes_of(trimmed), key=lambda node: trimmed.depth[node])
 
     counterpart = complete.find(trimmed.names(selected))
 

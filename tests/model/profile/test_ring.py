@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from kvtop.model.events import Role, StackSample
 from kvtop.model.profile.model import Split
-from kvtop.model.profile.ring import ALL_SAMPLES, SampleFilter, SampleRing
+from kvtop.model.profile.ring import ALL_SAMPLES, Origin, SampleFilter, SampleRing
 from kvtop.model.profile.stacks import StackTable
 from tests.profiles import grouped
 
@@ -87,7 +87,7 @@ def test_every_query_agrees_with_a_plain_list(filter: SampleFilter, rows: list[R
     assert Counter(ring.iter_samples(filter)) == Counter(expected)
     by_role = grouped(ring, filter, Split.ROLE)
     assert {name: sum(counts.values()) for name, counts in by_role.items()} == dict(
-        Counter(role.value for _, _, role in expected)
+        Counter(Split.ROLE.group_of(Origin(label=label, role=role)) for _, label, role in expected)
     )
     by_period = grouped(ring, filter, Split.COMMAND, "period")
     assert sum(sum(counts.values()) for counts in by_period.values()) == sum(periods.values())

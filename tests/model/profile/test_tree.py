@@ -7,6 +7,7 @@ from collections import Counter
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvtop.model.profile.frames import FrameKind
 from kvtop.model.profile.stacks import StackTable
 from kvtop.model.profile.tree import CallTree, TreeOptions, call_tree
 from tests.factories.stacks import INTERPRETER_FUNCTION, STACKS, Stacks, paths_of, stack_counts
@@ -45,7 +46,8 @@ def test_tree_has_the_weights_of_its_stacks_and_a_consistent_structure(
         assert tree.total[node] == tree.self_weight[node] + sum(
             tree.total[child] for child in children
         )
-        names = [tree.frame_at(child).symbol for child in children]
+        frames = map(tree.frame_at, children)
+        names = [(frame.kind is not FrameKind.GROUP, frame.symbol) for frame in frames]
         assert names == sorted(names)
         assert all(tree.depth[child] == tree.depth[node] + 1 for child in children)
 

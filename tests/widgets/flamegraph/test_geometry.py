@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
@@ -57,3 +58,33 @@ async def test_view_scrolls_to_follow_the_selection_down_a_deep_stack() -> None:
 
     assert "level39 " in text
     assert "level5 " not in text
+
+
+THIN_TOWER: dict[tuple[str, ...], int] = {("wide",): 96, ("thin_tower", "second", "third"): 4}
+
+
+async def test_a_thin_tower_is_cut_short() -> None:
+    async with showing(THIN_TOWER) as (graph, _):
+        assert len(graph.state.layout.rows) == 2
+
+
+async def test_a_zoom_shows_all_of_a_thin_tower() -> None:
+    async with showing(THIN_TOWER) as (graph, pilot):
+        await pilot.press("down", "left")
+        graph.open_selection()
+
+        assert "third" in widget_text(graph)
+
+
+async def test_a_search_highlights_a_match_in_a_thin_tower() -> None:
+    async with showing(THIN_TOWER) as (graph, _):
+        graph.search(re.compile("third"))
+
+        assert graph.state.select_next_match(1)
+
+
+async def test_the_selection_can_climb_a_thin_tower() -> None:
+    async with showing(THIN_TOWER) as (graph, pilot):
+        await pilot.press("down", "left", "down", "down")
+
+        assert graph.selected_function is not None and graph.selected_function.symbol == "third"

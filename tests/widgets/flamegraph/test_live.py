@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -9,9 +10,11 @@ from pathlib import Path
 from textual.pilot import Pilot
 
 from kvtop.model.events import SampleBatch, StackSample
+from kvtop.model.profile.scope import Change, Scope
 from kvtop.model.profile.tree import ROOT
 from kvtop.model.state.run_state import RunState
 from kvtop.widgets.flamegraph.live import LiveFlamegraph
+from kvtop.widgets.samples import shown_profile
 from tests.app.run import Run
 from tests.factories.run import START, make_state
 from tests.factories.stacks import stack
@@ -21,11 +24,18 @@ from tests.widgets.render import widget_text
 TRUNK = [f"trunk{depth}" for depth in range(8)]
 
 
+def add_samples(state: RunState, time: float, counts: dict[str, int]) -> None:
+    samples = (
+        StackSample(time, 7, 7, "app", "cpu-clock", 1, stack(state.table, *names.split()))
+        for names, count in counts.items()
+        for _ in range(count)
+    )
+    state.apply(SampleBatch(tuple(samples)))
+
+
 def state_with_long_trunk() -> RunState:
     state = make_state(has_cluster=False)
-    stacks = [stack(state.table, *TRUNK, leaf) for leaf in ("parse", "render")] * 10
-    samples = (StackSample(START, 7, 7, "app", "cpu-clock", 1, stack_id) for stack_id in stacks)
-    state.apply(SampleBatch(tuple(samples)))
+    add_samples(state, START, {" ".join([*TRUNK, leaf]): 10 for leaf in ("parse", "render")})
     return state
 
 
@@ -37,35 +47,54 @@ async def shown(run: Run, height: int) -> AsyncIterator[tuple[LiveFlamegraph, Pi
         yield graph, pilot
 
 
-async def test_a_short_pane_collapses_the_shared_trunk_into_the_root(tmp_path: Path) -> None:
-    async with shown(Run(tmp_path, state=state_with_long_trunk()), height=7) as (graph, _):
-        _, root, *_, last_row, _ = widget_text(graph).splitlines()
+async def test_a_short_pane_shows_where_the_time_divides(tmp_path: Path) -> None:
+    async with shown(Run(tmp_path, state=state_with_long_trunk()), height=4) as (graph, _):
+        _, first_row, last_row, _ = widget_text(graph).splitlines()
 
-        assert "all" in root and "trunk0" in root
+        assert "trunk7" in first_row
         assert "parse" in last_row and "render" in last_row
 
 
-async def test_a_tall_pane_collapses_nothing(tmp_path: Path) -> None:
+async def test_a_tall_pane_leaves_nothing_out(tmp_path: Path) -> None:
     async with shown(Run(tmp_path, state=state_with_long_trunk()), height=14) as (graph, _):
-        assert "trunk0" in widget_text(graph).splitlines()[2]
+        assert "trunk0" in widget_text(graph).splitlines()[1]
+
+
+async def test_a_zoom_brings_back_the_functions_that_were_left_out(tmp_path: Path) -> None:
+    async with shown(Run(tmp_path, state=state_with_long_trunk()), height=4) as (graph, pilot):
+        await pilot.press("down")
+
+        graph.open_selection()
+
+        assert [frame.symbol for frame in graph.state.tree.names(graph.state.zoom)] == TRUNK
+
+
+async def test_a_search_finds_a_function_that_was_left_out(tmp_path: Path) -> None:
+    async with shown(Run(tmp_path, state=state_with_long_trunk()), height=4) as (graph, _):
+        graph.search(re.compile("trunk2"))
+
+        assert graph.state.matched_weight() == graph.state.tree.total[ROOT]
 
 
 async def test_frames_use_the_full_width_even_if_they_overflow(tmp_path: Path) -> None:
-    async with shown(Run(tmp_path), height=4) as (graph, _):
+    async with shown(Run(tmp_path, state=state_with_long_trunk()), height=4) as (graph, pilot):
+        graph.search(re.compile("trunk"))
+        await pilot.pause()
+
         assert len(graph.state.layout.rows) > graph.size.height
         assert graph.state.boxes_in(0)[0].x1 == graph.size.width
 
 
 async def test_the_selection_is_highlighted_only_with_the_focus(tmp_path: Path) -> None:
     async with shown(Run(tmp_path), height=8) as (graph, pilot):
-        unselected = graph.render_line(1)
+        unselected = graph.render_line(0)
         await pilot.press("down")
-        assert graph.render_line(1) != unselected
+        assert graph.render_line(0) != unselected
 
         graph.blur()
         await pilot.pause()
 
-        assert graph.render_line(1) == unselected
+        assert graph.render_line(0) == unselected
 
 
 async def test_a_few_new_samples_do_not_rebuild_the_graph(tmp_path: Path) -> None:
@@ -88,6 +117,41 @@ async def test_the_graph_follows_new_samples(tmp_path: Path) -> None:
         graph.refresh_data()
 
         assert graph.state.revision > revision
+
+
+async def test_the_graph_follows_a_new_window_at_once(tmp_path: Path) -> None:
+    run = Run(tmp_path)
+    async with shown(run, height=8) as (graph, _):
+        run.app.shown.scope = Scope(since=Change(run.app.shown.state.newest - 2))
+
+        graph.refresh_data()
+
+        assert graph.state.tree.total[ROOT] == shown_profile(run.app.shown).total
+
+
+async def test_a_young_window_is_followed_on_each_tick(tmp_path: Path) -> None:
+    run = Run(tmp_path)
+    run.app.shown.scope = Scope(since=Change(run.app.shown.state.newest - 2))
+    async with shown(run, height=8) as (graph, _):
+        revision = graph.state.revision
+        run.advance(60, 61)
+
+        graph.refresh_data()
+
+        assert graph.state.revision > revision
+
+
+async def test_a_frame_stays_when_it_becomes_slightly_narrower(tmp_path: Path) -> None:
+    state = make_state(has_cluster=False)
+    run = Run(tmp_path, state=state)
+    add_samples(state, START, {"serve parse": 93, "serve render_the_rows": 7})
+    async with shown(run, height=8) as (graph, _):
+        add_samples(state, START + 5, {"serve parse": 95, "serve render_the_rows": 5})
+        assert "render" in widget_text(graph)
+
+        graph.refresh_data()
+
+        assert graph.state.tree.total[ROOT] == 200 and "rende" in widget_text(graph)
 
 
 async def test_the_graph_follows_the_selected_target(tmp_path: Path) -> None:

@@ -11,6 +11,7 @@ from textual.pilot import Pilot
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.stacks import StackTable
 from kvtop.widgets.flamegraph.widget import Flamegraph
+from tests.factories.stacks import nodes_of
 from tests.widgets.app import WidgetApp
 from tests.widgets.render import screen_text, widget_text
 
@@ -201,7 +202,7 @@ async def test_search_matches_waker_frames_but_not_group_headings() -> None:
         harness.graph.set_groups({"node0": {stack: 3}, "node1": {stack: 1}})
         harness.graph.search(re.compile("node0"))
         state = harness.graph.state
-        matches = [state.tree.names(node) for node in state.tree.walk() if state.matches(node)]
+        matches = [state.tree.names(node) for node in nodes_of(state.tree) if state.matches(node)]
         assert [names[-1].symbol for names in matches] == ["woken by node0"] * 2
         assert state.matched_weight() == 4
 
