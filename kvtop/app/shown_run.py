@@ -126,6 +126,7 @@ class ShownRun:
         self._has_new_locations = False
         for pane in self.top.query(LineWidget):
             pane.redraw()
+        self.top.show_hints()
 
     # Refreshing
 

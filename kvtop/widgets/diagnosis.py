@@ -21,6 +21,7 @@ from kvtop.util.sanitize import safe_text
 from kvtop.widgets.cluster import ClusterPane
 from kvtop.widgets.keys import Key
 from kvtop.widgets.profile_quality import ProfileQuality
+from kvtop.widgets.samples import open_label
 from kvtop.widgets.toolkit.border import Label, key_label, text_label
 from kvtop.widgets.toolkit.line import Piece, clip_middle, width_of, wrap
 from kvtop.widgets.toolkit.pane import Pane
@@ -125,8 +126,7 @@ class DiagnosisPane(Pane):
     def footer_labels(self) -> Sequence[Label]:
         labels = []
         if self.has_focus and self.chosen is not None:
-            opens = "source" if self.chosen.function else "evidence"
-            labels.append(key_label("enter", opens, "app.open_selection"))
+            labels.append(key_label("enter", self.enter_label, "app.open_selection"))
         if self._can_remove_hotspot:
             labels.append(key_label("h", "remove hotspot", "screen.fault('h')"))
         elif self._viewer.session.is_example and not self._has_problems:
@@ -138,6 +138,14 @@ class DiagnosisPane(Pane):
         if self._cluster is None or not self._cluster.offers_fault("h"):
             return False
         return isinstance(self._cluster.fault_of("h"), RemoveHotspot)
+
+    @property
+    def enter_label(self) -> str:
+        """The word for what enter opens; '' without a finding."""
+        if self.chosen is None:
+            return ""
+        function = self.chosen.function
+        return "evidence" if function is None else open_label(self._viewer, function.frame)
 
     @override
     def draw(self, width: int, height: int) -> list[Strip]:

@@ -23,7 +23,13 @@ from kvtop.util.formatting import plural
 from kvtop.util.sanitize import safe_text
 from kvtop.util.user_regex import Pattern
 from kvtop.widgets.keys import ALL_FRAMES_HELP, Key
-from kvtop.widgets.samples import function_name, has_too_few_samples, location, shown_profile
+from kvtop.widgets.samples import (
+    function_name,
+    has_too_few_samples,
+    location,
+    open_label,
+    shown_profile,
+)
 from kvtop.widgets.toolkit.border import Label, key_label, text_label
 from kvtop.widgets.toolkit.glyphs import bar, sparkline
 from kvtop.widgets.toolkit.line import Span, wrap
@@ -232,7 +238,8 @@ class PerfTopPane(LiveTable[TopRow]):
             labels.append(text_label(safe_text(f"/{self.pattern.pattern}"), "accent"))
         if self.has_focus:
             if self.chosen is not None and self.chosen.frame is not None:
-                labels.append(key_label("enter", "source", "app.open_selection"))
+                word = open_label(self._viewer, self.chosen.frame.function)
+                labels.append(key_label("enter", word, "app.open_selection"))
             labels.append(key_label("←→", "view", "next_mode(1)"))
         return [*labels, text_label(self._basis_text())]
 

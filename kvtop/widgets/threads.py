@@ -17,6 +17,7 @@ from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.thread_groups import MainActivity, ThreadGroup, ThreadOverview
 from kvtop.diagnosis.messages.phrases import function_location, function_name
 from kvtop.model.events import ThreadState
+from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.scope import TimeRange
 from kvtop.util.formatting import clock, span_text
 from kvtop.util.sanitize import safe_text
@@ -294,14 +295,19 @@ class ThreadsPane(LiveTable[ThreadRow]):
             self.update_items(list(self._rows()))
             self._viewer.set_scope(self._viewer.scope)  # The screen makes room for the rows.
 
+    @property
+    def function(self) -> Frame | None:
+        """The function of the row under the cursor."""
+        activity = self._activity(self.chosen)[1] if self.chosen else None
+        return None if activity is None or activity.function is None else activity.function.frame
+
     @override
     def open_selection(self) -> None:
-        """Open the source of the row's function. A group without one is expanded."""
-        activity = self._activity(self.chosen)[1] if self.chosen else None
-        if activity is None or activity.function is None:
+        """Open the row's function. A group without one is expanded."""
+        if self.function is None:
             self.action_expand()
         else:
-            self._viewer.show_function(activity.function.frame)
+            self._viewer.show_function(self.function)
 
     # Selecting time
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -77,7 +78,7 @@ async def test_a_function_without_lines_lists_its_callees(tmp_path: Path) -> Non
             next(r.frame for r in rows if r.frame and r.frame.symbol == "parse")
         )
 
-        assert "88.9% of its time is in hash" in await run.text()
+        assert re.search(r"Callees.*\n.*\n│ *[\d.]+% +hash", await run.text())
 
 
 @pytest.mark.parametrize(("missed", "is_explained"), [(80, True), (20, False)])

@@ -101,6 +101,27 @@ async def test_a_function_of_a_followed_server_has_its_callers(tmp_path: Path) -
     assert "in a server that it calls" in await screen("chain-random", tmp_path, "enter")
 
 
+@pytest.mark.parametrize(
+    "keys", [(), ("4",), ("f", "tab"), ("H", "down")], ids=["finding", "perf top", "f", "threads"]
+)
+async def test_a_function_without_source_offers_its_callers(
+    tmp_path: Path, keys: tuple[str, ...]
+) -> None:
+    text = await screen("redis-server", tmp_path, *keys)
+
+    assert "enter callers" in text and "enter source" not in text
+
+
+async def test_a_callee_of_a_function_without_source_can_be_opened(tmp_path: Path) -> None:
+    text = await screen("redis-server", tmp_path, "enter", "tab", "enter")
+
+    assert text.startswith("╭ processInputBuffer")
+
+
+async def test_a_function_with_source_has_no_table_of_callees(tmp_path: Path) -> None:
+    assert "Callees" not in await screen("node-source-map", tmp_path, "enter")
+
+
 async def test_a_built_in_method_points_to_its_caller(tmp_path: Path) -> None:
     assert "It is built in" in await screen("tail-route", tmp_path, "enter")
 

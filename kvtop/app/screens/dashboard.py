@@ -27,6 +27,7 @@ from kvtop.widgets.perf_stat import PerfStatPane
 from kvtop.widgets.perf_top import PerfTopPane
 from kvtop.widgets.processes import ProcessesPane
 from kvtop.widgets.routes import RoutesPane
+from kvtop.widgets.samples import open_label
 from kvtop.widgets.source_preview import SourcePreview
 from kvtop.widgets.toolkit.border import Label, key_label, text_label
 from kvtop.widgets.toolkit.pane import Pane
@@ -312,10 +313,9 @@ class DashboardScreen(ProfileScreen):
 
     def _source_label(self) -> str:
         if self.focused is self.diagnosis:
-            finding = self.diagnosis.chosen
-            return "" if finding is None else "source" if finding.function else "evidence"
+            return self.diagnosis.enter_label
         row = self.perf_top.chosen if self.focused is self.perf_top else None
-        return "source" if row is not None and row.frame is not None else ""
+        return "" if row is None or row.frame is None else open_label(self.viewer, row.frame)
 
     @override
     def open_selection(self) -> None:

@@ -1,4 +1,4 @@
-"""The screen of one function: its callers, and its source with samples per line."""
+"""The screen of one function: its callers, and its source with samples per line or its callees."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from textual import work
 from textual.app import ComposeResult
 from typing_extensions import override
 
+from kvtop.analysis.compact_stacks import named_functions, with_only
 from kvtop.analysis.profiles import Measure, profile_of, upstream_counts
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.timeline import timeline_of
@@ -23,7 +24,6 @@ from kvtop.collectors.perf.annotate.source_lines import AnnotateError
 from kvtop.collectors.runtimes.lines import SAMPLER
 from kvtop.model.events import ThreadState, WaitSite
 from kvtop.model.profile.frames import Frame, FrameKind
-from kvtop.model.profile.labels import shorten
 from kvtop.model.profile.listing import Listing, SourceFile
 from kvtop.model.profile.model import Profile
 from kvtop.model.profile.neighbors import neighbors
@@ -31,12 +31,14 @@ from kvtop.model.profile.scope import Scope
 from kvtop.util.formatting import duration_text, plural
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.flamegraph.snapshot import FlameSnapshot
+from kvtop.widgets.flamegraph.tables import NeighborTable
 from kvtop.widgets.key_bar import KeyBar
 from kvtop.widgets.keys import Key
 from kvtop.widgets.samples import (
     Caller,
     FunctionWeights,
     function_in,
+    has_source,
     location,
     self_stacks,
     share_text,
@@ -47,9 +49,10 @@ from kvtop.widgets.time_labels import time_text
 from kvtop.widgets.toolkit.table import Cell, ColumnLayout, LiveTable, Row
 from kvtop.widgets.viewer import RunViewer
 
-_MAX_CALLER_ROWS = _MAX_CALLEE_ROWS = 6
-_MAX_CALLEE_LENGTH = 50
-_BORDER_AND_HEADER_LINES = 3
+_MAX_TABLE_ROWS = 6
+_BORDER_LINES = 2
+_NOTE_LINES = 2
+"""Enough to say why a function has no source."""
 _POLL_INTERVAL_S = 1.0
 _NS_PER_MS = 1e6
 _NO_FILE = "It is built in, or its source file is unknown. Press enter to open its caller."
@@ -91,7 +94,8 @@ class Callers(LiveTable[Caller]):
         return self._viewer.scope if self.snapshot is None else self.snapshot.scope
 
     @property
-    def _unit(self) -> str:
+    def unit(self) -> str:
+        """The unit of `counts`."""
         return "ns" if self.wait_seconds else "samples"
 
     @override
@@ -173,7 +177,7 @@ class Callers(LiveTable[Caller]):
     @override
     def row(self, item: Caller) -> Row:
         return {
-            "share": Cell(share_text(item.weight, self.function.total, self._unit), "bold"),
+            "share": Cell(share_text(item.weight, self.function.total, self.unit), "bold"),
             "caller": Cell("", function=item.frame.symbol),
             "location": Cell(location(self._viewer, item.frame), "dim"),
             "path": Cell(" ← ".join(frame.symbol for frame in item.callers), "dim"),
@@ -192,11 +196,10 @@ class FunctionScreen(PaneScreen):
     """Shows a function. With a ``snapshot``, its weights match the flamegraph that opened it."""
 
     SEARCH = "Search callers"
-    AUTO_FOCUS = "SourceView"
+    AUTO_FOCUS = None
     KEYS: ClassVar[tuple[Key, ...]] = (
         Key("", "again", "Reload the source lines with the newest samples"),
     )
-    DEFAULT_CSS = "FunctionScreen > SourceView { height: 1fr; }"
     viewer: RunViewer
 
     def __init__(
@@ -205,25 +208,43 @@ class FunctionScreen(PaneScreen):
         super().__init__(viewer)
         self.frame = frame
         self.pane = self.callers = Callers(viewer, frame, snapshot)
+        self.callees = NeighborTable(viewer, "Callees")
+        self.callees.display = not has_source(viewer, frame)
         self.source = SourceView(id="source")
 
     @override
     def compose(self) -> ComposeResult:
         yield self.callers
+        yield self.callees
         yield self.source
         yield KeyBar()
 
     @override
     def on_mount(self) -> None:
+        self.set_focus(self.callers if self.callees.display else self.source)
         self.refresh_data()
         self.action_again()
 
     @override
     def refresh_data(self) -> None:
         self.callers.refresh_data()
-        rows = max(1, min(len(self.callers.items), _MAX_CALLER_ROWS))
-        self.callers.styles.height = _BORDER_AND_HEADER_LINES + rows
+        if self.callees.display:
+            self._update_callees()
+        self.callers.styles.height = _height_of(len(self.callers.items))
+        self.callees.styles.height = _height_of(len(self.callees.items))
+        self.source.styles.height = "1fr"
+        if self.callees.display and not self.source.weights():
+            self.callees.styles.height = "1fr"
+            self.source.styles.height = _BORDER_LINES + _NOTE_LINES
         self.show_hints()
+
+    def _update_callees(self) -> None:
+        table, callers = self.state.table, self.callers
+        counts = trimmer_for(table).trim(callers.counts, self.viewer.scope.all_frames)
+        function = table.intern(self.frame.function)
+        named = with_only(table, counts, named_functions(table, counts) | {function})
+        callees = neighbors(table, named, function).callees
+        self.callees.show_calls("", callees, callers.function.profile_total, callers.unit)
 
     @override
     def on_scope_changed(self) -> None:
@@ -233,6 +254,8 @@ class FunctionScreen(PaneScreen):
 
     @override
     def footer_label(self, key: Key) -> str:
+        if key.key == "enter" and self.callees.has_focus:
+            return "" if self.callees.chosen is None else "open callee"
         if key.key == "enter":
             return "" if self.callers.chosen is None else "open caller"
         if key.key == "slash":
@@ -241,11 +264,9 @@ class FunctionScreen(PaneScreen):
 
     @override
     def open_selection(self) -> None:
-        caller = self.callers.chosen
-        if caller is not None:
-            self.viewer.push_screen(
-                FunctionScreen(self.viewer, caller.frame, self.callers.snapshot)
-            )
+        row = self.callees.chosen if self.callees.has_focus else self.callers.chosen
+        if row is not None:
+            self.viewer.push_screen(FunctionScreen(self.viewer, row.frame, self.callers.snapshot))
 
     @work(exclusive=True)
     async def action_again(self) -> None:
@@ -262,26 +283,19 @@ class FunctionScreen(PaneScreen):
             return
         if self.callers.wait_sites and self._show_compiled_waits(listing):
             return
-        self.source.show(listing, *self._notes(listing))
-        self.show_hints()
+        self.source.show(listing, *describe_listing(listing))
+        self._show_callees(not listing.files)
         while listing.more:
             await asyncio.sleep(_POLL_INTERVAL_S)
             listing = await self._load_listing()
-            self.source.update(listing, *self._notes(listing))
+            self.source.update(listing, *describe_listing(listing))
 
-    def _notes(self, listing: Listing) -> list[str]:
-        """Describe a listing. Without lines, only the callees can say where the time goes."""
-        notes = describe_listing(listing)
-        if listing.files:
-            return notes
-        self.callers.refresh_data()
-        table, total = self.state.table, self.callers.function.total
-        counts = trimmer_for(table).trim(self.callers.counts, self.viewer.scope.all_frames)
-        callees = neighbors(table, counts, table.intern(self.frame.function)).callees
-        for callee, weight in callees.most_common(_MAX_CALLEE_ROWS):
-            name = shorten(table.display_frame(table.frame(callee)).symbol, _MAX_CALLEE_LENGTH)
-            notes.append(f"{share_text(weight, total)} of its time is in {name}")
-        return notes
+    def _show_callees(self, are_shown: bool) -> None:
+        """Without lines, only the callees can say where the time goes."""
+        if are_shown != self.callees.display:
+            self.callees.display = are_shown
+            self.set_focus(self.callers if are_shown else self.source)
+        self.refresh_data()
 
     def _show_compiled_waits(self, listing: Listing) -> bool:
         """Show the lines of the blocking calls, and return whether their source is known."""
@@ -301,7 +315,7 @@ class FunctionScreen(PaneScreen):
         lines = {line: round(ns / _NS_PER_MS) for line, ns in nanoseconds.items()}
         waits = Listing(sum(lines.values()), (replace(file, samples=lines),))
         self.source.show(waits, _OFF_CPU, *describe_missing_text(waits))
-        self.show_hints()
+        self._show_callees(False)
 
     async def _load_listing(self) -> Listing:
         viewer = self.viewer
@@ -346,3 +360,8 @@ class FunctionScreen(PaneScreen):
         return replace(
             listing, files=(file,), samples=self_time.total, total=function.total, seconds=None
         )
+
+
+def _height_of(rows: int) -> int:
+    """Return the lines of a table with its border and its heading."""
+    return _BORDER_LINES + 1 + max(1, min(rows, _MAX_TABLE_ROWS))

@@ -16,10 +16,12 @@ from kvtop.analysis.requests.stages import AnyRequest, Request
 from kvtop.app.screens.base import PaneScreen
 from kvtop.diagnosis.messages.requests import describe_explanation, describe_slowest
 from kvtop.diagnosis.model import Diagnosis, Kind
+from kvtop.model.profile.frames import Frame
 from kvtop.report.tables.routes import findings_about
 from kvtop.widgets.key_bar import KeyBar
 from kvtop.widgets.keys import Key
 from kvtop.widgets.requests import RequestTable, Waterfall
+from kvtop.widgets.samples import open_label
 from kvtop.widgets.time_labels import time_text
 from kvtop.widgets.tracks import shown_time
 from kvtop.widgets.viewer import RunViewer
@@ -112,8 +114,8 @@ class RequestsScreen(PaneScreen):
     def footer_label(self, key: Key) -> str:
         if key.key == "enter" and not self._requests:
             return ""
-        if key.key == "enter" and self._opens_source:
-            return "source"
+        if key.key == "enter" and self._function is not None:
+            return open_label(self.viewer, self._function)
         return super().footer_label(key)
 
     def _text(self, diagnosis: Diagnosis) -> str:
@@ -139,14 +141,16 @@ class RequestsScreen(PaneScreen):
 
     @override
     def open_selection(self) -> None:
-        if self._opens_source:
+        if self._function is not None:
             self.waterfall.open_selection()
         else:
             self._toggle_zoom()
 
     @property
-    def _opens_source(self) -> bool:
-        return self.focused is self.waterfall and self.waterfall.function is not None
+    def _function(self) -> Frame | None:
+        """The function that enter opens."""
+        function = self.waterfall.function if self.focused is self.waterfall else None
+        return None if function is None else function.frame
 
     def _toggle_zoom(self) -> None:
         """Show the waterfall alone, or the table again."""

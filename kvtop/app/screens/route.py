@@ -22,6 +22,7 @@ from kvtop.widgets.diagnosis import RouteDiagnosisPane
 from kvtop.widgets.key_bar import KeyBar, KeyHint
 from kvtop.widgets.keys import Key
 from kvtop.widgets.route_table import RouteTablePane
+from kvtop.widgets.samples import open_label
 from kvtop.widgets.time_labels import time_text
 from kvtop.widgets.viewer import RunViewer
 
@@ -69,7 +70,8 @@ class RouteScreen(PaneScreen):
     @override
     def footer_label(self, key: Key) -> str:
         if key.key == "enter":
-            return "" if self.table.function is None else "source"
+            function = self.table.function
+            return "" if function is None else open_label(self.viewer, function.frame)
         if key.label == "r" and not self.state.serves_requests:
             return ""  # Polls see no single request.
         return super().footer_label(key)

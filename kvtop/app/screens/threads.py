@@ -13,6 +13,7 @@ from kvtop.widgets.header import Header
 from kvtop.widgets.key_bar import KeyBar
 from kvtop.widgets.keys import Key
 from kvtop.widgets.perf_top import PerfTopPane
+from kvtop.widgets.samples import open_label
 from kvtop.widgets.threads import ThreadsPane
 from kvtop.widgets.viewer import RunViewer
 
@@ -26,7 +27,7 @@ class ThreadsScreen(PaneScreen):
     SEARCH = "Search threads"
     AUTO_FOCUS = "ThreadsPane"
     HAS_HEADER = True
-    FOOTER_LABELS: ClassVar[dict[str, str]] = {"enter": "source", "H": "close"}
+    FOOTER_LABELS: ClassVar[dict[str, str]] = {"H": "close"}
     DEFAULT_CSS = """
     ThreadsScreen {
         & > ThreadsPane { max-height: 55%; }
@@ -75,6 +76,9 @@ class ThreadsScreen(PaneScreen):
 
     @override
     def footer_label(self, key: Key) -> str:
+        if key.label == "enter":  # The other panes say it in their frames.
+            function = self.threads.function if self.threads.has_focus else None
+            return "" if function is None else open_label(self.viewer, function)
         if key.label == "esc" and self._has_selection:
             return "clear"
         return super().footer_label(key)
