@@ -102,6 +102,8 @@ class LiveFlamegraph(Flamegraph):
         state = self._viewer.state
         if has_too_few_samples(self.state.tree.total[ROOT]) or state.ended is not None:
             return False
+        if self.footer_height:
+            return False  # Its numbers have to be those of perf top.
         start, end = self._viewer.scope.span(state.info.started, state.newest)
         return 0 <= state.newest - self._built_until < _MIN_NEW_SHARE_OF_WINDOW * (end - start)
 
