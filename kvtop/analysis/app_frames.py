@@ -4,13 +4,14 @@ An application function is one from the program's source files. Time in the inte
 standard library, installed packages, system libraries or the kernel counts for the nearest
 application function above it.
 
-A stack without application code falls back to its library functions, and then to the runtime. A
-program that is itself an installed package therefore still gets function names.
+A stack without application code falls back to its library functions, then to the runtime, and then
+to the system's libraries. A program that is itself an installed package therefore still gets
+function names.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from typing import NamedTuple
@@ -22,10 +23,10 @@ from kvtop.model.profile.code_origin import (
     CodeOrigin,
     code_origin,
     is_dispatcher,
+    is_placeholder,
     representative_frames,
 )
 from kvtop.model.profile.frames import Frame, FrameKind
-from kvtop.model.profile.labels import object_name
 from kvtop.model.profile.languages.javascript import V8_BUILTINS_FILE
 from kvtop.model.profile.stacks import StackTable, pack
 
@@ -123,12 +124,6 @@ def _is_notable_caller(caller: AppFunction, callee: AppFunction) -> bool:
     return shares_stacks and caller.self_share >= MIN_SELF_SHARE_OF_NOTABLE_CALLER
 
 
-class _ReducedStack(NamedTuple):
-    stack: int
-    has_function: bool
-    """Whether it has application or library code, and not just runtime or system code."""
-
-
 class _Attribution(Struct, frozen=True):
     """The functions that a stack's weight counts for, as IDs of frames without lines."""
 
@@ -151,38 +146,32 @@ class _FunctionWeights(Struct):
 class AppStacks:
     """Reduces stacks to their application functions, and caches the result for each stack.
 
-    ``main > checkout > json.loads > memmove`` becomes ``main > checkout``. With ``with_callee``,
-    the first library call is kept as well, because it explains a wait.
+    ``main > checkout > json.loads > memmove`` becomes ``main > checkout``.
 
     All methods take stack counts: a mapping from stack ID to weight.
     """
 
-    def __init__(self, table: StackTable, with_callee: bool = False) -> None:
+    def __init__(self, table: StackTable) -> None:
         self._table = table
-        self._with_callee = with_callee
         self._table_version = table.generation, table.rename_count
         self._origins: dict[int, tuple[CodeOrigin, bool]] = {}
         """By frame: whose code it is, and whether it is a dispatcher."""
-        self._reduced: dict[int, _ReducedStack] = {}
+        self._reduced: dict[int, int] = {}
         """By original stack."""
-        self._collapsed: dict[int, int] = {}
-        """By reduced stack: the same with object names, such as ``[libc]``, for functions."""
         self._attributions: dict[int, _Attribution] = {}
-        """By reduced or collapsed stack."""
+        """By reduced stack."""
 
     @property
     def table(self) -> StackTable:
         """The table that the stack IDs refer to."""
         return self._table
 
-    def map_stacks(self, counts: Mapping[int, int], other_weight: int) -> dict[int, int]:
-        """Map each stack to its reduced stack. The rest of the profile has ``other_weight``."""
-        reduced_counts = self._reduce_counts(counts, other_weight)
-        mapping = {}
-        for stack in counts:
-            reduced = self._reduced[stack].stack
-            mapping[stack] = reduced if reduced in reduced_counts else self._collapsed[reduced]
-        return mapping
+    def reduced(self, stack: int) -> int:
+        """Return the stack of the functions that a stack's weight counts for."""
+        self._drop_stale_ids()
+        if stack not in self._reduced:
+            self._reduced[stack] = self._reduce_stack(stack)
+        return self._reduced[stack]
 
     def functions(
         self, counts: Mapping[int, int], without: AppFunction | None = None
@@ -191,7 +180,9 @@ class AppStacks:
 
         ``without`` skips the stacks that contain that function. Shares are still of all stacks.
         """
-        reduced_counts = self._reduce_counts(counts)
+        reduced_counts = Counter[int]()
+        for stack, weight in counts.items():
+            reduced_counts[self.reduced(stack)] += weight
         excluded = None if without is None else self._table.intern(without.frame)
         total_weight = sum(reduced_counts.values())
         functions = []
@@ -245,32 +236,15 @@ class AppStacks:
         ]
         return named or frame_ids[-1:]
 
-    def _reduce_counts(self, counts: Mapping[int, int], other_weight: int = 0) -> dict[int, int]:
-        self._drop_stale_ids()
-        program: dict[int, int] = {}
-        background: dict[int, int] = {}
-        for stack, weight in counts.items():
-            reduced, has_function = self._reduced.get(stack) or self._reduce_stack(stack)
-            group = program if has_function else background
-            group[reduced] = group.get(reduced, 0) + weight
-        if sum(background.values()) > sum(program.values()) + other_weight:
-            return program | background
-        # Background work, such as that of GC threads, is minor: one row per object is enough.
-        for reduced, weight in background.items():
-            collapsed = self.collapse_to_objects(reduced)
-            program[collapsed] = program.get(collapsed, 0) + weight
-        return program
-
     def _drop_stale_ids(self) -> None:
         version = self._table.generation, self._table.rename_count
         if version != self._table_version:
             self._table_version = version
             self._origins.clear()
             self._reduced.clear()
-            self._collapsed.clear()
             self._attributions.clear()
 
-    def _reduce_stack(self, stack: int) -> _ReducedStack:
+    def _reduce_stack(self, stack: int) -> int:
         frame_ids = self._table.frames(stack)
         infos = [self._origins.get(frame_id) or self._classify(frame_id) for frame_id in frame_ids]
         origins = [origin for origin, _ in infos]
@@ -280,37 +254,34 @@ class AppStacks:
             dispatchers = [i for i, (_, dispatches) in enumerate(infos[: kept[0]]) if dispatches]
             candidates = range(max(dispatchers, default=0), len(origins))
             kept = [index for index in candidates if origins[index] >= CodeOrigin.ENTRY_POINT]
-        if self._with_callee and kept:
-            callees = range(kept[-1] + 1, len(origins))
-            kept += [index for index in callees if origins[index] is not CodeOrigin.RUNTIME][:1]
-        reduced = self._stack_id([frame_ids[index] for index in kept])
-        self._reduced[stack] = _ReducedStack(reduced, highest_origin >= CodeOrigin.LIBRARY)
-        return self._reduced[stack]
+        elif kept and highest_origin < CodeOrigin.LIBRARY:
+            frames = [self._table.frame(frame_id) for frame_id in frame_ids]
+            # That is all there is of an interpreter's executable if its code is in a library.
+            if frames[kept[-1]].symbol != "_start":
+                frames = frames[: kept[-1] + 1]
+            kept = [_innermost_named_in_user_space(frames)]
+        return self._table.packed_id(pack([frame_ids[index] for index in kept]))
 
     def _classify(self, frame_id: int) -> tuple[CodeOrigin, bool]:
         frame = self._table.frame(frame_id)
         self._origins[frame_id] = code_origin(frame), is_dispatcher(frame)
         return self._origins[frame_id]
 
-    def collapse_to_objects(self, reduced: int) -> int:
-        """Return a reduced stack with object names, such as ``[libc]``, for its functions."""
-        if reduced not in self._collapsed:
-            objects = [self._object_frame(frame_id) for frame_id in self._table.frames(reduced)]
-            self._collapsed[reduced] = self._stack_id(objects)
-        return self._collapsed[reduced]
 
-    def _object_frame(self, frame_id: int) -> int:
-        """Return the frame that stands for a whole compiled object, such as ``[libc]``."""
-        frame = self._table.frame(frame_id)
-        if frame.kind is FrameKind.MANAGED or not frame.object:
-            return frame_id
-        name = f"[{object_name(frame.object).strip('[]')}]"
-        # An interpreter's call machinery and its other functions are one object, and so one row.
-        kind = FrameKind.NATIVE if frame.kind is FrameKind.INTERPRETER else frame.kind
-        return self._table.intern(Frame(name, frame.object, kind))
+def _innermost_named_in_user_space(frames: Sequence[Frame]) -> int:
+    """Return the index of the frame that stands for a stack of the runtime and the system.
 
-    def _stack_id(self, frame_ids: Sequence[int]) -> int:
-        return self._table.packed_id(pack(frame_ids))
+    The kernel counts for the function that entered it. Code without a name counts for its caller
+    only within one object: elsewhere it may be a callback, or all of a stripped program.
+    """
+    in_user_space = [i for i, frame in enumerate(frames) if frame.kind is not FrameKind.KERNEL]
+    innermost = max(in_user_space, default=len(frames) - 1)
+    for index in range(innermost, -1, -1):
+        if frames[index].object != frames[innermost].object:
+            break
+        if not is_placeholder(frames[index]):
+            return index
+    return innermost
 
 
 def _rank(function: AppFunction) -> tuple[float, float, str, str]:

@@ -114,17 +114,8 @@ def _functions_of(table: StackTable, stack: int) -> int:
 def _background_stacks(table: StackTable, counts: Mapping[int, int]) -> dict[int, int]:
     """Map the stacks that have only runtime and system code to the frame that stands for them."""
     background = hot_paths_for(table).without_functions(counts)
-    other_weight = sum(counts.values()) - sum(background.values())
-    reduced = app_stacks(table).map_stacks(background, other_weight)
-    shown = table.cached(_shown_background)
-    return {stack: shown(reduced[stack]) for stack in background}
-
-
-def _shown_background(table: StackTable, reduced: int) -> int:
-    """Name an interpreter by its file if only its entry point is known, which says nothing."""
-    if [table.frame(frame).symbol for frame in table.frames(reduced)] == ["_start"]:
-        return app_stacks(table).collapse_to_objects(reduced)
-    return table.without_lines(reduced)
+    reduced, without_lines = app_stacks(table).reduced, table.cached(StackTable.without_lines)
+    return {stack: without_lines(reduced(stack)) for stack in background}
 
 
 def _rows_of_all_frames(

@@ -71,10 +71,14 @@ def test_runtime_functions_are_listed_if_they_take_most_of_the_time() -> None:
     assert profile_of_gc_thread().shares == {"v8::Scavenge": (57, 57), "v8::MarkCompact": (43, 43)}
 
 
-def test_minor_runtime_work_is_collapsed_to_its_object() -> None:
+def test_minor_runtime_work_keeps_its_names() -> None:
     profile = profile_of_gc_thread()
     profile.add_perf(13, "JS:*hash /srv/a.js:3:1 x")
-    assert profile.shares == {"hash": (65, 65), "[node]": (35, 35)}
+    assert profile.shares == {
+        "hash": (65, 65),
+        "v8::Scavenge": (20, 20),
+        "v8::MarkCompact": (15, 15),
+    }
 
 
 def test_a_program_that_is_an_installed_package_has_named_functions() -> None:
@@ -88,7 +92,7 @@ def test_a_program_that_is_an_installed_package_has_named_functions() -> None:
 def test_entry_points_stay_in_reduced_stacks_but_are_not_listed_as_functions() -> None:
     profile = Profile()
     profile.add_perf(3, python("<module>"), python("main"), python("build"), "memmove libc.so.6")
-    (stack,) = AppStacks(profile.table).map_stacks(profile.perf.stack_counts(), 0).values()
+    (stack,) = map(AppStacks(profile.table).reduced, profile.perf.stack_counts())
     names = [profile.table.frame(frame_id).symbol for frame_id in profile.table.frames(stack)]
     assert names == ["<module>", "main", "build"]
     assert profile.shares == {"build": (100, 100)}

@@ -8,9 +8,8 @@ from hypothesis import strategies as st
 
 from kvtop.analysis.function_tables import listed_functions
 from kvtop.analysis.hot_path import HotPath, HotPathFinder
-from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.frames import Frame, make_frame
 from kvtop.model.profile.modules import module_name
-from kvtop.model.profile.stacks import StackTable, pack
 from tests.analysis.profiles import Profile, python
 
 STDLIB = "/usr/lib/python3.13"
@@ -192,22 +191,21 @@ def test_running_sums_do_not_depend_on_earlier_windows(windows: list[dict[int, i
     assert set(last) == set(HotPathFinder(table).functions(windows[-1]))
 
 
-def test_an_interpreter_of_which_only_the_entry_point_is_known_is_listed_by_its_file() -> None:
-    table = StackTable()
-    starts = (Frame("_start", name, FrameKind.NATIVE) for name in ("python3.13", "ruby3.1"))
-    counts = {table.stack_id([table.intern(frame)]): 50 for frame in starts}
-    assert [row.symbol for row in listed_functions(table, counts)] == ["[python3.13]", "[ruby3.1]"]
+@pytest.mark.parametrize(
+    ("stack", "row"),
+    [
+        ("uv_run loop.so;read libc.so.6;ksys_read [kernel.kallsyms]", "read"),
+        ("_start python3.13;PyType_Ready libpython3.13.so.1.0", "PyType_Ready"),
+        ("PyType_Ready python3.11;[unknown] python3.11", "PyType_Ready"),
+        ("deflate libz.so.1;[unknown] libz.so.1", "deflate"),
+        ("qsort libc.so.6;[unknown] stripped", "[unknown]"),
+        ("kthread [kernel.kallsyms];kswapd [kernel.kallsyms]", "kswapd"),
+    ],
+)
+def test_a_stack_without_application_code_is_listed_as_a_function(stack: str, row: str) -> None:
+    frames = [make_frame(*frame.split()) for frame in stack.split(";")]
+    profile = profile_of((96, [python("check")]), (4, frames)).merged
 
+    rows = listed_functions(profile.table, profile.counts)
 
-def test_an_interpreter_without_functions_has_one_row() -> None:
-    table, library = StackTable(), "libpython3.13.so.1.0"
-    frames = (
-        Frame(f"[{library}]", library, FrameKind.INTERPRETER),
-        Frame("PyType_Ready", library, FrameKind.NATIVE),
-    )
-    counts = {table.packed_id(pack([table.intern(frame)])): 2 for frame in frames}
-    counts[table.stack_id([table.intern(python("check"))])] = 96
-
-    rows = listed_functions(table, counts)
-
-    assert [(row.symbol, row.samples) for row in rows] == [("check", 96), ("[libpython3.13]", 4)]
+    assert [(row.symbol, row.samples) for row in rows] == [("check", 96), (row, 4)]

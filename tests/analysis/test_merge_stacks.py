@@ -108,7 +108,7 @@ def test_a_missed_thread_keeps_its_time_in_a_native_library() -> None:
     profile = with_sampled_threads(10)
     profile.add_perf(10, "dgemm libopenblas.so.0", tid=12)
 
-    assert profile.shares == {"handle": (50, 50), "[libopenblas]": (50, 50)}
+    assert profile.shares == {"handle": (50, 50), "dgemm": (50, 50)}
 
 
 @pytest.mark.parametrize(("seconds", "percent"), [(1.9, 100), (2.1, 50), (None, 50)])
