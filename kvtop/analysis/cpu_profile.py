@@ -2,15 +2,17 @@
 
 Sampling rates vary, so a sample of time counts by its period. A profile in the unit of samples has
 weights that add up to the number of samples, in the proportions of the time that they stand for.
+That includes the time in the kernel if perf may not sample it: see `kvtop.analysis.kernel_time`.
 """
 
 from __future__ import annotations
 
 from msgspec.structs import replace
 
+from kvtop.analysis.kernel_time import with_kernel_time
 from kvtop.analysis.merge_stacks import with_runtime_names
 from kvtop.analysis.page_faults import fault_stacks, is_page_fault_event
-from kvtop.model.events import ON_CPU, TASKS, WALL_CLOCK, is_cpu_time
+from kvtop.model.events import ON_CPU, TASKS, WALL_CLOCK, is_cpu_time, is_user_time
 from kvtop.model.profile.inlined import with_inlined
 from kvtop.model.profile.model import CountsByThread, Profile, ProfileMeta, RuntimeNaming
 from kvtop.model.profile.ring import ALL_SAMPLES, SampleFilter, Weight
@@ -74,8 +76,11 @@ class _Selection:
         self.count = periods.total()
         self._mean_period = sum(p * count for p, count in periods.items()) / (self.count or 1)
         rate_varies = len(periods) > 1 and (is_runtime or is_cpu_time(self.event))
-        self.weight: Weight = "period" if rate_varies else wanted
+        lacks_kernel = is_user_time(self.event)
+        self.weight: Weight = "period" if rate_varies or lacks_kernel else wanted
         self.stacks = ring.stack_counts_by_origin(samples, self.weight)
+        if lacks_kernel:
+            self.stacks = with_kernel_time(state, self.stacks, samples)
 
     @property
     def sample_weight(self) -> float:

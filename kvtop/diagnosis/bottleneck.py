@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from kvtop.analysis.app_frames import AppFunction, dominant_function
 from kvtop.analysis.hot_path import MIN_SELF_SHARE, HotPath
+from kvtop.analysis.kernel_time import kernel_stack
 from kvtop.analysis.requests.table import Row
 from kvtop.analysis.wall_time.slices import (
     Slice,
@@ -240,7 +241,7 @@ def select_bottlenecks(
     if clients_wait:
         hot_functions = _request_path_first(hot_functions)
     relevant = [function for function in hot_functions if function.share >= MIN_RELEVANT_SHARE]
-    selected = relevant[:1] + [replace(function, is_primary=False) for function in relevant[1:]]
+    selected = list(relevant)
 
     unattributed = _unattributed_work(snapshot)
     share = total_seconds(unattributed) / total_seconds(snapshot.work)
@@ -250,7 +251,15 @@ def select_bottlenecks(
         selected.insert(0, _program_bottleneck(snapshot, unattributed))
     if clients_wait and not selected:
         selected.append(_program_bottleneck(snapshot, snapshot.work))
-    return selected
+    return selected[:1] + [replace(other, is_primary=False) for other in selected[1:]]
+
+
+def kernel_bottleneck(snapshot: Snapshot) -> Bottleneck | None:
+    """Return the time in the kernel if perf may not sample it, and it is most of the work."""
+    kernel = kernel_stack(snapshot.profile.table)
+    if not majority(snapshot.work, lambda piece: piece.stack == kernel):
+        return None
+    return _program_bottleneck(snapshot, [each for each in snapshot.work if each.stack == kernel])
 
 
 def bottleneck_in(

@@ -12,6 +12,7 @@ from msgspec import Struct
 from kvtop.analysis.app_frames import AppFunction, dominant_function
 from kvtop.analysis.extension_functions import ExtensionFunction, extension_weights
 from kvtop.analysis.hot_path import MIN_SELF_SHARE, HotPath
+from kvtop.analysis.kernel_time import kernel_stack
 from kvtop.analysis.wall_time.process_totals import most_common_name
 from kvtop.analysis.wall_time.slices import Slice, main_state, majority, seconds_by, total_seconds
 from kvtop.diagnosis.bottleneck import Bottleneck
@@ -21,7 +22,7 @@ from kvtop.diagnosis.thresholds import ratio
 from kvtop.diagnosis.unnamed_code import busiest_own_threads, identify_unnamed_code
 from kvtop.model.events import KernelState, OnSocket, ThreadState
 from kvtop.model.profile.code_origin import CodeOrigin, code_origin
-from kvtop.model.profile.frames import FrameKind
+from kvtop.model.profile.frames import UNSAMPLED_KERNEL, Frame, FrameKind
 from kvtop.model.profile.languages import language_of
 
 LOCK_STATES = (ThreadState.LOCK, ThreadState.CONNECTION, ThreadState.GIL)
@@ -107,6 +108,8 @@ class Context:
     """Whether `code` is just the largest part of the code outside of application functions."""
     code_cpu_share: float = 0.0
     """The share of CPU time outside of application functions."""
+    code_row: Frame | None = None
+    """The row of perf top that stands for `code`, if there is one. Its share is quoted instead."""
     waiters: int = 1
     mean_waiting: float | None = field(default=None, compare=False)
     """How many of `waiters` wait at a time. None for tasks, whose number is a mean already."""
@@ -245,6 +248,11 @@ def _describe_unnamed_code(snapshot: Snapshot, bottleneck: Bottleneck) -> Contex
     if (threads := busiest_own_threads(snapshot, bottleneck.slices)) is not None:
         runtime = f"The {language_of(threads).native.name} itself"
         return Context(Wait(ThreadState.ON_CPU), code=runtime, code_cpu_share=cpu_share)
+    kernel = kernel_stack(snapshot.profile.table)
+    if majority(bottleneck.slices, lambda piece: piece.stack == kernel):
+        code = "The kernel (sudo shows where)"
+        wait = Wait(ThreadState.ON_CPU)
+        return Context(wait, code=code, code_cpu_share=cpu_share, code_row=UNSAMPLED_KERNEL)
     unnamed = identify_unnamed_code(snapshot)
     code = unnamed.name or _generic_name(bottleneck.slices)
     call = majority(bottleneck.slices, lambda piece: "".join(piece.traits.calls))

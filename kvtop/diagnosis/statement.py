@@ -82,7 +82,8 @@ def make_statement(context: Context, tables: Tables) -> Statement:
     """Return the statement about a bottleneck, with its current share from the tables."""
     function = context.function
     if function is None and context.code:
-        share = f"{percent(context.code_cpu_share)} of CPU time"
+        row = None if context.code_row is None else tables.cpu().find(context.code_row)
+        share = f"{percent(row.self_share if row else context.code_cpu_share)} of CPU time"
         if context.code_is_part:
             return Statement(None, share, f"is in native code, mostly {context.code}")
         return Statement(None, context.code, f"uses {share}")

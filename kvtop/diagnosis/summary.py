@@ -10,7 +10,7 @@ from kvtop.analysis.app_frames import MAX_SELF_SHARE_OF_DISPATCHER, AppFunction,
 from kvtop.analysis.cluster_health import ClusterCondition
 from kvtop.analysis.function_tables import listed_functions
 from kvtop.analysis.wall_time.slices import main_state, majority
-from kvtop.diagnosis.bottleneck import Bottleneck
+from kvtop.diagnosis.bottleneck import Bottleneck, kernel_bottleneck
 from kvtop.diagnosis.cluster_state import ClusterState
 from kvtop.diagnosis.context import Context, describe
 from kvtop.diagnosis.detection import Detection
@@ -112,7 +112,7 @@ def _summarize_time(snapshot: Snapshot, hot_functions: Sequence[Bottleneck]) -> 
     if (children := _brief_children(snapshot)) is not None:
         return detection(children, View.FLAMEGRAPH, children.function, None)
 
-    return _idle_or_busy(snapshot, busy_share, notable)
+    return _idle_or_busy(snapshot, busy_share, kernel_bottleneck(snapshot) or notable)
 
 
 def _idle_or_busy(snapshot: Snapshot, busy_share: float, notable: Bottleneck | None) -> Detection:

@@ -147,6 +147,10 @@ class Scenario:
         """Add perf's samples. ``origin`` may have ``pid``, ``tid`` and ``comm``."""
         return self._samples(SampleBatch, "cpu-clock", count, stack, **origin)
 
+    def user_samples(self, count: int, *stack: Frame | str, **origin: Any) -> Self:
+        """Add the samples that perf takes without root."""
+        return self._samples(SampleBatch, "cpu-clock:u", count, stack, **origin)
+
     def wall_samples(self, count: int, *stack: Frame | str, **origin: Any) -> Self:
         """Add runtime samples of a thread that may be running or waiting."""
         return self._samples(RuntimeSampleBatch, WALL_CLOCK, count, stack, **origin)

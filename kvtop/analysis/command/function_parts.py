@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from kvtop.analysis.app_frames import AppFunction, AppStacks
 from kvtop.analysis.command.parts import Elsewhere, InFunction, Remainder, RunPart
 from kvtop.analysis.hot_path import HotPathFinder
+from kvtop.analysis.kernel_time import kernel_stack
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.wall_time.slices import (
     Slice,
@@ -76,7 +77,10 @@ class FunctionParts(Struct, frozen=True):
         imports = set(filter(self._is_import, counts))
         seconds = total_seconds(piece for piece in slices if piece.stack in imports)
         yield Elsewhere(seconds, ThreadState.ON_CPU, Remainder.IMPORTS)
-        rest = [piece for piece in slices if piece.stack not in imports]
+        kernel = kernel_stack(self.app_stacks.table)
+        seconds = total_seconds(piece for piece in slices if piece.stack == kernel)
+        yield Elsewhere(seconds, ThreadState.ON_CPU, Remainder.KERNEL)
+        rest = [piece for piece in slices if piece.stack not in imports and piece.stack != kernel]
         yield from self._by_innermost_function(ThreadState.ON_CPU, rest)
 
     def _is_import(self, stack: int) -> bool:

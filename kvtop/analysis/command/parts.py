@@ -10,6 +10,7 @@ from msgspec import Struct
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.hot_path import MIN_SELF_SHARE, HotPath
 from kvtop.model.events import ThreadState
+from kvtop.model.profile.frames import UNSAMPLED_KERNEL
 
 MIN_NOTABLE_SECONDS = 0.03
 """Nobody notices a shorter part, and it has hardly any samples."""
@@ -49,6 +50,7 @@ class Remainder(StrEnum):
     IMPORTS = "imports"
     SMALL_FUNCTIONS = "other functions"
     UNKNOWN_FUNCTION = "unknown function"
+    KERNEL = UNSAMPLED_KERNEL.symbol
     RUN_QUEUE = "waiting for a CPU"
     UNOBSERVED = "not observed"
     OTHER = "other"
@@ -90,7 +92,11 @@ class RunAccount(Struct, frozen=True):
     def main_part(self) -> RunPart:
         """The part that explains the run best: a function or a command, unless all are small."""
         own = [part for part in self.parts if part.state not in (ThreadState.RUNNABLE, None)]
-        named = [part for part in own if not isinstance(part, Elsewhere) and self.stands_out(part)]
+        named = [
+            part
+            for part in filter(self.stands_out, own)
+            if not isinstance(part, Elsewhere) or part.what is Remainder.KERNEL
+        ]
         return (named or own or self.parts)[0]
 
     @property

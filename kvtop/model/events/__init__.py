@@ -68,6 +68,7 @@ from kvtop.model.events.samples import (
     UpstreamBatch,
     WaitBatch,
     is_cpu_time,
+    is_user_time,
 )
 from kvtop.model.events.services import MACHINE_COLLECTOR, Service, ServiceActivity
 from kvtop.model.events.source import (
@@ -201,6 +202,7 @@ __all__ = [
     "WaitObject",
     "WaitSite",
     "is_cpu_time",
+    "is_user_time",
 ]
 
 Event = (

@@ -40,6 +40,11 @@ def is_cpu_time(event: str) -> bool:
     return event.partition(":")[0] in ("cpu-clock", TASK_CLOCK, "cycles", "cpu-cycles")
 
 
+def is_user_time(event: str) -> bool:
+    """Return whether a perf event measures time on a CPU without that in the kernel."""
+    return is_cpu_time(event) and event.endswith(":u")
+
+
 class StackSample(NamedTuple):
     """One sample: which thread was observed, when, and with which stack.
 

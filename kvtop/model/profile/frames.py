@@ -111,6 +111,9 @@ def _without_line(frame: Frame) -> Frame:
     return replace(frame, line=0)
 
 
+UNSAMPLED_KERNEL = Frame("in the kernel (sudo shows where)", KERNEL_OBJECT, FrameKind.KERNEL)
+"""The whole stack of a program's system time, if perf may sample only user space."""
+
 DEMANGLED_CLONE = r" (?:\[clone [^\]\n]*\]|\(\.[\w.]+\))"
 """A regex for the suffix of a compiler-generated clone, as GCC's and LLVM's demanglers print it."""
 

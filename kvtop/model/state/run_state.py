@@ -50,6 +50,7 @@ from kvtop.model.events import (
     UpstreamBatch,
     WaitBatch,
     WaitSite,
+    is_user_time,
 )
 from kvtop.model.events.trace import TraceReading
 from kvtop.model.profile.frames import Frame, FrameKind
@@ -302,7 +303,9 @@ class RunState:
     def sample_revision(self) -> object:
         """Changes whenever the CPU samples, their names or the IDs of derived stacks may have."""
         names = self.table.generation, tuple(self.table.inlined.values())
-        return self.ring.revision, self.runtime_samples.revision, names
+        lacks_kernel = self.pipeline is not None and is_user_time(self.pipeline.event)
+        system_time = (self.activity.last_time, self.command_exit) if lacks_kernel else None
+        return self.ring.revision, self.runtime_samples.revision, names, system_time
 
     @property
     def samples_and_lost(self) -> tuple[int, int]:

@@ -13,6 +13,7 @@ from kvtop.model.events import (
     PipelineStats,
     StackIssueKind,
     is_cpu_time,
+    is_user_time,
 )
 from kvtop.model.state.run_state import RunState
 from kvtop.session.base import Session
@@ -151,7 +152,7 @@ def _reason_while_sampling(state: RunState, stats: PipelineStats) -> str:
         return reason
     if not state.targets:
         return "all targets exited before perf took a sample."
-    if is_cpu_time(stats.event) and stats.event.endswith(":u"):
+    if is_user_time(stats.event):
         fix = "run kvtop with sudo" if os.geteuid() else f"try -e {stats.event.removesuffix(':u')}"
         return f"the targets ran only in the kernel, which {stats.event} excludes: {fix}."
     return "perf delivered none, although the targets ran: see kvtop doctor."

@@ -1,0 +1,96 @@
+"""Adds the time in the kernel to samples that perf could take only in user space.
+
+Without it, a function that has half of the samples of a program that is mostly in system calls
+would seem to use half of its CPU time. The amount is the system time that the kernel reports for
+each process. Which functions entered the kernel is unknown, so it is one stack of one frame.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from itertools import islice
+from operator import attrgetter
+
+from msgspec.structs import replace
+
+from kvtop.model.events import CommandExit, CpuActivity, ProcessActivity
+from kvtop.model.profile.frames import UNSAMPLED_KERNEL
+from kvtop.model.profile.model import CountsByThread
+from kvtop.model.profile.ring import Origin, SampleFilter
+from kvtop.model.profile.stacks import StackTable
+from kvtop.model.state.run_state import RunState
+
+_TICK_SECONDS = 0.01
+"""The resolution of the times in /proc. A process with a sample may be reported with none."""
+
+
+def kernel_stack(table: StackTable) -> int:
+    """Return the ID of the stack that stands for the kernel."""
+    return table.stack_id([table.intern(UNSAMPLED_KERNEL)])
+
+
+def with_kernel_time(
+    state: RunState, sampled: CountsByThread, samples: SampleFilter
+) -> CountsByThread:
+    """Return stacks that are weighted by period, with the kernel's share added to each thread."""
+    stack = kernel_stack(state.table)
+    # System time is known only by process, so its other threads take their part too.
+    all_threads = replace(samples, tids=None, comms=None)
+    whole = sampled
+    if all_threads != samples:
+        whole = state.ring.stack_counts_by_origin(all_threads, "period")
+    by_process = defaultdict[int, dict[Origin, int]](dict)
+    for origin, counts in whole.items():
+        by_process[origin.pid][origin] = sum(counts.values())
+    threads = dict(sampled)
+    for pid, user_weights in by_process.items():
+        readings = _covering(state.activity.processes.get(pid, ()), samples)
+        for origin, weight in _kernel_weights(user_weights, readings, state.command_exit).items():
+            if weight and origin in sampled:
+                threads[origin] = sampled[origin] | {stack: weight}
+    return threads
+
+
+def _covering(readings: Sequence[ProcessActivity], samples: SampleFilter) -> list[ProcessActivity]:
+    """Return the readings that overlap the time of some samples, or else the last one before."""
+
+    def index_at(time: float) -> int:
+        return bisect_left(readings, time, hi=max(0, len(readings) - 1), key=attrgetter("time"))
+
+    first = 0 if samples.start is None else index_at(samples.start)
+    last = len(readings) if samples.end is None else index_at(samples.end)
+    return list(islice(readings, first, last + 1))
+
+
+def _kernel_weights(
+    user_weights: Mapping[Origin, int],
+    readings: Sequence[ProcessActivity],
+    command: CommandExit | None,
+) -> dict[Origin, int]:
+    """Divide a process's system time among its threads, by the CPU time that their samples lack.
+
+    A thread that was too short-lived for a reading is taken to be like its process, and such a
+    process like its whole command.
+    """
+    times: list[CpuActivity | CommandExit] = [reading.cpu for reading in readings]
+    if not times and command is not None:
+        times = [command]
+    user_seconds = max(_TICK_SECONDS, sum(each.user_seconds for each in times))
+    system_seconds = sum(each.system_seconds for each in times)
+    weight_per_second = sum(user_weights.values()) / user_seconds
+
+    cpu_seconds = defaultdict[int, float](float)
+    for reading in readings:
+        for thread in reading.threads:
+            cpu_seconds[thread.tid] += thread.cpu_seconds
+    lacking = {}
+    for origin, weight in user_weights.items():
+        if origin.tid in cpu_seconds:
+            lacking[origin] = max(0.0, cpu_seconds[origin.tid] * weight_per_second - weight)
+        else:
+            lacking[origin] = weight * system_seconds / user_seconds
+    shares = lacking if any(lacking.values()) else user_weights
+    scale = system_seconds * weight_per_second / (sum(shares.values()) or 1)
+    return {origin: round(share * scale) for origin, share in shares.items()}
