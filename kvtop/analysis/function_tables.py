@@ -28,8 +28,14 @@ from kvtop.analysis.wall_time.slices import (
     seconds_by,
 )
 from kvtop.model.events import ThreadState
-from kvtop.model.profile.code_origin import CodeOrigin, code_origin
-from kvtop.model.profile.frames import Frame
+from kvtop.model.profile.code_origin import (
+    CodeOrigin,
+    code_origin,
+    is_placeholder,
+    library_calls_at_leaf,
+    library_name,
+)
+from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.hotspots import busiest_lines, hotspots
 from kvtop.model.profile.mixed_stacks import as_beside_python
 from kvtop.model.profile.model import Profile
@@ -50,6 +56,26 @@ class CpuFunctions(Struct, frozen=True, dict=True):
     @cached_property
     def _by_frame(self) -> dict[Frame, AppFunction]:
         return {function.frame: function for function in self.functions}
+
+    def main_call(self, frame: Frame) -> str:
+        """Return the native library call that has most of a function's self time, or ''."""
+        row, calls = self.find(frame), self._weights_of_calls.get(frame)
+        if row is None or not calls:
+            return ""
+        [(call, weight)] = calls.most_common(1)
+        return call if 2 * weight > row.samples else ""
+
+    @cached_property
+    def _weights_of_calls(self) -> Mapping[Frame, Counter[str]]:
+        table, counts = self.profile.table, self.profile.counts
+        call_of = table.cached(_native_call)
+        in_calls = {stack: weight for stack, weight in counts.items() if call_of(stack)}
+        weights = defaultdict[Frame, Counter[str]](Counter)
+        for stack, shown in shown_stacks(table, in_calls).items():
+            function = table.frame(table.frames(shown)[-1])
+            if code_origin(function) is not CodeOrigin.SYSTEM:  # That is such a call itself.
+                weights[function][call_of(stack)] += counts[stack]
+        return weights
 
 
 class WaitFunction(Struct, frozen=True):
@@ -105,6 +131,16 @@ def _symbols_beside_python(table: StackTable, stack: int) -> int:
     """Give CPython's call machinery one row, whether or not a stack has Python's frames."""
     frames = table.frames(table.without_lines(stack))
     return table.packed_id(pack(list(map(table.cached(as_beside_python), frames))))
+
+
+def _native_call(table: StackTable, stack: int) -> str:
+    """Name the call that entered the kernel, or else the one that entered a system library."""
+    frames = [table.frame(frame) for frame in reversed(table.frames(stack))]
+    calls = [call for call in library_calls_at_leaf(frames) if not is_placeholder(call)]
+    calls = [call for call in calls if code_origin(call) is CodeOrigin.SYSTEM]
+    if not calls:
+        return ""
+    return library_name(calls[-1] if frames[0].kind is FrameKind.KERNEL else calls[0])
 
 
 def _functions_of(table: StackTable, stack: int) -> int:

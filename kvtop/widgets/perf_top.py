@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from enum import StrEnum
 from functools import partial
 from typing import ClassVar
@@ -17,7 +18,7 @@ from kvtop.analysis.profiles import Measure
 from kvtop.model.events import Health, ThreadState, is_cpu_time
 from kvtop.model.profile.categories import Category, category
 from kvtop.model.profile.frames import Frame
-from kvtop.model.profile.labels import object_name
+from kvtop.model.profile.labels import object_name, strip_arguments
 from kvtop.model.profile.scope import shown_event
 from kvtop.util.formatting import plural
 from kvtop.util.sanitize import safe_text
@@ -32,8 +33,8 @@ from kvtop.widgets.samples import (
 )
 from kvtop.widgets.toolkit.border import Label, key_label, text_label
 from kvtop.widgets.toolkit.glyphs import bar, sparkline
-from kvtop.widgets.toolkit.line import Span, wrap
-from kvtop.widgets.toolkit.table import Cell, ColumnLayout, LiveTable, Row
+from kvtop.widgets.toolkit.line import Span, fit, shorten, width_of, wrap
+from kvtop.widgets.toolkit.table import COLUMN_GAP, Cell, ColumnLayout, LiveTable, Row
 from kvtop.widgets.viewer import RunViewer
 
 
@@ -58,10 +59,28 @@ class TopRow(Struct, frozen=True):
     state: ThreadState | None = None
     wait_site: str = ""
     """``file:line`` of a wait in compiled code, which need not be the function's hottest line."""
+    main_call: str = ""
+    """The library call that has most of the self time."""
+
+
+class _SteadyWidth(Struct):
+    """The width of a column that fits its texts. Rows come and go, so it shrinks only late."""
+
+    cells: int = 0
+    needed_at: float = 0.0
+
+    def fit(self, texts: Iterable[str], now: float) -> int:
+        needed = max(map(width_of, texts), default=0)
+        if needed >= self.cells or abs(now - self.needed_at) > _SECONDS_BEFORE_SHRINKING:
+            self.cells, self.needed_at = needed, now
+        return self.cells
 
 
 TREND_CELLS = 8
 _MAX_ROWS = 500
+_SECONDS_BEFORE_SHRINKING = 15.0
+_MIN_BAR_CELLS = 3
+_MIN_LOCATION_CELLS = 14
 _MIN_WAIT_SHARE = 0.005
 _MAX_UNEXPLAINED_SHARE = 0.5
 """With more samples that lack their runtime's names, the first rows are an interpreter's."""
@@ -122,6 +141,7 @@ class PerfTopPane(LiveTable[TopRow]):
         self._has_trends = True
         self._trends = FunctionTrends(viewer.state, TREND_CELLS)
         self._trend_buckets: Sequence[Mapping[Frame, int] | None] | None = None
+        self._text_widths = defaultdict[tuple[Mode, str], _SteadyWidth](_SteadyWidth)
 
     # Data
 
@@ -181,7 +201,13 @@ class PerfTopPane(LiveTable[TopRow]):
         # A runtime's sampler may run too rarely to show a trend.
         self._has_trends = table.profile.runtime.share < 0.5
         return [
-            TopRow(row.frame_with_line, row.self_share, row.total_share) for row in table.functions
+            TopRow(
+                row.frame_with_line,
+                row.self_share,
+                row.total_share,
+                main_call="" if has_too_few_samples(row.samples) else table.main_call(row.frame),
+            )
+            for row in table.functions
         ]
 
     def _symbol_rows(self) -> list[TopRow]:
@@ -263,36 +289,49 @@ class PerfTopPane(LiveTable[TopRow]):
 
     @override
     def columns(self) -> Sequence[ColumnLayout]:
-        is_wait = self.mode is Mode.WAITS
-        share_width = 6 if self._shows_counts else 5
-        name = "symbol" if self.mode is Mode.SYMBOLS else "function"
-        columns = [ColumnLayout("self", "time" if is_wait else "self", share_width)]
+        """Give names all the room that they need, and add the other columns that fit uncut."""
+        is_wait, is_symbol = self.mode is Mode.WAITS, self.mode is Mode.SYMBOLS
+        first = self.scroll_offset.y
+        rows = self.shown[first : first + self.size.height - self.header_height]
+        names = [strip_arguments(self._row_name(row)).replace(".<locals>", "") for row in rows]
+        with_calls = (name + _call_text(row) for name, row in zip(names, rows, strict=True))
+
+        share = ColumnLayout("self", "time" if is_wait else "self", 6 if self._shows_counts else 4)
+        total = ColumnLayout("total", "total", max(5, share.width))
+        bars = ColumnLayout("bar", "", _MIN_BAR_CELLS, align_right=False, grow=1)
+        name = self._text_column("name", "symbol" if is_symbol else "function", names)
+        state = self._text_column("state", "waits for", map(_state_text, rows))
+        places = map(self._location, rows)
+        place = self._text_column("location", "object" if is_symbol else "location", places)
+        trend = ColumnLayout("trend", "trend", TREND_CELLS, align_right=False)
+
+        kept = [share, state] if is_wait else [share]
+        free = self.inner_width - sum(column.width + COLUMN_GAP for column in kept)
+        name_width = max(1, min(name.width, free))
+        free -= name_width
+
+        def add_if_it_fits(column: ColumnLayout) -> None:
+            nonlocal free
+            if column.width + COLUMN_GAP <= free:
+                kept.append(column)
+                free -= column.width + COLUMN_GAP
+
+        add_if_it_fits(bars)
+        # One long location does not take the column away from the other rows.
+        place = replace(place, width=min(place.width, max(_MIN_LOCATION_CELLS, free - COLUMN_GAP)))
+        add_if_it_fits(place)
+        if 0 < (cells := self._text_column("calls", "", with_calls).width - name_width) <= free:
+            name_width, free = name_width + cells, free - cells
         if not is_wait:
-            columns.append(ColumnLayout("total", "total", share_width, rank=1))
-        columns += [
-            ColumnLayout("bar", "", 5, rank=4, align_right=False, grow=1),
-            ColumnLayout("name", name, 17, align_right=False, grow=4, descending=False),
-        ]
-        if is_wait:
-            columns.append(
-                ColumnLayout("state", "waits for", 11, rank=1, align_right=False, descending=False)
-            )
-        where = "object" if self.mode is Mode.SYMBOLS else "location"
-        columns.append(
-            ColumnLayout(
-                "location",
-                where,
-                16,
-                rank=5,
-                align_right=False,
-                grow=2,
-                clip_middle=True,
-                descending=False,
-            )
-        )
+            add_if_it_fits(total)
         if self._has_trends:
-            columns.append(ColumnLayout("trend", "trend", TREND_CELLS, rank=6, align_right=False))
-        return columns
+            add_if_it_fits(trend)
+        kept.append(name := replace(name, width=name_width, grow=4))
+        return [each for each in (share, total, bars, name, state, place, trend) if each in kept]
+
+    def _text_column(self, key: str, title: str, texts: Iterable[str]) -> ColumnLayout:
+        width = self._text_widths[self.mode, key].fit([title, *texts], self.state.newest)
+        return ColumnLayout(key, title, width, align_right=False, descending=False)
 
     @property
     def _shows_counts(self) -> bool:
@@ -320,21 +359,26 @@ class PerfTopPane(LiveTable[TopRow]):
     def row(self, item: TopRow) -> Row:
         style = "dim" if item.frame is None else _STYLE_OF_CATEGORY.get(category(item.frame), "dim")
         largest = max(row.self_share for row in self.items) or 1.0
+        place = self._location(item)
         row = {
             "self": Cell(self._share_text(item.self_share), "bold"),
             "total": Cell(self._share_text(item.total_share), "dim"),
             "bar": Cell("", draw=partial(bar, item.self_share / largest, style=style)),
-            "name": Cell("(no stack)", "dim"),
-            "location": Cell(self._location(item), "dim"),
+            "name": Cell(self._row_name(item), "dim"),
+            "state": Cell(_state_text(item)),
+            "location": Cell(place, draw=partial(_whole_or_blank, place)),
         }
-        if item.state is not None:
-            row["state"] = Cell(_WAIT_NAMES.get(item.state, item.state.value))
-        if item.state is ThreadState.RUNNABLE:
-            row["name"] = Cell("(ready to run)", "dim")
         if item.frame is not None:
-            row["name"] = Cell("", function=function_name(self.state.table, item.frame))
+            row["name"] = Cell(
+                "", draw=partial(_name_spans, self._row_name(item), _call_text(item))
+            )
             row["trend"] = Cell("", draw=partial(self._trend, item.frame.function, style))
         return row
+
+    def _row_name(self, item: TopRow) -> str:
+        if item.frame is not None:
+            return function_name(self.state.table, item.frame)
+        return "(ready to run)" if item.state is ThreadState.RUNNABLE else "(no stack)"
 
     def _share_text(self, share: float) -> str:
         if self._shows_counts:
@@ -401,6 +445,24 @@ class PerfTopPane(LiveTable[TopRow]):
     def open_selection(self) -> None:
         if self.chosen is not None and self.chosen.frame is not None:
             self._viewer.show_function(self.chosen.frame.function)
+
+
+def _state_text(row: TopRow) -> str:
+    return "" if row.state is None else _WAIT_NAMES.get(row.state, row.state.value)
+
+
+def _call_text(row: TopRow) -> str:
+    return f" → {row.main_call}" if row.main_call else ""
+
+
+def _name_spans(symbol: str, call: str, width: int) -> list[Span]:
+    """Draw a name, and its main call if that fits beside it."""
+    name = shorten(symbol, width)
+    return [(name, ""), *_whole_or_blank(call, width - width_of(name))]
+
+
+def _whole_or_blank(text: str, width: int) -> list[Span]:
+    return [(fit(text if width_of(text) <= width else "", width), "dim")]
 
 
 def _wait_row(wait: WaitFunction) -> TopRow:
