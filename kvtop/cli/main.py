@@ -132,7 +132,7 @@ everything after the program is passed to it. A FILE is a recording or a profile
 The first word is a command if there is one of that name; then it is a running program; then a
 file. Write -p server for a process called server, and ./report for a file called report.
 As in perf, kvtop record PROGRAM writes {targets.DEFAULT_RECORDING}, kvtop stat PROGRAM prints
-a report, and kvtop top shows the machine.
+a report with its counters, and kvtop top shows the machine.
 """
 _DESCRIPTION = """\
 {summary}
@@ -283,27 +283,29 @@ def _dispatch(argv: Sequence[str]) -> int:
         return 0
     if argv[:1] == ["help"]:
         argv = [*argv[1:], "--help"]
-    is_perf_command = bool(argv) and argv[0] in targets.PERF_COMMANDS
-    if is_perf_command:
+    perf_command = argv[0] if argv and argv[0] in targets.PERF_COMMANDS else None
+    if perf_command:
         parser = build_parser()
         parser.short_help = f"{_PERF_COMMAND_HELP[argv[0]]}\nkvtop help all lists the options.\n"
-        argv = targets.from_perf_command(parser, argv[0], argv[1:])
+        argv = targets.from_perf_command(parser, perf_command, argv[1:])
     if not argv or argv[0] not in COMMANDS:
         parser = build_parser()
         file_command = targets.as_file_command(parser, argv)
         if file_command is None:
             arguments = targets.parse_with_target(parser, argv)
             with _beside_a_target():
-                return _profile(arguments, is_perf_command)
+                return _profile(arguments, perf_command)
         argv = file_command
         targets.reject_live_options(parser, command_parser(argv[0]), argv[1:])
     return _run_command(argv[0], argv[1:])
 
 
-def _profile(arguments: argparse.Namespace, is_perf_command: bool) -> int:
+def _profile(arguments: argparse.Namespace, perf_command: str | None) -> int:
     config = load(arguments)
-    if is_perf_command and config.once:  # As in perf, record and stat have no default time limit.
+    if perf_command and config.once:  # As in perf, record and stat have no default time limit.
         config = replace(config, duration=config.duration or inf)
+    if perf_command == "stat":
+        config = replace(config, event=None, counted=config.event or "")
     apply_global_options(config)
     config = targets.require_services(config, arguments, (*COMMANDS, *targets.PERF_COMMANDS))
     if not config.headless:

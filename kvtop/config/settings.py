@@ -60,6 +60,8 @@ class Config:
 
     command: tuple[str, ...] = ()
     """The command after ``--``. It is not an option."""
+    counted: str | None = None
+    """With ``kvtop stat``, the events of ``-e``, which are only counted; "" if there are none."""
     services: tuple[str, ...] = ()
     """The names and ports among the values of ``--attach``, until they are replaced by PIDs."""
     sockets: frozenset[ListeningSocket] = frozenset()

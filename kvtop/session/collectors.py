@@ -90,7 +90,7 @@ class LiveCollectors(Collectors):
         self.tasks: list[asyncio.Task[None]] = []
         # perf
         self.record: PerfRecord | None = None  # None if perf does not work
-        counted = counted_events(config.event)
+        counted = counted_events(config.counted or config.event)
         if state.info.is_machine:  # There, this clock also runs while a CPU is idle.
             counted = tuple(event for event in counted if event != TASK_CLOCK)
         self._stat = PerfStat(interval=max(1.0, config.refresh), events=counted, delay=config.delay)

@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from itertools import chain, repeat
 from typing import Generic, Protocol, TypeVar
 
-from kvtop.collectors.perf.events import check_sampling, split_events
+from kvtop.collectors.perf.events import check_counting, check_sampling, split_events
 from kvtop.collectors.perf.stat import default_events, with_sampled
 from kvtop.config.settings import Config, UsageError
 from kvtop.linux.permissions import call_graph_options
@@ -91,7 +91,9 @@ async def keep_running(collector: Collector, emit: Emit) -> None:
 
 
 async def check_options(config: Config) -> None:
-    """Raise UsageError if perf cannot sample with the chosen event or with LBR call graphs."""
+    """Raise UsageError if perf cannot use the chosen events, or LBR call graphs."""
+    if config.counted and (problem := await check_counting(config.counted)):
+        raise UsageError(problem)
     if config.event is None and config.call_graph != "lbr":
         return
     if problem := await sampling_problem(config.event, config):
@@ -109,5 +111,5 @@ async def sampling_problem(event: str | None, config: Config) -> str:
 
 
 def counted_events(event: str | None) -> tuple[str, ...]:
-    """Return the events for perf stat: the defaults, plus those that are being sampled."""
+    """Return the events for perf stat: the defaults, plus those that the user has chosen."""
     return with_sampled(default_events(), split_events(event or ""))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -173,3 +174,21 @@ def test_a_signal_leaves_a_complete_recording(number: signal.Signals, tmp_path: 
     recording = Recording.open(file)
     assert list(recording.events())
     assert not recording.warning
+
+
+@pytest.mark.e2e
+def test_stat_prints_the_totals_of_its_events_even_if_one_is_not_supported() -> None:
+    touch_pages = "bytearray(b'x') * 100_000_000"
+
+    result = kvtop("stat", "-e", "cycles,minor-faults", sys.executable, "-c", touch_pages)
+
+    assert result.returncode == 0
+    totals = {name: total for total, name in re.findall(r"^ *(\S.*?)  (\S+)$", result.stderr, re.M)}
+    assert re.fullmatch(r"[\d.]+ m?s", totals["task-clock"])
+    assert int(totals["minor-faults"].replace(",", "")) > 100
+    assert "cycles" in totals or re.search("not supported: .*cycles", result.stderr)
+
+
+@pytest.mark.e2e
+def test_stat_rejects_an_unknown_event() -> None:
+    assert "did you mean page-faults?" in kvtop("stat", "-e", "page-fautls", "true").stderr

@@ -125,7 +125,8 @@ def profile_the_cluster(shell: Shell, operations_per_thread: int) -> None:
 def diagnose_the_stress_test(shell: Shell) -> None:
     """Part 3, sections 6.1 and 6.3. Virtual machines lack the guide's hardware events."""
     shell.run("kvtop --once -e page-faults -g -- simple_stress_test")
-    report = shell.run("kvtop --once -- simple_stress_test")
+    report = shell.run("kvtop stat -e cycles,cache-misses,branch-misses simple_stress_test")
+    assert re.search(r"\d m?s  task-clock", report)
     assert re.search("fill_random_list|multiply_random_numbers", report)
     assert "mostly idle" not in report
 

@@ -43,5 +43,5 @@ def _print(report: RunReport, config: Config) -> None:
     if config.json:
         print(format_json(report, config.full), flush=True)
     else:
-        text = format_report(report, stdout_width(), config.full)
+        text = format_report(report, stdout_width(), config.full, config.counted is not None)
         print(text, end="" if config.once else "\n", flush=True)

@@ -1,4 +1,4 @@
-"""Checks whether perf can sample the events that the user has chosen.
+"""Checks whether perf can sample or count the events that the user has chosen.
 
 The check runs perf itself, because only perf knows its event grammar (groups, raw codes,
 modifiers).
@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import re
+from collections.abc import Awaitable, Callable
 from difflib import get_close_matches
+from functools import partial
 from itertools import pairwise
 
 from kvtop.collectors.perf.errors import count_once, explain, perf_missing, unknown_event
@@ -42,12 +44,27 @@ async def check_sampling(event: str | None, options: tuple[str, ...] = ()) -> st
 
     ``options`` are further ``perf record`` options, such as ``--call-graph lbr`` or ``-c 1000``.
     """
+    return await _first_problem(event, partial(_check, options=options))
+
+
+async def check_counting(event: str) -> str:
+    """Return an error message if perf rejects this event. One that the machine lacks is fine."""
+
+    async def check(event: str | None) -> str:
+        error, _ = await count_once(event or "", _TIMEOUT)
+        return _explain(event or "", error) if error else ""
+
+    return await _first_problem(event, check)
+
+
+async def _first_problem(event: str | None, check: Callable[[str | None], Awaitable[str]]) -> str:
+    """Check a list of events, and if that fails, find the one that is to blame."""
     try:
-        problem = await _check(event, options)
+        problem = await check(event)
         parts = split_events(event) if event is not None else []
         if problem and len(parts) > 1:
             for part in parts:
-                part_problem = await _check(part, options)
+                part_problem = await check(part)
                 if part_problem:
                     return await _with_suggestions(part, part_problem)
         return await _with_suggestions(event or "", problem) if problem else ""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 
 from kvtop.analysis.command.parts import RunAccount
@@ -22,6 +23,7 @@ from kvtop.model.events import (
 from kvtop.model.profile.frames import FrameKind
 from kvtop.model.profile.interpreters import is_about_runtime_code
 from kvtop.model.profile.labels import object_name, shorten
+from kvtop.model.profile.scope import is_clock_event
 from kvtop.report.blocks import (
     Block,
     Code,
@@ -34,6 +36,7 @@ from kvtop.report.blocks import (
     text_columns,
 )
 from kvtop.report.once.model import (
+    CounterTotal,
     ProfileSummary,
     ReportedFunction,
     RequestSummary,
@@ -81,9 +84,12 @@ _MAX_DIFFERENCE_OF_SAME_DURATION = 0.1
 """Of the run. Sampling starts and ends a moment apart from it, which needs no second number."""
 
 
-def format_report(report: RunReport, width: int = MAX_WIDTH, is_full: bool = False) -> str:
+def format_report(
+    report: RunReport, width: int = MAX_WIDTH, is_full: bool = False, with_counters: bool = False
+) -> str:
     """Return the report as printable lines."""
-    return write_text(report_blocks(report, is_full), width)
+    counters = _counters(report) if with_counters else ()
+    return write_text([*report_blocks(report, is_full), *counters], width)
 
 
 def report_blocks(report: RunReport, is_full: bool) -> Iterator[Block]:
@@ -162,6 +168,21 @@ def _command(command: CommandExit) -> Text:
     status = f"exit status {command.exit_status}{cause}"
     memory = f"; peak RSS: {size_text(command.peak_rss)}" if command.peak_rss else ""
     return Text(f"ran {wall}, {status}; CPU time: {user} user, {system} system{memory}")
+
+
+def _counters(report: RunReport) -> Iterator[Block]:
+    """Yield the total of each of perf's counters in all targets, as ``perf stat`` does."""
+    by_event = defaultdict[str, list[CounterTotal]](list)
+    for total in report.outcome.totals if report.outcome else ():
+        by_event[total.event].append(total)
+    rows = []
+    for event, totals in by_event.items():
+        value = sum(total.value for total in totals)
+        text = duration_text(value / 1000) if is_clock_event(event) else integer_text(value)
+        rows.append([f"~{text}" if any(total.multiplexed for total in totals) else text, event])
+    yield Table(number_columns("Total") + text_columns("Counter"), rows)
+    if missing := [each.event for each in report.counters if each.event not in by_event]:
+        yield Text(f"not supported: {', '.join(dict.fromkeys(missing))}")
 
 
 def _node_table(nodes: Sequence[NodeStatus]) -> Table:
