@@ -24,6 +24,7 @@ from kvtop.model.events import (
     Batch,
     CollectorStatus,
     CommandExit,
+    CounterReading,
     Event,
     Health,
     LogLine,
@@ -285,6 +286,8 @@ class AttachedSession(LiveSession):
         """Apply an event. Samples also reveal new child processes."""
         if isinstance(event, Batch) and not isinstance(event, UpstreamBatch):
             event = replace(event, samples=self._without_strangers(event.samples))
+        if isinstance(event, CounterReading) and self._command is not None:
+            event = self._command.since_exec(event)
         if isinstance(event, SampleBatch) and self._watch is not None:
             self._watch.add_sampled(event.samples)
         super().emit(event)

@@ -265,6 +265,7 @@ class ProcessMonitor:
             calls=_increase(previous.calls, self._io.calls),
             total_bytes=_increase(previous.total_bytes, self._io.total_bytes),
             disk_read_bytes=_increase(previous.disk_read_bytes, self._io.disk_read_bytes) or 0,
+            disk_written_bytes=_increase(previous.disk_written_bytes, self._io.disk_written_bytes),
             open_files=self.network.open_files,
             max_open_files=self._max_open_files,
         )
@@ -360,6 +361,7 @@ class _IoCounters(Struct, frozen=True):
     calls: int | None = None
     total_bytes: int | None = None
     disk_read_bytes: int | None = None
+    disk_written_bytes: int | None = None
 
 
 def _read_io_counters(pid: int) -> _IoCounters:
@@ -367,7 +369,8 @@ def _read_io_counters(pid: int) -> _IoCounters:
     io = {name: int(value) for name, _, value in lines if value}
     if not io:
         return _IoCounters()
-    return _IoCounters(io[b"syscr"] + io[b"syscw"], io[b"rchar"] + io[b"wchar"], io[b"read_bytes"])
+    calls, total_bytes = io[b"syscr"] + io[b"syscw"], io[b"rchar"] + io[b"wchar"]
+    return _IoCounters(calls, total_bytes, io[b"read_bytes"], io[b"write_bytes"])
 
 
 def _growth(previous: ThreadTimes, current: ThreadTimes) -> ThreadTimes:

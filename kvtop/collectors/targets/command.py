@@ -28,6 +28,7 @@ from pathlib import Path
 from resource import struct_rusage
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.collectors.perf.unwinding import has_unwind_tables
 from kvtop.collectors.symbols.gopclntab import is_go_program
@@ -39,7 +40,7 @@ from kvtop.linux.procfs import ProcStat, descendants, read_stat
 from kvtop.linux.scheduling import request_prompt_wakeups, restore_priority
 from kvtop.linux.subprocesses import big_pipe, read_to_end, wait_readable
 from kvtop.linux.terminal import has_controlling_terminal
-from kvtop.model.events import CommandExit, Emit, LogLine, Role, StackSample, Target
+from kvtop.model.events import CommandExit, CounterReading, Emit, LogLine, Role, StackSample, Target
 from kvtop.util import redact
 from kvtop.util.async_tasks import set_within
 from kvtop.util.process import die_with_parent, signal_name
@@ -49,6 +50,8 @@ from kvtop.util.signals import IGNORED_AT_START
 _GRACE_SECONDS = 3.0
 _STDERR = 2
 _MAX_LINES_PER_READ = 50
+_BLOCK_BYTES = 512
+"""The unit of disk I/O in getrusage(2)."""
 _LINES_KEPT = 1000
 _CHUNK_BYTES = 1 << 16
 _MAX_CHUNKS_PER_READ = 16
@@ -130,6 +133,7 @@ class Command:
         self._process: subprocess.Popen[bytes] | None = None
         self._times_at_exec: _Times | None = None
         self._times_at_exit: _Times | None = None
+        self._disk_blocks = 0, 0
         self._exec_seen_at = inf
         self._output = self._writer = -1
         self._partial_line = b""
@@ -256,6 +260,7 @@ class Command:
         assert self._process is not None
         self.returncode = self._process.returncode = os.waitstatus_to_exitcode(status)
         self._times_at_exit = _Times(exited_at, usage.ru_utime, usage.ru_stime, usage.ru_maxrss)
+        self._disk_blocks = usage.ru_inblock, usage.ru_oublock
         self.ended.set()
 
     async def start_program(self) -> None:
@@ -279,6 +284,13 @@ class Command:
             reason = "its interpreter does not exist; check its #! line, or its dynamic loader"
         raise AttachError(f"cannot start {safe_text(self.argv[0], 80)}: {reason}")
 
+    def since_exec(self, reading: CounterReading) -> CounterReading:
+        """Shorten an interval by the time that the launcher waited, which would lower its rate."""
+        start = self._times_at_exec
+        if start is None or not 0 < reading.time - start.clock < reading.interval:
+            return reading
+        return replace(reading, interval=reading.time - start.clock)
+
     def is_of_launcher(self, sample: StackSample) -> bool:
         """Return whether a sample is from before the exec, which also replaces the thread name."""
         if sample.pid != self.pid or sample.time > self._exec_seen_at:
@@ -299,6 +311,7 @@ class Command:
     def _exit_event(self) -> CommandExit:
         start, end, code = self._times_at_exec, self._times_at_exit, self.returncode
         assert start is not None and end is not None and code is not None
+        blocks_read, blocks_written = self._disk_blocks
         has_own_peak = end.max_rss_kib > start.max_rss_kib
         return CommandExit(
             end.clock,
@@ -309,6 +322,8 @@ class Command:
             system_seconds=max(0.0, end.system - start.system),
             signal="" if code >= 0 else signal_name(-code),
             peak_rss=round(end.max_rss_kib) * 1024 if has_own_peak else None,
+            disk_read_bytes=_BLOCK_BYTES * blocks_read,
+            disk_written_bytes=_BLOCK_BYTES * blocks_written,
             cpus=len(os.sched_getaffinity(0)),
         )
 

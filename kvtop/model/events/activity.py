@@ -88,6 +88,8 @@ class IoActivity(Struct, frozen=True):
     """The bytes that these calls transferred."""
     disk_read_bytes: int = 0
     """Bytes read from disk, as opposed to the page cache."""
+    disk_written_bytes: int | None = None
+    """Bytes that will reach a disk. They count when a page becomes dirty, not when it is synced."""
     open_files: int | None = None
     """The current number of file descriptors."""
     max_open_files: int | None = None

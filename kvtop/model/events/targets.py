@@ -71,6 +71,8 @@ class CommandExit(Struct, frozen=True):
     """The name of the signal that killed the command, or "" if it exited by itself."""
     peak_rss: int | None = None
     """In bytes, of the largest process. None if it is below kvtop's own, which then hides it."""
+    disk_read_bytes: int | None = None
+    disk_written_bytes: int | None = None
 
     @property
     def wall_seconds(self) -> float:

@@ -290,6 +290,23 @@ async def test_open_files_are_recounted_only_within_the_cpu_budget(
     assert (len(counts) > 1) is is_recounted
 
 
+DISK_WRITER = """
+import os, tempfile, time
+# Not in /tmp, which may be in memory.
+with tempfile.TemporaryFile(dir=%r) as file:
+    while True:
+        os.write(file.fileno(), bytes(4096))
+        time.sleep(0.01)
+"""
+
+
+async def test_disk_writes_are_measured() -> None:
+    with processes(python(DISK_WRITER % str(Path(__file__).parent))) as (program,):
+        events = await collect(ActivityCollector([target(program.pid)]), has_activities(3))
+
+    assert any(interval.io.disk_written_bytes for interval in activities(events))
+
+
 async def test_stress_clients_are_not_watched() -> None:
     with processes(["sleep", "60"]) as (client,):
         events = await collect(

@@ -9,6 +9,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import tempfile
 import time
 from pathlib import Path
 
@@ -18,7 +19,7 @@ from msgspec import Struct
 
 from kvtop.collectors.targets.attach import AttachError
 from kvtop.collectors.targets.command import Command
-from kvtop.model.events import CommandExit, Event, LogLine, StackSample
+from kvtop.model.events import CommandExit, CounterReading, Event, LogLine, StackSample
 from tests.collectors.helpers import compiled, of_kind, until
 
 
@@ -93,6 +94,27 @@ async def test_the_cpu_time_includes_children() -> None:
 
     assert ending.user_seconds + ending.system_seconds >= 0.29
     assert (ending.exit_status, ending.signal) == (3, "")
+
+
+async def test_the_disk_writes_include_children() -> None:
+    # Not in tmp_path, which may be in memory.
+    with tempfile.NamedTemporaryFile(dir=Path(__file__).parent) as file:
+        ending, _ = await exit_of("sh", "-c", 'head -c 1000000 /dev/zero >"$0"; true', file.name)
+
+    assert ending.disk_written_bytes == pytest.approx(1_000_000, rel=0.2)
+
+
+async def test_a_counter_does_not_count_the_wait_of_the_launcher() -> None:
+    command = Command(["true"])
+    try:
+        await command.prepare()
+        released_at = time.monotonic()
+        await command.start_program()
+        reading = CounterReading(time.monotonic(), 60.0, "true", "page-faults", 50, "")
+    finally:
+        await command.stop()
+
+    assert command.since_exec(reading).interval <= reading.time - released_at
 
 
 async def test_the_peak_rss_is_that_of_the_program() -> None:
