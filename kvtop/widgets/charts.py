@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import ClassVar
 
+from msgspec.structs import replace
 from textual.strip import Strip
 from typing_extensions import override
 
+from kvtop.analysis.time_series import latest
 from kvtop.model.events import Marker, MarkerKind
-from kvtop.util.formatting import count, duration_text, size_text, span_text
+from kvtop.util.formatting import count, duration_text, size_text
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets import tracks
 from kvtop.widgets.toolkit.border import Label, PlacedLabel, key_label, text_label, value_label
@@ -17,10 +19,11 @@ from kvtop.widgets.toolkit.glyphs import DOTS_PER_COLUMN, BrailleCanvas
 from kvtop.widgets.toolkit.line import fit, width_of
 from kvtop.widgets.toolkit.pane import Pane
 from kvtop.widgets.toolkit.plot import (
+    LONGEST_SPAN,
     MARKER_STYLES,
     TimeSpan,
     Track,
-    fitting_span,
+    axis_length_text,
     marker_texts,
     time_span,
     values,
@@ -29,6 +32,8 @@ from kvtop.widgets.toolkit.scale import Scale, linear_scale, log_scale
 from kvtop.widgets.viewer import RunViewer
 
 _DEFAULT_SPAN = 120.0
+_SHORTEST_LIVE_SPAN = 1.0
+"""Seconds. The first reading takes that long."""
 _MARK = "▲"
 _PLOT_OFFSET = 2
 """Cells between the frame's left corner and the content: the border and the padding."""
@@ -37,12 +42,14 @@ _READ_AHEAD_SECONDS = 3.0
 
 
 def shown_seconds(viewer: RunViewer) -> float:
-    """Return how far back the charts and the role history reach."""
-    state, scope = viewer.state, viewer.scope
-    needed = min(state.newest - state.info.started, max(_DEFAULT_SPAN, scope.window))
-    if scope.range is not None:
-        needed = max(needed, state.newest - scope.range.start)
-    return fitting_span(needed)
+    """Return how far back the charts and the role history reach: at first, to the run's start."""
+    start, end = tracks.run_time(viewer.state)
+    longest = max(_DEFAULT_SPAN, viewer.scope.window)
+    if viewer.scope.range is not None:
+        longest = max(longest, end - viewer.scope.range.start)
+    seconds = min(end - start, longest, LONGEST_SPAN)
+    is_over = tracks.has_exited(viewer.state) and seconds > 0
+    return seconds if is_over else max(seconds, _SHORTEST_LIVE_SPAN)
 
 
 class ChartPane(Pane):
@@ -57,7 +64,7 @@ class ChartPane(Pane):
         super().__init__(viewer.state)
         self.viewer = viewer
         self._tracks: list[Track] = []
-        self._seconds = fitting_span(0.0)
+        self._seconds = _SHORTEST_LIVE_SPAN
         self._now = viewer.state.newest
 
     def read_tracks(self, start: float) -> list[Track]:
@@ -82,6 +89,7 @@ class ChartPane(Pane):
         return (
             state.newest,
             state.served.revision,
+            state.counters.revision,
             state.markers.revision,
             viewer.label,
             viewer.scope,
@@ -89,7 +97,7 @@ class ChartPane(Pane):
 
     @override
     def update_data(self) -> None:
-        self._now = self.state.newest
+        _, self._now = tracks.run_time(self.state)
         self._seconds = shown_seconds(self.viewer)
         self._tracks = self.read_tracks(self._now - self._seconds - _READ_AHEAD_SECONDS)
 
@@ -126,7 +134,7 @@ class ChartPane(Pane):
     @override
     def draw(self, width: int, height: int) -> list[Strip]:
         axis = self._time_axis(width)
-        columns = [values(track, axis) for track in self._tracks]
+        columns = [values(self._until_now(track), axis) for track in self._tracks]
         plotted = [value for column in columns for value in column if value is not None]
         if not plotted:
             return self.message_lines(self.empty_text())
@@ -148,6 +156,13 @@ class ChartPane(Pane):
             )
         return lines
 
+    def _until_now(self, track: Track) -> Track:
+        """Hold the newest reading until the next is due, or a short axis would end in a gap."""
+        value = latest(track.points, self._now)
+        if value is None or track.points[-1][0] >= self._now:
+            return track
+        return replace(track, points=[*track.points, (self._now, value)])
+
     def _in_chosen_time(self, heights: list[float | None], axis: TimeSpan) -> list[float | None]:
         """Blank the columns outside the time range that the user chose, if there is one."""
         chosen = self.viewer.scope.range
@@ -161,9 +176,9 @@ class ChartPane(Pane):
         """Use the bottom of the frame as the time axis, with a marker for each event."""
         content_width = width - 2 * _PLOT_OFFSET
         plot_start = _PLOT_OFFSET + self.SCALE_WIDTH + 1
-        end_text = "now" if self.state.ended is None or self.state.info.has_cluster else "exit"
+        end_text = "exit" if tracks.has_exited(self.state) else "now"
         axis_labels = [
-            PlacedLabel(plot_start, text_label(f"-{span_text(self._seconds)}")),
+            PlacedLabel(plot_start, text_label(f"-{axis_length_text(self._seconds)}")),
             PlacedLabel(width - _PLOT_OFFSET - len(end_text), text_label(end_text)),
         ]
         if axis_labels[0].end + 1 >= axis_labels[1].column:
@@ -173,7 +188,7 @@ class ChartPane(Pane):
         for marker in filter(self.shows_marker, self.state.markers.items):
             if self._is_normal_end(marker):
                 continue
-            column = axis.column(marker.time) // DOTS_PER_COLUMN
+            column = axis.column(min(marker.time, self._now)) // DOTS_PER_COLUMN
             if 0 <= column < self._plot_width(content_width):
                 markers_by_column[plot_start + column] = marker
         return time_axis_labels(markers_by_column, axis_labels, width)

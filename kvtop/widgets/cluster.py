@@ -20,7 +20,7 @@ from kvtop.analysis.cluster_health import (
 )
 from kvtop.model.events import NodeState, NodeStatus, Role
 from kvtop.model.state.history import RoleChange
-from kvtop.util.formatting import MISSING, duration_text, integer_text, span_text
+from kvtop.util.formatting import MISSING, duration_text, integer_text
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.charts import shown_seconds
 from kvtop.widgets.cluster_detail import detail_lines
@@ -28,7 +28,7 @@ from kvtop.widgets.processes import TargetTable
 from kvtop.widgets.toolkit.border import Label, key_label, text_label, value_label
 from kvtop.widgets.toolkit.glyphs import bar
 from kvtop.widgets.toolkit.line import Span
-from kvtop.widgets.toolkit.plot import time_span
+from kvtop.widgets.toolkit.plot import axis_length_text, time_span
 from kvtop.widgets.toolkit.table import Cell, ColumnLayout, Row, value_cell, widened
 from kvtop.widgets.viewer import RunViewer
 from kvtop.workload.supervisor.protocol import (
@@ -300,7 +300,7 @@ class ClusterPane(TargetTable):
         ]
 
     def _history_title(self) -> str:
-        return f"role, last {span_text(self._history_seconds)}"
+        return f"role, last {axis_length_text(self._history_seconds)}"
 
     def _history_width(self) -> int:
         return max(14, self.inner_width // 5)

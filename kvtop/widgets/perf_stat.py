@@ -1,7 +1,7 @@
-"""The perf stat pane: the rate of each counter, with a sparkline.
+"""The perf stat pane: each counter in the shown time, with a sparkline of its rate.
 
-Ratios such as instructions per cycle follow the events that they are computed from. Below perf's
-counters come a few rates from /proc, which show where time off the CPU goes.
+Ratios such as instructions per cycle follow the events that they are computed from. Besides perf's
+counters there are a few from /proc, which show where time off the CPU goes.
 """
 
 from __future__ import annotations
@@ -14,26 +14,48 @@ from textual.strip import Strip
 from typing_extensions import override
 
 from kvtop.analysis import time_series
-from kvtop.model.events import Health, MachineActivity, ProcessActivity
+from kvtop.model.events import TASK_CLOCK, CommandExit, Health, MachineActivity, ProcessActivity
+from kvtop.model.profile.scope import is_clock_event
 from kvtop.model.profile.series import Points
 from kvtop.model.state.history import MIN_SHARE_NOT_MULTIPLEXED
 from kvtop.model.state.run_state import RunState
-from kvtop.util.formatting import MISSING, integer_text, number, percent_text, size_text
+from kvtop.util.formatting import (
+    MISSING,
+    duration_text,
+    integer_text,
+    number,
+    percent_text,
+    size_text,
+)
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets import tracks
 from kvtop.widgets.toolkit.border import Label, text_label
 from kvtop.widgets.toolkit.glyphs import block_columns
-from kvtop.widgets.toolkit.line import clip_middle
-from kvtop.widgets.toolkit.plot import Track, trend, trend_values
+from kvtop.widgets.toolkit.line import Span, clip_middle, fit
+from kvtop.widgets.toolkit.plot import Track, trend, trend_top, trend_values
 from kvtop.widgets.toolkit.table import Cell, ColumnLayout, LiveTable, Row, fit_columns
 from kvtop.widgets.viewer import RunViewer
 
 _VALUE_WIDTH = 9
+_MIN_TREND_WIDTH = 3
 _MAX_TARGET_WIDTH = 16
 _MIN_TREND_WIDTH_BESIDE_TARGETS = 12
 _HEADROOM = 1.25
 """Keeps a tall sparkline from touching the one above it."""
 _MS_PER_SECOND = 1000
+_FIRST_ROWS = TASK_CLOCK, "context-switches", "fdatasync", "disk written", "waiting for a CPU"
+"""A small pane has room for no more."""
+_Show = Callable[[float | None], str]
+
+
+class CounterRow(Struct, frozen=True):
+    """A counter's mean per second or its total, and its rate over time."""
+
+    name: str
+    value: float | None
+    show: _Show
+    points: Points
+    unit: str = ""
 
 
 class Ratio(Struct, frozen=True):
@@ -41,7 +63,7 @@ class Ratio(Struct, frozen=True):
 
     numerator: str
     denominator: str
-    show: Callable[[float | None], str] = percent_text
+    show: _Show = percent_text
 
 
 RATIOS = {
@@ -60,17 +82,30 @@ def _per_second(amount: float | None, activity: ProcessActivity) -> float | None
     return None if amount is None or activity.interval <= 0 else amount / activity.interval
 
 
-_PROC_METRICS: Mapping[
-    str, tuple[Callable[[ProcessActivity], float | None], Callable[[float | None], str]]
-] = {
-    "run-queue wait": (lambda process: process.run_queue_length, tracks.cpu_text),
+def _tenths_text(value: float | None) -> str:
+    return MISSING if value is None else f"{value:,.1f}"
+
+
+def _cores_text(ms_per_second: float | None) -> str:
+    return MISSING if ms_per_second is None else f"{ms_per_second / _MS_PER_SECOND:.2f}"
+
+
+def _clock_text(ms: float | None) -> str:
+    return duration_text(None if ms is None else ms / _MS_PER_SECOND)
+
+
+_PROC_METRICS: Mapping[str, tuple[Callable[[ProcessActivity], float | None], _Show]] = {
+    "disk written": (
+        lambda process: _per_second(process.io.disk_written_bytes, process),
+        size_text,
+    ),
+    "waiting for a CPU": (lambda process: process.run_queue_length, _tenths_text),
     "read/write calls": (lambda process: _per_second(process.io.calls, process), integer_text),
     "read/write bytes": (lambda process: _per_second(process.io.total_bytes, process), size_text),
     "disk read": (lambda process: _per_second(process.io.disk_read_bytes, process), size_text),
 }
-_MACHINE_METRICS: Mapping[
-    str, tuple[Callable[[MachineActivity], float], Callable[[float | None], str]]
-] = {
+_UNITS = {"waiting for a CPU": "threads"}
+_MACHINE_METRICS: Mapping[str, tuple[Callable[[MachineActivity], float], _Show]] = {
     "context-switches": (lambda machine: machine.context_switch_rate, integer_text),
     "forks": (lambda machine: machine.fork_rate, integer_text),
     "disk read": (lambda machine: machine.disk_read_rate, size_text),
@@ -79,28 +114,81 @@ _MACHINE_METRICS: Mapping[
 }
 
 
-def counter_tracks(state: RunState, start: float, label: str | None) -> Iterator[Track]:
-    """Yield the rows of the pane since ``start``, for one process or for all."""
-    unsupported = state.counters.unsupported
-    rates = {
-        event: time_series.counter_rate(state, event, start, label)
-        for event in state.counters.events
-        if event not in unsupported
-    }
-    for event, points in rates.items():
-        yield Track(event, _clock_text if event.endswith("-clock") else integer_text, points)
-        for name, ratio in RATIOS.items():
-            if ratio.numerator == event and ratio.denominator in rates:
-                yield Track(name, ratio.show, _divided(points, rates[ratio.denominator]))
+def finished_command(viewer: RunViewer) -> CommandExit | None:
+    """Return the command if it has ended, unless the user has chosen only a part of its run."""
+    command, chosen = viewer.state.command_exit, viewer.scope.range
+    if command is None or not tracks.has_exited(viewer.state):
+        return None
+    is_whole = chosen is None or (chosen.start <= command.started_at and command.time <= chosen.end)
+    return command if is_whole else None
+
+
+def counter_rows(viewer: RunViewer, since: float, label: str | None) -> list[CounterRow]:
+    """Return the rows for one process or for all. Their points begin at ``since``."""
+    counters = viewer.state.counters
+    unsupported = counters.unsupported
+    supported = (event for event in counters.events if event not in unsupported)
+    events = {event: _event_row(viewer, event, since, label) for event in supported}
+    others = (row for row in _other_rows(viewer, since, label) if row.name not in events)
+    rows = [*_with_ratios(events), *others]
+    first = [row for name in _FIRST_ROWS for row in rows if row.name == name]
+    return first + [row for row in rows if row.name not in _FIRST_ROWS]
+
+
+def _event_row(viewer: RunViewer, event: str, since: float, label: str | None) -> CounterRow:
+    points = time_series.counter_rate(viewer.state, event, since, label)
+    if finished_command(viewer) is not None:
+        show = _clock_text if is_clock_event(event) else integer_text
+        return CounterRow(event, _total(viewer.state, event, label), show, points)
+    if is_clock_event(event):
+        return CounterRow(event, _mean(viewer, points), _cores_text, points, "cores")
+    return CounterRow(event, _mean(viewer, points), integer_text, points)
+
+
+def _other_rows(viewer: RunViewer, since: float, label: str | None) -> Iterator[CounterRow]:
+    state = viewer.state
     if state.cluster.fdatasyncs:
-        yield Track("fdatasync", integer_text, time_series.fdatasync_rate(state, start, label))
+        points = time_series.fdatasync_rate(state, since, label)
+        yield CounterRow("fdatasync", _mean(viewer, points), integer_text, points)
     if state.info.is_machine:
         for name, (of_machine, show) in _MACHINE_METRICS.items():
-            if name not in rates:
-                yield Track(name, show, time_series.machine_metric(state, of_machine, start))
+            points = time_series.machine_metric(state, of_machine, since)
+            yield CounterRow(name, _mean(viewer, points), show, points)
+    elif (command := finished_command(viewer)) is not None:
+        # The readings of /proc miss the end of each process. wait4(2) reports on all of them.
+        totals = {"disk written": command.disk_written_bytes, "disk read": command.disk_read_bytes}
+        for name, total in totals.items():
+            metric, show = _PROC_METRICS[name]
+            points = time_series.activity_metric(state, metric, since, label)
+            yield CounterRow(name, total if label is None else None, show, points)
     elif state.activity.processes:
         for name, (metric, show) in _PROC_METRICS.items():
-            yield Track(name, show, time_series.activity_metric(state, metric, start, label))
+            points = time_series.activity_metric(state, metric, since, label)
+            yield CounterRow(name, _mean(viewer, points), show, points, _UNITS.get(name, ""))
+
+
+def _mean(viewer: RunViewer, points: Points) -> float | None:
+    return tracks.shown_value(Track("", str, points), viewer)
+
+
+def _total(state: RunState, event: str, label: str | None) -> float | None:
+    labels = time_series.shown_labels(state, state.counters.labels, label)
+    totals = [total.amount for name in labels if (total := state.counters.total(name, event))]
+    return sum(totals) if totals else None
+
+
+def _with_ratios(events: Mapping[str, CounterRow]) -> Iterator[CounterRow]:
+    for row in events.values():
+        yield row
+        for name, ratio in RATIOS.items():
+            if ratio.numerator == row.name and (other := events.get(ratio.denominator)):
+                other_at = dict(other.points)
+                points = [(time, _divided(value, other_at.get(time))) for time, value in row.points]
+                yield CounterRow(name, _divided(row.value, other.value), ratio.show, points)
+
+
+def _divided(numerator: float | None, denominator: float | None) -> float | None:
+    return numerator / denominator if numerator is not None and denominator else None
 
 
 def is_estimate(state: RunState, name: str, label: str | None) -> bool:
@@ -116,21 +204,7 @@ def is_estimate(state: RunState, name: str, label: str | None) -> bool:
     )
 
 
-def _clock_text(ms_per_second: float | None) -> str:
-    return tracks.cpu_text(None if ms_per_second is None else ms_per_second / _MS_PER_SECOND)
-
-
-def _divided(numerators: Points, denominators: Points) -> Points:
-    denominator_at = dict(denominators)
-    quotients: list[tuple[float, float | None]] = []
-    for time, numerator in numerators:
-        denominator = denominator_at.get(time)
-        is_known = numerator is not None and denominator
-        quotients.append((time, numerator / denominator if is_known else None))  # type: ignore[operator]
-    return quotients
-
-
-class PerfStatPane(LiveTable[Track]):
+class PerfStatPane(LiveTable[CounterRow]):
     """A row for each counter. A wide pane also has a column for each process."""
 
     NAME = "perf stat"
@@ -143,17 +217,24 @@ class PerfStatPane(LiveTable[Track]):
         super().__init__(viewer.state)
         self._viewer = viewer
         self._start = self._end = viewer.state.newest
-        self._tracks_by_target: dict[str, dict[str, Track]] = {}
+        self._rows_by_target: dict[str, dict[str, CounterRow]] = {}
 
     @override
     def data_revision(self) -> object:
-        return self.state.newest, self._viewer.label, self._viewer.scope
+        # A command's last counts arrive when the time has stopped.
+        data = self.state.newest, self.state.counters.revision, self.state.command_exit
+        return data, self._viewer.label, self._viewer.scope
 
     @override
     def update_data(self) -> None:
-        self._start, self._end = tracks.shown_time(self._viewer)
-        self._tracks_by_target = {}
-        self.update_items(list(counter_tracks(self.state, self._start, self._viewer.label)))
+        viewer = self._viewer
+        start, end = tracks.shown_time(viewer)
+        run_start, run_end = tracks.run_time(self.state)
+        # Like perf top's, the sparklines also show what came before a change.
+        start = run_start if finished_command(viewer) else min(start, end - viewer.scope.window)
+        self._start, self._end = max(start, run_start), min(end, run_end)
+        self._rows_by_target = {}
+        self.update_items(counter_rows(viewer, self._start, viewer.label))
 
     @override
     def collector_warning(self) -> str:
@@ -164,7 +245,7 @@ class PerfStatPane(LiveTable[Track]):
 
     @override
     def status_labels(self) -> Sequence[Label]:
-        return [text_label("per second" if tracks.is_live(self._viewer) else "avg per second")]
+        return [text_label("total" if finished_command(self._viewer) else "per second")]
 
     @override
     def footer_labels(self) -> Sequence[Label]:
@@ -182,14 +263,14 @@ class PerfStatPane(LiveTable[Track]):
 
     @override
     def columns(self) -> Sequence[ColumnLayout]:
-        return [*self._fixed_columns(), *self._target_columns(), self._trend_column(5)]
+        trend_column = self._trend_column(_MIN_TREND_WIDTH)
+        return [self._counter_column(), *self._target_columns(), trend_column]
 
-    def _fixed_columns(self) -> list[ColumnLayout]:
-        name_width = max((len(track.name) for track in self.items), default=1)
-        return [
-            ColumnLayout("name", "", name_width, align_right=False),
-            ColumnLayout("value", "all", _VALUE_WIDTH),
-        ]
+    def _counter_column(self) -> ColumnLayout:
+        """Return one column for names and values, so that a long name may have a short value."""
+        widths = (len(f"{row.name} {self._value_text(row)}") for row in self.items)
+        steady_width = max((len(row.name) + 1 + _VALUE_WIDTH for row in self.items), default=1)
+        return ColumnLayout("counter", "all", max([steady_width, *widths]))
 
     def _trend_column(self, width: int) -> ColumnLayout:
         return ColumnLayout("trend", "", width, rank=1, align_right=False, grow=1)
@@ -208,55 +289,60 @@ class PerfStatPane(LiveTable[Track]):
                 ColumnLayout(f"target {label}", title, max(_VALUE_WIDTH, len(title)), rank=2)
             )
         wanted = [
-            *self._fixed_columns(),
+            self._counter_column(),
             *columns,
             self._trend_column(_MIN_TREND_WIDTH_BESIDE_TARGETS),
         ]
         return columns if len(fit_columns(wanted, self.inner_width)) == len(wanted) else []
 
     @override
-    def identity(self, item: Track) -> str:
+    def identity(self, item: CounterRow) -> str:
         return item.name
 
     @override
-    def row(self, item: Track) -> Row:
+    def row(self, item: CounterRow) -> Row:
+        name, value = safe_text(item.name), self._value_text(item)
         row = {
-            "name": Cell(safe_text(item.name), "dim"),
-            "value": Cell(self._value_text(item, self._viewer.label), "bold"),
+            "counter": Cell("", draw=partial(_name_and_value, name, value)),
             "trend": Cell("", draw=partial(trend, item.points, self._start, self._end, "counter")),
         }
         for column, _ in self._column_widths:
             if column.key.startswith("target "):
                 label = column.key.removeprefix("target ")
-                row[column.key] = Cell(self._value_text(self._track_of(label, item.name), label))
+                row[column.key] = Cell(self._number_text(self._row_of(label, item.name), label))
         return row
 
     @override
-    def item_lines(self, item: Track, has_cursor: bool, width: int) -> list[Strip]:
+    def item_lines(self, item: CounterRow, has_cursor: bool, width: int) -> list[Strip]:
         """Draw the sparkline over several lines if the pane is maximized."""
         height = (self.size.height - self.header_height) // len(self.shown)
         last_column, cells = self._column_widths[-1]
         if height < 2 or last_column.key != "trend":
             return super().item_lines(item, has_cursor, width)
         numbers = trend_values(item.points, self._start, self._end, cells)
-        top = _HEADROOM * max((number or 0.0 for number in numbers), default=0.0)
-        *upper, lowest = block_columns(numbers, height, top)
+        top = trend_top(numbers)
+        numbers = [number and min(number, top) for number in numbers]
+        *upper, lowest = block_columns(numbers, height, _HEADROOM * top)
         rows = [{"trend": Cell(text, "counter")} for text in upper]
         rows.append(self.row(item) | {"trend": Cell(lowest, "counter")})
         return [self._row_strip(row, False, width) for row in rows]
 
-    def _track_of(self, label: str, name: str) -> Track:
-        if label not in self._tracks_by_target:
-            is_live = tracks.is_live(self._viewer)
-            start = self._end - time_series.MAX_SLOWED_AGE_SECONDS if is_live else self._start
-            target_tracks = counter_tracks(self.state, start, label)
-            self._tracks_by_target[label] = {track.name: track for track in target_tracks}
-        return self._tracks_by_target[label][name]
+    def _row_of(self, label: str, name: str) -> CounterRow:
+        if label not in self._rows_by_target:
+            rows = counter_rows(self._viewer, self._start, label)
+            self._rows_by_target[label] = {row.name: row for row in rows}
+        return self._rows_by_target[label][name]
 
-    def _value_text(self, track: Track, label: str | None) -> str:
-        if self.state.info.has_cluster and not self.state.targets:
+    def _value_text(self, row: CounterRow) -> str:
+        text = self._number_text(row, self._viewer.label)
+        return text if text == MISSING else f"{text} {row.unit}".rstrip()
+
+    def _number_text(self, row: CounterRow, label: str | None) -> str:
+        if row.value is None or (self.state.info.has_cluster and not self.state.targets):
             return MISSING
-        value = tracks.shown_value(track, self._viewer)
-        if value is not None and is_estimate(self.state, track.name, label):
-            return f"~{track.show(value)}"
-        return track.show(value)
+        text = row.show(row.value)
+        return f"~{text}" if is_estimate(self.state, row.name, label) else text
+
+
+def _name_and_value(name: str, value: str, width: int) -> list[Span]:
+    return [(fit(name, width - len(value)), "dim"), (value, "bold")]

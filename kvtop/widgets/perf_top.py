@@ -141,6 +141,7 @@ class PerfTopPane(LiveTable[TopRow]):
         self._has_trends = True
         self._trends = FunctionTrends(viewer.state, TREND_CELLS)
         self._trend_buckets: Sequence[Mapping[Frame, int] | None] | None = None
+        self._updated_at = viewer.state.newest
         self._text_widths = defaultdict[tuple[Mode, str], _SteadyWidth](_SteadyWidth)
 
     # Data
@@ -167,7 +168,7 @@ class PerfTopPane(LiveTable[TopRow]):
             self.mode = Mode.FUNCTIONS
         elif not self._user_chose_mode:
             self._choose_mode()
-        self._trend_buckets = None
+        self._trend_buckets, self._updated_at = None, self.state.newest
         read_rows = {
             Mode.FUNCTIONS: self._function_rows,
             Mode.SYMBOLS: self._symbol_rows,
@@ -330,7 +331,7 @@ class PerfTopPane(LiveTable[TopRow]):
         return [each for each in (share, total, bars, name, state, place, trend) if each in kept]
 
     def _text_column(self, key: str, title: str, texts: Iterable[str]) -> ColumnLayout:
-        width = self._text_widths[self.mode, key].fit([title, *texts], self.state.newest)
+        width = self._text_widths[self.mode, key].fit([title, *texts], self._updated_at)
         return ColumnLayout(key, title, width, align_right=False, descending=False)
 
     @property

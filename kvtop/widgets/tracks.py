@@ -81,11 +81,28 @@ def all_tracks(state: RunState, start: float, label: str | None) -> list[Track]:
     return [track for track in tracks if track.has_values]
 
 
+def has_exited(state: RunState) -> bool:
+    """Return whether a program is gone. A cluster's nodes may come back."""
+    if state.targets or state.info.has_cluster:
+        return False
+    return state.ended is not None or state.command_exit is not None
+
+
 def is_live(viewer: RunViewer) -> bool:
     """Return whether panes show current values, and not a summary of a time in the past."""
-    if viewer.state.ended is not None and not viewer.state.info.has_cluster:
+    if has_exited(viewer.state):
         return False
     return viewer.scope.range is None or viewer.paused
+
+
+def run_time(state: RunState) -> tuple[float, float]:
+    """Return the start and end of what there is to chart: a command's life, or a cluster's load."""
+    if (command := state.command_exit) is not None and has_exited(state):
+        return command.started_at, max(command.time, state.ended or command.time)
+    if state.info.has_cluster and state.throughput.intervals:
+        first = state.throughput.intervals[0]
+        return first.time - first.interval, state.newest
+    return state.info.started, state.newest
 
 
 def shown_time(viewer: RunViewer) -> tuple[float, float]:

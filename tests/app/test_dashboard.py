@@ -7,10 +7,13 @@ from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
+from textual.widget import Widget
 
 from kvtop.app.screens.function import FunctionScreen
 from kvtop.diagnosis.model import Diagnosis, Finding, Kind, Severity
 from kvtop.model.events import (
+    CommandExit,
+    CounterReading,
     Marker,
     MarkerKind,
     NodeState,
@@ -24,7 +27,7 @@ from kvtop.model.events import (
 from kvtop.model.profile.frames import managed_frame
 from kvtop.widgets.dialogs import AskScreen
 from tests.app.run import Run
-from tests.diagnosis.scenario import cpu_bound
+from tests.diagnosis.scenario import Scenario, cpu_bound
 from tests.diagnosis.stacks import app, package
 from tests.factories.run import START, filled, make_state
 from tests.widgets import golden
@@ -146,6 +149,40 @@ async def test_a_click_on_a_title_maximizes_the_pane(cluster: Run) -> None:
 # Charts
 
 
+def plot_and_axis(chart: Widget) -> tuple[str, str]:
+    """Return the lowest line of a chart's plot, and its time axis."""
+    *_, lowest, axis = widget_text(chart).splitlines()
+    return lowest[8:-2], axis
+
+
+@pytest.mark.parametrize(("seconds", "length"), [(6.5, "-6 s"), (35.5, "-35 s"), (150, "-2 min")])
+async def test_the_time_axis_grows_with_the_run(
+    tmp_path: Path, seconds: float, length: str
+) -> None:
+    run = Run(tmp_path, "--attach", "4242", state=filled(seconds, has_cluster=False))
+    async with run.app.run_test(size=SIZE) as run.pilot:
+        await run.text()
+        plot, axis = plot_and_axis(run.app.shown.dashboard.cpu)
+
+    assert length in axis
+    assert " " not in plot
+
+
+async def test_a_short_command_fills_the_time_axis(tmp_path: Path) -> None:
+    state = make_state(has_cluster=False)
+    state.apply(TargetsChanged(START, (Target("app", 7, Role.OTHER),)))
+    state.apply(CommandExit(START + 2.5, START + 2, 0, 0.4, 0.0, 2))
+    state.apply(CounterReading(START + 2.51, 0.51, "app", "task-clock", 400, "msec"))
+    state.apply(TargetsChanged(START + 2.6, ()))
+    run = Run(tmp_path, "--attach", "7", state=state)
+    async with run.app.run_test(size=SIZE) as run.pilot:
+        await run.text()
+        plot, axis = plot_and_axis(run.app.shown.dashboard.cpu)
+
+    assert re.search(r"-0.5 s .* exit", axis)
+    assert set(plot) == {"⣿"}
+
+
 async def test_a_fault_is_marked_on_the_time_axis(cluster: Run) -> None:
     cluster.session.state.apply(Marker(START + 20, MarkerKind.PAUSE, "node0 paused", "node0"))
     async with cluster.app.run_test(size=(200, 50)) as cluster.pilot:
@@ -178,6 +215,36 @@ async def test_perf_top_switches_from_functions_to_raw_symbols(cluster: Run) -> 
 
     assert "Persister.flush" in functions and "ext4_sync_file" not in functions
     assert re.search(r"\d+%.* ext4_sync_file +\[kernel\]", symbols)
+
+
+async def perf_top_of(scenario: Scenario, directory: Path, size: tuple[int, int]) -> str:
+    run = Run(directory, "--attach", "7", state=scenario.state)
+    async with run.app.run_test(size=size) as run.pilot:
+        await run.text()
+        return widget_text(run.app.shown.dashboard.perf_top)
+
+
+@pytest.mark.parametrize("size", SIZES, ids=str)
+async def test_perf_top_drops_columns_before_it_cuts_a_name(
+    tmp_path: Path, size: tuple[int, int]
+) -> None:
+    name, file = "ReplicationStream.encode_entry", "replication_log.py"
+    scenario = cpu_bound().cpu_samples(3000, managed_frame(name, f"/srv/{file}", 105))
+
+    text = await perf_top_of(scenario, tmp_path, size)
+
+    assert name in text and "…" not in text
+    assert (f"{file}:105" in text) is (size != SIZES[0])
+
+
+@pytest.mark.parametrize(("in_call", "expected"), [(1600, True), (1400, False)])
+async def test_perf_top_names_the_call_with_most_of_the_self_time(
+    tmp_path: Path, in_call: int, expected: bool
+) -> None:
+    scenario = cpu_bound().cpu_samples(3000 - in_call, "reply shop")
+    scenario.cpu_samples(in_call, "reply shop", "write libc.so.6", "vfs_write [kernel.kallsyms]")
+
+    assert ("reply → write" in await perf_top_of(scenario, tmp_path, SIZE)) is expected
 
 
 async def test_enter_opens_the_source_of_the_hottest_function(cluster: Run) -> None:

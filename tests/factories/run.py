@@ -243,6 +243,7 @@ def _tick(state: RunState, rng: random.Random, time: float, step: int) -> Iterat
             open_files=40,
             io_calls=900,
             io_total_bytes=240_000,
+            disk_written_bytes=320_000,
             polls=2,
         )
         yield from polled(activity, thread, idle)

@@ -2,13 +2,24 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
 
-from kvtop.model.events import CounterReading, Overhead, Role, Target, TargetsChanged
+from kvtop.model.events import (
+    CommandExit,
+    CounterReading,
+    Overhead,
+    Role,
+    Target,
+    TargetsChanged,
+    ThreadActivity,
+)
+from kvtop.model.profile.scope import Scope, TimeRange
 from kvtop.model.state.run_state import RunState
 from tests.app.run import Run
+from tests.factories.activity import process_activity
 from tests.factories.run import START, make_state
 from tests.widgets.render import widget_text
 
@@ -27,9 +38,10 @@ def count(
     state.apply(Overhead(START + second, 0.0, 0, 0.0))
 
 
-async def rows(state: RunState, directory: Path) -> list[str]:
+async def rows(state: RunState, directory: Path, scope: Scope | None = None) -> list[str]:
     """Return the text of each row of the maximized pane, without its sparkline."""
     run = Run(directory, state=state)
+    run.app.shown.scope = scope or run.app.shown.scope
     async with run.app.run_test(size=(120, 12)) as run.pilot:
         await run.press("2")  # Only three panes fit.
         lines = widget_text(run.app.shown.dashboard.perf_stat).splitlines()[1:-1]
@@ -61,7 +73,7 @@ async def test_a_multiplexed_counter_is_marked_as_an_estimate(tmp_path: Path) ->
     count(state, "a", "task-clock", 500)
     count(state, "b", "task-clock", 250, running=0.5)
 
-    assert await rows(state, tmp_path) == ["all a b", "task-clock ~75% 50% ~25%"]
+    assert await rows(state, tmp_path) == ["all a b", "task-clock ~0.75 cores 0.50 ~0.25"]
 
 
 async def test_a_reading_from_before_the_window_is_neither_shown_nor_added(tmp_path: Path) -> None:
@@ -82,3 +94,53 @@ async def test_a_cluster_that_is_down_counts_nothing(
         state.apply(TargetsChanged(START + 1, ()))
 
     assert await rows(state, tmp_path) == [f"page-faults {expected}"]
+
+
+@pytest.mark.parametrize(
+    ("scope", "mean"),
+    [(Scope(30), "200"), (Scope(1.5), "250"), (Scope(range=TimeRange(START, START + 2.5)), "150")],
+)
+async def test_a_rate_is_the_mean_of_the_shown_time(
+    tmp_path: Path, scope: Scope, mean: str
+) -> None:
+    state = state_with_targets("a")
+    for second in 1, 2, 3:
+        count(state, "a", "page-faults", 100 * second, second)
+
+    assert await rows(state, tmp_path, scope) == [f"page-faults {mean}"]
+
+
+async def test_disk_writes_and_waiting_threads_come_before_page_faults(tmp_path: Path) -> None:
+    state = state_with_targets("a")
+    count(state, "a", "page-faults", 7)
+    waiting = ThreadActivity(1, "a", cpu_seconds=0.2, run_queue_seconds=0.5, timeslices=9)
+    state.apply(
+        process_activity(START + 1, 1.0, "a", 1, threads=(waiting,), disk_written_bytes=1_900_000)
+    )
+
+    expected = ["disk written 1.9 MB", "waiting for a CPU 0.5 threads", "page-faults 7"]
+    assert (await rows(state, tmp_path))[:3] == expected
+
+
+async def test_a_finished_command_has_totals(tmp_path: Path) -> None:
+    state = state_with_targets("a")
+    for second in 1, 2, 3:
+        count(state, "a", "task-clock", 500, second)
+    state.apply(CommandExit(START + 3, START, 0, 1.4, 0.1, 2, disk_written_bytes=21_000_000))
+    state.apply(TargetsChanged(START + 3, ()))
+
+    assert (await rows(state, tmp_path))[:2] == ["task-clock 1.5 s", "disk written 21 MB"]
+
+
+async def test_the_totals_include_counts_that_arrive_after_the_exit(tmp_path: Path) -> None:
+    state = state_with_targets("a")
+    count(state, "a", "page-faults", 100)
+    state.apply(process_activity(START + 1, 1.0, "a", 1))
+    state.apply(CommandExit(START + 1.9, START, 0, 1.4, 0.1, 2))
+    state.apply(TargetsChanged(START + 1.9, ()))
+    run = Run(tmp_path, state=state)
+    async with run.app.run_test(size=(120, 40)) as run.pilot:
+        await run.text()
+        count(state, "a", "page-faults", 23, second=2)
+
+        assert re.search(r"page-faults +123", await run.text())

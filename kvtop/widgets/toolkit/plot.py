@@ -18,7 +18,7 @@ from kvtop.model.events import Marker, MarkerKind
 from kvtop.model.profile.scope import TimeRange
 from kvtop.model.profile.series import Points
 from kvtop.model.state.run_state import RunState
-from kvtop.util.formatting import clock, span_text
+from kvtop.util.formatting import clock, significant, span_text
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.toolkit.glyphs import block_columns, sparkline
 from kvtop.widgets.toolkit.line import Piece, Span, fit, width_of
@@ -28,8 +28,13 @@ StyleOf = Callable[[str], Style]
 _MAX_READING_DELAY = 2.5  # seconds
 _GAP_SECONDS = 5.0
 _MAX_MARK_SHIFT = 2
-_SPANS = (30.0, 60.0, 120.0, 300.0, 600.0)
-"""Seconds that a chart can show. It starts with the shortest, so that it fills quickly."""
+_READING_SECONDS = 1.0
+"""The usual time between two readings, and so what the first one covers."""
+LONGEST_SPAN = 600.0
+"""Seconds. The run state keeps no older samples."""
+_MAX_SPAN_WITH_FRACTION = 10.0
+_MAX_TOP_IN_UPPER_QUARTILES = 2.0
+"""The upper quartile of a sparkline then has at least half of its height."""
 NAME_CELLS, VALUE_CELLS = 11, 9
 MARK = "▾"
 _SHORT_MARKER_TEXTS = {
@@ -119,14 +124,17 @@ def time_span(newest: float, seconds: float, cells: int) -> TimeSpan:
     return TimeSpan(end - seconds, end, cells)
 
 
-def fitting_span(seconds: float) -> float:
-    """Return the shortest span of a chart that holds this many seconds, or else the longest."""
-    return next((span for span in _SPANS if span >= seconds), _SPANS[-1])
-
-
 def run_span(state: RunState, cells: int) -> TimeSpan:
     """Return an axis for the whole run, or for the last minutes of a long one."""
-    return time_span(state.newest, fitting_span(state.newest - state.info.started), cells)
+    age = max(_READING_SECONDS, state.newest - state.info.started)
+    return time_span(state.newest, min(age, LONGEST_SPAN), cells)
+
+
+def axis_length_text(seconds: float) -> str:
+    """Format the length of a time axis that grows with the run: 0.39 s, 4.3 s, 118 s."""
+    return span_text(
+        significant(seconds, 2) if seconds < _MAX_SPAN_WITH_FRACTION else round(seconds)
+    )
 
 
 def values(track: Track, axis: TimeSpan) -> list[float | None]:
@@ -136,13 +144,13 @@ def values(track: Track, axis: TimeSpan) -> list[float | None]:
     fills only its own.
     """
     by_column: list[list[float]] = [[] for _ in range(axis.cells)]
-    measured_at: float | None = None
+    measured_at = track.points[0][0] - _READING_SECONDS if track.points else None
     gap = _shortest_gap(track.points)
     for time, value in track.points:
         first = last = axis.column(time)
         if measured_at is not None and time - measured_at < gap:
             first = min(axis.column(measured_at) + 1, last)
-        measured_at = None if value is None else time
+        measured_at = time
         if value is not None:
             for column in range(max(first, 0), min(last + 1, axis.cells)):
                 by_column[column].append(value)
@@ -162,7 +170,9 @@ def trend_values(points: Points, start: float, end: float, width: int) -> list[f
     """Return one value for each cell of a sparkline between two times."""
     if points and 0 < end - points[-1][0] < _MAX_READING_DELAY:
         end = points[-1][0]  # else the newest cell would be empty until the next reading
-    return values(Track("", str, points), TimeSpan(min(start, end - 1), end + 1e-6, width))
+    return values(
+        Track("", str, points), TimeSpan(start if start < end else end - 1, end + 1e-6, width)
+    )
 
 
 def trend(
@@ -170,8 +180,14 @@ def trend(
 ) -> list[Span]:
     """Draw a metric between two times as a sparkline. Its scale reaches ``min_top`` at least."""
     numbers = trend_values(points, start, end, width)
-    top = max((number for number in numbers if number is not None), default=0.0)
-    return [(sparkline(numbers, max(top, min_top)), style)]
+    return [(sparkline(numbers, max(trend_top(numbers), min_top)), style)]
+
+
+def trend_top(numbers: Sequence[float | None]) -> float:
+    """Return the top of a sparkline's scale. It cuts off a peak that would flatten the rest."""
+    known = sorted(number for number in numbers if number is not None) or [0.0]
+    upper_quartile = known[3 * (len(known) - 1) // 4]
+    return min(known[-1], _MAX_TOP_IN_UPPER_QUARTILES * upper_quartile or known[-1])
 
 
 def curve(
@@ -208,7 +224,7 @@ def curve(
 
 def time_axis(axis: TimeSpan, wall_offset: float) -> str:
     """Return the line under a chart: its length at the left, the time of day at the right."""
-    left, right = f"-{span_text(axis.end - axis.start)}", clock(axis.end + wall_offset)
+    left, right = f"-{axis_length_text(axis.end - axis.start)}", clock(axis.end + wall_offset)
     free = axis.cells - len(left) - len(right)
     return left + " " * free + right if free > 0 else fit(left, axis.cells)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from rich.style import Style
 
 from kvtop.model.events import Marker, MarkerKind
@@ -14,6 +15,7 @@ from kvtop.widgets.toolkit.plot import (
     marker_row,
     time_axis,
     time_span,
+    trend,
     values,
 )
 
@@ -69,3 +71,14 @@ def test_marker_labels_are_shortened_to_whole_words() -> None:
 def test_the_axis_labels_its_start_and_end() -> None:
     axis = time_axis(TimeSpan(0.0, 120.0, 40), 0.0)
     assert axis.split() == ["-2", "min", "00:02:00"] and len(axis) == 40
+
+
+@pytest.mark.parametrize(
+    ("numbers", "expected"),
+    [([9000, 10, 20, 30, 20], "▆▁▂▃▂"), ([0, 0, 0, 0, 0, 0, 30, 60], "▁▁▁▁▁▁▃▆")],
+    ids=["start-up", "rare"],
+)
+def test_a_peak_does_not_flatten_a_sparkline(numbers: list[float], expected: str) -> None:
+    points = [(second + 0.5, number) for second, number in enumerate(numbers)]
+
+    assert trend(points, 0.0, points[-1][0], "", len(points)) == [(expected, "")]
