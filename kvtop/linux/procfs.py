@@ -14,7 +14,7 @@ from contextlib import suppress
 from io import FileIO
 from itertools import islice
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, Self
 
 _SECONDS_PER_TICK = 1 / os.sysconf("SC_CLK_TCK")
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
@@ -209,6 +209,30 @@ def private_memory(pid: int) -> int:
     """Return the resident bytes that are neither shared with other processes nor file-backed."""
     fields = proc_bytes(f"{live_task(pid)}/statm").split()
     return (int(fields[1]) - int(fields[2])) * _PAGE_BYTES if fields else 0
+
+
+class MachineWrites(NamedTuple):
+    """The bytes that the machine has sent to its disks since boot, and those that are still due."""
+
+    sent: int
+    dirty: int
+
+    @classmethod
+    def read(cls) -> Self:
+        """Read /proc/vmstat. Both are 0 if that fails."""
+        counters = dict(re.findall(rb"\n(pgpgout|nr_dirty) (\d+)", proc_bytes("vmstat")))
+        kib, pages = int(counters.get(b"pgpgout", 0)), int(counters.get(b"nr_dirty", 0))
+        return cls(1024 * kib, _PAGE_BYTES * pages)
+
+    def limit(self, written: int, earlier: MachineWrites) -> int:
+        """Limit the bytes that some processes have written to what the whole machine has.
+
+        The kernel charges a process for a whole folio, of up to 2 MB, whenever it makes one dirty.
+        A log that is synced after each record is charged many times what reaches the disk.
+        """
+        if not self.sent:
+            return written
+        return min(written, self.sent - earlier.sent + max(0, self.dirty - earlier.dirty))
 
 
 def cpu_seconds_with_children(pid: int, user_only: bool) -> float:

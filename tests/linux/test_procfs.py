@@ -7,8 +7,10 @@ import subprocess
 import sys
 
 import psutil
+import pytest
 
 from kvtop.linux.procfs import (
+    MachineWrites,
     all_pids,
     ancestors,
     arguments,
@@ -47,3 +49,10 @@ async def test_a_zombie_does_not_exist_and_a_live_process_does() -> None:
         assert process_exists(process.pid)
         process.kill()
         await until(lambda: not process_exists(process.pid), 5)
+
+
+@pytest.mark.parametrize(("charged", "written"), [(2_000_000, 12_000), (5000, 5000)])
+def test_a_process_writes_no_more_than_the_machine(charged: int, written: int) -> None:
+    earlier, now = MachineWrites(sent=1000, dirty=0), MachineWrites(sent=9000, dirty=4000)
+
+    assert now.limit(charged, earlier) == written

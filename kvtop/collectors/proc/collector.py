@@ -15,7 +15,9 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+
+from msgspec.structs import replace
 
 from kvtop.collectors.base import StatusReporter
 from kvtop.collectors.proc.growth import GrowthWatch
@@ -25,9 +27,9 @@ from kvtop.collectors.proc.process import CountStarted, ProcessMonitor
 from kvtop.collectors.proc.sockets import Sockets
 from kvtop.collectors.proc.threads import ThreadMonitor
 from kvtop.collectors.quiet import SECONDS_BETWEEN_READINGS
-from kvtop.linux.procfs import ProcStat, read_stat
+from kvtop.linux.procfs import MachineWrites, ProcStat, read_stat
 from kvtop.linux.sock_diag import MAX_SOCKETS
-from kvtop.model.events import Emit, Health, ProcessUsage, Role, Target
+from kvtop.model.events import Emit, Health, ProcessActivity, ProcessUsage, Role, Target
 from kvtop.util.scheduler import STARTUP_SECONDS, Job
 
 INTERVAL = 1.0
@@ -73,6 +75,7 @@ class ActivityCollector(StatusReporter):
         self._sockets = sockets or Sockets()
         self._interval = interval
         self._machine = MachineMonitor() if measures_machine else None
+        self._machine_writes = MachineWrites.read()
         self._latest_stats: dict[int, ProcStat] = {}
         self._processes: dict[int, ProcessMonitor] = {}
         self._read_at: dict[int, float] = {}
@@ -232,6 +235,7 @@ class ActivityCollector(StatusReporter):
             del self._processes[pid]
         schedstats = self.threads.idle_schedstats(since=now)
         quiet_tids = self.threads.quiet_tids
+        activities = []
         for pid, label in labels.items():
             stat = self._latest_stats.get(pid)
             if stat is None or not stat.rss:  # It has exited, or is a zombie.
@@ -244,11 +248,22 @@ class ActivityCollector(StatusReporter):
                 process = self._processes[pid]
                 process.label = label
                 self._read_at[pid] = now
-                activity = process.read_activity(stat, now, seconds, schedstats, quiet_tids)
-                self._growth.add(activity)
-                emit(activity)
+                activities.append(process.read_activity(stat, now, seconds, schedstats, quiet_tids))
+        for activity in self._with_limited_writes(activities):
+            self._growth.add(activity)
+            emit(activity)
         self._growth.keep_only(self._processes)
         self._read_at = {pid: self._read_at[pid] for pid in self._processes}
+
+    def _with_limited_writes(self, activities: list[ProcessActivity]) -> Iterator[ProcessActivity]:
+        """Scale the processes' disk writes down if they add up to more than the machine's."""
+        earlier, self._machine_writes = self._machine_writes, MachineWrites.read()
+        charged = sum(activity.io.disk_written_bytes or 0 for activity in activities)
+        written = self._machine_writes.limit(charged, earlier)
+        for activity in activities:
+            own = activity.io.disk_written_bytes
+            io = replace(activity.io, disk_written_bytes=own and own * written // charged)
+            yield replace(activity, io=io)
 
     def _emit_machine_activity(self, emit: Emit, now: float, interval: float) -> None:
         if self._machine is None:

@@ -36,7 +36,7 @@ from kvtop.collectors.symbols.runtimes import is_runtime
 from kvtop.collectors.targets.attach import AttachError, program_names
 from kvtop.linux import gateway
 from kvtop.linux.output_files import open_for_append
-from kvtop.linux.procfs import ProcStat, descendants, read_stat
+from kvtop.linux.procfs import MachineWrites, ProcStat, descendants, read_stat
 from kvtop.linux.scheduling import request_prompt_wakeups, restore_priority
 from kvtop.linux.subprocesses import big_pipe, read_to_end, wait_readable
 from kvtop.linux.terminal import has_controlling_terminal
@@ -133,7 +133,8 @@ class Command:
         self._process: subprocess.Popen[bytes] | None = None
         self._times_at_exec: _Times | None = None
         self._times_at_exit: _Times | None = None
-        self._disk_blocks = 0, 0
+        self._machine_writes = MachineWrites.read()
+        self._disk_read_bytes = self._disk_written_bytes = 0
         self._exec_seen_at = inf
         self._output = self._writer = -1
         self._partial_line = b""
@@ -260,7 +261,9 @@ class Command:
         assert self._process is not None
         self.returncode = self._process.returncode = os.waitstatus_to_exitcode(status)
         self._times_at_exit = _Times(exited_at, usage.ru_utime, usage.ru_stime, usage.ru_maxrss)
-        self._disk_blocks = usage.ru_inblock, usage.ru_oublock
+        self._disk_read_bytes = _BLOCK_BYTES * usage.ru_inblock
+        written = _BLOCK_BYTES * usage.ru_oublock
+        self._disk_written_bytes = MachineWrites.read().limit(written, self._machine_writes)
         self.ended.set()
 
     async def start_program(self) -> None:
@@ -311,7 +314,6 @@ class Command:
     def _exit_event(self) -> CommandExit:
         start, end, code = self._times_at_exec, self._times_at_exit, self.returncode
         assert start is not None and end is not None and code is not None
-        blocks_read, blocks_written = self._disk_blocks
         has_own_peak = end.max_rss_kib > start.max_rss_kib
         return CommandExit(
             end.clock,
@@ -322,8 +324,8 @@ class Command:
             system_seconds=max(0.0, end.system - start.system),
             signal="" if code >= 0 else signal_name(-code),
             peak_rss=round(end.max_rss_kib) * 1024 if has_own_peak else None,
-            disk_read_bytes=_BLOCK_BYTES * blocks_read,
-            disk_written_bytes=_BLOCK_BYTES * blocks_written,
+            disk_read_bytes=self._disk_read_bytes,
+            disk_written_bytes=self._disk_written_bytes,
             cpus=len(os.sched_getaffinity(0)),
         )
 

@@ -296,6 +296,7 @@ import os, tempfile, time
 with tempfile.TemporaryFile(dir=%r) as file:
     while True:
         os.write(file.fileno(), bytes(4096))
+        os.fsync(file.fileno())
         time.sleep(0.01)
 """
 

@@ -99,7 +99,9 @@ async def test_the_cpu_time_includes_children() -> None:
 async def test_the_disk_writes_include_children() -> None:
     # Not in tmp_path, which may be in memory.
     with tempfile.NamedTemporaryFile(dir=Path(__file__).parent) as file:
-        ending, _ = await exit_of("sh", "-c", 'head -c 1000000 /dev/zero >"$0"; true', file.name)
+        ending, _ = await exit_of(
+            "sh", "-c", 'head -c 1000000 /dev/zero >"$0"; sync "$0"', file.name
+        )
 
     assert ending.disk_written_bytes == pytest.approx(1_000_000, rel=0.2)
 
