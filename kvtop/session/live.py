@@ -287,7 +287,7 @@ class AttachedSession(LiveSession):
         if isinstance(event, Batch) and not isinstance(event, UpstreamBatch):
             event = replace(event, samples=self._without_strangers(event.samples))
         if isinstance(event, CounterReading) and self._command is not None:
-            event = self._command.since_exec(event)
+            event = self._command.within_run(event)
         if isinstance(event, SampleBatch) and self._watch is not None:
             self._watch.add_sampled(event.samples)
         super().emit(event)

@@ -287,12 +287,14 @@ class Command:
             reason = "its interpreter does not exist; check its #! line, or its dynamic loader"
         raise AttachError(f"cannot start {safe_text(self.argv[0], 80)}: {reason}")
 
-    def since_exec(self, reading: CounterReading) -> CounterReading:
-        """Shorten an interval by the time that the launcher waited, which would lower its rate."""
-        start = self._times_at_exec
-        if start is None or not 0 < reading.time - start.clock < reading.interval:
-            return reading
-        return replace(reading, interval=reading.time - start.clock)
+    def within_run(self, reading: CounterReading) -> CounterReading:
+        """Cut off the time before the exec and after the exit, which would lower a rate."""
+        start, end = reading.time - reading.interval, reading.time
+        if self._times_at_exec is not None and start < self._times_at_exec.clock < end:
+            start = self._times_at_exec.clock
+        if self._times_at_exit is not None and start < self._times_at_exit.clock < end:
+            end = self._times_at_exit.clock
+        return replace(reading, time=end, interval=end - start)
 
     def is_of_launcher(self, sample: StackSample) -> bool:
         """Return whether a sample is from before the exec, which also replaces the thread name."""

@@ -106,17 +106,20 @@ async def test_the_disk_writes_include_children() -> None:
     assert ending.disk_written_bytes == pytest.approx(1_000_000, rel=0.2)
 
 
-async def test_a_counter_does_not_count_the_wait_of_the_launcher() -> None:
+async def test_a_counter_covers_only_the_run_time() -> None:
     command = Command(["true"])
+    events: list[Event] = []
     try:
         await command.prepare()
-        released_at = time.monotonic()
         await command.start_program()
-        reading = CounterReading(time.monotonic(), 60.0, "true", "page-faults", 50, "")
+        await command.run(events.append)
     finally:
         await command.stop()
+    (ending,) = of_kind(events, CommandExit)
 
-    assert command.since_exec(reading).interval <= reading.time - released_at
+    reading = command.within_run(CounterReading(ending.time + 1, 60.0, "true", "faults", 50, ""))
+
+    assert (reading.time, reading.interval) == (ending.time, ending.wall_seconds)
 
 
 async def test_the_peak_rss_is_that_of_the_program() -> None:
