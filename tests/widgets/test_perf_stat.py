@@ -43,7 +43,7 @@ async def rows(state: RunState, directory: Path, scope: Scope | None = None) -> 
     run = Run(directory, state=state)
     run.app.shown.scope = scope or run.app.shown.scope
     async with run.app.run_test(size=(120, 12)) as run.pilot:
-        await run.press("2")  # Only three panes fit.
+        await run.press("5")
         lines = widget_text(run.app.shown.dashboard.perf_stat).splitlines()[1:-1]
     texts = (" ".join(line.strip("│ ▁▂▃▄▅▆▇█").split()) for line in lines)
     return [text for text in texts if text]
