@@ -22,10 +22,10 @@ from kvtop.linux.output_files import prepare_data_directory
 from kvtop.linux.owners import FirstOwners
 from kvtop.util import redact
 
-DEFAULT_RATE = 1_000
-"""At this many operations per second, the cluster, its clients and kvtop use about one CPU."""
+DEFAULT_RATE = 400
+"""At this many operations per second, the cluster, its clients and kvtop use less than one CPU."""
 DEFAULT_RATE_ON_ONE_CPU = 200
-"""They use about half a CPU even at 100 ops/s, so halving the rate would leave no headroom."""
+"""They then use about 0.6 CPUs. A lower rate saves little: they use half a CPU at 100 ops/s."""
 DEFAULT_ONCE_SECONDS = 12.0
 DEFAULT_WATCH_FREQUENCY = 19
 """``kvtop watch`` runs for days, so it samples less often."""

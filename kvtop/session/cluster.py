@@ -55,7 +55,7 @@ _NO_LOCAL_MEMBER = (
     "No endpoint is a local process that kvtop may profile. Run kvtop on a member's host, with "
     "sudo if the member belongs to another user."
 )
-LOAD_STEPS = (100, 200, 500, 1_000, 2_000, 5_000, 10_000)
+LOAD_STEPS = (100, 200, 400, 1_000, 2_000, 5_000, 10_000)
 """Operations per second. The step above the last one is unlimited."""
 UNLIMITED = 0
 

@@ -493,7 +493,7 @@ async def test_readonly_offers_no_fault_and_says_why(tmp_path: Path) -> None:
     assert not run.session.faults
 
 
-@pytest.mark.parametrize(("key", "load"), [("plus", "2,000"), ("minus", "500")])
+@pytest.mark.parametrize(("key", "load"), [("plus", "2,000"), ("minus", "400")])
 async def test_plus_and_minus_change_the_load(cluster: Run, key: str, load: str) -> None:
     async with cluster.app.run_test(size=SIZE) as cluster.pilot:
         assert f"load {load}/s" in await cluster.press(key)

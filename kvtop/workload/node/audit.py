@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-RECORD_BYTES = 24 << 10
-"""This makes a checksum take a few times as long as a node's other work for one entry."""
+RECORD_BYTES = 64 << 10
+"""A checksum then takes several milliseconds, so that a leader falls behind the default load."""
 
 
 def audit_checksum(entry: bytes) -> int:
