@@ -57,7 +57,7 @@ class MachineSnapshot(Struct, frozen=True, dict=True):
     @property
     def host(self) -> HostMetrics:
         """The same means, as the rules for a program's host read them."""
-        return HostMetrics([self.machine])
+        return HostMetrics([self.machine], self.machine.own_cores)
 
     @property
     def span(self) -> SampleFilter:

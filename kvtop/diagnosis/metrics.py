@@ -19,6 +19,8 @@ from kvtop.model.events import KernelState, MachineActivity, ProcessActivity
 
 MIN_INTERVALS_WITH_UPSTREAM_CALLS = 5
 """A single poll often finds fewer connections in use than there usually are."""
+_MAX_LASTING_OWN_CORES = 0.25
+"""kvtop needs more only while a session starts, and then it is what fills the CPUs."""
 
 Metric = Callable[[ProcessActivity], float | None]
 
@@ -247,10 +249,17 @@ class ProgramMetrics(Struct, frozen=True, dict=True):
         return fmean(blocked) if blocked else 0.0
 
 
+def cores_without_kvtop(cpus: int, own_cores: float) -> float:
+    """Return the CPUs that other programs have to fill in order to saturate a machine."""
+    return cpus - min(own_cores, _MAX_LASTING_OWN_CORES)
+
+
 class HostMetrics(Struct, frozen=True):
     """Means over the whole host."""
 
     intervals: Sequence[MachineActivity]
+    own_cores: float
+    """The part of `busy_cores` that kvtop and its helpers use."""
 
     def _mean(self, metric: Callable[[MachineActivity], float]) -> float:
         return fmean(map(metric, self.intervals)) if self.intervals else 0.0

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import cached_property
+from statistics import fmean
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -272,10 +273,14 @@ def take_snapshot(
     slices = stacks.timeline.slices(span)
     own_slices = tuple(piece for piece in slices if piece.pid in pids)
     forks = (thread for thread in stacks.timeline.threads(span) if thread.tid == thread.pid)
+    own_cores = [
+        own.cpu_percent / 100 for own in state.overhead_history if start <= own.time <= end
+    ]
     return Snapshot(
         program=program,
         host=HostMetrics(
-            [interval for interval in state.activity.machine if start <= interval.time <= end]
+            [interval for interval in state.activity.machine if start <= interval.time <= end],
+            fmean(own_cores) if own_cores else 0.0,
         ),
         breakdown=Breakdown(total_seconds(own_slices), own_slices),
         other_slices=[piece for piece in slices if piece.pid not in pids],

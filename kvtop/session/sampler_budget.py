@@ -34,6 +34,8 @@ class SamplerBudget:
 
     async def run(self, emit: Emit) -> None:
         """Check regularly, from the end of the start until cancelled."""
+        if self._state.info.is_machine:  # Its start would otherwise load what it measures.
+            self._set_share(LOW_CPU_SHARE)
         await asyncio.sleep(STARTUP_SECONDS)
         while True:
             self.check(time.monotonic())
@@ -46,6 +48,9 @@ class SamplerBudget:
             share = CPU_SHARE_FOR_WAITS
         else:
             share = LOW_CPU_SHARE if self._has_enough_samples(since) else CPU_SHARE
+        self._set_share(share)
+
+    def _set_share(self, share: float) -> None:
         if share != self._share:
             self._share = share
             self._limit_cpu(share)

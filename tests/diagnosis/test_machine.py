@@ -12,6 +12,7 @@ from corpus.case import read_cases
 from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.diagnosis.explain import explain
 from kvtop.diagnosis.rules import MACHINE_RULES, SERVICE_RULES
+from kvtop.diagnosis.rules.machine import MachineLoad
 from kvtop.formats.recording.reader import Recording
 from kvtop.model.events import MachineActivity, Service, ServiceActivity
 from kvtop.model.profile.scope import WHOLE_RUN
@@ -31,6 +32,8 @@ STORM = {"cpu_cores": 1.0, "exited_cores": 0.9}
         ({"busy_cores": 4}, {"cpu_cores": 2, "busiest_thread_share": 0.5}, ["service-cpu-bound"]),
         ({"busy_cores": 4}, {"cpu_cores": 0.2}, ["cpus-saturated"]),
         ({"busy_cores": 3.8, "own_cores": 3}, {"cpu_cores": 0.2}, []),
+        ({"busy_cores": 4, "own_cores": 0.9}, {"cpu_cores": 2}, []),
+        ({"busy_cores": 4, "own_cores": 0.5}, {"cpu_cores": 2}, ["service-cpu-bound"]),
         ({}, {"cpu_cores": 0.2, "throttled_share": 0.8}, ["service-throttled"]),
         ({}, {"cpu_cores": 0.2, "throttled_share": 0.01}, []),
         ({"busy_cores": 1}, STORM | {"start_rate": 400}, ["process-storm"]),
@@ -57,6 +60,12 @@ def test_what_is_reported(machine: Fields, service: Fields, rules: list[str]) ->
 
     assert [finding.rule_id for finding in diagnosis.findings] == rules
     assert rules or diagnosis.summary is not None
+
+
+def test_cpus_that_kvtop_fills_up_are_not_called_plentiful() -> None:
+    summary = MachineLoad.of(replace(QUIET, busy_cores=4, own_cores=0.9), is_within_limits=True)
+
+    assert summary.message().headline.startswith("In use: CPU 100%")
 
 
 def test_every_rule_about_a_machine_is_explained() -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 from kvtop.collectors.runtimes.driver.protocol import CPU_SHARE
 from kvtop.model.events import ON_CPU, Role, StackSample, Target, TargetsChanged
 from kvtop.model.profile.frames import Frame, make_frame, managed_frame
@@ -9,6 +11,7 @@ from kvtop.model.profile.ring import SampleRing
 from kvtop.model.profile.stacks import StackTable
 from kvtop.model.state.run_state import RunInfo, RunState
 from kvtop.session.sampler_budget import CPU_SHARE_FOR_WAITS, LOW_CPU_SHARE, SamplerBudget
+from tests.collectors.helpers import running
 
 NATIVE_FRAME = make_frame("serve", "app")
 
@@ -32,6 +35,16 @@ def shares_after(
             state.ring.append(sample._replace(event="cpu-clock"), "app", Role.OTHER)
         budget.check(now=10.0 * (phase + 1))
     return shares
+
+
+async def test_a_machine_begins_with_the_low_budget() -> None:
+    info = RunInfo("machine", "lab", "6.1", "6.1", 0.0, 0.0, False, is_machine=True)
+    state, shares = RunState(info, SampleRing(StackTable())), list[float]()
+
+    async with running(SamplerBudget(state, shares.append), state.apply):
+        await asyncio.sleep(0)
+
+    assert shares == [LOW_CPU_SHARE]
 
 
 def test_the_budget_is_lowered_once_for_a_busy_program() -> None:

@@ -109,7 +109,7 @@ class MachineMonitor:
         """Return the activity since the previous reading, or None if no clock tick has passed.
 
         TCP segments are counted in the network namespace of the process ``network_pid``. The
-        top program is looked for only if there are ``target_pids`` to tell it from.
+        top program, which is never kvtop, is looked for only if there are ``target_pids``.
         """
         previous_ticks, self._ticks = self._ticks, _read_cpu_ticks()
         previous_swap_ins, self._swap_ins = self._swap_ins, self._read_swap_ins()
@@ -120,7 +120,7 @@ class MachineMonitor:
         busy_cores = added.busy / added.total * cpus
         top_program = TopProgram()
         if target_pids is not None and busy_cores > _SATURATED_SHARE * cpus:
-            top_program = self._top_program_finder.find(now, target_pids)
+            top_program = self._top_program_finder.find(now, target_pids | {os.getpid()})
         segments = self._read_new_segments(network_pid)
         return MachineActivity(
             time=now,

@@ -11,7 +11,7 @@ from kvtop.analysis.wall_time.thread_state import MIN_BUSY_SHARE
 from kvtop.diagnosis.machine_snapshot import MachineSnapshot
 from kvtop.diagnosis.messages.base import Message
 from kvtop.diagnosis.messages.phrases import optional
-from kvtop.diagnosis.metrics import ProgramMetrics
+from kvtop.diagnosis.metrics import ProgramMetrics, cores_without_kvtop
 from kvtop.diagnosis.model import Kind, View
 from kvtop.diagnosis.rules.base import HostRule
 from kvtop.diagnosis.snapshot import Snapshot
@@ -41,7 +41,7 @@ class HostCpuSaturated(HostRule, frozen=True):
         0.95, Unit.SHARE, "With idle CPUs, run-queue delay has another cause."
     )
     MIN_SHARE_USED_BY_OTHERS = AtLeast(
-        0.5, Unit.SHARE, "Otherwise the program's own threads mostly compete with each other."
+        0.5, Unit.SHARE, "Otherwise the program mostly competes with itself, or with kvtop."
     )
     MIN_RUN_QUEUE_SHARE = AtLeast(0.3, Unit.SHARE, "Shorter delays are normal on a shared host.")
     MIN_NEIGHBOR_SHARE = Above(0.2, Unit.SHARE, "Stopping a smaller program would not help much.")
@@ -52,8 +52,9 @@ class HostCpuSaturated(HostRule, frozen=True):
         host, program = snapshot.host, snapshot.program
         if not checks.passes(cls.MIN_UTILIZATION, ratio(host.busy_cores, host.cores)):
             return None
-        other_cores = host.busy_cores - _cores_including_children(program)
-        if not checks.passes(cls.MIN_SHARE_USED_BY_OTHERS, ratio(other_cores, host.cores)):
+        other_cores = host.busy_cores - host.own_cores - _cores_including_children(program)
+        other_share = ratio(other_cores, cores_without_kvtop(host.cores, host.own_cores))
+        if not checks.passes(cls.MIN_SHARE_USED_BY_OTHERS, other_share):
             return None
         run_queue_share = _worst_run_queue_share(program)
         if not checks.passes(cls.MIN_RUN_QUEUE_SHARE, run_queue_share):

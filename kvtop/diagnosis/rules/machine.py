@@ -20,6 +20,7 @@ from kvtop.diagnosis.rules.base import StandaloneRule
 from kvtop.diagnosis.rules.host import Swapping
 from kvtop.diagnosis.rules.services import (
     COST_OF_LEAK,
+    SATURATED_SHARE,
     ProcessStorm,
     ServiceCpuBound,
     utilization_by_others,
@@ -301,7 +302,8 @@ class MachineLoad(Summary, frozen=True):
         parts = [f"CPU {percent(self.cpu_share)}", f"memory {percent(self.memory_share)}"]
         if self.disk_share is not None:
             parts.append(f"disk {percent(self.disk_share)}")
-        lead = "Nothing is scarce" if self.is_within_limits else "In use"
+        has_room = self.is_within_limits and self.cpu_share < SATURATED_SHARE
+        lead = "Nothing is scarce" if has_room else "In use"
         detail = ""
         if self.busiest is not None:
             share = f"{self.busiest_cores:.0%} of a core"

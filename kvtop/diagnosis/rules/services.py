@@ -12,6 +12,7 @@ from kvtop.diagnosis.machine_snapshot import MachineSnapshot, ServiceName
 from kvtop.diagnosis.messages.base import Message
 from kvtop.diagnosis.messages.phrases import join_sentences, rough_span
 from kvtop.diagnosis.messages.services import rate_text, service_headline, share_sentence
+from kvtop.diagnosis.metrics import cores_without_kvtop
 from kvtop.diagnosis.model import Kind, View
 from kvtop.diagnosis.rules.base import StandaloneRule
 from kvtop.diagnosis.rules.memory import MemoryGrowth, find_allocators
@@ -298,8 +299,9 @@ class ServiceMemoryGrowth(ServiceRule, frozen=True):
 
 
 def utilization_by_others(machine: MachineActivity) -> float:
-    """Return the share of the CPU time that kvtop leaves, which is in use."""
-    return ratio(machine.busy_cores - machine.own_cores, machine.cpus - machine.own_cores)
+    """Return the share of the CPU time that kvtop leaves in the long run, which is in use."""
+    available = cores_without_kvtop(machine.cpus, machine.own_cores)
+    return ratio(machine.busy_cores - machine.own_cores, available)
 
 
 def _cores(cores: float, cpus: int) -> str:

@@ -14,6 +14,7 @@ from kvtop.diagnosis.rules.host import CpuSteal, HostCpuSaturated, PacketLoss, S
 from kvtop.model.events import (
     KernelState,
     MachineActivity,
+    Overhead,
 )
 from tests.diagnosis.scenario import (
     RUNNING,
@@ -53,6 +54,12 @@ def test_the_programs_own_children_are_not_neighbors(children_cpu: float, expect
         RUNNING, cpu=0.3, runnable=0.7, child_processes_cpu_seconds=children_cpu
     )
     assert scenario.rule_ids == ([HostCpuSaturated.id] if expected else [])
+
+
+@pytest.mark.parametrize(("own_percent", "expected"), [(80, True), (85, False)])
+def test_kvtop_is_not_a_neighbor(own_percent: int, expected: bool) -> None:
+    scenario = starved().event(Overhead(5.0, own_percent, rss=0, perf_cpu_percent=0))
+    assert scenario.matches(HostCpuSaturated) is expected
 
 
 @pytest.mark.parametrize(("runnable", "expected"), [(0.31, True), (0.29, False)])
