@@ -49,6 +49,7 @@ class KvtopApp(ScreenApp):
         session = self._first_run.session
         self.set_interval(session.config.refresh, self._refresh_due)
         self._first_run.start_refreshing()
+        self.call_after_refresh(session.may_measure.set)
         if session.config.duration is not None:
             self._exit_after(session.config.duration)
 

@@ -45,9 +45,9 @@ if TYPE_CHECKING:
     from kvtop.widgets.flamegraph.baseline import Baseline
     from kvtop.widgets.viewer import RunViewer
 
-_FIRST_DATA_INTERVAL, _FIRST_DATA_TIMEOUT = 0.02, 10.0  # seconds
-_PAUSE_PER_EARLY_REFRESH = 2.0
-"""In multiples of its duration. On a busy machine, the collectors need that time to start."""
+_START_CHECK_INTERVAL, _FIRST_DATA_TIMEOUT = 0.05, 10.0  # seconds
+_SHORT_COMMAND_SECONDS = 1.0
+"""Drawing the first samples takes a tenth of a second, which a shorter command would feel."""
 _CLUSTER_CHECK_INTERVAL = 0.25
 """Seconds. A lost quorum must not wait for the next refresh, which may be ten seconds away."""
 _MAX_THREAD_NAME_WIDTH = 20
@@ -124,6 +124,8 @@ class ShownRun:
 
     def _show_locations(self) -> None:
         self._has_new_locations = False
+        if self.session.ended:
+            self.tick()  # The answer about a command has waited for them.
         for pane in self.top.query(LineWidget):
             pane.redraw()
         self.top.show_hints()
@@ -147,7 +149,7 @@ class ShownRun:
             return
         self.top.set_banner(self.banner)
         self.top.show_hints()
-        if self.paused:
+        if self.paused or (only_due and self._has_young_command):
             return
         self._shown_until = self.state.sampled_until
         if self._follow_change() or not only_due:
@@ -193,7 +195,7 @@ class ShownRun:
         """Start what cannot wait for the application's next `tick`."""
         if self.state.info.has_cluster:
             self.dashboard.set_interval(_CLUSTER_CHECK_INTERVAL, self._show_cluster_changes)
-        self._await_data(monotonic() + _FIRST_DATA_TIMEOUT)
+        self._follow_start(None, monotonic() + _FIRST_DATA_TIMEOUT)
 
     def _show_cluster_changes(self) -> None:
         """Refresh the cluster's panes at once if a node has changed its role or state."""
@@ -206,17 +208,23 @@ class ShownRun:
             if self.app.top is self.dashboard:
                 self.dashboard.refresh_cluster_state()
 
-    def _await_data(self, until: float) -> None:
-        """Do not wait for the next refresh to show the first samples."""
-        began_at = monotonic()
-        self.tick()
-        pause = _PAUSE_PER_EARLY_REFRESH * (monotonic() - began_at)
+    @property
+    def _has_young_command(self) -> bool:
+        age = monotonic() - self.session.command_started_at
+        return age < _SHORT_COMMAND_SECONDS and not self.session.ended
+
+    def _follow_start(self, shown: object, until: float) -> None:
+        """Show each step of the start and the first data at once, and draw nothing in between."""
         state = self.state
         has_data = state.perf.last_time is not None
         if state.info.is_machine:
             has_data = bool(state.activity.machine)
-        if not has_data and monotonic() < until:
-            self.app.set_timer(max(_FIRST_DATA_INTERVAL, pause), partial(self._await_data, until))
+        progress = self.session.steps, has_data
+        if progress != shown and not self._has_young_command:
+            shown = progress
+            self.tick()
+        if (self._has_young_command or not has_data) and monotonic() < until:
+            self.app.set_timer(_START_CHECK_INTERVAL, partial(self._follow_start, shown, until))
 
     # The selection
 

@@ -308,11 +308,10 @@ def _profile(arguments: argparse.Namespace, perf_command: str | None) -> int:
         config = replace(config, event=None, counted=config.event or "")
     apply_global_options(config)
     config = targets.require_services(config, arguments, (*COMMANDS, *targets.PERF_COMMANDS))
-    if not config.headless:
-        _require_terminal()
-    from kvtop.cli import start
+    with nullcontext() if config.headless else _opening_dashboard():
+        from kvtop.cli import start
 
-    return start.run(config)
+        return start.run(config)
 
 
 def _run_command(name: str, argv: Sequence[str]) -> int:
@@ -338,6 +337,17 @@ def _beside_a_target() -> Iterator[None]:
 
     with returning_freed_memory(), yielding_cpu():
         yield
+
+
+@contextmanager
+def _opening_dashboard() -> Iterator[None]:
+    """Show a line while the slow imports keep the terminal blank. An error takes its place."""
+    _require_terminal()
+    streams.show_status("kvtop: starting ...")
+    try:
+        yield
+    finally:
+        streams.show_status("")
 
 
 def _require_terminal() -> None:

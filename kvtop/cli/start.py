@@ -1,9 +1,8 @@
 """Starts a session, runs the UI or the headless output on it, and always cleans up.
 
-Three things happen concurrently at first: the session starts its collectors, which can take
-seconds; the UI's modules are imported; and a line on stderr names any slow step. The UI appears as
-soon as the session has opened, and closes again if the rest of the start fails. A signal cancels
-the current step, and `Shutdown` provides the exit code.
+The UI's modules are imported while perf attaches. The session waits until the panes are drawn, and
+they show the rest of its start; if that fails, the UI closes again. A signal cancels the current
+step, and `Shutdown` provides the exit code.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ from typing import TYPE_CHECKING
 
 from kvtop.cli.metrics import serving_metrics
 from kvtop.cli.shutdown import Shutdown, print_saved_paths, run_event_loop, stop_recording
-from kvtop.cli.streams import open_stdout_substitute
+from kvtop.cli.streams import open_stdout_substitute, show_status
 from kvtop.config.settings import Config, UsageError
 from kvtop.session import make_session
 from kvtop.session.errors import StartError
@@ -113,13 +112,14 @@ async def _run_to_end(
     exporting = asyncio.create_task(_export_metrics(session, start, exporter))
     try:
         shutdown.cancel_on_signal(start)
-        progress = asyncio.create_task(_print_slow_start(session, has_ui=reporter is None))
         if reporter is None:
+            session.may_measure.clear()
             try:
                 await _import_ui(session, start)
             finally:
-                progress.cancel()
+                show_status("")
             return await _run_ui(session, shutdown, start=start) or await stop_recording(session)
+        progress = asyncio.create_task(_print_slow_start(session))
         start.add_done_callback(lambda _: progress.cancel())
         if config.runs_foreground_command:
             # Before the start has finished, the command may already be asking for a key.
@@ -191,14 +191,12 @@ async def _wait_until_opened(session: Session, start: asyncio.Task[None]) -> Non
     await first_completed(session.opened.wait(), asyncio.shield(start))
 
 
-async def _print_slow_start(session: Session, has_ui: bool) -> None:
-    while not session.is_waiting_for_perf:
+async def _print_slow_start(session: Session) -> None:
+    while sys.stderr.isatty():
         await asyncio.sleep(1.0)
-        if has_ui:
-            break
-    if sys.stderr.isatty():
-        step = "perf" if session.is_waiting_for_perf else "up"
-        print(f"kvtop: starting {step} ...", file=sys.stderr)
+        if session.is_waiting_for_perf:
+            print("kvtop: starting perf ...", file=sys.stderr)
+            return
 
 
 async def _run_ui(

@@ -161,6 +161,11 @@ def write_output(name: str, data: bytes, *, may_replace: bool = True) -> bool:
     return True
 
 
+def show_status(text: str) -> None:
+    """Replace the terminal's current line. Erase it with "" before anything else is printed."""
+    print(f"\r\x1b[K{text}", end="", file=sys.stderr, flush=True)
+
+
 def is_dumb_terminal() -> bool:
     """Return whether TERM rules out a full-screen UI."""
     return os.environ.get("TERM", "dumb") == "dumb"

@@ -11,6 +11,8 @@ from math import inf, nextafter
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from msgspec import Struct
+
 from kvtop.linux.output_files import OutputDirectory
 from kvtop.model.events import WaitSite
 from kvtop.model.profile.scope import Change, Scope, TimeRange
@@ -37,6 +39,13 @@ if TYPE_CHECKING:
 
 _MIN_SHARE_FOR_LINE = 0.1
 """Of the active time. Each lookup delays the final report, so small rows go without a line."""
+
+
+class Step(Struct, frozen=True):
+    """Something that has to happen before there is a diagnosis."""
+
+    text: str
+    is_done: bool
 
 
 class Collectors:
@@ -138,6 +147,9 @@ class Session(ABC):
         """The files that the user saved from the screen."""
         self.opened = asyncio.Event()
         """Set as soon as there is a state to show, which may be before `start` returns."""
+        self.may_measure = asyncio.Event()
+        """A UI clears it until it is drawn, so that its start does not compete with the targets."""
+        self.may_measure.set()
         self.on_location_resolved: Callable[[], object] = lambda: None
         """Called when the source line of a compiled function has been resolved."""
         self._finished_at: float | None = None
@@ -281,6 +293,11 @@ class Session(ABC):
     def available_view(self, view: str) -> str:
         """Return the view to open for a finding: its own, or a substitute if that has no data."""
         return view
+
+    @property
+    def steps(self) -> Sequence[Step]:
+        """What the diagnosis waits for, in order; empty once all of it is done."""
+        return ()
 
     @property
     def banner(self) -> str:

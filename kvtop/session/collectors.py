@@ -126,13 +126,13 @@ class LiveCollectors(Collectors):
         first_graph: str = "",
         starts_go: bool = False,
         starts_python: bool = False,
-        is_of_launcher: Callable[[StackSample], bool] | None = None,
+        is_start_up: Callable[[StackSample], bool] | None = None,
     ) -> None:
         """Attach perf to some processes. If it cannot work, report why and continue without it.
 
         ``first_graph`` is the call graph mode to start with if the options leave it to kvtop.
         ``starts_go`` says that the target is about to execute a Go program, and ``starts_python``
-        the same of a Python program. ``is_of_launcher`` tells the samples from before that.
+        the same of a Python program. ``is_start_up`` tells the samples to drop; see `PerfRecord`.
         """
         config = self._config
         health = Health.STARTING if perf.works else Health.UNAVAILABLE
@@ -157,7 +157,7 @@ class LiveCollectors(Collectors):
             all_cpus=not perf.hardware,
             short_run=ShortRun(perf.hardware) if may_sample_faster else None,
             python_stacks=self._python_stacks,
-            is_of_launcher=is_of_launcher,
+            is_start_up=is_start_up,
             has_synth_option=perf.has_synth_option,
         )
         if self._python_stacks is not None and (

@@ -8,6 +8,7 @@ import time
 from collections.abc import Container, Sequence
 from importlib import import_module
 from itertools import islice
+from math import inf
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -43,12 +44,13 @@ from kvtop.model.profile.stacks import (
     StackTable,
 )
 from kvtop.model.state.run_state import DEFAULT_POINTS, RunInfo, RunState
-from kvtop.session.base import Session
+from kvtop.session.base import Session, Step
 from kvtop.session.head_start import needs_sampler_at_once
 from kvtop.session.jobs import check_options
 from kvtop.session.recorder import open_recorder
 from kvtop.util import redact
 from kvtop.util.async_tasks import first_completed
+from kvtop.util.formatting import plural
 from kvtop.util.sanitize import safe_text
 
 if TYPE_CHECKING:
@@ -135,11 +137,20 @@ class LiveSession(Session):
         self.recorder = open_recorder(self.state, self.config)
 
     async def _report_opened(self) -> None:
-        """Let the screen open once perf has started: drawing would slow that down."""
+        """Let the screen open once perf has started, and wait until it has been drawn."""
         record = self.collectors.record
         if record is not None:
             await first_completed(record.spawned.wait(), record.given_up.wait())
         self.opened.set()
+        await self.may_measure.wait()
+
+    @property
+    def _perf_steps(self) -> list[Step]:
+        """The step of attaching perf, or none if perf does not work."""
+        record = self.collectors.record
+        if record is None or record.given_up.is_set():
+            return []
+        return [Step("perf", record.attached.is_set())]
 
     async def wait_attached(self) -> None:
         """Wait for BPF and perf, so that they see new targets from their first instruction."""
@@ -204,8 +215,8 @@ class AttachedSession(LiveSession):
             self.collectors.launch_runtime_samplers()
             await self.collectors.wait_for_runtime_samplers()
         starts_python = samples_runtimes and command is not None and command.is_plain_python
-        is_of_launcher = None if command is None else command.is_of_launcher
-        self.collectors.launch_perf(perf, pids, first_graph, is_go, starts_python, is_of_launcher)
+        is_start_up = None if command is None else command.is_of_launcher
+        self.collectors.launch_perf(perf, pids, first_graph, is_go, starts_python, is_start_up)
         if samples_runtimes and command is None and not is_perf_second:
             self.collectors.launch_runtime_samplers()
         await self._report_opened()
@@ -271,6 +282,20 @@ class AttachedSession(LiveSession):
             self._warnings.append(f"Only {room} of {count:,} child processes are profiled.")
         prior_children = (replace(child, is_prior_child=True) for child in found[:room])
         return _title(selected), (*selected, *prior_children)
+
+    @property
+    def steps(self) -> Sequence[Step]:
+        """The start, and the lines of a command that has ended: they may name another function."""
+        state = self.state
+        if self._command is None:
+            found = Step(plural(len(state.targets), "process", "processes"), is_done=True)
+            has_data = state.activity.machine or not state.is_perf_starting
+            return () if has_data else [found, *self._perf_steps]
+        if self.command_started_at == -inf:
+            return [*self._perf_steps, Step(f"running {state.title}", is_done=False)]
+        if self.ended and self.native_lines.has_unresolved:
+            return [Step("looking up source lines", is_done=False)]
+        return ()
 
     @property
     def epilogue(self) -> str:

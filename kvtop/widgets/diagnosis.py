@@ -17,6 +17,7 @@ from kvtop.diagnosis.messages.phrases import abbreviated_paths
 from kvtop.diagnosis.model import Diagnosis, Finding, Severity
 from kvtop.model.events import ThreadState
 from kvtop.report.tables.routes import findings_about
+from kvtop.session.base import Step
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.cluster import ClusterPane
 from kvtop.widgets.keys import Key
@@ -82,6 +83,7 @@ class DiagnosisPane(Pane):
         """The problems, the worst first; without any, the summary."""
         self._cursor = 0
         self._pending = ""
+        self._steps: Sequence[Step] = ()
         self._quality_problem = ""
         self._finding_of_line: list[int | None] = []
 
@@ -90,11 +92,12 @@ class DiagnosisPane(Pane):
         session = self._viewer.session
         diagnosis = session.diagnosis(self._viewer.scope)
         self.quality.update()
-        self.findings = _shown_findings(diagnosis)
+        self._steps = session.steps
+        self.findings = () if self._steps else _shown_findings(diagnosis)
         self._pending = (session.epilogue if session.ended else "") or diagnosis.pending
         self._quality_problem = self.quality.problem(_unsymbolized_share(diagnosis))
         self._has_problems = bool(diagnosis.findings)
-        texts = self.findings, self._pending, self._quality_problem
+        texts = self.findings, self._steps, self._pending, self._quality_problem
         keys = None if self._cluster is None else (self._cluster.chosen, self._can_remove_hotspot)
         return texts, keys, self._invitation(), self.state.sources.revision
 
@@ -172,10 +175,26 @@ class DiagnosisPane(Pane):
                 symbol, _ = _SYMBOL_AND_STYLE[finding.severity]
                 headline = [(f"{symbol} {safe_text(finding.headline)}", self.style("dim"))]
                 lines.append(_Line(headline, _OTHER_FINDING, index))
-        if not self.findings:
+        if self._steps:
+            lines.append(self._steps_line())
+        elif not self.findings:
             lines += self._paragraph("○ ", self._pending, "dim", _HEADLINE, width)
         lines += self._paragraph(_INDENT, self._invitation(), "", _INVITATION, width)
         return lines + self._paragraph("! ", self._quality_problem, "warn", _QUALITY, width)
+
+    def _steps_line(self) -> _Line:
+        """Mark the steps as done, under way, or still to come."""
+        current = next((step for step in self._steps if not step.is_done), None)
+        pieces = []
+        for step in self._steps:
+            text = f"{safe_text(step.text)}   "
+            if step.is_done:
+                pieces += [("✓ ", self.style("good")), (text, self.plain)]
+            elif step is current:
+                pieces.append((f"○ {text}", self.style("bold")))
+            else:
+                pieces.append((f"· {text}", self.style("dim")))
+        return _Line(pieces, _HEADLINE)
 
     def _finding_lines(self, index: int, width: int, path_first: bool) -> list[_Line]:
         finding = self.findings[index]

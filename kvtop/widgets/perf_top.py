@@ -412,10 +412,10 @@ class PerfTopPane(LiveTable[TopRow]):
             return wrap("No thread was blocked, other than while idle", width)
         if self.collector_warning():
             return []
-        if self.state.is_perf_starting:
-            return ["Starting perf"]
-        is_early = self.state.info.is_machine and self.state.perf.last_time is None
-        return ["Waiting for the first samples" if is_early else "No CPU samples"]
+        state = self.state
+        if state.is_perf_starting or (state.info.is_machine and state.perf.last_time is None):
+            return ["Waiting for the first samples"]
+        return ["No CPU samples"]
 
     @override
     def collector_warning(self) -> str:

@@ -6,6 +6,7 @@ import shutil
 import sys
 from math import isinf
 
+from kvtop.cli.streams import show_status
 from kvtop.config.settings import Config
 from kvtop.session.base import Session
 from kvtop.util.formatting import plural
@@ -40,9 +41,9 @@ class ProgressLine:
         text = f"kvtop: {'  '.join(parts)}"[: shutil.get_terminal_size().columns - 1]
         if text != self._shown_text:
             self._shown_text = text
-            print(f"\r\x1b[K{text}", end="", file=sys.stderr, flush=True)
+            show_status(text)
 
     def clear(self) -> None:
         """Erase the line."""
         if self._shown_text:
-            print("\r\x1b[K", end="", file=sys.stderr, flush=True)
+            show_status("")

@@ -116,7 +116,7 @@ class PerfRecord(StatusReporter):
         all_cpus: bool = False,
         short_run: ShortRun | None = None,
         python_stacks: PythonStacks | None = None,
-        is_of_launcher: Callable[[StackSample], bool] | None = None,
+        is_start_up: Callable[[StackSample], bool] | None = None,
         has_synth_option: bool = False,
     ) -> None:
         """Configure the collector. ``delay`` is in milliseconds.
@@ -126,8 +126,8 @@ class PerfRecord(StatusReporter):
         that happens only once most of the targets' CPU time turns out to have no samples.
         ``short_run`` is for a command that may exit too soon for ``frequency``. ``starts_go`` says
         that the target is about to execute a Go program. ``python_stacks`` adds Python's frames.
-        ``is_of_launcher`` is for a target that is about to call execve(2), and tells the samples
-        from before that, which are dropped. With ``reports_whole_command``, perf is never restarted
+        ``is_start_up`` is for a target that has yet to execute the program, and tells the samples
+        of its start-up, which are dropped. With ``reports_whole_command``, perf is never restarted
         only to save memory.
         """
         self.options = Sampling(tuple(pids), frequency, call_graph, event, period)
@@ -152,7 +152,7 @@ class PerfRecord(StatusReporter):
         self._stats = StreamStats(self._parser, self._unwinding)
 
         self._starts_go = starts_go
-        self._is_of_launcher = is_of_launcher
+        self._is_start_up = is_start_up
         self._has_synth_option = has_synth_option
         self._short_run = short_run
         self._python_stacks = python_stacks
@@ -305,9 +305,9 @@ class PerfRecord(StatusReporter):
         return [*hottest, *await self._wait_sites.resolve()]
 
     def _divert(self, sample: StackSample, text: str) -> bool:
-        """Take the stacks of blocked threads, and the samples of a launcher, out of the stream."""
+        """Take the stacks of blocked threads, and the samples of a start-up, out of the stream."""
         if not self.callchains.take_answer(sample):
-            return self._is_of_launcher is not None and self._is_of_launcher(sample)
+            return self._is_start_up is not None and self._is_start_up(sample)
         self._wait_sites.note(self._parser.frames.with_addresses(text, sample.pid))
         return True
 
@@ -331,7 +331,7 @@ class PerfRecord(StatusReporter):
             sampling = replace(sampling, event=self._short_run.normal_event, extra_event=FAST_EVENT)
         if call_graph == "fp" and self._samples_cpu_time and (self._starts_go or runs_go(pids)):
             sampling = replace(sampling, finds_go_callers=True)
-        if self._stream is None and self._is_of_launcher is not None and self._has_synth_option:
+        if self._stream is None and self._is_start_up is not None and self._has_synth_option:
             # The program has mapped nothing yet, and perf would list every process of the machine.
             sampling = replace(sampling, lists_old_mappings=False)
         command = sampling.command(start_disabled=delay > 0, all_cpus=all_cpus)

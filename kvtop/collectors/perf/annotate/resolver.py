@@ -66,6 +66,8 @@ class NativeLines(StatusReporter):
         self._first_pending: dict[Frame, CodeAddress] = {}
         self._hottest_requested_at: dict[Frame, float] = {}
         self._hottest_pending: set[Frame] = set()
+        self._unresolved: set[Frame] = set()
+        """The functions whose hottest line is being looked up for the first time."""
         self._last_lookup_at = -inf
         self._lookup_lock = asyncio.Lock()
         """Only one addr2line runs at a time, because a large program keeps it busy for a while."""
@@ -126,10 +128,17 @@ class NativeLines(StatusReporter):
             return
         if not has_addr2line():
             self._report(self._emit, Health.UNAVAILABLE, _NO_ADDR2LINE)
+        if frame not in self._hottest_requested_at:
+            self._unresolved.add(frame)
         self._hottest_requested_at[frame] = now
         self._hottest_pending.add(frame)
         if len(self._hottest_pending) == 1:  # otherwise a task is already waiting for this batch
             self._look_up(now)
+
+    @property
+    def has_unresolved(self) -> bool:
+        """Whether the first answer to a `request_hottest_line` is outstanding."""
+        return bool(self._unresolved and self._jobs)
 
     def _look_up(self, now: float) -> None:
         self._last_lookup_at = now
@@ -143,6 +152,7 @@ class NativeLines(StatusReporter):
             with suppress(OSError):
                 for location in await self._find_hottest(wanted, SampleRange(since, now)):
                     self._emit(location)
+            self._unresolved -= wanted
 
     async def wait_until_idle(self) -> None:
         """Wait until all pending lookups have finished, but for `_MAX_WAIT_SECONDS` at most."""
