@@ -4,8 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Sequence
+from itertools import filterfalse
+from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING, get_args
+
+from msgspec.structs import replace
 
 from kvtop.collectors.cluster.status import ClusterCollector, LogStatusCollector
 from kvtop.collectors.perf.errors import PerfSupport, permission_hint, probe
@@ -13,14 +18,18 @@ from kvtop.collectors.targets.attach import AttachError
 from kvtop.config.settings import Config, NoTargetError, UsageError, prepare_store_directory
 from kvtop.linux.procfs import process_exists
 from kvtop.model.events import (
+    Batch,
     CollectorStatus,
     Event,
     Health,
     NodeState,
-    SampleBatch,
+    NodeStatus,
+    PipelineStats,
+    StackSample,
     Target,
     TargetsChanged,
 )
+from kvtop.session.base import Step
 from kvtop.session.cluster_kinds import choose_kind
 from kvtop.session.errors import FaultError, StartError
 from kvtop.session.jobs import check_options
@@ -73,7 +82,8 @@ class ClusterSession(LiveSession):
     """A cluster that kvtop starts.
 
     The supervisor starts first, and perf attaches to it. Only then does it start the nodes as its
-    children, so that perf follows them from their first instruction.
+    children, so that perf follows them. The profile begins with the load, and that of a restarted
+    node when it answers. Only an external store is profiled from its first instruction.
     """
 
     def __init__(self, config: Config, external_store: ExternalStore | None = None) -> None:
@@ -85,9 +95,12 @@ class ClusterSession(LiveSession):
         self._status: ClusterCollector | None = None
         self._supervisor_pid = 0
         self._load = config.rate
+        self._profiled_since = inf
+        self._node_up_since: dict[int, float] = {}
+        """When each node first answered, by PID; infinity while it is starting."""
 
     async def start(self) -> None:
-        """Start the supervisor, perf and the nodes, and wait until the cluster is ready."""
+        """Start the supervisor, perf and the nodes, and wait until the profile begins."""
         await check_options(self.config)
         if self.config.dir is not None:
             prepare_store_directory(self.config.dir)
@@ -103,14 +116,15 @@ class ClusterSession(LiveSession):
         self._create_state(title, perf, has_cluster=True)
         if reason := _why_no_stress(config, external):
             self.emit(CollectorStatus(time.monotonic(), "stress", Health.UNAVAILABLE, reason))
-        self.collectors.launch_perf(perf, (supervisor,))
+        self.collectors.launch_perf(perf, (supervisor,), is_start_up=self._is_start_up)
         await self._report_opened()
         self.collectors.launch_tracer(requests=False, launcher=supervisor)
         self.collectors.launch(self._status)
-        self.collectors.launch_process_monitors()
         if config.cluster != "etcd" and config.runtime_frames != "off":
             self.collectors.launch_runtime_samplers()
         await self.wait_attached()
+        if external is not None:
+            self._begin_profile()
         try:
             cluster.start(config)
         except OSError as error:
@@ -118,6 +132,49 @@ class ClusterSession(LiveSession):
         await self._wait_until_ready(cluster)
         if config.hotspot:
             self.inject(PlantHotspot(cluster.leader))
+        if external is None:
+            await self._wait_for_load(cluster)
+            self._begin_profile()
+
+    async def _wait_for_load(self, cluster: SupervisorProcess) -> None:
+        """Wait for the stress clients' first report. If they fail, the diagnosis has to tell."""
+        if not self.config.no_stress:
+            await first_completed(
+                cluster.loaded.wait(), cluster.exited.wait(), asyncio.sleep(MAX_SECONDS_TO_SERVE)
+            )
+
+    def _begin_profile(self) -> None:
+        self._profiled_since = time.monotonic()
+        self._retarget(tuple(self.state.targets.values()))
+        self.collectors.launch_process_monitors()
+
+    def _retarget(self, targets: tuple[Target, ...]) -> None:
+        if self._profiled_since < inf:
+            super()._retarget(targets)
+        else:
+            self.collectors.retarget(targets, counted=())
+
+    def _is_start_up(self, sample: StackSample) -> bool:
+        """Return whether a sample is of the supervisor, or of a member that was still starting."""
+        since = max(self._profiled_since, self._node_up_since.get(sample.pid, -inf))
+        return sample.pid == self._supervisor_pid or sample.time < since
+
+    @property
+    def steps(self) -> Sequence[Step]:
+        """perf, the nodes, their election and the stress clients."""
+        if self._profiled_since < inf or self._cluster is None:
+            return ()
+        config, has_leader = self.config, self._cluster.serving.is_set()
+        nodes = config.nodes if self._external_store is None else len(self._external_store.nodes)
+        nodes_up = sum(since < inf for since in self._node_up_since.values())
+        steps = [
+            *self._perf_steps,
+            Step(plural(nodes, "node"), has_leader or nodes_up >= nodes),
+            Step("electing a leader", has_leader),
+        ]
+        if self._external_store is None and not config.no_stress:
+            steps.append(Step(stress_text(config), is_done=False))
+        return steps
 
     async def _wait_until_ready(self, cluster: SupervisorProcess) -> None:
         """Wait for a leader, or raise StartError.
@@ -150,13 +207,25 @@ class ClusterSession(LiveSession):
         return f"{symptom} within {MAX_SECONDS_TO_SERVE:g} s"
 
     def emit(self, event: Event) -> None:
-        """Apply an event. Samples of the supervisor are dropped: it is not part of the cluster."""
-        if isinstance(event, SampleBatch):
-            samples = (sample for sample in event.samples if sample.pid != self._supervisor_pid)
-            event = SampleBatch(tuple(samples))
+        """Apply an event, without what it says about the start-up."""
+        if isinstance(event, Batch):
+            event = replace(event, samples=tuple(filterfalse(self._is_start_up, event.samples)))
+        elif isinstance(event, PipelineStats):
+            seconds = event.time - self._profiled_since
+            if seconds < 0:
+                return
+            event = replace(event, sampled_seconds=min(event.sampled_seconds, seconds))
+        elif isinstance(event, NodeStatus) and event.state is NodeState.UP:
+            self._note_node_up(event)
         super().emit(event)
 
+    def _note_node_up(self, status: NodeStatus) -> None:
+        if status.pid is not None and self._node_up_since.get(status.pid) == inf:
+            self._node_up_since[status.pid] = status.time
+
     def _on_member_changed(self, member: Member) -> None:
+        if member.kind == "node" and self._external_store is None:
+            self._node_up_since.setdefault(member.pid, inf)
         if self._status is not None and member.status_port is not None:
             if isinstance(self._status, LogStatusCollector) and member.status is not None:
                 self._status.status_by_node[member.name] = member.status

@@ -101,6 +101,8 @@ class SupervisorProcess:
         """Set once the first member has been started."""
         self.serving = asyncio.Event()
         """Set once the cluster has had a leader."""
+        self.loaded = asyncio.Event()
+        """Set once all stress clients are running and have reported."""
         self.leader = ""
         """The node that last began to serve."""
         self.exited = asyncio.Event()
@@ -231,6 +233,7 @@ class SupervisorProcess:
             case protocol.Stress():
                 buckets = tuple((exponent, count) for exponent, count in event.buckets)
                 self._emit(replace(StressStats(**to_builtins(event)), buckets=buckets))
+                self.loaded.set()
             case protocol.Trace():
                 self._on_trace(event)
             case protocol.LoadChanged():

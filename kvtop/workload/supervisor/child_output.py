@@ -46,6 +46,8 @@ class ChildOutputParser:
     def __init__(self, emit: Callable[[Event], None]) -> None:
         self._emit = emit
         self._running_clients: set[str] = set()
+        self._starting_clients: set[str] = set()
+        """Those that have not reported yet. Until they have, the load is only a part of itself."""
         self._reports: list[Mapping[str, Any]] = []
         """What the client processes have reported for the current interval."""
         self._current_interval = 0
@@ -57,10 +59,12 @@ class ChildOutputParser:
         """Expect reports from a new client process."""
         if kind == "client":
             self._running_clients.add(name)
+            self._starting_clients.add(name)
 
     def ended(self, name: str) -> str:
         """Stop expecting reports. Returns "", because each line was already emitted as a `Log`."""
         self._running_clients.discard(name)
+        self._starting_clients.discard(name)
         return ""
 
     def poll(self, now: float) -> None:
@@ -75,6 +79,7 @@ class ChildOutputParser:
             data = json.loads(line)
             match data["event"]:
                 case "interval":
+                    self._starting_clients.discard(name)
                     self._add_report(data)
                 case "trace":
                     rows, stalls = tuple(data["rows"]), tuple(data["stalls"])
@@ -117,6 +122,8 @@ class ChildOutputParser:
     def _emit_interval(self) -> None:
         reports, self._reports = self._reports, []
         self._last_emitted_interval = self._current_interval
+        if self._starting_clients:
+            return
         latency = Histogram()
         for report in reports:
             latency.merge(Histogram.from_json(report["latency"]))

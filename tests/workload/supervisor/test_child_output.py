@@ -101,9 +101,20 @@ def test_a_paused_process_realigns_with_the_common_intervals(pause: float) -> No
     assert next_interval_end(end, end - 0.0005, 0.5) == end + 0.5, "a timer that fires early"
 
 
+def test_nothing_is_emitted_while_a_process_is_still_starting(
+    parser: ChildOutputParser, events: list[Stress]
+) -> None:
+    parser.output("client0", report(1.5, [0.001]))
+    parser.poll(1.65)
+    assert not events
+
+
 def test_a_late_report_is_left_out_of_an_interval_that_was_already_emitted(
     parser: ChildOutputParser, events: list[Stress]
 ) -> None:
+    parser.output("client0", report(1.0, [0.001]))
+    parser.output("client1", report(1.0, [0.001]))
+    events.clear()
     parser.output("client0", report(1.5, [0.001]))
     parser.poll(1.55)
     assert not events
