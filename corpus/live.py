@@ -66,7 +66,9 @@ class LiveRun:
             for process in started + loads:
                 if process.poll() is not None:
                     raise RecordError(f"{process.args} ended early")
-            return self._cpu_percent(cpu_before) | self._latencies(start, time.monotonic())
+            clocks = self._cpu_percent(cpu_before) | self._latencies(start, time.monotonic())
+        own_clocks = self.workspace.app / "clocks.json"
+        return clocks | (json.loads(own_clocks.read_text()) if own_clocks.exists() else {})
 
     def _kvtop(self, recording: Path, target: str) -> None:
         kvtop = self.case.demo or f"{shlex.quote(sys.executable)} -P -m kvtop"

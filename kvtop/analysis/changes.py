@@ -25,8 +25,10 @@ from kvtop.model.state.run_state import RunState
 SETTLE_SECONDS = 2.0
 """After a fault or its end, clients time out (1 s), find the leader and work off their backlog.
 For about as long after its own start, kvtop competes with the target."""
+_SECONDS_TO_TAKE_EFFECT = 0.5
+"""A node finishes what it is doing, such as the last checksums of a hotspot that was removed."""
 _SECONDS_TO_FILL = 1.0
-"""A marker starts the window this late, so that the panes are never empty."""
+"""A window is shown once it has this much, so that the panes are never empty."""
 _MIN_FACTOR = 1.5
 _READINGS_OF_LEVEL = 1, 4
 """A change lasts twice as long as the levels that it is compared with. A single reading may be an
@@ -135,7 +137,9 @@ class ChangeTracker:
         state, now = self._state, self._state.newest
         if state.ended is not None and not state.info.has_cluster:
             return None
-        fault = last_fault(state, now - _SECONDS_TO_FILL)
+        fault = last_fault(state, now - _SECONDS_TO_TAKE_EFFECT - _SECONDS_TO_FILL)
+        if fault is not None and fault.cause:
+            fault = Change(fault.time + _SECONDS_TO_TAKE_EFFECT, fault.cause)
         if fault != self._fault or now < self._compared_until:  # A replay can go back.
             self._start_over(fault)
         since = max(self._compared_until, now - _SECONDS_KEPT)
@@ -178,10 +182,14 @@ class ChangeTracker:
                     continue
                 if direction := direction_of_change(metric, _values(earlier), _values(new)):
                     verb = "changed" if metric is SHARE_OF_PROFILE else direction
-                    # The first new reading may have some of the time before, so it is left out.
                     end_of_first, _ = new[0]
-                    return metric, Change(end_of_first, f"{metric.name} {verb}")
+                    return metric, Change(self._clean_start(end_of_first), f"{metric.name} {verb}")
         return None
+
+    def _clean_start(self, changed_by: float) -> float:
+        """Leave out the count of requests that may have some of the time before a change."""
+        served = self._state.served.items
+        return next((each.time for each in served if each.time >= changed_by), changed_by)
 
     def _resumed_phase(self, change: Change, is_load: bool, now: float) -> int | None:
         """Return how many changes to keep, if the run is just back in an earlier phase.

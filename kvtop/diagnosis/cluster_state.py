@@ -17,7 +17,7 @@ from kvtop.analysis.client_load import (
     has_latency_problem,
     summarize_load,
 )
-from kvtop.analysis.cluster_health import ClusterHealth, assess_cluster
+from kvtop.analysis.cluster_health import ClusterCondition, ClusterHealth, assess_cluster
 from kvtop.analysis.node_functions import NodeFunction
 from kvtop.analysis.run_metrics import ClientLoad, client_totals
 from kvtop.diagnosis.model import LoadVerdict
@@ -35,7 +35,8 @@ class ClientImpact(Enum):
     NONE = "none"
     """They were served well. Neither the hottest function nor the slowest request matters."""
     SPIKES = "spikes"
-    """They reached their target rate, but saw stalls. The causes of slow requests matter."""
+    """They reached their target rate but saw stalls, or there is no quorum. The causes of slow
+    requests matter."""
     THROUGHPUT = "throughput"
     """They missed their target rate, have none, or are not kvtop's. Every use of time matters."""
 
@@ -124,6 +125,9 @@ class ClusterMonitor:
         intervals = client_intervals(self._state, start, end)
         self._had_latency_problem = has_latency_problem(intervals, self._had_latency_problem)
         load = summarize_load(intervals, self._load)
+        health = assess_cluster(self._state)
+        if health is not None and health.condition is ClusterCondition.NO_QUORUM:
+            return ClientImpact.SPIKES  # No function keeps them from their rate.
         if load is not None and load.is_overloaded:
             return ClientImpact.THROUGHPUT
         return ClientImpact.SPIKES if self._had_latency_problem else ClientImpact.NONE

@@ -101,6 +101,16 @@ def test_the_window_starts_after_the_second_in_which_a_load_began() -> None:
     assert serving([0] * 10 + [30, 100]).starts[-1] == Change(11.0, "the load rose")
 
 
+def test_a_change_of_the_cpu_usage_leaves_out_the_requests_counted_across_it() -> None:
+    program = Program()
+    for cores, requests in [(0.0, 100)] * 10 + [(1.0, 100)] * 2:
+        program.add_second("parse", cores, None, 0)
+        time = program.scenario.seconds + 0.5
+        program.scenario.event(ServedRequests(time, 1.0, 1.0, _routes(requests)))
+
+    assert program.tracker.latest() == Change(11.5, "CPU use rose")
+
+
 def test_a_load_that_begins_right_after_the_start_is_a_change() -> None:
     assert serving([0, 0, 100, 100]).starts[-1] == Change(3.0, "the load rose")
 
@@ -214,7 +224,7 @@ def test_the_window_of_a_cluster_starts_with_its_load() -> None:
     assert ChangeTracker(FakeCluster().state).latest() == Change(START)
 
 
-@pytest.mark.parametrize(("seconds", "cause"), [(0.5, ""), (1.0, "the hotspot")])
+@pytest.mark.parametrize(("seconds", "cause"), [(1.0, ""), (1.5, "the hotspot")])
 def test_a_fault_starts_the_window_once_there_is_a_second_to_show(
     seconds: float, cause: str
 ) -> None:
@@ -235,4 +245,4 @@ def test_what_a_fault_causes_is_no_further_change() -> None:
     cluster.rate = 200
     cluster.run(10)
 
-    assert tracker.latest() == Change(planted_at, "the hotspot")
+    assert tracker.latest() == Change(planted_at + 0.5, "the hotspot")

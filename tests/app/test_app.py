@@ -396,7 +396,7 @@ async def test_pausing_changes_nothing_but_the_footer(run: Run) -> None:
 
 async def test_the_header_of_a_small_terminal_says_since_when(run: Run) -> None:
     state = run.session.state
-    state.apply(Marker(state.newest - 5, MarkerKind.HOTSPOT_REMOVED, "hotspot removed", "node0"))
+    state.apply(Marker(state.newest - 5.5, MarkerKind.HOTSPOT_REMOVED, "hotspot removed", "node0"))
     async with run.app.run_test(size=(80, 24)) as run.pilot:
         assert "last 5 s, since the hotspot ended" in (await run.text()).splitlines()[0]
 
@@ -415,7 +415,7 @@ async def test_the_panes_cover_all_of_a_finished_command(tmp_path: Path) -> None
 
 async def test_a_longer_window_reaches_across_the_last_change(run: Run) -> None:
     state = run.session.state
-    state.apply(Marker(state.newest - 5, MarkerKind.HOTSPOT, "node0 hotspot planted", "node0"))
+    state.apply(Marker(state.newest - 5.5, MarkerKind.HOTSPOT, "node0 hotspot planted", "node0"))
     async with run.app.run_test(size=SIZE) as run.pilot:
         assert "last 5 s, since the hotspot" in await run.text()
 

@@ -197,7 +197,7 @@ async def test_the_throughput_is_that_since_the_last_fault(cluster: Run) -> None
     last, now = state.throughput.last, state.newest
     assert last is not None
     state.apply(Marker(now, MarkerKind.PAUSE, "node0 paused", "node0"))
-    state.apply(replace(last, time=now + 1, interval=1, operations=0))
+    state.apply(replace(last, time=now + 1.5, interval=1, operations=0))
     async with cluster.app.run_test(size=SIZE) as cluster.pilot:
         text = await cluster.text()
 

@@ -23,7 +23,7 @@ LOCAL_PATH = re.compile(
 """Outside the distribution's directories, or in a hidden one, such as a version manager's."""
 NEUTRAL_DIRECTORIES = f"{WORKSPACES}/", "/home/iojs/build/"
 """The second is in the debug information of the official builds of Node.js."""
-PROGRAMS_OF_THE_CASES = {"", "python", "python3"}
+PROGRAMS_OF_THE_CASES = {"", "python", "python3", "redis-benchmark"}
 """Those that may be the busiest process besides the target. kvtop names that on a full machine."""
 
 each_recording = pytest.mark.parametrize(

@@ -1,0 +1,1 @@
+command -v redis-server redis-benchmark

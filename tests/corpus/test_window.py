@@ -1,0 +1,215 @@
+"""At every second of a replay, the dashboard describes one time, and follows a change."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from itertools import count
+
+import pytest
+from textual.pilot import Pilot
+
+from corpus.case import Case, read_cases
+from kvtop.app.app import KvtopApp
+from kvtop.app.dashboard_layout import Slot
+from kvtop.config.settings import Config
+from kvtop.diagnosis.model import Finding
+from kvtop.formats.recording.reader import Recording
+from kvtop.model.events import MarkerKind
+from kvtop.model.profile.tree import ROOT
+from kvtop.session.replay import ReplaySession
+from kvtop.widgets.perf_top import Mode
+from tests.widgets.render import widget_text
+
+CASES = read_cases()
+QUICK_CASES = "demo-hotspot-ends", "redis-rounds", "new-hot-function", "n-plus-one"
+"""A cluster, a busy server, a batch job and a slow route. The other cases take minutes."""
+DURATION = r"[\d.,]+ [µm]?s"
+
+
+class Replay:
+    """The dashboard of a recording, which moves only when it is told to."""
+
+    def __init__(self, session: ReplaySession, app: KvtopApp, pilot: Pilot[int]) -> None:
+        self.session, self._app, self._pilot = session, app, pilot
+        self.dashboard = app.shown.dashboard
+
+    async def go_to(self, time: float) -> None:
+        """Play up to a time, with the refreshes of a live run on the way."""
+        while self.session.now < min(time, self.session.player.end):
+            self.session.seek(min(self.session.now + 1, time))
+            self._app.tick()
+        await self._pilot.pause()
+
+    async def seconds(self) -> AsyncIterator[int]:
+        for second in count(1):
+            if self.session.now >= self.session.player.end:
+                return
+            await self.go_to(self.session.now + 1)
+            yield second
+
+    def time_of(self, kind: MarkerKind) -> float:
+        markers = self.session.player.recording.load_state().markers.items
+        return next(marker.time for marker in markers if marker.kind is kind)
+
+    @property
+    def finding(self) -> Finding | None:
+        return next(iter(self.dashboard.diagnosis.findings), None)
+
+    @property
+    def headline(self) -> str:
+        return self.finding.headline if self.finding else ""
+
+    @property
+    def header(self) -> str:
+        return widget_text(self.dashboard.header)
+
+    @property
+    def functions(self) -> list[str]:
+        """The rows of perf top."""
+        return [row.frame.symbol for row in self.dashboard.perf_top.shown if row.frame]
+
+    @property
+    def rate(self) -> str:
+        return number_in(widget_text(self.dashboard.throughput), r"([\d.,]+) (?:req|ops)/s")
+
+
+def number_in(text: str, pattern: str) -> str:
+    match = re.search(pattern, text)
+    return match[1] if match else ""
+
+
+@asynccontextmanager
+async def replay_of(case: Case) -> AsyncIterator[Replay]:
+    session = ReplaySession(Config(), Recording.open(case.recording))
+    await session.start()
+    app = KvtopApp(session)
+    async with app.run_test(size=(160, 50)) as pilot:
+        yield Replay(session, app, pilot)
+
+
+def check_share(replay: Replay) -> None:
+    """The headline's share of CPU time is that of its row in perf top."""
+    finding, top = replay.finding, replay.dashboard.perf_top
+    share = number_in(replay.headline, r"\) uses (\d+%) of (?:\w+'s )?CPU time")
+    if share and finding and finding.function and top.mode is Mode.FUNCTIONS:
+        frame = finding.function.frame
+        [row] = (row for row in top.items if row.frame and row.frame.function == frame)
+        assert share in (f"{row.self_share:.0%}", f"{row.total_share:.0%}")
+
+
+def check_load(replay: Replay) -> None:
+    """The summary's rate and latencies are those in the frames of the charts."""
+    pattern = rf"([\d.,]+) (?:req|ops)/s[:,] p50 ({DURATION}), p99 ({DURATION})"
+    if stated := re.search(pattern, replay.headline):
+        frame = widget_text(replay.dashboard.latency)
+        latencies = (number_in(frame, f"{name} ({DURATION})") for name in ("p50", "p99"))
+        assert stated.groups() == (replay.rate, *latencies)
+
+
+def check_routes(replay: Replay) -> None:
+    """The table has the latency that a finding quotes, and its rates add up to the chart's."""
+    table, finding = replay.dashboard.routes, replay.finding
+    if not table.display:
+        return
+    latency = number_in(replay.headline, rf"^.*? takes (?:up to )?({DURATION})")
+    if latency and finding and finding.route:
+        [cells] = (table.row(row) for row in table.items if row.name == finding.route)
+        assert latency in (cells["p50"].text, cells["p99"].text, cells["max"].text)
+    if replay.rate:
+        rates = (row.rate or 0.0 for row in table.items if not row.is_long_poll)
+        assert float(replay.rate.replace(",", "")) == pytest.approx(sum(rates), abs=0.5)
+
+
+def check_cpu(replay: Replay) -> None:
+    """The chart of the CPU usage and perf stat agree."""
+    dashboard = replay.dashboard
+    cores = number_in(widget_text(dashboard.perf_stat), r"task-clock +([\d.]+) cores")
+    percent = number_in(widget_text(dashboard.cpu), r"CPU (\d+)%") if dashboard.cpu.display else ""
+    if cores and percent:
+        assert round(100 * float(cores)) == int(percent)
+
+
+@pytest.mark.parametrize(
+    "case",
+    [
+        pytest.param(case, id=name, marks=() if name in QUICK_CASES else pytest.mark.slow)
+        for name, case in CASES.items()
+        if not case.whole_machine
+    ],
+)
+async def test_all_panes_give_one_number_for_one_thing_at_every_second(case: Case) -> None:
+    async with replay_of(case) as replay:
+        async for _ in replay.seconds():
+            for check in (check_share, check_load, check_routes, check_cpu):
+                check(replay)
+
+
+async def test_a_flamegraph_with_numbers_has_the_samples_of_perf_top_at_every_second() -> None:
+    async with replay_of(CASES["new-hot-function"]) as replay:
+        dashboard = replay.dashboard
+        dashboard.action_maximize_pane(Slot.FLAMEGRAPH.value)
+        async for _ in replay.seconds():
+            table = replay.session.cpu_functions(dashboard.viewer.scope)
+
+            assert dashboard.flamegraph.state.tree.total[ROOT] == table.profile.total
+
+
+async def test_a_hotspot_leads_perf_top_and_the_headline_after_five_seconds() -> None:
+    async with replay_of(CASES["demo-hotspot-ends"]) as replay:
+        await replay.go_to(replay.time_of(MarkerKind.HOTSPOT) + 5)
+
+        share = f"{replay.dashboard.perf_top.shown[0].self_share:.0%}"
+        assert replay.functions[0] == "audit_checksum"
+        assert re.match(rf"audit_checksum \S+ uses {share} of", replay.headline)
+        assert "since the hotspot" in replay.header
+
+
+async def test_a_hotspot_is_gone_six_seconds_after_its_removal() -> None:
+    async with replay_of(CASES["demo-hotspot-ends"]) as replay:
+        await replay.go_to(replay.time_of(MarkerKind.HOTSPOT_REMOVED) + 6)
+
+        assert replay.functions and "audit_checksum" not in replay.functions
+        assert "audit" not in widget_text(replay.dashboard.flamegraph)
+        assert replay.headline.startswith("Healthy")
+
+
+async def test_the_rate_is_that_of_the_load_generator_after_three_seconds() -> None:
+    case = CASES["redis-rounds"]
+    async with replay_of(case) as replay:
+        for load in json.loads(case.clocks.read_text())["rounds"]:
+            await replay.go_to(load["began"] + 3)
+
+            assert float(replay.rate.replace(",", "")) == pytest.approx(load["per_second"], rel=0.1)
+
+
+async def test_the_rate_is_zero_three_seconds_after_the_load() -> None:
+    case = CASES["redis-rounds"]
+    async with replay_of(case) as replay:
+        await replay.go_to(json.loads(case.clocks.read_text())["rounds"][0]["ended"] + 3)
+
+        assert replay.rate == "0"
+
+
+async def test_a_new_hot_function_has_the_profile_to_itself_after_five_seconds() -> None:
+    case = CASES["new-hot-function"]
+    async with replay_of(case) as replay:
+        await replay.go_to(json.loads(case.clocks.read_text())["phases_began"][1] + 5)
+
+        assert replay.functions[0] == "render" and "parse" not in replay.functions
+        assert replay.headline.startswith("render")
+
+
+async def test_phases_move_neither_the_window_nor_the_rows_once_they_have_repeated() -> None:
+    case = CASES["phases"]
+    async with replay_of(case) as replay:
+        await replay.go_to(json.loads(case.clocks.read_text())["phases_began"][4])
+        starts, orders = set(), set()
+        async for _ in replay.seconds():
+            starts.add(replay.session.latest_change)
+            orders.add(tuple(replay.functions[:2]))
+
+    assert len(starts) == 1
+    assert orders == {("parse", "render")}
