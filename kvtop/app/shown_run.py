@@ -160,7 +160,7 @@ class ShownRun:
     def _follow_change(self) -> bool:
         """Start the window again if the run has changed, and return whether it has."""
         self._cover_finished_command()
-        change = self.session.latest_change
+        change = self.session.latest_change()
         if change == self._followed_change:
             return False  # The user may have lengthened the window beyond it.
         self._followed_change, self.scope = change, replace(self.scope, since=change)

@@ -14,6 +14,7 @@ from kvtop.diagnosis.bottleneck import INCUMBENT_ADVANTAGE
 from kvtop.diagnosis.detection import Detection
 from kvtop.model.profile.frames import FrameKind
 from kvtop.util.records import PartlyCompared
+from kvtop.util.steady_order import steady_order
 
 RELATIVE_TOLERANCE = 0.1
 """A number that is shown is kept until the measurement differs from it by more than this."""
@@ -25,14 +26,13 @@ def stabilize(shown: Sequence[Detection], current: Iterable[Detection]) -> list[
     A detection moves up only if it clearly costs more than the one above it.
     """
     previous = {detection.identity: detection for detection in shown}
-    positions = {identity: position for position, identity in enumerate(previous)}
-    ordered: list[Detection] = []
-    for detection in sorted(current, key=lambda new: positions.get(new.identity, len(positions))):
-        position = len(ordered)
-        while position and detection.cost > INCUMBENT_ADVANTAGE * ordered[position - 1].cost:
-            position -= 1
-        ordered.insert(position, _keep_evidence(previous.get(detection.identity), detection))
-    return ordered
+    ordered = steady_order(
+        shown,
+        current,
+        identity=lambda detection: detection.identity,
+        outweighs=lambda lower, upper: lower.cost > INCUMBENT_ADVANTAGE * upper.cost,
+    )
+    return [_keep_evidence(previous.get(detection.identity), detection) for detection in ordered]
 
 
 def _keep_evidence(shown: Detection | None, current: Detection) -> Detection:

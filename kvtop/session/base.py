@@ -68,6 +68,9 @@ class Collectors:
     def reduce_overhead(self) -> None:
         """Prepare for a run of days: keep no raw samples, and sample Python less often."""
 
+    def hurry(self) -> None:
+        """Deliver more data for a while, because the time window has started again."""
+
     def boost_sampling(self) -> None:
         """Sample Python more often for a while, because an incident has begun."""
 
@@ -153,6 +156,7 @@ class Session(ABC):
         self.on_location_resolved: Callable[[], object] = lambda: None
         """Called when the source line of a compiled function has been resolved."""
         self._finished_at: float | None = None
+        self._hurried_for = -inf
 
     @abstractmethod
     async def start(self) -> None:
@@ -188,14 +192,17 @@ class Session(ABC):
         last = self.state.ring.last_time if self.ended else self._finished_at
         return self.now if last is None else last
 
-    @property
     def latest_change(self) -> Change | None:
-        """Where the time window starts again; None if the run has been steady, or is over."""
-        return self._changes.latest()
+        """Return where the time window starts; None if the run has been steady, or is over."""
+        change = self._changes.latest()
+        if change is not None and change.cause and change.time > self._hurried_for:
+            self._hurried_for = change.time
+            self.collectors.hurry()
+        return change
 
     def window(self) -> Scope:
         """Return the time that a live view describes: the last seconds, since the last change."""
-        return Scope(self.config.window, since=self.latest_change)
+        return Scope(self.config.window, since=self.latest_change())
 
     @cached_property
     def _changes(self) -> ChangeTracker:

@@ -418,6 +418,12 @@ class LiveCollectors(Collectors):
             self.record.window.seconds = 0.0
         self._limit_sampler(_REDUCED_SAMPLER_CPU_SHARE)
 
+    def hurry(self) -> None:
+        """Use all of perf's samples, and read the processes often, as at the start."""
+        self._activity.hurry()
+        if self.record is not None:
+            self.record.hurry()
+
     def boost_sampling(self) -> None:
         """Refill the runtime sampler's CPU budget."""
         if (sampler := self._runtime_driver) is not None:

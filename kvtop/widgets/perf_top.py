@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 from enum import StrEnum
 from functools import partial
+from math import sqrt
 from typing import ClassVar
 
 from msgspec import Struct
@@ -15,6 +16,7 @@ from typing_extensions import override
 from kvtop.analysis.function_tables import WaitFunction, listed_symbols
 from kvtop.analysis.function_trends import FunctionTrends
 from kvtop.analysis.profiles import Measure
+from kvtop.diagnosis.bottleneck import INCUMBENT_ADVANTAGE
 from kvtop.model.events import Health, ThreadState, is_cpu_time
 from kvtop.model.profile.categories import Category, category
 from kvtop.model.profile.frames import Frame
@@ -22,6 +24,7 @@ from kvtop.model.profile.labels import object_name, strip_arguments
 from kvtop.model.profile.scope import shown_event
 from kvtop.util.formatting import plural
 from kvtop.util.sanitize import safe_text
+from kvtop.util.steady_order import steady_order
 from kvtop.util.user_regex import Pattern
 from kvtop.widgets.keys import ALL_FRAMES_HELP, Key
 from kvtop.widgets.samples import (
@@ -35,6 +38,7 @@ from kvtop.widgets.toolkit.border import Label, key_label, text_label
 from kvtop.widgets.toolkit.glyphs import bar, sparkline
 from kvtop.widgets.toolkit.line import Span, fit, shorten, width_of, wrap
 from kvtop.widgets.toolkit.table import COLUMN_GAP, Cell, ColumnLayout, LiveTable, Row
+from kvtop.widgets.tracks import is_live
 from kvtop.widgets.viewer import RunViewer
 
 
@@ -135,6 +139,8 @@ class PerfTopPane(LiveTable[TopRow]):
         self._mode_chosen_for: object = None
         self._label: str | None = None
         """The target whose samples the functions are of; None for all."""
+        self._ordered_for: object = None
+        self._ordered_at = viewer.state.newest
         self._samples = 0
         self._unnamed_share = 0.0
         self._unobserved_note = ""
@@ -176,6 +182,25 @@ class PerfTopPane(LiveTable[TopRow]):
         }
         rows = read_rows[self.mode]()
         self.update_items(rows if self.pattern is not None else rows[:_MAX_ROWS])
+
+    @override
+    def _sorted(self, items: list[TopRow], key: str) -> list[TopRow]:
+        """Keep near ties in their order, for as long as the same window moves on."""
+        rows, viewer = super()._sorted(items, key), self._viewer
+        view = viewer.scope, self._label, self.mode, self.pattern, key, self.descending
+        is_moving_on = view == self._ordered_for and self.state.newest >= self._ordered_at
+        self._ordered_for, self._ordered_at = view, self.state.newest
+        if is_moving_on and key == "self" and self.descending and is_live(viewer):
+            return steady_order(self.shown, rows, self.identity, self._outweighs)
+        return rows
+
+    def _outweighs(self, lower: TopRow, upper: TopRow) -> bool:
+        """Like a finding, a row has to lead clearly, and by more than the sampling error."""
+        is_sampled = self.mode is not Mode.WAITS and self._samples > 0
+        error = sqrt(upper.self_share / self._samples) if is_sampled else 0.0
+        return lower.self_share > max(
+            INCUMBENT_ADVANTAGE * upper.self_share, upper.self_share + error
+        )
 
     def _choose_mode(self) -> None:
         """Show the tab that has the function which the diagnosis blames."""

@@ -394,6 +394,19 @@ async def test_pausing_changes_nothing_but_the_footer(run: Run) -> None:
     assert [line.split()[2] for line in changed] == ["Flamegraph"], "it is no longer live"
 
 
+async def test_a_change_hurries_the_collectors_once(run: Run) -> None:
+    state, collectors = run.session.state, run.session.collectors
+    async with run.app.run_test(size=SIZE) as run.pilot:
+        await run.text()
+        before = collectors.hurried
+        state.apply(Marker(state.newest - 2, MarkerKind.HOTSPOT, "hotspot planted", "node0"))
+
+        await run.text()
+        await run.text()
+
+    assert collectors.hurried == before + 1
+
+
 async def test_the_header_of_a_small_terminal_says_since_when(run: Run) -> None:
     state = run.session.state
     state.apply(Marker(state.newest - 5.5, MarkerKind.HOTSPOT_REMOVED, "hotspot removed", "node0"))

@@ -202,13 +202,25 @@ async def test_a_new_hot_function_has_the_profile_to_itself_after_five_seconds()
         assert replay.headline.startswith("render")
 
 
+async def test_rows_with_nearly_the_same_share_keep_their_places() -> None:
+    async with replay_of(CASES["demo"]) as replay:
+        top, is_out_of_order = replay.dashboard.perf_top, False
+        async for _ in replay.seconds():
+            shares = [row.self_share for row in top.shown]
+            is_out_of_order |= shares != sorted(shares, reverse=True)
+
+            assert not shares or shares[0] >= max(shares) / 2
+
+    assert is_out_of_order
+
+
 async def test_phases_move_neither_the_window_nor_the_rows_once_they_have_repeated() -> None:
     case = CASES["phases"]
     async with replay_of(case) as replay:
         await replay.go_to(json.loads(case.clocks.read_text())["phases_began"][4])
         starts, orders = set(), set()
         async for _ in replay.seconds():
-            starts.add(replay.session.latest_change)
+            starts.add(replay.session.latest_change())
             orders.add(tuple(replay.functions[:2]))
 
     assert len(starts) == 1

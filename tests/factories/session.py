@@ -38,6 +38,7 @@ class FakeCollectors(LiveCollectors):
 
     def __init__(self, config: Config, state: RunState) -> None:
         super().__init__(config, state, state.apply)
+        self.hurried = 0
         self.followed: list[bool] = []
         self.tools: list[TraceView | None] = []
         self.refusal = ""
@@ -66,6 +67,9 @@ class FakeCollectors(LiveCollectors):
         if self.refusal:
             raise TaskListError(self.refusal)
         return "└── (T) [b]Task-1"
+
+    def hurry(self) -> None:
+        self.hurried += 1
 
     def follow_waits(self, on: bool) -> None:
         self.followed.append(on)

@@ -33,6 +33,12 @@ class Downsampler:
         self._steps: list[tuple[float, int]] = [(0.0, 1)]
         """Pairs of a time and the value of ``every`` that applies from then on."""
         self._checked_at, self._seen_at_check = 0.0, 0
+        self._hurried_at: float | None = 0.0
+        """In sampled seconds. It is None until the next check has told the time."""
+
+    def hurry(self) -> None:
+        """Forward all samples for a while, as at the start: a short window has too few."""
+        self._hurried_at = None
 
     def set(self, every: int, since: float) -> None:
         """Forward one in ``every`` of the samples after ``since``, in monotonic seconds."""
@@ -41,12 +47,15 @@ class Downsampler:
 
     def sufficient_step(self, sampled_seconds: float) -> int:
         """Return the largest value for ``every`` that leaves enough samples at the recent rate."""
+        if self._hurried_at is None:
+            self._hurried_at = sampled_seconds
+            return 1
         seconds = sampled_seconds - self._checked_at
         if seconds < _SECONDS_BETWEEN_CHECKS:
             return self.every
         rate = (self.seen - self._seen_at_check) / seconds
         self._checked_at, self._seen_at_check = sampled_seconds, self.seen
-        if sampled_seconds < STARTUP_SECONDS:
+        if sampled_seconds < self._hurried_at + STARTUP_SECONDS:
             return self.every
         step = max(1, min(MAX_STEP, int(rate / MIN_SAMPLES_PER_SECOND)))
         suffices = rate / self.every >= _SHARE_OF_MINIMUM_TO_KEEP_STEP * MIN_SAMPLES_PER_SECOND

@@ -441,6 +441,11 @@ class PerfRecord(StatusReporter):
         self._emit_stats(emit)
         self._check_stacks(emit)
 
+    def hurry(self) -> None:
+        """Unwind all samples for a while."""
+        if self._stream is not None:
+            self._stream.rewriter.downsampler.hurry()
+
     def _adjust_downsampling(self, sampled_seconds: float) -> None:
         """Unwind fewer samples while there are more than enough."""
         assert self._stream is not None

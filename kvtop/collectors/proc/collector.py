@@ -85,6 +85,7 @@ class ActivityCollector(StatusReporter):
         """The processes that can go without a reading, as of their latest `ProcessUsage`."""
         self._tally_due_at = self._sockets_due_at = 0.0
         self._hurried_seconds = hurried_seconds
+        self._hurried_at = 0.0
         self._growth = GrowthWatch()
         self._activity_job = Job(interval, _LONGEST_ACTIVITY_INTERVAL)
         self._quiet_job = Job(SECONDS_BETWEEN_READINGS, _LONGEST_ACTIVITY_INTERVAL)
@@ -98,10 +99,16 @@ class ActivityCollector(StatusReporter):
         """Replace the set of processes to watch, from the next poll on."""
         self._targets = tuple(target for target in targets if target.pid)
 
+    def hurry(self) -> None:
+        """Read the processes often for a while, because a diagnosis starts from nothing."""
+        self._hurried_at = time.monotonic()
+        self._activity_job.hurry(self._hurried_seconds)
+
     async def run(self, emit: Emit) -> None:
         """Poll and emit events until cancelled."""
         started_at = usage_emitted_at = activity_emitted_at = time.monotonic()
-        for job in (self._activity_job, self._sockets_job, self.threads.job):
+        self.hurry()
+        for job in (self._sockets_job, self.threads.job):
             job.hurry(self._hurried_seconds)
         self._emit_usage(emit, started_at, interval=0.0)
         with self._activity_job:
@@ -118,7 +125,7 @@ class ActivityCollector(StatusReporter):
             usage_emitted_at = now
             rest = now - activity_emitted_at
             includes_quiet = bool(self.threads.quiet_tids) and self._quiet_job.is_due
-            is_due = self._activity_job.is_due or rest >= self._longest_rest(now - started_at)
+            is_due = self._activity_job.is_due or rest >= self._longest_rest(now - self._hurried_at)
             if is_due or includes_quiet:
                 with self._quiet_job if includes_quiet else self._activity_job:
                     self.threads.report(emit, includes_quiet)

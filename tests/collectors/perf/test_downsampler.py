@@ -59,6 +59,18 @@ def test_every_sample_is_used_during_the_start() -> None:
     assert steps_for(99, 99) == [1, 3]
 
 
+def test_every_sample_is_used_again_after_a_change() -> None:
+    downsampler, steps = Downsampler(), []
+    for second in range(1, 25):
+        if second == 12:
+            downsampler.hurry()
+        downsampler.seen += 99
+        downsampler.set(downsampler.sufficient_step(second), second)
+        steps.append(downsampler.every)
+
+    assert steps == [1] * 7 + [3] * 4 + [1] * 9 + [3] * 4
+
+
 def test_every_sample_of_a_quiet_program_is_used() -> None:
     assert steps_for(40, 40, 40) == [1, 1, 1]
 
