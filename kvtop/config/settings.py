@@ -180,7 +180,7 @@ class Config:
         Group.PROFILE, "never signal or pause a target: no fault injection",
     )] = False
     window: Annotated[float, Option(
-        Group.PROFILE, "length of the profile's time window (default: {default:g})",
+        Group.PROFILE, "longest time that the live views cover (default: {default:g})",
         "SECONDS", values.number(1, 600),
     )] = 30.0
     output_dir: Annotated[Path, Option(
