@@ -8,7 +8,7 @@ turns out to be a burst, a stall or a phase of a cycle is taken back.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from itertools import pairwise
+from itertools import pairwise, takewhile
 from math import floor, inf
 from typing import NamedTuple
 
@@ -16,7 +16,7 @@ from kvtop.analysis import time_series
 from kvtop.analysis.function_trends import self_samples
 from kvtop.analysis.profiles import profile_of
 from kvtop.analysis.services import intervals_between
-from kvtop.model.events import MarkerKind
+from kvtop.model.events import MarkerKind, ServedRequests
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.profile.scope import DEFAULT_WINDOW, Change, TimeRange
 from kvtop.model.profile.series import Points
@@ -34,7 +34,7 @@ _READINGS_OF_LEVEL = 1, 4
 """A change lasts twice as long as the levels that it is compared with. A single reading may be an
 outlier, and the longer comparison finds a lasting change in a window that has seen bursts."""
 _MAX_SECONDS_OF_BURST = 4.5
-"""What is over this soon belongs to the time around it. The window has to keep a stall."""
+"""What is over this soon belongs to the time around it."""
 _MIN_SECONDS_BETWEEN_READINGS = 0.75
 """Most come once a second. Faster ones are thinned out, so that they count for as long."""
 _SECONDS_KEPT = 2 * DEFAULT_WINDOW
@@ -63,25 +63,27 @@ _CAUSES = {
 class Metric(NamedTuple):
     """Something that is measured about once a second."""
 
-    name: str
+    rise: str
+    """What the header calls it after "since"."""
+    fall: str
+    """Empty if a fall is no change."""
     min_difference: float
     """Less is too small for any rule, however large the factor."""
     is_pressure: bool = False
     """Whether it is high while kvtop or the target starts."""
     min_earlier_levels: int = 3
     """Fewer do not show how much it varies."""
-    only_rises: bool = False
 
 
-REQUESTS = Metric("the load", 2.0, min_earlier_levels=1)
+REQUESTS = Metric("throughput rose", "throughput fell", 2.0, min_earlier_levels=1)
 """People start their load generator right after kvtop."""
-CPU_CORES = Metric("CPU use", 0.1)
-LATENCY = Metric("latency", 0.002, is_pressure=True)
-RUN_QUEUE = Metric("CPU contention", 0.3, is_pressure=True)
-MEMORY_GROWTH = Metric("memory growth", 1e6, is_pressure=True, only_rises=True)
+CPU_CORES = Metric("CPU use rose", "CPU use fell", 0.1)
+LATENCY = Metric("latency rose", "latency fell", 0.002, is_pressure=True)
+RUN_QUEUE = Metric("CPU contention rose", "CPU contention fell", 0.3, is_pressure=True)
+MEMORY_GROWTH = Metric("memory began to grow", "", 1e6, is_pressure=True)
 """Every heap stops growing at some time, and that changes nothing else."""
-DISK_BUSY = Metric("disk use", 0.1, is_pressure=True)
-SHARE_OF_PROFILE = Metric("the profile", 0.2)
+DISK_BUSY = Metric("disk use rose", "disk use fell", 0.1, is_pressure=True)
+SHARE_OF_PROFILE = Metric("the profile changed", "the profile changed", 0.2)
 
 _Reading = tuple[float, float]
 """The end of an interval, and its value."""
@@ -101,8 +103,8 @@ def last_fault(state: RunState, until: float = inf) -> Change | None:
     return None if began_at is None else Change(began_at)
 
 
-def direction_of_change(metric: Metric, earlier: Sequence[float], new: Sequence[float]) -> str:
-    """Return "rose" or "fell" if all new values are far from the earlier ones, and otherwise "".
+def change_between(metric: Metric, earlier: Sequence[float], new: Sequence[float]) -> str:
+    """Return a metric's rise or fall if all new values are far from the earlier ones, or else "".
 
     Only a level that the earlier ones held for half as many readings counts.
     """
@@ -111,9 +113,9 @@ def direction_of_change(metric: Metric, earlier: Sequence[float], new: Sequence[
     if not length or not levels:
         return ""
     if min(new) > _MIN_FACTOR * max(map(min, levels)) + metric.min_difference:
-        return "rose"
+        return metric.rise
     has_fallen = min(map(max, levels)) > _MIN_FACTOR * max(new) + metric.min_difference
-    return "fell" if has_fallen and not metric.only_rises else ""
+    return metric.fall if has_fallen else ""
 
 
 class ChangeTracker:
@@ -180,10 +182,9 @@ class ChangeTracker:
                 earlier, new = readings[: -2 * length - 1], readings[-2 * length :]
                 if len(earlier) < metric.min_earlier_levels * length:
                     continue
-                if direction := direction_of_change(metric, _values(earlier), _values(new)):
-                    verb = "changed" if metric is SHARE_OF_PROFILE else direction
+                if cause := change_between(metric, _values(earlier), _values(new)):
                     end_of_first, _ = new[0]
-                    return metric, Change(self._clean_start(end_of_first), f"{metric.name} {verb}")
+                    return metric, Change(self._clean_start(end_of_first), cause)
         return None
 
     def _clean_start(self, changed_by: float) -> float:
@@ -201,16 +202,22 @@ class ChangeTracker:
         for number, (start, end) in reversed(phases):
             was_burst = change.time - end.time < _MAX_SECONDS_OF_BURST
             is_cycle = number > 0 and not is_load and change.time - start.time <= DEFAULT_WINDOW
-            if (was_burst or is_cycle) and self._is_like(start.time, end.time, now):
+            is_excursion = was_burst or is_cycle or self._was_stalled(end.time, change.time)
+            if is_excursion and self._is_like(start.time, end.time, now):
                 return number
         return None
+
+    def _was_stalled(self, start: float, end: float) -> bool:
+        """Return whether requests waited and none was answered, for most of a time."""
+        intervals = [each for each in self._state.served.items if start < each.time < end]
+        return 2 * sum(map(_is_stall, intervals)) > len(intervals)
 
     def _is_like(self, start: float, end: float, now: float) -> bool:
         """Return whether the newest readings of all metrics would be no change to a phase."""
         for metric, readings in self._series(start, now):
             # Its last two readings may have some of the next phase.
             earlier = [reading for reading in readings if reading[0] <= end][:-2]
-            if direction_of_change(metric, _values(earlier), _values(readings[-2:])):
+            if change_between(metric, _values(earlier), _values(readings[-2:])):
                 return False
         return True
 
@@ -220,6 +227,12 @@ class ChangeTracker:
             is_unsettled = metric.is_pressure or self._fault is not None
             first = max(start, settled_at) if is_unsettled else start
             yield metric, [reading for reading in readings if first < reading[0] <= end]
+
+
+def _is_stall(served: ServedRequests) -> bool:
+    routes = [route for route in served.routes if not route.is_long_poll]
+    is_waiting = any(route.unanswered_seconds for route in routes)
+    return is_waiting and not any(route.count for route in routes)
 
 
 def _values(readings: Sequence[_Reading]) -> list[float]:
@@ -279,7 +292,9 @@ class _Readings:
 def _metrics(state: RunState, start: float) -> Iterator[tuple[Metric, Points]]:
     yield REQUESTS, _request_rates(state, start)
     yield CPU_CORES, time_series.cpu_cores(state, start)
-    yield LATENCY, state.throughput.p50.since(start)
+    # Without responses, the median is the age of the waiting requests, which only ever rises.
+    recent = takewhile(lambda each: each.time >= start, reversed(state.throughput.intervals))
+    yield LATENCY, [(each.time, each.p50) for each in recent if each.operations][::-1]
     yield RUN_QUEUE, time_series.activity_metric(state, lambda each: each.run_queue_length, start)
     yield MEMORY_GROWTH, _growth(time_series.resident_bytes(state, start))
     if state.info.is_machine:

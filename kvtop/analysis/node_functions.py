@@ -11,8 +11,9 @@ from typing import NamedTuple
 from kvtop.analysis.app_frames import AppFunction, with_application_names
 from kvtop.analysis.function_tables import CpuFunctions
 
-MIN_SAMPLES_OF_NODE = 50
-"""They give a share to within about 15 points. A busy machine yields few more in five seconds."""
+MIN_SAMPLES_OF_FUNCTION = 15
+"""A function with 15% of the time gets 15 of 50 samples in fewer than 1% of the cases. One that
+fills a node has them within a second."""
 MIN_RUNTIME_SAMPLES_OF_FUNCTION = 8
 """Where a runtime's sampler names the functions, the shares rest on its far fewer samples. A
 function with a fifth of the time gets eight of sixteen in fewer than 1% of the cases."""
@@ -31,7 +32,7 @@ def hottest_node_function(tables: Mapping[str, CpuFunctions]) -> NodeFunction | 
     candidates = []
     for node, table in sorted(tables.items()):
         functions, runtime = with_application_names(table.functions), table.profile.runtime
-        if table.profile.total < MIN_SAMPLES_OF_NODE or not functions:
+        if not functions or functions[0].samples < MIN_SAMPLES_OF_FUNCTION:
             continue
         runtime_samples = functions[0].self_share * runtime.samples
         if runtime.share <= _MOSTLY or runtime_samples >= MIN_RUNTIME_SAMPLES_OF_FUNCTION:

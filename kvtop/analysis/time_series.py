@@ -126,6 +126,8 @@ def resident_bytes(state: RunState, start: float, label: str | None = None) -> P
     """Return the sum of the resident set sizes. Shared pages count once for each process."""
     if state.info.is_machine and label is None:
         return machine_metric(state, lambda machine: machine.memory_used, start)
+    if state.command_exit is not None:  # Before that, the process was kvtop's launcher.
+        start = max(start, state.command_exit.started_at)
     usage = state.processes.usage_over_time
     return _sum_series((usage[name].rss for name in shown_labels(state, usage, label)), start)
 

@@ -196,7 +196,7 @@ class KvtopApp(ScreenApp):
     def action_show_quality(self) -> None:
         """Show which symbols and stacks are missing, and how to get them."""
         quality = self.shown.dashboard.diagnosis.quality
-        quality.update()
+        quality.update(self.shown.scope)
         self.push_screen(TextScreen(quality.text(), "Profile quality"))
 
     def action_next_event(self) -> None:

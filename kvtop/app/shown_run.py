@@ -26,7 +26,7 @@ from kvtop.config.settings import UsageError
 from kvtop.model.events import Health, Service
 from kvtop.model.events.trace import TraceView
 from kvtop.model.profile.frames import Frame
-from kvtop.model.profile.scope import Change, Scope
+from kvtop.model.profile.scope import LONGEST_WINDOW, Change, Scope
 from kvtop.model.state.run_state import RunState
 from kvtop.session.base import Session
 from kvtop.session.errors import StartError
@@ -110,6 +110,8 @@ class ShownRun:
 
     def inject(self, fault: Fault) -> None:
         """Inject a fault into the cluster, after a confirmation if its data is the user's."""
+        if self.paused:  # Nothing would show what the key has done.
+            self.toggle_pause()
         faults.inject(self.app, self.session, fault)
 
     def source_of(self, frame: Frame) -> str:
@@ -171,7 +173,7 @@ class ShownRun:
         state = self.state
         has_finished = state.command_exit is not None and state.ended is not None
         if has_finished and not self._had_finished:
-            seconds = min(ceil(state.newest - state.info.started), state.ring.seconds)
+            seconds = min(ceil(state.newest - state.info.started), LONGEST_WINDOW)
             self.scope = replace(self.scope, window=max(self.scope.window, seconds))
         self._had_finished = has_finished
 

@@ -8,12 +8,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from msgspec import Struct, field
+from msgspec.structs import replace
 
 from kvtop.analysis.requests.blocking_thread import explain_slow_requests
 from kvtop.analysis.requests.cluster_stalls import Explanation
 from kvtop.analysis.requests.routes import Traffic, traffic_in
 from kvtop.analysis.services import intervals_between
 from kvtop.analysis.wall_time.breakdown import Breakdown
+from kvtop.analysis.wall_time.process_totals import ProcessTotals
 from kvtop.collectors.runtimes.registry import RUNTIMES
 from kvtop.diagnosis.cluster_state import ClientImpact, ClusterMonitor
 from kvtop.diagnosis.detection import Detection, standalone_detection
@@ -121,7 +123,9 @@ class Analyzer(Struct, frozen=True):
         state, analysis = self.state, Analysis()
         start, end = self.time_range(scope)
         if intervals := intervals_between(state, start, end):
-            snapshot = MachineSnapshot(state, self.stacks, intervals)
+            earlier_start = self._start_without_change(scope)
+            longer = () if earlier_start is None else intervals_between(state, earlier_start, end)
+            snapshot = MachineSnapshot(state, self.stacks, intervals, longer)
             analysis.seconds = snapshot.machine.interval
             if analysis.seconds >= self.seconds_for_problems(scope):
                 result = diagnose_machine(snapshot)
@@ -162,6 +166,9 @@ class Analyzer(Struct, frozen=True):
         needed_seconds = self.seconds_for_problems(scope)
         mature = [process for process in running if process.seconds >= needed_seconds]
         snapshot = take_snapshot(self.state, self.stacks, mature or running, span, analysis.traffic)
+        if (earlier_start := self._start_without_change(scope)) is not None:
+            longer = {each.pid: self._since(earlier_start, each) for each in running}
+            snapshot = replace(snapshot, across_changes=longer)
         analysis.breakdown = snapshot.whole_breakdown
         if not self._has_enough_data(scope, snapshot.program.seconds):
             return None
@@ -173,6 +180,18 @@ class Analyzer(Struct, frozen=True):
         else:
             analysis.problems += self._without_replication_waits(result.problems)
         return result.summary
+
+    def _start_without_change(self, scope: Scope) -> float | None:
+        """Return where the window would start without its last change; None if it does so."""
+        start, _ = self.time_range(replace(scope, since=None))
+        return start if start < self.time_range(scope)[0] else None
+
+    def _since(self, start: float, process: ProcessTotals) -> ProcessTotals:
+        """Return a process with its readings since an earlier time. Its threads stay the same."""
+        history = self.state.activity.processes[process.pid]
+        readings = [reading for reading in history if reading.time > start]
+        seconds = sum(reading.interval for reading in readings)
+        return replace(process, intervals=readings, seconds=max(seconds, process.seconds))
 
     def _has_enough_data(self, scope: Scope, seconds: float) -> bool:
         if self.is_complete(scope) or has_restarted(scope):

@@ -11,7 +11,6 @@ from msgspec import Struct
 from kvtop.analysis.changes import SETTLE_SECONDS, last_fault
 from kvtop.analysis.client_load import (
     MIN_INTERVALS,
-    MIN_SHARE_OF_TARGET,
     LoadSummary,
     client_intervals,
     has_latency_problem,
@@ -21,12 +20,10 @@ from kvtop.analysis.cluster_health import ClusterCondition, ClusterHealth, asses
 from kvtop.analysis.node_functions import NodeFunction
 from kvtop.analysis.run_metrics import ClientLoad, client_totals
 from kvtop.diagnosis.model import LoadVerdict
-from kvtop.model.events import MarkerKind
 from kvtop.model.state.run_state import RunState
 
 _SATURATED_SHARE = 0.95
 """Of the host's CPU time. From here on, nodes and clients wait for a CPU."""
-_UNRELATED_MARKERS = (MarkerKind.GAP, MarkerKind.NOTE)
 
 
 class ClientImpact(Enum):
@@ -47,13 +44,10 @@ class ClusterState(Struct, frozen=True):
     health: ClusterHealth
     load: LoadSummary | None
     """None without kvtop's stress clients, and just after a fault."""
-    has_new_load: bool = False
-    """Whether `load` is missing because the user has just changed it."""
+    is_settling: bool = False
+    """Whether `load` is missing because of a fault or a new load."""
     hottest: NodeFunction | None = None
     """The function with the most self time in one node."""
-    was_below_target: bool = False
-    """Whether `load` is missing, and the stress clients have missed their rate in every recent
-    report."""
     is_host_saturated: bool = False
     totals: ClientLoad | None = None
     """What the clients measured in the time window."""
@@ -63,7 +57,7 @@ class ClusterState(Struct, frozen=True):
         """Why the cluster cannot be said to cope with its load; None if it can."""
         if self.load is not None and self.load.is_overloaded:
             return LoadVerdict.OVERLOADED
-        if self.has_new_load or self.was_below_target:
+        if self.is_settling:
             return LoadVerdict.MEASURING
         return LoadVerdict.SLOW if self.load is not None and self.load.is_slow else None
 
@@ -84,38 +78,26 @@ class ClusterMonitor:
         health = assess_cluster(self._state)
         if health is None:
             return None
-        settled = client_intervals(self._state, max(start, self.settled_at()), inf)
+        # A verdict needs some reports, which come at least once a second, however short the window.
+        judged_from = max(min(start, health.time - MIN_INTERVALS), self.settled_at())
+        settled = client_intervals(self._state, judged_from, inf)
         load = summarize_load(settled, self._load)
         self._load = load or self._load
-        has_new_load = load is None and self._load_changed_last()
-        was_below_target = load is None and self._was_below_target()
+        newest, fault = self._state.throughput.last, last_fault(self._state)
+        has_clients = newest is not None and newest.target_rate is not None
         return ClusterState(
             health,
             load,
-            has_new_load,
-            hottest,
-            was_below_target,
-            self._is_host_saturated(),
-            client_totals(self._state, start),
-        )
-
-    def _was_below_target(self) -> bool:
-        recent = list(islice(reversed(self._state.throughput.intervals), MIN_INTERVALS))
-        return len(recent) == MIN_INTERVALS and all(
-            stats.rate < MIN_SHARE_OF_TARGET * (stats.target_rate or 0.0) for stats in recent
+            is_settling=load is None and has_clients and fault is not None and bool(fault.cause),
+            hottest=hottest,
+            is_host_saturated=self._is_host_saturated(),
+            totals=client_totals(self._state, start),
         )
 
     def _is_host_saturated(self) -> bool:
         recent = list(islice(reversed(self._state.activity.machine), MIN_INTERVALS))
         busy_cores = sum(interval.busy_cores for interval in recent)
         return busy_cores > _SATURATED_SHARE * sum(interval.cpus for interval in recent)
-
-    def _load_changed_last(self) -> bool:
-        kinds = (marker.kind for marker in reversed(self._state.markers.items))
-        return (
-            next((kind for kind in kinds if kind not in _UNRELATED_MARKERS), None)
-            is MarkerKind.LOAD
-        )
 
     def client_impact(self, start: float, end: float) -> ClientImpact:
         """Return how the stress clients fared in a time range."""

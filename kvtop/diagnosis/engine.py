@@ -168,7 +168,11 @@ class _RuleRunner(Struct):
             label = process.label if len(processes) > 1 else ""
             for rule in PROCESS_RULES:
                 checks = self.start(rule.id, label)
-                checks.evidence = evidence = rule.detect(self.snapshot, process, checks)
+                evidence = rule.detect(self.snapshot, process, checks)
+                longer = self.snapshot.across_changes.get(process.pid)
+                if evidence is None and rule.measures_growth and longer is not None:
+                    evidence = rule.detect(self.snapshot, longer, checks)
+                checks.evidence = evidence
                 if evidence is None:
                     continue
                 detection = replace(standalone_detection(evidence, checks), pid=process.pid)

@@ -48,6 +48,8 @@ class MachineSnapshot(Struct, frozen=True, dict=True):
     stacks: StackQueries
     intervals: Sequence[MachineActivity]
     """Those that the means are of. There is at least one."""
+    across_changes: Sequence[MachineActivity]
+    """Those of a full window, if a change has cut it short. Growth takes long to show."""
 
     @cached_property
     def machine(self) -> MachineActivity:

@@ -114,7 +114,7 @@ class Finding(Struct, frozen=True):
     """The sentence of `detail` that lists these calls, so that a small pane can abbreviate it."""
     route: str | None = None
     """Set if it is about measured requests: their route, or "" for all of them."""
-    node: str | None = None
+    hot_node: str | None = None
     """Set if its share is of one node's CPU time. perf top then shows only that node."""
     restated_part: RunPart | None = None
     """The part of a command's run, if the headline says no more than where that time went."""

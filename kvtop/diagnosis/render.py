@@ -78,7 +78,7 @@ def _render_alone(detection: Detection, tables: Tables, headline: str = "") -> F
         hot_path=(*path.functions[:-1], function) if path and function else (),
         hot_path_sentence=safe_text(steps_sentence(path)) if path and function else "",
         route=detection.route_name,
-        node=detection.evidence.node,
+        hot_node=detection.evidence.hot_node,
         node_problems=detection.evidence.node_problems,
     )
 

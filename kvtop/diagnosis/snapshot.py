@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import cached_property
 from statistics import fmean
 
@@ -173,6 +173,8 @@ class Snapshot(Struct, frozen=True, dict=True):
     """The time of the processes that are too young or too short-lived to be in ``program``."""
     short_workers: frozenset[int] = frozenset()
     """Those of them that were forked to run the program's own code, and have exited."""
+    across_changes: Mapping[int, ProcessTotals] = {}
+    """By PID: the processes with the readings of a full window, if a change has cut it short."""
 
     @property
     def whole_breakdown(self) -> Breakdown:

@@ -61,9 +61,7 @@ def summarize_cluster(cluster: ClusterState) -> Detection | None:
     if cluster.health.condition is not ClusterCondition.HEALTHY or is_overloaded:
         return None
     view = View.TIMELINE if cluster.load is None else View.SLOW_REQUESTS
-    healthy = ClusterHealthy(
-        cluster.health, cluster.load, cluster.has_new_load, cluster.was_below_target, cluster.totals
-    )
+    healthy = ClusterHealthy(cluster.health, cluster.load, cluster.is_settling, cluster.totals)
     return Detection(healthy, Kind.SUMMARY, view, 0.0)
 
 

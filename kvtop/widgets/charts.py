@@ -314,7 +314,7 @@ class LatencyChart(ChartPane):
     @override
     def named_value(self, track: Track) -> tuple[str, float | None]:
         load = tracks.shown_load(self.viewer)
-        if load is None:
+        if load is None or not load.rate:  # The ages of unanswered requests are no latencies.
             return track.name, None
         return track.name, load.p99 if track.peaks else load.p50
 

@@ -91,7 +91,7 @@ class DiagnosisPane(Pane):
     def data_revision(self) -> object:
         session = self._viewer.session
         diagnosis = session.diagnosis(self._viewer.scope)
-        self.quality.update()
+        self.quality.update(self._viewer.scope)
         self._steps = session.steps
         self.findings = () if self._steps else _shown_findings(diagnosis)
         self._pending = (session.epilogue if session.ended else "") or diagnosis.pending

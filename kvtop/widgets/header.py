@@ -19,6 +19,8 @@ _BRAND = " kvtop "
 _GAP = 3
 _MIN_TITLE_WIDTH = 8
 _RANK_OF_WINDOW = 1
+_USUAL_WIDTH_OF_ITEMS = 50
+"""Of a badge and a window with its cause. The title's details must not come and go with them."""
 _LOAD_BADGES = {
     LoadVerdict.OVERLOADED: ("▲ overloaded", "warn bold"),
     LoadVerdict.SLOW: ("▲ slow", "warn bold"),
@@ -86,6 +88,8 @@ class Header(Pane, can_focus=False):
         session = self._viewer.session
         health = assess_cluster(self.state)
         diagnosis = session.diagnosis(self._viewer.scope)
+        if health is not None and session.steps:
+            return [_Item(*_CLUSTER_BADGES[ClusterCondition.STARTING])]
         if health is not None:
             return [_Item(*cluster_badge(health.condition, diagnosis))]
         if session.ended:
@@ -101,6 +105,8 @@ class Header(Pane, can_focus=False):
     def draw(self, width: int, height: int) -> list[Strip]:
         title, items = safe_text(self.state.title), list(self._shown)
         room = width - len(_BRAND) - 2
+        if width_of(title) > room - _USUAL_WIDTH_OF_ITEMS:
+            title, _, _ = title.partition(", ")
         while len(items) > 1:
             last = max(reversed(items), key=lambda item: item.rank)
             # What is shown matters more than the title.
@@ -108,8 +114,6 @@ class Header(Pane, can_focus=False):
             if min(width_of(title), title_width) + _width_of(items) <= room:
                 break
             items.remove(last)
-        if width_of(title) > room - _width_of(items):
-            title, _, _ = title.partition(", ")
         title = clip(title, max(0, room - _width_of(items)))
         name, separator, details = title.partition(", ")
         spans: list[Span] = [(_BRAND, "brand"), (f" {name}", "bold"), (separator + details, "dim")]

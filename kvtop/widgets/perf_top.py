@@ -163,7 +163,7 @@ class PerfTopPane(LiveTable[TopRow]):
         """Return the node that the headline quotes a share of, so that the rows have that share."""
         scope = self._viewer.scope
         findings = self._viewer.session.diagnosis(scope).findings
-        nodes = (finding.node for finding in findings if finding.node)
+        nodes = (finding.hot_node for finding in findings if finding.hot_node)
         return next(nodes, None) if scope.tids is None and self.mode is Mode.FUNCTIONS else None
 
     @override

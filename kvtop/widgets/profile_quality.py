@@ -17,11 +17,11 @@ from kvtop.model.events import (
     StackIssueKind,
 )
 from kvtop.model.profile.interpreters import is_about_runtime_code
+from kvtop.model.profile.scope import Scope
 from kvtop.model.state.run_state import RunState
 from kvtop.util.formatting import count, percent_text, size_text
 from kvtop.util.sanitize import safe_text
 
-_RECENT_SECONDS = 30.0
 _SERIOUS_PERCENT = 5.0  # of the samples; less would not change the order of the hot functions
 _MIN_UNSYMBOLIZED_SHARE = 0.2
 _TITLE_BY_KIND = {
@@ -44,9 +44,11 @@ class ProfileQuality:
         self._state = state
         self._recent: deque[PipelineStats] = deque(maxlen=256)
 
-    def update(self) -> None:
-        """Take in the newest statistics, and drop those that are no longer needed."""
+    def update(self, scope: Scope) -> None:
+        """Take in the newest statistics, and drop those from before the time window."""
         stats, recent = self._state.pipeline, self._recent
+        while scope.since and len(recent) > 2 and recent[0].time < scope.since.time:
+            recent.popleft()
         if stats is None or (recent and recent[-1] is stats):
             return
         if recent and (
@@ -56,7 +58,7 @@ class ProfileQuality:
             recent.clear()
         recent.append(stats)
         while (
-            stats.time - recent[0].time > _RECENT_SECONDS
+            stats.time - recent[0].time > scope.window
             and stats.samples - recent[1].samples >= ENOUGH_SAMPLES
         ):
             recent.popleft()

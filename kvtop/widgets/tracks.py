@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
 from math import inf, nextafter
 
 from kvtop.analysis import time_series
@@ -115,8 +116,12 @@ def shown_value(track: Track, viewer: RunViewer) -> float | None:
     if track.peaks and is_live(viewer):
         return time_series.latest(track.points, viewer.state.newest)
     start, end = shown_time(viewer)
-    # A reading that ends where the window starts is of the time before it.
-    return track.value_between(nextafter(start, inf), end)
+    # Readings can be seconds apart, and the first may be mostly of the time before the window.
+    for before, time in pairwise(time for time, _ in track.points):
+        if before < start <= time and start - before > time - start:
+            start = nextafter(time, inf)
+            break
+    return track.value_between(start, end)
 
 
 def shown_load(viewer: RunViewer) -> Route | ClientLoad | None:

@@ -7,7 +7,7 @@ from itertools import groupby
 
 import pytest
 
-from kvtop.analysis.changes import CPU_CORES, ChangeTracker, direction_of_change
+from kvtop.analysis.changes import CPU_CORES, ChangeTracker, change_between
 from kvtop.model.events import (
     MarkerKind,
     ProcessUsage,
@@ -81,12 +81,12 @@ def serving(rates: Iterable[int]) -> Program:
 @pytest.mark.parametrize(
     ("earlier", "new", "expected"),
     [
-        pytest.param([0, 0, 0], [1, 1], "rose", id="a rise"),
-        pytest.param([1, 1, 1], [0, 0], "fell", id="a fall"),
+        pytest.param([0, 0, 0], [1, 1], "CPU use rose", id="a rise"),
+        pytest.param([1, 1, 1], [0, 0], "CPU use fell", id="a fall"),
         pytest.param([0, 0, 0], [1, 0], "", id="an outlier"),
         pytest.param([1, 1.2, 0.9], [1.3, 1.3], "", id="noise"),
         pytest.param([0, 1, 1, 0], [1, 1], "", id="regular bursts"),
-        pytest.param([0, 1, 0, 0], [1, 1, 1, 1], "rose", id="longer than the bursts"),
+        pytest.param([0, 1, 0, 0], [1, 1, 1, 1], "CPU use rose", id="longer than the bursts"),
         pytest.param([0.01, 0.01, 0.01], [0.05, 0.05], "", id="too small to matter"),
         pytest.param([], [1, 1], "", id="nothing to compare with"),
     ],
@@ -94,11 +94,11 @@ def serving(rates: Iterable[int]) -> Program:
 def test_a_change_leaves_the_range_of_the_earlier_readings(
     earlier: Sequence[float], new: Sequence[float], expected: str
 ) -> None:
-    assert direction_of_change(CPU_CORES, earlier, new) == expected
+    assert change_between(CPU_CORES, earlier, new) == expected
 
 
 def test_the_window_starts_after_the_second_in_which_a_load_began() -> None:
-    assert serving([0] * 10 + [30, 100]).starts[-1] == Change(11.0, "the load rose")
+    assert serving([0] * 10 + [30, 100]).starts[-1] == Change(11.0, "throughput rose")
 
 
 def test_a_change_of_the_cpu_usage_leaves_out_the_requests_counted_across_it() -> None:
@@ -112,7 +112,7 @@ def test_a_change_of_the_cpu_usage_leaves_out_the_requests_counted_across_it() -
 
 
 def test_a_load_that_begins_right_after_the_start_is_a_change() -> None:
-    assert serving([0, 0, 100, 100]).starts[-1] == Change(3.0, "the load rose")
+    assert serving([0, 0, 100, 100]).starts[-1] == Change(3.0, "throughput rose")
 
 
 def test_every_start_and_stop_of_a_load_is_a_change() -> None:
@@ -124,13 +124,25 @@ def test_every_start_and_stop_of_a_load_is_a_change() -> None:
 def test_a_stall_stays_in_the_window() -> None:
     program = serving(([100] * 7 + [0] * 3) * 5)
 
-    assert program.history == [None, Change(8.0, "the load fell"), None]
+    assert program.history == [None, Change(8.0, "throughput fell"), None]
+
+
+def test_a_long_stall_stays_in_the_window() -> None:
+    program = serving([100] * 10)
+    for age in range(1, 9):
+        program.add_second("parse", 1.0, None, 0)
+        waiting = RouteStats("GET /", (), 0.0, unanswered_seconds=(float(age),))
+        program.scenario.event(ServedRequests(program.scenario.seconds, 1.0, 1.0, (waiting,)))
+        program.starts.append(program.tracker.latest())
+    program.run(3, requests=100)
+
+    assert program.history == [None, Change(11.0, "throughput fell"), None]
 
 
 def test_a_lasting_load_is_a_change_after_a_burst_of_the_same_size() -> None:
     program = serving([0] * 10 + [100] * 2 + [0] * 8 + [100] * 8)
 
-    assert program.starts[-1] == Change(21.0, "the load rose")
+    assert program.starts[-1] == Change(21.0, "throughput rose")
 
 
 def test_another_hot_function_at_the_same_load_is_a_change() -> None:

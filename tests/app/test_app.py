@@ -394,6 +394,11 @@ async def test_pausing_changes_nothing_but_the_footer(run: Run) -> None:
     assert [line.split()[2] for line in changed] == ["Flamegraph"], "it is no longer live"
 
 
+async def test_a_fault_key_ends_a_pause(run: Run) -> None:
+    async with run.app.run_test(size=SIZE) as run.pilot:
+        assert "PAUSED" not in await run.press("space", "x")
+
+
 async def test_a_change_hurries_the_collectors_once(run: Run) -> None:
     state, collectors = run.session.state, run.session.collectors
     async with run.app.run_test(size=SIZE) as run.pilot:

@@ -7,7 +7,7 @@ from itertools import product
 
 import pytest
 
-from kvtop.analysis.changes import has_load_changed
+from kvtop.analysis.changes import ChangeTracker
 from kvtop.analysis.time_series import activity_metric
 from kvtop.analysis.timeline import timeline_of
 from kvtop.collectors.quiet import MAX_ALIKE_THREADS, SECONDS_TO_STAND_OUT, QuietWatch, has_news
@@ -40,6 +40,8 @@ class Pool:
     def __init__(self) -> None:
         self._state = Scenario(seconds=0).state
         self._watch = QuietWatch(self._state, timeline_of(self._state).is_idle_wait)
+        self._changes = ChangeTracker(self._state)
+        self._change = self._changes.latest()
         self._quiet = frozenset[int]()
         self.now = STEP_SECONDS
         self.emit(ProcessUsage(0.0, "shop", PID, 0.0, 0, len(WORKERS), "sleeping"))
@@ -69,9 +71,10 @@ class Pool:
         self.emit(ThreadObservations(self.now, intervals))
 
     def has_changed(self) -> bool:
-        """Return whether the rules have a reason to run, as of the last decision."""
+        """Return whether the time window has started again, as of the last decision."""
         self.emit(ProcessUsage(self.now - STEP_SECONDS, "shop", PID, 0.0, 0, len(WORKERS), ""))
-        return has_load_changed(self._state)
+        before, self._change = self._change, self._changes.latest()
+        return self._change != before
 
     def quiet(self) -> frozenset[int]:
         """Decide, and go on to the next step."""

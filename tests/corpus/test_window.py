@@ -20,6 +20,7 @@ from kvtop.formats.recording.reader import Recording
 from kvtop.model.events import MarkerKind
 from kvtop.model.profile.tree import ROOT
 from kvtop.session.replay import ReplaySession
+from kvtop.widgets.flamegraph.snapshot import FlameSnapshot
 from kvtop.widgets.perf_top import Mode
 from tests.widgets.render import widget_text
 
@@ -174,6 +175,17 @@ async def test_a_hotspot_is_gone_six_seconds_after_its_removal() -> None:
         assert replay.functions and "audit_checksum" not in replay.functions
         assert "audit" not in widget_text(replay.dashboard.flamegraph)
         assert replay.headline.startswith("Healthy")
+
+
+async def test_a_snapshot_follows_a_replay_back_to_before_a_change() -> None:
+    async with replay_of(CASES["demo-hotspot-ends"]) as replay:
+        planted_at = replay.time_of(MarkerKind.HOTSPOT)
+        await replay.go_to(planted_at + 3)
+        replay.session.seek(planted_at - 1)
+
+        snapshot = FlameSnapshot(replay.dashboard.viewer)
+
+        assert snapshot.scope.range is not None and snapshot.scope.range.start < planted_at - 1
 
 
 async def test_the_rate_is_that_of_the_load_generator_after_three_seconds() -> None:

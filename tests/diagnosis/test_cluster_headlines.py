@@ -23,6 +23,7 @@ from tests.factories.run import START
 
 WINDOW = Scope(30)
 HEALTHY = "Healthy: 1,000 ops/s, p50 1 ms, p99 4 ms"
+MEASURING = "Measuring the effect on the clients"
 ELECTED = "node2 elected (term 2) after 480 ms"
 Inject = Callable[[FakeCluster, str], None]
 OUTAGES = [
@@ -97,6 +98,16 @@ def test_a_restart_stays_readable_after_the_node_is_back() -> None:
     assert headline(cluster) == f"Leader node0 restarted; {ELECTED}"
 
 
+def test_a_restart_narrows_perf_top_to_no_node() -> None:
+    cluster = FakeCluster()
+    cluster.restart("node1")
+    cluster.recover("node1")
+
+    findings = Diagnoser(cluster.state).diagnosis(WINDOW).findings
+
+    assert [finding.hot_node for finding in findings] == [None]
+
+
 def test_no_quorum_outranks_the_last_election() -> None:
     cluster = FakeCluster()
     cluster.kill("node0")
@@ -141,7 +152,7 @@ def test_a_fault_is_dropped_at_the_next_poll_after_it_is_undone(inject: Inject) 
     cluster.recover("node1")
     cluster.run(POLL_SECONDS)
 
-    assert headline(cluster).startswith("Healthy")
+    assert headline(cluster) == MEASURING
 
 
 def test_an_outage_is_forgotten_while_it_is_still_in_the_time_window() -> None:
@@ -216,6 +227,16 @@ def test_a_cluster_that_misses_its_target_rate_is_overloaded() -> None:
     assert "ops/s" not in finding.detail, "the chart has the only measured rate"
 
 
+def test_an_overload_is_reported_in_the_shortest_window_too() -> None:
+    cluster = FakeCluster()
+    cluster.rate = 200
+    cluster.run(5)
+
+    [finding] = Diagnoser(cluster.state).diagnosis(Scope(1)).findings
+
+    assert finding.rule_id == "overloaded"
+
+
 def test_a_cluster_with_high_latency_is_not_called_healthy() -> None:
     cluster = FakeCluster()
     cluster.p99 = 0.09
@@ -264,7 +285,7 @@ def test_a_new_load_is_not_called_healthy_before_it_is_measured() -> None:
 
     cluster.run(1)
 
-    assert headline(cluster) == "The load has changed: measuring"
+    assert headline(cluster) == MEASURING
 
 
 def test_a_growing_queue_ends_healthy_within_seconds() -> None:
@@ -354,7 +375,7 @@ def test_an_overloaded_cluster_is_not_called_healthy_just_after_a_fault() -> Non
 
     cluster.mark(MarkerKind.DISK_RESTORED, "node1", "disk restored")
 
-    assert headline(cluster) == "Below the target rate: measuring again"
+    assert headline(cluster) == MEASURING
 
 
 def test_an_overloaded_cluster_points_out_a_saturated_host() -> None:

@@ -28,6 +28,8 @@ from kvtop.model.events import (
     MarkerKind,
     ProcessUsage,
     Role,
+    RouteStats,
+    ServedRequests,
     Target,
     TargetsChanged,
     ThreadState,
@@ -246,6 +248,29 @@ def test_a_problem_from_before_a_change_is_gone() -> None:
     findings = scenario.diagnose(Scope(since=Change(30.0, "CPU use rose"))).findings
 
     assert not any(finding.kind is Kind.CPU_WAIT for finding in findings)
+
+
+@pytest.mark.parametrize(
+    ("growth", "kind"),
+    [
+        ({"rss": 3e6}, Kind.MEMORY),
+        ({"open_files": 9}, Kind.FILES),
+        ({"thread_count": 9}, Kind.THREADS),
+    ],
+)
+def test_a_leak_is_found_across_a_change(growth: dict[str, float], kind: Kind) -> None:
+    scenario = Scenario().process(SLEEPING, growth=growth)
+
+    findings = scenario.diagnose(Scope(since=Change(27.0, "throughput rose"))).findings
+
+    assert [finding.kind for finding in findings] == [kind]
+
+
+def test_the_ages_of_unanswered_requests_are_not_quoted_as_latencies() -> None:
+    waiting = RouteStats("GET /", (), 0.0, unanswered_seconds=(1.6,))
+    scenario = Scenario().process(SLEEPING).event(ServedRequests(SECONDS, 1.0, 1.0, (waiting,)))
+
+    assert scenario.summary.headline == "No response; 1 request unanswered"
 
 
 def test_a_crash_stays_in_the_diagnosis_after_the_change_that_it_caused() -> None:

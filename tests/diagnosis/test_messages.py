@@ -198,7 +198,7 @@ def cluster_examples() -> list[Rule]:
         NewLeader(healthy, ELECTION),
         NodeRestarted(healthy, "node0", ELECTION),
         Overloaded(healthy, LoadSummary(10_000, is_overloaded=True)),
-        ClusterHealthy(healthy, None, has_new_load=True),
+        ClusterHealthy(healthy, None, is_settling=True),
         SlowRequests(ThreadState.DISK, stall, 0.9),
         ClusterHealthy(healthy, LoadSummary(1000, is_overloaded=False), totals=totals),
     ]

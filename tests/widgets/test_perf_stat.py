@@ -16,7 +16,7 @@ from kvtop.model.events import (
     TargetsChanged,
     ThreadActivity,
 )
-from kvtop.model.profile.scope import Scope, TimeRange
+from kvtop.model.profile.scope import Change, Scope, TimeRange
 from kvtop.model.state.run_state import RunState
 from tests.app.run import Run
 from tests.factories.activity import process_activity
@@ -74,6 +74,14 @@ async def test_a_multiplexed_counter_is_marked_as_an_estimate(tmp_path: Path) ->
     count(state, "b", "task-clock", 250, running=0.5)
 
     assert await rows(state, tmp_path) == ["all a b", "task-clock ~0.75 cores 0.50 ~0.25"]
+
+
+async def test_a_reading_that_is_mostly_from_before_the_window_is_left_out(tmp_path: Path) -> None:
+    state = state_with_targets("a")
+    for second, faults in ((1, 900), (11, 900), (20, 7)):
+        count(state, "a", "page-faults", faults, second=second)
+
+    assert await rows(state, tmp_path, Scope(since=Change(START + 10))) == ["page-faults 7"]
 
 
 async def test_a_reading_from_before_the_window_is_neither_shown_nor_added(tmp_path: Path) -> None:

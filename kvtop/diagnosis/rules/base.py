@@ -84,7 +84,7 @@ class Rule(PartlyCompared, frozen=True, metaclass=_AbstractStructMeta):
         return None
 
     @property
-    def node(self) -> str | None:
+    def hot_node(self) -> str | None:
         """The node of a cluster whose CPU time it quotes a share of."""
         return None
 
@@ -153,6 +153,8 @@ class ProcessRule(StandaloneRule, frozen=True):
 
     names_process: ClassVar[bool] = False
     """Whether its message says which process it is, so that the headline need not."""
+    measures_growth: ClassVar[bool] = False
+    """Whether it needs a long time, and so also looks at the time before the last change."""
     slows_every_request: ClassVar[bool] = False
     """Whether it explains a slow route that spends its time on the CPU."""
 

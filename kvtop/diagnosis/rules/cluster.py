@@ -330,20 +330,18 @@ class ClusterHealthy(Summary, frozen=True):
 
     health: ClusterHealth
     load: LoadSummary | None
-    has_new_load: bool = False
-    """Whether the load has changed too recently to say that."""
-    was_below_target: bool = False
+    is_settling: bool = False
+    """Whether a fault or a new load is too recent to say that."""
     totals: ClientLoad | None = None
 
     def message(self) -> Message:
         """Describe a healthy cluster, with its load if kvtop generates that."""
         health, load, totals = self.health, self.load, self.totals
-        if self.has_new_load:
-            return Message("The load has changed: measuring", _availability(health))
-        if self.was_below_target:
-            return Message("Below the target rate: measuring again", _availability(health))
         term = "" if health.term is None else f" in term {health.term}"
         leads = f"{health.leader} leads{term}"
+        if self.is_settling:
+            detail = join_sentences(f"{leads}.", _availability(health))
+            return Message("Measuring the effect on the clients", detail)
         if load is None or totals is None:
             headline = first_that_fits(f"Healthy: {leads}", "Healthy: the cluster has a leader")
             return Message(headline, _availability(health))

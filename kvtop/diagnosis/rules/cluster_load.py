@@ -76,7 +76,7 @@ class Overloaded(ClusterRule, frozen=True):
         return self.hottest.function if self.hottest else None
 
     @property
-    def node(self) -> str | None:
+    def hot_node(self) -> str | None:
         return self.hottest.node if self.hottest else None
 
 
@@ -133,7 +133,7 @@ class ClusterHotspot(ClusterRule, frozen=True):
         return self.hottest.function
 
     @property
-    def node(self) -> str | None:
+    def hot_node(self) -> str | None:
         return self.hottest.node
 
 

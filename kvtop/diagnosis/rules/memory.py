@@ -67,6 +67,7 @@ class MemoryGrowth(ProcessRule, frozen=True):
 
     id = "memory-growth"
     kind = Kind.MEMORY
+    measures_growth = True
     view = View.TIMELINE
     incidental = ("allocators",)
 

@@ -227,6 +227,8 @@ class FileLimitReached(ProcessRule, frozen=True):
 class GrowthRule(ProcessRule, frozen=True):
     """Base class: a resource grows steadily, and never shrinks."""
 
+    measures_growth = True
+
     current: float
     growth_per_second: float
     clients_wait: bool

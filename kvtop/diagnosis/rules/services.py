@@ -260,16 +260,18 @@ class ServiceMemoryGrowth(ServiceRule, frozen=True):
 
     @staticmethod
     def _growth(snapshot: MachineSnapshot, activity: ServiceActivity, checks: Evaluation) -> float:
-        points = private_memory_over_time(snapshot.intervals, activity.service.pid)
-        trend = memory_trend(points)
-        is_leak = MemoryGrowth.is_steady(trend, checks) and MemoryGrowth.is_significant(
-            trend.bytes_per_second,
-            activity.private_memory,
-            seconds=points[-1][0] - points[0][0],
-            is_server=bool(activity.service.ports),
-            checks=checks,
-        )
-        return trend.bytes_per_second if is_leak else 0.0
+        for intervals in filter(None, (snapshot.intervals, snapshot.across_changes)):
+            points = private_memory_over_time(intervals, activity.service.pid)
+            trend = memory_trend(points)
+            if MemoryGrowth.is_steady(trend, checks) and MemoryGrowth.is_significant(
+                trend.bytes_per_second,
+                activity.private_memory,
+                seconds=points[-1][0] - points[0][0],
+                is_server=bool(activity.service.ports),
+                checks=checks,
+            ):
+                return trend.bytes_per_second
+        return 0.0
 
     def message(self) -> Message:
         """Describe a service that may leak memory."""

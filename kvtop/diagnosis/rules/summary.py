@@ -18,7 +18,7 @@ from kvtop.diagnosis.messages.phrases import MIN_UNNAMED_SHARE_TO_MENTION, funct
 from kvtop.diagnosis.model import Kind, Severity
 from kvtop.diagnosis.rules.base import Rule
 from kvtop.diagnosis.units import percent
-from kvtop.util.formatting import duration_text, listing, rounded_number
+from kvtop.util.formatting import duration_text, listing, plural, rounded_number
 from kvtop.util.sanitize import safe_text
 
 
@@ -63,15 +63,26 @@ class ServesRequests(Summary, frozen=True):
     busy_share: float
     main_route: SlowRoute | None = None
     """The route that takes the most time in total, if one row has most of that."""
+    only_unanswered: int = 0
+    """The number of waiting requests, if none was answered. The percentiles are their ages."""
 
     def with_traffic(self, traffic: Traffic) -> Self:
         total = traffic.total
         if total.p50 is None or total.p99 is None:
             return self
         main_route = self.main_route and self.main_route.with_latency_in(traffic)
-        return replace(self, rate=total.rate, p50=total.p50, p99=total.p99, main_route=main_route)
+        return replace(
+            self,
+            rate=total.rate,
+            p50=total.p50,
+            p99=total.p99,
+            main_route=main_route,
+            only_unanswered=0 if total.count else total.unanswered,
+        )
 
     def message(self) -> Message:
+        if self.only_unanswered:
+            return Message(f"No response; {plural(self.only_unanswered, 'request')} unanswered")
         latencies = f"p50 {duration_text(self.p50)}, p99 {duration_text(self.p99)}"
         headline = f"Serving {rounded_number(self.rate)} req/s: {latencies}"
         busiest = f"The busiest thread is busy {percent(self.busy_share)}."

@@ -16,7 +16,7 @@ from kvtop.model.profile.ring import SampleFilter, SampleIndex
 
 WINDOWS = (5.0, 10.0, 30.0, 60.0, 120.0, 300.0, 600.0)
 """The window lengths that the user can step through, in seconds."""
-DEFAULT_WINDOW = 30.0
+DEFAULT_WINDOW, LONGEST_WINDOW = 30.0, WINDOWS[-1]
 _NS_PER_MS = 1_000_000
 
 
@@ -67,7 +67,9 @@ class Scope(Struct, frozen=True):
             return None, None
         if self.window == inf:
             return -inf, inf
-        return max(newest - self.window, self.since.time if self.since else -inf), newest
+        changed_at = self.since.time if self.since else -inf
+        # A replay may have gone back to before the change.
+        return max(newest - self.window, changed_at if changed_at <= newest else -inf), newest
 
     def span(self, started: float, newest: float) -> tuple[float, float]:
         """Return the `bounds` within a run that has data from ``started`` to ``newest``."""
