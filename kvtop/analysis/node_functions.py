@@ -5,12 +5,16 @@ Shares of the whole cluster would hide it: a function that fills one of five nod
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 from kvtop.analysis.app_frames import AppFunction, with_application_names
 from kvtop.analysis.function_tables import CpuFunctions
+from kvtop.analysis.function_trends import self_samples
+from kvtop.model.profile.model import Profile
 
+MIN_SHARE_OF_NODE = 0.2
+"""In a healthy node, sending to its peers and syncing its log each take up to about this much."""
 MIN_SAMPLES_OF_FUNCTION = 15
 """A function with 15% of the time gets 15 of 50 samples in fewer than 1% of the cases. One that
 fills a node has them within a second."""
@@ -27,10 +31,18 @@ class NodeFunction(NamedTuple):
     function: AppFunction
 
 
-def hottest_node_function(tables: Mapping[str, CpuFunctions]) -> NodeFunction | None:
-    """Return the function with the most self time in one node; None if there are few samples."""
+def hottest_node_function(
+    profile: Profile, nodes: Iterable[str], table_of: Callable[[str], CpuFunctions]
+) -> NodeFunction | None:
+    """Return the function with the most self time in one node; None if none stands out.
+
+    Its shares are those of the node's table. That is made only if ``profile`` calls for it.
+    """
     candidates = []
-    for node, table in sorted(tables.items()):
+    for node in sorted(nodes):
+        if _largest_self_share(profile, node) < MIN_SHARE_OF_NODE:
+            continue
+        table = table_of(node)
         functions, runtime = with_application_names(table.functions), table.profile.runtime
         if not functions or functions[0].samples < MIN_SAMPLES_OF_FUNCTION:
             continue
@@ -38,3 +50,11 @@ def hottest_node_function(tables: Mapping[str, CpuFunctions]) -> NodeFunction | 
         if runtime.share <= _MOSTLY or runtime_samples >= MIN_RUNTIME_SAMPLES_OF_FUNCTION:
             candidates.append(NodeFunction(node, functions[0]))
     return max(candidates, key=lambda candidate: candidate.function.samples, default=None)
+
+
+def _largest_self_share(profile: Profile, node: str) -> float:
+    threads = profile.counts_by_thread.items()
+    own = Profile(
+        profile.table, profile.meta, {key: each for key, each in threads if key.label == node}
+    )
+    return max(self_samples(own).values(), default=0) / (own.total or 1)

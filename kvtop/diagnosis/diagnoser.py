@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from math import ceil, inf
 
 from msgspec import Struct, field
@@ -329,8 +330,9 @@ class Diagnoser:
         state = self._state
         if scope.range is not None or not state.cluster.nodes:
             return None
+        profile = profile_of(state, scope.filter(state.sampled_until))
         nodes = () if shown_event_other_than_time(state.perf) else state.cluster.nodes
-        hottest = hottest_node_function({node: self.cpu_functions(scope, node) for node in nodes})
+        hottest = hottest_node_function(profile, nodes, partial(self.cpu_functions, scope))
         if hottest is not None:
             self._stacks.locator.request(hottest.function.frame)
         start, _ = scope.span(-inf, state.newest)

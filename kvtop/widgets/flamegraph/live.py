@@ -12,6 +12,7 @@ from kvtop.analysis.compact_stacks import drawable_functions, fit_to_rows, handi
 from kvtop.analysis.services import default_split, grouped
 from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.layout import Box
+from kvtop.model.profile.stacks import merge_counts
 from kvtop.model.profile.tree import ROOT, TreeOptions
 from kvtop.util.user_regex import Pattern
 from kvtop.widgets.flamegraph.state import READABLE_CELLS, FlameState
@@ -20,8 +21,8 @@ from kvtop.widgets.samples import has_too_few_samples, location, shown_profile
 from kvtop.widgets.toolkit.errors import report_survived
 from kvtop.widgets.viewer import RunViewer
 
-_MIN_NEW_SHARE_OF_WINDOW = 1 / 10
-"""Rebuild once this share of the window is new: every 3 s of 30, and each tick of a young one."""
+_MIN_NEW_SHARE_OF_WINDOW = 1 / 6
+"""Rebuild once this share of the window is new: every 5 s of 30, and each tick of a young one."""
 _MIN_HEIGHT_FOR_DETAILS = 14
 
 
@@ -120,7 +121,10 @@ class LiveFlamegraph(Flamegraph):
             min_weight = profile.total * READABLE_CELLS / max(1, self.inner_width)
             # A short name needs less room.
             wide = drawable_functions(table, profile.counts, all_frames, min_weight / 2)
-            functions = fit_to_rows(table, profile.counts, wide, rows, min_weight, self._functions)
+            # Many stacks become one, which makes the next steps cheap.
+            groups = {name: with_only(table, groups[name], wide) for name in groups}
+            counts = merge_counts(groups.values())
+            functions = fit_to_rows(table, counts, wide, rows, min_weight, self._functions)
             self._functions = functions
         else:
             functions = drawable_functions(table, profile.counts, all_frames, min_weight=0)
