@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from itertools import pairwise, takewhile
 from math import floor, inf
+from statistics import fmean
 from typing import NamedTuple
 
 from kvtop.analysis import time_series
@@ -162,11 +163,10 @@ class ChangeTracker:
 
     def _compare(self, now: float) -> None:
         start = self._changes[-1] if self._changes else self._origin
-        found = self._find_change(start.time, now)
-        if found is None:
+        change = self._find_change(start.time, now)
+        if change is None:
             return
-        metric, change = found
-        phase = self._resumed_phase(change, metric is REQUESTS, now)
+        phase = self._resumed_phase(change, now)
         if phase is None:
             self._changes.append(change)
             # An older one is needed only as the start of a phase that is still compared.
@@ -175,7 +175,7 @@ class ChangeTracker:
         else:
             del self._changes[phase:]
 
-    def _find_change(self, start: float, now: float) -> tuple[Metric, Change] | None:
+    def _find_change(self, start: float, now: float) -> Change | None:
         for metric, readings in self._series(start, now):
             for length in _READINGS_OF_LEVEL:
                 # The change may have come in the middle of the reading before the new ones.
@@ -184,7 +184,7 @@ class ChangeTracker:
                     continue
                 if cause := change_between(metric, _values(earlier), _values(new)):
                     end_of_first, _ = new[0]
-                    return metric, Change(self._clean_start(end_of_first), cause)
+                    return Change(self._clean_start(end_of_first), cause)
         return None
 
     def _clean_start(self, changed_by: float) -> float:
@@ -192,7 +192,7 @@ class ChangeTracker:
         served = self._state.served.items
         return next((each.time for each in served if each.time >= changed_by), changed_by)
 
-    def _resumed_phase(self, change: Change, is_load: bool, now: float) -> int | None:
+    def _resumed_phase(self, change: Change, now: float) -> int | None:
         """Return how many changes to keep, if the run is just back in an earlier phase.
 
         The first return after a long phase is a change: nothing says yet that it will repeat. And
@@ -201,11 +201,19 @@ class ChangeTracker:
         phases = list(enumerate(pairwise([self._origin, *self._changes])))
         for number, (start, end) in reversed(phases):
             was_burst = change.time - end.time < _MAX_SECONDS_OF_BURST
-            is_cycle = number > 0 and not is_load and change.time - start.time <= DEFAULT_WINDOW
+            is_recent = number > 0 and change.time - start.time <= DEFAULT_WINDOW
+            is_cycle = is_recent and self._is_same_load(start.time, end.time, change.time)
             is_excursion = was_burst or is_cycle or self._was_stalled(end.time, change.time)
             if is_excursion and self._is_like(start.time, end.time, now):
                 return number
         return None
+
+    def _is_same_load(self, *times: float) -> bool:
+        """Return whether the throughput was about the same between each two of these times."""
+        rates = self._readings.of(REQUESTS)
+        spans = ([rate for time, rate in rates if a < time <= b] for a, b in pairwise(times))
+        means = [fmean(span) for span in spans if span] or [0.0]
+        return max(means) <= _MIN_FACTOR * min(means) + REQUESTS.min_difference
 
     def _was_stalled(self, start: float, end: float) -> bool:
         """Return whether requests waited and none was answered, for most of a time."""
@@ -256,7 +264,7 @@ class _Readings:
         since = max(oldest, self._read_until - time_series.MAX_AGE_SECONDS)
         self._read_until = now
         for metric, points in _metrics(self._state, since):
-            readings = [each for each in self._metrics.get(metric, ()) if each[0] > oldest]
+            readings = [each for each in self.of(metric) if each[0] > oldest]
             for time, value in points:
                 is_new = not readings or time - readings[-1][0] >= _MIN_SECONDS_BETWEEN_READINGS
                 if value is not None and is_new:
@@ -264,6 +272,10 @@ class _Readings:
                     has_new = True
             self._metrics[metric] = readings
         return has_new
+
+    def of(self, metric: Metric) -> list[_Reading]:
+        """Return the readings of one metric."""
+        return self._metrics.get(metric, [])
 
     def series(self) -> Iterator[tuple[Metric, list[_Reading]]]:
         """Yield the readings of each metric, and of each share that is ever large enough."""

@@ -121,6 +121,19 @@ def test_every_start_and_stop_of_a_load_is_a_change() -> None:
     assert [start.time for start in program.history if start] == [7, 13, 19, 25, 31]
 
 
+def test_a_load_that_shows_first_in_the_cpu_usage_is_no_phase() -> None:
+    program = Program()
+    for requests in ([0] * 6 + [100] * 6) * 3:
+        program.add_second("parse", requests / 100, None, 0)
+        program.tracker.latest()
+        time = program.scenario.seconds + 0.5
+        program.scenario.event(ServedRequests(time, 1.0, 1.0, _routes(requests)))
+
+    change = program.tracker.latest()
+
+    assert change is not None and change.time >= 31
+
+
 def test_a_stall_stays_in_the_window() -> None:
     program = serving(([100] * 7 + [0] * 3) * 5)
 
