@@ -235,7 +235,7 @@ async def test_a_healthy_cluster_is_summarized(cluster: Observer) -> None:
         finding = cluster.session.diagnosis(Scope(30)).summary
         return finding.headline if finding else ""
 
-    await cluster.wait(lambda: f"keeping up with {RATE} ops/s" in summary())
+    await cluster.wait(lambda: summary().startswith(f"Healthy: {RATE} ops/s"))
 
 
 @needs_etcd
