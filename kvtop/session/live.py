@@ -219,6 +219,9 @@ class AttachedSession(LiveSession):
         self.collectors.launch_perf(perf, pids, first_graph, is_go, starts_python, is_start_up)
         if samples_runtimes and command is None and not is_perf_second:
             self.collectors.launch_runtime_samplers()
+        if command is None:
+            # A thread's native waits are read only until a runtime's sampler takes it over.
+            self.collectors.launch_process_monitors()
         await self._report_opened()
         launcher = 0 if command is None else command.pid
         self.collectors.launch_tracer(requests=True, launcher=launcher)
@@ -228,9 +231,8 @@ class AttachedSession(LiveSession):
                     command.pid, at_once=needs_sampler_at_once(config)
                 )
             await self.wait_attached()
-        # Launched only now: a command that still waits for perf would count as an idle process.
-        self.collectors.launch_process_monitors()
-        if command is not None:
+            # Launched only now: a command that still waits for perf would count as an idle process.
+            self.collectors.launch_process_monitors()
             self.has_run_command = True
             try:
                 await command.start_program()
