@@ -387,7 +387,8 @@ async def test_pausing_changes_nothing_but_the_footer(run: Run) -> None:
         *before, _ = (await run.text()).splitlines()
         run.advance()
 
-        await run.press("space", "4")
+        run.app.action_pause()  # At once: a timer would show the new data first.
+        await run.press("4")
         *after, _ = (await run.press("4", "1", "1", "shift+tab")).splitlines()
 
     changed = [line for line in after if line not in before]
