@@ -19,7 +19,7 @@ from kvtop.analysis.profiles import profile_of
 from kvtop.analysis.services import intervals_between
 from kvtop.model.events import MarkerKind, ServedRequests
 from kvtop.model.profile.ring import SampleFilter
-from kvtop.model.profile.scope import DEFAULT_WINDOW, Change, TimeRange
+from kvtop.model.profile.scope import DEFAULT_WINDOW, TimeRange, WindowStart
 from kvtop.model.profile.series import Points
 from kvtop.model.state.run_state import RunState
 
@@ -61,7 +61,7 @@ _CAUSES = {
 }
 
 
-class Metric(NamedTuple):
+class WatchedMetric(NamedTuple):
     """Something that is measured about once a second."""
 
     rise: str
@@ -76,21 +76,21 @@ class Metric(NamedTuple):
     """Fewer do not show how much it varies."""
 
 
-REQUESTS = Metric("throughput rose", "throughput fell", 2.0, min_earlier_levels=1)
+REQUESTS = WatchedMetric("throughput rose", "throughput fell", 2.0, min_earlier_levels=1)
 """People start their load generator right after kvtop."""
-CPU_CORES = Metric("CPU use rose", "CPU use fell", 0.1)
-LATENCY = Metric("latency rose", "latency fell", 0.002, is_pressure=True)
-RUN_QUEUE = Metric("CPU contention rose", "CPU contention fell", 0.3, is_pressure=True)
-MEMORY_GROWTH = Metric("memory began to grow", "", 1e6, is_pressure=True)
+CPU_CORES = WatchedMetric("CPU use rose", "CPU use fell", 0.1)
+LATENCY = WatchedMetric("latency rose", "latency fell", 0.002, is_pressure=True)
+RUN_QUEUE = WatchedMetric("CPU contention rose", "CPU contention fell", 0.3, is_pressure=True)
+MEMORY_GROWTH = WatchedMetric("memory began to grow", "", 1e6, is_pressure=True)
 """Every heap stops growing at some time, and that changes nothing else."""
-DISK_BUSY = Metric("disk use rose", "disk use fell", 0.1, is_pressure=True)
-SHARE_OF_PROFILE = Metric("the profile changed", "the profile changed", 0.2)
+DISK_BUSY = WatchedMetric("disk use rose", "disk use fell", 0.1, is_pressure=True)
+SHARE_OF_PROFILE = WatchedMetric("the profile changed", "the profile changed", 0.2)
 
 _Reading = tuple[float, float]
 """The end of an interval, and its value."""
 
 
-def last_fault(state: RunState, until: float = inf) -> Change | None:
+def last_fault(state: RunState, until: float = inf) -> WindowStart | None:
     """Return a cluster's last fault, election or new load up to a time; else its load's start."""
     if not state.cluster.nodes:
         return None
@@ -100,11 +100,11 @@ def last_fault(state: RunState, until: float = inf) -> Change | None:
     first_election = next((each for each in markers if each.kind is MarkerKind.ELECTION), None)
     for marker in reversed(markers):
         if marker is not first_election and (began_at or -inf) < marker.time <= until:
-            return Change(marker.time, _CAUSES[marker.kind])
-    return None if began_at is None else Change(began_at)
+            return WindowStart(marker.time, _CAUSES[marker.kind])
+    return None if began_at is None else WindowStart(began_at)
 
 
-def change_between(metric: Metric, earlier: Sequence[float], new: Sequence[float]) -> str:
+def change_between(metric: WatchedMetric, earlier: Sequence[float], new: Sequence[float]) -> str:
     """Return a metric's rise or fall if all new values are far from the earlier ones, or else "".
 
     Only a level that the earlier ones held for half as many readings counts.
@@ -127,22 +127,22 @@ class ChangeTracker:
         self._worker_blocked_at = -inf
         self._start_over(None)
 
-    def _start_over(self, fault: Change | None) -> None:
+    def _start_over(self, fault: WindowStart | None) -> None:
         self._fault = fault
-        self._origin = fault or Change(self._state.info.started)
-        self._changes: list[Change] = []
+        self._origin = fault or WindowStart(self._state.info.started)
+        self._changes: list[WindowStart] = []
         """Those that were measured since the origin, oldest first. Each begins a phase."""
         self._readings = _Readings(self._state)
         self._compared_until = self._origin.time
 
-    def latest(self) -> Change | None:
+    def latest(self) -> WindowStart | None:
         """Return where the window starts; None if nothing has changed, or the run is over."""
         state, now = self._state, self._state.newest
         if state.ended is not None and not state.info.has_cluster:
             return None
         fault = last_fault(state, now - _SECONDS_TO_TAKE_EFFECT - _SECONDS_TO_FILL)
         if fault is not None and fault.cause:
-            fault = Change(fault.time + _SECONDS_TO_TAKE_EFFECT, fault.cause)
+            fault = WindowStart(fault.time + _SECONDS_TO_TAKE_EFFECT, fault.cause)
         if fault != self._fault or now < self._compared_until:  # A replay can go back.
             self._start_over(fault)
         since = max(self._compared_until, now - _SECONDS_KEPT)
@@ -159,7 +159,7 @@ class ChangeTracker:
         before = self._worker_blocked_at
         self._worker_blocked_at = blocked_at = self._state.threads.quiet_thread_blocked_at
         if blocked_at > before + _SECONDS_KEPT:
-            self._changes.append(Change(blocked_at - _SECONDS_TO_FILL, "a worker blocked"))
+            self._changes.append(WindowStart(blocked_at - _SECONDS_TO_FILL, "a worker blocked"))
 
     def _compare(self, now: float) -> None:
         start = self._changes[-1] if self._changes else self._origin
@@ -175,7 +175,7 @@ class ChangeTracker:
         else:
             del self._changes[phase:]
 
-    def _find_change(self, start: float, now: float) -> Change | None:
+    def _find_change(self, start: float, now: float) -> WindowStart | None:
         for metric, readings in self._series(start, now):
             for length in _READINGS_OF_LEVEL:
                 # The change may have come in the middle of the reading before the new ones.
@@ -184,7 +184,7 @@ class ChangeTracker:
                     continue
                 if cause := change_between(metric, _values(earlier), _values(new)):
                     end_of_first, _ = new[0]
-                    return Change(self._clean_start(end_of_first), cause)
+                    return WindowStart(self._clean_start(end_of_first), cause)
         return None
 
     def _clean_start(self, changed_by: float) -> float:
@@ -192,7 +192,7 @@ class ChangeTracker:
         served = self._state.served.items
         return next((each.time for each in served if each.time >= changed_by), changed_by)
 
-    def _resumed_phase(self, change: Change, now: float) -> int | None:
+    def _resumed_phase(self, change: WindowStart, now: float) -> int | None:
         """Return how many changes to keep, if the run is just back in an earlier phase.
 
         The first return after a long phase is a change: nothing says yet that it will repeat. And
@@ -229,7 +229,7 @@ class ChangeTracker:
                 return False
         return True
 
-    def _series(self, start: float, end: float) -> Iterator[tuple[Metric, list[_Reading]]]:
+    def _series(self, start: float, end: float) -> Iterator[tuple[WatchedMetric, list[_Reading]]]:
         settled_at = self._origin.time + SETTLE_SECONDS
         for metric, readings in self._readings.series():
             is_unsettled = metric.is_pressure or self._fault is not None
@@ -252,7 +252,7 @@ class _Readings:
 
     def __init__(self, state: RunState) -> None:
         self._state = state
-        self._metrics: dict[Metric, list[_Reading]] = {}
+        self._metrics: dict[WatchedMetric, list[_Reading]] = {}
         self._shares: list[tuple[float, dict[object, float]]] = []
         """For each second with enough samples: the share of each function, or of each service."""
         self._read_until = self._counted_until = -inf
@@ -273,11 +273,11 @@ class _Readings:
             self._metrics[metric] = readings
         return has_new
 
-    def of(self, metric: Metric) -> list[_Reading]:
+    def of(self, metric: WatchedMetric) -> list[_Reading]:
         """Return the readings of one metric."""
         return self._metrics.get(metric, [])
 
-    def series(self) -> Iterator[tuple[Metric, list[_Reading]]]:
+    def series(self) -> Iterator[tuple[WatchedMetric, list[_Reading]]]:
         """Yield the readings of each metric, and of each share that is ever large enough."""
         yield from self._metrics.items()
         large = {
@@ -301,7 +301,7 @@ class _Readings:
         return bool(seconds)
 
 
-def _metrics(state: RunState, start: float) -> Iterator[tuple[Metric, Points]]:
+def _metrics(state: RunState, start: float) -> Iterator[tuple[WatchedMetric, Points]]:
     yield REQUESTS, _request_rates(state, start)
     yield CPU_CORES, time_series.cpu_cores(state, start)
     # Without responses, the median is the age of the waiting requests, which only ever rises.

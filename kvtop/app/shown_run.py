@@ -26,7 +26,7 @@ from kvtop.config.settings import UsageError
 from kvtop.model.events import Health, Service
 from kvtop.model.events.trace import TraceView
 from kvtop.model.profile.frames import Frame
-from kvtop.model.profile.scope import LONGEST_WINDOW, Change, Scope
+from kvtop.model.profile.scope import LONGEST_WINDOW, Scope, WindowStart
 from kvtop.model.state.run_state import RunState
 from kvtop.session.base import Session
 from kvtop.session.errors import StartError
@@ -76,7 +76,7 @@ class ShownRun:
         self.covered_by: ShownRun | None = None
         """The run that was opened from this one, until the user goes back."""
         self.scope: Scope = Scope(origin.scope.window if origin else session.config.window)
-        self._followed_change: Change | None = None
+        self._followed_change: WindowStart | None = None
         self._had_finished = False
         self._shown_until = session.state.sampled_until
         self.label: str | None = None
@@ -171,11 +171,10 @@ class ShownRun:
     def _cover_finished_command(self) -> None:
         """Lengthen the window to all of a command's run, which its headline then describes."""
         state = self.state
-        has_finished = state.command_exit is not None and state.ended is not None
-        if has_finished and not self._had_finished:
+        if state.command_finished and not self._had_finished:
             seconds = min(ceil(state.newest - state.info.started), LONGEST_WINDOW)
             self.scope = replace(self.scope, window=max(self.scope.window, seconds))
-        self._had_finished = has_finished
+        self._had_finished = state.command_finished
 
     def toggle_pause(self) -> None:
         """Freeze the screen and its time window as they are, or resume. Collection continues."""

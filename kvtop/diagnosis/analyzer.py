@@ -112,9 +112,7 @@ class Analyzer(Struct, frozen=True):
         if scope.range is None:
             _drop_what_clients_do_not_notice(analysis, self.cluster.client_impact(recent, end))
         if not self.is_complete(scope) and state.info.has_cluster:
-            _drop_during_cluster_start(
-                analysis, end - (state.throughput.began_at or state.info.started)
-            )
+            _drop_during_cluster_start(analysis, end - self._load_began_at)
         analysis.problems = stabilize(previous.problems, rank(analysis.problems))
         return analysis
 
@@ -136,6 +134,10 @@ class Analyzer(Struct, frozen=True):
         analysis.problems = stabilize(previous.problems, by_cost)
         return analysis
 
+    @property
+    def _load_began_at(self) -> float:
+        return self.state.throughput.began_at or self.state.info.started
+
     def time_range(self, scope: Scope) -> tuple[float, float]:
         """Return the start and the end of what the rules look at. There must be a reading."""
         state = self.state
@@ -146,7 +148,7 @@ class Analyzer(Struct, frozen=True):
         start, end = scope.bounds(newest)
         assert start is not None and end is not None
         if state.info.has_cluster and scope.range is None:
-            start = max(start, state.throughput.began_at or state.info.started)
+            start = max(start, self._load_began_at)
         return start, end
 
     def _analyze_program(

@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from kvtop.linux.output_files import OutputDirectory
 from kvtop.model.events import WaitSite
-from kvtop.model.profile.scope import Change, Scope, TimeRange
+from kvtop.model.profile.scope import Scope, TimeRange, WindowStart
 from kvtop.session import debug_log
 from kvtop.session.errors import FaultError
 
@@ -192,7 +192,7 @@ class Session(ABC):
         last = self.state.ring.last_time if self.ended else self._finished_at
         return self.now if last is None else last
 
-    def latest_change(self) -> Change | None:
+    def latest_change(self) -> WindowStart | None:
         """Return where the time window starts; None if the run has been steady, or is over."""
         change = self._changes.latest()
         if change is not None and change.cause and change.time > self._hurried_for:

@@ -23,8 +23,7 @@ def range_text(range: TimeRange, wall_offset: float) -> str:
 def is_whole_run(state: RunState, scope: Scope) -> bool:
     """Return whether a scope has all of a run that will not go on."""
     start, end = scope.span(-inf, state.newest)
-    has_ended = state.command_exit is not None and state.ended is not None
-    is_over = state.newest < end if scope.range else has_ended
+    is_over = state.newest < end if scope.range else state.command_finished
     return start <= state.info.started and is_over
 
 

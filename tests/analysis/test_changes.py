@@ -17,7 +17,7 @@ from kvtop.model.events import (
     StackSample,
     TargetsChanged,
 )
-from kvtop.model.profile.scope import Change
+from kvtop.model.profile.scope import WindowStart
 from kvtop.util.histogram import Histogram
 from tests.diagnosis.scenario import PID, RUNNING, Scenario
 from tests.diagnosis.stacks import app
@@ -33,7 +33,7 @@ class Program:
     def __init__(self) -> None:
         self.scenario = Scenario(0)
         self.tracker = ChangeTracker(self.scenario.state)
-        self.starts: list[Change | None] = []
+        self.starts: list[WindowStart | None] = []
 
     def run(
         self,
@@ -59,7 +59,7 @@ class Program:
             scenario.event(ServedRequests(now, 1.0, 1.0, _routes(requests)))
 
     @property
-    def history(self) -> list[Change | None]:
+    def history(self) -> list[WindowStart | None]:
         """Each start of the window, once."""
         return [start for start, _ in groupby(self.starts)]
 
@@ -98,7 +98,7 @@ def test_a_change_leaves_the_range_of_the_earlier_readings(
 
 
 def test_the_window_starts_after_the_second_in_which_a_load_began() -> None:
-    assert serving([0] * 10 + [30, 100]).starts[-1] == Change(11.0, "throughput rose")
+    assert serving([0] * 10 + [30, 100]).starts[-1] == WindowStart(11.0, "throughput rose")
 
 
 def test_a_change_of_the_cpu_usage_leaves_out_the_requests_counted_across_it() -> None:
@@ -108,11 +108,11 @@ def test_a_change_of_the_cpu_usage_leaves_out_the_requests_counted_across_it() -
         time = program.scenario.seconds + 0.5
         program.scenario.event(ServedRequests(time, 1.0, 1.0, _routes(requests)))
 
-    assert program.tracker.latest() == Change(11.5, "CPU use rose")
+    assert program.tracker.latest() == WindowStart(11.5, "CPU use rose")
 
 
 def test_a_load_that_begins_right_after_the_start_is_a_change() -> None:
-    assert serving([0, 0, 100, 100]).starts[-1] == Change(3.0, "throughput rose")
+    assert serving([0, 0, 100, 100]).starts[-1] == WindowStart(3.0, "throughput rose")
 
 
 def test_every_start_and_stop_of_a_load_is_a_change() -> None:
@@ -137,7 +137,7 @@ def test_a_load_that_shows_first_in_the_cpu_usage_is_no_phase() -> None:
 def test_a_stall_stays_in_the_window() -> None:
     program = serving(([100] * 7 + [0] * 3) * 5)
 
-    assert program.history == [None, Change(8.0, "throughput fell"), None]
+    assert program.history == [None, WindowStart(8.0, "throughput fell"), None]
 
 
 def test_a_long_stall_stays_in_the_window() -> None:
@@ -149,13 +149,13 @@ def test_a_long_stall_stays_in_the_window() -> None:
         program.starts.append(program.tracker.latest())
     program.run(3, requests=100)
 
-    assert program.history == [None, Change(11.0, "throughput fell"), None]
+    assert program.history == [None, WindowStart(11.0, "throughput fell"), None]
 
 
 def test_a_lasting_load_is_a_change_after_a_burst_of_the_same_size() -> None:
     program = serving([0] * 10 + [100] * 2 + [0] * 8 + [100] * 8)
 
-    assert program.starts[-1] == Change(21.0, "throughput rose")
+    assert program.starts[-1] == WindowStart(21.0, "throughput rose")
 
 
 def test_another_hot_function_at_the_same_load_is_a_change() -> None:
@@ -163,7 +163,7 @@ def test_another_hot_function_at_the_same_load_is_a_change() -> None:
     program.run(10)
     program.run(3, "render")
 
-    assert program.starts[-1] == Change(11.0, "the profile changed")
+    assert program.starts[-1] == WindowStart(11.0, "the profile changed")
 
 
 def test_a_few_samples_change_no_profile() -> None:
@@ -179,7 +179,7 @@ def test_the_end_of_a_hot_function_is_a_change_too() -> None:
     for function in ("parse", "render", "parse"):
         program.run(10, function)
 
-    assert program.starts[-1] == Change(21.0, "the profile changed")
+    assert program.starts[-1] == WindowStart(21.0, "the profile changed")
 
 
 @pytest.mark.parametrize("seconds", [1, 2, 3, 4, 5, 7, 10, 14])
@@ -213,7 +213,7 @@ def test_a_replay_that_skips_finds_the_same_change() -> None:
     for cores in [0.2] * 20 + [1.0] * 15:
         program.add_second("parse", cores, None, 0)
 
-    assert program.tracker.latest() == Change(21.0, "CPU use rose")
+    assert program.tracker.latest() == WindowStart(21.0, "CPU use rose")
 
 
 def test_a_replay_that_goes_back_forgets_a_later_change() -> None:
@@ -242,11 +242,11 @@ def test_the_first_worker_that_blocks_among_many_is_a_change(
         program.scenario.state.threads.quiet_thread_blocked_at = time
     program.run(1)
 
-    assert program.starts[-1] == Change(start, "a worker blocked")
+    assert program.starts[-1] == WindowStart(start, "a worker blocked")
 
 
 def test_the_window_of_a_cluster_starts_with_its_load() -> None:
-    assert ChangeTracker(FakeCluster().state).latest() == Change(START)
+    assert ChangeTracker(FakeCluster().state).latest() == WindowStart(START)
 
 
 @pytest.mark.parametrize(("seconds", "cause"), [(1.0, ""), (1.5, "the hotspot")])
@@ -270,4 +270,4 @@ def test_what_a_fault_causes_is_no_further_change() -> None:
     cluster.rate = 200
     cluster.run(10)
 
-    assert tracker.latest() == Change(planted_at + 0.5, "the hotspot")
+    assert tracker.latest() == WindowStart(planted_at + 0.5, "the hotspot")

@@ -35,7 +35,7 @@ from kvtop.model.events import (
     ThreadState,
 )
 from kvtop.model.profile.frames import Frame
-from kvtop.model.profile.scope import Change, Scope, TimeRange
+from kvtop.model.profile.scope import Scope, TimeRange, WindowStart
 from tests.diagnosis.scenario import (
     PID,
     READING,
@@ -234,7 +234,7 @@ def test_a_new_problem_is_reported_two_seconds_after_a_change(
     use_cpu(scenario, 30, cpu=1.0)
     use_cpu(scenario, seconds, cpu=0.3, runnable=0.7)
 
-    diagnosis = scenario.diagnose(Scope(since=Change(30.0, "CPU use fell")))
+    diagnosis = scenario.diagnose(Scope(since=WindowStart(30.0, "CPU use fell")))
 
     assert diagnosis.summary is not None
     assert [finding.kind for finding in diagnosis.findings] == kinds
@@ -245,7 +245,7 @@ def test_a_problem_from_before_a_change_is_gone() -> None:
     use_cpu(scenario, 30, cpu=0.3, runnable=0.7)
     use_cpu(scenario, 2, cpu=1.0)
 
-    findings = scenario.diagnose(Scope(since=Change(30.0, "CPU use rose"))).findings
+    findings = scenario.diagnose(Scope(since=WindowStart(30.0, "CPU use rose"))).findings
 
     assert not any(finding.kind is Kind.CPU_WAIT for finding in findings)
 
@@ -261,7 +261,7 @@ def test_a_problem_from_before_a_change_is_gone() -> None:
 def test_a_leak_is_found_across_a_change(growth: dict[str, float], kind: Kind) -> None:
     scenario = Scenario().process(SLEEPING, growth=growth)
 
-    findings = scenario.diagnose(Scope(since=Change(27.0, "throughput rose"))).findings
+    findings = scenario.diagnose(Scope(since=WindowStart(27.0, "throughput rose"))).findings
 
     assert [finding.kind for finding in findings] == [kind]
 
@@ -277,7 +277,7 @@ def test_a_crash_stays_in_the_diagnosis_after_the_change_that_it_caused() -> Non
     scenario = Scenario().process(SLEEPING)
     scenario.event(Marker(20.0, MarkerKind.EXIT, "worker crashed", "worker", "SIGSEGV"))
 
-    findings = scenario.diagnose(Scope(since=Change(22.0, "CPU use fell"))).findings
+    findings = scenario.diagnose(Scope(since=WindowStart(22.0, "CPU use fell"))).findings
 
     assert [finding.kind for finding in findings] == [Kind.CRASH]
 

@@ -16,7 +16,7 @@ from kvtop.model.events import (
     TargetsChanged,
     ThreadActivity,
 )
-from kvtop.model.profile.scope import Change, Scope, TimeRange
+from kvtop.model.profile.scope import Scope, TimeRange, WindowStart
 from kvtop.model.state.run_state import RunState
 from tests.app.run import Run
 from tests.factories.activity import process_activity
@@ -81,7 +81,7 @@ async def test_a_reading_that_is_mostly_from_before_the_window_is_left_out(tmp_p
     for second, faults in ((1, 900), (11, 900), (20, 7)):
         count(state, "a", "page-faults", faults, second=second)
 
-    assert await rows(state, tmp_path, Scope(since=Change(START + 10))) == ["page-faults 7"]
+    assert await rows(state, tmp_path, Scope(since=WindowStart(START + 10))) == ["page-faults 7"]
 
 
 async def test_a_reading_from_before_the_window_is_neither_shown_nor_added(tmp_path: Path) -> None:

@@ -36,7 +36,7 @@ class TimeRange(Struct, frozen=True):
         return nextafter(self.end, -inf)
 
 
-class Change(Struct, frozen=True):
+class WindowStart(Struct, frozen=True):
     """A moment from which on a run behaves differently."""
 
     time: float
@@ -53,7 +53,7 @@ class Scope(Struct, frozen=True):
     """Whether to show library, kernel and interpreter frames as well as the application's."""
     tids: frozenset[int] | None = None
     """The threads whose stacks are shown; None for all. The diagnosis is always about all."""
-    since: Change | None = None
+    since: WindowStart | None = None
     """The moving window reaches back no further than this. See `Session.window`."""
 
     def bounds(self, newest: float | None) -> tuple[float | None, float | None]:

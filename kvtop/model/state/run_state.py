@@ -277,6 +277,11 @@ class RunState:
         return max((history[-1].time for history in self.activity.processes.values()), default=None)
 
     @property
+    def command_finished(self) -> bool:
+        """Whether the run's command has exited, and so have all other targets."""
+        return self.command_exit is not None and self.ended is not None
+
+    @property
     def command_succeeded(self) -> bool:
         """Whether the run's command has exited with status 0."""
         return self.command_exit is not None and self.command_exit.exit_status == 0

@@ -10,7 +10,7 @@ from pathlib import Path
 from textual.pilot import Pilot
 
 from kvtop.model.events import SampleBatch, StackSample
-from kvtop.model.profile.scope import Change, Scope
+from kvtop.model.profile.scope import Scope, WindowStart
 from kvtop.model.profile.tree import ROOT
 from kvtop.model.state.run_state import RunState
 from kvtop.widgets.flamegraph.live import LiveFlamegraph
@@ -122,7 +122,7 @@ async def test_the_graph_follows_new_samples(tmp_path: Path) -> None:
 async def test_the_graph_follows_a_new_window_at_once(tmp_path: Path) -> None:
     run = Run(tmp_path)
     async with shown(run, height=8) as (graph, _):
-        run.app.shown.scope = Scope(since=Change(run.app.shown.state.newest - 2))
+        run.app.shown.scope = Scope(since=WindowStart(run.app.shown.state.newest - 2))
 
         graph.refresh_data()
 
@@ -131,7 +131,7 @@ async def test_the_graph_follows_a_new_window_at_once(tmp_path: Path) -> None:
 
 async def test_a_young_window_is_followed_on_each_tick(tmp_path: Path) -> None:
     run = Run(tmp_path)
-    run.app.shown.scope = Scope(since=Change(run.app.shown.state.newest - 2))
+    run.app.shown.scope = Scope(since=WindowStart(run.app.shown.state.newest - 2))
     async with shown(run, height=8) as (graph, _):
         revision = graph.state.revision
         run.advance(60, 61)
