@@ -41,8 +41,8 @@ _MIN_SECONDS_BETWEEN_READINGS = 0.75
 _SECONDS_KEPT = 2 * DEFAULT_WINDOW
 _MIN_SAMPLES_PER_READING = 15
 """With fewer, two seconds in a row differ from all others by chance."""
-_MAX_SAMPLE_DELAY = 1.5
-"""Seconds, until perf has delivered a sample."""
+_MAX_SAMPLE_DELAY = 4.0
+"""Seconds until perf has delivered a sample, on a saturated machine. It usually takes one."""
 
 _CAUSES = {
     MarkerKind.ELECTION: "the election",
@@ -140,7 +140,8 @@ class ChangeTracker:
         state, now = self._state, self._state.newest
         if state.ended is not None and not state.info.has_cluster:
             return None
-        fault = last_fault(state, now - _SECONDS_TO_TAKE_EFFECT - _SECONDS_TO_FILL)
+        filled_until = _delivered_until(state) - _SECONDS_TO_FILL
+        fault = last_fault(state, filled_until - _SECONDS_TO_TAKE_EFFECT)
         if fault is not None and fault.cause:
             fault = WindowStart(fault.time + _SECONDS_TO_TAKE_EFFECT, fault.cause)
         if fault != self._fault or now < self._compared_until:  # A replay can go back.
@@ -237,6 +238,13 @@ class ChangeTracker:
             yield metric, [reading for reading in readings if first < reading[0] <= end]
 
 
+def _delivered_until(state: RunState) -> float:
+    """Return the time up to which perf's samples have arrived, if there are any."""
+    if state.perf.last_time is None:
+        return state.newest
+    return min(state.newest, max(state.perf.last_time, state.newest - _MAX_SAMPLE_DELAY))
+
+
 def _is_stall(served: ServedRequests) -> bool:
     routes = [route for route in served.routes if not route.is_long_poll]
     is_waiting = any(route.unanswered_seconds for route in routes)
@@ -260,7 +268,7 @@ class _Readings:
     def extend(self, start: float, now: float) -> bool:
         """Add the readings after ``start``, and return whether there are new ones."""
         oldest = max(start, now - _SECONDS_KEPT)
-        has_new = self._add_shares(oldest, now)
+        has_new = self._add_shares(oldest)
         since = max(oldest, self._read_until - time_series.MAX_AGE_SECONDS)
         self._read_until = now
         for metric, points in _metrics(self._state, since):
@@ -289,10 +297,9 @@ class _Readings:
         for key in large:
             yield SHARE_OF_PROFILE, [(time, shares.get(key, 0.0)) for time, shares in self._shares]
 
-    def _add_shares(self, oldest: float, now: float) -> bool:
+    def _add_shares(self, oldest: float) -> bool:
         first = floor(max(oldest, self._counted_until))
-        delivered_until = max(self._state.perf.last_time or -inf, now - _MAX_SAMPLE_DELAY)
-        seconds = range(first, floor(min(now, delivered_until)))
+        seconds = range(first, floor(_delivered_until(self._state)))
         for second in seconds:
             if shares := _shares_during(self._state, TimeRange(second, second + 1)):
                 self._shares.append((second + 1, shares))

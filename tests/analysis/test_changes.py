@@ -262,6 +262,23 @@ def test_a_fault_starts_the_window_once_there_is_a_second_to_show(
     assert change is not None and change.cause == cause
 
 
+@pytest.mark.parametrize(("sampled", "cause"), [(0.1, ""), (1.6, "the hotspot")])
+def test_a_fault_starts_the_window_only_once_its_samples_have_arrived(
+    sampled: float, cause: str
+) -> None:
+    cluster = FakeCluster()
+    table, sampled_at = cluster.state.table, cluster.now + sampled
+    cluster.mark(MarkerKind.HOTSPOT, "node0", "hotspot planted")
+    cluster.run(3)
+    stack = table.stack_id([table.intern(app("parse"))])
+    sample = StackSample(sampled_at, PID, PID, "node0", "cpu-clock", 1, stack)
+    cluster.state.apply(SampleBatch((sample,)))
+
+    change = ChangeTracker(cluster.state).latest()
+
+    assert change is not None and change.cause == cause
+
+
 def test_what_a_fault_causes_is_no_further_change() -> None:
     cluster = FakeCluster()
     planted_at, tracker = cluster.now, ChangeTracker(cluster.state)

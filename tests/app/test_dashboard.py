@@ -198,6 +198,7 @@ async def test_the_throughput_is_that_since_the_last_fault(cluster: Run) -> None
     assert last is not None
     state.apply(Marker(now, MarkerKind.PAUSE, "node0 paused", "node0"))
     state.apply(replace(last, time=now + 1.5, interval=1, operations=0))
+    state.apply(SampleBatch((StackSample(now + 1.5, 1, 1, "node1", "cpu-clock", 1, 0),)))
     async with cluster.app.run_test(size=SIZE) as cluster.pilot:
         text = await cluster.text()
 
