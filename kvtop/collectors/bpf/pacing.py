@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from math import inf
 
 from kvtop.collectors.bpf.tracer import TracerReading, TracerSettings
 from kvtop.collectors.requests.records import Exchange
@@ -14,6 +15,9 @@ MAX_CPU_SHARE_OF_HOOKS = 0.01
 MAX_CPU_SHARE_OF_FRAMES = 0.1
 """Of kvtop, for HTTP/2, whose frames cannot be sampled. A pause would lose the names of routes."""
 MIN_TRACED_SHARE = 0.1
+SECONDS_TRACED_OF_NEW_LOAD = 4.0
+"""A load that has just begun is counted in full. The window then has only a second or two, and a
+part of those gives a rate that is off by a fifth."""
 MIN_TRACED_TIME_PER_LATENCY = 10
 """A pause loses the requests in progress. Those must be a small part of the slow ones."""
 _SHARE_ABOVE_P99 = 0.01
@@ -36,6 +40,19 @@ def traced_share(hook_calls_per_second: float, cpu_share_of_frames: float = 0.0)
         cpu_share_of_frames / MAX_CPU_SHARE_OF_FRAMES,
     )
     return max(MIN_TRACED_SHARE, 1 / max(1.0, times_over_budget))
+
+
+class Grace:
+    """Lets the hooks exceed their budget for the first seconds of a load that begins later."""
+
+    def __init__(self) -> None:
+        self._ends_at = -inf
+
+    def share(self, affordable_share: float, now: float) -> float:
+        """Return the share of the next second to trace. Call it after every interval."""
+        if affordable_share == 1:
+            self._ends_at = now + SECONDS_TRACED_OF_NEW_LOAD
+        return 1.0 if now < self._ends_at else affordable_share
 
 
 def min_traced_seconds(requests: Sequence[Exchange]) -> float:

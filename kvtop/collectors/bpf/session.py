@@ -35,6 +35,7 @@ class TracingSession:
         self.skipped_life_events = 0
         self.threads = ThreadObserver(time.monotonic())
         self._analyzer = IntervalAnalyzer(privacy)
+        self._grace = pacing.Grace()
         self._max_hops = max_hops
         self._tracer: Tracer | None = None
         self._watched: frozenset[int] = frozenset()
@@ -103,8 +104,10 @@ class TracingSession:
         exchanges = filter(pacing.is_front_request, (*reading.exchanges, *reading.unanswered))
         requests = list(filter(self._analyzer.counts, exchanges))
         hook_calls_per_second = reading.hook_calls / traced_seconds
+        frames_share = reading.frames_cpu_seconds / traced_seconds
+        affordable_share = pacing.traced_share(hook_calls_per_second, frames_share)
         self._traced_share = max(
-            pacing.traced_share(hook_calls_per_second, reading.frames_cpu_seconds / traced_seconds),
+            self._grace.share(affordable_share, now),
             min(1.0, pacing.min_traced_seconds(requests) / INTERVAL_SECONDS),
         )
 

@@ -25,6 +25,19 @@ def test_the_traced_share_keeps_the_hooks_within_their_budget(load: float, share
     assert pacing.traced_share(load * AFFORDABLE_CALLS) == pytest.approx(share)
 
 
+def test_a_load_that_begins_is_traced_in_full_at_first() -> None:
+    grace = pacing.Grace()
+    affordable = [1.0, 0.25, 0.25, 0.25, 0.25]
+
+    shares = [grace.share(share, now) for now, share in enumerate(affordable)]
+
+    assert shares == [1, 1, 1, 1, 0.25]
+
+
+def test_a_server_that_is_busy_from_the_start_is_never_traced_in_full() -> None:
+    assert pacing.Grace().share(0.25, now=0.0) == 0.25
+
+
 def test_everything_is_reported_at_a_low_rate() -> None:
     assert settings_after(request(1, 2), call(1, 2)) == TracerSettings()
 
