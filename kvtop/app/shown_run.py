@@ -23,7 +23,7 @@ from kvtop.app.base import ScreenApp
 from kvtop.app.screens.base import SCREENS, ProfileScreen
 from kvtop.app.screens.dashboard import DashboardScreen
 from kvtop.config.settings import UsageError
-from kvtop.model.events import Health, Service
+from kvtop.model.events import Health, ServedRequests, Service
 from kvtop.model.events.trace import TraceView
 from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.scope import LONGEST_WINDOW, Scope, WindowStart
@@ -48,8 +48,9 @@ if TYPE_CHECKING:
 _START_CHECK_INTERVAL, _FIRST_DATA_TIMEOUT = 0.05, 10.0  # seconds
 _SHORT_COMMAND_SECONDS = 1.0
 """Drawing the first samples takes a tenth of a second, which a shorter command would feel."""
-_CLUSTER_CHECK_INTERVAL = 0.25
-"""Seconds. A lost quorum must not wait for the next refresh, which may be ten seconds away."""
+_CHANGE_CHECK_INTERVAL = 0.25
+"""Seconds. A lost quorum or a new load must not wait for the next refresh."""
+_YOUNG_WINDOW_SECONDS = 3.0
 _MAX_THREAD_NAME_WIDTH = 20
 _NOTICE_SECONDS = 30.0
 _SCREEN_BY_VIEW = {
@@ -77,6 +78,7 @@ class ShownRun:
         """The run that was opened from this one, until the user goes back."""
         self.scope: Scope = Scope(origin.scope.window if origin else session.config.window)
         self._followed_change: WindowStart | None = None
+        self._last_served: ServedRequests | None = None
         self._had_finished = False
         self._shown_until = session.state.sampled_until
         self.label: str | None = None
@@ -195,7 +197,9 @@ class ShownRun:
     def start_refreshing(self) -> None:
         """Start what cannot wait for the application's next `tick`."""
         if self.state.info.has_cluster:
-            self.dashboard.set_interval(_CLUSTER_CHECK_INTERVAL, self._show_cluster_changes)
+            self.dashboard.set_interval(_CHANGE_CHECK_INTERVAL, self._show_cluster_changes)
+        elif self.session.is_live:
+            self.dashboard.set_interval(_CHANGE_CHECK_INTERVAL, self._show_new_load)
         self._follow_start(None, monotonic() + _FIRST_DATA_TIMEOUT)
 
     def _show_cluster_changes(self) -> None:
@@ -208,6 +212,15 @@ class ShownRun:
             self._cluster_state = state
             if self.app.top is self.dashboard:
                 self.dashboard.refresh_cluster_state()
+
+    def _show_new_load(self) -> None:
+        """Show each count of requests at once, while it is a large part of the window."""
+        served = self.state.served.items
+        if served and served[-1] is not self._last_served:
+            self._last_served = served[-1]
+            change = self.session.latest_change()
+            if change is not None and self.state.newest - change.time < _YOUNG_WINDOW_SECONDS:
+                self.tick()
 
     @property
     def _has_young_command(self) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from itertools import islice
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,7 @@ from msgspec.structs import replace
 from kvtop.model.events import ServedRequests
 from kvtop.model.state.run_state import RunState
 from tests.app.run import Run
+from tests.collectors.helpers import until
 from tests.factories.run import filled
 from tests.factories.server import (
     HTTP2_PORT,
@@ -22,7 +24,7 @@ from tests.factories.server import (
     served,
     server_state,
 )
-from tests.widgets.render import widget_text
+from tests.widgets.render import screen_text, widget_text
 
 SIZE = (120, 40)
 
@@ -49,6 +51,18 @@ async def test_a_route_has_its_rate_latency_and_main_cost(
     assert re.search(r"1 Requests.*measured in the kernel", text)
     assert re.search(r"GET /orders +4 +(\d+ ms +){2,3}━+ 90% postgres", text)
     assert re.search(r"━ postgres +━ CPU", text)
+
+
+async def test_a_new_load_is_shown_without_waiting_for_the_next_refresh(tmp_path: Path) -> None:
+    state = server_state([])
+    run = Run(tmp_path, "--attach", "1", "--refresh", "10", state=state)
+    run.session.is_live = True
+    async with run.app.run_test(size=SIZE) as run.pilot:
+        await run.text()
+        for event in islice(served([ITEMS], start=state.served.items[-1].time), 2):
+            state.apply(event)
+
+        await until(lambda: "since throughput rose" in screen_text(run.app), seconds=8)
 
 
 async def test_a_long_name_leaves_room_for_the_bars(tmp_path: Path) -> None:
