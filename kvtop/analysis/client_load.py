@@ -10,6 +10,7 @@ from statistics import median
 
 from msgspec import Struct
 
+from kvtop.analysis.run_metrics import load_intervals
 from kvtop.model.events import StressStats
 from kvtop.model.state.run_state import RunState
 
@@ -43,13 +44,8 @@ class LoadSummary(Struct, frozen=True):
 
 def client_intervals(state: RunState, start: float, end: float) -> list[StressStats]:
     """Return the reports of kvtop's stress clients that lie within a time range, newest first."""
-    intervals = []
-    for stats in reversed(state.throughput.intervals):
-        if stats.time - stats.interval < start:
-            break
-        if stats.time <= end and stats.interval > 0 and stats.target_rate is not None:
-            intervals.append(stats)
-    return intervals
+    intervals = reversed(load_intervals(state, start, end))
+    return [stats for stats in intervals if stats.target_rate is not None]
 
 
 def summarize_load(

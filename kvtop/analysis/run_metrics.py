@@ -6,13 +6,13 @@ Times are monotonic seconds. By default, the range is the whole run.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
-from itertools import pairwise
+from itertools import pairwise, takewhile
 from math import inf
 from statistics import fmean, median
 
 from msgspec import Struct
 
-from kvtop.model.events import TASK_CLOCK
+from kvtop.model.events import TASK_CLOCK, StressStats
 from kvtop.model.profile.series import Cumulative
 from kvtop.model.state.run_state import RunState
 
@@ -51,13 +51,16 @@ def median_of_known(values: Iterable[float | None]) -> float | None:
     return median(known) if known else None
 
 
+def load_intervals(state: RunState, start: float, end: float) -> list[StressStats]:
+    """Return the reports on the load that lie wholly in a time range, oldest first."""
+    newest_first = reversed(state.throughput.intervals)
+    recent = takewhile(lambda stats: stats.time - stats.interval >= start, newest_first)
+    return [stats for stats in recent if stats.interval > 0 and stats.time <= end][::-1]
+
+
 def client_totals(state: RunState, start: float = -inf, end: float = inf) -> ClientLoad | None:
     """Add up the stress clients' intervals that lie wholly in a range; None if there are none."""
-    intervals = [
-        stats
-        for stats in state.throughput.intervals
-        if stats.interval > 0 and start <= stats.time - stats.interval and stats.time <= end
-    ]
+    intervals = load_intervals(state, start, end)
     if not intervals:
         return None
     worst = max(intervals, key=lambda stats: stats.p99 or 0.0)

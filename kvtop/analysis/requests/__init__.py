@@ -6,6 +6,7 @@ For a server, whose requests the kernel has timed:
 2. `routes` adds up the latencies by route, and `table` divides them into rows.
 3. `functions` names the rows from stack samples.
 4. `slow_route` finds the slow route and its largest row, which `kvtop.diagnosis` then explains.
+5. `outline` turns the rows and their stacks into the outline of a finding.
 
 For kvtop's own Raft cluster, whose nodes report their stalls:
 
