@@ -303,6 +303,7 @@ class ThroughputChart(ChartPane):
 class LatencyChart(ChartPane):
     """The median and the 99th percentile of the request latency, on a log scale."""
 
+    _scale: Scale | None = None
     NAME = "Latency"
     SCALE_WIDTH = 6
     IS_FILLED = False
@@ -320,7 +321,8 @@ class LatencyChart(ChartPane):
 
     @override
     def scale_for(self, plotted: Sequence[float]) -> Scale:
-        return log_scale(plotted)
+        self._scale = log_scale(plotted, self._scale)
+        return self._scale
 
     @override
     def tick_text(self, value: float) -> str:

@@ -62,9 +62,17 @@ def linear_scale(values: Sequence[float], unit: float = 1.0, min_top: float = 0.
     return Scale(0.0, unit * round_up(_HEADROOM * highest / unit))
 
 
-def log_scale(values: Sequence[float]) -> Scale:
-    """Return a scale of whole decades that holds all positive values."""
+def log_scale(values: Sequence[float], previous: Scale | None = None) -> Scale:
+    """Return a scale of whole decades that holds all positive values.
+
+    The ``previous`` one stays while it holds them and is at most a decade too wide, so that a value
+    near a power of ten does not flip it.
+    """
     positive = [value for value in values if value > 0] or [1.0]
     lowest = math.floor(math.log10(min(positive)))
     highest = max(math.ceil(math.log10(max(positive))), lowest + _MIN_DECADES)
+    if previous is not None and previous.bottom <= min(positive) <= max(positive) <= previous.top:
+        decades = round(math.log10(previous.top / previous.bottom))
+        if decades <= highest - lowest + 1:
+            return previous
     return Scale(10.0**lowest, 10.0**highest, is_log=True)

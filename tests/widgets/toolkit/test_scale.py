@@ -30,6 +30,16 @@ def test_each_decade_of_a_log_scale_has_the_same_height() -> None:
     assert heights == pytest.approx([0, 1 / 3, 2 / 3, 1])
 
 
+def test_a_latency_near_a_power_of_ten_keeps_its_scale() -> None:
+    first = log_scale([0.0009, 0.02])
+
+    assert log_scale([0.0011, 0.02], first) == first
+
+
+def test_a_log_scale_that_is_far_too_wide_shrinks() -> None:
+    assert log_scale([0.002, 0.02], log_scale([0.002, 5.0])).top == pytest.approx(0.1)
+
+
 def test_a_low_chart_labels_only_the_ends_of_its_scale() -> None:
     assert Scale(0, 100).ticks(rows=3) == {0: 100, 2: 0}
 
