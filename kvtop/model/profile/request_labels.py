@@ -1,0 +1,109 @@
+"""Shortens the label of a request, a statement or a route, and keeps what identifies it."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from functools import lru_cache
+
+_ROUTE = re.compile(r"(?P<method>[A-Z]+ )(?P<path>/[^?]*)(?P<parameters>.*)")
+_STATEMENT = re.compile(
+    r"(?P<prefix>prepare |)\(*(?P<verb>SELECT|INSERT|UPDATE|DELETE|REPLACE|MERGE|WITH)\b",
+    re.IGNORECASE,
+)
+_COLUMN_LISTS = (
+    (re.compile(r"(?:prepare )?SELECT (?:DISTINCT )?", re.IGNORECASE), " FROM "),
+    (re.compile(r"(?:prepare )?UPDATE \S++ SET ", re.IGNORECASE), " WHERE "),
+    (re.compile(r"(?:prepare )?INSERT INTO [^ (]++ ?\(", re.IGNORECASE), ")"),
+)
+"""What comes before and after the list of columns in each kind of statement."""
+_DELIMITER = re.compile(r"[()]| FROM | WHERE ", re.IGNORECASE)
+_QUOTES = re.compile(r'["`]')
+_TABLE = re.compile(
+    r"(?:(?<!DISTINCT) FROM| JOIN| INTO|^(?:prepare )?UPDATE) "
+    r"(?!LATERAL )([a-z_][\w.$]*+(?:(?: AS)?(?: \w++)?, [a-z_][\w.$]*+)*+)(?!\()",
+    re.IGNORECASE,
+)
+"""Its group is a table, or several with commas and aliases."""
+_EXTRACTED_FIELD = re.compile(r"(?<=\bEXTRACT\()\S+ FROM ", re.IGNORECASE)
+_JOIN_KIND = re.compile(r" (?:INNER|(?:LEFT|RIGHT|FULL)(?: OUTER)?)(?= JOIN )", re.IGNORECASE)
+_JOIN_CONDITION = re.compile(
+    r"(?<!DISTINCT) ON (?!CONFLICT|DUPLICATE).+?(?= (?:JOIN|WHERE|GROUP|ORDER|LIMIT) |$)",
+    re.IGNORECASE,
+)
+_QUALIFIER = re.compile(r"\b\w++\.(?=\w)")
+
+
+@lru_cache(maxsize=4096)
+def shorten_request(label: str, width: int) -> str:
+    """Shorten a label to at most ``width`` characters.
+
+    A statement keeps its verb and its tables: ``SELECT … FROM author WHERE id = ?``, and at last
+    ``SELECT author``. A route keeps its method and its last word: ``GET /api/…/orders/{id}``.
+    Any other label loses its end.
+    """
+    if len(label) <= width:
+        return label
+    shorter = label
+    for shorter in _ever_shorter_labels(label):
+        if len(shorter) <= width:
+            return shorter
+    return f"{shorter[: width - 1].rstrip(' …')}…" if width > 0 else ""
+
+
+def without_columns(statement: str, max_length: int = 1) -> str:
+    """Replace a statement's list of columns with an ellipsis, if it is over ``max_length``."""
+    for opening, closing in _COLUMN_LISTS:
+        if match := opening.match(statement):
+            start, end = match.end(), _find_at_top_level(statement, match.end(), closing)
+            if end is not None and end - start > max_length:
+                return f"{statement[:start]}…{statement[end:]}"
+    return statement
+
+
+def _ever_shorter_labels(label: str) -> Iterator[str]:
+    if route := _ROUTE.fullmatch(label):
+        for path in _ever_shorter_paths(route["path"]):
+            yield route["method"] + path + route["parameters"]
+    elif statement := _STATEMENT.match(label):
+        yield from _ever_shorter_statements(label, statement["prefix"] + statement["verb"])
+
+
+def _ever_shorter_paths(path: str) -> Iterator[str]:
+    """Leave out more and more of the segments before the last word. ``{id}`` says nothing."""
+    segments = path.split("/")
+    words = (index for index, segment in enumerate(segments) if segment[:1] not in "{…")
+    last_word = max(words, default=0)
+    for kept in reversed(range(1, last_word)):
+        if "…" not in segments[:kept]:
+            yield "/".join([*segments[:kept], "…", *segments[last_word:]])
+
+
+def _ever_shorter_statements(statement: str, verb: str) -> Iterator[str]:
+    statement = _QUOTES.sub("", statement)
+    yield statement
+    statement = _EXTRACTED_FIELD.sub("… ", without_columns(statement))
+    yield statement
+    statement = _JOIN_CONDITION.sub("", _JOIN_KIND.sub("", statement))
+    yield statement
+    tables = list(_TABLE.finditer(statement))
+    if not tables:
+        return
+    head, conditions = statement[: tables[-1].end()], statement[tables[-1].end() :]
+    words = _QUALIFIER.sub("", conditions).split()
+    yield " ".join([head, *words])
+    for kept in reversed(range(2, len(words))):
+        yield " ".join([head, *words[:kept], "…"])
+    if words:
+        yield f"{head} …"
+    names = (entry.split()[0] for table in tables for entry in table[1].split(", "))
+    yield f"{verb} {', '.join(dict.fromkeys(_QUALIFIER.sub('', name) for name in names))}"
+
+
+def _find_at_top_level(statement: str, start: int, wanted: str) -> int | None:
+    depth = 0
+    for delimiter in _DELIMITER.finditer(statement, start):
+        if depth == 0 and delimiter[0].upper() == wanted:
+            return delimiter.start()
+        depth += (delimiter[0] == "(") - (delimiter[0] == ")")
+    return None

@@ -1,0 +1,65 @@
+"""Shortening of statements and routes: what identifies a request is dropped last."""
+
+from __future__ import annotations
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from kvtop.model.profile.request_labels import shorten_request
+
+BY_ID = 'SELECT "author"."id", "author"."name" FROM "author" WHERE "author"."id" = ? LIMIT ?'
+JOINED = (
+    "SELECT b.id FROM public.book b LEFT OUTER JOIN author a ON (a.id = b.author_id)"
+    " WHERE b.year > ? ORDER BY b.title"
+)
+
+
+@pytest.mark.parametrize(
+    ("label", "width", "short"),
+    [
+        (BY_ID, 100, BY_ID),
+        (BY_ID, 45, "SELECT … FROM author WHERE id = ? LIMIT ?"),
+        (BY_ID, 36, "SELECT … FROM author WHERE id = ? …"),
+        (BY_ID, 28, "SELECT … FROM author …"),
+        (BY_ID, 16, "SELECT author"),
+        (JOINED, 62, "SELECT … FROM public.book b JOIN author a WHERE year > ? …"),
+        (JOINED, 28, "SELECT book, author"),
+        ("SELECT x FROM one a, two b WHERE a.id = b.id", 18, "SELECT one, two"),
+        ("SELECT COUNT(*) FROM (SELECT DISTINCT id FROM issues) sub", 28, "SELECT issues"),
+        ("SELECT a FROM t WHERE EXTRACT(? FROM born) = ?", 12, "SELECT t"),
+        (
+            "UPDATE tellers SET balance = balance + ? WHERE id = ?",
+            34,
+            "UPDATE tellers SET … WHERE id = ?",
+        ),
+        ("INSERT INTO history (tid, bid, aid) VALUES (?)", 24, "INSERT INTO history …"),
+        ("prepare DELETE FROM sessions WHERE expires < ?", 24, "prepare DELETE sessions"),
+    ],
+)
+def test_a_statement_keeps_its_verb_and_tables(label: str, width: int, short: str) -> None:
+    assert shorten_request(label, width) == short
+
+
+@pytest.mark.parametrize(
+    ("label", "width", "short"),
+    [
+        ("GET /api/v2/projects/{id}/members", 28, "GET /api/v2/…/members"),
+        ("GET /api/v2/projects/{id}/members/{id}", 20, "GET /…/members/{id}"),
+        ("GET /api/v2/projects/{id}/…/raw/", 28, "GET /api/v2/projects/…/raw/"),
+        ("POST /etcdserverpb.Maintenance/Status", 20, "POST /…/Status"),
+        ("GET /mediawiki/index.php?action=&title=", 31, "GET /…/index.php?action=&title="),
+    ],
+)
+def test_a_route_keeps_its_method_and_last_word(label: str, width: int, short: str) -> None:
+    assert shorten_request(label, width) == short
+
+
+PARTS = st.sampled_from(
+    ["GET /", "SELECT ", "UPDATE ", " FROM ", " JOIN ", " ON ", " WHERE ", "ab", *'/?(),." …']
+)
+
+
+@given(st.lists(PARTS).map("".join), st.integers(0, 40))
+def test_a_label_always_fits_its_width(label: str, width: int) -> None:
+    assert len(shorten_request(label, width)) <= width
