@@ -14,6 +14,7 @@ from kvtop.compare.headline import headline, path_text, route_sentence
 from kvtop.compare.metrics import MetricChange
 from kvtop.compare.model import Run
 from kvtop.compare.routes import RouteChange, RowChange
+from kvtop.model.profile.request_labels import shorten_request
 from kvtop.model.profile.statistics import Difference
 from kvtop.model.profile.units import SAMPLES_UNIT
 from kvtop.report.blocks import (
@@ -31,8 +32,6 @@ from kvtop.report.tables.route_table import MIN_SHARE_OF_ROW, calls_text
 from kvtop.util.formatting import MISSING, amount, duration_text, number, plural
 from kvtop.util.sanitize import safe_text
 
-_MIN_SAMPLES_TO_LIST = 10
-"""Counting both sides. With fewer, no change can be significant."""
 _MAX_INTERVAL_SHOWN = 10.0
 _MAX_SYMBOL_LENGTH = 120
 _MAX_ROUTE_TABLES = 3
@@ -70,7 +69,7 @@ def comparison_blocks(comparison: Comparison, max_functions: int) -> Iterator[Bl
         yield Text(f"note: {note}.", muted=True)
     yield from map(_route_table, comparison.routes[:_MAX_ROUTE_TABLES])
     yield _metrics_table(comparison)
-    yield from _function_tables(comparison, max_functions)
+    yield from _function_table(comparison, max_functions)
 
 
 def verdict_text(verdict: Verdict) -> str:
@@ -186,7 +185,7 @@ def _route_row(title: str, rows: Sequence[RowChange]) -> list[str]:
     sides = [row.before for row in rows], [row.after for row in rows]
     seconds = (duration_text(sum(cost.seconds for cost in side)) for side in sides)
     calls = (calls_text(sum(cost.calls for cost in side)) for side in sides)
-    return [*seconds, *calls, safe_text(title, _MAX_SYMBOL_LENGTH)]
+    return [*seconds, *calls, shorten_request(safe_text(title), _MAX_SYMBOL_LENGTH)]
 
 
 def _metrics_table(comparison: Comparison) -> Table:
@@ -206,48 +205,32 @@ def _metrics_table(comparison: Comparison) -> Table:
     return Table(text_columns("Metric") + numbers + text_columns(""), rows)
 
 
-def _function_tables(comparison: Comparison, max_functions: int) -> Iterator[Block]:
+def _function_table(comparison: Comparison, max_functions: int) -> Iterator[Block]:
+    """Yield the largest significant changes of self time, and one line for all other functions."""
+    changes = [(function, function.by(Attribution.SELF)) for function in comparison.functions]
+    sampled = [(function, change) for function, change in changes if change.samples]
+    significant = [each for each in sampled if each[1].significant(comparison.alpha)]
+    significant.sort(key=lambda each: -abs(each[1].delta))
     unit = rate_unit(comparison)
-    columns = number_columns("Before", "After", "Change", "Share", "")
-    columns += code_columns("Function") + text_columns("Location")
-    self_rows = _function_rows(comparison, Attribution.SELF, max_functions)
-    total_rows = _function_rows(comparison, Attribution.TOTAL, max_functions)
-    if self_rows:
-        yield Table(columns, self_rows, f"Self time ({unit.heading})")
-    if total_rows != self_rows:  # They are equal if no function calls another.
-        yield Table(columns, total_rows, f"Total time ({unit.heading})")
-    if total_rows:
-        yield Text("~ not significant", muted=True)
+    if rows := [_function_row(*each, unit.scale) for each in significant[:max_functions]]:
+        columns = number_columns("Before", "After", "Change", "Share")
+        columns += code_columns("Function") + text_columns("Location")
+        yield Table(columns, rows, f"Self time ({unit.heading})")
+    others = []
+    if smaller := len(significant) - len(rows):
+        others.append(plural(smaller, "smaller significant change"))
+    if unchanged := len(sampled) - len(significant):
+        others.append(f"{plural(unchanged, 'function')} without a significant change")
+    if others:
+        yield Text(f"Not shown: {' and '.join(others)}.", muted=True)
 
 
-def _function_rows(comparison: Comparison, attribution: Attribution, limit: int) -> list[list[str]]:
-    """Return the significant changes and then the others, each ordered by size."""
-
-    def rank(function: FunctionChange) -> tuple[bool, float]:
-        change = function.by(attribution)
-        return not change.significant(comparison.alpha), -abs(change.delta)
-
-    listed = [
-        function
-        for function in comparison.functions
-        if function.by(attribution).samples >= _MIN_SAMPLES_TO_LIST
-    ]
-    return [
-        _function_row(comparison, function, function.by(attribution))
-        for function in sorted(listed, key=rank)[:limit]
-    ]
-
-
-def _function_row(
-    comparison: Comparison, function: FunctionChange, change: SampleChange
-) -> list[str]:
-    scale = rate_unit(comparison).scale
+def _function_row(function: FunctionChange, change: SampleChange, scale: float) -> list[str]:
     return [
         number(change.before_rate * scale),
         number(change.after_rate * scale),
         _relative_text(change.relative),
         _points_text(change.after_share - change.before_share),
-        "" if change.significant(comparison.alpha) else "~",
         function.frame.symbol,
         _location(function),
     ]

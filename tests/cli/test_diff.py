@@ -95,6 +95,18 @@ def test_a_sampling_rate_that_falls_within_the_runs_hides_no_regression(
     assert changed == ["encode"]
 
 
+def test_functions_without_a_significant_change_are_only_counted(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    recording = str(RECORDINGS / "redis-server.kvtop")
+
+    main(["diff", recording, recording])
+
+    text = capsys.readouterr().out
+    assert "functions without a significant change" in text
+    assert "dictFind" not in text
+
+
 def test_folded_files_name_the_function(
     folded: tuple[str, str], capsys: pytest.CaptureFixture[str]
 ) -> None:
