@@ -6,7 +6,8 @@ thing never has two numbers.
 A stack's *self* time goes to the innermost of its frames that the table shows. A table of symbols
 shows every frame. A table of functions shows the application and installed packages, so time in the
 standard library, the runtime and the kernel counts for their caller. Those get rows only for the
-stacks that have nothing else.
+stacks that have nothing else. In a program without a runtime, the named functions of system
+libraries are shown too, such as ``deflate``. A function without a name never is.
 """
 
 from __future__ import annotations
@@ -31,12 +32,14 @@ from kvtop.model.events import ThreadState
 from kvtop.model.profile.code_origin import (
     CodeOrigin,
     code_origin,
+    is_in_runtime,
     is_placeholder,
     library_calls_at_leaf,
     library_name,
 )
-from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.frames import Frame, FrameKind, unsymbolized_address, whole_object
 from kvtop.model.profile.hotspots import busiest_lines, hotspots
+from kvtop.model.profile.labels import strip_arguments
 from kvtop.model.profile.mixed_stacks import as_beside_python
 from kvtop.model.profile.model import Profile
 from kvtop.model.profile.stacks import StackTable, pack, remap_counts
@@ -58,7 +61,10 @@ class CpuFunctions(Struct, frozen=True, dict=True):
         return {function.frame: function for function in self.functions}
 
     def main_call(self, frame: Frame) -> str:
-        """Return the native library call that has most of a function's self time, or ''."""
+        """Return the call that has most of a function's self time, or ''.
+
+        That is "→ write" for one that it makes, and "from flush" for a system library's function.
+        """
         row, calls = self.find(frame), self._weights_of_calls.get(frame)
         if row is None or not calls:
             return ""
@@ -72,9 +78,12 @@ class CpuFunctions(Struct, frozen=True, dict=True):
         in_calls = {stack: weight for stack, weight in counts.items() if call_of(stack)}
         weights = defaultdict[Frame, Counter[str]](Counter)
         for stack, shown in shown_stacks(table, in_calls).items():
-            function = table.frame(table.frames(shown)[-1])
-            if code_origin(function) is not CodeOrigin.SYSTEM:  # That is such a call itself.
-                weights[function][call_of(stack)] += counts[stack]
+            frames = [table.frame(frame) for frame in reversed(table.frames(shown))]
+            own = next((each for each in frames if code_origin(each) > CodeOrigin.SYSTEM), None)
+            if own is frames[0]:
+                weights[own][f"→ {call_of(stack)}"] += counts[stack]
+            elif own is not None:
+                weights[frames[0]][f"from {strip_arguments(own.symbol)}"] += counts[stack]
         return weights
 
 
@@ -92,17 +101,32 @@ class WaitFunction(Struct, frozen=True):
 
 def listed_functions(table: StackTable, counts: Mapping[int, int]) -> list[AppFunction]:
     """Return the rows of a table of functions, in descending order of self share."""
-    rows = [
+    library_calls, functions_of = table.cached(_library_calls), table.cached(_functions_of)
+    in_libraries, passed_on = Counter[int](), Counter[Frame]()
+    background = _background_stacks(table, counts)
+    for stack, weight in counts.items():
+        if stack in background:
+            in_libraries[background[stack]] += weight
+        elif calls := library_calls(stack):
+            in_libraries[table.stack_id(calls)] += weight
+            caller = table.frames(functions_of(stack))[-len(calls) - 1]
+            passed_on[table.frame(caller)] += weight
+    total = sum(counts.values())
+    rows = _rows_of_all_frames(table, in_libraries, total)
+    for function in program_functions(table, counts):
+        own = function.samples - passed_on[function.frame]
+        rows.append(function._replace(samples=own, self_share=own / total))
+    return sorted(rows, key=_rank)
+
+
+def program_functions(table: StackTable, counts: Mapping[int, int]) -> list[AppFunction]:
+    """Return the program's functions, whose self shares here include all system libraries."""
+    return [
         function
         for function in hot_paths_for(table).functions(counts)
         # That `main` or a lambda calls other functions says nothing.
         if function.samples or code_origin(function.frame) is not CodeOrigin.ENTRY_POINT
     ]
-    background = Counter[int]()
-    for stack, shown in _background_stacks(table, counts).items():
-        background[shown] += counts[stack]
-    rows += _rows_of_all_frames(table, background, sum(counts.values()))
-    return sorted(rows, key=_rank)
 
 
 def listed_symbols(table: StackTable, counts: Mapping[int, int]) -> list[AppFunction]:
@@ -144,14 +168,39 @@ def _native_call(table: StackTable, stack: int) -> str:
 
 
 def _functions_of(table: StackTable, stack: int) -> int:
-    return table.stack_id(hot_paths_for(table).function_ids(stack))
+    functions = hot_paths_for(table).function_ids(stack)
+    return table.stack_id([*functions, *table.cached(_library_calls)(stack)])
+
+
+def _library_calls(table: StackTable, stack: int) -> tuple[int, ...]:
+    """Return the named functions of system libraries at the end of a stack without a runtime."""
+    frames = [table.frame(frame) for frame in reversed(table.frames(stack))]
+    if any(frame.language or is_in_runtime(frame) for frame in frames):
+        return ()
+    calls = [
+        call
+        for call in library_calls_at_leaf(frames)
+        if code_origin(call) is CodeOrigin.SYSTEM
+        and not (is_placeholder(call) or call.symbol.endswith("@plt"))
+    ]
+    in_user_space = (frame for frame in frames if frame.kind is not FrameKind.KERNEL)
+    if calls and next(in_user_space).object != calls[-1].object:
+        return ()  # Code without a name in another object may be a callback, as that of qsort.
+    return tuple(map(table.intern, calls))
 
 
 def _background_stacks(table: StackTable, counts: Mapping[int, int]) -> dict[int, int]:
-    """Map the stacks that have only runtime and system code to the frame that stands for them."""
-    background = hot_paths_for(table).without_functions(counts)
-    reduced, without_lines = app_stacks(table).reduced, table.cached(StackTable.without_lines)
-    return {stack: without_lines(reduced(stack)) for stack in background}
+    """Map the stacks that have only runtime and system code to the frames that stand for them."""
+    shown_of = table.cached(_background_stack)
+    return {stack: shown_of(stack) for stack in hot_paths_for(table).without_functions(counts)}
+
+
+def _background_stack(table: StackTable, stack: int) -> int:
+    if calls := table.cached(_library_calls)(stack):
+        return table.stack_id(calls)
+    frames = map(table.frame, table.frames(table.without_lines(app_stacks(table).reduced(stack))))
+    named = (whole_object(each) if unsymbolized_address(each.symbol) else each for each in frames)
+    return table.packed_id(pack(list(map(table.intern, named))))
 
 
 def _rows_of_all_frames(

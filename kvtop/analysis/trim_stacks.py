@@ -22,6 +22,8 @@ from kvtop.model.profile.frames import (
     CPYTHON_OBJECT,
     FrameKind,
     is_interpreter_call,
+    unsymbolized_address,
+    whole_object,
 )
 from kvtop.model.profile.languages.python import IMPORT_MACHINERY
 from kvtop.model.profile.runtime_frames import is_bytecode_loop, is_call_adapter, is_runtime_frame
@@ -94,8 +96,24 @@ class StackTrimmer:
         known = self._frame_infos
         frames = [known.get(frame) or self._describe(frame) for frame in self._table.frames(stack)]
         if not all_frames:
-            frames = _trim(frames)
+            frames = self._without_addresses(_trim(frames))
         return self._table.packed_id(pack([frame.function_id for frame in frames]))
+
+    def _without_addresses(self, frames: Sequence[_FrameInfo]) -> list[_FrameInfo]:
+        """Count a function that has only an address for its caller, if that is in its object.
+
+        Otherwise the object stands for it: it may be a callback, or all of a stripped program.
+        """
+        kept: list[_FrameInfo] = []
+        caller_object = None
+        for info in frames:
+            frame = self._table.frame(info.function_id)
+            if unsymbolized_address(frame.symbol) is None:
+                kept.append(info)
+            elif frame.object != caller_object:
+                kept.append(self._describe(self._table.intern(whole_object(frame))))
+            caller_object = frame.object
+        return kept
 
     def _describe(self, frame_id: int) -> _FrameInfo:
         frame = self._table.frame(frame_id)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from kvtop.analysis.function_tables import CpuFunctions, listed_functions
+from kvtop.analysis.function_tables import CpuFunctions, listed_functions, program_functions
 from kvtop.analysis.hot_path import HotPath, hot_paths_for
 from kvtop.diagnosis.context import Context, Wait
 from kvtop.diagnosis.detection import Detection
@@ -52,7 +52,8 @@ def _hot_path_detection(path: HotPath) -> Detection:
 
 def diagnose_event(profile: Profile, event: str) -> Diagnosis:
     """Name the function with the most samples of an event that is not time."""
-    functions = listed_functions(profile.table, profile.counts)
+    table, counts = profile.table, profile.counts
+    functions = program_functions(table, counts) or listed_functions(table, counts)
     if not functions or profile.total < MIN_SAMPLES:
         return Diagnosis(pending=f"A diagnosis needs at least {MIN_SAMPLES} samples")
     hotspot = EventHotspot.among(event, functions)

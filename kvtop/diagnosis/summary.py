@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from kvtop.analysis.app_frames import MAX_SELF_SHARE_OF_DISPATCHER, AppFunction, dominant_function
 from kvtop.analysis.cluster_health import ClusterCondition
-from kvtop.analysis.function_tables import listed_functions
+from kvtop.analysis.function_tables import listed_functions, program_functions
 from kvtop.analysis.wall_time.slices import main_state, majority
 from kvtop.diagnosis.bottleneck import Bottleneck, kernel_bottleneck
 from kvtop.diagnosis.cluster_state import ClusterState
@@ -148,7 +148,8 @@ def _event_hotspot(snapshot: Snapshot) -> EventHotspot | None:
     samples = snapshot.other_event
     if samples is None or sum(samples.named.counts.values()) < MIN_SAMPLES_FOR_SHARE:
         return None
-    functions = listed_functions(samples.named.table, samples.named.counts)
+    table, counts = samples.named.table, samples.named.counts
+    functions = program_functions(table, counts) or listed_functions(table, counts)
     if not functions:
         return None
     hotspot = EventHotspot.among(samples.event, functions)

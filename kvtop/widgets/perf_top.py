@@ -64,7 +64,7 @@ class TopRow(Struct, frozen=True):
     wait_site: str = ""
     """``file:line`` of a wait in compiled code, which need not be the function's hottest line."""
     main_call: str = ""
-    """The library call that has most of the self time."""
+    """See `CpuFunctions.main_call`."""
 
 
 class _SteadyWidth(Struct):
@@ -478,7 +478,7 @@ def _state_text(row: TopRow) -> str:
 
 
 def _call_text(row: TopRow) -> str:
-    return f" → {row.main_call}" if row.main_call else ""
+    return f" {row.main_call}" if row.main_call else ""
 
 
 def _name_spans(symbol: str, call: str, width: int) -> list[Span]:

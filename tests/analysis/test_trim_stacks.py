@@ -131,3 +131,20 @@ def test_the_entries_and_unnamed_frames_of_javascript_become_one_frame() -> None
     entry, unknown = "node:Builtins_InterpreterEntryTrampoline", "jit:[unknown]"
 
     assert trimmed(f"{entry} {entry} {unknown} {unknown} c:memmove") == "[unknown] memmove"
+
+
+@pytest.mark.parametrize(
+    ("all_frames", "names"),
+    [
+        (False, ["serve", "[libc.so.6]"]),
+        (True, ["serve", "[unknown 0x10]", "[unknown 0x20]", "[unknown 0x30]"]),
+    ],
+)
+def test_only_all_frames_show_addresses(all_frames: bool, names: list[str]) -> None:
+    table = StackTable()
+    calls = "redis:serve", "redis:[unknown 0x10]", "c:[unknown 0x20]", "c:[unknown 0x30]"
+    stack = table.stack_id([table.intern(frame(call)) for call in calls])
+
+    [shown] = StackTrimmer(table).trim({stack: 1}, all_frames)
+
+    assert [table.frame(each).symbol for each in table.frames(shown)] == names

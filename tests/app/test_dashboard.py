@@ -26,6 +26,7 @@ from kvtop.model.events import (
 )
 from kvtop.model.profile.frames import managed_frame
 from kvtop.widgets.dialogs import AskScreen
+from tests.analysis.profiles import python
 from tests.app.run import Run
 from tests.diagnosis.scenario import Scenario, cpu_bound
 from tests.diagnosis.stacks import app, package
@@ -242,8 +243,8 @@ async def test_perf_top_drops_columns_before_it_cuts_a_name(
 async def test_perf_top_names_the_call_with_most_of_the_self_time(
     tmp_path: Path, in_call: int, expected: bool
 ) -> None:
-    scenario = cpu_bound().cpu_samples(3000 - in_call, "reply shop")
-    scenario.cpu_samples(in_call, "reply shop", "write libc.so.6", "vfs_write [kernel.kallsyms]")
+    scenario = cpu_bound().cpu_samples(3000 - in_call, python("reply"))
+    scenario.cpu_samples(in_call, python("reply"), "write libc.so.6", "vfs_write [kernel.kallsyms]")
 
     assert ("reply → write" in await perf_top_of(scenario, tmp_path, SIZE)) is expected
 

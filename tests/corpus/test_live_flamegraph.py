@@ -83,3 +83,11 @@ async def test_each_leader_is_apart_from_followers_and_clients(keys: str, tmp_pa
         row.index(name) for name in ("leader node1", "leader node0", "followers", "clients")
     ]
     assert positions == sorted(positions)
+
+
+async def test_perf_top_leads_with_the_library_function_and_its_caller(tmp_path: Path) -> None:
+    async with dashboard(RECORDINGS / "assets.kvtop", tmp_path) as run:
+        table = run.session.cpu_functions(run.app.shown.scope)
+
+    assert table.functions[0].symbol == "deflate"
+    assert table.main_call(table.functions[0].frame) == "from ngx_output_chain"

@@ -13,7 +13,7 @@ import re
 import stat
 import struct
 from array import array
-from bisect import bisect_left, bisect_right
+from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterator
 from contextlib import closing, suppress
 from itertools import islice
@@ -59,8 +59,6 @@ _MAX_SECTION_NAMES_BYTES = 1 << 16
 _MAX_BUILD_ID_NOTE_BYTES = 80
 _MAX_FILE_NAME_BYTES = 255  # NAME_MAX
 _MAX_SYMBOL_BYTES = 4096
-_MAX_NEIGHBOR_DISTANCE = 16 << 10
-"""Functions this close to each other probably come from the same source file."""
 
 _OWN_DESCRIPTOR = re.compile(r"/proc/(\d+)(?:/task/\1)?/fd/\d{1,9}")
 _Result = TypeVar("_Result")
@@ -316,21 +314,7 @@ class SymbolTable(Struct, frozen=True):
         index = bisect_right(self.starts, address) - 1
         if index < 0 or address - self.starts[index] >= self.sizes[index]:
             return None
-        return self._name_at(index) or None
-
-    def nearest(self, address: int) -> str:
-        """Return the function that starts closest to an address, or '' if none is nearby."""
-
-        def distance(index: int) -> int:
-            return abs(self.starts[index] - address)
-
-        following = bisect_left(self.starts, address)
-        neighbors = range(max(0, following - 1), min(following + 1, len(self.starts)))
-        nearest = min(neighbors, key=distance)
-        return self._name_at(nearest) if distance(nearest) < _MAX_NEIGHBOR_DISTANCE else ""
-
-    def _name_at(self, index: int) -> str:
-        return string_at(self.strings, self.name_offsets[index], _MAX_SYMBOL_BYTES)
+        return string_at(self.strings, self.name_offsets[index], _MAX_SYMBOL_BYTES) or None
 
 
 def symbol_table(path: Path) -> SymbolTable | None:
@@ -339,12 +323,10 @@ def symbol_table(path: Path) -> SymbolTable | None:
         return named_functions(elf)
 
 
-def named_functions(
-    elf: ElfFile, table: str = ".symtab", strings: str = ".strtab"
-) -> SymbolTable | None:
-    """Load the functions of a symbol table. Return None if it is missing or has none."""
-    functions = sorted(islice(elf.functions(table), MAX_SYMBOLS))
-    string_section = elf.section(strings)
+def named_functions(elf: ElfFile) -> SymbolTable | None:
+    """Load the functions of the symbol table. Return None if it is missing or has none."""
+    functions = sorted(islice(elf.functions(".symtab"), MAX_SYMBOLS))
+    string_section = elf.section(".strtab")
     if not functions or string_section is None:
         return None
     starts, sizes, name_offsets = zip(*functions, strict=True)

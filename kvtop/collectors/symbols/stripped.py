@@ -29,7 +29,6 @@ from kvtop.collectors.symbols.elf import (
     ElfError,
     ElfFile,
     SymbolTable,
-    named_functions,
     string_at,
     symbol_table,
 )
@@ -67,7 +66,6 @@ class FunctionStarts(Struct, frozen=True):
     """Sorted, and relative to ``base``."""
     names: Mapping[int, str]
     """By link-time address."""
-    exported: SymbolTable | None = None
 
     def name(self, address: int) -> str | None:
         """Return the name of the function at a link-time address, or a placeholder for it."""
@@ -75,9 +73,7 @@ class FunctionStarts(Struct, frozen=True):
         if index < 0:
             return None
         start = self.starts[index] + self.base
-        if name := self.names.get(start):
-            return name
-        return unsymbolized_name(start, self.exported.nearest(start) if self.exported else "")
+        return self.names.get(start) or unsymbolized_name(start)
 
 
 def function_starts(elf: ElfFile) -> FunctionStarts | None:
@@ -99,10 +95,9 @@ def function_starts(elf: ElfFile) -> FunctionStarts | None:
     starts = table[::2]
     try:
         names = _thread_entry_names(elf, section.address, starts) | _ifunc_variant_names(elf)
-        exported = named_functions(elf, ".dynsym", ".dynstr")
     except ElfError:
-        names, exported = {}, None
-    return FunctionStarts(section.address, starts, names, exported)
+        names = {}
+    return FunctionStarts(section.address, starts, names)
 
 
 def _thread_entry_names(elf: ElfFile, base: int, starts: array[int]) -> dict[int, str]:

@@ -335,6 +335,8 @@
   const END_OF_IDENTIFIER = /[\p{L}\p{N}_~>\uE007]/u;
   const CLOSING_BRACKETS = { "<": ">", "(": ")", "{": "}", "[": "]" };
   const MIN_WIDTH_FOR_BOTH_ENDS = 14;
+  const MIN_LETTERS_OF_CLASS = 5;
+  const METHOD = /^([A-Z][\w$]*)((?:\.|::|#)[\w$?!=]+)$/;
 
   // The brackets in `operator()` or `operator<` do not enclose anything. While a name is processed,
   // they are replaced with private-use characters, and one more marks the end of the operator.
@@ -409,11 +411,19 @@
 
   // Returns the name with one more namespace or class removed each time.
   function withoutScopes(name) {
-    const endsScope = (index) => /[./]/.test(name[index]) || (index > 0 && name.startsWith("::", index - 1));
+    const endsScope = (index) => /[./\\#]/.test(name[index]) || (index > 0 && name.startsWith("::", index - 1));
     return topLevelIndexes(name)
       .filter(endsScope)
       .map((index) => name.slice(index + 1))
       .filter((tail) => tail && !ANONYMOUS_PART.test(tail));
+  }
+
+  // Returns the name, and for a method also the name with only the beginning of its class.
+  function withShorterClass(name, width) {
+    const [, owner, rest] = METHOD.exec(name) ?? [];
+    if (owner === undefined || ANONYMOUS_PART.test(rest.replace(/^\W+/, ""))) return [name];
+    const letters = width - rest.length - 1;
+    return letters < MIN_LETTERS_OF_CLASS ? [name] : [name, `${owner.slice(0, letters)}…${rest}`];
   }
 
   function shortenCodeUnits(symbol, width) {
@@ -422,6 +432,7 @@
     const bare = simplify(symbol, "(<");
     const withoutLocals = bare.replaceAll(".<locals>", "");
     const candidates = [simplify(symbol, "("), bare, withoutLocals, ...withoutScopes(withoutLocals)]
+      .flatMap((candidate) => withShorterClass(candidate, width))
       .map(unmaskOperators)
       .filter(Boolean);
     const shortest = candidates[candidates.length - 1];

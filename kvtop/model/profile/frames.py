@@ -69,6 +69,9 @@ class Frame(Struct, frozen=True):
     """
 
     def __post_init__(self) -> None:
+        if self.kind is FrameKind.UNKNOWN and (address := unsymbolized_address(self.symbol)):
+            # Older recordings add a neighboring symbol, which would be read as its name.
+            force_setattr(self, "symbol", unsymbolized_name(address))
         if self.language not in LANGUAGES:
             force_setattr(self, "language", _infer_language(self))
 
@@ -298,14 +301,14 @@ def strip_clone_suffix(symbol: str) -> str:
     return _CLONE_SUFFIX.sub("", symbol)
 
 
-def unsymbolized_name(address: int, near: str = "") -> str:
-    """Return the placeholder name of a function that has no symbol.
-
-    ``address`` is where the function starts in its object. ``near`` is the nearest exported symbol.
-    """
-    if near:
-        return f"[unknown 0x{address:x} near {demangle(near)}]"
+def unsymbolized_name(address: int) -> str:
+    """Return the placeholder name of a function that starts at ``address`` in its object."""
     return f"[unknown 0x{address:x}]"
+
+
+def whole_object(frame: Frame) -> Frame:
+    """Return the frame that stands for all nameless functions of an object, such as ``[git]``."""
+    return Frame(f"[{frame.object}]", frame.object, FrameKind.UNKNOWN)
 
 
 def unsymbolized_address(symbol: str) -> int | None:

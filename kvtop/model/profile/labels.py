@@ -27,6 +27,7 @@ _TOKEN = re.compile(
 _PREFIX = re.compile(r"^(__(x64|ia32|arm64)_(?=sys_)|__GI_+|__Pyx_(?=Py)|_+)")
 # `{closure#0}`, Go's `func1` and `abi0`, or `run` are meaningless without the name before them.
 _ANONYMOUS_PART = re.compile(r"[<{.:]|(func|abi)?\d+(\W|$)|(run|call|apply|invoke|execute)$")
+_METHOD = re.compile(r"(?P<class>[A-Z][\w$]*)(?P<rest>(?:\.|::|#)[\w$?!=]+)")
 _SHARED_OBJECT_SUFFIX = re.compile(r"(\.(abi3|cpython-\w+)[\w-]*)?\.so(\.\d+)*$")
 _PERF_MAP = re.compile(r"perf-\d+\.map")
 _KERNEL_NAMES = {"[kernel.kallsyms]": "[kernel]", "[guest.kernel.kallsyms]": "[guest kernel]"}
@@ -36,6 +37,7 @@ _CALL_AND_TEMPLATE_BRACKETS = "(<"
 
 _MIN_WIDTH = 2  # one letter and an ellipsis
 _MIN_WIDTH_FOR_BOTH_ENDS = 14
+_MIN_LETTERS_OF_CLASS = 5
 _MIN_TOKENS_IF_TRUNCATED = 200
 """A name this long with unbalanced brackets was probably truncated by the profiler."""
 
@@ -60,7 +62,7 @@ def shorten(symbol: str, width: int) -> str:
 
     1. call arguments, and compiler and linker suffixes: ``std::map<int, X>::find``
     2. template arguments: ``std::map::find``
-    3. namespaces and classes, from the left: ``map::find``, ``find``
+    3. namespaces from the left, the end of the class, and the class: ``map::find``, ``find``
     4. prefixes such as ``__x64_``
     5. the middle or the end of the name
     """
@@ -69,7 +71,7 @@ def shorten(symbol: str, width: int) -> str:
     if width < _MIN_WIDTH:
         return ""
     name = symbol
-    for name in _ever_shorter_names(symbol):
+    for name in _ever_shorter_names(symbol, width):
         if len(name) <= width:
             return name
     name = _PREFIX.sub("", name) or name
@@ -87,23 +89,25 @@ def strip_arguments(symbol: str) -> str:
     return _simplify(symbol, _CALL_AND_TEMPLATE_BRACKETS)
 
 
-def _ever_shorter_names(symbol: str) -> Iterator[str]:
+def _ever_shorter_names(symbol: str, width: int) -> Iterator[str]:
     if symbol.startswith("[unknown 0x"):
-        address, _, near = symbol[len("[unknown ") : -1].partition(" ")
-        yield f"{address} {near}".rstrip()
-        yield near or address
+        yield symbol[len("[unknown ") : -1]
         return
     yield _simplify(symbol, _CALL_BRACKETS)
     name = strip_arguments(symbol)
     yield name
     name = name.replace(".<locals>", "")
     yield name
+    scoped = name
     for index, token in _top_level_tokens(name):
-        ends_scope = token in "./" or name.startswith("::", index - 1)
-        if ends_scope:
-            tail = name[index + 1 :]
-            if tail and not _ANONYMOUS_PART.match(tail):
-                yield tail
+        ends_scope = token in "./\\#" or name.startswith("::", index - 1)
+        tail = name[index + 1 :]
+        if ends_scope and tail and not _ANONYMOUS_PART.match(tail):
+            if method := _METHOD.fullmatch(scoped):
+                letters = width - len(method["rest"]) - 1
+                if letters >= _MIN_LETTERS_OF_CLASS:
+                    yield f"{method['class'][:letters]}…{method['rest']}"
+            yield (scoped := tail)
 
 
 def _simplify(symbol: str, brackets: str) -> str:

@@ -38,7 +38,8 @@ def hot_functions(source: ReportInput) -> list[Block]:
     """Return tables of application functions by self time, then one that has all frames."""
     note = (
         "Self time includes the standard library, interpreter and kernel code that a function "
-        "calls directly. Total time includes all its callees."
+        "calls directly. A compiled program's system libraries have rows of their own. "
+        "Total time includes all its callees."
     )
     if source.samples_per_weight:
         note += " ± is the sampling error of self time, at 95% confidence."

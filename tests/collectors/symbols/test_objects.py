@@ -20,7 +20,6 @@ from kvtop.collectors.symbols.objects import ObjectSymbols
 from kvtop.collectors.symbols.stripped import function_starts
 from kvtop.linux.procfs import shares_mount_namespace
 from kvtop.model.profile.frames import FrameKind, make_frame
-from kvtop.model.profile.labels import shorten
 from kvtop.model.profile.stacks import StackTable
 from tests.collectors.helpers import compiled, processes, until
 
@@ -67,14 +66,13 @@ async def test_a_program_in_another_mount_namespace_is_symbolized(program: Path)
         assert ObjectSymbols().name(process.pid, str(program), start + 9) == "leaf"
 
 
-def test_a_placeholder_mentions_the_nearest_exported_function(tmp_path: Path) -> None:
+def test_a_placeholder_does_not_mention_a_neighboring_function(tmp_path: Path) -> None:
     program = compiled(tmp_path, "spin.c", "-Wl,--export-dynamic-symbol=by_one")
     path, symbols = strip(program, tmp_path / "stripped"), ObjectSymbols()
     start = addresses(program)["leaf"]
     name = symbols.name(os.getpid(), path, start + 9) or ""
-    assert name == f"[unknown 0x{start:x} near by_one]"
+    assert name == f"[unknown 0x{start:x}]"
     assert make_frame(name, path).kind is FrameKind.UNKNOWN
-    assert shorten(name, 12) == "near by_one"
 
 
 THREAD = """

@@ -143,3 +143,9 @@ def test_all_strings_of_a_frame_are_printable(symbol: str, dso: str) -> None:
         frame = make_frame(text, dso)
         assert frame.symbol.isprintable() and frame.object.isprintable()
         assert frame.file.isprintable() and len(frame.symbol) <= 1024
+
+
+def test_the_neighbor_in_a_name_of_an_older_recording_is_dropped() -> None:
+    frame = Frame("[unknown 0x1f20 near parse]", "nginx", FrameKind.UNKNOWN)
+
+    assert frame.symbol == "[unknown 0x1f20]"

@@ -120,3 +120,15 @@ def test_a_label_always_fits_its_width(symbol: str, width: int) -> None:
 )
 def test_a_name_that_says_nothing_by_itself_keeps_its_owner(symbol: str, short: str) -> None:
     assert shorten(symbol, 16) == short
+
+
+@pytest.mark.parametrize(
+    ("symbol", "short"),
+    [
+        ("org.acme.InvoiceTemplateRenderer.render", "InvoiceTempl….render"),
+        ("MediaWiki\\Parser\\Parser::parse", "Parser\\Parser::parse"),
+        ("Admin::RepositoriesController#show", "RepositoriesCo…#show"),
+    ],
+)
+def test_a_shortened_method_keeps_its_class(symbol: str, short: str) -> None:
+    assert shorten(symbol, 20) == short
