@@ -301,8 +301,11 @@ class AttachedSession(LiveSession):
 
     @property
     def epilogue(self) -> str:
-        """How the command ended; empty if kvtop started none."""
-        return self._command.describe_exit() if self._command is not None else ""
+        """How the command ended; empty if kvtop started none, or if a report says it."""
+        if self._command is None:
+            return ""
+        is_in_report = self.config.once and not self.config.json and self.state.command_exit
+        return "" if is_in_report else self._command.describe_exit()
 
     @property
     def output(self) -> Sequence[str]:

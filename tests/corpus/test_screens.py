@@ -43,7 +43,7 @@ async def screen(case: str, directory: Path, *keys: str) -> str:
     [
         ("journal", "ApplyEntries sleeps journal.cpp:38"),
         ("shell-script", "WALL TIME WHEN IT RAN 2.5 s 86%"),
-        ("shell-script", "CPU time is from 42 samples of cpu-clock;"),
+        ("shell-script", "CPU time is from 42 samples of cpu-clock"),
         ("java-serial", "SELF CPU TOTAL CPU SAMPLES FUNCTION"),
         ("hikari-pool", "10.213.7.2:80: GET /v1/tax Invoices.java:15"),
         ("tail-route", "Only 5 threads work on them"),
@@ -53,6 +53,10 @@ async def screen(case: str, directory: Path, *keys: str) -> str:
 )
 async def test_the_report_says(case: str, text: str) -> None:
     assert text in await once(case)
+
+
+async def test_a_command_with_enough_samples_has_no_note_on_sampling() -> None:
+    assert "samples of cpu-clock" not in await once("stress")
 
 
 @pytest.mark.parametrize(

@@ -204,3 +204,10 @@ def test_the_python_sampler_finds_the_hot_function_if_perf_fails(
     assert "wrong phase" in report["profile"]["no_samples"]
     assert "hash_keys" in {function["symbol"] for function in report["profile"]["functions"]}
     assert any("hash_keys" in finding["text"] for finding in report["findings"])
+
+
+def test_the_exit_status_of_a_command_is_given_once() -> None:
+    result = kvtop("--once", "--", "sh", "-c", "exit 7")
+
+    assert "exit status 7" in result.stderr
+    assert "exited with" not in result.stderr

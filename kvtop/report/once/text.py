@@ -23,6 +23,7 @@ from kvtop.model.events import (
 from kvtop.model.profile.frames import FrameKind
 from kvtop.model.profile.interpreters import is_about_runtime_code
 from kvtop.model.profile.labels import object_name, shorten
+from kvtop.model.profile.request_labels import shorten_request
 from kvtop.model.profile.scope import is_clock_event
 from kvtop.report.blocks import (
     Block,
@@ -80,6 +81,10 @@ _MAX_HIDDEN_WAIT_SHARE = 0.2
 _MIN_MISSED_PERCENT = 2.0
 """Less than this is the start-up of the runtime itself, in all but the shortest runs."""
 _MIN_STACK_ISSUE_SHARE = 0.05
+_MIN_DOUBTFUL_SHARE = 0.25
+"""This much of the time, missed or with damaged stacks, could hide the largest part."""
+_MIN_TRUSTED_SAMPLES = 100
+"""With fewer, a share can be off by more than ten points (95% confidence)."""
 _MAX_DIFFERENCE_OF_SAME_DURATION = 0.1
 """Of the run. Sampling starts and ends a moment apart from it, which needs no second number."""
 
@@ -109,20 +114,28 @@ def report_blocks(report: RunReport, is_full: bool) -> Iterator[Block]:
     if report.requests is not None:
         yield from _requests(report.requests)
         for route in report.requests.tables:
-            yield route_table_block(safe_text(route.title, _MAX_ROUTE_LENGTH), route.table)
-    is_brief = account is not None and not is_full
-    if is_brief:
-        hint = "; --full lists the functions" if report.profile.functions else ""
-        yield Text(_sample_count(report) + hint)
-    else:
+            title = shorten_request(safe_text(route.title), _MAX_ROUTE_LENGTH)
+            yield route_table_block(title, route.table)
+    if account is None or is_full:
         yield from _profile(report)
-    yield from map(Text, _collector_problems(report))
-    if account is None or is_full or not account.is_mostly_children:
-        yield from map(Text, _stack_issues(report))
+        yield from map(Text, [*_collector_problems(report), *_stack_issues(report)])
+    else:
+        yield from map(Text, _doubts(report, account))
     if report.outcome is not None:
         yield from _outcome(report.outcome, has_run_time=report.command is not None)
     if report.explain:
         yield Code(["RULES", *report.explain])
+
+
+def _doubts(report: RunReport, account: RunAccount) -> Iterator[str]:
+    """Yield only those notes on sampling that make the account of a command doubtful."""
+    profile = report.profile
+    is_incomplete = profile.runtime_missed_percent >= 100 * _MIN_DOUBTFUL_SHARE
+    if is_incomplete or profile.samples < _MIN_TRUSTED_SAMPLES:
+        yield _sample_count(report)
+    yield from _collector_problems(report)
+    if not account.is_mostly_children:
+        yield from _stack_issues(report, _MIN_DOUBTFUL_SHARE)
 
 
 def _diagnosis(report: RunReport) -> Iterator[Block]:
@@ -253,7 +266,7 @@ def _route_numbers(route: RouteRow) -> list[str]:
 
 
 def _route_text(route: RouteRow) -> str:
-    name = safe_text(route.name, _MAX_ROUTE_LENGTH)
+    name = shorten_request(safe_text(route.name), _MAX_ROUTE_LENGTH)
     notes = route.remark, shares_text(route.time_shares[:_MAX_SHARES_PER_ROUTE])
     return f"{name}  [{'; '.join(filter(None, notes))}]" if any(notes) else name
 
@@ -401,7 +414,7 @@ def _moot_issues(profile: ProfileSummary) -> list[StackIssue]:
     return list(filter(is_about_runtime_code, profile.stream.stack_issues))
 
 
-def _stack_issues(report: RunReport) -> Iterator[str]:
+def _stack_issues(report: RunReport, min_share: float = _MIN_STACK_ISSUE_SHARE) -> Iterator[str]:
     """Yield the common defects of stacks, unless another part of the report names their cause."""
     stream = report.profile.stream
     if stream is None:
@@ -413,7 +426,7 @@ def _stack_issues(report: RunReport) -> Iterator[str]:
         *_collector_problems(report),
     ]
     for issue in stream.stack_issues:
-        is_common = issue.samples > _MIN_STACK_ISSUE_SHARE * stream.samples
+        is_common = issue.samples > min_share * stream.samples
         is_moot = issue in _moot_issues(report.profile)
         if is_common and not is_moot and not any(issue.cause in text for text in printed):
             kind = issue.kind.name.lower().replace("_", " ")
