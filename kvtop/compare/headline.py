@@ -20,6 +20,7 @@ from kvtop.formats.model import measures_cpu_time
 from kvtop.model.events import ThreadState
 from kvtop.model.profile.code_origin import MAX_NAME_LENGTH, is_package_code
 from kvtop.model.profile.modules import module_name
+from kvtop.model.profile.request_labels import shorten_request
 from kvtop.model.profile.units import NANOSECONDS_PER_UNIT, SAMPLES_UNIT
 from kvtop.report.tables.route_table import calls_text
 from kvtop.util.formatting import duration_text, listing, span_text
@@ -70,13 +71,13 @@ def path_text(pair: Pair, culprit: Culprit) -> str:
 
 def route_headline(route: RouteChange) -> str:
     """Return what changed in a route: ``GET /books: 150 queries per request instead of 1``."""
-    name, cost = safe_text(route.name, _MAX_ROUTE_LENGTH), route.row.after
+    name, cost = shorten_request(safe_text(route.name), _MAX_ROUTE_LENGTH), route.row.after
     before, after = route.change.before.value, route.change.after.value
     if route.of_calls:
         one, many = ("query", "queries") if route.of_queries else ("call", "calls")
         old, new = calls_text(before) or "none", calls_text(after) or "no"
         return f"{name}: {new} {one if new == '1' else many} per request instead of {old}"
-    title = safe_text(cost.title, _MAX_ROW_LENGTH)
+    title = shorten_request(safe_text(cost.title), _MAX_ROW_LENGTH)
     what = f'for "{title}"' if cost.phase is Phase.CALLING else title
     return f"{name}: {duration_text(after)} instead of {duration_text(before)} {what}"
 

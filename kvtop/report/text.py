@@ -13,6 +13,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import zip_longest
 
 from kvtop.model.profile.labels import shorten
+from kvtop.model.profile.request_labels import is_request, shorten_request
 from kvtop.report.blocks import (
     Block,
     CellStyle,
@@ -160,6 +161,6 @@ def _cell_lines(cell: str, style: CellStyle, width: int) -> list[str]:
         case CellStyle.NUMBER:
             return [cell.rjust(width)]
         case CellStyle.CODE:
-            return [shorten(cell, width)]
+            return [(shorten_request if is_request(cell) else shorten)(cell, width)]
         case CellStyle.TEXT:
             return _wrap(cell, width, rest="")

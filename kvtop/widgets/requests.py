@@ -113,9 +113,11 @@ class RequestTable(LiveTable[AnyRequest]):
         step, seconds = longest_step(item)
         return {
             "total": value_cell(duration_text, item.seconds),
-            "longest": Cell(safe_text(step)),
+            "longest": Cell(safe_text(step), is_request=True),
             "part": value_cell(duration_text, seconds),
-            "kind": Cell(safe_text(item.name), "" if self.state.serves_requests else "dim"),
+            "kind": Cell(
+                safe_text(item.name), "" if self.state.serves_requests else "dim", is_request=True
+            ),
             "client": Cell(safe_text(item.client), "dim"),
             "time": Cell(clock_text(self.state.wall_time(item.began)), "dim", value=item.began),
         }

@@ -14,6 +14,7 @@ from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.requests.routes import Route
 from kvtop.analysis.requests.table import RouteTable
 from kvtop.model.events import PORT_PREFIX, REQUEST_TRACER, UNIX_SOCKET
+from kvtop.model.profile.request_labels import shorten_request
 from kvtop.report.tables.route_table import (
     PART_MARK,
     LineCells,
@@ -28,7 +29,7 @@ from kvtop.util.sanitize import safe_text
 from kvtop.widgets.requests import function_finder
 from kvtop.widgets.time_labels import time_text
 from kvtop.widgets.toolkit.border import Label, text_label, value_label
-from kvtop.widgets.toolkit.line import clip, fit, width_of, wrap
+from kvtop.widgets.toolkit.line import fit, width_of, wrap
 from kvtop.widgets.toolkit.table import COLUMN_GAP, Cell, ColumnLayout, LiveTable, Row, widened
 from kvtop.widgets.viewer import RunViewer
 
@@ -181,9 +182,12 @@ class RouteTablePane(LiveTable[_Line]):
         is_part = not item.cells.mean
         # A part without a location uses that column too.
         room = width - cells.start if is_part and not item.cells.location else len(cells)
-        if width_of(title) <= room or max_lines == 1:
+        if width_of(title) <= room:
             return [title]
+        if max_lines == 1:
+            return [shorten_request(title, room)]
         mark = PART_MARK if is_part else ""
+        title = shorten_request(title, max_lines * room)
         first, *rest = wrap(title.removeprefix(mark), room - len(mark), max_lines) or [""]
         return [mark + first, *(" " * len(mark) + line for line in rest)]
 
@@ -197,7 +201,7 @@ class RouteTablePane(LiveTable[_Line]):
     def title_label(self) -> Label:
         is_port = self.route.startswith((PORT_PREFIX, UNIX_SOCKET))
         share = _MAX_NAME_SHARE_OF_PORT if is_port else _MAX_NAME_SHARE
-        name = clip(safe_text(self._heading), int(share * self.outer_size.width))
+        name = shorten_request(safe_text(self._heading), int(share * self.outer_size.width))
         return text_label(name, "title")
 
     @override

@@ -144,7 +144,9 @@ class RoutesPane(LiveTable[RouteRow]):
         rate = MISSING if item.rate is None else rounded_number(item.rate)
         is_slowest = len(self.items) > 1 and item.p99 == self._highest_p99
         return {
-            "name": Cell(self._shown_name(item), "bold" if _is_measured(item) else "dim"),
+            "name": Cell(
+                self._shown_name(item), "bold" if _is_measured(item) else "dim", is_request=True
+            ),
             "rate": Cell(rate, value=item.rate),
             "p50": value_cell(duration_text, item.p50),
             "p99": value_cell(duration_text, item.p99, "second bold" if is_slowest else ""),

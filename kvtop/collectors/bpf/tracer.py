@@ -16,6 +16,7 @@ from kvtop.collectors.bpf.program import (
 )
 from kvtop.collectors.requests import records
 from kvtop.collectors.requests.path_templates import PathTemplates
+from kvtop.collectors.requests.prepared_statements import PreparedStatements
 from kvtop.collectors.requests.protocols.base import DecodingBudget
 from kvtop.collectors.requests.protocols.connections import Connections
 from kvtop.collectors.requests.records import CERTAIN, NS, Exchange
@@ -115,6 +116,7 @@ class Tracer:
         self._frames_budget = DecodingBudget()
         self._streams = Streams(self._frames_budget)
         self._templates = PathTemplates()
+        self._statements = PreparedStatements(self._connections.budget)
         self._reading = TracerReading()
         self._thread_records = ThreadRecords()
         self._pid_namespace = own_pid_namespace()
@@ -259,10 +261,11 @@ class Tracer:
         exchanges = records.decode_exchanges(raw, now, MAX_EXCHANGES_PER_READING, self._connections)
         exchanges = self._responses.settle(exchanges, now, is_last)
         exchanges += self._decode_streams(reading, now)
-        for exchange in self._templates.apply(exchanges):
+        for exchange in self._templates.apply(self._statements.apply(exchanges)):
             (reading.unanswered if exchange.is_unanswered else reading.exchanges).append(exchange)
         served = (each for each in reading.exchanges if not each.is_call and each.hop == 0)
         reading.renamed_routes = self._templates.renamed_routes(served)
+        reading.renamed_routes |= self._statements.renamed_routes()
         del reading.slices[:-MAX_SLICES_PER_READING]
         return reading
 

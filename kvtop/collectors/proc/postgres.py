@@ -23,17 +23,17 @@ from kvtop.linux.procfs import (
     socket_inodes,
 )
 from kvtop.linux.sock_diag import Connection
+from kvtop.model.profile.request_labels import shorten_request
 from kvtop.util import redact
 from kvtop.util.sanitize import safe_text
 
 _MAX_QUERY_LENGTH = 200
-_MAX_RAW_QUERY_BYTES = 20 * _MAX_QUERY_LENGTH
+MAX_RAW_QUERY_BYTES = 20 * _MAX_QUERY_LENGTH
 """Removing literals and column lists shortens a query, so read much more than is shown."""
 _MAX_BLOCKER_QUERY_LENGTH = 60
 _MAX_LISTED_BLOCKERS = 3
 _MAX_TITLE_LENGTH = 300
 """User and database names have 63 bytes at most. A longer title would only slow the regex down."""
-_LONG_COLUMN_LIST = re.compile(r"(?i)(?<=^select ).{60,}?(?= from )")
 _ACTIVE_BACKEND_TITLE = re.compile(
     r"postgres: .* (?:\[local\]|\S+\((?P<port>\d+)\)) (?!idle\s*$)(?P<activity>.+?)\s*"
 )
@@ -75,6 +75,12 @@ class _Backend(Struct, frozen=True):
 
 def query_of(pid: int) -> str:
     """Return a backend's query on one line and without literals; "" if none can be read."""
+    query = " ".join(redact.sql(raw_query_of(pid)).split())
+    return shorten_request(safe_text(query, MAX_RAW_QUERY_BYTES), _MAX_QUERY_LENGTH)
+
+
+def raw_query_of(pid: int) -> str:
+    """Return the beginning of a backend's query, with its literals; "" if none can be read."""
     executable = next(read_mappings(pid), None)
     if executable is None:
         return ""
@@ -83,9 +89,7 @@ def query_of(pid: int) -> str:
         return ""
     with suppress(OSError), Memory(pid) as memory:
         address = memory.number(executable.address_of(variable))
-        raw_query = memory.at(address, _MAX_RAW_QUERY_BYTES).partition(b"\0")[0]
-        query = " ".join(redact.sql(raw_query.decode(errors="replace")).split())
-        return safe_text(_LONG_COLUMN_LIST.sub("…", query), _MAX_QUERY_LENGTH)
+        return memory.at(address, MAX_RAW_QUERY_BYTES).partition(b"\0")[0].decode(errors="replace")
     return ""
 
 
@@ -140,8 +144,9 @@ def transaction_holder(
         owner = owner_of(holder.pid)
         is_own = holder.serves(clients) or (owner is not None and owner == owner_of(target_pid))
         query = query_of(holder.pid) if is_own else ""
-        detail = query or redact.text(holder.activity)
-        return LockHolder(f"PID {holder.pid} ({safe_text(detail, _MAX_BLOCKER_QUERY_LENGTH)})")
+        detail = query or safe_text(redact.text(holder.activity))
+        detail = shorten_request(detail, _MAX_BLOCKER_QUERY_LENGTH)
+        return LockHolder(f"PID {holder.pid} ({detail})")
     if len(candidates) <= _MAX_LISTED_BLOCKERS:
         return LockHolder(" or ".join(f"PID {candidate.pid}" for candidate in candidates))
     return LockHolder(f"one of {len(candidates)} transactions")

@@ -1,7 +1,8 @@
 """Learns which segments of paths are variables, from the values that a server accepts there.
 
 `protocols.paths` hides numbers and tokens by their shape. Names look like any other word, and show
-only in their variety: /users/alice, /users/bob and so on become /users/{id}.
+only in their variety: /users/alice, /users/bob and so on become /users/{id}. The names of
+a script's parameters are one more segment, which is left out if they vary too much.
 """
 
 from __future__ import annotations
@@ -131,18 +132,27 @@ class PathTemplates:
         return renamed
 
     def _template(self, endpoint: str, name: str, accepted_requests: int = 0) -> str:
-        method, _, path = name.partition(" ")
+        method, _, target = name.partition(" ")
+        path, mark, parameters = target.partition("?")
         segments: list[str] = []
         for word in path.split("/"):
-            position = None
-            if not _FIXED_SEGMENT.fullmatch(word):
-                position = self._position((endpoint, *segments), create=accepted_requests > 0)
-            if position is not None and accepted_requests:
-                was_variable = position.is_variable
-                position.learn(word, accepted_requests)
-                self._has_new_variable |= position.is_variable and not was_variable
-            segments.append(word if position is None else position.name_of(word))
-        return shortened(f"{method} {'/'.join(segments)}")
+            segments.append(self._name_of(word, (endpoint, *segments), accepted_requests))
+        query = mark + parameters
+        if query and self._name_of(query, (endpoint, *segments, mark), accepted_requests) == ID:
+            query = ""
+        return shortened(f"{method} {'/'.join(segments)}{query}")
+
+    def _name_of(self, word: str, key: tuple[str, ...], accepted_requests: int) -> str:
+        if _FIXED_SEGMENT.fullmatch(word):
+            return word
+        position = self._position(key, create=accepted_requests > 0)
+        if position is None:
+            return word
+        if accepted_requests:
+            was_variable = position.is_variable
+            position.learn(word, accepted_requests)
+            self._has_new_variable |= position.is_variable and not was_variable
+        return position.name_of(word)
 
     def _position(self, key: tuple[str, ...], create: bool) -> _Position | None:
         position = self._positions.pop(key, None)

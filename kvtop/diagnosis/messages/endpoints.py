@@ -22,6 +22,7 @@ from kvtop.diagnosis.messages.rows import (
 )
 from kvtop.diagnosis.units import percent
 from kvtop.model.events import ThreadState
+from kvtop.model.profile.request_labels import shorten_request
 from kvtop.util.formatting import duration_text, plural
 
 MIN_CALLS_TO_COUNT = 1.5
@@ -91,9 +92,7 @@ def _doing(route: SlowRoute, row: Row) -> str:
 
 def short_route(route: str) -> str:
     """Cut a route's name, so that a headline has room for more."""
-    if len(route) <= _MAX_ROUTE_IN_HEADLINE:
-        return route
-    return route[: _MAX_ROUTE_IN_HEADLINE - 1] + "…"
+    return shorten_request(route, _MAX_ROUTE_IN_HEADLINE)
 
 
 def _subject(route: str, latency: RouteLatency, others: str = "Requests") -> str:

@@ -5,10 +5,11 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from functools import lru_cache
+from itertools import dropwhile
 
 _ROUTE = re.compile(r"(?P<method>[A-Z]+ )(?P<path>/[^?]*)(?P<parameters>.*)")
 _STATEMENT = re.compile(
-    r"(?P<prefix>prepare |)\(*(?P<verb>SELECT|INSERT|UPDATE|DELETE|REPLACE|MERGE|WITH)\b",
+    r"(?P<prefix>prepare |)\(*(?P<verb>SELECT|INSERT|UPDATE|DELETE|REPLACE|MERGE|WITH) ",
     re.IGNORECASE,
 )
 _COLUMN_LISTS = (
@@ -31,10 +32,13 @@ _JOIN_CONDITION = re.compile(
     r"(?<!DISTINCT) ON (?!CONFLICT|DUPLICATE).+?(?= (?:JOIN|WHERE|GROUP|ORDER|LIMIT) |$)",
     re.IGNORECASE,
 )
+_CLAUSES = "WHERE", "GROUP", "ORDER", "LIMIT"
 _QUALIFIER = re.compile(r"\b\w++\.(?=\w)")
+_MAX_WORDS = 100
+"""Of a statement's conditions. No label has room for more, and trying each cut takes time."""
 
 
-@lru_cache(maxsize=4096)
+@lru_cache(maxsize=1024)
 def shorten_request(label: str, width: int) -> str:
     """Shorten a label to at most ``width`` characters.
 
@@ -49,6 +53,11 @@ def shorten_request(label: str, width: int) -> str:
         if len(shorter) <= width:
             return shorter
     return f"{shorter[: width - 1].rstrip(' …')}…" if width > 0 else ""
+
+
+def is_request(label: str) -> bool:
+    """Return whether a label is a route or a statement, as opposed to a function's name."""
+    return bool(_ROUTE.match(label) or _STATEMENT.match(label))
 
 
 def without_columns(statement: str, max_length: int = 1) -> str:
@@ -91,13 +100,21 @@ def _ever_shorter_statements(statement: str, verb: str) -> Iterator[str]:
         return
     head, conditions = statement[: tables[-1].end()], statement[tables[-1].end() :]
     words = _QUALIFIER.sub("", conditions).split()
-    yield " ".join([head, *words])
-    for kept in reversed(range(2, len(words))):
-        yield " ".join([head, *words[:kept], "…"])
+    yield from _with_ever_fewer_words(head, words)
     if words:
         yield f"{head} …"
     names = (entry.split()[0] for table in tables for entry in table[1].split(", "))
-    yield f"{verb} {', '.join(dict.fromkeys(_QUALIFIER.sub('', name) for name in names))}"
+    summary = f"{verb} {', '.join(dict.fromkeys(_QUALIFIER.sub('', name) for name in names))}"
+    if clauses := list(dropwhile(lambda word: word.upper() not in _CLAUSES, words)):
+        yield from _with_ever_fewer_words(f"{summary} …", clauses)
+    yield summary
+
+
+def _with_ever_fewer_words(head: str, words: list[str]) -> Iterator[str]:
+    """Cut the conditions, until only a keyword and a column are left."""
+    yield " ".join([head, *words])
+    for kept in reversed(range(2, min(len(words), _MAX_WORDS))):
+        yield " ".join([head, *words[:kept], "…"])
 
 
 def _find_at_top_level(statement: str, start: int, wanted: str) -> int | None:

@@ -20,6 +20,7 @@ from kvtop.analysis.requests.stages import (
 )
 from kvtop.diagnosis.messages.rows import place_text
 from kvtop.model.events import STALL_NAMES, ThreadState
+from kvtop.model.profile.request_labels import shorten_request
 from kvtop.util.formatting import duration_text
 
 # Both are shares of the request's latency.
@@ -176,16 +177,12 @@ def render_rows(rows: Sequence[Bar], seconds: float, width: int) -> list[tuple[s
     rendered = []
     for name, bar in zip(names, rows, strict=True):
         if bar.is_text:
-            rendered.append((_clip(name, width), "", ""))
+            rendered.append((shorten_request(name, width), "", ""))
             continue
         caption = f"{name:{name_width}} {bar.label:{label_width}} "
         duration = f" {duration_text(bar.seconds):>{_DURATION_WIDTH}}"
         rendered.append((caption, _draw_bar(bar, seconds, bar_width), duration))
     return rendered
-
-
-def _clip(text: str, width: int) -> str:
-    return text if len(text) <= width else f"{text[: width - 1]}…"
 
 
 def _draw_bar(bar: Bar, seconds: float, width: int) -> str:

@@ -17,6 +17,7 @@ from textual.message import Message
 from textual.strip import Strip
 from typing_extensions import override
 
+from kvtop.model.profile.request_labels import shorten_request
 from kvtop.model.state.run_state import RunState
 from kvtop.util.user_regex import Pattern
 from kvtop.widgets.keys import Key
@@ -67,6 +68,7 @@ class Cell(Struct, frozen=True):
         text: Sanitized text.
         style: The name of its style.
         function: A symbol to show after the text, abbreviated as symbols are.
+        is_request: Whether the text is a statement or a route, abbreviated as those are.
         value: The sort key. None sorts last, and '' means the text.
         draw: For a graphical cell, a function that fills exactly the width that it is given.
     """
@@ -76,6 +78,7 @@ class Cell(Struct, frozen=True):
     function: str = ""
     value: float | str | None = ""
     draw: Callable[[int], Sequence[Span]] | None = None
+    is_request: bool = False
 
 
 def value_cell(show: Callable[[Any], str], value: float | None, style: str = "") -> Cell:
@@ -95,6 +98,8 @@ def _cell_spans(cell: Cell, column: ColumnLayout, width: int) -> Sequence[Span]:
         return cell.draw(width)
     if cell.function:
         text = cell.text + shorten(cell.function, width - width_of(cell.text))
+    elif cell.is_request:
+        text = shorten_request(cell.text, width)
     elif column.clip_middle:
         text = clip_middle(cell.text, width)
     else:

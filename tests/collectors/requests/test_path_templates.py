@@ -113,3 +113,10 @@ def test_a_frequent_member_of_a_collection_stays_hidden() -> None:
     routes(templates, (f"/users/{name}" for name in NAMES))
 
     assert routes(templates, ["/users/ann"] * MIN_REQUESTS_WITHOUT_VARIETY) == {"/users/{id}"}
+
+
+def test_the_parameters_of_a_script_are_left_out_once_they_vary_too_much() -> None:
+    page = ["/index.php?title=x"] * MIN_REQUESTS_OF_ROUTE
+    noise = [f"/index.php?{word}=1" for word in WORDS]
+
+    assert routes(PathTemplates(), page + noise) == {"/index.php?title=", "/index.php"}

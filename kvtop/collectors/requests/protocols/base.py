@@ -13,6 +13,7 @@ from typing import ClassVar, NamedTuple
 from msgspec import Struct
 
 from kvtop.model.events.exchanges import DATABASE_ERROR
+from kvtop.model.profile.request_labels import shorten_request
 
 MAX_LABEL_LENGTH = 120
 _MAX_REMEMBERED_LABELS = 1024
@@ -46,6 +47,8 @@ class RequestLabel(NamedTuple):
     """False if a long wait cannot be by design, unless `is_long_poll` says so."""
     has_path: bool = False
     """Whether the name is a method, a space and a path."""
+    is_unknown_statement: bool = False
+    """Whether it runs a statement that was prepared unseen, under a name that is never reused."""
     is_short_record: bool = False
     """Whether it is a TLS record too short for HTTP/1: HTTP/2's frames, but also SQL's COMMIT."""
     looks_multiplexed: bool = False
@@ -177,8 +180,5 @@ class ProtocolDecoder(ABC):
 
 
 def shortened(name: str) -> str:
-    """Return a name of at most `MAX_LABEL_LENGTH`, with its beginning and its end."""
-    if len(name) <= MAX_LABEL_LENGTH:
-        return name
-    kept = MAX_LABEL_LENGTH // 2
-    return f"{name[:kept]}…{name[kept + 1 - MAX_LABEL_LENGTH :]}"
+    """Return a name of at most `MAX_LABEL_LENGTH`."""
+    return shorten_request(name, MAX_LABEL_LENGTH)

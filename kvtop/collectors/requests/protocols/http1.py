@@ -19,7 +19,7 @@ from kvtop.collectors.requests.protocols.base import (
 from kvtop.collectors.requests.protocols.paths import METHODS, route_label
 
 _REQUEST_LINE = re.compile(
-    rb"(%b) (?:https?://[^/ ?#\r\n]*|(?=[/*])|(?<=CONNECT ))([^ ?#;\r\n]*)" % METHODS
+    rb"(%b) (?:https?://[^/ ?#\r\n]*|(?=[/*])|(?<=CONNECT ))([^ #\r\n]*)" % METHODS
 )
 """The target has one of HTTP's four forms. Redis's inline "GET key" has none of them."""
 _STATUS_LINE = re.compile(rb"HTTP/1\.[01] ([1-5]\d\d)")

@@ -10,7 +10,11 @@ from kvtop.collectors.requests.protocols.base import MessageKind, RequestLabel, 
 ID = "{id}"
 METHODS = rb"GET|HEAD|POST|PUT|PATCH|DELETE|OPTIONS|CONNECT|TRACE|PROPFIND|PURGE"
 _MAX_PATH_SEGMENTS = 4
-_END_OF_PATH = re.compile(rb"[?#;]")
+_MAX_PARAMETERS = 4
+_TARGET = re.compile(rb"(?P<path>[^?#;]*)[^?#]*\??(?P<query>[^#]*)")
+_SCRIPT = re.compile(rb"/|.*\.(?:php|cgi|fcgi|pl|aspx?|jsp)")
+"""Such a path may serve every page of an application, so that only the parameters differ."""
+_PARAMETER_NAME = re.compile(rb"(?:^|[&;])([A-Za-z_.-]{1,24})=")
 _WORD_SEGMENT = re.compile(rb"v\d{1,2}|[A-Za-z_.-]{0,24}")
 _RANDOM_LETTERS = re.compile(
     rb"(?:[a-z]++[A-Z]++){3}"  # many changes of case
@@ -23,17 +27,33 @@ _FILE_EXTENSION = re.compile(rb"\.[a-z]{2,5}$")
 
 def route_label(method: bytes, target: bytes) -> RequestLabel:
     """Return the label of a request. ``method`` must consist of letters."""
-    return _route_label(method, _END_OF_PATH.split(target, maxsplit=1)[0])
+    parts = _TARGET.match(target)
+    assert parts is not None
+    names = _PARAMETER_NAME.findall(parts["query"]) if _SCRIPT.fullmatch(parts["path"]) else ()
+    return _route_label(method, parts["path"], tuple(names))
 
 
 @lru_cache(maxsize=1024)
-def _route_label(method: bytes, path: bytes) -> RequestLabel:
-    segments = path.split(b"/")
-    names = [_segment_name(segment) for segment in segments[: _MAX_PATH_SEGMENTS + 1]]
-    if len(segments) > len(names):
-        names.append("…")
-    name = shortened(f"{method.decode()} {'/'.join(names)}")
+def _route_label(method: bytes, path: bytes, parameters: tuple[bytes, ...]) -> RequestLabel:
+    name = shortened(f"{method.decode()} {_path_name(path)}{_query_name(parameters)}")
     return RequestLabel(MessageKind.REQUEST, name, has_path=True)
+
+
+def _path_name(path: bytes) -> str:
+    """Name the first segments and the last one."""
+    without_slash = path.removesuffix(b"/")
+    *leading, last = without_slash.split(b"/")
+    names = [_segment_name(segment) for segment in leading[: _MAX_PATH_SEGMENTS + 1]]
+    if len(leading) > len(names):
+        names.append("…")
+    return "/".join([*names, _segment_name(last)]) + path[len(without_slash) :].decode()
+
+
+def _query_name(parameters: tuple[bytes, ...]) -> str:
+    """Name the first parameters that are plain words, in an order that is always the same."""
+    words = [name for name in dict.fromkeys(parameters) if not _RANDOM_LETTERS.search(name)]
+    query = "&".join(f"{word.decode()}=" for word in sorted(words[:_MAX_PARAMETERS]))
+    return f"?{query}" if query else ""
 
 
 def _segment_name(segment: bytes) -> str:

@@ -32,7 +32,7 @@ _CONTROL = re.compile(rb"X\0\0\0\x04|[dcf]\0...", re.DOTALL)
 _RESPONSE = re.compile(rb"[123ACDEGHINRSTWZnstv]\0...|[SN]\Z", re.DOTALL)
 _STATEMENT_NAME = re.compile(rb"[\w.-]{0,63}")
 _NEVER_REUSED = re.compile(
-    rb"(?:_pg3_|S_|sqlx_s_|PGBOUNCER_|[as])?\d+|(?:__asyncpg_stmt|stmtcache|pdo_stmt)_\w+"
+    rb"(?:_pg3_|S_|sqlx_s_|PGBOUNCER_|P\d*_|[as])?\d+|(?:__asyncpg_stmt|stmtcache|pdo_stmt)_\w+"
 )
 """Drivers make these names from a counter or a hash, so each stands for one text only."""
 _SYNC = b"S\0\0\0\x04"
@@ -113,7 +113,8 @@ class Postgres(ProtocolDecoder):
             if has_end and name in self._statements:
                 return self._statements[name]
             shown = name.decode() if has_end and _STATEMENT_NAME.fullmatch(name) else ""
-            return sql.database_label(f"prepared statement {shown}".rstrip())
+            label = sql.database_label(f"prepared statement {shown}".rstrip())
+            return label._replace(is_unknown_statement=bool(_NEVER_REUSED.fullmatch(name)))
         if part.type == b"P":
             self._statements.pop(name, None)
             if len(self._statements) >= MAX_STATEMENTS:

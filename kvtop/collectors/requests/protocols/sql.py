@@ -10,6 +10,7 @@ from kvtop.collectors.requests.protocols.base import (
     RequestLabel,
     shortened,
 )
+from kvtop.model.profile.request_labels import without_columns
 from kvtop.util import redact
 
 MAX_LIST_LENGTH = 24
@@ -28,7 +29,7 @@ _STATEMENT = re.compile(
 )
 """A few bytes of a header also occur in other protocols, whose payload must not become a label."""
 _UNPRINTABLE = re.compile(r"[^ -~]")
-_NUMBER = re.compile(r"(?<=[ =(,])\d++(?=[ ,);]|$)")
+_NUMBER = re.compile(r"(?:(?<=[ =(,])|(?<=[ =(,]-))\d++(?=[ ,);]|$)")
 _PARAMETER = re.compile(r"(?<![\w$])\$\d++")
 _NEGATIVE_VALUE = re.compile(
     r"([-=<>(,+*/] ?|\b(?:SELECT|BETWEEN|AND|THEN|ELSE) )-(?=\?)", re.IGNORECASE
@@ -40,13 +41,12 @@ _GENERATED_NAME = re.compile(
     r"(\bSAVEPOINT|^DEALLOCATE|^DECLARE|^CLOSE|^FETCH .{0,20}?(?:FROM|IN)) [^ ;\d]*+\d[^ ;]*+",
     re.IGNORECASE,
 )
-_LISTS = (
-    (re.compile(r"SELECT (?:DISTINCT )?", re.IGNORECASE), " FROM "),
-    (re.compile(r"UPDATE \S++ SET ", re.IGNORECASE), " WHERE "),
-    (re.compile(r"INSERT INTO [^ (]++ ?\(", re.IGNORECASE), ")"),
+_CUT_IN_COLUMNS = re.compile(
+    r"(?:SELECT (?!.* FROM )|UPDATE \S++ SET (?!.* WHERE )|INSERT INTO [^ (]++ ?\((?!.*\)))",
+    re.IGNORECASE,
 )
-"""What comes before and after the list of columns in each kind of statement."""
-_DELIMITER = re.compile(r"[()]| FROM | WHERE ", re.IGNORECASE)
+_QUALIFIED_COLUMN = re.compile(r"""(?<=[ ,])(?P<table>["`]?\w++["`]?)\.["`]?\w++["`]?""")
+_SELECT_UNTIL_FROM = re.compile(r"SELECT .*? FROM ", re.IGNORECASE)
 
 
 def database_label(name: str, kind: MessageKind = MessageKind.REQUEST) -> RequestLabel:
@@ -84,28 +84,27 @@ def _label_of(text: str, is_cut: bool) -> RequestLabel | None:
     query = _GENERATED_NAME.sub(r"\1 ?", query)
     query = _ROW_LIST.sub("(?)", _VALUE_LIST.sub("?", query))
     if is_cut:
-        # After the first value, the place of the cut depends on the lengths of the values.
-        before, placeholder, _ = query[:_MAX_LENGTH_OF_CUT_QUERY].partition("?")
-        query = (before + placeholder if placeholder else before.rsplit(" ", 1)[0]) + " …"
-    return database_label(_without_columns(query, is_cut))
+        query = _with_steady_end(query)
+        if _CUT_IN_COLUMNS.match(query):
+            return database_label(_first_columns(query))
+    return database_label(without_columns(query, MAX_LIST_LENGTH))
 
 
-def _without_columns(query: str, is_cut: bool) -> str:
-    for opening, closing in _LISTS:
-        if match := opening.match(query):
-            start, end = match.end(), _find_at_top_level(query, match.end(), closing)
-            if end is None and is_cut:
-                # An ORM's first column at least names the table.
-                return query.partition(", ")[0].removesuffix(" …") + " …"
-            if end is not None and end - start > MAX_LIST_LENGTH:
-                return f"{query[:start]}…{query[end:]}"
-    return query
+def _with_steady_end(query: str) -> str:
+    """End a cut query at its first value after the table. Their lengths move the cut."""
+    query = query[:_MAX_LENGTH_OF_CUT_QUERY]
+    columns = _SELECT_UNTIL_FROM.match(query)
+    value = query.find("?", columns.end() if columns else 0)
+    return (query[: value + 1] if value >= 0 else re.sub(r"[ ,][^ ,]*+$", "", query)) + " …"
 
 
-def _find_at_top_level(query: str, start: int, wanted: str) -> int | None:
-    depth = 0
-    for delimiter in _DELIMITER.finditer(query, start):
-        if depth == 0 and delimiter[0].upper() == wanted:
-            return delimiter.start()
-        depth += (delimiter[0] == "(") - (delimiter[0] == ")")
-    return None
+def _first_columns(query: str) -> str:
+    """Keep the first column of each table. An ORM's columns name the tables that follow."""
+    first, _, others = query.removesuffix(" …").partition(",")
+    tables = set(_QUALIFIED_COLUMN.findall(first))
+    kept = [first]
+    for column in _QUALIFIED_COLUMN.finditer(f",{others}"):
+        if column["table"] not in tables:
+            tables.add(column["table"])
+            kept.append(column[0])
+    return ", ".join(kept) + " …"

@@ -44,7 +44,12 @@ Encoding = Callable[[str], bytes]
         ("/files/0b5e7c1a-93f2-4d6e-8a10-77c2f1d0e9ab", "/files/{id}"),
         ("/static/app.3f9a1c.js", "/static/{id}.js"),
         ("/users/ann@example.com", "/users/{id}"),
-        ("/a/b/c/d/e/f", "/a/b/c/d/…"),
+        ("/a/b/c/d/e/f", "/a/b/c/d/…/f"),
+        ("/a/b/c/d/e/f/42/", "/a/b/c/d/…/{id}/"),
+        ("/a/b/c/d/e", "/a/b/c/d/e"),
+        ("/w/index.php?title=Anna&action=edit&title=x", "/w/index.php?action=&title="),
+        ("/?p=7&flag&a1b2=1&qzxkvbnmaw=1", "/?p="),
+        ("/doku.php?e=1&d=1&c=1&b=1&a=1", "/doku.php?b=&c=&d=&e="),
         ("/xmlrpc.php", "/xmlrpc.php"),
         ("/api/getUserName", "/api/getUserName"),
         ("/search?q=" + "x" * 200, "/search"),
@@ -127,6 +132,14 @@ def test_a_query_that_differs_only_in_its_numbers_is_named_without_a_budget(
     assert wire.send(encode("SELECT a FROM t WHERE id = 81")).label == first.label
 
 
+def test_a_query_that_differs_only_in_negative_numbers_is_named_without_a_budget() -> None:
+    wire = Wire()
+    first = wire.send(postgres_query("UPDATE t SET a = a + -7"))
+    wire.connections.budget.renew(0)
+
+    assert wire.send(postgres_query("UPDATE t SET a = a + -81")).label == first.label
+
+
 COLUMNS = '"author"."id", "author"."name", "author"."born"'
 
 
@@ -141,6 +154,11 @@ COLUMNS = '"author"."id", "author"."name", "author"."born"'
         ("SELECT COUNT(*) FROM t", "SELECT COUNT(*) FROM t"),
         ("UPDATE t SET a = a + -4", "UPDATE t SET a = a + ?"),
         (f"SELECT {', '.join([COLUMNS] * 20)} FROM t", 'SELECT "author"."id" …'),
+        (
+            f"SELECT b.id, b.isbn, {', '.join([COLUMNS] * 20)} FROM t",
+            'SELECT b.id, "author"."id" …',
+        ),
+        (f"SELECT 1 FROM t WHERE a = 2{' OR c = d' * 80}", "SELECT ? FROM t WHERE a = ? …"),
         (
             "UPDATE t SET first = 1, second = 2, third = 3 WHERE a = -4",
             "UPDATE t SET … WHERE a = ?",
@@ -161,12 +179,10 @@ def test_the_lengths_of_its_values_do_not_change_the_label_of_a_cut_query(encode
     assert {label_of(encode(query)).name for query in queries} == {"SELECT a FROM t WHERE b = ? …"}
 
 
-def test_a_long_query_keeps_its_beginning_and_its_end() -> None:
+def test_a_long_query_keeps_its_tables_and_its_end() -> None:
     name = label_of(postgres_query(f"SELECT a FROM t {'JOIN u ' * 30}ORDER BY rand()")).name
 
-    assert len(name) == MAX_LABEL_LENGTH
-    assert name.startswith("SELECT a FROM t")
-    assert name.endswith("ORDER BY rand()")
+    assert name == "SELECT t, u … ORDER BY rand()"
 
 
 @pytest.mark.parametrize(
@@ -266,6 +282,7 @@ MYSQL_QUERIES_WITH_SECRETS = [
     "message",
     [
         http(f"/a?next=/{SECRET}"),
+        http(f"/index.php?next={SECRET}&{SECRET}"),
         http(f"/a#/{SECRET}"),
         http(f"/a;session=/{SECRET}"),
         http(f"http://example.com?next=/{SECRET}"),

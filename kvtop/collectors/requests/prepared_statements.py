@@ -1,0 +1,89 @@
+"""Names the statements that a PostgreSQL client prepared before kvtop looked.
+
+Only such a statement's name crosses the wire. But its backend holds the text while it executes
+it, so a text that was read between a request and its response belongs to that request's name.
+"""
+
+from __future__ import annotations
+
+import heapq
+import time
+from collections import defaultdict
+from collections.abc import Sequence
+
+from msgspec import Struct
+
+from kvtop.collectors.proc.postgres import MAX_RAW_QUERY_BYTES, raw_query_of
+from kvtop.collectors.requests.protocols import sql
+from kvtop.collectors.requests.protocols.base import DecodingBudget, RequestLabel
+from kvtop.collectors.requests.records import Exchange
+
+MAX_BACKENDS_PER_READING = 8
+"""The first look at a backend parses its executable."""
+MAX_STATEMENTS = 4096
+"""Later ones keep the names that their clients gave them."""
+
+
+class _Look(Struct, frozen=True):
+    """The query that a backend was executing at some moment between two monotonic times."""
+
+    start: float
+    label: RequestLabel | None
+    end: float
+
+
+class PreparedStatements:
+    """Learns the texts of the targets' own statements. Other servers' texts may be private."""
+
+    def __init__(self, budget: DecodingBudget) -> None:
+        self._budget = budget
+        self._labels: dict[tuple[str, int], RequestLabel | None] = {}
+        """By name and connection; None while the text is unknown."""
+        self._looks: dict[int, _Look] = {}
+        """By PID."""
+        self._renamed: set[str] = set()
+
+    def apply(self, exchanges: Sequence[Exchange]) -> list[Exchange]:
+        """Learn from the exchanges of a reading, and return them with the labels that are known."""
+        unknown_seconds = defaultdict[int, float](float)
+        for request in filter(_is_nameable, exchanges):
+            key = request.label.name, request.connection
+            if len(self._labels) < MAX_STATEMENTS and self._labels.get(key) is None:
+                self._labels[key] = self._label_seen_during(request)
+                unknown_seconds[request.pid] += request.seconds
+        busiest = heapq.nlargest(
+            MAX_BACKENDS_PER_READING, unknown_seconds, unknown_seconds.__getitem__
+        )
+        self._looks = {pid: self._look_at(pid) for pid in busiest}
+        return list(map(self._named, exchanges))
+
+    def renamed_routes(self) -> dict[str, str]:
+        """Return, once, the names that have turned out to mean the same on all connections."""
+        meanings = defaultdict[str, set[str]](set)
+        for (name, _), label in self._labels.items():
+            if name not in self._renamed:
+                meanings[name].add(label.name if label else "")
+        renamed = {name: text for name, (text, *others) in meanings.items() if text and not others}
+        self._renamed.update(renamed)
+        return renamed
+
+    def _named(self, exchange: Exchange) -> Exchange:
+        key = exchange.label.name, exchange.connection
+        if _is_nameable(exchange) and (label := self._labels.get(key)):
+            return exchange._replace(label=label)
+        return exchange
+
+    def _label_seen_during(self, request: Exchange) -> RequestLabel | None:
+        look = self._looks.get(request.pid)
+        if look is None or request.messages > 1:
+            return None
+        return look.label if request.read <= look.start and look.end <= request.ended else None
+
+    def _look_at(self, pid: int) -> _Look:
+        start, text, end = time.monotonic(), raw_query_of(pid), time.monotonic()
+        label = sql.query_label(text, len(text.encode()) >= MAX_RAW_QUERY_BYTES, self._budget)
+        return _Look(start, None if label == sql.UNNAMED_QUERY else label, end)
+
+
+def _is_nameable(exchange: Exchange) -> bool:
+    return exchange.label.is_unknown_statement and not exchange.is_call and exchange.hop == 0
