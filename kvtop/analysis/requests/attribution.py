@@ -8,7 +8,7 @@ that thread waited for another one, the other thread is examined too (as in wPer
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import suppress
 from itertools import groupby
 from math import inf
@@ -33,6 +33,7 @@ from kvtop.analysis.requests.stages import (
     RequestThread,
     Stage,
     Work,
+    is_sql,
     measured_stage,
 )
 from kvtop.model.events import (
@@ -68,6 +69,10 @@ MIN_REPEATED_CALLS = 3
 _SECONDS_TO_KEEP_UNUSED = 10.0
 """Explained requests take 4 kB each. A view asks for those of its range more often than this."""
 _WAITS_FOR_THREAD = ThreadState.LOCK, ThreadState.IDLE
+_WAITS_FOR_TRANSACTION = KernelState.EVENTS, KernelState.FUTEX_TIMED
+"""How PostgreSQL and MySQL wait for a lock. A mutex or a group commit is an untimed futex."""
+_SECONDS_AROUND_BLOCKED_QUERY = 5.0
+"""Polls find only some of the queries that are blocked."""
 
 
 class _Path(Struct, frozen=True):
@@ -104,8 +109,13 @@ class Attributor:
         report: RequestObservations,
         go: Mapping[int, bool] | None = None,
         threads: Mapping[int, ObservedThread] | None = None,
+        blocked_pids: Set[int] = frozenset(),
     ) -> None:
-        """``go`` is the result of `go_processes`, and ``threads`` are by TID."""
+        """``go`` is the result of `go_processes`, and ``threads`` are by TID.
+
+        ``blocked_pids`` ran or sent a query which, as its server said, waited for a lock.
+        """
+        self._blocked_pids = blocked_pids
         self._threads = threads or {}
         self._report = report
         self._seen = Observed(report, go)
@@ -324,8 +334,31 @@ class Attributor:
         return is_runnable and self._other_request(path, interval.tid, interval) is None
 
     def _serving(self, path: _Path, thread: int, began: float, ended: float) -> Iterator[Stage]:
-        for intervals in self._by_hand_over(self._seen.intervals(thread, began, ended)):
+        observed = self._seen.intervals(thread, began, ended)
+        if is_sql(path.request.name):
+            observed = [
+                replace(each, state=KernelState.TRANSACTION)
+                if self._waits_for_transaction(path.request, each)
+                else each
+                for each in observed
+            ]
+        for intervals in self._by_hand_over(observed):
             yield from self._intervals(path, thread, _fold_parked(intervals), may_park=True)
+
+    def _waits_for_transaction(self, query: ObservedExchange, wait: ThreadInterval) -> bool:
+        """Return whether a database stopped in the middle of a query for another client's lock.
+
+        The thread that ends such a wait has a client of its own, unlike a parallel worker.
+        """
+        if wait.state not in _WAITS_FOR_TRANSACTION:
+            return False
+        meanwhile = self._seen.intervals(wait.waker, wait.start, wait.end)
+        if any(each.state is not KernelState.UNOBSERVED for each in meanwhile):
+            return self._seen.serves_clients(wait.waker) or any(map(_waits_for_client, meanwhile))
+        # The wait has not ended yet, or its waker was not traced.
+        call = self._seen.get(query.parent)
+        was_blocked = (call or query).pid in self._blocked_pids
+        return was_blocked and (bool(wait.waker) or query.is_unanswered)
 
     def _by_hand_over(self, intervals: list[ThreadInterval]) -> list[list[ThreadInterval]]:
         """Split an event loop's time where it gave a pool the job that it went on to wait for.
@@ -563,12 +596,27 @@ def _explained(state: RunState, reports: Sequence[KeptReport]) -> list[tuple[flo
     new = [report for report in reports if report not in known]
     go = go_processes(state) if new else {}
     for report in new:
-        known[report] = _Explained(Attributor(report.whole(), go, state.threads.by_tid).requests())
+        blocked_pids = _with_blocked_queries(state, report.time)
+        attributor = Attributor(report.whole(), go, state.threads.by_tid, blocked_pids)
+        known[report] = _Explained(attributor.requests())
     for report in reports:
         known[report].used_at = now
     used_since = now - _SECONDS_TO_KEEP_UNUSED
     _EXPLAINED[state] = {key: each for key, each in known.items() if each.used_at >= used_since}
     return [(report.time, request) for report in reports for request in known[report].requests]
+
+
+def _with_blocked_queries(state: RunState, time: float) -> set[int]:
+    """Return the processes whose query a poll found waiting for a lock, at about some time."""
+    pids = set()
+    for pid, readings in state.activity.processes.items():
+        for reading in reversed(readings):
+            if reading.time < time - _SECONDS_AROUND_BLOCKED_QUERY:
+                break
+            is_near = reading.time <= time + _SECONDS_AROUND_BLOCKED_QUERY
+            if is_near and reading.query and reading.lock_holder:
+                pids.add(pid)
+    return pids
 
 
 def measured_requests(state: RunState, start: float, end: float) -> list[Request]:

@@ -104,6 +104,10 @@ class Observed:
             return False
         return wait.state in _PARKED or activity_of(wait) is ThreadState.IDLE
 
+    def serves_clients(self, tid: int) -> bool:
+        """Return whether a thread has answered any request of the report."""
+        return bool(self._by_thread[tid, False])
+
     def thread_name(self, tid: int) -> str:
         """Return the name of a thread, or "" if it is unknown."""
         return self._names.get(tid, "")

@@ -41,6 +41,7 @@ _RECOMMENDATIONS = {
     ThreadState.KERNEL: "press w to see the kernel function that it waits in",
     ThreadState.LOCK: "hold the lock for less time",
     ThreadState.FILE_LOCK: "release the lock sooner; lslocks shows the file and its holder",
+    ThreadState.TRANSACTION: "commit sooner: do not keep a transaction open during other work",
     ThreadState.SLEEP: "wait for the event itself, or shorten the delay",
     ThreadState.OUTPUT: "speed up the reader, or write less",
     ThreadState.CHILD: "speed up that process, or do the work in-process",

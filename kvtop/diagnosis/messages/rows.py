@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import re
-
 from kvtop.analysis.app_frames import AppFunction
-from kvtop.analysis.requests.stages import Phase
+from kvtop.analysis.requests.stages import Phase, is_sql
 from kvtop.analysis.requests.table import Reason, RouteTable, Row
 from kvtop.diagnosis.messages.phrases import function_location, function_name
 from kvtop.model.events import STEP_NAMES, Hop, ThreadState
@@ -16,13 +14,12 @@ _AWAITED = {
     ThreadState.GIL: "the GIL",
     ThreadState.CONNECTION: "a pooled connection",
     ThreadState.QUEUE: "space in a queue",
-    ThreadState.TRANSACTION: "another transaction",
+    ThreadState.TRANSACTION: "another transaction's lock",
     ThreadState.THREAD: "another thread",
     ThreadState.TASK: "a timer or another task",
     ThreadState.CLIENT: "one client",
 }
 _DOING: dict[ThreadState, str] = {state: name for state, name in STEP_NAMES.items()}  # noqa: C416
-_QUERY = re.compile(r"\(*(select|insert|update|delete|with|prepared statement)\b", re.IGNORECASE)
 
 
 def row_title(row: Row, table: RouteTable) -> str:
@@ -106,7 +103,7 @@ def call_text(hops: tuple[Hop, ...]) -> str:
 
 def is_query(row: Row) -> bool:
     """Return whether a row's calls are SQL queries."""
-    return _QUERY.match(row.hops[-1].request) is not None
+    return is_sql(row.hops[-1].request)
 
 
 def count_text(row: Row) -> str:

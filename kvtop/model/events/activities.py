@@ -21,6 +21,7 @@ _ACTIVITIES: dict[KernelState, StepState] = {
     KernelState.DISK: ThreadState.DISK,
     KernelState.SLEEP: ThreadState.SLEEP,
     KernelState.FILE_LOCK: ThreadState.FILE_LOCK,
+    KernelState.TRANSACTION: ThreadState.TRANSACTION,
     KernelState.CHILD: ThreadState.CHILD,
     KernelState.PEER: ThreadState.INPUT,
     KernelState.PIPE: ThreadState.OUTPUT,

@@ -1,0 +1,65 @@
+"""A query that stops for another client's lock waits for that transaction, and is not idle."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from kvtop.analysis.requests.attribution import Attributor
+from kvtop.model.events import Hop, KernelState, RequestObservations, ThreadState
+from tests.factories.observed import OTHER_THREAD, PID, Calling, Doing, observed
+
+UPDATE = "UPDATE stock SET n = ?"
+DATABASE = 20
+
+
+def woken_by_other_thread(report: RequestObservations) -> RequestObservations:
+    *others, wait = report.intervals
+    return replace(report, intervals=(*others, replace(wait, waker=OTHER_THREAD)))
+
+
+def with_other_thread(name: str, state: KernelState, has_client: bool) -> RequestObservations:
+    """Return a request that waits for a second, until a thread that was running wakes it."""
+    report = woken_by_other_thread(observed(name, [Doing(state, 1.0)], 5.0))
+    other = observed("COMMIT", [Doing(KernelState.RUNNING, 1.0)], 5.0, server=Hop("", OTHER_THREAD))
+    commit = [other.exchanges[0]._replace(id=9)] if has_client else []
+    exchanges, intervals = (*report.exchanges, *commit), report.intervals + other.intervals
+    return replace(report, exchanges=exchanges, intervals=intervals)
+
+
+def waits_for_transaction(report: RequestObservations, *blocked_pids: int) -> bool:
+    [request] = Attributor(report, blocked_pids=set(blocked_pids)).requests()
+    return {stage.work.state for stage in request.stages} == {ThreadState.TRANSACTION}
+
+
+@pytest.mark.parametrize(
+    ("state", "expected"),
+    [(KernelState.EVENTS, True), (KernelState.FUTEX_TIMED, True), (KernelState.FUTEX, False)],
+    ids=["PostgreSQL", "MySQL", "group commit"],
+)
+def test_another_session_ends_the_wait_for_a_lock(state: KernelState, expected: bool) -> None:
+    assert waits_for_transaction(with_other_thread(UPDATE, state, has_client=True)) is expected
+
+
+def test_a_parallel_worker_holds_no_lock() -> None:
+    assert not waits_for_transaction(with_other_thread(UPDATE, KernelState.EVENTS, False), PID)
+
+
+def test_an_http_request_has_no_transaction() -> None:
+    report = with_other_thread("DELETE /cart", KernelState.FUTEX_TIMED, has_client=True)
+    assert not waits_for_transaction(report)
+
+
+@pytest.mark.parametrize(("blocked_pid", "expected"), [(PID, True), (99, False)])
+def test_a_followed_server_must_confirm_a_lock_whose_holder_was_not_traced(
+    blocked_pid: int, expected: bool
+) -> None:
+    query = Calling(Hop("postgres", DATABASE, UPDATE), Doing(KernelState.EVENTS, 1.0))
+    report = woken_by_other_thread(observed("GET /", [query], 5.0))
+    assert waits_for_transaction(report, blocked_pid) is expected
+
+
+@pytest.mark.parametrize("is_unanswered", [True, False])
+def test_a_wait_without_a_waker_is_a_timer_unless_it_goes_on(is_unanswered: bool) -> None:
+    report = observed(UPDATE, [Doing(KernelState.EVENTS, 1.0)], 5.0, is_unanswered=is_unanswered)
+    assert waits_for_transaction(report, PID) is is_unanswered
