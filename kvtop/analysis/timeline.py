@@ -19,6 +19,7 @@ from kvtop.analysis.cpu_profile import cpu_profile
 from kvtop.analysis.runtime_coverage import gap_seconds
 from kvtop.analysis.stack_cache import StackCache
 from kvtop.analysis.wall_time.accounts import account_for, divide
+from kvtop.analysis.wall_time.background_threads import background_threads, with_sleeps_idle
 from kvtop.analysis.wall_time.breakdown import Breakdown, correct_thread_counts
 from kvtop.analysis.wall_time.client_waits import ClientWaits, traced_client_waits
 from kvtop.analysis.wall_time.hidden_waits import reveal_hidden_waits
@@ -132,6 +133,10 @@ class Timeline:
         gaps = cache(partial(gap_seconds, self._state.runtime_samples, samples))
         longest_lifetime = max(process.totals.seconds for process in processes)
         inlined_variants = cache(self._inlined_variants)
+        start, end = _bounds(filter)
+        reports = [
+            each for each in self._state.observed_requests.items if start <= each.time <= end
+        ]
 
         slices: list[Slice] = []
         for process in processes:
@@ -139,8 +144,10 @@ class Timeline:
             sources = StackSources(running[totals.pid], self.traits, native, gaps)
             measured = self._with_inlined_functions(process.slices(sources), inlined_variants)
             measured = list(map(self._with_wrappers_marked, reveal_sqlite_backoff(measured)))
+            background = background_threads(totals, measured, reports)
+            measured = with_sleeps_idle(measured, background)
             measured = self._waker_search(filter).reveal_awaited_threads(totals, measured)
-            in_loop, other = reveal_hidden_waits(totals, measured)
+            in_loop, other = reveal_hidden_waits(totals, measured, background)
             if in_loop:
                 in_loop = attribute_to_tasks(in_loop, self._task_stacks(totals, samples), totals)
             slices += correct_thread_counts(other + in_loop, totals, longest_lifetime)

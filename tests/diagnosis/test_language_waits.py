@@ -31,8 +31,12 @@ RUBY_THREAD_WAITS = [KernelState.FUTEX, KernelState.FUTEX_TIMED, KernelState.POL
 
 
 def state_of(channel: KernelState, *stack: Frame, is_server: bool = True) -> ThreadState:
-    """Return the state of a thread that is always in one call, with one stack."""
-    scenario = Scenario().process({}, **(SERVER if is_server else {})).waits(1.0, channel, *stack)
+    """Return the state of a thread that is always in one call, with one stack.
+
+    A server has a client that is waiting.
+    """
+    fields = SERVER | {"slow_clients": 1} if is_server else {}
+    scenario = Scenario().process({}, **fields).waits(1.0, channel, *stack)
     slices = scenario.diagnose().breakdown.slices
     [state] = {piece.state for piece in slices if piece.stack is not None}
     return state

@@ -144,8 +144,8 @@ def test_the_work_between_sleeps_is_summarized_too() -> None:
     assert work is not None and work.symbol == "mix"
 
 
-def test_a_sleep_that_a_servers_library_calls_is_not_idle_time() -> None:
-    scenario = sleeping_poller(HTTP_POST, polls=1)
+def test_a_sleep_that_a_servers_library_calls_is_not_idle_while_a_client_waits() -> None:
+    scenario = sleeping_poller(HTTP_POST, polls=1, slow_clients=1)
     assert (scenario.summary.rule_id, function_of(scenario)) == (Busy.id, "poll")
     assert scenario.context.wait == Wait(ThreadState.SLEEP)
 

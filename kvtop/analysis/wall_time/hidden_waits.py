@@ -8,7 +8,7 @@ traced, and only otherwise taken from polls (`ProcessTotals.slow_request_share`)
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Sequence, Set
 from typing import NamedTuple
 
 from msgspec import Struct
@@ -55,17 +55,19 @@ class RevealedSlices(NamedTuple):
     other: list[Slice]
 
 
-def reveal_hidden_waits(process: ProcessTotals, slices: Sequence[Slice]) -> RevealedSlices:
+def reveal_hidden_waits(
+    process: ProcessTotals, slices: Sequence[Slice], background_tids: Set[int]
+) -> RevealedSlices:
     """Split each idle slice of a process into a hidden wait and the time that is truly idle."""
     blocked = [
         piece for piece in slices if piece.state.is_active and piece.state not in _NOT_BLOCKED
     ]
     is_explained = _explains_slow_requests(process, total_seconds(blocked))
-    synchronous_threads = _find_synchronous_threads(process, blocked)
+    hide_nothing = _find_synchronous_threads(process, blocked) | background_tids
 
     revealed = RevealedSlices([], [])
     for piece in slices:
-        if piece.state is not ThreadState.IDLE or piece.tid in synchronous_threads:
+        if piece.state is not ThreadState.IDLE or piece.tid in hide_nothing:
             revealed.other.append(piece)
             continue
         hidden = _TRULY_IDLE if is_explained else _find_hidden_wait(piece, process)

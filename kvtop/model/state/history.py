@@ -73,6 +73,8 @@ class KeptReport:
         self.exchanges = report.exchanges
         self.longest = max((exchange.seconds for exchange in report.exchanges), default=0.0)
         """The seconds of the slowest exchange."""
+        self.tids = frozenset(interval.tid for interval in report.intervals)
+        """The threads that served the requests, and those that these waited for."""
         self._report = report
         self._compressed = b""
 
