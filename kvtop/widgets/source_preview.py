@@ -107,7 +107,7 @@ class SourcePreview(Pane):
         if not source.lines or not source.line:
             if not lines:
                 return self.message_lines("No source code and no callers are known")
-            return [*lines, self.line_of(("Its source code is not available", "dim"))][:height]
+            return [*lines, self.line_of(("The source code is not available", "dim"))][:height]
         del lines[_MAX_CALLERS_ABOVE_SOURCE:]
         return [*self._source_lines(function, source, height - len(lines)), *lines]
 

@@ -127,7 +127,7 @@ async def test_a_function_with_source_has_no_table_of_callees(tmp_path: Path) ->
 
 
 async def test_a_built_in_method_points_to_its_caller(tmp_path: Path) -> None:
-    assert "It is built in" in await screen("tail-route", tmp_path, "enter")
+    assert "This function is built in" in await screen("tail-route", tmp_path, "enter")
 
 
 @pytest.mark.parametrize("size", [(80, 24), (120, 40), (200, 50)])

@@ -30,7 +30,7 @@ OUTAGES = [
     (FakeCluster.kill, "killed"),
     (FakeCluster.pause, "paused"),
     (FakeCluster.partition, "partitioned"),
-    (FakeCluster.restart, "restarted"),
+    (FakeCluster.restart, "is restarting"),
 ]
 
 
@@ -95,7 +95,7 @@ def test_a_restart_stays_readable_after_the_node_is_back() -> None:
 
     cluster.recover("node0")
 
-    assert headline(cluster) == f"Leader node0 restarted; {ELECTED}"
+    assert headline(cluster) == f"node0 restarted as a follower; {ELECTED}"
 
 
 def test_a_restart_narrows_perf_top_to_no_node() -> None:
@@ -326,12 +326,11 @@ def with_hottest_function(share: float, target_rate: float) -> Diagnosis:
     return scenario.diagnose(WHOLE_RUN)
 
 
-def test_a_hot_function_at_full_load_is_in_the_headline_and_the_recommendation() -> None:
+def test_a_hot_function_at_full_load_is_in_the_headline() -> None:
     [finding] = with_hottest_function(0.35, target_rate=0).findings
 
     assert finding.headline == "audit (shop.py:7) uses 35% of node1's CPU time"
     assert finding.severity is Severity.WARNING
-    assert "audit (shop.py:7)" in finding.recommendation
 
 
 @pytest.mark.parametrize(("share", "target_rate"), [(0.25, 0), (0.45, RATE)])

@@ -395,8 +395,8 @@ ROWS_OF_TAILS = [
 ]
 EXPORT = ServiceName("python3 export.py", 4211)
 MACHINE_EXAMPLES = [
-    services.ServiceCpuBound(EXPORT, SELL, 1.0, 8, False),
-    services.ServiceCpuBound(EXPORT, None, 1.7, 2, True),
+    services.ServiceCpuBound(EXPORT, SELL, 1.0, 8, False, 0.98),
+    services.ServiceCpuBound(EXPORT, None, 1.7, 2, True, 0.9),
     services.ServiceThrottled(EXPORT._replace(container="reports"), SELL, 0.8, 0.2),
     services.ProcessStorm(EXPORT, None, 0.9, 2, 432, True, ("basename",)),
     services.ProcessStorm(EXPORT, None, 0.9, 2, 432, False),
@@ -522,6 +522,8 @@ def is_unexplained_cpu_time(detection: Detection) -> bool:
     match detection.evidence:
         case CpuHotspot():
             return detection.function in (None, SELL, NATIVE)
+        case ClusterHotspot():
+            return True
         case SlowEndpoint(SlowRoute(reason=Reason(state=ThreadState.ON_CPU) as reason)):
             return reason.native is None and not reason.is_garbage_collection
     return False

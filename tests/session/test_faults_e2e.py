@@ -15,8 +15,8 @@ from kvtop.model.profile.scope import Scope
 from kvtop.session import make_session
 from kvtop.session.base import Session
 from kvtop.session.cluster import ClusterSession
-from kvtop.workload.clerk.stress import MAX_BACKLOG_SECONDS
 from kvtop.workload.supervisor.protocol import (
+    MAX_BACKLOG_SECONDS,
     SLOW_DISK_DELAY,
     Heal,
     Kill,
@@ -126,7 +126,7 @@ async def test_kill_and_restart(cluster: Observer, role: str, consequence: str) 
     await cluster.wait_for_headline(f"{role} {node} killed; {consequence}")
 
     cluster.session.inject(Restart(node))
-    await cluster.wait_for_headline(rf"\w+ {node} restarted.*")
+    await cluster.wait_for_headline(rf"(Follower )?{node} restarted.*")
     await cluster.wait_for_catch_up(node)
 
 

@@ -55,7 +55,7 @@ _NOTE_LINES = 2
 """Enough to say why a function has no source."""
 _POLL_INTERVAL_S = 1.0
 _NS_PER_MS = 1e6
-_NO_FILE = "It is built in, or its source file is unknown. Press enter to open its caller."
+_NO_FILE = "This function is built in, or its file is unknown. Press enter to open its caller."
 _OFF_CPU = "Mostly off-CPU. Counts are milliseconds, summed over all threads."
 
 

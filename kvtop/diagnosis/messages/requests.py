@@ -123,7 +123,7 @@ def _leader_change(change: LeaderChange) -> Message:
 def _slow_stage(slow: SlowStage) -> Message:
     spent = f'Slow requests spend {duration_text(slow.affected.delay_seconds)} in "{slow.stage}"'
     headline = first_that_fits(f"{spent} on {slow.process}" if slow.process else spent, spent)
-    return Message(headline, _impact(slow.affected), "profile that step")
+    return Message(headline, _impact(slow.affected))
 
 
 def _disk_bound_writes(writes: DiskBoundWrites) -> Message:
@@ -138,8 +138,8 @@ def _saturated_leader(saturated: SaturatedLeader) -> Message:
     latency = duration_text(saturated.latency_seconds)
     return Message(
         first_that_fits(f"Leader {saturated.leader} is saturated: requests take {latency}"),
-        f"Its event loop runs {saturated.cpu_share:.0%} of the time, "
-        f"and waits for a CPU {saturated.run_queue_share:.0%}.",
+        f"The leader's event loop runs {saturated.cpu_share:.0%} of the time, "
+        f"and waits for a CPU for {saturated.run_queue_share:.0%}.",
         RECOMMENDATIONS[StallCause.QUEUE],
     )
 

@@ -40,7 +40,7 @@ _STATES = {
     ProblemKind.PARTITIONED: "partitioned",
     ProblemKind.UNREACHABLE: "is not responding",
     ProblemKind.FAILED: "reports an error",
-    ProblemKind.RESTARTING: "restarted",
+    ProblemKind.RESTARTING: "is restarting",
     ProblemKind.SLOW_DISK: "has a slow disk",
     ProblemKind.LAGGING: "is lagging",
 }
@@ -315,10 +315,12 @@ class NodeRestarted(ClusterRule, frozen=True):
             # A node that leads now was elected after its restart.
             event = f"{node} restarted" if node == health.leader else f"Follower {node} restarted"
             headline = first_that_fits(f"{event} and rejoined the cluster", event)
-        else:
-            event = f"Leader {node} restarted"
-            headline = first_that_fits(f"{event}; {describe_election(self.election)}", event)
-        return Message(headline, _availability(health))
+            return Message(headline, _availability(health))
+        event = f"{node} restarted" if node == health.leader else f"{node} restarted as a follower"
+        return Message(
+            first_that_fits(f"{event}; {describe_election(self.election)}", event),
+            join_sentences(f"The previous leader was {node}.", _availability(health)),
+        )
 
 
 class ClusterHealthy(Summary, frozen=True):
@@ -418,11 +420,13 @@ def _impact(problem: NodeProblem, health: ClusterHealth) -> str:
         return _REQUESTS_WAIT
     if health.available < health.majority:
         return "The cluster still makes progress, so kvtop may be unable to reach working nodes."
+    if problem.kind.loses_vote and not health.election_that_replaced(problem):
+        return _margin(health)  # The headline has the count.
     return _availability(health)
 
 
 def _lag(lag: Lag) -> str:
-    return f"It is {lag.entries:,} entries and at least {lag.seconds:.0f} s behind the leader."
+    return f"The leader is {lag.entries:,} entries and at least {lag.seconds:.0f} s ahead."
 
 
 def _slow_disk_impact(health: ClusterHealth) -> str:
@@ -432,11 +436,13 @@ def _slow_disk_impact(health: ClusterHealth) -> str:
 
 
 def _availability(health: ClusterHealth) -> str:
-    spare = health.available - health.majority
-    count = f"{health.available} of {health.total} nodes available"
-    if spare > 0:
-        return f"{count}; the cluster can lose {spare}."
-    return f"{count}; the cluster cannot lose another."
+    return f"{health.available} of {health.total} nodes available. {_margin(health)}"
+
+
+def _margin(health: ClusterHealth) -> str:
+    if health.available > health.majority:
+        return f"A quorum needs {health.majority}."
+    return "The cluster cannot lose another node."
 
 
 def _recommend(problem: NodeProblem) -> str:

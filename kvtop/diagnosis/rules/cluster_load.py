@@ -24,6 +24,8 @@ from kvtop.diagnosis.rules.cluster import HAS_LEADER, ClusterRule
 from kvtop.diagnosis.thresholds import AtLeast, Evaluation
 from kvtop.diagnosis.units import Unit, percent
 from kvtop.model.events import StallCause, StallKind
+from kvtop.util.formatting import duration_text
+from kvtop.workload.supervisor.protocol import MAX_BACKLOG_SECONDS
 
 
 class Overloaded(ClusterRule, frozen=True):
@@ -56,19 +58,17 @@ class Overloaded(ClusterRule, frozen=True):
         The rate that it reaches is left to the chart.
         """
         hottest = self.hottest
-        advice, detail = "lower the load", ""
-        if hottest is not None:
-            detail = f"{function_location(hottest.function)} {_uses(hottest)}."
-            if hottest.function.self_share >= MIN_SELF_SHARE:
-                advice += f", or save CPU time, first in {function_name(hottest.function)}"
+        hotspot = f"{function_location(hottest.function)} {_uses(hottest)}." if hottest else ""
         if self.is_host_saturated:
-            detail = join_sentences(
-                detail, "The host's CPUs are saturated; kvtop -a shows by what."
-            )
+            saturation = "The host's CPUs are saturated."
+            advice = "lower --rate; kvtop -a lists the programs that use the CPUs"
+        else:
+            saturation, advice = "", "lower --rate, or send more requests at once with --clients"
+        backlog = f"Latency includes up to {duration_text(MAX_BACKLOG_SECONDS)} of client backlog."
         return Message(
             f"Overloaded: the cluster cannot keep up with {self.load.target_rate:,.0f} ops/s",
-            detail,
-            f"{advice}; if the CPUs are not busy, add clients with --clients",
+            join_sentences(hotspot, saturation, backlog),
+            advice,
         )
 
     @property
@@ -117,11 +117,7 @@ class ClusterHotspot(ClusterRule, frozen=True):
         location = function_location(function)
         uses = _uses(self.hottest)
         headline = first_that_fits(f"{location} {uses}", f"{function_name(function)} {uses}")
-        return Message(
-            headline,
-            "The cluster still keeps up." if self.is_harmless else "",
-            f"speed up {location}, or move its work out of the nodes",
-        )
+        return Message(headline, "The cluster still keeps up." if self.is_harmless else "")
 
     @property
     def severity(self) -> Severity:

@@ -180,8 +180,8 @@ class Swapping(HostRule, frozen=True):
     def message(self) -> Message:
         return Message(
             "The host is out of memory and swapping",
-            f"It reads {rounded_number(self.pages_per_second)} pages per second back from swap.",
-            "stop what is not needed, or give the host more memory",
+            f"{rounded_number(self.pages_per_second)} pages per second are read back from swap.",
+            "give the host more memory; kvtop -a lists the programs that use it",
         )
 
     @property
@@ -224,7 +224,7 @@ class PacketLoss(HostRule, frozen=True):
     def message(self) -> Message:
         return Message(
             f"Packet loss: TCP retransmits {percent(self.retransmit_share)} of all segments",
-            f"The network loses {rounded_number(self.retransmits_per_second)} packets per second.",
+            f"{rounded_number(self.retransmits_per_second)} segments per second are sent again.",
             "check the interfaces for errors (ip -s link) and for saturated links",
         )
 

@@ -101,7 +101,7 @@ class DiskBusy(MachineRule, frozen=True):
         return Message(
             service_headline(self.service, traffic, self.function),
             join_sentences(f"{busy}.", share_sentence(self.function, "its disk waits")),
-            f"{'write or sync' if writes else 'read'} less, or limit its I/O (ionice, io.max)",
+            f"limit its I/O with ionice -c 3 -p {self.service.pid}, or with io.max",
         )
 
     @property
@@ -151,13 +151,13 @@ class MemoryFull(MachineRule, frozen=True):
         if is_full and self.service is not None:
             size = size_text(self.service_memory)
             headline = service_headline(self.service, f"has {size}, and memory is full")
-            used += " No service has more."
+            used += " No other service has as much."
         pages = rounded_number(self.swap_ins_per_second)
         swapping = f"{pages} pages per second are read back from swap."
         return Message(
             headline,
             join_sentences(used, swapping if self.swap_ins_per_second else ""),
-            "stop what is not needed, or give the machine more memory"
+            "stop or limit the largest services, or give the machine more memory"
             if is_full
             else "if that goes on, look for a container or service at its memory limit",
         )
@@ -250,7 +250,7 @@ class CpusSaturated(MachineRule, frozen=True):
     def message(self) -> Message:
         """Describe saturated CPUs that no single service is to blame for."""
         name = "" if self.busiest is None else f", {service_label(self.busiest)},"
-        detail = f"The busiest{name or ' service'} uses {self.service_cores:.1f} cores."
+        detail = f"The busiest service{name} uses {self.service_cores:.1f} cores."
         if self.unlisted_cores > self.service_cores:
             detail += (
                 f" {self.unlisted_cores:.1f} cores go to interrupts, steal time, "

@@ -12,7 +12,7 @@ from kvtop.diagnosis.messages.base import Message
 from kvtop.diagnosis.messages.phrases import (
     MIN_UNNAMED_SHARE_TO_MENTION,
     function_location,
-    optional,
+    function_name,
     rough_span,
 )
 from kvtop.diagnosis.model import Kind, View
@@ -168,18 +168,25 @@ class MemoryGrowth(ProcessRule, frozen=True):
         if self.seconds_left is not None:
             time_left = rough_span(self.seconds_left)
             headline += f": {_MEMORY_LIMITS[self.limit]} lasts about {time_left}"
-        detail = f"RSS has reached {size_text(self.rss)}. This may be a leak."
-        advice = "release what is no longer needed, and bound caches and queues"
+        detail = f"RSS has reached {size_text(self.rss)}, which may be a leak."
+        advice = []
         allocators = self.allocators
         if allocators.functions:
             detail += f" {_allocator_sentences(allocators)}"
+            advice.append(find_what_keeps(allocators.functions[0]))
         if allocators.unmatched_share >= MIN_UNNAMED_SHARE_TO_MENTION:
             detail += f" {_unmatched_faults_sentence(allocators)}"
             language = LANGUAGES.get(allocators.language, NO_LANGUAGE)
-            advice += optional("; ", language.advice.finding_allocations)
-        elif not allocators.functions:
-            advice += "; -e page-faults shows what touches new memory"
-        return Message(headline, detail, advice)
+            advice.append(language.advice.finding_allocations)
+        recommendation = "; ".join(filter(None, advice))
+        return Message(
+            headline, detail, recommendation or "add -e page-faults to see what touches new memory"
+        )
+
+
+def find_what_keeps(function: AppFunction) -> str:
+    """Return the recommendation for a leak whose memory a function touches first."""
+    return f"look for what keeps the objects that {function_name(function)} creates"
 
 
 def find_allocators(stacks: StackQueries, faults: FaultStacks) -> Allocators:
@@ -225,5 +232,5 @@ def _allocator_sentences(allocators: Allocators) -> str:
         method = " matched to functions by time, which can miss a brief call nearby"
     return (
         f"New memory is touched in {listing(shares)}, by {allocators.samples:,} page-fault samples"
-        f"{method}. That is allocation, not retention: it includes memory that is freed again."
+        f"{method}. These shares include memory that is freed again."
     )

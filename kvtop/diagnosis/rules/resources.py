@@ -15,7 +15,7 @@ from kvtop.diagnosis.thresholds import Above, AtLeast, Evaluation
 from kvtop.diagnosis.units import Unit, percent
 from kvtop.util.formatting import rounded_number, size_text
 
-_RAISE_CGROUP_LIMIT = "raise the limit of its container or service (cgroup)"
+RAISE_CPU_LIMIT = "raise the limit (docker --cpus, CPUQuota=)"
 
 
 class ProcessStopped(StandaloneRule, frozen=True):
@@ -74,8 +74,8 @@ class CpuThrottled(ProcessRule, frozen=True):
     def message(self) -> Message:
         return Message(
             f"CPU throttled {percent(self.throttled_share)} of the time",
-            f"Its cgroup has used up its CPU limit of {rounded_number(self.quota_cores)} cores.",
-            f"{_RAISE_CGROUP_LIMIT}, or use less CPU",
+            f"The cgroup has used up its CPU limit of {rounded_number(self.quota_cores)} cores.",
+            RAISE_CPU_LIMIT,
         )
 
     @property
@@ -135,7 +135,7 @@ class ListenBacklogFull(ProcessRule, frozen=True):
         return Message(
             f"Listen backlog full: {rounded_number(self.drops_per_second)} "
             "connections dropped per second",
-            "Each of these clients retries after 1 s.",
+            "A client retries a dropped connection after 1 s.",
             "raise the backlog of listen(), or accept connections sooner",
         )
 
@@ -173,8 +173,8 @@ class MemoryLimitReached(ProcessRule, frozen=True):
         pages = rounded_number(self.major_faults_per_second)
         return Message(
             f"Memory limit of {size_text(self.limit_bytes)} reached",
-            f"Its cgroup is full, so it rereads {pages} pages per second from disk (major faults).",
-            f"{_RAISE_CGROUP_LIMIT}, or use less memory",
+            f"The process rereads {pages} evicted pages per second from disk (major faults).",
+            "raise the limit (docker --memory, MemoryMax=)",
         )
 
     @property
@@ -209,7 +209,7 @@ class FileLimitReached(ProcessRule, frozen=True):
     def message(self) -> Message:
         return Message(
             f"Limit of {self.limit:,} open files reached",
-            "It has no file descriptors left for new files or connections.",
+            "The process can neither open a file nor accept a connection.",
             "close unused files, or raise the limit (ulimit -n, LimitNOFILE=)",
         )
 
@@ -267,7 +267,7 @@ class ThreadLeak(GrowthRule, frozen=True):
     def message(self) -> Message:
         return Message(
             f"Thread leak: {rounded_number(self.growth_per_second)} more threads every second",
-            f"It has {self.current:,.0f} threads now.",
+            f"The process has {self.current:,.0f} threads now.",
             "let finished threads exit, or use a thread pool",
         )
 
@@ -299,6 +299,6 @@ class FileLeak(GrowthRule, frozen=True):
         return Message(
             f"File descriptor leak: {rounded_number(self.growth_per_second)} "
             "more open files every second",
-            f"It has {self.current:,.0f} open files now.",
-            "close files and sockets after use",
+            f"The process has {self.current:,.0f} open files now.",
+            "list the open files with lsof -p, and close the kind that piles up",
         )

@@ -15,8 +15,8 @@ from kvtop.diagnosis.messages.services import rate_text, service_headline, share
 from kvtop.diagnosis.metrics import cores_without_kvtop
 from kvtop.diagnosis.model import Kind, View
 from kvtop.diagnosis.rules.base import StandaloneRule
-from kvtop.diagnosis.rules.memory import MemoryGrowth, find_allocators
-from kvtop.diagnosis.rules.resources import CpuThrottled
+from kvtop.diagnosis.rules.memory import MemoryGrowth, find_allocators, find_what_keeps
+from kvtop.diagnosis.rules.resources import RAISE_CPU_LIMIT, CpuThrottled
 from kvtop.diagnosis.thresholds import AtLeast, Evaluation, ratio
 from kvtop.diagnosis.units import Unit, percent
 from kvtop.model.events import MachineActivity, ServiceActivity
@@ -83,7 +83,7 @@ class ServiceThrottled(ServiceRule, frozen=True):
                 f"{owner} has used up its CPU limit of {cores}.",
                 share_sentence(self.function, "its CPU time"),
             ),
-            "raise the limit of its container or service (cgroup), or use less CPU",
+            RAISE_CPU_LIMIT,
         )
 
     @property
@@ -132,11 +132,12 @@ class ProcessStorm(ServiceRule, frozen=True):
         rate = rounded_number(significant(self.starts_per_second, 2))
         cores = _cores(self.cores, self.cpus)
         if self.is_own_rate:
-            predicate, detail = f"starts {rate} processes per second", f"With them it uses {cores}."
+            predicate = f"starts {rate} processes per second"
+            detail = f"The service and its children use {cores}."
         else:
             predicate = f"uses {cores} on short-lived processes"
             detail = f"The machine starts {rate} processes and threads per second."
-        programs = f"They run {listing(self.programs)}." if self.programs else ""
+        programs = f"The children run {listing(self.programs)}." if self.programs else ""
         return Message(
             service_headline(self.service, predicate),
             join_sentences(detail, programs, share_sentence(self.function, "its own CPU time")),
@@ -162,6 +163,8 @@ class ServiceCpuBound(ServiceRule, frozen=True):
     cpus: int
     is_saturated: bool
     """Whether the machine has no CPU time to spare."""
+    busiest_thread_share: float
+    """The time in which that thread had or wanted a CPU."""
 
     MIN_CORES = AtLeast(MIN_CORES_OF_BUSY_SERVICE, Unit.CORES, "Less slows nothing else down.")
     MIN_UTILIZATION = AtLeast(SATURATED_SHARE, Unit.SHARE, "From here on, threads queue for a CPU.")
@@ -185,17 +188,17 @@ class ServiceCpuBound(ServiceRule, frozen=True):
         if not (is_main_user or checks.passes(cls.MIN_THREAD_SHARE, activity.busiest_thread_share)):
             return None
         function = snapshot.hottest_function(activity)
-        return cls(ServiceName.of(activity), function, cores, machine.cpus, is_saturated)
+        name, thread_share = ServiceName.of(activity), activity.busiest_thread_share
+        return cls(name, function, cores, machine.cpus, is_saturated, thread_share)
 
     def message(self) -> Message:
         """Describe a service that is limited by CPU time."""
         service, function = self.service, self.function
-        limit = "The CPUs are saturated." if self.is_saturated else "One thread hardly ever rests."
-        advice = f"find out what it computes ({_attach_to(service)} that)"
-        if function is not None:
-            advice = "make that function cheaper"
+        limit = f"One thread is runnable {percent(self.busiest_thread_share)} of the time."
+        advice = f"{_attach_to(service)} to see where its time goes"
         if self.is_saturated:
-            advice += ", or lower the service's priority with renice"
+            limit = "The CPUs are saturated."
+            advice += ", or lower its priority with renice"
         return Message(
             service_headline(service, f"uses {_cores(self.cores, self.cpus)}", function),
             join_sentences(limit, share_sentence(function, "its CPU time")),
@@ -280,10 +283,9 @@ class ServiceMemoryGrowth(ServiceRule, frozen=True):
         if self.fault_share:
             whole = f"its CPU time, and page faults take {percent(self.fault_share)}"
             origin = share_sentence(self.function, whole)
-        advice = "release what is no longer needed, and bound caches and queues"
-        if self.function is None:
-            pid = self.service.pid
-            advice = f"attach to it (enter, or kvtop {pid}) to look for the function that allocates"
+        advice = f"{_attach_to(self.service)} to look for the function that allocates"
+        if self.function is not None:
+            advice = find_what_keeps(self.function)
         return Message(
             service_headline(self.service, growth, self.function),
             join_sentences(
@@ -311,4 +313,4 @@ def _cores(cores: float, cpus: int) -> str:
 
 
 def _attach_to(service: ServiceName) -> str:
-    return f"kvtop {service.pid} shows"
+    return f"attach to it (enter, or kvtop {service.pid})"

@@ -375,8 +375,8 @@ def _sample_count(report: RunReport) -> str:
     if others:
         text += f" (also {', '.join(others)})"
     if profile.runtime_sampled_percent:
-        source = plural(profile.runtime_samples, "separate look")
-        text = f"{text.removesuffix('.')}; function names are from {source} at the runtime's stacks"
+        source = plural(profile.runtime_samples, "sample")
+        text = f"{text.removesuffix('.')}; function names are from {source} of the runtime's stacks"
         if profile.runtime_missed_percent >= _MIN_MISSED_PERCENT:
             text += f", which missed {profile.runtime_missed_percent:.0f}% of the CPU time"
     return text

@@ -34,7 +34,7 @@ from kvtop.workload.clerk.load import Client, Load, Mix
 from kvtop.workload.etcd import api
 from kvtop.workload.rpc.peers import NodeAddress, parse_peers
 from kvtop.workload.supervisor.control import listen_for_commands
-from kvtop.workload.supervisor.protocol import Command, SetLoad
+from kvtop.workload.supervisor.protocol import MAX_BACKLOG_SECONDS, Command, SetLoad
 from kvtop.workload.tracing import RequestTracer, write_trace
 
 _TRACER_TICK_SECONDS = 0.1
@@ -43,9 +43,6 @@ _ERROR_LOG_SECONDS = 1.0
 """At most one error is logged in this time, because a broken cluster causes thousands."""
 _TIMER_SLACK_SECONDS = 0.001
 """The event loop's timers can fire this much too early."""
-MAX_BACKLOG_SECONDS = 0.1
-"""Short stalls are made up for, so that the target rate is met. After an outage, the burst adds at
-most a fifth to one half-second interval."""
 
 
 class EtcdClient:

@@ -13,6 +13,10 @@ from typing import Any, get_args
 from msgspec import Struct
 from msgspec.structs import asdict
 
+MAX_BACKLOG_SECONDS = 0.1
+"""The stress clients make up for a stall of this length, so that the target rate is met. After an
+outage, the burst adds at most a fifth to one half-second interval."""
+
 
 class ProtocolError(ValueError):
     """A line is not a valid command or event."""
