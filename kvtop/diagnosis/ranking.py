@@ -9,7 +9,7 @@ from dataclasses import replace
 from kvtop.diagnosis.detection import Detection
 from kvtop.diagnosis.model import Kind
 
-_KINDS_OF_WHOLE_PROGRAM = Kind.THREAD_CHURN, Kind.PROCESSES
+_KINDS_OF_WHOLE_PROGRAM = Kind.THREAD_CHURN, Kind.PROCESSES, Kind.GC
 """They state a rate of the program, which is the same whichever function is named."""
 
 
@@ -27,9 +27,16 @@ def rank(detections: Iterable[Detection]) -> list[Detection]:
             detection.evaluation.reject("another finding says more about this function")
         elif detection.kind in _KINDS_OF_WHOLE_PROGRAM:
             groups[detection.kind].append(detection)
+        elif Kind.GC in groups and _waits_for_collector(detection):
+            groups[Kind.GC].append(detection)
         else:
             groups[detection.identity].append(detection)
     return [_merge(*group) for group in groups.values()]
+
+
+def _waits_for_collector(detection: Detection) -> bool:
+    reason = detection.route.reason if detection.route else None
+    return reason is not None and reason.is_garbage_collection
 
 
 def _merge(worst: Detection, *others: Detection) -> Detection:

@@ -75,7 +75,7 @@ from kvtop.diagnosis.rules.event_loop import (
     TaskWait,
     WorkersBusy,
 )
-from kvtop.diagnosis.rules.gc import GarbageCollection
+from kvtop.diagnosis.rules.gc import GarbageCollection, HeapFull
 from kvtop.diagnosis.rules.host import CpuSteal, HostCpuSaturated, PacketLoss, Swapping
 from kvtop.diagnosis.rules.locks import (
     FileLockWait,
@@ -218,6 +218,7 @@ EXAMPLES: list[Rule] = [
     ProcessCrashed("shop(8)", "SIGKILL", 12.0, crashes=3),
     MemoryCopying(0.55),
     GarbageCollection(0.8),
+    HeapFull(7, 0.99, 134_000_000, 0.93, 11),
     LockContention(),
     PoolExhausted(),
     FileLockWait(),

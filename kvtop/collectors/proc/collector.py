@@ -171,6 +171,7 @@ class ActivityCollector(StatusReporter):
                 with self._sockets_job:
                     for process in self._processes.values():
                         process.network.poll(now)
+                        process.heap.poll()
                 self._sockets_due_at = now + self._sockets_job.interval
             # A wake-up costs more than a poll, so the sockets wait for a round that is due soon.
             due_at = min(self.threads.due_at, self._sockets_due_at + self._poll_pause, deadline)

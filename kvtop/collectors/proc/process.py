@@ -17,6 +17,7 @@ from statistics import fmean
 from msgspec import Struct
 from msgspec.structs import replace
 
+from kvtop.collectors.proc.java_heap import HeapMonitor
 from kvtop.collectors.proc.network import NetworkMonitor
 from kvtop.collectors.proc.postgres import LockHolder, query_of, transaction_holder
 from kvtop.collectors.proc.sockets import MAX_PROGRAM_NAME_LENGTH, Sockets
@@ -76,6 +77,7 @@ class ProcessMonitor:
         self.pid = pid
         self.network = NetworkMonitor(pid, sockets, lambda: self.is_postgres)
         self.children = ChildMonitor(pid, count_started)
+        self.heap = HeapMonitor(pid)
         self._count_started = count_started
         self._thread_names = ThreadNames()
 
@@ -174,6 +176,7 @@ class ProcessMonitor:
             query=query,
             lock_holder=holder.description,
             is_deadlocked=holder.is_deadlocked,
+            heap=self.heap.read(threads),
         )
 
     def _read_threads(

@@ -114,6 +114,7 @@ The last one is the state's `FallbackRule`."""
 
 PROCESS_RULES: tuple[type[ProcessRule], ...] = (
     busy_loop.BusyPolling,
+    gc.HeapFull,
     runtimes.PhpRecompiling,
     resources.CpuThrottled,
     resources.NagleOnResponses,

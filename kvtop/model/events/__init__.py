@@ -16,6 +16,7 @@ from collections.abc import Callable
 from kvtop.model.events.activity import (
     ChildActivity,
     CpuActivity,
+    HeapActivity,
     InboundActivity,
     IoActivity,
     MachineActivity,
@@ -141,6 +142,7 @@ __all__ = [
     "FunctionLocation",
     "FunctionSource",
     "Health",
+    "HeapActivity",
     "Hop",
     "InboundActivity",
     "InlinedPath",

@@ -79,6 +79,18 @@ class MemoryActivity(Struct, frozen=True):
     nearest_limit: MemoryLimit = MemoryLimit.HOST
 
 
+class HeapActivity(Struct, frozen=True):
+    """The heap of a JVM, according to its performance counters."""
+
+    old_bytes: int
+    """The least that any poll found in use in the old generation."""
+    max_old_bytes: int
+    """The size to which the old generation may grow."""
+    full_collections: int
+    pause_seconds: float
+    """The length of the young and full collections that have ended."""
+
+
 class IoActivity(Struct, frozen=True):
     """The reads, writes and file descriptors of a process. None means not readable."""
 
@@ -179,6 +191,7 @@ class ProcessActivity(Struct, frozen=True):
     """The holder of the file lock or transaction that a thread waits for: ``rsync (PID 12)``."""
     is_deadlocked: bool = False
     """Whether `lock_holder` waits for a lock itself, as all other transactions do."""
+    heap: HeapActivity | None = None
 
     @property
     def run_queue_length(self) -> float:

@@ -1,4 +1,4 @@
-"""The rule for garbage collection."""
+"""The rules for garbage collection."""
 
 from __future__ import annotations
 
@@ -8,8 +8,9 @@ from kvtop.diagnosis.context import Wait
 from kvtop.diagnosis.rules.cpu import (
     CpuHotspot,
 )
-from kvtop.diagnosis.rules.gc import GarbageCollection
+from kvtop.diagnosis.rules.gc import GarbageCollection, HeapFull
 from kvtop.model.events import (
+    HeapActivity,
     KernelState,
     ThreadState,
 )
@@ -17,6 +18,7 @@ from kvtop.model.profile.frames import Frame, FrameKind
 from tests.diagnosis.scenario import (
     PARKED,
     PID,
+    RUNNING,
     SLOW_CLIENTS,
     Scenario,
     with_share,
@@ -69,3 +71,32 @@ def test_the_collector_explains_lock_waits_only_in_a_busy_process(
     cores: float, expected: bool
 ) -> None:
     assert stopped_workers(0.0, collector_cpu=cores).matches(GarbageCollection) is expected
+
+
+def jvm(used: int = 99, collections: int = 11, pause_seconds: float = 0.9) -> Scenario:
+    """Return a JVM whose collector is busy. ``used`` is in percent, and the others per second."""
+    heap = HeapActivity(used, 100, collections, pause_seconds)
+    return with_share(0.9, "gc_collect_main libpython3.13", heap=heap)
+
+
+@pytest.mark.parametrize(("used", "expected"), [(81, True), (79, False)])
+def test_a_full_heap_stays_nearly_full(used: int, expected: bool) -> None:
+    assert jvm(used=used).matches(HeapFull) is expected
+
+
+@pytest.mark.parametrize(("seconds", "expected"), [(0.31, True), (0.29, False)])
+def test_a_full_heap_costs_much_of_the_time(seconds: float, expected: bool) -> None:
+    assert jvm(pause_seconds=seconds).matches(HeapFull) is expected
+
+
+def test_a_heap_without_full_collections_may_be_full_of_garbage() -> None:
+    assert jvm(collections=0).rule_ids == [GarbageCollection.id]
+
+
+def test_a_full_heap_is_reported_instead_of_garbage_collection() -> None:
+    assert jvm().rule_ids == [HeapFull.id]
+
+
+def test_a_heap_that_one_collection_has_emptied_is_not_full() -> None:
+    scenario = jvm().extend(1, RUNNING, cpu=1.0, heap=HeapActivity(20, 100, 1, 0.9))
+    assert not scenario.matches(HeapFull)

@@ -21,6 +21,7 @@ from kvtop.model.events import (
     WALL_CLOCK,
     CollectorStatus,
     Health,
+    HeapActivity,
     Hop,
     KernelState,
     RouteStats,
@@ -119,6 +120,11 @@ def test_a_chain_ends_with_what_the_last_server_does() -> None:
 def test_a_wait_for_a_collector_thread_is_garbage_collection() -> None:
     waiting = WaitingFor("GC Thread#0", COMPUTING)
     assert reason_of(serve(light_server(), waiting, fast=99)).is_garbage_collection
+
+
+def test_a_full_heap_replaces_the_finding_about_requests_that_wait_for_the_collector() -> None:
+    server = light_server(heap=HeapActivity(99, 100, 11, 0.9))
+    assert serve(server, WaitingFor("GC Thread#0", COMPUTING), fast=99).rule_ids == ["heap-full"]
 
 
 def test_a_safepoint_alone_is_not_called_garbage_collection() -> None:

@@ -1,0 +1,122 @@
+"""Reads how full a JVM's heap is from its performance counters, as jstat(1) does.
+
+HotSpot keeps them in a file that it has mapped, ``/tmp/hsperfdata_USER/PID``. There is none with
+``-XX:-UsePerfData`` or ``-XX:+PerfDisableSharedMem``. The target can write anything into it.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import struct
+import weakref
+from collections.abc import Iterable
+from contextlib import suppress
+from itertools import islice
+
+from kvtop.linux import gateway
+from kvtop.linux.procfs import read_mappings
+from kvtop.model.events import HeapActivity, ThreadActivity
+
+_VM_THREAD = "VM Thread"
+"""HotSpot starts this thread after it has created the counters of the heap."""
+_FILE_NAME = re.compile(r"/hsperfdata_[^/]+/\d+$")
+_MAX_MAPPINGS = 65_536  # the default of vm.max_map_count
+_MAX_FILE_BYTES = 64 << 10
+"""A JVM uses less than half of this."""
+_MAGIC = b"\xca\xfe\xc0\xc0"
+_PROLOGUE = struct.Struct("=4s20xII")
+"""The magic number, the offset of the first entry, and the number of entries."""
+_ENTRY = struct.Struct("=II8xI")
+"""The length of an entry, and the offsets of its name and its value within it."""
+_NUMBER = struct.Struct("=q")
+_TICKS_PER_SECOND = 1e9  # on Linux
+
+_POLICY = b"sun.gc.policy.name"
+_POLICIES = b"GarbageFirst\0", b"Copy:MSC\0", b"ParScav:MSC\0"
+"""G1, Serial and Parallel. ZGC and Shenandoah count concurrent work under the same names."""
+_OLD_USED = b"sun.gc.generation.1.space.0.used"
+_OLD_MAX = b"sun.gc.generation.1.maxCapacity"
+_FULL_COLLECTIONS = b"sun.gc.collector.1.invocations"
+_PAUSE_TICKS = b"sun.gc.collector.0.time", b"sun.gc.collector.1.time"
+"""Of young and of full collections."""
+
+
+def value_offsets(data: bytes) -> dict[bytes, int]:
+    """Return where in a file each counter's value is, by name. A malformed entry ends the list."""
+    offsets: dict[bytes, int] = {}
+    with suppress(struct.error):
+        magic, start, count = _PROLOGUE.unpack_from(data)
+        for _ in range(count if magic == _MAGIC else 0):
+            length, name_at, value_at = _ENTRY.unpack_from(data, start)
+            if not _ENTRY.size <= name_at < value_at < length <= len(data) - start:
+                break
+            name = data[start + name_at : start + value_at].partition(b"\0")[0]
+            offsets[name] = start + value_at
+            start += length
+    return offsets
+
+
+class HeapMonitor:
+    """Follows the heap of one process, once that has turned out to be a JVM."""
+
+    def __init__(self, pid: int) -> None:
+        self._pid = pid
+        self._is_jvm = False
+        self._descriptor = -1
+        self._offsets: dict[bytes, int] = {}
+        """Empty unless the counters can be read."""
+        self._least_used: int | None = None
+        self._full_collections = self._pause_ticks = 0
+
+    def poll(self) -> None:
+        """Look at the old generation. Only a look soon after a collection shows what survived."""
+        if self._offsets:
+            used = self._counter(_OLD_USED)
+            self._least_used = used if self._least_used is None else min(self._least_used, used)
+
+    def read(self, threads: Iterable[ThreadActivity]) -> HeapActivity | None:
+        """Return the activity since the previous reading, if known, and start a new interval."""
+        if not self._is_jvm and any(thread.name == _VM_THREAD for thread in threads):
+            self._is_jvm = True
+            with suppress(OSError):
+                self._open()
+            return None
+        if not self._offsets:
+            return None
+        self.poll()
+        used, self._least_used = self._least_used or 0, None
+        limit = self._counter(_OLD_MAX)
+        collections, ticks = self._advance()
+        if not 0 < used <= limit or collections < 0 or ticks < 0:
+            return None
+        return HeapActivity(used, limit, collections, ticks / _TICKS_PER_SECOND)
+
+    def _open(self) -> None:
+        # The name has the user and the PID as the JVM sees them, which differ in a container.
+        files = (mapping.file for mapping in islice(read_mappings(self._pid), _MAX_MAPPINGS))
+        path = next(filter(_FILE_NAME.search, files), None)
+        if path is None:
+            return
+        self._descriptor = gateway.open_mapped_file(self._pid, path, _MAX_FILE_BYTES)
+        weakref.finalize(self, os.close, self._descriptor)
+        data = os.pread(self._descriptor, _MAX_FILE_BYTES, 0)
+        offsets = value_offsets(data)
+        needed = {_POLICY, _OLD_USED, _OLD_MAX, _FULL_COLLECTIONS, *_PAUSE_TICKS}
+        if needed <= offsets.keys() and data.startswith(_POLICIES, offsets[_POLICY]):
+            self._offsets = {name: offsets[name] for name in needed}
+            self._advance()
+
+    def _advance(self) -> tuple[int, int]:
+        """Return the full collections and the ticks of all pauses since the previous call."""
+        collections, ticks = self._full_collections, self._pause_ticks
+        self._full_collections = self._counter(_FULL_COLLECTIONS)
+        self._pause_ticks = sum(map(self._counter, _PAUSE_TICKS))
+        return self._full_collections - collections, self._pause_ticks - ticks
+
+    def _counter(self, name: bytes) -> int:
+        """Return a counter's current value; 0 if it is negative or the file has been cut off."""
+        with suppress(OSError, struct.error):
+            (value,) = _NUMBER.unpack(os.pread(self._descriptor, _NUMBER.size, self._offsets[name]))
+            return max(0, int(value))
+        return 0
