@@ -1,4 +1,4 @@
-"""Attributes samples to the application's own functions, which the diagnosis blames first.
+"""Attributes samples to the application's own functions.
 
 An application function is one from the program's source files. Time in the interpreter, the
 standard library, installed packages, system libraries or the kernel counts for the nearest
@@ -27,18 +27,7 @@ from kvtop.model.profile.code_origin import (
     representative_frames,
 )
 from kvtop.model.profile.frames import Frame, FrameKind
-from kvtop.model.profile.languages.javascript import V8_BUILTINS_FILE
 from kvtop.model.profile.stacks import StackTable, pack
-
-MIN_DOMINANT_SHARE = 0.3
-"""If no function has this total share, the time is spread out and none is to blame."""
-MIN_SHARE_OF_LARGEST = 0.7
-"""A callee with this part of the largest total share explains most of what its callers cost."""
-MIN_TOTAL_SHARE_OF_DISPATCHER = 0.9
-MAX_SELF_SHARE_OF_DISPATCHER = 0.1
-"""A function that is on nearly every stack but does little itself only hands out the work."""
-MIN_SELF_SHARE_OF_NOTABLE_CALLER = 0.05
-"""The dominant function's caller is worth naming if it does this much work of its own."""
 
 
 class AppFunction(NamedTuple):
@@ -56,10 +45,8 @@ class AppFunction(NamedTuple):
     """Includes all callees."""
     samples: int = 0
     """The weight behind `self_share`."""
-    depth: int = 0
-    """The largest number of application functions that were found above it."""
     within: str = ""
-    """The name of a caller that gives it context. Rows of tables have none."""
+    """For an anonymous function in an outline: the name of the function around it."""
 
     @property
     def symbol(self) -> str:
@@ -74,54 +61,9 @@ class AppFunction(NamedTuple):
         return self.frame
 
 
-def dominant_function(functions: Sequence[AppFunction]) -> AppFunction | None:
-    """Return the function that is most responsible for the time, or None if none stands out.
-
-    It is the deepest function that still has most of the largest total share. With ``main`` at
-    100%, ``report`` at 95% and ``sort`` at 40%, that is ``report``.
-    """
-    largest = max((function.total_share for function in functions), default=0.0)
-    if largest < MIN_DOMINANT_SHARE:
-        return None
-    min_share = MIN_SHARE_OF_LARGEST * largest
-    hot_path = [function for function in functions if function.total_share >= min_share]
-    *callers, deepest = sorted(hot_path, key=_specificity)
-
-    if _only_dispatches(deepest):
-        handlers = [
-            function
-            for function in functions
-            if function.total_share <= MIN_TOTAL_SHARE_OF_DISPATCHER
-        ]
-        handler = dominant_function(handlers)
-        if handler is None or handler.within:
-            return handler
-        return handler._replace(within=deepest.symbol)
-    if callers and _is_notable_caller(callers[-1], deepest):
-        return deepest._replace(within=callers[-1].symbol)
-    return deepest
-
-
 def with_application_names(functions: Sequence[AppFunction]) -> list[AppFunction]:
     """Leave out the rows that only name the runtime or the system, such as ``_start``."""
     return [function for function in functions if code_origin(function.frame) >= CodeOrigin.LIBRARY]
-
-
-def _specificity(function: AppFunction) -> tuple[bool, int, float]:
-    """Sort by how much a function's name says. A V8 built-in says less than any of its callers."""
-    return function.file != V8_BUILTINS_FILE, function.depth, function.total_share
-
-
-def _only_dispatches(function: AppFunction) -> bool:
-    """Return whether a function merely calls others, as a server's command dispatcher does."""
-    is_everywhere = function.total_share > MIN_TOTAL_SHARE_OF_DISPATCHER
-    return is_everywhere and function.self_share < MAX_SELF_SHARE_OF_DISPATCHER
-
-
-def _is_notable_caller(caller: AppFunction, callee: AppFunction) -> bool:
-    # Shares that add up to more than 1 prove that the two are on the same stacks.
-    shares_stacks = caller.total_share + callee.total_share > 1
-    return shares_stacks and caller.self_share >= MIN_SELF_SHARE_OF_NOTABLE_CALLER
 
 
 class _Attribution(Struct, frozen=True):
@@ -135,7 +77,6 @@ class _Attribution(Struct, frozen=True):
 class _FunctionWeights(Struct):
     total: int = 0
     self_weight: int = 0
-    depth: int = 0
     by_line: dict[int, int] = field(default_factory=dict)
 
     @property
@@ -173,20 +114,14 @@ class AppStacks:
             self._reduced[stack] = self._reduce_stack(stack)
         return self._reduced[stack]
 
-    def functions(
-        self, counts: Mapping[int, int], without: AppFunction | None = None
-    ) -> list[AppFunction]:
-        """Return the functions of a profile, in descending order of self share.
-
-        ``without`` skips the stacks that contain that function. Shares are still of all stacks.
-        """
+    def functions(self, counts: Mapping[int, int]) -> list[AppFunction]:
+        """Return the functions of a profile, in descending order of self share."""
         reduced_counts = Counter[int]()
         for stack, weight in counts.items():
             reduced_counts[self.reduced(stack)] += weight
-        excluded = None if without is None else self._table.intern(without.frame)
         total_weight = sum(reduced_counts.values())
         functions = []
-        for function_id, weights in self._weigh_functions(reduced_counts, excluded).items():
+        for function_id, weights in self._weigh_functions(reduced_counts).items():
             frame = self._table.frame(function_id)
             function = AppFunction(
                 frame,
@@ -195,24 +130,19 @@ class AppStacks:
                 self_share=weights.self_weight / total_weight,
                 total_share=weights.total / total_weight,
                 samples=weights.self_weight,
-                depth=weights.depth,
             )
             functions.append(function)
         return sorted(functions, key=_rank)
 
-    def _weigh_functions(
-        self, reduced_counts: Mapping[int, int], excluded: int | None
-    ) -> dict[int, _FunctionWeights]:
+    def _weigh_functions(self, reduced_counts: Mapping[int, int]) -> dict[int, _FunctionWeights]:
         functions = defaultdict[int, _FunctionWeights](_FunctionWeights)
         for stack, weight in reduced_counts.items():
             attribution = self._attributions.get(stack) or self._attribute(stack)
-            if attribution.innermost is None or excluded in attribution.lines:
+            if attribution.innermost is None:
                 continue
-            for depth, (function_id, line) in enumerate(attribution.lines.items()):
+            for function_id, line in attribution.lines.items():
                 weights = functions[function_id]
                 weights.total += weight
-                if depth > weights.depth:
-                    weights.depth = depth
                 if line:
                     weights.by_line[line] = weights.by_line.get(line, 0) + weight
             functions[attribution.innermost].self_weight += weight

@@ -1,8 +1,8 @@
 """Finds the native functions that run on behalf of extension modules, in perf's own stacks.
 
 A runtime's sampler stops at the Python or JavaScript function that calls an extension. perf sees
-what runs below it, but not that caller. So these functions are reported beside the hot path, with
-perf's own measurement, and not as a part of it.
+what runs below it, but not that caller. So a comparison reports these functions beside its outline,
+with perf's own measurement, and not as a part of it.
 """
 
 from __future__ import annotations
@@ -16,15 +16,13 @@ from kvtop.model.profile.code_origin import (
     CodeOrigin,
     code_origin,
     is_compiled_python,
+    is_in_c_library,
     is_in_extension_module,
     library_name,
 )
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.runtime_frames import is_bytecode_loop
 from kvtop.model.profile.stacks import StackTable
-
-_C_LIBRARIES = "libc.so", "libc-", "libm.so", "libm-", "libpthread", "libstdc++", "ld-", "[vdso]"
-"""``malloc`` and ``memcpy`` count for the function that calls them."""
 
 
 class ExtensionFunction(NamedTuple):
@@ -52,7 +50,7 @@ def _innermost_function(table: StackTable, stack: int) -> Frame | None:
         if frame.kind is FrameKind.MANAGED or is_bytecode_loop(frame):
             break  # An extension further out has only called back, as an event loop does.
         if is_compiled_python(frame):
-            return None  # It is on the hot path itself.
+            return None  # It is in the outline itself.
         if innermost is None and _is_worth_naming(frame):
             innermost = frame
         if is_in_extension_module(frame):
@@ -64,6 +62,6 @@ def _innermost_function(table: StackTable, stack: int) -> Frame | None:
 def _is_worth_naming(frame: Frame) -> bool:
     if frame.kind is not FrameKind.NATIVE or frame.symbol.endswith("@plt"):
         return False
-    if frame.object.startswith(_C_LIBRARIES):
+    if is_in_c_library(frame):
         return False
     return code_origin(frame) is not CodeOrigin.RUNTIME

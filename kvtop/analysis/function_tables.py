@@ -20,7 +20,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from kvtop.analysis.app_frames import AppFunction, app_stacks
-from kvtop.analysis.hot_path import hot_paths_for
+from kvtop.analysis.function_stacks import function_stacks
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.wall_time.rows import BreakdownRow, breakdown_rows
 from kvtop.analysis.wall_time.slices import (
@@ -123,7 +123,7 @@ def program_functions(table: StackTable, counts: Mapping[int, int]) -> list[AppF
     """Return the program's functions, whose self shares here include all system libraries."""
     return [
         function
-        for function in hot_paths_for(table).functions(counts)
+        for function in function_stacks(table).functions(counts)
         # That `main` or a lambda calls other functions says nothing.
         if function.samples or code_origin(function.frame) is not CodeOrigin.ENTRY_POINT
     ]
@@ -168,7 +168,7 @@ def _native_call(table: StackTable, stack: int) -> str:
 
 
 def _functions_of(table: StackTable, stack: int) -> int:
-    functions = hot_paths_for(table).function_ids(stack)
+    functions = function_stacks(table).function_ids(stack)
     return table.stack_id([*functions, *table.cached(_library_calls)(stack)])
 
 
@@ -192,7 +192,7 @@ def _library_calls(table: StackTable, stack: int) -> tuple[int, ...]:
 def _background_stacks(table: StackTable, counts: Mapping[int, int]) -> dict[int, int]:
     """Map the stacks that have only runtime and system code to the frames that stand for them."""
     shown_of = table.cached(_background_stack)
-    return {stack: shown_of(stack) for stack in hot_paths_for(table).without_functions(counts)}
+    return {stack: shown_of(stack) for stack in function_stacks(table).without_functions(counts)}
 
 
 def _background_stack(table: StackTable, stack: int) -> int:

@@ -11,7 +11,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from kvtop.analysis.app_frames import AppFunction
-from kvtop.analysis.hot_path import hot_paths_for
+from kvtop.analysis.outline.causes import main_function
 from kvtop.model.events import MachineActivity, ServiceActivity
 from kvtop.model.profile.model import Profile, Split
 from kvtop.model.profile.ring import Origin
@@ -155,5 +155,4 @@ def hottest_function(table: StackTable, counts: Mapping[int, int]) -> AppFunctio
     """Return the function that stands out in a service's stacks, if one does."""
     if sum(counts.values()) < MIN_SAMPLES_FOR_FUNCTION:
         return None
-    path = hot_paths_for(table).find(counts)
-    return None if path is None or path.is_flat else path.end
+    return main_function(table, counts)

@@ -65,6 +65,11 @@ class SourceLocator:
         located = (self._locate(function, call_sites) for function in functions)
         return [self._at_wait_site(function, weights) for function in located]
 
+    def with_line(self, function: AppFunction, weights: Mapping[int, int]) -> AppFunction:
+        """Return one function with its file and line, and `request` those if they are unknown."""
+        self.request(function.frame)
+        return self.locate([function], weights)[0]
+
     def wait_sites(self, function: Frame, weights: Mapping[int, int]) -> Counter[WaitSite | None]:
         """Return a compiled function's weight by blocking call; None stands for anything else."""
         table, sites = self._state.table, self._state.wait_sites.of(function)

@@ -24,7 +24,6 @@ from kvtop.analysis.wall_time.breakdown import Breakdown, correct_thread_counts
 from kvtop.analysis.wall_time.client_waits import ClientWaits, traced_client_waits
 from kvtop.analysis.wall_time.hidden_waits import reveal_hidden_waits
 from kvtop.analysis.wall_time.ledger import Ledger, spans_of
-from kvtop.analysis.wall_time.library_calls import name_calls_below
 from kvtop.analysis.wall_time.measured_time import (
     RESOLUTION_SECONDS,
     Span,
@@ -36,7 +35,7 @@ from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals
 from kvtop.analysis.wall_time.sightings import NOT_BLOCKED
 from kvtop.analysis.wall_time.slices import Slice, total_seconds
 from kvtop.analysis.wall_time.sqlite_backoff import reveal_sqlite_backoff
-from kvtop.analysis.wall_time.stack_traits import SourceLine, StackTraits, inspect_stack
+from kvtop.analysis.wall_time.stack_traits import StackTraits, inspect_stack
 from kvtop.analysis.wall_time.task_waits import TaskStack, attribute_to_tasks
 from kvtop.analysis.wall_time.thread_state import classify_wait
 from kvtop.analysis.wall_time.wakers import WakerSearch, may_await_result
@@ -71,7 +70,6 @@ class Timeline:
     def __init__(self, state: RunState) -> None:
         self._state = state
         self._traits = StackCache(state, self._source_line, inspect_stack)
-        self._calls = StackCache(state, self._source_line, _calls_by_depth)
         self._wrappers = WrapperMarker(state.table, state.wait_sites)
         self._ledgers: dict[tuple[ObservedProcess, bool], Ledger] = {}
         """By process, and by whether its quiet threads are summed."""
@@ -189,10 +187,6 @@ class Timeline:
             return False
         state = classify_wait(channel, traits, process, ThreadTotals(seconds=1.0))
         return state is ThreadState.IDLE
-
-    def calls_below(self, stack: int, depth: int) -> tuple[str, ...]:
-        """Return the library calls of the function at an index of a stack, outermost first."""
-        return self._calls.get(stack)(depth)
 
     def _select(self, filter: SampleFilter) -> Iterator[ObservedProcess]:
         start, end = _bounds(filter)
@@ -355,20 +349,6 @@ def timeline_of(state: RunState) -> Timeline:
     if state not in _TIMELINES:
         _TIMELINES[state] = Timeline(cast(RunState, proxy(state)))
     return _TIMELINES[state]
-
-
-def _calls_by_depth(
-    frames: list[Frame], source_line: SourceLine
-) -> Callable[[int], tuple[str, ...]]:
-    line_of_leaf = source_line(frames[-1]) or ""
-    known: dict[int, tuple[str, ...]] = {}
-
-    def calls(depth: int) -> tuple[str, ...]:
-        if depth not in known:
-            known[depth] = name_calls_below(frames, depth, line_of_leaf)
-        return known[depth]
-
-    return calls
 
 
 def _bounds(filter: SampleFilter) -> tuple[float, float]:

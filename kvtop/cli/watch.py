@@ -475,5 +475,5 @@ def _describe_cause(incident: Incident, findings: Sequence[Finding]) -> str:
     wanted = {kind for condition in incident.worst for kind in condition.causes}
     for finding in findings:
         if finding.kind in wanted:
-            return f": {finding.text}"
-    return f"; meanwhile: {findings[0].text}" if findings else "; nothing else stands out"
+            return f": {finding.sentences}"
+    return f"; meanwhile: {findings[0].sentences}" if findings else "; nothing else stands out"

@@ -1,37 +1,31 @@
 """Finds the function that best explains a change, and the calls that lead to it.
 
 If ``parse`` became slower, so did the total time of all its callers. The culprit is the end of the
-path along which the time was added. Time that only moved, because a function was renamed or split,
-cancels out in the callers and is not followed.
+main path in the outline of the added time. Time that only moved, because a function was renamed or
+split, cancels out in the callers and is not followed.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 from msgspec import Struct
 
+from kvtop.analysis.outline.causes import main_path
+from kvtop.analysis.outline.model import Outline, portions_of
+from kvtop.analysis.outline.tree import outline_of
 from kvtop.compare.functions import Basis, FunctionChange, Normalizer
 from kvtop.model.profile.code_origin import is_placeholder
-from kvtop.model.profile.neighbors import usual_callers
 
 _MIN_LOSS_TO_GAIN_RATIO = 1.5
 """A gain lowers all other shares, so a loss must be this much larger to be the culprit."""
 _MIN_TOTAL_CHANGE = 0.1
 """If the total changed by this fraction, the culprit must have changed in the same direction."""
-_NEARLY_LARGEST = 0.7
-"""Functions with this fraction of the largest change are on the path."""
 _MIN_UNTESTED_CHANGE = 0.05
 """Where noise is unknown, a change by a smaller fraction of the total is not worth naming."""
 _MAX_CALLERS = 3
 """The function to fix is rarely further above the one that uses the time."""
-_MIN_SHARE_OF_CALLEE = 0.25
-"""A callee with this share of the culprit's change is worth naming beside it."""
-_MAX_CALLEES = 2
-
-_Changes = Mapping[tuple[int, ...], float]
-"""The size of the change on each stack, which is given as frame IDs."""
 
 
 class Culprit(Struct, frozen=True):
@@ -40,8 +34,8 @@ class Culprit(Struct, frozen=True):
     function: FunctionChange
     callers: tuple[FunctionChange, ...]
     """The last calls that lead to it, outermost first."""
-    callees: tuple[FunctionChange, ...]
-    """The functions below it that share its change, largest first."""
+    outline: Outline
+    """Of the time that was added, or of that which was saved."""
     is_established: bool
     """False if it is only the largest difference, which noise could explain."""
 
@@ -62,25 +56,16 @@ def find_culprit(
     changed = [function for function in named if _has_changed(normalizer, function, alpha)]
     changed = changed or list(tested_alone)
     direction = _direction(normalizer, changed or named)
-    changes = _net_changes(normalizer, functions, direction)
-    by_id = {function.frame_id: function for function in named}
+    table, changes = normalizer.pair.table, _net_changes(normalizer, functions, direction)
+    longer = normalizer.after if direction > 0 else normalizer.before
+    outline = outline_of(table, portions_of(changes), backdrop=portions_of(longer.counts))
+    by_frame = {table.frame(function.frame_id): function for function in named}
+    path = [by_frame[frame] for frame in main_path(outline) if frame in by_frame]
     for candidates in changed, named:
-        ids = {
-            function.frame_id
-            for function in candidates
-            if direction * function.total_time.delta > 0
-        }
-        end = _end_of_path(changes, ids)
-        if end is not None:
-            through_end = {stack: size for stack, size in changes.items() if end in stack}
-            callers = [by_id[frame] for frame in _callers(through_end, end) if frame in by_id]
-            callees = [by_id[frame] for frame in _callees(through_end, end) if frame in by_id]
-            return Culprit(
-                by_id[end],
-                tuple(callers[-_MAX_CALLERS:]),
-                tuple(callees[:_MAX_CALLEES]),
-                is_established=candidates is changed,
-            )
+        ids = {each.frame_id for each in candidates if direction * each.total_time.delta > 0}
+        if ends := [index for index, function in enumerate(path) if function.frame_id in ids]:
+            callers = tuple(path[: ends[-1]][-_MAX_CALLERS:])
+            return Culprit(path[ends[-1]], callers, outline, is_established=candidates is changed)
     return None
 
 
@@ -107,16 +92,19 @@ def _direction(normalizer: Normalizer, functions: Sequence[FunctionChange]) -> i
 
 def _net_changes(
     normalizer: Normalizer, functions: Sequence[FunctionChange], direction: int
-) -> _Changes:
+) -> dict[int, float]:
     """Return the stacks that changed in one direction, less what their functions lost elsewhere."""
     table = normalizer.pair.table
     before, after = (side.rates_by_stack for side in normalizer.sides)
-    gross: dict[tuple[int, ...], float] = {}
-    for stack in before.keys() | after.keys():
-        size = direction * (after.get(stack, 0.0) - before.get(stack, 0.0))
-        if size > 0 and table.frames(stack):
-            gross[table.frames(stack)] = size
-    gross_totals = _totals(gross)
+    sizes = {
+        stack: direction * (after.get(stack, 0.0) - before.get(stack, 0.0))
+        for stack in before.keys() | after.keys()
+    }
+    gross = {stack: size for stack, size in sizes.items() if size > 0 and table.frames(stack)}
+    gross_totals = defaultdict[int, float](float)
+    for stack, size in gross.items():
+        for frame in set(table.frames(stack)):
+            gross_totals[frame] += size
     net_share = {
         function.frame_id: direction * function.total_time.delta / gross_totals[function.frame_id]
         for function in functions
@@ -126,55 +114,9 @@ def _net_changes(
     total_change = direction * (normalizer.after.rate - normalizer.before.rate)
     callers_count = total_change > _MIN_TOTAL_CHANGE * normalizer.before.rate
     net = {}
-    for frames, size in gross.items():
+    for stack, size in gross.items():
+        frames = table.frames(stack)
         share = min(net_share[frame] for frame in (frames if callers_count else frames[-1:]))
         if share > 0:
-            net[frames] = size * share
+            net[stack] = size * share
     return net
-
-
-def _totals(changes: _Changes) -> dict[int, float]:
-    totals = defaultdict[int, float](float)
-    for frames, size in changes.items():
-        for frame in set(frames):
-            totals[frame] += size
-    return totals
-
-
-def _end_of_path(changes: _Changes, candidates: set[int]) -> int | None:
-    """Return the innermost of the candidates that have most of the largest change."""
-    totals = {frame: size for frame, size in _totals(changes).items() if frame in candidates}
-    if not totals:
-        return None
-    threshold = _NEARLY_LARGEST * max(totals.values())
-    on_path = {frame for frame, size in totals.items() if size >= threshold}
-    as_innermost = defaultdict[int, float](float)
-    for frames, size in changes.items():
-        innermost = next((frame for frame in reversed(frames) if frame in on_path), None)
-        if innermost is not None:
-            as_innermost[innermost] += size
-    return max(sorted(as_innermost), key=as_innermost.__getitem__)
-
-
-def _callers(through_end: _Changes, end: int) -> list[int]:
-    """Return the functions above the end for most of its change, outermost first."""
-    return usual_callers(
-        (dict.fromkeys(reversed(frames[: frames.index(end)])), size)
-        for frames, size in through_end.items()
-    )
-
-
-def _callees(through_end: _Changes, end: int) -> list[int]:
-    """Return the innermost functions below the end that have much of its change, largest first."""
-    min_size = _MIN_SHARE_OF_CALLEE * sum(through_end.values())
-    below = defaultdict[tuple[int, ...], float](float)
-    for frames, size in through_end.items():
-        below[tuple(frame for frame in frames[frames.index(end) :] if frame != end)] += size
-    large = {frame for frame, size in _totals(below).items() if size >= min_size}
-    sizes = defaultdict[int, float](float)
-    for frames, size in below.items():
-        innermost = next((frame for frame in reversed(frames) if frame in large), None)
-        if innermost is not None:
-            sizes[innermost] += size
-    notable = [frame for frame, size in sizes.items() if size >= min_size]
-    return sorted(notable, key=sizes.__getitem__, reverse=True)

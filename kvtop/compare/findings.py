@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from enum import StrEnum
 
+from msgspec.structs import replace
+
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.compare.comparison import Comparison
 from kvtop.compare.functions import Attribution, FunctionChange
 from kvtop.compare.gate import GateStatus, Verdict
-from kvtop.compare.headline import as_app_function, exit_status_change, path_text, route_headline
+from kvtop.compare.headline import as_app_function, exit_status_change, outline_rows, route_headline
 from kvtop.compare.metrics import MetricChange
 from kvtop.compare.model import CPU_TIME, RUN_TIME
 from kvtop.compare.routes import RouteChange
@@ -118,15 +120,14 @@ def _function_regression(comparison: Comparison) -> Iterator[Finding]:
         return
     function = as_app_function(pair, culprit.function)
     evidence = _rate_sentence(comparison, culprit.function, Attribution.TOTAL)
-    if culprit.callers:
-        evidence += f" Path: {safe_text(path_text(pair, culprit))}."
-    yield _finding(
+    finding = _finding(
         DiffRule.FUNCTION_REGRESSION,
         f"{function_location(function)} costs more than before",
         evidence,
         _review(function),
         function,
     )
+    yield replace(finding, outline=outline_rows(comparison))
 
 
 def _metric_regression(comparison: Comparison) -> Iterator[Finding]:

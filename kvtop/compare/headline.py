@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 
 from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.outline.model import Part
 from kvtop.analysis.requests.stages import Phase
 from kvtop.compare.comparison import Comparison
 from kvtop.compare.culprit import Culprit
@@ -15,11 +16,12 @@ from kvtop.compare.metrics import MIN_WAIT_SHARE, MetricChange
 from kvtop.compare.model import MICROSECONDS_PER_SECOND, RUN_TIME, Pair, Run
 from kvtop.compare.routes import RouteChange
 from kvtop.compare.run_time import RunTimeChange
-from kvtop.diagnosis.messages.phrases import function_location, function_name
+from kvtop.diagnosis.messages.outline import OutlineWriter
+from kvtop.diagnosis.messages.phrases import function_location, function_name, optional
+from kvtop.diagnosis.model import OutlineRow
 from kvtop.formats.model import measures_cpu_time
 from kvtop.model.events import ThreadState
 from kvtop.model.profile.code_origin import MAX_NAME_LENGTH, is_package_code
-from kvtop.model.profile.modules import module_name
 from kvtop.model.profile.request_labels import shorten_request
 from kvtop.model.profile.units import NANOSECONDS_PER_UNIT, SAMPLES_UNIT
 from kvtop.report.tables.route_table import calls_text
@@ -64,9 +66,20 @@ def main_culprit(comparison: Comparison) -> FunctionChange | None:
     return culprit.function if culprit is not None and culprit.is_established else None
 
 
-def path_text(pair: Pair, culprit: Culprit) -> str:
-    """Return the last calls of the culprit's path, with their files and lines."""
-    return " → ".join(_location(pair, step) for step in (*culprit.callers, culprit.function))
+def outline_rows(comparison: Comparison) -> tuple[OutlineRow, ...]:
+    """Return the outline of the change, unless noise could explain it or it is only the culprit."""
+    pair, culprit = comparison.pair, comparison.culprit
+    if culprit is None or not culprit.is_established or pair.symbol_mismatch:
+        return ()
+    by_frame = {pair.table.frame(each.frame_id): each for each in comparison.functions}
+
+    def locate(function: AppFunction, part: Part) -> AppFunction:
+        known = by_frame.get(function.frame)
+        return as_app_function(pair, known)._replace(within=function.within) if known else function
+
+    change = "added" if culprit.function.total_time.delta > 0 else "saved"
+    rows = OutlineWriter(culprit.outline, locate).rows(f"{change} time")
+    return rows if len(rows[1:]) > 1 or culprit.callers else ()
 
 
 def route_headline(route: RouteChange) -> str:
@@ -230,13 +243,8 @@ def _added_waiting(pair: Pair, function: FunctionChange) -> float:
 
 
 def _path_suffix(pair: Pair, culprit: Culprit) -> str:
-    """Name the culprit's neighbours on its path, because the fix is often in one of them."""
-    suffix = ""
-    if culprit.callees:
-        suffix += f", partly in {listing([_name(pair, callee) for callee in culprit.callees])}"
-    if culprit.callers:
-        suffix += f", via {' → '.join(_name(pair, caller) for caller in culprit.callers)}"
-    return suffix
+    """Name the culprit's callers, because the fix is often in one of them."""
+    return optional(", via ", " → ".join(_name(pair, caller) for caller in culprit.callers))
 
 
 def exit_status_change(pair: Pair) -> str:
@@ -320,16 +328,8 @@ def as_app_function(pair: Pair, function: FunctionChange) -> AppFunction:
     return AppFunction(frame, location.file, location.line or frame.line)
 
 
-def _import_name(function: FunctionChange) -> str:
-    """Return ``import MODULE`` for the top level of an installed module, and otherwise ''."""
-    frame = function.frame
-    if frame.symbol == "<module>" and is_package_code(frame):
-        return f"import {safe_text(module_name(frame), MAX_NAME_LENGTH)}"
-    return ""
-
-
 def _name(pair: Pair, function: FunctionChange) -> str:
-    return _import_name(function) or function_name(as_app_function(pair, function))
+    return function_name(as_app_function(pair, function))
 
 
 def _location(pair: Pair, function: FunctionChange) -> str:
@@ -338,7 +338,7 @@ def _location(pair: Pair, function: FunctionChange) -> str:
     if is_in_npm_package:  # Most packages have an index.js, so the file's name says little.
         line = f":{located.line}" if located.line else ""
         return f"{function_name(located)} ({safe_text(path, MAX_NAME_LENGTH)}{line})"
-    return function_location(located, _import_name(function))
+    return function_location(located)
 
 
 def _p_text(p: float | None) -> str:

@@ -13,8 +13,8 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from kvtop.analysis.function_stacks import FunctionStacks, function_stacks
 from kvtop.analysis.function_tables import shown_stacks
-from kvtop.analysis.hot_path import HotPathFinder, hot_paths_for
 from kvtop.analysis.requests.blocking_thread import explain_slow_requests
 from kvtop.compare.blocks import (
     BlockReader,
@@ -65,7 +65,7 @@ def open_pair(
     _convert_to_common_unit(runs, needs_time=any(map(_has_mixed_rates, (before, after))))
 
     # Lines move between versions, so functions are matched without them.
-    finder = hot_paths_for(table)
+    finder = function_stacks(table)
     hottest_lines = _hottest_lines(table, None if selection.everything else finder, before, after)
     _remap(runs, table, match_stacks(table, _stacks(before), _stacks(after)))
     if selection.everything:
@@ -119,7 +119,7 @@ def _remap(runs: Iterable[Run], table: StackTable, new_ids: Mapping[int, int]) -
 
 
 def _hottest_lines(
-    table: StackTable, finder: HotPathFinder | None, before: list[Run], after: list[Run]
+    table: StackTable, finder: FunctionStacks | None, before: list[Run], after: list[Run]
 ) -> dict[Frame, int]:
     """Return a line for each function: its hottest after the change, if that is known.
 

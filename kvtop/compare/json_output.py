@@ -112,7 +112,6 @@ def _culprit(culprit: Culprit | None) -> dict[str, Any] | None:
         **describe(culprit.function),
         "established": culprit.is_established,
         "callers": [describe(caller) for caller in culprit.callers],
-        "callees": [describe(callee) for callee in culprit.callees],
     }
 
 

@@ -70,7 +70,7 @@ def _unattributed_share(table: RouteTable) -> float:
 def _costs(route: Route, table: RouteTable) -> RouteBlock:
     costs: dict[Hashable, RouteCost] = {}
     for row in table.rows:
-        line = line_of(row, table)
+        line = line_of(row)
         function = line.function or next((part.function for part in row.functions), None)
         cost = RouteCost(
             line.title,

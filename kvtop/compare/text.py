@@ -10,7 +10,7 @@ from msgspec import Struct
 from kvtop.compare.comparison import Comparison
 from kvtop.compare.functions import Attribution, Basis, FunctionChange, SampleChange
 from kvtop.compare.gate import GateStatus, Verdict
-from kvtop.compare.headline import headline, path_text, route_sentence
+from kvtop.compare.headline import headline, outline_rows, route_sentence
 from kvtop.compare.metrics import MetricChange
 from kvtop.compare.model import Run
 from kvtop.compare.routes import RouteChange, RowChange
@@ -24,6 +24,7 @@ from kvtop.report.blocks import (
     Items,
     Table,
     Text,
+    Tree,
     code_columns,
     number_columns,
     text_columns,
@@ -62,6 +63,7 @@ _SAMPLE_UNITS = {
 def comparison_blocks(comparison: Comparison, max_functions: int) -> Iterator[Block]:
     """Yield the headline, the verdicts, and the tables of metrics and functions."""
     yield Headline(headline(comparison))
+    yield Tree(outline_rows(comparison))
     yield Items([_verdict(comparison, verdict) for verdict in comparison.verdicts])
     yield Text("")
     yield Items(list(_inputs(comparison)))
@@ -124,11 +126,9 @@ def _verdict(comparison: Comparison, verdict: Verdict) -> Item:
 
 
 def _inputs(comparison: Comparison) -> Iterator[Item]:
-    pair, culprit = comparison.pair, comparison.culprit
+    pair = comparison.pair
     yield Item("before", _side_text(pair.before, pair.per_run))
     yield Item("after", _side_text(pair.after, pair.per_run), [_method_text(comparison)])
-    if culprit is not None and culprit.is_established and culprit.callers:
-        yield Item("path", path_text(pair, culprit))
     for sentence in map(route_sentence, comparison.routes):
         if sentence != headline(comparison):
             yield Item("route", sentence)

@@ -3,11 +3,11 @@
 One diagnosis passes through these modules, in this order:
 
 1. `snapshot` collects everything that rules may read.
-2. `bottleneck` finds the functions and thread states that take the most wall time.
+2. `bottleneck` finds the parts of the threads' outline that stand out.
 3. `impact` decides whether anybody waits for the program. If not, nothing is a problem.
 4. `engine` runs the `rules`. A rule that matches returns evidence: data, not text.
 5. `ranking` orders the results, and `hysteresis` keeps them steady between refreshes.
-6. `render` turns them into findings, with each rule's own `message()`.
+6. `render` turns them into findings, with each rule's own `message()` and an outline.
 
 `analyzer` runs steps 1 to 5 every few seconds. `diagnoser` is the entry point: it
 caches that result, and repeats step 6 on each call so that percentages are current.

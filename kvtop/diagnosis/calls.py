@@ -15,8 +15,6 @@ class CallCount(Struct, frozen=True):
     """The calls that a request makes to one server."""
 
     server: str
-    query: str
-    """Their name; empty if unknown."""
     calls: float
     """Per request."""
     response_bytes: float = 0.0
@@ -30,4 +28,4 @@ def counted_calls(row: Row | None) -> CallCount | None:
         return None
     last = row.hops[-1]
     are_sequential = row.call_seconds <= MAX_OVERLAP_OF_SEQUENTIAL_CALLS * row.times.mean
-    return CallCount(last.server, last.request, row.calls, row.call_bytes, are_sequential)
+    return CallCount(last.server, row.calls, row.call_bytes, are_sequential)

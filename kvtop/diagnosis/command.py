@@ -8,26 +8,17 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Sequence
 
-from msgspec.structs import replace
-
-from kvtop.analysis.command.parts import (
-    MIN_NOTABLE_SECONDS,
-    Elsewhere,
-    InChildren,
-    InFunction,
-    RunAccount,
-    RunPart,
-)
+from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.command.parts import InChildren, RunAccount
 from kvtop.diagnosis.context import Context, Wait
 from kvtop.diagnosis.detection import Detection
-from kvtop.diagnosis.messages.command import part_headline, run_headline
+from kvtop.diagnosis.messages.command import run_headline
 from kvtop.diagnosis.model import Finding, Kind, Severity, View
-from kvtop.diagnosis.render import render
+from kvtop.diagnosis.render import Tables, render, render_all
 from kvtop.diagnosis.rules import BOTTLENECK_RULES
-from kvtop.diagnosis.rules.cpu import SlowImport
+from kvtop.diagnosis.rules.cpu import rule_for
 from kvtop.diagnosis.rules.subprocess import ChildWait
 from kvtop.diagnosis.rules.summary import CommandTime
-from kvtop.diagnosis.statement import Tables
 from kvtop.model.events import ThreadState
 from kvtop.util.formatting import plural
 
@@ -40,40 +31,58 @@ MIN_SAMPLES_WITHOUT_CAVEAT = 100
 
 
 def command_summary(account: RunAccount, tables: Tables) -> Finding:
-    """Return the statement of how long the command took, and of its main part."""
-    main, function = account.main_part, account.main_function
-    cost = main.seconds / account.seconds
-    return render(
-        Detection(CommandTime(account), Kind.SUMMARY, _view(main), cost, function), tables
-    )
+    """Return how long the command took, and where that time went."""
+    summary = Detection(CommandTime(), Kind.SUMMARY, _view(account), 1.0)
+    return render(_about_run(summary, account, tables), tables, _caveat(account))
 
 
 def command_findings(
     account: RunAccount, problems: Sequence[Detection], tables: Tables
 ) -> list[Finding]:
-    """Return a finding for each large part of the run, and then the other specific problems."""
-    tables = replace(tables, waits=lambda: ())  # A wait is stated in seconds of the run instead.
+    """Return a finding about the run's outline, and then the other specific problems."""
     others = [problem for problem in problems if not _is_inside_child(problem, account)]
-    others = [problem for problem in others if not _is_harmless_churn(problem, account.main_part)]
-    findings = []
-    for part in sorted(account.parts, key=lambda part: part is not account.main_part):
-        if part.seconds < MIN_NOTABLE_SECONDS or not account.stands_out(part):
-            continue
-        explanation = next((problem for problem in others if _explains(problem, part)), None)
-        if explanation is not None:
-            others.remove(explanation)
-        if (detection := _detection(part, explanation)) is not None:
-            findings.append(_render_part(account, part, detection, tables))
+    others = [problem for problem in others if not _is_harmless_churn(problem, account)]
+    explanation = next((problem for problem in others if _explains(problem, account)), None)
+    detections = []
+    if (first := _first_detection(account, explanation)) is not None:
+        detections.append(first if first.route else _about_run(first, account, tables))
 
     # Whoever profiles a command asks where its own time went, however busy the host was.
     for problem in sorted(others, key=lambda problem: problem.kind is Kind.CPU_WAIT):
+        if problem is explanation:
+            continue
         is_minor = _only_says_where(problem) or _is_about_negligible_cpu_time(problem, account)
         evidence = problem.evidence.over_whole_run(account, problem.evaluation)
         if is_minor or evidence is None:
             problem.evaluation.reject("the run hardly waited for it")
         else:
-            findings.append(render(dataclasses.replace(problem, evidence=evidence), tables))
-    return sorted(findings, key=lambda finding: finding.severity is not Severity.CRITICAL)
+            outline = problem.outline if problem.route else account.outline
+            detections.append(dataclasses.replace(problem, evidence=evidence, outline=outline))
+    detections.sort(key=lambda detection: detection.evidence.severity is not Severity.CRITICAL)
+    return render_all(detections, tables, _caveat(account))
+
+
+def _about_run(detection: Detection, account: RunAccount, tables: Tables) -> Detection:
+    """Give a detection the run's outline, and its headline unless a rule has a better one."""
+    function: AppFunction | None = None
+    if account.causes and (cause := account.causes[0]).function is not None:
+        function = tables.locate(cause.function, cause)
+    evidence = detection.evidence
+    is_own = evidence.has_own_headline and detection.kind is not Kind.SUMMARY
+    return dataclasses.replace(
+        detection,
+        cost=account.causes[0].weight / account.seconds if account.causes else 1.0,
+        function=function or detection.function,
+        outline=account.outline,
+        headline="" if is_own else run_headline(account, function),
+    )
+
+
+def _caveat(account: RunAccount) -> str:
+    is_rough = account.samples < MIN_SAMPLES_WITHOUT_CAVEAT
+    if is_rough and account.causes and account.main_state is ThreadState.ON_CPU:
+        return f"The run has only {plural(account.samples, 'sample')}."
+    return ""
 
 
 def _is_inside_child(problem: Detection, account: RunAccount) -> bool:
@@ -87,8 +96,14 @@ def _is_inside_child(problem: Detection, account: RunAccount) -> bool:
     return False
 
 
-def _is_harmless_churn(problem: Detection, main: RunPart) -> bool:
-    if problem.kind is not Kind.PROCESSES or not isinstance(main, InChildren):
+def _main_children(account: RunAccount) -> InChildren | None:
+    doing = account.causes[0].doing if account.causes else None
+    return doing.about if doing is not None and isinstance(doing.about, InChildren) else None
+
+
+def _is_harmless_churn(problem: Detection, account: RunAccount) -> bool:
+    main = _main_children(account)
+    if problem.kind is not Kind.PROCESSES or main is None:
         return False
     if main.lifetime_seconds / len(main.spans) <= MAX_SECONDS_OF_SMALL_TASK:
         return False
@@ -109,48 +124,34 @@ def _is_about_negligible_cpu_time(problem: Detection, account: RunAccount) -> bo
     return is_about_cpu and account.cores_used < MIN_CORES_FOR_CPU_FINDING
 
 
-def _explains(problem: Detection, part: RunPart) -> bool:
+def _explains(problem: Detection, account: RunAccount) -> bool:
+    """Return whether a problem is about the first cause, or about the state of a spread run."""
     state = problem.context.wait.state if problem.context else None
     if problem.evidence.spinning_tids:
         state = ThreadState.ON_CPU
-    if state is None or state is not part.state:
+    if state is None or account.main_state not in (state, None):
         return False
-    if isinstance(part, InFunction):
-        return problem.frame == part.function.frame
-    return isinstance(part, InChildren) or problem.function is None
+    function = account.causes[0].function if account.causes else None
+    if function is None:
+        return problem.function is None or _main_children(account) is not None
+    return problem.frame == function.frame
 
 
-def _detection(part: RunPart, explanation: Detection | None) -> Detection | None:
-    """Return the rules' explanation of a part, or else one that only says where the time went."""
-    if isinstance(part, InChildren) and (explanation is None or _only_says_where(explanation)):
-        # The function that waits is of interest in a program, but not inside of a shell.
-        if explanation and explanation.function and explanation.function.file:
-            return dataclasses.replace(explanation, evidence=ChildWait())
-        return Detection(ChildWait(), Kind.CHILD, _view(part), 0.0)
-    if explanation is not None or not isinstance(part, InFunction):
+def _first_detection(account: RunAccount, explanation: Detection | None) -> Detection | None:
+    """Return the rules' explanation of the run, or else one that only says where the time went."""
+    if _main_children(account) and (explanation is None or _only_says_where(explanation)):
+        return Detection(ChildWait(), Kind.CHILD, _view(account), 0.0)
+    if explanation is not None:
         return explanation
-    rules = BOTTLENECK_RULES.get(part.state)
-    if not rules:
+    cause, state = next(iter(account.causes), None), account.main_state or ThreadState.ON_CPU
+    if state is ThreadState.ON_CPU and (cause is not None or account.was_sampled):
+        rule = rule_for(cause)
+    elif cause is not None and cause.function is not None and BOTTLENECK_RULES.get(state):
+        rule = BOTTLENECK_RULES[state][-1]()
+    else:
         return None
-    evidence = (part.hot_path and SlowImport.on_path(part.hot_path)) or rules[-1]()
-    context = Context(Wait(part.state), part.function, hot_path=part.hot_path)
-    return Detection(evidence, evidence.kind, _view(part), 0.0, part.function, context)
+    return Detection(rule, rule.kind, _view(account), 0.0, context=Context(Wait(state)))
 
 
-def _render_part(
-    account: RunAccount, part: RunPart, detection: Detection, tables: Tables
-) -> Finding:
-    detection = dataclasses.replace(detection, cost=part.seconds / account.seconds)
-    if detection.route or detection.evidence.has_own_headline or isinstance(part, Elsewhere):
-        return render(detection, tables)
-    headline = run_headline(account) if part is account.main_part else part_headline(part)
-    samples = tables.cpu().profile.total
-    is_rough = part.state is ThreadState.ON_CPU and samples < MIN_SAMPLES_WITHOUT_CAVEAT
-    caveat = f"The run has only {plural(samples, 'sample')}." if is_rough else ""
-    finding = replace(render(detection, tables, caveat, headline), restated_part=part)
-    # Nothing is known about a child command that advice could be based on.
-    return replace(finding, recommendation="") if isinstance(part, InChildren) else finding
-
-
-def _view(part: RunPart) -> View:
-    return View.FLAMEGRAPH if part.state is ThreadState.ON_CPU else View.WALL_CLOCK
+def _view(account: RunAccount) -> View:
+    return View.FLAMEGRAPH if account.main_state is ThreadState.ON_CPU else View.WALL_CLOCK

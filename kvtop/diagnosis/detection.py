@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from msgspec import Struct
 
 from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.outline.model import Outline
 from kvtop.analysis.requests.slow_route import SlowRoute
 from kvtop.diagnosis.context import Context
 from kvtop.diagnosis.model import Kind, View
@@ -36,7 +37,11 @@ class Detection:
     cause: Rule | None = None
     """A second rule that explains `evidence`."""
     route: SlowRoute | None = None
-    """The measured requests whose time it explains. They make the headline."""
+    """The measured requests whose time it explains. They make the headline of a problem."""
+    outline: Outline | None = field(default=None, compare=False)
+    """That of the route or of a command's run. Otherwise, a context gets one of the program."""
+    headline: str = ""
+    """For a command: where its run time went, in place of the program's shares."""
     slow_clients: SlowClients | None = None
     is_harmless: bool = False
     """Whether the requests were measured, and are served quickly all the same."""
@@ -56,7 +61,9 @@ class Detection:
     @property
     def route_name(self) -> str | None:
         """The route that it is about; empty if that is several, and None if it is about none."""
-        return self.evidence.route_name if self.route is None else self.route.name
+        if self.route is None or self.kind is Kind.SUMMARY:
+            return self.evidence.route_name
+        return self.route.name
 
     @property
     def identity(self) -> tuple[Kind, Frame | int | None]:

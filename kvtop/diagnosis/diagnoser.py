@@ -15,7 +15,9 @@ from kvtop.analysis.command.parts import RunAccount
 from kvtop.analysis.crashes import as_at_exit
 from kvtop.analysis.function_tables import CpuFunctions, WaitFunction, cpu_functions, wait_functions
 from kvtop.analysis.node_functions import hottest_node_function
+from kvtop.analysis.outline.model import Outline, portions_in, portions_of
 from kvtop.analysis.profiles import profile_of
+from kvtop.analysis.requests.outline import by_statement
 from kvtop.analysis.requests.routes import Traffic, traffic_in
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.timeline import timeline_of
@@ -35,14 +37,14 @@ from kvtop.diagnosis.cluster_state import ClientImpact, ClusterMonitor, ClusterS
 from kvtop.diagnosis.command import command_findings, command_summary
 from kvtop.diagnosis.detection import Detection, standalone_detection
 from kvtop.diagnosis.engine import diagnose_cluster
+from kvtop.diagnosis.live_outline import LiveOutline
 from kvtop.diagnosis.model import Diagnosis, Finding, Kind
 from kvtop.diagnosis.ranking import pair_with_cpu_saturation
-from kvtop.diagnosis.render import render
+from kvtop.diagnosis.render import Tables, render, render_all
 from kvtop.diagnosis.rhythm import MAX_SECONDS_BETWEEN_CHECKS, SECONDS_BETWEEN_CHECKS, Rhythm
 from kvtop.diagnosis.rules.resources import ProcessStopped
 from kvtop.diagnosis.rules.subprocess import ProcessCrashed
 from kvtop.diagnosis.snapshot import StackQueries
-from kvtop.diagnosis.statement import Tables
 from kvtop.diagnosis.thresholds import Evaluation
 from kvtop.model.events import ThreadState
 from kvtop.model.profile.frames import Frame
@@ -67,6 +69,8 @@ class _ScopeCache(Struct):
     """Everything that was computed for one scope."""
 
     rhythm: Rhythm
+    cpu_outline: LiveOutline
+    active_outline: LiveOutline
     analysis: Analysis = field(default_factory=Analysis)
     analysis_revision: object = None
     analyzed_functions: CpuFunctions | None = None
@@ -212,7 +216,9 @@ class Diagnoser:
         scope = replace(scope, all_frames=False)  # It changes only how stacks are drawn.
         changed_at = scope.since.time if scope.since else self._state.info.started
         cache = self._caches.pop(scope, None)
-        cache = cache or _ScopeCache(Rhythm(self._state, self._is_live, changed_at))
+        if cache is None:
+            rhythm, table = Rhythm(self._state, self._is_live, changed_at), self._state.table
+            cache = _ScopeCache(rhythm, LiveOutline(table), LiveOutline(table))
         self._caches[scope] = cache  # The most recently used one is last.
         if len(self._caches) > MAX_CACHED_SCOPES:
             del self._caches[next(iter(self._caches))]
@@ -236,6 +242,8 @@ class Diagnoser:
             with cache.rhythm.analyzing():
                 cache.analysis = self._analyzer.analyze(scope, cache.analysis)
             cache.analysis_revision = revision
+            cache.cpu_outline.allow_new_shape()
+            cache.active_outline.allow_new_shape()
             cache.set_traffic(cache.analysis.traffic, self._state.newest)
             self._set_slices(cache, cache.analysis.breakdown.slices)
             if not self._analyzer.is_complete(scope) and not self._state.info.is_machine:
@@ -374,11 +382,22 @@ class Diagnoser:
             sorted(stopped_targets(state)),
         )
 
+    def _tables(self, scope: Scope, cache: _ScopeCache) -> Tables:
+        def cpu_outline() -> Outline:
+            functions = self.cpu_functions(scope)
+            return cache.cpu_outline.of(functions, lambda: portions_of(functions.profile.counts))
+
+        def active_outline() -> Outline:
+            active = (piece for piece in cache.slices if piece.state.is_active)
+            return cache.active_outline.of(
+                cache.slices, lambda: by_statement(portions_in(active), cache.traffic)
+            )
+
+        cpu = partial(self.cpu_functions, scope)
+        return Tables(cpu, cpu_outline, active_outline, cache.traffic, self._stacks.locator)
+
     def _render(self, scope: Scope, cache: _ScopeCache) -> Diagnosis:
-        analysis = cache.analysis
-        tables = Tables(
-            lambda: self.cpu_functions(scope), lambda: self._wait_table(cache, None), cache.traffic
-        )
+        analysis, tables = cache.analysis, self._tables(scope, cache)
         if scope.range is None and (account := self._command_account()) is not None:
             detections = [*self._crash(scope), *analysis.problems]
             return Diagnosis(
@@ -392,8 +411,7 @@ class Diagnoser:
         caveat = self._caveat(scope, analysis)
         is_machine = self._state.info.is_machine
         problems = analysis.problems if is_machine else pair_with_cpu_saturation(analysis.problems)
-        findings = [render(problem, tables, caveat) for problem in problems[:1]]
-        findings += [render(problem, tables) for problem in problems[1:]]
+        findings = render_all(problems, tables, caveat)
         cluster = self._cluster_state(scope)  # It outranks the time window.
         # A cluster has a rule for paused nodes, and a machine's stopped jobs are no problem.
         if scope.range is None and cluster is None and not is_machine:
@@ -423,15 +441,15 @@ class Diagnoser:
 
     def _command_account(self) -> RunAccount | None:
         """Return the account of a command that somebody waited for, as opposed to a server."""
-        state, queries = self._state, self._stacks
+        state = self._state
         if state.command_exit is None:
             return None
         revision = self._command_revision()
         if revision != self._account[0]:
-            account = account_for_run(state, queries.app_stacks, queries.hot_paths, queries.locator)
+            account = account_for_run(state, self._stacks.locator)
             self._account = revision, account
         account = self._account[1]
-        awaits_work = account is not None and account.main_part.state is ThreadState.IDLE
+        awaits_work = account is not None and account.main_state is ThreadState.IDLE
         return None if awaits_work and state.serves_requests else account
 
     def _command_revision(self) -> object:

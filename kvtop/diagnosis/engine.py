@@ -2,22 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from statistics import fmean
 
 from msgspec import Struct, field
 
+from kvtop.analysis.outline.model import Outline
+from kvtop.analysis.requests.outline import route_outline
 from kvtop.analysis.requests.slow_route import SlowRoute
+from kvtop.analysis.requests.stages import Phase
 from kvtop.analysis.wall_time.slices import majority, seconds_by
-from kvtop.diagnosis.bottleneck import Bottleneck, find_hot_functions, select_bottlenecks
+from kvtop.diagnosis.bottleneck import Bottleneck, find_causes, select_bottlenecks
 from kvtop.diagnosis.cluster_state import ClusterState
-from kvtop.diagnosis.context import describe
+from kvtop.diagnosis.context import Context, Wait, describe
 from kvtop.diagnosis.detection import Detection, SlowClients, standalone_detection
 from kvtop.diagnosis.impact import Impact, assess_impact, serves_quickly
 from kvtop.diagnosis.machine_snapshot import MachineSnapshot
 from kvtop.diagnosis.model import Kind, View
-from kvtop.diagnosis.route_bottleneck import route_bottleneck
+from kvtop.diagnosis.route_bottleneck import route_bottleneck, task_waits
 from kvtop.diagnosis.rules import (
     BOTTLENECK_RULES,
     CLUSTER_RULES,
@@ -32,12 +35,10 @@ from kvtop.diagnosis.rules.base import (
     BottleneckRule,
     FallbackRule,
     HostRule,
-    ProcessRule,
     StandaloneRule,
 )
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.summary import (
-    MAX_MOSTLY_IDLE_SHARE,
     summarize,
     summarize_cluster,
     summarize_machine,
@@ -57,6 +58,8 @@ MIN_SECONDS_OF_SERVICE = 3.5
 """Every program is busy while it starts."""
 MIN_CORES_OF_ANY_CAUSE = 0.001
 """Touching a megabyte of new memory per second takes about this much."""
+MIN_SHARE_OF_STRONGER_FACT = 0.5
+"""Of the threads' work. Something smaller does not replace what was measured of the requests."""
 _CAUSES_OF_RUN_QUEUE_DELAY = Kind.CPU_LIMIT, Kind.CPU_WAIT, Kind.STEAL
 
 
@@ -80,7 +83,7 @@ class _RuleRunner(Struct):
 
     def match(self, bottleneck: Bottleneck) -> list[tuple[BottleneckRule, Evaluation]]:
         """Return the rules that explain a bottleneck, in order of precedence."""
-        subject = bottleneck.blamed.symbol if bottleneck.blamed else ""
+        subject = bottleneck.function.symbol if bottleneck.function else ""
         matches = []
         for rule in BOTTLENECK_RULES[bottleneck.state]:
             if rule.needs_counters and not bottleneck.is_primary:
@@ -101,11 +104,14 @@ class _RuleRunner(Struct):
         for _, loser in others:
             loser.reject(f"superseded by {evidence.id}")
         fallback = BOTTLENECK_RULES[bottleneck.state][-1]
+        kind = fallback.kind if evidence.inherits_kind else evidence.kind
         context = describe(self.snapshot, bottleneck)
+        if kind is Kind.GC and bottleneck.state is not ThreadState.ON_CPU:
+            context = Context(Wait(ThreadState.ON_CPU))  # The threads that wait are its victims.
         return Detection(
             evidence,
-            kind=fallback.kind if evidence.inherits_kind else evidence.kind,
-            view=View.FLAMEGRAPH if bottleneck.state is ThreadState.ON_CPU else View.WALL_CLOCK,
+            kind=kind,
+            view=View.FLAMEGRAPH if context.wait.state is ThreadState.ON_CPU else View.WALL_CLOCK,
             cost=bottleneck.share,
             function=context.function,
             context=context,
@@ -131,23 +137,45 @@ class _RuleRunner(Struct):
         """Return the finding about slow requests, and then the ``others`` that it does not use.
 
         Those are about processes and the host. Thread time counts only if the requests wait for it.
+        There is no such finding if their latency is ordinary.
         """
-        route = alarm.route
+        route, table = alarm.route, self.snapshot.profile.table
         assert route is not None
         causes = (other for other in others if _may_cause(other, route))
         cause = max(causes, key=lambda other: other.cost, default=None)
         rest = [other for other in others if other is not cause]
-        if cause is None and (bottleneck := route_bottleneck(self.snapshot, route, of_threads)):
+        if cause is None and (fact := self._fact_about_process(of_threads)) is not None:
+            alarm.evaluation.reject(f"superseded by {fact.evidence.id}")
+            return [fact, *rest]
+        outline: Outline | None
+        if cause is not None:
+            outline = route_outline(table, route)
+        elif route.row.phase is Phase.UNKNOWN and of_threads:
+            cause, outline = self.explain(of_threads[0]), None  # The program's outline says more.
+        elif (bottleneck := route_bottleneck(self.snapshot, route, of_threads)) is None:
+            cause, outline = alarm, route_outline(table, route)
+        else:
             cause = self.explain(bottleneck)
+            outline = route_outline(table, route, task_waits(bottleneck))
             adds_nothing = bottleneck.state is ThreadState.UPSTREAM or not bottleneck.slices
-            if adds_nothing and isinstance(cause.evidence, FallbackRule):
+            if adds_nothing and cause.evidence.only_says_where:
                 cause.evaluation.reject(f"superseded by {SLOW_ROUTE_RULE.id}")
                 cause = replace(alarm, function=cause.function, context=cause.context)
-        if cause is None:
-            return [alarm, *rest]
-        function = cause.function or alarm.function
-        cost = max(cause.cost, alarm.cost)
-        return [replace(cause, route=route, function=function, view=alarm.view, cost=cost), *rest]
+        is_unexplained, checks = cause.evidence.only_says_where, alarm.evaluation
+        if is_unexplained and outline and SLOW_ROUTE_RULE.is_ordinary(route, outline, checks):
+            for detection in alarm, cause:
+                detection.evaluation.reject("no single part of the requests stands out")
+            return rest
+        function, cost = cause.function or alarm.function, max(cause.cost, alarm.cost)
+        first = replace(cause, route=route, function=function, view=alarm.view, cost=cost)
+        return [replace(first, outline=outline), *rest]
+
+    def _fact_about_process(self, of_threads: Sequence[Bottleneck]) -> Detection | None:
+        """Explain most of the threads' time, if that delays the requests of all routes."""
+        if not of_threads or of_threads[0].share <= MIN_SHARE_OF_STRONGER_FACT:
+            return None
+        (best, _), *_ = _RuleRunner(self.snapshot).match(of_threads[0])
+        return self.explain(of_threads[0]) if best.slows_every_request else None
 
     def check_errors(self) -> Iterator[Detection]:
         traffic = self.snapshot.traffic
@@ -195,7 +223,7 @@ def diagnose(
     ``exhaustive`` also runs the rules whose result cannot be reported, for ``--explain``.
     """
     runner = _RuleRunner(snapshot)
-    hot_functions = find_hot_functions(snapshot, previous.frame if previous else None)
+    hot_functions = find_causes(snapshot, previous.frame if previous else None)
     if snapshot.other_event is not None:
         hot_functions = _without_cpu_time(hot_functions)
 
@@ -217,7 +245,7 @@ def diagnose(
     if alarm is not None:
         impact = Impact.CLIENTS_WAIT
     elif impact is not Impact.NONE:
-        problems += [runner.explain(bottleneck) for bottleneck in bottlenecks]
+        problems += _telling(map(runner.explain, bottlenecks))
         if not snapshot.has_measured_requests:
             problems[:1] = [replace(first, slow_clients=slow_clients) for first in problems[:1]]
     elif exhaustive:
@@ -236,8 +264,7 @@ def diagnose(
     for failure in runner.check_errors():
         problems = _with_failure(problems, failure)
 
-    summary = summarize(snapshot, hot_functions)
-    return Result(tuple(problems), _with_cpu_cause(snapshot, summary), tuple(runner.evaluations))
+    return Result(tuple(problems), summarize(snapshot, hot_functions), tuple(runner.evaluations))
 
 
 def diagnose_cluster(cluster: ClusterState) -> Result:
@@ -292,6 +319,15 @@ def _on_machine(evidence: StandaloneRule, checks: Evaluation) -> Detection:
     return replace(detection, view=View.TIMELINE) if isinstance(evidence, HostRule) else detection
 
 
+def _telling(detections: Iterable[Detection]) -> Iterator[Detection]:
+    """Keep the first, and those that know more than its outline shows."""
+    for index, detection in enumerate(detections):
+        if index and detection.evidence.only_says_where:
+            detection.evaluation.reject("the outline shows it")
+        else:
+            yield detection
+
+
 def _with_failure(problems: Sequence[Detection], failure: Detection) -> list[Detection]:
     """Add a failing route to the finding about that route, or else as a finding of its own."""
     first = problems[0] if problems else None
@@ -306,8 +342,7 @@ def _may_cause(problem: Detection, route: SlowRoute) -> bool:
         return route.waits_for_cpu
     reason = route.reason
     is_own_cpu_time = reason is not None and reason.state is ThreadState.ON_CPU
-    evidence = problem.evidence
-    return is_own_cpu_time and isinstance(evidence, ProcessRule) and evidence.slows_every_request
+    return is_own_cpu_time and problem.evidence.slows_every_request
 
 
 def _without_busy_loops(
@@ -345,14 +380,3 @@ def _slow_clients(snapshot: Snapshot, previous: Detection | None) -> SlowClients
     needed = MIN_INTERVALS_TO_KEEP_LATENCY if was_stated else MIN_INTERVALS_TO_STATE_LATENCY
     latencies = snapshot.program.slow_latencies
     return SlowClients(fmean(latencies) if len(latencies) >= needed else None)
-
-
-def _with_cpu_cause(snapshot: Snapshot, summary: Detection) -> Detection:
-    """Add what the CPU time is spent on to the summary of a busy program without a hot function."""
-    if snapshot.other_event is not None:
-        return summary
-    if summary.function is not None or summary.cost < MAX_MOSTLY_IDLE_SHARE:
-        return summary
-    whole_program = Bottleneck(None, ThreadState.ON_CPU, (), (), 1.0, snapshot.program)
-    (best, _), *_ = _RuleRunner(snapshot).match(whole_program)
-    return summary if isinstance(best, FallbackRule) else replace(summary, cause=best)

@@ -9,7 +9,6 @@ from math import isclose
 from msgspec import Struct
 
 from kvtop.analysis.app_frames import AppFunction
-from kvtop.analysis.hot_path import HotPath
 from kvtop.diagnosis.bottleneck import INCUMBENT_ADVANTAGE
 from kvtop.diagnosis.detection import Detection
 from kvtop.model.profile.frames import FrameKind
@@ -50,8 +49,6 @@ def _is_similar(old: object, new: object) -> bool:
         return False
     if isinstance(old, AppFunction) and isinstance(new, AppFunction):
         return _is_same_function(old, new)
-    if isinstance(old, HotPath) and isinstance(new, HotPath):
-        return _is_same_path(old, new)
     if isinstance(old, int | float) and isinstance(new, int | float):
         return isclose(old, new, rel_tol=RELATIVE_TOLERANCE)
     if isinstance(old, Struct):
@@ -62,12 +59,6 @@ def _is_similar(old: object, new: object) -> bool:
     else:
         return old == new
     return all(_is_similar(getattr(old, name), getattr(new, name)) for name in names)
-
-
-def _is_same_path(old: HotPath, new: HotPath) -> bool:
-    if len(old.functions) != len(new.functions):
-        return False
-    return all(map(_is_same_function, old.functions, new.functions))
 
 
 def _is_same_function(old: AppFunction, new: AppFunction) -> bool:

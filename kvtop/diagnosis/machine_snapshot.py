@@ -11,7 +11,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from kvtop.analysis import services
-from kvtop.analysis.app_frames import AppFunction, dominant_function, with_application_names
+from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.page_faults import FaultStacks, fault_stacks
 from kvtop.analysis.profiles import Measure, profile_of
 from kvtop.analysis.wall_time.slices import total_seconds
@@ -74,10 +74,7 @@ class MachineSnapshot(Struct, frozen=True, dict=True):
         """Return the function that stands out in a service's CPU time. Its shares are of that."""
         counts = services.stacks_of(activity, self._stacks_by_process)
         function = services.hottest_function(self.state.table, counts)
-        if function is None:
-            return None
-        self.stacks.locator.request(function.frame)
-        return self.stacks.locator.locate([function], counts)[0]
+        return function and self.stacks.locator.with_line(function, counts)
 
     def disk_function(self, activity: ServiceActivity) -> AppFunction | None:
         """Return the function in which a service waits for the disk most, if one stands out."""
@@ -85,11 +82,7 @@ class MachineSnapshot(Struct, frozen=True, dict=True):
         waits = [piece for piece in slices if piece.state is ThreadState.DISK]
         if total_seconds(waits) < MIN_SECONDS_IN_DISK_WAITS:
             return None
-        function = dominant_function(with_application_names(self.stacks.functions(waits)))
-        if function is None:
-            return None
-        self.stacks.locator.request(function.frame)
-        return self.stacks.locate(function, waits)
+        return self.stacks.main_function(waits)
 
     def page_faults(self, activity: ServiceActivity) -> FaultStacks:
         """Return a service's sampled page faults. It looks at every sample, so it is slow."""

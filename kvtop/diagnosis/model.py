@@ -9,14 +9,16 @@ from msgspec import Struct
 
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.cluster_health import NodeProblem
-from kvtop.analysis.command.parts import RunAccount, RunPart
+from kvtop.analysis.command.parts import RunAccount
 from kvtop.analysis.requests.cluster_stalls import Explanation
 from kvtop.analysis.wall_time.breakdown import Breakdown
 from kvtop.diagnosis.thresholds import Evaluation
 from kvtop.model.events.trace import TraceView
+from kvtop.util.sanitize import safe_text
 
 MAX_FINDINGS_SHOWN = 3
 """Screens and ``--once`` show this many findings. JSON and reports have all of them."""
+MAX_ROW_LENGTH = 160
 
 
 class Severity(IntEnum):
@@ -90,8 +92,39 @@ class LoadVerdict(Enum):
     """Its load, or a fault, has changed too recently to tell."""
 
 
+class OutlineRow(Struct, frozen=True):
+    """One line of an outline. Its amount is the sum of the rows below it and of its own time."""
+
+    amount: str
+    """Such as "82 ms" or "57%"."""
+    branch: str
+    """The lines of the tree before the text, two characters for each level."""
+    texts: tuple[str, ...]
+    """Printable forms of what it is, each shorter than the one before."""
+    function: AppFunction | None = None
+    """What enter opens."""
+    share: float = 0.0
+    seconds: float | None = None
+    """None in an outline of shares."""
+
+    @property
+    def depth(self) -> int:
+        """The number of rows that it is a part of."""
+        return len(self.branch) // 2
+
+    @property
+    def text(self) -> str:
+        """The form for a reader without a limit of width."""
+        return self.fitted(MAX_ROW_LENGTH)
+
+    def fitted(self, width: int) -> str:
+        """Return the longest form that fits a width, or else the shortest one, truncated."""
+        fitting = (text for text in self.texts if len(text) <= width)
+        return next(fitting, None) or safe_text(self.texts[-1], width)
+
+
 class Finding(Struct, frozen=True):
-    """One statement about a program. Each of its three texts is a single printable line."""
+    """One statement about a program. Each of its texts is a single printable line."""
 
     rule_id: str
     kind: Kind
@@ -99,7 +132,7 @@ class Finding(Struct, frozen=True):
     headline: str
     """Fits into an 80-column pane. It has no final period."""
     detail: str = ""
-    """The evidence, in full sentences."""
+    """Measured facts that have no place in an outline, in full sentences."""
     recommendation: str = ""
     """An imperative in lower case, which reads well after "Try: "."""
     function: AppFunction | None = None
@@ -108,23 +141,25 @@ class Finding(Struct, frozen=True):
     """The ranking score: about the share of time that is lost, and above 1 if it is urgent."""
     evidence: object = None
     """The instance of the rule that matched."""
-    hot_path: tuple[AppFunction, ...] = ()
-    """The calls that lead to the function that uses the CPU, outermost first and including it."""
-    hot_path_sentence: str = ""
-    """The sentence of `detail` that lists these calls, so that a small pane can abbreviate it."""
+    outline: tuple[OutlineRow, ...] = ()
+    """Where the time goes, in at most eight rows. It is empty if that adds nothing."""
     route: str | None = None
     """Set if it is about measured requests: their route, or "" for all of them."""
     hot_node: str | None = None
     """Set if its share is of one node's CPU time. perf top then shows only that node."""
-    restated_part: RunPart | None = None
-    """The part of a command's run, if the headline says no more than where that time went."""
     node_problems: tuple[NodeProblem, ...] = ()
     """What the recommendation would end, so that a dashboard can name the key for it."""
 
     @property
     def text(self) -> str:
-        """The headline and the evidence on one line."""
-        return f"{self.headline}. {self.detail}" if self.detail else self.headline
+        """The headline, the outline and the detail on one line."""
+        rows = (f"{row.amount} {row.text}" for row in self.outline)
+        return ". ".join(filter(None, (self.headline, *rows, self.detail)))
+
+    @property
+    def sentences(self) -> str:
+        """The headline and the detail, for a person who gets only one line."""
+        return ". ".join(filter(None, (self.headline, self.detail)))
 
 
 @dataclass(frozen=True)
@@ -146,3 +181,8 @@ class Diagnosis:
     requests: Explanation = field(default=Explanation(), compare=False)
     evaluations: tuple[Evaluation, ...] = field(default=(), compare=False)
     """Every check that was made, for ``--explain``."""
+
+    @property
+    def shown(self) -> tuple[Finding, ...]:
+        """The problems, or else the summary."""
+        return self.findings or ((self.summary,) if self.summary else ())

@@ -1,85 +1,111 @@
-"""Puts a detection into words: a headline, the evidence and a recommendation."""
+"""Puts a detection into words: a headline, the outline, and at most one recommendation."""
 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Iterator
 
+from msgspec import Struct
 from msgspec.structs import replace
 
+from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.function_tables import CpuFunctions, program_functions
+from kvtop.analysis.outline.model import Outline, Part
+from kvtop.analysis.requests.routes import Traffic
 from kvtop.analysis.requests.slow_route import SlowRoute
 from kvtop.analysis.requests.stages import Phase
+from kvtop.analysis.runtime_threads import OWN_THREADS
+from kvtop.analysis.source_locations import SourceLocator
+from kvtop.diagnosis.context import Context
 from kvtop.diagnosis.detection import Detection, SlowClients
 from kvtop.diagnosis.messages import endpoints
-from kvtop.diagnosis.messages.base import MAX_HEADLINE_LENGTH, Message
+from kvtop.diagnosis.messages.base import MAX_HEADLINE_LENGTH, Message, first_that_fits
+from kvtop.diagnosis.messages.outline import OutlineWriter
 from kvtop.diagnosis.messages.phrases import (
-    context_sentences,
+    NOTHING_STANDS_OUT,
+    activity,
+    blocker_sentence,
     function_name,
-    hot_path_sentences,
-    steps_sentence,
+    places,
 )
-from kvtop.diagnosis.model import Finding, Kind, Severity
-from kvtop.diagnosis.rules.base import FallbackRule
-from kvtop.diagnosis.rules.summary import Summary
-from kvtop.diagnosis.statement import Statement, Tables, make_statement
+from kvtop.diagnosis.model import Finding, Kind, OutlineRow, Severity
+from kvtop.diagnosis.units import percent
 from kvtop.model.events import ThreadState
+from kvtop.model.profile.code_origin import CodeOrigin, code_origin, is_placeholder
 from kvtop.util.formatting import duration_text, significant
 from kvtop.util.sanitize import safe_text
 
+MIN_SAMPLES_FOR_SHARE = 20
+"""With fewer, one stray sample moves a function's share by more than five points."""
 
-def render(detection: Detection, tables: Tables, note: str = "", headline: str = "") -> Finding:
-    """Return the finding for a detection. ``note`` is a last sentence for its detail.
 
-    ``headline`` says where the time goes in other words, and replaces the detection's.
-    """
-    finding = _render_alone(detection, tables, headline)
+class Tables(Struct, frozen=True):
+    """What the panes show, so that findings quote the same numbers. It is computed when needed."""
+
+    cpu: Callable[[], CpuFunctions]
+    cpu_outline: Callable[[], Outline]
+    active_outline: Callable[[], Outline] = Outline
+    traffic: Traffic | None = None
+    locator: SourceLocator | None = None
+    quantity: str = "CPU time"
+    """What the samples of ``cpu`` measure."""
+
+    def locate(self, function: AppFunction, part: Part) -> AppFunction:
+        """Return a function with its line. That of a compiled one arrives in the background."""
+        if self.locator is None:
+            return function
+        if code_origin(function.frame) >= CodeOrigin.ENTRY_POINT:
+            self.locator.request(function.frame)
+        return self.locator.locate([function], part.stacks)[0]
+
+
+def render_all(detections: Iterable[Detection], tables: Tables, note: str = "") -> list[Finding]:
+    """Return the findings. Only the first that has an outline shows it, and the first the note."""
+    findings: list[Finding] = []
+    for detection in detections:
+        finding = render(detection, tables, "" if findings else note)
+        has_outline = any(earlier.outline for earlier in findings)
+        findings.append(replace(finding, outline=()) if has_outline else finding)
+    return findings
+
+
+def render(detection: Detection, tables: Tables, note: str = "") -> Finding:
+    """Return the finding for a detection. ``note`` is a last sentence for its detail."""
+    finding = _render_alone(detection, tables)
     if detection.companion is not None:
         finding = _combine(finding, _render_alone(detection.companion, tables))
     return replace(finding, detail=_join([finding.detail, note]))
 
 
-def _render_alone(detection: Detection, tables: Tables, headline: str = "") -> Finding:
+def _render_alone(detection: Detection, tables: Tables) -> Finding:
     if tables.traffic is not None:  # It may have moved since the rules ran.
         route = detection.route and detection.route.with_latency_in(tables.traffic)
         evidence = detection.evidence.with_traffic(tables.traffic)
         detection = dataclasses.replace(detection, evidence=evidence, route=route)
-    message = detection.evidence.message()
-    statement = make_statement(detection.context, tables) if detection.context else None
-    if detection.route is not None:
-        message, sentences = _lead_with_route(detection, detection.route, statement)
-        headline = message.headline
-    elif headline:
-        sentences = _what_statement_adds(detection, statement)
-    elif detection.evidence.has_own_headline:
-        headline, sentences = _lead_with_own_headline(detection, message, statement)
+    evidence, function = detection.evidence, _current_function(detection, tables)
+    if detection.route is not None and detection.kind is not Kind.SUMMARY:
+        message = _route_message(detection, detection.route, function, tables)
     else:
-        headline, sentences = _lead_with_statement(detection, message, statement)
-    if detection.route is None:
-        sentences += _evidence_sentences(detection, message, statement)
-
-    function = detection.function
-    if statement is not None and statement.is_about(function):
-        function = statement.function  # It has the current line and shares.
-    path = detection.context.hot_path if detection.context else None
-    advice = detection.evidence.advice_in(function, path) if function else ""
+        message = _program_message(detection, function, tables)
+    outline = _outline(detection, message.headline, tables)
+    advice = evidence.advice_in(function) if function else ""
     if detection.route is not None and detection.route.row.phase is Phase.SENDING:
         advice = ""  # The number of writes is the cause, whichever function makes them.
     return Finding(
-        rule_id=detection.evidence.id,
+        rule_id=evidence.id,
         kind=detection.kind,
-        severity=Severity.INFO if detection.is_harmless else detection.evidence.severity,
-        headline=safe_text(headline, MAX_HEADLINE_LENGTH),
-        detail=_join(sentences),
+        severity=Severity.INFO if detection.is_harmless else evidence.severity,
+        headline=safe_text(message.headline, MAX_HEADLINE_LENGTH),
+        outline=outline,
+        detail=_join([message.detail, *_other_facts(detection, outline)]),
         recommendation=safe_text(advice or message.recommendation),
         function=function,
         view=detection.view,
         cost=detection.cost,
-        evidence=detection.evidence,
-        hot_path=(*path.functions[:-1], function) if path and function else (),
-        hot_path_sentence=safe_text(steps_sentence(path)) if path and function else "",
+        evidence=evidence,
         route=detection.route_name,
-        hot_node=detection.evidence.hot_node,
-        node_problems=detection.evidence.node_problems,
+        hot_node=evidence.hot_node,
+        node_problems=evidence.node_problems,
     )
 
 
@@ -88,10 +114,10 @@ def _combine(first: Finding, second: Finding) -> Finding:
     own = second if first.kind is Kind.CPU_WAIT else first
     return replace(
         first,
+        outline=own.outline or second.outline,
         detail=_join([first.detail, f"{second.headline}.", second.detail]),
         function=own.function or second.function,
         view=own.view,
-        hot_path=own.hot_path or second.hot_path,
         route=second.route if first.route is None else first.route,
     )
 
@@ -100,109 +126,133 @@ def _join(sentences: Iterable[str]) -> str:
     return safe_text(" ".join(filter(None, sentences)))
 
 
-def _what_statement_adds(detection: Detection, statement: Statement | None) -> list[str]:
-    """Return the statement if it has a share, a peer or a waiting function to add to a headline.
-
-    It also has to precede "It waits in usleep", which would otherwise lack its subject.
-    """
-    if statement is None or detection.context is None:
-        return []
-    wait = detection.context.wait
-    adds_facts = wait.counterpart or wait.state in (ThreadState.ON_CPU, ThreadState.CHILD)
-    return [f"{statement.full}."] if adds_facts or detection.context.calls.entry_points else []
-
-
-def _lead_with_route(
-    detection: Detection, route: SlowRoute, statement: Statement | None
-) -> tuple[Message, list[str]]:
-    """Return the route's headline with the better recommendation, and all of the evidence."""
-    context, evidence = detection.context, detection.evidence
-    # The kernel sees only an idle event loop. The stacks of its tasks say what they wait for.
-    names_task = route.is_parked and statement is not None and statement.function is not None
-    ends = (statement.without_share, statement.shortest) if statement and names_task else ()
-    of_route = endpoints.describe(route, ends)
-    of_rule = evidence.message_beside_route()
-    sentences = [f"{of_rule.headline}." if of_rule.headline else "", of_route.detail]
-
-    function = statement.function if statement else None
-    if statement is not None and function and not route.is_in(function) and not names_task:
-        sentences.append(f"{statement.full}.")
-    elif statement is not None:
-        statement = replace(statement, note="")
-    if context is not None and route.row.phase is Phase.BLOCKED:
-        context = dataclasses.replace(context, blocker=None)  # The row has it.
-    if context is not None and context.wait.state is ThreadState.UPSTREAM:
-        context = dataclasses.replace(context, waiters=1)
-    sentences += _evidence_sentences(
-        dataclasses.replace(detection, context=context), of_rule, statement
+def _current_function(detection: Detection, tables: Tables) -> AppFunction | None:
+    """Return the function of a detection. One that computes has its row of perf top."""
+    function, context = detection.function, detection.context
+    if function is None or context is None or context.wait.state is not ThreadState.ON_CPU:
+        return function
+    row = None if detection.outline is not None else tables.cpu().find(function.frame)
+    return (
+        function._replace(total_share=0.0) if row is None else row._replace(within=function.within)
     )
 
+
+def _outline(detection: Detection, headline: str, tables: Tables) -> tuple[OutlineRow, ...]:
+    route, context = detection.route, detection.context
+    if detection.outline is not None and route is not None:
+        writer = OutlineWriter(detection.outline, tables.locate, True, route.seconds_of)
+        is_slowest = detection.kind is Kind.SUMMARY
+        return writer.rows(endpoints.total_text(route, headline, is_slowest))
+    if detection.outline is not None:
+        writer = OutlineWriter(detection.outline, tables.locate, is_in_seconds=True)
+        return writer.rows("" if detection.headline else "run time")
+    if context is None:
+        return ()
+    if context.wait.state is not ThreadState.ON_CPU:
+        return OutlineWriter(tables.active_outline(), tables.locate).rows("active time")
+    if tables.cpu().profile.total < MIN_SAMPLES_FOR_SHARE:
+        return ()
+    outline = tables.cpu_outline()
+    rows = OutlineWriter(outline, tables.locate).rows(tables.quantity)
+    match rows, outline.parts:
+        case [_, only], [part] if only.text in headline or not _has_names(part):
+            return ()  # The headline has said it all.
+    return rows
+
+
+def _has_names(part: Part) -> bool:
+    frames = (function.frame for function in part.chain)
+    return any(frame in OWN_THREADS or not is_placeholder(frame) for frame in frames)
+
+
+def _route_message(
+    detection: Detection, route: SlowRoute, function: AppFunction | None, tables: Tables
+) -> Message:
+    """Say which requests are slow, and why: in the rule's words, or else by their largest row."""
+    evidence, context = detection.evidence, detection.context
+    of_rule, of_route = evidence.message_beside_route(), endpoints.describe(route)
+    ends = []
+    if of_rule.headline and evidence.has_own_headline:
+        cause = _in_lower_case(of_rule.headline)
+        link = ", from" if route.row.phase is Phase.CALLING else ", in"
+        if function is not None and evidence.blames_hottest_function:
+            ends = [f"{cause}{link} {place}" for place in places(function)]
+        ends.append(cause)
+    elif context is not None and function is not None and not route.tells_where:
+        ends = list(_statements(context, function, tables))
+    headline = endpoints.headline_with(route, ends)
+    left_out = f"{of_rule.headline}." if of_rule.headline and not headline else ""
+
     advice = of_rule.recommendation, of_route.recommendation
-    is_generic = isinstance(evidence, FallbackRule) and not names_task
-    recommendation = next(filter(None, reversed(advice) if is_generic else advice), "")
-    return replace(of_route, recommendation=recommendation), sentences
+    is_generic = not of_rule.headline and route.tells_where
+    return Message(
+        headline or of_route.headline,
+        _join([left_out, of_rule.detail, of_route.detail]),
+        next(filter(None, reversed(advice) if is_generic else advice), ""),
+    )
 
 
-def _lead_with_own_headline(
-    detection: Detection, message: Message, statement: Statement | None
-) -> tuple[str, list[str]]:
-    """Return the rule's own headline, and the sentences that the detail starts with."""
-    headline = _prefix(detection) + message.headline
-    sentences = [f"{statement.full}."] if statement else []
-    if not _fits(headline):
-        return headline, [f"{headline}.", *sentences]
-    if not detection.evidence.blames_hottest_function:
-        return headline, sentences
-    if detection.function and statement and statement.is_about(detection.function):
-        with_name = f"{headline} (in {function_name(detection.function)})"
-        return with_name if _fits(with_name) else headline, sentences
-    return headline, sentences
+def _in_lower_case(sentence: str) -> str:
+    """Keep the capital of a name, as in "GIL contention" and "N+1 queries"."""
+    first_word = sentence.partition(" ")[0]
+    is_ordinary = first_word.isalpha() and first_word[1:] == first_word[1:].lower()
+    return sentence[0].lower() + sentence[1:] if is_ordinary else sentence
 
 
-def _lead_with_statement(
-    detection: Detection, message: Message, statement: Statement | None
-) -> tuple[str, list[str]]:
-    """Return a headline that says where the time goes, and what did not fit into it."""
-    prefix = _prefix(detection)
-    if statement is None:
-        return prefix + message.headline, []
-    if message.headline:
-        prefix += f"{message.headline}. "
-    if _fits(prefix + statement.full):
-        return prefix + statement.full, []
-    if _fits(prefix + statement.without_share):
-        return prefix + statement.without_share, [f"That is {statement.wait_share}."]
-    if message.headline and isinstance(detection.evidence, Summary):
-        return _prefix(detection) + message.headline, [f"{statement.full}."]
-    fitted = prefix + statement.fitted(MAX_HEADLINE_LENGTH - len(prefix))
-    if _fits(fitted):
-        return fitted, [f"{statement.full}."]
-    return prefix + statement.shortest, [f"{statement.full}."]
+def _program_message(detection: Detection, function: AppFunction | None, tables: Tables) -> Message:
+    """Return the rule's message, with a headline that also says where the time goes."""
+    evidence, context = detection.evidence, detection.context
+    message = evidence.message()
+    if detection.headline:
+        return replace(message, headline=detection.headline)
+    process = f"{detection.process}: " if detection.process else ""
+    own = process + message.headline
+    if context is None or (evidence.has_own_headline and not evidence.blames_hottest_function):
+        headlines = [own]
+    elif evidence.has_own_headline:
+        headlines = [f"{own} (in {function_name(function)})", own] if function else [own]
+    else:
+        start = f"{own}. " if message.headline else process
+        headlines = [start + statement for statement in _statements(context, function, tables)]
+        headlines += [own] if message.headline else []
+    return replace(message, headline=first_that_fits(*headlines))
 
 
-def _prefix(detection: Detection) -> str:
-    return f"{detection.process}: " if detection.process else ""
+def _statements(context: Context, function: AppFunction | None, tables: Tables) -> Iterator[str]:
+    """Yield ``build_csv (slow.py:17) uses 57% of CPU time`` in ever shorter forms."""
+    if context.wait.state is not ThreadState.ON_CPU:
+        subjects = places(function) if function else [context.process or "The program"]
+        yield from (f"{subject} {activity(context.wait)}" for subject in subjects)
+    elif function is not None:
+        yield from (f"{place} {_cpu_use(function, tables)}" for place in places(function))
+    elif context.code:
+        row = None if context.code_row is None else tables.cpu().find(context.code_row)
+        share = row.self_share if row else context.code_cpu_share
+        yield f"{context.code} uses {percent(share)} of {tables.quantity}"
+    else:
+        yield NOTHING_STANDS_OUT
 
 
-def _fits(headline: str) -> bool:
-    return len(headline) <= MAX_HEADLINE_LENGTH
+def _cpu_use(function: AppFunction, tables: Tables) -> str:
+    profile, total = tables.cpu().profile, percent(function.total_share)
+    if not function.total_share or profile.total < MIN_SAMPLES_FOR_SHARE:
+        return "runs on the CPU"
+    if code_origin(function.frame) is CodeOrigin.ENTRY_POINT:
+        # Its row of perf top leaves out the system libraries that it calls.
+        for row in program_functions(profile.table, profile.counts):
+            if row.frame == function.frame and (own := percent(row.self_share)) != total:
+                return f"uses {own} of {tables.quantity} itself"
+    return f"uses {total} of {tables.quantity}"
 
 
-def _evidence_sentences(
-    detection: Detection, message: Message, statement: Statement | None
-) -> Iterable[str]:
-    if detection.context is not None:
-        yield from context_sentences(detection.context)
-    if statement is not None:
-        yield statement.note
-    if detection.context is not None and detection.context.hot_path is not None:
-        yield from hot_path_sentences(detection.context.hot_path)
-    yield message.detail
-    if detection.cause is not None:
-        cause = detection.cause.message()
-        if cause.headline:
-            yield f"{cause.headline}."
-        yield cause.detail
+def _other_facts(detection: Detection, outline: Iterable[OutlineRow]) -> Iterator[str]:
+    """Yield what was measured, and has no place in the outline."""
+    context, route = detection.context, detection.route
+    shows_holder = route is not None and route.row.phase is Phase.BLOCKED
+    if context is not None and context.blocker is not None and not shows_holder:
+        yield blocker_sentence(context.blocker, [row.function for row in outline])
+    if detection.cause is not None and (cause := detection.cause.message()).headline:
+        yield f"{cause.headline}."
     if detection.slow_clients is not None:
         yield _slow_clients_sentence(detection.slow_clients)
 

@@ -7,9 +7,12 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.outline.model import Doing
+from kvtop.analysis.requests.outline import TaskWaits
 from kvtop.analysis.requests.slow_route import SlowRoute
 from kvtop.analysis.requests.stages import Phase
 from kvtop.analysis.requests.table import Row
+from kvtop.analysis.wall_time.slices import microseconds_by_stack
 from kvtop.diagnosis.bottleneck import Bottleneck, bottleneck_in
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.model.events import ThreadState
@@ -56,6 +59,14 @@ def route_bottleneck(
     return replace(bottleneck, row=row, is_primary=is_primary) if states else None
 
 
+def task_waits(bottleneck: Bottleneck) -> TaskWaits | None:
+    """Return the stacks of the tasks that wait during a bottleneck's row, if tasks do."""
+    if bottleneck.row is None or not bottleneck.has_tasks:
+        return None
+    stacks = microseconds_by_stack(bottleneck.slices)
+    return TaskWaits(bottleneck.row, Doing(bottleneck.state), stacks)
+
+
 def explained_row(route: SlowRoute) -> Row:
     """Return the largest row, unless the requests only wait for the likes of their own work."""
     own, row = route.own_row, route.row
@@ -95,5 +106,5 @@ def _has(bottleneck: Bottleneck, function: AppFunction | None) -> bool:
     """Return whether a bottleneck is about a function. Any is, if that is unknown."""
     if function is None:
         return True
-    path = bottleneck.hot_path.functions if bottleneck.hot_path else ()
-    return any(each.frame == function.frame for each in (*path, bottleneck.function) if each)
+    chain = bottleneck.part.chain if bottleneck.part else ()
+    return any(each.frame == function.frame for each in (*chain, bottleneck.function) if each)

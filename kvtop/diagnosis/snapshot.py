@@ -10,13 +10,13 @@ from statistics import fmean
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvtop.analysis.app_frames import AppFunction, AppStacks, dominant_function
-from kvtop.analysis.hot_path import HotPathFinder, hot_paths_for
+from kvtop.analysis.app_frames import AppFunction, AppStacks
+from kvtop.analysis.outline.causes import main_function
 from kvtop.analysis.page_faults import FaultStacks, fault_stacks
 from kvtop.analysis.profiles import Measure, profile_of
 from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.routes import Traffic
-from kvtop.analysis.requests.slow_route import SlowRoute, find_main_route, find_slow_route
+from kvtop.analysis.requests.slow_route import SlowRoute, find_slow_route, find_slowest_route
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.timeline import Timeline
 from kvtop.analysis.wall_time.breakdown import Breakdown
@@ -55,49 +55,22 @@ MAX_CHILD_COMMANDS = 3
 """More names would not fit into a headline."""
 
 
-class StackQueries(Struct, frozen=True, dict=True):
+class StackQueries(Struct, frozen=True):
     """Looks up functions in the stacks of a wall-time breakdown. Its caches outlive a snapshot."""
 
     timeline: Timeline
     app_stacks: AppStacks
     locator: SourceLocator
 
-    @cached_property
-    def hot_paths(self) -> HotPathFinder:
-        """Follows stacks into installed packages, where `functions` stops at the application."""
-        return hot_paths_for(self.app_stacks.table)
+    def functions(self, slices: Iterable[Slice]) -> list[AppFunction]:
+        """Return the application's functions, weighted by wall time, highest self time first."""
+        return self.app_stacks.functions(microseconds_by_stack(slices))
 
-    def with_innermost_calls(self, slices: Iterable[Slice]) -> list[Slice]:
-        """Return slices whose calls are those of their innermost function, even of a package.
-
-        At the leaf of a stack, the call comes from the source line, because a C function has no
-        frame. If it names a function that does have frames, as in a recursion, the time is the
-        caller's own.
-        """
-        table = self.app_stacks.table
-        result, at_leaf, sampled_names = list[Slice](), list[Slice](), set[str]()
-        for piece in slices:
-            depth = None if piece.stack is None else self.hot_paths.innermost_depth(piece.stack)
-            if piece.stack is None or depth is None:
-                result.append(piece)
-                continue
-            frame_ids = table.frames(piece.stack)
-            sampled_names.add(_last_name(table.frame(frame_ids[depth]).symbol))
-            group = at_leaf if depth == len(frame_ids) - 1 else result
-            group.append(_with_calls(piece, self.timeline.calls_below(piece.stack, depth)))
-        for piece in at_leaf:
-            calls = (call for call in piece.traits.calls if _last_name(call) not in sampled_names)
-            result.append(_with_calls(piece, tuple(calls)))
-        return result
-
-    def functions(
-        self, slices: Iterable[Slice], without: AppFunction | None = None
-    ) -> list[AppFunction]:
-        """Return the application's functions, weighted by wall time, highest self time first.
-
-        ``without`` leaves out the stacks that contain that function.
-        """
-        return self.app_stacks.functions(microseconds_by_stack(slices), without)
+    def main_function(self, slices: Iterable[Slice]) -> AppFunction | None:
+        """Return the function that stands out in some slices, with its line."""
+        weights = microseconds_by_stack(slices)
+        function = main_function(self.app_stacks.table, weights)
+        return function and self.locator.with_line(function, weights)
 
     def within(self, function: AppFunction, slices: Collection[Slice]) -> list[Slice]:
         """Return the slices that have a function on their stack."""
@@ -108,14 +81,6 @@ class StackQueries(Struct, frozen=True, dict=True):
         lines = {other.frame: other.line for other in self.functions(slices)}
         function = function._replace(line=lines.get(function.frame, function.line))
         return self.locator.locate([function], microseconds_by_stack(slices))[0]
-
-
-def _with_calls(piece: Slice, calls: tuple[str, ...]) -> Slice:
-    return replace(piece, traits=replace(piece.traits, calls=calls))
-
-
-def _last_name(qualified_name: str) -> str:
-    return qualified_name.rpartition(".")[2]
 
 
 class ShortLivedChildren(Struct, frozen=True):
@@ -203,11 +168,11 @@ class Snapshot(Struct, frozen=True, dict=True):
         return find_slow_route(self.traffic, self.route_functions)
 
     @property
-    def main_route(self) -> SlowRoute | None:
-        """The route that takes the most time in total, if there is something to say about it."""
+    def slowest_route(self) -> SlowRoute | None:
+        """The route with the highest median, unless even that is too quick to be described."""
         if self.traffic is None or self.route_functions is None:
             return None
-        return find_main_route(self.traffic, self.route_functions)
+        return find_slowest_route(self.traffic, self.route_functions)
 
     @property
     def min_relevant_seconds(self) -> float:
@@ -330,7 +295,7 @@ def _find_children(
 
     wall_clock = replace(span, pids=frozenset(pids), events=frozenset([WALL_CLOCK]))
     wall_time = profile_of(state, wall_clock, Measure.NATIVE, "period").counts
-    function = dominant_function(stacks.app_stacks.functions(wall_time))
+    function = main_function(state.table, wall_time)
     if function is not None and code_origin(function.frame) < CodeOrigin.ENTRY_POINT:
         function = None
     profile = Profile(state.table, counts_by_thread=threads)

@@ -6,17 +6,20 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from kvtop.analysis.app_frames import MAX_SELF_SHARE_OF_DISPATCHER, AppFunction, dominant_function
+from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.cluster_health import ClusterCondition
 from kvtop.analysis.function_tables import listed_functions, program_functions
+from kvtop.analysis.outline.causes import is_spread_out, main_function
+from kvtop.analysis.requests.outline import route_outline
 from kvtop.analysis.wall_time.slices import main_state, majority
 from kvtop.diagnosis.bottleneck import Bottleneck, kernel_bottleneck
 from kvtop.diagnosis.cluster_state import ClusterState
-from kvtop.diagnosis.context import Context, describe
+from kvtop.diagnosis.context import Context, Wait, describe
 from kvtop.diagnosis.detection import Detection
 from kvtop.diagnosis.impact import busiest_thread_share
 from kvtop.diagnosis.machine_snapshot import MachineSnapshot
 from kvtop.diagnosis.model import Kind, LoadVerdict, View
+from kvtop.diagnosis.render import MIN_SAMPLES_FOR_SHARE
 from kvtop.diagnosis.rules.cluster import ClusterHealthy
 from kvtop.diagnosis.rules.machine import MachineLoad
 from kvtop.diagnosis.rules.summary import (
@@ -27,13 +30,11 @@ from kvtop.diagnosis.rules.summary import (
     RequestsUnknown,
     ServesRequests,
     Sleeping,
-    Summary,
     Unobserved,
 )
-from kvtop.diagnosis.snapshot import MIN_RELEVANT_SHARE, Snapshot
-from kvtop.diagnosis.statement import MIN_SAMPLES_FOR_SHARE
+from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.model.events import KernelState, ThreadState
-from kvtop.model.profile.code_origin import CodeOrigin, code_origin
+from kvtop.model.profile.code_origin import CodeOrigin
 
 MAX_IDLE_SHARE = 0.005
 """Anything less is shown as 0%."""
@@ -41,17 +42,15 @@ MAX_MOSTLY_IDLE_SHARE = 0.15
 """Below this there are so few samples that the hottest library function changes all the time."""
 MAX_UNOBSERVED_SHARE = 0.5
 """A program is not called idle if more of one thread's time is unknown."""
-MIN_SHARE_OF_HOT_FUNCTION = 0.1
-"""A function with less of the work says nothing about the program."""
 MIN_SAMPLES_OF_BRIEF_CHILDREN = 5
 """An idle program that runs a small command now and then is still idle."""
 
 
-def summarize(snapshot: Snapshot, hot_functions: Sequence[Bottleneck]) -> Detection:
+def summarize(snapshot: Snapshot, causes: Sequence[Bottleneck]) -> Detection:
     """Return the summary."""
     hotspot = _event_hotspot(snapshot)
     if hotspot is None:
-        return _summarize_time(snapshot, hot_functions)
+        return _summarize_time(snapshot, causes)
     return Detection(hotspot, Kind.SUMMARY, View.FLAMEGRAPH, hotspot.share, hotspot.function)
 
 
@@ -71,49 +70,60 @@ def summarize_machine(snapshot: MachineSnapshot, is_within_limits: bool) -> Dete
     return Detection(load, Kind.SUMMARY, View.FLAMEGRAPH, 0.0)
 
 
-def _summarize_time(snapshot: Snapshot, hot_functions: Sequence[Bottleneck]) -> Detection:
+def _summarize_time(snapshot: Snapshot, causes: Sequence[Bottleneck]) -> Detection:
     program, active = snapshot.program, snapshot.breakdown.active
     # A mean would let idle threads and processes hide the one that works.
     busy_share = busiest_thread_share(program, active)
-    if busy_share < MAX_MOSTLY_IDLE_SHARE:
-        hot_functions = [replace(bottleneck, hot_path=None) for bottleneck in hot_functions]
-    if not _has_enough_cpu_samples(snapshot):
-        hot_functions = [each for each in hot_functions if each.state is not ThreadState.ON_CPU]
-    hottest = hot_functions[0] if hot_functions else None
-
-    def detection(
-        evidence: Summary, view: View, function: AppFunction | None, context: Context | None
-    ) -> Detection:
-        return Detection(evidence, Kind.SUMMARY, view, busy_share, function, context)
-
     sleeper, sleep_share = _find_sleep(snapshot)
     if sleeper is not None and sleep_share > busy_share:
-        context = None
-        if hottest and busy_share >= MIN_RELEVANT_SHARE and not _is_in(hottest, sleeper):
-            context = describe(snapshot, hottest)
-        return detection(Sleeping(sleep_share, sleeper), View.WALL_CLOCK, sleeper, context)
-
+        sleeping = Sleeping(sleep_share, sleeper)
+        return Detection(sleeping, Kind.SUMMARY, View.WALL_CLOCK, busy_share, sleeper)
     if (unknown := _unknown_requests(snapshot, busy_share)) is not None:
-        return detection(unknown, View.WALL_CLOCK, None, None)
-
-    notable = _notable_function(hot_functions, busy_share)
-    total = None if snapshot.traffic is None else snapshot.traffic.total
-    if total is not None and total.p50 is not None and total.p99 is not None:
-        # An event loop is free for the next request while the earlier ones wait.
-        occupied = (piece for piece in active if piece.channel is not KernelState.EVENTS)
-        busy_share = busiest_thread_share(program, occupied)
-        serving = ServesRequests(total.rate, total.p50, total.p99, busy_share, snapshot.main_route)
-        if notable is None or _only_hands_out_work(notable):
-            return detection(serving, View.SLOW_REQUESTS, None, None)
-        return detection(serving, View.FLAMEGRAPH, notable.blamed, describe(snapshot, notable))
-
+        return Detection(unknown, Kind.SUMMARY, View.WALL_CLOCK, busy_share)
+    context = _main_context(snapshot, causes, busy_share)
+    if (serving := _serving(snapshot, context, busy_share)) is not None:
+        return serving
     if (children := _brief_children(snapshot)) is not None:
-        return detection(children, View.FLAMEGRAPH, children.function, None)
+        return Detection(children, Kind.SUMMARY, View.FLAMEGRAPH, busy_share, children.function)
+    return _idle_or_busy(snapshot, busy_share, context)
 
-    return _idle_or_busy(snapshot, busy_share, kernel_bottleneck(snapshot) or notable)
+
+def _main_context(
+    snapshot: Snapshot, causes: Sequence[Bottleneck], busy_share: float
+) -> Context | None:
+    """Describe where most of the work is, unless there is too little of it to tell."""
+    if busy_share < MAX_MOSTLY_IDLE_SHARE:
+        return None
+    has_samples = _has_enough_cpu_samples(snapshot)
+    if snapshot.has_measured_requests:  # They show which waits matter.
+        causes = [cause for cause in causes if cause.state is ThreadState.ON_CPU]
+    known = (cause for cause in causes if has_samples or cause.state is not ThreadState.ON_CPU)
+    if main := kernel_bottleneck(snapshot) or next(known, None):
+        return describe(snapshot, main)
+    return Context(Wait(ThreadState.ON_CPU)) if has_samples else None
 
 
-def _idle_or_busy(snapshot: Snapshot, busy_share: float, notable: Bottleneck | None) -> Detection:
+def _serving(snapshot: Snapshot, context: Context | None, cost: float) -> Detection | None:
+    """Give the outline of the slowest route, or of the program if all routes are quick."""
+    total = None if snapshot.traffic is None else snapshot.traffic.total
+    if total is None or total.p50 is None or total.p99 is None:
+        return None
+    # An event loop is free for the next request while the earlier ones wait.
+    active = snapshot.breakdown.active
+    occupied = (piece for piece in active if piece.channel is not KernelState.EVENTS)
+    busy_share = busiest_thread_share(snapshot.program, occupied)
+    serving = ServesRequests(total.rate, total.p50, total.p99, busy_share)
+    if (route := snapshot.slowest_route) is not None:
+        outline = route_outline(snapshot.profile.table, route)
+        serving = replace(serving, is_spread_out=is_spread_out(outline))
+        view = View.SLOW_REQUESTS
+        return Detection(serving, Kind.SUMMARY, view, cost, route=route, outline=outline)
+    if context is None or busy_share < MAX_MOSTLY_IDLE_SHARE:
+        return Detection(serving, Kind.SUMMARY, View.SLOW_REQUESTS, cost)
+    return Detection(serving, Kind.SUMMARY, View.FLAMEGRAPH, cost, context.function, context)
+
+
+def _idle_or_busy(snapshot: Snapshot, busy_share: float, context: Context | None) -> Detection:
     unknown = (each for each in snapshot.breakdown.slices if each.state is ThreadState.UNOBSERVED)
     unknown_share = busiest_thread_share(snapshot.program, unknown)
     if busy_share < MAX_MOSTLY_IDLE_SHARE and unknown_share > MAX_UNOBSERVED_SHARE:
@@ -124,16 +134,13 @@ def _idle_or_busy(snapshot: Snapshot, busy_share: float, notable: Bottleneck | N
 
     active = snapshot.breakdown.active
     busy = Busy(busy_share, main_state(active) is ThreadState.RUNNABLE)
-    if not busy.is_mostly_runnable and (notable is None or notable.state is ThreadState.ON_CPU):
+    computes = context is None or context.wait.state is ThreadState.ON_CPU
+    if not busy.is_mostly_runnable and computes:
         # Nothing else would explain why the CPU usage is so much lower.
         waits = majority(active, lambda piece: piece.state is not ThreadState.ON_CPU)
         busy = replace(busy, is_mostly_waiting=bool(waits))
-    if notable is None:
-        if busy_share >= MAX_MOSTLY_IDLE_SHARE and snapshot.profile.objects:
-            busy = replace(busy, is_spread_out=_has_enough_cpu_samples(snapshot))
-        return Detection(busy, Kind.SUMMARY, View.FLAMEGRAPH, busy_share, None)
-    context = describe(snapshot, notable)
-    return Detection(busy, Kind.SUMMARY, View.FLAMEGRAPH, busy_share, notable.blamed, context)
+    function = None if context is None else context.function
+    return Detection(busy, Kind.SUMMARY, View.FLAMEGRAPH, busy_share, function, context)
 
 
 def _has_enough_cpu_samples(snapshot: Snapshot) -> bool:
@@ -183,35 +190,8 @@ def _brief_children(snapshot: Snapshot) -> BriefChildren | None:
         return None
     if not children.commands:
         return None
-    functions = snapshot.stacks.app_stacks.functions(children.profile.counts)
-    function = children.function or dominant_function(functions)
+    function = children.function or main_function(children.profile.table, children.profile.counts)
     return BriefChildren(children.commands, samples / (samples + other_samples), function)
-
-
-def _is_in(bottleneck: Bottleneck, function: AppFunction) -> bool:
-    return bottleneck.function is not None and bottleneck.function.frame == function.frame
-
-
-def _notable_function(hot_functions: Sequence[Bottleneck], busy_share: float) -> Bottleneck | None:
-    """Return the hottest function that is worth naming."""
-    for bottleneck in hot_functions:
-        assert bottleneck.function is not None
-        is_library = code_origin(bottleneck.function.frame) < CodeOrigin.ENTRY_POINT
-        if is_library and busy_share < MAX_MOSTLY_IDLE_SHARE:
-            continue
-        if bottleneck.hot_path is not None and bottleneck.hot_path.is_flat:
-            continue
-        return bottleneck if bottleneck.share >= MIN_SHARE_OF_HOT_FUNCTION else None
-    return None
-
-
-def _only_hands_out_work(bottleneck: Bottleneck) -> bool:
-    """Return whether a hot path ends in a server's own code that does little itself."""
-    path = bottleneck.hot_path
-    if path is None or path.application_caller is not None:
-        return False
-    is_library = code_origin(path.end.frame) < CodeOrigin.ENTRY_POINT
-    return is_library and path.end.self_share < MAX_SELF_SHARE_OF_DISPATCHER
 
 
 def _find_sleep(snapshot: Snapshot) -> tuple[AppFunction | None, float]:

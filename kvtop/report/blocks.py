@@ -10,7 +10,9 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 if TYPE_CHECKING:
-    from kvtop.diagnosis.model import Diagnosis
+    from kvtop.diagnosis.model import Diagnosis, OutlineRow
+
+_WIDTH_IN_DOCUMENT = 120
 
 Points = tuple[tuple[float, float | None], ...]
 """Pairs of seconds since the start and a value, in time order. None is a gap."""
@@ -21,6 +23,7 @@ class Text(Struct, frozen=True):
 
     text: str
     muted: bool = False
+    is_strong: bool = False
 
 
 class Headline(Struct, frozen=True):
@@ -49,6 +52,19 @@ class Code(Struct, frozen=True):
     """Preformatted lines."""
 
     lines: Sequence[str]
+
+
+class Tree(Struct, frozen=True):
+    """An outline."""
+
+    rows: Sequence[OutlineRow]
+
+    def lines(self, width: int = _WIDTH_IN_DOCUMENT) -> list[str]:
+        """Return a line for each row, with the longest text that fits."""
+        amounts = max((len(row.amount) for row in self.rows), default=0)
+        starts = [f"  {row.amount:>{amounts}}  {row.branch}" for row in self.rows]
+        pairs = zip(starts, self.rows, strict=True)
+        return [start + row.fitted(width - len(start)) for start, row in pairs]
 
 
 class CellStyle(StrEnum):
@@ -150,7 +166,7 @@ class EmbeddedSvg(Struct, frozen=True):
     svg: str
 
 
-Block = Headline | Text | Items | Code | Table | Chart | EmbeddedSvg
+Block = Headline | Text | Items | Code | Tree | Table | Chart | EmbeddedSvg
 
 
 class Section(Struct, frozen=True):
@@ -199,10 +215,8 @@ class Report(Struct, frozen=True):
 
     @property
     def no_findings_text(self) -> str:
-        """Where the time goes in a healthy program, or why that is unknown."""
-        summary = self.diagnosis.summary
-        text = summary.text if summary else self.diagnosis.pending
-        return f"{text.removesuffix('.')}."
+        """Why there are neither findings nor a summary."""
+        return f"{self.diagnosis.pending.removesuffix('.')}."
 
     @property
     def recommendations(self) -> list[Recommendation]:

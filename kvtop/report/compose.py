@@ -40,9 +40,8 @@ def compose(
     file_title = source.recorded.meta.run.title if source.recorded else source.profile.meta.title
     diagnosis = diagnosis or _diagnose(source)
     sections = [each for each in _sections(source, with_flamegraphs, diagnosis) if each.blocks]
-    if diagnosis.account is not None:
-        run_time = list(command.run_time_blocks(diagnosis.account))
-        sections.insert(0, Section("run-time", "Run time", run_time, collapsed=False))
+    if diagnosis.account and (children := list(command.children_blocks(diagnosis.account))):
+        sections.insert(0, Section("commands", "Commands", children, collapsed=False))
     return Report(
         title=title or file_title or source.name,
         subtitle=_subtitle(source),

@@ -14,7 +14,7 @@ from hashlib import sha256
 
 from markupsafe import Markup
 
-from kvtop.report.blocks import EmbeddedSvg, Report
+from kvtop.report.blocks import EmbeddedSvg, Report, Tree
 from kvtop.report.charts import chart_svg
 from kvtop.report.templating import render, static_file
 
@@ -39,6 +39,7 @@ def write_html(report: Report) -> str:
         style_hashes=_csp_hashes(inline_sources["style"]),
         script_hashes=_csp_hashes(inline_sources["script"]),
         block_type=lambda block: type(block).__name__,
+        tree_of=Tree,
         chart_svg=chart_svg,
         frame_height=_frame_height,
         srcdoc=_srcdoc,

@@ -19,9 +19,11 @@ from kvtop.report.blocks import (
     Section,
     Table,
     Text,
+    Tree,
     number_columns,
     text_columns,
 )
+from kvtop.report.sections.findings import finding_blocks
 from kvtop.util.sanitize import safe_text
 
 _MAX_CELL_LENGTH = 300
@@ -46,8 +48,10 @@ def _paragraphs(report: Report) -> Iterator[str]:
     yield _text(report.subtitle)
 
     yield "## Diagnosis"
-    findings = [(f"{finding.headline}.", finding.detail) for finding in report.diagnosis.findings]
-    yield _numbered_list(findings) or _text(report.no_findings_text)
+    for block in finding_blocks(report.diagnosis.shown, with_advice=False):
+        yield from _block(block)
+    if not report.diagnosis.shown:
+        yield _text(report.no_findings_text)
     for caveat in report.caveats:
         yield f"*{_text(caveat)}*"
     columns = text_columns("Metric") + number_columns("Value") + text_columns("")
@@ -91,11 +95,12 @@ def _block(block: Block) -> Iterator[str]:
             yield "\n".join(line for item in block.items for line in _item(item))
         case Text():
             text = _text(block.text, _MAX_PARAGRAPH_LENGTH)
-            yield f"*{text}*" if block.muted else text
+            emphasis = "**" if block.is_strong else "*" if block.muted else ""
+            yield f"{emphasis}{text}{emphasis}"
         case Code():
-            code = "\n".join(safe_text(line, _MAX_CODE_LINE_LENGTH) for line in block.lines)
-            fence = _fence(code, min_length=3)
-            yield f"{fence}sh\n{code}\n{fence}"
+            yield _fenced(block.lines, "sh")
+        case Tree():
+            yield _fenced(block.lines(), "text") if block.rows else ""
         case Table():
             if block.caption:
                 yield f"**{_text(block.caption)}**"
@@ -105,6 +110,12 @@ def _block(block: Block) -> Iterator[str]:
             yield _table(block.summary)
         case EmbeddedSvg():
             return
+
+
+def _fenced(lines: Iterable[str], language: str) -> str:
+    code = "\n".join(safe_text(line, _MAX_CODE_LINE_LENGTH) for line in lines)
+    fence = _fence(code, min_length=3)
+    return f"{fence}{language}\n{code}\n{fence}"
 
 
 def _item(item: Item) -> Iterator[str]:

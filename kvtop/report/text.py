@@ -24,6 +24,7 @@ from kvtop.report.blocks import (
     Items,
     Table,
     Text,
+    Tree,
 )
 from kvtop.util.sanitize import safe_text
 
@@ -55,8 +56,8 @@ def write_text(blocks: Iterable[Block], width: int = MAX_WIDTH) -> str:
     was_set_apart = False
     for block in blocks:
         if block_lines := list(_lines(block, width)):
-            is_set_apart = isinstance(block, Table | Chart | Code)
-            if lines and (is_set_apart or was_set_apart):
+            is_set_apart = isinstance(block, Table | Chart | Code | Tree)
+            if lines and block_lines[0] and (is_set_apart or was_set_apart):
                 lines.append("")
             lines += block_lines
             was_set_apart = is_set_apart
@@ -74,6 +75,8 @@ def _lines(block: Block, width: int) -> Iterator[str]:
         case Code():
             for line in block.lines:
                 yield from _wrap(line, width)
+        case Tree():
+            yield from block.lines(width)
         case Table():
             yield from _table(block, width)
         case Chart():

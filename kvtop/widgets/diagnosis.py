@@ -1,4 +1,4 @@
-"""The diagnosis pane: why the target is slow, the line of code, and what to try."""
+"""The diagnosis pane: why the target is slow, the outline, the line of code, and what to try."""
 
 from __future__ import annotations
 
@@ -11,10 +11,9 @@ from textual import events
 from textual.strip import Strip
 from typing_extensions import override
 
-from kvtop.analysis.hot_path import HotPath
+from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.wall_time.slices import total_seconds
-from kvtop.diagnosis.messages.phrases import abbreviated_paths
-from kvtop.diagnosis.model import Diagnosis, Finding, Severity
+from kvtop.diagnosis.model import Diagnosis, Finding, Kind, OutlineRow, Severity, View
 from kvtop.model.events import ThreadState
 from kvtop.report.tables.routes import findings_about
 from kvtop.session.base import Step
@@ -24,7 +23,7 @@ from kvtop.widgets.keys import Key
 from kvtop.widgets.profile_quality import ProfileQuality
 from kvtop.widgets.samples import open_label
 from kvtop.widgets.toolkit.border import Label, key_label, text_label
-from kvtop.widgets.toolkit.line import Piece, clip_middle, width_of, wrap
+from kvtop.widgets.toolkit.line import Piece, width_of, wrap
 from kvtop.widgets.toolkit.pane import Pane
 from kvtop.widgets.toolkit.syntax import highlight_line
 from kvtop.widgets.viewer import RunViewer
@@ -32,6 +31,8 @@ from kvtop.workload.supervisor.protocol import RemoveHotspot
 
 _MAX_TEXT_LENGTH = 600
 _INDENT = "  "
+_MAIN_ROWS = 2
+"""This many of an outline's rows, the largest, matter more than the source and the advice."""
 _OWN_PROGRAM_HINT = text_label("your own program: kvtop PID, or kvtop -- COMMAND")
 _SYMBOL_AND_STYLE = {
     Severity.INFO: ("●", "bold"),
@@ -41,15 +42,18 @@ _SYMBOL_AND_STYLE = {
 # If there are more lines than fit, those with the highest rank are left out.
 (
     _HEADLINE,
-    _SOURCE,
     _QUALITY,
     _INVITATION,
+    _MAIN_ROW,
+    _SOURCE,
     _DETAIL,
     _RECOMMENDATION,
-    _REST_OF_DETAIL,
+    _REST_OF_QUALITY,
+    _OTHER_ROW,
+    _TOTAL_ROW,
     _CONTINUATION,
     _OTHER_FINDING,
-) = range(9)
+) = range(12)
 
 
 class _Line(Struct, frozen=True):
@@ -57,6 +61,10 @@ class _Line(Struct, frozen=True):
     rank: int
     finding: int | None = None
     """The index of the finding that the line belongs to."""
+    row: int | None = None
+    """Its index in that finding's outline. Its pieces depend on which other rows are shown."""
+    share: float = 0.0
+    """Of lines with one rank, the smallest is left out first."""
 
 
 class DiagnosisPane(Pane):
@@ -81,11 +89,16 @@ class DiagnosisPane(Pane):
         self.quality = ProfileQuality(viewer.state)
         self.findings: Sequence[Finding] = ()
         """The problems, the worst first; without any, the summary."""
+        self.is_only_pane = False
+        """Whether it has the whole screen. A key may arrive before its size says so."""
         self._cursor = 0
+        self._row: int | None = None
+        """The selected row of the selected finding's outline; None for its headline."""
         self._pending = ""
         self._steps: Sequence[Step] = ()
         self._quality_problem = ""
-        self._finding_of_line: list[int | None] = []
+        self._drawn: list[tuple[int | None, int | None]] = []
+        """The finding and the row of each line on the screen."""
 
     @override
     def data_revision(self) -> object:
@@ -93,7 +106,7 @@ class DiagnosisPane(Pane):
         diagnosis = session.diagnosis(self._viewer.scope)
         self.quality.update(self._viewer.scope)
         self._steps = session.steps
-        self.findings = () if self._steps else _shown_findings(diagnosis)
+        self.findings = () if self._steps else diagnosis.shown
         self._pending = (session.epilogue if session.ended else "") or diagnosis.pending
         self._quality_problem = self.quality.problem(_unsymbolized_share(diagnosis))
         self._has_problems = bool(diagnosis.findings)
@@ -121,7 +134,7 @@ class DiagnosisPane(Pane):
     @override
     def status_labels(self) -> Sequence[Label]:
         if len(self.findings) < 2:
-            return []
+            return [key_label("↑↓", "rows")] if self.has_focus and len(self._stops) > 1 else []
         position = f"finding {self._cursor + 1} of {len(self.findings)}"
         return [key_label("↑↓", position) if self.has_focus else text_label(position)]
 
@@ -147,30 +160,51 @@ class DiagnosisPane(Pane):
         """The word for what enter opens; '' without a finding."""
         if self.chosen is None:
             return ""
-        function = self.chosen.function
+        if self._selected_function is None and self._can_show_more:
+            return "outline"
+        function = self._selected_function or self.chosen.function
         return "evidence" if function is None else open_label(self._viewer, function.frame)
+
+    @property
+    def _selected_function(self) -> AppFunction | None:
+        index, row = self._selection
+        return None if row is None else self.findings[index].outline[row].function
+
+    @property
+    def _stops(self) -> list[tuple[int, int | None]]:
+        """What can be selected: each headline, and each row on the screen that has a function."""
+        return [
+            (index, row)
+            for index, finding in enumerate(self.findings)
+            for row in (None, *range(len(finding.outline)))
+            if row is None or ((index, row) in self._drawn and finding.outline[row].function)
+        ]
+
+    @property
+    def _selection(self) -> tuple[int, int | None]:
+        """The selected finding and row. The headline takes the place of a row that has gone."""
+        return self._cursor, self._row if (self._cursor, self._row) in self._stops else None
+
+    @property
+    def _can_show_more(self) -> bool:
+        """Whether parts of the outline do not fit, and would if the pane had the whole screen."""
+        rows = () if self.chosen is None else self.chosen.outline
+        hidden = [row for i, row in enumerate(rows) if (self._cursor, i) not in self._drawn]
+        return any(row.depth or row.function for row in hidden) and not self.is_only_pane
 
     @override
     def draw(self, width: int, height: int) -> list[Strip]:
         lines = self._all_lines(width, expand_all=True)
         if len(lines) > height:
             lines = _fitted(self._all_lines(width, expand_all=False), height)
-            if self._cuts_hot_path(lines):
-                lines = _fitted(self._all_lines(width, expand_all=False, path_first=True), height)
-        self._finding_of_line = [line.finding for line in lines]
-        return [self.line(line.pieces) for line in lines]
+        self._drawn = [(line.finding, line.row) for line in lines]
+        return [self.line(line.pieces or self._row_pieces(line, width)) for line in lines]
 
-    def _cuts_hot_path(self, lines: Sequence[_Line]) -> bool:
-        if not self.findings:
-            return False
-        shown = " ".join(text.strip() for line in lines for text, _ in line.pieces if text.strip())
-        return self.findings[self._cursor].hot_path_sentence not in shown
-
-    def _all_lines(self, width: int, expand_all: bool, path_first: bool = False) -> list[_Line]:
+    def _all_lines(self, width: int, expand_all: bool) -> list[_Line]:
         lines = []
         for index, finding in enumerate(self.findings):
             if expand_all or index == self._cursor:
-                lines += self._finding_lines(index, width, path_first)
+                lines += self._finding_lines(index, width)
             else:
                 symbol, _ = _SYMBOL_AND_STYLE[finding.severity]
                 headline = [(f"{symbol} {safe_text(finding.headline)}", self.style("dim"))]
@@ -196,21 +230,19 @@ class DiagnosisPane(Pane):
                 pieces.append((f"· {text}", self.style("dim")))
         return _Line(pieces, _HEADLINE)
 
-    def _finding_lines(self, index: int, width: int, path_first: bool) -> list[_Line]:
+    def _finding_lines(self, index: int, width: int) -> list[_Line]:
         finding = self.findings[index]
         symbol, style = _SYMBOL_AND_STYLE[finding.severity]
-        if self.has_focus and len(self.findings) > 1 and index == self._cursor:
+        if self.has_focus and len(self.findings) > 1 and (index, None) == self._selection:
             style += " cursor"
         lines = self._paragraph(f"{symbol} ", finding.headline, style, _HEADLINE, width)
         detail = safe_text(finding.detail, _MAX_TEXT_LENGTH)
         headline_width = sum(width_of(text) for text, _ in lines[-1].pieces)
-        if path_first:
-            lines.append(self._hot_path_line(finding, width))
-            rest = finding.detail.replace(finding.hot_path_sentence, "")
-            lines += self._paragraph(_INDENT, rest, "", _REST_OF_DETAIL, width)
-        elif detail and headline_width + 2 + width_of(detail) <= width:
+        is_short = headline_width + 2 + width_of(detail) <= width
+        if detail and is_short:
             lines[-1].pieces.append((f"  {detail}", self.plain))
-        else:
+        lines += _outline_lines(finding)
+        if not is_short:
             lines += self._paragraph(_INDENT, detail, "", _DETAIL, width)
         lines += self._source_line(finding)
         prefix = f"{_INDENT}Try: "
@@ -222,24 +254,29 @@ class DiagnosisPane(Pane):
         keys = "" if self._cluster is None else self._cluster.remedy(finding.node_problems)
         return f"{finding.recommendation} ({keys})" if keys else finding.recommendation
 
-    def _hot_path_line(self, finding: Finding, width: int) -> _Line:
-        """Abbreviate the hot path to one line. Its last calls matter most."""
-        prefix = f"{_INDENT}Hot path: "
-        room = width - len(prefix)
-        forms = [safe_text(form) for form in abbreviated_paths(HotPath(finding.hot_path))]
-        path = next((form for form in forms if width_of(form) <= room), forms[-1])
-        return _Line([(prefix + clip_middle(path, room), self.plain)], _DETAIL)
+    def _row_pieces(self, line: _Line, width: int) -> list[Piece]:
+        """Draw a row as a part of the tree that the rows on the screen make."""
+        assert line.finding is not None and line.row is not None
+        outline = self.findings[line.finding].outline
+        drawn = [i for i in range(len(outline)) if (line.finding, i) in self._drawn]
+        row, rows = outline[line.row], [outline[i] for i in drawn]
+        start = f"{_INDENT}{row.amount:>{max(len(each.amount) for each in outline)}}  "
+        branch = _branch(rows, drawn.index(line.row))
+        has_cursor = self.has_focus and (line.finding, line.row) == self._selection
+        style = "cursor" if has_cursor else "dim" if line.rank == _TOTAL_ROW else ""
+        text = row.fitted(width - len(start) - len(branch))
+        return [(start, self.plain), (branch, self.style("dim")), (text, self.style(style))]
 
     def _paragraph(self, prefix: str, text: str, style: str, rank: int, width: int) -> list[_Line]:
         """Wrap a text after a prefix. Its later lines are the first to be left out."""
         lines = []
         prefix_style = self.style(style or "dim")
         parts = wrap(safe_text(text, _MAX_TEXT_LENGTH), width - len(prefix))
+        later_rank = {_HEADLINE: _HEADLINE, _QUALITY: _REST_OF_QUALITY}.get(rank, _CONTINUATION)
         for number, part in enumerate(parts):
             lead = prefix if number == 0 else " " * len(prefix)
-            is_essential = number == 0 or rank <= _QUALITY
             pieces = [(lead, prefix_style), (part, self.style(style))]
-            lines.append(_Line(pieces, rank if is_essential else _CONTINUATION))
+            lines.append(_Line(pieces, rank if number == 0 else later_rank))
         return lines
 
     def _source_line(self, finding: Finding) -> list[_Line]:
@@ -255,23 +292,29 @@ class DiagnosisPane(Pane):
         return [_Line(pieces, _SOURCE)]
 
     def action_move(self, step: int) -> None:
-        """Select the next or the previous finding."""
-        self._cursor = max(0, min(self._cursor + step, len(self.findings) - 1))
-        self.redraw()
+        """Select the next or the previous finding, or row with a function."""
+        if stops := self._stops:
+            position = stops.index(self._selection) + step
+            self._cursor, self._row = stops[max(0, min(position, len(stops) - 1))]
+            self.redraw()
 
     @override
     def open_selection(self) -> None:
-        if self.findings:
-            self._viewer.show_evidence(self.findings[self._cursor])
+        if (function := self._selected_function) is not None:
+            self._viewer.show_function(function.frame)
+        elif self._can_show_more:
+            self.call_later(self.screen.run_action, f"maximize_pane({self.number})")
+        elif self.chosen is not None:
+            self._viewer.show_evidence(self.chosen)
 
     def on_click(self, event: events.Click) -> None:
-        """Select the clicked finding."""
+        """Open the clicked finding or row."""
         offset = event.get_content_offset(self)
-        if offset is None or offset.y >= len(self._finding_of_line):
+        if offset is None or offset.y >= len(self._drawn):
             return
-        index = self._finding_of_line[offset.y]
+        index, row = self._drawn[offset.y]
         if index is not None:
-            self._cursor = index
+            self._cursor, self._row = index, row
             self.open_selection()
 
 
@@ -286,7 +329,9 @@ class RouteDiagnosisPane(DiagnosisPane, can_focus=False):
     @override
     def data_revision(self) -> object:
         diagnosis = self._viewer.session.diagnosis(self._viewer.scope)
-        self.findings = findings_about(self._route, diagnosis.findings)
+        about = findings_about(self._route, diagnosis.findings)
+        # The table below has the same rows.
+        self.findings = [replace(finding, outline=()) for finding in about]
         self._pending = "No finding is about this route now."
         return self.findings, self.state.sources.revision
 
@@ -295,12 +340,6 @@ class RouteDiagnosisPane(DiagnosisPane, can_focus=False):
         super().update_data()
         if self.findings:
             self.display = True
-
-
-def _shown_findings(diagnosis: Diagnosis) -> Sequence[Finding]:
-    if diagnosis.findings or diagnosis.summary is None or diagnosis.pending:
-        return diagnosis.findings
-    return (diagnosis.summary,)
 
 
 def _unsymbolized_share(diagnosis: Diagnosis) -> float:
@@ -312,6 +351,35 @@ def _unsymbolized_share(diagnosis: Diagnosis) -> float:
     return total_seconds(unnamed) / (total_seconds(on_cpu) or 1.0)
 
 
+def _outline_lines(finding: Finding) -> list[_Line]:
+    """Rank the rows by size. No row is larger than its parent, so the largest ones make a tree."""
+    if not (rows := finding.outline):
+        return []
+    is_total = rows[0].share == 1 and rows[0].function is None
+    shares, ranks = [row.share for row in rows], [_OTHER_ROW] * len(rows)
+    if rows[-1].function is None and rows[-1].depth == (1 if is_total else 0):
+        shares[-1] = 0.0  # "other" would seem to include the rows that are left out.
+    by_size = sorted(range(len(rows)), key=lambda index: -shares[index])
+    # Only the total says which route the outline of a summary is about.
+    if is_total and not (finding.kind is Kind.SUMMARY and finding.view is View.SLOW_REQUESTS):
+        ranks[by_size.pop(0)] = _TOTAL_ROW
+    for index in by_size[:_MAIN_ROWS]:
+        ranks[index] = _MAIN_ROW
+    return [_Line([], ranks[index], row=index, share=shares[index]) for index in range(len(rows))]
+
+
+def _branch(rows: Sequence[OutlineRow], index: int) -> str:
+    """Return the lines of the tree before a row. None of them leads to a row that is left out."""
+    branch, depth = "", rows[index].depth
+    for level in range(rows[0].depth + 1, depth + 1):
+        goes_on = next((row.depth for row in rows[index + 1 :] if row.depth <= level), 0) == level
+        if level == depth:
+            branch += "├ " if goes_on else "└ "
+        else:
+            branch += "│ " if goes_on else "  "
+    return branch
+
+
 def _fitted(lines: Sequence[_Line], height: int) -> list[_Line]:
     kept = list(lines)
     while len(kept) > height:
@@ -321,9 +389,9 @@ def _fitted(lines: Sequence[_Line], height: int) -> list[_Line]:
 
 def _drop_least_important(lines: list[_Line]) -> None:
     """Remove one line. If it continued a sentence, the line before it gets an ellipsis."""
-    index = max(range(len(lines)), key=lambda number: (lines[number].rank, number))
+    index = max(range(len(lines)), key=lambda i: (lines[i].rank, -lines[i].share, i))
     rank = lines.pop(index).rank
-    if rank == _CONTINUATION or (index > 0 and rank == lines[index - 1].rank == _QUALITY):
+    if rank in (_CONTINUATION, _REST_OF_QUALITY):
         pieces = lines[index - 1].pieces
         text, style = pieces[-1]
         pieces[-1] = f"{text} …", style

@@ -1,10 +1,10 @@
-"""Which functions are the application's, what their shares are, and which frame_id dominates."""
+"""Which functions are the application's, and what their shares are."""
 
 from __future__ import annotations
 
 import pytest
 
-from kvtop.analysis.app_frames import AppFunction, AppStacks, dominant_function
+from kvtop.analysis.app_frames import AppStacks
 from tests.analysis.profiles import Profile, python
 
 STDLIB = "/usr/lib/python3.13"
@@ -96,31 +96,3 @@ def test_entry_points_stay_in_reduced_stacks_but_are_not_listed_as_functions() -
     names = [profile.table.frame(frame_id).symbol for frame_id in profile.table.frames(stack)]
     assert names == ["<module>", "main", "build"]
     assert profile.shares == {"build": (100, 100)}
-
-
-def function(name: str, total_share: float, depth: int) -> AppFunction:
-    return AppFunction(python(name), "", 0, total_share=total_share, depth=depth)
-
-
-def test_the_deepest_function_with_most_of_the_time_dominates() -> None:
-    price = function("price", 0.7, depth=1)
-    functions = [function("report", 0.9, depth=0), price, function("round", 0.2, depth=2)]
-    assert dominant_function(functions) is price
-
-
-@pytest.mark.parametrize("shares", [(0.29, 0.2), ()])
-def test_no_function_dominates_a_flat_or_empty_profile(shares: tuple[float, ...]) -> None:
-    assert dominant_function([function("step", share, depth=0) for share in shares]) is None
-
-
-DISPATCHER = function("call", 0.97, depth=3)
-SMALL_HANDLER = function("get", 0.2, depth=4)
-
-
-def test_a_dispatchers_largest_handler_dominates() -> None:
-    keys = function("keys", 0.6, depth=4)
-    assert dominant_function([DISPATCHER, keys, SMALL_HANDLER]) == keys._replace(within="call")
-
-
-def test_a_dispatcher_never_dominates_by_itself() -> None:
-    assert dominant_function([DISPATCHER, SMALL_HANDLER]) is None

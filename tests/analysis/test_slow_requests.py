@@ -411,8 +411,18 @@ def test_no_function_is_named_for_a_stall_that_is_off_the_cpu() -> None:
 @pytest.mark.parametrize(
     ("cpu_share", "run_queue_share", "p50", "detail"),
     [
-        (0.2, 0.75, 0.8, "Its event loop runs 20% of the time, and waits for a CPU 75%."),
-        (0.9, 0.05, 0.8, "Its event loop runs 90% of the time, and waits for a CPU 5%."),
+        (
+            0.2,
+            0.75,
+            0.8,
+            "The leader's event loop runs 20% of the time, and waits for a CPU for 75%.",
+        ),
+        (
+            0.9,
+            0.05,
+            0.8,
+            "The leader's event loop runs 90% of the time, and waits for a CPU for 5%.",
+        ),
         (0.9, 0.05, 0.02, ""),
         (0.2, 0.05, 0.8, ""),
     ],

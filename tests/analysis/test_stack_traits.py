@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from kvtop.analysis.wall_time.stack_traits import StackTraits, inspect_stack
 from kvtop.model.events import KernelState
-from kvtop.model.profile.frames import Frame
+from kvtop.model.profile.frames import Frame, make_frame
 from tests.analysis.profiles import python
 
 STDLIB = "/usr/lib/python3.11"
@@ -76,3 +76,15 @@ def test_the_queue_inside_a_connection_pool_is_not_a_job_queue() -> None:
 )
 def test_only_a_framework_calls_the_application_back(caller: Frame, expected: bool) -> None:
     assert inspect(caller, CHECKOUT).is_callback is expected
+
+
+@pytest.mark.parametrize(
+    ("symbol", "name"),
+    [
+        ("runtime.schedule", "the Go runtime"),
+        ("runtime.scanobject", "the Go runtime"),
+        ("uv_run", "the event loop"),
+    ],
+)
+def test_go_has_neither_an_event_loop_nor_an_interpreter(symbol: str, name: str) -> None:
+    assert inspect_stack([make_frame(symbol, "shop")], lambda frame: None).runtime_name == name

@@ -29,7 +29,6 @@ from kvtop.widgets.dialogs import AskScreen
 from tests.analysis.profiles import python
 from tests.app.run import Run
 from tests.diagnosis.scenario import Scenario, cpu_bound
-from tests.diagnosis.stacks import app, package
 from tests.factories.run import START, filled, make_state
 from tests.widgets import golden
 from tests.widgets.conftest import _utc as _utc
@@ -85,21 +84,6 @@ async def test_snapshot_of_a_healthy_cluster(cluster: Run, size: tuple[int, int]
 async def test_snapshot_of_a_service(service: Run, size: tuple[int, int]) -> None:
     async with service.app.run_test(size=size) as service.pilot:
         golden.check(f"dashboard-service-{size_id(size)}.txt", await service.text())
-
-
-@pytest.mark.parametrize("size", [(80, 24), (120, 30)], ids=size_id)
-async def test_a_long_hot_path_keeps_the_calling_line_and_its_last_calls(
-    tmp_path: Path, size: tuple[int, int]
-) -> None:
-    calls = [
-        package(f"Validator.check_level_{level}", "schema/validators.py") for level in range(6)
-    ]
-    scenario = cpu_bound().cpu_samples(900, app("load", 4), *calls, package("find", "schema/a.py"))
-    run = Run(tmp_path, "--attach", "1", state=scenario.state)
-    async with run.app.run_test(size=size) as run.pilot:
-        text = await run.text()
-
-    assert re.search(r"Hot path: load \(shop.py:4\) → … → .*check_level_5.* → find +│", text)
 
 
 async def test_snapshot_of_a_cluster_without_quorum(cluster: Run) -> None:

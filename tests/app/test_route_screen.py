@@ -52,6 +52,14 @@ async def test_enter_shows_the_table_of_a_route(tmp_path: Path, size: tuple[int,
     assert re.search(r"enter source  esc back  f its flamegraph .* r slowest", text)
 
 
+async def test_the_finding_does_not_repeat_the_table_as_an_outline(tmp_path: Path) -> None:
+    async with opened(tmp_path, Shop().state(), size=(200, 50)) as run:
+        text = await run.text()
+
+    assert "▲ GET /books takes" in text
+    assert text.count("on CPU in render") == 1
+
+
 async def test_r_says_why_the_requests_of_a_server_are_not_traced(tmp_path: Path) -> None:
     server = proxy().event(ProcessUsage(SECONDS, "shop", PID, 20.0, 1 << 20, 1, "running"))
     reason = "Requests are not measured: that needs root."

@@ -365,12 +365,36 @@ def test_a_renamed_function_is_not_blamed(diff: Diff) -> None:
     assert "parse (app.py:7) added 1.4 s" in first_line(diff(before, after))
 
 
-def test_callees_that_share_the_added_time_are_named(diff: Diff) -> None:
-    after = Command({**GOOD.cpu, "step;find_locals": 0.9, "step;find_path": 0.7})
+def test_the_outline_of_the_added_time_follows_the_headline(diff: Diff) -> None:
+    after = Command({**GOOD.cpu, "step;find_locals": 1.2, "step;find_path": 0.4, "log": 0.4})
 
-    line = first_line(diff(GOOD, after))
+    assert diff(GOOD, after)[1].splitlines()[2:8] == [
+        "  100%  added time",
+        "   80%  ├ step (app.py:7)",
+        "   60%  │ ├ find_locals (app.py:7)",
+        "   20%  │ └ find_path (app.py:7)",
+        "   20%  └ log (app.py:7)",
+        "",
+    ]
+    assert "\n\n\n" not in diff(GOOD, after)[1]
 
-    assert "step (app.py:7) added 1.6 s, partly in find_locals and find_path" in line
+
+def test_callees_that_share_the_added_time_are_rows_below_the_culprit(diff: Diff) -> None:
+    after = Command({**GOOD.cpu, "step;locals": 0.7, "step;path": 0.5, "step;scope": 0.4})
+
+    headline, _, *rows = diff(GOOD, after)[1].splitlines()
+
+    assert "step (app.py:7) added 1.6 s" in headline
+    assert rows[2:4] == ["   44%    ├ locals (app.py:7)", "   31%    ├ path (app.py:7)"]
+
+
+@pytest.mark.parametrize("output", ["text", "markdown"])
+def test_a_hostile_name_in_the_outline_is_shown_as_text(diff: Diff, output: str) -> None:
+    after = Command({**GOOD.cpu, "step": 1.2, "\x1b[2J`*x*": 0.8})
+
+    _, text = diff(GOOD, after, "--format", output)
+
+    assert "40%  └ \\x1b[2J`*x* (app.py:7)" in text and "\x1b" not in text
 
 
 def test_equal_runs_are_no_change(diff: Diff) -> None:
@@ -526,7 +550,7 @@ def test_a_regression_is_a_finding_with_its_source_line(diff: Diff) -> None:
     assert list(findings) == ["function-regression", "metric-regression"]
     assert (finding["function"], finding["line"]) == ("resolve", LINE)
     assert finding["file"].startswith(SLOW.environment)
-    assert "check (app.py:7) → validate" in finding["evidence"]
+    assert finding["outline"][1]["text"] == "check (app.py:7) → validate → resolve (core.py:7)"
 
 
 def test_a_failed_condition_is_the_first_finding(diff: Diff) -> None:

@@ -40,7 +40,8 @@ from kvtop.report.once.json_output import format_json
 from kvtop.report.once.text import format_report
 from kvtop.report.schemas import REPORT
 from kvtop.util.sanitize import safe_text
-from tests.diagnosis.scenario import IN_EPOLL, RUNNING, SERVER, Scenario, blocked
+from tests.diagnosis.scenario import IN_EPOLL, RUNNING, SERVER, Scenario, blocked, cpu_bound
+from tests.diagnosis.stacks import app
 from tests.factories.run import filled, make_state
 from tests.factories.server import HTTP2_PORT, ITEMS, LONG_POLL, ORDERS, STUCK, server_state
 from tests.factories.session import FakeSession, config
@@ -129,13 +130,26 @@ def test_a_waiting_program_gets_the_wall_time_table() -> None:
     assert re.search(r"95% +3  sell waits for a lock +shop.py:4", text) and "FUNCTION" not in text
 
 
-def test_a_finding_is_printed_as_headline_evidence_and_recommendation() -> None:
+def test_a_finding_is_printed_as_headline_outline_and_recommendation() -> None:
     fake = session(state=blocked(KernelState.SYNC).state)
     [finding] = report_json(fake)["findings"]
-    headline, detail, *rest = report_text(fake).splitlines()[1:]
-    assert headline == f"1. {finding['headline']}"
-    assert detail.strip() and finding["evidence"].startswith(detail.strip())
-    assert f"   Try: {finding['recommendation']}" in rest
+    assert report_text(fake).splitlines()[1:7] == [
+        finding["headline"],
+        "",
+        "  100%  active time",
+        "   95%  └ waiting for disk I/O in sell (shop.py:4)",
+        "",
+        f"Try: {finding['recommendation']}",
+    ]
+
+
+def test_a_hostile_name_in_an_outline_is_printed_as_text() -> None:
+    scenario = cpu_bound().cpu_samples(600, app("load")).cpu_samples(400, app("\x1b[2J\u202e"))
+    fake = session(state=scenario.state)
+
+    name = "\\x1b[2J\\u202e (shop.py:1)"
+    assert f"40%  └ {name}\n" in report_text(fake)
+    assert report_json(fake)["findings"][0]["outline"][-1]["text"] == name
 
 
 def test_json_has_the_rule_the_source_line_and_the_whole_text_of_a_finding() -> None:
@@ -143,7 +157,9 @@ def test_json_has_the_rule_the_source_line_and_the_whole_text_of_a_finding() -> 
     [finding] = report_json(fake)["findings"]
     assert (finding["rule"], finding["kind"], finding["severity"]) == ("fsync", "disk", "warning")
     assert (finding["function"], finding["file"], finding["line"]) == ("sell", "/srv/shop.py", 4)
-    assert finding["text"] == f"{finding['headline']}. {finding['evidence']}"
+    assert finding["text"] == (
+        f"{finding['headline']}. 100% active time. 95% waiting for disk I/O in sell (shop.py:4)"
+    )
 
 
 async def test_explain_prints_one_report_with_the_rules(capsys: pytest.CaptureFixture[str]) -> None:

@@ -97,18 +97,6 @@ def test_the_finding_of_every_rule_is_valid(detection: Detection, empty_report: 
     assert (printed["rule"], printed["evidence"]) == (detection.evidence.id, finding.detail)
 
 
-def test_the_short_form_has_no_hot_paths(empty_report: RunReport) -> None:
-    findings = [render(detection, tables(SELL, NATIVE)) for detection in DETECTIONS]
-    deepest = max(findings, key=lambda finding: len(finding.hot_path))
-
-    text = format_json(
-        replace(empty_report, diagnosis=Diagnosis((deepest,), deepest)), is_full=False
-    )
-
-    assert deepest.hot_path
-    assert "hot_path" not in text
-
-
 def with_all_kinds_of_routes() -> RunState:
     return server_state([ORDERS, ITEMS, LONG_POLL, STUCK], (HTTP2_PORT,))
 

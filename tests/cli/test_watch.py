@@ -72,13 +72,13 @@ def test_an_incident_is_saved_with_its_cause(
     run_watch(tmp_path, "p99>20ms", "p99>1s", seconds=30)
     _, line, *more = capsys.readouterr().out.splitlines()
     assert not more
-    match = re.fullmatch(r"[0-9:]{8} p99 27 ms; meanwhile: Busy .+ Node.step.+  (.*)\.html", line)
+    match = re.fullmatch(r"[0-9:]{8} p99 27 ms; meanwhile: Busy .+ of CPU time  (.*)\.html", line)
     assert match is not None, line
     minute = Recording.open(tmp_path / f"{match[1]}.kvtop")
     assert 30 < minute.span[1] - minute.span[0] < 35
     report = (tmp_path / f"{match[1]}.html").read_text()
     assert "Core.append_entries (core.py) uses" in report
-    assert "Hot path: Node.step (node.py) → Core.append_entries." in report
+    assert re.search(r"├ Node.step \(node.py\)\n.*└ Core.append_entries \(core.py\)", report)
     # The line and its report show the same diagnosis.
     assert f"<p>{line.partition('; meanwhile: ')[2].rpartition('  ')[0]}</p>" in report
     assert f", from {utc_text(minute.meta.run.wall_offset + minute.span[0])}" in report

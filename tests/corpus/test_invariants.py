@@ -1,9 +1,10 @@
-"""What must hold for the timeline of every recording in the corpus."""
+"""What must hold for the timeline and the findings of every recording in the corpus."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import takewhile
 from keyword import iskeyword
 from math import inf
 from typing import NamedTuple
@@ -12,9 +13,11 @@ import pytest
 from msgspec.structs import replace
 
 from corpus.case import read_cases
+from kvtop.analysis.outline.tree import MIN_SHARE_OF_PART
 from kvtop.analysis.timeline import timeline_of
 from kvtop.analysis.wall_time.slices import seconds_by, total_seconds
 from kvtop.diagnosis.diagnoser import Diagnoser
+from kvtop.diagnosis.model import Finding, OutlineRow
 from kvtop.formats.recording.reader import Recording
 from kvtop.model.events import (
     Event,
@@ -44,7 +47,7 @@ class Run(NamedTuple):
     recording: Recording
     events: list[Event]
     state: RunState
-    verdict: list[object]
+    findings: list[Finding]
 
 
 def state_of(recording: Recording, events: Iterable[Event]) -> RunState:
@@ -54,13 +57,16 @@ def state_of(recording: Recording, events: Iterable[Event]) -> RunState:
     return state
 
 
-def verdict_of(state: RunState) -> list[object]:
+def findings_of(state: RunState) -> list[Finding]:
     diagnosis = Diagnoser(state, is_final=True).diagnosis(WHOLE_RUN)
-    shown = [*diagnosis.findings, *filter(None, [diagnosis.summary])]
-    assert shown, diagnosis.pending
+    assert diagnosis.shown, diagnosis.pending
+    return [*diagnosis.findings, *filter(None, [diagnosis.summary])]
+
+
+def verdict_of(findings: Iterable[Finding]) -> list[object]:
     return [
         (each.rule_id, each.function and (each.function.symbol, each.function.line))
-        for each in shown
+        for each in findings
     ]
 
 
@@ -77,7 +83,7 @@ def run(request: pytest.FixtureRequest) -> Run:
     for event in recording.events():
         state.apply(event)
         events.append(event)
-    return Run(recording, events, state, verdict_of(state))
+    return Run(recording, events, state, findings_of(state))
 
 
 def test_the_states_of_a_thread_add_up_to_its_lifetime(run: Run) -> None:
@@ -126,7 +132,9 @@ def renamed(event: Event) -> Event:
 
 
 def test_the_verdict_does_not_depend_on_names_in_the_source(run: Run) -> None:
-    assert verdict_of(state_of(run.recording, map(renamed, run.events))) == run.verdict
+    findings = findings_of(state_of(run.recording, map(renamed, run.events)))
+
+    assert verdict_of(findings) == verdict_of(run.findings)
 
 
 def with_idle_threads(run: Run) -> Iterator[Event]:
@@ -148,4 +156,30 @@ def with_idle_threads(run: Run) -> Iterator[Event]:
 
 
 def test_the_verdict_does_not_change_with_forty_idle_threads(run: Run) -> None:
-    assert verdict_of(state_of(run.recording, with_idle_threads(run))) == run.verdict
+    findings = findings_of(state_of(run.recording, with_idle_threads(run)))
+
+    assert verdict_of(findings) == verdict_of(run.findings)
+
+
+def shares_below(rows: Sequence[OutlineRow], depth: int) -> float:
+    """Return the sum of the rows at a depth, up to the first row that is not as deep."""
+    inside = takewhile(lambda row: row.depth >= depth, rows)
+    return sum(row.share for row in inside if row.depth == depth)
+
+
+def test_an_outline_has_at_most_eight_rows_and_adds_up(run: Run) -> None:
+    for rows in filter(None, (finding.outline for finding in run.findings)):
+        assert len(rows) <= 8
+        for index, row in enumerate(rows):
+            assert shares_below(rows[index + 1 :], row.depth + 1) <= row.share + 1e-9
+        has_total = rows[0].share == 1 and rows[0].function is None and len(rows) > 1
+        parts = shares_below(rows[1:], 1) if has_total else shares_below(rows, 0)
+        assert 1 - MIN_SHARE_OF_PART < parts <= 1 + 1e-9  # A smaller rest has no row.
+
+
+def test_no_sentence_begins_with_a_pronoun(run: Run) -> None:
+    for finding in run.findings:
+        # A node's own error message is quoted as it was recorded.
+        detail = re.sub(r"writes are paused: .*? space\.", "", finding.detail)
+        for text in (finding.headline, detail):
+            assert not re.search(r"(^|\. )(They|It)\b", text)

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from corpus.case import RECORDINGS
-from kvtop.analysis.hot_path import hot_paths_for
+from kvtop.analysis.function_stacks import function_stacks
 from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.tree import ROOT
 from kvtop.widgets.flamegraph.live import LiveFlamegraph
@@ -31,7 +31,7 @@ async def test_a_function_has_its_total_share_of_perf_top(case: str, tmp_path: P
             shares[tree.frame_at(node)] += tree.total[node]
         # A row of system code has only the samples that have no function of the program.
         profile = shown_profile(run.app.shown)
-        own = {row.frame for row in hot_paths_for(profile.table).functions(profile.counts)}
+        own = {row.frame for row in function_stacks(profile.table).functions(profile.counts)}
         rows = run.session.cpu_functions(run.app.shown.scope).functions
         totals = {row.frame: row.total_share for row in rows if row.frame in own & shares.keys()}
 

@@ -138,8 +138,14 @@ def test_the_finding(path: Path) -> None:
     report = json_report(path)
     finding = (report["findings"] or [report["summary"]])[0]
 
-    [row] = (row for row in report["profile"]["functions"] if row["symbol"] == finding["function"])
-    assert f"{row['total_percent']:.0f}% of CPU time" in finding["text"]
+    totals = {row["symbol"]: row["total_percent"] for row in report["profile"]["functions"]}
+    percent = totals[finding["function"]]
+    if report["command"] is None:
+        assert f"{percent:.0f}% of CPU time" in finding["headline"]
+    else:  # Its outline is of wall time, in which threads that run together share a moment.
+        caller, row, *_ = finding["outline"]
+        expected = percent / totals[caller["function"]]
+        assert row["seconds"] / caller["seconds"] == pytest.approx(expected, abs=0.03)
 
 
 def test_self_time_adds_up_and_is_never_above_the_total(path: Path) -> None:

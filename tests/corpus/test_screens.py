@@ -31,6 +31,15 @@ async def once(case: str) -> str:
     return " ".join(format_report(report, 200).split())
 
 
+async def function_screen(case: str, directory: Path, symbol: str, *keys: str) -> str:
+    async with dashboard(RECORDINGS / f"{case}.kvtop", directory) as run:
+        table = run.session.state.table
+        frames = map(table.frame, range(table.frame_count))
+        run.app.shown.show_function(next(f.function for f in frames if f.symbol == symbol))
+        await run.text()
+        return await run.press(*keys)
+
+
 async def screen(case: str, directory: Path, *keys: str) -> str:
     async with dashboard(RECORDINGS / f"{case}.kvtop", directory) as run:
         await run.pilot.press(*keys)
@@ -42,11 +51,11 @@ async def screen(case: str, directory: Path, *keys: str) -> str:
     ("case", "text"),
     [
         ("journal", "ApplyEntries sleeps journal.cpp:38"),
-        ("shell-script", "WALL TIME WHEN IT RAN 2.5 s 86%"),
+        ("shell-script", "2.5 s sleep 2.5 381 ms gzip -f numbers.txt WHEN IT RAN ███··"),
         ("shell-script", "CPU time is from 42 samples of cpu-clock"),
         ("java-serial", "SELF CPU TOTAL CPU SAMPLES FUNCTION"),
         ("hikari-pool", "10.213.7.2:80: GET /v1/tax Invoices.java:15"),
-        ("tail-route", "Only 5 threads work on them"),
+        ("tail-route", "Only 5 threads work on these requests"),
         ("go-memmove", "637 main.dropOldest events.go:17"),
         ("go-memmove", "634 runtime.memmove"),
     ],
@@ -64,7 +73,6 @@ async def test_a_command_with_enough_samples_has_no_note_on_sampling() -> None:
     [
         ("java-serial", "SYMBOL"),
         ("go-memmove", "finish_task_switch"),
-        ("ok-tomcat", "Hot path"),
     ],
 )
 async def test_the_report_leaves_out_what_says_nothing(case: str, text: str) -> None:
@@ -102,22 +110,28 @@ async def test_a_replay_shows_the_sampled_lines_of_typescript(tmp_path: Path) ->
 
 
 async def test_a_function_of_a_followed_server_has_its_callers(tmp_path: Path) -> None:
-    assert "in a server that it calls" in await screen("chain-random", tmp_path, "enter")
+    assert "in a server that it calls" in await screen("chain-random", tmp_path, "0", "enter")
 
 
 @pytest.mark.parametrize(
-    "keys", [(), ("4",), ("f", "tab"), ("H", "down")], ids=["finding", "perf top", "f", "threads"]
+    ("case", "keys"),
+    [
+        pytest.param("chain-random", ("down", "down"), id="outline"),
+        pytest.param("redis-server", ("4",), id="perf top"),
+        pytest.param("redis-server", ("f", "tab"), id="f"),
+        pytest.param("redis-server", ("H", "down"), id="threads"),
+    ],
 )
 async def test_a_function_without_source_offers_its_callers(
-    tmp_path: Path, keys: tuple[str, ...]
+    tmp_path: Path, case: str, keys: tuple[str, ...]
 ) -> None:
-    text = await screen("redis-server", tmp_path, *keys)
+    text = await screen(case, tmp_path, *keys)
 
     assert "enter callers" in text and "enter source" not in text
 
 
 async def test_a_callee_of_a_function_without_source_can_be_opened(tmp_path: Path) -> None:
-    text = await screen("redis-server", tmp_path, "enter", "tab", "enter")
+    text = await function_screen("redis-server", tmp_path, "readQueryFromClient", "tab", "enter")
 
     assert text.startswith("╭ processInputBuffer")
 
@@ -127,7 +141,9 @@ async def test_a_function_with_source_has_no_table_of_callees(tmp_path: Path) ->
 
 
 async def test_a_built_in_method_points_to_its_caller(tmp_path: Path) -> None:
-    assert "This function is built in" in await screen("tail-route", tmp_path, "enter")
+    text = await function_screen("tail-route", tmp_path, "IO#wait_readable")
+
+    assert "This function is built in" in text
 
 
 @pytest.mark.parametrize("size", [(80, 24), (120, 40), (200, 50)])

@@ -12,6 +12,7 @@ import pytest
 from textual.pilot import Pilot
 
 from corpus.case import Case, read_cases
+from kvtop.analysis.outline.paths import is_application
 from kvtop.app.app import KvtopApp
 from kvtop.app.dashboard_layout import Slot
 from kvtop.config.settings import Config
@@ -101,6 +102,22 @@ def check_share(replay: Replay) -> None:
         assert share in (f"{row.self_share:.0%}", f"{row.total_share:.0%}")
 
 
+def check_outline(replay: Replay) -> None:
+    """A row has no more than its function's total in perf top. The largest part has all of it."""
+    finding, top = replay.finding, replay.dashboard.perf_top
+    if not finding or not finding.outline or top.mode is not Mode.FUNCTIONS:
+        return
+    total, *rows = finding.outline
+    if not total.text.endswith("CPU time"):
+        return
+    shares = {row.frame.function: row.total_share for row in top.items if row.frame}
+    for row in rows:
+        if row.function and is_application(row.function.frame):
+            assert row.share <= shares[row.function.frame] + 1e-9
+            if row is rows[0] and "→" not in row.text:
+                assert row.amount == f"{shares[row.function.frame]:.0%}"
+
+
 def check_load(replay: Replay) -> None:
     """The summary's rate and latencies are those in the frames of the charts."""
     pattern = rf"([\d.,]+) (?:req|ops)/s[:,] p50 ({DURATION}), p99 ({DURATION})"
@@ -144,7 +161,7 @@ def check_cpu(replay: Replay) -> None:
 async def test_all_panes_give_one_number_for_one_thing_at_every_second(case: Case) -> None:
     async with replay_of(case) as replay:
         async for _ in replay.seconds():
-            for check in (check_share, check_load, check_routes, check_cpu):
+            for check in (check_share, check_outline, check_load, check_routes, check_cpu):
                 check(replay)
 
 

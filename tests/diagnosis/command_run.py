@@ -6,7 +6,6 @@ from signal import SIGKILL
 from typing import Self
 
 from kvtop.diagnosis.diagnoser import Diagnoser
-from kvtop.diagnosis.messages.command import part_name
 from kvtop.diagnosis.model import Diagnosis
 from kvtop.model.events import (
     CommandExit,
@@ -113,8 +112,8 @@ class CommandRun:
         return Diagnoser(self.state, is_final=True).diagnosis(WHOLE_RUN)
 
     def parts(self) -> dict[str, float]:
-        """Return the seconds of each row, to a tenth."""
+        """Return the seconds of each outermost row of the outline, to a tenth."""
         diagnosis = self.diagnose()
-        assert diagnosis.account is not None, diagnosis.pending
-        rows = {part_name(part): round(part.seconds, 1) for part in diagnosis.account.parts}
-        return {name: seconds for name, seconds in rows.items() if seconds}
+        assert diagnosis.summary is not None, diagnosis.pending
+        outermost = (row for row in diagnosis.summary.outline if not row.depth)
+        return {row.text: round(row.seconds or 0.0, 1) for row in outermost}

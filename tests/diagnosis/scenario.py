@@ -218,6 +218,11 @@ class Scenario:
         return summary
 
     @property
+    def text(self) -> str:
+        """The headline, the outline and the detail of the first finding, or else of the summary."""
+        return self.diagnose().shown[0].text
+
+    @property
     def detection(self) -> Detection:
         """The data behind the first finding, or else behind the summary."""
         self._flush_tasks()
@@ -264,6 +269,11 @@ class Scenario:
     def _flush_tasks(self) -> None:
         self.event(RuntimeSampleBatch(tuple(sorted(self._task_samples))))
         self._task_samples.clear()
+
+
+def rows(finding: Finding) -> list[str]:
+    """Return the rows of a finding's outline below its total, with their amounts and branches."""
+    return [f"{row.amount} {row.branch}{row.text}" for row in finding.outline if row.branch]
 
 
 def cpu_bound(cpu: float = 1.0, **fields: Any) -> Scenario:

@@ -34,6 +34,7 @@ def serve(
     slow_in: Iterable[int] | None = None,
     slow_per_second: int = 1,
     errors_per_second: int = 0,
+    name: str = SLOW_ROUTE,
 ) -> Scenario:
     """Serve ``fast`` requests every second, and slow ones with these parts in some seconds.
 
@@ -45,7 +46,7 @@ def serve(
         routes = [route("GET /", fast_seconds, fast)] if fast else []
         if second in slow_seconds:
             latency = sum(each.seconds for each in parts)
-            routes.append(route(SLOW_ROUTE, latency, slow_per_second, errors=errors_per_second))
-            scenario.event(observed(SLOW_ROUTE, parts, second - 1.0, time=second))
+            routes.append(route(name, latency, slow_per_second, errors=errors_per_second))
+            scenario.event(observed(name, parts, second - 1.0, time=second))
         scenario.event(ServedRequests(second, 1.0, 1.0, tuple(routes)))
     return scenario

@@ -8,7 +8,7 @@ from kvtop.analysis.native_work import TEMPORARY_FILES
 from kvtop.analysis.profiles import Measure, profile_of
 from kvtop.analysis.wall_time.rows import breakdown_rows
 from kvtop.analysis.wall_time.slices import total_seconds
-from kvtop.diagnosis.context import Blocker, LibraryCalls, Relation, Wait, Waiter
+from kvtop.diagnosis.context import Blocker, Relation, Wait
 from kvtop.diagnosis.model import Finding, Kind
 from kvtop.diagnosis.rules.base import (
     Rule,
@@ -45,6 +45,7 @@ from tests.diagnosis.scenario import (
     Scenario,
     async_server,
     cpu_bound,
+    rows,
 )
 from tests.diagnosis.stacks import (
     AIOHTTP,
@@ -78,10 +79,10 @@ def active_seconds(scenario: Scenario) -> float:
 
 def test_hot_functions_are_listed_by_share_with_their_lines() -> None:
     scenario = cpu_bound(0.9).cpu_samples(600, app("main"), app("build_csv", 11))
-    findings = scenario.cpu_samples(400, app("main"), app("load", 5)).diagnose().findings
-    assert list(map(named, findings)) == [("build_csv", 11), ("load", 5)]
-    assert [finding.cost for finding in findings] == pytest.approx([0.6, 0.4])
-    assert findings[0].function is not None and findings[0].function.file == "/srv/shop.py"
+    [finding] = scenario.cpu_samples(400, app("main"), app("load", 5)).diagnose().findings
+    assert (named(finding), finding.cost) == (("build_csv", 11), pytest.approx(0.6))
+    assert rows(finding) == ["60% ├ build_csv (shop.py:11)", "40% └ load (shop.py:5)"]
+    assert finding.function is not None and finding.function.file == "/srv/shop.py"
 
 
 @pytest.mark.parametrize(
@@ -94,12 +95,12 @@ def test_work_that_is_spread_over_many_functions_is_no_finding(callers: list[Fra
     assert scenario.rule_ids == []
 
 
-@pytest.mark.parametrize(("samples", "expected"), [(210, True), (190, False)])
-def test_a_second_function_needs_a_fifth_of_the_time(samples: int, expected: bool) -> None:
+@pytest.mark.parametrize(("samples", "expected"), [(110, True), (90, False)])
+def test_a_second_function_needs_a_tenth_of_the_time(samples: int, expected: bool) -> None:
     scenario = (
         cpu_bound().cpu_samples(1000 - samples, app("build_csv")).cpu_samples(samples, app("load"))
     )
-    assert len(scenario.rule_ids) == (2 if expected else 1)
+    assert ("load" in scenario.text) is expected
 
 
 def test_slow_clients_get_a_finding_even_if_no_function_stands_out() -> None:
@@ -115,22 +116,16 @@ def test_a_function_without_source_is_named_with_the_command_that_it_dominates()
     scenario = cpu_bound(0.9)
     for name, count in (("nextEntry", 600), ("isEqual", 290), ("reply", 10)):
         scenario.cpu_samples(count, "main store", "lremCommand store", f"{name} store")
-    function = scenario.first.function
-    assert function is not None and (function.symbol, function.within) == (
-        "nextEntry",
-        "lremCommand",
-    )
+    scenario.cpu_samples(20, "main store", "readRequest store")
+    assert named(scenario.first) == ("nextEntry", 0)
+    assert "lremCommand" in scenario.text
 
 
 def test_a_function_without_source_is_named_with_a_caller_that_also_works() -> None:
     scenario = cpu_bound(0.9).cpu_samples(150, "main store", "keysCommand store")
-    function = scenario.cpu_samples(
-        850, "main store", "keysCommand store", "dictNext store"
-    ).first.function
-    assert function is not None and (function.symbol, function.within) == (
-        "dictNext",
-        "keysCommand",
-    )
+    scenario.cpu_samples(850, "main store", "keysCommand store", "dictNext store")
+    assert named(scenario.first) == ("dictNext", 0)
+    assert "keysCommand" in scenario.text
 
 
 def test_module_level_code_is_named_by_its_line() -> None:
@@ -158,7 +153,7 @@ def test_the_go_scheduler_is_not_a_lock() -> None:
     scenario.cpu_samples(300, *stack, "runtime.futex.abi0 shop", "futex_wait [kernel.kallsyms]")
     scenario.cpu_samples(500, *stack)
     assert (scenario.first.rule_id, named(scenario.first)) == (CpuHotspot.id, ("main.find", 0))
-    assert scenario.context.calls == LibraryCalls(("regexp.MustCompile",))
+    assert "regexp.MustCompile" in scenario.text
 
 
 def test_waiting_for_the_next_job_is_not_blamed_on_the_code_that_handles_jobs() -> None:
@@ -223,7 +218,7 @@ def test_workers_that_replace_one_another_count_as_one() -> None:
     for start in range(0, SECONDS, 5):
         scenario.process({KernelState.SYNC: 20}, pid=90 + start, since=start, until=start + 5)
         scenario.wall_samples(90, app("sell"), pid=90 + start)
-    assert (named(scenario.first), scenario.context.waiters) == (("sell", 1), 1)
+    assert named(scenario.first) == ("sell", 1)
     assert breakdown_rows(scenario.diagnose().breakdown.active)[0].threads == 1
 
 
@@ -243,7 +238,7 @@ def thread_per_request_server() -> Scenario:
 def test_threads_that_live_for_one_request_are_counted_together() -> None:
     scenario = thread_per_request_server()
     assert (scenario.first.kind, named(scenario.first)) == (Kind.NETWORK, ("fetch_price", 18))
-    assert scenario.context.waiters == 6
+    assert breakdown_rows(scenario.diagnose().breakdown.active)[0].threads == 6
 
 
 def test_threads_that_live_for_one_request_keep_their_stacks_in_the_off_cpu_profile() -> None:
@@ -292,14 +287,15 @@ def test_workers_that_wait_for_the_next_connection_wait_for_no_server() -> None:
         scenario.wall_samples(700, accept, pid=pid)
         scenario.wall_samples(300, accept, app("fetch", 13), SOCKET_READ, pid=pid)
     assert list(map(named, scenario.diagnose().findings)) == [("fetch", 13)]
-    assert scenario.context.waiters == 4
+    assert breakdown_rows(scenario.diagnose().breakdown.active)[0].threads == 4
 
 
 def test_a_request_that_waits_for_a_lock_comes_before_the_background_thread_that_holds_it() -> None:
     scenario = Scenario().process({KernelState.MUTEX: 15, KernelState.EVENTS: 5}, **SLOW_CLIENTS)
     scenario.wall_samples(9, FLASK, app("sell"))
     scenario.process(READING, pid=99).wall_samples(900, app("refresh", 8), HTTP_POST, pid=99)
-    assert list(map(named, scenario.diagnose().findings)) == [("sell", 1), ("refresh", 8)]
+    assert named(scenario.first) == ("sell", 1)
+    assert "refresh (shop.py:8)" in scenario.text
     assert (
         scenario.context.blocker is not None
         and scenario.context.blocker.relation is Relation.CONCURRENT
@@ -337,7 +333,7 @@ def test_an_idle_loop_waits_for_what_its_tasks_wait_for(
     scenario.tasks(50, AIOHTTP, app("chat"), package("WebSocket.receive", "aiohttp/web_ws.py"))
     context, breakdown = scenario.context, scenario.diagnose().breakdown
     assert named(scenario.first) == ("rate", 4)
-    assert (context.wait.state, context.waiters, context.waiter) == (state, 9, Waiter.TASK)
+    assert context.wait.state is state
     assert context.blocker == Blocker(Wait(ThreadState.UPSTREAM, UPSTREAM), None, "redis.Redis.get")
     assert total_seconds(breakdown.slices) == pytest.approx(breakdown.seconds)
 
@@ -346,7 +342,6 @@ def test_an_idle_loop_waits_for_what_its_tasks_wait_for(
 def test_request_handlers_that_pause(calls: list[Frame], rule: type[Rule]) -> None:
     scenario = async_server().tasks(14, AIOHTTP, app("pause", 3), *calls)
     assert (scenario.first.rule_id, named(scenario.first)) == (rule.id, ("pause", 3))
-    assert scenario.context.waiters == 14
 
 
 def test_a_background_task_is_not_blamed_for_slow_clients() -> None:
@@ -368,6 +363,6 @@ def test_a_rarely_sampled_thread_stack_does_not_override_the_tasks() -> None:
     scenario.wall_samples(99, *EVENT_LOOP, SELECT).wall_samples(
         1, *EVENT_LOOP, app("rate", 4), SOCKET_READ
     )
-    context = scenario.tasks(9, AIOHTTP, app("rate", 5), REDIS_GET).context
-    assert (context.waiters, context.waiter) == (9, Waiter.TASK)
-    assert context.calls == LibraryCalls(("redis.Redis.get",))
+    scenario.tasks(9, AIOHTTP, app("rate", 5), REDIS_GET)
+    assert named(scenario.first) == ("rate", 5)
+    assert "Redis.get" in scenario.text

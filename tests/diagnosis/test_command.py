@@ -3,7 +3,6 @@
 import pytest
 from msgspec.structs import replace
 
-from kvtop.diagnosis.messages.command import part_name
 from kvtop.diagnosis.model import Kind
 from kvtop.model.events import (
     KernelState,
@@ -12,14 +11,13 @@ from kvtop.model.events import (
     OnFile,
     OnTimer,
     Role,
-    SourceExcerpt,
     Target,
     TargetsChanged,
     ThreadObservations,
     ThreadRename,
 )
 from kvtop.model.profile.frames import Frame, make_frame
-from kvtop.report.sections.command import run_time_blocks
+from kvtop.report.sections.command import children_blocks
 from kvtop.report.text import write_text
 from tests.diagnosis.command_run import ROOT, CommandRun
 from tests.diagnosis.stacks import app
@@ -32,7 +30,6 @@ with_and_without_wakers = pytest.mark.parametrize("knows_wakers", [True, False])
 
 def suite() -> CommandRun:
     run = CommandRun("/bin/pytest -q")
-    run.state.apply(SourceExcerpt(0.0, "/srv/shop.py", ((3, "    time.sleep(delay)"),), ()))
     return run.waits(1.5, SLEEP, app("test_retry", 9), app("backoff", 3)).runs(1.0, WORK)
 
 
@@ -47,16 +44,13 @@ def build(knows_wakers: bool = True) -> CommandRun:
 def printed(run: CommandRun) -> list[str]:
     account = run.diagnose().account
     assert account is not None
-    return write_text(run_time_blocks(account)).splitlines()
+    return write_text(children_blocks(account)).splitlines()
 
 
-def test_sleep_and_computation_are_listed_with_the_line_of_the_longer_one() -> None:
-    assert printed(suite()) == [
-        "WALL TIME",
-        "    1.5 s  60%  ████████████  sleep  backoff (shop.py:3), from test_retry",
-        "      1 s  40%  ████████      CPU    work (shop.py:5)",
-        "",
-        "shop.py:3   time.sleep(delay)",
+def test_sleep_and_computation_are_listed_with_their_lines() -> None:
+    assert list(suite().parts().items()) == [
+        ("sleeping in test_retry → backoff (shop.py:3)", 1.5),
+        (f"on CPU in {WORK_ROW}", 1),
     ]
 
 
@@ -65,7 +59,7 @@ def test_the_first_finding_and_the_summary_have_the_same_headline() -> None:
     assert diagnosis.summary is not None
     assert diagnosis.summary.headline == "pytest took 2.5 s: 1.5 s sleeping in backoff (shop.py:3)"
     assert diagnosis.findings[0].headline == diagnosis.summary.headline
-    assert [finding.kind for finding in diagnosis.findings] == [Kind.SLEEP, Kind.CPU]
+    assert [finding.kind for finding in diagnosis.findings] == [Kind.SLEEP]
 
 
 def test_a_command_that_was_stopped_has_no_account() -> None:
@@ -79,17 +73,18 @@ def test_time_that_nothing_observed_is_a_row() -> None:
 
 @with_and_without_wakers
 def test_a_build_waits_for_its_slow_file_from_that_files_start_on(knows_wakers: bool) -> None:
+    assert build(knows_wakers).parts() == {"g++ -c parser.cpp": 5}
     assert printed(build(knows_wakers)) == [
-        "WALL TIME        WHEN IT RAN",
-        "      5 s  100%  ████████████████████  g++ -c parser.cpp",
-        "                 ░░░░░░░░············  in parallel, 2 s: g++ -c a.cpp, and 1 more like it",
+        "WHEN IT RAN",
+        "░░░░░░░░············  2 commands like g++ -c a.cpp, in parallel",
+        "████████████████████  g++ -c parser.cpp",
     ]
 
 
-def test_the_summary_of_a_build_says_how_many_cores_it_used() -> None:
+def test_the_summary_of_a_build_names_its_slow_command() -> None:
     summary = build().diagnose().summary
     assert summary is not None
-    assert summary.text == "make took 5 s: 5 s in g++ -c parser.cpp. It used 1.4 of 2 cores."
+    assert summary.headline == "make took 5 s: 5 s in g++ -c parser.cpp"
 
 
 def test_a_nested_build_is_explained_by_its_commands() -> None:
@@ -112,7 +107,7 @@ def test_many_tiny_children_share_a_row() -> None:
     run = CommandRun("sh loop.sh").waits(1, CHILD)
     for index in range(500):
         run.process(100 + index, "date", at=index / 500).runs(1 / 500)
-    assert run.parts() == {"date, and 499 more like it": 1}
+    assert run.parts() == {"500 commands like date": 1}
 
 
 @with_and_without_wakers
@@ -132,7 +127,7 @@ def test_a_producer_that_keeps_ahead_of_its_consumer_gets_no_time(knows_wakers: 
 def test_a_command_that_is_over_at_once_is_not_blamed_for_anything() -> None:
     diagnosis = CommandRun("true").runs(0.01, WORK).diagnose()
     assert diagnosis.summary is not None
-    assert (diagnosis.summary.text, diagnosis.findings) == ("true took 10 ms", ())
+    assert (diagnosis.summary.headline, diagnosis.findings) == ("true took 10 ms", ())
 
 
 def test_a_wait_for_a_signal_counts_for_the_child_whose_exit_ends_it() -> None:
@@ -156,7 +151,7 @@ def test_workers_that_run_the_same_interpreter_get_their_functions() -> None:
 def test_a_join_counts_for_the_thread_that_ends_last(knows_wakers: bool) -> None:
     run = CommandRun("app", knows_wakers).waits(2, FUTEX, waker=12).runs(0.01)
     run.thread(11).runs(1, WORK).thread(12).waits(2, SLEEP, app("retry", 2))
-    assert run.parts() == {"retry (shop.py:2)": 2}
+    assert run.parts() == {"sleeping in retry (shop.py:2)": 2}
 
 
 @with_and_without_wakers
@@ -169,9 +164,9 @@ def test_forty_idle_threads_change_nothing(knows_wakers: bool) -> None:
 
 
 def test_a_background_thread_that_is_joined_at_the_end_gets_only_that_wait() -> None:
-    run = CommandRun("app").runs(2, WORK).waits(0.2, FUTEX, waker=11).runs(0.01)
-    run.thread(11).waits(2.2, SLEEP, app("heartbeat", 2))
-    assert run.parts() == {WORK_ROW: 2, "heartbeat (shop.py:2)": 0.2}
+    run = CommandRun("app").runs(2, WORK).waits(0.4, FUTEX, waker=11).runs(0.01)
+    run.thread(11).waits(2.4, SLEEP, app("heartbeat", 2))
+    assert run.parts() == {f"on CPU in {WORK_ROW}": 2, "sleeping in heartbeat (shop.py:2)": 0.4}
 
 
 def napping() -> CommandRun:
@@ -183,19 +178,21 @@ def napping() -> CommandRun:
 
 def test_short_sleeps_count_for_a_child_that_finishes_meanwhile() -> None:
     run = napping().process(20, "helper").runs(1.9)
-    assert run.parts() == {"helper": 1.9, "nap (shop.py:2)": 0.1}
+    assert run.parts() == {"helper": 1.9}
 
 
 def test_short_sleeps_do_not_count_for_a_process_that_outlives_the_command() -> None:
-    assert napping().process(20, "daemon").runs(3).parts() == {"nap (shop.py:2)": 2}
+    assert napping().process(20, "daemon").runs(3).parts() == {"sleeping in nap (shop.py:2)": 2}
 
 
 def test_short_sleeps_do_not_count_for_a_child_that_is_killed() -> None:
-    assert napping().process(20, "helper").runs(1.99).is_killed().parts() == {"nap (shop.py:2)": 2}
+    assert napping().process(20, "helper").runs(1.99).is_killed().parts() == {
+        "sleeping in nap (shop.py:2)": 2
+    }
 
 
 def test_short_sleeps_do_not_count_for_a_thread_that_still_computes_at_the_exit() -> None:
-    assert napping().thread(11).runs(2, WORK).parts() == {"nap (shop.py:2)": 2}
+    assert napping().thread(11).runs(2, WORK).parts() == {"sleeping in nap (shop.py:2)": 2}
 
 
 def test_a_thread_that_leaves_the_exit_to_another_has_finished_its_work() -> None:
@@ -207,7 +204,7 @@ def test_a_thread_that_leaves_the_exit_to_another_has_finished_its_work() -> Non
 
 def test_a_wait_on_a_pipe_that_a_stranger_ends_does_not_count_for_a_child() -> None:
     run = CommandRun("app").waits(2, CHILD, app("ask", 2), waker=999, on=OnFile("pipe"))
-    assert run.process(20, "helper").runs(1.99).parts() == {"ask (shop.py:2)": 2}
+    assert run.process(20, "helper").runs(1.99).parts() == {"waiting in ask (shop.py:2)": 2}
 
 
 def test_a_wait_for_a_signal_counts_for_a_child_that_runs_into_its_time_limit() -> None:
@@ -224,7 +221,7 @@ def test_waiting_for_a_cpu_behind_its_own_threads_counts_for_their_function() ->
 def test_waiting_for_a_cpu_on_a_busy_host_is_a_row_but_not_the_headline() -> None:
     run = CommandRun("app").waits(3, KernelState.RUNNABLE).runs(1, WORK)
     assert run.parts() == {"waiting for a CPU": 3, WORK_ROW: 1}
-    assert run.diagnose().findings[0].headline == f"app took 4 s: 1 s computing in {WORK_ROW}"
+    assert run.diagnose().findings[0].headline == f"app took 4 s: 1 s in {WORK_ROW}"
 
 
 def with_crashed_child(label: str) -> CommandRun:
@@ -272,13 +269,16 @@ def test_the_last_command_of_a_shell_is_listed_although_it_replaces_the_shell() 
 
 
 def test_a_last_command_with_source_lines_is_explained_by_its_functions() -> None:
-    assert shell_that_execs("python3 shop.py", WORK).parts() == {"sleep 1": 1, WORK_ROW: 0.5}
+    assert shell_that_execs("python3 shop.py", WORK).parts() == {
+        "sleep 1": 1,
+        f"sleeping in {WORK_ROW}": 0.5,
+    }
 
 
 def test_an_earlier_run_of_the_last_command_is_no_fork_of_the_shell() -> None:
-    account = shell_that_execs("sleep 1").diagnose().account
-    assert account is not None
-    assert list(map(part_name, account.parts)) == ["sleep 1", "sleep 1"]
+    summary = shell_that_execs("sleep 1").diagnose().summary
+    assert summary is not None
+    assert [row.text for row in summary.outline] == ["sleep 1", "sleep 1"]
 
 
 def test_a_short_thread_without_a_sample_gets_the_functions_of_its_population() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.diagnosis.context import Blocker, LibraryCalls, Relation, Wait, Waiter
+from kvtop.diagnosis.context import Blocker, Relation, Wait
 from kvtop.diagnosis.model import Kind
 from kvtop.diagnosis.rules.disk import FsyncWait
 from kvtop.diagnosis.rules.runtimes import JitSymbolsMissing
@@ -43,18 +43,13 @@ from tests.diagnosis.stacks import (
 )
 
 
-def call_path(scenario: Scenario) -> tuple[str, ...]:
-    calls = scenario.context.calls
-    return tuple(filter(None, (*calls.entry_points, calls.innermost)))
-
-
 @pytest.mark.parametrize(
     ("self_samples", "open_samples", "expected"),
-    [(0, 0, ("deflate",)), (400, 0, ()), (400, 500, ("deflate", "open64"))],
-    ids=["one call dominates", "none does", "two do together"],
+    [(0, 0, ["deflate"]), (6000, 0, []), (400, 500, ["deflate", "open64"])],
+    ids=["one large call", "none", "two"],
 )
-def test_library_calls_are_named_if_they_take_most_of_the_time(
-    self_samples: int, open_samples: int, expected: tuple[str, ...]
+def test_library_calls_are_named_if_they_take_much_of_the_time(
+    self_samples: int, open_samples: int, expected: list[str]
 ) -> None:
     stack = "main nginx", "send_body nginx"
     scenario = cpu_bound(0.9).cpu_samples(
@@ -62,7 +57,7 @@ def test_library_calls_are_named_if_they_take_most_of_the_time(
     )
     scenario.cpu_samples(300, *stack, "__memmove_avx_unaligned_erms libc.so.6")
     scenario.cpu_samples(self_samples, *stack).cpu_samples(open_samples, *stack, "open64 libc.so.6")
-    assert call_path(scenario) == expected
+    assert [call for call in ("deflate", "open64") if call in scenario.text] == expected
 
 
 def test_a_compiled_regex_is_a_call_of_the_function_that_uses_it() -> None:
@@ -70,14 +65,16 @@ def test_a_compiled_regex_is_a_call_of_the_function_that_uses_it() -> None:
     regex = make_frame("RegExp:^(\\w+)*@$", "/tmp/perf-7.map")
     scenario = cpu_bound(0.9).cpu_samples(700, check, "Builtins_RegExpPrototypeTest node", regex)
     assert len(scenario.cpu_samples(300, check).rule_ids) == 1
-    assert call_path(scenario) == ("RegExpPrototypeTest", "RegExp:^(\\w+)*@$")
+    assert scenario.first.headline.startswith("checkMail")
+    assert "RegExp:^(\\w+)*@$" in scenario.text
 
 
 def test_a_runtimes_builtins_are_calls_of_the_javascript_function() -> None:
     statement = make_frame("JS:*statement /srv/shop.js:16:1", "/tmp/perf-7.map")
     builtin = "v8::internal::Builtin_NumberPrototypeToLocaleString node"
     scenario = cpu_bound(0.9).cpu_samples(900, statement, builtin, "icu::format node")
-    assert call_path(scenario) == ("NumberPrototypeToLocaleString", "icu::format")
+    assert scenario.first.headline.startswith("statement")
+    assert "NumberPrototypeToLocaleString" in scenario.text
 
 
 @pytest.mark.parametrize(
@@ -106,27 +103,29 @@ def test_a_runtimes_builtins_are_calls_of_the_javascript_function() -> None:
 def test_unnamed_jit_code_is_described_by_what_it_calls(callees: list[str], call: str) -> None:
     stack = "[unknown] /tmp/perf-7.map", *(f"{name} node" for name in callees)
     scenario = cpu_bound(0.9).cpu_samples(900, *stack)
-    assert (scenario.first.rule_id, call_path(scenario)) == (JitSymbolsMissing.id, (call,))
+    assert scenario.first.rule_id == JitSymbolsMissing.id
+    assert call in scenario.text
 
 
 def test_an_unnamed_compiled_regex_is_described_by_its_builtin() -> None:
     jit = "[unknown] /tmp/perf-7.map"
     scenario = cpu_bound(0.9).cpu_samples(900, jit, "Builtins_RegExpPrototypeTest node", jit)
-    assert call_path(scenario) == ("RegExpPrototypeTest",)
+    assert "RegExpPrototypeTest" in scenario.text
 
 
 def test_work_in_a_runtimes_thread_pool_is_named_with_its_entry_point() -> None:
     stack = "worker node", "node::DoWork() node", "BrotliEncode node", "UpdateNodes node"
     scenario = cpu_bound(0.9).cpu_samples(900, *stack)
-    assert (scenario.context.code, call_path(scenario)) == ("UpdateNodes", ("BrotliEncode",))
+    assert "BrotliEncode" in scenario.text
 
 
 def test_the_standard_library_works_for_the_package_that_calls_it() -> None:
     encode = stdlib("JSONEncoder.encode", "json/encoder.py")
-    context = cpu_bound().cpu_samples(9, CELERY_WORKER, encode).context
+    scenario = cpu_bound().cpu_samples(900, CELERY_WORKER, encode)
+    context = scenario.context
     assert context.function is not None
     assert context.function.frame == CELERY_WORKER.function
-    assert context.calls == LibraryCalls(("json.JSONEncoder.encode",))
+    assert "json.JSONEncoder.encode" in scenario.text
 
 
 def redis_server() -> Scenario:
@@ -139,7 +138,7 @@ def redis_server() -> Scenario:
 
 
 def test_a_program_is_called_by_the_name_that_started_it() -> None:
-    assert redis_server().context.code == "redis-server"
+    assert redis_server().first.headline.startswith("redis-server")
 
 
 def test_the_flamegraph_uses_the_same_name_but_the_recording_keeps_the_real_one() -> None:
@@ -155,35 +154,30 @@ def test_the_flamegraph_uses_the_same_name_but_the_recording_keeps_the_real_one(
 def test_a_native_client_library_in_poll_waits_for_its_server() -> None:
     stack = "send shop", "curl_easy_perform libcurl.so.4", "do_sys_poll [kernel.kallsyms]"
     scenario = Scenario().process({KernelState.POLL: 20}, cpu=0.01).off_cpu_samples(9, *stack)
-    assert (scenario.context.wait, call_path(scenario)) == (
-        Wait(ThreadState.UPSTREAM),
-        ("curl_easy_perform",),
-    )
+    assert scenario.context.wait == Wait(ThreadState.UPSTREAM)
+    assert "curl_easy_perform" in scenario.text
 
 
 def test_a_parked_java_client_waits_for_its_server() -> None:
     stack = java("LambdaForm$MH.run"), java("HttpClient.send"), *JAVA_PARK
-    context = blocked(KernelState.FUTEX, *stack, **CALLS_UPSTREAM).context
-    assert (context.wait, context.calls.entry_points) == (
-        Wait(ThreadState.UPSTREAM, UPSTREAM),
-        ("HttpClient.send",),
-    )
+    scenario = blocked(KernelState.FUTEX, *stack, **CALLS_UPSTREAM)
+    assert scenario.context.wait == Wait(ThreadState.UPSTREAM, UPSTREAM)
+    assert "HttpClient.send" in scenario.text
 
 
 def test_waiting_for_celery_results_is_not_waiting_for_a_job() -> None:
     scenario = blocked(
         KernelState.PEER, package("ResultSet.get", "celery/a.py"), package("listen", "celery/a.py")
     )
-    assert (scenario.first.kind, call_path(scenario)[0]) == (Kind.NETWORK, "celery.ResultSet.get")
+    assert scenario.first.kind is Kind.NETWORK
+    assert "ResultSet.get" in scenario.text
 
 
 @pytest.mark.parametrize("name", ["redis", "psycopg"])
 def test_a_client_package_in_poll_waits_for_its_server(name: str) -> None:
     scenario = blocked(KernelState.POLL, package("Connection.ask", f"{name}/connection.py"))
-    assert (scenario.context.wait.state, call_path(scenario)) == (
-        ThreadState.UPSTREAM,
-        (f"{name}.Connection.ask",),
-    )
+    assert scenario.context.wait.state is ThreadState.UPSTREAM
+    assert "Connection.ask" in scenario.text
 
 
 def test_the_line_that_waits_is_named_even_if_another_is_sampled_more_often() -> None:
@@ -193,7 +187,7 @@ def test_the_line_that_waits_is_named_even_if_another_is_sampled_more_often() ->
     )
     lines = (4, "text = json.dumps(sale)"), (5, "os.fsync(file)")
     scenario.event(SourceExcerpt(1.0, "/srv/shop.py", lines, ()))
-    assert (scenario.first.rule_id, call_path(scenario)) == (FsyncWait.id, ("os.fsync",))
+    assert scenario.first.rule_id == FsyncWait.id
     assert scenario.first.function is not None and scenario.first.function.line == 5
 
 
@@ -276,12 +270,8 @@ def test_goroutines_at_a_full_channel_are_described_with_its_reader() -> None:
         12, root, "net/http.HandlerFunc.ServeHTTP", "main.take", "runtime.chansend1", park
     )
     context = scenario.tasks(1, root, "main.pass", "net/http.(*Client).Do", park).context
-    assert (context.wait.state, context.waiters, context.waiter) == (
-        ThreadState.QUEUE,
-        12,
-        Waiter.GOROUTINE,
-    )
-    assert context.calls == LibraryCalls(("runtime.chansend1",))
+    assert context.wait.state is ThreadState.QUEUE
+    assert "runtime.chansend1" in scenario.text
     assert context.blocker is not None
     assert (location(context.blocker), context.blocker.wait) == (
         ("main.pass", 0),

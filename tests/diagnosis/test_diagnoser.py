@@ -59,7 +59,10 @@ def young(seconds: int, **options: Any) -> Scenario:
 
 
 def stated_percentages(finding: Finding) -> list[str]:
-    return re.findall(r"\d+%", finding.text)
+    """Return the shares that the headline and the outline give for a finding's function."""
+    assert finding.function is not None
+    amounts = [row.amount for row in finding.outline if finding.function.symbol in row.text]
+    return [*re.findall(r"\d+%", finding.headline), *amounts]
 
 
 # The first seconds
@@ -317,12 +320,12 @@ def test_a_cpu_share_follows_the_table_between_two_runs_of_the_rules() -> None:
     after, row = diagnoser.diagnosis(SCOPE), diagnoser.cpu_functions(SCOPE).functions[0]
     assert after.breakdown is before.breakdown
     assert after.findings[0].function == row
-    assert stated_percentages(after.findings[0]) == [percent(row.total_share)] == ["75%"]
+    assert stated_percentages(after.findings[0]) == [percent(row.total_share)] * 2 == ["75%"] * 2
 
 
 def test_a_cpu_share_counts_the_samples_that_the_rules_ignore() -> None:
     scenario = cpu_bound().cpu_samples(300, *EVENT_LOOP, app("keep")).cpu_samples(700, *EVENT_LOOP)
-    assert stated_percentages(scenario.first) == ["30%"]
+    assert stated_percentages(scenario.first) == ["30%", "30%"]
 
 
 @pytest.mark.parametrize(("samples", "expected"), [(20, True), (19, False)])
@@ -340,13 +343,13 @@ def test_a_wait_share_is_that_of_the_table() -> None:
     assert stated_percentages(scenario.first) == [percent(row.share)] == ["76%"]
 
 
-def test_a_wait_that_is_split_among_callees_gets_no_percentage() -> None:
+def test_a_wait_that_is_split_among_callees_is_their_callers() -> None:
     scenario = Scenario().process(READING, cpu=0.05).wall_samples(15, app("checkout"), HTTP_POST)
     for callee in ("price", "stock", "tax"):
         scenario.wall_samples(30, app("checkout"), app(callee), HTTP_POST)
     function = scenario.first.function
     assert function is not None and function.symbol == "checkout"
-    assert stated_percentages(scenario.first) == []
+    assert stated_percentages(scenario.first) == ["95%"]
 
 
 def test_the_tables_can_be_limited_to_one_target() -> None:

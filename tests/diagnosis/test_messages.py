@@ -22,15 +22,15 @@ from kvtop.analysis.cluster_health import (
     NodeProblem,
     ProblemKind,
 )
-from kvtop.analysis.command.parts import InChildren, RunAccount
-from kvtop.analysis.function_tables import CpuFunctions, WaitFunction
-from kvtop.analysis.hot_path import HotPath
+from kvtop.analysis.function_tables import CpuFunctions
 from kvtop.analysis.native_work import SORTING_ROWS, TABLE_SCAN, TEMPORARY_FILES, NativeWork
 from kvtop.analysis.node_functions import NodeFunction
+from kvtop.analysis.outline.model import Outline
 from kvtop.analysis.requests.evidence import (
     Affected,
     CommonStall,
 )
+from kvtop.analysis.requests.outline import route_outline
 from kvtop.analysis.requests.slow_route import RouteLatency, SlowRoute, Statistic
 from kvtop.analysis.requests.stages import Phase
 from kvtop.analysis.requests.table import Reason, RouteTable, Row, Times
@@ -40,12 +40,12 @@ from kvtop.analysis.spinning import CpuUse
 from kvtop.collectors.symbols.runtimes import JIT_RUNTIMES
 from kvtop.diagnosis import units
 from kvtop.diagnosis.calls import CallCount
-from kvtop.diagnosis.context import Blocker, Context, LibraryCalls, Relation, Wait, Waiter
+from kvtop.diagnosis.context import Blocker, Context, Relation, Wait
 from kvtop.diagnosis.detection import Detection, SlowClients
 from kvtop.diagnosis.machine_snapshot import ServiceName
 from kvtop.diagnosis.messages.base import MAX_HEADLINE_LENGTH
 from kvtop.diagnosis.model import Kind, Severity, View
-from kvtop.diagnosis.render import render
+from kvtop.diagnosis.render import Tables, render
 from kvtop.diagnosis.rules import ALL_RULES, BOTTLENECK_RULES, machine, services
 from kvtop.diagnosis.rules.base import (
     Rule,
@@ -63,6 +63,7 @@ from kvtop.diagnosis.rules.cluster_load import ClusterHotspot, Overloaded, SlowR
 from kvtop.diagnosis.rules.cpu import (
     CpuHotspot,
     FlatProfile,
+    KnownWork,
     MemoryCopying,
     SlowImport,
     UnoptimizedBuild,
@@ -139,10 +140,10 @@ from kvtop.diagnosis.rules.summary import (
     RequestsUnknown,
     ServesRequests,
     Sleeping,
+    Summary,
     Unobserved,
 )
 from kvtop.diagnosis.rules.syscalls import SmallIo, SmallRequests, SyscallOverhead
-from kvtop.diagnosis.statement import Tables
 from kvtop.model.events import (
     Hop,
     MemoryLimit,
@@ -153,9 +154,11 @@ from kvtop.model.profile.interpreters import interpreters_in
 from kvtop.model.profile.model import Profile
 from kvtop.model.profile.stacks import StackTable
 from kvtop.model.state.leadership import Election
+from kvtop.report.blocks import Tree
 from kvtop.util.formatting import rounded_number, size_text
 from tests.diagnosis.scenario import (
     PEER,
+    cpu_bound,
 )
 from tests.diagnosis.stacks import (
     app,
@@ -167,7 +170,7 @@ from tests.widgets import golden
 GOLDEN = Path(__file__).with_name("messages.txt")
 SELL = AppFunction(app("sell", 0), "/srv/shop.py", 4, self_share=0.57, total_share=0.57)
 REFRESH = AppFunction(app("refresh", 0), "/srv/shop.py", 8)
-NATIVE = AppFunction(make_frame("dictNext", "store"), "", 0, 0.4, 0.85, within="keysCommand")
+NATIVE = AppFunction(make_frame("dictNext", "store"), "", 0, 0.4, 0.85)
 QUERY = "select * from orders where email = ?"
 ELECTION = Election(8.0, "node2", 2, "node0", leaderless_seconds=0.48, is_exact=True)
 ON_CPU, FOR_SERVER = Wait(ThreadState.ON_CPU), Wait(ThreadState.UPSTREAM, PEER)
@@ -208,15 +211,16 @@ EXAMPLES: list[Rule] = [
     CpuHotspot(),
     ProcessStopped("shop(7)", 7, is_whole_program=True),
     SmallIo(530_000, 1.0),
-    SmallRequests(104_000, 25.0, 2.0),
+    SmallRequests(104_000),
     SyscallOverhead(0.62, ("openat", "stat")),
     BusyPolling(CpuUse.POLL, 1.9, "shop(7)", frozenset([7, 8])),
     BusyPolling(CpuUse.SLEEP, 0.98, "shop(7)", frozenset([7]), SELL),
-    UnoptimizedBuild(7),
-    UnoptimizedBuild(7, is_rust=True),
+    UnoptimizedBuild(),
+    UnoptimizedBuild(is_rust=True),
     ProcessCrashed("shop(8)", "SIGABRT", 12.0),
     ProcessCrashed("shop(8)", "SIGKILL", 12.0, crashes=3),
     MemoryCopying(0.55),
+    KnownWork(NativeWork("compressing data", 0.7, "use a lower compression level")),
     GarbageCollection(0.8),
     HeapFull(7, 0.99, 134_000_000, 0.93, 11),
     LockContention(),
@@ -225,7 +229,7 @@ EXAMPLES: list[Rule] = [
     QueueFull(),
     ThreadWait(),
     GilWait(),
-    GilContention(3, 0.65),
+    GilContention(3),
     SqliteBusy(),
     ExpensiveQuery(QUERY, SORTING_ROWS),
     ExpensiveQuery(QUERY, TEMPORARY_FILES),
@@ -240,10 +244,10 @@ EXAMPLES: list[Rule] = [
     SlowDns("10.0.0.2:53"),
     UpstreamTimeout(PEER, cannot_connect=False),
     UpstreamTimeout(PEER, cannot_connect=True),
-    NPlusOneQueries(CallCount("postgres (PID 880)", QUERY, 405)),
-    NPlusOneQueries(CallCount(PEER, "", 300, are_sequential=False)),
-    SequentialCalls(CallCount(PEER, "", 8)),
-    LargeResult(PEER, QUERY, 2.4e6),
+    NPlusOneQueries(CallCount("postgres (PID 880)", 405)),
+    NPlusOneQueries(CallCount(PEER, 300, are_sequential=False)),
+    SequentialCalls(CallCount(PEER, 8)),
+    LargeResult(PEER, 2.4e6),
     ConnectionChurn(),
     FixedConcurrency(1),
     FixedConcurrency(4),
@@ -259,7 +263,7 @@ EXAMPLES: list[Rule] = [
     SleepWait(),
     TaskWait(),
     SlowClientBlocksServer(),
-    EventLoopBlocked(0.47),
+    EventLoopBlocked(),
     WorkersBusy(1, 0),
     WorkersBusy(3, 11),
     PhpRecompiling(0.85),
@@ -285,11 +289,9 @@ EXAMPLES: list[Rule] = [
     EventHotspot("page-faults", SELL, 0.66),
     EventHotspot("page-faults", SELL, 0.66, unnamed_share=0.2),
     EventHotspot("page-faults", SELL, 0.66, unnamed_share=1.0),
-    CommandTime(RunAccount("make", 6.1, (InChildren(6.1, "cc a.c", ((0, 6.1),)),), 1.1, 2, True)),
     BriefChildren(("gzip",), 0.9, SELL),
     Idle(),
     Unobserved(0.9),
-    Busy(0.9, is_spread_out=True),
     Busy(0.5, is_mostly_runnable=True),
 ]
 """At least one for each rule. `DETECTIONS` has those that need a particular context."""
@@ -297,7 +299,8 @@ EXAMPLES: list[Rule] = [
 
 def about(evidence: Rule, context: Context | None, **fields: Any) -> Detection:
     function = context.function if context else None
-    return Detection(evidence, Kind.CPU, View.FLAMEGRAPH, 0.5, function, context, **fields)
+    kind = Kind.SUMMARY if isinstance(evidence, Summary) else Kind.CPU
+    return Detection(evidence, kind, View.FLAMEGRAPH, 0.5, function, context, **fields)
 
 
 def in_usual_context(evidence: Rule) -> Detection:
@@ -316,20 +319,26 @@ def in_package(name: str, file: str) -> AppFunction:
     return AppFunction(frame, frame.file, 9, self_share=0.45, total_share=0.45)
 
 
-IN_PACKAGES = [
-    in_package("validate", "schema/api.py"),
-    *(in_package(name, "pointer/refs.py") for name in ("get", "load", "walk", "step", "find")),
+IN_PACKAGE = [
+    in_package(name, "schema/rules.py")
+    for name in (
+        "find",
+        "Rules.sort.<locals>.<lambda>",
+        "create_validator.<locals>.Validator.errors",
+    )
 ]
 
 
-def on_path(evidence: Rule, *functions: AppFunction, **fields: Any) -> Detection:
-    return about(evidence, Context(ON_CPU, functions[-1], hot_path=HotPath(functions, **fields)))
+def computing(evidence: Rule, function: AppFunction) -> Detection:
+    return about(evidence, Context(ON_CPU, function))
 
 
-def lock_wait(blocker: Blocker, **fields: Any) -> Detection:
-    return about(LockContention(), Context(Wait(ThreadState.LOCK), SELL, blocker=blocker, **fields))
+def lock_wait(blocker: Blocker) -> Detection:
+    return about(LockContention(), Context(Wait(ThreadState.LOCK), SELL, blocker=blocker))
 
 
+STACKS = StackTable()
+IN_SELL = {STACKS.stack_id([STACKS.intern(app("sell", 4))]): 1}
 MOST, REST = Times(0.225, 0.225), Times(0.025, 0.025)
 
 
@@ -338,8 +347,10 @@ def row(
 ) -> Row:
     """Return a row with most of a route's time, and one reason whose fields are in ``work``."""
     reason = dataclasses.replace(Reason(state, "shop", MOST), **work or {})
+    reason = dataclasses.replace(reason, places=IN_SELL if reason.function else {})
     if phase is Phase.WORKING:
         fields = {"state": state, "function": reason.function, **fields}
+    fields["places"] = IN_SELL if fields.get("function") else {}
     return Row(phase, MOST, reasons=(reason,), **fields)
 
 
@@ -347,18 +358,22 @@ def slow_route(statistic: Statistic, largest: Row, **fields: Any) -> SlowRoute:
     latency = RouteLatency(
         statistic, 0.25, unanswered=7 if statistic is Statistic.UNANSWERED else 0
     )
-    table = RouteTable((largest, Row(Phase.UNKNOWN, REST)), Times(0.25, 0.25), writes=984)
+    table = RouteTable((largest, Row(Phase.UNKNOWN, REST)), Times(0.25, 0.25))
     return SlowRoute("GET /orders", latency, table, largest, 0.9, 0.002, **fields)
 
 
 def slow_endpoint(statistic: Statistic, largest: Row, **fields: Any) -> Detection:
     route = slow_route(statistic, largest, **fields)
-    return about(SlowEndpoint(route), None, route=route)
+    return about_route(SlowEndpoint(route), None, route)
+
+
+def about_route(evidence: Rule, context: Context | None, route: SlowRoute) -> Detection:
+    return about(evidence, context, route=route, outline=route_outline(STACKS, route))
 
 
 TO_DATABASE = Hop("php-fpm", 41, "GET /orders"), Hop("mariadbd", 88, "SELECT * FROM t ORDER BY x")
 SORTING = NativeWork("sorting rows", 0.8, "create an index in that order")
-STRIPPED = Context(ON_CPU, code="liblzma.so.5", code_is_part=True, code_cpu_share=0.9)
+STRIPPED = Context(ON_CPU, code="liblzma, which has no symbols,", code_cpu_share=0.9)
 [JIT_COMPILER] = own_thread_frames("C2 CompilerThre")
 [RUBY] = interpreters_in("ruby")
 IN_RUBY = Context(ON_CPU, code="Ruby", code_cpu_share=1.0)
@@ -386,7 +401,7 @@ ROWS_OF_ALL_REQUESTS = [
         function=SELL,
         behind="GET /checkout",
     ),
-    row(Phase.SENDING, ThreadState.SLEEP, {"function": SELL}),
+    row(Phase.SENDING, ThreadState.SLEEP, {"function": SELL}, writes=984),
     Row(Phase.UNKNOWN, MOST),
 ]
 ROWS_OF_TAILS = [
@@ -433,39 +448,32 @@ DETECTIONS = [
     about(InterpretedCode(RUBY, None), IN_RUBY),
     about(InterpretedCode(RUBY, NativeWork("parsing YAML", 0.6, "parse the file once")), IN_RUBY),
     about(SymbolsMissing(is_shared_library=True), STRIPPED),
-    about(SymbolsMissing(is_shared_library=False), dataclasses.replace(STRIPPED, code="orders")),
-    about(CpuHotspot(), Context(ON_CPU, NATIVE, calls=LibraryCalls(("deflate", "open64")))),
-    on_path(CpuHotspot(), SELL, *IN_PACKAGES, is_recursive=True),
-    on_path(CpuHotspot(), IN_PACKAGES[-1]),
-    on_path(CpuHotspot(), REFRESH, SELL, hottest_callee=IN_PACKAGES[0]),
-    on_path(CpuHotspot(), SELL, in_package("Rules.sort.<locals>.<lambda>", "schema/rules.py")),
-    on_path(
-        CpuHotspot(), in_package("create_validator.<locals>.Validator.errors", "schema/rules.py")
+    about(
+        SymbolsMissing(is_shared_library=False),
+        dataclasses.replace(STRIPPED, code="orders, which has no symbols,"),
     ),
-    on_path(SlowImport("schema.zones", 0.75, has_hot_function=True), SELL, IN_PACKAGES[0]),
-    on_path(SlowImport("schema.zones", 0.45), in_package("<module>", "schema/zones.py")),
-    on_path(FlatProfile(), IN_PACKAGES[0]._replace(self_share=0.08, total_share=0.08)),
+    computing(CpuHotspot(), NATIVE),
+    *(computing(CpuHotspot(), function) for function in IN_PACKAGE),
+    computing(SlowImport("schema.zones", is_in_function=True), IN_PACKAGE[0]),
+    computing(SlowImport("schema.zones"), in_package("<module>", "schema/zones.py")),
+    about(FlatProfile(), Context(ON_CPU)),
+    about(CommandTime(), None, headline="make took 6.1 s: 6.1 s in cc a.c"),
     about(CpuHotspot(), Context(ON_CPU), slow_clients=SlowClients(None)),
     about(CpuHotspot(), Context(ON_CPU, SELL), companion=about(HostCpuSaturated(0.6, "", 0), None)),
     about(
         UpstreamWait(),
-        Context(FOR_SERVER, SELL, calls=LibraryCalls(("requests.post",), "socket.recv")),
+        Context(FOR_SERVER, SELL),
         slow_clients=SlowClients(0.5234),
     ),
     about(
         FileLockWait(), Context(Wait(ThreadState.FILE_LOCK, "rsync (PID 12, user backup)"), SELL)
     ),
     about(OutputBlocked(), Context(Wait(ThreadState.OUTPUT), process="sort")),
-    about(EventLoopBlocked(0.47), Context(Wait(ThreadState.DISK), SELL), cause=FsyncWait()),
+    about(EventLoopBlocked(), Context(Wait(ThreadState.DISK), SELL), cause=FsyncWait()),
     about(ThreadLeak(433, 18, clients_wait=False), None, process="worker(4211)"),
-    lock_wait(
-        Blocker(FOR_SERVER, None, "logging.HTTPHandler.emit", relation=Relation.HOLDER), waiters=8
-    ),
+    lock_wait(Blocker(FOR_SERVER, None, "logging.HTTPHandler.emit", relation=Relation.HOLDER)),
     lock_wait(
         Blocker(ON_CPU, REFRESH),
-        waiters=9,
-        waiter=Waiter.TASK,
-        calls=LibraryCalls(("asyncio.Semaphore.acquire",)),
     ),
     *(slow_endpoint(Statistic.P50, each) for each in ROWS_OF_ALL_REQUESTS),
     *(slow_endpoint(Statistic.P99, each) for each in ROWS_OF_TAILS),
@@ -477,13 +485,18 @@ DETECTIONS = [
     slow_endpoint(
         Statistic.P50, row(Phase.WORKING, ThreadState.SLEEP, {"function": SELL}), delays_others=True
     ),
-    about(
-        NPlusOneQueries(CallCount("postgres", QUERY, 150)),
+    about_route(
+        NPlusOneQueries(CallCount("postgres", 150)),
         Context(FOR_SERVER, SELL),
-        route=slow_route(Statistic.P50, REPEATED_QUERY),
+        slow_route(Statistic.P50, REPEATED_QUERY),
+    ),
+    about_route(
+        WorkersBusy(3, 11), Context(FOR_SERVER, SELL), slow_route(Statistic.P50, ONE_QUERY)
     ),
     about(ServesRequests(428, 0.002, 0.0084, 0.1), Context(ON_CPU, SELL)),
-    about(ServesRequests(3, 0.25, 0.3, 0.1, slow_route(Statistic.P50, ONE_QUERY)), None),
+    about_route(ServesRequests(3, 0.25, 0.3, 0.1), None, slow_route(Statistic.P50, ONE_QUERY)),
+    about(ServesRequests(3, 0.25, 0.3, 0.1, is_spread_out=True), None),
+    about(Busy(0.9), Context(ON_CPU)),
     about(
         RequestsUnknown(0, "Requests are not measured: it needs root.", "run it with sudo"), None
     ),
@@ -494,23 +507,17 @@ DETECTIONS = [
 
 
 def tables(*functions: AppFunction) -> Tables:
-    waits = [
-        WaitFunction(function, state, 0.95, 28.5, 1)
-        for function in (SELL, None)
-        for state in ThreadState
-        if state not in (ThreadState.STOPPED, ThreadState.UNOBSERVED)
-        if state not in (ThreadState.KERNEL, ThreadState.INPUT)  # Only requests have these.
-    ]
     profile = Profile.from_counts(StackTable(), {0: 1000})
-    return Tables(cpu=lambda: CpuFunctions(functions, profile), waits=lambda: waits)
+    return Tables(cpu=lambda: CpuFunctions(functions, profile), cpu_outline=Outline)
 
 
 def test_the_wording_matches_the_golden_file() -> None:
     entries = []
     for detection in DETECTIONS:
-        finding = render(detection, tables(SELL, NATIVE))
+        finding = render(detection, tables(SELL, NATIVE, *IN_PACKAGE))
         recommendation = f"Try: {finding.recommendation}" if finding.recommendation else ""
-        lines = filter(None, (finding.headline, finding.detail, recommendation))
+        outline = Tree(finding.outline).lines()
+        lines = filter(None, (finding.headline, *outline, finding.detail, recommendation))
         entries.append("\n    ".join((finding.rule_id, *lines)))
     golden.check(str(GOLDEN), "\n".join(entries))
 
@@ -519,12 +526,19 @@ def test_every_rule_has_an_example() -> None:
     assert {type(detection.evidence) for detection in DETECTIONS} == set(ALL_RULES)
 
 
-def is_unexplained_cpu_time(detection: Detection) -> bool:
+def has_no_known_fix(detection: Detection) -> bool:
+    """Return whether only the place of some time is known, so that advice would be a platitude."""
     match detection.evidence:
-        case CpuHotspot():
-            return detection.function in (None, SELL, NATIVE)
-        case ClusterHotspot():
+        case CpuHotspot() | ClusterHotspot() | FlatProfile():
             return True
+        case UpstreamWait() | DiskWait() | TaskWait():
+            return True
+        case ChildWait() | SlowChild() | UpstreamTimeout(cannot_connect=False):
+            return True
+        case SlowEndpoint(SlowRoute(row=Row(phase=Phase.UNKNOWN))):
+            return True
+        case SlowEndpoint(SlowRoute(row=largest, reason=Reason(state=ThreadState.IDLE))):
+            return largest.phase is not Phase.BLOCKED
         case SlowEndpoint(SlowRoute(reason=Reason(state=ThreadState.ON_CPU) as reason)):
             return reason.native is None and not reason.is_garbage_collection
     return False
@@ -534,12 +548,12 @@ def is_unexplained_cpu_time(detection: Detection) -> bool:
 def test_a_headline_fits_and_every_problem_with_a_known_fix_has_a_recommendation(
     detection: Detection,
 ) -> None:
-    finding = render(detection, tables(SELL, NATIVE))
+    finding = render(detection, tables(SELL, NATIVE, *IN_PACKAGE))
     assert 0 < len(finding.headline) <= MAX_HEADLINE_LENGTH
     assert "…" not in finding.headline
     is_over = isinstance(finding.evidence, NewLeader | NodeRestarted)
     is_problem = finding.severity is not Severity.INFO and not is_over
-    is_problem = is_problem and not is_unexplained_cpu_time(detection)
+    is_problem = is_problem and not has_no_known_fix(detection)
     assert bool(finding.recommendation) is (is_problem or finding.rule_id == RequestsUnknown.id)
 
 
@@ -553,12 +567,11 @@ def test_any_name_from_a_target_gives_printable_lines(name: str, file: str, peer
     assert finding.text.isprintable()
 
 
-def test_a_location_that_does_not_fit_the_headline_moves_to_the_detail() -> None:
+def test_a_location_that_does_not_fit_the_headline_is_in_the_outline() -> None:
     file = "/srv/a_module_with_a_remarkably_long_and_descriptive_file_name.py"
-    function = SELL._replace(file=file)
-    finding = render(about(CpuHotspot(), Context(ON_CPU, function)), tables(function))
-    assert finding.headline.startswith("sell ") and "57%" in finding.headline
-    assert f"{Path(file).name}:4" in finding.detail
+    finding = cpu_bound().cpu_samples(900, replace(app("sell", 4), file=file)).first
+    assert finding.headline == "sell uses 100% of CPU time"
+    assert f"{Path(file).name}:4" in finding.outline[-1].text
 
 
 @pytest.mark.parametrize(

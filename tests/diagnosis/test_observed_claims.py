@@ -105,11 +105,3 @@ def test_the_waits_of_a_process_for_each_request_count() -> None:
         life = ThreadStart(second, pid, pid, "shop", PID), ThreadExit(end, pid, pid)
         scenario.event(ThreadObservations(end, (wait,), life))
     assert scenario.context.wait.state is ThreadState.FILE_LOCK
-
-
-def test_threads_that_take_turns_are_not_all_said_to_be_waiting() -> None:
-    scenario = Scenario().process({}, {}, {}, {})
-    for tid in range(PID, PID + 4):
-        scenario.waits(0.75, KernelState.MUTEX, app("book"), tid=tid, on=FUTEX)
-        scenario.waits(0.25, KernelState.EVENTS, app("work"), tid=tid)
-    assert "On average, 3 of 4 threads are waiting." in scenario.first.detail

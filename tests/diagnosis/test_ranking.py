@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from kvtop.analysis.app_frames import AppFunction
-from kvtop.diagnosis.context import Context, LibraryCalls, Wait
+from kvtop.diagnosis.context import Context, Wait
 from kvtop.diagnosis.detection import Detection, SlowClients
 from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.diagnosis.hysteresis import stabilize
@@ -104,7 +104,7 @@ SHOWN = detection(
     LOCK,
     0.5,
     function=SELL,
-    context=Context(Wait(ThreadState.LOCK), SELL, waiters=8, calls=LibraryCalls(("json.dumps",))),
+    context=Context(Wait(ThreadState.LOCK), SELL),
     slow_clients=SlowClients(0.412),
 )
 
@@ -119,11 +119,6 @@ def with_context(**fields: Any) -> dict[str, Any]:
     [
         pytest.param({"slow_clients": SlowClients(0.45)}, True, id="a slightly different number"),
         pytest.param({"slow_clients": SlowClients(0.47)}, False, id="a clearly different number"),
-        pytest.param(
-            with_context(calls=LibraryCalls(("json.dumps",), "encode")),
-            True,
-            id="another inner call",
-        ),
         pytest.param({"function": SELL._replace(line=5)}, True, id="a neighboring line"),
         pytest.param(with_context(wait=Wait(ThreadState.SLEEP)), False, id="another state"),
         pytest.param({"evidence": PoolExhausted()}, False, id="another rule"),

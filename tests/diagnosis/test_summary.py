@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 
 from kvtop.diagnosis.context import Wait
-from kvtop.diagnosis.rules.gc import GarbageCollection
 from kvtop.diagnosis.rules.summary import BriefChildren, Busy, Idle, Sleeping
 from kvtop.model.events import (
     TARGETS,
@@ -65,7 +64,7 @@ def test_a_healthy_server_is_summarized_by_its_hottest_function() -> None:
 
 @pytest.mark.parametrize(("samples", "expected"), [(20, "tidy"), (19, None)])
 def test_a_function_is_named_only_from_enough_samples(samples: int, expected: str | None) -> None:
-    assert function_of(light_server(0.02).cpu_samples(samples, app("tidy"))) == expected
+    assert function_of(light_server(0.2).cpu_samples(samples, app("tidy"))) == expected
 
 
 def test_a_few_samples_do_not_show_that_no_function_stands_out() -> None:
@@ -73,21 +72,25 @@ def test_a_few_samples_do_not_show_that_no_function_stands_out() -> None:
     assert scenario.summary.headline == "Busy 20%"
 
 
-def test_a_sentence_that_does_not_fit_the_headline_is_only_in_the_detail() -> None:
+def test_a_function_that_does_not_fit_the_headline_is_only_in_the_outline() -> None:
     name = "collect_the_statistics_of_the_allocator"
-    summary = light_server(0.02, runnable=0.04).cpu_samples(30, app(name)).summary
-    assert summary.headline == "Busy 6%, mostly waiting for a CPU"
-    assert summary.detail.startswith(name)
+    summary = light_server(0.06, runnable=0.12).cpu_samples(30, app(name)).summary
+    assert summary.headline == "Busy 18%, mostly waiting for a CPU"
+    assert summary.outline[-1].text.startswith(name)
+
+
+def test_a_mostly_idle_server_has_no_hot_function() -> None:
+    assert function_of(light_server(0.02).cpu_samples(900, app("tidy"))) is None
 
 
 def test_a_healthy_program_is_summarized_by_its_longest_wait() -> None:
     scenario = (
         Scenario()
         .process({})
-        .waits(0.9, KernelState.EVENTS, *EVENT_LOOP)
-        .waits(0.1, KernelState.DISK, *EVENT_LOOP, app("save", 4))
+        .waits(0.84, KernelState.EVENTS, *EVENT_LOOP)
+        .waits(0.16, KernelState.DISK, *EVENT_LOOP, app("save", 4))
     )
-    assert (scenario.summary.evidence, function_of(scenario)) == (Busy(pytest.approx(0.1)), "save")
+    assert (scenario.summary.evidence, function_of(scenario)) == (Busy(pytest.approx(0.16)), "save")
     assert scenario.context.wait == Wait(ThreadState.DISK)
 
 
@@ -120,12 +123,11 @@ def test_run_queue_delay_is_told_apart_from_work() -> None:
     assert evidence == Busy(pytest.approx(0.5), is_mostly_runnable=True)
 
 
-def test_work_without_a_hot_function_is_summarized_by_its_kind() -> None:
+def test_work_without_a_hot_function_is_summarized_as_spread_out() -> None:
     scenario = light_server(0.5)
     for step in range(10):
-        scenario.cpu_samples(90, app(f"step_{step}"), "gc_collect_main libpython3.13")
-    assert scenario.summary.evidence == Busy(pytest.approx(0.5), is_spread_out=True)
-    assert scenario.detection.cause == GarbageCollection(1.0)
+        scenario.cpu_samples(90, app(f"step_{step}"))
+    assert scenario.summary.headline == "Busy 50%. No single part stands out"
 
 
 def test_a_program_that_sleeps_is_summarized_by_its_sleep() -> None:
@@ -137,11 +139,9 @@ def test_a_program_that_sleeps_is_summarized_by_its_sleep() -> None:
     )
 
 
-def test_the_work_between_sleeps_is_summarized_too() -> None:
-    scenario = sleeping_poller(cpu=0.2).cpu_samples(90, app("mix", 6))
-    evidence, work = scenario.summary.evidence, scenario.context.function
+def test_the_work_between_sleeps_does_not_count_as_sleep() -> None:
+    evidence = sleeping_poller(cpu=0.2).cpu_samples(90, app("mix", 6)).summary.evidence
     assert isinstance(evidence, Sleeping) and evidence.sleep_share == pytest.approx(0.8)
-    assert work is not None and work.symbol == "mix"
 
 
 def test_a_sleep_that_a_servers_library_calls_is_not_idle_while_a_client_waits() -> None:

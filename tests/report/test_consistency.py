@@ -174,7 +174,7 @@ async def test_all_outputs_agree(path: Path, capsys: pytest.CaptureFixture[str])
                     readings,
                 )
     assert shared >= 12
-    result = [finding["text"] for finding in rendered["--json"]["findings"]]
-    findings_section = rendered["report"].partition("## Recommendations")[0]
-    listed = re.findall(r"^\d+\. (.*)$", re.sub(r"\\|\*\*", "", findings_section), re.MULTILINE)
-    assert [text.removesuffix(".") + "." for text in result] == listed
+    headlines = [finding["headline"] for finding in rendered["--json"]["findings"]]
+    diagnosis = rendered["report"].partition("## Diagnosis")[2].partition("\n| ")[0]
+    listed = re.findall(r"^\*\*(?:\d+\. )?(.*)\*\*$", diagnosis.replace("\\", ""), re.MULTILINE)
+    assert listed == (headlines or [rendered["--json"]["summary"]["headline"]])

@@ -11,8 +11,9 @@ from pathlib import Path
 
 import pytest
 from markdown_it import MarkdownIt
+from msgspec.structs import replace
 
-from kvtop.diagnosis.model import Diagnosis, Finding, Kind, Severity
+from kvtop.diagnosis.model import Diagnosis, Finding, Kind, OutlineRow, Severity
 from kvtop.report.blocks import (
     Chart,
     Code,
@@ -93,12 +94,12 @@ def hostile_report() -> Report:
         Chart(nasty, nasty, number, (Line(nasty, ((0.0, 1.0), (1.0, 2.0))),), 0.0, 1.0),
     )  # fmt: skip
     tile = Tile(nasty, nasty, nasty)
+    finding = Finding("cpu-hotspot", Kind.CPU, Severity.WARNING, nasty, nasty, nasty)
+    rows = tuple(OutlineRow("9%", "├ ", (text,)) for text in (*HOSTILE, "\n```\n<img src=x>"))
     return Report(
         title=nasty,
         subtitle=nasty,
-        diagnosis=Diagnosis(
-            (Finding("cpu-hotspot", Kind.CPU, Severity.WARNING, nasty, nasty, nasty),)
-        ),
+        diagnosis=Diagnosis((replace(finding, outline=rows),)),
         tiles=(tile,),
         sections=(Section("x", nasty, blocks),),
         footer=nasty,

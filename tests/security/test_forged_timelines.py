@@ -27,7 +27,8 @@ from kvtop.model.events import (
 from kvtop.model.profile.ring import ALL_SAMPLES
 from kvtop.model.profile.scope import WHOLE_RUN, TimeRange
 from kvtop.model.state.run_state import RunState
-from kvtop.report.sections.command import run_time_blocks
+from kvtop.report.sections.command import children_blocks
+from kvtop.report.sections.findings import finding_blocks
 from kvtop.report.text import write_text
 from tests.diagnosis.command_run import ROOT, CommandRun
 from tests.diagnosis.stacks import app
@@ -89,8 +90,10 @@ def test_every_view_survives(forged: list[Event]) -> None:
     for group in overview.groups():
         overview.main_activity(group)
         overview.track(group, TimeRange(0, 4), 10)
-    if (account := run.diagnose().account) is not None:
-        assert "\x1b" not in write_text(run_time_blocks(account))
+    diagnosis = run.diagnose()
+    assert "\x1b" not in write_text(finding_blocks(diagnosis.shown, with_advice=True))
+    if diagnosis.account is not None:
+        assert "\x1b" not in write_text(children_blocks(diagnosis.account))
 
 
 def test_a_long_run_of_digits_in_a_name_does_not_hang_the_threads_view() -> None:

@@ -28,7 +28,8 @@ def test_a_finding_quotes_the_table_of_cpu_functions() -> None:
 def test_a_finding_quotes_the_table_of_waits() -> None:
     session = session_of(blocked(KernelState.MUTEX).process(RUNNING, cpu=0.25, pid=9))
     longest = session.wait_functions(SCOPE)[0]
-    assert percent(longest.share) in session.diagnosis(SCOPE).findings[0].headline
+    _, row, *_ = session.diagnosis(SCOPE).findings[0].outline
+    assert row.amount == percent(longest.share) and "sell" in row.text
 
 
 async def test_the_final_diagnosis_does_not_wait_for_more_data() -> None:

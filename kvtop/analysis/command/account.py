@@ -1,18 +1,17 @@
-"""Divides the run time of a command into a short list of parts that add up to it."""
+"""Makes the outline of a command's run time."""
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 
 from msgspec.structs import replace
 
-from kvtop.analysis.app_frames import AppStacks
 from kvtop.analysis.command.family import Family, FamilyMember
-from kvtop.analysis.command.function_parts import FunctionParts
-from kvtop.analysis.command.parts import Elsewhere, InChildren, Remainder, RunAccount, RunPart
+from kvtop.analysis.command.parts import InChildren, RunAccount
 from kvtop.analysis.command.path_slices import finished_command, path_slices, scaled_to
-from kvtop.analysis.hot_path import HotPathFinder
+from kvtop.analysis.outline.model import Doing, Portion, portions_in
+from kvtop.analysis.outline.tree import outline_of
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.timeline import timeline_of
 from kvtop.analysis.wall_time.process_time import MAX_SEPARATE_SHORT_THREADS
@@ -22,25 +21,22 @@ from kvtop.model.profile.code_origin import CodeOrigin
 from kvtop.model.profile.scope import shown_event_other_than_time
 from kvtop.model.state.run_state import RunState
 
-MAX_PARTS = 8
-MAX_PARTS_IN_PARALLEL = 3
+MAX_CHILDREN = 8
 MAX_FUNCTIONS_TO_FIND_SOURCE = 3
-MIN_SHARE_OF_PART = 0.03
-"""A smaller part is a sample or two of a short run, and no fix there would be noticed."""
+MIN_SHARE_OF_NOTABLE_CHILD = 0.03
+"""Of the run. No fix of a shorter command would be noticed."""
 MIN_SHARE_OF_SINGLE_COMMAND = 0.2
 """A command with this much of the run is listed apart from those that are like it."""
 MIN_SHARE_OF_WRAPPED_PROGRAM = 0.8
 """If one child command takes this much, what is around it is only a wrapper."""
+_UNOBSERVED = Doing(ThreadState.UNOBSERVED)
 
 
-def account_for_run(
-    state: RunState, app_stacks: AppStacks, hot_paths: HotPathFinder, locator: SourceLocator
-) -> RunAccount | None:
+def account_for_run(state: RunState, locator: SourceLocator) -> RunAccount | None:
     """Return where a command's time went; None unless there is one that has ended by itself."""
     run, family = state.command_exit, finished_command(state)
     if run is None or family is None or shown_event_other_than_time(state.ring):
         return None
-    min_seconds = MIN_SHARE_OF_PART * run.wall_seconds
     slices = path_slices(state, family)
     own_pids = _pids_of_program(state, family, slices, locator)
     slices, in_last_command = _split_off_last_command(state, family, slices, locator)
@@ -49,38 +45,36 @@ def account_for_run(
     own = _without_self_contention(state, family, own, own_pids, run.cpus)
     own = _with_stacks_of_population(state, family, own)
     path = own + [piece for piece in slices if piece.pid not in own_pids] + in_last_command
-    functions = FunctionParts(app_stacks, hot_paths, locator, min_seconds).of(own)
-    children = list(_child_parts(family, slices, own_pids))
-    last = _last_command_part(family, in_last_command)
-    parts = _longest([*functions, *children, *last], run.wall_seconds)
-    in_parallel = [
-        part
-        for part in sorted(children, key=lambda part: part.lifetime_seconds, reverse=True)
-        if part not in parts and part.lifetime_seconds - part.seconds >= min_seconds
+    children = [
+        *_child_parts(family, slices, own_pids),
+        *_last_command_part(family, in_last_command),
     ]
-    account = RunAccount(
+    portions = portions_in(map(_as_awaited, own))
+    portions += (Portion(each.seconds, None, Doing(ThreadState.CHILD, each)) for each in children)
+    unseen_seconds = run.wall_seconds - sum(portion.weight for portion in portions)
+    outline = outline_of(state.table, [*portions, Portion(unseen_seconds, None, _UNOBSERVED)])
+    children.sort(key=lambda each: each.lifetime_seconds, reverse=True)
+    min_seconds = MIN_SHARE_OF_NOTABLE_CHILD * run.wall_seconds
+    notable = [each for each in children if each.lifetime_seconds >= min_seconds]
+    working = (piece for piece in own if piece.state is not ThreadState.RUNNABLE)
+    return RunAccount(
         family.program,
         run.wall_seconds,
-        parts,
+        outline,
+        samples=max(len(state.perf), len(state.runtimes)),
         cores_used=run.cores_used,
         cores=run.cpus,
-        has_several_threads=len(family.threads) > 1,
         run_queue_seconds=total_seconds(one for one in path if one.state is ThreadState.RUNNABLE),
-        in_parallel=tuple(in_parallel[:MAX_PARTS_IN_PARALLEL]),
+        children=tuple(notable[:MAX_CHILDREN]),
+        is_mostly_children=sum(each.seconds for each in children) > total_seconds(working),
         child_pids=frozenset(family.members.keys() - own_pids),
     )
-    if (function := account.main_function) is None:
-        return account
-    line = state.sources.line(function.file, function.line)
-    return replace(account, source_line=line or "")
 
 
-def _longest(parts: Iterable[RunPart], run_seconds: float) -> tuple[RunPart, ...]:
-    """Keep the longest parts, and add up the others."""
-    large = (part for part in parts if part.seconds >= MIN_SHARE_OF_PART * run_seconds)
-    kept = sorted(large, key=lambda part: part.seconds, reverse=True)[:MAX_PARTS]
-    rest = run_seconds - sum(part.seconds for part in kept)
-    return (*kept, Elsewhere(rest, None, Remainder.OTHER)) if round(rest, 6) > 0 else tuple(kept)
+def _as_awaited(piece: Slice) -> Slice:
+    """Count a sleep as such. The run was waiting for this thread, so that is not idle time."""
+    is_sleep = piece.state is ThreadState.IDLE and piece.is_sleep
+    return replace(piece, state=ThreadState.SLEEP) if is_sleep else piece
 
 
 def _pids_of_program(
@@ -219,7 +213,7 @@ def _child_parts(
     groups = defaultdict[object, list[FamilyMember]](list)
     for command in dict.fromkeys(commands.values()):
         share = seconds[command] / (root.end - root.start)
-        if command in runners and share < MIN_SHARE_OF_PART:
+        if command in runners and share < MIN_SHARE_OF_NOTABLE_CHILD:
             continue  # Its commands are listed in its place.
         options = (word for word in command.command.split() if word.startswith("-"))
         is_single = share >= MIN_SHARE_OF_SINGLE_COMMAND

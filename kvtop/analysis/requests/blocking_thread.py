@@ -14,7 +14,8 @@ from statistics import median
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvtop.analysis.app_frames import AppFunction, AppStacks, dominant_function
+from kvtop.analysis.app_frames import AppFunction, AppStacks
+from kvtop.analysis.outline.causes import main_function
 from kvtop.analysis.requests.attribution import measured_requests
 from kvtop.analysis.requests.cluster_stalls import MAX_REQUESTS, Explanation, explain
 from kvtop.analysis.requests.evidence import SaturatedLeader
@@ -128,7 +129,7 @@ def functions_during_stalls(
 ) -> list[StallFunction]:
     """Return the functions that ran unusually much while slow requests waited, the most first.
 
-    If none did, the result is the dominant function. It is empty if the stalls were not spent on
+    If none did, the result is the one that stands out. It is empty if the stalls were not spent on
     a CPU, or have too few samples.
     """
     if explanation.kind not in _ON_CPU_CAUSES:
@@ -158,8 +159,8 @@ def _compare_profiles(
     unusual = [row for row in rows if row.increase >= MIN_SHARE_INCREASE]
     if unusual:
         return sorted(unusual, key=lambda row: row.increase, reverse=True)
-    dominant = dominant_function(functions)
-    return [row for row in rows if dominant and row.function.frame == dominant.frame]
+    main = main_function(stacks.table, stall_counts)
+    return [row for row in rows if main and row.function.frame == main.frame]
 
 
 def _stalls_by_thread(state: RunState, explanation: Explanation) -> dict[int, list[Cause]]:

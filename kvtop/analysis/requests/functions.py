@@ -10,10 +10,12 @@ from functools import cache, cached_property, partial
 from math import inf
 from typing import NamedTuple
 
-from kvtop.analysis.app_frames import AppFunction, app_stacks, dominant_function
-from kvtop.analysis.hot_path import hot_paths_for
+from kvtop.analysis.app_frames import AppFunction, app_stacks
 from kvtop.analysis.interpreters import find_interpreter, has_named_functions
 from kvtop.analysis.native_work import recognize
+from kvtop.analysis.outline.causes import main_function
+from kvtop.analysis.outline.model import Doing
+from kvtop.analysis.outline.paths import call_path
 from kvtop.analysis.requests.goroutines import go_processes, may_have_run, mutex_waits
 from kvtop.analysis.requests.handlers import (
     MIN_SHARE_OF_HANDLER,
@@ -31,8 +33,7 @@ from kvtop.analysis.wall_time.slices import (
     Slice,
     main_state,
     microseconds_by_stack,
-    seconds_by,
-    total_seconds,
+    slices_within,
 )
 from kvtop.model.events import (
     ON_CPU,
@@ -43,7 +44,7 @@ from kvtop.model.events import (
     ThreadState,
     is_cpu_time,
 )
-from kvtop.model.profile.code_origin import CodeOrigin, code_origin, is_package_code
+from kvtop.model.profile.code_origin import CodeOrigin, code_origin
 from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.mixed_stacks import is_read_in_kernel
 from kvtop.model.profile.model import Profile
@@ -58,10 +59,6 @@ MIN_SHARE_OF_NATIVE_WORK = 0.3
 """With less of the samples, a recognized activity is not what makes the requests slow."""
 MIN_SHARE_OF_CPU_FUNCTION = 0.1
 MAX_CPU_FUNCTIONS = 5
-MIN_SHARE_OF_WAITING_FUNCTION = 0.7
-"""The timeline does not tell routes apart, so a function must have most of a thread's waits."""
-MAX_WAITERS = 3
-"""A sentence that lists more functions no longer says where to look."""
 MAX_SECONDS_TO_START_CHILD = 0.02
 """From a fork until the parent waits. An older child was not started for that wait."""
 SECONDS_PER_ROUND = 0.01
@@ -199,9 +196,8 @@ class FunctionFinder:
         rows = []
         for row in table.rows:
             if in_mutex and row.phase is Phase.WORKING and row.state is ThreadState.LOCK:
-                function = self._dominant(in_mutex, min_samples=1)
-                reason = replace(row.reasons[0], function=function)
-                rows.append(replace(row, reasons=(reason,), function=function, stacks=in_mutex))
+                reason = self._with_places(row.reasons[0], in_mutex)
+                rows.append(_in_own_place(replace(row, reasons=(reason,), stacks=in_mutex), reason))
                 continue
             reasons = (
                 self._named_reason(reason) if matters(reason.times) else reason
@@ -212,14 +208,10 @@ class FunctionFinder:
         return replace(table, rows=tuple(rows), handler=self._handler(rows))
 
     def function_during(self, stages: Sequence[Stage]) -> AppFunction | None:
-        """Return the innermost function in most samples of some stages, however few those are."""
+        """Return the function that stands out in some stages, however few their samples are."""
         periods = _work_periods(stages)
         counts = self._wall_clock.during(periods, counts_rounds=True) or self._on_cpu(periods)
-        return self._dominant(counts, min_samples=1)
-
-    def place_in(self, table: RouteTable, function: Frame) -> AppFunction:
-        """Return a function with its line in the samples of a named table."""
-        return self._located(AppFunction(function, function.file, 0), _stacks_of(table.rows))
+        return self._main_function(counts, ThreadState.ON_CPU)
 
     def by_handler(self, requests: Iterable[Request]) -> dict[Frame, list[Request]]:
         """Return the requests that were seen in each handler."""
@@ -257,10 +249,10 @@ class FunctionFinder:
             periods = _own_periods(row.stages)
             if reason.state is not ThreadState.ON_CPU:
                 stacks = self._wall_clock.during(periods, counts_rounds=True)
-                return replace(row, function=reason.function, stacks=stacks)
+                return _in_own_place(replace(row, stacks=stacks), reason)
             stacks = self._on_cpu(periods)
             functions = () if reason.unnamed_runtime else self._cpu_functions(row, stacks)
-            return replace(row, function=reason.function, functions=functions, stacks=stacks)
+            return _in_own_place(replace(row, functions=functions, stacks=stacks), reason)
         if row.phase is Phase.BLOCKED:
             return self._named_wait(row, _WAITS_FOR_THREAD)
         if row.phase in (Phase.CALLING, Phase.CONNECTING):
@@ -315,14 +307,18 @@ class FunctionFinder:
             # A stack is read a moment after its time, when the thread may be in its next wait.
             strays = self._stacks_of_other_waits(threads, states) - own_stacks
             stacks = Counter({stack: n for stack, n in stacks.items() if stack not in strays})
-        function = self._dominant(stacks) or self._unless_refuted(
-            self._main_function(waits), stacks
-        )
+        places = _if_enough(stacks) or self._unless_refuted(microseconds_by_stack(waits), stacks)
+        function = self._main_function(places, states[0])
         if function is not None:
-            waits = [each for each in waits if _is_in(each, function)] or waits
+            waits = slices_within(self._state.table, function.frame, waits) or waits
         state = main_state(waits) if waits else row.state
-        waiters = () if function or stacks else self._main_functions(waits, MAX_WAITERS)
-        return replace(row, function=function, waiters=waiters, state=state, stacks=stacks)
+        return replace(row, function=function, places=places, state=state, stacks=stacks)
+
+    def _unless_refuted(self, of_timeline: _Counts, samples: _Counts) -> _Counts:
+        """Keep the stacks in functions that a row's few samples have. It may have none."""
+        path_of = self._state.table.cached(call_path)
+        seen = {path_of(stack).owner for stack in samples}
+        return {s: n for s, n in of_timeline.items() if not seen or path_of(s).owner in seen}
 
     def _stacks_of_other_waits(
         self, threads: Collection[int], states: Collection[ThreadState]
@@ -334,31 +330,26 @@ class FunctionFinder:
             if each.tid in threads and each.state.is_active and each.state not in excluded
         }
 
-    def _unless_refuted(self, function: AppFunction | None, counts: _Counts) -> AppFunction | None:
-        """Return a function, unless there are samples of a row and none of them has it."""
-        seen = {each.frame for each in self._named_functions(counts)} if counts else set()
-        return function if function and (not seen or function.frame in seen) else None
-
     def _named_reason(self, reason: Reason) -> Reason:
         if reason.state in _WITHOUT_FUNCTION or reason.is_garbage_collection:
             return reason
         periods = _work_periods(reason.stages)
         if reason.state is ThreadState.ON_CPU:
             reason = self._with_native_work(reason, self._perf.during(periods))
-            function = None if reason.unnamed_runtime else self._dominant(self._on_cpu(periods))
-            return replace(reason, function=function)
+            places = {} if reason.unnamed_runtime else _if_enough(self._on_cpu(periods))
+            return self._with_places(reason, places)
         if reason.state is ThreadState.IDLE and not reason.thread_name:
             # The timer belongs to a task, of which the thread's stack shows nothing. The stack of
             # another thread does show why it has not ended the wait yet.
             return reason
         if reason.state is ThreadState.IDLE and self._sleeps(periods):
             reason = replace(reason, state=ThreadState.SLEEP)
-        counts = self._wall_clock.during(periods, counts_rounds=True)
-        is_idle = reason.state is ThreadState.IDLE
-        function = self._idle_function(counts) if is_idle else self._dominant(counts)
-        if function is None and counts.total() < MIN_SAMPLES:
-            function = self._main_function(self._slices_like(reason.stages))
-        return replace(reason, function=function)
+        places = _if_enough(self._wall_clock.during(periods, counts_rounds=True))
+        places = places or microseconds_by_stack(self._slices_like(reason.stages))
+        return self._with_places(reason, places)
+
+    def _with_places(self, reason: Reason, places: _Counts) -> Reason:
+        return replace(reason, function=self._main_function(places, reason.state), places=places)
 
     def _on_cpu(self, periods: Sequence[_Period]) -> Counter[int]:
         """Prefer a runtime's sampler only where perf sees nothing but the interpreter."""
@@ -395,29 +386,13 @@ class FunctionFinder:
         functions = self._stacks.functions(counts)
         return [each for each in functions if code_origin(each.frame) >= CodeOrigin.LIBRARY]
 
-    def _dominant(self, counts: Counter[int], min_samples: int = MIN_SAMPLES) -> AppFunction | None:
-        if counts.total() < min_samples:
-            return None
-        function = dominant_function(self._stacks.functions(counts))
-        if function is None or code_origin(function.frame) < CodeOrigin.LIBRARY:
-            return None
-        return self._located(function, counts)
+    def _main_function(self, places: _Counts, state: ThreadState) -> AppFunction | None:
+        function = main_function(self._state.table, places, Doing(state))
+        return function and self._located(function, places)
 
     def _located(self, function: AppFunction, counts: _Counts) -> AppFunction:
-        self._locator.request(function.frame)
-        located = self._locator.locate([function], counts)[0]
-        return AppFunction(located.frame, located.file, located.line)
-
-    def _idle_function(self, counts: Counter[int]) -> AppFunction | None:
-        """Return the function of the application or of a package in which a thread is idle."""
-        if counts.total() < MIN_SAMPLES:
-            return None
-        path = hot_paths_for(self._state.table).find(counts)
-        if path is None or path.is_flat:
-            return None
-        if code_origin(path.end.frame) >= CodeOrigin.ENTRY_POINT or is_package_code(path.end.frame):
-            return self._located(path.end, counts)
-        return None  # The standard library's `select` or `Queue.get` says nothing by itself.
+        located = self._locator.with_line(function, counts)
+        return AppFunction(located.frame, located.file, located.line, within=located.within)
 
     def _with_native_work(self, reason: Reason, counts: Counter[int]) -> Reason:
         if counts.total() < MIN_SAMPLES:
@@ -451,24 +426,14 @@ class FunctionFinder:
             if piece.channel == channel and (piece.tid, channel) in by_kind
         ]
 
-    def _main_function(self, slices: Iterable[Slice]) -> AppFunction | None:
-        return next(iter(self._main_functions(slices, 1)), None)
 
-    def _main_functions(self, slices: Iterable[Slice], limit: int) -> tuple[AppFunction, ...]:
-        """Return the fewest functions that have most of some waits; none if that takes more."""
-        with_stack = [piece for piece in slices if piece.stack is not None]
-        own = [piece for piece in with_stack if piece.traits.origin >= CodeOrigin.ENTRY_POINT]
-        missing_seconds = MIN_SHARE_OF_WAITING_FUNCTION * total_seconds(with_stack)
-        functions: list[AppFunction] = []
-        for frame, seconds in seconds_by(own, lambda piece: piece.traits.function).items():
-            if frame is None or len(functions) == limit:
-                continue
-            functions.append(AppFunction(frame.function, frame.file, frame.line))
-            missing_seconds -= seconds
-            if missing_seconds <= 0:
-                weights = microseconds_by_stack(own)
-                return tuple(self._located(function, weights) for function in functions)
-        return ()
+def _if_enough(samples: Counter[int]) -> _Counts:
+    return samples if samples.total() >= MIN_SAMPLES else {}
+
+
+def _in_own_place(row: Row, reason: Reason) -> Row:
+    """Return a row whose reason is the requests' own thread, and so says where they are."""
+    return replace(row, function=reason.function, places=reason.places)
 
 
 def _stacks_of(rows: Iterable[Row]) -> Counter[int]:
@@ -492,8 +457,3 @@ def _may_wait_for(piece: Slice, hop: Hop) -> bool:
     if not hop.address or not isinstance(piece.waits_on, OnSocket):
         return True
     return piece.waits_on.peer.endswith(hop.address)
-
-
-def _is_in(piece: Slice, function: AppFunction) -> bool:
-    innermost = piece.traits.function
-    return innermost is not None and innermost.function == function.frame

@@ -28,7 +28,8 @@ MIN_SHARE_OF_ONE_CALL = 0.6
 """Of the time of all calls to its server. With less, naming it would hide the others."""
 MIN_SECONDS_TO_DESCRIBE = 0.005
 """Nobody asks where a shorter time goes. The route's table still shows it."""
-MIN_SHARE_OF_MAIN_ROW = 0.5
+MIN_REQUESTS_OF_USUAL_ROUTE = 4
+"""The median of fewer may be that of a cold cache."""
 MIN_REQUESTS_PER_WORKER = 8
 """With this many observed requests for each thread, another thread would have been seen."""
 MIN_SHARE_BEHIND = 0.5
@@ -70,8 +71,6 @@ class SlowRoute:
     """That row's share of the time."""
     median_seconds: float
     """The median latency of all requests, slow or not."""
-    handler: AppFunction | None = None
-    """Set if the requests are encrypted or undecodable, so that only this tells their route."""
     slow_requests: int = field(default=0, compare=False)
     all_requests: int = field(default=0, compare=False)
     episodes: int = field(default=0, compare=False)
@@ -114,6 +113,22 @@ class SlowRoute:
         return self.reason.state is ThreadState.IDLE
 
     @property
+    def tells_where(self) -> bool:
+        """Whether its largest row says more than the stacks of the program's threads and tasks."""
+        return not self.is_parked and self.row.phase is not Phase.UNKNOWN
+
+    @property
+    def mostly_waits_avoidably(self) -> bool:
+        """Whether most of the time goes to other work and to connecting, and not to its own."""
+        rows = self.table.rows
+        avoidable = (row for row in rows if row.is_for_others or row.phase is Phase.CONNECTING)
+        return sum(map(self.seconds_of, avoidable)) > self.table.total.of(self.is_tail) / 2
+
+    def seconds_of(self, row: Row) -> float:
+        """Return a row's time in the requests that count."""
+        return row.times.of(self.is_tail)
+
+    @property
     def waits_for_cpu(self) -> bool:
         """Whether the time is mostly run-queue delay."""
         return self.reason is not None and self.reason.state is ThreadState.RUNNABLE
@@ -135,13 +150,6 @@ class SlowRoute:
     def function(self) -> AppFunction | None:
         """The function that the requests are in, or else the one that they wait for."""
         return self.row.function or (self.reason.function if self.reason else None)
-
-    def is_in(self, function: AppFunction) -> bool:
-        """Return whether the largest row, or the largest of the requests' own, has a function."""
-        rows = filter(None, (self.row, self.own_row))
-        return any(
-            row.function is not None and row.function.frame == function.frame for row in rows
-        )
 
 
 def find_slow_route(traffic: Traffic, functions: FunctionFinder) -> SlowRoute | None:
@@ -171,15 +179,15 @@ def find_slow_route(traffic: Traffic, functions: FunctionFinder) -> SlowRoute | 
     )
 
 
-def find_main_route(traffic: Traffic, functions: FunctionFinder) -> SlowRoute | None:
-    """Return the route with the most time in total, unless it is trivial or no row stands out."""
-    route = next((each for each in traffic.routes if not each.is_long_poll), None)
+def find_slowest_route(traffic: Traffic, functions: FunctionFinder) -> SlowRoute | None:
+    """Return the route with the highest median, unless that is trivial or was not examined."""
+    routes = [each for each in traffic.routes if not each.is_long_poll]
+    usual = (each for each in routes if each.count >= MIN_REQUESTS_OF_USUAL_ROUTE)
+    route = max(usual, key=lambda each: each.p50 or 0.0, default=None)
     if route is None or route.p50 is None or route.p50 < MIN_SECONDS_TO_DESCRIBE:
         return None
     found = _with_largest_row(route, RouteLatency(Statistic.P50, route.p50), traffic, functions)
-    if found is None or found.row.phase is Phase.UNKNOWN:
-        return None
-    return found if found.share >= MIN_SHARE_OF_MAIN_ROW else None
+    return None if found is None or found.row.phase is Phase.UNKNOWN else found
 
 
 def _with_largest_row(
@@ -197,10 +205,7 @@ def _with_largest_row(
     if row is None or not row.times.of(is_tail):
         return None
     share = row.times.of(is_tail) / table.total.of(is_tail)
-    handler = table.handler if route.is_port else None
-    if part is not None and part.handler is not None:
-        handler = functions.place_in(table, part.handler)
-    return SlowRoute(name, latency, table, row, share, traffic.total.p50 or 0.0, handler)
+    return SlowRoute(name, latency, table, row, share, traffic.total.p50 or 0.0)
 
 
 def _part_with_latency(port: Route, seconds: float) -> Route | None:

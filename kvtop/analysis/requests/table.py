@@ -36,6 +36,8 @@ MIN_CALLS_OF_CHATTY_ROW = 10
 """Ordinary request handlers make a handful of calls."""
 MIN_WRITES_OF_STREAM = 10
 """With fewer writes, what a thread does between them is ordinary work."""
+MIN_SHARE_OF_TELLING_REASONS = 0.1
+"""Of a row. With less, the other side was seen too rarely to say what it does."""
 
 
 class Times(NamedTuple):
@@ -66,12 +68,21 @@ class Reason:
     thread_name: str = field(default="", compare=False)
     """Empty if the thread is the request's own."""
     function: AppFunction | None = None
-    """This and the next two come from `kvtop.analysis.requests.functions`."""
+    """This and the next three come from `kvtop.analysis.requests.functions`."""
     native: NativeWork | None = None
     unnamed_runtime: str = ""
     """The language, if the thread ran an interpreter whose functions kvtop cannot name."""
+    places: Mapping[int, int] = field(default_factory=dict, compare=False, repr=False)
+    """The weights of the thread's stacks, if they are enough to tell where it was."""
     stages: Sequence[Stage] = field(default=(), compare=False, repr=False)
     """Those of the slowest requests, if it matters mostly to them."""
+
+    @property
+    def is_telling(self) -> bool:
+        """Whether it says more than the name of its row does."""
+        if self.is_garbage_collection or self.state is ThreadState.UNOBSERVED:
+            return False
+        return bool(self.hops) or self.state is not ThreadState.UPSTREAM
 
     @property
     def is_safepoint(self) -> bool:
@@ -104,6 +115,8 @@ class Row:
     """The sum of their durations, per request. It exceeds the row's time if they overlap."""
     call_bytes: float = field(default=0.0, compare=False)
     """The size of their responses, per request."""
+    writes: float = field(default=0.0, compare=False)
+    """In `Phase.SENDING`: how many a response takes."""
     behind: str = ""
     """The route of the other requests that most of the time was spent on."""
     reasons: tuple[Reason, ...] = field(default=(), compare=False)
@@ -113,8 +126,8 @@ class Row:
 
     This and the next three come from `kvtop.analysis.requests.functions`.
     """
-    waiters: tuple[AppFunction, ...] = field(default=(), compare=False)
-    """For a wait without one ``function``: the few that have most of its threads' waits."""
+    places: Mapping[int, int] = field(default_factory=dict, compare=False, repr=False)
+    """The weights of the stacks that say where: ``stacks`` if those are enough to tell."""
     functions: tuple[FunctionTimes, ...] = field(default=(), compare=False)
     """For CPU time: its larger parts. The rest had no sample, or is spread thinly."""
     stacks: Mapping[int, int] = field(default_factory=dict, compare=False, repr=False)
@@ -134,6 +147,14 @@ class Row:
     def is_for_others(self) -> bool:
         """Whether the requests wait while other work has their thread, their lock or the CPU."""
         return self.phase.is_for_others or self.state is ThreadState.RUNNABLE
+
+    @property
+    def has_telling_reasons(self) -> bool:
+        """Whether another thread or server is waited for, and it is known what that one does."""
+        if self.phase in (Phase.WORKING, Phase.SENDING, Phase.AWAITING_THREAD):
+            return False
+        telling = sum(reason.times.mean for reason in self.reasons if reason.is_telling)
+        return telling > MIN_SHARE_OF_TELLING_REASONS * self.times.mean
 
     @property
     def is_chatty(self) -> bool:
@@ -156,8 +177,6 @@ class RouteTable:
     slowest_share: float = SLOWEST_SHARE
     """It is smaller if fewer requests are slow."""
     observed_requests: int = 0
-    writes: float = 0.0
-    """Per response."""
     response_bytes: float = 0.0
     has_all_calls: bool = False
     """Whether most of the requests are known with all of their calls."""
@@ -283,7 +302,6 @@ def tabulate(requests: Iterable[Request], histogram: Histogram, slow_seconds: fl
         _total(row.times for row in rows),
         min(SLOWEST_SHARE, slowest_count / histogram.count),
         len(observed),
-        writes=_mean(counted, lambda request: request.writes) or 0.0,
         response_bytes=_mean(counted, lambda request: request.response_bytes) or 0.0,
         has_all_calls=sum(each.calls is not None for each in observed) > len(observed) / 2,
     )
@@ -462,6 +480,7 @@ def _row(
         slowest_calls=per_request(lambda call: call.messages, counted_slowest) or None,
         call_seconds=per_request(lambda call: call.seconds) or 0.0,
         call_bytes=per_request(lambda call: call.response_bytes) or 0.0,
+        writes=_mean(counted, lambda request: request.writes) or 0.0,
         behind=_mostly(telling, lambda work: work.behind),
         reasons=tuple(sorted(reasons, key=lambda reason: reason.times, reverse=True)),
         stages=stages,

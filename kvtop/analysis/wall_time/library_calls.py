@@ -69,7 +69,7 @@ def name_calls(libraries: Iterable[Frame]) -> tuple[str, ...]:
     calls = [frame for frame in libraries if not _DECORATOR.fullmatch(frame.symbol)]
     # The first call is what the application wrote, so it is kept whatever its name.
     inner = [frame for frame in calls[1:] if not _PRIVATE_OR_GENERIC.fullmatch(frame.symbol)]
-    return tuple(dict.fromkeys(map(_qualified_name, [*calls[:1], *inner])))
+    return tuple(dict.fromkeys(map(call_name, [*calls[:1], *inner])))
 
 
 def first_call_in_line(line: str) -> str:
@@ -132,7 +132,7 @@ def _is_managed_library(frame: Frame) -> bool:
 
 
 @lru_cache(maxsize=16384)
-def _qualified_name(frame: Frame) -> str:
+def call_name(frame: Frame) -> str:
     """Return ``requests.Session.post`` for the frame of ``Session.post``."""
     if frame.kind is not FrameKind.MANAGED:
         return library_name(frame)

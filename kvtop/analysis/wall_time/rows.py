@@ -9,7 +9,6 @@ from msgspec import Struct
 
 from kvtop.analysis.wall_time.slices import Slice, seconds_by, total_seconds, waiter_count
 from kvtop.model.events import ThreadState
-from kvtop.model.profile.code_origin import CodeOrigin
 from kvtop.model.profile.frames import Frame
 
 UNSYMBOLIZED_CODE = "unsymbolized code"
@@ -54,8 +53,4 @@ def breakdown_rows(slices: Collection[Slice]) -> list[BreakdownRow]:
 def _describe_other_code(piece: Slice) -> str:
     if piece.stack is None and piece.state is not ThreadState.ON_CPU:
         return ""  # No stack was recorded for this wait.
-    if piece.traits.in_event_loop:
-        return "the event loop"
-    if piece.traits.origin is CodeOrigin.RUNTIME:
-        return "the interpreter"
-    return UNSYMBOLIZED_CODE
+    return piece.traits.runtime_name or UNSYMBOLIZED_CODE

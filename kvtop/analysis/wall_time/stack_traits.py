@@ -30,6 +30,7 @@ from kvtop.model.profile.code_origin import (
 )
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.languages import NO_LANGUAGE, language_of
+from kvtop.model.profile.languages.go import GO
 from kvtop.model.profile.languages.language import KernelStates, Waits
 
 SourceLine = Callable[[Frame], str | None]
@@ -51,6 +52,8 @@ class StackTraits(Struct, frozen=True):
     """The outermost function with the same origin as `function`."""
     origin: CodeOrigin = CodeOrigin.SYSTEM
     """Whose code `function` is, or what runs if there is no such function."""
+    runtime_name: str = ""
+    """Without a function: the part of a runtime that the stack is in, such as "the event loop"."""
 
     calls: tuple[str, ...] = ()
     """The library functions that `function` is calling, outermost first."""
@@ -119,12 +122,22 @@ def _inspect_runtime_stack(frames: Sequence[Frame], origin: CodeOrigin) -> Stack
     callee = runtime_callee(frames)
     return StackTraits(
         origin=origin,
+        runtime_name=_runtime_name(frames, origin),
         calls=(callee,) if callee else (),
         is_managed=is_managed,
         in_event_loop=any(map(is_event_loop, frames)),
         blocks_in=states_of_blocking_call(frames),
         awaits_work=True,
     )
+
+
+def _runtime_name(frames: Sequence[Frame], origin: CodeOrigin) -> str:
+    # Go's scheduler waits as an event loop does, but it runs goroutines on many threads.
+    if any(frame in GO.runtime for frame in frames):
+        return f"the {GO.native.name}"
+    if any(map(is_event_loop, frames)):
+        return "the event loop"
+    return "the runtime" if origin is CodeOrigin.RUNTIME else ""
 
 
 class _FunctionStack(Struct, dict=True):

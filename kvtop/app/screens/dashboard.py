@@ -192,7 +192,7 @@ class DashboardScreen(ProfileScreen):
         if self.state.serves_requests:
             rows = max(rows, self.routes.rows_needed())
         self._target_rows = max(self._target_rows, rows)
-        return dashboard_layout(width, height, self._target_rows)
+        return dashboard_layout(width, height, self._target_rows, self.cluster is None)
 
     def _place_panes(self) -> None:
         regions = {}
@@ -285,6 +285,7 @@ class DashboardScreen(ProfileScreen):
 
     def _set_maximized(self, slot: Slot | None) -> None:
         self.maximized_slot = slot
+        self.diagnosis.is_only_pane = slot is Slot.DIAGNOSIS
         self._place_panes()
         self.call_after_refresh(self.refresh_data)  # The key must not wait for new data.
         self.show_hints()

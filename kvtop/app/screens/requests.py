@@ -121,7 +121,7 @@ class RequestsScreen(PaneScreen):
     def _text(self, diagnosis: Diagnosis) -> str:
         findings = diagnosis.findings
         if not self._requests:
-            return findings[0].text if findings and not self._route else diagnosis.pending
+            return findings[0].sentences if findings and not self._route else diagnosis.pending
         if isinstance(self._requests[0], Request):
             about = findings_about(self._route, findings)
             return about[0].headline if about else describe_slowest(self._requests[0])

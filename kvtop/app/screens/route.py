@@ -144,5 +144,5 @@ def _microseconds_by_row(table: RouteTable, stacks: StackTable) -> Groups:
         samples = row.stacks or {stacks.stack_id([]): 1}
         per_sample = _MICROSECONDS_PER_SECOND * row.times.mean / sum(samples.values())
         weights = Counter({stack: round(count * per_sample) for stack, count in samples.items()})
-        groups[safe_text(line_of(row, table).title)] += weights
+        groups[safe_text(line_of(row).title)] += weights
     return groups

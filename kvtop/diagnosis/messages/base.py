@@ -1,4 +1,4 @@
-"""The three lines of text in which a diagnosis is presented."""
+"""The texts of a rule."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ MAX_HEADLINE_LENGTH = 72
 
 
 class Message(Struct, frozen=True):
-    """A headline, the evidence for it, and what to do about it."""
+    """What a rule says. `kvtop.diagnosis.render` adds the outline."""
 
     headline: str = ""
     """Without a final period."""
     detail: str = ""
-    """The evidence, in full sentences."""
+    """Measured facts that no outline shows, in full sentences."""
     recommendation: str = ""
     """An imperative in lower case, which reads well after "Try: "."""
 

@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
-from msgspec.structs import replace
+from collections.abc import Iterator, Sequence
 
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.requests.slow_route import RouteLatency, SlowRoute, Statistic
 from kvtop.analysis.requests.stages import Phase
 from kvtop.analysis.requests.table import Reason, Row
-from kvtop.diagnosis.messages.base import Message, first_that_fits
+from kvtop.diagnosis.messages.base import MAX_HEADLINE_LENGTH, Message, first_that_fits
+from kvtop.diagnosis.messages.phrases import optional, places
 from kvtop.diagnosis.messages.rows import (
-    call_text,
+    MAX_REQUEST_LENGTH,
     count_text,
+    is_repeated,
     place_text,
-    reason_text,
     row_title,
     waits_for_other_session,
     work_text,
@@ -23,31 +22,23 @@ from kvtop.diagnosis.messages.rows import (
 from kvtop.diagnosis.units import percent
 from kvtop.model.events import ThreadState
 from kvtop.model.profile.request_labels import shorten_request
-from kvtop.util.formatting import duration_text, plural
+from kvtop.util.formatting import duration_text, rounded_number
 
-MIN_CALLS_TO_COUNT = 1.5
 MIN_SHARE_OF_REASON = 0.4
 """A reason with less of its row's time does not explain the row."""
 MIN_SHARE_OF_REASON_IN_HEADLINE = 0.7
 """Of a call's time. The headline's share is that of the whole call, and is read as the reason's."""
 MIN_SHARE_OF_SECOND_ROW = 0.15
-MIN_SHARE_TO_LIST = 0.02
-"""The other parts of a time then still add up to about 100%."""
 _MAX_ROUTE_IN_HEADLINE = 28
 _BLOCKING_CALLS = ThreadState.SLEEP, ThreadState.INPUT, ThreadState.CHILD
 _RECOMMENDATIONS = {
-    ThreadState.RUNNABLE: "stop or move the other workloads, or give the server more CPUs",
-    ThreadState.DISK: "flush less often, cache frequent reads, or use a faster disk",
     ThreadState.KERNEL: "press w to see the kernel function that it waits in",
     ThreadState.LOCK: "hold the lock for less time",
     ThreadState.FILE_LOCK: "release the lock sooner; lslocks shows the file and its holder",
     ThreadState.TRANSACTION: "commit sooner: do not keep a transaction open during other work",
     ThreadState.SLEEP: "wait for the event itself, or shorten the delay",
     ThreadState.OUTPUT: "speed up the reader, or write less",
-    ThreadState.CHILD: "speed up that process, or do the work in-process",
     ThreadState.STOPPED: "find out what sent it SIGSTOP",
-    ThreadState.IDLE: "check the server's rate limits, queues and timers",
-    ThreadState.UPSTREAM: "make fewer calls, or profile that server",
 }
 _RECOMMENDATIONS_BY_PHASE = {
     Phase.AWAITING_THREAD: "press w to see what delays the thread that accepts connections",
@@ -56,39 +47,41 @@ _RECOMMENDATIONS_BY_PHASE = {
 }
 
 
-def describe(route: SlowRoute, instead_of_row: tuple[str, ...] = ()) -> Message:
-    """Say which requests are slow, where their time goes, and what to do about it.
+def describe(route: SlowRoute) -> Message:
+    """Say which requests are slow, where most of their time goes, and what to do about it."""
+    ends = [f"{percent(route.share)} {text}" for text in _predicates(route)]
+    headline = headline_with(route, ends) or first_that_fits(f"{_subjects(route)[-1]}: {ends[-1]}")
+    return Message(headline, " ".join(_other_facts(route)), _recommendation(route))
 
-    ``instead_of_row`` are better ends for the headline, the longest first.
+
+def headline_with(route: SlowRoute, ends: Sequence[str]) -> str:
+    """Return a route's latency with the first end that fits a headline; "" if none does.
+
+    The route's name is the last thing to be left out.
     """
-    subjects = _subject(route.name, route.latency), _subject(short_route(route.name), route.latency)
-    ends = instead_of_row or [f"{percent(route.share)} {text}" for text in _predicates(route)]
-    with_route = (f"{start}: {end}" for end in ends for start in subjects)
+    *named, unnamed = _subjects(route)
+    headlines = [f"{subject}: {end}" for end in ends for subject in named]
+    headlines += [f"{unnamed}: {end}" for end in ends]
+    return next((each for each in headlines if len(each) <= MAX_HEADLINE_LENGTH), "")
+
+
+def _subjects(route: SlowRoute) -> list[str]:
     unnamed = _subject("", route.latency, "Some requests" if route.name else "Requests")
-    without_route = (f"{unnamed}: {end}" for end in ends)
-    headline = first_that_fits(*with_route, *without_route)
-    sentences = _sentences(route, headline, explains_row=not instead_of_row)
-    return Message(headline, " ".join(sentences), _recommendation(route))
+    return [
+        *(_subject(name, route.latency) for name in (route.name, short_route(route.name))),
+        unnamed,
+    ]
 
 
-def largest_row_sentence(route: SlowRoute) -> str:
-    """Say where most of a route's time goes, when that is no problem."""
-    subject = _subject(route.name, route.latency)
-    return f"{subject}, {percent(route.share)} of it {_doing(route, route.row)}."
-
-
-def _doing(route: SlowRoute, row: Row) -> str:
-    reason = _main_reason(route, row)
-    if row.phase is Phase.WORKING and reason is not None:
-        return work_text(reason)
-    if row.phase is Phase.SENDING and reason is not None and reason.native is not None:
-        return f"{reason.native.description} for the response"
-    if row.phase is not Phase.CALLING:
-        return row_title(row, route.table)
-    calls = call_text(row.hops)
-    if _is_repeated(row):
-        calls = f"{count_text(row)} {'of' if row.hops[-1].request else 'to'} {calls}"
-    return f"waiting for {calls}" + (f", from {place_text(row.function)}" if row.function else "")
+def total_text(route: SlowRoute, headline: str, is_slowest: bool) -> str:
+    """Say what a route's outline is of. That is a mean, whereas headlines have percentiles."""
+    name = "" if route.name in headline else shorten_request(route.name, MAX_REQUEST_LENGTH)
+    if route.is_tail:
+        slowest = rounded_number(100 * route.table.slowest_share)
+        return f"mean of the slowest {slowest}%{optional(' of ', name)}"
+    if name:
+        return f"mean of {name}, the slowest route" if is_slowest else f"mean of {name}"
+    return "mean request"
 
 
 def short_route(route: str) -> str:
@@ -118,10 +111,6 @@ def _share_of_row(route: SlowRoute, row: Row, reason: Reason) -> float:
     return reason.times.of(route.is_tail) / seconds if seconds else 1.0
 
 
-def _is_repeated(row: Row) -> bool:
-    return (row.calls or 0) >= MIN_CALLS_TO_COUNT
-
-
 def _is_inside_server(reason: Reason | None) -> bool:
     """Return whether a call's reason says what the other server does."""
     if reason is None or reason.is_between_calls:
@@ -132,13 +121,12 @@ def _is_inside_server(reason: Reason | None) -> bool:
 def _predicates(route: SlowRoute) -> Iterator[str]:
     """Yield what follows the share in the headline, from the most detailed to the shortest."""
     row, reason = route.row, _main_reason(route, route.row)
-    title = row_title(row, route.table)
+    title = row_title(row)
     if row.phase is Phase.CALLING:
         yield from _call_predicates(route, row, reason)
         return
     if row.phase is Phase.WORKING and reason is not None:
-        for with_location in (True, False):
-            yield work_text(reason, with_location).replace("on CPU in ", "in ")
+        yield from _work_predicates(reason)
     elif reason is not None and reason.is_garbage_collection:
         yield "in garbage collection"
     elif row.phase is Phase.BLOCKED:
@@ -158,6 +146,13 @@ def _predicates(route: SlowRoute) -> Iterator[str]:
     yield title
 
 
+def _work_predicates(reason: Reason) -> Iterator[str]:
+    if reason.function is not None and reason.state is ThreadState.ON_CPU and not reason.native:
+        yield from (f"in {place}" for place in places(reason.function))
+    else:
+        yield from (work_text(reason, with_location) for with_location in (True, False))
+
+
 def _awaited_function(row: Row, reason: Reason | None) -> AppFunction | None:
     """Return the other thread's function, if that says more than the place of the wait."""
     if reason is None or reason.hops:
@@ -172,7 +167,7 @@ def _call_predicates(route: SlowRoute, row: Row, reason: Reason | None) -> Itera
         if _share_of_row(route, row, reason) >= MIN_SHARE_OF_REASON_IN_HEADLINE:
             yield from (f"in {server}, {work_text(reason, full)}" for full in (True, False))
         yield f"in {server}"
-    elif _is_repeated(row):
+    elif is_repeated(row):
         if row.function is not None:
             for full in (True, False):
                 yield f"in {count_text(row)} from {place_text(row.function, full)}"
@@ -182,32 +177,13 @@ def _call_predicates(route: SlowRoute, row: Row, reason: Reason | None) -> Itera
         yield f"waiting for {server}"
 
 
-def _sentences(route: SlowRoute, headline: str, explains_row: bool) -> Iterator[str]:
-    if route.name and route.name not in headline:
-        yield f'The slow requests are "{route.name}".'
-    if not route.name and (forwarded := _forwarded_as(route.row)):
-        yield f'They call "{forwarded}".'
-    elif route.handler is not None and not route.is_in(route.handler):
-        yield f"Their handler is {place_text(route.handler)}."
-    if explains_row:
-        yield from _row_sentences(route, route.row, headline)
-    own = route.own_row
-    if route.row.is_for_others and own is not None and _is_telling(route, own):
-        duration = duration_text(own.times.of(route.is_tail))
-        yield f"Apart from that, they spend {duration} {_doing(route, own)}."
+def _other_facts(route: SlowRoute) -> Iterator[str]:
+    if route.row.phase is Phase.QUEUED and not route.row.hops and route.workers > 1:
+        yield f"Only {route.workers} threads work on these requests."
     if route.delays_others:
-        yield "Other requests queue behind them."
+        yield "Requests of other routes queue behind these."
     if route.reason is not None and route.reason.unnamed_runtime:
         yield f"kvtop cannot name {route.reason.unnamed_runtime} functions."
-    if route.latency.unanswered:
-        yield f"Still unanswered: {plural(route.latency.unanswered, 'request')}."
-    if route.is_tail:
-        yield f"The median of all requests is {duration_text(route.median_seconds)}."
-
-
-def _forwarded_as(row: Row) -> str:
-    """Return the first call on the way to a row's, which `call_text` leaves out."""
-    return row.hops[0].request if len(row.hops) > 1 else ""
 
 
 def _is_telling(route: SlowRoute, row: Row) -> bool:
@@ -218,122 +194,14 @@ def _is_telling(route: SlowRoute, row: Row) -> bool:
     return row.times.of(route.is_tail) >= MIN_SHARE_OF_SECOND_ROW * total
 
 
-def _row_sentences(route: SlowRoute, row: Row, headline: str) -> Iterator[str]:
-    reason = _main_reason(route, row)
-    if row.phase is Phase.CALLING:
-        yield from _call_sentences(route, row, headline)
-    elif row.phase.is_for_others:
-        yield from _waiting_sentences(route, row, reason)
-    elif row.is_of_goroutines:
-        yield "Goroutines move between threads, so kvtop cannot tell whether theirs ran or waited."
-    elif row.phase is Phase.UNKNOWN:
-        yield "kvtop did not see what their threads did for that time."
-    elif reason is None:
-        return
-    elif row.phase is Phase.SENDING:
-        yield f"Between the writes, their thread is mostly {work_text(reason)}."
-    elif row.state is ThreadState.IDLE and not reason.thread_name:
-        yield "Their thread is idle meanwhile, as it is for a rate limit, a delay or a queue."
-    elif reason.function is not None and place_text(reason.function) not in headline:
-        yield f"Their thread is {work_text(reason)}."
-
-
-def _call_sentences(route: SlowRoute, row: Row, headline: str) -> Iterator[str]:
-    last = row.hops[-1]
-    hops = *row.hops[:-1], replace(last, server=_with_pid(last.server, last.pid))
-    caller = f", from {place_text(row.function)}" if row.function else ""
-    if not _is_repeated(row):
-        yield f"They wait for {call_text(hops)}{caller}."
-    else:
-        calls = f"{count_text(row)} {'of' if last.request else 'to'} {call_text(hops)}"
-        bound = "at least " if route.latency.statistic is Statistic.UNANSWERED else ""
-        yield f"Each request makes {bound}{calls}{caller}."
-    on_cpu = _share_between_calls(route, row, ThreadState.ON_CPU)
-    for_cpu = _share_between_calls(route, row, ThreadState.RUNNABLE)
-    if on_cpu >= MIN_SHARE_OF_SECOND_ROW:
-        server = percent(max(0.0, 1 - on_cpu - for_cpu))
-        delay = f", {percent(for_cpu)} waiting for a CPU" if for_cpu >= MIN_SHARE_TO_LIST else ""
-        own = f"{percent(on_cpu)} is CPU time between the calls{delay}"
-        yield f"Of that time, {own}, and {server} waiting for the server."
-        return
-    reason = _main_reason(route, row)
-    if reason is not None and _is_inside_server(reason) and work_text(reason) not in headline:
-        share = _share_of_row(route, row, reason)
-        if share >= MIN_SHARE_OF_REASON_IN_HEADLINE:
-            yield f"That server is mostly {work_text(reason)}."
-        else:
-            first = f"For {percent(share)} of that time, the server is {work_text(reason)}"
-            yield f"{first}{_second_reason_clause(route, row, reason)}."
-
-
-def _second_reason_clause(route: SlowRoute, row: Row, first: Reason) -> str:
-    """Say what else the server does. Its wait for a CPU must not hide what it needs that for."""
-    others = (each for each in row.reasons if each is not first and _is_inside_server(each))
-    second = max(others, key=lambda each: each.times.of(route.is_tail), default=None)
-    if second is None or (share := _share_of_row(route, row, second)) < MIN_SHARE_OF_SECOND_ROW:
-        return ""
-    return f", and for {percent(share)} {work_text(second)}"
-
-
-def _share_between_calls(route: SlowRoute, row: Row, state: ThreadState) -> float:
-    own = (each for each in row.reasons if each.is_between_calls and each.state is state)
-    return sum(_share_of_row(route, row, each) for each in own)
-
-
-def _with_pid(server: str, pid: int) -> str:
-    return f"{server} (PID {pid})" if pid else server
-
-
-def _waiting_sentences(route: SlowRoute, row: Row, reason: Reason | None) -> Iterator[str]:
-    """Keep the wait apart from the work of whoever is waited for."""
-    if row.hops:
-        yield f"That happens during their call of {call_text(row.hops)}."
-    if reason is None or reason.is_garbage_collection:
-        return
-    serving = f' for "{row.behind}"' if row.behind else ""
-    if row.phase is Phase.AWAITING_TURN:
-        yield f"Their call is queued until another one{serving} has been answered."
-        return
-    doing = reason_text(reason)
-    if row.phase is Phase.QUEUED:
-        subject = f'The worker serves "{row.behind}" meanwhile, and' if row.behind else "The worker"
-        yield f"{subject} is mostly {doing}."
-        yield from _second_reason_sentences(route, row, reason)
-        if route.workers > 1 and not row.hops:
-            yield f"Only {route.workers} threads work on them."
-    else:
-        serves = f' while it serves "{row.behind}"' if row.behind else ""
-        yield f"{_who_waits(row)} for another thread, which is {doing}{serves}."
-    if reason.hops and _is_inside_server(reason):
-        yield f"That server is {work_text(reason)}."
-
-
-def _second_reason_sentences(route: SlowRoute, row: Row, main: Reason) -> Iterator[str]:
-    """Name a function that also keeps the worker from its queue. It may be what starts that."""
-    others = (each for each in row.reasons if each.function not in (None, main.function))
-    second = max(others, key=lambda each: each.times.of(route.is_tail), default=None)
-    if second and (share := _share_of_row(route, row, second)) >= MIN_SHARE_OF_SECOND_ROW:
-        yield f"For {percent(share)} of that time, it is {reason_text(second)}."
-
-
-def _who_waits(row: Row) -> str:
-    if row.function is not None:
-        return f"{place_text(row.function)} waits"
-    if row.waiters:
-        return f"Their threads wait in {' and '.join(map(place_text, row.waiters))}"
-    return "They wait"
-
-
 def _recommendation(route: SlowRoute) -> str:
     row, own = route.row, route.own_row
     if row.state is ThreadState.RUNNABLE and own is not None and _is_telling(route, own):
         row = own  # Its own threads may be what fills the CPUs.
     reason = _main_reason(route, row)
+    if row.phase is Phase.CALLING and not row.is_chatty:
+        reason = _known_work(route, row) or reason
     match row.phase:
-        case Phase.UNKNOWN if row.is_of_goroutines:
-            return "look for their handler in the flamegraph"
-        case Phase.UNKNOWN:
-            return "keep kvtop running, so that it examines more of these requests"
         case Phase.SENDING if reason is None or reason.native is None:
             return "send the response in fewer, larger parts"
         case phase if phase in _RECOMMENDATIONS_BY_PHASE:
@@ -345,6 +213,13 @@ def _recommendation(route: SlowRoute) -> str:
         case Phase.BLOCKED if row.state is ThreadState.CONNECTION:
             return "hold a connection only while it is used, or enlarge the pool"
     return "" if reason is None else _recommendation_for(route, row, reason)
+
+
+def _known_work(route: SlowRoute, row: Row) -> Reason | None:
+    """Return what a server does for a call, however long it waits for a CPU to do so."""
+    working = (reason for reason in row.reasons if reason.state is not ThreadState.RUNNABLE)
+    main = max(working, key=lambda reason: reason.times.of(route.is_tail), default=None)
+    return main if main is not None and main.native is not None else None
 
 
 def _recommendation_for(route: SlowRoute, row: Row, reason: Reason) -> str:

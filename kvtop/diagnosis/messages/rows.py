@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.requests.stages import Phase, is_sql
-from kvtop.analysis.requests.table import Reason, RouteTable, Row
-from kvtop.diagnosis.messages.phrases import function_location, function_name
+from kvtop.analysis.requests.table import Reason, Row
+from kvtop.diagnosis.messages.phrases import function_location, function_name, optional
 from kvtop.model.events import STEP_NAMES, Hop, ThreadState
+from kvtop.model.profile.request_labels import shorten_request
 from kvtop.util.formatting import plural
 
+MAX_REQUEST_LENGTH = 72
+_MIN_CALLS_TO_COUNT = 1.5
 _AWAITED = {
     ThreadState.LOCK: "a lock",
     ThreadState.GIL: "the GIL",
@@ -22,7 +27,7 @@ _AWAITED = {
 _DOING: dict[ThreadState, str] = {state: name for state, name in STEP_NAMES.items()}  # noqa: C416
 
 
-def row_title(row: Row, table: RouteTable) -> str:
+def row_title(row: Row) -> str:
     """Return what a row is, without its function: a call's name, or a phrase in lower case."""
     server = row.hops[-1].server if row.hops else ""
     match row.phase:
@@ -31,7 +36,7 @@ def row_title(row: Row, table: RouteTable) -> str:
         case Phase.CONNECTING:
             return f"connecting to {server}"
         case Phase.SENDING:
-            return f"sending the response in {plural(round(table.writes), 'write')}"
+            return f"sending the response in {plural(round(row.writes), 'write')}"
         case Phase.CLIENT:
             return "waiting for the client to read"
         case Phase.WORKING if row.state in _AWAITED:
@@ -45,6 +50,45 @@ def row_title(row: Row, table: RouteTable) -> str:
         case Phase.BLOCKED | Phase.AWAITING_TURN:
             return f"waiting for {_awaited(row)}" + (f" in {server}" if server else "")
     return Phase.UNKNOWN.value
+
+
+def row_phrase(row: Row, with_count: bool) -> str:
+    """Return what a row is in an outline, without its function."""
+    reason = row.main_reason()
+    if row.phase is Phase.CALLING:
+        if with_count and is_repeated(row) and not row.hops[-1].request:
+            return f"{count_text(row)} to {call_text(row.hops)}"
+        count = f"{round(row.calls or 0):,} × " if with_count and is_repeated(row) else ""
+        return f"{count or 'waiting for '}{call_text(row.hops)}"
+    if row.phase is Phase.WORKING and reason is not None and reason.native is not None:
+        return reason.native.description
+    if row.phase is Phase.SENDING and reason is not None and reason.native is not None:
+        return f"{reason.native.description} for the response"
+    if row.phase is Phase.AWAITING_TURN and reason is not None:
+        return f"queued until another call to {reason.process} has been answered"
+    if row.is_of_goroutines:
+        return "running or waiting in goroutines, which move between threads"
+    if row.phase is Phase.QUEUED and row.behind:
+        server = optional(" in ", row.hops[-1].server) if row.hops else ""
+        return f"queued behind {shorten_request(row.behind, MAX_REQUEST_LENGTH)}{server}"
+    return row_title(row)
+
+
+def reason_phrase(row: Row, reason: Reason) -> str:
+    """Return what the other side of a row does, without its function."""
+    doing = reason_text(replace(reason, function=None))
+    if reason.is_between_calls:
+        return f"between the calls, {doing}"
+    if row.hops and not reason.hops and reason.state is not ThreadState.UPSTREAM:
+        return f"{reason.process} is {doing}"
+    if row.phase is Phase.QUEUED:
+        return f"the worker is {doing}"
+    return f"another thread is {doing}" if row.phase is Phase.BLOCKED else doing
+
+
+def is_repeated(row: Row) -> bool:
+    """Return whether a request makes several of a row's calls."""
+    return (row.calls or 0) >= _MIN_CALLS_TO_COUNT
 
 
 def _awaited(row: Row) -> str:
@@ -97,8 +141,9 @@ def place_text(function: AppFunction, with_location: bool = True) -> str:
 def call_text(hops: tuple[Hop, ...]) -> str:
     """Return the last of some calls: ``"SELECT ?" in postgres, via gunicorn``."""
     *via, last = hops
+    request = shorten_request(last.request, MAX_REQUEST_LENGTH)
     route = f", via {' and '.join(hop.server for hop in via)}" if via else ""
-    return (f'"{last.request}" in {last.server}' if last.request else last.server) + route
+    return (f'"{request}" in {last.server}' if request else last.server) + route
 
 
 def is_query(row: Row) -> bool:

@@ -48,6 +48,7 @@ BOTTLENECK_RULES: Mapping[ThreadState, tuple[type[BottleneckRule], ...]] = {
         runtimes.JvmOverhead,
         runtimes.JitSymbolsMissing,
         runtimes.InterpretedCode,
+        cpu.KnownWork,
         runtimes.SymbolsMissing,
         cpu.FlatProfile,
         cpu.CpuHotspot,

@@ -10,7 +10,6 @@ from msgspec import StructMeta
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.cluster_health import NodeProblem
 from kvtop.analysis.command.parts import RunAccount
-from kvtop.analysis.hot_path import HotPath
 from kvtop.analysis.requests.routes import Traffic
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
 from kvtop.diagnosis.bottleneck import Bottleneck
@@ -40,7 +39,9 @@ class Rule(PartlyCompared, frozen=True, metaclass=_AbstractStructMeta):
     has_own_headline: ClassVar[bool] = True
     """Whether the headline is the rule's own. Otherwise it says where the time goes."""
     only_says_where: ClassVar[bool] = False
-    """Whether it names no cause, and so adds nothing to the parts of a command's run."""
+    """Whether it names no cause, and so adds nothing to an outline."""
+    slows_every_request: ClassVar[bool] = False
+    """Whether it is about the whole process, so that no finding about a route may hide it."""
     needs_impact: ClassVar[bool] = False
     """Whether it is no problem while the clients are known to be served well."""
 
@@ -48,7 +49,7 @@ class Rule(PartlyCompared, frozen=True, metaclass=_AbstractStructMeta):
     def message(self) -> Message:
         """Put the evidence into words.
 
-        `render` adds the function, its source line and its share, so do not repeat them, and leave
+        `render` adds the outline, so do not repeat the function, its line or its share, and leave
         room for a function's name in the headline.
         """
 
@@ -56,8 +57,8 @@ class Rule(PartlyCompared, frozen=True, metaclass=_AbstractStructMeta):
         """Return what it adds to the description of a slow route that it explains."""
         return self.message()
 
-    def advice_in(self, function: AppFunction, path: HotPath | None) -> str:
-        """Return a recommendation for this function's language or package, to replace its own."""
+    def advice_in(self, function: AppFunction) -> str:
+        """Return a recommendation for this function's language, to replace its own."""
         return ""
 
     def with_traffic(self, traffic: Traffic) -> Self:
@@ -155,8 +156,6 @@ class ProcessRule(StandaloneRule, frozen=True):
     """Whether its message says which process it is, so that the headline need not."""
     measures_growth: ClassVar[bool] = False
     """Whether it needs a long time, and so also looks at the time before the last change."""
-    slows_every_request: ClassVar[bool] = False
-    """Whether it explains a slow route that spends its time on the CPU."""
 
     @classmethod
     @abstractmethod

@@ -6,7 +6,6 @@ from collections.abc import Mapping
 from typing import Self
 
 from kvtop.analysis.app_frames import AppFunction
-from kvtop.analysis.hot_path import HotPath
 from kvtop.analysis.spinning import CpuUse, shares_by_use, stacks_above
 from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals
 from kvtop.analysis.wall_time.slices import microseconds_by_stack
@@ -134,7 +133,7 @@ class BusyPolling(ProcessRule, frozen=True):
             advice,
         )
 
-    def advice_in(self, function: AppFunction, path: HotPath | None) -> str:
+    def advice_in(self, function: AppFunction) -> str:
         """Name the means of the function's language."""
         return language_of(function.frame).advice.busy_polling if is_editable(function) else ""
 
@@ -170,6 +169,5 @@ def _calling_function(snapshot: Snapshot, thread: ThreadTotals, call: CpuUse) ->
     for counts in native, named:
         for function in snapshot.stacks.app_stacks.functions(counts):
             if code_origin(function.frame) >= CodeOrigin.ENTRY_POINT:
-                snapshot.stacks.locator.request(function.frame)
-                return snapshot.stacks.locator.locate([function], counts)[0]
+                return snapshot.stacks.locator.with_line(function, counts)
     return None

@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Self
 
-from kvtop.analysis.app_frames import MIN_DOMINANT_SHARE, AppFunction
+from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.client_load import LoadSummary
-from kvtop.analysis.hot_path import MIN_SELF_SHARE
 from kvtop.analysis.node_functions import NodeFunction
+from kvtop.analysis.outline.tree import MIN_SHARE_OF_CAUSE
 from kvtop.analysis.requests.cluster_stalls import Explanation
 from kvtop.analysis.requests.evidence import Evidence
 from kvtop.diagnosis.cluster_state import ClusterState
@@ -48,7 +48,11 @@ class Overloaded(ClusterRule, frozen=True):
         if not checks.holds("the target rate is missed", load.is_overloaded):
             return []
         hottest = cluster.hottest
-        if cluster.is_host_saturated and hottest and hottest.function.self_share < MIN_SELF_SHARE:
+        if (
+            cluster.is_host_saturated
+            and hottest
+            and hottest.function.self_share < MIN_SHARE_OF_CAUSE
+        ):
             hottest = None  # The lack of CPUs explains more than a small function does.
         return [cls(cluster.health, load, hottest, cluster.is_host_saturated)]
 
@@ -93,7 +97,7 @@ class ClusterHotspot(ClusterRule, frozen=True):
 
     MIN_SELF_SHARE = AtLeast(0.5, Unit.SHARE, "It then costs more than the node's other work.")
     MIN_SELF_SHARE_AT_FULL_LOAD = AtLeast(
-        MIN_DOMINANT_SHARE,
+        0.3,
         Unit.SHARE,
         "A store spreads its time over network, log and state machine.",
     )

@@ -6,20 +6,22 @@ import re
 from typing import Self
 
 from kvtop.analysis.app_frames import AppFunction
-from kvtop.analysis.hot_path import HotPath
+from kvtop.analysis.native_work import NativeWork, recognize
+from kvtop.analysis.outline.model import Part
+from kvtop.analysis.outline.paths import is_call
 from kvtop.diagnosis.bottleneck import Bottleneck
 from kvtop.diagnosis.messages.advice import is_editable
 from kvtop.diagnosis.messages.base import Message, first_that_fits
-from kvtop.diagnosis.messages.phrases import function_location
 from kvtop.diagnosis.model import Kind
 from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import AtLeast, Evaluation
 from kvtop.diagnosis.units import Unit, percent
 from kvtop.model.profile.code_origin import is_in_extension_module, is_in_runtime
+from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.hotspots import leaves_of, share_with
 from kvtop.model.profile.languages import language_of
-from kvtop.model.profile.modules import installed_package, module_name
+from kvtop.model.profile.modules import module_name
 
 _COPYING_BY_FILE_SUFFIX = {
     (".c", ".h"): "reuse buffers, and pass pointers instead of copying the data",
@@ -40,50 +42,42 @@ class CpuHotspot(FallbackRule, frozen=True):
     def message(self) -> Message:
         return Message()
 
-    def advice_in(self, function: AppFunction, path: HotPath | None) -> str:
-        """Point to the caller or the release of a package, if the function is in one."""
-        return "" if is_editable(function) else _package_advice(function, path)
-
 
 class SlowImport(BottleneckRule, frozen=True):
-    """The hot path runs while a module is being imported."""
+    """Most of a part of the outline is spent while one module is being imported."""
 
     id = "slow-import"
     kind = Kind.CPU
     needs_counters = False
 
     module: str
-    cpu_share: float
-    has_hot_function: bool = False
-    """Whether a function that the module's body calls takes most of the import's time."""
+    is_in_function: bool = False
+    """Whether a function that the module's body calls takes most of that time."""
 
     @classmethod
     def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
-        """Look for the body of a module on the hot path."""
-        evidence = None if bottleneck.hot_path is None else cls.on_path(bottleneck.hot_path)
-        checks.holds("the hot path leads through an import", evidence is not None)
+        """Look for the body of a module above the part."""
+        evidence = None if bottleneck.part is None else cls.of(bottleneck.part)
+        checks.holds("a module is being imported", evidence is not None)
         return evidence
 
     @classmethod
-    def on_path(cls, path: HotPath) -> Self | None:
-        """Return the evidence for the innermost import on a hot path, if there is one."""
-        imported, end = path.imported, path.end
-        if imported is None or path.is_flat:
+    def of(cls, part: Part) -> Self | None:
+        """Return the evidence for the innermost import of a part, if it has one."""
+        if part.imported is None:
             return None
-        is_callee = end.frame != imported.frame
-        has_hot_function = is_callee and end.total_share > imported.total_share / 2
-        return cls(module_name(imported.frame), imported.total_share, has_hot_function)
+        owner = part.function if part.is_in_function else None
+        return cls(module_name(part.imported), owner is not None and owner.frame != part.imported)
 
     def message(self) -> Message:
-        subject, share = f"Slow import of {self.module}", percent(self.cpu_share)
         return Message(
-            first_that_fits(f"{subject}: {share} of CPU time", f"{subject}: {share}"),
+            first_that_fits(f"Slow import of {self.module}"),
             recommendation="import it only where it is needed, or do that work on first use",
         )
 
     @property
     def blames_hottest_function(self) -> bool:
-        return self.has_hot_function
+        return self.is_in_function
 
 
 class FlatProfile(BottleneckRule, frozen=True):
@@ -92,20 +86,49 @@ class FlatProfile(BottleneckRule, frozen=True):
     id = "flat-profile"
     kind = Kind.CPU
     has_own_headline = False
+    only_says_where = True
     needs_counters = False
 
     @classmethod
     def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
-        """Check whether the hot path ends in a function with a small share."""
-        is_flat = bottleneck.hot_path is not None and bottleneck.hot_path.is_flat
-        return cls() if checks.holds("no function stands out", is_flat) else None
+        """Check that the outline has no cause."""
+        is_flat = bottleneck.part is None and bottleneck.function is None
+        return cls() if checks.holds("no part stands out", is_flat) else None
 
     def message(self) -> Message:
-        return Message(
-            "Flat profile",
-            "No function has more self time.",
-            "compare it with a faster run (kvtop diff)",
-        )
+        return Message()
+
+
+def rule_for(part: Part | None) -> BottleneckRule:
+    """Return what a part's stacks show without any other measurement. None stands for no part."""
+    return FlatProfile() if part is None else SlowImport.of(part) or CpuHotspot()
+
+
+class KnownWork(BottleneckRule, frozen=True):
+    """Most of the CPU time goes to work that library functions reveal, such as compression."""
+
+    id = "known-work"
+    kind = Kind.CPU
+
+    work: NativeWork
+
+    MIN_CPU_SHARE = AtLeast(0.5, Unit.SHARE, "It then costs more than all other work together.")
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
+        """Measure the largest of the activities that kvtop recognizes."""
+        work = recognize(snapshot.profile)
+        if not checks.exists(work, "the stacks show a known activity"):
+            return None
+        return cls(work) if checks.passes(cls.MIN_CPU_SHARE, work.share) else None
+
+    def message(self) -> Message:
+        headline = f"{percent(self.work.share)} of CPU time is spent {self.work.description}"
+        return Message(first_that_fits(headline), recommendation=self.work.recommendation)
+
+    def message_beside_route(self) -> Message:
+        """Leave out the share: the route's outline has that of its own time."""
+        return Message(self.work.description, recommendation=self.work.recommendation)
 
 
 class UnoptimizedBuild(BottleneckRule, frozen=True):
@@ -114,7 +137,6 @@ class UnoptimizedBuild(BottleneckRule, frozen=True):
     id = "unoptimized-build"
     kind = Kind.CPU
 
-    trivial_functions: int
     is_rust: bool = False
 
     ALWAYS_INLINED = re.compile(
@@ -148,13 +170,12 @@ class UnoptimizedBuild(BottleneckRule, frozen=True):
             if not checks.passes(cls.MIN_SHARE_OF_EXTENSION, samples / leaves.total()):
                 return None
         names = (frame.symbol.lstrip("<") for frame in trivial)
-        return cls(len(trivial), any(name.startswith(("core::", "alloc::")) for name in names))
+        return cls(any(name.startswith(("core::", "alloc::")) for name in names))
 
     def message(self) -> Message:
         return Message(
             "Debug build: compiled without optimization",
-            f"{self.trivial_functions} trivial standard library functions were not inlined.",
-            "build with cargo build --release" if self.is_rust else "build with -O2",
+            recommendation="build with cargo build --release" if self.is_rust else "build with -O2",
         )
 
 
@@ -163,7 +184,6 @@ class MemoryCopying(BottleneckRule, frozen=True):
 
     id = "memory-copying"
     kind = Kind.CPU
-    has_own_headline = False
 
     cpu_share: float
 
@@ -180,33 +200,26 @@ class MemoryCopying(BottleneckRule, frozen=True):
         share = share_with(snapshot.profile, cls.FUNCTIONS)
         if not checks.passes(cls.MIN_CPU_SHARE, share):
             return None
-        return cls(share)
+        is_own = bottleneck.part is None or not cls._is_library_at_work(bottleneck.part.end)
+        return cls(share) if checks.holds("no library call makes the copies", is_own) else None
+
+    @classmethod
+    def _is_library_at_work(cls, call: Frame | None) -> bool:
+        """Return False for C++ and Rust, whose containers copy because their caller does."""
+        if call is None or not call.language or not is_call(call):
+            return False
+        return re.fullmatch(cls.FUNCTIONS, call.symbol) is None
 
     def message(self) -> Message:
-        share = percent(self.cpu_share)
-        return Message(
-            detail=f"{share} of all samples are in copying and allocating memory (memcpy, malloc).",
-        )
+        return Message(f"Copying and allocating take {percent(self.cpu_share)} of CPU time")
 
-    def advice_in(self, function: AppFunction, path: HotPath | None) -> str:
+    def advice_in(self, function: AppFunction) -> str:
         """Name the means of the function's language."""
         if not is_editable(function):
-            return _package_advice(function, path)
+            return ""
         return _copying_advice_for_file(function.file) or language_of(function.frame).advice.copying
 
 
 def _copying_advice_for_file(file: str) -> str:
     choices = _COPYING_BY_FILE_SUFFIX.items()
     return next((advice for suffixes, advice in choices if file.endswith(suffixes)), "")
-
-
-def _package_advice(function: AppFunction, path: HotPath | None) -> str:
-    """Users do not edit a package, but they choose its release and what they ask of it."""
-    package = installed_package(function.frame)
-    if not package:
-        return ""
-    upgrade = f"compare with another release of {package} (kvtop diff)"
-    caller = path.application_caller if path else None
-    if caller is None:
-        return upgrade
-    return f"check what {function_location(caller)} passes to it, or {upgrade}"

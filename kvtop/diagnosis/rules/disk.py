@@ -22,7 +22,7 @@ class DiskWait(FallbackRule, frozen=True):
     kind = Kind.DISK
 
     def message(self) -> Message:
-        return Message(recommendation="batch writes, cache frequent reads, or use a faster disk")
+        return Message()
 
 
 class OutputBlocked(FallbackRule, frozen=True):
@@ -32,10 +32,7 @@ class OutputBlocked(FallbackRule, frozen=True):
     kind = Kind.OUTPUT
 
     def message(self) -> Message:
-        return Message(
-            detail="The pipe, socket or terminal is full.",
-            recommendation="speed up the reader, or write less",
-        )
+        return Message(recommendation="speed up the reader, or write less")
 
 
 class FsyncWait(BottleneckRule, frozen=True):
@@ -60,8 +57,7 @@ class FsyncWait(BottleneckRule, frozen=True):
     def message(self) -> Message:
         return Message(
             "Disk flushes (fsync) limit throughput",
-            "It flushes what it writes, as every commit does.",
-            "commit or flush less often: write a batch, then flush once",
+            recommendation="commit or flush less often: write a batch, then flush once",
         )
 
 

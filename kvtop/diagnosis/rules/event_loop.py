@@ -11,7 +11,6 @@ from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import Above, AtLeast, Evaluation
 from kvtop.diagnosis.units import Unit
-from kvtop.util.formatting import duration_text
 
 _USE_ASYNC = "move the call to a thread or process, or use its asynchronous version"
 
@@ -33,9 +32,7 @@ class TaskWait(FallbackRule, frozen=True):
     kind = Kind.SLEEP
 
     def message(self) -> Message:
-        return Message(
-            recommendation="check what each request awaits: a delay, a lock or a slow task"
-        )
+        return Message()
 
 
 class SlowClientBlocksServer(FallbackRule, frozen=True):
@@ -56,23 +53,15 @@ class EventLoopBlocked(BottleneckRule, frozen=True):
     needs_counters = False
     is_symptom = True
 
-    blocked_share: float
-    """The share of the loop's wall time."""
-
     @classmethod
     def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
         """Check whether an event loop is among the callers of the blocked function."""
         if not checks.holds("an event loop called the function", bottleneck.blocks_event_loop):
             return None
-        return cls(snapshot.program.share_of_thread_time(bottleneck.slices))
+        return cls()
 
     def message(self) -> Message:
-        blocked = duration_text(min(1.0, self.blocked_share))
-        return Message(
-            "The event loop is blocked",
-            f"This stalls all other tasks for {blocked} per second.",
-            _USE_ASYNC,
-        )
+        return Message("The event loop is blocked", recommendation=_USE_ASYNC)
 
 
 class WorkersBusy(BottleneckRule, frozen=True):

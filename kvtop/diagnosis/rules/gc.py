@@ -31,6 +31,7 @@ class GarbageCollection(BottleneckRule, frozen=True):
 
     id = "garbage-collection"
     kind = Kind.GC
+    slows_every_request = True
 
     cpu_share: float
 

@@ -5,10 +5,9 @@ from __future__ import annotations
 import re
 from typing import Self
 
-from kvtop.analysis.wall_time.slices import waiter_count
+from kvtop.analysis.wall_time.slices import Slice, majority, waiter_count
 from kvtop.analysis.wall_time.sqlite_backoff import is_sqlite_backoff
 from kvtop.diagnosis.bottleneck import Bottleneck
-from kvtop.diagnosis.context import find_calls
 from kvtop.diagnosis.messages.advice import COMMIT_SOONER
 from kvtop.diagnosis.messages.base import Message
 from kvtop.diagnosis.model import Kind
@@ -17,7 +16,6 @@ from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import AtLeast, Evaluation
 from kvtop.diagnosis.units import Unit
 from kvtop.model.events import ThreadState
-from kvtop.util.formatting import duration_text
 
 _AVOID_GIL = "move CPU-bound work from threads to processes"
 
@@ -93,8 +91,6 @@ class GilContention(BottleneckRule, frozen=True):
     kind = Kind.GIL
 
     threads: int
-    wait_share: float
-    """The share of the waiting threads' wall time."""
 
     MIN_THREADS = AtLeast(2, Unit.COUNT, "A single waiter is often just a timer or logging thread.")
     MIN_WAIT_SHARE = AtLeast(0.1, Unit.SHARE, "With a GIL, every threaded program waits briefly.")
@@ -111,13 +107,12 @@ class GilContention(BottleneckRule, frozen=True):
         share = snapshot.program.share_of_thread_time(waits)
         if not checks.passes(cls.MIN_WAIT_SHARE, share):
             return None
-        return cls(threads, share)
+        return cls(threads)
 
     def message(self) -> Message:
         return Message(
             f"GIL contention: {self.threads} threads wait for the GIL",
-            f"Each waiting thread loses {duration_text(self.wait_share)} per second.",
-            _AVOID_GIL,
+            recommendation=_AVOID_GIL,
         )
 
 
@@ -133,18 +128,19 @@ class SqliteBusy(BottleneckRule, frozen=True):
     @classmethod
     def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
         """Check whether the sleep happens inside a DB-API call, or has SQLite's durations."""
-        calls = find_calls(bottleneck)
-        in_database = any(map(cls.DATABASE_CALL.search, (*calls.entry_points, calls.innermost)))
-        is_busy_handler = (in_database and bottleneck.stack.in_library) or is_sqlite_backoff(
-            bottleneck.slices
-        )
+
+        def is_in_database(piece: Slice) -> bool:
+            return piece.traits.in_library and any(
+                map(cls.DATABASE_CALL.search, piece.traits.calls)
+            )
+
+        slices = bottleneck.slices
+        is_busy_handler = majority(slices, is_in_database) or is_sqlite_backoff(slices)
         if not checks.holds("the sleep is inside execute() or commit()", is_busy_handler):
             return None
         return cls()
 
     def message(self) -> Message:
         return Message(
-            "A database call sleeps while it waits for a lock",
-            "SQLite does this while another connection is writing (database is locked).",
-            COMMIT_SOONER,
+            "A database call sleeps while the database is locked", recommendation=COMMIT_SOONER
         )

@@ -10,7 +10,6 @@ from kvtop.diagnosis.bottleneck import Bottleneck
 from kvtop.diagnosis.calls import CallCount, counted_calls
 from kvtop.diagnosis.messages.advice import SET_NODELAY
 from kvtop.diagnosis.messages.base import Message
-from kvtop.diagnosis.messages.phrases import NAGLE_DETAIL, optional, query_sentence
 from kvtop.diagnosis.model import Kind
 from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule
 from kvtop.diagnosis.snapshot import Snapshot
@@ -33,7 +32,7 @@ class UpstreamWait(FallbackRule, frozen=True):
     kind = Kind.NETWORK
 
     def message(self) -> Message:
-        return Message(recommendation="send several requests at once, or profile that server")
+        return Message()
 
 
 class NagleOnRequests(BottleneckRule, frozen=True):
@@ -51,9 +50,7 @@ class NagleOnRequests(BottleneckRule, frozen=True):
         return cls()
 
     def message(self) -> Message:
-        return Message(
-            "Nagle's algorithm delays requests by up to 40 ms", NAGLE_DETAIL, SET_NODELAY
-        )
+        return Message("Nagle's algorithm delays requests by up to 40 ms", "", SET_NODELAY)
 
 
 class SlowDns(BottleneckRule, frozen=True):
@@ -102,12 +99,10 @@ class UpstreamTimeout(BottleneckRule, frozen=True):
         return cls(program.peer, cannot_connect)
 
     def message(self) -> Message:
-        fix = "find out why that server does not respond, or back off from it"
         if self.cannot_connect:
-            detail = "That server is down, or its listen backlog is full."
-            return Message(f"{self.server} does not accept connections", detail, fix)
-        detail = "No response arrives, so each call waits until its timeout."
-        return Message(f"Calls to {self.server} time out", detail, fix)
+            fix = "check whether that server is down, or its listen backlog is full"
+            return Message(f"{self.server} does not accept connections", recommendation=fix)
+        return Message(f"Calls to {self.server} time out")
 
 
 class ChattyCallsRule(BottleneckRule, frozen=True):
@@ -125,9 +120,8 @@ class ChattyCallsRule(BottleneckRule, frozen=True):
         return cls(count) if checks.passes(cls.MIN_CALLS_PER_REQUEST, count.calls) else None
 
     def message(self) -> Message:
-        # The route's own sentences have the server, the call and the count.
-        headline = f"{self.TITLE}, one after the other" if self.count.are_sequential else self.TITLE
-        return Message(headline, recommendation=self.ADVICE)
+        # The route's outline has the server, the call and the count.
+        return Message(self.TITLE, recommendation=self.ADVICE)
 
 
 class NPlusOneQueries(ChattyCallsRule, frozen=True):
@@ -188,7 +182,6 @@ class LargeResult(BottleneckRule, frozen=True):
     kind = Kind.NETWORK
 
     server: str
-    query: str
     bytes_per_request: float
 
     MIN_BYTES_PER_REQUEST = AtLeast(
@@ -212,17 +205,15 @@ class LargeResult(BottleneckRule, frozen=True):
             return None
         rows = [row] if row.hops else [each for each in route.table.rows if len(each.hops) == 1]
         results = (
-            cls(count.server, count.query, count.response_bytes)
+            cls(count.server, count.response_bytes)
             for count in filter(None, map(counted_calls, rows))
         )
         return max(results, key=lambda result: result.bytes_per_request, default=None)
 
     def message(self) -> Message:
-        source = optional("The data comes from ", self.server, ". ")
         return Message(
-            f"Large results: each request fetches {size_text(self.bytes_per_request)}",
-            (source + query_sentence(self.query)).strip(),
-            "fetch only what the response needs: filter and aggregate on the server",
+            f"Fetching {size_text(self.bytes_per_request)} from {self.server}",
+            recommendation="fetch only what the response needs: filter and aggregate on the server",
         )
 
 

@@ -7,17 +7,22 @@ from __future__ import annotations
 
 from typing import Self
 
+from msgspec.structs import replace
+
 from kvtop.analysis.native_work import SORTING_ROWS, TABLE_SCAN, TEMPORARY_FILES, Activity, share_of
+from kvtop.analysis.requests.outline import blocked_statements
 from kvtop.diagnosis.bottleneck import Bottleneck
 from kvtop.diagnosis.messages.advice import COMMIT_SOONER
-from kvtop.diagnosis.messages.base import Message
+from kvtop.diagnosis.messages.base import MAX_HEADLINE_LENGTH, Message
 from kvtop.diagnosis.messages.phrases import optional, query_sentence
 from kvtop.diagnosis.model import Kind
 from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import Above, AtLeast, Evaluation
 from kvtop.diagnosis.units import Unit
+from kvtop.model.profile.request_labels import shorten_request
 
+_BESIDE_ROUTE = "Blocked by another transaction"
 _EXPLAIN_QUERY = "check its plan with EXPLAIN ANALYZE"
 
 
@@ -60,12 +65,19 @@ class ExpensiveQuery(BottleneckRule, frozen=True):
             return Message("A query keeps the database busy", detail, _EXPLAIN_QUERY)
         return Message(f"A query is {self.work.description}", detail, self.work.recommendation)
 
+    def message_beside_route(self) -> Message:
+        """Leave out the query: the route is one."""
+        return replace(self.message(), detail="")
+
 
 class TransactionLockWait(FallbackRule, frozen=True):
     """A database backend waits for a lock that another transaction holds."""
 
     id = "transaction-lock"
     kind = Kind.TRANSACTION
+    has_own_headline = True
+    only_says_where = False
+    slows_every_request = True
 
     holder: str
     query: str
@@ -75,10 +87,23 @@ class TransactionLockWait(FallbackRule, frozen=True):
     def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
         """Match any such wait, with the holder and the query as far as they are known."""
         program = bottleneck.program
-        return cls(program.lock_holder, program.blocked_query, program.is_deadlocked)
+        measured = blocked_statements(snapshot.traffic) if snapshot.traffic else {}
+        query = next(iter(measured), program.blocked_query)
+        return cls(program.lock_holder, query, program.is_deadlocked)
 
     def message(self) -> Message:
-        return _lock_wait_message("", self.holder, self.query, self.is_deadlocked)
+        wait = " waits for a lock"
+        query = shorten_request(self.query, MAX_HEADLINE_LENGTH - len(wait)) or "A query"
+        return _lock_wait_message(query + wait, self.holder, "", self.is_deadlocked)
+
+    def message_beside_route(self) -> Message:
+        """Leave out the query: the route is one."""
+        return _lock_wait_message(_BESIDE_ROUTE, self.holder, "", self.is_deadlocked)
+
+    @property
+    def blames_hottest_function(self) -> bool:
+        """The database's own functions say nothing to its user."""
+        return False
 
 
 class QueryBlocked(BottleneckRule, frozen=True):
@@ -107,6 +132,10 @@ class QueryBlocked(BottleneckRule, frozen=True):
         headline = "A query waits for another transaction's lock"
         return _lock_wait_message(headline, self.holder, self.query, self.is_deadlocked)
 
+    def message_beside_route(self) -> Message:
+        """Leave out the query: the route's outline has it."""
+        return _lock_wait_message(_BESIDE_ROUTE, self.holder, "", self.is_deadlocked)
+
 
 class SlowQuery(BottleneckRule, frozen=True):
     """A client waits for one query most of the time."""
@@ -126,6 +155,10 @@ class SlowQuery(BottleneckRule, frozen=True):
 
     def message(self) -> Message:
         return Message("Slow database query", query_sentence(self.query), _EXPLAIN_QUERY)
+
+    def message_beside_route(self) -> Message:
+        """Leave the query to the route, which may also know what the database does for it."""
+        return Message(recommendation=_EXPLAIN_QUERY)
 
 
 def _lock_wait_message(headline: str, holder: str, query: str, is_deadlocked: bool) -> Message:

@@ -9,6 +9,8 @@ from typing import Self
 
 from msgspec.structs import replace
 
+from kvtop.analysis.outline.causes import is_spread_out
+from kvtop.analysis.outline.model import Outline
 from kvtop.analysis.requests.routes import SLOW_SECONDS, Route, Traffic
 from kvtop.analysis.requests.slow_route import SlowRoute
 from kvtop.analysis.requests.stages import Request
@@ -25,13 +27,16 @@ class SlowEndpoint(StandaloneRule, frozen=True):
     """A server's requests are slow, all of them or the tail, and this is where their time goes.
 
     It needs the request tracer, and so root. Requests of 20 ms and five times the median are the
-    tail, and a median of 50 ms is slow in itself. If another rule explains the largest row of the
-    route's table, the finding has that rule's ID.
+    tail, and a median of 50 ms is examined in itself. Neither is a problem unless one part of the
+    route's outline has most of the time, the requests mostly wait for others, or they take a
+    second. If another rule explains the largest row of the route's table, the finding has that
+    rule's ID.
     """
 
     id = "slow-endpoint"
     kind = Kind.REQUESTS
     view = View.SLOW_REQUESTS
+    only_says_where = True
 
     route: SlowRoute
 
@@ -73,6 +78,15 @@ class SlowEndpoint(StandaloneRule, frozen=True):
         if checks.passes(cls.MIN_TIMES_MEDIAN_OF_RARE_STALL, times_median):
             return cls(route)
         return None
+
+    @classmethod
+    def is_ordinary(cls, route: SlowRoute, outline: Outline, checks: Evaluation) -> bool:
+        """Return whether the latency is merely that of a large application."""
+        if checks.passes(cls.MIN_SECONDS_OF_SINGLE_STALL, route.latency.seconds):
+            return False
+        if checks.holds("most of the time is an avoidable wait", route.mostly_waits_avoidably):
+            return False
+        return checks.holds("no one part has most of the time", is_spread_out(outline))
 
     def message(self) -> Message:
         return endpoints.describe(self.route)
@@ -140,7 +154,7 @@ class FailingEndpoint(StandaloneRule, frozen=True):
             first_that_fits(
                 f"{self.route} {fails}", f"{endpoints.short_route(self.route)} {fails}"
             ),
-            "Its latency includes these responses.",
+            "The route's latency includes these responses.",
             "look for the error in the server's log",
         )
 

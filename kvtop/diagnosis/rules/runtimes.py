@@ -46,8 +46,7 @@ class JvmOverhead(BottleneckRule, frozen=True):
         return cls(busiest)
 
     def message(self) -> Message:
-        fix = OWN_THREADS[self.busiest].advice
-        return Message(detail=f"The largest part is {self.busiest.symbol}.", recommendation=fix)
+        return Message(recommendation=OWN_THREADS[self.busiest].advice)
 
 
 class JitSymbolsMissing(BottleneckRule, frozen=True):
@@ -73,7 +72,7 @@ class JitSymbolsMissing(BottleneckRule, frozen=True):
 
     def message(self) -> Message:
         return Message(
-            detail="Its JIT-compiled functions have no symbols, so the hot function is unknown.",
+            detail="The JIT-compiled functions have no symbols.",
             recommendation=self.runtime.enable_map_hint.format(pid=self.pid),
         )
 
@@ -110,7 +109,7 @@ class InterpretedCode(BottleneckRule, frozen=True):
             )
         share = percent(work.share)
         return Message(
-            detail=f"It is {work.description} in {share} of all samples. {limitation}",
+            detail=f"{share} of CPU time is spent {work.description}. {limitation}",
             recommendation=work.recommendation,
         )
 
@@ -143,10 +142,7 @@ class SymbolsMissing(BottleneckRule, frozen=True):
         fix = "install its debug symbols"
         if not self.is_shared_library:
             fix = f"build it without strip if it is yours; otherwise {fix}"
-        return Message(
-            detail="The file has no symbols, so the hot function is unknown.",
-            recommendation=f"{fix}, or set DEBUGINFOD_URLS",
-        )
+        return Message(recommendation=f"{fix}, or set DEBUGINFOD_URLS")
 
 
 class PhpRecompiling(ProcessRule, frozen=True):
@@ -196,8 +192,7 @@ class PhpRecompiling(ProcessRule, frozen=True):
     def message(self) -> Message:
         return Message(
             f"Compiling PHP files uses {percent(self.cpu_share)} of CPU time",
-            "With OPcache, PHP compiles each file once instead of for every request.",
-            COMPILING_PHP.recommendation,
+            recommendation=COMPILING_PHP.recommendation,
         )
 
     @property

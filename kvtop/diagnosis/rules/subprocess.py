@@ -7,8 +7,8 @@ from typing import Self
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.wall_time.thread_state import MIN_SPAWNS_PER_SECOND
 from kvtop.diagnosis.bottleneck import Bottleneck
-from kvtop.diagnosis.messages.base import Message
-from kvtop.diagnosis.messages.phrases import function_location, function_name, optional
+from kvtop.diagnosis.messages.base import Message, first_that_fits
+from kvtop.diagnosis.messages.phrases import optional, places
 from kvtop.diagnosis.metrics import ProgramMetrics, command_name
 from kvtop.diagnosis.model import Kind, Severity
 from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule, StandaloneRule
@@ -19,8 +19,6 @@ from kvtop.model.events import KernelState
 from kvtop.model.profile.hotspots import share_with
 from kvtop.util.formatting import duration_text, listing, rounded_number
 
-_SPEED_UP_CHILD = "speed up that process, or do other work while it runs"
-
 
 class ChildWait(FallbackRule, frozen=True):
     """A function waits for a child process that could not be identified."""
@@ -29,7 +27,7 @@ class ChildWait(FallbackRule, frozen=True):
     kind = Kind.CHILD
 
     def message(self) -> Message:
-        return Message(recommendation=_SPEED_UP_CHILD)
+        return Message()
 
 
 class SlowChild(BottleneckRule, frozen=True):
@@ -65,16 +63,16 @@ class SlowChild(BottleneckRule, frozen=True):
         return cls(commands, children.function, rate if restarts else 0.0)
 
     def message(self) -> Message:
-        sentences = []
-        if self.function is not None:
-            sentences.append(f"The child spends its time in {function_location(self.function)}.")
-        if self.starts_per_second:
-            per_minute = rounded_number(60 * self.starts_per_second)
-            sentences.append(f"A new one is started {per_minute} times per minute.")
-        headline = f"Slow child process: {', '.join(self.commands)}"
-        if self.function is not None:
-            headline += f" runs {function_name(self.function)}"
-        return Message(headline, " ".join(sentences), _SPEED_UP_CHILD)
+        child = f"Slow child process: {', '.join(self.commands)}"
+        runs = [f"{child} runs {place}" for place in places(self.function)] if self.function else []
+        per_minute = rounded_number(60 * self.starts_per_second) if self.starts_per_second else ""
+        restarts = optional("A new one is started ", per_minute, " times per minute.")
+        return Message(first_that_fits(*runs, child), restarts)
+
+    @property
+    def blames_hottest_function(self) -> bool:
+        """The function that waits is of less interest than the child's."""
+        return self.function is None
 
 
 def _busiest_leaf_command(program: ProgramMetrics) -> tuple[str, ...]:
@@ -200,7 +198,7 @@ class ProcessCrashed(StandaloneRule, frozen=True):
     def message(self) -> Message:
         detail = f"That was seen {duration_text(self.seconds_into_run)} into the run."
         if self.crashes > 1:
-            detail += f" It is the latest of {self.crashes:,} such exits."
+            detail += f" There were {self.crashes:,} such exits in all."
         if self.signal == "SIGKILL":
             advice = "check dmesg for the OOM killer, and the parent's log for a timeout"
             return Message(f"{self.label} was killed by SIGKILL", detail, advice)

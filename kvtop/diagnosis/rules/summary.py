@@ -8,13 +8,13 @@ from typing import Self
 from msgspec.structs import replace
 
 from kvtop.analysis.app_frames import AppFunction, with_application_names
-from kvtop.analysis.command.parts import RunAccount
 from kvtop.analysis.requests.routes import Traffic
-from kvtop.analysis.requests.slow_route import SlowRoute
-from kvtop.diagnosis.messages import endpoints
-from kvtop.diagnosis.messages.base import Message
-from kvtop.diagnosis.messages.command import run_headline
-from kvtop.diagnosis.messages.phrases import MIN_UNNAMED_SHARE_TO_MENTION, function_location
+from kvtop.diagnosis.messages.base import Message, first_that_fits
+from kvtop.diagnosis.messages.phrases import (
+    MIN_UNNAMED_SHARE_TO_MENTION,
+    NOTHING_STANDS_OUT,
+    function_location,
+)
 from kvtop.diagnosis.model import Kind, Severity
 from kvtop.diagnosis.rules.base import Rule
 from kvtop.diagnosis.units import percent
@@ -45,10 +45,9 @@ class CommandTime(Summary, frozen=True):
     id = "command-time"
     has_own_headline = True
 
-    account: RunAccount
-
     def message(self) -> Message:
-        return Message(run_headline(self.account), _cores_sentence(self.account))
+        """Say nothing: the headline comes from the run's outline."""
+        return Message()
 
 
 class ServesRequests(Summary, frozen=True):
@@ -61,8 +60,8 @@ class ServesRequests(Summary, frozen=True):
     p50: float
     p99: float
     busy_share: float
-    main_route: SlowRoute | None = None
-    """The route that takes the most time in total, if one row has most of that."""
+    is_spread_out: bool = False
+    """Whether no part of the slowest route has most of its time."""
     only_unanswered: int = 0
     """The number of waiting requests, if none was answered. The percentiles are their ages."""
 
@@ -70,13 +69,11 @@ class ServesRequests(Summary, frozen=True):
         total = traffic.total
         if total.p50 is None or total.p99 is None:
             return self
-        main_route = self.main_route and self.main_route.with_latency_in(traffic)
         return replace(
             self,
             rate=total.rate,
             p50=total.p50,
             p99=total.p99,
-            main_route=main_route,
             only_unanswered=0 if total.count else total.unanswered,
         )
 
@@ -85,10 +82,9 @@ class ServesRequests(Summary, frozen=True):
             return Message(f"No response; {plural(self.only_unanswered, 'request')} unanswered")
         latencies = f"p50 {duration_text(self.p50)}, p99 {duration_text(self.p99)}"
         headline = f"Serving {rounded_number(self.rate)} req/s: {latencies}"
-        busiest = f"The busiest thread is busy {percent(self.busy_share)}."
-        if self.main_route is None:
-            return Message(headline, busiest)
-        return Message(headline, f"{endpoints.largest_row_sentence(self.main_route)} {busiest}")
+        if self.is_spread_out:
+            headline = first_that_fits(f"{headline}. {NOTHING_STANDS_OUT}", headline)
+        return Message(headline, f"The busiest thread is busy {percent(self.busy_share)}.")
 
 
 class RequestsUnknown(Summary, frozen=True):
@@ -142,7 +138,7 @@ class BriefChildren(Summary, frozen=True):
 
     def message(self) -> Message:
         headline = f"Short-lived child processes use {percent(self.cpu_share)} of CPU time"
-        detail = f"They run {listing([safe_text(command) for command in self.commands])}."
+        detail = f"The children run {listing([safe_text(command) for command in self.commands])}."
         if self.function is not None:
             detail += f" The hottest function is {function_location(self.function)}."
         return Message(headline, detail)
@@ -180,8 +176,6 @@ class Busy(Summary, frozen=True):
 
     busy_share: float
     is_mostly_runnable: bool = False
-    is_spread_out: bool = False
-    """Whether there are enough samples to say that no function stands out."""
     is_mostly_waiting: bool = False
     """Whether most of the busy time is other waits, of which no function is named."""
 
@@ -191,8 +185,6 @@ class Busy(Summary, frozen=True):
             headline += ", mostly in waits"
         if self.is_mostly_runnable:
             headline += ", mostly waiting for a CPU"
-        if self.is_spread_out:
-            headline += ". No single function stands out"
         return Message(headline)
 
 
@@ -230,11 +222,3 @@ class EventHotspot(Summary, frozen=True):
             f"{location} causes at least {share}",
             f"No function of the program is known for {percent(self.unnamed_share)} of them.",
         )
-
-
-def _cores_sentence(account: RunAccount) -> str:
-    """Return ``It used 1.1 of 2 cores.``, or "" for a single thread, whose parts show that."""
-    if not account.has_several_threads:
-        return ""
-    available = f" of {account.cores}" if account.cores > 1 else ""
-    return f"It used {account.cores_used:.1f}{available} cores."

@@ -12,7 +12,7 @@ from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import AtLeast, AtMost, Evaluation
 from kvtop.diagnosis.units import Unit, percent
 from kvtop.model.profile.hotspots import share_with, system_calls
-from kvtop.util.formatting import listing, plural, rounded_number
+from kvtop.util.formatting import listing, rounded_number
 
 
 class SmallIo(BottleneckRule, frozen=True):
@@ -57,8 +57,7 @@ class SmallIo(BottleneckRule, frozen=True):
     def message(self) -> Message:
         return Message(
             f"Unbuffered I/O: {rounded_number(self.calls_per_second)} system calls per second",
-            f"Each small read or write moves {plural(round(self.mean_bytes_per_call), 'byte')}.",
-            "read and write through a buffer",
+            recommendation="read and write through a buffer",
         )
 
 
@@ -73,8 +72,6 @@ class SmallRequests(BottleneckRule, frozen=True):
     kind = Kind.SYSCALLS
 
     calls_per_second: float
-    mean_bytes_per_call: float
-    calls_per_request: float
 
     MAX_CALLS_PER_REQUEST = AtMost(
         4, Unit.COUNT, "A request needs a read and a write, and twice that in a proxy."
@@ -97,14 +94,12 @@ class SmallRequests(BottleneckRule, frozen=True):
             return None
         if not checks.passes(cls.MAX_BYTES_PER_REQUEST, calls_per_request * io.mean_bytes_per_call):
             return None
-        return cls(io.calls_per_second, io.mean_bytes_per_call, calls_per_request)
+        return cls(io.calls_per_second)
 
     def message(self) -> Message:
-        size = plural(round(self.mean_bytes_per_call), "byte")
         return Message(
             f"Many small requests: {rounded_number(self.calls_per_second)} system calls per second",
-            f"Each request takes {self.calls_per_request:.1f} reads and writes of {size} each.",
-            "pipeline or batch requests in the clients, or spread them over more server processes",
+            recommendation="pipeline or batch requests in the clients, or add server processes",
         )
 
 

@@ -55,6 +55,7 @@ _OTHER_RUNTIME_OBJECT = re.compile(
 _SYSTEM_OBJECT = re.compile(
     r"lib.*(-[0-9a-f]{8}\.so|\.so\.\d).*|lib(c|m)\.so|(?!lib).*\.(so(\.\d+)*|node)|\[(vdso|vsyscall)\]"
 )
+_C_LIBRARIES = "libc.so", "libc-", "libm.so", "libm-", "libpthread", "libstdc++", "ld-", "[vdso]"
 _LIBRARY_FUNCTION = re.compile(
     # The standard libraries of C++ and Rust.
     r"[<&]*(mut )?(std|core|alloc|hashbrown|__gnu_cxx|__cxxabiv1|compiler_builtins)::.*"
@@ -116,6 +117,11 @@ def is_in_runtime(frame: Frame) -> bool:
     """Return whether a frame is in the executable or library of an interpreter or a JIT."""
     is_known = language_run_by(frame.object) is not NO_LANGUAGE
     return is_known or _OTHER_RUNTIME_OBJECT.fullmatch(frame.object) is not None
+
+
+def is_in_c_library(frame: Frame) -> bool:
+    """Return whether a function, such as ``malloc`` or ``read``, says less than its caller."""
+    return frame.object.startswith(_C_LIBRARIES)
 
 
 def is_package_code(frame: Frame) -> bool:

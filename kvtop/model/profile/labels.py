@@ -42,6 +42,11 @@ _MIN_TOKENS_IF_TRUNCATED = 200
 """A name this long with unbalanced brackets was probably truncated by the profiler."""
 
 
+def is_perf_map(raw: str) -> bool:
+    """Return whether an object is the file in which a JIT names its code."""
+    return _PERF_MAP.fullmatch(raw) is not None
+
+
 @lru_cache(maxsize=1024)
 def object_name(raw: str) -> str:
     """Drop the version and platform from the file name of a shared object.
@@ -49,7 +54,7 @@ def object_name(raw: str) -> str:
     ``libpython3.13.so.1.0`` becomes ``libpython3.13``, and ``loop.cpython-313-x86_64-linux-gnu.so``
     becomes ``loop``. A perf map is named after what it describes. Other names are unchanged.
     """
-    if _PERF_MAP.fullmatch(raw):
+    if is_perf_map(raw):
         return "JIT-compiled code"
     return _KERNEL_NAMES.get(raw) or _SHARED_OBJECT_SUFFIX.sub("", raw) or raw
 

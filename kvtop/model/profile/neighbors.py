@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping
+from collections import Counter
+from collections.abc import Mapping
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -31,20 +31,3 @@ def neighbors(table: StackTable, counts: Mapping[int, int], frame_id: int) -> Ne
         for callee in {callee for caller, callee in calls if caller == frame_id}:
             callees[callee] += weight
     return Neighbors(callers, callees)
-
-
-def usual_callers(stacks: Iterable[tuple[Iterable[int], float]]) -> list[int]:
-    """Return the functions that are above a function for most of its weight, outermost first.
-
-    Each stack is given as the frame IDs of the function's callers, nearest first and each only
-    once, together with its weight. The result is ordered by the callers' mean distance.
-    """
-    weights, distances = defaultdict[int, float](float), defaultdict[int, float](float)
-    total = 0.0
-    for callers, weight in stacks:
-        total += weight
-        for distance, caller in enumerate(callers):
-            weights[caller] += weight
-            distances[caller] += distance * weight
-    usual = [caller for caller, weight in weights.items() if weight > total / 2]
-    return sorted(usual, key=lambda caller: distances[caller] / weights[caller], reverse=True)

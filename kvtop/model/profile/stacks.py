@@ -176,6 +176,7 @@ class StackTable:
                 self._frames[frame_id] = frame
                 self._frame_ids[frame] = frame_id
                 self.rename_count += 1
+                self._cached_facts.clear()
         self.compact()
 
     # Stacks
@@ -217,7 +218,7 @@ class StackTable:
         return self._stacks[stack_id]
 
     def cached(self, fact: Callable[[StackTable, int], _Fact]) -> Callable[[int], _Fact]:
-        """Return a function of a stack or frame ID, with its results kept until a compaction.
+        """Return a function of a stack or frame ID, with its results kept until a frame changes.
 
         ``fact`` identifies the cache, so it must not be a lambda or a nested function.
         """

@@ -37,8 +37,10 @@ from kvtop.report.once.model import (
 from kvtop.report.tables.route_table import main_tables
 from kvtop.report.tables.routes import route_row, total_row
 from kvtop.session.base import Session
+from kvtop.util.sanitize import safe_text
 
 _MAX_FUNCTIONS = 100
+_MAX_SOURCE_LENGTH = 160
 _MAX_TABLES = 3
 _MAX_TABLE_ROWS = 6
 
@@ -72,8 +74,17 @@ def make_report(session: Session, scope: Scope, diagnosis: Diagnosis | None = No
         wall_time=located_rows(diagnosis.breakdown.active, SourceLocator(state)),
         overhead=state.overhead,
         collectors=dict(state.collectors),
+        source_line=_source_line(state, diagnosis),
         machine=machine_means(state, start),
     )
+
+
+def _source_line(state: RunState, diagnosis: Diagnosis) -> str:
+    function = diagnosis.shown[0].function if diagnosis.account else None
+    if function is None or not (code := state.sources.line(function.file, function.line)):
+        return ""
+    place = f"{function.file.rpartition('/')[2]}:{function.line}"
+    return f"{place}   {safe_text(code.strip(), _MAX_SOURCE_LENGTH)}"
 
 
 def run_outcome(state: RunState, seconds: float, interrupted: bool) -> RunOutcome:

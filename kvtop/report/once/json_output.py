@@ -11,20 +11,18 @@ from collections import defaultdict
 from typing import Any
 
 from msgspec import Struct, to_builtins
+from msgspec.structs import replace
 
 from kvtop import __version__
-from kvtop.analysis.command.parts import InChildren, InFunction, RunAccount, RunPart
 from kvtop.analysis.requests.routes import QUEUES
 from kvtop.analysis.wall_time.rows import BreakdownRow
-from kvtop.diagnosis.messages.command import part_name
-from kvtop.diagnosis.model import Finding
+from kvtop.diagnosis.model import Diagnosis, Finding
 from kvtop.model.events import (
     CommandExit,
     MachineActivity,
     PipelineStats,
     ServiceActivity,
     StressStats,
-    ThreadState,
 )
 from kvtop.report.once.model import (
     ProfileSummary,
@@ -51,10 +49,10 @@ def format_json(report: RunReport, is_full: bool) -> str:
     content = {
         "time": report.unix_time,
         "target": report.target,
-        "command": _command(report.command, diagnosis.account),
-        "findings": [_finding(finding, is_full) for finding in diagnosis.findings],
+        "command": _command(report.command),
+        "findings": [_finding(finding) for finding in diagnosis.findings],
         "no_findings": report.no_findings,
-        "summary": _finding(diagnosis.summary, is_full) if diagnosis.summary else None,
+        "summary": _summary(diagnosis),
         "requests": _requests(report.requests, is_full) if report.requests else None,
         "profile": _profile(report.profile, is_full),
         "collectors": {
@@ -102,7 +100,7 @@ def _run(outcome: RunOutcome) -> dict[str, Any]:
     }
 
 
-def _command(ending: CommandExit | None, account: RunAccount | None) -> dict[str, Any] | None:
+def _command(ending: CommandExit | None) -> dict[str, Any] | None:
     if ending is None:
         return None
     return {
@@ -114,32 +112,23 @@ def _command(ending: CommandExit | None, account: RunAccount | None) -> dict[str
         "peak_rss": ending.peak_rss,
         "cores_used": ending.cores_used,
         "cores": ending.cpus,
-        "parts": [_part(part) for part in account.parts] if account else [],
     }
 
 
-def _part(part: RunPart) -> dict[str, Any]:
-    return {
-        "seconds": part.seconds,
-        "state": "waits" if part.state is ThreadState.IDLE else part.state,
-        "text": part_name(part),
-        **source_location(part.function if isinstance(part, InFunction) else None),
-        "command": part.command if isinstance(part, InChildren) else None,
-    }
+def _summary(diagnosis: Diagnosis) -> dict[str, Any] | None:
+    """Return the summary, without an outline that a finding has already."""
+    if (summary := diagnosis.summary) is None:
+        return None
+    is_repeated = any(finding.outline == summary.outline for finding in diagnosis.findings)
+    return _finding(replace(summary, outline=()) if is_repeated else summary)
 
 
-def _finding(finding: Finding, is_full: bool) -> dict[str, Any]:
-    content = finding_keys(finding) | {
+def _finding(finding: Finding) -> dict[str, Any]:
+    return finding_keys(finding) | {
         "kind": finding.kind,
         "severity": finding.severity.name.lower(),
         "cost": finding.cost,
     }
-    if is_full:  # The hot path can take several kB, and the evidence names its last calls.
-        content["hot_path"] = [
-            source_location(function) | {"share": function.total_share}
-            for function in finding.hot_path
-        ]
-    return content
 
 
 def _machine(machine: MachineActivity, is_full: bool) -> dict[str, Any]:

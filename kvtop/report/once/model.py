@@ -128,6 +128,8 @@ class RunReport(Struct, frozen=True):
     wall_time: Sequence[BreakdownRow]
     overhead: Overhead | None
     collectors: Mapping[str, CollectorStatus]
+    source_line: str = ""
+    """For a command: the place and the text of the line that its headline names."""
     outcome: RunOutcome | None = None
     machine: MachineActivity | None = None
     """With ``--all``: the means of the machine, with all of its services."""

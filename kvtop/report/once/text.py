@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from kvtop.analysis.command.parts import RunAccount
 from kvtop.analysis.wall_time.rows import BreakdownRow
 from kvtop.collectors.runtimes.registry import STATUS_NAMES
-from kvtop.diagnosis.model import MAX_FINDINGS_SHOWN, Diagnosis, Finding, Kind, View
+from kvtop.diagnosis.model import MAX_FINDINGS_SHOWN, Finding, View
 from kvtop.diagnosis.rules.base import Rule
 from kvtop.diagnosis.snapshot import MIN_RELEVANT_SHARE
 from kvtop.model.events import (
@@ -28,8 +28,6 @@ from kvtop.model.profile.scope import is_clock_event
 from kvtop.report.blocks import (
     Block,
     Code,
-    Item,
-    Items,
     Table,
     Text,
     code_columns,
@@ -44,7 +42,8 @@ from kvtop.report.once.model import (
     RunOutcome,
     RunReport,
 )
-from kvtop.report.sections.command import run_time_blocks
+from kvtop.report.sections.command import children_blocks
+from kvtop.report.sections.findings import finding_blocks
 from kvtop.report.sections.machine import machine_blocks
 from kvtop.report.sections.requests import route_table_block
 from kvtop.report.tables.routes import (
@@ -103,7 +102,7 @@ def report_blocks(report: RunReport, is_full: bool) -> Iterator[Block]:
     The account of a command's run time replaces the tables of functions, unless ``is_full``.
     """
     account = report.diagnosis.account
-    yield from _diagnosis(report) if account is None else _run_time(report.diagnosis, account)
+    yield from _diagnosis(report)
     if report.command is not None:
         yield _command(report.command)
     if report.machine is not None:
@@ -139,38 +138,17 @@ def _doubts(report: RunReport, account: RunAccount) -> Iterator[str]:
 
 
 def _diagnosis(report: RunReport) -> Iterator[Block]:
-    """Yield the title, and the findings or else the summary."""
-    yield Text(f"{clock(report.unix_time)}  {report.target}")
-    yield Text(report.no_findings) if report.no_findings else _findings(report.diagnosis.findings)
-    if (unknown := _summary_of_unknown_requests(report)) is not None and unknown.recommendation:
-        yield Text(f"Try: {unknown.recommendation}")
-
-
-def _run_time(diagnosis: Diagnosis, account: RunAccount) -> Iterator[Block]:
-    """Yield a command's headline, its parts, and the findings that say more than a part does."""
-    assert diagnosis.summary is not None
-    yield Text(diagnosis.summary.text)
-    yield from run_time_blocks(account)
-    others = []
-    for finding in diagnosis.findings:
-        if finding.restated_part is account.main_part:
-            yield from map(Text, _details(finding))
-        elif finding.restated_part is None or finding.kind is Kind.LOCK:
-            others.append(finding)
-    shown = others[:MAX_FINDINGS_SHOWN]
-    yield Items([Item("▲", finding.headline, _details(finding)) for finding in shown])
-
-
-def _findings(findings: Sequence[Finding]) -> Items:
-    numbered = enumerate(findings[:MAX_FINDINGS_SHOWN], 1)
-    return Items([Item(f"{number}.", one.headline, _details(one)) for number, one in numbered])
-
-
-def _details(finding: Finding) -> list[str]:
-    details = [finding.detail] if finding.detail else []
-    if finding.recommendation:
-        details.append(f"Try: {finding.recommendation}")
-    return details
+    """Yield the findings or else the summary. A command's report needs no title."""
+    diagnosis = report.diagnosis
+    if diagnosis.account is None:
+        yield Text(f"{clock(report.unix_time)}  {report.target}")
+    yield from finding_blocks(diagnosis.shown[:MAX_FINDINGS_SHOWN], with_advice=True)
+    if not diagnosis.shown:
+        yield Text(diagnosis.pending)
+    if report.source_line:
+        yield Code([report.source_line])
+    if diagnosis.account is not None:
+        yield from children_blocks(diagnosis.account)
 
 
 def _command(command: CommandExit) -> Text:

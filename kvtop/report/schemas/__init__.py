@@ -14,7 +14,7 @@ from msgspec import Struct
 
 from kvtop import __version__
 from kvtop.analysis.app_frames import AppFunction
-from kvtop.diagnosis.model import Finding
+from kvtop.diagnosis.model import Finding, OutlineRow
 
 
 class Schema(Struct, frozen=True):
@@ -40,9 +40,9 @@ class Schema(Struct, frozen=True):
         return header | {key: _without_infinities(value) for key, value in content.items()}
 
 
-REPORT = Schema("report", 1)
+REPORT = Schema("report", 2)
 """The output of ``kvtop --json``, with or without ``--once``."""
-DIFF = Schema("diff", 4)
+DIFF = Schema("diff", 5)
 """The output of ``kvtop diff --format json``."""
 SCHEMAS = {schema.name: schema for schema in (REPORT, DIFF)}
 
@@ -53,10 +53,17 @@ def finding_keys(finding: Finding) -> dict[str, Any]:
         "rule": finding.rule_id,
         "text": finding.text,
         "headline": finding.headline,
+        "outline": [outline_row(row) for row in finding.outline],
         "evidence": finding.detail,
         "recommendation": finding.recommendation,
         **source_location(finding.function),
     }
+
+
+def outline_row(row: OutlineRow) -> dict[str, Any]:
+    """Return a row of an outline."""
+    content = {"depth": row.depth, "text": row.text, "share": row.share, "seconds": row.seconds}
+    return content | source_location(row.function)
 
 
 def source_location(function: AppFunction | None) -> dict[str, Any]:

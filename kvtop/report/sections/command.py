@@ -1,82 +1,37 @@
-"""The list of where a command's run time went, for ``--once`` and for reports."""
+"""When the child commands of a build or a script ran, for ``--once`` and for reports."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from math import ceil
 
-from kvtop.analysis.command.parts import InChildren, RunAccount, RunPart
-from kvtop.diagnosis.messages.command import part_name
-from kvtop.model.events import ThreadState
-from kvtop.report.blocks import Block, Code, Table, code_columns, number_columns, text_columns
-from kvtop.util.formatting import duration_text
-from kvtop.util.sanitize import safe_text
+from kvtop.analysis.command.parts import InChildren, RunAccount
+from kvtop.diagnosis.messages.command import MAX_COMMAND_LENGTH, commands_text
+from kvtop.report.blocks import Block, Table, code_columns, text_columns
 
 _BAR_CELLS = 20
-_MAX_SOURCE_LENGTH = 160
-_STATE_LABELS: dict[ThreadState | None, str] = {
-    ThreadState.ON_CPU: "CPU",
-    ThreadState.LOCK: "lock",
-    ThreadState.GIL: "GIL",
-    ThreadState.CONNECTION: "pool",
-    ThreadState.FILE_LOCK: "lock",
-    ThreadState.TRANSACTION: "lock",
-    ThreadState.DISK: "disk",
-    ThreadState.UPSTREAM: "network",
-    ThreadState.CHILD: "child",
-    ThreadState.OUTPUT: "output",
-    ThreadState.QUEUE: "queue",
-    ThreadState.SLEEP: "sleep",
-    ThreadState.STOPPED: "stopped",
-    ThreadState.RUNNABLE: "",
-    ThreadState.UNOBSERVED: "",
-    None: "",
-}
-"""Any other state is a "wait"."""
 
 
-def run_time_blocks(account: RunAccount) -> Iterator[Block]:
-    """Yield the parts of the run, the headline's first, and the source line of that one."""
-    rows = _rows_over_time(account) if account.is_mostly_children else _rows_by_length(account)
-    bars = code_columns("When it ran" if account.is_mostly_children else "")
-    yield Table([*number_columns("Wall time", ""), *bars, *text_columns("", "")], list(rows))
-    if account.main_function is not None and account.source_line:
-        place = f"{account.main_function.file.rpartition('/')[2]}:{account.main_function.line}"
-        yield Code([f"{place}   {safe_text(account.source_line.strip(), _MAX_SOURCE_LENGTH)}"])
+def children_blocks(account: RunAccount) -> Iterator[Block]:
+    """Yield the commands as they started, if several take most of the run."""
+    if account.is_mostly_children and len(account.children) > 1:
+        children = sorted(account.children, key=lambda each: min(each.spans))
+        rows = [[_time_bar(each, account.seconds), _name(each)] for each in children]
+        yield Table(code_columns("When it ran") + text_columns(""), rows)
 
 
-def _rows_by_length(account: RunAccount) -> Iterator[list[str]]:
-    for part in sorted(account.parts, key=lambda part: part is not account.main_part):
-        cells, half = divmod(round(2 * _BAR_CELLS * part.seconds / account.seconds), 2)
-        state = _STATE_LABELS.get(part.state, "wait")
-        yield [*_numbers(part, account), "█" * cells + "▌" * half, state, part_name(part)]
+def _is_in_parallel(children: InChildren) -> bool:
+    return children.seconds < children.lifetime_seconds / 2
 
 
-def _rows_over_time(account: RunAccount) -> Iterator[list[str]]:
-    """Yield the main command and then the others as they started, with bars for when they ran."""
-    commands = [part for part in account.parts if isinstance(part, InChildren)]
-    commands.sort(key=lambda part: (part is not account.main_part, min(part.spans)))
-    for command in commands:
-        bar = _time_bar(command.spans, account.seconds, "█")
-        yield [*_numbers(command, account), bar, "", part_name(command)]
-    for part in account.parts:
-        if not isinstance(part, InChildren):
-            name = ": ".join(filter(None, [_STATE_LABELS.get(part.state, "wait"), part_name(part)]))
-            if part.state is ThreadState.RUNNABLE:  # A command's row includes its own delay.
-                name = f"{account.program} itself, {name}"
-            yield [*_numbers(part, account), "", "", name]
-    for command in account.in_parallel:
-        name = f"in parallel, {duration_text(command.lifetime_seconds)}: {part_name(command)}"
-        yield ["", "", _time_bar(command.spans, account.seconds, "░"), "", name]
+def _name(children: InChildren) -> str:
+    name = commands_text(children, MAX_COMMAND_LENGTH)
+    return f"{name}, in parallel" if _is_in_parallel(children) else name
 
 
-def _numbers(part: RunPart, account: RunAccount) -> tuple[str, str]:
-    return duration_text(part.seconds), f"{part.seconds / account.seconds:.0%}"
-
-
-def _time_bar(spans: Sequence[tuple[float, float]], run_seconds: float, mark: str) -> str:
-    cells_per_second = _BAR_CELLS / run_seconds
+def _time_bar(children: InChildren, run_seconds: float) -> str:
+    cells_per_second, mark = _BAR_CELLS / run_seconds, "░" if _is_in_parallel(children) else "█"
     marked: set[int] = set()
-    for start, end in spans:
+    for start, end in children.spans:
         marked.update(range(int(start * cells_per_second), ceil(end * cells_per_second)))
     return "".join(mark if cell in marked else "·" for cell in range(_BAR_CELLS))

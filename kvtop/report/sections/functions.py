@@ -37,7 +37,7 @@ _ROLE_GROUPS = {
 def hot_functions(source: ReportInput) -> list[Block]:
     """Return tables of application functions by self time, then one that has all frames."""
     note = (
-        "Self time includes the standard library, interpreter and kernel code that a function "
+        "Self time includes the standard library, runtime and kernel code that a function "
         "calls directly. A compiled program's system libraries have rows of their own. "
         "Total time includes all its callees."
     )
@@ -50,7 +50,7 @@ def hot_functions(source: ReportInput) -> list[Block]:
             functions = SourceLocator(source.recorded.state).locate(functions, counts)
         blocks.append(_function_table(source, name, functions, sum(counts.values())))
     counts = merge_counts(source.native.positive_groups(Split.NONE).values())
-    name = "everything: libraries, kernel and interpreter included"
+    name = "everything: libraries, kernel and runtime included"
     symbols = listed_symbols(source.table, counts)
     blocks.append(_function_table(source, name, symbols, sum(counts.values())))
     return blocks

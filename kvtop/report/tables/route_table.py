@@ -126,7 +126,7 @@ def shown_table(
     """
     earlier = previous.rows if previous else ()
     earlier_parts = {row.key: row.parts for row in earlier}
-    lines = [line_of(row, table) for row in table.rows]
+    lines = [line_of(row) for row in table.rows]
     large = _large(lines, table.total, MIN_SHARE_OF_ROW, max_rows, earlier)
     small = [line for line in lines if line not in large]
     large.sort(key=lambda line: line.phase is Phase.UNKNOWN)
@@ -144,9 +144,9 @@ def shown_table(
     return ShownTable(tuple(rows), total, table.slowest_share, table.observed_requests)
 
 
-def line_of(row: Row, table: RouteTable) -> TableLine:
+def line_of(row: Row) -> TableLine:
     """Return the line of a row, with all of its parts."""
-    title, parts = row_title(row, table), _parts_by_reason(row)
+    title, parts = row_title(row), _parts_by_reason(row)
     reason, function = row.main_reason(), row.function
     if row.phase is Phase.CALLING and row.hops[-1].request:
         title = f"{' → '.join(hop.server for hop in row.hops)}: {title}"
@@ -196,9 +196,7 @@ def _parts_by_function(row: Row) -> list[TableLine]:
 
 def _parts_by_reason(row: Row) -> list[TableLine]:
     """Return what the threads behind a row did, unless that only repeats the row's title."""
-    if row.phase is Phase.AWAITING_THREAD:
-        return []
-    if all(reason.state is ThreadState.UPSTREAM and not reason.hops for reason in row.reasons):
+    if not row.has_telling_reasons and row.phase is not Phase.SENDING:
         return []
     by_title = defaultdict[str, list[TableLine]](list)
     for reason in row.reasons:

@@ -78,7 +78,7 @@ def parked_row(*stacks: Sequence[str]) -> tuple[str, Row]:
     traffic = measure_traffic(state, 0.0, inf)
     assert traffic is not None
     table = FunctionFinder(state, SampleFilter()).named(traffic.routes[0].table)
-    return row_title(table.rows[0], table), table.rows[0]
+    return row_title(table.rows[0]), table.rows[0]
 
 
 @pytest.mark.parametrize(

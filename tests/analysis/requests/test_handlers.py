@@ -151,5 +151,5 @@ def test_a_finding_counts_the_calls_of_the_slow_handler_only() -> None:
 
     slow = find_slow_route(traffic_of(state), FunctionFinder(state, SampleFilter()))
 
-    assert slow is not None and slow.handler is not None
-    assert (slow.handler.symbol, slow.row.calls) == ("books", pytest.approx(20))
+    assert slow is not None and slow.table.handler is not None
+    assert (slow.table.handler.symbol, slow.row.calls) == ("books", pytest.approx(20))

@@ -92,7 +92,7 @@ def test_a_waterfall_names_an_idle_thread_as_the_table_does() -> None:
     idle = request(Doing(KernelState.EVENTS, 0.1))
     table = table_of(idle)
 
-    assert idle.stages[0].name == row_title(table.rows[0], table) == "waiting for a timer or event"
+    assert idle.stages[0].name == row_title(table.rows[0]) == "waiting for a timer or event"
 
 
 def test_a_route_without_requests_has_no_rows() -> None:
@@ -179,7 +179,8 @@ def test_the_time_of_a_slow_client_is_in_no_row() -> None:
 def test_sending_has_a_row_if_a_response_takes_many_writes(writes: int, phase: Phase) -> None:
     table = table_of(request(computing(0.3), responded=1.0, response_parts=writes))
 
-    assert ([row.phase for row in table.rows], table.writes) == ([phase], writes)
+    assert [row.phase for row in table.rows] == [phase]
+    assert ("10 writes" in row_title(table.rows[0])) is (phase is Phase.SENDING)
 
 
 def test_calls_share_a_row_before_and_after_their_server_is_followed() -> None:

@@ -6,9 +6,9 @@ import pytest
 
 from kvtop.analysis.runtime_threads import own_thread_frames
 from kvtop.collectors.symbols.runtimes import JIT_RUNTIMES
-from kvtop.diagnosis.context import LibraryCalls
 from kvtop.diagnosis.rules.cpu import (
     CpuHotspot,
+    KnownWork,
     MemoryCopying,
     UnoptimizedBuild,
 )
@@ -86,7 +86,7 @@ def test_the_small_calls_of_a_server_are_not_judged_unless_its_requests_are_trac
 
 
 def test_one_read_and_one_write_per_request_are_blamed_on_the_requests() -> None:
-    evidence = SmallRequests(calls_per_second=200_000, mean_bytes_per_call=25, calls_per_request=2)
+    evidence = SmallRequests(calls_per_second=200_000)
 
     assert saturated_server(calls_per_request=2).first.evidence == evidence
 
@@ -108,7 +108,7 @@ def test_large_requests_are_not_called_small() -> None:
 def test_syscall_overhead_names_the_calls() -> None:
     scenario = cpu_bound().cpu_samples(900, *NATIVE_READ, SYSCALL, "ksys_read [kernel.kallsyms]")
     assert scenario.first.evidence == SyscallOverhead(1.0, ("read",))
-    assert scenario.context.calls == LibraryCalls(("read",))
+    assert "read (libc" in scenario.text
 
 
 @pytest.mark.parametrize(("share", "expected"), [(0.51, True), (0.49, False)])
@@ -165,6 +165,13 @@ def test_memory_copying_must_take_half_of_the_samples(share: float, expected: bo
     assert with_share(share, "_int_malloc libc.so.6").first.evidence == evidence
 
 
+@pytest.mark.parametrize(("share", "expected"), [(0.51, True), (0.49, False)])
+def test_known_work_must_take_half_of_the_samples(share: float, expected: bool) -> None:
+    finding = with_share(share, "deflate libz.so.1").first
+    assert finding.rule_id == (KnownWork.id if expected else CpuHotspot.id)
+    assert ("compress" in finding.headline) is bool(finding.recommendation) is expected
+
+
 def test_jit_code_without_a_perf_map_names_the_runtime() -> None:
     scenario = cpu_bound().cpu_samples(900, "main node", "Builtins_CreateDataProperty node")
     assert scenario.first.evidence == JitSymbolsMissing(JIT_RUNTIMES["node"], str(PID))
@@ -197,17 +204,17 @@ def test_jit_code_with_a_perf_map_is_reported_by_function() -> None:
     assert function is not None and (function.symbol, function.total_share) == ("price_of", 0.25)
 
 
-@pytest.mark.parametrize(("file", "is_library"), [("liblzma.so.5", True), ("orders", False)])
+@pytest.mark.parametrize(("file", "is_library"), [("libvips.so.42", True), ("orders", False)])
 def test_a_stripped_file_is_named(file: str, is_library: bool) -> None:
     scenario = cpu_bound().cpu_samples(900, f"[unknown 0x15ae0] /opt/{file}")
     assert scenario.first.evidence == SymbolsMissing(is_library)
-    assert scenario.context.code == file
+    assert file.partition(".")[0] in scenario.first.headline
 
 
 def test_a_runtimes_own_named_code_needs_no_symbols() -> None:
     scenario = cpu_bound().cpu_samples(900, "worker node", "sha512_block_data_order_avx2 node")
     assert scenario.first.evidence == CpuHotspot()
-    assert scenario.context.code == "sha512_block_data_order"
+    assert "sha512_block_data_order" in scenario.text
 
 
 def php_server(compile_share: float, cpu_per_worker: float) -> Scenario:
@@ -270,14 +277,14 @@ def test_an_unknown_library_below_an_interpreter_still_needs_symbols() -> None:
     assert scenario.first.evidence == SymbolsMissing(is_shared_library=True)
 
 
-def test_the_summary_of_a_healthy_server_says_that_its_functions_have_no_names() -> None:
-    assert "cannot name PHP functions" in php_server(0.0, 0.3).summary.detail
+def test_the_summary_of_a_healthy_server_names_the_language_of_its_unnamed_functions() -> None:
+    assert php_server(0.0, 0.3).summary.headline.endswith("PHP uses 100% of CPU time")
 
 
 def test_an_interpreter_whose_functions_have_names_is_not_said_to_lack_them() -> None:
     scenario = php_server(0.0, 0.3)
     scenario.wall_samples(1, managed_frame("render", "/srv/index.php", 3), pid=PID + 1, tid=PID + 1)
-    assert "cannot name" not in scenario.summary.detail
+    assert "PHP uses" not in scenario.summary.headline
 
 
 def test_an_interpreters_work_between_named_functions_is_its_own() -> None:
@@ -292,3 +299,4 @@ def test_a_busy_jit_compiler_is_not_mistaken_for_code_without_symbols() -> None:
     scenario.cpu_samples(900, "[unknown 0x15ae0] libjvm.so", comm="C2 CompilerThre")
     assert scenario.first.evidence == JvmOverhead(*own_thread_frames("C2 CompilerThre"))
     assert scenario.context.code == "The JVM itself"
+    assert "JIT compiler" in scenario.text

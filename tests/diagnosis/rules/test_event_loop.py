@@ -41,13 +41,11 @@ from tests.diagnosis.stacks import (
 )
 
 
-def test_a_sleep_in_a_library_names_the_outermost_and_innermost_call() -> None:
+def test_a_sleep_in_a_library_names_the_call_that_was_written() -> None:
     backoff = package("Retry._sleep_backoff", "urllib3/util/retry.py")
     scenario = blocked(KernelState.SLEEP, HTTP_POST, backoff)
-    calls = scenario.context.calls
     assert scenario.rule_ids == [SleepWait.id]
-    assert calls.entry_points == ("requests.Session.post",)
-    assert calls.innermost == "urllib3.Retry._sleep_backoff"
+    assert "Session.post" in scenario.text
 
 
 def test_an_idle_loop_with_slow_clients_waits_for_a_task() -> None:
@@ -81,7 +79,7 @@ def test_a_blocking_call_stalls_the_event_loop(fields: dict[str, Any]) -> None:
     scenario = Scenario().process({KernelState.PEER: 14, KernelState.EVENTS: 6}, cpu=0.05, **fields)
     scenario.wall_samples(700, *EVENT_LOOP, app("handle", 8), app("charge_card", 4))
     [finding] = scenario.wall_samples(300, *EVENT_LOOP, SELECT).diagnose().findings
-    assert finding.evidence == EventLoopBlocked(pytest.approx(0.665))
+    assert finding.evidence == EventLoopBlocked()
     assert finding.function is not None and finding.function.symbol == "charge_card"
 
 

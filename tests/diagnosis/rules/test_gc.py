@@ -63,7 +63,7 @@ def test_the_collector_is_known_by_its_threads_while_the_application_is_stopped(
 def test_the_collector_explains_lock_waits() -> None:
     scenario = stopped_workers(worker_cpu=0.2, collector_cpu=0.9)
     assert scenario.first.evidence == GarbageCollection(pytest.approx(0.6))
-    assert scenario.context.wait == Wait(ThreadState.LOCK)
+    assert scenario.context.wait == Wait(ThreadState.ON_CPU)  # Those that wait are its victims.
 
 
 @pytest.mark.parametrize(("cores", "expected"), [(0.31, True), (0.29, False)])

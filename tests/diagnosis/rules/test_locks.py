@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from kvtop.diagnosis.context import LibraryCalls, Wait
+from kvtop.diagnosis.context import Wait
 from kvtop.diagnosis.rules.locks import (
     FileLockWait,
     GilContention,
@@ -38,16 +38,16 @@ from tests.diagnosis.stacks import (
 )
 
 
-def test_threads_that_wait_for_a_mutex_are_counted() -> None:
+def test_threads_that_wait_for_a_mutex_are_named_by_their_function() -> None:
     scenario = blocked(KernelState.MUTEX, threads=3)
     assert scenario.rule_ids == [LockContention.id]
-    assert scenario.context.waiters == 3
+    assert scenario.first.headline == "sell (shop.py:4) waits for a lock"
 
 
 def test_a_parked_java_thread_waits_for_its_lock() -> None:
     scenario = blocked(KernelState.FUTEX, java("ReentrantLock.lock"), *JAVA_PARK, threads=3)
     assert scenario.rule_ids == [LockContention.id]
-    assert scenario.context.calls.entry_points == ("ReentrantLock.lock",)
+    assert "ReentrantLock.lock" in scenario.text
 
 
 def test_a_wait_inside_a_pool_checkout_is_pool_exhaustion() -> None:
@@ -109,7 +109,7 @@ def test_threads_that_wait_for_each_other_are_cpu_bound(
     wait: KernelState, callees: Sequence[Frame]
 ) -> None:
     scenario = all_computing(python_threads(wait, callees))
-    assert scenario.first.evidence == GilContention(threads=2, wait_share=pytest.approx(0.65))
+    assert scenario.first.evidence == GilContention(threads=2)
     assert scenario.context.wait == Wait(ThreadState.ON_CPU)
 
 
@@ -131,7 +131,7 @@ def test_a_sleep_inside_execute_is_a_locked_database_despite_other_rare_stacks()
     scenario = blocked(KernelState.SLEEP, package("Cursor.execute", "db/base.py"))
     scenario.wall_samples(20, app("sell", 4), HTTP_POST, app("pause", 7))
     assert scenario.first.rule_id == SqliteBusy.id
-    assert scenario.context.calls == LibraryCalls(("db.Cursor.execute",))
+    assert "Cursor.execute" in scenario.text
 
 
 def test_a_sleep_in_another_library_is_not_a_locked_database() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.diagnosis.context import LibraryCalls, Wait
+from kvtop.diagnosis.context import Wait
 from kvtop.diagnosis.model import Kind
 from kvtop.diagnosis.rules.cpu import (
     CpuHotspot,
@@ -54,7 +54,7 @@ def test_a_wait_for_a_server_names_the_server_and_the_call() -> None:
     scenario = blocked(KernelState.PEER, HTTP_POST)
     assert scenario.rule_ids == [UpstreamWait.id]
     assert scenario.context.wait == Wait(ThreadState.UPSTREAM, PEER)
-    assert scenario.context.calls == LibraryCalls(("requests.Session.post",))
+    assert "Session.post" in scenario.text
 
 
 @pytest.mark.parametrize(("delayed_polls", "expected"), [(10, True), (9, False)])

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+from math import inf
+
 import pytest
 
 from kvtop.analysis.native_work import SORTING_ROWS, TABLE_SCAN, TEMPORARY_FILES
+from kvtop.analysis.outline import model
+from kvtop.analysis.requests.outline import Statement, by_statement
+from kvtop.analysis.requests.routes import measure_traffic
 from kvtop.diagnosis.rules.base import (
     Rule,
-)
-from kvtop.diagnosis.rules.cpu import (
-    CpuHotspot,
 )
 from kvtop.diagnosis.rules.postgres import (
     ExpensiveQuery,
@@ -19,6 +21,7 @@ from kvtop.diagnosis.rules.postgres import (
 )
 from kvtop.model.events import (
     KernelState,
+    ThreadState,
 )
 from tests.diagnosis.scenario import (
     CALLS_UPSTREAM,
@@ -31,11 +34,13 @@ from tests.diagnosis.scenario import (
     cpu_bound,
     with_share,
 )
+from tests.diagnosis.served import serve
 from tests.diagnosis.stacks import (
     HTTP_POST,
     app,
     java,
 )
+from tests.factories.observed import Doing, WaitingFor
 
 QUERY = "delete from cart"
 
@@ -65,7 +70,7 @@ def test_the_executor_nodes_identify_the_cause(stack: str, evidence: Rule) -> No
 
 
 def test_a_program_that_runs_no_query_is_not_a_database() -> None:
-    assert with_share(1.0, "ExecSeqScan shop").first.evidence == CpuHotspot()
+    assert not with_share(1.0, "ExecSeqScan shop").matches(ExpensiveQuery)
 
 
 @pytest.mark.parametrize(("samples", "expected"), [(510, True), (490, False)])
@@ -89,6 +94,34 @@ def test_a_scan_must_take_a_tenth_of_the_time(samples: int, expected: bool) -> N
 def test_a_transaction_lock_is_a_problem_even_if_its_holder_is_unknown() -> None:
     scenario = Scenario().process({KernelState.TRANSACTION: 20})
     assert scenario.first.evidence == TransactionLockWait(holder="", query="")
+
+
+def behind_other_session(seconds: float) -> WaitingFor:
+    return WaitingFor("postgres", Doing(KernelState.EVENTS, seconds))
+
+
+def test_a_databases_lock_wait_is_told_by_its_statement_and_not_by_its_functions() -> None:
+    scenario = Scenario().process({KernelState.TRANSACTION: 20}, **SERVER)
+    scenario.off_cpu_samples(900, "PortalRun postgres", "ProcSleep postgres")
+    serve(scenario, behind_other_session(0.9), name="DELETE FROM cart")
+
+    finding = scenario.first
+
+    assert finding.evidence == TransactionLockWait("", "DELETE FROM cart")
+    assert "DELETE FROM cart" in finding.headline and "ProcSleep" not in finding.text
+
+
+def test_the_outline_of_a_database_divides_its_lock_waits_by_statement() -> None:
+    scenario = Scenario().process({KernelState.TRANSACTION: 20}, **SERVER)
+    serve(scenario, behind_other_session(0.6), name="DELETE FROM cart")
+    serve(scenario, behind_other_session(0.2), name="UPDATE stock")
+    waiting = model.Portion(8, None, model.Doing(ThreadState.TRANSACTION))
+
+    portions = by_statement([waiting], measure_traffic(scenario.state, 0.0, inf))
+
+    weights = {portion.doing.about: portion.weight for portion in portions}
+    expected = {Statement("DELETE FROM cart"): 6, Statement("UPDATE stock"): 2}
+    assert weights == pytest.approx(expected, rel=0.05)
 
 
 def test_idle_backends_do_not_hide_one_that_waits_for_a_lock() -> None:
@@ -132,5 +165,4 @@ def test_a_client_names_the_query_that_it_waits_for() -> None:
     jdbc = map(java, ("PgStatement.execute", "PGStream.receiveChar", "Net.poll"))
     scenario = blocked(KernelState.PEER, *jdbc, query=QUERY)
     assert scenario.first.evidence == SlowQuery(QUERY)
-    calls = scenario.context.calls
-    assert (calls.entry_points, calls.innermost) == (("PgStatement.execute",), "Net.poll")
+    assert "PgStatement.execute" in scenario.text

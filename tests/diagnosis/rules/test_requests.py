@@ -12,6 +12,7 @@ from kvtop.analysis.requests.slow_route import SlowRoute, Statistic
 from kvtop.analysis.requests.table import Reason
 from kvtop.diagnosis.rules.cpu import CpuHotspot
 from kvtop.diagnosis.rules.event_loop import EventLoopBlocked
+from kvtop.diagnosis.rules.gc import GarbageCollection
 from kvtop.diagnosis.rules.network import LargeResult, NPlusOneQueries
 from kvtop.diagnosis.rules.requests import FailingEndpoint, SlowEndpoint
 from kvtop.diagnosis.rules.summary import Idle, RequestsUnknown, ServesRequests
@@ -91,6 +92,13 @@ def samples(
     return tuple(StackSample(time, pid, pid, "shop", event, 1, stack) for time in times)
 
 
+def indexing() -> Scenario:
+    """Return a light server that runs one function at the start of every second."""
+    scenario = light_server()
+    during = samples(scenario, ON_CPU, [0.005, 0.015], app("rebuild_index", 9))
+    return scenario.event(RuntimeSampleBatch(during))
+
+
 def test_the_tail_is_blamed_on_what_ran_then_and_not_on_the_hottest_function() -> None:
     scenario = serve(light_server(), COMPUTING, fast=99)
     during = samples(scenario, ON_CPU, [0.01, 0.03], app("handle", 2), app("rebuild_index", 9))
@@ -141,7 +149,7 @@ def test_a_stop_at_a_safepoint_is_not_called_a_lock() -> None:
 
 
 def test_the_route_that_holds_up_others_is_named_instead_of_its_victims() -> None:
-    scenario = serve(light_server(), COMPUTING, fast=99)
+    scenario = serve(indexing(), COMPUTING, fast=99)
     queued = [
         Queued(SLOW_ROUTE, Doing(KernelState.RUNNING, 0.05)),
         Doing(KernelState.RUNNING, 0.001),
@@ -169,14 +177,18 @@ def test_requests_without_any_response_are_reported_with_their_age() -> None:
 
 @pytest.mark.parametrize(("seconds", "expected"), [(0.022, True), (0.018, False)])
 def test_a_tail_begins_at_twenty_milliseconds(seconds: float, expected: bool) -> None:
-    scenario = serve(light_server(), Doing(KernelState.RUNNING, seconds), fast=99)
-    assert (scenario.rule_ids == [SlowEndpoint.id]) is expected
+    scenario = serve(indexing(), Doing(KernelState.RUNNING, seconds), fast=99)
+    assert [each.route for each in scenario.diagnose().findings] == (
+        [SLOW_ROUTE] if expected else []
+    )
 
 
 @pytest.mark.parametrize(("median", "expected"), [(0.011, True), (0.013, False)])
 def test_a_tail_is_five_times_the_median(median: float, expected: bool) -> None:
-    scenario = serve(light_server(), COMPUTING, fast=99, fast_seconds=median)
-    assert (scenario.rule_ids == [SlowEndpoint.id]) is expected
+    scenario = serve(indexing(), COMPUTING, fast=99, fast_seconds=median)
+    assert [each.route for each in scenario.diagnose().findings] == (
+        [SLOW_ROUTE] if expected else []
+    )
 
 
 @pytest.mark.parametrize(("fast", "expected"), [(190, True), (210, False)])
@@ -244,6 +256,33 @@ def test_a_healthy_server_is_summarized_by_its_rate_and_latency() -> None:
 
     assert isinstance(evidence, ServesRequests)
     assert (evidence.rate, evidence.p50) == (100, pytest.approx(0.002, rel=0.02))
+
+
+def test_an_ordinary_slow_route_is_a_summary_with_its_outline_and_no_warning() -> None:
+    scenario = serve(
+        light_server(), Doing(KernelState.RUNNING, 0.08), Calling(REMOTE, seconds=0.04)
+    )
+    for step in range(10):
+        during = samples(scenario, ON_CPU, [0.004 + 0.008 * step], app("show"), app(f"step_{step}"))
+        scenario.event(RuntimeSampleBatch(during))
+
+    diagnosis = scenario.diagnose()
+
+    assert not diagnosis.findings and diagnosis.summary is not None
+    assert diagnosis.summary.headline.endswith("No single part stands out")
+    assert SLOW_ROUTE in diagnosis.summary.outline[0].text
+    assert REMOTE.server in diagnosis.summary.outline[-1].text
+
+
+def test_a_route_without_samples_is_not_said_to_be_spread_out() -> None:
+    assert "No single part" not in serve(light_server(), COMPUTING).summary.headline
+
+
+def test_the_collectors_time_is_not_hidden_by_a_routes_finding() -> None:
+    scenario = Scenario().process(RUNNING, cpu=0.95, **SERVER)
+    scenario.cpu_samples(900, "parse shop", "gc_collect_main libpython3.13")
+
+    assert GarbageCollection.id in serve(scenario, Calling(REMOTE, seconds=0.4)).rule_ids
 
 
 def test_long_polls_are_not_slow_requests() -> None:
@@ -380,7 +419,7 @@ def test_compiled_handlers_that_share_a_wait_for_another_thread_are_all_named() 
     for count, handler in ((500, "Store::put"), (400, "Store::get")):
         scenario.off_cpu_samples(count, "main shop", f"{handler} shop", "sem_wait libc.so.6")
 
-    assert "Their threads wait in Store::put and Store::get for another" in scenario.first.detail
+    assert "Store::put" in scenario.text and "Store::get" in scenario.text
 
 
 def test_the_stack_of_an_event_loop_does_not_explain_its_own_timers() -> None:
@@ -409,7 +448,8 @@ def test_repeated_queries_are_counted_per_request_of_their_route(fast: int) -> N
     evidence = scenario.first.evidence
 
     assert isinstance(evidence, NPlusOneQueries)
-    assert (evidence.count.calls, evidence.count.query) == (pytest.approx(30), QUERY.request)
+    assert evidence.count.calls == pytest.approx(30)
+    assert f'30 × "{QUERY.request}"' in scenario.text
 
 
 def test_a_route_under_the_threshold_is_explained_but_is_no_problem() -> None:
@@ -427,7 +467,7 @@ def test_a_large_result_explains_the_cpu_time_that_follows_it(size: int, expecte
     )
 
     assert scenario.first.evidence == (
-        LargeResult(QUERY.server, QUERY.request, pytest.approx(size)) if expected else CpuHotspot()
+        LargeResult(QUERY.server, pytest.approx(size)) if expected else CpuHotspot()
     )
 
 
@@ -511,7 +551,7 @@ def test_failed_commands_of_a_databases_clients_are_no_problem() -> None:
 
 
 def test_the_finding_about_a_slow_route_says_that_it_fails() -> None:
-    scenario = serve(light_server(), COMPUTING, errors_per_second=1)
+    scenario = serve(indexing(), COMPUTING, errors_per_second=1)
 
     [finding] = scenario.diagnose().findings
 

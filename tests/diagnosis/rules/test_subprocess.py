@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 
-from kvtop.diagnosis.context import LibraryCalls
 from kvtop.diagnosis.rules.cpu import (
     CpuHotspot,
 )
@@ -45,7 +44,7 @@ POLL = stdlib("_PollLikeSelector.select", "selectors.py")
 def test_a_wait_for_an_unknown_child() -> None:
     scenario = blocked(KernelState.CHILD, COMMUNICATE, POLL, child_processes_started=1)
     assert scenario.rule_ids == [ChildWait.id]
-    assert scenario.context.calls == LibraryCalls(("subprocess.Popen._communicate",))
+    assert "subprocess.Popen._communicate" in scenario.text
 
 
 def test_a_long_lived_child_is_named_by_its_command() -> None:

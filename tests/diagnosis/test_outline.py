@@ -1,18 +1,17 @@
-"""The diagnosis describes the hot path, also for a command that has run to its end."""
+"""The diagnosis says where the time goes, also for a command that has run to its end."""
 
 from __future__ import annotations
 
 import pytest
 from msgspec.structs import replace
 
-from kvtop.diagnosis.context import LibraryCalls
 from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.diagnosis.rules.cpu import CpuHotspot, FlatProfile, SlowImport
 from kvtop.diagnosis.rules.host import HostCpuSaturated
-from kvtop.model.events import CommandExit, SourceExcerpt, TargetsChanged
+from kvtop.model.events import CommandExit, TargetsChanged
 from kvtop.model.profile.frames import managed_frame
 from tests.diagnosis.command_run import CommandRun
-from tests.diagnosis.scenario import RUNNING, SCOPE, Scenario, cpu_bound
+from tests.diagnosis.scenario import RUNNING, SCOPE, Scenario, cpu_bound, rows
 from tests.diagnosis.stacks import app, package
 
 FIND = package("find", "schema/rules.py")
@@ -27,16 +26,16 @@ def in_package() -> Scenario:
     return cpu_bound().cpu_samples(700, app("check", 4), FIND).cpu_samples(300, app("check", 5))
 
 
-def test_the_headline_names_the_packages_function_and_the_evidence_its_caller() -> None:
+def test_the_headline_names_the_caller_of_a_package_and_the_outline_its_function() -> None:
     finding = in_package().first
-    assert "find (rules.py:9)" in finding.headline and "check (shop.py:4)" in finding.detail
-    assert [(step.symbol, step.line) for step in finding.hot_path] == [("check", 4), ("find", 9)]
+    assert finding.headline == "check (shop.py:4) uses 100% of CPU time"
+    assert rows(finding) == ["100% └ check (shop.py:4)", "70%   └ find (rules.py:9)"]
 
 
-def test_the_function_of_the_headline_is_the_first_row_of_the_table() -> None:
+def test_the_function_of_the_headline_has_the_shares_of_its_row_in_the_table() -> None:
     diagnoser = Diagnoser(in_package().state)
     [finding] = diagnoser.diagnosis(SCOPE).findings
-    assert finding.function == diagnoser.cpu_functions(SCOPE).functions[0]
+    assert finding.function in diagnoser.cpu_functions(SCOPE).functions
 
 
 def test_a_function_that_many_modules_call_is_one_finding() -> None:
@@ -56,7 +55,7 @@ def test_a_slow_import_is_named_by_its_module_and_its_hot_function() -> None:
     importlib = managed_frame("_call_with_frames_removed", "<frozen importlib._bootstrap>")
     stack = app("<module>"), importlib, package("<module>", "schema/rules.py"), FIND
     finding = cpu_bound().cpu_samples(900, *stack).first
-    assert finding.evidence == SlowImport("schema.rules", 1.0, has_hot_function=True)
+    assert finding.evidence == SlowImport("schema.rules", is_in_function=True)
     assert "import of schema.rules" in finding.headline and "find" in finding.headline
 
 
@@ -65,7 +64,8 @@ def test_a_command_with_a_flat_profile_gets_its_largest_function() -> None:
     for step in range(10):
         scenario.cpu_samples(85, app("main"), app(f"step_{step}"))
     finding = exited(scenario).first
-    assert finding.rule_id == FlatProfile.id and "largest" in finding.headline
+    assert finding.rule_id == FlatProfile.id and "No single part" in finding.headline
+    assert "largest" in finding.outline[0].text
 
 
 def script_with_small_callees(scenario: Scenario) -> Scenario:
@@ -76,10 +76,12 @@ def script_with_small_callees(scenario: Scenario) -> Scenario:
 
 
 def test_the_top_level_of_a_script_is_blamed_only_for_its_self_time() -> None:
-    finding = script_with_small_callees(cpu_bound()).first
-    assert finding.headline == "<module> (shop.py:17) uses 25% of CPU time itself"
-    assert "callee" not in finding.detail
-    assert finding.cost == pytest.approx(0.25)
+    finding = script_with_small_callees(cpu_bound()).cpu_samples(875, app("<module>", 17)).first
+    assert finding.headline == "<module> (shop.py:17) uses 60% of CPU time itself"
+
+
+def test_a_top_level_that_mostly_calls_others_is_not_blamed() -> None:
+    assert script_with_small_callees(cpu_bound()).rule_ids == []
 
 
 def test_host_saturation_outranks_a_top_level_that_mostly_calls_others() -> None:
@@ -97,38 +99,19 @@ def test_a_command_that_exits_before_the_first_poll_is_diagnosed_from_its_sample
     finding = (
         CommandRun("app", is_traced=False).runs(0.3, app("check", 4), FIND).diagnose().findings[0]
     )
-    assert "find" in finding.headline and "30 samples" in finding.detail
+    assert "check" in finding.headline and "30 samples" in finding.detail
 
 
-@pytest.mark.parametrize(
-    ("line", "expected"),
-    [
-        ("yield from child.find()", LibraryCalls()),
-        ("pattern.search(text)", LibraryCalls(("pattern.search",))),
-    ],
-    ids=["recursion", "C function"],
-)
-def test_the_call_in_the_hot_line_is_named_unless_it_has_frames_itself(
-    line: str, expected: LibraryCalls
-) -> None:
-    scenario = in_package().event(SourceExcerpt(0.0, FIND.file, ((FIND.line, line),), ()))
-    assert scenario.context.calls == expected
-
-
-def test_a_call_that_only_the_source_shows_is_not_said_to_take_the_time() -> None:
-    line = "if item not in seen: seen.append(item)"
-
-    finding = in_package().event(SourceExcerpt(0.0, FIND.file, ((FIND.line, line),), ())).first
-
-    assert "Its hottest line calls seen.append." in finding.detail
-    assert "Most of that" not in finding.detail
-
-
-@pytest.mark.parametrize(("samples", "expected"), [(510, True), (490, False)])
-def test_an_extensions_function_is_named_if_it_has_most_of_the_time(
+@pytest.mark.parametrize(("samples", "expected"), [(110, True), (90, False)])
+def test_an_extensions_function_is_named_if_it_has_a_tenth_of_the_time(
     samples: int, expected: bool
 ) -> None:
     scenario = cpu_bound().cpu_samples(samples, app("check", 4), FIND, "scan _fast.abi3.so")
     finding = scenario.cpu_samples(1000 - samples, app("check", 4), FIND).first
-    assert finding.headline.startswith("find ")
-    assert ("native function scan (_fast.abi3.so)" in finding.detail) is expected
+    assert finding.headline.startswith("check ")
+    assert ("scan (_fast" in finding.text) is expected
+
+
+def test_a_stripped_program_gets_the_names_of_its_library() -> None:
+    scenario = cpu_bound().cpu_samples(900, "[unknown] shop", "price_of libshop.so.2")
+    assert scenario.first.headline == "price_of (libshop) uses 100% of CPU time"

@@ -1,4 +1,4 @@
-"""Hot paths in profiles of real performance bugs, whose fixes show which function was at fault.
+"""Outlines of profiles of real performance bugs, whose fixes show which function was at fault.
 
 Each fixture has the folded stacks of a slow release: dateparser 1.2.1, jsonschema 4.0.1,
 pylint 2.12.2 and sqlparse 0.5.5.
@@ -14,7 +14,7 @@ from kvtop.diagnosis.model import Finding
 from kvtop.diagnosis.profile_only import diagnose_profile
 from kvtop.formats.read import open_profile
 
-FIXTURES = Path(__file__).parents[1] / "fixtures" / "hot_paths"
+FIXTURES = Path(__file__).parents[2] / "fixtures" / "hot_paths"
 
 
 def finding_for(package: str) -> Finding:
@@ -31,10 +31,9 @@ def test_the_headline_names_what_the_maintainers_fixed(package: str, fixed: str)
     assert fixed in finding_for(package).headline
 
 
-@pytest.mark.parametrize(
-    ("package", "fixed"), [("sqlparse", "group_tokens"), ("dateparser", "build_tz_offsets")]
-)
-def test_a_fixed_caller_of_the_hottest_function_is_in_the_evidence(
-    package: str, fixed: str
-) -> None:
-    assert fixed in finding_for(package).detail
+def test_a_fixed_caller_of_the_hottest_function_is_in_the_outline() -> None:
+    assert any("group_tokens" in row.text for row in finding_for("sqlparse").outline)
+
+
+def test_a_slow_import_is_not_blamed_on_the_import_around_it() -> None:
+    assert finding_for("dateparser").headline == "Slow import of dateparser.timezone_parser"

@@ -1,0 +1,83 @@
+"""Says which parts of an outline explain its time. Nothing else picks a function to blame."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+
+from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.outline.model import (
+    COMPUTING,
+    IMPORTING,
+    Doing,
+    Outline,
+    Part,
+    portions_of,
+    walk,
+)
+from kvtop.analysis.outline.tree import MIN_SHARE_OF_CAUSE, outline_of
+from kvtop.model.events import ThreadState
+from kvtop.model.profile.frames import Frame
+from kvtop.model.profile.stacks import StackTable
+
+
+def causes(outline: Outline) -> list[Part]:
+    """Return the parts that stand out, the largest first. None means that the time is spread."""
+    found = _causes(outline.parts, outline.working)
+    return sorted(found, key=lambda part: part.weight, reverse=True)
+
+
+def main_path(outline: Outline) -> list[Frame]:
+    """Return the functions of the largest part, and of each child that has most of its parent."""
+    path: list[Frame] = []
+    part = max(outline.parts, key=lambda part: part.weight, default=None)
+    while part is not None:
+        path += (function.frame for function in part.chain)
+        half = part.weight / 2
+        part = next((child for child in part.children if child.weight > half), None)
+    return path
+
+
+def is_spread_out(outline: Outline) -> bool:
+    """Return whether no one thing takes most of the time. Without stacks, that is not known."""
+    if not any(part.stacks for part in outline.parts):
+        return False
+    large = (part for part in walk(outline.parts) if part.weight > outline.total / 2)
+    return not any(part.stands_out for part in large)
+
+
+def main_function(
+    table: StackTable, counts: Mapping[int, int], doing: Doing = COMPUTING
+) -> AppFunction | None:
+    """Return the function of the first cause in some stack counts, with its share of them."""
+    outline = outline_of(table, portions_of(counts, doing))
+    return next((part.function for part in causes(outline)), None)
+
+
+def _causes(parts: Iterable[Part], whole: float) -> Iterator[Part]:
+    """Prefer a deeper part, unless it is the smaller part of one that stands out."""
+    for part in parts:
+        if part.weight < MIN_SHARE_OF_CAUSE * whole:
+            continue
+        is_wait = part.state not in (None, ThreadState.ON_CPU)
+        # What the other side of a wait does is no cause in this program.
+        own = (child for child in part.children if not is_wait or child.doing == part.doing)
+        deeper = list(_causes(own, whole))
+        if part.stands_out and deeper and _is_more_of_the_same(part, deeper[0]):
+            deeper = []
+        has_most = any(child.weight > part.weight / 2 for child in deeper)
+        is_nameless = part.function is None and any(child.function for child in deeper)
+        if has_most or is_nameless or not part.stands_out:
+            yield from deeper
+        else:
+            yield part
+
+
+def _is_more_of_the_same(part: Part, child: Part) -> bool:
+    """Return whether a child only says which library call or which imports a part consists of."""
+    if part.doing != child.doing:
+        return False
+    if part.doing == IMPORTING and not child.is_in_function:
+        return True
+    if part.function is None or child.function is None:
+        return False
+    return part.function.frame == child.function.frame

@@ -1,0 +1,152 @@
+"""Reduces a stack to what an outline may name: its functions, and the library calls below them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import lru_cache
+
+from msgspec import Struct
+
+from kvtop.analysis.app_frames import app_stacks
+from kvtop.analysis.function_stacks import Role, Step, function_stacks
+from kvtop.analysis.wall_time.library_calls import find_library_frames
+from kvtop.model.profile.code_origin import (
+    CodeOrigin,
+    code_origin,
+    is_anonymous,
+    is_in_c_library,
+    is_package_code,
+    is_placeholder,
+    library_calls_at_leaf,
+    library_name,
+    runtime_callee,
+)
+from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.labels import is_perf_map
+from kvtop.model.profile.languages import language_run_by
+from kvtop.model.profile.languages.javascript import JAVASCRIPT
+from kvtop.model.profile.languages.python import IMPORT_MACHINERY
+from kvtop.model.profile.stacks import StackTable
+
+
+class CallPath(Struct, frozen=True):
+    """A stack, as IDs of frames without lines. The defaults mean "no stack"."""
+
+    functions: tuple[int, ...] = ()
+    """Outermost first, and each only once. The library calls come last."""
+    owner: int | None = None
+    """What its time counts for: the innermost function of the application, else of a package."""
+    leaf: int | None = None
+    """The innermost function, or without one the last call outside of the C library."""
+    lines: dict[int, int] = {}
+    imports: tuple[int, ...] = ()
+    """The bodies of the modules that are being imported."""
+    is_importing: bool = False
+    has_only_calls: bool = False
+
+    @property
+    def callers_of_owner(self) -> int:
+        """How many of its functions come before the owner."""
+        return 0 if self.owner is None else self.functions.index(self.owner)
+
+
+def call_path(table: StackTable, stack: int) -> CallPath:
+    """Return the path of a stack. Use it through `StackTable.cached`."""
+    frames = [table.frame(frame_id) for frame_id in table.frames(stack)]
+    steps = function_stacks(table).steps(stack)
+    if steps is None:
+        calls = _ids(table, _without_function(table, stack, frames))
+        telling = [call for call in calls if not is_in_c_library(table.frame(call))] or calls
+        last = telling[-1] if telling else None
+        return CallPath(calls, last, last, has_only_calls=True)
+    below = _calls_below(frames, steps.innermost_depth)
+    own = (step.function for step in reversed(steps.calls) if _is_own(table, step))
+    imports = tuple(step.function for step in steps.calls if step.role is Role.IMPORT)
+    return CallPath(
+        functions=tuple(dict.fromkeys((*steps.distinct, *_ids(table, below)))),
+        owner=next(own, steps.calls[-1].function),
+        leaf=steps.calls[-1].function,
+        lines={function: step.line for function, step in steps.distinct.items()},
+        imports=imports,
+        is_importing=bool(imports) or any(map(_is_import_machinery, frames)),
+    )
+
+
+def is_application(frame: Frame) -> bool:
+    """Return whether a function is the program's own."""
+    return code_origin(frame) >= CodeOrigin.ENTRY_POINT and not is_placeholder(frame)
+
+
+def is_call(frame: Frame) -> bool:
+    """Return whether a function is of the standard library, the runtime or the system."""
+    return not is_application(frame) and not is_package_code(frame)
+
+
+def _is_own(table: StackTable, step: Step) -> bool:
+    """Return whether a function of the application answers for the packages that it calls."""
+    frame = table.frame(step.function)
+    if step.role is not Role.FUNCTION or not is_application(frame):
+        return False
+    return code_origin(frame) is CodeOrigin.APPLICATION or is_anonymous(frame)
+
+
+def _ids(table: StackTable, frames: Sequence[Frame]) -> tuple[int, ...]:
+    return tuple(dict.fromkeys(table.intern(frame.function) for frame in frames))
+
+
+def _calls_below(frames: Sequence[Frame], depth: int) -> list[Frame]:
+    calls = find_library_frames(frames, depth)
+    if frames[depth].kind is FrameKind.MANAGED:
+        calls += _system_calls(frames)
+    named = [call for call in calls if _has_useful_name(call)]
+    return [*named, *_unnamed_library(frames, [frames[depth], *named][-1])]
+
+
+def _without_function(table: StackTable, stack: int, frames: Sequence[Frame]) -> list[Frame]:
+    """Name a stack of the runtime and the system, as all stacks of a stripped program are."""
+    if named := list(filter(_has_useful_name, _system_calls(frames))):
+        return [*named, *_unnamed_library(frames, named[-1])]
+    if (called := _call_into_runtime(frames)) is not None:
+        return [called]
+    if generated := [
+        each for each in frames if each.kind is FrameKind.UNKNOWN and is_perf_map(each.object)
+    ]:
+        return [_as_object(generated[-1])]
+    standing_for_it = map(table.frame, table.frames(app_stacks(table).reduced(stack)))
+    return [_as_object(frame) for frame in standing_for_it]
+
+
+def _call_into_runtime(frames: Sequence[Frame]) -> Frame | None:
+    """Return Node.js's built-in, such as ``JsonParse``, or its library's entry point."""
+    callee = runtime_callee(frames)
+    built_ins = (each for each in frames if callee and language_run_by(each.object) is JAVASCRIPT)
+    return next((each for each in built_ins if library_name(each).endswith(callee)), None)
+
+
+def _system_calls(frames: Sequence[Frame]) -> list[Frame]:
+    calls = library_calls_at_leaf(reversed(frames))
+    return [call for call in calls if code_origin(call) is CodeOrigin.SYSTEM]
+
+
+def _has_useful_name(frame: Frame) -> bool:
+    return not is_placeholder(frame) and not frame.symbol.endswith("@plt")
+
+
+def _unnamed_library(frames: Sequence[Frame], caller: Frame) -> list[Frame]:
+    """Code without a name counts for its caller, unless it is in another object."""
+    in_user_space = (frame for frame in reversed(frames) if frame.kind is not FrameKind.KERNEL)
+    leaf = next(in_user_space, caller)
+    is_elsewhere = leaf.kind is FrameKind.UNKNOWN and leaf.object != caller.object
+    return [_as_object(leaf)] if is_elsewhere and ".so" in leaf.object else []
+
+
+def _as_object(frame: Frame) -> Frame:
+    """Give all of an object's code without names one frame."""
+    if frame.kind is not FrameKind.UNKNOWN or not frame.object:
+        return frame
+    return Frame(f"[{frame.object}]", frame.object, FrameKind.UNKNOWN)
+
+
+@lru_cache(maxsize=16384)
+def _is_import_machinery(frame: Frame) -> bool:
+    return frame in IMPORT_MACHINERY

@@ -1,0 +1,418 @@
+"""Builds an outline from the shape of a profile. It knows no names of frameworks.
+
+A part is a set of samples. Its chain is the functions that nearly all of them share. Below the
+chain, the function or state with the most time takes its samples as a child, and so on while a
+child is large enough. It works on functions and not on call paths, so neither recursion nor several
+ways to one function split a part.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
+from itertools import takewhile
+from math import ceil
+from typing import NamedTuple, TypeVar
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.outline.model import (
+    COMPUTING,
+    IMPORTING,
+    Doing,
+    Outline,
+    Part,
+    Portion,
+    shown,
+    walk,
+)
+from kvtop.analysis.outline.paths import CallPath, call_path, is_application, is_call
+from kvtop.model.events import ThreadState
+from kvtop.model.profile.code_origin import CodeOrigin, code_origin, is_anonymous, is_placeholder
+from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.stacks import StackTable
+
+MAX_PARTS = 7
+"""With its total, an outline has eight rows. The time in no part takes one of these."""
+MIN_SHARE_OF_PART = 0.1
+"""Of the whole. No fix of a smaller part would be noticed."""
+MIN_SHARE_OF_CAUSE = 0.2
+"""Of the working time. A part with less does not explain it: at most five can have this much."""
+MIN_SHARE_OF_CHAIN = 0.85
+"""Of a part. A function with less gets a row of its own."""
+MIN_SHARE_OF_SCAFFOLDING = 0.9
+"""Of the whole. That a function has this much says nothing, unless it does the work itself."""
+MAX_LEAVES_OF_ONE_THING = 3
+"""If half of a part is in this few functions, it is a loop. Ordinary work is in dozens."""
+_SHARE_OF_EVERY_STACK = 0.999
+_STEADY_FACTOR = 1.5
+"""A live outline keeps its shape until a part is this far from the size at which parts appear."""
+_Key = TypeVar("_Key")
+_NO_PATH = CallPath()
+_NOTHING_TO_BLAME = ThreadState.RUNNABLE, ThreadState.UNOBSERVED
+_STATES_OF_EVENT_LOOP = ThreadState.UPSTREAM, ThreadState.IDLE, ThreadState.TASK
+"""A thread without a function of the program waits for these on behalf of somebody else."""
+
+Insides = Mapping[Doing, Sequence[Portion]]
+"""For a wait: what the other side did meanwhile. Only the proportions count."""
+
+
+class _Sample(NamedTuple):
+    weight: float
+    functions: tuple[int, ...]
+    """Those below the part that is being divided."""
+    doing: Doing
+    path: CallPath
+    stack: int | None
+
+
+def outline_of(
+    table: StackTable,
+    portions: Iterable[Portion],
+    insides: Insides | None = None,
+    backdrop: Iterable[Portion] = (),
+) -> Outline:
+    """Return the outline of some portions of time, whose stacks are in a table.
+
+    If they are a difference, ``backdrop`` is a whole profile, which tells what is scaffolding.
+    """
+    insides = insides or {}
+    samples = _samples(table, portions, insides)
+    total = _weight(samples)
+    if total <= 0:
+        return Outline()
+    by_doing = _sum_by(samples, lambda sample: sample.doing)
+    working = total - sum(by_doing[each] for each in by_doing if each.state is ThreadState.RUNNABLE)
+    builder = _Builder(table, total, working, insides)
+    only_computes = by_doing.keys() == {COMPUTING}
+    scaffolding = _scaffolding(_samples(table, backdrop, {}) or samples)
+    parts = builder.parts(_without(scaffolding, samples), COMPUTING if only_computes else None)
+    parts = tuple(replace(part, is_shown=not _only_says_cpu(part, working)) for part in parts)
+    return _pruned(Outline(total, parts))
+
+
+def remeasured(outline: Outline, table: StackTable, portions: Iterable[Portion]) -> Outline:
+    """Return an outline without insides with the weights of other portions. This is cheap."""
+
+    def measure(parts: Iterable[Part], samples: Sequence[_Sample]) -> tuple[Part, ...]:
+        measured = []
+        for part in parts:
+            end = None if part.end is None else table.intern(part.end)
+            taken, samples = _split(samples, part.doing, end)
+            children = measure(part.children, _below(taken, end)) if part.children else ()
+            measured.append(replace(part, weight=_weight(taken), children=children))
+        return tuple(measured)
+
+    samples = _samples(table, portions, {})
+    return replace(outline, total=_weight(samples), parts=measure(outline.parts, samples))
+
+
+def is_like(old: Outline, new: Outline) -> bool:
+    """Return whether two outlines of the same time differ only in parts of borderline size."""
+    min_weight = _min_weight(new.total, new.working)
+    old_parts = [part for part in walk(old.parts) if part.is_shown]
+    if any(part.weight < min_weight / _STEADY_FACTOR for part in old_parts):
+        return False
+    known = {function.frame for part in old_parts for function in part.chain}
+    doings = {part.doing for part in old_parts}
+    return all(
+        part.doing in doings and (part.end is None or part.end in known)
+        for part in walk(new.parts)
+        if part.is_shown and part.weight >= _STEADY_FACTOR * min_weight
+    )
+
+
+def _min_weight(total: float, working: float) -> float:
+    """Return the size at which parts appear. A long wait for a CPU must not hide a cause."""
+    return min(MIN_SHARE_OF_PART * total, MIN_SHARE_OF_CAUSE * working)
+
+
+def _samples(table: StackTable, portions: Iterable[Portion], insides: Insides) -> list[_Sample]:
+    path_of, samples = table.cached(call_path), []
+    for weight, stack, doing in portions:
+        path = _NO_PATH if stack is None else path_of(stack)
+        if path.has_only_calls and doing.state in _STATES_OF_EVENT_LOOP:
+            path = _NO_PATH
+        functions = path.functions
+        if doing == COMPUTING and path.is_importing:
+            doing = IMPORTING
+        elif doing.state is not ThreadState.ON_CPU:
+            # How a library waits says nothing: the call that was written is enough.
+            functions = functions[: path.callers_of_owner + (1 if doing in insides else 2)]
+        if weight > 0:
+            samples.append(_Sample(weight, functions, doing, path, stack))
+    return samples
+
+
+def _scaffolding(samples: Sequence[_Sample]) -> set[int]:
+    """Return the functions that are on every stack, and only pass the time on."""
+    with_stack = [sample for sample in samples if sample.functions]
+    total, owned = _weight(with_stack), _sum_by(with_stack, lambda sample: sample.path.owner)
+    callers = (
+        each._replace(functions=each.functions[: each.path.callers_of_owner + 1])
+        for each in with_stack
+    )
+    return {
+        function
+        for function, weight in _function_totals(callers).items()
+        if weight >= _SHARE_OF_EVERY_STACK * total and owned[function] < MIN_SHARE_OF_PART * total
+    }
+
+
+def _without(functions: Set[int], samples: Iterable[_Sample]) -> list[_Sample]:
+    return [
+        sample._replace(functions=tuple(f for f in sample.functions if f not in functions))
+        for sample in samples
+    ]
+
+
+class _Builder(Struct, frozen=True):
+    table: StackTable
+    total: float
+    working: float
+    """The total without the time in the run queue."""
+    insides: Insides
+
+    def parts(self, samples: Sequence[_Sample], doing: Doing | None) -> tuple[Part, ...]:
+        """Divide some samples. ``doing`` is set if they all have it."""
+        parts = []
+        while largest := self._largest_group(samples, is_mixed=doing is None):
+            own_doing, chain = self._shared_by(largest)
+            candidates, _ = _split(samples, own_doing, None)
+            while chain and self._is_called_elsewhere(chain[-1], largest, candidates):
+                chain.pop()
+            taken, samples = _split(samples, own_doing, chain[-1] if chain else None)
+            parts.append(self._part(taken, own_doing, chain))
+        return tuple(parts)
+
+    def _largest_group(self, samples: Sequence[_Sample], is_mixed: bool) -> list[_Sample]:
+        """Return the samples of the function or the doing with the most time, if that is enough."""
+        functions = _function_totals(map(_without_early_calls, samples))
+        doings = _sum_by(samples if is_mixed else (), lambda sample: sample.doing)
+        function = max(functions, key=functions.__getitem__, default=None)
+        doing = max(doings, key=doings.__getitem__, default=None)
+        if doing is not None and (function is None or doings[doing] > functions[function]):
+            group, _ = _split(samples, doing, None)
+        else:
+            group = [] if function is None else _split(samples, None, function)[0]
+        return group if _weight(group) >= _min_weight(self.total, self.working) else []
+
+    def _shared_by(self, samples: Sequence[_Sample]) -> tuple[Doing | None, list[int]]:
+        """Return the doing and the functions that all but a negligible part of the time has."""
+        weight = _weight(samples)
+        min_weight = max(MIN_SHARE_OF_CHAIN * weight, weight - MIN_SHARE_OF_PART * self.total)
+        doings = _sum_by(samples, lambda sample: sample.doing)
+        doing = next((each for each in doings if doings[each] > min_weight), None)
+        samples, _ = _split(samples, doing, None)
+        shared = {each for each, total in _function_totals(samples).items() if total > min_weight}
+        typical = max(samples, key=lambda s: (len(shared.intersection(s.functions)), s.weight))
+        return doing, [function for function in typical.functions if function in shared]
+
+    def _is_called_elsewhere(
+        self, function: int, group: Sequence[_Sample], samples: Sequence[_Sample]
+    ) -> bool:
+        """Return whether a library call would bring the time of other callers into a group."""
+        return _weight(_split(samples, None, function)[0]) > _weight(group) / MIN_SHARE_OF_CHAIN
+
+    def _part(self, samples: Sequence[_Sample], doing: Doing | None, chain: Sequence[int]) -> Part:
+        weight, below = _weight(samples), _below(samples, chain[-1] if chain else None)
+        functions = self._with_lines(chain, samples)
+        calls_back = bool(chain) and self._calls_back(functions[-1].frame, below)
+        owner = _majority(samples, lambda sample: sample.path.owner)
+        function = None if calls_back else self._function_to_name(owner, chain, samples, doing)
+        imported = _majority(samples, lambda sample: next(reversed(sample.path.imports), None))
+        if doing is not None and doing.state is not ThreadState.ON_CPU:
+            stands_out = doing.state not in _NOTHING_TO_BLAME
+        elif owner is not None or doing == IMPORTING:
+            stands_out = True
+        else:
+            stands_out = function is not None and self._is_loop(samples)
+        by_stack = _sum_by(samples, lambda sample: sample.stack).items()
+        return Part(
+            weight,
+            doing,
+            functions,
+            children=self.parts(below, doing) or self._inside(doing, weight),
+            function=function,
+            is_in_function=owner is not None,
+            stands_out=stands_out,
+            calls_back=calls_back,
+            imported=None if imported is None else self.table.frame(imported),
+            stacks={stack: ceil(1e6 * n / weight) for stack, n in by_stack if stack is not None},
+        )
+
+    def _function_to_name(
+        self,
+        owner: int | None,
+        chain: Sequence[int],
+        samples: Sequence[_Sample],
+        doing: Doing | None,
+    ) -> AppFunction | None:
+        """Return the owner or else the chain's last function, with its share of the whole."""
+        own = [function for function in chain if not is_call(self.table.frame(function))]
+        is_wait = doing is not None and doing.state is not ThreadState.ON_CPU
+        if is_wait:  # A client library waits only because it was asked to.
+            own = [function for function in own if _is_application(self.table, function)] or own
+        function = next(reversed(own or chain), None) if owner is None else owner
+        if function is None or not _has_name(self.table.frame(function)):
+            return None
+        if is_wait and is_call(self.table.frame(function)):
+            return None  # `select` or `Queue.get` says nothing by itself.
+        within = [sample for sample in samples if function in sample.path.functions]
+        [*_, named] = self._with_lines([*chain, function], within)
+        return named._replace(total_share=_weight(within) / self.total)
+
+    def _inside(self, doing: Doing | None, weight: float) -> tuple[Part, ...]:
+        portions = () if doing is None else self.insides.get(doing, ())
+        scale = weight / (sum(portion.weight for portion in portions) or 1.0)
+        scaled = (portion._replace(weight=scale * portion.weight) for portion in portions)
+        by_doing = defaultdict[Doing, list[_Sample]](list)
+        samples = _samples(self.table, scaled, {})
+        for sample in _without(_scaffolding(samples), samples):
+            by_doing[sample.doing].append(sample)
+        return tuple(part for group in by_doing.values() for part in self.parts(group, None))
+
+    def _calls_back(self, end: Frame, below: Sequence[_Sample]) -> bool:
+        if is_application(end):
+            return False
+        is_own = self.table.cached(_is_application)
+        return bool(_majority(below, lambda sample: any(map(is_own, sample.functions))))
+
+    def _is_loop(self, samples: Sequence[_Sample]) -> bool:
+        """Return whether a function that passes its time on does one thing with it."""
+        weight = _weight(samples)
+        if weight >= MIN_SHARE_OF_SCAFFOLDING * self.working:
+            return False
+        leaves = _sum_by((each for each in samples if each.functions), lambda s: s.path.leaf)
+        return sum(sorted(leaves.values())[-MAX_LEAVES_OF_ONE_THING:]) > weight / 2
+
+    def _with_lines(
+        self, chain: Sequence[int], samples: Sequence[_Sample]
+    ) -> tuple[AppFunction, ...]:
+        """Return the functions of a chain. Those that a row may locate get their busiest line."""
+        frames = [self.table.frame(function) for function in chain]
+        last_own = max((i for i, frame in enumerate(frames) if is_application(frame)), default=-1)
+        last = max((i for i, frame in enumerate(frames) if not is_call(frame)), default=-1)
+        functions = []
+        for index, (function, frame) in enumerate(zip(chain, frames, strict=True)):
+            is_located = index in (last_own, last, len(chain) - 1)
+            line = _busiest_line(function, samples) if is_located else 0
+            around = self._function_around(function, samples) if is_anonymous(frame) else ""
+            functions.append(AppFunction(frame, frame.file, line or frame.line, within=around))
+        return tuple(functions)
+
+    def _function_around(self, function: int, samples: Sequence[_Sample]) -> str:
+        """Return the name of a function's nearest named caller in the same file."""
+        file = self.table.frame(function).file
+
+        def around(sample: _Sample) -> str:
+            ids = takewhile(lambda each: each != function, sample.path.functions)
+            callers = (each for each in map(self.table.frame, ids) if each.file == file)
+            return ["", *(each.symbol for each in callers if not is_anonymous(each))][-1]
+
+        return _majority(samples, around) or ""
+
+
+def _without_early_calls(sample: _Sample) -> _Sample:
+    """Leave out the library calls, which count for their caller, until that has its row."""
+    functions, leaf = sample.functions, sample.path.leaf
+    if leaf is None or leaf not in functions:
+        return sample
+    return sample._replace(functions=functions[: functions.index(leaf) + 1])
+
+
+def _is_application(table: StackTable, function: int) -> bool:
+    return is_application(table.frame(function))
+
+
+def _has_name(frame: Frame) -> bool:
+    """Return False also for an interpreter's functions, which stand for code without names."""
+    if is_placeholder(frame) or frame.kind is FrameKind.KERNEL:
+        return False
+    return code_origin(frame) is not CodeOrigin.RUNTIME
+
+
+def _busiest_line(function: int, samples: Iterable[_Sample]) -> int:
+    lines = Counter[int]()
+    for sample in samples:
+        if line := sample.path.lines.get(function):
+            lines[line] += round(1e6 * sample.weight)
+    return max(sorted(lines), key=lines.__getitem__, default=0)
+
+
+def _only_says_cpu(part: Part, working: float) -> bool:
+    """Return whether a part only says that a program computes, as nearly all of it does."""
+    is_everything = part.weight >= MIN_SHARE_OF_CHAIN * working
+    return part.doing == COMPUTING and not part.chain and is_everything and bool(part.children)
+
+
+def _pruned(outline: Outline) -> Outline:
+    """Hide the parts with the least time of their own, until the others fit."""
+    while True:
+        parts = [part for part in walk(outline.parts) if part.is_shown]
+        has_rest = outline.rest >= MIN_SHARE_OF_PART * outline.total
+        if len(parts) + has_rest <= MAX_PARTS:
+            return outline
+        without_branches = (part for part in parts if len(list(shown(part.children))) <= 1)
+        least = min(without_branches, key=_own_weight)
+        outline = replace(outline, parts=_with_hidden(least, outline.parts))
+
+
+def _own_weight(part: Part) -> float:
+    return part.weight - sum(child.weight for child in shown(part.children))
+
+
+def _with_hidden(hidden: Part, parts: Iterable[Part]) -> tuple[Part, ...]:
+    return tuple(
+        replace(part, is_shown=False)
+        if part is hidden
+        else replace(part, children=_with_hidden(hidden, part.children))
+        for part in parts
+    )
+
+
+def _split(
+    samples: Iterable[_Sample], doing: Doing | None, function: int | None
+) -> tuple[list[_Sample], list[_Sample]]:
+    """Return the samples that have a doing and a function, and the others. None matches all."""
+    matching, others = list[_Sample](), list[_Sample]()
+    for sample in samples:
+        has_function = function is None or function in sample.functions
+        (matching if has_function and doing in (None, sample.doing) else others).append(sample)
+    return matching, others
+
+
+def _below(samples: Sequence[_Sample], function: int | None) -> Sequence[_Sample]:
+    if function is None:
+        return samples
+    return [
+        sample._replace(functions=sample.functions[sample.functions.index(function) + 1 :])
+        for sample in samples
+    ]
+
+
+def _weight(samples: Iterable[_Sample]) -> float:
+    return sum(sample.weight for sample in samples)
+
+
+def _function_totals(samples: Iterable[_Sample]) -> dict[int, float]:
+    totals = defaultdict[int, float](float)
+    for sample in samples:
+        weight = sample.weight
+        for function in sample.functions:
+            totals[function] += weight
+    return totals
+
+
+def _sum_by(samples: Iterable[_Sample], key: Callable[[_Sample], _Key]) -> dict[_Key, float]:
+    totals = defaultdict[_Key, float](float)
+    for sample in samples:
+        totals[key(sample)] += sample.weight
+    return totals
+
+
+def _majority(samples: Sequence[_Sample], key: Callable[[_Sample], _Key]) -> _Key | None:
+    totals, half = _sum_by(samples, key), _weight(samples) / 2
+    return next((value for value, total in totals.items() if total > half), None)

@@ -1,0 +1,148 @@
+"""The shape of an outline, and that its numbers add up."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from kvtop.analysis.outline.model import (
+    COMPUTING,
+    Doing,
+    Outline,
+    Part,
+    Portion,
+    portions_of,
+    shown,
+    walk,
+)
+from kvtop.analysis.outline.tree import outline_of, remeasured
+from kvtop.diagnosis.messages.outline import OutlineWriter
+from kvtop.model.events import ThreadState
+from kvtop.model.profile.frames import Frame, make_frame
+from kvtop.model.profile.stacks import StackTable
+from tests.analysis.outline.stacks import (
+    MAIN,
+    STDLIB,
+    names,
+    outline,
+    package,
+    profile_of,
+    spread,
+)
+from tests.analysis.profiles import python
+
+
+def test_a_chain_has_the_lines_of_the_application_and_of_its_last_function() -> None:
+    stack = MAIN, python("check", line=4), package("validate", line=7), package("find", line=9)
+    [part] = outline((95, stack), (5, stack[:2])).parts
+    assert names(part) == ["check", "validate", "find"]
+    assert (part.chain[0].line, part.chain[-1].line) == (4, 9)
+
+
+def test_a_function_has_its_busiest_line() -> None:
+    [part] = outline((4, [python("check", line=3)]), (6, [python("check", line=8)])).parts
+    assert [(function.symbol, function.line) for function in part.chain] == [("check", 8)]
+
+
+def test_a_function_whose_time_fans_out_has_its_large_callee_as_a_child() -> None:
+    render = python("render")
+    [part] = outline((12, [render, python("escape")]), *spread(48, render), *spread(40)).parts
+    assert (names(part), part.weight) == (["render"], 60)
+    assert [(names(child), child.weight) for child in part.children] == [(["escape"], 12)]
+
+
+def test_recursion_does_not_split_a_part() -> None:
+    stacks = [(10, [MAIN, *[python("walk")] * depth]) for depth in range(1, 9)]
+    [part] = outline(*stacks).parts
+    assert (names(part), part.weight, part.children) == (["walk"], 80, ())
+
+
+def test_the_smallest_parts_make_room_for_the_rest() -> None:
+    found = outline(*[(105 + number, [python(f"step_{number}")]) for number in range(9)])
+    assert [names(part) for part in shown(found.parts)] == [[f"step_{n}"] for n in range(8, 2, -1)]
+    assert found.rest == 105 + 106 + 107
+
+
+def test_what_the_other_side_of_a_wait_does_divides_that_wait() -> None:
+    profile, query = profile_of((1, ["scan db"])), Doing(ThreadState.UPSTREAM, "db")
+    inside = [*portions_of(profile.merged.counts), Portion(3, None, Doing(ThreadState.DISK))]
+    [part] = outline_of(profile.table, [Portion(8, None, query)], {query: inside}).parts
+    children = [(child.state, names(child), child.weight) for child in part.children]
+    assert children == [(ThreadState.ON_CPU, ["scan"], 2), (ThreadState.DISK, [], 6)]
+
+
+def test_no_time_has_an_empty_outline() -> None:
+    assert outline() == Outline()
+
+
+Profile = Sequence[tuple[int, Sequence[Frame], Doing]]
+OWN = st.sampled_from([python(f"own_{number}", line=3) for number in range(9)])
+FUNCTIONS = OWN | st.sampled_from([package(f"installed_{number}") for number in range(4)])
+CALLS = st.sampled_from(
+    [python("dumps", f"{STDLIB}/json/__init__.py"), make_frame("memcpy", "libc.so.6")]
+)
+DOINGS = st.just(COMPUTING) | st.builds(
+    Doing, st.sampled_from([ThreadState.LOCK, ThreadState.DISK, ThreadState.RUNNABLE]), st.none()
+)
+
+
+def profiles(stacks: st.SearchStrategy[list[Frame]]) -> st.SearchStrategy[Profile]:
+    return st.lists(st.tuples(st.integers(1, 20), stacks, DOINGS), min_size=1, max_size=16)
+
+
+PROFILES = profiles(st.lists(FUNCTIONS | CALLS, max_size=6))
+
+
+def portions(table: StackTable, profile: Profile, above: Sequence[Frame] = ()) -> list[Portion]:
+    def stack_id(frames: Sequence[Frame]) -> int | None:
+        return table.stack_id([table.intern(frame) for frame in frames]) if frames else None
+
+    return [Portion(weight, stack_id([*above, *stack]), doing) for weight, stack, doing in profile]
+
+
+def outline_for(profile: Profile, above: Sequence[Frame] = ()) -> Outline:
+    table = StackTable()
+    return outline_of(table, portions(table, profile, above))
+
+
+def rows(outline: Outline) -> list[tuple[str, str, str]]:
+    writer = OutlineWriter(outline, lambda function, _: function)
+    return [(row.amount, row.branch, row.text) for row in writer.rows("total")]
+
+
+def weight(parts: Iterable[Part]) -> float:
+    return sum(part.weight for part in parts)
+
+
+@given(PROFILES)
+def test_an_outline_has_at_most_eight_rows(profile: Profile) -> None:
+    assert len(rows(outline_for(profile))) <= 8
+
+
+@given(PROFILES)
+def test_an_outline_adds_up(profile: Profile) -> None:
+    found = outline_for(profile)
+    assert found.total == sum(weight for weight, _, _ in profile)
+    assert weight(shown(found.parts)) + found.rest == found.total
+    assert all(weight(part.children) <= part.weight for part in walk(found.parts))
+
+
+@given(PROFILES)
+def test_remeasuring_the_same_time_changes_nothing(profile: Profile) -> None:
+    table = StackTable()
+    same = portions(table, profile)
+    found = outline_of(table, same)
+    assert remeasured(found, table, same) == found
+
+
+@pytest.mark.parametrize("frame", [python, package], ids=["own", "installed"])
+@given(profile=profiles(st.lists(FUNCTIONS, min_size=1, max_size=6)))
+def test_functions_that_only_pass_the_time_on_change_nothing(
+    frame: Callable[[str], Frame], profile: Profile
+) -> None:
+    handled = [(weight, [python("handle"), *stack], doing) for weight, stack, doing in profile]
+    middleware = [frame(f"middleware_{number}") for number in range(10)]
+    assert rows(outline_for(handled, middleware)) == rows(outline_for(handled))

@@ -1,0 +1,96 @@
+"""A recording has one outline: in every output, and under any framework."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+from html import unescape
+from math import inf
+from pathlib import Path
+
+import pytest
+
+from corpus.case import RECORDINGS
+from kvtop.analysis.outline.model import Portion
+from kvtop.analysis.outline.tree import outline_of
+from kvtop.analysis.profiles import profile_of
+from kvtop.app.replay_app import ReplayApp
+from kvtop.config.settings import Config
+from kvtop.diagnosis.messages.outline import OutlineWriter
+from kvtop.formats.recording.reader import Recording
+from kvtop.model.profile.frames import Frame
+from kvtop.model.profile.model import Profile
+from kvtop.model.profile.scope import WHOLE_RUN, Scope
+from kvtop.report.compose import compose
+from kvtop.report.html import write_html
+from kvtop.report.markdown import write_markdown
+from kvtop.report.once.data import make_report
+from kvtop.report.once.json_output import format_json
+from kvtop.report.once.text import format_report
+from kvtop.report.source import open_input
+from kvtop.session.replay import ReplaySession
+from tests.diagnosis.stacks import app, package
+from tests.widgets.render import widget_text
+
+ROW = re.compile(r"^│? +([\d.,]+(?:%| [µm]?s))  ([│├└ ]*)(.*?) *│?$", re.MULTILINE)
+
+
+def rows_in(text: str) -> list[tuple[str, int, str]]:
+    """Return the amount, the depth and the text of each row."""
+    return [(amount, len(branch) // 2, words) for amount, branch, words in ROW.findall(text)]
+
+
+def first_between(start: str, end: str, text: str) -> str:
+    return text.partition(start)[2].partition(end)[0]
+
+
+def documents_of(path: Path) -> tuple[str, str]:
+    report = compose(open_input(str(path)), with_flamegraphs=False)
+    return write_markdown(report), write_html(report)
+
+
+@pytest.mark.parametrize("case", ["n-plus-one", "python-package", "test-suite"])
+async def test_every_output_has_the_same_outline(case: str) -> None:
+    path = RECORDINGS / f"{case}.kvtop"
+    session = ReplaySession(Config(), Recording.open(path), start=inf)
+    await session.start()
+    report = make_report(session, WHOLE_RUN, await session.final_diagnosis(WHOLE_RUN))
+    markdown, html = await asyncio.to_thread(documents_of, path)
+    application = ReplayApp(session)
+    application.shown.scope = Scope(600)
+    async with application.run_test(size=(124, 40)) as pilot:
+        await pilot.press("0")
+        pane = widget_text(application.shown.dashboard.diagnosis)
+
+    once = rows_in(first_between("\n\n", "\n\n", format_report(report, 120)))
+    in_json = json.loads(format_json(report, is_full=False))["findings"][0]["outline"]
+    assert len(once) > 2
+    assert [(row["depth"], row["text"]) for row in in_json] == [row[1:] for row in once]
+    assert rows_in(first_between("```text\n", "```", markdown)) == once
+    assert rows_in(unescape(first_between("<pre><code>", "</code>", html))) == once
+    assert rows_in(pane) == once
+
+
+def rows_below(callers: list[Frame], profile: Profile) -> list[tuple[str, str, str]]:
+    """Return the rows of a profile's outline, with some callers above each of its stacks."""
+    table = profile.table
+    above = [table.intern(frame) for frame in callers]
+    portions = [
+        Portion(count, table.stack_id([*above, *table.frames(stack)]))
+        for stack, count in profile.counts.items()
+    ]
+    rows = OutlineWriter(outline_of(table, portions), lambda function, _: function).rows("CPU")
+    return [(row.amount, row.branch, row.text) for row in rows]
+
+
+@pytest.mark.parametrize("case", ["python-package", "leaderboard", "ok-django", "demo-hotspot"])
+@pytest.mark.parametrize("is_own", [False, True], ids=["framework", "application"])
+def test_callers_that_only_pass_the_time_on_change_no_row(case: str, is_own: bool) -> None:
+    profile = profile_of(Recording.open(RECORDINGS / f"{case}.kvtop").load_state())
+    names = [f"layer_{number}" for number in range(10)]
+    layers = [app(name) if is_own else package(name, "onion/layers.py") for name in names]
+
+    rows = rows_below([], profile)
+
+    assert rows and rows_below(layers, profile) == rows
