@@ -2,10 +2,10 @@
 # Installs the Debian packages that are needed to record the corpus. Replaying it needs none.
 set -eu
 packages="
-    apache2-bin curl default-jdk-headless esbuild g++ golang-github-gomodule-redigo-dev golang-go
-    haproxy iproute2 libhikaricp-java libnginx-mod-http-echo libpostgresql-jdbc-java make
+    apache2-bin curl default-jdk-headless esbuild g++ git golang-github-gomodule-redigo-dev
+    golang-go haproxy iproute2 libhikaricp-java libnginx-mod-http-echo libpostgresql-jdbc-java make
     mariadb-server nginx nodejs openssl php-cli php-fpm php-mysql php-twig postgresql procps puma
-    python3-venv redis-server ruby-sinatra tomcat10-common
+    python3-venv redis-server redmine redmine-pgsql ruby-sinatra sqlite3 tomcat10-common
 "
 # Some builds of nodejs include npm, and conflict with its package.
 [ -x /usr/bin/npm ] || packages="$packages npm"
@@ -19,5 +19,7 @@ done
 
 echo "Installing:$missing" >&2
 apt-get update -qq
+# Otherwise Redmine's installation fails without a running database. Its case makes its own.
+echo 'redmine redmine/instances/default/dbconfig-install boolean false' | debconf-set-selections
 # shellcheck disable=SC2086 # a list of packages
 DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends $missing >/dev/null

@@ -29,9 +29,16 @@ class HttpClient:
             writer.close()
         return await asyncio.open_connection("127.0.0.1", self.port, ssl=self.tls)
 
+    def message(self, path, file=None):
+        if not file:
+            return f"GET {path} HTTP/1.1\r\n{self.headers}\r\n".encode()
+        body = Path(file).read_bytes()
+        headers = f"{self.headers}Content-Type: application/json\r\nContent-Length: {len(body)}\r\n"
+        return f"POST {path} HTTP/1.1\r\n{headers}\r\n".encode() + body
+
     async def request(self, path):
         reader, writer = await self.connection()
-        writer.write(f"GET {path} HTTP/1.1\r\n{self.headers}\r\n".encode())
+        writer.write(self.message(*path.split("@")))
         head = (await reader.readuntil(b"\r\n\r\n")).lower()
         if b"content-length:" in head:
             await reader.readexactly(int(head.partition(b"content-length:")[2].split()[0]))
@@ -45,7 +52,7 @@ class HttpClient:
             writer.close()
         else:
             self.idle.append((reader, writer))
-        return head.split()[1] == b"200"
+        return head.split()[1] in (b"200", b"201")
 
 
 class GrpcClient:
@@ -63,8 +70,8 @@ class GrpcClient:
 
 
 class Load:
-    def __init__(self, client, routes, log):
-        self.client, self.log = client, log
+    def __init__(self, client, routes, numbers, log):
+        self.client, self.numbers, self.log = client, numbers, log
         self.weights = [float(route.partition(":")[0]) for route in routes]
         self.routes = [route.partition(":")[2] for route in routes]
 
@@ -72,7 +79,7 @@ class Load:
         [route] = random.choices(self.routes, self.weights)
         started, ok = time.monotonic(), False
         with suppress(OSError, EOFError, ValueError):
-            ok = await self.client.request(route.format(n=random.randrange(1000, 10000)))
+            ok = await self.client.request(route.format(n=random.randint(*self.numbers)))
         entry = {"route": route, "start": started, "end": time.monotonic(), "ok": ok}
         print(json.dumps(entry), file=self.log, flush=True)
         return ok
@@ -98,7 +105,7 @@ async def run(options, log):
         client = GrpcClient(options.port)
     else:
         client = HttpClient(options.port, options.header, options.tls)
-    load = Load(client, options.routes, log)
+    load = Load(client, options.routes, options.numbers, log)
     if options.rate:
         loops = [load.open_loop(options.rate)]
     else:
@@ -111,7 +118,8 @@ async def run(options, log):
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("port", type=int)
-    parser.add_argument("routes", nargs="+", metavar="WEIGHT:PATH", help="{n} is a random number")
+    parser.add_argument("routes", nargs="+", metavar="WEIGHT:PATH[@FILE]", help="posts FILE's JSON")
+    parser.add_argument("--numbers", nargs=2, type=int, default=(1000, 9999), help="range of {n}")
     pace = parser.add_mutually_exclusive_group(required=True)
     pace.add_argument("--rate", type=float, help="random arrivals per second")
     pace.add_argument("--clients", type=int, help="clients that each wait for their response")
