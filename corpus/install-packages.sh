@@ -2,10 +2,12 @@
 # Installs the Debian packages that are needed to record the corpus. Replaying it needs none.
 set -eu
 packages="
-    apache2-bin curl default-jdk-headless esbuild g++ git golang-github-gomodule-redigo-dev
-    golang-go haproxy iproute2 libhikaricp-java libnginx-mod-http-echo libpostgresql-jdbc-java make
-    mariadb-server nginx nodejs openssl php-cli php-fpm php-mysql php-twig postgresql procps puma
-    python3-venv redis-server redmine redmine-pgsql ruby-sinatra sqlite3 tomcat10-common
+    apache2-bin apache2-utils checkstyle curl default-jdk-headless docker-registry esbuild g++ git
+    golang-github-gomodule-redigo-dev golang-go haproxy imagemagick iproute2 libhikaricp-java
+    libnginx-mod-http-echo libpostgresql-jdbc-java make mariadb-server mediawiki nginx nodejs
+    openssl php-apcu php-cli php-fpm php-mysql php-twig postgresql procps prometheus puma
+    python3-venv redis-server redmine redmine-pgsql ruby-sinatra sqlite3 tomcat10-common varnish
+    wordpress wordpress-theme-twentytwentythree
 "
 # Some builds of nodejs include npm, and conflict with its package.
 [ -x /usr/bin/npm ] || packages="$packages npm"
