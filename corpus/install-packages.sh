@@ -1,13 +1,14 @@
 #!/bin/sh
 # Installs the Debian packages that are needed to record the corpus. Replaying it needs none.
 set -eu
+# Without dbconfig-no-thanks, Redmine's installation needs a running database.
 packages="
-    apache2-bin apache2-utils checkstyle curl default-jdk-headless docker-registry esbuild g++ git
-    golang-github-gomodule-redigo-dev golang-go haproxy imagemagick iproute2 libhikaricp-java
-    libnginx-mod-http-echo libpostgresql-jdbc-java make mariadb-server mediawiki nginx nodejs
-    openssl php-apcu php-cli php-fpm php-mysql php-twig postgresql procps prometheus puma
-    python3-venv redis-server redmine redmine-pgsql ruby-sinatra sqlite3 tomcat10-common varnish
-    wordpress wordpress-theme-twentytwentythree
+    apache2-bin apache2-utils checkstyle curl dbconfig-no-thanks default-jdk-headless
+    docker-registry esbuild g++ git golang-github-gomodule-redigo-dev golang-go haproxy imagemagick
+    iproute2 libhikaricp-java libnginx-mod-http-echo libpostgresql-jdbc-java make mariadb-server
+    mediawiki nginx nodejs openssl php-apcu php-cli php-fpm php-mysql php-twig postgresql procps
+    prometheus puma python3-venv redis-server redmine redmine-pgsql ruby-sinatra sqlite3
+    tomcat10-common varnish wordpress wordpress-theme-twentytwentythree
 "
 # Some builds of nodejs include npm, and conflict with its package.
 [ -x /usr/bin/npm ] || packages="$packages npm"
@@ -21,7 +22,5 @@ done
 
 echo "Installing:$missing" >&2
 apt-get update -qq
-# Otherwise Redmine's installation fails without a running database. Its case makes its own.
-echo 'redmine redmine/instances/default/dbconfig-install boolean false' | debconf-set-selections
 # shellcheck disable=SC2086 # a list of packages
 DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends $missing >/dev/null
