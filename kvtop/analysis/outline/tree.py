@@ -355,9 +355,14 @@ def _pruned(outline: Outline) -> Outline:
         has_rest = outline.rest >= MIN_SHARE_OF_PART * outline.total
         if len(parts) + has_rest <= MAX_PARTS:
             return outline
-        without_branches = (part for part in parts if len(list(shown(part.children))) <= 1)
-        least = min(without_branches, key=_own_weight)
+        least = min(filter(_can_be_hidden, parts), key=_own_weight)
         outline = replace(outline, parts=_with_hidden(least, outline.parts))
+
+
+def _can_be_hidden(part: Part) -> bool:
+    """Return False for a branch, and for a wait whose children tell of its other side."""
+    children = list(shown(part.children))
+    return len(children) <= 1 and all(part.doing in (None, child.doing) for child in children)
 
 
 def _own_weight(part: Part) -> float:

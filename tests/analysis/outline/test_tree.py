@@ -74,6 +74,15 @@ def test_what_the_other_side_of_a_wait_does_divides_that_wait() -> None:
     assert children == [(ThreadState.ON_CPU, ["scan"], 2), (ThreadState.DISK, [], 6)]
 
 
+def test_a_wait_keeps_its_row_above_what_its_other_side_does() -> None:
+    steps = [(115, [python(f"step_{number}")]) for number in range(6)]
+    profile, query = profile_of(*steps), Doing(ThreadState.UPSTREAM, "db")
+    portions = [*portions_of(profile.merged.counts), Portion(310, None, query)]
+    inside = [Portion(1, None, Doing(ThreadState.DISK))]
+    found = outline_of(profile.table, portions, {query: inside})
+    assert query in [part.doing for part in shown(found.parts)]
+
+
 def test_no_time_has_an_empty_outline() -> None:
     assert outline() == Outline()
 
