@@ -9,7 +9,7 @@ from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.diagnosis.rules.cpu import CpuHotspot, FlatProfile, SlowImport
 from kvtop.diagnosis.rules.host import HostCpuSaturated
 from kvtop.model.events import CommandExit, TargetsChanged
-from kvtop.model.profile.frames import managed_frame
+from kvtop.model.profile.frames import javascript_frame, managed_frame, v8_builtin_frame
 from tests.diagnosis.command_run import CommandRun
 from tests.diagnosis.scenario import RUNNING, SCOPE, Scenario, cpu_bound, rows
 from tests.diagnosis.stacks import app, package
@@ -49,6 +49,12 @@ def test_a_function_that_many_modules_call_is_one_finding() -> None:
 def test_a_function_whose_name_starts_with_a_bracket_is_named() -> None:
     function = cpu_bound().cpu_samples(900, "JS:*[Symbol.iterator] /srv/a.js:3:1 x").first.function
     assert function is not None and function.symbol == "[Symbol.iterator]"
+
+
+def test_a_callback_of_v8_without_a_name_has_no_row() -> None:
+    caller = javascript_frame("save", "/srv/shop.js", 3)
+    scenario = cpu_bound().cpu_samples(500, caller, v8_builtin_frame("")).cpu_samples(500, caller)
+    assert "node:v8" not in scenario.first.text
 
 
 def test_a_slow_import_is_named_by_its_module_and_its_hot_function() -> None:

@@ -151,8 +151,9 @@ def is_placeholder(frame: Frame) -> bool:
     """Return whether a frame stands for many functions, as ``[libc]`` does.
 
     JavaScript has real functions with such names, like ``[Symbol.iterator]``, but they have a file.
+    V8 reports its callbacks into C++ without any name.
     """
-    return frame.symbol.startswith("[") and not frame.file
+    return not frame.symbol or (frame.symbol.startswith("[") and not frame.file)
 
 
 def is_anonymous(frame: Frame) -> bool:
