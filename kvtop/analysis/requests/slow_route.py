@@ -32,6 +32,8 @@ MIN_REQUESTS_OF_USUAL_ROUTE = 4
 """The median of fewer may be that of a cold cache."""
 MIN_REQUESTS_PER_WORKER = 8
 """With this many observed requests for each thread, another thread would have been seen."""
+MAX_SECONDS_OF_EPISODE = 2.0
+"""Slow requests that keep overlapping for longer are not the backlog of one short stall."""
 MIN_SHARE_BEHIND = 0.5
 """Requests that spend less of their time behind a route are slow for another reason."""
 
@@ -280,9 +282,9 @@ def _latency(route: Route, threshold: float) -> RouteLatency:
 
 def _count_episodes(slow: Iterable[Request]) -> int:
     """Count the periods in which slow requests were in progress. One stall delays many."""
-    episodes, until = 0, float("-inf")
+    episodes, since, until = 0, float("-inf"), float("-inf")
     for request in sorted(slow, key=lambda request: request.began):
-        if request.began > until:
-            episodes += 1
+        if request.began > min(until, since + MAX_SECONDS_OF_EPISODE):
+            episodes, since = episodes + 1, request.began
         until = max(until, request.ended)
     return episodes
