@@ -372,7 +372,7 @@ def about_route(evidence: Rule, context: Context | None, route: SlowRoute) -> De
 
 
 TO_DATABASE = Hop("php-fpm", 41, "GET /orders"), Hop("mariadbd", 88, "SELECT * FROM t ORDER BY x")
-SORTING = NativeWork("sorting rows", 0.8, "create an index in that order")
+SORTING = NativeWork("sorting rows", 0.9, "create an index in that order")
 STRIPPED = Context(ON_CPU, code="liblzma, which has no symbols,", code_cpu_share=0.9)
 [JIT_COMPILER] = own_thread_frames("C2 CompilerThre")
 [RUBY] = interpreters_in("ruby")

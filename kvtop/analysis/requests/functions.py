@@ -349,7 +349,11 @@ class FunctionFinder:
         return self._with_places(reason, places)
 
     def _with_places(self, reason: Reason, places: _Counts) -> Reason:
-        return replace(reason, function=self._main_function(places, reason.state), places=places)
+        function = main_function(self._state.table, places, Doing(reason.state))
+        if function is None:
+            return replace(reason, function=None, places=places)
+        located, share = self._located(function, places), function.total_share
+        return replace(reason, function=located, share_of_function=share, places=places)
 
     def _on_cpu(self, periods: Sequence[_Period]) -> Counter[int]:
         """Prefer a runtime's sampler only where perf sees nothing but the interpreter."""

@@ -68,7 +68,9 @@ class Reason:
     thread_name: str = field(default="", compare=False)
     """Empty if the thread is the request's own."""
     function: AppFunction | None = None
-    """This and the next three come from `kvtop.analysis.requests.functions`."""
+    """This and the next four come from `kvtop.analysis.requests.functions`."""
+    share_of_function: float = field(default=1.0, compare=False)
+    """Of ``times``."""
     native: NativeWork | None = None
     unnamed_runtime: str = ""
     """The language, if the thread ran an interpreter whose functions kvtop cannot name."""

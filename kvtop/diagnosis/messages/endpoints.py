@@ -13,6 +13,7 @@ from kvtop.diagnosis.messages.phrases import optional, places
 from kvtop.diagnosis.messages.rows import (
     MAX_REQUEST_LENGTH,
     count_text,
+    is_all_the_work,
     is_repeated,
     place_text,
     row_title,
@@ -49,7 +50,7 @@ _RECOMMENDATIONS_BY_PHASE = {
 
 def describe(route: SlowRoute) -> Message:
     """Say which requests are slow, where most of their time goes, and what to do about it."""
-    ends = [f"{percent(route.share)} {text}" for text in _predicates(route)]
+    ends = [*_work_ends(route), *(f"{percent(route.share)} {text}" for text in _predicates(route))]
     headline = headline_with(route, ends) or first_that_fits(f"{_subjects(route)[-1]}: {ends[-1]}")
     return Message(headline, " ".join(_other_facts(route)), _recommendation(route))
 
@@ -125,9 +126,7 @@ def _predicates(route: SlowRoute) -> Iterator[str]:
     if row.phase is Phase.CALLING:
         yield from _call_predicates(route, row, reason)
         return
-    if row.phase is Phase.WORKING and reason is not None:
-        yield from _work_predicates(reason)
-    elif reason is not None and reason.is_garbage_collection:
+    if row.phase is not Phase.WORKING and reason is not None and reason.is_garbage_collection:
         yield "in garbage collection"
     elif row.phase is Phase.BLOCKED:
         if reason is not None and reason.hops and reason.hops[0].request:
@@ -146,11 +145,17 @@ def _predicates(route: SlowRoute) -> Iterator[str]:
     yield title
 
 
-def _work_predicates(reason: Reason) -> Iterator[str]:
-    if reason.function is not None and reason.state is ThreadState.ON_CPU and not reason.native:
-        yield from (f"in {place}" for place in places(reason.function))
+def _work_ends(route: SlowRoute) -> Iterator[str]:
+    """Yield what the requests' own thread does, with the share of the function that is named."""
+    reason = _main_reason(route, route.row)
+    if route.row.phase is not Phase.WORKING or reason is None:
+        return
+    share = percent(route.share * reason.share_of_function)
+    is_described = reason.native is not None and is_all_the_work(reason.native)
+    if reason.function is not None and reason.state is ThreadState.ON_CPU and not is_described:
+        yield from (f"{share} in {place}" for place in places(reason.function))
     else:
-        yield from (work_text(reason, with_location) for with_location in (True, False))
+        yield from (f"{share} {work_text(reason, full)}" for full in (True, False))
 
 
 def _awaited_function(row: Row, reason: Reason | None) -> AppFunction | None:
@@ -164,7 +169,8 @@ def _awaited_function(row: Row, reason: Reason | None) -> AppFunction | None:
 def _call_predicates(route: SlowRoute, row: Row, reason: Reason | None) -> Iterator[str]:
     server = row.hops[-1].server
     if reason is not None and _is_inside_server(reason) and not row.is_chatty:
-        if _share_of_row(route, row, reason) >= MIN_SHARE_OF_REASON_IN_HEADLINE:
+        share = _share_of_row(route, row, reason) * reason.share_of_function
+        if share >= MIN_SHARE_OF_REASON_IN_HEADLINE:
             yield from (f"in {server}, {work_text(reason, full)}" for full in (True, False))
         yield f"in {server}"
     elif is_repeated(row):

@@ -5,9 +5,12 @@ from __future__ import annotations
 from dataclasses import replace
 
 from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.native_work import NativeWork
+from kvtop.analysis.outline.tree import MIN_SHARE_OF_CHAIN
 from kvtop.analysis.requests.stages import Phase, is_sql
 from kvtop.analysis.requests.table import Reason, Row
 from kvtop.diagnosis.messages.phrases import function_location, function_name, optional
+from kvtop.diagnosis.units import percent
 from kvtop.model.events import STEP_NAMES, Hop, ThreadState
 from kvtop.model.profile.request_labels import shorten_request
 from kvtop.util.formatting import plural
@@ -61,9 +64,9 @@ def row_phrase(row: Row, with_count: bool) -> str:
         count = f"{round(row.calls or 0):,} × " if with_count and is_repeated(row) else ""
         return f"{count or 'waiting for '}{call_text(row.hops)}"
     if row.phase is Phase.WORKING and reason is not None and reason.native is not None:
-        return reason.native.description
+        return _native_text(reason.native)
     if row.phase is Phase.SENDING and reason is not None and reason.native is not None:
-        return f"{reason.native.description} for the response"
+        return f"{_native_text(reason.native)} for the response"
     if row.phase is Phase.AWAITING_TURN and reason is not None:
         return f"queued until another call to {reason.process} has been answered"
     if row.is_of_goroutines:
@@ -125,12 +128,24 @@ def reason_text(reason: Reason, with_location: bool = True) -> str:
 
 def work_text(reason: Reason, with_location: bool = True) -> str:
     """Return what the thread at the end of a reason's calls does."""
-    doing = reason.native.description if reason.native else _DOING[reason.state]
+    doing = _native_text(reason.native) if reason.native else _DOING[reason.state]
     if reason.state is ThreadState.IDLE and reason.thread_name:
         doing = "idle"
     if reason.function is None or (reason.native is not None and not reason.function.file):
         return doing
     return f"{doing} in {place_text(reason.function, with_location)}"
+
+
+def _native_text(work: NativeWork) -> str:
+    """Return what a thread does on the CPU. A stack without names may hide more of that work."""
+    if is_all_the_work(work):
+        return work.description
+    return f"on CPU (at least {percent(work.share)} {work.description})"
+
+
+def is_all_the_work(work: NativeWork) -> bool:
+    """Return whether an activity can stand for all of the CPU time that it was found in."""
+    return work.share >= MIN_SHARE_OF_CHAIN
 
 
 def place_text(function: AppFunction, with_location: bool = True) -> str:

@@ -110,6 +110,26 @@ def test_the_tail_is_blamed_on_what_ran_then_and_not_on_the_hottest_function() -
     assert function is not None and (function.symbol, function.line) == ("rebuild_index", 9)
 
 
+def test_the_headline_has_the_share_of_the_function_that_it_names() -> None:
+    scenario = serve(light_server(), COMPUTING, fast=99)
+    most = samples(scenario, ON_CPU, [0.01, 0.02, 0.03], app("rebuild_index", 9))
+    rest = samples(scenario, ON_CPU, [0.04], app("render", 4))
+    scenario.event(RuntimeSampleBatch(tuple(sorted(most + rest))))
+
+    assert "75% in rebuild_index" in scenario.first.headline
+
+
+def test_work_that_is_only_a_part_of_the_cpu_time_does_not_stand_for_all_of_it() -> None:
+    scenario = serve(light_server(), Calling(DATABASE, Doing(KernelState.RUNNING, 0.25)))
+    sorting, other = (
+        samples(scenario, "cpu-clock", [at], make_frame(name, "mariadbd"), pid=DATABASE.pid)
+        for at, name in [(0.1, "filesort"), (0.2, "send_result")]
+    )
+    scenario.event(UpstreamBatch(tuple(sorted(sorting + other))))
+
+    assert "on CPU (at least 50% sorting rows)" in scenario.first.text
+
+
 def test_a_chain_ends_with_what_the_last_server_does() -> None:
     scenario = serve(
         light_server(), Calling(PHP, Calling(DATABASE, Doing(KernelState.RUNNING, 0.25)))
@@ -212,6 +232,18 @@ def test_run_queue_delay_must_affect_more_requests(fast: int, expected: bool) ->
 def test_one_hiccup_is_not_a_problem(slow_in: list[int], expected: bool) -> None:
     scenario = serve(light_server(), COMPUTING, fast=50, slow_in=slow_in, slow_per_second=20)
     assert scenario.matches(SlowEndpoint) is expected
+
+
+def test_a_route_whose_slow_requests_always_overlap_is_no_hiccup() -> None:
+    scenario = light_server()
+    for second in range(1, scenario.seconds + 1):
+        routes = route("GET /", 0.002, 50), route(SLOW_ROUTE, 0.3, 20)
+        for began in (0.0, 0.25, 0.5, 0.75):
+            waiting = [Doing(KernelState.DISK, 0.3)]
+            scenario.event(observed(SLOW_ROUTE, waiting, second - 1 + began, time=second))
+        scenario.event(ServedRequests(second, 1.0, 1.0, routes))
+
+    assert scenario.matches(SlowEndpoint)
 
 
 @pytest.mark.parametrize(("count", "expected"), [(4, True), (3, False)])
