@@ -27,16 +27,11 @@ def rank(detections: Iterable[Detection]) -> list[Detection]:
             detection.evaluation.reject("another finding says more about this function")
         elif detection.kind in _KINDS_OF_WHOLE_PROGRAM:
             groups[detection.kind].append(detection)
-        elif Kind.GC in groups and _waits_for_collector(detection):
+        elif Kind.GC in groups and detection.route and detection.route.waits_for_collector:
             groups[Kind.GC].append(detection)
         else:
             groups[detection.identity].append(detection)
     return [_merge(*group) for group in groups.values()]
-
-
-def _waits_for_collector(detection: Detection) -> bool:
-    reason = detection.route.reason if detection.route else None
-    return reason is not None and reason.is_garbage_collection
 
 
 def _merge(worst: Detection, *others: Detection) -> Detection:

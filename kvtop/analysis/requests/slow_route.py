@@ -136,6 +136,11 @@ class SlowRoute:
         return self.reason is not None and self.reason.state is ThreadState.RUNNABLE
 
     @property
+    def waits_for_collector(self) -> bool:
+        """Whether the time is mostly garbage collection."""
+        return self.reason is not None and self.reason.is_garbage_collection
+
+    @property
     def own_row(self) -> Row | None:
         """The largest row among those that are not a wait for other requests or threads."""
         return self.table.largest(self.is_tail, only_own=True)

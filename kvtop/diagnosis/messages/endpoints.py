@@ -230,7 +230,7 @@ def _known_work(route: SlowRoute, row: Row) -> Reason | None:
 
 def _recommendation_for(route: SlowRoute, row: Row, reason: Reason) -> str:
     if reason.is_garbage_collection:
-        return "allocate or retain fewer objects, and remove explicit calls of the collector"
+        return "allocate or retain fewer objects, or collect less often"
     blocks_others = route.delays_others or (row.phase is Phase.QUEUED and row.behind)
     if blocks_others and reason.state in _BLOCKING_CALLS:
         return "move the call out of the thread that serves other requests, or add workers"

@@ -105,7 +105,10 @@ class HeapFull(ProcessRule, frozen=True):
         seconds = process.total(lambda interval: interval.interval if interval.heap else None)
         # A pause counts when it ends, so the first one may have begun before the range.
         pause_share = min(1.0, ratio(sum(heap.pause_seconds for heap in heaps), seconds))
-        if not checks.passes(cls.MIN_PAUSE_SHARE, pause_share):
+        route = snapshot.slow_route
+        delays = route is not None and route.waits_for_collector
+        is_felt = checks.holds("slow requests wait for the collector", delays)
+        if not is_felt and not checks.passes(cls.MIN_PAUSE_SHARE, pause_share):
             return None
         limit = heaps[-1].max_old_bytes
         return cls(process.pid, used_share, limit, pause_share, ratio(collections, seconds))
@@ -117,8 +120,8 @@ class HeapFull(ProcessRule, frozen=True):
 
     def message(self) -> Message:
         return Message(
-            f"The Java heap is full: {percent(self.used_share)} stays in use, "
-            f"and GC takes {percent(self.pause_share)} of the time",
+            f"The Java heap is full ({percent(self.used_share)} in use), "
+            f"and GC pauses take {percent(self.pause_share)} of the time",
             f"The old generation ({size_text(self.max_old_bytes)}) stays that full despite "
             f"{rounded_number(self.full_collections_per_second)} full collections per second.",
             f"raise -Xmx, or see what keeps the objects: jcmd {self.pid} GC.heap_dump FILE",

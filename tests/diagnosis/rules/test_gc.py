@@ -23,11 +23,13 @@ from tests.diagnosis.scenario import (
     Scenario,
     with_share,
 )
+from tests.diagnosis.served import serve
 from tests.diagnosis.stacks import (
     JAVA_PARK,
     java,
 )
 from tests.factories.activity import PolledThread
+from tests.factories.observed import Doing, WaitingFor
 
 
 def collector_thread(name: str, cpu: float) -> tuple[PolledThread]:
@@ -87,6 +89,11 @@ def test_a_full_heap_stays_nearly_full(used: int, expected: bool) -> None:
 @pytest.mark.parametrize(("seconds", "expected"), [(0.31, True), (0.29, False)])
 def test_a_full_heap_costs_much_of_the_time(seconds: float, expected: bool) -> None:
     assert jvm(pause_seconds=seconds).matches(HeapFull) is expected
+
+
+def test_short_pauses_of_a_full_heap_count_if_slow_requests_wait_for_them() -> None:
+    waiting = WaitingFor("GC Thread#0", Doing(KernelState.RUNNING, 0.08))
+    assert serve(jvm(pause_seconds=0.08), waiting, fast=99).matches(HeapFull)
 
 
 def test_a_heap_without_full_collections_may_be_full_of_garbage() -> None:
