@@ -55,6 +55,12 @@ def test_a_php_daemon_that_only_sleeps_is_idle() -> None:
     assert state_of(KernelState.SLEEP, *SCRIPT, php("sleep"), is_server=False) is ThreadState.IDLE
 
 
+def test_a_java_worker_that_polls_the_programs_own_queue_is_idle() -> None:
+    worker = java("Pool.run", "shop"), java("JobQueue.poll", "shop")
+    parked = java("LockSupport.park", "java/util/concurrent/locks")
+    assert state_of(KernelState.FUTEX, *worker, parked, is_server=False) is ThreadState.IDLE
+
+
 def test_a_php_worker_that_awaits_a_job_from_redis_is_idle() -> None:
     assert state_of(KernelState.POLL, *SCRIPT, php("Redis::blPop")) is ThreadState.IDLE
 

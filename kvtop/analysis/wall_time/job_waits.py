@@ -48,6 +48,11 @@ def is_idle_in_library(libraries: Iterable[Frame]) -> bool:
     return any(map(_awaits_job, libraries))
 
 
+def is_job_wait(frame: Frame) -> bool:
+    """Return whether a function is known to wait for a job, also as a copy in the program."""
+    return frame in language_of(frame).waits.job_waits
+
+
 def is_idle_library_thread(managed_frames: Iterable[Frame]) -> bool:
     """Return whether a stack without application code is that of a worker between two jobs."""
     return any(map(_is_of_idle_thread, managed_frames))
@@ -66,7 +71,7 @@ def _is_of_idle_thread(frame: Frame) -> bool:
 
 @lru_cache(maxsize=16384)
 def _awaits_job(frame: Frame) -> bool:
-    return bool(_TAKES_JOB.fullmatch(frame.symbol)) or frame in language_of(frame).waits.job_waits
+    return bool(_TAKES_JOB.fullmatch(frame.symbol)) or is_job_wait(frame)
 
 
 @lru_cache(maxsize=16384)

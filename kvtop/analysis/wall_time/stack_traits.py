@@ -238,6 +238,6 @@ class _FunctionStack(Struct, dict=True):
             return False
         if job_waits.ends_in_job_wait(self.managed_frames):
             return True
-        if job_waits.is_idle_in_library(self.libraries):
+        if job_waits.is_idle_in_library(self.libraries) or job_waits.is_job_wait(self.function):
             return True
         return self.is_library and job_waits.is_idle_library_thread(self.managed_frames)
