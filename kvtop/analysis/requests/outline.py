@@ -45,7 +45,9 @@ def route_outline(table: StackTable, route: SlowRoute, tasks: TaskWaits | None =
     insides = {}
     for row in route.table.rows:
         doing, places = Doing(_state_of(row), row), row.places
-        if tasks is not None and row is tasks.row and not row.function:
+        if _waits_for_collector(row):
+            places = {}  # A thread stops wherever it happens to be.
+        elif tasks is not None and row is tasks.row and not row.function:
             doing, places = tasks.doing if route.is_parked else doing, tasks.stacks
         portions += spread_over(places, row.times.of(route.is_tail), doing)
         if doing.about is row and row.has_telling_reasons and row.phase is not Phase.AWAITING_TURN:
@@ -82,6 +84,11 @@ def by_statement(portions: Sequence[Portion], traffic: Traffic | None) -> list[P
             for name, seconds in statements.items()
         ),
     ]
+
+
+def _waits_for_collector(row: Row) -> bool:
+    reason = row.main_reason()
+    return row.phase is Phase.BLOCKED and reason is not None and reason.is_garbage_collection
 
 
 def _is_blocked(row: Row) -> bool:

@@ -145,6 +145,12 @@ def test_a_chain_ends_with_what_the_last_server_does() -> None:
     assert work is not None and work.description == "sorting rows"
 
 
+def test_a_wait_for_the_collector_is_not_blamed_on_where_a_thread_was_stopped() -> None:
+    scenario = serve(light_server(), WaitingFor("GC Thread#0", COMPUTING), fast=99)
+    stopped = samples(scenario, WALL_CLOCK, [0.01, 0.03], app("render", 4))
+    assert "render" not in scenario.event(RuntimeSampleBatch(stopped)).first.text
+
+
 def test_a_wait_for_a_collector_thread_is_garbage_collection() -> None:
     waiting = WaitingFor("GC Thread#0", COMPUTING)
     assert reason_of(serve(light_server(), waiting, fast=99)).is_garbage_collection
