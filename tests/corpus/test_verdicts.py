@@ -16,6 +16,7 @@ RULES_WITHOUT_RECORDING = {
     "cpu-steal": "only a hypervisor can cause it",
     "swapping": "it needs swap space, and takes the memory of the whole machine",
     "memory-full": "it takes the memory of the whole machine",
+    "gil-wait": "in the recordings, one function holds the GIL, which gil-contention reports",
     "link-saturated": "a case has only the loopback interface, which has no link speed",
     "unobserved": "it needs waits that kvtop cannot read, and the corpus is recorded as root",
 }
