@@ -205,7 +205,7 @@ ACTIVITIES = (
     ),
     Activity(
         "generating JSON",
-        "send less data, or cache the encoded result",
+        "encode less data, or encode it less often",
         functions=_in_runtimes(RuntimeWork.GENERATING_JSON),
     ),
     Activity(

@@ -121,7 +121,7 @@ JAVA = Language(
             OwnThreads(
                 "[JIT compiler]",
                 r"C[12] CompilerThre|JVMCI|Sweeper thread",
-                "let the JVM warm up, then measure again",
+                "let a server warm up; give a short command -XX:TieredStopAtLevel=1",
             ),
             OwnThreads(
                 "[garbage collector]",
