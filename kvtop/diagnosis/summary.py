@@ -33,7 +33,7 @@ from kvtop.diagnosis.rules.summary import (
     Unobserved,
 )
 from kvtop.diagnosis.snapshot import Snapshot
-from kvtop.model.events import KernelState, ThreadState
+from kvtop.model.events import ThreadState
 from kvtop.model.profile.code_origin import CodeOrigin
 
 MAX_IDLE_SHARE = 0.005
@@ -108,17 +108,13 @@ def _serving(snapshot: Snapshot, context: Context | None, cost: float) -> Detect
     total = None if snapshot.traffic is None else snapshot.traffic.total
     if total is None or total.p50 is None or total.p99 is None:
         return None
-    # An event loop is free for the next request while the earlier ones wait.
-    active = snapshot.breakdown.active
-    occupied = (piece for piece in active if piece.channel is not KernelState.EVENTS)
-    busy_share = busiest_thread_share(snapshot.program, occupied)
-    serving = ServesRequests(total.rate, total.p50, total.p99, busy_share)
+    serving = ServesRequests(total.rate, total.p50, total.p99)
     if (route := snapshot.slowest_route) is not None:
         outline = route_outline(snapshot.profile.table, route)
         serving = replace(serving, is_spread_out=is_spread_out(outline))
         view = View.SLOW_REQUESTS
         return Detection(serving, Kind.SUMMARY, view, cost, route=route, outline=outline)
-    if context is None or busy_share < MAX_MOSTLY_IDLE_SHARE:
+    if context is None:
         return Detection(serving, Kind.SUMMARY, View.SLOW_REQUESTS, cost)
     return Detection(serving, Kind.SUMMARY, View.FLAMEGRAPH, cost, context.function, context)
 

@@ -493,9 +493,9 @@ DETECTIONS = [
     about_route(
         WorkersBusy(3, 11), Context(FOR_SERVER, SELL), slow_route(Statistic.P50, ONE_QUERY)
     ),
-    about(ServesRequests(428, 0.002, 0.0084, 0.1), Context(ON_CPU, SELL)),
-    about_route(ServesRequests(3, 0.25, 0.3, 0.1), None, slow_route(Statistic.P50, ONE_QUERY)),
-    about(ServesRequests(3, 0.25, 0.3, 0.1, is_spread_out=True), None),
+    about(ServesRequests(428, 0.002, 0.0084), Context(ON_CPU, SELL)),
+    about_route(ServesRequests(3, 0.25, 0.3), None, slow_route(Statistic.P50, ONE_QUERY)),
+    about(ServesRequests(3, 0.25, 0.3, is_spread_out=True), None),
     about(Busy(0.9), Context(ON_CPU)),
     about(
         RequestsUnknown(0, "Requests are not measured: it needs root.", "run it with sudo"), None

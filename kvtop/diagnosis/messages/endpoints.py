@@ -28,7 +28,7 @@ from kvtop.util.formatting import duration_text, rounded_number
 MIN_SHARE_OF_REASON = 0.4
 """A reason with less of its row's time does not explain the row."""
 MIN_SHARE_OF_REASON_IN_HEADLINE = 0.7
-"""Of a call's time. The headline's share is that of the whole call, and is read as the reason's."""
+"""Of a row's time. The headline's share is that of the whole row, and is read as the reason's."""
 MIN_SHARE_OF_SECOND_ROW = 0.15
 _MAX_ROUTE_IN_HEADLINE = 28
 _BLOCKING_CALLS = ThreadState.SLEEP, ThreadState.INPUT, ThreadState.CHILD
@@ -112,6 +112,12 @@ def _share_of_row(route: SlowRoute, row: Row, reason: Reason) -> float:
     return reason.times.of(route.is_tail) / seconds if seconds else 1.0
 
 
+def _stands_for_row(route: SlowRoute, reason: Reason) -> bool:
+    """Return whether a headline may name a reason's function beside the share of the whole row."""
+    share = _share_of_row(route, route.row, reason) * reason.share_of_function
+    return share >= MIN_SHARE_OF_REASON_IN_HEADLINE
+
+
 def _is_inside_server(reason: Reason | None) -> bool:
     """Return whether a call's reason says what the other server does."""
     if reason is None or reason.is_between_calls:
@@ -134,13 +140,13 @@ def _predicates(route: SlowRoute) -> Iterator[str]:
             yield f"{title}, {held}"
             if row.state is ThreadState.CONNECTION:
                 yield f"for a connection {held}"
-        if (awaited := _awaited_function(row, reason)) is not None:
+        if (awaited := _awaited_function(route, reason)) is not None:
             yield from (f"waiting for {place_text(awaited, full)}" for full in (True, False))
         if row.function is not None:
             yield from (f"{title} in {place_text(row.function, full)}" for full in (True, False))
     elif row.phase is Phase.QUEUED and row.behind not in ("", route.name):
         yield f"queued behind {row.behind}"
-    elif row.phase is Phase.QUEUED and (awaited := _awaited_function(row, reason)) is not None:
+    elif row.phase is Phase.QUEUED and (awaited := _awaited_function(route, reason)) is not None:
         yield from (f"queued behind {place_text(awaited, full)}" for full in (True, False))
     yield title
 
@@ -158,19 +164,18 @@ def _work_ends(route: SlowRoute) -> Iterator[str]:
         yield from (f"{share} {work_text(reason, full)}" for full in (True, False))
 
 
-def _awaited_function(row: Row, reason: Reason | None) -> AppFunction | None:
+def _awaited_function(route: SlowRoute, reason: Reason | None) -> AppFunction | None:
     """Return the other thread's function, if that says more than the place of the wait."""
-    if reason is None or reason.hops:
+    if reason is None or reason.hops or not _stands_for_row(route, reason):
         return None
-    is_vague = row.function is None or row.state is ThreadState.THREAD
+    is_vague = route.row.function is None or route.row.state is ThreadState.THREAD
     return reason.function if is_vague or reason.state is ThreadState.IDLE else None
 
 
 def _call_predicates(route: SlowRoute, row: Row, reason: Reason | None) -> Iterator[str]:
     server = row.hops[-1].server
     if reason is not None and _is_inside_server(reason) and not row.is_chatty:
-        share = _share_of_row(route, row, reason) * reason.share_of_function
-        if share >= MIN_SHARE_OF_REASON_IN_HEADLINE:
+        if _stands_for_row(route, reason):
             yield from (f"in {server}, {work_text(reason, full)}" for full in (True, False))
         yield f"in {server}"
     elif is_repeated(row):

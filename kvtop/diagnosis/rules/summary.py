@@ -59,7 +59,6 @@ class ServesRequests(Summary, frozen=True):
     rate: float
     p50: float
     p99: float
-    busy_share: float
     is_spread_out: bool = False
     """Whether no part of the slowest route has most of its time."""
     only_unanswered: int = 0
@@ -84,7 +83,7 @@ class ServesRequests(Summary, frozen=True):
         headline = f"Serving {rounded_number(self.rate)} req/s: {latencies}"
         if self.is_spread_out:
             headline = first_that_fits(f"{headline}. {NOTHING_STANDS_OUT}", headline)
-        return Message(headline, f"The busiest thread is busy {percent(self.busy_share)}.")
+        return Message(headline)
 
 
 class RequestsUnknown(Summary, frozen=True):

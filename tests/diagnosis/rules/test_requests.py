@@ -375,12 +375,6 @@ def test_a_worker_does_not_wait_for_the_traced_requests_of_another() -> None:
     assert active_share(serve(scenario, Calling(REMOTE, seconds=0.3)), pid=9) == 0
 
 
-def test_a_loop_is_not_busy_while_its_requests_wait_for_another_server() -> None:
-    evidence = serve(proxy(), Calling(REMOTE, seconds=0.9)).summary.evidence
-
-    assert isinstance(evidence, ServesRequests) and evidence.busy_share == 0
-
-
 @pytest.mark.parametrize("listener", [SERVER, {"has_unix_listener": True}])
 def test_a_server_is_not_called_idle_if_its_requests_cannot_be_traced(
     listener: dict[str, Any],
