@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from itertools import dropwhile
 from typing import Self
 
 from kvtop.analysis.native_work import GARBAGE_COLLECTION, share_of
+from kvtop.analysis.runtime_threads import OWN_THREADS
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
+from kvtop.analysis.wall_time.slices import Slice
 from kvtop.analysis.wall_time.thread_state import MIN_BUSY_SHARE
 from kvtop.diagnosis.bottleneck import Bottleneck
 from kvtop.diagnosis.messages.base import Message
@@ -47,7 +50,8 @@ class GarbageCollection(BottleneckRule, frozen=True):
         """Measure the collector by its threads and by its functions, and take the larger share."""
         program = bottleneck.program
         is_lock_wait, cores = bottleneck.state is ThreadState.LOCK, program.cpu_cores
-        if is_lock_wait and not checks.passes(cls.MIN_CORES_TO_EXPLAIN_LOCK_WAITS, cores):
+        is_victim = is_lock_wait and not _asks_for_collection(snapshot, bottleneck.slices)
+        if is_victim and not checks.passes(cls.MIN_CORES_TO_EXPLAIN_LOCK_WAITS, cores):
             return None
         share = max(
             program.cpu_share_of_threads(COLLECTOR_THREADS),
@@ -98,6 +102,9 @@ class HeapFull(ProcessRule, frozen=True):
         collections = sum(heap.full_collections for heap in heaps)
         if not checks.passes(cls.MIN_FULL_COLLECTIONS, collections):
             return None
+        is_asked = _asks_for_collection(snapshot, snapshot.work)
+        if not checks.holds("the program does not ask for them", not is_asked):
+            return None
         since_first = dropwhile(lambda heap: not heap.full_collections, heaps)
         used_share = min(ratio(heap.old_bytes, heap.max_old_bytes) for heap in since_first)
         if not checks.passes(cls.MIN_USED_SHARE, used_share):
@@ -126,3 +133,11 @@ class HeapFull(ProcessRule, frozen=True):
             f"{rounded_number(self.full_collections_per_second)} full collections per second.",
             f"raise -Xmx, or see what keeps the objects: jcmd {self.pid} GC.heap_dump FILE",
         )
+
+
+def _asks_for_collection(snapshot: Snapshot, slices: Iterable[Slice]) -> bool:
+    """Return whether a thread waits in a call such as ``System.gc``."""
+    table, stacks = snapshot.profile.table, {piece.stack for piece in slices}
+    leaves = [leaf for stack in stacks if stack is not None for leaf in table.frames(stack)[-1:]]
+    calls = [threads.requested_by for threads in OWN_THREADS.values()]
+    return any(table.frame(leaf) in call for leaf in leaves for call in calls)
