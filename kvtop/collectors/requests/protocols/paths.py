@@ -14,7 +14,8 @@ _MAX_PARAMETERS = 4
 _TARGET = re.compile(rb"(?P<path>[^?#;]*)[^?#]*\??(?P<query>[^#]*)")
 _SCRIPT = re.compile(rb"/|.*\.(?:php|cgi|fcgi|pl|aspx?|jsp)")
 """Such a path may serve every page of an application, so that only the parameters differ."""
-_PARAMETER_NAME = re.compile(rb"(?:^|[&;])([A-Za-z_.-]{1,24})=")
+_PARAMETER_NAME = re.compile(rb"(?:^|&)([A-Za-z_.-]{1,24})=(?=[^=&])")
+"""It has a value: a token in base 64 may also end with equals signs."""
 _WORD_SEGMENT = re.compile(rb"v\d{1,2}|[A-Za-z_.-]{0,24}")
 _RANDOM_LETTERS = re.compile(
     rb"(?:[a-z]++[A-Z]++){3}"  # many changes of case
@@ -50,9 +51,9 @@ def _path_name(path: bytes) -> str:
 
 
 def _query_name(parameters: tuple[bytes, ...]) -> str:
-    """Name the first parameters that are plain words, in an order that is always the same."""
+    """Name some parameters that are plain words, whatever their order in the request."""
     words = [name for name in dict.fromkeys(parameters) if not _RANDOM_LETTERS.search(name)]
-    query = "&".join(f"{word.decode()}=" for word in sorted(words[:_MAX_PARAMETERS]))
+    query = "&".join(f"{word.decode()}=" for word in sorted(words)[:_MAX_PARAMETERS])
     return f"?{query}" if query else ""
 
 
