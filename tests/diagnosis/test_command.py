@@ -218,10 +218,11 @@ def test_waiting_for_a_cpu_behind_its_own_threads_counts_for_their_function() ->
     assert run.parts() == {WORK_ROW: 2}
 
 
-def test_waiting_for_a_cpu_on_a_busy_host_is_a_row_but_not_the_headline() -> None:
+def test_waiting_for_a_cpu_on_a_busy_host_comes_after_the_cause() -> None:
     run = CommandRun("app").waits(3, KernelState.RUNNABLE).runs(1, WORK)
     assert run.parts() == {"waiting for a CPU": 3, WORK_ROW: 1}
-    assert run.diagnose().findings[0].headline == f"app took 4 s: 1 s in {WORK_ROW}"
+    headline = run.diagnose().findings[0].headline
+    assert headline == f"app took 4 s: 1 s in {WORK_ROW}, 3 s without a CPU"
 
 
 def with_crashed_child(label: str) -> CommandRun:

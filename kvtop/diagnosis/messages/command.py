@@ -34,7 +34,11 @@ def run_headline(account: RunAccount, function: AppFunction | None) -> str:
     seconds = cause.weight if function is None else function.total_share * account.outline.total
     start = f"{took}: {duration_text(seconds)} "
     phrases = _phrases(cause, function, MAX_HEADLINE_LENGTH - len(start))
-    return safe_text(first_that_fits(*(start + phrase for phrase in phrases)))
+    headlines = [start + phrase for phrase in phrases]
+    if account.run_queue_seconds > seconds:
+        starved = f"{headlines[0]}, {duration_text(account.run_queue_seconds)} without a CPU"
+        headlines.insert(0, starved)
+    return safe_text(first_that_fits(*headlines))
 
 
 def _phrases(part: Part, function: AppFunction | None, width: int) -> Iterator[str]:
