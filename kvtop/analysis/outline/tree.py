@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
-from itertools import takewhile
 from math import ceil
 from typing import NamedTuple, TypeVar
 
@@ -295,24 +294,26 @@ class _Builder(Struct, frozen=True):
         frames = [self.table.frame(function) for function in chain]
         last_own = max((i for i, frame in enumerate(frames) if is_application(frame)), default=-1)
         last = max((i for i, frame in enumerate(frames) if not is_call(frame)), default=-1)
-        functions = []
+        functions, callers = [], self._named_callers(chain, samples) if chain else {}
         for index, (function, frame) in enumerate(zip(chain, frames, strict=True)):
             is_located = index in (last_own, last, len(chain) - 1)
             line = _busiest_line(function, samples) if is_located else 0
-            around = self._function_around(function, samples) if is_anonymous(frame) else ""
+            around = callers.get(function, "")
             functions.append(AppFunction(frame, frame.file, line or frame.line, within=around))
         return tuple(functions)
 
-    def _function_around(self, function: int, samples: Sequence[_Sample]) -> str:
-        """Return the name of a function's nearest named caller in the same file."""
-        file = self.table.frame(function).file
-
-        def around(sample: _Sample) -> str:
-            ids = takewhile(lambda each: each != function, sample.path.functions)
-            callers = (each for each in map(self.table.frame, ids) if each.file == file)
-            return ["", *(each.symbol for each in callers if not is_anonymous(each))][-1]
-
-        return _majority(samples, around) or ""
+    def _named_callers(self, chain: Sequence[int], samples: Sequence[_Sample]) -> dict[int, str]:
+        """Return the nearest named caller in the same file of each anonymous function."""
+        ends = (sample for sample in samples if chain[-1] in sample.path.functions)
+        typical = max(ends, key=lambda sample: sample.weight)
+        callers, last_in_file = {}, defaultdict[str, str](str)
+        for function in typical.path.functions:
+            frame = self.table.frame(function)
+            if is_anonymous(frame):
+                callers[function] = last_in_file[frame.file]
+            else:
+                last_in_file[frame.file] = frame.symbol
+        return callers
 
 
 def _without_early_calls(sample: _Sample) -> _Sample:
@@ -360,9 +361,16 @@ def _pruned(outline: Outline) -> Outline:
 
 
 def _can_be_hidden(part: Part) -> bool:
-    """Return False for a branch, and for a wait whose children tell of its other side."""
-    children = list(shown(part.children))
-    return len(children) <= 1 and all(part.doing in (None, child.doing) for child in children)
+    """Return whether a part has no children, or one that can take its place."""
+    match list(shown(part.children)):
+        case []:
+            return True
+        case [child]:
+            named = part.function and part.function.frame
+            is_culprit = part.stands_out and any(each.frame == named for each in part.chain)
+            # The child of a wait tells of its other side.
+            return not is_culprit and part.doing in (None, child.doing)
+    return False
 
 
 def _own_weight(part: Part) -> float:

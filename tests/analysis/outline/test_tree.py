@@ -83,6 +83,12 @@ def test_a_wait_keeps_its_row_above_what_its_other_side_does() -> None:
     assert query in [part.doing for part in shown(found.parts)]
 
 
+def test_a_function_that_stands_out_keeps_its_row_longer_than_its_callee() -> None:
+    steps = [(115, [python(f"step_{number}")]) for number in range(6)]
+    found = outline((200, [python("table"), "format libc.so.6"]), (110, [python("table")]), *steps)
+    assert ["table"] in [names(part) for part in shown(found.parts)]
+
+
 def test_no_time_has_an_empty_outline() -> None:
     assert outline() == Outline()
 
