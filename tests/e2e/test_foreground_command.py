@@ -18,6 +18,7 @@ from corpus.case import GROUPS
 from kvtop.collectors.perf.short_run import FAST_FREQUENCY
 from kvtop.formats.recording.reader import Recording
 from kvtop.linux.procfs import process_exists
+from kvtop.report.source import open_input
 from tests.collectors.helpers import KVTOP, kvtop, needs_perf
 from tests.e2e.terminal import Terminal
 
@@ -157,6 +158,34 @@ def test_a_quarter_of_a_second_is_enough_for_an_inlined_function_and_its_line(
     assert report["profile"]["stream"]["frequency"] == FAST_FREQUENCY
     row = first["outline"][0]
     assert row["seconds"] == pytest.approx(row["share"] * command["wall_seconds"], abs=1e-5)
+
+
+STARTS_WITHOUT_A_NAME = """
+#include <stdlib.h>
+#include <time.h>
+#define SPIN(ms) while (clock() < 1000 * (ms)) for (volatile int i = 0; i < 1000000; i++)
+static void stripped(int ms) { SPIN(ms); }
+int main(int argc, char **argv) { int ms = atoi(argv[1]); stripped(ms / 3); SPIN(ms); }
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(shutil.which("gcc") is None, reason="needs gcc")
+@pytest.mark.parametrize("milliseconds", ["300", "2400"])
+def test_stack_issues_are_counted_in_the_samples_that_are_kept(
+    tmp_path: Path, milliseconds: str
+) -> None:
+    program, path = tmp_path / "program", tmp_path / "run.kvtop"
+    build = ["gcc", "-xc", "-", "-s", "-rdynamic", "-o", str(program)]
+    subprocess.run(build, input=STARTS_WITHOUT_A_NAME, text=True, check=True)
+
+    kvtop("--once", "--record", path, "--", program, milliseconds)
+
+    source = open_input(str(path))
+    counts, has_no_name = source.native.counts, source.table.has_unsymbolized_leaf
+    assert source.recorded is not None and (stats := source.recorded.state.pipeline) is not None
+    assert stats.samples == sum(counts.values())
+    assert 0 < stats.unsymbolized == sum(counts[stack] for stack in filter(has_no_name, counts))
 
 
 @pytest.mark.slow

@@ -34,7 +34,13 @@ from kvtop.collectors.perf.machine_filter import MachineFilter, ProcessLog
 from kvtop.collectors.perf.raw_buffer import RawSampleBuffer
 from kvtop.collectors.perf.rewriter import Rewriter, chain_filters
 from kvtop.collectors.perf.script import ScriptParser
-from kvtop.collectors.perf.short_run import FAST_EVENT, FAST_EVENT_NAMES, MAX_SECONDS, ShortRun
+from kvtop.collectors.perf.short_run import (
+    FAST_EVENT,
+    FAST_EVENT_NAMES,
+    MAX_SECONDS,
+    ShortRun,
+    is_fast,
+)
 from kvtop.collectors.perf.short_threads import ProcessTreeFilter, SampleCoverage
 from kvtop.collectors.perf.stream import ENDED, Stream
 from kvtop.collectors.perf.stream_stats import StreamStats
@@ -391,6 +397,8 @@ class PerfRecord(StatusReporter):
             table = self._table
             samples = [s for s in samples if s.pid or not is_idle(table, s.stack)]
         if self._short_run is not None:
+            # The fast event covers only the start of a longer run, whose stacks are not typical.
+            self._parser.count(filter(is_fast, samples), -1)
             samples = self._short_run.add(samples)
             # Samples reveal child processes, so they must not be held back once there are any.
             has_children = any(self.started(pid, processes=True) for pid in self.options.pids)
@@ -403,7 +411,10 @@ class PerfRecord(StatusReporter):
         if self._short_run is not None and self._short_run.is_undecided:
             assert self._control is not None
             self._control.disable(*FAST_EVENT_NAMES)
-            self._emit_samples(mappings, emit, self._short_run.decide(is_short))
+            samples = self._short_run.decide(is_short)
+            if is_short:
+                self._parser.count_only(samples)
+            self._emit_samples(mappings, emit, samples)
 
     def _emit_samples(self, mappings: LostMappings, emit: Emit, samples: list[StackSample]) -> None:
         if not samples:

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from itertools import filterfalse
 from math import inf
 
@@ -103,6 +103,18 @@ class ScriptParser:
     def unsymbolized(self) -> int:
         """The number of samples whose leaf frame is unsymbolized."""
         return self.issues.total(StackIssueKind.UNSYMBOLIZED_LEAF)
+
+    def count(self, samples: Iterable[StackSample], weight: int) -> None:
+        """Count parsed samples and their issues again. A ``weight`` of -1 takes them back."""
+        for stack, number in Counter(sample.stack for sample in samples).items():
+            issues = self._find_issues(stack, list(self._table.frames(stack)))
+            self.samples += weight * number
+            self.issues.add(issues, weight * number)
+
+    def count_only(self, samples: Iterable[StackSample]) -> None:
+        """Replace all counts with those of some parsed samples."""
+        self.samples, self.issues = 0, StackIssueCounts(self._table.object_aliases)
+        self.count(samples, 1)
 
     def feed(self, data: bytes, now: float = inf) -> list[StackSample]:
         """Return the samples whose text ``data`` completes.

@@ -29,6 +29,11 @@ FAST_EVENT_NAMES = _NAME, f"{_NAME}:u"
 """perf renames the event if it may not sample the kernel."""
 
 
+def is_fast(sample: StackSample) -> bool:
+    """Return whether a sample is of the fast event."""
+    return sample.event.startswith(_NAME)
+
+
 class ShortRun:
     """Chooses between the samples of the two events."""
 
@@ -38,7 +43,7 @@ class ShortRun:
         self.is_undecided = True
         self._normal: list[StackSample] = []
         self._fast: list[StackSample] = []
-        self._used_count = 0
+        self._seen_count = self._used_count = 0
         self._uses_fast_event = False
 
     @property
@@ -49,7 +54,8 @@ class ShortRun:
     def add(self, samples: Iterable[StackSample]) -> list[StackSample]:
         """Take samples of both events, and return those that can be used now."""
         for sample in samples:
-            if not sample.event.startswith(_NAME):
+            self._seen_count += 1
+            if not is_fast(sample):
                 self._normal.append(sample)
             elif self.is_undecided:
                 self._fast.append(sample._replace(event=sample.event.replace(_NAME, _CLOCK)))
@@ -66,15 +72,10 @@ class ShortRun:
         return samples
 
     def of_chosen_event(self, stats: PipelineStats) -> PipelineStats:
-        """Reduce the statistics of both events to the chosen one. Both have the same problems."""
-        share = min(1.0, self._used_count / max(stats.samples, 1))
-        issues = (replace(one, samples=round(share * one.samples)) for one in stats.stack_issues)
+        """Reduce the losses, which perf reports for both events together, to the chosen one."""
+        share = self._used_count / max(self._seen_count, 1)
         return replace(
             stats,
-            samples=round(share * stats.samples),
             lost=round(share * stats.lost),
-            truncated=round(share * stats.truncated),
-            unsymbolized=round(share * stats.unsymbolized),
-            stack_issues=tuple(issue for issue in issues if issue.samples),
             frequency=FAST_FREQUENCY if self._uses_fast_event else stats.frequency,
         )
