@@ -23,6 +23,7 @@ from kvtop.model.events import StackIssue, StackIssueKind
 from kvtop.model.profile.frames import UNKNOWN_SYMBOL, Frame, FrameKind
 from kvtop.model.profile.interpreters import interpreters_in
 from kvtop.model.profile.languages import language_run_by
+from kvtop.model.profile.languages.go import GO
 from kvtop.model.profile.stacks import StackTable
 
 IssueKey = tuple[StackIssueKind, str]
@@ -34,6 +35,7 @@ KERNEL_SPACE = 0xFF << 56
 KERNEL_OBJECT = "[kernel]"
 _NO_STACK = "no stack"
 _PYTHON_CODE = "Python functions"
+_GO_CODE = "Go code"
 _PYTHON = re.compile(r"(lib)?python[\d.]*[dt]?(\.so[\d.]*)?")
 _DELETED = "(deleted)"
 JIT_CODE = re.compile(
@@ -89,6 +91,8 @@ def _truncation_culprit(frames: list[Frame]) -> str:
     bogus_objects = (UNKNOWN_SYMBOL, KERNEL_OBJECT)
     for frame in frames:
         if frame.symbol != UNKNOWN_SYMBOL or frame.object not in bogus_objects:
+            if frame.language == GO.name:
+                return _GO_CODE
             return _PYTHON_CODE if frame.kind is FrameKind.MANAGED else frame.object
     if any(frame.object == KERNEL_OBJECT for frame in frames):
         return KERNEL_OBJECT
@@ -214,6 +218,8 @@ def _explain_truncated(culprit: str, frame_pointers: bool, jit_dumps: bool) -> t
 
 
 def _explain_missing_frame_pointers(culprit: str) -> tuple[str, str]:
+    if culprit == _GO_CODE:  # Go keeps frame pointers, and has no tables for DWARF unwinding.
+        return "the chain of frame pointers is broken", _NO_FIX
     if culprit != _PYTHON_CODE and not _PYTHON.fullmatch(culprit):
         return f"{culprit} keeps no frame pointers", TRY_DWARF
     # Under -X perf, Python functions have no unwind tables either.
@@ -267,10 +273,7 @@ def _explain_unsymbolized_jit(culprit: str, jit_dumps: bool) -> tuple[str, str]:
         return cause, runtime.enable_map_hint.format(pid=pid)
     if jit_dumps:
         return _UNFLUSHED_SYMBOLS
-    return (
-        "compiled by a JIT without a map",
-        "try node --perf-basic-prof, or jcmd PID Compiler.perfmap for Java",
-    )
+    return "compiled by a JIT without a map", _NO_FIX
 
 
 def _explain_truncated_jit(culprit: str, frame_pointers: bool, jit_dumps: bool) -> tuple[str, str]:

@@ -34,14 +34,9 @@ def test_a_complete_symbolized_stack_has_no_issues() -> None:
     ("leaf", "culprit", "cause", "hint"),
     [
         ("71d9d [unknown] (/usr/bin/x)", "x", "x has no symbols", "kvtop doctor"),
-        (
-            "7f2a [unknown] (/tmp/perf-77.map)",
-            "perf-77.map",
-            "compiled by a JIT",
-            "--perf-basic-prof",
-        ),
-        ("7f2a [unknown] (//anon)", "anon", "compiled by a JIT", "Compiler.perfmap"),
-        ("7f2a [unknown] ([heap])", "[heap]", "compiled by a JIT", "--perf-basic-prof"),
+        ("7f2a [unknown] (/tmp/perf-77.map)", "perf-77.map", "compiled by a JIT", "no known fix"),
+        ("7f2a [unknown] (//anon)", "anon", "compiled by a JIT", "no known fix"),
+        ("7f2a [unknown] ([heap])", "[heap]", "compiled by a JIT", "no known fix"),
         ("7f2a [unknown] (/bin/x (deleted))", "x (deleted)", "x was replaced", "restart"),
         ("7f2a [unknown] ([unknown])", "[unknown]", "outside of every mapped file", "dwarf"),
         ("ffffffff81000000 [unknown] ([unknown])", "[kernel]", "kernel", ""),
@@ -67,7 +62,7 @@ def test_unsymbolized_jit_callers_are_reported() -> None:
         "perf-77.map",
         1,
     )
-    assert "--perf-basic-prof" in issue.hint
+    assert issue.cause == "compiled by a JIT without a map"
     assert issues_of([whole[0], "7f2a render (/tmp/perf-77.map)", whole[2]]) == []
 
 
@@ -151,6 +146,12 @@ def test_missing_jit_symbols_are_blamed_on_a_full_tmp(
     (issue,) = on_machine(FULL_TMP, lambda: issues_of(frames, call_graph, jit_dumps))
     assert issue.cause == "/tmp has no space left for JIT symbols"
     assert "restart the program" in issue.hint
+
+
+def test_go_is_not_said_to_lack_frame_pointers() -> None:
+    (issue,) = issues_of(["1 github.com/shop/json.(*Encoder).Encode (/bin/x)"], "fp")
+
+    assert (issue.cause, issue.hint) == ("the chain of frame pointers is broken", "no known fix")
 
 
 def test_symbols_are_not_recommended_for_an_interpreter() -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import sys
 from pathlib import Path
 
@@ -71,6 +70,6 @@ def test_an_existing_map_is_reported_as_incomplete() -> None:
     assert unsymbolized.cause == f"JIT code that is missing from /tmp/perf-{program.pid}.map"
 
 
-def test_an_unknown_process_gets_the_generic_hint() -> None:
+def test_an_unknown_process_gets_no_advice_for_other_runtimes() -> None:
     assert runtime_of(2**22 + 1) is None
-    assert re.search(r"node.*Java", issue_for(2**22 + 1, StackIssueKind.UNSYMBOLIZED_LEAF).hint)
+    assert issue_for(2**22 + 1, StackIssueKind.UNSYMBOLIZED_LEAF).hint == "no known fix"
