@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from kvtop.cli.main import main
+from kvtop.model.events import TASK_CLOCK, CounterReading, Role, Target, TargetsChanged
 from kvtop.model.profile.stacks import StackTable
 from kvtop.report.blocks import Block, Code, Report, Table, Text
 from kvtop.report.compose import compose
@@ -84,6 +85,22 @@ def test_the_tiles_give_the_cost_of_a_request(recording: Path) -> None:
 
     assert tiles["Throughput"] == f"{RUN.ops:,.0f} req/s"
     assert tiles["CPU per request"] == duration_text(sum(RUN.costs.values()) / 1e6)
+
+
+def test_counts_from_before_the_first_request_do_not_raise_its_cost(tmp_path: Path) -> None:
+    target = Target("shop", 7, Role.OTHER)
+    counted = (
+        CounterReading(STARTED + second, 1.0, "shop", TASK_CLOCK, 500.0, "msec")
+        for second in range(1, 9)
+    )
+    requests = served([ORDERS], start=STARTED + 4)
+    events = [TargetsChanged(STARTED, (target,)), *counted, *requests]
+    report = report_of(write(tmp_path / "run.kvtop", events, StackTable(), META_OF_SERVER))
+
+    tiles = {tile.name: tile.value for tile in report.tiles}
+    tables = (b for section in report.sections for b in section.blocks if isinstance(b, Table))
+    ((*_, cost),) = next(table.rows for table in tables if table.caption == "Counters")
+    assert cost == tiles["CPU per request"] == duration_text(0.5 / ORDERS.count)
 
 
 @pytest.mark.parametrize("suffix", [".md", ".html"])

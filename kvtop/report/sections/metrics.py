@@ -76,9 +76,20 @@ def _server_labels(state: RunState) -> list[str]:
     return sorted(labels | set(state.cluster.nodes))
 
 
-def _cpu_seconds_per_operation(state: RunState, clients: ClientLoad) -> float | None:
-    cores = cpu_cores(state, _server_labels(state))
-    return cores / clients.rate if cores is not None and clients.rate else None
+def _per_operation(state: RunState, per_second: float | None) -> float | None:
+    """Divide a rate by that of the requests or operations; None unless all of them are counted.
+
+    Totals cannot be divided: counters start before the first request is traced.
+    """
+    if (traffic := served_traffic(state)) is not None:
+        rate = None if traffic.multiplexed else traffic.total.rate
+    else:
+        rate = clients.rate if (clients := client_totals(state)) else None
+    return per_second / rate if per_second is not None and rate else None
+
+
+def _cpu_seconds_per_operation(state: RunState) -> float | None:
+    return _per_operation(state, cpu_cores(state, _server_labels(state)))
 
 
 def _client_tiles(state: RunState) -> list[Tile]:
@@ -90,7 +101,7 @@ def _client_tiles(state: RunState) -> list[Tile]:
     if clients.p99 is not None:
         worst = f"worst {duration_text(clients.worst_p99)}"
         result.append(Tile("p99", duration_text(clients.p99), worst))
-    if (cost := _cpu_seconds_per_operation(state, clients)) is not None:
+    if (cost := _cpu_seconds_per_operation(state)) is not None:
         result.append(Tile("CPU per operation", duration_text(cost), "all nodes together"))
     return result
 
@@ -109,9 +120,9 @@ def _request_tiles(state: RunState) -> list[Tile]:
         Tile("p99", duration_text(total.p99), latencies),
     ]
     cores = cpu_cores(state, _server_labels(state))
-    if cores is not None and not traffic.multiplexed:  # Uncounted requests use CPU time too.
-        cost = duration_text(cores / total.rate)
-        result.append(Tile("CPU per request", cost, f"{number(cores)} cores on average"))
+    if (cost := _per_operation(state, cores)) is not None:
+        note = f"{number(cores)} cores on average"
+        result.append(Tile("CPU per request", duration_text(cost), note))
     return result
 
 
@@ -221,8 +232,8 @@ def _client_table(recorded: RecordedRun, clients: ClientLoad) -> Table:
         ("p99", duration_text(clients.p99), worst_p99),
         ("p99.9", duration_text(clients.p999), "median of the intervals"),
     ]
-    if (cost := _cpu_seconds_per_operation(recorded.state, clients)) is not None:
-        rows.append(("CPU per operation", duration_text(cost), "all nodes together, from /proc"))
+    if (cost := _cpu_seconds_per_operation(recorded.state)) is not None:
+        rows.append(("CPU per operation", duration_text(cost), "all nodes together"))
     return Table(text_columns("Clients") + number_columns("Value") + text_columns(""), rows)
 
 
@@ -304,19 +315,15 @@ def _counters(recorded: RecordedRun) -> list[Block]:
 def _counter_table(state: RunState, events: Sequence[str], labels: Sequence[str]) -> list[Block]:
     shown = labels[:_MAX_SERIES]
     columns = code_columns("Counter") + number_columns(*shown)
-    rows = [[event, *(_rate_text(state, label, event) for label in shown)] for event in events]
+    rows = [[event, *(number(_rate(state, [label], event)) for label in shown)] for event in events]
     if "cycles" in events and "instructions" in events:
         rows.append(["instructions per cycle", *(number(_ipc(state, label)) for label in shown)])
     note = "Mean rates per second while each process ran. Clocks are in CPU seconds per second."
 
-    clients = client_totals(state)
-    has_uncounted_requests = any(served.multiplexed for served in state.served.items)
-    if clients is not None and clients.rate and not has_uncounted_requests:
+    costs = {event: _per_operation_text(state, labels, event) for event in events}
+    if any(cost != MISSING for cost in costs.values()):
         unit = "request" if state.serves_requests else "operation"
         columns += number_columns(f"per {unit}")
-        costs = {
-            event: _per_operation_text(state, labels, event, clients.operations) for event in events
-        }
         for row in rows:
             row.append(costs.get(row[0], MISSING))
         note += f" The values per {unit} include all servers, even those not shown."
@@ -327,17 +334,15 @@ def _counts_milliseconds(event: str) -> bool:
     return event.endswith("-clock")
 
 
-def _rate_text(state: RunState, label: str, event: str) -> str:
-    rate = event_rate(state, [label], event)
-    if rate is not None and _counts_milliseconds(event):
-        rate /= 1e3
-    return number(rate)
+def _rate(state: RunState, labels: Sequence[str], event: str) -> float | None:
+    """Return the events per second. Clocks are in seconds."""
+    rate = event_rate(state, labels, event)
+    return rate / 1e3 if rate is not None and _counts_milliseconds(event) else rate
 
 
-def _per_operation_text(state: RunState, labels: Sequence[str], event: str, operations: int) -> str:
-    totals = (state.counters.total(label, event) for label in labels)
-    cost = sum(total.amount for total in totals if total is not None) / operations
-    return duration_text(cost / 1e3) if _counts_milliseconds(event) else number(cost)
+def _per_operation_text(state: RunState, labels: Sequence[str], event: str) -> str:
+    cost = _per_operation(state, _rate(state, labels, event))
+    return duration_text(cost) if _counts_milliseconds(event) else number(cost)
 
 
 def _ipc(state: RunState, label: str) -> float | None:
