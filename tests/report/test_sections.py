@@ -16,6 +16,7 @@ from kvtop.model.events import (
     TASK_CLOCK,
     CounterReading,
     Event,
+    Overhead,
     PipelineStats,
     ProcessUsage,
     Role,
@@ -279,3 +280,13 @@ def test_the_table_of_stack_quality_has_the_lost_share_of_the_tile(tmp_path: Pat
 
     share = table(report, "methodology", "Stack quality").rows[0][0]
     assert report.tiles[-1].note == f"{share} lost"
+
+
+def test_a_rounding_error_in_the_overhead_is_shown_as_zero(tmp_path: Path) -> None:
+    overhead = Overhead(factory.STARTED + 1, 19.2, 0, 1.66e-14)
+    path = write(tmp_path / "overhead.kvtop", [overhead], StackTable(), META)
+
+    methodology = blocks(compose(open_input(str(path))), "methodology")
+
+    sentence = "The median overhead was 19.2% of one core, including 0.0% for perf."
+    assert Text(sentence) in methodology

@@ -143,10 +143,10 @@ def _describe_overhead(state: RunState) -> str:
     total = median_of_known(reading.cpu_percent for reading in history)
     perf = median_of_known(reading.perf_cpu_percent for reading in history)
     sampler = median_of_known(reading.sampler_cpu_percent for reading in history)
-    parts = f"{number(perf)}% for perf"
+    parts = f"{perf:.1f}% for perf"
     if sampler:
-        parts += f" and {number(sampler)}% for the runtime sampler"
-    return f"The median overhead was {number(total)}% of one core, including {parts}."
+        parts += f" and {sampler:.1f}% for the runtime sampler"
+    return f"The median overhead was {total:.1f}% of one core, including {parts}."
 
 
 def _missing_data(recorded: RecordedRun) -> Iterator[tuple[str, str]]:
