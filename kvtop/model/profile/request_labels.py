@@ -12,13 +12,22 @@ _STATEMENT = re.compile(
     r"(?P<prefix>prepare |)\(*(?P<verb>SELECT|INSERT|UPDATE|DELETE|REPLACE|MERGE|WITH) ",
     re.IGNORECASE,
 )
+_SELECT = (
+    r"(?:prepare )?SELECT (?:(?:DISTINCT(?:ROW)?|HIGH_PRIORITY|STRAIGHT_JOIN"
+    r"|SQL_(?:CALC_FOUND_ROWS|\w+_RESULT|(?:NO_)?CACHE)) )*+"
+)
+"""With its modifiers, which change what a query costs."""
+_AGGREGATE = re.compile(r"(?:[^(]*, ?)?(COUNT\(\*\)|(?:COUNT|SUM|AVG|MIN|MAX)\()", re.IGNORECASE)
+"""Matches a list of columns whose first call is an aggregate."""
 _COLUMN_LISTS = (
-    (re.compile(r"(?:prepare )?SELECT (?:DISTINCT )?", re.IGNORECASE), " FROM "),
+    (re.compile(_SELECT, re.IGNORECASE), " FROM "),
     (re.compile(r"(?:prepare )?UPDATE \S++ SET ", re.IGNORECASE), " WHERE "),
     (re.compile(r"(?:prepare )?INSERT INTO [^ (]++ ?\(", re.IGNORECASE), ")"),
 )
 """What comes before and after the list of columns in each kind of statement."""
-_DELIMITER = re.compile(r"[()]| FROM | WHERE ", re.IGNORECASE)
+_OPENING = re.compile(rf"{_SELECT}(?:\w++\([*…]\))?", re.IGNORECASE)
+"""Of a query whose columns have been shortened."""
+_DELIMITER = re.compile(r"[(),]| FROM | WHERE ", re.IGNORECASE)
 _QUOTES = re.compile(r'["`]')
 _TABLE = re.compile(
     r"(?:(?<!DISTINCT) FROM| JOIN| INTO|^(?:prepare )?UPDATE) "
@@ -42,9 +51,9 @@ _MAX_WORDS = 100
 def shorten_request(label: str, width: int) -> str:
     """Shorten a label to at most ``width`` characters.
 
-    A statement keeps its verb and its tables: ``SELECT … FROM author WHERE id = ?``, and at last
-    ``SELECT author``. A route keeps its method and its last word: ``GET /api/…/orders/{id}``.
-    Any other label loses its end.
+    A statement keeps its verb, its modifiers, an aggregate and its tables: ``SELECT … FROM author
+    WHERE id = ?``, and at last ``SELECT author``. A route keeps its method and its last word:
+    ``GET /api/…/orders/{id}``. Any other label loses its end.
     """
     if len(label) <= width:
         return label
@@ -61,13 +70,22 @@ def is_request(label: str) -> bool:
 
 
 def without_columns(statement: str, max_length: int = 1) -> str:
-    """Replace a statement's list of columns with an ellipsis, if it is over ``max_length``."""
+    """Reduce a list of columns over ``max_length`` to an ellipsis or to its aggregate."""
     for opening, closing in _COLUMN_LISTS:
         if match := opening.match(statement):
             start, end = match.end(), _find_at_top_level(statement, match.end(), closing)
             if end is not None and end - start > max_length:
-                return f"{statement[:start]}…{statement[end:]}"
+                return statement[:start] + _short_columns(statement[start:end]) + statement[end:]
     return statement
+
+
+def _short_columns(columns: str) -> str:
+    match = _AGGREGATE.match(columns)
+    if match is None:
+        return "…"
+    call = match[1] if match[1].endswith(")") else f"{match[1]}…)"
+    has_others = match.start(1) > 0 or _find_at_top_level(columns, 0, ",") is not None
+    return f"{call}, …" if has_others else call
 
 
 def _ever_shorter_labels(label: str) -> Iterator[str]:
@@ -104,10 +122,14 @@ def _ever_shorter_statements(statement: str, verb: str) -> Iterator[str]:
     if words:
         yield f"{head} …"
     names = (entry.split()[0] for table in tables for entry in table[1].split(", "))
-    summary = f"{verb} {', '.join(dict.fromkeys(_QUALIFIER.sub('', name) for name in names))}"
+    listed = ", ".join(dict.fromkeys(_QUALIFIER.sub("", name) for name in names))
+    # Modifiers and an aggregate say more than the conditions do.
+    opening = _OPENING.match(statement)
+    summary = f"{opening[0].rstrip() if opening else verb} {listed}"
     if clauses := list(dropwhile(lambda word: word.upper() not in _CLAUSES, words)):
         yield from _with_ever_fewer_words(f"{summary} …", clauses)
     yield summary
+    yield f"{verb} {listed}"
 
 
 def _with_ever_fewer_words(head: str, words: list[str]) -> Iterator[str]:

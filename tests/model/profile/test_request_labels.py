@@ -26,7 +26,7 @@ JOINED = (
         (JOINED, 62, "SELECT … FROM public.book b JOIN author a WHERE year > ? …"),
         (JOINED, 28, "SELECT book, author"),
         ("SELECT x FROM one a, two b WHERE a.id = b.id", 18, "SELECT one, two"),
-        ("SELECT COUNT(*) FROM (SELECT DISTINCT id FROM issues) sub", 28, "SELECT issues"),
+        ("SELECT COUNT(*) FROM (SELECT DISTINCT id FROM issues) sub", 16, "SELECT issues"),
         ("SELECT a FROM t WHERE EXTRACT(? FROM born) = ?", 12, "SELECT t"),
         (
             "UPDATE tellers SET balance = balance + ? WHERE id = ?",
@@ -39,6 +39,23 @@ JOINED = (
 )
 def test_a_statement_keeps_its_verb_and_tables(label: str, width: int, short: str) -> None:
     assert shorten_request(label, width) == short
+
+
+@pytest.mark.parametrize(
+    ("start", "width", "short"),
+    [
+        ("SQL_CALC_FOUND_ROWS id", 48, "SELECT SQL_CALC_FOUND_ROWS … FROM posts …"),
+        ("SQL_CALC_FOUND_ROWS id", 36, "SELECT SQL_CALC_FOUND_ROWS posts"),
+        ("DISTINCT id, title", 24, "SELECT DISTINCT posts"),
+        ("COUNT(*) AS number", 34, "SELECT COUNT(*) FROM posts …"),
+        ("SUM(COALESCE(views, likes))", 34, "SELECT SUM(…) FROM posts …"),
+        ("author, MAX(views)", 34, "SELECT MAX(…), … FROM posts …"),
+        ("id, (SELECT COUNT(*))", 28, "SELECT … FROM posts …"),
+        ("sql_text , id", 28, "SELECT … FROM posts …"),
+    ],
+)
+def test_modifiers_and_aggregates_outlast_conditions(start: str, width: int, short: str) -> None:
+    assert shorten_request(f"SELECT {start} FROM posts WHERE publication = ?", width) == short
 
 
 @pytest.mark.parametrize(

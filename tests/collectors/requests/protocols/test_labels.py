@@ -46,6 +46,7 @@ Encoding = Callable[[str], bytes]
         ("/users/ann@example.com", "/users/{id}"),
         ("/a/b/c/d/e/f", "/a/b/c/d/…/f"),
         ("/a/b/c/d/e/f/42/", "/a/b/c/d/…/{id}/"),
+        ("/admin/pages/4/edit/", "/admin/pages/{id}/edit/"),
         ("/a/b/c/d/e", "/a/b/c/d/e"),
         ("/w/index.php?title=Anna&action=edit&title=x", "/w/index.php?action=&title="),
         ("/?p=7&flag&a1b2=1&qzxkvbnmaw=1", "/?p="),
@@ -154,6 +155,8 @@ COLUMNS = '"author"."id", "author"."name", "author"."born"'
         ),
         (f"SELECT (SELECT 1 FROM u), {COLUMNS} FROM t", "SELECT … FROM t"),
         ("SELECT COUNT(*) FROM t", "SELECT COUNT(*) FROM t"),
+        (f"SELECT {COLUMNS}, COUNT(*) FROM t", "SELECT COUNT(*), … FROM t"),
+        (f"SELECT SQL_CALC_FOUND_ROWS {COLUMNS} FROM t", "SELECT SQL_CALC_FOUND_ROWS … FROM t"),
         ("UPDATE t SET a = a + -4", "UPDATE t SET a = a + ?"),
         (f"SELECT {', '.join([COLUMNS] * 20)} FROM t", 'SELECT "author"."id" …'),
         (
