@@ -27,6 +27,7 @@ from kvtop.model.profile.code_origin import (
     representative_frames,
 )
 from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.languages.javascript import V8_BUILTINS_FILE
 from kvtop.model.profile.stacks import StackTable, pack
 
 
@@ -52,6 +53,12 @@ class AppFunction(NamedTuple):
     def symbol(self) -> str:
         """The function's name."""
         return self.frame.symbol
+
+    @property
+    def location(self) -> str:
+        """``books.py:9``, or "" if it has no known source file."""
+        name = "" if self.file == V8_BUILTINS_FILE else self.file.rpartition("/")[2]
+        return f"{name}:{self.line}" if name and self.line else name
 
     @property
     def frame_with_line(self) -> Frame:

@@ -98,10 +98,7 @@ def function_location(function: AppFunction, name: str = "") -> str:
     name, frame = name or function_name(function), function.frame
     if frame.kind is FrameKind.NATIVE and frame.object and code_origin(frame) is CodeOrigin.SYSTEM:
         return f"{name} ({object_name(frame.object)})"
-    if function.file:
-        file = function.file.rpartition("/")[2]
-        return f"{name} ({file}:{function.line})" if function.line else f"{name} ({file})"
-    return name
+    return f"{name} ({function.location})" if function.location else name
 
 
 def places(function: AppFunction) -> list[str]:

@@ -276,8 +276,5 @@ def _location(line: TableLine) -> str:
     function = line.function
     if function is None:
         return ""
-    if not function.file:
-        name = function_name(function)
-        return "" if name in line.title else name
-    file = function.file.rpartition("/")[2]
-    return f"{file}:{function.line}" if function.line else file
+    name = function_name(function)
+    return function.location or ("" if name in line.title else name)

@@ -11,7 +11,7 @@ from kvtop.analysis.requests.routes import Route
 from kvtop.analysis.requests.stages import Phase
 from kvtop.analysis.requests.table import FunctionTimes, Reason, RouteTable, Row, Times
 from kvtop.model.events import Hop, ThreadState
-from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.frames import Frame, FrameKind, v8_builtin_frame
 from kvtop.report.tables.route_table import ShownTable, route_title, shown_table
 from kvtop.report.tables.routes import errors_text
 
@@ -71,6 +71,15 @@ def test_cpu_time_in_one_function_is_one_line() -> None:
     (_, row), _ = shown_table(table(computing(render=0.1))).lines()
 
     assert row == ("100 ms", "100 ms", "", "on CPU in render", "a.py:1")
+
+
+def test_a_function_of_v8_itself_has_no_location() -> None:
+    frame = v8_builtin_frame("stringify")
+    row = replace(computing(stringify=0.1), function=AppFunction(frame, frame.file, 0))
+
+    (_, cells), _ = shown_table(table(row)).lines()
+
+    assert (cells.title, cells.location) == ("on CPU in stringify", "")
 
 
 def test_cpu_time_in_several_functions_has_a_part_for_each() -> None:
