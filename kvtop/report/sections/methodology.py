@@ -22,13 +22,6 @@ from kvtop.util.formatting import (
 )
 
 _MAX_STACK_ISSUES = 8
-_ISSUE_NAMES = {
-    StackIssueKind.TRUNCATED: "truncated stack",
-    StackIssueKind.MISSING_CALLER: "missing caller",
-    StackIssueKind.UNSYMBOLIZED_LEAF: "unsymbolized leaf",
-    StackIssueKind.UNSYMBOLIZED_CALLER: "unsymbolized caller",
-    StackIssueKind.LOST: "lost",
-}
 
 
 def methodology_blocks(source: ReportInput) -> list[Block]:
@@ -128,7 +121,8 @@ def _stack_issue_table(state: RunState, stats: PipelineStats) -> Table:
         share = percent_text(issue.samples / (stats.samples or 1))
         if issue.kind is StackIssueKind.LOST:
             share = _lost_share(state)
-        rows.append((share, _ISSUE_NAMES[issue.kind], issue.object, issue.cause, issue.hint))
+        kind = issue.kind.name.lower().replace("_", " ")
+        rows.append((share, kind, issue.object, issue.cause, issue.hint))
     columns = [
         *number_columns("Samples"),
         *text_columns("Issue"),

@@ -88,10 +88,6 @@ def _per_operation(state: RunState, per_second: float | None) -> float | None:
     return per_second / rate if per_second is not None and rate else None
 
 
-def _cpu_seconds_per_operation(state: RunState) -> float | None:
-    return _per_operation(state, cpu_cores(state, _server_labels(state)))
-
-
 def _client_tiles(state: RunState) -> list[Tile]:
     clients = client_totals(state)
     if clients is None:
@@ -101,7 +97,7 @@ def _client_tiles(state: RunState) -> list[Tile]:
     if clients.p99 is not None:
         worst = f"worst {duration_text(clients.worst_p99)}"
         result.append(Tile("p99", duration_text(clients.p99), worst))
-    if (cost := _cpu_seconds_per_operation(state)) is not None:
+    if (cost := _per_operation(state, cpu_cores(state, _server_labels(state)))) is not None:
         result.append(Tile("CPU per operation", duration_text(cost), "all nodes together"))
     return result
 
@@ -232,8 +228,6 @@ def _client_table(recorded: RecordedRun, clients: ClientLoad) -> Table:
         ("p99", duration_text(clients.p99), worst_p99),
         ("p99.9", duration_text(clients.p999), "median of the intervals"),
     ]
-    if (cost := _cpu_seconds_per_operation(recorded.state)) is not None:
-        rows.append(("CPU per operation", duration_text(cost), "all nodes together"))
     return Table(text_columns("Clients") + number_columns("Value") + text_columns(""), rows)
 
 
