@@ -31,11 +31,13 @@ _DELIMITER = re.compile(r"[(),]| FROM | WHERE ", re.IGNORECASE)
 _QUOTES = re.compile(r'["`]')
 _TABLE = re.compile(
     r"(?:(?<!DISTINCT) FROM| JOIN| INTO|^(?:prepare )?UPDATE) "
+    r"(?:(?:ONLY|LOW_PRIORITY|IGNORE) )*+"
     r"(?!LATERAL )([a-z_][\w.$]*+(?:(?: AS)?(?: \w++)?, [a-z_][\w.$]*+)*+)(?!\()",
     re.IGNORECASE,
 )
 """Its group is a table, or several with commas and aliases."""
-_EXTRACTED_FIELD = re.compile(r"(?<=\bEXTRACT\()\S+ FROM ", re.IGNORECASE)
+_FROM_IN_CALL = re.compile(r"\b((?:EXTRACT|TRIM|SUBSTRING)\()[^()]+? FROM ", re.IGNORECASE)
+"""These functions have a FROM that no table follows."""
 _JOIN_KIND = re.compile(r" (?:INNER|(?:LEFT|RIGHT|FULL)(?: OUTER)?)(?= JOIN )", re.IGNORECASE)
 _JOIN_CONDITION = re.compile(
     r"(?<!DISTINCT) ON (?!CONFLICT|DUPLICATE).+?(?= (?:JOIN|WHERE|GROUP|ORDER|LIMIT) |$)",
@@ -109,7 +111,7 @@ def _ever_shorter_paths(path: str) -> Iterator[str]:
 def _ever_shorter_statements(statement: str, verb: str) -> Iterator[str]:
     statement = _QUOTES.sub("", statement)
     yield statement
-    statement = _EXTRACTED_FIELD.sub("… ", without_columns(statement))
+    statement = _FROM_IN_CALL.sub(r"\1… ", without_columns(statement))
     yield statement
     statement = _JOIN_CONDITION.sub("", _JOIN_KIND.sub("", statement))
     yield statement

@@ -28,6 +28,9 @@ JOINED = (
         ("SELECT x FROM one a, two b WHERE a.id = b.id", 18, "SELECT one, two"),
         ("SELECT COUNT(*) FROM (SELECT DISTINCT id FROM issues) sub", 16, "SELECT issues"),
         ("SELECT a FROM t WHERE EXTRACT(? FROM born) = ?", 12, "SELECT t"),
+        ("DELETE FROM t WHERE trim(both ? FROM token) = ?", 14, "DELETE t"),
+        ("SELECT ? FROM ONLY public.accounts x WHERE id = ?", 18, "SELECT accounts"),
+        ("UPDATE LOW_PRIORITY accounts SET balance = ?", 18, "UPDATE accounts"),
         (
             "UPDATE tellers SET balance = balance + ? WHERE id = ?",
             34,
