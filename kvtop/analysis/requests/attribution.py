@@ -155,6 +155,12 @@ class Attributor:
         request = path.request
         read = min(max(began, request.read), ended)
         yield from self._queued(path, request.first_thread, began, read)
+        if (parked := self._parked_range(request)) is not None:
+            left, resumed = (min(max(read, time), ended) for time in parked)
+            yield from self._serving(path, request.first_thread, read, left)
+            yield from self._parked(path, parked[1], left, resumed)
+            yield from self._after_calls(path, request.last_thread, resumed, ended)
+            return
         calls = self._seen.calls_of(request)
         worker = calls[0].first_thread if calls else request.last_thread
         if worker != request.first_thread and not self._seen.has_goroutines(request.pid):
@@ -169,6 +175,40 @@ class Attributor:
                 yield from self._queued(path, worker, read, taken)
             read = taken
         yield from self._with_calls(path, calls, request.last_thread, read, ended)
+
+    def _parked_range(self, request: ObservedExchange) -> tuple[float, float] | None:
+        """Return from when until when a request may have been on any thread, or on none.
+
+        There is no such range if the worker that answered was busy throughout, as in a full pool.
+        """
+        if not self._seen.parks_requests(request.pid):
+            return None
+        span = request.read, request.responded
+        first, last = (
+            [wait for wait in self._seen.intervals(thread, *span) if _may_await_job(wait)]
+            for thread in (request.first_thread, request.last_thread)
+        )
+        if not any(activity_of(wait) is ThreadState.LOCK for wait in last):
+            return None
+        resumed = self._free_since(request, request.last_thread, last[-1].end, request.responded)
+        left = min(first[0].start, resumed) if first else request.read
+        return left, request.ended if request.is_unanswered else resumed
+
+    def _parked(self, path: _Path, resumed: float, began: float, ended: float) -> Iterator[Stage]:
+        """Explain a range backward from the wake-up at ``resumed``, as far as calls led to that."""
+        request = path.request
+        call = self._seen.waking_call(request.last_thread, resumed)
+        sent = ended if call is None else min(max(began, call.connecting or call.began), ended)
+        ahead = call and self._seen.waking_call(call.first_thread, call.connecting or call.began)
+        holder = self._seen.answered_by(ahead) if ahead else None
+        if call and ahead and holder not in (None, request) and ahead.endpoint == call.endpoint:
+            yield from self._awaiting_turn(path, ahead, holder, began, sent)
+        elif began < sent:
+            work = Work(ThreadState.UNOBSERVED, self._seen.process_name(request.pid), request.pid)
+            phase = Phase.UNKNOWN if path.phase is Phase.WORKING else path.phase
+            yield measured_stage(phase, path.hops, work, (began, sent), path.owner)
+        if call is not None:
+            yield from self._call(path, call, NO_OWNER, sent, ended)
 
     def _free_since(
         self, request: ObservedExchange, thread: int, began: float, ended: float
@@ -233,13 +273,22 @@ class Attributor:
         if ahead is None or not self._made_room(ahead, call, path.request, began):
             yield from self._serving(path, call.first_thread, began, ended)
             return
-        holder = self._seen.owner(ahead)
+        freed = min(ahead.read, ended)
+        yield from self._awaiting_turn(path, ahead, self._seen.owner(ahead), began, freed)
+        yield from self._serving(path, call.first_thread, freed, ended)
+
+    def _awaiting_turn(
+        self,
+        path: _Path,
+        ahead: ObservedExchange,
+        holder: ObservedExchange | None,
+        began: float,
+        ended: float,
+    ) -> Iterator[Stage]:
         waiting = path.waiting(Phase.AWAITING_TURN)
         waiting = replace(waiting, behind=waiting.behind or (holder.name if holder else ""))
-        freed = min(ahead.read, ended)
         hop = self._seen.hop(ahead)
-        yield from self._unexplained(waiting.calling(hop, NO_OWNER), hop, began, freed)
-        yield from self._serving(path, call.first_thread, freed, ended)
+        return self._unexplained(waiting.calling(hop, NO_OWNER), hop, began, ended)
 
     def _made_room(
         self, ahead: ObservedExchange, call: ObservedExchange, own: ObservedExchange, since: float
@@ -387,7 +436,7 @@ class Attributor:
             here = self._on_own_thread(self._with_behind(path, thread, interval), interval)
             # A worker that ignores its queue may be in epoll for a call.
             ignores_queue = activity is ThreadState.IDLE and not may_park and not path.threads
-            is_blocked = activity is ThreadState.INPUT or ignores_queue
+            is_blocked = activity is ThreadState.INPUT or ignores_queue or self._is_polled(interval)
             call = self._awaited_call(thread, interval) if is_blocked else None
             if call is not None:
                 yield from self._call(here, call, here.owner, interval.start, interval.end)
@@ -401,6 +450,14 @@ class Attributor:
                 yield from self._handed_over(path, interval)
             else:
                 yield from self._waker(here.waiting(Phase.BLOCKED, here.owner), interval)
+
+    def _is_polled(self, wait: ThreadInterval) -> bool:
+        """Return whether an idle event loop ended a wait, which it does if it watches a socket."""
+        if activity_of(wait) is not ThreadState.LOCK or wait.seconds < MIN_SECONDS_TO_FOLLOW:
+            return False
+        meanwhile = self._seen.intervals(wait.waker, wait.start, wait.end)
+        polled = sum(each.seconds for each in meanwhile if each.state is KernelState.EVENTS)
+        return polled > wait.seconds / 2
 
     def _waker(self, path: _Path, wait: ThreadInterval) -> Iterator[Stage]:
         inner = replace(path, threads=(*path.threads, wait.tid), behind="")
@@ -503,6 +560,12 @@ class Attributor:
 def _waits_for_client(wait: ThreadInterval) -> bool:
     """Return whether a thread reads from a socket that its process did not connect."""
     return activity_of(wait) is ThreadState.INPUT and wait.waits_on == OnFile("socket")
+
+
+def _may_await_job(wait: ThreadInterval) -> bool:
+    """Return whether a worker may be without a request during an interval."""
+    is_parked = activity_of(wait) is ThreadState.LOCK and wait.seconds >= MIN_SECONDS_TO_FOLLOW
+    return is_parked or _waits_for_client(wait)
 
 
 def _charged_to_call(stages: list[Stage], path: _Path, hop: Hop) -> list[Stage]:

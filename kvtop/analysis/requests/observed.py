@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from operator import attrgetter
 
@@ -20,6 +20,7 @@ from kvtop.model.events import (
     ThreadState,
 )
 from kvtop.model.events.activities import activity_of
+from kvtop.model.events.exchanges import MAX_WAKERS
 from kvtop.model.events.threads import with_range
 
 MAX_REACTION_SECONDS = 0.003
@@ -29,6 +30,7 @@ MAX_LOOKUPS = 200_000
 """Exchanges and intervals that may be visited per report. In a hostile recording, all of them can
 refer to each other."""
 _PARKED = KernelState.FUTEX, KernelState.FUTEX_TIMED
+_POLLING = KernelState.EVENTS, KernelState.POLL
 _END, _ENDED = attrgetter("end"), attrgetter("ended")
 
 
@@ -66,6 +68,7 @@ class Observed:
         """By the ID of a call: the first request that was answered after its response."""
         self._servers: dict[str, int] = {}
         """The process that answered at a TCP endpoint."""
+        self._requests: list[ObservedExchange] = []
         for exchange in sorted(report.exchanges, key=_ENDED):
             matched = self._matched.get(exchange.id)
             self._children[matched.id if matched else exchange.parent].append(exchange)
@@ -76,8 +79,10 @@ class Observed:
         for interval in sorted(report.intervals, key=_END):
             own = replace(interval, waker=0) if self.is_idle_in_go(interval) else interval
             self._intervals[interval.tid].append(own)
+        self._parking_pids = _parking_processes(report) - self._go_processes.keys()
 
     def _note_request(self, request: ObservedExchange) -> None:
+        self._requests.append(request)
         call = self.get(request.previous)
         if call is not None and call.began >= request.read:
             self._answered_after.setdefault(call.id, request)
@@ -97,6 +102,10 @@ class Observed:
     def has_goroutines(self, pid: int) -> bool:
         """Return whether a process's requests move between threads, and never wait for one."""
         return pid in self._go_processes
+
+    def parks_requests(self, pid: int) -> bool:
+        """Return whether a process's workers put requests aside, for any of them to resume."""
+        return pid in self._parking_pids
 
     def is_idle_in_go(self, wait: ThreadInterval) -> bool:
         """Return whether a thread has no goroutine to run. Who ends that says nothing about one."""
@@ -158,7 +167,8 @@ class Observed:
 
     def has_all_calls(self, request: ObservedExchange) -> bool:
         """Return whether no call of a request was left out, or may as well be another's."""
-        return request.has_all_calls and request.id not in self._uncertain
+        is_uncertain = request.id in self._uncertain or self.parks_requests(request.pid)
+        return request.has_all_calls and not is_uncertain
 
     def calls_of(self, request: ObservedExchange) -> list[ObservedExchange]:
         """Return a request's calls, in the order in which they were sent."""
@@ -200,14 +210,37 @@ class Observed:
 
         Waits with a timeout do not count, because the GIL is awaited that way.
         """
-        known = self._intervals[worker]
-        for index in reversed(range(bisect_right(known, end, key=_END))):
-            self._visit()
-            wait = known[index]
-            if wait.end <= start:
-                break
+        for wait in self._ended_in(worker, start, end):
             if wait.waker == submitter and wait.state is KernelState.FUTEX:
                 return wait.end
+        return None
+
+    def _ended_in(self, thread: int, start: float, end: float) -> Iterator[ThreadInterval]:
+        """Yield a thread's intervals that ended in a range, the last one first."""
+        known = self._intervals[thread]
+        first, last = (bisect_right(known, time, key=_END) for time in (start, end))
+        for index in reversed(range(first, last)):
+            self._visit()
+            yield known[index]
+
+    def waking_call(self, thread: int, time: float) -> ObservedExchange | None:
+        """Return the call that a thread, or a chain of its wakers, had just read at some time."""
+        since, threads = time - MAX_REACTION_SECONDS, {thread}
+        for _ in range(MAX_WAKERS):
+            calls = (call for each in threads for call in self.on_thread(each, since, time, True))
+            if answered := [call for call in calls if call.read <= time and not call.is_unanswered]:
+                return max(answered, key=_ENDED)
+            threads = {wait.waker for each in threads for wait in self._ended_in(each, since, time)}
+        return None
+
+    def answered_by(self, call: ObservedExchange) -> ObservedExchange | None:
+        """Return a request whose thread was woken by a call's response, and then answered it."""
+        times = call.read, call.ended + MAX_REACTION_SECONDS
+        first, last = (bisect_right(self._requests, time, key=_ENDED) for time in times)
+        self._visit(max(0, last - first))
+        for request in self._requests[first:last]:
+            if self.waking_call(request.last_thread, request.responded) is call:
+                return request
         return None
 
     def intervals(self, tid: int, start: float, end: float) -> list[ThreadInterval]:
@@ -227,6 +260,23 @@ class Observed:
         if position < end:
             intervals.append(_gap(position, end))
         return intervals
+
+
+def _parking_processes(report: RequestObservations) -> set[int]:
+    """Return those in which requests that change threads mostly go from one worker to another.
+
+    A worker both reads and answers requests, unlike the threads of a pool and those that feed it.
+    """
+    loops = {each.tid for each in report.intervals if each.state in _POLLING}
+    requests = [each for each in report.exchanges if not each.is_call]
+    readers = {each.first_thread for each in requests} - loops
+    responders = {each.last_thread for each in requests} - loops
+    among_workers, to_pool = Counter[int](), Counter[int]()
+    for each in requests:
+        if each.first_thread != each.last_thread:
+            are_alike = each.first_thread in responders and each.last_thread in readers
+            (among_workers if are_alike else to_pool)[each.pid] += 1
+    return set(among_workers - to_pool)
 
 
 def _gap(start: float, end: float) -> ThreadInterval:

@@ -282,7 +282,66 @@ def test_jobs_that_follow_each_other_on_two_threads_of_a_pool_are_both_the_reque
     assert seconds_in(stages, ThreadState.ON_CPU) == pytest.approx(3)
 
 
+# Workers that put requests aside
+
+FETCHER, OTHER_FETCHER = WORKER + 1, WORKER + 2
+
+
+def resumed(slices: Sequence[bytes], others: Sequence[Exchange] = ()) -> Request:
+    """Explain a request that one worker reads and another answers. Each has also done the other."""
+    reverse = request(0.5, 1.5, first_thread=WORKER)
+    return explained(request(1, 4.001, last_thread=WORKER), slices, [reverse, *others])
+
+
+def test_a_request_that_a_worker_put_aside_does_not_wait_for_a_worker() -> None:
+    slices = [waiting(WORKER, 1, 4, KernelState.FUTEX, FETCHER), running(WORKER, 4, 4.001)]
+
+    result = resumed(slices, [request(2, 3, last_thread=WORKER)])
+
+    assert phases(result.stages) == [(Phase.UNKNOWN, 3), (Phase.WORKING, 0.001)]
+    assert result.calls is None
+
+
+def test_a_request_that_was_put_aside_does_wait_for_a_worker_that_is_never_idle() -> None:
+    result = resumed([running(WORKER, 1, 4.001)], [request(2, 3, last_thread=WORKER)])
+
+    assert phases(result.stages)[0] == (Phase.QUEUED, 2)
+
+
+@pytest.mark.parametrize(
+    ("answers_another", "before"), [(True, Phase.AWAITING_TURN), (False, Phase.UNKNOWN)]
+)
+def test_a_request_that_was_put_aside_waits_for_the_calls_that_led_to_its_wake_up(
+    answers_another: bool, before: Phase
+) -> None:
+    ahead = call(2, 3, first_thread=OTHER_FETCHER, last_thread=OTHER_FETCHER)
+    own = call(3.001, 3.9999, first_thread=FETCHER, last_thread=FETCHER)
+    slices = [
+        waiting(SERVER, 1, 3.0001, KernelState.FUTEX, OTHER_FETCHER),
+        waiting(FETCHER, 1, 3.0001, KernelState.FUTEX, OTHER_FETCHER),
+        waiting(WORKER, 1, 4, KernelState.FUTEX, FETCHER),
+    ]
+    other = [request(0.9, 3.0002)] if answers_another else []
+
+    result = resumed(slices, [ahead, own, *other])
+
+    assert phases(result.stages)[:2] == [(before, 2.001), (Phase.CALLING, 0.999)]
+
+
 # Calls
+
+
+def test_an_event_loop_that_watches_the_socket_of_a_helpers_call_is_not_blamed() -> None:
+    fetch = call(1, 2, first_thread=WORKER, last_thread=WORKER)
+    slices = [
+        waiting(SERVER, 1, 2, KernelState.FUTEX, WORKER),
+        waiting(WORKER, 1, 2, KernelState.FUTEX_TIMED, FETCHER),
+        waiting(FETCHER, 1, 2, KernelState.EVENTS),
+    ]
+
+    [stage] = explain(request(1, 2), slices, [fetch])
+
+    assert stage.work.hops == (REMOTE_QUERY,)
 
 
 @pytest.mark.parametrize(
