@@ -544,6 +544,8 @@ class Attributor:
                 phase = Phase.UNKNOWN
             elif activity is ThreadState.OUTPUT and interval.waits_on is None:
                 phase = Phase.CLIENT
+        computes = phase is Phase.WORKING and activity is ThreadState.ON_CPU and is_long
+        other = self._other_request(path, interval.tid, interval) if computes else None
         work = Work(
             activity,
             self._seen.process_name(interval.pid or path.request.pid),
@@ -553,6 +555,7 @@ class Attributor:
             self._seen.thread_name(interval.tid) if path.threads else "",
             path.behind,
             path.other_hops,
+            is_ambiguous=other is not None and other.name != path.request.name,
         )
         return measured_stage(phase, path.hops, work, (interval.start, interval.end), path.owner)
 

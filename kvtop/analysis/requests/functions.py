@@ -59,6 +59,8 @@ MIN_SHARE_OF_NATIVE_WORK = 0.3
 """With less of the samples, a recognized activity is not what makes the requests slow."""
 MIN_SHARE_OF_CPU_FUNCTION = 0.1
 MAX_CPU_FUNCTIONS = 5
+MAX_MINOR_SHARE = 0.5
+"""A function with no more than this share of the CPU samples needs `MIN_SAMPLES` of its own."""
 MAX_SECONDS_TO_START_CHILD = 0.02
 """From a fork until the parent waits. An older child was not started for that wait."""
 SECONDS_PER_ROUND = 0.01
@@ -152,6 +154,10 @@ def _work_periods(stages: Iterable[Stage]) -> list[_Period]:
     ]
 
 
+def _unambiguous_periods(stages: Iterable[Stage]) -> list[_Period]:
+    return _work_periods(stage for stage in stages if not stage.work.is_ambiguous)
+
+
 class FunctionFinder:
     """Adds functions to the tables of one time range. Make a new one when the run has changed."""
 
@@ -208,10 +214,17 @@ class FunctionFinder:
         return replace(table, rows=tuple(rows), handler=self._handler(rows))
 
     def function_during(self, stages: Sequence[Stage]) -> AppFunction | None:
-        """Return the function that stands out in some stages, however few their samples are."""
+        """Return the function that stands out in some stages. A few CPU samples must all agree."""
         periods = _work_periods(stages)
-        counts = self._wall_clock.during(periods, counts_rounds=True) or self._on_cpu(periods)
-        return self._main_function(counts, ThreadState.ON_CPU)
+        if all(stage.work.state is not ThreadState.ON_CPU for stage in stages):
+            waits = self._wall_clock.during(periods, counts_rounds=True) or self._on_cpu(periods)
+            return self._main_function(waits, ThreadState.ON_CPU)
+        counts = self._on_cpu(periods)
+        running = [each for each in self._stacks.functions(counts) if each.self_share]
+        if counts.total() < MIN_SAMPLES and len(running) > 1:
+            return None
+        function = self._cpu_function(counts, stages)
+        return function and self._located(function, counts)
 
     def by_handler(self, requests: Iterable[Request]) -> dict[Frame, list[Request]]:
         """Return the requests that were seen in each handler."""
@@ -335,9 +348,7 @@ class FunctionFinder:
             return reason
         periods = _work_periods(reason.stages)
         if reason.state is ThreadState.ON_CPU:
-            reason = self._with_native_work(reason, self._perf.during(periods))
-            places = {} if reason.unnamed_runtime else _if_enough(self._on_cpu(periods))
-            return self._with_places(reason, places)
+            return self._named_computation(reason, periods)
         if reason.state is ThreadState.IDLE and not reason.thread_name:
             # The timer belongs to a task, of which the thread's stack shows nothing. The stack of
             # another thread does show why it has not ended the wait yet.
@@ -348,8 +359,28 @@ class FunctionFinder:
         places = places or microseconds_by_stack(self._slices_like(reason.stages))
         return self._with_places(reason, places)
 
+    def _named_computation(self, reason: Reason, periods: Sequence[_Period]) -> Reason:
+        reason = self._with_native_work(reason, self._perf.during(periods))
+        if reason.native is not None and reason.native.share <= MAX_MINOR_SHARE:
+            certain = self._perf.during(_unambiguous_periods(reason.stages))
+            if self._with_native_work(replace(reason, native=None), certain).native is None:
+                reason = replace(reason, native=None)
+        places = {} if reason.unnamed_runtime else _if_enough(self._on_cpu(periods))
+        return self._with_function(reason, places, self._cpu_function(places, reason.stages))
+
+    def _cpu_function(self, counts: _Counts, stages: Sequence[Stage]) -> AppFunction | None:
+        function = main_function(self._state.table, counts)
+        if function is None or function.total_share > MAX_MINOR_SHARE:
+            return function
+        return function if function.frame in self._well_sampled(stages) else None
+
     def _with_places(self, reason: Reason, places: _Counts) -> Reason:
         function = main_function(self._state.table, places, Doing(reason.state))
+        return self._with_function(reason, places, function)
+
+    def _with_function(
+        self, reason: Reason, places: _Counts, function: AppFunction | None
+    ) -> Reason:
         if function is None:
             return replace(reason, function=None, places=places)
         located, share = self._located(function, places), function.total_share
@@ -376,15 +407,26 @@ class FunctionFinder:
             for counts in (stacks, slowest_stacks)
         )
         slowest = slowest or mean
+        well_sampled = self._well_sampled(row.stages)
         parts = []
         for frame, function in (slowest | mean).items():
             shares = [
                 column[frame].self_share if frame in column else 0.0 for column in (mean, slowest)
             ]
-            if max(shares) >= MIN_SHARE_OF_CPU_FUNCTION:
+            is_known = frame in well_sampled or max(shares) > MAX_MINOR_SHARE
+            if max(shares) >= MIN_SHARE_OF_CPU_FUNCTION and is_known:
                 times = Times(shares[0] * row.times.mean, shares[1] * row.times.slowest)
                 parts.append(FunctionTimes(self._located(function, stacks), times))
         return tuple(sorted(parts, key=lambda part: part.times, reverse=True)[:MAX_CPU_FUNCTIONS])
+
+    def _well_sampled(self, stages: Iterable[Stage]) -> set[Frame]:
+        """Return the functions with enough samples that cannot be those of another route."""
+        counts = self._on_cpu(_unambiguous_periods(stages))
+        return {
+            each.frame
+            for each in self._stacks.functions(counts)
+            if round(each.total_share * counts.total()) >= MIN_SAMPLES
+        }
 
     def _named_functions(self, counts: _Counts) -> list[AppFunction]:
         functions = self._stacks.functions(counts)

@@ -78,6 +78,8 @@ class Work(NamedTuple):
     """The other request that was being served."""
     hops: tuple[Hop, ...] = ()
     """The calls of that other request which lead to the thread."""
+    is_ambiguous: bool = False
+    """Whether the thread computed while it also had a request of another route."""
 
 
 class RequestThread(Struct, frozen=True):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections import defaultdict
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 from typing import NamedTuple
@@ -10,7 +11,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from kvtop.analysis.app_frames import AppFunction
-from kvtop.analysis.requests.functions import MIN_SHARE_TO_EXAMINE, FunctionFinder
+from kvtop.analysis.requests.functions import MAX_MINOR_SHARE, MIN_SHARE_TO_EXAMINE, FunctionFinder
 from kvtop.analysis.requests.routes import Route, Traffic
 from kvtop.analysis.requests.stages import Phase
 from kvtop.analysis.requests.table import MAX_RATIO_OF_CLOSEST, Reason, RouteTable, Row, Times
@@ -161,6 +162,9 @@ def line_of(row: Row) -> TableLine:
         if parts:
             function = None
         elif reason is not None:
+            is_partial = reason.share_of_function <= MAX_MINOR_SHARE
+            if is_partial and reason.state is ThreadState.ON_CPU:
+                reason, function = dataclasses.replace(reason, function=None), None
             title = work_text(reason, with_location=False)
     return TableLine(_key_of(row), title, row.times, row.calls, function, row.phase, tuple(parts))
 

@@ -198,6 +198,15 @@ def test_what_a_mostly_idle_event_loop_does_meanwhile_is_not_charged() -> None:
     assert stage.work.state is ThreadState.IDLE
 
 
+@pytest.mark.parametrize(("route", "is_ambiguous"), [("GET /", False), ("POST /orders", True)])
+def test_cpu_time_is_ambiguous_while_the_thread_has_a_request_of_another_route(
+    route: str, is_ambiguous: bool
+) -> None:
+    [stage] = explain(request(1, 2), [running(SERVER, 1, 2)], [request(0.9, 1.9, route)])
+
+    assert stage.work.is_ambiguous is is_ambiguous
+
+
 def test_many_short_stages_keep_their_totals() -> None:
     times = ((time, time, time + 1, time + 4) for time in range(1, 401, 4))
 

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import dataclasses
 from math import inf
 
 import pytest
+from msgspec.structs import replace
 
 from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.requests.attribution import measured_requests
 from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.routes import measure_traffic
-from kvtop.analysis.requests.table import RouteTable
+from kvtop.analysis.requests.table import RouteTable, tabulate
 from kvtop.model.events import Hop, KernelState, ThreadState
 from kvtop.model.profile.frames import managed_frame
 from kvtop.model.profile.ring import SampleFilter
+from kvtop.report.tables.route_table import line_of
 from tests.diagnosis.scenario import Scenario
 from tests.diagnosis.served import serve
 from tests.diagnosis.stacks import FLASK, SOCKET_READ, app
@@ -100,3 +104,62 @@ def test_a_few_samples_name_no_function(count: int, expected: tuple[str, int] | 
     [row] = named_table(scenario.waits(0.25, KernelState.RUNNING, app("render", 4))).rows
 
     assert place(row.function) == expected
+
+
+def with_three_functions(samples_of_each: int) -> Scenario:
+    scenario = serve(Scenario(seconds=samples_of_each), Doing(KernelState.RUNNING, 0.9))
+    for name in ("parse", "check", "render"):
+        scenario.waits(0.25, KernelState.RUNNING, app(name, 4))
+    return scenario
+
+
+@pytest.mark.parametrize(("count", "is_named"), [(10, True), (9, False)])
+def test_a_smaller_part_of_the_cpu_time_needs_enough_samples_of_its_own(
+    count: int, is_named: bool
+) -> None:
+    [row] = named_table(with_three_functions(count)).rows
+
+    assert (bool(row.functions), row.function is not None) == (is_named, is_named)
+
+
+def test_samples_that_may_be_another_routes_name_no_smaller_part() -> None:
+    state = with_three_functions(20).state
+    traffic = measure_traffic(state, 0.0, inf)
+    assert traffic is not None
+    requests = [
+        replace(
+            request,
+            stages=tuple(
+                replace(stage, work=stage.work._replace(is_ambiguous=True))
+                for stage in request.stages
+            ),
+        )
+        for request in traffic.requests
+    ]
+    table = tabulate(requests, traffic.total.histogram, inf)
+
+    [row] = FunctionFinder(state, SampleFilter()).named(table).rows
+
+    assert (row.functions, row.function) == ((), None)
+
+
+@pytest.mark.parametrize(("other", "expected"), [("render", ("render", 4)), ("parse", None)])
+def test_a_few_cpu_samples_of_one_request_name_a_function_only_if_they_agree(
+    other: str, expected: tuple[str, int] | None
+) -> None:
+    scenario = serve(Scenario(seconds=1), Doing(KernelState.RUNNING, 0.9))
+    for name in ("render", "render", other):
+        scenario.waits(0.25, KernelState.RUNNING, app(name, 4))
+    [request] = measured_requests(scenario.state, 0.0, inf)
+
+    function = FunctionFinder(scenario.state, SampleFilter()).function_during(request.stages)
+
+    assert place(function) == expected
+
+
+def test_a_line_of_the_table_does_not_give_all_cpu_time_to_a_function_with_a_part_of_it() -> None:
+    [row] = named_table(with_three_functions(10)).rows
+
+    line = line_of(dataclasses.replace(row, functions=()))
+
+    assert (line.title, line.function) == ("on CPU", None)
