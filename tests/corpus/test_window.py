@@ -19,6 +19,7 @@ from kvtop.config.settings import Config
 from kvtop.diagnosis.model import Finding
 from kvtop.formats.recording.reader import Recording
 from kvtop.model.events import MarkerKind
+from kvtop.model.profile.code_origin import CodeOrigin, code_origin
 from kvtop.model.profile.tree import ROOT
 from kvtop.session.replay import ReplaySession
 from kvtop.widgets.flamegraph.snapshot import FlameSnapshot
@@ -113,7 +114,10 @@ def check_outline(replay: Replay) -> None:
     shares = {row.frame.function: row.total_share for row in top.items if row.frame}
     for row in rows:
         if row.function and is_application(row.function.frame):
-            assert row.share <= shares[row.function.frame] + 1e-9
+            if row.function.frame in shares:
+                assert row.share <= shares[row.function.frame] + 1e-9
+            else:  # perf top does not list a `main` that only calls other functions.
+                assert code_origin(row.function.frame) is CodeOrigin.ENTRY_POINT
             if row is rows[0] and "→" not in row.text:
                 assert row.amount == f"{shares[row.function.frame]:.0%}"
 

@@ -98,9 +98,9 @@ def remeasured(outline: Outline, table: StackTable, portions: Iterable[Portion])
     def measure(parts: Iterable[Part], samples: Sequence[_Sample]) -> tuple[Part, ...]:
         measured = []
         for part in parts:
-            end = None if part.end is None else table.intern(part.end)
-            taken, samples = _split(samples, part.doing, end)
-            children = measure(part.children, _below(taken, end)) if part.children else ()
+            chain = [table.intern(function.frame) for function in part.chain]
+            taken, samples = _split(samples, part.doing, *_ends(table, chain))
+            children = measure(part.children, _below(taken, chain)) if part.children else ()
             measured.append(replace(part, weight=_weight(taken), children=children))
         return tuple(measured)
 
@@ -179,10 +179,10 @@ class _Builder(Struct, frozen=True):
         parts = []
         while largest := self._largest_group(samples, is_mixed=doing is None):
             own_doing, chain = self._shared_by(largest)
-            candidates, _ = _split(samples, own_doing, None)
+            candidates, _ = _split(samples, own_doing)
             while chain and self._is_called_elsewhere(chain[-1], largest, candidates):
                 chain.pop()
-            taken, samples = _split(samples, own_doing, chain[-1] if chain else None)
+            taken, samples = _split(samples, own_doing, *_ends(self.table, chain))
             parts.append(self._part(taken, own_doing, chain))
         return tuple(parts)
 
@@ -193,7 +193,7 @@ class _Builder(Struct, frozen=True):
         function = max(functions, key=functions.__getitem__, default=None)
         doing = max(doings, key=doings.__getitem__, default=None)
         if doing is not None and (function is None or doings[doing] > functions[function]):
-            group, _ = _split(samples, doing, None)
+            group, _ = _split(samples, doing)
         else:
             group = [] if function is None else _split(samples, None, function)[0]
         return group if _weight(group) >= _min_weight(self.total, self.working) else []
@@ -204,7 +204,7 @@ class _Builder(Struct, frozen=True):
         min_weight = max(MIN_SHARE_OF_CHAIN * weight, weight - MIN_SHARE_OF_PART * self.total)
         doings = _sum_by(samples, lambda sample: sample.doing)
         doing = next((each for each in doings if doings[each] > min_weight), None)
-        samples, _ = _split(samples, doing, None)
+        samples, _ = _split(samples, doing)
         shared = {each for each, total in _function_totals(samples).items() if total > min_weight}
         typical = max(samples, key=lambda s: (len(shared.intersection(s.functions)), s.weight))
         return doing, [function for function in typical.functions if function in shared]
@@ -216,7 +216,7 @@ class _Builder(Struct, frozen=True):
         return _weight(_split(samples, None, function)[0]) > _weight(group) / MIN_SHARE_OF_CHAIN
 
     def _part(self, samples: Sequence[_Sample], doing: Doing | None, chain: Sequence[int]) -> Part:
-        weight, below = _weight(samples), _below(samples, chain[-1] if chain else None)
+        weight, below = _weight(samples), _below(samples, chain)
         functions = self._with_lines(chain, samples)
         calls_back = bool(chain) and self._calls_back(functions[-1].frame, below)
         owner = _majority(samples, lambda sample: sample.path.owner)
@@ -386,22 +386,28 @@ def _with_hidden(hidden: Part, parts: Iterable[Part]) -> tuple[Part, ...]:
     )
 
 
+def _ends(table: StackTable, chain: Sequence[int]) -> list[int]:
+    """Return a chain's last function. If that is a library call, it counts only for its caller."""
+    callers = [function for function in chain if not is_call(table.frame(function))]
+    return [*callers[-1:], *chain[-1:]]
+
+
 def _split(
-    samples: Iterable[_Sample], doing: Doing | None, function: int | None
+    samples: Iterable[_Sample], doing: Doing | None, *functions: int
 ) -> tuple[list[_Sample], list[_Sample]]:
-    """Return the samples that have a doing and a function, and the others. None matches all."""
-    matching, others = list[_Sample](), list[_Sample]()
+    """Return the samples with a doing (None: any) and all of some functions, and the others."""
+    matching, others, needed = list[_Sample](), list[_Sample](), set(functions)
     for sample in samples:
-        has_function = function is None or function in sample.functions
-        (matching if has_function and doing in (None, sample.doing) else others).append(sample)
+        matches = doing in (None, sample.doing) and needed.issubset(sample.functions)
+        (matching if matches else others).append(sample)
     return matching, others
 
 
-def _below(samples: Sequence[_Sample], function: int | None) -> Sequence[_Sample]:
-    if function is None:
+def _below(samples: Sequence[_Sample], chain: Sequence[int]) -> Sequence[_Sample]:
+    if not chain:
         return samples
     return [
-        sample._replace(functions=sample.functions[sample.functions.index(function) + 1 :])
+        sample._replace(functions=sample.functions[sample.functions.index(chain[-1]) + 1 :])
         for sample in samples
     ]
 
