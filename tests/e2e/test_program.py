@@ -129,7 +129,6 @@ def test_nodejs_functions_have_names_and_lines(tmp_path: Path) -> None:
     script.write_text(BASKET)
     result = kvtop("--once", "--json", "--full", "--", "node", script, cwd=tmp_path)
     report = json.loads(result.stdout)
-    # On a saturated host, the hot function is part of the finding that says so.
-    assert "priceOf (basket.mjs:1) uses " in report["findings"][0]["text"], result.stdout
+    assert "s in priceOf (basket.mjs:1)" in report["findings"][0]["text"], result.stdout
     assert not list(Path("/tmp").glob(f"perf-{report['usage'][0]['pid']}.map"))
     assert list(tmp_path.iterdir()) == [script]
