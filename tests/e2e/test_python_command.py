@@ -38,4 +38,4 @@ def test_both_halves_of_a_one_second_child_get_their_share(tmp_path: Path) -> No
     shares = {function["symbol"]: function["total_percent"] for function in profile["functions"]}
     assert shares["first_phase"] == pytest.approx(50, abs=20)
     assert shares["second_phase"] == pytest.approx(50, abs=20)
-    assert profile["runtime_samples"] > 0
+    assert profile["mixed_stack_percent"] + profile["runtime_sampled_percent"] > 50
