@@ -61,7 +61,7 @@ _CAUSES = {
 }
 
 
-class WatchedMetric(NamedTuple):
+class TrackedMetric(NamedTuple):
     """Something that is measured about once a second."""
 
     rise: str
@@ -76,15 +76,15 @@ class WatchedMetric(NamedTuple):
     """Fewer do not show how much it varies."""
 
 
-REQUESTS = WatchedMetric("throughput rose", "throughput fell", 2.0, min_earlier_levels=1)
+REQUESTS = TrackedMetric("throughput rose", "throughput fell", 2.0, min_earlier_levels=1)
 """People start their load generator right after kvtop."""
-CPU_CORES = WatchedMetric("CPU use rose", "CPU use fell", 0.1)
-LATENCY = WatchedMetric("latency rose", "latency fell", 0.002, is_pressure=True)
-RUN_QUEUE = WatchedMetric("CPU contention rose", "CPU contention fell", 0.3, is_pressure=True)
-MEMORY_GROWTH = WatchedMetric("memory began to grow", "", 1e6, is_pressure=True)
+CPU_CORES = TrackedMetric("CPU use rose", "CPU use fell", 0.1)
+LATENCY = TrackedMetric("latency rose", "latency fell", 0.002, is_pressure=True)
+RUN_QUEUE = TrackedMetric("CPU contention rose", "CPU contention fell", 0.3, is_pressure=True)
+MEMORY_GROWTH = TrackedMetric("memory began to grow", "", 1e6, is_pressure=True)
 """Every heap stops growing at some time, and that changes nothing else."""
-DISK_BUSY = WatchedMetric("disk use rose", "disk use fell", 0.1, is_pressure=True)
-SHARE_OF_PROFILE = WatchedMetric("the profile changed", "the profile changed", 0.2)
+DISK_BUSY = TrackedMetric("disk use rose", "disk use fell", 0.1, is_pressure=True)
+SHARE_OF_PROFILE = TrackedMetric("the profile changed", "the profile changed", 0.2)
 
 _Reading = tuple[float, float]
 """The end of an interval, and its value."""
@@ -104,7 +104,7 @@ def last_fault(state: RunState, until: float = inf) -> WindowStart | None:
     return None if began_at is None else WindowStart(began_at)
 
 
-def change_between(metric: WatchedMetric, earlier: Sequence[float], new: Sequence[float]) -> str:
+def change_between(metric: TrackedMetric, earlier: Sequence[float], new: Sequence[float]) -> str:
     """Return a metric's rise or fall if all new values are far from the earlier ones, or else "".
 
     Only a level that the earlier ones held for half as many readings counts.
@@ -230,7 +230,7 @@ class ChangeTracker:
                 return False
         return True
 
-    def _series(self, start: float, end: float) -> Iterator[tuple[WatchedMetric, list[_Reading]]]:
+    def _series(self, start: float, end: float) -> Iterator[tuple[TrackedMetric, list[_Reading]]]:
         settled_at = self._origin.time + SETTLE_SECONDS
         for metric, readings in self._readings.series():
             is_unsettled = metric.is_pressure or self._fault is not None
@@ -260,7 +260,7 @@ class _Readings:
 
     def __init__(self, state: RunState) -> None:
         self._state = state
-        self._metrics: dict[WatchedMetric, list[_Reading]] = {}
+        self._metrics: dict[TrackedMetric, list[_Reading]] = {}
         self._shares: list[tuple[float, dict[object, float]]] = []
         """For each second with enough samples: the share of each function, or of each service."""
         self._read_until = self._counted_until = -inf
@@ -281,11 +281,11 @@ class _Readings:
             self._metrics[metric] = readings
         return has_new
 
-    def of(self, metric: WatchedMetric) -> list[_Reading]:
+    def of(self, metric: TrackedMetric) -> list[_Reading]:
         """Return the readings of one metric."""
         return self._metrics.get(metric, [])
 
-    def series(self) -> Iterator[tuple[WatchedMetric, list[_Reading]]]:
+    def series(self) -> Iterator[tuple[TrackedMetric, list[_Reading]]]:
         """Yield the readings of each metric, and of each share that is ever large enough."""
         yield from self._metrics.items()
         large = {
@@ -308,7 +308,7 @@ class _Readings:
         return bool(seconds)
 
 
-def _metrics(state: RunState, start: float) -> Iterator[tuple[WatchedMetric, Points]]:
+def _metrics(state: RunState, start: float) -> Iterator[tuple[TrackedMetric, Points]]:
     yield REQUESTS, _request_rates(state, start)
     yield CPU_CORES, time_series.cpu_cores(state, start)
     # Without responses, the median is the age of the waiting requests, which only ever rises.

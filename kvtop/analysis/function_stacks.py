@@ -33,7 +33,7 @@ from kvtop.model.profile.stacks import StackTable
 _MODULE_BODY = "<module>"
 
 
-class Role(Enum):
+class FunctionRole(Enum):
     """What a function is to the program."""
 
     ENTRY_POINT = auto()
@@ -42,28 +42,28 @@ class Role(Enum):
     FUNCTION = auto()
 
 
-class Step(Struct, frozen=True):
+class StackStep(Struct, frozen=True):
     """A function on a stack."""
 
     function: int
     """The ID of its frame without a line."""
     line: int
-    role: Role
+    role: FunctionRole
 
 
 class Steps(Struct, frozen=True):
     """A stack, reduced to its functions."""
 
-    calls: tuple[Step, ...]
+    calls: tuple[StackStep, ...]
     """Outermost first. Never empty."""
-    distinct: dict[int, Step]
+    distinct: dict[int, StackStep]
     """The innermost call of each function, in the order of their outermost calls."""
     innermost_depth: int
     """The index of the innermost call's frame on the original stack."""
 
 
 class _Weights(Struct):
-    step: Step
+    step: StackStep
     total: int = 0
     self_weight: int = 0
     by_line: dict[int, int] = field(default_factory=dict)
@@ -81,7 +81,7 @@ class FunctionStacks:
         self._table = table
         self._table_version = table.generation, table.rename_count
         self._steps_by_stack: dict[int, Steps | None] = {}
-        self._frame_steps: dict[tuple[int, Role], Step] = {}
+        self._frame_steps: dict[tuple[int, FunctionRole], StackStep] = {}
         self._summed_counts: dict[int, int] = {}
         self._sums: dict[int, _Weights] = {}
         """The weights of the functions in ``_summed_counts``."""
@@ -110,7 +110,7 @@ class FunctionStacks:
         if steps is None:
             return []
         *callers, innermost = steps.calls
-        named = [step.function for step in callers if step.role is not Role.ENTRY_POINT]
+        named = [step.function for step in callers if step.role is not FunctionRole.ENTRY_POINT]
         return [*named, innermost.function]
 
     def without_functions(self, counts: Mapping[int, int]) -> dict[int, int]:
@@ -164,7 +164,7 @@ class FunctionStacks:
 
     def _reduce_stack(self, frame_ids: Sequence[int]) -> Steps | None:
         frames = [self._table.frame(frame_id) for frame_id in frame_ids]
-        calls: list[Step] = []
+        calls: list[StackStep] = []
         previous, depth = None, 0
         for depth, role in _select_frames(frames):
             frame, step = frames[depth], self._step(frame_ids[depth], role)
@@ -179,11 +179,11 @@ class FunctionStacks:
             return None
         return Steps(tuple(calls), {step.function: step for step in calls}, depth)
 
-    def _step(self, frame_id: int, role: Role) -> Step:
+    def _step(self, frame_id: int, role: FunctionRole) -> StackStep:
         if (frame_id, role) not in self._frame_steps:
             frame = self._table.frame(frame_id)
             function_id = self._table.intern(frame.function)
-            self._frame_steps[frame_id, role] = Step(function_id, frame.line, role)
+            self._frame_steps[frame_id, role] = StackStep(function_id, frame.line, role)
         return self._frame_steps[frame_id, role]
 
 
@@ -196,7 +196,7 @@ def function_stacks(table: StackTable) -> FunctionStacks:
 class _FrameInfo(Struct, frozen=True):
     is_dispatcher: bool
     is_library: bool
-    role: Role | None
+    role: FunctionRole | None
     """None for the standard library, the runtime and the system."""
     may_be_import: bool
 
@@ -207,13 +207,17 @@ def _inspect(frame: Frame) -> _FrameInfo:
     role = None
     if origin >= CodeOrigin.ENTRY_POINT or is_package_code(frame):
         is_main = origin is CodeOrigin.ENTRY_POINT and not is_anonymous(frame)
-        role = Role.ENTRY_POINT if is_main or frame.symbol == _MODULE_BODY else Role.FUNCTION
+        role = (
+            FunctionRole.ENTRY_POINT
+            if is_main or frame.symbol == _MODULE_BODY
+            else FunctionRole.FUNCTION
+        )
     is_module = strip_arguments(frame.symbol).endswith(_MODULE_BODY)
     may_be_import = origin >= CodeOrigin.LIBRARY and (is_module or is_anonymous(frame))
     return _FrameInfo(is_dispatcher(frame), origin is CodeOrigin.LIBRARY, role, may_be_import)
 
 
-def _select_frames(frames: Sequence[Frame]) -> list[tuple[int, Role]]:
+def _select_frames(frames: Sequence[Frame]) -> list[tuple[int, FunctionRole]]:
     """Return the depth and role of each frame that is one of the functions.
 
     Frames above an event loop only started it. The standard library counts only on a stack that
@@ -230,25 +234,25 @@ def _select_frames(frames: Sequence[Frame]) -> list[tuple[int, Role]]:
     if selected:
         return selected
     library = (depth for depth, info in enumerate(infos[start:], start) if info.is_library)
-    return [(depth, Role.FUNCTION) for depth in library]
+    return [(depth, FunctionRole.FUNCTION) for depth in library]
 
 
-def _module_role(frames: Sequence[Frame], depth: int) -> Role | None:
+def _module_role(frames: Sequence[Frame], depth: int) -> FunctionRole | None:
     """Return the role of a frame that a module loader called, and None for any other."""
     frame = frames[depth]
     if is_compiled_python(frame):
-        return None if is_anonymous(frame) else Role.IMPORT
+        return None if is_anonymous(frame) else FunctionRole.IMPORT
     callers = (caller for caller in reversed(frames[:depth]) if caller.file)
     caller = next(callers, None)
     if caller is None:
         return None
     if frame.symbol == _MODULE_BODY:
-        return Role.IMPORT if caller in IMPORT_MACHINERY else None
+        return FunctionRole.IMPORT if caller in IMPORT_MACHINERY else None
     if caller not in MODULE_LOADER:
         return None
     # Node.js loads the main script in the same way as the modules that it requires.
     is_required = any(_inspect(outer).role is not None for outer in callers)
-    return Role.IMPORT if is_required else Role.ENTRY_POINT
+    return FunctionRole.IMPORT if is_required else FunctionRole.ENTRY_POINT
 
 
 def _is_part_of(frame: Frame, caller: Frame) -> bool:
@@ -277,6 +281,8 @@ def _add_weights(functions: dict[int, _Weights], stacks: Sequence[tuple[Steps, i
                 weights = functions[function_id] = _Weights(step)
             weights.total += weight
             # An entry point is blamed only for its self time, so its line must be one of that.
-            if step.line and (step.role is not Role.ENTRY_POINT or function_id == innermost):
+            if step.line and (
+                step.role is not FunctionRole.ENTRY_POINT or function_id == innermost
+            ):
                 weights.by_line[step.line] = weights.by_line.get(step.line, 0) + weight
         functions[innermost].self_weight += weight

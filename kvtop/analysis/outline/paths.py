@@ -8,7 +8,7 @@ from functools import lru_cache
 from msgspec import Struct
 
 from kvtop.analysis.app_frames import app_stacks
-from kvtop.analysis.function_stacks import Role, Step, function_stacks
+from kvtop.analysis.function_stacks import FunctionRole, StackStep, function_stacks
 from kvtop.analysis.wall_time.library_calls import find_library_frames
 from kvtop.model.profile.code_origin import (
     CodeOrigin,
@@ -61,7 +61,7 @@ def call_path(table: StackTable, stack: int) -> CallPath:
         return CallPath(calls, last, last, has_only_calls=True)
     below = _calls_below(frames, steps.innermost_depth)
     own = (step.function for step in reversed(steps.calls) if _is_own(table, step))
-    imports = tuple(step.function for step in steps.calls if step.role is Role.IMPORT)
+    imports = tuple(step.function for step in steps.calls if step.role is FunctionRole.IMPORT)
     return CallPath(
         functions=tuple(dict.fromkeys((*steps.distinct, *_ids(table, below)))),
         owner=next(own, steps.calls[-1].function),
@@ -82,10 +82,10 @@ def is_call(frame: Frame) -> bool:
     return not is_application(frame) and not is_package_code(frame)
 
 
-def _is_own(table: StackTable, step: Step) -> bool:
+def _is_own(table: StackTable, step: StackStep) -> bool:
     """Return whether a function of the application answers for the packages that it calls."""
     frame = table.frame(step.function)
-    if step.role is not Role.FUNCTION or not is_application(frame):
+    if step.role is not FunctionRole.FUNCTION or not is_application(frame):
         return False
     return code_origin(frame) is CodeOrigin.APPLICATION or is_anonymous(frame)
 
