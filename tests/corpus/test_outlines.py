@@ -94,3 +94,8 @@ def test_callers_that_only_pass_the_time_on_change_no_row(case: str, is_own: boo
     rows = rows_below([], profile)
 
     assert rows and rows_below(layers, profile) == rows
+
+
+def test_a_report_does_not_ask_for_a_perf_map_if_the_functions_have_names() -> None:
+    markdown, _ = documents_of(RECORDINGS / "json-server-rewrite.kvtop")
+    assert "stringify" in markdown and "--perf-basic-prof" not in markdown

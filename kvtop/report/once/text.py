@@ -23,6 +23,7 @@ from kvtop.model.events import (
 from kvtop.model.profile.frames import FrameKind
 from kvtop.model.profile.interpreters import is_about_runtime_code
 from kvtop.model.profile.labels import object_name, shorten
+from kvtop.model.profile.languages.javascript import V8_BUILTINS_FILE
 from kvtop.model.profile.request_labels import shorten_request
 from kvtop.model.profile.scope import is_clock_event
 from kvtop.report.blocks import (
@@ -317,7 +318,7 @@ def _function_table(
 
 
 def _location(path: str, line: int) -> str:
-    name = path.rpartition("/")[2].strip("[]")
+    name = "" if path == V8_BUILTINS_FILE else path.rpartition("/")[2].strip("[]")
     return f"{safe_text(name, 20)}:{line}" if name and line else safe_text(name, 26)
 
 

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from kvtop.analysis.profiles import has_runtime_stacks
 from kvtop.analysis.requests.routes import Traffic, served_traffic
 from kvtop.analysis.run_metrics import median_of_known
 from kvtop.analysis.timeline import timeline_of
 from kvtop.model.events import CollectorStatus, Health, PipelineStats, StackIssueKind
+from kvtop.model.profile.interpreters import is_about_runtime_code
 from kvtop.model.state.run_state import RunState
 from kvtop.report.blocks import Block, Table, Text, code_columns, number_columns, text_columns
 from kvtop.report.source import RecordedRun, ReportInput
@@ -33,8 +35,8 @@ def methodology_blocks(source: ReportInput) -> list[Block]:
     blocks: list[Block] = [Text(sentence) for sentence in _describe_sampling(source, state)]
     if (traffic := served_traffic(state)) is not None:
         blocks.append(Text(_describe_request_tracing(traffic)))
-    if state.pipeline is not None and state.pipeline.stack_issues:
-        blocks.append(_stack_issue_table(state, state.pipeline))
+    if state.pipeline is not None and (table := _stack_issue_table(state, state.pipeline)).rows:
+        blocks.append(table)
     if state.overhead_history:
         blocks.append(Text(_describe_overhead(state)))
     if missing := list(_missing_data(recorded)):
@@ -116,8 +118,11 @@ def _lost_share(state: RunState) -> str:
 
 
 def _stack_issue_table(state: RunState, stats: PipelineStats) -> Table:
+    issues = stats.stack_issues
+    if has_runtime_stacks(state):  # The report shows the runtime's own stacks instead.
+        issues = tuple(issue for issue in issues if not is_about_runtime_code(issue))
     rows = []
-    for issue in stats.stack_issues[:_MAX_STACK_ISSUES]:
+    for issue in issues[:_MAX_STACK_ISSUES]:
         share = percent_text(issue.samples / (stats.samples or 1))
         if issue.kind is StackIssueKind.LOST:
             share = _lost_share(state)
