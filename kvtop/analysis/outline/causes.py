@@ -14,16 +14,19 @@ from kvtop.analysis.outline.model import (
     portions_of,
     walk,
 )
+from kvtop.analysis.outline.paths import is_application
 from kvtop.analysis.outline.tree import MIN_SHARE_OF_CAUSE, outline_of
 from kvtop.model.events import ThreadState
+from kvtop.model.profile.code_origin import is_anonymous
 from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.stacks import StackTable
 
 
 def causes(outline: Outline) -> list[Part]:
     """Return the parts that stand out, the largest first. None means that the time is spread."""
-    found = _causes(outline.parts, outline.working)
-    return sorted(found, key=lambda part: part.weight, reverse=True)
+    found = [_responsible_for(each, outline) for each in _causes(outline.parts, outline.working)]
+    distinct = {id(part): part for part in found}.values()
+    return sorted(distinct, key=lambda part: part.weight, reverse=True)
 
 
 def main_path(outline: Outline) -> list[Frame]:
@@ -70,6 +73,30 @@ def _causes(parts: Iterable[Part], whole: float) -> Iterator[Part]:
             yield from deeper
         else:
             yield part
+
+
+def _responsible_for(cause: Part, outline: Outline) -> Part:
+    """Return the deepest part around a helper that has most of their branch, or else the helper.
+
+    In a program that consists of installed packages, no function of the application answers for
+    its callees. A helper with a quarter of the time then says less than the step that calls it.
+    """
+    if cause.function is None or is_application(cause.function.frame) or cause.doing != COMPUTING:
+        return cause
+    around = [part for part in walk(outline.parts) if part.chain and _contains(part, cause)]
+    if not around:
+        return cause
+    branch, *steps = around
+    large = (step for step in reversed(steps) if step.weight > branch.weight / 2)
+    return next((step for step in large if step is cause or _has_own_name(step)), cause)
+
+
+def _contains(part: Part, other: Part) -> bool:
+    return any(each is other for each in walk([part]))
+
+
+def _has_own_name(part: Part) -> bool:
+    return part.function is not None and not is_anonymous(part.function.frame)
 
 
 def _is_more_of_the_same(part: Part, child: Part) -> bool:

@@ -89,6 +89,8 @@ class Part(Struct, frozen=True):
     """Whether it is one thing, as opposed to scaffolding or a mixture of many small things."""
     calls_back: bool = False
     """Whether its chain ends in a framework, which passes the time on to the application."""
+    is_remainder: bool = False
+    """Whether its chain's function has considerably more time, in the parts before it."""
     imported: Frame | None = None
     """The innermost module that is being imported for most of its time."""
     is_shown: bool = True

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import lru_cache
+from itertools import pairwise
 
 from msgspec import Struct
 
 from kvtop.analysis.app_frames import app_stacks
-from kvtop.analysis.function_stacks import FunctionRole, StackStep, function_stacks
+from kvtop.analysis.function_stacks import FunctionRole, StackStep, Steps, function_stacks
 from kvtop.analysis.wall_time.library_calls import find_library_frames
 from kvtop.model.profile.code_origin import (
     CodeOrigin,
@@ -41,6 +42,8 @@ class CallPath(Struct, frozen=True):
     lines: dict[int, int] = {}
     imports: tuple[int, ...] = ()
     """The bodies of the modules that are being imported."""
+    handing_back: tuple[int, ...] = ()
+    """The functions that call one of their own callers, as middleware calls ``next()``."""
     is_importing: bool = False
     has_only_calls: bool = False
 
@@ -68,6 +71,7 @@ def call_path(table: StackTable, stack: int) -> CallPath:
         leaf=steps.calls[-1].function,
         lines={function: step.line for function, step in steps.distinct.items()},
         imports=imports,
+        handing_back=_handing_back(steps),
         is_importing=bool(imports) or any(map(_is_import_machinery, frames)),
     )
 
@@ -88,6 +92,14 @@ def _is_own(table: StackTable, step: StackStep) -> bool:
     if step.role is not FunctionRole.FUNCTION or not is_application(frame):
         return False
     return code_origin(frame) is CodeOrigin.APPLICATION or is_anonymous(frame)
+
+
+def _handing_back(steps: Steps) -> tuple[int, ...]:
+    if len(steps.distinct) == len(steps.calls):
+        return ()
+    order = {function: index for index, function in enumerate(steps.distinct)}
+    calls = set(pairwise(step.function for step in steps.calls))
+    return tuple(caller for caller, callee in calls if order[callee] < order[caller])
 
 
 def _ids(table: StackTable, frames: Sequence[Frame]) -> tuple[int, ...]:

@@ -29,7 +29,13 @@ from kvtop.analysis.outline.model import (
 )
 from kvtop.analysis.outline.paths import CallPath, call_path, is_application, is_call
 from kvtop.model.events import ThreadState
-from kvtop.model.profile.code_origin import CodeOrigin, code_origin, is_anonymous, is_placeholder
+from kvtop.model.profile.code_origin import (
+    CodeOrigin,
+    code_origin,
+    is_anonymous,
+    is_in_c_library,
+    is_placeholder,
+)
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.stacks import StackTable
 
@@ -88,7 +94,9 @@ def outline_of(
     only_computes = by_doing.keys() == {COMPUTING}
     scaffolding = _scaffolding(_samples(table, backdrop, {}) or samples)
     parts = builder.parts(_without(scaffolding, samples), COMPUTING if only_computes else None)
-    parts = tuple(replace(part, is_shown=not _only_says_cpu(part, working)) for part in parts)
+    parts = tuple(
+        replace(part, is_shown=False) if _only_says_cpu(part, working) else part for part in parts
+    )
     return _pruned(Outline(total, parts))
 
 
@@ -99,7 +107,7 @@ def remeasured(outline: Outline, table: StackTable, portions: Iterable[Portion])
         measured = []
         for part in parts:
             chain = [table.intern(function.frame) for function in part.chain]
-            taken, samples = _split(samples, part.doing, *_ends(table, chain))
+            taken, samples = _split(samples, part.doing, _end(table, chain))
             children = measure(part.children, _below(taken, chain)) if part.children else ()
             measured.append(replace(part, weight=_weight(taken), children=children))
         return tuple(measured)
@@ -176,14 +184,17 @@ class _Builder(Struct, frozen=True):
 
     def parts(self, samples: Sequence[_Sample], doing: Doing | None) -> tuple[Part, ...]:
         """Divide some samples. ``doing`` is set if they all have it."""
-        parts = []
+        parts, everything = [], samples
         while largest := self._largest_group(samples, is_mixed=doing is None):
             own_doing, chain = self._shared_by(largest)
             candidates, _ = _split(samples, own_doing)
-            while chain and self._is_called_elsewhere(chain[-1], largest, candidates):
+            while chain and self._is_called_elsewhere(chain, largest, candidates):
                 chain.pop()
-            taken, samples = _split(samples, own_doing, *_ends(self.table, chain))
-            parts.append(self._part(taken, own_doing, chain))
+            taken, samples = _split(samples, own_doing, _end(self.table, chain))
+            part = self._part(taken, own_doing, chain)
+            comparable, _ = _split(everything, own_doing)
+            is_remainder = bool(chain) and self._is_called_elsewhere(chain, taken, comparable)
+            parts.append(replace(part, is_remainder=is_remainder))
         return tuple(parts)
 
     def _largest_group(self, samples: Sequence[_Sample], is_mixed: bool) -> list[_Sample]:
@@ -210,10 +221,11 @@ class _Builder(Struct, frozen=True):
         return doing, [function for function in typical.functions if function in shared]
 
     def _is_called_elsewhere(
-        self, function: int, group: Sequence[_Sample], samples: Sequence[_Sample]
+        self, chain: Sequence[int], group: Sequence[_Sample], samples: Sequence[_Sample]
     ) -> bool:
-        """Return whether a library call would bring the time of other callers into a group."""
-        return _weight(_split(samples, None, function)[0]) > _weight(group) / MIN_SHARE_OF_CHAIN
+        """Return whether the end of a chain would bring the time of other callers into a group."""
+        matching, _ = _split(samples, None, _end(self.table, chain))
+        return _weight(matching) > _weight(group) / MIN_SHARE_OF_CHAIN
 
     def _part(self, samples: Sequence[_Sample], doing: Doing | None, chain: Sequence[int]) -> Part:
         weight, below = _weight(samples), _below(samples, chain)
@@ -229,15 +241,17 @@ class _Builder(Struct, frozen=True):
         else:
             stands_out = function is not None and self._is_loop(samples)
         by_stack = _sum_by(samples, lambda sample: sample.stack).items()
+        children = self.parts(below, doing) or self._inside(doing, weight)
         return Part(
             weight,
             doing,
             functions,
-            children=self.parts(below, doing) or self._inside(doing, weight),
+            children,
             function=function,
             is_in_function=owner is not None,
             stands_out=stands_out,
             calls_back=calls_back,
+            is_shown=stands_out or any(shown(children)) or not _is_middleware(chain, samples),
             imported=None if imported is None else self.table.frame(imported),
             stacks={stack: ceil(1e6 * n / weight) for stack, n in by_stack if stack is not None},
         )
@@ -324,6 +338,12 @@ def _without_early_calls(sample: _Sample) -> _Sample:
     return sample._replace(functions=functions[: functions.index(leaf) + 1])
 
 
+def _is_middleware(chain: Sequence[int], samples: Sequence[_Sample]) -> bool:
+    """Return whether a chain's last function hands nearly all of its time back to a dispatcher."""
+    handed_back = (each for each in samples if chain and chain[-1] in each.path.handing_back)
+    return _weight(handed_back) > MIN_SHARE_OF_CHAIN * _weight(samples)
+
+
 def _is_application(table: StackTable, function: int) -> bool:
     return is_application(table.frame(function))
 
@@ -386,30 +406,35 @@ def _with_hidden(hidden: Part, parts: Iterable[Part]) -> tuple[Part, ...]:
     )
 
 
-def _ends(table: StackTable, chain: Sequence[int]) -> list[int]:
-    """Return a chain's last function. If that is a library call, it counts only for its caller."""
-    callers = [function for function in chain if not is_call(table.frame(function))]
-    return [*callers[-1:], *chain[-1:]]
+def _end(table: StackTable, chain: Sequence[int]) -> int | None:
+    """Return the function whose time a chain's part has. Library calls below it only describe it.
+
+    So a row has the same number as a headline or a table that names this function.
+    """
+    functions = [each for each in chain if not is_call(table.frame(each))]
+    telling = functions or [each for each in chain if not is_in_c_library(table.frame(each))]
+    return next(reversed(telling or chain), None)
 
 
 def _split(
-    samples: Iterable[_Sample], doing: Doing | None, *functions: int
+    samples: Iterable[_Sample], doing: Doing | None, function: int | None = None
 ) -> tuple[list[_Sample], list[_Sample]]:
-    """Return the samples with a doing (None: any) and all of some functions, and the others."""
-    matching, others, needed = list[_Sample](), list[_Sample](), set(functions)
+    """Return the samples with a doing and a function, and the others. None stands for any."""
+    matching, others = list[_Sample](), list[_Sample]()
     for sample in samples:
-        matches = doing in (None, sample.doing) and needed.issubset(sample.functions)
-        (matching if matches else others).append(sample)
+        has_function = function is None or function in sample.functions
+        (matching if has_function and doing in (None, sample.doing) else others).append(sample)
     return matching, others
 
 
 def _below(samples: Sequence[_Sample], chain: Sequence[int]) -> Sequence[_Sample]:
     if not chain:
         return samples
-    return [
-        sample._replace(functions=sample.functions[sample.functions.index(chain[-1]) + 1 :])
-        for sample in samples
-    ]
+    return [sample._replace(functions=_after(chain[-1], sample.functions)) for sample in samples]
+
+
+def _after(function: int, functions: tuple[int, ...]) -> tuple[int, ...]:
+    return functions[functions.index(function) + 1 :] if function in functions else ()
 
 
 def _weight(samples: Iterable[_Sample]) -> float:

@@ -97,6 +97,8 @@ class OutlineWriter(Struct, frozen=True):
         phrase, link = ("", "") if doing is None else self._phrase(doing, part)
         indices = _by_importance(chain)[:MAX_FUNCTIONS_IN_ROW]
         paths = [_path(chain, indices[:count]) for count in range(len(indices), 0, -1)]
+        if part.is_remainder:
+            paths = [f"{path}, outside the rows above" for path in paths]
         if not phrase:
             return paths
         return [*(f"{phrase}{link}{path}" for path in paths), phrase]

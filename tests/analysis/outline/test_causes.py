@@ -8,10 +8,12 @@ from kvtop.analysis.outline.causes import causes, is_spread_out
 from kvtop.analysis.outline.model import Doing, Portion, portions_of
 from kvtop.analysis.outline.tree import outline_of
 from kvtop.model.events import ThreadState
+from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.modules import module_name
 from tests.analysis.outline.stacks import (
     IMPORTLIB,
     MAIN,
+    Samples,
     blamed,
     outline,
     outline_in,
@@ -37,6 +39,20 @@ def test_a_caller_without_self_time_is_not_named_instead_of_its_hot_callee(share
 def test_a_function_that_works_itself_is_named_instead_of_a_smaller_callee() -> None:
     price = python("price")
     assert blamed(outline((58, [price]), (42, [price, python("copy")]))) == ["price"]
+
+
+def test_in_a_packaged_program_the_step_with_most_of_the_time_answers_for_its_helper() -> None:
+    def scattered(count: int, *callers: Frame) -> list[Samples]:
+        return [(1, [*callers, package(f"small_{n}_{len(callers)}")]) for n in range(count)]
+
+    write, menu = package("write"), package("build_menu")
+    found = outline(
+        (22, [write, menu, package("copy")]),
+        *scattered(40, write, menu),
+        *scattered(20, write),
+        *scattered(18),
+    )
+    assert blamed(found) == ["build_menu"]
 
 
 def test_a_function_with_many_callers_is_one_cause() -> None:

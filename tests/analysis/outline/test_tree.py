@@ -54,6 +54,30 @@ def test_a_function_whose_time_fans_out_has_its_large_callee_as_a_child() -> Non
     assert [(names(child), child.weight) for child in part.children] == [(["escape"], 12)]
 
 
+def test_a_row_that_ends_in_a_library_call_has_all_the_time_of_its_function() -> None:
+    export = python("export")
+    [part] = outline((56, [export, "qsort libc.so.6"]), (4, [export]), *spread(40)).parts
+    assert (names(part), part.weight) == (["export", "qsort"], 60)
+
+
+def test_a_row_says_so_if_its_function_has_more_time_in_the_rows_above() -> None:
+    page, lookup = python("page"), python("lookup")
+    found = outline((9, [page, lookup]), *spread(41, page), (15, [lookup]), *spread(35))
+    assert [text for _, _, text in rows(found)][1:3] == [
+        "page (shop.py)",
+        "lookup (shop.py), outside the rows above",
+    ]
+
+
+def test_middleware_that_hands_its_time_back_to_the_dispatcher_has_no_row() -> None:
+    dispatch, compress = package("dispatch"), package("compress")
+    handlers = [package(f"handler_{number}") for number in range(20)]
+    wrapped = [(1, [dispatch, compress, dispatch, handler]) for handler in handlers]
+    direct = [(2, [dispatch, handler]) for handler in handlers]
+    [part] = shown(outline(*wrapped, *direct, *spread(40)).parts)
+    assert (names(part), list(shown(part.children))) == (["dispatch"], [])
+
+
 def test_recursion_does_not_split_a_part() -> None:
     stacks = [(10, [MAIN, *[python("walk")] * depth]) for depth in range(1, 9)]
     [part] = outline(*stacks).parts
