@@ -18,7 +18,7 @@ from kvtop.util.sanitize import safe_text
 
 MAX_FINDINGS_SHOWN = 3
 """Screens and ``--once`` show this many findings. JSON and reports have all of them."""
-MAX_ROW_LENGTH = 160
+MAX_ROW_LENGTH = 200
 
 
 class Severity(IntEnum):

@@ -12,6 +12,7 @@ from kvtop.analysis.command.parts import InChildren, RunAccount
 from kvtop.analysis.command.path_slices import finished_command, path_slices, scaled_to
 from kvtop.analysis.outline.model import Doing, Portion, portions_in
 from kvtop.analysis.outline.tree import outline_of
+from kvtop.analysis.runtime_threads import OWN_THREADS
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.timeline import timeline_of
 from kvtop.analysis.wall_time.process_time import MAX_SEPARATE_SHORT_THREADS
@@ -19,6 +20,7 @@ from kvtop.analysis.wall_time.slices import Slice, majority, seconds_by, total_s
 from kvtop.model.events import ThreadState
 from kvtop.model.profile.code_origin import CodeOrigin
 from kvtop.model.profile.scope import shown_event_other_than_time
+from kvtop.model.profile.stacks import StackTable
 from kvtop.model.state.run_state import RunState
 
 MAX_CHILDREN = 8
@@ -151,7 +153,11 @@ def _without_self_contention(
     seconds = defaultdict(float, seconds_by(path, lambda piece: piece.state))
     running, runnable = seconds[ThreadState.ON_CPU], seconds[ThreadState.RUNNABLE]
     run = replace(family.samples, pids=frozenset(pids))
-    others = _cpu_off_path(timeline_of(state).slices(run), path)
+    others = [
+        piece
+        for piece in _cpu_off_path(timeline_of(state).slices(run), path)
+        if not _is_of_runtimes_thread(state.table, piece.stack)
+    ]
     if not others:
         return list(path)
     # The CPU time that was available to others: all cores while the path waited, or all but one.
@@ -165,6 +171,12 @@ def _without_self_contention(
         for piece in path
     ]
     return kept + scaled_to(total_seconds(path) - total_seconds(kept), others)
+
+
+def _is_of_runtimes_thread(table: StackTable, stack: int | None) -> bool:
+    """Return True for a JIT compiler, say. It only makes the program wait for a CPU."""
+    frames = () if stack is None else table.frames(stack)
+    return any(table.frame(leaf) in OWN_THREADS for leaf in frames[-1:])
 
 
 def _with_stacks_of_population(state: RunState, family: Family, path: list[Slice]) -> list[Slice]:

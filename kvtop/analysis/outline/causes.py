@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 
+from msgspec.structs import replace
+
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.outline.model import (
     COMPUTING,
@@ -14,7 +16,7 @@ from kvtop.analysis.outline.model import (
     portions_of,
     walk,
 )
-from kvtop.analysis.outline.paths import is_application
+from kvtop.analysis.outline.paths import is_call
 from kvtop.analysis.outline.tree import MIN_SHARE_OF_CAUSE, outline_of
 from kvtop.model.events import ThreadState
 from kvtop.model.profile.code_origin import is_anonymous
@@ -25,7 +27,7 @@ from kvtop.model.profile.stacks import StackTable
 def causes(outline: Outline) -> list[Part]:
     """Return the parts that stand out, the largest first. None means that the time is spread."""
     found = [_responsible_for(each, outline) for each in _causes(outline.parts, outline.working)]
-    distinct = {id(part): part for part in found}.values()
+    distinct = {(part.doing, part.chain, part.weight): part for part in found}.values()
     return sorted(distinct, key=lambda part: part.weight, reverse=True)
 
 
@@ -76,27 +78,27 @@ def _causes(parts: Iterable[Part], whole: float) -> Iterator[Part]:
 
 
 def _responsible_for(cause: Part, outline: Outline) -> Part:
-    """Return the deepest part around a helper that has most of their branch, or else the helper.
+    """Return the deepest step with most of the time, if the cause is only a helper of that.
 
-    In a program that consists of installed packages, no function of the application answers for
-    its callees. A helper with a quarter of the time then says less than the step that calls it.
+    In a large program, a helper with a quarter of the time says less than the step that calls it.
+    The outermost part around it is only how the program is started.
     """
-    if cause.function is None or is_application(cause.function.frame) or cause.doing != COMPUTING:
+    if cause.function is None or cause.doing != COMPUTING:
         return cause
     around = [part for part in walk(outline.parts) if part.chain and _contains(part, cause)]
-    if not around:
+    large = (step for step in reversed(around[1:]) if step.weight > outline.working / 2)
+    step = next((step for step in large if _can_be_named(step.chain[-1])), None)
+    if step is None or cause.function.total_share * outline.total > step.weight / 2:
         return cause
-    branch, *steps = around
-    large = (step for step in reversed(steps) if step.weight > branch.weight / 2)
-    return next((step for step in large if step is cause or _has_own_name(step)), cause)
+    return replace(step, function=step.chain[-1]._replace(total_share=step.weight / outline.total))
 
 
 def _contains(part: Part, other: Part) -> bool:
     return any(each is other for each in walk([part]))
 
 
-def _has_own_name(part: Part) -> bool:
-    return part.function is not None and not is_anonymous(part.function.frame)
+def _can_be_named(function: AppFunction) -> bool:
+    return not is_call(function.frame) and not is_anonymous(function.frame)
 
 
 def _is_more_of_the_same(part: Part, child: Part) -> bool:

@@ -339,9 +339,8 @@ def _without_early_calls(sample: _Sample) -> _Sample:
 
 
 def _is_middleware(chain: Sequence[int], samples: Sequence[_Sample]) -> bool:
-    """Return whether a chain's last function hands nearly all of its time back to a dispatcher."""
-    handed_back = (each for each in samples if chain and chain[-1] in each.path.handing_back)
-    return _weight(handed_back) > MIN_SHARE_OF_CHAIN * _weight(samples)
+    """Return whether a chain's last function hands most of its time back to a dispatcher."""
+    return bool(chain and _majority(samples, lambda each: chain[-1] in each.path.handing_back))
 
 
 def _is_application(table: StackTable, function: int) -> bool:

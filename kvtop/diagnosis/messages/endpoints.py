@@ -43,7 +43,7 @@ _RECOMMENDATIONS = {
 }
 _RECOMMENDATIONS_BY_PHASE = {
     Phase.AWAITING_THREAD: "press w to see what delays the thread that accepts connections",
-    Phase.AWAITING_TURN: "allow more calls at a time, or speed up that server",
+    Phase.AWAITING_TURN: "find what makes the calls take turns: a pool, a lock or a cache entry",
     Phase.CONNECTING: "keep connections open, and reuse them",
 }
 

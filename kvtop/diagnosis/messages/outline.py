@@ -95,7 +95,7 @@ class OutlineWriter(Struct, frozen=True):
     def _texts(self, part: Part, chain: Sequence[AppFunction], doing: Doing | None) -> list[str]:
         """Return a part's text in ever shorter forms."""
         phrase, link = ("", "") if doing is None else self._phrase(doing, part)
-        indices = _by_importance(chain)[:MAX_FUNCTIONS_IN_ROW]
+        indices = _by_importance(chain, part.state is ThreadState.UPSTREAM)[:MAX_FUNCTIONS_IN_ROW]
         paths = [_path(chain, indices[:count]) for count in range(len(indices), 0, -1)]
         if part.is_remainder:
             paths = [f"{path}, outside the rows above" for path in paths]
@@ -153,7 +153,7 @@ def _located_indices(chain: Sequence[AppFunction]) -> set[int]:
     return {*own, *_main_index(chain), *native}
 
 
-def _by_importance(chain: Sequence[AppFunction]) -> list[int]:
+def _by_importance(chain: Sequence[AppFunction], calls_server: bool) -> list[int]:
     """Order a chain's indices: who asked and what did it come first, and then the way between."""
     if not chain:
         return []
@@ -167,6 +167,9 @@ def _by_importance(chain: Sequence[AppFunction]) -> list[int]:
     package = installed_package(chain[main].frame)
     exits = [list(indices)[-1] for name, indices in by_package if name != package]
     callers = list(takewhile(lambda index: _is_caller(chain, index, main), reversed(range(main))))
+    if calls_server:  # The functions in the same file are the client's own wrappers.
+        outside = [index for index in callers if chain[index].file != chain[main].file]
+        callers = outside or callers
     first = [*own, main] if own and chain[own[0]].file else [main, *own]
     return list(dict.fromkeys([*first, *calls, *exits[-1:], *callers[:2], *exits[::-1]]))
 

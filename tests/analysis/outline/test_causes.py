@@ -41,7 +41,7 @@ def test_a_function_that_works_itself_is_named_instead_of_a_smaller_callee() -> 
     assert blamed(outline((58, [price]), (42, [price, python("copy")]))) == ["price"]
 
 
-def test_in_a_packaged_program_the_step_with_most_of_the_time_answers_for_its_helper() -> None:
+def test_the_step_with_most_of_the_time_answers_for_its_helper() -> None:
     def scattered(count: int, *callers: Frame) -> list[Samples]:
         return [(1, [*callers, package(f"small_{n}_{len(callers)}")]) for n in range(count)]
 
