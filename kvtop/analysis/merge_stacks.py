@@ -185,14 +185,28 @@ def _name_stacks(
             continue
         named = with_compiled_functions(table, named, merge_counts(native.values()))
         _replace_stacks(merged, table, native, _fill_in_native_stacks(table, named, native))
-        sample_count = sum(sample_counts[thread] for thread in sources)
         replaced += total_weight(native)
-        total_sample_count += sample_count
-        variance += total_weight(native) ** 2 / sample_count
+        total_sample_count += sum(sample_counts[thread] for thread in sources)
+        size = _effective_size([(nanoseconds[thread], counts[thread]) for thread in sources])
+        variance += total_weight(native) ** 2 / size
     if not variance:
         return RuntimeNaming()
     effective_samples = round(replaced**2 / variance)
     return RuntimeNaming(replaced / total_weight(merged), total_sample_count, effective_samples)
+
+
+def _effective_size(threads: Sequence[tuple[Counter[int], Counter[int]]]) -> float:
+    """Return Kish's sample size, from each thread's nanoseconds and samples by stack.
+
+    The sampler slows down after its start, so a few samples may stand for most of the time.
+    """
+    total = sum(nanoseconds.total() for nanoseconds, _ in threads)
+    squares = sum(
+        nanoseconds[stack] ** 2 / count
+        for nanoseconds, counts in threads
+        for stack, count in counts.items()
+    )
+    return total**2 / squares if squares else 1.0
 
 
 def _find_own_threads(table: StackTable, threads: CountsByThread) -> dict[Origin, Frame]:

@@ -112,10 +112,9 @@ def cpu_cores(state: RunState, start: float, label: str | None = None) -> Points
 
 def process_cpu_cores(state: RunState, start: float, label: str) -> Points:
     """Return the CPU usage of one process without that of its children, in cores."""
-    target = state.targets.get(label)
-    has_children = target is not None and any(
-        other.parent == target.pid for other in state.targets.values()
-    )
+    targets = state.all_targets.values()
+    pids = {target.pid for target in targets if target.label == label}
+    has_children = any(target.parent in pids for target in targets)
     if not has_children:
         return cpu_cores(state, start, label)
     usage = state.processes.usage_over_time.get(label)  # perf's counters include the children

@@ -72,10 +72,16 @@ def read_run(path: str, options: ReadOptions) -> RecordedProfile:
 
 def without_default_labels(state: RunState, threads: CountsByThread) -> CountsByThread:
     """Let the processes that are not targets be grouped by their command, as in perf's files."""
+    commands = {
+        origin.label: origin.comm
+        for origin in threads
+        if origin.label == default_label(origin.comm, origin.pid)
+    }
     result: CountsByThread = {}
     for origin, counts in threads.items():
-        has_default_label = origin.label == default_label(origin.comm, origin.pid)
-        result[origin._replace(label="") if has_default_label else origin] = counts
+        label = commands.get(origin.label, origin.label)  # A thread may have a name of its own.
+        is_command = origin.label in commands and label == origin.comm
+        result[origin._replace(label="" if is_command else label)] = counts
     return result
 
 

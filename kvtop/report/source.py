@@ -122,8 +122,5 @@ def report_input(path: str, profile: Profile) -> ReportInput:
     source = ReportInput(path, Path(path).name, profile)
     if isinstance(profile, RecordedProfile):
         state, recording = profile.state, profile.recording
-        # Include the targets that exited before the recording ended.
-        all_targets = {target.label: target for target in state.all_targets.values()}
-        state.targets = all_targets | state.targets
         source.recorded = RecordedRun(recording.meta, state, *recording.span)
     return source

@@ -17,6 +17,7 @@ from kvtop.analysis.outline.tree import outline_of
 from kvtop.analysis.profiles import profile_of
 from kvtop.app.replay_app import ReplayApp
 from kvtop.config.settings import Config
+from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.diagnosis.messages.outline import OutlineWriter
 from kvtop.formats.recording.reader import Recording
 from kvtop.model.profile.frames import Frame
@@ -99,3 +100,32 @@ def test_callers_that_only_pass_the_time_on_change_no_row(case: str, is_own: boo
 def test_a_report_does_not_ask_for_a_perf_map_if_the_functions_have_names() -> None:
     markdown, _ = documents_of(RECORDINGS / "json-server-rewrite.kvtop")
     assert "stringify" in markdown and "--perf-basic-prof" not in markdown
+
+
+def test_a_report_knows_that_a_command_has_exited_and_calls_its_growth_no_leak() -> None:
+    markdown, _ = documents_of(RECORDINGS / "eslint-cycles.kvtop")
+    assert "detectCycle" in markdown and "Memory grows" not in markdown
+
+
+def test_a_runtimes_own_threads_are_no_process_of_their_own_and_no_part_of_the_run() -> None:
+    markdown, _ = documents_of(RECORDINGS / "checkstyle-javadoc.kvtop")
+    assert not re.search(r"\*\*java.*: \d+ samples", markdown)
+    assert "[JIT compiler]" not in first_between("```text\n", "```", markdown)
+
+
+def test_a_query_is_told_by_the_function_that_calls_the_database_class() -> None:
+    source = open_input(str(RECORDINGS / "wordpress-count.kvtop"))
+    assert source.recorded is not None
+    diagnosis = Diagnoser(source.recorded.state, is_final=True).diagnosis(WHOLE_RUN)
+    assert "WP_Query::get_posts" in diagnosis.findings[0].text
+
+
+def test_a_function_with_a_part_of_a_servers_time_has_its_share_in_the_table() -> None:
+    markdown, _ = documents_of(RECORDINGS / "wordpress-count.kvtop")
+    assert re.search(r"mariadbd is on CPU, \d+% of that in handler", markdown)
+
+
+def test_the_sampling_error_is_that_of_the_fewer_samples_that_name_the_functions() -> None:
+    markdown, _ = documents_of(RECORDINGS / "checkstyle-javadoc.kvtop")
+    rows = re.findall(r"\| ([\d.]+)% \| ±([\d.]+) \|.*`JavadocNodeImpl", markdown)
+    assert rows and all(float(margin) > float(share) for share, margin in rows)

@@ -42,6 +42,7 @@ JIT_CODE = re.compile(
     r"perf-\d+\.map|anon|anon_hugepage\b.*|memfd:.*|zero|SYSV[0-9a-f]+"
     r"|\[(anon|heap|stack)\b.*\]|jit"
 )
+_DATA_MAPPINGS = "[heap]", "[stack]"
 _JIT_SYMBOL_DIRECTORY = Path("/tmp")  # runtimes ignore TMPDIR for these files
 _MIN_FREE_BYTES = 64 << 10
 """CPython writes this much at once, and silently loses the symbols if that fails."""
@@ -210,6 +211,8 @@ def _explain_truncated(culprit: str, frame_pointers: bool, jit_dumps: bool) -> t
         return "the stack is deeper than perf copies", COPY_MORE
     if culprit.startswith("[kernel"):
         return "unwinding stopped between the kernel and the program", _NO_FIX
+    if culprit in _DATA_MAPPINGS:
+        return "unwinding lost its way, and reached data", TRY_DWARF if frame_pointers else _NO_FIX
     if JIT_CODE.fullmatch(culprit):
         return _explain_full_tmp() or _explain_truncated_jit(culprit, frame_pointers, jit_dumps)
     if frame_pointers:

@@ -11,7 +11,7 @@ from kvtop.analysis.profiles import profile_of
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.model.events import Role
 from kvtop.model.profile.frames import Frame
-from kvtop.model.profile.model import Split
+from kvtop.model.profile.model import Profile, Split
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.profile.stacks import merge_counts
 from kvtop.model.profile.tree import Groups
@@ -48,12 +48,19 @@ def hot_functions(source: ReportInput) -> list[Block]:
         functions = listed_functions(source.table, counts)
         if source.recorded is not None:
             functions = SourceLocator(source.recorded.state).locate(functions, counts)
-        blocks.append(_function_table(source, name, functions, sum(counts.values())))
+        total, independent = sum(counts.values()), _independent_share(source.profile)
+        blocks.append(_function_table(source, name, functions, total, independent))
     counts = merge_counts(source.native.positive_groups(Split.NONE).values())
     name = "everything: libraries, kernel and runtime included"
     symbols = listed_symbols(source.table, counts)
     blocks.append(_function_table(source, name, symbols, sum(counts.values())))
     return blocks
+
+
+def _independent_share(profile: Profile) -> float:
+    """Return how many observations a sample is worth. One of a runtime's may name several."""
+    named = profile.runtime.share * profile.total
+    return min(1.0, max(1, profile.runtime.effective_samples) / named) if named else 1.0
 
 
 def _groups_to_show(source: ReportInput) -> Groups:
@@ -83,10 +90,14 @@ def _counts_by_role(state: RunState) -> Groups:
 
 
 def _function_table(
-    source: ReportInput, name: str, functions: Sequence[AppFunction], total: int
+    source: ReportInput,
+    name: str,
+    functions: Sequence[AppFunction],
+    total: int,
+    independent_share: float = 1.0,
 ) -> Table:
     """Return the top functions. ``total`` includes weight without a function, such as idle time."""
-    samples = total * source.samples_per_weight
+    samples = total * source.samples_per_weight * independent_share
     rows = []
     for function in functions[:_MAX_FUNCTIONS]:
         if function.samples < _MIN_FUNCTION_SHARE * total:

@@ -9,7 +9,9 @@ from kvtop.analysis.requests.routes import Traffic, served_traffic
 from kvtop.analysis.run_metrics import median_of_known
 from kvtop.analysis.timeline import timeline_of
 from kvtop.model.events import CollectorStatus, Health, PipelineStats, StackIssueKind
+from kvtop.model.profile.code_origin import is_placeholder
 from kvtop.model.profile.interpreters import is_about_runtime_code
+from kvtop.model.profile.stacks import StackTable
 from kvtop.model.state.run_state import RunState
 from kvtop.report.blocks import Block, Table, Text, code_columns, number_columns, text_columns
 from kvtop.report.source import RecordedRun, ReportInput
@@ -35,8 +37,8 @@ def methodology_blocks(source: ReportInput) -> list[Block]:
     blocks: list[Block] = [Text(sentence) for sentence in _describe_sampling(source, state)]
     if (traffic := served_traffic(state)) is not None:
         blocks.append(Text(_describe_request_tracing(traffic)))
-    if state.pipeline is not None and (table := _stack_issue_table(state, state.pipeline)).rows:
-        blocks.append(table)
+    if state.pipeline is not None and state.pipeline.stack_issues:
+        blocks.append(_stack_issue_table(state, state.pipeline))
     if state.overhead_history:
         blocks.append(Text(_describe_overhead(state)))
     if missing := list(_missing_data(recorded)):
@@ -98,9 +100,7 @@ def _describe_stack_quality(source: ReportInput) -> Iterator[str]:
     if not total:
         return
     truncated = sum(weight for stack, weight in counts.items() if table.is_truncated(stack))
-    unsymbolized = sum(
-        weight for stack, weight in counts.items() if table.has_unsymbolized_leaf(stack)
-    )
+    unsymbolized = sum(weight for stack, weight in counts.items() if _lacks_name(table, stack))
     text = (
         f"{percent_text(truncated / total)} of {amount(total, source.unit)} have a truncated "
         f"stack, and {percent_text(unsymbolized / total)} have an unsymbolized leaf"
@@ -112,22 +112,26 @@ def _describe_stack_quality(source: ReportInput) -> Iterator[str]:
     yield f"{text}."
 
 
+def _lacks_name(table: StackTable, stack: int) -> bool:
+    """Also count the code of a stripped interpreter, which is named after its file."""
+    return all(is_placeholder(table.frame(leaf)) for leaf in table.frames(stack)[-1:])
+
+
 def _lost_share(state: RunState) -> str:
     samples, lost = state.samples_and_lost
     return percent_text(lost / (samples + lost or 1), 2)
 
 
 def _stack_issue_table(state: RunState, stats: PipelineStats) -> Table:
-    issues = stats.stack_issues
-    if has_runtime_stacks(state):  # The report shows the runtime's own stacks instead.
-        issues = tuple(issue for issue in issues if not is_about_runtime_code(issue))
     rows = []
-    for issue in issues[:_MAX_STACK_ISSUES]:
+    for issue in stats.stack_issues[:_MAX_STACK_ISSUES]:
         share = percent_text(issue.samples / (stats.samples or 1))
         if issue.kind is StackIssueKind.LOST:
             share = _lost_share(state)
         kind = issue.kind.name.lower().replace("_", " ")
-        rows.append((share, kind, issue.object, issue.cause, issue.hint))
+        is_moot = has_runtime_stacks(state) and is_about_runtime_code(issue)
+        fix = "none is needed: the functions are read from the runtime" if is_moot else issue.hint
+        rows.append((share, kind, issue.object, issue.cause, fix))
     columns = [
         *number_columns("Samples"),
         *text_columns("Issue"),

@@ -320,7 +320,7 @@ def _counter_table(state: RunState, events: Sequence[str], labels: Sequence[str]
         columns += number_columns(f"per {unit}")
         for row in rows:
             row.append(costs.get(row[0], MISSING))
-        note += f" The values per {unit} include all servers, even those not shown."
+        note += f" The values per {unit} are of all watched processes together."
     return [Table(columns, rows, "Counters"), Text(note, muted=True)]
 
 

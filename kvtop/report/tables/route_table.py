@@ -11,6 +11,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.outline.tree import MIN_SHARE_OF_CHAIN
 from kvtop.analysis.requests.functions import MAX_MINOR_SHARE, MIN_SHARE_TO_EXAMINE, FunctionFinder
 from kvtop.analysis.requests.routes import Route, Traffic
 from kvtop.analysis.requests.stages import Phase
@@ -18,6 +19,7 @@ from kvtop.analysis.requests.table import MAX_RATIO_OF_CLOSEST, Reason, RouteTab
 from kvtop.diagnosis.messages.phrases import function_name
 from kvtop.diagnosis.messages.rows import reason_text, row_title, work_text
 from kvtop.diagnosis.model import Finding
+from kvtop.diagnosis.units import percent
 from kvtop.model.events import ThreadState
 from kvtop.report.tables.routes import main_routes
 from kvtop.util.formatting import duration_text, plural, rounded_number
@@ -214,6 +216,11 @@ def _parts_by_reason(row: Row) -> list[TableLine]:
 
 def _reason_title(row: Row, reason: Reason) -> str:
     doing = reason_text(reason, with_location=False)
+    if reason.function is not None and reason.share_of_function < MIN_SHARE_OF_CHAIN:
+        plain = reason_text(dataclasses.replace(reason, function=None))
+        if plain != doing:
+            share = percent(reason.share_of_function)
+            doing = f"{plain}, {share} of that in {function_name(reason.function)}"
     if reason.is_between_calls:
         return f"between the calls, {doing}"
     if reason.hops or reason.state is ThreadState.UPSTREAM:

@@ -26,6 +26,12 @@ def issues_of(
     return list(parser.issues.explained(call_graph, jit_dumps))
 
 
+def test_a_stack_that_ends_in_the_heap_is_not_blamed_on_a_jit() -> None:
+    issues = issues_of(["1 f (/bin/x)", "7f2a [unknown] ([heap])"])
+    [truncated] = (issue for issue in issues if issue.kind is StackIssueKind.TRUNCATED)
+    assert "lost its way" in truncated.cause
+
+
 def test_a_complete_symbolized_stack_has_no_issues() -> None:
     assert issues_of(["1 f (/bin/x)", "2 _start (/bin/x)"]) == []
 
