@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from kvtop.analysis.cpu_profile import cpu_profile, native_profile
 from kvtop.analysis.wall_profile import WaitOptions, wall_profile
-from kvtop.model.events import WALL_CLOCK
+from kvtop.model.events import WALL_CLOCK, is_cpu_time
 from kvtop.model.profile.model import Profile
 from kvtop.model.profile.ring import ALL_SAMPLES, SampleFilter, Weight
 from kvtop.model.state.run_state import RunState
@@ -48,6 +48,13 @@ def profile_of(
 def upstream_counts(state: RunState, samples: SampleFilter) -> Mapping[int, int]:
     """Return the wall-clock samples of the servers that the targets call, by stack."""
     return state.upstream_samples.stack_counts(replace(samples, events=frozenset([WALL_CLOCK])))
+
+
+def upstream_profile(state: RunState, samples: SampleFilter) -> Profile:
+    """Return perf's samples of the servers that the targets call."""
+    ring = state.upstream_samples
+    on_cpu = replace(samples, events=frozenset(filter(is_cpu_time, ring.events)))
+    return Profile(state.table, counts_by_thread=ring.stack_counts_by_origin(on_cpu))
 
 
 def has_runtime_stacks(state: RunState) -> bool:

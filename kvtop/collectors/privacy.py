@@ -5,7 +5,7 @@ result to the target's owner. So whatever is read from such a server passes thro
 before it becomes an event, and no output needs a filter of its own.
 
 A process is private unless it is known to have the targets' owner. Of a private process, a run
-keeps the name and PID, times and thread states, and the names and locations of functions.
+keeps the name and PID, times, counters and thread states, and the names and locations of functions.
 """
 
 from __future__ import annotations
@@ -25,6 +25,8 @@ from kvtop.model.events import (
     OnFile,
     OnFutex,
     OnSocket,
+    OutboundActivity,
+    ProcessActivity,
     StackSample,
     ThreadInterval,
     WaitObject,
@@ -120,6 +122,16 @@ class Privacy:
             return name
         collector = COLLECTOR_THREADS.match(name)
         return collector[0] if collector else PRIVATE
+
+    def activity(self, activity: ProcessActivity) -> ProcessActivity:
+        """Return a followed process's counters, without peers and queries, which no rule uses."""
+        threads = tuple(
+            replace(thread, name=self.thread_name(activity.pid, thread.tid, thread.name))
+            for thread in activity.threads
+        )
+        return replace(
+            activity, threads=threads, outbound=OutboundActivity(), query="", lock_holder=""
+        )
 
     def samples(self, table: StackTable, samples: Iterable[StackSample]) -> tuple[StackSample, ...]:
         """Return the samples, those of private processes without thread names and source text."""

@@ -46,7 +46,9 @@ class Detection:
     is_harmless: bool = False
     """Whether the requests were measured, and are served quickly all the same."""
     process: str = ""
-    """The process that a `ProcessRule` matched, if the program has several."""
+    """The process that a `ProcessRule` matched, if the program has several, or the server."""
+    is_followed: bool = False
+    """Whether it is about a server that the program calls. `process` and `pid` are that one's."""
     pid: int = field(default=0, compare=False)
     """The process that it is mostly about; 0 for the host or a cluster."""
     companion: Detection | None = None

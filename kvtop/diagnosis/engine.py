@@ -141,6 +141,7 @@ class _RuleRunner(Struct):
         """
         route, table = alarm.route, self.snapshot.profile.table
         assert route is not None
+        others = [*self._check_followed_server(route), *others]
         causes = (other for other in others if _may_cause(other, route))
         cause = max(causes, key=lambda other: other.cost, default=None)
         rest = [other for other in others if other is not cause]
@@ -170,6 +171,32 @@ class _RuleRunner(Struct):
         first = replace(cause, route=route, function=function, view=alarm.view, cost=cost)
         return [replace(first, outline=outline), *rest]
 
+    def _check_followed_server(self, route: SlowRoute) -> Iterator[Detection]:
+        """Apply the rules about whole processes to the server that a route mostly waits for."""
+        server = self.snapshot.followed_server(route)
+        if server is None:
+            return
+        runner = _RuleRunner(server, self.evaluations)
+        problems = list(runner.check_processes())
+        if route.waits_for_computation:
+            cpu_time = Bottleneck(None, ThreadState.ON_CPU, (), (), route.share, server.program)
+            problems += runner.check_cpu_time(cpu_time)
+        by_pid = {process.pid: process for process in server.program.processes}
+        for problem in problems:
+            process = by_pid.get(problem.pid, server.program.processes[0])
+            about = replace(problem, process=process.label, pid=process.pid, is_followed=True)
+            yield replace(about, view=View.SLOW_REQUESTS)  # No other view shows that server.
+
+    def check_cpu_time(self, bottleneck: Bottleneck) -> Iterator[Detection]:
+        """Apply only those rules for a bottleneck that are about the whole process."""
+        for rule in BOTTLENECK_RULES[bottleneck.state]:
+            if rule.slows_every_request:
+                checks = self.start(rule.id, bottleneck.program.processes[0].label)
+                checks.evidence = evidence = rule.detect(self.snapshot, bottleneck, checks)
+                if evidence is not None:
+                    view, cost = View.FLAMEGRAPH, bottleneck.share
+                    yield Detection(evidence, evidence.kind, view, cost, evaluation=checks)
+
     def _fact_about_process(self, of_threads: Sequence[Bottleneck]) -> Detection | None:
         """Explain most of the threads' time, if that delays the requests of all routes."""
         if not of_threads or of_threads[0].share <= MIN_SHARE_OF_STRONGER_FACT:
@@ -193,7 +220,7 @@ class _RuleRunner(Struct):
     def check_processes(self) -> Iterator[Detection]:
         processes = self.snapshot.program.processes
         for process in processes:
-            label = process.label if len(processes) > 1 else ""
+            label = process.label if len(processes) > 1 or self.snapshot.is_followed else ""
             for rule in PROCESS_RULES:
                 checks = self.start(rule.id, label)
                 evidence = rule.detect(self.snapshot, process, checks)
@@ -340,6 +367,8 @@ def _may_cause(problem: Detection, route: SlowRoute) -> bool:
     """Return whether a problem of a process or the host explains a route's largest row."""
     if problem.kind in _CAUSES_OF_RUN_QUEUE_DELAY:
         return route.waits_for_cpu
+    if problem.is_followed and problem.kind is Kind.GC:
+        return route.waits_for_computation
     reason = route.reason
     is_own_cpu_time = reason is not None and reason.state is ThreadState.ON_CPU
     return is_own_cpu_time and problem.evidence.slows_every_request

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import re
 from collections.abc import Callable, Iterable, Iterator
 
 from msgspec import Struct
@@ -172,7 +173,9 @@ def _route_message(
     evidence, context = detection.evidence, detection.context
     of_rule, of_route = evidence.message_beside_route(), endpoints.describe(route)
     ends = []
-    if of_rule.headline and evidence.has_own_headline:
+    if detection.is_followed:
+        ends = [f"in {detection.process}, {_in_lower_case(of_rule.headline)}"]
+    elif of_rule.headline and evidence.has_own_headline:
         cause = _in_lower_case(of_rule.headline)
         link = ", from" if route.row.phase is Phase.CALLING else ", in"
         if function is not None and evidence.blames_hottest_function:
@@ -182,14 +185,26 @@ def _route_message(
         ends = list(_statements(context, function, tables))
     headline = endpoints.headline_with(route, ends)
     left_out = f"{of_rule.headline}." if of_rule.headline and not headline else ""
+    if left_out and detection.is_followed:
+        left_out = f"In {detection.process} (PID {detection.pid}), {_in_lower_case(left_out)}"
 
     advice = of_rule.recommendation, of_route.recommendation
     is_generic = not of_rule.headline and route.tells_where
-    return Message(
-        headline or of_route.headline,
-        _join([left_out, of_rule.detail, of_route.detail]),
-        next(filter(None, reversed(advice) if is_generic else advice), ""),
-    )
+    recommendation = next(filter(None, reversed(advice) if is_generic else advice), "")
+    detail = [left_out, of_rule.detail, of_route.detail]
+    numbers = re.findall(r"\d+", left_out + recommendation)
+    if not any(str(pid) in numbers for pid in route.server_pids):
+        detail.append(_server_sentence(route))
+    return Message(headline or of_route.headline, _join(detail), recommendation)
+
+
+def _server_sentence(route: SlowRoute) -> str:
+    """Say which process to look at, if the time is spent in another server on this machine."""
+    if route.reason is None or not route.server_pids or route.row.is_chatty:
+        return ""
+    pid, *others = route.server_pids
+    more = f" and {len(others)} more" if others else ""
+    return f"The requests were followed into {route.reason.process} (PID {pid}{more})."
 
 
 def _in_lower_case(sentence: str) -> str:
@@ -207,6 +222,10 @@ def _program_message(detection: Detection, function: AppFunction | None, tables:
         return replace(message, headline=detection.headline)
     process = f"{detection.process}: " if detection.process else ""
     own = process + message.headline
+    if detection.is_followed:
+        return replace(
+            message, headline=f"{detection.process} (PID {detection.pid}): {message.headline}"
+        )
     if context is None or (evidence.has_own_headline and not evidence.blames_hottest_function):
         headlines = [own]
     elif evidence.has_own_headline:

@@ -13,7 +13,8 @@ from msgspec.structs import replace
 from kvtop.analysis.app_frames import AppFunction, AppStacks
 from kvtop.analysis.outline.causes import main_function
 from kvtop.analysis.page_faults import FaultStacks, fault_stacks
-from kvtop.analysis.profiles import Measure, profile_of
+from kvtop.analysis.profiles import Measure, profile_of, upstream_profile
+from kvtop.analysis.requests.followed_server import awaited_processes
 from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.routes import Traffic
 from kvtop.analysis.requests.slow_route import SlowRoute, find_slow_route, find_slowest_route
@@ -140,6 +141,10 @@ class Snapshot(Struct, frozen=True, dict=True):
     """Those of them that were forked to run the program's own code, and have exited."""
     across_changes: Mapping[int, ProcessTotals] = {}
     """By PID: the processes with the readings of a full window, if a change has cut it short."""
+    followed_server: Callable[[SlowRoute], Snapshot | None] = lambda route: None
+    """Returns the snapshot of the server that a route mostly waits for, if that was followed."""
+    is_followed: bool = False
+    """Whether it is such a snapshot. It has counters and CPU samples, but no threads' waits."""
 
     @property
     def whole_breakdown(self) -> Breakdown:
@@ -237,18 +242,40 @@ def take_snapshot(
     def page_faults(pid: int) -> FaultStacks:
         return fault_stacks(state, replace(span, pids=frozenset([pid])))
 
+    def followed_server(route: SlowRoute) -> Snapshot | None:
+        awaited = awaited_processes(state, route, start, end)
+        if not awaited:
+            return None
+        samples = upstream_profile(state, replace(span, pids=frozenset(p.pid for p in awaited)))
+        return Snapshot(
+            program=ProgramMetrics(tuple(awaited)),
+            host=host,
+            breakdown=Breakdown(),
+            span=span,
+            profile=samples,
+            named_profile=lambda: samples,
+            children=ShortLivedChildren((), None, Profile(state.table)),
+            stack_issues=(),
+            stacks=stacks,
+            traffic=traffic,
+            route_functions=functions,
+            is_followed=True,
+        )
+
     slices = stacks.timeline.slices(span)
+    functions = FunctionFinder(state, span, stacks.locator, slices)
     own_slices = tuple(piece for piece in slices if piece.pid in pids)
     forks = (thread for thread in stacks.timeline.threads(span) if thread.tid == thread.pid)
     own_cores = [
         own.cpu_percent / 100 for own in state.overhead_history if start <= own.time <= end
     ]
+    host = HostMetrics(
+        [interval for interval in state.activity.machine if start <= interval.time <= end],
+        fmean(own_cores) if own_cores else 0.0,
+    )
     return Snapshot(
         program=program,
-        host=HostMetrics(
-            [interval for interval in state.activity.machine if start <= interval.time <= end],
-            fmean(own_cores) if own_cores else 0.0,
-        ),
+        host=host,
         breakdown=Breakdown(total_seconds(own_slices), own_slices),
         other_slices=[piece for piece in slices if piece.pid not in pids],
         short_workers=frozenset(
@@ -261,12 +288,13 @@ def take_snapshot(
         stack_issues=state.pipeline.stack_issues if state.pipeline else (),
         stacks=stacks,
         traffic=traffic,
-        route_functions=FunctionFinder(state, span, stacks.locator, slices),
+        route_functions=functions,
         why_untraced=tracer if tracer.health is Health.UNAVAILABLE else None,
         has_left_out_processes=state.health(TARGETS).health is Health.DEGRADED,
         other_event=other_event,
         exited_pids=pids - {target.pid for target in state.targets.values()},
         page_faults=page_faults,
+        followed_server=followed_server,
         ran_to_exit=state.command_exit is not None,
     )
 

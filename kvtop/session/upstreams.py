@@ -15,11 +15,20 @@ from msgspec.structs import replace
 from kvtop.collectors.bpf.python_stacks import PythonStacks
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.privacy import Privacy
+from kvtop.collectors.proc.upstreams import UpstreamCounters
 from kvtop.collectors.runtimes.driver.collector import RuntimeDriver
 from kvtop.collectors.targets.attach import attachable, comm_of
 from kvtop.config.settings import Config
 from kvtop.linux.procfs import ancestors, descendants, live_task, proc_link, process_exists
-from kvtop.model.events import Batch, Emit, Event, LogLine, StackSample, UpstreamBatch
+from kvtop.model.events import (
+    Batch,
+    Emit,
+    Event,
+    LogLine,
+    StackSample,
+    UpstreamActivity,
+    UpstreamBatch,
+)
 from kvtop.model.state.run_state import RunState
 from kvtop.session.jobs import Collector
 
@@ -28,7 +37,7 @@ MAX_PROCESSES_PER_SERVER = 64
 
 
 class UpstreamProfiler:
-    """Runs perf and the runtime sampler for those servers."""
+    """Runs perf and the runtime sampler for those servers, and reads their counters."""
 
     def __init__(
         self,
@@ -53,6 +62,7 @@ class UpstreamProfiler:
         self._record: PerfRecord | None = None
         self._runtimes: RuntimeDriver | None = None
         self._python_stacks = PythonStacks(state.table)
+        self._counters = UpstreamCounters()
 
     @property
     def child_pids(self) -> tuple[int, ...]:
@@ -68,13 +78,15 @@ class UpstreamProfiler:
         """Profile the servers that these processes belong to, with all of their workers."""
         self._servers = list(filter(process_exists, self._servers))
         known = len(self._servers)
-        for server in dict.fromkeys(map(_main_process, pids)):
+        servers = {pid: _main_process(pid) for pid in pids}
+        for server in dict.fromkeys(servers.values()):
             if server in self._servers or len(self._servers) >= MAX_SERVERS:
                 continue
             if attachable(server):
                 self._servers.append(server)
                 text = f"slow requests wait for {comm_of(server)} (PID {server}): profiling it too"
                 self._emit(LogLine(time.monotonic(), "requests", "info", text))
+        self._counters.add(pid for pid in pids if servers[pid] in self._servers)
         if len(self._servers) > known:
             families = (
                 (pid, *descendants(pid))[:MAX_PROCESSES_PER_SERVER] for pid in self._servers
@@ -94,12 +106,15 @@ class UpstreamProfiler:
         )
         self._record.window.seconds = 0.0  # Nothing annotates these samples.
         self._launch(self._record, self._forward)
+        self._launch(self._counters, self._forward)
         if self._config.runtime_frames != "off":
             self._runtimes = RuntimeDriver(table, self._pids, python_stacks=self._python_stacks)
             self._launch(self._runtimes, self._forward)
 
     def _forward(self, event: Event) -> None:
-        """Pass on samples only: statuses and statistics would be taken for the targets'."""
+        """Pass on samples and counters: statuses and statistics would be taken for the targets'."""
+        if isinstance(event, UpstreamActivity):
+            self._emit(replace(event, process=self._privacy.activity(event.process)))
         if not isinstance(event, Batch):
             return
         samples = self._privacy.samples(self._state.table, event.samples)

@@ -74,12 +74,13 @@ def chain(tmp_path: Path) -> Iterator[tuple[int, int]]:
 
 @pytest.mark.alone  # The other server's sampler has to start within the run.
 def test_the_cause_is_found_in_the_server_behind_the_target(chain: tuple[int, int]) -> None:
-    front, _ = chain
+    front, back = chain
 
     output = kvtop("--attach", str(front), "--once", "--json", "--duration", "9").stdout
 
     text = json.loads(output)["findings"][0]["text"]
     assert "GET /orders/{id}" in text
+    assert f"(PID {back})" in text
     assert 'waiting for "GET /stock" in python' in text
     assert "is sleeping in wait_for_stock (shop.py:6)" in text
     assert "hunter2" not in output

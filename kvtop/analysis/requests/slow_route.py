@@ -141,6 +141,22 @@ class SlowRoute:
         return self.reason is not None and self.reason.is_garbage_collection
 
     @property
+    def waits_for_computation(self) -> bool:
+        """Whether the time is mostly some thread's CPU time, or garbage collection."""
+        is_on_cpu = self.reason is not None and self.reason.state is ThreadState.ON_CPU
+        return is_on_cpu or self.waits_for_collector
+
+    @property
+    def server_pids(self) -> list[int]:
+        """The followed processes in which ``reason`` is spent, the one with the most time first."""
+        reason, seconds = self.reason, defaultdict[int, float](float)
+        if reason is None or reason.is_between_calls or not (self.row.hops or reason.hops):
+            return []
+        for stage in reason.stages:
+            seconds[stage.work.pid] += stage.seconds
+        return sorted(filter(None, seconds), key=seconds.__getitem__, reverse=True)
+
+    @property
     def own_row(self) -> Row | None:
         """The largest row among those that are not a wait for other requests or threads."""
         return self.table.largest(self.is_tail, only_own=True)

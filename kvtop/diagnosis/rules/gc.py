@@ -134,6 +134,13 @@ class HeapFull(ProcessRule, frozen=True):
             f"raise -Xmx, or see what keeps the objects: jcmd {self.pid} GC.heap_dump FILE",
         )
 
+    def message_beside_route(self) -> Message:
+        """Leave room for the route and the server in the headline."""
+        message = self.message()
+        pauses = f"GC pauses take {percent(self.pause_share)} of the time."
+        headline = f"The heap is full ({percent(self.used_share)} in use)"
+        return Message(headline, f"{pauses} {message.detail}", message.recommendation)
+
 
 def _asks_for_collection(snapshot: Snapshot, slices: Iterable[Slice]) -> bool:
     """Return whether a thread waits in a call such as ``System.gc``."""

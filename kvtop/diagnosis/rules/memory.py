@@ -78,6 +78,8 @@ class MemoryGrowth(ProcessRule, frozen=True):
     limit: MemoryLimit = MemoryLimit.HOST
     is_server: bool = False
     allocators: Allocators = Allocators()
+    is_followed: bool = False
+    """Whether the process is no target, so that its page faults cannot be sampled."""
 
     MIN_GROWTH = AtLeast(1e6, Unit.BYTES_PER_SECOND, "Caches and fragmentation grow more slowly.")
     MIN_GROWTH_SHARE_OF_RSS = AtLeast(
@@ -124,7 +126,9 @@ class MemoryGrowth(ProcessRule, frozen=True):
                 seconds_left = interval.memory.headroom / growth
                 limit = interval.memory.nearest_limit
         allocators = find_allocators(snapshot.stacks, snapshot.page_faults(process.pid))
-        return cls(rss, growth, seconds_left, limit, process.is_server, allocators)
+        return cls(
+            rss, growth, seconds_left, limit, process.is_server, allocators, snapshot.is_followed
+        )
 
     @classmethod
     def is_steady(cls, trend: MemoryTrend, checks: Evaluation) -> bool:
@@ -179,9 +183,9 @@ class MemoryGrowth(ProcessRule, frozen=True):
             language = LANGUAGES.get(allocators.language, NO_LANGUAGE)
             advice.append(language.advice.finding_allocations)
         recommendation = "; ".join(filter(None, advice))
-        return Message(
-            headline, detail, recommendation or "add -e page-faults to see what touches new memory"
-        )
+        how = "attach to that server with" if self.is_followed else "add"
+        fallback = f"{how} -e page-faults to see what touches new memory"
+        return Message(headline, detail, recommendation or fallback)
 
 
 def find_what_keeps(function: AppFunction) -> str:

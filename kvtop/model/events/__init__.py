@@ -27,6 +27,7 @@ from kvtop.model.events.activity import (
     ProcessActivity,
     ProcessUsage,
     ThreadActivity,
+    UpstreamActivity,
 )
 from kvtop.model.events.cluster import NodeState, NodeStatus, StressStats
 from kvtop.model.events.exchanges import NamedThread, ObservedExchange, RequestObservations
@@ -199,6 +200,7 @@ __all__ = [
     "ThreadRename",
     "ThreadStart",
     "ThreadState",
+    "UpstreamActivity",
     "UpstreamBatch",
     "WaitBatch",
     "WaitObject",
@@ -221,6 +223,7 @@ Event = (
     | NodeStatus
     | ProcessUsage
     | ProcessActivity
+    | UpstreamActivity
     | ThreadObservations
     | QuietThreads
     | MachineActivity

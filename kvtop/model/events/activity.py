@@ -199,6 +199,13 @@ class ProcessActivity(Struct, frozen=True):
         return sum(thread.run_queue_seconds for thread in self.threads) / self.interval
 
 
+class UpstreamActivity(Struct, frozen=True):
+    """The counters of a process that is no target, but that the targets' slow requests wait for."""
+
+    time: float
+    process: ProcessActivity
+
+
 class MachineActivity(Struct, frozen=True):
     """The load on the whole machine in one interval. Rates are per second, and sizes in bytes.
 

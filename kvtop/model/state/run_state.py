@@ -47,6 +47,7 @@ from kvtop.model.events import (
     ThreadExit,
     ThreadObservations,
     ThreadStart,
+    UpstreamActivity,
     UpstreamBatch,
     WaitBatch,
     WaitSite,
@@ -93,6 +94,7 @@ _ProfileEvent = (
     | RuntimeSampleBatch
     | WaitBatch
     | UpstreamBatch
+    | UpstreamActivity
     | PipelineStats
     | FunctionLocation
     | WaitSite
@@ -173,6 +175,8 @@ class RunState:
         self.requests = EventList[RequestTrace](2 * points)
         """Enough for ten minutes of a cluster with two client processes."""
         self.activity = ActivityHistory(intervals=points // 4)
+        self.upstream_activity = ActivityHistory(intervals=points // 4)
+        """The counters of the processes that slow requests wait for."""
         self.services = ServiceDirectory()
         self.threads = ThreadHistory(ring.seconds)
         self.traces = TraceReadings()
@@ -349,6 +353,8 @@ class RunState:
                 self.threads.note_samples(event.samples, periods_are_time=True)
             case UpstreamBatch():
                 self._add_samples(self.upstream_samples, event.samples)
+            case UpstreamActivity():
+                self.upstream_activity.add(event.process)
             case PipelineStats():
                 self._add_pipeline_stats(event)
             case FunctionLocation():

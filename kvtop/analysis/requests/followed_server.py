@@ -1,0 +1,36 @@
+"""What is known of the server on this machine that a slow route mostly waits for."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from kvtop.analysis.requests.slow_route import SlowRoute
+from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals
+from kvtop.model.events import ProcessActivity
+from kvtop.model.state.run_state import RunState
+
+
+def awaited_processes(
+    state: RunState, route: SlowRoute, start: float, end: float
+) -> list[ProcessTotals]:
+    """Return the followed processes behind a route's largest row, the most awaited first."""
+    processes = []
+    for pid in route.server_pids:
+        history = state.upstream_activity.processes.get(pid, ())
+        if readings := [each for each in history if start <= each.time <= end]:
+            processes.append(_totals(readings))
+    return processes
+
+
+def _totals(readings: Sequence[ProcessActivity]) -> ProcessTotals:
+    """Add up the counters. Without a timeline, it is unknown how the threads were blocked."""
+    threads: dict[int, ThreadTotals] = {}
+    for reading in readings:
+        for thread in reading.threads:
+            totals = threads.setdefault(thread.tid, ThreadTotals(thread.tid, thread.name))
+            totals.cpu_seconds += thread.cpu_seconds
+            totals.run_queue_seconds += thread.run_queue_seconds
+            totals.seconds += thread.thread_count * reading.interval
+            totals.present_seconds += reading.interval
+    seconds = sum(reading.interval for reading in readings)
+    return ProcessTotals(readings[-1].label, readings[-1].pid, seconds, threads, readings)
