@@ -172,6 +172,11 @@ _MIN_KEY_LENGTH = 8
 _FILE_NAME = re.compile(r"^[.~]{0,2}/|\.(?:pem|key|crt|der|p12|jks|json)$")
 
 
+def names_secret(name: str) -> bool:
+    """Return whether a name, such as "token" or "api_key", says that its value is a secret."""
+    return _secrecy(name) is _Secrecy.CERTAIN
+
+
 def _secrecy(name: str) -> _Secrecy:
     return _secrecy_of_short_name(name[-_MAX_NAME_LENGTH:])
 

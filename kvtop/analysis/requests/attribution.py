@@ -33,7 +33,6 @@ from kvtop.analysis.requests.stages import (
     RequestThread,
     Stage,
     Work,
-    is_sql,
     measured_stage,
 )
 from kvtop.model.events import (
@@ -51,6 +50,7 @@ from kvtop.model.events import (
 from kvtop.model.events.activities import activity_of
 from kvtop.model.events.exchanges import MAX_HOPS, MAX_WAKERS, MIN_SECONDS_TO_FOLLOW
 from kvtop.model.events.threads import with_range
+from kvtop.model.profile.request_labels import is_sql
 from kvtop.model.state.history import KeptReport
 from kvtop.model.state.run_state import RunState
 from kvtop.model.state.threads import ObservedThread

@@ -6,7 +6,6 @@ it depended on. A `ClusterStage` has the stalls that delayed it instead, each as
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable
 from enum import StrEnum
 from typing import NamedTuple
@@ -24,12 +23,6 @@ from kvtop.model.events import (
 
 QUEUED = "queued"
 """The name of the stage in which a request waits for the same client's previous request."""
-
-_SQL = re.compile(
-    r"\(*(select|insert|update|delete|replace|merge|with|call|lock|alter|create|drop|truncate"
-    r"|prepared statement)\b(?! /(?!\*))",  # HTTP has DELETE and LOCK too.
-    re.IGNORECASE,
-)
 
 
 class Phase(StrEnum):
@@ -234,11 +227,6 @@ class ClusterRequest(_BaseRequest, frozen=True):
 
 AnyRequest = Request | ClusterRequest
 """What the list of the slowest requests and a waterfall can show."""
-
-
-def is_sql(name: str) -> bool:
-    """Return whether the name of a request or a call is an SQL statement."""
-    return _SQL.match(name) is not None
 
 
 def total_duration(periods: Iterable[Cause | _BaseStage | _BaseRequest]) -> float:

@@ -7,12 +7,12 @@ from dataclasses import replace
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.native_work import NativeWork
 from kvtop.analysis.outline.tree import MIN_SHARE_OF_CHAIN
-from kvtop.analysis.requests.stages import Phase, is_sql
+from kvtop.analysis.requests.stages import Phase
 from kvtop.analysis.requests.table import Reason, Row
 from kvtop.diagnosis.messages.phrases import function_location, function_name, optional
 from kvtop.diagnosis.units import percent
 from kvtop.model.events import STEP_NAMES, Hop, ThreadState
-from kvtop.model.profile.request_labels import shorten_request
+from kvtop.model.profile.request_labels import is_sql, shorten_request
 from kvtop.util.formatting import plural
 
 MAX_REQUEST_LENGTH = 72

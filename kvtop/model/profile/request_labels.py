@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from itertools import dropwhile
 
 _ROUTE = re.compile(r"(?P<method>[A-Z]+ )(?P<path>/[^?]*)(?P<parameters>.*)")
 _STATEMENT = re.compile(
-    r"(?P<prefix>prepare |)\(*(?P<verb>SELECT|INSERT|UPDATE|DELETE|REPLACE|MERGE|WITH) ",
+    r"(?P<prefix>prepare |)\(*(?P<verb>SELECT|INSERT|UPDATE|DELETE|REPLACE|MERGE|WITH|CALL|LOCK"
+    r"|ALTER|CREATE|DROP|TRUNCATE|prepared statement)"
+    r"(?=[ (*]|$)(?! /(?!\*))",  # HTTP has DELETE and LOCK too.
     re.IGNORECASE,
 )
+_PARENTHESIS_OR_VERB = re.compile(r"[()]|\b(?:SELECT|INSERT|UPDATE|DELETE|MERGE) ", re.IGNORECASE)
 _SELECT = (
     r"(?:prepare )?SELECT (?:(?:DISTINCT(?:ROW)?|HIGH_PRIORITY|STRAIGHT_JOIN"
     r"|SQL_(?:CALC_FOUND_ROWS|\w+_RESULT|(?:NO_)?CACHE)) )*+"
@@ -30,7 +33,7 @@ _OPENING = re.compile(rf"{_SELECT}(?:\w++\([*…]\))?", re.IGNORECASE)
 _DELIMITER = re.compile(r"[(),]| FROM | WHERE ", re.IGNORECASE)
 _QUOTES = re.compile(r'["`]')
 _TABLE = re.compile(
-    r"(?:(?<!DISTINCT) FROM| JOIN| INTO|^(?:prepare )?UPDATE) "
+    r"(?:(?<!DISTINCT) FROM| JOIN| INTO|(?:^(?:prepare )?|\()UPDATE) "
     r"(?:(?:ONLY|LOW_PRIORITY|IGNORE) )*+"
     r"(?!LATERAL )([a-z_][\w.$]*+(?:(?: AS)?(?: \w++)?, [a-z_][\w.$]*+)*+)(?!\()",
     re.IGNORECASE,
@@ -68,7 +71,12 @@ def shorten_request(label: str, width: int) -> str:
 
 def is_request(label: str) -> bool:
     """Return whether a label is a route or a statement, as opposed to a function's name."""
-    return bool(_ROUTE.match(label) or _STATEMENT.match(label))
+    return bool(_ROUTE.match(label) or is_sql(label))
+
+
+def is_sql(label: str) -> bool:
+    """Return whether the label of a request or a call is an SQL statement."""
+    return _STATEMENT.match(label) is not None
 
 
 def without_columns(statement: str, max_length: int = 1) -> str:
@@ -95,7 +103,37 @@ def _ever_shorter_labels(label: str) -> Iterator[str]:
         for path in _ever_shorter_paths(route["path"]):
             yield route["method"] + path + route["parameters"]
     elif statement := _STATEMENT.match(label):
-        yield from _ever_shorter_statements(label, statement["prefix"] + statement["verb"])
+        prefix, verb = statement["prefix"], statement["verb"]
+        if verb.upper() == "WITH" and (start := _start_of_main_statement(label)):
+            yield from _ever_shorter_with(prefix + verb, label[:start], label[start:])
+        else:
+            yield from _ever_shorter_statements(label, prefix + verb)
+
+
+def _start_of_main_statement(statement: str) -> int:
+    """Return the position of the verb after the definitions of a WITH; 0 if it was cut off."""
+    depth = 0
+    for token in _PARENTHESIS_OR_VERB.finditer(statement):
+        if token[0] in "()":
+            depth += 1 if token[0] == "(" else -1
+        elif depth == 0:
+            return token.start()
+    return 0
+
+
+def _ever_shorter_with(opening: str, definitions: str, main: str) -> Iterator[str]:
+    """Leave out the definitions first. Their tables stay, since ``main`` may name no real one."""
+    names = _table_names(_TABLE.finditer(_QUOTES.sub("", definitions)))
+    forms = list(_ever_shorter_statements(main, main.partition(" ")[0]))
+    if names:
+        yield from (f"{opening} … {names} … {form}" for form in forms)
+    yield from (f"{opening} … {form}" for form in forms)
+    yield forms[-1]
+
+
+def _table_names(tables: Iterable[re.Match[str]]) -> str:
+    names = (entry.split()[0] for table in tables for entry in table[1].split(", "))
+    return ", ".join(dict.fromkeys(_QUALIFIER.sub("", name) for name in names))
 
 
 def _ever_shorter_paths(path: str) -> Iterator[str]:
@@ -123,8 +161,7 @@ def _ever_shorter_statements(statement: str, verb: str) -> Iterator[str]:
     yield from _with_ever_fewer_words(head, words)
     if words:
         yield f"{head} …"
-    names = (entry.split()[0] for table in tables for entry in table[1].split(", "))
-    listed = ", ".join(dict.fromkeys(_QUALIFIER.sub("", name) for name in names))
+    listed = _table_names(tables)
     # Modifiers and an aggregate say more than the conditions do.
     opening = _OPENING.match(statement)
     summary = f"{opening[0].rstrip() if opening else verb} {listed}"

@@ -14,6 +14,11 @@ JOINED = (
     " WHERE b.year > ? ORDER BY b.title"
 )
 
+WITH_UPDATE = (
+    "WITH sold AS (SELECT id, count FROM orders WHERE day = ?) "
+    "UPDATE stock SET count = count - ? WHERE id IN (SELECT id FROM sold)"
+)
+
 
 @pytest.mark.parametrize(
     ("label", "width", "short"),
@@ -37,6 +42,9 @@ JOINED = (
             "UPDATE tellers SET … WHERE id = ?",
         ),
         ("INSERT INTO history (tid, bid, aid) VALUES (?)", 24, "INSERT INTO history …"),
+        (WITH_UPDATE, 40, "WITH … orders … UPDATE stock, sold"),
+        (WITH_UPDATE, 30, "WITH … UPDATE stock, sold"),
+        (WITH_UPDATE, 20, "UPDATE stock, sold"),
         ("prepare DELETE FROM sessions WHERE expires < ?", 24, "prepare DELETE sessions"),
     ],
 )

@@ -6,6 +6,7 @@ import re
 from functools import lru_cache
 
 from kvtop.collectors.requests.protocols.base import MessageKind, RequestLabel, shortened
+from kvtop.util import redact
 
 ID = "{id}"
 METHODS = rb"GET|HEAD|POST|PUT|PATCH|DELETE|OPTIONS|CONNECT|TRACE|PROPFIND|PURGE"
@@ -23,6 +24,8 @@ _RANDOM_LETTERS = re.compile(
     rb"|[A-Z]{10}"  # base 32
     rb"|(?i:[b-df-hj-np-tv-xz]{7})"  # more consonants in a row than in "xmlrpc"
 )
+_PASSPHRASE = re.compile(rb"[a-z]{17}|(?:(?:[A-Z]++[a-z]*+|[a-z]++)[_.-]*+){3}")
+"""Three words or more, with or without separators. The name of an action has one or two."""
 _FILE_EXTENSION = re.compile(rb"\.[a-z]{2,5}$")
 
 
@@ -47,7 +50,17 @@ def _path_name(path: bytes) -> str:
     names = [_segment_name(segment) for segment in leading[: _MAX_PATH_SEGMENTS + 1]]
     if len(leading) > len(names):
         names.append("…")
-    return "/".join([*names, _segment_name(last)]) + path[len(without_slash) :].decode()
+    is_hidden = len(leading) > _MAX_PATH_SEGMENTS and _may_be_secret(last, leading[-1])
+    names.append(ID if is_hidden else _segment_name(last))
+    return "/".join(names) + path[len(without_slash) :].decode()
+
+
+def _may_be_secret(segment: bytes, previous: bytes) -> bool:
+    """Judge the end of a deep path, where the link of an invitation or a webhook has one."""
+    if not _WORD_SEGMENT.fullmatch(segment):
+        return False  # It is hidden anyway, and keeps its extension.
+    is_phrase = _PASSPHRASE.search(_FILE_EXTENSION.sub(b"", segment)) is not None
+    return is_phrase or redact.names_secret(previous.decode(errors="replace"))
 
 
 def _query_name(parameters: tuple[bytes, ...]) -> str:
