@@ -9,13 +9,14 @@ from __future__ import annotations
 import os
 import re
 import struct
+import time
 import weakref
 from collections.abc import Iterable
 from contextlib import suppress
 from itertools import islice
 
 from kvtop.linux import gateway
-from kvtop.linux.procfs import read_mappings
+from kvtop.linux.procfs import live_task, proc_bytes, read_mappings, read_stat
 from kvtop.model.events import HeapActivity, ThreadActivity
 
 _VM_THREAD = "VM Thread"
@@ -40,6 +41,15 @@ _OLD_MAX = b"sun.gc.generation.1.maxCapacity"
 _FULL_COLLECTIONS = b"sun.gc.collector.1.invocations"
 _PAUSE_TICKS = b"sun.gc.collector.0.time", b"sun.gc.collector.1.time"
 """Of young and of full collections."""
+_LAST_STARTS = b"sun.gc.collector.0.lastEntryTime", b"sun.gc.collector.1.lastEntryTime"
+_CAUSES = b"sun.gc.cause", b"sun.gc.lastCause"
+"""Of the collection that is running, and of the last one if none is."""
+_OTHER_CAUSES = b"System.gc", b"Diagnostic", b"Heap ", b"Jvmti", b"Metadata", b"G1 Periodic"
+"""The beginnings of the causes other than a lack of space in the heap."""
+_MAX_CAUSE_BYTES = 16
+_MIN_SECONDS_OF_FULL_COLLECTION = 1e-4
+"""That of an empty heap takes about a millisecond."""
+_MEMORY_IN_STATUS = re.compile(rb"^(?:VmRSS|VmSwap|HugetlbPages):\s+(\d+) kB", re.MULTILINE)
 
 
 def value_offsets(data: bytes) -> dict[bytes, int]:
@@ -68,15 +78,20 @@ class HeapMonitor:
         """Empty unless the counters can be read."""
         self._least_used: int | None = None
         self._full_collections = self._pause_ticks = 0
+        self._lacks_space = False
 
     def poll(self) -> None:
         """Look at the old generation. Only a look soon after a collection shows what survived."""
         if self._offsets:
             used = self._counter(_OLD_USED)
             self._least_used = used if self._least_used is None else min(self._least_used, used)
+            self._lacks_space = self._lacks_space or self._is_last_collection_forced()
 
-    def read(self, threads: Iterable[ThreadActivity]) -> HeapActivity | None:
-        """Return the activity since the previous reading, if known, and start a new interval."""
+    def read(self, threads: Iterable[ThreadActivity], interval: float) -> HeapActivity | None:
+        """Return the activity of the last ``interval`` seconds, and start a new interval.
+
+        It is None if the counters are unknown, or contradict each other or the kernel.
+        """
         if not self._is_jvm and any(thread.name == _VM_THREAD for thread in threads):
             self._is_jvm = True
             with suppress(OSError):
@@ -86,11 +101,34 @@ class HeapMonitor:
             return None
         self.poll()
         used, self._least_used = self._least_used or 0, None
+        lacks_space, self._lacks_space = self._lacks_space, False
         limit = self._counter(_OLD_MAX)
         collections, ticks = self._advance()
-        if not 0 < used <= limit or collections < 0 or ticks < 0:
+        pause_seconds = ticks / _TICKS_PER_SECOND
+        if (
+            not 0 < used <= min(limit, self._occupied_bytes())
+            or not 0 <= pause_seconds <= self._age()
+        ):
             return None
-        return HeapActivity(used, limit, collections, ticks / _TICKS_PER_SECOND)
+        # A collection counts when it begins, and its time when it ends.
+        max_collections = 1 + min(interval, pause_seconds) / _MIN_SECONDS_OF_FULL_COLLECTION
+        if not 0 <= collections <= max_collections:
+            return None
+        return HeapActivity(used, limit, collections, pause_seconds, lacks_space)
+
+    def _occupied_bytes(self) -> int:
+        status = proc_bytes(f"{live_task(self._pid)}/status")
+        return 1024 * sum(map(int, _MEMORY_IN_STATUS.findall(status)))
+
+    def _age(self) -> float:
+        stat = read_stat(self._pid)
+        return time.clock_gettime(time.CLOCK_BOOTTIME) - stat.started if stat else 0.0
+
+    def _is_last_collection_forced(self) -> bool:
+        """Return whether it is a full one for lack of space. Earlier causes are overwritten."""
+        young_start, full_start = map(self._counter, _LAST_STARTS)
+        causes = (self._bytes(name, _MAX_CAUSE_BYTES) for name in _CAUSES)
+        return full_start > young_start and not any(c.startswith(_OTHER_CAUSES) for c in causes)
 
     def _open(self) -> None:
         # The name has the user and the PID as the JVM sees them, which differ in a container.
@@ -103,6 +141,7 @@ class HeapMonitor:
         data = os.pread(self._descriptor, _MAX_FILE_BYTES, 0)
         offsets = value_offsets(data)
         needed = {_POLICY, _OLD_USED, _OLD_MAX, _FULL_COLLECTIONS, *_PAUSE_TICKS}
+        needed |= {*_LAST_STARTS, *_CAUSES}
         if needed <= offsets.keys() and data.startswith(_POLICIES, offsets[_POLICY]):
             self._offsets = {name: offsets[name] for name in needed}
             self._advance()
@@ -116,7 +155,12 @@ class HeapMonitor:
 
     def _counter(self, name: bytes) -> int:
         """Return a counter's current value; 0 if it is negative or the file has been cut off."""
-        with suppress(OSError, struct.error):
-            (value,) = _NUMBER.unpack(os.pread(self._descriptor, _NUMBER.size, self._offsets[name]))
+        with suppress(struct.error):
+            (value,) = _NUMBER.unpack(self._bytes(name, _NUMBER.size))
             return max(0, int(value))
         return 0
+
+    def _bytes(self, name: bytes, size: int) -> bytes:
+        with suppress(OSError):
+            return os.pread(self._descriptor, size, self._offsets[name])
+        return b""

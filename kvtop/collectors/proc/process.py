@@ -176,7 +176,7 @@ class ProcessMonitor:
             query=query,
             lock_holder=holder.description,
             is_deadlocked=holder.is_deadlocked,
-            heap=self.heap.read(threads),
+            heap=self.heap.read(threads, interval),
         )
 
     def _read_threads(

@@ -102,8 +102,7 @@ class HeapFull(ProcessRule, frozen=True):
         collections = sum(heap.full_collections for heap in heaps)
         if not checks.passes(cls.MIN_FULL_COLLECTIONS, collections):
             return None
-        is_asked = _asks_for_collection(snapshot, snapshot.work)
-        if not checks.holds("the program does not ask for them", not is_asked):
+        if not checks.holds("a lack of space causes them", any(h.lacks_space for h in heaps)):
             return None
         since_first = dropwhile(lambda heap: not heap.full_collections, heaps)
         used_share = min(ratio(heap.old_bytes, heap.max_old_bytes) for heap in since_first)

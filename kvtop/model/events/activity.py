@@ -89,6 +89,8 @@ class HeapActivity(Struct, frozen=True):
     full_collections: int
     pause_seconds: float
     """The length of the young and full collections that have ended."""
+    lacks_space: bool = True
+    """Whether a poll saw a full collection for lack of space, unlike one for ``System.gc``."""
 
 
 class IoActivity(Struct, frozen=True):

@@ -14,7 +14,7 @@ from kvtop.model.events import (
     KernelState,
     ThreadState,
 )
-from kvtop.model.profile.frames import Frame, FrameKind, managed_frame
+from kvtop.model.profile.frames import Frame, FrameKind
 from tests.diagnosis.scenario import (
     PARKED,
     PID,
@@ -97,11 +97,8 @@ def test_short_pauses_of_a_full_heap_count_if_slow_requests_wait_for_them() -> N
 
 
 def test_collections_that_the_program_asks_for_do_not_show_a_full_heap() -> None:
-    tidy = managed_frame("Shop.tidy", "shop/Shop.java", language="java")
-    collect = managed_frame("Runtime.gc", "java/lang/Runtime.java", language="java")
-    scenario = Scenario().process({}, heap=HeapActivity(99, 100, 11, 0.9))
-    scenario.waits(1.0, KernelState.FUTEX, tidy, collect)
-    assert not scenario.matches(HeapFull)
+    heap = HeapActivity(99, 100, 11, 0.9, lacks_space=False)
+    assert not Scenario().process(RUNNING, heap=heap).matches(HeapFull)
 
 
 def test_a_heap_without_full_collections_may_be_full_of_garbage() -> None:
