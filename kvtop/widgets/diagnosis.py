@@ -32,7 +32,7 @@ from kvtop.workload.supervisor.protocol import RemoveHotspot
 _MAX_TEXT_LENGTH = 600
 _INDENT = "  "
 _MAIN_ROWS = 2
-"""This many of an outline's rows, the largest, matter more than the source and the advice."""
+"""This many of an outline's rows, the largest, matter more than the source and the total."""
 _OWN_PROGRAM_HINT = text_label("your own program: kvtop PID, or kvtop -- COMMAND")
 _SYMBOL_AND_STYLE = {
     Severity.INFO: ("●", "bold"),
@@ -44,13 +44,13 @@ _SYMBOL_AND_STYLE = {
     _HEADLINE,
     _QUALITY,
     _INVITATION,
+    _RECOMMENDATION,  # No other pane has it, and the headline has said where the time goes.
     _MAIN_ROW,
     _SOURCE,
     _DETAIL,
-    _RECOMMENDATION,
     _REST_OF_QUALITY,
-    _OTHER_ROW,
     _TOTAL_ROW,
+    _OTHER_ROW,
     _CONTINUATION,
     _OTHER_FINDING,
 ) = range(12)
