@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from kvtop.analysis.outline.model import Doing, Outline, Portion, spread_over
 from kvtop.analysis.outline.tree import outline_of
-from kvtop.analysis.requests.routes import Traffic
+from kvtop.analysis.requests.routes import Route, Traffic
 from kvtop.analysis.requests.slow_route import SlowRoute
 from kvtop.analysis.requests.stages import Phase
 from kvtop.analysis.requests.table import Reason, Row
@@ -58,8 +58,7 @@ def route_outline(table: StackTable, route: SlowRoute, tasks: TaskWaits | None =
 def blocked_statements(traffic: Traffic) -> dict[str, float]:
     """Return for how many seconds each of a database's statements waited, the longest first."""
     seconds = {
-        route.name: route.count
-        * sum(row.times.mean for row in route.table.rows if _is_blocked(row))
+        route.name: route.histogram.total_seconds() * _blocked_share(route)
         for route in traffic.routes[:_MAX_STATEMENTS]
         if not route.is_port
     }
@@ -68,6 +67,20 @@ def blocked_statements(traffic: Traffic) -> dict[str, float]:
         for name in sorted(seconds, key=seconds.__getitem__, reverse=True)
         if seconds[name]
     }
+
+
+def _blocked_share(statement: Route) -> float:
+    """Leave out the time that is not attributed: its share differs by chance between statements."""
+    known = [row for row in statement.table.rows if row.phase is not Phase.UNKNOWN]
+    blocked = sum(row.times.mean for row in known if _is_blocked(row))
+    return blocked / sum(row.times.mean for row in known) if blocked else 0.0
+
+
+def typical_lock_wait(statement: Route) -> float:
+    """Return the mean seconds of a statement's waits for locks, each weighted by its length."""
+    rows = filter(_is_blocked, statement.table.rows)
+    waits = [stage.seconds for row in rows for stage in row.stages]
+    return sum(wait * wait for wait in waits) / sum(waits) if any(waits) else 0.0
 
 
 def by_statement(portions: Sequence[Portion], traffic: Traffic | None) -> list[Portion]:

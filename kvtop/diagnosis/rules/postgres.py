@@ -10,7 +10,7 @@ from typing import Self
 from msgspec.structs import replace
 
 from kvtop.analysis.native_work import SORTING_ROWS, TABLE_SCAN, TEMPORARY_FILES, Activity, share_of
-from kvtop.analysis.requests.outline import blocked_statements
+from kvtop.analysis.requests.outline import blocked_statements, typical_lock_wait
 from kvtop.diagnosis.bottleneck import Bottleneck
 from kvtop.diagnosis.messages.advice import COMMIT_SOONER
 from kvtop.diagnosis.messages.base import MAX_HEADLINE_LENGTH, Message
@@ -18,9 +18,10 @@ from kvtop.diagnosis.messages.phrases import optional, query_sentence
 from kvtop.diagnosis.model import Kind
 from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule
 from kvtop.diagnosis.snapshot import Snapshot
-from kvtop.diagnosis.thresholds import Above, AtLeast, Evaluation
+from kvtop.diagnosis.thresholds import Above, AtLeast, Below, Evaluation
 from kvtop.diagnosis.units import Unit
 from kvtop.model.profile.request_labels import shorten_request
+from kvtop.util.formatting import rounded_number
 
 _BESIDE_ROUTE = "Blocked by another transaction"
 _EXPLAIN_QUERY = "check its plan with EXPLAIN ANALYZE"
@@ -71,7 +72,11 @@ class ExpensiveQuery(BottleneckRule, frozen=True):
 
 
 class TransactionLockWait(FallbackRule, frozen=True):
-    """A database backend waits for a lock that another transaction holds."""
+    """A database backend waits for a lock that another transaction holds.
+
+    If the statement runs often and its waits are short, no one transaction is at fault: many queue
+    for the same rows. Telling that needs the request tracer.
+    """
 
     id = "transaction-lock"
     kind = Kind.TRANSACTION
@@ -82,6 +87,15 @@ class TransactionLockWait(FallbackRule, frozen=True):
     holder: str
     query: str
     is_deadlocked: bool = False
+    queue_rate: float = 0.0
+    """How often the statement runs per second if short transactions queue for its rows; else 0."""
+
+    MIN_RATE_OF_QUEUE = AtLeast(
+        100, Unit.PER_SECOND, "Transactions that take turns so often hold a row for up to 10 ms."
+    )
+    MAX_WAIT_IN_QUEUE = Below(
+        0.1, Unit.SECONDS, "A frequent statement may still wait for one long transaction."
+    )
 
     @classmethod
     def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
@@ -89,16 +103,33 @@ class TransactionLockWait(FallbackRule, frozen=True):
         program = bottleneck.program
         measured = blocked_statements(snapshot.traffic) if snapshot.traffic else {}
         query = next(iter(measured), program.blocked_query)
+        statement = snapshot.traffic.route(query) if snapshot.traffic and measured else None
+        if (
+            statement is not None
+            and checks.passes(cls.MIN_RATE_OF_QUEUE, statement.rate)
+            and checks.passes(cls.MAX_WAIT_IN_QUEUE, typical_lock_wait(statement))
+        ):
+            return cls("", query, queue_rate=statement.rate)  # The holder changes all the time.
         return cls(program.lock_holder, query, program.is_deadlocked)
 
     def message(self) -> Message:
         wait = " waits for a lock"
         query = shorten_request(self.query, MAX_HEADLINE_LENGTH - len(wait)) or "A query"
-        return _lock_wait_message(query + wait, self.holder, "", self.is_deadlocked)
+        return self._with_headline(query + wait)
 
     def message_beside_route(self) -> Message:
         """Leave out the query: the route is one."""
-        return _lock_wait_message(_BESIDE_ROUTE, self.holder, "", self.is_deadlocked)
+        return self._with_headline(_BESIDE_ROUTE)
+
+    def _with_headline(self, headline: str) -> Message:
+        if not self.queue_rate:
+            return _lock_wait_message(headline, self.holder, "", self.is_deadlocked)
+        rate = rounded_number(self.queue_rate)
+        return Message(
+            headline,
+            f"Short transactions queue for the same rows, {rate} a second.",
+            "spread the updates over more rows, or combine them into fewer",
+        )
 
     @property
     def blames_hottest_function(self) -> bool:

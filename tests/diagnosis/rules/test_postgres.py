@@ -8,7 +8,7 @@ import pytest
 
 from kvtop.analysis.native_work import SORTING_ROWS, TABLE_SCAN, TEMPORARY_FILES
 from kvtop.analysis.outline import model
-from kvtop.analysis.requests.outline import Statement, by_statement
+from kvtop.analysis.requests.outline import Statement, blocked_statements, by_statement
 from kvtop.analysis.requests.routes import measure_traffic
 from kvtop.diagnosis.rules.base import (
     Rule,
@@ -109,6 +109,32 @@ def test_a_databases_lock_wait_is_told_by_its_statement_and_not_by_its_functions
 
     assert finding.evidence == TransactionLockWait("", "DELETE FROM cart")
     assert "DELETE FROM cart" in finding.headline and "ProcSleep" not in finding.text
+
+
+@pytest.mark.parametrize(
+    ("rate", "wait", "is_queue"), [(110, 0.09, True), (90, 0.09, False), (110, 0.11, False)]
+)
+def test_short_transactions_that_queue_for_a_row_cannot_commit_sooner(
+    rate: int, wait: float, is_queue: bool
+) -> None:
+    scenario = Scenario().process({KernelState.TRANSACTION: 20}, lock_holder="PID 9", **SERVER)
+    serve(scenario, behind_other_session(wait), name="UPDATE stock", slow_per_second=rate)
+
+    finding = scenario.first
+
+    assert ("more rows" in finding.recommendation) is is_queue
+    assert ("PID 9" in finding.detail) is not is_queue
+
+
+def test_a_statement_of_which_less_was_observed_is_not_taken_to_wait_less() -> None:
+    scenario = Scenario().process({KernelState.TRANSACTION: 20}, **SERVER)
+    unobserved = Doing(KernelState.UNOBSERVED, 0.5)
+    serve(scenario, behind_other_session(0.3), unobserved, name="UPDATE branch")
+    serve(scenario, behind_other_session(0.5), name="UPDATE teller")
+
+    assert (
+        next(iter(blocked_statements(measure_traffic(scenario.state, 0.0, inf)))) == "UPDATE branch"
+    )
 
 
 def test_the_outline_of_a_database_divides_its_lock_waits_by_statement() -> None:
