@@ -190,12 +190,7 @@ def test_methodology_reports_stack_quality_and_lost_samples(report: Report) -> N
     counts = samples_of(*NODES, "client0")
     total = sum(counts.values())
     text = " ".join(b.text for b in blocks(report, "methodology") if isinstance(b, Text))
-    text = text
-    assert (
-        f"{100 * counts['truncated'] / total:.1f}% of {total:,} samples have a truncated stack"
-        in text
-    )
-    assert f"{100 * counts['unsymbolized'] / total:.1f}% have an unsymbolized leaf" in text
+    assert "unsymbolized" not in text  # The table says it.
     lost = factory.LOST_PER_SECOND * factory.SECONDS
     assert f"perf lost {lost:,} more ({100 * lost / (total + lost):.2f}%)" in text
     issues = table(report, "methodology", "Stack quality")

@@ -9,9 +9,7 @@ from kvtop.analysis.requests.routes import Traffic, served_traffic
 from kvtop.analysis.run_metrics import median_of_known
 from kvtop.analysis.timeline import timeline_of
 from kvtop.model.events import CollectorStatus, Health, PipelineStats, StackIssueKind
-from kvtop.model.profile.code_origin import is_placeholder
 from kvtop.model.profile.interpreters import is_about_runtime_code
-from kvtop.model.profile.stacks import StackTable
 from kvtop.model.state.run_state import RunState
 from kvtop.report.blocks import Block, Table, Text, code_columns, number_columns, text_columns
 from kvtop.report.source import RecordedRun, ReportInput
@@ -72,7 +70,8 @@ def _describe_sampling(source: ReportInput, state: RunState) -> Iterator[str]:
     )
     if state.perf.event is not None:
         yield f"Several events were sampled; this report shows only {state.perf.event}."
-    yield from _describe_stack_quality(source)
+    _, lost = state.samples_and_lost
+    yield f"perf lost {lost:,} more ({_lost_share(state)})." if lost else "perf lost none."
     if throttled := sum(stream.throttled for stream in state.streams):
         yield f"The kernel throttled sampling {plural(throttled, 'time')}."
     intervals = state.throughput.intervals
@@ -95,26 +94,19 @@ def _describe_request_tracing(traffic: Traffic) -> str:
 
 
 def _describe_stack_quality(source: ReportInput) -> Iterator[str]:
+    """Describe a profile from another tool. A recording has a table with the causes instead."""
     counts, table = source.native.counts, source.table
     total = sum(counts.values())
     if not total:
         return
     truncated = sum(weight for stack, weight in counts.items() if table.is_truncated(stack))
-    unsymbolized = sum(weight for stack, weight in counts.items() if _lacks_name(table, stack))
-    text = (
-        f"{percent_text(truncated / total)} of {amount(total, source.unit)} have a truncated "
-        f"stack, and {percent_text(unsymbolized / total)} have an unsymbolized leaf"
+    unsymbolized = sum(
+        weight for stack, weight in counts.items() if table.has_unsymbolized_leaf(stack)
     )
-    if source.recorded is not None:
-        _, lost = source.recorded.state.samples_and_lost
-        share = _lost_share(source.recorded.state)
-        text += f"; perf lost {lost:,} more ({share})" if lost else "; perf lost none"
-    yield f"{text}."
-
-
-def _lacks_name(table: StackTable, stack: int) -> bool:
-    """Also count the code of a stripped interpreter, which is named after its file."""
-    return all(is_placeholder(table.frame(leaf)) for leaf in table.frames(stack)[-1:])
+    yield (
+        f"{percent_text(truncated / total)} of {amount(total, source.unit)} have a truncated "
+        f"stack, and {percent_text(unsymbolized / total)} have an unsymbolized leaf."
+    )
 
 
 def _lost_share(state: RunState) -> str:

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.outline.tree import MIN_SHARE_OF_CHAIN
-from kvtop.analysis.requests.functions import MAX_MINOR_SHARE, MIN_SHARE_TO_EXAMINE, FunctionFinder
+from kvtop.analysis.requests.functions import MIN_SHARE_TO_EXAMINE, FunctionFinder
 from kvtop.analysis.requests.routes import Route, Traffic
 from kvtop.analysis.requests.stages import Phase
 from kvtop.analysis.requests.table import MAX_RATIO_OF_CLOSEST, Reason, RouteTable, Row, Times
@@ -164,7 +164,7 @@ def line_of(row: Row) -> TableLine:
         if parts:
             function = None
         elif reason is not None:
-            is_partial = reason.share_of_function <= MAX_MINOR_SHARE
+            is_partial = reason.share_of_function < MIN_SHARE_OF_CHAIN
             if is_partial and reason.state is ThreadState.ON_CPU:
                 reason, function = dataclasses.replace(reason, function=None), None
             title = work_text(reason, with_location=False)
