@@ -17,6 +17,7 @@ from statistics import fmean
 from msgspec import Struct
 from msgspec.structs import replace
 
+from kvtop.collectors.proc.holders import file_lock_holders
 from kvtop.collectors.proc.java_heap import HeapMonitor
 from kvtop.collectors.proc.network import NetworkMonitor
 from kvtop.collectors.proc.postgres import LockHolder, query_of, transaction_holder
@@ -61,8 +62,6 @@ _MIN_CPU_SHARE_FOR_QUERY = 0.1
 """A PostgreSQL backend that uses less CPU is mostly idle, so its query would explain nothing."""
 _MIN_GROWTH_TO_READ_HEADROOM = 500_000
 """Bytes per reading. Slower growth is never reported, and the limits take several files to read."""
-_MAX_LOCKS_BYTES = 512 << 10
-"""About 10,000 locks. Anybody can take more, and the kernel starts over for each page of them."""
 _NS_PER_SECOND = 1e9
 _NO_TIME = ThreadTimes()
 
@@ -392,24 +391,7 @@ def _lock_holder(pid: int, states: set[KernelState]) -> LockHolder:
     if KernelState.TRANSACTION in states:
         return transaction_holder(pid, target_pid=pid)
     if KernelState.FILE_LOCK in states:
-        return LockHolder(_file_lock_holder(pid))
+        holder = file_lock_holders().get(pid, 0)
+        name = safe_name(procfs.proc_text(f"{holder}/comm").strip(), MAX_PROGRAM_NAME_LENGTH)
+        return LockHolder(f"{name} (PID {holder})" if name else "")
     return LockHolder()
-
-
-def _file_lock_holder(pid: int) -> str:
-    """Find the holder in /proc/locks, which lists waiters below the lock that they wait for.
-
-    ::
-
-        1: FLOCK  ADVISORY  WRITE 812 fe:00:1234 0 EOF
-        1: -> FLOCK  ADVISORY  WRITE 977 fe:00:1234 0 EOF
-    """
-    holder = b"0"
-    for columns in map(bytes.split, proc_bytes("locks", _MAX_LOCKS_BYTES).split(b"\n")[:-1]):
-        if columns[1] != b"->":
-            holder = columns[4]
-        elif int(columns[5]) == pid:
-            comm = procfs.proc_text(f"{int(holder)}/comm").strip()
-            name = safe_name(comm, MAX_PROGRAM_NAME_LENGTH)
-            return f"{name} (PID {int(holder)})" if name else ""
-    return ""

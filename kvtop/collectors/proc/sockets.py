@@ -346,6 +346,12 @@ class Sockets:
             return name
         return f"{name} at {address}" if name else address
 
+    def server_pid(self, pid: int, address: str) -> int:
+        """Return the process behind a server address of this machine, or 0."""
+        self.forget_server_if_exited(address)
+        self.describe_server(pid, address)
+        return self._programs_by_address.get(address, _Program()).pid
+
     def _find_server(self, pid: int, address: str) -> None:
         """Search all processes, unless that has been done too often: a target has many peers."""
         now, cpu_before = time.monotonic(), time.thread_time()

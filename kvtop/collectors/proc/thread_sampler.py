@@ -17,6 +17,7 @@ from operator import attrgetter
 from msgspec import Struct, field
 
 from kvtop.collectors.proc.blocked_stacks import BlockedStacks, Callchain
+from kvtop.collectors.proc.holders import LastingWait
 from kvtop.collectors.proc.thread_state import RUNNING, PolledWait, WaitClassifier
 from kvtop.collectors.thread_names import ThreadNames, read_command
 from kvtop.linux.blocked_call import BlockedCall, read_blocked_call
@@ -176,6 +177,14 @@ class ThreadSampler:
         """Return the PID, the TID and the most recent sample of each thread."""
         threads = self._threads.values()
         return [(thread.pid, thread.tid, thread.wait) for thread in threads if thread.wait]
+
+    def lasting_waits(self) -> list[LastingWait]:
+        """Return the waits of the threads that did not run between their last two samples."""
+        return [
+            LastingWait(thread.pid, thread.tid, thread.counters, thread.wait)
+            for thread in self._threads.values()
+            if thread.is_idle and thread.wait is not None
+        ]
 
     def idle_schedstats(self, since: float) -> dict[int, bytes]:
         """Return the schedstat of each thread that has been found idle since a time, by TID."""

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from kvtop.collectors.perf.callchains import CallchainNames
 from kvtop.collectors.proc.handover import Handover
+from kvtop.collectors.proc.holders import HolderSearch
 from kvtop.collectors.proc.sockets import Sockets
 from kvtop.collectors.proc.thread_sampler import StateSample, ThreadSampler
 from kvtop.collectors.proc.thread_state import PolledWait, WaitClassifier
@@ -28,6 +29,7 @@ from kvtop.model.events import (
     ThreadInterval,
     ThreadObservations,
     WaitBatch,
+    WaitHolders,
 )
 from kvtop.util.scheduler import Job
 
@@ -52,6 +54,7 @@ class ThreadMonitor:
         self._sockets = sockets
         self._sampler = ThreadSampler(WaitClassifier(sockets))
         self._handover = Handover()
+        self._holders = HolderSearch(sockets)
         self._sampler.runtime_threads = self._handover.runtime_threads
         self._creation = TaskCreationWatch()
         self.job = Job(_MIN_INTERVAL_SECONDS, inf)
@@ -132,6 +135,8 @@ class ThreadMonitor:
         life_events = tuple(self._sampler.take_life_events())
         if intervals or life_events:
             emit(ThreadObservations(now, intervals, life_events))
+        if holders := self._holders.of(self._sampler.lasting_waits()):
+            emit(WaitHolders(now, holders))
         if self._callchains is None:
             return
         for sample in samples:

@@ -8,6 +8,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from itertools import repeat
 from math import inf
 from pathlib import Path
 
@@ -68,13 +69,20 @@ class TaskStacks:
                 if reader is not None:
                     stacks, cpu_seconds = await asyncio.to_thread(_timed_read, pid, reader)
                     cost += cpu_seconds
-                    self._emit_samples(pid, stacks, emit)
+                    self._emit_samples(pid, reader, stacks, emit)
             job.note_run(started_at, cost)
 
-    def _emit_samples(self, pid: int, stacks: Iterable[TaskStack], emit: Emit) -> None:
+    def _emit_samples(
+        self, pid: int, reader: TaskReader, stacks: Iterable[TaskStack], emit: Emit
+    ) -> None:
         now, table = time.monotonic(), self._table
         stack_ids = [table.stack_id([table.intern(frame) for frame in stack]) for stack in stacks]
-        samples = [StackSample(now, pid, pid, "task", TASKS, 1, stack) for stack in stack_ids]
+        # A coroutine looks the same each time that it comes back to a place.
+        still = reader.still_seconds if isinstance(reader, GoroutineReader) else repeat(0.0)
+        samples = [
+            StackSample(now, pid, pid, "task", TASKS, max(1, int(seconds) * 10**9), stack)
+            for stack, seconds in zip(stack_ids, still, strict=False)
+        ]
         if samples:
             emit(RuntimeSampleBatch(tuple(samples)))
 

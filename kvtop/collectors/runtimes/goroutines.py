@@ -32,6 +32,8 @@ _G_SCHED_PC = 8
 _G_SCHED_G = 9  # points back to the struct itself
 _G_SCHED_BP = slice(12, 14)  # word 12 since Go 1.25, word 13 before
 _G_WORDS = _G_SCHED_BP.stop
+_G_BYTES_WITH_COUNTER = 256
+"""They include ``trackingSeq``, which counts how often a goroutine has run, since Go 1.17."""
 
 # Limits on what is read from an untrusted process.
 _MAX_SAMPLED_GOROUTINES = 2000
@@ -56,6 +58,10 @@ class GoroutineReader:
         self._table = table
         self._load_bias = load_bias
         self._bss = bss
+        self.still_seconds: list[float] = []
+        """For each of the last `waiting_stacks`: for how long it is known not to have run."""
+        self._first_seen: dict[int, dict[bytes, float]] = {}
+        """By goroutine: when each of the last two states of its struct was first seen."""
         self._allgs_address = 0
         self._cpu_deadline = 0.0
         self._frames_at = lru_cache(maxsize=_MAX_CACHED_FRAMES)(self._symbolize)
@@ -89,13 +95,25 @@ class GoroutineReader:
         array = memory.number(self._allgs_address)
         length = memory.number(self._allgs_address + _WORD_BYTES)
         goroutines = memory.words(array, min(length, _MAX_LISTED_GOROUTINES))
-        stacks = []
+        stacks, waiting = [], []
         for goroutine in random.sample(goroutines, min(len(goroutines), _MAX_SAMPLED_GOROUTINES)):
             addresses = _return_addresses(memory, goroutine)
             frames = [frame for address in addresses for frame in self._frames_at(address)]
             if frames and frames[0].symbol == _PARK_FUNCTION:
                 stacks.append(tuple(reversed(frames)))
+                waiting.append(goroutine)
+        self._note_states(memory, waiting)
         return stacks
+
+    def _note_states(self, memory: Memory, goroutines: list[int]) -> None:
+        """Keep the state before the last one too: the collector flips a flag, and flips it back."""
+        now, earlier = time.monotonic(), self._first_seen
+        self._first_seen, self.still_seconds = {}, []
+        for goroutine in goroutines:
+            state, seen = memory.at(goroutine, _G_BYTES_WITH_COUNTER), earlier.get(goroutine, {})
+            since = seen.pop(state, now)
+            self._first_seen[goroutine] = dict([*list(seen.items())[-1:], (state, since)])
+            self.still_seconds.append(now - since)
 
     def _find_allgs(self, memory: Memory) -> int:
         """Return the address of ``allgs``, or 0.

@@ -92,6 +92,7 @@ from kvtop.model.events.targets import CommandExit, Role, Target, TargetsChanged
 from kvtop.model.events.threads import (
     OTHER_THREADS,
     QUIET_THREADS,
+    Holder,
     KernelState,
     LifeEvent,
     OnChild,
@@ -107,6 +108,7 @@ from kvtop.model.events.threads import (
     ThreadRename,
     ThreadStart,
     ThreadState,
+    WaitHolders,
     WaitObject,
 )
 from kvtop.model.events.trace import TraceReading
@@ -144,6 +146,7 @@ __all__ = [
     "FunctionSource",
     "Health",
     "HeapActivity",
+    "Holder",
     "Hop",
     "InboundActivity",
     "InlinedPath",
@@ -203,6 +206,7 @@ __all__ = [
     "UpstreamActivity",
     "UpstreamBatch",
     "WaitBatch",
+    "WaitHolders",
     "WaitObject",
     "WaitSite",
     "is_cpu_time",
@@ -226,6 +230,7 @@ Event = (
     | UpstreamActivity
     | ThreadObservations
     | QuietThreads
+    | WaitHolders
     | MachineActivity
     | Overhead
     | StressStats

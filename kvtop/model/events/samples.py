@@ -32,7 +32,10 @@ SOURCE_LINES = "source_lines"
 """The name of the collector that finds the lines of compiled functions."""
 
 TASKS = "tasks"
-"""The event name of samples of an event loop: each poll yields one sample per suspended task."""
+"""The event name of samples of an event loop: each poll yields one sample per suspended task.
+
+Its period is the nanoseconds for which that task is known not to have run.
+"""
 
 
 def is_cpu_time(event: str) -> bool:

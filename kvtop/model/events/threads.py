@@ -217,3 +217,23 @@ class QuietThreads(Struct, frozen=True):
     tids: tuple[int, ...] = ()
     newly_blocked: int = 0
     """How many formerly quiet threads have just turned out to stay in a wait that delays work."""
+
+
+class Holder(Struct, frozen=True):
+    """Who can end a thread's wait: a lock's owner, a joined thread, a pipe's other end, a peer."""
+
+    waiter: int
+    """The TID of the thread that waits."""
+    pid: int
+    """0 if the owner of a lock no longer exists."""
+    tid: int = 0
+    """0 if only the process is known."""
+    name: str = ""
+    """The name of the process, which need not be a target."""
+
+
+class WaitHolders(Struct, frozen=True):
+    """The holders that were read for some threads that stay in one wait. It is repeated."""
+
+    time: float
+    holders: tuple[Holder, ...]

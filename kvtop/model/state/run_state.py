@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from kvtop.model.events import (
     ON_CPU,
+    TASKS,
     CollectorStatus,
     CommandExit,
     CounterReading,
@@ -50,6 +51,7 @@ from kvtop.model.events import (
     UpstreamActivity,
     UpstreamBatch,
     WaitBatch,
+    WaitHolders,
     WaitSite,
     is_user_time,
 )
@@ -179,6 +181,7 @@ class RunState:
         """The counters of the processes that slow requests wait for."""
         self.services = ServiceDirectory()
         self.threads = ThreadHistory(ring.seconds)
+        self.holders = EventList[WaitHolders](points // 4)
         self.traces = TraceReadings()
         self.cluster = ClusterHistory(points)
         self.processes = ProcessHistory(points)
@@ -347,7 +350,8 @@ class RunState:
                 self.threads.note_samples(event.samples, periods_are_time=False)
             case RuntimeSampleBatch():
                 self._add_samples(self.runtime_samples, event.samples)
-                self.threads.note_samples(event.samples, periods_are_time=True)
+                of_threads = all(sample.event != TASKS for sample in event.samples[:1])
+                self.threads.note_samples(event.samples, periods_are_time=of_threads)
             case WaitBatch():
                 self._add_samples(self.wait_samples, event.samples)
                 self.threads.note_samples(event.samples, periods_are_time=True)
@@ -403,7 +407,7 @@ class RunState:
             case ProcessActivity():
                 self.activity.add(event)
                 self.threads.add_reading(event)
-            case ThreadObservations() | QuietThreads():
+            case ThreadObservations() | QuietThreads() | WaitHolders():
                 self._add_threads(event)
             case MachineActivity():
                 self.activity.machine.append(event)
@@ -418,9 +422,11 @@ class RunState:
                 self.overhead_history.append(event)
                 self.revision += 1
 
-    def _add_threads(self, event: ThreadObservations | QuietThreads) -> None:
+    def _add_threads(self, event: ThreadObservations | QuietThreads | WaitHolders) -> None:
         if isinstance(event, QuietThreads):
             self.threads.set_quiet(event)
+        elif isinstance(event, WaitHolders):
+            self.holders.add(event)
         else:
             self.threads.add(event)
 

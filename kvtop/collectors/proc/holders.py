@@ -1,0 +1,184 @@
+"""Finds out from /proc who can end the wait of a thread that stays blocked.
+
+That is the owner of a glibc mutex or of a file lock, a joined thread, the process at the other end
+of a pipe, or a local server. A runtime's sampler reads the owners of its own locks.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+import struct
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from functools import cached_property
+from typing import NamedTuple
+
+from kvtop.collectors.proc.sockets import Sockets
+from kvtop.collectors.proc.thread_state import PolledWait
+from kvtop.collectors.thread_names import safe_name
+from kvtop.linux.blocked_call import read_blocked_call
+from kvtop.linux.process_tree import children_of
+from kvtop.linux.procfs import (
+    MAX_DESCRIPTORS,
+    Memory,
+    descriptors,
+    live_task,
+    namespace_pid,
+    pid_max,
+    proc_bytes,
+    proc_link,
+    proc_text,
+    read_stat,
+    threads_of,
+)
+from kvtop.model.events import Holder, KernelState, OnFile, OnFutex, OnSocket
+
+_MAX_CPU_SECONDS_OF_SEARCH = 0.02
+"""It holds up the event loop. The remaining waits are the first in the next search."""
+_MAX_RELATIVES = 64
+_MAX_LOCKS_BYTES = 512 << 10
+"""About 10,000 locks. Anybody can take more, and the kernel starts over for each page of them."""
+_GLIBC_MUTEX = struct.Struct("=IIiIi")
+"""``__lock``, ``__count``, ``__owner``, ``__nusers`` and ``__kind`` of bits/struct_mutex.h."""
+_MAX_MUTEX_KIND = 1 << 10
+_PIPE_PREFIX = "pipe:"
+_CHANGING_OWNERS = KernelState.MUTEX, KernelState.FILE_LOCK
+"""These locks may pass from one owner to the next while a waiter sleeps."""
+
+
+class LastingWait(NamedTuple):
+    """The wait of a thread that has not run for a while."""
+
+    pid: int
+    tid: int
+    counters: bytes
+    """Its schedstat, which stays the same for as long as the wait lasts."""
+    wait: PolledWait
+
+
+class HolderSearch:
+    """Remembers the result for each wait, so that an idle pool is examined only once."""
+
+    def __init__(self, sockets: Sockets) -> None:
+        self._sockets = sockets
+        self._found: dict[LastingWait, Holder | None] = {}
+
+    def of(self, waits: Iterable[LastingWait]) -> tuple[Holder, ...]:
+        """Return the holders that are known."""
+        known, self._found = self._found, {}
+        lookup, deadline = _Lookup(self._sockets), time.thread_time() + _MAX_CPU_SECONDS_OF_SEARCH
+        for each in sorted(waits, key=lambda each: each.wait.state not in _CHANGING_OWNERS):
+            if each in known and each.wait.state not in _CHANGING_OWNERS:
+                self._found[each] = known[each]
+            elif time.thread_time() < deadline:
+                self._found[each] = lookup.holder(each)
+        return tuple(filter(None, self._found.values()))
+
+
+class _Lookup:
+    """The state of the machine at one search."""
+
+    def __init__(self, sockets: Sockets) -> None:
+        self._sockets = sockets
+        self._tids_by_pid: dict[int, dict[int, int]] = {}
+
+    def holder(self, lasting: LastingWait) -> Holder | None:
+        pid, tid, _, wait = lasting
+        other = 0
+        match wait.state, wait.waits_on:
+            case KernelState.MUTEX, OnFutex(address):
+                return self._mutex_owner(pid, tid, address)
+            case KernelState.FUTEX, OnFutex():
+                return self._joined_thread(pid, tid)
+            case KernelState.FILE_LOCK, _:
+                other = self._file_lock_holders.get(pid, 0)
+            case KernelState.PIPE, OnFile(name) if name.startswith(_PIPE_PREFIX):
+                other = _other_end(pid, name, stat.S_IRUSR)
+            case KernelState.OTHER, OnFile(name) if name.startswith(_PIPE_PREFIX):
+                # Any other thread of the process might write to its own pipe.
+                is_alone = len(threads_of(pid)) == 1
+                other = _other_end(pid, name, stat.S_IWUSR) if is_alone else 0
+            case KernelState.PEER, OnSocket(peer):
+                other = self._sockets.server_pid(pid, peer)
+        name = safe_name(proc_text(f"{other}/comm").strip()) if other > 0 else ""
+        return Holder(tid, other, name=name) if name else None
+
+    @cached_property
+    def _file_lock_holders(self) -> dict[int, int]:
+        return file_lock_holders()
+
+    def _mutex_owner(self, pid: int, tid: int, address: int) -> Holder | None:
+        """Other locks have the same futex, so the fields behind it must look like a mutex's."""
+        with suppress(OSError, struct.error), Memory.of_thread(tid) as memory:
+            _, _, owner, users, kind = _GLIBC_MUTEX.unpack(memory.at(address, _GLIBC_MUTEX.size))
+            if 0 < owner <= pid_max() and users == 1 and 0 <= kind < _MAX_MUTEX_KIND:
+                return self._owner(pid, tid, owner)
+        return None
+
+    def _owner(self, pid: int, tid: int, inner_tid: int) -> Holder | None:
+        if owner := self._thread(pid, inner_tid):
+            return Holder(tid, pid, owner)
+        # It has exited, or a fork has copied the mutex of its parent, or the mutex is shared.
+        shares_ids = namespace_pid(f"{pid}/task/{tid}") == tid
+        return Holder(tid, 0) if shares_ids and not proc_text(f"{inner_tid}/comm") else None
+
+    def _joined_thread(self, pid: int, tid: int) -> Holder | None:
+        """Recognize pthread_join(3), which waits on a word that holds the thread's ID."""
+        with suppress(OSError):
+            call = read_blocked_call(pid, tid)
+            if call is not None and call.name == "futex" and call.arguments[2] > 1:
+                joined = self._thread(pid, call.arguments[2])
+                return Holder(tid, pid, joined) if joined not in (0, tid) else None
+        return None
+
+    def _thread(self, pid: int, inner_tid: int) -> int:
+        """Return the TID of the thread that has an ID in its process's PID namespace, or 0."""
+        if pid not in self._tids_by_pid:
+            tids = threads_of(pid)
+            is_nested = namespace_pid(str(pid)) != pid
+            inner = (namespace_pid(f"{pid}/task/{tid}") or 0 for tid in tids) if is_nested else tids
+            self._tids_by_pid[pid] = dict(zip(inner, tids, strict=True))
+        return self._tids_by_pid[pid].get(inner_tid, 0)
+
+
+def file_lock_holders() -> dict[int, int]:
+    """Return the PID of the holder for each process that waits for a file lock.
+
+    /proc/locks lists the waiters below the lock that they wait for::
+
+        1: FLOCK  ADVISORY  WRITE 812 fe:00:1234 0 EOF
+        1: -> FLOCK  ADVISORY  WRITE 977 fe:00:1234 0 EOF
+    """
+    holder, holders = 0, {}
+    for columns in map(bytes.split, proc_bytes("locks", _MAX_LOCKS_BYTES).split(b"\n")[:-1]):
+        if columns[1] == b"->":
+            holders[int(columns[5])] = holder
+        else:
+            holder = int(columns[4])
+    return holders
+
+
+def _other_end(pid: int, pipe: str, mode: int) -> int:
+    """Return the only relative that has a pipe open for reading or writing, or else 0."""
+    found = [other for other in _relatives(pid) if _has_open(other, pipe, mode)]
+    return found[0] if len(found) == 1 else 0
+
+
+def _relatives(pid: int) -> Iterator[int]:
+    """Yield those that a process shares its pipes with: itself, its parent, siblings, children."""
+    own = read_stat(pid)
+    family = [own.parent, *children_of(own.parent)] if own and own.parent else [pid]
+    yield from list(dict.fromkeys([pid, *family[:1], *children_of(pid), *family]))[:_MAX_RELATIVES]
+
+
+def _has_open(pid: int, pipe: str, mode: int) -> bool:
+    """Look at the links in /proc/PID/fd, whose permissions are the modes of the open files."""
+    task = live_task(pid)
+    for descriptor in descriptors(task, MAX_DESCRIPTORS) or ():
+        if proc_link(f"{task}/fd/{descriptor}") == pipe:
+            with suppress(OSError):
+                if os.lstat(f"/proc/{task}/fd/{descriptor}").st_mode & mode:
+                    return True
+    return False
