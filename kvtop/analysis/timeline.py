@@ -44,6 +44,7 @@ from kvtop.model.events import (
     ON_CPU,
     QUIET_THREADS,
     TASKS,
+    Holder,
     KernelState,
     Precision,
     Role,
@@ -59,6 +60,8 @@ from kvtop.model.state.run_state import RunState
 from kvtop.model.state.threads import ObservedProcess, ObservedThread
 
 _NO_TRAITS = StackTraits()
+_MAX_SECONDS_UNTIL_LAST_REPORT = 1.0
+"""A range ends with a reading of the counters, which other collectors report after."""
 _WEIGHT_TO_DIVIDE = 1000
 _SECONDS_PER_QUIET_SPAN = 30
 """The time of quiet threads comes in sums of up to this length, so shorter spans add nothing."""
@@ -177,6 +180,28 @@ class Timeline:
     def traits(self, stack: int | None) -> StackTraits:
         """Return the traits of a stack, or the defaults for None."""
         return _NO_TRAITS if stack is None else self._traits.get(stack)
+
+    def holders(self, filter: SampleFilter) -> dict[int, Holder]:
+        """Return the last holder that was read for each waiting thread in a range, by its TID."""
+        start, end = _bounds(filter)
+        latest = end + _MAX_SECONDS_UNTIL_LAST_REPORT
+        reports = (each for each in self._state.holders.items if start <= each.time <= latest)
+        return {holder.waiter: holder for report in reports for holder in report.holders}
+
+    def last_tasks(self, pid: int, filter: SampleFilter) -> list[tuple[int, float]]:
+        """Return a process's waiting tasks at their last poll in a range.
+
+        Each is its stack, and the seconds for which it is known not to have run.
+        """
+        start, end = _bounds(filter)
+        ring = self._state.runtime_samples
+        if TASKS not in ring.events:
+            return []
+        rows = ring.rows(pid, start, end + _MAX_SECONDS_UNTIL_LAST_REPORT)
+        tasks = [
+            (time, period, stack) for origin, time, period, stack in rows if origin.event == TASKS
+        ]
+        return [(stack, period / 1e9) for time, period, stack in tasks if time == tasks[-1][0]]
 
     def is_idle_wait(self, pid: int, channel: KernelState, stack: int | None) -> bool:
         """Return whether a thread that does nothing but this wait delays nothing, as of now."""

@@ -121,7 +121,7 @@ def _make_task_slices(
     for task in task_stacks:
         if task.traits.origin < CodeOrigin.ENTRY_POINT:
             continue
-        state = _classify_task(task.traits, process)
+        state = classify_task(task.traits, process)
         if _is_standing_by(task, state, process):
             state = ThreadState.IDLE
         tasks.append(
@@ -152,7 +152,7 @@ def _distribute(seconds: float, tasks: Sequence[Slice]) -> list[Slice]:
 # What each task waits for
 
 
-def _classify_task(stack: StackTraits, process: ProcessTotals) -> ThreadState:
+def classify_task(stack: StackTraits, process: ProcessTotals) -> ThreadState:
     """Return a task's state. TASK means a bare future, event or channel: work or idleness."""
     if stack.awaits_thread:
         return ThreadState.IDLE  # That thread has slices of its own.

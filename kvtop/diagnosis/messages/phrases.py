@@ -58,6 +58,14 @@ STATE_NAMES = {
 """Each thread state as the name of a bottleneck."""
 _PREDICATES = {ThreadState.ON_CPU: "runs on the CPU", ThreadState.IDLE: "is idle"}
 """The values of all other states are predicates already."""
+_WITH_COUNTERPART = {
+    ThreadState.UPSTREAM: "waits for a response from {}",
+    ThreadState.OUTPUT: "waits for its output to be read by {}",
+    ThreadState.INPUT: "waits for input from {}",
+    ThreadState.CHILD: "waits for its child {}",
+    ThreadState.THREAD: "waits for {}",
+    ThreadState.DISK: "waits for disk I/O on {}",
+}
 _WAITING = {
     ThreadState.SLEEP: "sleeping",
     ThreadState.IDLE: "waiting",
@@ -113,8 +121,7 @@ def activity(wait: Wait) -> str:
     text = _PREDICATES.get(wait.state, wait.state.value)
     if not wait.counterpart:
         return text
-    preposition = "from" if wait.state is ThreadState.UPSTREAM else "held by"
-    return f"{text} {preposition} {wait.counterpart}"
+    return _WITH_COUNTERPART.get(wait.state, text + " held by {}").format(wait.counterpart)
 
 
 def waiting_text(state: ThreadState, peer: str = "") -> str:

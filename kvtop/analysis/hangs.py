@@ -1,0 +1,163 @@
+"""Finds the threads that are stuck, and follows who waits for whom as far as that was observed."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+
+from msgspec import Struct
+
+from kvtop.analysis.thread_stacks import ThreadStack
+from kvtop.model.events import KernelState, OnSocket, ThreadState
+from kvtop.model.profile.code_origin import CodeOrigin
+from kvtop.model.profile.languages.language import LOCK_WAITS
+
+MAX_CHAIN_LENGTH = 64
+WAITS_DURING_WORK = (
+    ThreadState.DISK,
+    ThreadState.FILE_LOCK,
+    ThreadState.UPSTREAM,
+    ThreadState.TRANSACTION,
+    ThreadState.OUTPUT,
+    ThreadState.LOCK,
+    ThreadState.QUEUE,
+    ThreadState.CONNECTION,
+)
+"""Those on the world outside come first: the others are more often their victims."""
+
+
+class Hang(Struct, frozen=True):
+    """The end of some chains of waits, and the threads on those chains."""
+
+    ends: tuple[ThreadStack, ...]
+    """The members of a cycle in their order, or else the threads at which the chains end."""
+    waiters: tuple[ThreadStack, ...]
+    """The other threads on the chains."""
+    is_deadlock: bool = False
+
+
+def find_hangs(stacks: Sequence[ThreadStack]) -> list[Hang]:
+    """Return the hangs, the most likely cause of the others first."""
+    graph = _WaitGraph(stacks)
+    chains = defaultdict[object, list[tuple[list[ThreadStack], list[ThreadStack]]]](list)
+    for first in (stack for stack in stacks if stack.is_still):
+        path, cycle = graph.follow(first)
+        if any(map(is_stuck, path)) or _is_closed(cycle, graph):
+            end = path[-1]
+            key = frozenset(cycle) or (end.state, end.traits.function, end.waits_on is None)
+            chains[key].append((path, cycle))
+
+    hangs = []
+    for alike in chains.values():
+        cycle = alike[0][1]
+        ends = dict.fromkeys(cycle or (path[-1] for path, _ in alike))
+        waiters = dict.fromkeys(each for path, _ in alike for each in path if each not in ends)
+        # Any thread of a peer may answer, so a cycle through one is not certain.
+        is_deadlock = bool(cycle) and all(each.state is not ThreadState.UPSTREAM for each in cycle)
+        hangs.append(Hang(tuple(ends), tuple(waiters), is_deadlock))
+    return sorted(hangs, key=_rank)
+
+
+def is_stuck(stack: ThreadStack) -> bool:
+    """Return whether a thread or task stands still in the middle of some work."""
+    if not stack.is_still or stack.state not in WAITS_DURING_WORK:
+        return False
+    if stack.is_task:
+        return _is_task_stuck(stack)
+    if stack.state is ThreadState.UPSTREAM and not _has_sent_request(stack):
+        return False
+    is_certain = stack.state in (ThreadState.DISK, ThreadState.FILE_LOCK, ThreadState.OUTPUT)
+    return is_certain or _waits_for_mutex(stack) or not _may_be_background(stack)
+
+
+def _is_task_stuck(task: ThreadStack) -> bool:
+    """Idle programs have tasks that read from a connection, or offer the next item of a series."""
+    if task.traits.origin < CodeOrigin.ENTRY_POINT:
+        return False
+    if task.state is ThreadState.LOCK:
+        return "Semaphore" not in task.traits.callee_path
+    if task.state is ThreadState.UPSTREAM and not task.process.upstream_wait_share:
+        return False
+    return not _may_be_background(task)
+
+
+def _has_sent_request(stack: ThreadStack) -> bool:
+    """Return False for a subscriber. A Unix socket does not show who has sent last."""
+    is_tcp = isinstance(stack.waits_on, OnSocket) and ":" in stack.waits_on.peer
+    return stack.channel is KernelState.PEER and (is_tcp or _serves_somebody(stack))
+
+
+def _waits_for_mutex(stack: ThreadStack) -> bool:
+    """Return False for a condition, on which a thread may just as well wait for work."""
+    traits = stack.traits
+    is_bare_lock = traits.hides_builtins and not traits.blocks_in
+    is_mutex = stack.holder is not None or traits.blocks_in == LOCK_WAITS or is_bare_lock
+    return stack.state is ThreadState.LOCK and is_mutex
+
+
+def _may_be_background(stack: ThreadStack) -> bool:
+    """Return whether it may be a server's helper, which waits for as long as nothing happens."""
+    process = stack.process
+    is_server = process.is_server or process.has_unix_listener
+    return is_server and not _serves_somebody(stack) and not process.slow_request_share
+
+
+def _serves_somebody(stack: ThreadStack) -> bool:
+    blocks_loop = stack.traits.in_event_loop and not stack.is_task
+    return stack.traits.is_callback or stack.traits.in_worker or blocks_loop
+
+
+def _is_closed(cycle: Sequence[ThreadStack], graph: _WaitGraph) -> bool:
+    """Return whether waits that look idle form a cycle, and no other thread could end one."""
+    processes = (each.process for each in cycle)
+    return bool(cycle) and all(
+        not process.is_server and len(graph.threads_of(process.pid)) == 1 for process in processes
+    )
+
+
+def _rank(hang: Hang) -> tuple[bool, bool, int, int]:
+    end = hang.ends[0]
+    order = WAITS_DURING_WORK.index(end.state) if is_stuck(end) else -1
+    # A condition or a barrier waits for whatever else is stuck.
+    is_condition = end.state is ThreadState.LOCK and not _waits_for_mutex(end) and not end.is_task
+    return not hang.is_deadlock, is_condition, order, sum(each.count for each in hang.ends)
+
+
+class _WaitGraph:
+    """Knows for each thread the one that it waits for."""
+
+    def __init__(self, stacks: Sequence[ThreadStack]) -> None:
+        self._by_pid = defaultdict[int, list[ThreadStack]](list)
+        for stack in stacks:
+            self._by_pid[stack.pid].append(stack)
+        self._by_tid = {stack.tid: stack for stack in stacks if stack.tid > 0}
+
+    def threads_of(self, pid: int) -> list[ThreadStack]:
+        """Return a process's threads and tasks."""
+        return self._by_pid.get(pid, [])
+
+    def follow(self, first: ThreadStack) -> tuple[list[ThreadStack], list[ThreadStack]]:
+        """Return the chain from a thread on, and the part of it that is a cycle."""
+        path = [first]
+        while len(path) < MAX_CHAIN_LENGTH and (awaited := self._awaited_by(path[-1])):
+            if awaited in path:
+                return path, path[path.index(awaited) :]
+            path.append(awaited)
+        return path, []
+
+    def _awaited_by(self, stack: ThreadStack) -> ThreadStack | None:
+        holder = stack.holder
+        if holder is None:
+            return None
+        if holder.tid:
+            awaited = self._by_tid.get(holder.tid)
+            # What a joined thread does is of interest only if that is stuck as well.
+            is_relevant = awaited is not None and (is_stuck(stack) or awaited.is_still)
+            return awaited if is_relevant else None
+        others = [each for each in self.threads_of(holder.pid) if each is not stack]
+        if stuck := next(filter(is_stuck, others), None):
+            return stuck
+        # Any of that process's threads may end the wait, unless the main one waits for another.
+        main = self._by_tid.get(holder.pid)
+        is_peer = stack.state is ThreadState.UPSTREAM
+        return main if main in others and main.holder is not None and not is_peer else None

@@ -1,0 +1,144 @@
+"""Where each thread and each waiting task is, what it waits on, and whether it has run at all."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+
+from msgspec import Struct
+
+from kvtop.analysis.timeline import Timeline
+from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals
+from kvtop.analysis.wall_time.sightings import NOT_BLOCKED
+from kvtop.analysis.wall_time.slices import Slice, seconds_by, total_seconds
+from kvtop.analysis.wall_time.stack_traits import StackTraits
+from kvtop.analysis.wall_time.task_waits import classify_task
+from kvtop.model.events import Holder, KernelState, OnChild, ThreadState, WaitObject
+from kvtop.model.profile.ring import SampleFilter
+
+MIN_SHARE_OF_RANGE = 0.8
+"""Collectors begin one after the other. What was seen for this much of a range stands for it."""
+MAX_CPU_SHARE_OF_RETRY = 0.001
+"""A JVM's thread wakes up once a second to try a monitor again."""
+
+
+class ThreadStack(Struct, frozen=True, eq=False):
+    """The stack in which a thread spent most of a time range, or in which some tasks wait."""
+
+    process: ProcessTotals
+    tid: int
+    """A pseudo TID for threads that are not told apart, and 0 for tasks."""
+    name: str
+    state: ThreadState
+    stack: int | None
+    traits: StackTraits
+    channel: KernelState
+    is_still: bool
+    """Whether it was in one and the same wait throughout."""
+    waits_on: WaitObject | None = None
+    holder: Holder | None = None
+    """Who can end that wait. It is only known for a thread that is still."""
+    count: int = 1
+    is_task: bool = False
+
+    @property
+    def pid(self) -> int:
+        """That of its process."""
+        return self.process.pid
+
+
+def thread_stacks(timeline: Timeline, span: SampleFilter) -> list[ThreadStack]:
+    """Return the threads that lived at the end of a range, and the tasks that waited then.
+
+    ``span`` must have a start and an end.
+    """
+    assert span.start is not None and span.end is not None
+    holders, slices = timeline.holders(span), defaultdict[tuple[int, int], list[Slice]](list)
+    for piece in timeline.slices(span):
+        slices[piece.pid, piece.tid].append(piece)
+    exited = {thread.tid for thread in timeline.threads(span) if thread.end <= span.end}
+    min_seconds = MIN_SHARE_OF_RANGE * (span.end - span.start)
+
+    stacks: list[ThreadStack] = []
+    for process in timeline.processes(span):
+        threads = [
+            _of_thread(process, thread, slices[process.pid, tid], holders.get(tid), min_seconds)
+            for tid, thread in process.threads.items()
+            if tid not in exited and slices[process.pid, tid]
+        ]
+        tasks = _of_tasks(timeline, process, span, threads, min_seconds) if threads else ()
+        stacks += [*threads, *tasks]
+    return stacks
+
+
+def _of_thread(
+    process: ProcessTotals,
+    thread: ThreadTotals,
+    slices: Sequence[Slice],
+    holder: Holder | None,
+    min_seconds: float,
+) -> ThreadStack:
+    own = [piece for piece in slices if not piece.task_count] or [slices[0].without_stack()]
+    observed = [piece for piece in own if piece.state is not ThreadState.UNOBSERVED] or own
+    main = _main_slice(observed)
+    is_blocked = main.channel not in NOT_BLOCKED and main.state is not ThreadState.UNOBSERVED
+    only_retries = holder is not None and _only_retries(thread, observed, main)
+    has_run = thread.cpu_demand_seconds > 0 and not only_retries
+    is_still = is_blocked and thread.tid > 0 and thread.seconds >= min_seconds and not has_run
+    waits_on = next(filter(None, seconds_by(observed, lambda piece: piece.waits_on)), None)
+    if holder is None and isinstance(waits_on, OnChild):
+        holder = Holder(thread.tid, waits_on.pid)
+    return ThreadStack(
+        process,
+        thread.tid,
+        thread.name,
+        main.state,
+        main.stack,
+        main.traits,
+        main.channel,
+        is_still,
+        waits_on if is_still else main.waits_on,
+        holder if is_still else None,
+        count=max(1, round(main.thread_count)),
+    )
+
+
+def _main_slice(slices: Sequence[Slice]) -> Slice:
+    """Return the longest slice of the main state, with a runtime's stack if there is one."""
+    state = next(iter(seconds_by(slices, _as_seen)))
+    candidates = (piece for piece in slices if _as_seen(piece) is state)
+    return max(candidates, key=lambda p: (p.traits.is_managed, p.stack is not None, p.seconds))
+
+
+def _as_seen(piece: Slice) -> KernelState:
+    """Count a wait for a CPU as running: only that has a stack."""
+    return KernelState.RUNNING if piece.channel is KernelState.RUNNABLE else piece.channel
+
+
+def _only_retries(thread: ThreadTotals, slices: Iterable[Slice], main: Slice) -> bool:
+    elsewhere = (
+        piece for piece in slices if piece.traits.function not in (None, main.traits.function)
+    )
+    limit = MAX_CPU_SHARE_OF_RETRY * thread.seconds
+    return thread.cpu_seconds + total_seconds(elsewhere) <= limit
+
+
+def _of_tasks(
+    timeline: Timeline,
+    process: ProcessTotals,
+    span: SampleFilter,
+    threads: Sequence[ThreadStack],
+    min_seconds: float,
+) -> Iterator[ThreadStack]:
+    loops = [thread for thread in threads if thread.channel is KernelState.EVENTS]
+    is_loop_still = bool(loops) and all(loop.is_still for loop in loops)
+    counts = Counter(
+        (stack, still_seconds >= min_seconds or (is_loop_still and timeline.traits(stack).has_gil))
+        for stack, still_seconds in timeline.last_tasks(process.pid, span)
+    )
+    for (stack, is_still), count in counts.items():
+        traits = timeline.traits(stack)
+        state, channel = classify_task(traits, process), KernelState.EVENTS
+        yield ThreadStack(
+            process, 0, "", state, stack, traits, channel, is_still, count=count, is_task=True
+        )

@@ -1,0 +1,38 @@
+"""Says what a `ThreadStack` waits on, for the rule about hangs and for dumps."""
+
+from __future__ import annotations
+
+from kvtop.analysis.thread_stacks import ThreadStack
+from kvtop.diagnosis.context import Wait
+from kvtop.model.events import KernelState, OnChild, OnFile, OnSocket, ThreadState
+
+GONE = "a thread that no longer exists"
+
+
+def wait_of(stack: ThreadStack) -> Wait:
+    """Return what a thread waits on, also if that counts as idle time."""
+    holder, state = stack.holder, _state_of(stack)
+    match stack.waits_on:
+        case OnSocket(peer) if state in (ThreadState.UPSTREAM, ThreadState.OUTPUT):
+            return Wait(state, peer)
+        case OnFile(name) if state is ThreadState.DISK:
+            return Wait(state, name)
+        case OnChild(pid) if state is ThreadState.CHILD:
+            return Wait(state, str(pid))
+    if holder is None or state in (ThreadState.IDLE, ThreadState.SLEEP):
+        return Wait(state)
+    if not holder.pid:
+        return Wait(state, GONE)
+    return Wait(state, f"thread {holder.tid}" if holder.tid else f"{holder.name}({holder.pid})")
+
+
+def _state_of(stack: ThreadStack) -> ThreadState:
+    if stack.state is not ThreadState.IDLE:
+        return stack.state
+    if stack.channel is KernelState.CHILD:
+        return ThreadState.CHILD
+    if stack.channel is KernelState.SLEEP or stack.traits.sleeps:
+        return ThreadState.SLEEP
+    if stack.holder is None or stack.channel is KernelState.PEER:
+        return ThreadState.IDLE
+    return ThreadState.THREAD if stack.holder.tid else ThreadState.INPUT
