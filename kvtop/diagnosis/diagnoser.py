@@ -417,22 +417,20 @@ class Diagnoser:
         if scope.range is None and cluster is None and not is_machine:
             findings += [render(problem, tables) for problem in self._stopped_process()]
         findings[:0] = [render(crash, tables) for crash in self._crash(scope)]
-        pending = self._why_pending(scope, analysis)
-        summary = None
-        if analysis.summary is not None and (findings or not pending):
-            summary = render(analysis.summary, tables, caveat)
-        evaluations = analysis.evaluations
+        summary, evaluations = None, analysis.evaluations
 
         if cluster is not None:
             result = diagnose_cluster(cluster)
             current = [render(problem, tables) for problem in result.problems]
             findings = _without_repetitions([*current, *findings])
-            summary = render(result.summary, tables) if result.summary else summary
+            summary = render(result.summary, tables) if result.summary else None
             evaluations = [*evaluations, *result.evaluations]
+        if summary is None and analysis.summary is not None:
+            summary = render(analysis.summary, tables, caveat)
         return Diagnosis(
             findings=tuple(findings),
             summary=summary,
-            pending="" if findings or summary else pending,
+            pending="" if findings or summary else self._why_pending(scope, analysis),
             load_verdict=cluster.load_verdict if cluster else None,
             breakdown=analysis.breakdown,
             requests=analysis.requests,
@@ -474,9 +472,7 @@ class Diagnoser:
         return [standalone_detection(evidence, Evaluation(evidence.id))]
 
     def _why_pending(self, scope: Scope, analysis: Analysis) -> str:
-        """Return why not even a summary can be shown; empty if it can."""
-        if analysis.summary is not None:
-            return ""
+        """Return why an analysis has not even a summary."""
         has_begun = bool(self._state.activity.machine)
         if self._analyzer.is_final or (has_begun and self._analyzer.is_complete(scope)):
             return f"Too short for a diagnosis ({self._sample_count()})"
