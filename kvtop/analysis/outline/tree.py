@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from math import ceil
-from typing import NamedTuple, TypeVar
+from typing import TypeVar
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -64,7 +64,7 @@ Insides = Mapping[Doing, Sequence[Portion]]
 """For a wait: what the other side did meanwhile. Only the proportions count."""
 
 
-class _Sample(NamedTuple):
+class _Sample(Struct, frozen=True):
     weight: float
     functions: tuple[int, ...]
     """Those below the part that is being divided."""
@@ -112,7 +112,16 @@ def remeasured(outline: Outline, table: StackTable, portions: Iterable[Portion])
             measured.append(replace(part, weight=_weight(taken), children=children))
         return tuple(measured)
 
-    samples = _samples(table, portions, {})
+    # Only the ends of the chains tell the parts apart, so hundreds of stacks become a few samples.
+    ends = set[int | None]()
+    for part in walk(outline.parts):
+        chain = [table.intern(function.frame) for function in part.chain]
+        ends.update([_end(table, chain), *chain[-1:]])
+    merged = _sum_by(
+        _samples(table, portions, {}),
+        lambda sample: (tuple(filter(ends.__contains__, sample.functions)), sample.doing),
+    )
+    samples = [_Sample(weight, *key, _NO_PATH, None) for key, weight in merged.items()]
     return replace(outline, total=_weight(samples), parts=measure(outline.parts, samples))
 
 
@@ -158,7 +167,7 @@ def _scaffolding(samples: Sequence[_Sample]) -> set[int]:
     with_stack = [sample for sample in samples if sample.functions]
     total, owned = _weight(with_stack), _sum_by(with_stack, lambda sample: sample.path.owner)
     callers = (
-        each._replace(functions=each.functions[: each.path.callers_of_owner + 1])
+        replace(each, functions=each.functions[: each.path.callers_of_owner + 1])
         for each in with_stack
     )
     return {
@@ -170,7 +179,7 @@ def _scaffolding(samples: Sequence[_Sample]) -> set[int]:
 
 def _without(functions: Set[int], samples: Iterable[_Sample]) -> list[_Sample]:
     return [
-        sample._replace(functions=tuple(f for f in sample.functions if f not in functions))
+        replace(sample, functions=tuple(f for f in sample.functions if f not in functions))
         for sample in samples
     ]
 
@@ -335,7 +344,7 @@ def _without_early_calls(sample: _Sample) -> _Sample:
     functions, leaf = sample.functions, sample.path.leaf
     if leaf is None or leaf not in functions:
         return sample
-    return sample._replace(functions=functions[: functions.index(leaf) + 1])
+    return replace(sample, functions=functions[: functions.index(leaf) + 1])
 
 
 def _is_middleware(chain: Sequence[int], samples: Sequence[_Sample]) -> bool:
@@ -429,7 +438,7 @@ def _split(
 def _below(samples: Sequence[_Sample], chain: Sequence[int]) -> Sequence[_Sample]:
     if not chain:
         return samples
-    return [sample._replace(functions=_after(chain[-1], sample.functions)) for sample in samples]
+    return [replace(sample, functions=_after(chain[-1], sample.functions)) for sample in samples]
 
 
 def _after(function: int, functions: tuple[int, ...]) -> tuple[int, ...]:
