@@ -73,17 +73,12 @@ class CpuFunctions(Struct, frozen=True, dict=True):
 
     @cached_property
     def _weights_of_calls(self) -> Mapping[Frame, Counter[str]]:
-        table, counts = self.profile.table, self.profile.counts
-        call_of = table.cached(_native_call)
-        in_calls = {stack: weight for stack, weight in counts.items() if call_of(stack)}
+        row_and_call = self.profile.table.cached(_row_and_call)
         weights = defaultdict[Frame, Counter[str]](Counter)
-        for stack, shown in shown_stacks(table, in_calls).items():
-            frames = [table.frame(frame) for frame in reversed(table.frames(shown))]
-            own = next((each for each in frames if code_origin(each) > CodeOrigin.SYSTEM), None)
-            if own is frames[0]:
-                weights[own][f"→ {call_of(stack)}"] += counts[stack]
-            elif own is not None:
-                weights[frames[0]][f"from {strip_arguments(own.symbol)}"] += counts[stack]
+        for stack, weight in self.profile.counts.items():
+            if found := row_and_call(stack):
+                row, call = found
+                weights[row][call] += weight
         return weights
 
 
@@ -101,15 +96,15 @@ class WaitFunction(Struct, frozen=True):
 
 def listed_functions(table: StackTable, counts: Mapping[int, int]) -> list[AppFunction]:
     """Return the rows of a table of functions, in descending order of self share."""
-    library_calls, functions_of = table.cached(_library_calls), table.cached(_functions_of)
+    library_calls, shown_of = table.cached(_library_calls), table.cached(_shown_stack)
     in_libraries, passed_on = Counter[int](), Counter[Frame]()
-    background = _background_stacks(table, counts)
+    background = function_stacks(table).without_functions(counts)
     for stack, weight in counts.items():
         if stack in background:
-            in_libraries[background[stack]] += weight
+            in_libraries[shown_of(stack)] += weight
         elif calls := library_calls(stack):
             in_libraries[table.stack_id(calls)] += weight
-            caller = table.frames(functions_of(stack))[-len(calls) - 1]
+            caller = table.frames(shown_of(stack))[-len(calls) - 1]
             passed_on[table.frame(caller)] += weight
     total = sum(counts.values())
     rows = _rows_of_all_frames(table, in_libraries, total)
@@ -141,8 +136,8 @@ def listed_symbols(table: StackTable, counts: Mapping[int, int]) -> list[AppFunc
 
 def shown_stacks(table: StackTable, counts: Mapping[int, int]) -> dict[int, int]:
     """Map each stack to the stack of its frames that `listed_functions` shows."""
-    functions_of = table.cached(_functions_of)
-    return {stack: functions_of(stack) for stack in counts} | _background_stacks(table, counts)
+    shown_of = table.cached(_shown_stack)
+    return {stack: shown_of(stack) for stack in counts}
 
 
 def cpu_functions(profile: Profile, locator: SourceLocator) -> CpuFunctions:
@@ -157,6 +152,19 @@ def _symbols_beside_python(table: StackTable, stack: int) -> int:
     return table.packed_id(pack(list(map(table.cached(as_beside_python), frames))))
 
 
+def _row_and_call(table: StackTable, stack: int) -> tuple[Frame, str] | None:
+    """Return the row that has a stack's self time, and its text for `CpuFunctions.main_call`."""
+    call = _native_call(table, stack)
+    if not call:
+        return None
+    shown = table.cached(_shown_stack)(stack)
+    frames = [table.frame(frame) for frame in reversed(table.frames(shown))]
+    own = next((each for each in frames if code_origin(each) > CodeOrigin.SYSTEM), None)
+    if own is None:
+        return None
+    return frames[0], f"→ {call}" if own is frames[0] else f"from {strip_arguments(own.symbol)}"
+
+
 def _native_call(table: StackTable, stack: int) -> str:
     """Name the call that entered the kernel, or else the one that entered a system library."""
     frames = [table.frame(frame) for frame in reversed(table.frames(stack))]
@@ -167,8 +175,10 @@ def _native_call(table: StackTable, stack: int) -> str:
     return library_name(calls[-1] if frames[0].kind is FrameKind.KERNEL else calls[0])
 
 
-def _functions_of(table: StackTable, stack: int) -> int:
+def _shown_stack(table: StackTable, stack: int) -> int:
     functions = function_stacks(table).function_ids(stack)
+    if not functions:
+        return _background_stack(table, stack)
     return table.stack_id([*functions, *table.cached(_library_calls)(stack)])
 
 
@@ -189,13 +199,8 @@ def _library_calls(table: StackTable, stack: int) -> tuple[int, ...]:
     return tuple(map(table.intern, calls))
 
 
-def _background_stacks(table: StackTable, counts: Mapping[int, int]) -> dict[int, int]:
-    """Map the stacks that have only runtime and system code to the frames that stand for them."""
-    shown_of = table.cached(_background_stack)
-    return {stack: shown_of(stack) for stack in function_stacks(table).without_functions(counts)}
-
-
 def _background_stack(table: StackTable, stack: int) -> int:
+    """Return the frames that stand for a stack with only runtime and system code."""
     if calls := table.cached(_library_calls)(stack):
         return table.stack_id(calls)
     frames = map(table.frame, table.frames(table.without_lines(app_stacks(table).reduced(stack))))
