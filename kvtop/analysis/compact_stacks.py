@@ -6,7 +6,7 @@ what it calls is below it, never beside it. The time of the others counts for th
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Set
 from itertools import pairwise
 
@@ -41,8 +41,8 @@ def drawable_functions(
     placeholders where their stacks have names.
     """
     trimmed = trimmer_for(table).trim(counts, all_frames)
-    named = named_functions(table, trimmed)
-    stacks = ((table.frames(stack), weight) for stack, weight in trimmed.items())
+    named, functions_on = named_functions(table, trimmed), table.cached(_distinct_functions)
+    stacks = ((functions_on(stack), weight) for stack, weight in trimmed.items())
     drawn = _totals((named.intersection(frames) or frames, weight) for frames, weight in stacks)
     functions = {
         each for each in drawn.keys() - table.interpreter_frames if drawn[each] >= min_weight
@@ -80,11 +80,10 @@ def fit_to_rows(
         return category(table.frame(function)), function not in drawn, -kept, function
 
     chosen = set[int]()
+    too_deep = [(set(path), weight) for path, weight in paths.items() if len(path) > rows]
     for function in sorted(functions, key=rank):
         overflow = sum(
-            weight
-            for path, weight in paths.items()
-            if function in path and len(chosen.intersection(path)) >= rows
+            weight for path, weight in too_deep if function in path and len(chosen & path) >= rows
         )
         if overflow < min(min_weight, totals[function] / 2):
             chosen.add(function)
@@ -104,15 +103,26 @@ def handicapped(weight: float, is_drawn: bool) -> float:
 
 def _paths_through(table: StackTable, counts: Mapping[int, int], functions: Set[int]) -> _Paths:
     paths: _Paths = Counter()
-    for stack, weight in trimmer_for(table).trim(counts, all_frames=True).items():
-        paths[tuple(dict.fromkeys(filter(functions.__contains__, table.frames(stack))))] += weight
+    functions_on = table.cached(_distinct_functions)
+    for stack, weight in counts.items():
+        paths[tuple(filter(functions.__contains__, functions_on(stack)))] += weight
     return paths
 
 
-def _totals(paths: Iterable[tuple[Iterable[int], int]]) -> Counter[int]:
-    totals = Counter[int]()
+def _distinct_functions(table: StackTable, stack: int) -> tuple[int, ...]:
+    """Return the IDs of a stack's frames without their lines, each at its outermost call."""
+    return tuple(dict.fromkeys(map(table.cached(_function_id), table.frames(stack))))
+
+
+def _function_id(table: StackTable, frame_id: int) -> int:
+    return table.intern(table.frame(frame_id).function)
+
+
+def _totals(paths: Iterable[tuple[Iterable[int], int]]) -> defaultdict[int, int]:
+    """Return the weight of each function. No path has one twice."""
+    totals = defaultdict[int, int](int)
     for path, weight in paths:
-        for function in set(path):
+        for function in path:
             totals[function] += weight
     return totals
 
