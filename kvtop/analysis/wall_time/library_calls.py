@@ -66,9 +66,9 @@ def name_calls_below(frames: Sequence[Frame], function_index: int, line: str) ->
 
 def name_calls(libraries: Iterable[Frame]) -> tuple[str, ...]:
     """Return the qualified names of the library frames that a reader would recognize."""
-    calls = [frame for frame in libraries if not _DECORATOR.fullmatch(frame.symbol)]
+    calls = [frame for frame in libraries if not _is_decorator(frame)]
     # The first call is what the application wrote, so it is kept whatever its name.
-    inner = [frame for frame in calls[1:] if not _PRIVATE_OR_GENERIC.fullmatch(frame.symbol)]
+    inner = [frame for frame in calls[1:] if not _is_private_or_generic(frame)]
     return tuple(dict.fromkeys(map(call_name, [*calls[:1], *inner])))
 
 
@@ -101,6 +101,16 @@ def checks_out_connection(libraries: Iterable[Frame]) -> bool:
 def is_pause(frame: Frame) -> bool:
     """Return whether a frame is one of its language's own ways to sleep or to wait."""
     return frame in language_of(frame).waits.pauses
+
+
+@lru_cache(maxsize=16384)
+def _is_decorator(frame: Frame) -> bool:
+    return _DECORATOR.fullmatch(frame.symbol) is not None
+
+
+@lru_cache(maxsize=16384)
+def _is_private_or_generic(frame: Frame) -> bool:
+    return _PRIVATE_OR_GENERIC.fullmatch(frame.symbol) is not None
 
 
 def _is_wait_primitive(frame: Frame) -> bool:

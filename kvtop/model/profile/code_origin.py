@@ -113,6 +113,7 @@ def _origin_in_program(frame: Frame) -> CodeOrigin:
     return CodeOrigin.APPLICATION
 
 
+@lru_cache(maxsize=16384)
 def is_in_runtime(frame: Frame) -> bool:
     """Return whether a frame is in the executable or library of an interpreter or a JIT."""
     is_known = language_run_by(frame.object) is not NO_LANGUAGE

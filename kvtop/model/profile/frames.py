@@ -42,7 +42,7 @@ FRAME_KINDS_BY_NAME = {kind.name.lower(): kind for kind in FrameKind}
 """The kinds as files spell them."""
 
 
-class Frame(Struct, frozen=True):
+class Frame(Struct, frozen=True, cache_hash=True):
     """A function on a stack. Equal frames are merged in every view.
 
     All strings are sanitized, so they are safe to display.

@@ -89,6 +89,7 @@ def shorten(symbol: str, width: int) -> str:
     return f"{name[:head_length]}…{name[-tail_length:]}"
 
 
+@lru_cache(maxsize=16384)
 def strip_arguments(symbol: str) -> str:
     """Drop a symbol's call and template arguments, return type and suffixes. Never returns ''."""
     return _simplify(symbol, _CALL_AND_TEMPLATE_BRACKETS)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from enum import Enum, auto
+from functools import lru_cache
 from typing import Protocol
 
 from msgspec import Struct, field
@@ -45,25 +46,30 @@ class FrameName(Protocol):
         """The name of its language, or ""."""
 
 
-class Functions(Struct, frozen=True):
+class Functions(Struct, frozen=True, cache_hash=True):
     """A set of functions. Make one with `functions`, and join them with ``|``."""
 
     alternatives: tuple[tuple[str, str, str], ...] = ()
 
     def match(self, symbol: str, file: str, object_name: str) -> bool:
         """Return whether the set has this function."""
-        return any(
-            (not in_file or re.search(in_file, file))
-            and (not in_object or re.fullmatch(in_object, object_name))
-            and (not named or re.fullmatch(named, symbol))
-            for named, in_file, in_object in self.alternatives
-        )
+        return _has(self, symbol, file, object_name)
 
     def __contains__(self, frame: FrameName) -> bool:
         return self.match(frame.symbol, frame.file, frame.object)
 
     def __or__(self, other: Functions) -> Functions:
         return Functions(self.alternatives + other.alternatives)
+
+
+@lru_cache(maxsize=16384)
+def _has(functions: Functions, symbol: str, file: str, object_name: str) -> bool:
+    return any(
+        (not in_file or re.search(in_file, file))
+        and (not in_object or re.fullmatch(in_object, object_name))
+        and (not named or re.fullmatch(named, symbol))
+        for named, in_file, in_object in functions.alternatives
+    )
 
 
 def functions(named: str = "", in_file: str = "", in_object: str = "") -> Functions:
