@@ -159,11 +159,11 @@ class FunctionStacks:
 
     def _steps(self, stack: int) -> Steps | None:
         if stack not in self._steps_by_stack:
-            self._steps_by_stack[stack] = self._reduce_stack(self._table.frames(stack))
+            self._steps_by_stack[stack] = self._reduce_stack(stack)
         return self._steps_by_stack[stack]
 
-    def _reduce_stack(self, frame_ids: Sequence[int]) -> Steps | None:
-        frames = [self._table.frame(frame_id) for frame_id in frame_ids]
+    def _reduce_stack(self, stack: int) -> Steps | None:
+        frame_ids, frames = self._table.frames(stack), self._table.resolved(stack)
         calls: list[StackStep] = []
         previous, depth = None, 0
         for depth, role in _select_frames(frames):

@@ -158,7 +158,7 @@ def _row_and_call(table: StackTable, stack: int) -> tuple[Frame, str] | None:
     if not call:
         return None
     shown = table.cached(_shown_stack)(stack)
-    frames = [table.frame(frame) for frame in reversed(table.frames(shown))]
+    frames = table.resolved(shown)[::-1]
     own = next((each for each in frames if code_origin(each) > CodeOrigin.SYSTEM), None)
     if own is None:
         return None
@@ -167,7 +167,7 @@ def _row_and_call(table: StackTable, stack: int) -> tuple[Frame, str] | None:
 
 def _native_call(table: StackTable, stack: int) -> str:
     """Name the call that entered the kernel, or else the one that entered a system library."""
-    frames = [table.frame(frame) for frame in reversed(table.frames(stack))]
+    frames = table.resolved(stack)[::-1]
     calls = [call for call in library_calls_at_leaf(frames) if not is_placeholder(call)]
     calls = [call for call in calls if code_origin(call) is CodeOrigin.SYSTEM]
     if not calls:
@@ -184,7 +184,7 @@ def _shown_stack(table: StackTable, stack: int) -> int:
 
 def _library_calls(table: StackTable, stack: int) -> tuple[int, ...]:
     """Return the named functions of system libraries at the end of a stack without a runtime."""
-    frames = [table.frame(frame) for frame in reversed(table.frames(stack))]
+    frames = table.resolved(stack)[::-1]
     if any(frame.language or is_in_runtime(frame) for frame in frames):
         return ()
     calls = [

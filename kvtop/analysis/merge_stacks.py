@@ -388,7 +388,7 @@ def _without_wrapper_scripts(table: StackTable, stacks: CountsByThread) -> Count
 
 
 def _is_interpreted(table: StackTable, stack: int) -> bool:
-    frames = map(table.frame, table.frames(stack))
+    frames = table.resolved(stack)
     return any(_INTERPRETER_OBJECT.fullmatch(frame.object) for frame in frames)
 
 
@@ -406,7 +406,7 @@ def _is_unnamed_bytecode(table: StackTable, stack: int) -> bool:
 
 
 def _is_in_bytecode_loop(table: StackTable, stack: int) -> bool:
-    return any(map(is_bytecode_loop, map(table.frame, table.frames(stack))))
+    return any(map(is_bytecode_loop, table.resolved(stack)))
 
 
 def _distribute(

@@ -159,7 +159,7 @@ def _faults(ring: SampleRing, samples: SampleFilter) -> Iterator[tuple[StackSamp
 
 
 def _is_fault_of_new_page(table: StackTable, stack: int) -> bool:
-    frames = map(table.frame, table.frames(stack))
+    frames = table.resolved(stack)
     symbols = [frame.symbol for frame in frames if frame.kind is FrameKind.KERNEL]
     return _any_match(_FAULT_HANDLER, symbols) and not _any_match(_FILE_FAULT_HANDLER, symbols)
 

@@ -56,9 +56,7 @@ class StackCache(Generic[Value, Source]):
                     self._sources[frame] = self._read_source(frame)
                 return self._sources[frame]
 
-            table = self._state.table
-            frames = [table.frame(frame_id) for frame_id in table.frames(stack)]
-            self._values[stack] = self._compute(frames, source_of)
+            self._values[stack] = self._compute(self._state.table.resolved(stack), source_of)
         return self._values[stack]
 
     def _drop_stale_values(self) -> None:

@@ -186,7 +186,7 @@ def _system_tools(
 
 
 def _has_named_function(table: StackTable, stack: int) -> bool:
-    frames = map(table.frame, table.frames(stack))
+    frames = table.resolved(stack)
     return any(code_origin(frame) >= CodeOrigin.LIBRARY for frame in frames)
 
 

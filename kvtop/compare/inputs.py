@@ -82,7 +82,7 @@ def open_pair(
 
 def _detailed_stack(table: StackTable, stack: int, attributed: int) -> int:
     """Reduce a stack to the runtime's and packages' functions; without any, to ``attributed``."""
-    frames = map(table.frame, table.frames(stack))
+    frames = table.resolved(stack)
     function_ids = [
         table.intern(frame.function)
         for frame in frames

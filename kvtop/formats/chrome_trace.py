@@ -121,7 +121,7 @@ class _Converter:
         self._thread_names[sample.pid, sample.tid] = sample.comm
         if not self._is_in_range(start, sample.time):
             return
-        frames = [self._table.frame(frame) for frame in reversed(self._table.frames(sample.stack))]
+        frames = self._table.resolved(sample.stack)[::-1]
         frames = [frame for frame in frames if frame.kind is not FrameKind.KERNEL] or frames
         start_us, end_us = self._microseconds(start), self._microseconds(sample.time)
         yield {

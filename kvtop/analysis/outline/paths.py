@@ -55,7 +55,7 @@ class CallPath(Struct, frozen=True):
 
 def call_path(table: StackTable, stack: int) -> CallPath:
     """Return the path of a stack. Use it through `StackTable.cached`."""
-    frames = [table.frame(frame_id) for frame_id in table.frames(stack)]
+    frames = table.resolved(stack)
     steps = function_stacks(table).steps(stack)
     if steps is None:
         calls = _ids(table, _without_function(table, stack, frames))

@@ -290,7 +290,7 @@ class FunctionFinder:
         table, counts = self._state.table, self._wall_clock.during(periods, counts_rounds=True)
         asleep = 0
         for stack, count in counts.items():
-            frames = [table.frame(frame) for frame in table.frames(stack)]
+            frames = table.resolved(stack)
             if KernelState.SLEEP in states_of_blocking_call(frames):
                 asleep += count
         return counts.total() >= MIN_SAMPLES and asleep > counts.total() / 2

@@ -44,7 +44,7 @@ class SampledRequest(Struct, frozen=True):
 def application_path(table: StackTable, stack: int) -> CallPath:
     """Return the application's functions on a stack, from the first that other code has called."""
     path: list[Frame] = []
-    for caller, frame in pairwise(map(table.frame, table.frames(stack))):
+    for caller, frame in pairwise(table.resolved(stack)):
         is_own = code_origin(frame) is CodeOrigin.APPLICATION
         if is_own and (path or code_origin(caller) < CodeOrigin.ENTRY_POINT):
             path.append(frame.function)

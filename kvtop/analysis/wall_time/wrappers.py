@@ -42,7 +42,7 @@ class WrapperMarker:
             self._revision = revision
             self._marked.clear()
         if stack not in self._marked:
-            frames = [table.frame(frame_id) for frame_id in table.frames(stack)]
+            frames = table.resolved(stack)
             wrappers = self._wrapper_depths(frames)
             for depth in wrappers:
                 frames[depth] = replace(frames[depth], is_wrapper=True)

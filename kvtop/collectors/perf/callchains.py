@@ -130,7 +130,7 @@ class CallchainNames:
         request = self._sent.pop((sample.tid, sample.time), None)
         if request is None:
             return False
-        key, frames = request.key, list(map(self._table.frame, self._table.frames(sample.stack)))
+        key, frames = request.key, self._table.resolved(sample.stack)
         if key in self._request_due_at:
             if self._frames.get(key, frames) != frames:
                 self._stacks.clear()

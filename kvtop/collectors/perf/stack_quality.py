@@ -73,7 +73,7 @@ def find_stack_issues(table: StackTable, stack: int) -> tuple[IssueKey, ...]:
     truncated, unsymbolized = table.is_truncated(stack), table.has_unsymbolized_leaf(stack)
     if not truncated and not unsymbolized:
         return ()
-    frames = [table.frame(f) for f in table.frames(stack)]
+    frames = table.resolved(stack)
     issues: list[IssueKey] = []
     if truncated:
         issues.append((StackIssueKind.TRUNCATED, _truncation_culprit(frames)))

@@ -53,7 +53,7 @@ def _count_lines(ring: SampleRing, function: Frame, selection: SampleFilter) -> 
     # The sampling rate varies, so each sample counts by its period.
     counts = apportion({"": ring.stack_counts(selection, "period")}, len(ring.times(selection)))
     for stack, count in counts[""].items():
-        frames = [table.frame(frame_id) for frame_id in table.frames(stack)]
+        frames = table.resolved(stack)
         lines = {
             frame.line
             for frame in frames

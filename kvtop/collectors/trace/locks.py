@@ -128,7 +128,7 @@ class _Recording(Stream):
     def _add_samples(self, samples: list[StackSample]) -> None:
         for sample in samples:
             length, flags = split_period(sample.period)
-            stack = [self._table.frame(frame) for frame in self._table.frames(sample.stack)]
+            stack = self._table.resolved(sample.stack)
             if flags == FUTEX:
                 kind, caller = futex_caller(stack)
             else:

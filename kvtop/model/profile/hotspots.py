@@ -89,7 +89,7 @@ def _pids_in_ring(ring: SampleRing, frame: Frame, selection: SampleFilter) -> se
         if sample.pid in pids:
             continue
         if sample.stack not in contains_function:
-            frames = map(table.frame, table.frames(sample.stack))
+            frames = table.resolved(sample.stack)
             contains_function[sample.stack] = any(other.function == function for other in frames)
         if contains_function[sample.stack]:
             pids.add(sample.pid)

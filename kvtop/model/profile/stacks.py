@@ -213,6 +213,10 @@ class StackTable:
         """Return the frame IDs of a stack, root first."""
         return unpack(self._stacks[stack_id])
 
+    def resolved(self, stack_id: int) -> list[Frame]:
+        """Return the frames of a stack, root first."""
+        return list(map(self._frames.__getitem__, self.frames(stack_id)))
+
     def packed(self, stack_id: int) -> bytes:
         """Return the frame IDs of a stack in the form of `pack`."""
         return self._stacks[stack_id]
