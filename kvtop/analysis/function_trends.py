@@ -14,7 +14,7 @@ from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.model import Profile
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.profile.scope import Scope, TimeRange
-from kvtop.model.profile.stacks import remap_counts
+from kvtop.model.profile.stacks import StackTable, remap_counts
 from kvtop.model.state.run_state import RunState
 
 SelfSamples = Mapping[Frame, int]
@@ -83,8 +83,13 @@ def self_samples(profile: Profile, raw: bool = False) -> SelfSamples:
     table, counts = profile.table, profile.counts
     if not raw:
         counts = remap_counts(counts, shown_stacks(table, counts))
-    leaves = Counter[Frame]()
+    leaf_of, leaves = table.cached(_leaf_function), Counter[Frame]()
     for stack, weight in counts.items():
-        for leaf in table.frames(stack)[-1:]:
-            leaves[table.frame(leaf).function] += weight
+        if (leaf := leaf_of(stack)) is not None:
+            leaves[leaf] += weight
     return leaves
+
+
+def _leaf_function(table: StackTable, stack: int) -> Frame | None:
+    frames = table.frames(stack)
+    return table.frame(frames[-1]).function if frames else None

@@ -56,6 +56,8 @@ class _FrameInfo(Struct, frozen=True):
     is_import_machinery: bool
     is_kernel_entry: bool
     is_call_adapter: bool
+    has_only_address: bool
+    object: str
 
 
 class StackTrimmer:
@@ -107,12 +109,12 @@ class StackTrimmer:
         kept: list[_FrameInfo] = []
         caller_object = None
         for info in frames:
-            frame = self._table.frame(info.function_id)
-            if unsymbolized_address(frame.symbol) is None:
+            if not info.has_only_address:
                 kept.append(info)
-            elif frame.object != caller_object:
+            elif info.object != caller_object:
+                frame = self._table.frame(info.function_id)
                 kept.append(self._describe(self._table.intern(whole_object(frame))))
-            caller_object = frame.object
+            caller_object = info.object
         return kept
 
     def _describe(self, frame_id: int) -> _FrameInfo:
@@ -137,6 +139,8 @@ class StackTrimmer:
             is_call_adapter=is_call_adapter(frame) or bool(_V8_ENTRY.fullmatch(frame.symbol)),
             is_kernel_entry=frame.kind is FrameKind.KERNEL
             and bool(_KERNEL_ENTRY.fullmatch(frame.symbol)),
+            has_only_address=unsymbolized_address(frame.symbol) is not None,
+            object=frame.object,
         )
         return info
 

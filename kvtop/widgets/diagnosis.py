@@ -12,9 +12,7 @@ from textual.strip import Strip
 from typing_extensions import override
 
 from kvtop.analysis.app_frames import AppFunction
-from kvtop.analysis.wall_time.slices import total_seconds
 from kvtop.diagnosis.model import Diagnosis, Finding, Kind, OutlineRow, Severity, View
-from kvtop.model.events import ThreadState
 from kvtop.report.tables.routes import findings_about
 from kvtop.session.base import Step
 from kvtop.util.sanitize import safe_text
@@ -346,9 +344,7 @@ def _unsymbolized_share(diagnosis: Diagnosis) -> float:
     """Return the share (0..1) of on-CPU time that no named function accounts for."""
     if diagnosis.account is not None and diagnosis.account.is_mostly_children:
         return 0.0  # Commands account for it.
-    on_cpu = [piece for piece in diagnosis.breakdown.active if piece.state is ThreadState.ON_CPU]
-    unnamed = [piece for piece in on_cpu if piece.traits.function is None]
-    return total_seconds(unnamed) / (total_seconds(on_cpu) or 1.0)
+    return diagnosis.breakdown.unnamed_cpu_share
 
 
 def _outline_lines(finding: Finding) -> list[_Line]:

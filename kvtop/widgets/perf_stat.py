@@ -218,6 +218,7 @@ class PerfStatPane(LiveTable[CounterRow]):
         self._viewer = viewer
         self._start = self._end = viewer.state.newest
         self._rows_by_target: dict[str, dict[str, CounterRow]] = {}
+        self._lines_per_item = 1
 
     @override
     def data_revision(self) -> object:
@@ -313,9 +314,14 @@ class PerfStatPane(LiveTable[CounterRow]):
         return row
 
     @override
+    def draw(self, width: int, height: int) -> list[Strip]:
+        self._lines_per_item = (height - self.header_height) // max(1, len(self.shown))
+        return super().draw(width, height)
+
+    @override
     def item_lines(self, item: CounterRow, has_cursor: bool, width: int) -> list[Strip]:
         """Draw the sparkline over several lines if the pane is maximized."""
-        height = (self.size.height - self.header_height) // len(self.shown)
+        height = self._lines_per_item
         last_column, cells = self._column_widths[-1]
         if height < 2 or last_column.key != "trend":
             return super().item_lines(item, has_cursor, width)

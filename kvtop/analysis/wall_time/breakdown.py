@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import cached_property
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -17,7 +18,7 @@ MIN_UNOBSERVED_SHARE = 0.05
 """The last moments before a thread's next sample are always unobserved."""
 
 
-class Breakdown(Struct, frozen=True):
+class Breakdown(Struct, frozen=True, dict=True):
     """The wall time of some processes."""
 
     seconds: float = 0.0
@@ -29,6 +30,13 @@ class Breakdown(Struct, frozen=True):
     def active(self) -> tuple[Slice, ...]:
         """The slices of threads that work, or wait for something that delays their work."""
         return tuple(piece for piece in self.slices if piece.state.is_active)
+
+    @cached_property
+    def unnamed_cpu_share(self) -> float:
+        """The share (0..1) of on-CPU time that no named function accounts for."""
+        on_cpu = [piece for piece in self.slices if piece.state is ThreadState.ON_CPU]
+        unnamed = [piece for piece in on_cpu if piece.traits.function is None]
+        return total_seconds(unnamed) / (total_seconds(on_cpu) or 1.0)
 
     @property
     def quiet_threads(self) -> int:
