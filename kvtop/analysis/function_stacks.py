@@ -8,7 +8,7 @@ a comprehension or lambda counts for the function that contains it, if that one 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from enum import Enum, auto
+from enum import IntEnum, auto
 from functools import lru_cache
 
 from msgspec import Struct, field
@@ -33,7 +33,7 @@ from kvtop.model.profile.stacks import StackTable
 _MODULE_BODY = "<module>"
 
 
-class FunctionRole(Enum):
+class FunctionRole(IntEnum):
     """What a function is to the program."""
 
     ENTRY_POINT = auto()
@@ -180,11 +180,12 @@ class FunctionStacks:
         return Steps(tuple(calls), {step.function: step for step in calls}, depth)
 
     def _step(self, frame_id: int, role: FunctionRole) -> StackStep:
-        if (frame_id, role) not in self._frame_steps:
+        step = self._frame_steps.get((frame_id, role))
+        if step is None:
             frame = self._table.frame(frame_id)
             function_id = self._table.intern(frame.function)
-            self._frame_steps[frame_id, role] = StackStep(function_id, frame.line, role)
-        return self._frame_steps[frame_id, role]
+            step = self._frame_steps[frame_id, role] = StackStep(function_id, frame.line, role)
+        return step
 
 
 @lru_cache(maxsize=2)

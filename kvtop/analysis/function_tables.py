@@ -109,8 +109,11 @@ def listed_functions(table: StackTable, counts: Mapping[int, int]) -> list[AppFu
     total = sum(counts.values())
     rows = _rows_of_all_frames(table, in_libraries, total)
     for function in program_functions(table, counts):
-        own = function.samples - passed_on[function.frame]
-        rows.append(function._replace(samples=own, self_share=own / total))
+        if function.frame in passed_on:
+            own = function.samples - passed_on[function.frame]
+            rows.append(function._replace(samples=own, self_share=own / total))
+        else:
+            rows.append(function)
     return sorted(rows, key=_rank)
 
 

@@ -93,8 +93,10 @@ class SourceLocator:
 
     def _locate(self, function: AppFunction, call_sites: Mapping[Frame, int]) -> AppFunction:
         frame = function.frame
+        if function.file and function.line:
+            return function
         if function.file:
-            line = function.line or call_sites.get(frame) or self._sampled_lines.busiest(frame)
+            line = call_sites.get(frame) or self._sampled_lines.busiest(frame)
             return function._replace(line=line)
         location = self._state.locations.get((frame.symbol, frame.object))
         if location is None:
