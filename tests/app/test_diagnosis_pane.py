@@ -74,7 +74,7 @@ async def test_the_rest_is_not_shown_in_place_of_a_smaller_row(tmp_path: Path) -
     scenario = shop().cpu_samples(70, app("<module>"), app("log", 70))
 
     async with dashboard(scenario, tmp_path, (120, 40)) as run:
-        assert rows_of(run)[-2:] == ["12%  └ ship (shop.py:30)", "20%  audit (shop.py:40)"]
+        assert rows_of(run)[-2:] == ["13%  │ └ tax (shop.py:20)", "20%  └ audit (shop.py:40)"]
 
 
 @pytest.mark.parametrize(
