@@ -5,10 +5,10 @@ set -eu
 packages="
     apache2-bin apache2-utils checkstyle curl dbconfig-no-thanks default-jdk-headless
     docker-registry esbuild g++ git golang-github-gomodule-redigo-dev golang-go haproxy imagemagick
-    iproute2 libhikaricp-java libnginx-mod-http-echo libpostgresql-jdbc-java make mariadb-server
-    mediawiki nginx nodejs openssl php-apcu php-cli php-fpm php-mysql php-twig postgresql procps
-    prometheus puma python3-venv redis-server redmine redmine-pgsql ruby-sinatra sqlite3
-    tomcat10-common varnish wordpress wordpress-theme-twentytwentythree
+    iproute2 libhikaricp-java liblog4j1.2-java libnginx-mod-http-echo libpostgresql-jdbc-java make
+    mariadb-server mediawiki nginx nodejs openssl php-apcu php-cli php-fpm php-mysql php-twig
+    postgresql procps prometheus puma python3-venv redis-server redmine redmine-pgsql ruby-sinatra
+    sqlite3 tomcat10-common varnish wordpress wordpress-theme-twentytwentythree
 "
 # Some builds of nodejs include npm, and conflict with its package.
 [ -x /usr/bin/npm ] || packages="$packages npm"

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from collections.abc import Sequence
 
 from msgspec import Struct
 
 from kvtop.analysis.thread_stacks import ThreadStack
+from kvtop.analysis.wall_time.thread_state import waits_for_mutex
 from kvtop.model.events import KernelState, OnSocket, ThreadState
 from kvtop.model.profile.code_origin import CodeOrigin
-from kvtop.model.profile.languages.language import LOCK_WAITS
 
 MAX_CHAIN_LENGTH = 64
 WAITS_DURING_WORK = (
@@ -24,6 +25,7 @@ WAITS_DURING_WORK = (
     ThreadState.CONNECTION,
 )
 """Those on the world outside come first: the others are more often their victims."""
+_READS_STREAM = re.compile(r"\.(stream|iter_lines|watch)\b")
 
 
 class Hang(Struct, frozen=True):
@@ -64,7 +66,7 @@ def is_stuck(stack: ThreadStack) -> bool:
         return False
     if stack.is_task:
         return _is_task_stuck(stack)
-    if stack.state is ThreadState.UPSTREAM and not _has_sent_request(stack):
+    if stack.state is ThreadState.UPSTREAM and (_polls(stack) or not _has_sent_request(stack)):
         return False
     is_certain = stack.state in (ThreadState.DISK, ThreadState.FILE_LOCK, ThreadState.OUTPUT)
     return is_certain or _waits_for_mutex(stack) or not _may_be_background(stack)
@@ -81,17 +83,25 @@ def _is_task_stuck(task: ThreadStack) -> bool:
     return not _may_be_background(task)
 
 
+def _polls(stack: ThreadStack) -> bool:
+    """Return whether its process gives up its calls and starts over, as a long poll does."""
+    return any(each.outbound.unresponsive_server for each in stack.process.intervals)
+
+
 def _has_sent_request(stack: ThreadStack) -> bool:
-    """Return False for a subscriber. A Unix socket does not show who has sent last."""
+    """Return False for a subscriber.
+
+    A Unix socket does not show who has sent last. Nor does one with TLS, whose server sends its
+    session tickets after the request: there the client library says it, unless it reads a stream.
+    """
+    if stack.traits.is_client and _READS_STREAM.search(stack.traits.callee_path) is None:
+        return True
     is_tcp = isinstance(stack.waits_on, OnSocket) and ":" in stack.waits_on.peer
     return stack.channel is KernelState.PEER and (is_tcp or _serves_somebody(stack))
 
 
 def _waits_for_mutex(stack: ThreadStack) -> bool:
-    """Return False for a condition, on which a thread may just as well wait for work."""
-    traits = stack.traits
-    is_bare_lock = traits.hides_builtins and not traits.blocks_in
-    is_mutex = stack.holder is not None or traits.blocks_in == LOCK_WAITS or is_bare_lock
+    is_mutex = stack.holder is not None or waits_for_mutex(stack.traits)
     return stack.state is ThreadState.LOCK and is_mutex
 
 

@@ -14,11 +14,12 @@ from kvtop.analysis.wall_time.slices import Slice, seconds_by, total_seconds
 from kvtop.analysis.wall_time.stack_traits import StackTraits
 from kvtop.analysis.wall_time.task_waits import classify_task
 from kvtop.model.events import Holder, KernelState, OnChild, ThreadState, WaitObject
+from kvtop.model.profile.languages.language import LOCK_WAITS
 from kvtop.model.profile.ring import SampleFilter
 
 MIN_SHARE_OF_RANGE = 0.8
 """Collectors begin one after the other. What was seen for this much of a range stands for it."""
-MAX_CPU_SHARE_OF_RETRY = 0.001
+MAX_SHARE_OF_RETRY = 0.001
 """A JVM's thread wakes up once a second to try a monitor again."""
 
 
@@ -82,9 +83,8 @@ def _of_thread(
     observed = [piece for piece in own if piece.state is not ThreadState.UNOBSERVED] or own
     main = _main_slice(observed)
     is_blocked = main.channel not in NOT_BLOCKED and main.state is not ThreadState.UNOBSERVED
-    only_retries = holder is not None and _only_retries(thread, observed, main)
-    has_run = thread.cpu_demand_seconds > 0 and not only_retries
-    is_still = is_blocked and thread.tid > 0 and thread.seconds >= min_seconds and not has_run
+    is_still = is_blocked and thread.tid > 0 and thread.seconds >= min_seconds
+    is_still = is_still and not _has_run(thread, observed, main)
     waits_on = next(filter(None, seconds_by(observed, lambda piece: piece.waits_on)), None)
     if holder is None and isinstance(waits_on, OnChild):
         holder = Holder(thread.tid, waits_on.pid)
@@ -115,12 +115,23 @@ def _as_seen(piece: Slice) -> KernelState:
     return KernelState.RUNNING if piece.channel is KernelState.RUNNABLE else piece.channel
 
 
-def _only_retries(thread: ThreadTotals, slices: Iterable[Slice], main: Slice) -> bool:
-    elsewhere = (
-        piece for piece in slices if piece.traits.function not in (None, main.traits.function)
-    )
-    limit = MAX_CPU_SHARE_OF_RETRY * thread.seconds
-    return thread.cpu_seconds + total_seconds(elsewhere) <= limit
+def _has_run(thread: ThreadTotals, slices: Iterable[Slice], main: Slice) -> bool:
+    """Return whether a thread was seen outside of its wait, or has used any CPU time."""
+    is_monitor = main.traits.is_managed and main.traits.blocks_in == LOCK_WAITS
+    if thread.cpu_demand_seconds and not is_monitor:
+        return True
+    elsewhere = (piece for piece in slices if not _is_same_wait(piece, main))
+    return total_seconds(elsewhere) > MAX_SHARE_OF_RETRY * thread.seconds
+
+
+def _is_same_wait(piece: Slice, main: Slice) -> bool:
+    if piece.channel is KernelState.RUNNABLE:
+        return True  # How long a retry waits for a CPU depends only on the machine.
+    own, other = piece.traits, main.traits
+    is_comparable = piece.stack is not None and own.is_managed == other.is_managed
+    if is_comparable and (own.function, own.callee_path) != (other.function, other.callee_path):
+        return False
+    return piece.channel is main.channel or {piece.channel, main.channel} <= set(LOCK_WAITS)
 
 
 def _of_tasks(

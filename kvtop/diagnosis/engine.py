@@ -25,6 +25,7 @@ from kvtop.diagnosis.rules import (
     BOTTLENECK_RULES,
     CLUSTER_RULES,
     FAILING_ROUTE_RULE,
+    HANG_RULE,
     HOST_RULES,
     MACHINE_RULES,
     PROCESS_RULES,
@@ -45,6 +46,7 @@ from kvtop.diagnosis.summary import (
 )
 from kvtop.diagnosis.thresholds import Evaluation
 from kvtop.model.events import ThreadState
+from kvtop.model.profile.request_labels import is_sql
 
 IMPACT_ID = "impact"
 """The ID under which ``--explain`` lists the checks of `kvtop.diagnosis.impact`."""
@@ -146,8 +148,11 @@ class _RuleRunner(Struct):
         cause = max(causes, key=lambda other: other.cost, default=None)
         rest = [other for other in others if other is not cause]
         if cause is None and (fact := self._fact_about_process(of_threads)) is not None:
-            alarm.evaluation.reject(f"superseded by {fact.evidence.id}")
-            return [fact, *rest]
+            rest.insert(0, fact)
+            # The locks of a database say nothing about requests that are no statements.
+            if fact.kind is not Kind.TRANSACTION or not route.name or is_sql(route.name):
+                alarm.evaluation.reject(f"superseded by {fact.evidence.id}")
+                return rest
         outline: Outline | None
         if cause is not None:
             outline = route_outline(table, route)
@@ -203,6 +208,25 @@ class _RuleRunner(Struct):
             return None
         (best, _), *_ = _RuleRunner(self.snapshot).match(of_threads[0])
         return self.explain(of_threads[0]) if best.slows_every_request else None
+
+    def with_hang(self, problems: list[Detection]) -> list[Detection]:
+        """Put a hang first, in place of the findings that only say where its threads wait."""
+        checks = self.start(HANG_RULE.id)
+        checks.evidence = evidence = HANG_RULE.detect(self.snapshot, checks)
+        if evidence is None:
+            return problems
+        if better := next((each for each in problems if each.evidence.explains_hang), None):
+            checks.reject(f"superseded by {better.evidence.id}")
+            return problems
+        others = []
+        for problem in problems:
+            is_wait = problem.route or (problem.context and problem.kind is not Kind.CPU)
+            is_same = problem.frame is None or problem.frame in evidence.functions
+            if is_wait and is_same:
+                problem.evaluation.reject(f"superseded by {evidence.id}")
+            else:
+                others.append(problem)
+        return [standalone_detection(evidence, checks), *others]
 
     def check_errors(self) -> Iterator[Detection]:
         traffic = self.snapshot.traffic
@@ -290,6 +314,7 @@ def diagnose(
         problems = [replace(each, is_harmless=each.evidence.needs_impact) for each in problems]
     for failure in runner.check_errors():
         problems = _with_failure(problems, failure)
+    problems = runner.with_hang(problems)
 
     return Result(tuple(problems), summarize(snapshot, hot_functions), tuple(runner.evaluations))
 

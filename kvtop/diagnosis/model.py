@@ -61,6 +61,7 @@ class Kind(StrEnum):
     THREADS = "threads"
     CRASH = "crash"
     STOPPED = "stopped"
+    HANG = "hang"
     CPU_WAIT = "cpu-wait"
     STEAL = "steal"
     SWAP = "swap"

@@ -302,7 +302,8 @@ def blocked(
 
 def async_server(**fields: Any) -> Scenario:
     """Return an idle event loop whose clients wait. One task sleeps in the background."""
-    scenario = Scenario().process(IN_EPOLL, **{"packets_received": 5, **SLOW_CLIENTS, **fields})
+    fields = {"cpu": 0.001, "packets_received": 5, **SLOW_CLIENTS, **fields}
+    scenario = Scenario().process(IN_EPOLL, **fields)
     return scenario.tasks(1, app("tidy", 2), asyncio_call("sleep"))
 
 

@@ -356,6 +356,7 @@ def test_request_handlers_are_blamed_rather_than_more_numerous_background_tasks(
 def test_a_rarely_sampled_thread_stack_does_not_override_the_tasks() -> None:
     scenario = Scenario().process(
         {KernelState.EVENTS: 99, KernelState.PEER: 1},
+        cpu=0.001,
         packets_received=5,
         **SLOW_CLIENTS,
         **CALLS_UPSTREAM,

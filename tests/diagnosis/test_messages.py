@@ -77,6 +77,7 @@ from kvtop.diagnosis.rules.event_loop import (
     WorkersBusy,
 )
 from kvtop.diagnosis.rules.gc import GarbageCollection, HeapFull
+from kvtop.diagnosis.rules.hangs import Stuck, Waiters
 from kvtop.diagnosis.rules.host import CpuSteal, HostCpuSaturated, PacketLoss, Swapping
 from kvtop.diagnosis.rules.locks import (
     FileLockWait,
@@ -144,6 +145,7 @@ from kvtop.diagnosis.rules.summary import (
     Unobserved,
 )
 from kvtop.diagnosis.rules.syscalls import SmallIo, SmallRequests, SyscallOverhead
+from kvtop.diagnosis.waiters import GONE
 from kvtop.model.events import (
     Hop,
     MemoryLimit,
@@ -207,7 +209,28 @@ def cluster_examples() -> list[Rule]:
     ]
 
 
+def waiters(name: str, state: ThreadState, *tids: int, counterpart: str = "") -> Waiters:
+    function = AppFunction(app(name, 4), "shop.py", 4)
+    return Waiters(function, Wait(state, counterpart), len(tids), tids, ("shop(7)",))
+
+
+def stuck(*ends: Waiters, is_deadlock: bool = False, outside_pid: int = 0) -> Stuck:
+    behind = waiters("audit", ThreadState.LOCK, 20, 21, 22, 23, 24)
+    return Stuck(ends, (behind,), is_deadlock, 12.0, True, outside_pid=outside_pid)
+
+
 EXAMPLES: list[Rule] = [
+    stuck(waiters("transfer", ThreadState.LOCK, 8, 9), is_deadlock=True),
+    stuck(waiters("transfer", ThreadState.LOCK, 8), is_deadlock=True),
+    stuck(
+        waiters("export", ThreadState.CHILD, 7, counterpart="8"),
+        waiters("ask", ThreadState.INPUT, 8, counterpart="shop(7)"),
+        is_deadlock=True,
+    ),
+    stuck(waiters("fetch", ThreadState.UPSTREAM, 7, counterpart="10.0.0.5:80")),
+    stuck(waiters("save", ThreadState.FILE_LOCK, 7, counterpart="backup(90)"), outside_pid=90),
+    stuck(waiters("log", ThreadState.LOCK, 7, counterpart=GONE)),
+    stuck(waiters("refresh", ThreadState.SLEEP, 8)),
     CpuHotspot(),
     ProcessStopped("shop(7)", 7, is_whole_program=True),
     SmallIo(530_000, 1.0),
@@ -532,6 +555,8 @@ def has_no_known_fix(detection: Detection) -> bool:
         case CpuHotspot() | ClusterHotspot() | FlatProfile():
             return True
         case UpstreamWait() | DiskWait() | TaskWait():
+            return True
+        case Stuck(ends=[Waiters(wait=Wait(state=ThreadState.SLEEP))]):
             return True
         case ChildWait() | SlowChild() | UpstreamTimeout(cannot_connect=False):
             return True

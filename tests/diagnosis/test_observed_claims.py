@@ -32,7 +32,9 @@ def blocker_of(scenario: Scenario) -> tuple[Relation, ThreadState, str]:
 
 
 def bookings() -> Scenario:
-    scenario = Scenario().process({}, {}).waits(1, KernelState.FUTEX, app("book"), on=FUTEX)
+    scenario = (
+        Scenario().process({}, {}, cpu=0.001).waits(1, KernelState.FUTEX, app("book"), on=FUTEX)
+    )
     scenario.waits(0.4, KernelState.SLEEP, app("book", 2), app("save"), tid=OTHER)
     return scenario.waits(0.6, KernelState.EVENTS, app("work"), tid=OTHER)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals
 from kvtop.analysis.wall_time.stack_traits import StackTraits
-from kvtop.model.events import KernelState, OnSocket, WaitObject
+from kvtop.model.events import KernelState, OnFile, OnSocket, WaitObject
 from kvtop.model.events import ThreadState as ThreadState
 from kvtop.model.profile.code_origin import CodeOrigin
 from kvtop.model.profile.languages.language import LOCK_WAITS, SERVER_CALL_WAITS
@@ -22,6 +22,8 @@ MIN_CORES_OF_WORKING_CHILDREN = 0.05
 """Child processes that use less CPU than this are idle."""
 MIN_SHARE_OF_SECONDS_WITH_SPAWN = 0.3
 """A program that starts a process this regularly runs commands, even if they use no CPU."""
+MIN_SHARE_OF_DORMANT_THREAD = 0.99
+"""Of its time, in seconds in which it did not run at all. The rest allows for rounding."""
 
 _POLLS = KernelState.POLL, KernelState.EVENTS
 _UNAMBIGUOUS_STATES = {
@@ -45,6 +47,41 @@ def classify_wait(
     waits_on: WaitObject | None = None,
 ) -> ThreadState:
     """Return the state of a thread that was seen in a kernel state with a given stack."""
+    state = _classify(channel, stack, process, thread, waits_on)
+    is_dormant = thread.dormant_seconds >= MIN_SHARE_OF_DORMANT_THREAD * thread.seconds
+    if is_dormant and _may_be_standing_by(state, channel, stack, waits_on):
+        return ThreadState.IDLE
+    return state
+
+
+def waits_for_mutex(stack: StackTraits) -> bool:
+    """Return False for a condition or a semaphore, on which a thread may also wait for work."""
+    is_bare_lock = stack.hides_builtins and not stack.blocks_in
+    return stack.blocks_in == LOCK_WAITS or is_bare_lock
+
+
+def _may_be_standing_by(
+    state: ThreadState, channel: KernelState, stack: StackTraits, waits_on: WaitObject | None
+) -> bool:
+    """Return whether a wait that never ends is as likely that for a signal or a notification."""
+    if stack.is_callback or stack.in_worker or stack.in_event_loop:
+        return False
+    if state is ThreadState.LOCK:
+        is_barrier = "barrier" in stack.callee_path.lower()
+        return channel is not KernelState.MUTEX and not waits_for_mutex(stack) and not is_barrier
+    has_called = channel is KernelState.PEER or (
+        stack.is_client and not isinstance(waits_on, OnFile)
+    )
+    return state is ThreadState.UPSTREAM and not has_called
+
+
+def _classify(
+    channel: KernelState,
+    stack: StackTraits,
+    process: ProcessTotals,
+    thread: ThreadTotals,
+    waits_on: WaitObject | None,
+) -> ThreadState:
     if channel in _UNAMBIGUOUS_STATES:
         return _UNAMBIGUOUS_STATES[channel]
     if channel in _POLLS and {channel, KernelState.FUTEX} <= set(stack.blocks_in):

@@ -13,6 +13,7 @@ from kvtop.diagnosis.rules import (
     disk,
     event_loop,
     gc,
+    hangs,
     host,
     locks,
     machine,
@@ -169,6 +170,7 @@ CLUSTER_RULES: tuple[type[cluster.ClusterRule], ...] = (
 """All that match are reported, in this order and before any other finding."""
 
 # Each of these is the only rule for its kind of input.
+HANG_RULE = hangs.Stuck
 SLOW_ROUTE_RULE = requests.SlowEndpoint
 FAILING_ROUTE_RULE = requests.FailingEndpoint
 CLUSTER_REQUESTS_RULE = cluster_load.SlowRequests
@@ -191,6 +193,7 @@ ALL_RULES: tuple[type[Rule], ...] = (
     *dict.fromkeys(chain.from_iterable(BOTTLENECK_RULES.values())),
     subprocess.ProcessCrashed,
     resources.ProcessStopped,
+    HANG_RULE,
     *PROCESS_RULES,
     *HOST_RULES,
     *SERVICE_RULES,

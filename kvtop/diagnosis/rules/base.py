@@ -42,6 +42,8 @@ class Rule(PartlyCompared, frozen=True, metaclass=_AbstractStructMeta):
     """Whether it names no cause, and so adds nothing to an outline."""
     slows_every_request: ClassVar[bool] = False
     """Whether it is about the whole process, so that no finding about a route may hide it."""
+    explains_hang: ClassVar[bool] = False
+    """Whether it knows what the other side of a wait does, which a finding about a hang lacks."""
     needs_impact: ClassVar[bool] = False
     """Whether it is no problem while the clients are known to be served well."""
 

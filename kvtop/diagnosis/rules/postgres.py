@@ -80,6 +80,7 @@ class TransactionLockWait(FallbackRule, frozen=True):
 
     id = "transaction-lock"
     kind = Kind.TRANSACTION
+    explains_hang = True
     has_own_headline = True
     only_says_where = False
     slows_every_request = True
@@ -142,6 +143,7 @@ class QueryBlocked(BottleneckRule, frozen=True):
 
     id = "query-blocked"
     kind = Kind.TRANSACTION
+    explains_hang = True
 
     holder: str
     query: str
@@ -173,6 +175,7 @@ class SlowQuery(BottleneckRule, frozen=True):
 
     id = "slow-query"
     kind = Kind.NETWORK
+    explains_hang = True
 
     query: str
 

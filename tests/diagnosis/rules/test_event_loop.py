@@ -92,13 +92,19 @@ def test_a_wait_for_a_child_process_stalls_the_event_loop() -> None:
 
 def test_gevent_is_an_event_loop() -> None:
     gevent = package("_handle_and_close_when_done", "gevent/baseserver.py")
-    scenario = Scenario().process(READING, **SLOW_CLIENTS).wall_samples(9, gevent, app("sell", 4))
+    scenario = (
+        Scenario()
+        .process(READING, cpu=0.001, **SLOW_CLIENTS)
+        .wall_samples(9, gevent, app("sell", 4))
+    )
     assert scenario.rule_ids == [EventLoopBlocked.id]
 
 
 def test_a_blocked_event_loop_is_reported_with_its_cause() -> None:
     scenario = (
-        Scenario().process({KernelState.SYNC: 20}).wall_samples(9, *EVENT_LOOP, app("save", 4))
+        Scenario()
+        .process({KernelState.SYNC: 20}, cpu=0.001)
+        .wall_samples(9, *EVENT_LOOP, app("save", 4))
     )
     assert (scenario.detection.evidence.id, scenario.detection.cause) == (
         EventLoopBlocked.id,
@@ -107,7 +113,9 @@ def test_a_blocked_event_loop_is_reported_with_its_cause() -> None:
 
 
 def test_low_concurrency_is_an_effect_of_a_blocked_event_loop_and_not_its_cause() -> None:
-    scenario = Scenario().process(READING, **SLOW_CLIENTS, upstream="10.0.0.5:80", pending_calls=1)
+    scenario = Scenario().process(
+        READING, cpu=0.001, **SLOW_CLIENTS, upstream="10.0.0.5:80", pending_calls=1
+    )
     detection = scenario.wall_samples(9, *EVENT_LOOP, app("sell", 4)).detection
     assert (detection.evidence.id, detection.cause) == (EventLoopBlocked.id, None)
 
@@ -123,7 +131,9 @@ def test_busy_workers_are_counted_with_their_queue() -> None:
 
 def test_the_worker_of_a_job_queue_is_assumed_to_have_a_backlog() -> None:
     scenario = (
-        Scenario().process(READING).wall_samples(90, CELERY_WORKER, app("sell", 4), HTTP_POST)
+        Scenario()
+        .process(READING, cpu=0.001)
+        .wall_samples(90, CELERY_WORKER, app("sell", 4), HTTP_POST)
     )
     assert scenario.first.evidence == WorkersBusy(workers=1, queued_requests=0)
 

@@ -116,7 +116,9 @@ def test_received_bytes_are_not_divided_by_packets() -> None:
 
 def test_another_processs_calls_do_not_explain_a_wait() -> None:
     scenario = (
-        Scenario().process(READING).process(IN_EPOLL, pid=9, packets_sent=300, **CALLS_UPSTREAM)
+        Scenario()
+        .process(READING, cpu=0.001)
+        .process(IN_EPOLL, pid=9, packets_sent=300, **CALLS_UPSTREAM)
     )
     scenario.wall_samples(90, CELERY_WORKER, app("sell", 4), HTTP_POST)
     scenario.wall_samples(90, CELERY_WORKER, pid=9)

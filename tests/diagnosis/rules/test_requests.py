@@ -519,7 +519,7 @@ WORK = DOING | st.builds(Calling, st.just(DATABASE), DOING) | st.just(Calling(QU
 def test_a_slow_route_is_reported_even_if_the_polls_saw_something_else(
     measured: Part, polled: KernelState, fast: int
 ) -> None:
-    scenario = Scenario(seconds=12).process({polled: 20}, **SERVER)
+    scenario = Scenario(seconds=12).process({polled: 20}, cpu=0.001, **SERVER)
     scenario.wall_samples(400, app("<module>"), app("sell", 4))
 
     findings = serve(scenario, measured, fast=fast).diagnose().findings

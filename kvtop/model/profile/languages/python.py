@@ -72,7 +72,7 @@ PYTHON = Language(
         blocking_calls={
             functions("sleep", _STARTUP) | _stdlib("sched"): (KernelState.SLEEP,),
             functions(r"EpollSelector\.select"): (KernelState.EVENTS,),
-            _stdlib("threading|thread|queue"): CONDITION_WAITS,
+            _stdlib("threading|thread|queue") | _stdlib("synchronize", "wait"): CONDITION_WAITS,
             _stdlib("socket|ssl|client"): SOCKET_WAITS,
             _stdlib("selectors"): (
                 KernelState.EVENTS,

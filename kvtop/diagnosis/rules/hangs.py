@@ -1,0 +1,285 @@
+"""The rule for threads that stand still in the middle of their work."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Self
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.hangs import WAITS_DURING_WORK, Hang, find_hangs
+from kvtop.analysis.thread_stacks import ThreadStack, thread_stacks
+from kvtop.analysis.wall_time.slices import seconds_by
+from kvtop.diagnosis.context import Wait
+from kvtop.diagnosis.messages.base import Message, first_that_fits
+from kvtop.diagnosis.messages.phrases import (
+    activity,
+    function_location,
+    join_sentences,
+    optional,
+    places,
+)
+from kvtop.diagnosis.model import Kind, Severity, View
+from kvtop.diagnosis.rules.base import StandaloneRule
+from kvtop.diagnosis.snapshot import Snapshot
+from kvtop.diagnosis.thresholds import AtLeast, Evaluation
+from kvtop.diagnosis.units import Unit
+from kvtop.diagnosis.waiters import GONE, wait_of
+from kvtop.model.events import KernelState, ThreadState
+from kvtop.model.profile.frames import Frame
+from kvtop.util.formatting import listing, plural
+
+MAX_GROUPS_IN_DETAIL = 3
+MAX_THREADS_TO_LIST = 4
+COST = 1.5
+"""It outranks a function that has all of the time: that one at least gets its work done."""
+
+
+class Waiters(Struct, frozen=True):
+    """The threads or tasks that wait in the same way in one function."""
+
+    function: AppFunction | None
+    wait: Wait
+    """Its counterpart is left out unless all of them have the same one."""
+    count: int
+    tids: tuple[int, ...]
+    """Empty for tasks."""
+    processes: tuple[str, ...]
+    are_main_threads: bool = False
+
+    @property
+    def text(self) -> str:
+        """Such as ``2 threads``."""
+        return plural(self.count, "thread" if self.tids else "task")
+
+
+class Stuck(StandaloneRule, frozen=True):
+    """Threads or tasks are in the middle of some work, and have not run for the whole window.
+
+    It names the end of their chain of waits. That is a deadlock only if every link of a cycle was
+    read. If the hang began during the window, its later half counts.
+    """
+
+    id = "stuck"
+    kind = Kind.HANG
+    view = View.WALL_CLOCK
+    incidental = ("functions",)
+
+    ends: tuple[Waiters, ...]
+    others: tuple[Waiters, ...]
+    """Those that wait for the ends come first, and then whichever others are stuck."""
+    is_deadlock: bool
+    seconds: float
+    """For how long they are known not to have run."""
+    has_anything_run: bool
+    has_several_processes: bool = False
+    outside_pid: int = 0
+    """The process that the end waits for, if kvtop does not watch it."""
+    functions: frozenset[Frame] = frozenset()
+    """All on the stacks of those threads."""
+
+    MIN_SECONDS = AtLeast(5.0, Unit.SECONDS, "A shorter wait may be that for a slow response.")
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, checks: Evaluation) -> Self | None:
+        """Look for a hang in the whole window, and then in its later half."""
+        span, timeline = snapshot.span, snapshot.stacks.timeline
+        readings = [each for process in snapshot.program.processes for each in process.intervals]
+        end = max((each.time for each in readings), default=0.0)
+        first = min((each.time - each.interval for each in readings), default=0.0)
+        window = end - max(first, span.start or first)
+        if not checks.holds("the program has not ended", not snapshot.ran_to_exit):
+            return None
+        if not checks.passes(cls.MIN_SECONDS, window):
+            return None
+        half = max(window / 2, cls.MIN_SECONDS.limit)
+        if not checks.holds("a thread waits in one place", _may_hang(snapshot, half)):
+            return None
+        for seconds in dict.fromkeys((window, half)):
+            stacks = thread_stacks(timeline, replace(span, start=end - seconds, end=end))
+            stacks = [each for each in stacks if each.pid not in snapshot.exited_pids]
+            if hangs := find_hangs(stacks):
+                checks.holds("it has not run, in the middle of some work", True)
+                return cls._of(snapshot, hangs, stacks, seconds)
+        checks.holds("it has not run, in the middle of some work", False)
+        return None
+
+    @classmethod
+    def _of(
+        cls,
+        snapshot: Snapshot,
+        hangs: Sequence[Hang],
+        stacks: Sequence[ThreadStack],
+        seconds: float,
+    ) -> Self:
+        first, *rest = hangs
+        others = [*first.waiters, *(each for hang in rest for each in (*hang.ends, *hang.waiters))]
+        others = [each for each in dict.fromkeys(others) if each not in first.ends]
+        pids, holder = {each.pid for each in stacks}, first.ends[0].holder
+        table = snapshot.profile.table
+        known = {each.stack for each in (*first.ends, *others) if each.stack is not None}
+        frames = (table.frame(frame) for stack in known for frame in table.frames(stack))
+        return cls(
+            _grouped(snapshot, first.ends),
+            _grouped(snapshot, others),
+            first.is_deadlock,
+            seconds,
+            has_anything_run=not all(each.is_still for each in stacks if not each.is_task),
+            has_several_processes=len(pids) > 1,
+            outside_pid=holder.pid if holder is not None and holder.pid not in pids else 0,
+            functions=frozenset(frame.function for frame in frames),
+        )
+
+    @property
+    def severity(self) -> Severity:
+        """Its work is not being done."""
+        return Severity.CRITICAL
+
+    @property
+    def cost(self) -> float:
+        """It comes before any cause of slowness."""
+        return COST
+
+    @property
+    def blamed(self) -> AppFunction | None:
+        """The function at the end of the chain."""
+        return next(filter(None, (end.function for end in self._ends_by_interest)), None)
+
+    @property
+    def _ends_by_interest(self) -> list[Waiters]:
+        """A parent that waits for its child is what can be changed, and the child is not."""
+        return sorted(self.ends, key=lambda end: end.wait.state is not ThreadState.CHILD)
+
+    def message(self) -> Message:
+        headline = first_that_fits(*(self._deadlocks() if self.is_deadlock else self._hangs()))
+        ends = [self._sentence(end, headline) for end in self._ends_by_interest]
+        others = [self._sentence(group) for group in self.others]
+        sentences = list(filter(None, ends + others))[:MAX_GROUPS_IN_DETAIL]
+        subject = "This has lasted" if self.has_anything_run else "Nothing has run"
+        duration = f"{subject} for at least {int(self.seconds)} s."
+        return Message(headline, join_sentences(*sentences, duration), self._recommendation())
+
+    def _deadlocks(self) -> Iterator[str]:
+        first, *_ = self._ends_by_interest
+        states, count = {end.wait.state for end in self.ends}, sum(end.count for end in self.ends)
+        if count == 1:
+            own = "a lock that it holds" if first.wait.state is ThreadState.LOCK else "itself"
+            yield from (f"Deadlock: {subject} waits for {own}" for subject in _subjects(first))
+        elif states == {ThreadState.CHILD, ThreadState.OUTPUT} and count == len(states):
+            for subject in _subjects(first):
+                yield f"Deadlock: {subject} waits for a child whose output is unread"
+        else:
+            is_one_process = len({name for end in self.ends for name in end.processes}) == 1
+            start = f"Deadlock: {count} {'threads' if is_one_process else 'processes'}"
+            if all(end.function for end in self.ends):
+                for names in zip(*map(_subjects, self.ends), strict=True):
+                    yield f"{start} wait for each other in {listing(list(dict.fromkeys(names)))}"
+            yield f"{start} wait for each other"
+
+    def _hangs(self) -> Iterator[str]:
+        end = self.ends[0]
+        is_waiting = end.wait.state in WAITS_DURING_WORK
+        form = "Stuck: {} {}" if is_waiting else "Stuck behind {}, which {}"
+        subjects = _subjects(end)
+        yield from (form.format(subject, activity(end.wait)) for subject in subjects)
+        yield from (form.format(subject, activity(Wait(end.wait.state))) for subject in subjects)
+
+    def _sentence(self, group: Waiters, headline: str = "") -> str:
+        """Say who waits where, without what a headline has said already."""
+        function, who, is_plural = group.function, self._who(group), group.count > 1
+        place = "" if function is None else function_location(function)
+        if function is not None and places(function)[-1] in headline:
+            is_located = function.location in headline
+            if (self.is_deadlock and is_located) or activity(group.wait) in headline:
+                is_obvious = not is_plural and not self.has_several_processes and not self.others
+                where = "there" if is_located else f"at {function.location}"
+                verb = "are" if is_plural else "is"
+                return "" if is_obvious and is_located else f"{who} {verb} {where}."
+            place = "" if is_located else place
+        doing = activity(group.wait)
+        return f"{who}{optional(' in ', place)} {_in_plural(doing) if is_plural else doing}."
+
+    def _who(self, group: Waiters) -> str:
+        if len(group.processes) > 1:
+            processes = plural(len(group.processes), "process", "processes")
+            return processes if group.are_main_threads else f"{group.text} of {processes}"
+        if self.has_several_processes and group.are_main_threads:
+            return f"Process {group.processes[0]}"
+        process = optional(" of ", group.processes[0] if self.has_several_processes else "")
+        if not group.tids or len(group.tids) > MAX_THREADS_TO_LIST:
+            return group.text + process
+        noun = "Thread" if len(group.tids) == 1 else "Threads"
+        return f"{noun} {listing(list(map(str, group.tids)))}{process}"
+
+    def _recommendation(self) -> str:
+        end, states = self.ends[0], {end.wait.state for end in self.ends}
+        if self.is_deadlock and states == {ThreadState.CHILD, ThreadState.OUTPUT}:
+            return "read the child's output while waiting for it, or send it to a file"
+        if self.is_deadlock and states == {ThreadState.CHILD, ThreadState.INPUT}:
+            return "close the child's input before waiting for it"
+        if self.is_deadlock and states <= {ThreadState.LOCK, ThreadState.FILE_LOCK}:
+            is_own = sum(end.count for end in self.ends) == 1
+            return "release it first" if is_own else "take the locks in the same order everywhere"
+        if self.outside_pid:
+            return f"see what the other process does: kvtop dump {self.outside_pid}"
+        if end.wait.state is ThreadState.UPSTREAM:
+            return "find out why that server does not answer"
+        if end.wait.state is ThreadState.CONNECTION:
+            return "look for connections or responses that are never closed"
+        if end.wait.counterpart == GONE:
+            return "look for a missing unlock, or for a fork while another thread held the lock"
+        return ""
+
+
+def _may_hang(snapshot: Snapshot, seconds: float) -> bool:
+    """Return False for most programs, at little cost."""
+    suspects = (
+        piece
+        for piece in snapshot.breakdown.slices
+        if piece.state in WAITS_DURING_WORK or piece.channel is KernelState.CHILD
+    )
+    by_place = seconds_by(suspects, lambda piece: (piece.tid, piece.traits.function))
+    if max(by_place.values(), default=0.0) >= seconds / 2:
+        return True
+    timeline = snapshot.stacks.timeline
+    return any(
+        timeline.traits(stack).function is not None and still_seconds >= seconds / 2
+        for process in snapshot.program.processes
+        for stack, still_seconds in timeline.last_tasks(process.pid, snapshot.span)
+    )
+
+
+def _grouped(snapshot: Snapshot, stacks: Iterable[ThreadStack]) -> tuple[Waiters, ...]:
+    groups = defaultdict[object, list[ThreadStack]](list)
+    for stack in stacks:
+        groups[stack.traits.function, wait_of(stack).state, stack.is_task].append(stack)
+    return tuple(_waiters(snapshot, group) for group in groups.values())
+
+
+def _waiters(snapshot: Snapshot, group: Sequence[ThreadStack]) -> Waiters:
+    first, waits = group[0], set(map(wait_of, group))
+    function = None
+    if (frame := first.traits.function) is not None and first.stack is not None:
+        found = AppFunction(frame.function, frame.file, frame.line)
+        function = snapshot.stacks.locator.with_line(found, {first.stack: 1})
+    return Waiters(
+        function,
+        wait_of(first) if len(waits) == 1 else Wait(wait_of(first).state),
+        sum(each.count for each in group),
+        tuple(sorted(each.tid for each in group if not each.is_task)),
+        tuple(dict.fromkeys(each.process.label for each in group)),
+        are_main_threads=all(each.tid == each.pid for each in group),
+    )
+
+
+def _subjects(group: Waiters) -> list[str]:
+    return places(group.function) if group.function else [group.processes[0]]
+
+
+def _in_plural(predicate: str) -> str:
+    verb, _, rest = predicate.partition(" ")
+    rest = rest.replace("its child", "the child").replace("its ", "their ")
+    return f"{'are' if verb == 'is' else verb.removesuffix('s')} {rest}".rstrip()
