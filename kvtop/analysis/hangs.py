@@ -164,10 +164,12 @@ class _WaitGraph:
             # What a joined thread does is of interest only if that is stuck as well.
             is_relevant = awaited is not None and (is_stuck(stack) or awaited.is_still)
             return awaited if is_relevant else None
+        is_peer = stack.state is ThreadState.UPSTREAM
+        if is_peer and holder.pid == stack.pid:
+            return None  # Its other threads are as likely to wait for this one.
         others = [each for each in self.threads_of(holder.pid) if each is not stack]
         if stuck := next(filter(is_stuck, others), None):
             return stuck
         # Any of that process's threads may end the wait, unless the main one waits for another.
         main = self._by_tid.get(holder.pid)
-        is_peer = stack.state is ThreadState.UPSTREAM
         return main if main in others and main.holder is not None and not is_peer else None

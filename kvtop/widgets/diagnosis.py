@@ -50,8 +50,9 @@ _SYMBOL_AND_STYLE = {
     _TOTAL_ROW,
     _OTHER_ROW,
     _CONTINUATION,
+    _SOURCE_WITHOUT_OUTLINE,
     _OTHER_FINDING,
-) = range(12)
+) = range(13)
 
 
 class _Line(Struct, frozen=True):
@@ -287,7 +288,8 @@ class DiagnosisPane(Pane):
         location = safe_text(f"{function.file.rpartition('/')[2]}:{function.line}")
         pieces = [(f"{_INDENT}{location}  ", self.style("dim"))]
         pieces += highlight_line(code.strip(), function.file, self.app.current_theme.dark)
-        return [_Line(pieces, _SOURCE)]
+        # Without an outline, the detail is all the evidence that there is.
+        return [_Line(pieces, _SOURCE if finding.outline else _SOURCE_WITHOUT_OUTLINE)]
 
     def action_move(self, step: int) -> None:
         """Select the next or the previous finding, or row with a function."""

@@ -71,6 +71,11 @@ def test_a_wait_for_the_outside_comes_before_locks_whose_owners_are_unknown() ->
     assert first_hang(thread(1, ThreadState.LOCK, KernelState.MUTEX), calling(2))[0] == [2]
 
 
+def test_a_call_to_its_own_process_does_not_lead_to_the_threads_behind_it() -> None:
+    caller = replace(calling(2), holder=Holder(2, JOB.pid))
+    assert first_hang(thread(1, ThreadState.LOCK, KernelState.MUTEX), caller)[0] == [2]
+
+
 def test_a_thread_that_has_run_is_not_stuck() -> None:
     assert find_hangs([replace(calling(1), is_still=False)]) == []
 
