@@ -16,7 +16,7 @@ from kvtop.collectors.runtimes.driver.launch import SamplerProcesses
 from kvtop.collectors.runtimes.driver.map_queue import MapQueue
 from kvtop.collectors.runtimes.driver.protocol import LocationRow, SamplerReport
 from kvtop.linux import gateway
-from kvtop.model.events import ON_CPU
+from kvtop.model.events import ON_CPU, Holder
 from tests.collectors.helpers import processes, read_line, send_line
 from tests.collectors.runtimes.samples import RuntimeSamples
 from tests.security.attacker import Sandbox
@@ -78,6 +78,14 @@ def test_samples_of_a_process_that_is_not_followed_are_dropped() -> None:
     handle(report_about(1, PID), samples)
 
     assert [sample.pid for sample in samples.of(ON_CPU)] == [PID]
+
+
+def test_the_owner_and_the_waiter_of_a_lock_must_be_threads_of_a_followed_process() -> None:
+    samples, rows = RuntimeSamples(), [(1, 1, 1), (PID, 1, PID), (PID, PID, 1), (PID, PID, PID)]
+
+    handle(SamplerReport(lock_owners=rows), samples)
+
+    assert samples.holders == [Holder(PID, PID, PID)]
 
 
 def test_no_source_map_is_looked_for_in_a_process_that_is_not_followed() -> None:

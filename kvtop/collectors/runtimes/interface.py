@@ -11,7 +11,7 @@ bad data may raise `InconsistentReadError` but nothing else.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple, Protocol, runtime_checkable
 
 from kvtop.collectors.symbols.dynamic_symbols import DynamicSymbols
@@ -111,6 +111,14 @@ class BuiltinWaits(Protocol):
 
     def builtin_in_futex(self, frames: RawFrames) -> Location | None:
         """Return the builtin in which a thread waits for a futex, unless that is a plain lock."""
+
+
+@runtime_checkable
+class LockOwners(Protocol):
+    """Optional for a reader that can tell who holds the runtime's own locks."""
+
+    def lock_owners(self, futexes: Mapping[int, int], tids: Collection[int]) -> dict[int, int]:
+        """Take the futex of each waiting thread. Return its lock's owner among ``tids``, or 0."""
 
 
 @runtime_checkable

@@ -9,10 +9,12 @@ from kvtop.model.events import (
     WALL_CLOCK,
     CollectorStatus,
     Event,
+    Holder,
     RuntimeSampleBatch,
     StackSample,
     ThreadInterval,
     ThreadObservations,
+    WaitHolders,
 )
 from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.stacks import StackTable
@@ -29,6 +31,7 @@ class RuntimeSamples:
     def __init__(self) -> None:
         self.table = StackTable()
         self.statuses: list[CollectorStatus] = []
+        self.holders: list[Holder] = []
         self._samples: list[StackSample] = []
         self._intervals: dict[tuple[int, float], ThreadInterval] = {}
 
@@ -39,6 +42,8 @@ class RuntimeSamples:
             self._intervals |= {(each.tid, each.end): each for each in event.intervals}
         elif isinstance(event, CollectorStatus):
             self.statuses.append(event)
+        elif isinstance(event, WaitHolders):
+            self.holders += event.holders
 
     def of(self, event: str) -> list[StackSample]:
         return [sample for sample in self._samples if sample.event == event]

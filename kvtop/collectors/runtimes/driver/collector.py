@@ -56,8 +56,10 @@ from kvtop.model.events import (
     CollectorStatus,
     Emit,
     Health,
+    Holder,
     RuntimeSampleBatch,
     StackSample,
+    WaitHolders,
 )
 from kvtop.model.profile.stacks import StackTable
 from kvtop.util.async_tasks import set_within
@@ -293,6 +295,8 @@ class RuntimeDriver:
         self._discarded += report.discarded
         report = self._without_perfs_processes(report)
         self._report_statuses(report, emit)
+        if holders := tuple(Holder(tid, pid, owner) for pid, tid, owner in report.lock_owners):
+            emit(WaitHolders(time.monotonic(), holders))
         if report.samples:
             queue.put(report)
             intervals = SampledIntervals()

@@ -13,7 +13,14 @@ from collections.abc import Container, Iterable
 from kvtop.collectors.runtimes.driver.protocol import SamplerReport
 from kvtop.linux import gateway
 from kvtop.linux.credentials import NOBODY
-from kvtop.linux.procfs import ancestors, earliest_new_start, live_task, proc_link, read_stat
+from kvtop.linux.procfs import (
+    ancestors,
+    earliest_new_start,
+    live_task,
+    proc_link,
+    read_stat,
+    threads_of,
+)
 
 _MAX_MEMBERS = 8192  # The sampler follows 1,024 processes at a time.
 
@@ -54,11 +61,13 @@ class FollowedFamily:
         """Return a report without what it says about other processes."""
         pids = {pid for pid, _ in (*report.processes, *report.interpreter_locks)}
         pids.update(pid for pid, _ in report.kernel_layouts)
+        pids.update(pid for pid, _, _ in report.lock_owners)
         pids.update(sample[1] for sample in report.samples)
         pids.update(problem.pid for problem in report.problems)
         pids.update(at.pid for at in report.locations if at.column)
         # In the order of their PIDs, a parent usually precedes its children.
         own = set(filter(self._accepts, sorted(pids)))
+        tids = {pid: set(threads_of(pid)) for pid in own & {row[0] for row in report.lock_owners}}
         return report._replace(
             locations=[
                 at._replace(pid=0, column=0) if at.column and at.pid not in own else at
@@ -69,6 +78,9 @@ class FollowedFamily:
             kernel_layouts=[row for row in report.kernel_layouts if row[0] in own],
             problems=[problem for problem in report.problems if problem.pid in own],
             interpreter_locks=[row for row in report.interpreter_locks if row[0] in own],
+            lock_owners=[
+                row for row in report.lock_owners if {*row[1:]} <= tids.get(row[0], set())
+            ],
         )
 
     def __contains__(self, pid: object) -> bool:

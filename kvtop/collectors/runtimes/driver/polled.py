@@ -23,6 +23,7 @@ from kvtop.collectors.runtimes.interface import (
     FrameListReader,
     InconsistentReadError,
     KernelReadable,
+    LockOwners,
     RawFrames,
     Runtime,
     Stack,
@@ -55,6 +56,7 @@ class PolledProcess(SampledProcess[_Thread]):
         self.forkable = reader if isinstance(reader, Forkable) else None
         self.kernel_layout = reader.kernel_layout() if isinstance(reader, KernelReadable) else None
         self._builtin_waits = reader if isinstance(reader, BuiltinWaits) else None
+        self._lock_owners = reader if isinstance(reader, LockOwners) else None
         self._has_readable_waits = False
         self._state_by_stack: dict[Stack, str] = {}
         """The kind of wait that was last seen in each stack."""

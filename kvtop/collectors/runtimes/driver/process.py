@@ -6,6 +6,7 @@ import os
 from abc import ABC, abstractmethod
 from collections.abc import Collection
 from contextlib import suppress
+from itertools import islice
 from math import inf
 from time import monotonic, thread_time
 from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
@@ -13,7 +14,8 @@ from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
 from kvtop.collectors.runtimes.driver.helper_client import HelperClient
 from kvtop.collectors.runtimes.driver.protocol import WaitRow
 from kvtop.collectors.runtimes.driver.watchdog import Watchdog
-from kvtop.collectors.runtimes.interface import Runtime, Stack
+from kvtop.collectors.runtimes.interface import InconsistentReadError, LockOwners, Runtime, Stack
+from kvtop.collectors.runtimes.pacing import CpuBudget
 from kvtop.linux.procfs import Memory
 from kvtop.linux.thread_probe import ThreadProbe, Wakeup, cpu_seconds_in
 
@@ -30,6 +32,11 @@ _MIN_CPU_SHARE_OF_BUSY_THREAD = 0.1
 """Of one core. So few threads can be busy, but several that share an interpreter lock are."""
 _MIN_SECONDS_TO_JUDGE_BUSY = 0.25
 """Many ticks of the scheduler, which adds up a running thread's CPU time only at those."""
+_MIN_SECONDS_OF_LASTING_WAIT = 0.1
+"""Only then is the owner of a lock read, so that ordinary contention costs nothing."""
+_SECONDS_BETWEEN_READS_OF_OWNER = 1.0
+_MAX_CPU_SHARE_OF_OWNERS, _BURST_CPU_SECONDS_OF_OWNERS = 0.01, 0.1
+_MAX_WAITERS_PER_READ = 256
 RUNNING = WaitRow("running")
 
 
@@ -98,6 +105,7 @@ class SampledThread:
         self.is_wait_reported = False
         """Whether the wait that it is in has had a sample."""
         self.last_blocked_at = 0.0
+        self.last_ran_at = self.owner_due_at = 0.0
         self.sampled_out_of_turn_at = -inf
         """Its next sample stands for no time before this."""
         self.counters = b""
@@ -146,6 +154,10 @@ class SampledProcess(ABC, Generic[_Thread]):
         self.busy_cores = self.quiet_cores = 0.0
         """What the busy threads and the others have used lately."""
         self._busy_chosen_at = 0.0
+        self._lock_owners: LockOwners | None = None
+        self._owners_budget = CpuBudget(
+            _MAX_CPU_SHARE_OF_OWNERS, _BURST_CPU_SECONDS_OF_OWNERS, monotonic()
+        )
 
     @property
     def is_gone(self) -> bool:
@@ -192,6 +204,33 @@ class SampledProcess(ABC, Generic[_Thread]):
             self._choose_busy_threads(this_round.time)
             self.cpu_seconds_of_quiet_threads = thread_time() - cpu_before
 
+    def read_lock_owners(self, rows: list[tuple[int, int, int]]) -> None:
+        """Append the PID, the waiter and the owner for the lasting waits whose turn it is."""
+        now, cpu_before = monotonic(), thread_time()
+        self._owners_budget.charge(0.0, now)
+        if self._lock_owners is None or self._owners_budget.balance < 0:
+            return
+        threads = {thread.probe.inner_tid: thread for thread in self._threads.values()}
+        by_turn = sorted(threads.items(), key=lambda item: item[1].owner_due_at)
+        due = (
+            (tid, int(thread.wait.value))
+            for tid, thread in by_turn
+            if thread.wait and thread.wait.kind == "OnFutex" and now >= thread.owner_due_at
+        )
+        futexes = dict(islice(due, _MAX_WAITERS_PER_READ))
+        owners: dict[int, int] = {}
+        with suppress(InconsistentReadError):
+            owners = self._call(self._lock_owners.lock_owners, futexes, threads) if futexes else {}
+        for tid in futexes:
+            waiter, owner = threads[tid], threads.get(owners.get(tid, 0))
+            # Most waits have no owner, and are examined less and less often.
+            pause = _SECONDS_BETWEEN_READS_OF_OWNER if owner else now - waiter.last_ran_at
+            waiter.owner_due_at = now + pause
+            with suppress(OSError):
+                if owner and waiter.probe.counters() == waiter.counters_off_cpu:
+                    rows.append((self.pid, waiter.tid, owner.tid))
+        self._owners_budget.charge(thread_time() - cpu_before, now)
+
     def close(self) -> None:
         """Report the samples that are being held back, and close all files."""
         for thread in list(self._threads.values()):
@@ -226,7 +265,8 @@ class SampledProcess(ABC, Generic[_Thread]):
                 if counters != thread.counters_off_cpu:
                     self._report_blocked_time(thread)
                     thread.counters_off_cpu, thread.blocked_in, thread.wait = b"", None, None
-                    thread.is_wait_reported = False
+                    thread.is_wait_reported, thread.last_ran_at = False, this_round.time
+                    thread.owner_due_at = this_round.time + _MIN_SECONDS_OF_LASTING_WAIT
                     if thread_time() < cpu_deadline:
                         self._look_at(thread, counters, this_round)
                 if thread.blocked_in is not None:

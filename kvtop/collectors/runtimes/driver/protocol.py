@@ -123,6 +123,8 @@ class SamplerReport(NamedTuple):
     """How many of the ``reads`` of a stack were inconsistent."""
     interpreter_locks: Sequence[tuple[int, int]] = ()
     """A PID, and the address of a futex that belongs to its interpreter lock."""
+    lock_owners: Sequence[tuple[int, int, int]] = ()
+    """A PID, the TID of a thread that stays in a wait for a lock, and that of the lock's owner."""
     caveats: Sequence[tuple[str, str]] = ()
     """A runtime, and what one of its readers says with `Caveats`."""
     kernel_layouts: Sequence[tuple[int, Sequence[int]]] = ()
@@ -147,6 +149,7 @@ class SamplerReport(NamedTuple):
         integers = chain(
             (row[0] for row in (*report.processes, *report.interpreter_locks)),
             (pid for pid, _ in report.kernel_layouts),
+            *report.lock_owners,
             (problem.pid for problem in report.problems),
             *(sample[1:3] for sample in report.samples),
             *((at.pid, at.line, at.column) for at in report.locations),

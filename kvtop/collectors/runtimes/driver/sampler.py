@@ -287,6 +287,9 @@ class Sampler:
         return now + self._interval * random.uniform(1 - JITTER, 1 + JITTER)
 
     def _report(self) -> None:
+        lock_owners: list[tuple[int, int, int]] = []
+        for process in list(self._tree.sampled.values()):
+            self._cost_of(process, partial(process.read_lock_owners, lock_owners))
         tree, processes = self._tree, self._tree.sampled.values()
         period = self._copies.affordable_period(STEADY_INTERVAL_SECONDS)
         full_interval = self._interval * self._full_rounds.spacing
@@ -305,10 +308,11 @@ class Sampler:
         news = state._replace(
             open_requests=tree.open_requests,
             kernel_layouts=tree.kernel_layouts,
+            lock_owners=lock_owners,
             reads=self._reads,
             discarded=self._discarded,
         )
-        has_news = tree.open_requests or tree.kernel_layouts or self._reads
+        has_news = tree.open_requests or tree.kernel_layouts or lock_owners or self._reads
         if self._samples or has_news or state != self._last_report:
             for report in _with_samples(news, state, self._samples):
                 sys.stdout.buffer.write(report.encode())

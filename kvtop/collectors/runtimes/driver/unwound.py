@@ -27,6 +27,7 @@ from kvtop.collectors.runtimes.driver.watchdog import ReaderError
 from kvtop.collectors.runtimes.interface import (
     Caveats,
     InconsistentReadError,
+    LockOwners,
     Runtime,
     Stack,
     Unwinder,
@@ -66,6 +67,7 @@ class UnwoundProcess(SampledProcess[_Thread]):
     ) -> None:
         super().__init__(pid, runtime, memory, tools)
         self._unwinder = unwinder
+        self._lock_owners = unwinder if isinstance(unwinder, LockOwners) else None
         self._attached_at = time.monotonic()
         self._startup_ends_at = self._attached_at + _STARTUP_SECONDS - _age_seconds(pid)
         self._due: list[_Thread] = []

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from array import array
+from collections.abc import Iterable
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -11,6 +12,9 @@ from kvtop.collectors.runtimes.interface import InconsistentReadError
 
 _MAX_THREADS = 8000
 _MAX_REMEMBERED_MISSES = 1000
+_ANONYMOUS_OWNER = 1
+"""Of a monitor that a waiter has made for an object which is on its owner's lock stack."""
+_MAX_LOCK_STACK_WORDS = 8
 
 
 class JavaThread(NamedTuple):
@@ -46,6 +50,39 @@ class JavaThreads:
             bool(vm.field(address, "JavaThread._current_pending_monitor")),
             vm.field(address, "JavaThread._stack_base"),
         )
+
+    def monitor_owners(self, waiters: Iterable[int], tids: Iterable[int]) -> dict[int, int]:
+        """Return for the threads that wait to enter a monitor which of ``tids`` owns it, or 0."""
+        marks = {tid: mark for tid in waiters if (mark := self._mark_of_owner(self._find(tid)))}
+        wanted = set(marks.values())
+        owners: dict[int, int] = {}
+        for tid in tids if wanted else ():
+            if thread := self._find(tid):
+                owners |= dict.fromkeys(self._own_marks(thread, wanted), tid)
+        return {tid: owners.get(mark, 0) for tid, mark in marks.items()}
+
+    def _mark_of_owner(self, waiter: int) -> int:
+        """Return what identifies the owner of a thread's pending monitor (objectMonitor.hpp)."""
+        vm = self._vm
+        monitor = waiter and vm.field(waiter, "JavaThread._current_pending_monitor")
+        owner = monitor and vm.field(monitor, "ObjectMonitor._owner")
+        if owner == _ANONYMOUS_OWNER:
+            return vm.number(vm.field(monitor, "ObjectMonitor._object"))
+        return owner
+
+    def _own_marks(self, thread: int, marks: set[int]) -> set[int]:
+        """Return those that are a thread's address or ID, or are on its stack or lock stack."""
+        vm, own = self._vm, {thread}
+        if "JavaThread._monitor_owner_id" in vm.offsets:
+            own = {vm.field(thread, "JavaThread._monitor_owner_id")}
+        if "JavaThread._lock_stack" in vm.offsets:
+            locks = thread + vm.offsets["JavaThread._lock_stack"]
+            start = locks + vm.offsets["LockStack._base[0]"]
+            count = (thread + vm.field(locks, "LockStack._top", 4) - start) // WORD
+            own.update(vm.memory.words(start, max(0, min(count, _MAX_LOCK_STACK_WORDS))))
+        end = vm.field(thread, "JavaThread._stack_base")
+        stack = range(end - vm.field(thread, "JavaThread._stack_size"), end)
+        return {mark for mark in marks if mark in own or mark in stack}
 
     def _find(self, tid: int) -> int:
         # A new thread often gets the address of one that has ended.

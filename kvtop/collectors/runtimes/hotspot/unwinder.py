@@ -8,7 +8,7 @@ entry frame has an empty anchor, and reaching it shows that a stack was unwound 
 from __future__ import annotations
 
 import platform
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 
 from kvtop.collectors.runtimes.hotspot.code_cache import CodeCache, CodeKind, Site
@@ -110,6 +110,11 @@ class HotSpotUnwinder:
             return self._unwind_sample(Registers(call.program_counter, start, 0), stack)
         frames = self._unwind(anchor._replace(pc=anchor.pc or stack.or_zero(start)), stack)
         return (*frames, MONITOR_WAIT) if thread.waits_for_monitor else frames
+
+    def lock_owners(self, futexes: Mapping[int, int], tids: Collection[int]) -> dict[int, int]:
+        """Return who owns the monitor that each thread waits to enter."""
+        self._vm.renew_budget()
+        return self._threads.monitor_owners(futexes, tids)
 
     def _begin(self) -> None:
         self._vm.renew_budget()

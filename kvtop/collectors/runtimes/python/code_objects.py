@@ -9,12 +9,15 @@ from typing import NamedTuple
 from kvtop.collectors.runtimes.interface import InconsistentReadError, Location
 from kvtop.collectors.runtimes.python.caches import BYTES_PER_ENTRY, CACHES, Cache
 from kvtop.collectors.runtimes.python.interpreter import Interpreter
-from kvtop.collectors.runtimes.python.line_tables import line_delta
+from kvtop.collectors.runtimes.python.line_tables import handler_depth, line_delta
 from kvtop.linux.procfs import Memory
 
 MAX_NAME_LENGTH = 200
 MAX_FILE_LENGTH = 512
 _MAX_LINE_TABLE_BYTES = 256 << 10  # about 10,000 lines in one function or module body
+_MAX_EXCEPTION_TABLE_BYTES = 4096  # about 700 handlers
+_MAX_NAMES = 1024
+_NAMES_BEFORE_FLAGS, _EXCEPTION_TABLE_BEFORE_FLAGS = 16, 8  # bytes, since 3.11
 _MAX_LINE = 1 << 30
 _MAX_BYTECODE_COPIES = 1024  # one for each thread
 _RESUMABLE_FLAGS = 0x20 | 0x80 | 0x200  # CO_GENERATOR, CO_COROUTINE, CO_ASYNC_GENERATOR
@@ -72,6 +75,22 @@ class CodeObjects:
         """Return whether the code at an address was a generator or coroutine when last read."""
         code = self._cache.get(address)
         return code is not None and code.is_resumable
+
+    def handler_depth(self, memory: Memory, address: int, instruction: int) -> int:
+        """Return how many slots of a frame's value stack are certainly in use, since 3.11."""
+        table = memory.number(address + self._layout.code_flags - _EXCEPTION_TABLE_BEFORE_FLAGS)
+        offset = self._bytecode_offset(memory, address, instruction)
+        return handler_depth(self._bytes(memory, table, _MAX_EXCEPTION_TABLE_BYTES), offset)
+
+    def names(self, memory: Memory, address: int) -> list[str]:
+        """Return the attributes and globals that code uses (``co_names``), since 3.11."""
+        names = memory.number(address + self._layout.code_flags - _NAMES_BEFORE_FLAGS)
+        count = min(memory.number(names + self._layout.object_size), _MAX_NAMES)
+        # Since 3.14, a tuple has its hash before its items.
+        items = (
+            names + self._layout.object_size + (8 if self._interpreter.version < (3, 14) else 16)
+        )
+        return [self._string(memory, name, MAX_NAME_LENGTH) for name in memory.words(items, count)]
 
     def _code(self, memory: Memory, address: int) -> _Code:
         layout = self._layout

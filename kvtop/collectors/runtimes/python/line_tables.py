@@ -1,4 +1,4 @@
-"""Decodes the tables in which CPython maps bytecode offsets to source lines.
+"""Decodes the tables in which CPython maps bytecode offsets to source lines and to handlers.
 
 Sources: CPython's Objects/lnotab_notes.txt (up to 3.10) and InternalDocs/code_objects.md.
 """
@@ -8,12 +8,14 @@ from __future__ import annotations
 import re
 import struct
 from collections.abc import Iterator
+from functools import reduce
 
 from kvtop.collectors.runtimes.python.interpreter import Version
 
 _INSTRUCTION_BYTES = 2
 _LOCATION_ENTRY = re.compile(rb"[\x80-\xff][\x00-\x7f]{0,5}")
 """An entry's first byte, and enough of the following ones to hold its line delta."""
+_EXCEPTION_VARINT = re.compile(rb"[\x40-\x7f\xc0-\xff]{0,4}[\x00-\x3f\x80-\xbf]")
 _FIRST_ONE_LINE_FORM, _LAST_ONE_LINE_FORM = 10, 12
 _NO_COLUMNS_FORM, _LONG_FORM = 13, 14
 _NO_LINE_310 = -128
@@ -46,6 +48,22 @@ def location_entries(table: bytes) -> Iterator[tuple[int, int]]:
             delta += form - _FIRST_ONE_LINE_FORM
         end += (entry[0] & 7) + 1
         yield end, delta
+
+
+def handler_depth(table: bytes, offset: int) -> int:
+    """Return how many slots of the value stack outlast an exception at a byte offset.
+
+    Takes ``co_exceptiontable`` (InternalDocs/exception_handling.md). Any table is accepted.
+    """
+    numbers: Iterator[int] = (
+        reduce(lambda number, byte: number << 6 | byte & 63, varint, 0)
+        for varint in _EXCEPTION_VARINT.findall(table)
+    )
+    entries = zip(numbers, numbers, numbers, numbers, strict=False)
+    for start, length, _, depth_and_lasti in entries:
+        if start <= offset // _INSTRUCTION_BYTES < start + length:
+            return depth_and_lasti >> 1
+    return 0
 
 
 def _delta_in_location_table(table: bytes, offset: int) -> int:

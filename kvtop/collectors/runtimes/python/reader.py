@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Mapping
 from time import monotonic
 
 from kvtop.collectors.runtimes.interface import (
@@ -15,6 +16,7 @@ from kvtop.collectors.runtimes.python.caches import Cache
 from kvtop.collectors.runtimes.python.code_objects import CodeObjects
 from kvtop.collectors.runtimes.python.interpreter import Interpreter, find_interpreter
 from kvtop.collectors.runtimes.python.kernel_copies import KernelLayout, kernel_layout
+from kvtop.collectors.runtimes.python.locks import LockSearch
 from kvtop.collectors.runtimes.python.simple_queue import SIMPLE_QUEUE_GET, SimpleQueueCalls
 from kvtop.collectors.runtimes.python.stack_reader import MAX_THREAD_STATES, RawFrame, StackReader
 from kvtop.linux.procfs import Memory
@@ -94,6 +96,21 @@ class PythonReader:
     def builtin_in_futex(self, frames: RawFrames) -> Location | None:
         """Return ``SimpleQueue.get`` if the thread is inside of it."""
         return SIMPLE_QUEUE_GET if self._queue_calls.is_in_get(frames[0]) else None
+
+    def lock_owners(self, futexes: Mapping[int, int], tids: Collection[int]) -> dict[int, int]:
+        """Return who holds the ``Lock`` or ``RLock`` that each thread waits for."""
+        if self._interpreter.version < (3, 11):
+            return {}
+        tid_by_pthread = {
+            self._memory.number(state + self._interpreter.layout.thread_pthread): tid
+            for tid in tids
+            for state in self._states.get(tid, ())
+            if self._stacks.belongs_to(state, tid)
+        }
+        search = LockSearch(
+            self._memory, self._interpreter, self._code, self.capture, tid_by_pthread
+        )
+        return {tid: search.owner(tid, futex) for tid, futex in futexes.items()}
 
     def _capture_known_states(self, tid: int) -> RawFrames:
         for state in self._states.get(tid, ()):

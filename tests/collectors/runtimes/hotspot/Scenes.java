@@ -1,7 +1,11 @@
 package com.acme;
 
+import static java.lang.Thread.State.BLOCKED;
+import static java.lang.Thread.State.WAITING;
+
 import java.lang.reflect.Method;
 import java.nio.charset.StandardCharsets;
+import java.util.concurrent.Phaser;
 import java.util.concurrent.locks.LockSupport;
 import java.util.zip.Deflater;
 
@@ -21,6 +25,7 @@ public class Scenes {
             case "compress": compress(); break;
             case "sleep": sleep(); break;
             case "monitor": monitor(); break;
+            case "locks": locks(); break;
             case "deoptimized": deoptimized(); break;
             case "deep": deep(5000); break;
             case "virtual": virtual(Scenes::compute); break;
@@ -100,6 +105,33 @@ public class Scenes {
         new Thread(() -> { synchronized (LOCK) { isWarm = true; sleep(); } }).start();
         while (!isWarm) Thread.yield();
         synchronized (LOCK) { sink++; }
+    }
+
+    static void locks() throws Exception {
+        Object first = new Object(), second = new Object(), third = new Object();
+        Phaser both = new Phaser(2);
+        // A timed wait makes a monitor that names its owner. The others are made by their waiters.
+        start("left", WAITING, () -> { synchronized (first) { pause(first, 1); both.arriveAndAwaitAdvance(); enter(second); } });
+        start("right", BLOCKED, () -> { synchronized (second) { both.arriveAndAwaitAdvance(); enter(first); } });
+        start("idle", WAITING, () -> { synchronized (third) { pause(third, 0); } });
+        start("keeper", WAITING, () -> { synchronized (third) { while (true) LockSupport.park(); } });
+        start("victim", BLOCKED, () -> enter(third));
+        sleep();
+    }
+
+    /** Returns when the thread is in that state. */
+    static void start(String name, Thread.State state, Runnable task) {
+        Thread thread = new Thread(task, name);
+        thread.start();
+        while (thread.getState() != state) Thread.yield();
+    }
+
+    static void enter(Object monitor) {
+        synchronized (monitor) { sink++; }
+    }
+
+    static void pause(Object monitor, long milliseconds) {
+        try { monitor.wait(milliseconds); } catch (InterruptedException e) { throw new IllegalStateException(e); }
     }
 
     static class Tax { long rate() { return 1; } }
