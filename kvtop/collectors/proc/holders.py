@@ -43,6 +43,7 @@ _MAX_LOCKS_BYTES = 512 << 10
 _GLIBC_MUTEX = struct.Struct("=IIiIi")
 """``__lock``, ``__count``, ``__owner``, ``__nusers`` and ``__kind`` of bits/struct_mutex.h."""
 _MAX_MUTEX_KIND = 1 << 10
+_FUTEX_PRIVATE = 128  # linux/futex.h
 _PIPE_PREFIX = "pipe:"
 _CHANGING_OWNERS = KernelState.MUTEX, KernelState.FILE_LOCK
 """These locks may pass from one owner to the next while a waiter sleeps."""
@@ -128,7 +129,8 @@ class _Lookup:
         """Recognize pthread_join(3), which waits on a word that holds the thread's ID."""
         with suppress(OSError):
             call = read_blocked_call(pid, tid)
-            if call is not None and call.name == "futex" and call.arguments[2] > 1:
+            # A condition's counter may equal an ID, but only the kernel's futex is not private.
+            if call is not None and call.name == "futex" and not call.arguments[1] & _FUTEX_PRIVATE:
                 joined = self._thread(pid, call.arguments[2])
                 return Holder(tid, pid, joined) if joined not in (0, tid) else None
         return None
