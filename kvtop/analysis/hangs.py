@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
-from kvtop.analysis.thread_stacks import ThreadStack
+from kvtop.analysis.thread_stacks import ThreadStack, is_monitor
 from kvtop.analysis.wall_time.thread_state import waits_for_mutex
 from kvtop.model.events import KernelState, OnSocket, ThreadState
 from kvtop.model.profile.code_origin import CodeOrigin
@@ -44,6 +44,8 @@ def find_hangs(stacks: Sequence[ThreadStack]) -> list[Hang]:
     chains = defaultdict[object, list[tuple[list[ThreadStack], list[ThreadStack]]]](list)
     for first in (stack for stack in stacks if stack.is_still):
         path, cycle = graph.follow(first)
+        if not cycle and graph.has_reader(path[-1]):
+            continue
         if any(map(is_stuck, path)) or _is_closed(cycle, graph):
             end = path[-1]
             key = frozenset(cycle) or (end.state, end.traits.function, end.waits_on is None)
@@ -54,9 +56,8 @@ def find_hangs(stacks: Sequence[ThreadStack]) -> list[Hang]:
         cycle = alike[0][1]
         ends = dict.fromkeys(cycle or (path[-1] for path, _ in alike))
         waiters = dict.fromkeys(each for path, _ in alike for each in path if each not in ends)
-        # Any thread of a peer may answer, so a cycle through one is not certain.
-        is_deadlock = bool(cycle) and all(each.state is not ThreadState.UPSTREAM for each in cycle)
-        hangs.append(Hang(tuple(ends), tuple(waiters), is_deadlock))
+        waiters = dict.fromkeys(sorted(waiters, key=lambda each: not is_stuck(each)))
+        hangs.append(Hang(tuple(ends), tuple(waiters), _is_deadlock(cycle, graph)))
     return sorted(hangs, key=_rank)
 
 
@@ -69,7 +70,9 @@ def is_stuck(stack: ThreadStack) -> bool:
     if stack.state is ThreadState.UPSTREAM and (_polls(stack) or not _has_sent_request(stack)):
         return False
     is_certain = stack.state in (ThreadState.DISK, ThreadState.FILE_LOCK, ThreadState.OUTPUT)
-    return is_certain or _waits_for_mutex(stack) or not _may_be_background(stack)
+    # A server's workers may queue for an accept mutex, whose owner cannot be read.
+    is_certain |= _waits_for_mutex(stack) and (stack.traits.is_managed or stack.holder is not None)
+    return is_certain or not _may_be_background(stack)
 
 
 def _is_task_stuck(task: ThreadStack) -> bool:
@@ -97,7 +100,10 @@ def _has_sent_request(stack: ThreadStack) -> bool:
     if stack.traits.is_client and _READS_STREAM.search(stack.traits.callee_path) is None:
         return True
     is_tcp = isinstance(stack.waits_on, OnSocket) and ":" in stack.waits_on.peer
-    return stack.channel is KernelState.PEER and (is_tcp or _serves_somebody(stack))
+    is_pending = stack.channel is KernelState.PEER or (
+        stack.channel is KernelState.POLL and stack.process.upstream_wait_share > 0
+    )
+    return is_pending and (is_tcp or _serves_somebody(stack))
 
 
 def _waits_for_mutex(stack: ThreadStack) -> bool:
@@ -115,6 +121,17 @@ def _may_be_background(stack: ThreadStack) -> bool:
 def _serves_somebody(stack: ThreadStack) -> bool:
     blocks_loop = stack.traits.in_event_loop and not stack.is_task
     return stack.traits.is_callback or stack.traits.in_worker or blocks_loop
+
+
+def _is_deadlock(cycle: Sequence[ThreadStack], graph: _WaitGraph) -> bool:
+    """Return False if a timeout, or a thread outside of the cycle, may end one of its waits."""
+    for each in cycle:
+        has_timeout = each.channel is KernelState.FUTEX_TIMED and not is_monitor(each.traits)
+        if has_timeout or each.state is ThreadState.UPSTREAM:
+            return False
+    # Any thread may release one of Python's locks, so programs use them as signals.
+    is_signal = len(cycle) == 1 and cycle[0].traits.hides_builtins
+    return bool(cycle) and not (is_signal and len(graph.threads_of(cycle[0].pid)) > 1)
 
 
 def _is_closed(cycle: Sequence[ThreadStack], graph: _WaitGraph) -> bool:
@@ -146,6 +163,12 @@ class _WaitGraph:
         """Return a process's threads and tasks."""
         return self._by_pid.get(pid, [])
 
+    def has_reader(self, stack: ThreadStack) -> bool:
+        """Return whether a full pipe's other end may be reading, too slowly to wake the writer."""
+        is_writer = stack.state is ThreadState.OUTPUT and stack.holder is not None
+        readers = self.threads_of(stack.holder.pid) if is_writer and stack.holder else []
+        return any(each.process.total(lambda one: one.io.total_bytes) for each in readers[:1])
+
     def follow(self, first: ThreadStack) -> tuple[list[ThreadStack], list[ThreadStack]]:
         """Return the chain from a thread on, and the part of it that is a cycle."""
         path = [first]
@@ -168,8 +191,9 @@ class _WaitGraph:
         if is_peer and holder.pid == stack.pid:
             return None  # Its other threads are as likely to wait for this one.
         others = [each for each in self.threads_of(holder.pid) if each is not stack]
-        if stuck := next(filter(is_stuck, others), None):
-            return stuck
+        for other in others:
+            if is_stuck(other) or other.state is ThreadState.STOPPED:
+                return other
         # Any of that process's threads may end the wait, unless the main one waits for another.
         main = self._by_tid.get(holder.pid)
         return main if main in others and main.holder is not None and not is_peer else None

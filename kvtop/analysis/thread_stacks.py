@@ -13,14 +13,14 @@ from kvtop.analysis.wall_time.sightings import NOT_BLOCKED
 from kvtop.analysis.wall_time.slices import Slice, seconds_by, total_seconds
 from kvtop.analysis.wall_time.stack_traits import StackTraits
 from kvtop.analysis.wall_time.task_waits import classify_task
-from kvtop.model.events import Holder, KernelState, OnChild, ThreadState, WaitObject
+from kvtop.model.events import Holder, KernelState, OnChild, OnSocket, ThreadState, WaitObject
 from kvtop.model.profile.languages.language import LOCK_WAITS
 from kvtop.model.profile.ring import SampleFilter
 
 MIN_SHARE_OF_RANGE = 0.8
 """Collectors begin one after the other. What was seen for this much of a range stands for it."""
 MAX_SHARE_OF_RETRY = 0.001
-"""A JVM's thread wakes up once a second to try a monitor again."""
+"""A JVM's thread wakes up once a second to try a monitor again, and curl to check its timers."""
 
 
 class ThreadStack(Struct, frozen=True, eq=False):
@@ -84,7 +84,7 @@ def _of_thread(
     main = _main_slice(observed)
     is_blocked = main.channel not in NOT_BLOCKED and main.state is not ThreadState.UNOBSERVED
     is_still = is_blocked and thread.tid > 0 and thread.seconds >= min_seconds
-    is_still = is_still and not _has_run(thread, observed, main)
+    is_still = is_still and not _has_run(process, thread, observed, main)
     waits_on = next(filter(None, seconds_by(observed, lambda piece: piece.waits_on)), None)
     if holder is None and isinstance(waits_on, OnChild):
         holder = Holder(thread.tid, waits_on.pid)
@@ -115,13 +115,28 @@ def _as_seen(piece: Slice) -> KernelState:
     return KernelState.RUNNING if piece.channel is KernelState.RUNNABLE else piece.channel
 
 
-def _has_run(thread: ThreadTotals, slices: Iterable[Slice], main: Slice) -> bool:
+def _has_run(
+    process: ProcessTotals, thread: ThreadTotals, slices: Iterable[Slice], main: Slice
+) -> bool:
     """Return whether a thread was seen outside of its wait, or has used any CPU time."""
-    is_monitor = main.traits.is_managed and main.traits.blocks_in == LOCK_WAITS
-    if thread.cpu_demand_seconds and not is_monitor:
+    if thread.cpu_demand_seconds and not _may_retry(process, main):
         return True
     elsewhere = (piece for piece in slices if not _is_same_wait(piece, main))
     return total_seconds(elsewhere) > MAX_SHARE_OF_RETRY * thread.seconds
+
+
+def is_monitor(traits: StackTraits) -> bool:
+    """Return whether a stack waits for a runtime's lock, whose timeouts are only retries."""
+    return traits.is_managed and traits.blocks_in == LOCK_WAITS
+
+
+def _may_retry(process: ProcessTotals, wait: Slice) -> bool:
+    """Return whether a wait is of a kind that wakes up now and then, although nothing happens."""
+    is_tcp = isinstance(wait.waits_on, OnSocket) and ":" in wait.waits_on.peer
+    if is_tcp and wait.channel is KernelState.POLL:
+        traffic = (each.outbound for each in process.intervals)
+        return not any(each.packets_sent or each.bytes_received for each in traffic)
+    return is_monitor(wait.traits)
 
 
 def _is_same_wait(piece: Slice, main: Slice) -> bool:

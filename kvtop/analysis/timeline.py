@@ -22,6 +22,7 @@ from kvtop.analysis.wall_time.accounts import account_for, divide
 from kvtop.analysis.wall_time.background_threads import background_threads, with_sleeps_idle
 from kvtop.analysis.wall_time.breakdown import Breakdown, correct_thread_counts
 from kvtop.analysis.wall_time.client_waits import ClientWaits, traced_client_waits
+from kvtop.analysis.wall_time.followers import with_followers_idle
 from kvtop.analysis.wall_time.hidden_waits import reveal_hidden_waits
 from kvtop.analysis.wall_time.ledger import Ledger, spans_of
 from kvtop.analysis.wall_time.measured_time import (
@@ -152,6 +153,9 @@ class Timeline:
             if in_loop:
                 in_loop = attribute_to_tasks(in_loop, self._task_stacks(totals, samples), totals)
             slices += correct_thread_counts(other + in_loop, totals, longest_lifetime)
+        by_pid = {process.totals.pid: process.totals for process in processes}
+        holders = partial(self.holders, filter)
+        slices = with_followers_idle(self._state.table, slices, by_pid, holders)
         return [piece for piece in slices if filter.tids is None or piece.tid in filter.tids]
 
     def breakdown(self, filter: SampleFilter = ALL_SAMPLES) -> Breakdown:

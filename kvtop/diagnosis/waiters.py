@@ -6,7 +6,7 @@ from kvtop.analysis.thread_stacks import ThreadStack
 from kvtop.diagnosis.context import Wait
 from kvtop.model.events import KernelState, OnChild, OnFile, OnSocket, ThreadState
 
-GONE = "a thread that no longer exists"
+GONE = "a thread that is gone"
 
 
 def wait_of(stack: ThreadStack) -> Wait:

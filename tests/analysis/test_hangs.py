@@ -57,6 +57,34 @@ def test_a_thread_can_wait_for_itself() -> None:
     assert first_hang(locked_out(1, by=1)) == ([1], [], True)
 
 
+def test_a_cycle_with_a_timeout_is_no_deadlock() -> None:
+    timed = replace(locked_out(2, by=1), channel=KernelState.FUTEX_TIMED)
+    assert first_hang(locked_out(1, by=2), timed) == ([1, 2], [], False)
+
+
+def test_a_python_lock_that_another_thread_may_release_is_no_deadlock() -> None:
+    own = locked_out(1, by=1)
+    own = replace(own, traits=replace(own.traits, hides_builtins=True))
+    assert first_hang(own, thread(2, ThreadState.IDLE, KernelState.SLEEP)) == ([1], [], False)
+
+
+@pytest.mark.parametrize(("io_bytes", "is_stuck"), [(0, True), (20, False)])
+def test_a_full_pipe_is_a_hang_unless_its_reader_reads(io_bytes: int, is_stuck: bool) -> None:
+    reading = process_activity(time=1.0, interval=1.0, label="child", pid=20)
+    reading = replace(reading, io=replace(reading.io, total_bytes=io_bytes))
+    reader = thread(
+        20, ThreadState.IDLE, KernelState.SLEEP, None, replace(CHILD, intervals=[reading])
+    )
+    writer = thread(1, ThreadState.OUTPUT, KernelState.PIPE, Holder(1, CHILD.pid))
+    assert bool(find_hangs([writer, reader])) is is_stuck
+
+
+def test_a_stopped_reader_ends_the_chain() -> None:
+    reader = thread(20, ThreadState.STOPPED, KernelState.STOPPED, None, CHILD)
+    writer = thread(1, ThreadState.OUTPUT, KernelState.PIPE, Holder(1, CHILD.pid))
+    assert first_hang(writer, reader) == ([20], [1], False)
+
+
 def test_locks_without_known_owners_are_no_deadlock() -> None:
     stacks = [thread(tid, ThreadState.LOCK, KernelState.MUTEX) for tid in (1, 2)]
     assert not any(hang.is_deadlock for hang in find_hangs(stacks))

@@ -211,7 +211,9 @@ def cluster_examples() -> list[Rule]:
 
 def waiters(name: str, state: ThreadState, *tids: int, counterpart: str = "") -> Waiters:
     function = AppFunction(app(name, 4), "shop.py", 4)
-    return Waiters(function, Wait(state, counterpart), len(tids), tids, ("shop(7)",))
+    return Waiters(
+        function, Wait(state, counterpart), len(tids), tuple(map(str, tids)), ("shop(7)",)
+    )
 
 
 def stuck(*ends: Waiters, is_deadlock: bool = False, outside_pid: int = 0) -> Stuck:

@@ -48,10 +48,14 @@ def classify_wait(
 ) -> ThreadState:
     """Return the state of a thread that was seen in a kernel state with a given stack."""
     state = _classify(channel, stack, process, thread, waits_on)
-    is_dormant = thread.dormant_seconds >= MIN_SHARE_OF_DORMANT_THREAD * thread.seconds
-    if is_dormant and _may_be_standing_by(state, channel, stack, waits_on):
+    if is_dormant(thread) and _may_be_standing_by(state, channel, stack, waits_on):
         return ThreadState.IDLE
     return state
+
+
+def is_dormant(thread: ThreadTotals) -> bool:
+    """Return whether a thread has not run at all."""
+    return thread.dormant_seconds >= MIN_SHARE_OF_DORMANT_THREAD * thread.seconds
 
 
 def waits_for_mutex(stack: StackTraits) -> bool:

@@ -43,7 +43,7 @@ _MAX_LOCKS_BYTES = 512 << 10
 _GLIBC_MUTEX = struct.Struct("=IIiIi")
 """``__lock``, ``__count``, ``__owner``, ``__nusers`` and ``__kind`` of bits/struct_mutex.h."""
 _MAX_MUTEX_KIND = 1 << 10
-_FUTEX_PRIVATE = 128  # linux/futex.h
+_FUTEX_WAIT, _FUTEX_PRIVATE = 0, 128  # linux/futex.h
 _PIPE_PREFIX = "pipe:"
 _CHANGING_OWNERS = KernelState.MUTEX, KernelState.FILE_LOCK
 """These locks may pass from one owner to the next while a waiter sleeps."""
@@ -111,19 +111,17 @@ class _Lookup:
         return file_lock_holders()
 
     def _mutex_owner(self, pid: int, tid: int, address: int) -> Holder | None:
-        """Other locks have the same futex, so the fields behind it must look like a mutex's."""
+        """Other locks have such a futex too, so the call and the fields must be those of glibc."""
         with suppress(OSError, struct.error), Memory.of_thread(tid) as memory:
+            call = read_blocked_call(pid, tid)
+            if call is None or call.arguments[1:2] != (_FUTEX_WAIT | _FUTEX_PRIVATE,):
+                return None
             _, _, owner, users, kind = _GLIBC_MUTEX.unpack(memory.at(address, _GLIBC_MUTEX.size))
             if 0 < owner <= pid_max() and users == 1 and 0 <= kind < _MAX_MUTEX_KIND:
-                return self._owner(pid, tid, owner)
+                # Without such a thread, it has exited, or a fork has copied its parent's mutex.
+                thread = self._thread(pid, owner)
+                return Holder(tid, pid if thread else 0, thread)
         return None
-
-    def _owner(self, pid: int, tid: int, inner_tid: int) -> Holder | None:
-        if owner := self._thread(pid, inner_tid):
-            return Holder(tid, pid, owner)
-        # It has exited, or a fork has copied the mutex of its parent, or the mutex is shared.
-        shares_ids = namespace_pid(f"{pid}/task/{tid}") == tid
-        return Holder(tid, 0) if shares_ids and not proc_text(f"{inner_tid}/comm") else None
 
     def _joined_thread(self, pid: int, tid: int) -> Holder | None:
         """Recognize pthread_join(3), which waits on a word that holds the thread's ID."""

@@ -32,7 +32,7 @@ from kvtop.model.events import KernelState, ThreadState
 from kvtop.model.profile.frames import Frame
 from kvtop.util.formatting import listing, plural
 
-MAX_GROUPS_IN_DETAIL = 3
+MAX_SENTENCES_ABOUT_THREADS = 4
 MAX_THREADS_TO_LIST = 4
 COST = 1.5
 """It outranks a function that has all of the time: that one at least gets its work done."""
@@ -45,15 +45,15 @@ class Waiters(Struct, frozen=True):
     wait: Wait
     """Its counterpart is left out unless all of them have the same one."""
     count: int
-    tids: tuple[int, ...]
-    """Empty for tasks."""
+    names: tuple[str, ...]
+    """Each thread's ID, with its name if it has one of its own. Empty for tasks."""
     processes: tuple[str, ...]
     are_main_threads: bool = False
 
     @property
     def text(self) -> str:
         """Such as ``2 threads``."""
-        return plural(self.count, "thread" if self.tids else "task")
+        return plural(self.count, "thread" if self.names else "task")
 
 
 class Stuck(StandaloneRule, frozen=True):
@@ -127,7 +127,7 @@ class Stuck(StandaloneRule, frozen=True):
             _grouped(snapshot, others),
             first.is_deadlock,
             seconds,
-            has_anything_run=not all(each.is_still for each in stacks if not each.is_task),
+            has_anything_run=any(each.process.cpu_cores for each in stacks),
             has_several_processes=len(pids) > 1,
             outside_pid=holder.pid if holder is not None and holder.pid not in pids else 0,
             functions=frozenset(frame.function for frame in frames),
@@ -155,9 +155,11 @@ class Stuck(StandaloneRule, frozen=True):
 
     def message(self) -> Message:
         headline = first_that_fits(*(self._deadlocks() if self.is_deadlock else self._hangs()))
-        ends = [self._sentence(end, headline) for end in self._ends_by_interest]
-        others = [self._sentence(group) for group in self.others]
-        sentences = list(filter(None, ends + others))[:MAX_GROUPS_IN_DETAIL]
+        told = [end for end in self.ends if self._is_told(end, headline)]
+        ends = (end for end in self._ends_by_interest if end not in told)
+        sentences = [self._other_side(told, headline), self._identities(told)]
+        sentences += map(self._sentence, (*ends, *self.others))
+        sentences = list(filter(None, sentences))[:MAX_SENTENCES_ABOUT_THREADS]
         subject = "This has lasted" if self.has_anything_run else "Nothing has run"
         duration = f"{subject} for at least {int(self.seconds)} s."
         return Message(headline, join_sentences(*sentences, duration), self._recommendation())
@@ -184,23 +186,41 @@ class Stuck(StandaloneRule, frozen=True):
         is_waiting = end.wait.state in WAITS_DURING_WORK
         form = "Stuck: {} {}" if is_waiting else "Stuck behind {}, which {}"
         subjects = _subjects(end)
-        yield from (form.format(subject, activity(end.wait)) for subject in subjects)
+        yield from (form.format(subject, activity(end.wait)) for subject in subjects[:2])
         yield from (form.format(subject, activity(Wait(end.wait.state))) for subject in subjects)
 
-    def _sentence(self, group: Waiters, headline: str = "") -> str:
-        """Say who waits where, without what a headline has said already."""
-        function, who, is_plural = group.function, self._who(group), group.count > 1
-        place = "" if function is None else function_location(function)
-        if function is not None and places(function)[-1] in headline:
-            is_located = function.location in headline
-            if (self.is_deadlock and is_located) or activity(group.wait) in headline:
-                is_obvious = not is_plural and not self.has_several_processes and not self.others
-                where = "there" if is_located else f"at {function.location}"
-                verb = "are" if is_plural else "is"
-                return "" if is_obvious and is_located else f"{who} {verb} {where}."
-            place = "" if is_located else place
-        doing = activity(group.wait)
-        return f"{who}{optional(' in ', place)} {_in_plural(doing) if is_plural else doing}."
+    def _is_told(self, end: Waiters, headline: str) -> bool:
+        """Return whether a headline says where some threads are, or all that is known of them."""
+        if end.function is None:
+            return activity(end.wait) in headline
+        return any(place in headline for place in places(end.function)[:2])
+
+    def _other_side(self, told: Sequence[Waiters], headline: str) -> str:
+        """Name what the end waits for, if the headline had no room for it."""
+        wait = told[0].wait if told and not self.is_deadlock else None
+        if wait is None or wait.counterpart in headline:
+            return ""
+        is_lock = wait.state in (ThreadState.LOCK, ThreadState.FILE_LOCK)
+        return f"The {'holder' if is_lock else 'other side'} is {wait.counterpart}."
+
+    def _identities(self, ends: Sequence[Waiters]) -> str:
+        """Say which threads a headline is about, unless there is only one."""
+        count, names = sum(end.count for end in ends), [each for end in ends for each in end.names]
+        if not ends or (count == 1 and not self.others and not self.has_several_processes):
+            return ""
+        if not names or count > MAX_THREADS_TO_LIST:
+            return f"This concerns {plural(count, 'thread' if names else 'task')}."
+        is_of_processes = self.has_several_processes and all(end.are_main_threads for end in ends)
+        processes = listing(list(dict.fromkeys(name for end in ends for name in end.processes)))
+        if is_of_processes:
+            return f"The process{'es are' if count > 1 else ' is'} {processes}."
+        owner = optional(" of ", processes if self.has_several_processes else "")
+        return f"The thread{'s are' if count > 1 else ' is'} {listing(names)}{owner}."
+
+    def _sentence(self, group: Waiters) -> str:
+        place = "" if group.function is None else function_location(group.function)
+        doing = _in_plural(activity(group.wait)) if group.count > 1 else activity(group.wait)
+        return f"{self._who(group)}{optional(' in ', place)} {doing}."
 
     def _who(self, group: Waiters) -> str:
         if len(group.processes) > 1:
@@ -209,10 +229,7 @@ class Stuck(StandaloneRule, frozen=True):
         if self.has_several_processes and group.are_main_threads:
             return f"Process {group.processes[0]}"
         process = optional(" of ", group.processes[0] if self.has_several_processes else "")
-        if not group.tids or len(group.tids) > MAX_THREADS_TO_LIST:
-            return group.text + process
-        noun = "Thread" if len(group.tids) == 1 else "Threads"
-        return f"{noun} {listing(list(map(str, group.tids)))}{process}"
+        return (f"Thread {group.names[0]}" if len(group.names) == 1 else group.text) + process
 
     def _recommendation(self) -> str:
         end, states = self.ends[0], {end.wait.state for end in self.ends}
@@ -269,10 +286,15 @@ def _waiters(snapshot: Snapshot, group: Sequence[ThreadStack]) -> Waiters:
         function,
         wait_of(first) if len(waits) == 1 else Wait(wait_of(first).state),
         sum(each.count for each in group),
-        tuple(sorted(each.tid for each in group if not each.is_task)),
+        tuple(_name_of(each) for each in group if not each.is_task),
         tuple(dict.fromkeys(each.process.label for each in group)),
         are_main_threads=all(each.tid == each.pid for each in group),
     )
+
+
+def _name_of(thread: ThreadStack) -> str:
+    is_own = not thread.process.label.startswith(thread.name)
+    return f"{thread.tid} ({thread.name})" if is_own else str(thread.tid)
 
 
 def _subjects(group: Waiters) -> list[str]:
