@@ -26,6 +26,8 @@ _MAX_LAG_SECONDS = 1.2
 _SECONDS_UNTIL_RETRY = 10.0
 """For a stack with a missing name, which a JIT dump or debuginfod may supply later."""
 _KERNEL_OBJECT = "[kernel.kallsyms]"
+_GO_SCHEDULER_ROOT = "runtime.mcall"
+"""Its frame pointer still leads into the goroutine that the thread has left."""
 
 _Key = tuple[int, tuple[int, ...]]
 """A PID and addresses."""
@@ -102,6 +104,11 @@ class CallchainNames:
         """Whether there are callchains to put into the stream."""
         return bool(self._unsent)
 
+    @property
+    def awaits_attach(self) -> bool:
+        """Whether there are unsent callchains from before perf began to record."""
+        return self.has_unsent and self._unsent[0].time_ns < 1e9 * self.attached_at
+
     def begin_stream(self) -> None:
         """Ask again for what the previous perf script has not answered."""
         self.attached_at = inf
@@ -118,11 +125,17 @@ class CallchainNames:
                 self._sent[request.tid, request.time_ns / 10**9] = request
                 yield record
 
-    def overdue_records(self, now: float, attr: EventAttr) -> Iterable[Record]:
-        """Return the samples that no record has followed, because the targets are asleep."""
+    def overdue_records(self, now: float, attr: EventAttr, is_drained: bool) -> Iterable[Record]:
+        """Return the samples that no record has followed, because the targets are asleep.
+
+        ``is_drained`` says that perf's pipe is empty. perf lists the existing mappings before it
+        records, so those of the callchains from before that have then arrived.
+        """
         complete_until = now - _MAX_LAG_SECONDS
         if complete_until <= self.attached_at:
-            return ()
+            if not is_drained or now <= self.attached_at:
+                return ()
+            complete_until = self.attached_at
         return self.records_before(1e9 * complete_until, attr)
 
     def take_answer(self, sample: StackSample) -> bool:
@@ -131,6 +144,9 @@ class CallchainNames:
         if request is None:
             return False
         key, frames = request.key, self._table.resolved(sample.stack)
+        symbols = [frame.symbol for frame in frames]
+        if _GO_SCHEDULER_ROOT in symbols:
+            del frames[: symbols.index(_GO_SCHEDULER_ROOT)]
         if key in self._request_due_at:
             if self._frames.get(key, frames) != frames:
                 self._stacks.clear()

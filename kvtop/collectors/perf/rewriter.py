@@ -44,6 +44,7 @@ BYTES_HELD_BY_PERF_SCRIPT = 4096
 _MARK_BYTES = 12
 _POLL_INTERVAL = 0.25
 _CALLCHAIN_POLL_INTERVAL = 1.0
+_ATTACH_POLL_INTERVAL = 0.05
 _COMPILING_SECONDS_AFTER_DUMP = 5.0
 _COMPILING_SECONDS_AFTER_FUNCTION = 1.0
 """How long more functions are expected after a new dump, and after a new function."""
@@ -118,6 +119,7 @@ class Rewriter:
 
     def feed(self, records: list[Record], now: float) -> bytes:
         """Take new records, and return the bytes to forward now."""
+        is_drained = not records
         if records:
             # perf ends each pass over its buffers with this record.
             self._perf_has_more = records[-1].type != pipe.FINISHED_ROUND
@@ -128,7 +130,7 @@ class Rewriter:
         output = self._rewrite(records, now)
         if self._life_events is not None and self.attr is not None:
             self._life_events.feed(records, self.attr, now)
-        overdue = self._overdue_callchains(now, now)
+        overdue = self._overdue_callchains(now, now, is_drained)
         output += overdue
         if overdue and not records:
             self._perf_has_more = False  # perf ends no round for targets that never run.
@@ -141,12 +143,14 @@ class Rewriter:
 
     def finish(self, now: float) -> bytes:
         """Return what is left to forward when perf has exited."""
-        return self._overdue_callchains(inf, now)
+        return self._overdue_callchains(inf, now, is_drained=True)
 
     def timeout(self) -> float | None:
         """Return the seconds until `feed` has work without new records, or None for never."""
         if self._added_mappings:
             return 0.0
+        if self._callchains is not None and self._callchains.awaits_attach:
+            return _ATTACH_POLL_INTERVAL
         if self.dumps.pids or self._filter is not None:
             return _POLL_INTERVAL
         return None if self._callchains is None else _CALLCHAIN_POLL_INTERVAL
@@ -204,10 +208,10 @@ class Rewriter:
         if callchains and callchains.has_unsent and attr and record.type < pipe.FIRST_USER_TYPE:
             parts.append(self._made_up(callchains.records_before(attr.time_of(record), attr), now))
 
-    def _overdue_callchains(self, due_by: float, now: float) -> bytes:
+    def _overdue_callchains(self, due_by: float, now: float, is_drained: bool) -> bytes:
         if self._callchains is None or self.attr is None:
             return b""
-        return self._made_up(self._callchains.overdue_records(due_by, self.attr), now)
+        return self._made_up(self._callchains.overdue_records(due_by, self.attr, is_drained), now)
 
     def _made_up(self, samples: Iterable[Record], now: float) -> bytes:
         """Return samples that are neither counted nor kept, with the mappings that they need."""

@@ -5,10 +5,12 @@ from __future__ import annotations
 import os
 import struct
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+from kvtop.collectors.perf.callchains import CallchainNames
 from kvtop.collectors.perf.pipe import (
     COMM,
     EVENT_UPDATE,
@@ -27,6 +29,8 @@ from kvtop.collectors.perf.pipe import (
 from kvtop.collectors.perf.rewriter import Rewriter
 from kvtop.collectors.perf.substitute_files import SubstituteFiles
 from kvtop.collectors.perf.synthetic_records import ROUND
+from kvtop.collectors.proc.blocked_stacks import Callchain
+from kvtop.model.profile.stacks import StackTable
 from tests.collectors.perf.test_jit import ATTR, HEADER, event, load, mmap2
 
 
@@ -153,3 +157,19 @@ def test_new_threads_and_processes_are_counted_by_parent(rewriter: Rewriter) -> 
 def test_what_ran_before_perf_attached_is_not_counted_as_started(rewriter: Rewriter) -> None:
     rewriter.feed([fork(7, 7, time_ns=0), fork(7, 8, time_ns=0)], 0.0)
     assert not rewriter.started
+
+
+def test_a_callchain_from_before_perf_attached_is_named_once_the_pipe_is_empty() -> None:
+    callchains = CallchainNames(StackTable())
+    callchains.request(7, 7, Callchain((0x1000,)), now=1.0)
+    with closing(SubstituteFiles()) as substitutes:
+        rewriter = Rewriter(substitutes, callchains=callchains)
+        rewriter.attr = ATTR
+        rewriter.feed([], now=1.1)
+        callchains.attached_at = 1.2
+        rewriter.feed([as_record(ROUND)], now=1.3)
+        assert callchains.has_unsent
+
+        rewriter.feed([], now=1.4)
+
+    assert not callchains.has_unsent
