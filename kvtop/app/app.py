@@ -16,7 +16,7 @@ from kvtop.session.base import Session
 from kvtop.widgets.dialogs import AskScreen, TextScreen
 from kvtop.widgets.keys import KEYS, SECONDARY_KEYS, Key
 
-_NOT_FOR_MACHINE = "open('requests')", "open('threads')", "open('waits')", "show_tasks"
+_NOT_FOR_MACHINE = "open('requests')", "open('threads')", "open('waits')"
 """These need all threads of a service, which only attaching to it provides."""
 
 
@@ -177,12 +177,6 @@ class KvtopApp(ScreenApp):
         save.toggle_recording(self.shown)
 
     # Secondary commands
-
-    def action_show_tasks(self) -> None:
-        """List the target's asyncio tasks or goroutines."""
-        from kvtop.app import task_list
-
-        task_list.show_tasks(self.shown)
 
     def action_window(self, step: int) -> None:
         """Lengthen the time window if ``step`` is positive, and shorten it otherwise."""

@@ -31,7 +31,7 @@ REPLAY_KEYS = (
     Key("", "edge(0)", "Go to the start"),
     Key("", "edge(1)", "Go to the end"),
 )
-_LIVE_ONLY_ACTIONS = {"toggle_recording", "show_tasks", "wakers", "again", "attach", "open_machine"}
+_LIVE_ONLY_ACTIONS = {"toggle_recording", "wakers", "again", "attach", "open_machine"}
 
 
 class ReplayApp(KvtopApp):

@@ -54,6 +54,7 @@ COMMANDS = {
     "report": Subcommand("report", "write HTML, Markdown, SVG, folded, speedscope, pprof ..."),
     "diff": Subcommand("diff", "compare two runs, optionally as a CI gate"),
     "watch": Subcommand("watch", "record continuously and save incidents", profiles=True),
+    "dump": Subcommand("dump", "print the stack of every thread and waiting task, as for a hang"),
     "replay": Subcommand("replay", "same as view --replay"),
     "flame": Subcommand("flame", "same as report, with SVG on standard output by default"),
     "server": Subcommand("store.server", "run nodes of the Raft store"),
@@ -62,7 +63,7 @@ COMMANDS = {
     "kv": Subcommand("store.kv", "query the store: get, put, append, delete, scan, status"),
     "bench": Subcommand("store.bench.command", "benchmark the store and compare with a baseline"),
     "doctor": Subcommand("doctor.command", "check this system's setup and suggest fixes"),
-    "schema": Subcommand("schema", "print the JSON Schema of --json or diff --format json"),
+    "schema": Subcommand("schema", "print the JSON Schema of a report, a diff or a dump"),
     "completion": Subcommand("completion", "print a completion script for bash, zsh or fish"),
     "man": Subcommand("manpage", "print the man page"),
 }
@@ -85,7 +86,7 @@ options (before a program to start; otherwise anywhere):
   --unit NAME, --container ID  profile a systemd unit or a container
 
 commands:
-  record, stat, top, watch                   as in perf; watch runs for days
+  record, stat, top, watch, dump             as in perf; for days; all stacks
   view, replay, report, flame, diff          for recordings and profiles
   server, kv, stress, simple-stress, bench   for the Raft store
   doctor, schema, completion, man            for setting kvtop up

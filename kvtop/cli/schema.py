@@ -12,6 +12,7 @@ Print the JSON Schema (draft 2020-12) of kvtop's JSON output. It covers --full t
 
   kvtop schema report       for kvtop --json and kvtop --once --json
   kvtop schema diff         for kvtop diff --format json
+  kvtop schema dump         for kvtop dump --json
 """
 
 

@@ -92,14 +92,6 @@ class Collectors:
         """
         raise NotImplementedError
 
-    async def list_tasks(self, pid: int) -> str:
-        """Return a text that shows where a process's asyncio tasks or goroutines are waiting.
-
-        Raises:
-            TaskListError: The tasks cannot be read.
-        """
-        raise NotImplementedError
-
     def code_address(self, frame: Frame) -> CodeAddress | None:
         """Return the address of a sample in a compiled function; None if it was never sampled."""
         return None

@@ -6,10 +6,8 @@ from contextlib import suppress
 from functools import cached_property
 from math import inf, nextafter
 from pathlib import Path
-from typing import NoReturn
 
 from kvtop.collectors.perf.annotate.source_lines import AnnotateError
-from kvtop.collectors.runtimes.async_tasks import TaskListError
 from kvtop.collectors.runtimes.lines import line_samples, with_line_samples
 from kvtop.config.settings import Config, UsageError
 from kvtop.config.values import TimeOfDay
@@ -189,10 +187,6 @@ class ReplayCollectors(Collectors):
         remark = "" if samples.total else _COMPILED_LINES_NOT_RECORDED
         listing = Listing(0, (SourceFile(file, text, first_line),), remark=remark)
         return with_line_samples(listing, samples)
-
-    async def list_tasks(self, pid: int) -> NoReturn:
-        """Raise TaskListError, because listing tasks needs a live process."""
-        raise TaskListError("This is a replay. Only the tasks of a running program can be listed.")
 
     async def save_perf_data(self, directory: OutputDirectory, window: float) -> None:
         """Raise ValueError, because recordings hold no raw samples."""

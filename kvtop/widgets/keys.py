@@ -78,7 +78,6 @@ SECONDARY_KEYS = (
     Key("", "trace('run_queue')", "Trace run-queue delay"),
     Key("", "trace('block_io')", "Trace disk requests and their latency"),
     Key("", "trace('memory')", "Sample slow memory loads and stores"),
-    Key("", "show_tasks", "List asyncio tasks or goroutines"),
     Key("", "change_theme", "Choose a colour theme"),
     Key("", "next_event", "Show the next sampled event (--event a,b)"),
 )  # fmt: skip

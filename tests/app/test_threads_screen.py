@@ -58,6 +58,22 @@ async def test_each_row_has_its_states_and_what_it_mostly_does(
     assert re.search(r"▸ idle \(2\) +0% +·+ ", text)
 
 
+async def test_d_shows_the_stacks_of_all_threads(run: Run) -> None:
+    async with run.app.run_test(size=SIZE) as run.pilot:
+        assert "d stacks" in await run.press("H")
+        text = await run.press("d")
+
+    assert re.search(r"2 threads \(rpc-1 \d+, rpc-2 \d+\) of .*: each waits for a lock", text)
+    assert re.search(r"tick +shop.py:32", text)
+
+
+async def test_d_shows_only_the_selected_thread(run: Run) -> None:
+    async with run.app.run_test(size=SIZE) as run.pilot:
+        text = await run.press("H", "down", "d")
+
+    assert "The only thread ran" in text
+
+
 async def test_a_group_expands_to_its_threads(run: Run) -> None:
     async with run.app.run_test(size=SIZE) as run.pilot:
         assert "spare" not in await run.press("H", "end")

@@ -10,7 +10,6 @@ from typing import get_args
 from msgspec.structs import replace
 
 from kvtop.cli.main import build_parser
-from kvtop.collectors.runtimes.async_tasks import TaskListError
 from kvtop.config.settings import Config, load
 from kvtop.linux.output_files import OutputDirectory
 from kvtop.model.events.trace import TraceView
@@ -41,8 +40,6 @@ class FakeCollectors(LiveCollectors):
         self.hurried = 0
         self.followed: list[bool] = []
         self.tools: list[TraceView | None] = []
-        self.refusal = ""
-        """The error message for calls that need a Python target."""
 
     async def save_perf_data(self, directory: OutputDirectory, window: float) -> None:
         """Write placeholder files that contain the requested window."""
@@ -62,11 +59,6 @@ class FakeCollectors(LiveCollectors):
     async def annotate(self, frame: Frame, start: float, end: float, label: str | None) -> Listing:
         """Return a final listing, because no further samples will arrive."""
         return replace(await super().annotate(frame, start, end, label), more=False)
-
-    async def list_tasks(self, pid: int) -> str:
-        if self.refusal:
-            raise TaskListError(self.refusal)
-        return "└── (T) [b]Task-1"
 
     def hurry(self) -> None:
         self.hurried += 1

@@ -9,12 +9,16 @@ from typing_extensions import override
 
 from kvtop.app.screens.base import PaneScreen
 from kvtop.app.screens.dashboard import DashboardPane, FlamegraphPane
+from kvtop.model.profile.scope import TimeRange
+from kvtop.report.dump import Dump
+from kvtop.widgets.dialogs import TextScreen
 from kvtop.widgets.header import Header
 from kvtop.widgets.key_bar import KeyBar
 from kvtop.widgets.keys import Key
 from kvtop.widgets.perf_top import PerfTopPane
 from kvtop.widgets.samples import open_label
 from kvtop.widgets.threads import ThreadsPane
+from kvtop.widgets.tracks import shown_time
 from kvtop.widgets.viewer import RunViewer
 
 _BORDER_AND_TITLE_LINES = 3
@@ -28,6 +32,11 @@ class ThreadsScreen(PaneScreen):
     AUTO_FOCUS = "ThreadsPane"
     HAS_HEADER = True
     FOOTER_LABELS: ClassVar[dict[str, str]] = {"H": "close"}
+    KEYS: ClassVar[tuple[Key, ...]] = (
+        Key(
+            "d", "show_stacks", "Show the stacks of threads and tasks, as kvtop dump does", "stacks"
+        ),
+    )
     DEFAULT_CSS = """
     ThreadsScreen {
         & > ThreadsPane { max-height: 55%; }
@@ -87,6 +96,12 @@ class ThreadsScreen(PaneScreen):
     def open_selection(self) -> None:
         if isinstance(self.focused, DashboardPane):
             self.focused.open_selection()
+
+    def action_show_stacks(self) -> None:
+        """Show where the selected threads and their processes' tasks were in the selected time."""
+        viewer = self.viewer
+        span = viewer.scope.limited_to(TimeRange(*shown_time(viewer))).filter(None, viewer.label)
+        self.app.push_screen(TextScreen(Dump(viewer.state, span).text(), "Stacks"))
 
     @override
     def back(self) -> None:

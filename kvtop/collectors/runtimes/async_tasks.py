@@ -5,21 +5,18 @@ from __future__ import annotations
 import asyncio
 import random
 import time
-from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from itertools import repeat
 from math import inf
-from pathlib import Path
 
+from kvtop.collectors.base import StatusReporter
 from kvtop.collectors.runtimes.goroutines import GoroutineReader
 from kvtop.collectors.runtimes.python.coroutines import CoroutineReader
 from kvtop.linux.procfs import Memory
-from kvtop.model.events import TASKS, Emit, RuntimeSampleBatch, StackSample
-from kvtop.model.profile.code_origin import CodeOrigin, code_origin
+from kvtop.model.events import TASKS, Emit, Health, RuntimeSampleBatch, StackSample
 from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.stacks import StackTable
-from kvtop.util.formatting import plural
 from kvtop.util.scheduler import STARTUP_SECONDS, Job
 
 _MIN_INTERVAL_SECONDS = 0.5
@@ -31,11 +28,7 @@ TaskStack = tuple[Frame, ...]
 """The root first."""
 
 
-class TaskListError(Exception):
-    """A process has no tasks to list; the message says why."""
-
-
-class TaskStacks:
+class TaskStacks(StatusReporter):
     """Emits one sample for each waiting task, about twice a second."""
 
     name = "tasks"
@@ -47,6 +40,7 @@ class TaskStacks:
         hurried_seconds: float = STARTUP_SECONDS,
     ) -> None:
         """``pids`` returns the processes that currently have an event loop."""
+        self.has_polled = asyncio.Event()
         self._hurried_seconds = hurried_seconds
         self._table = table
         self._pids = pids
@@ -57,7 +51,6 @@ class TaskStacks:
         job = Job(_MIN_INTERVAL_SECONDS, inf)
         job.hurry(self._hurried_seconds)
         while True:
-            await asyncio.sleep(job.interval * random.uniform(1 - _JITTER, 1 + _JITTER))
             started_at, cpu_before = time.monotonic(), time.thread_time()
             pids = list(self._pids())
             cost = time.thread_time() - cpu_before
@@ -71,6 +64,8 @@ class TaskStacks:
                     cost += cpu_seconds
                     self._emit_samples(pid, reader, stacks, emit)
             job.note_run(started_at, cost)
+            self.has_polled.set()
+            await asyncio.sleep(job.interval * random.uniform(1 - _JITTER, 1 + _JITTER))
 
     def _emit_samples(
         self, pid: int, reader: TaskReader, stacks: Iterable[TaskStack], emit: Emit
@@ -85,6 +80,8 @@ class TaskStacks:
         ]
         if samples:
             emit(RuntimeSampleBatch(tuple(samples)))
+        if isinstance(reader, GoroutineReader) and reader.caveat:
+            self._report(emit, Health.OK, reader.caveat)
 
 
 def task_reader(pid: int) -> TaskReader | None:
@@ -104,29 +101,3 @@ def _timed_read(pid: int, reader: TaskReader) -> tuple[list[TaskStack], float]:
     cpu_before = time.thread_time()
     stacks = read_task_stacks(pid, reader)
     return stacks, time.thread_time() - cpu_before
-
-
-def describe_tasks(pid: int) -> str:
-    """Return the stacks of a process's waiting tasks as printable text, the most common first.
-
-    Raises TaskListError if the process has none, or its runtime is not supported.
-    """
-    reader = task_reader(pid)
-    stacks = Counter(read_task_stacks(pid, reader) if reader is not None else ())
-    if not stacks:
-        raise TaskListError("The program has no waiting asyncio task (Python 3.11+) or goroutine.")
-    lines = []
-    for stack, count in stacks.most_common():
-        lines.append(plural(count, "task"))
-        for frame in _from_first_application_frame(stack):
-            location = f" ({Path(frame.file).name}:{frame.line})" if frame.line else ""
-            lines.append(f"  {frame.symbol}{location}")
-    return "\n".join(lines)
-
-
-def _from_first_application_frame(stack: TaskStack) -> TaskStack:
-    """Drop the framework's outer frames, which are the same for all of a server's requests."""
-    for depth, frame in enumerate(stack):
-        if code_origin(frame) >= CodeOrigin.ENTRY_POINT:
-            return stack[depth:]
-    return stack

@@ -60,6 +60,8 @@ class GoroutineReader:
         self._bss = bss
         self.still_seconds: list[float] = []
         """For each of the last `waiting_stacks`: for how long it is known not to have run."""
+        self.caveat = ""
+        """What `waiting_stacks` has left out, as a sentence."""
         self._first_seen: dict[int, dict[bytes, float]] = {}
         """By goroutine: when each of the last two states of its struct was first seen."""
         self._allgs_address = 0
@@ -95,6 +97,8 @@ class GoroutineReader:
         array = memory.number(self._allgs_address)
         length = memory.number(self._allgs_address + _WORD_BYTES)
         goroutines = memory.words(array, min(length, _MAX_LISTED_GOROUTINES))
+        if len(goroutines) > _MAX_SAMPLED_GOROUTINES:
+            self.caveat = f"Only a random {_MAX_SAMPLED_GOROUTINES:,} of the goroutines are read."
         stacks, waiting = [], []
         for goroutine in random.sample(goroutines, min(len(goroutines), _MAX_SAMPLED_GOROUTINES)):
             addresses = _return_addresses(memory, goroutine)

@@ -44,7 +44,9 @@ REPORT = Schema("report", 2)
 """The output of ``kvtop --json``, with or without ``--once``."""
 DIFF = Schema("diff", 5)
 """The output of ``kvtop diff --format json``."""
-SCHEMAS = {schema.name: schema for schema in (REPORT, DIFF)}
+DUMP = Schema("dump", 1)
+"""The output of ``kvtop dump --json``."""
+SCHEMAS = {schema.name: schema for schema in (REPORT, DIFF, DUMP)}
 
 
 def finding_keys(finding: Finding) -> dict[str, Any]:

@@ -13,13 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.runtimes.async_tasks import (
-    TaskListError,
-    TaskStack,
-    describe_tasks,
-    read_task_stacks,
-    task_reader,
-)
+from kvtop.collectors.runtimes.async_tasks import TaskStack, read_task_stacks, task_reader
 from kvtop.collectors.runtimes.python.coroutines import (
     MAX_LINE_TABLE_BYTES_PER_READ,
     MAX_SCANNED_ADDRESS_SPACE_BYTES,
@@ -141,16 +135,6 @@ def test_coroutines_that_end_during_a_read_give_no_false_tasks(python: str) -> N
     assert max(map(len, reads)) <= BUSY_TASKS
 
 
-async def test_the_task_list_groups_equal_stacks_and_escapes_names() -> None:
-    with started(sys.executable, "-c", PYTHON_PROGRAM) as pid:
-        await worker_stacks(pid)
-        text = describe_tasks(pid)
-
-    assert text.startswith("7 tasks\n  größe")
-    assert text.count(" task") == 3
-    assert "\x1b" not in text
-
-
 def test_an_exited_process_has_no_tasks() -> None:
     with started(sys.executable, "-c", PYTHON_PROGRAM) as pid:
         reader = task_reader(pid)
@@ -175,18 +159,16 @@ async def test_a_goroutine_has_its_own_line_where_a_lock_is_inlined(
 
     with started(str(tmp_path / "shop")) as pid:
         stacks = await worker_stacks(pid)
-        text = describe_tasks(pid)
 
     assert [first_line(stack) for stack in stacks] == EXPECTED_LINES
     assert "main.find>sync.(*Mutex).Lock>" in call_chain(stacks[0])
     assert {frame.language for frame in stacks[0]} == {"go"}
     assert "main.find>time.Sleep" in call_chain(stacks[-1])
-    assert "main.find (main.go:6)" in text
 
 
-def test_a_program_in_another_language_has_no_task_list() -> None:
-    with processes(["sleep", "60"]) as (process,), pytest.raises(TaskListError, match="no waiting"):
-        describe_tasks(process.pid)
+def test_a_program_in_another_language_has_no_reader() -> None:
+    with processes(["sleep", "60"]) as (process,):
+        assert task_reader(process.pid) is None
 
 
 def test_huge_line_tables_are_decoded_a_few_at_a_time() -> None:
