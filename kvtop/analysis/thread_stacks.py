@@ -47,6 +47,11 @@ class ThreadStack(Struct, frozen=True, eq=False):
         """That of its process."""
         return self.process.pid
 
+    @property
+    def own_name(self) -> str:
+        """Its name; empty if that is only the name of its process."""
+        return "" if self.process.label.startswith(self.name) else self.name
+
 
 def thread_stacks(timeline: Timeline, span: SampleFilter) -> list[ThreadStack]:
     """Return the threads that lived at the end of a range, and the tasks that waited then.

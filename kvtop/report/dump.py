@@ -82,7 +82,8 @@ class Dump:
         def order(group: StackGroup) -> tuple[int, bool, bool, int]:
             first = group.members[0]
             is_foreign = first.traits.origin < CodeOrigin.ENTRY_POINT
-            return ranks.get(first, len(hangs)), not first.state.is_active, is_foreign, group.count
+            may_be_idle = not first.state.is_active or first.state is ThreadState.TASK
+            return ranks.get(first, len(hangs)), may_be_idle, is_foreign, group.count
 
         return sorted(map(group_of, alike.values()), key=order)
 
@@ -181,7 +182,8 @@ def _heading(group: StackGroup) -> str:
     members, first = group.members, group.members[0]
     subject = plural(group.count, "task" if first.is_task else "thread")
     if not first.is_task and any(each.tid != each.pid for each in members):
-        subject += f" ({_listed(_thread_name(each) for each in members)})"
+        names = (f"{each.own_name} {each.tid}".lstrip() for each in members)
+        subject += f" ({_listed(names)})"
     processes = _listed(each.process.label for each in members)
     counterparts = _listed(wait_of(each).counterpart for each in members)
     predicate = activity(Wait(group.state, counterparts))
@@ -189,11 +191,6 @@ def _heading(group: StackGroup) -> str:
         predicate = f"was {predicate}"
     cycle = ", in a deadlock" if group.is_deadlocked else ""
     return f"{subject} of {processes}{': each' if group.count > 1 else ''} {predicate}{cycle}"
-
-
-def _thread_name(thread: ThreadStack) -> str:
-    has_own_name = not thread.process.label.startswith(thread.name)
-    return f"{thread.name} {thread.tid}" if has_own_name else str(thread.tid)
 
 
 def _listed(names: Iterable[str]) -> str:

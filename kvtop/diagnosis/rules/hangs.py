@@ -293,8 +293,7 @@ def _waiters(snapshot: Snapshot, group: Sequence[ThreadStack]) -> Waiters:
 
 
 def _name_of(thread: ThreadStack) -> str:
-    is_own = not thread.process.label.startswith(thread.name)
-    return f"{thread.tid} ({thread.name})" if is_own else str(thread.tid)
+    return f"{thread.tid}{optional(' (', thread.own_name, ')')}"
 
 
 def _subjects(group: Waiters) -> list[str]:
