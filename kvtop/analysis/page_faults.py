@@ -1,23 +1,20 @@
 """Finds the stacks that touch new memory, from the page faults in perf's samples.
 
-The first write to a new page is a page fault. With ``-e page-faults``, every sample is one. Among
-ordinary CPU samples, they are those in the kernel's fault handler, so they cost nothing extra.
+The first write to a new page is a page fault. With ``-e page-faults``, every sample is one.
 """
 
 from __future__ import annotations
 
-import re
 from bisect import bisect_left
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import cache
 from itertools import groupby
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvtop.model.events import ON_CPU, WALL_CLOCK, StackSample, is_cpu_time
-from kvtop.model.profile.frames import FrameKind
+from kvtop.model.events import ON_CPU, WALL_CLOCK, StackSample
 from kvtop.model.profile.ring import Origin, SampleFilter, SampleRing
 from kvtop.model.profile.stacks import StackTable
 from kvtop.model.state.run_state import RunState
@@ -33,9 +30,6 @@ MIN_MATCHES_PER_SIDE = 2
 MIN_SHARE_PER_SIDE = 0.2
 """A function that causes the faults is sampled about as often before them as after them."""
 _PAGE_FAULT_EVENTS = ("page-faults", "faults", "minor-faults")
-_FAULT_HANDLER = re.compile(r"(asm_)?exc_page_fault|do_page_fault|(__)?handle_mm_fault")
-_FILE_FAULT_HANDLER = re.compile(r"filemap_(fault|map_pages)|do_(read|shared)_fault|do_swap_page")
-"""These bring in the page cache or swapped pages, which is not new memory."""
 
 _Function = tuple[str, str]
 """A file and a name."""
@@ -48,10 +42,6 @@ class FaultStacks(Struct, frozen=True):
     """The number of samples of each stack."""
     matched_by_time: int = 0
     """How many of the samples have the stack of a runtime's sampler instead of perf's."""
-    unmatched: int = 0
-    """How many are in a runtime, but could not be matched to one of its functions."""
-    language: str = ""
-    """The language of that runtime."""
 
 
 def is_page_fault_event(event: str) -> bool:
@@ -60,7 +50,7 @@ def is_page_fault_event(event: str) -> bool:
 
 
 def fault_stacks(state: RunState, samples: SampleFilter) -> FaultStacks:
-    """Count the stacks of the page faults that match a filter, whichever event was sampled.
+    """Count the stacks of the page faults that match a filter.
 
     perf sees only the interpreter of a program in a language like Python. A fault there gets the
     stack that the runtime's sampler read from the same thread at nearly the same time, but only
@@ -82,18 +72,14 @@ def fault_stacks(state: RunState, samples: SampleFilter) -> FaultStacks:
             by_origin[origin][fault.stack] += 1
 
     function_of = cache(lambda stack: _innermost_function(table, stack))
-    matched_by_time = unmatched = 0
-    language = ""
+    matched_by_time = 0
     for origin, faults in to_match.items():
         timeline = sorted(timelines[origin.pid, origin.tid], key=lambda sample: sample.time)
         matches = _reliable_matches(faults, timeline, function_of)
         for index, fault in enumerate(faults):
             by_origin[origin][matches.get(index, fault).stack] += 1
         matched_by_time += len(matches)
-        unmatched += len(faults) - len(matches)
-        frames = (table.frame(frame) for each in timeline for frame in table.frames(each.stack))
-        language = language or next((frame.language for frame in frames if frame.language), "")
-    return FaultStacks(dict(by_origin), matched_by_time, unmatched, language)
+    return FaultStacks(dict(by_origin), matched_by_time)
 
 
 def _innermost_function(table: StackTable, stack: int) -> _Function:
@@ -149,23 +135,10 @@ def _switches_too_quickly(
 
 
 def _faults(ring: SampleRing, samples: SampleFilter) -> Iterator[tuple[StackSample, Origin]]:
-    """Yield the samples of a page-fault event, or else the CPU samples in the fault handler."""
-    fault_events = [event for event in ring.events if is_page_fault_event(event)]
-    events = fault_events or [event for event in ring.events if is_cpu_time(event)]
-    is_in_handler = cache(lambda stack: _is_fault_of_new_page(ring.table, stack))
+    """Yield the samples of the page-fault event."""
+    events = [event for event in ring.events if is_page_fault_event(event)]
     for sample, label, role in ring.iter_samples(replace(samples, events=frozenset(events[:1]))):
-        if fault_events or is_in_handler(sample.stack):
-            yield sample, Origin(sample.pid, sample.tid, sample.comm, sample.event, label, role)
-
-
-def _is_fault_of_new_page(table: StackTable, stack: int) -> bool:
-    frames = table.resolved(stack)
-    symbols = [frame.symbol for frame in frames if frame.kind is FrameKind.KERNEL]
-    return _any_match(_FAULT_HANDLER, symbols) and not _any_match(_FILE_FAULT_HANDLER, symbols)
-
-
-def _any_match(pattern: re.Pattern[str], symbols: Iterable[str]) -> bool:
-    return any(map(pattern.fullmatch, symbols))
+        yield sample, Origin(sample.pid, sample.tid, sample.comm, sample.event, label, role)
 
 
 def _nearest(timeline: list[StackSample], time: float) -> StackSample | None:

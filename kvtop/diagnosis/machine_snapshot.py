@@ -12,7 +12,6 @@ from msgspec.structs import replace
 
 from kvtop.analysis import services
 from kvtop.analysis.app_frames import AppFunction
-from kvtop.analysis.page_faults import FaultStacks, fault_stacks
 from kvtop.analysis.profiles import Measure, profile_of
 from kvtop.analysis.wall_time.slices import total_seconds
 from kvtop.diagnosis.metrics import HostMetrics
@@ -21,7 +20,6 @@ from kvtop.model.events import MachineActivity, ServiceActivity, ThreadState
 from kvtop.model.profile.languages import language_run_by
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.profile.scope import shown_event_other_than_time
-from kvtop.model.profile.stacks import merge_counts
 from kvtop.model.state.run_state import RunState
 
 MIN_SECONDS_IN_DISK_WAITS = 0.3
@@ -83,18 +81,6 @@ class MachineSnapshot(Struct, frozen=True, dict=True):
         if total_seconds(waits) < MIN_SECONDS_IN_DISK_WAITS:
             return None
         return self.stacks.main_function(waits)
-
-    def page_faults(self, activity: ServiceActivity) -> FaultStacks:
-        """Return a service's sampled page faults. It looks at every sample, so it is slow."""
-        return fault_stacks(self.state, self._span_of(activity))
-
-    def fault_share(self, activity: ServiceActivity, faults: FaultStacks) -> float:
-        """Return the share of a service's CPU time that went into these page faults."""
-        if shown_event_other_than_time(self.state.perf):
-            return 0.0
-        profile = profile_of(self.state, self._span_of(activity), Measure.NATIVE)
-        samples = sum(merge_counts(profile.counts_by_thread.values()).values())
-        return sum(merge_counts(faults.by_origin.values()).values()) / max(1, samples)
 
     def fills_heap(self, activity: ServiceActivity) -> bool:
         """Return whether a service has a runtime that grows until its heap is full."""

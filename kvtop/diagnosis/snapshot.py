@@ -12,7 +12,6 @@ from msgspec.structs import replace
 
 from kvtop.analysis.app_frames import AppFunction, AppStacks
 from kvtop.analysis.outline.causes import main_function
-from kvtop.analysis.page_faults import FaultStacks, fault_stacks
 from kvtop.analysis.profiles import Measure, profile_of, upstream_profile
 from kvtop.analysis.requests.followed_server import awaited_processes
 from kvtop.analysis.requests.functions import FunctionFinder
@@ -36,6 +35,7 @@ from kvtop.model.events import (
     WALL_CLOCK,
     CollectorStatus,
     Health,
+    ObjectGrowth,
     StackIssue,
     ThreadState,
 )
@@ -54,6 +54,8 @@ MIN_SHARE_OF_STARTS = 0.1
 """A program that fewer of the child processes run is not why so many are started."""
 MAX_CHILD_COMMANDS = 3
 """More names would not fit into a headline."""
+MAX_AGE_OF_CENSUS = 120.0
+"""Seconds. The objects of a large heap that keeps growing are counted again within this time."""
 
 
 class StackQueries(Struct, frozen=True):
@@ -131,8 +133,8 @@ class Snapshot(Struct, frozen=True, dict=True):
     other_event: EventSamples | None = None
     """Set if the user has chosen an event that is not time. ``profile`` is empty then."""
     exited_pids: frozenset[int] = frozenset()
-    page_faults: Callable[[int], FaultStacks] = lambda pid: FaultStacks({})
-    """Finds the sampled page faults of a process. It looks at every sample, so it is slow."""
+    object_growth: Mapping[int, ObjectGrowth] = {}
+    """By PID: the latest census of each process that has had one lately."""
     ran_to_exit: bool = False
     """Whether the program is a command that has ended by itself."""
     other_slices: Sequence[Slice] = ()
@@ -239,9 +241,6 @@ def take_snapshot(
         other_event = EventSamples(event, profile, profile_of(state, own_samples))
         profile = Profile(state.table)
 
-    def page_faults(pid: int) -> FaultStacks:
-        return fault_stacks(state, replace(span, pids=frozenset([pid])))
-
     def followed_server(route: SlowRoute) -> Snapshot | None:
         awaited = awaited_processes(state, route, start, end)
         if not awaited:
@@ -293,7 +292,11 @@ def take_snapshot(
         has_left_out_processes=state.health(TARGETS).health is Health.DEGRADED,
         other_event=other_event,
         exited_pids=pids - {target.pid for target in state.targets.values()},
-        page_faults=page_faults,
+        object_growth={
+            each.pid: each
+            for each in state.object_growth.items
+            if start - MAX_AGE_OF_CENSUS <= each.time <= end
+        },
         followed_server=followed_server,
         ran_to_exit=state.command_exit is not None,
     )

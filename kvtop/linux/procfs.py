@@ -211,6 +211,13 @@ def private_memory(pid: int) -> int:
     return (int(fields[1]) - int(fields[2])) * _PAGE_BYTES if fields else 0
 
 
+def heap_size(pid: int) -> int | None:
+    """Return the bytes of the mappings named [heap], or None if none is found."""
+    maps = proc_bytes(f"{live_task(pid)}/maps", 16 << 10)  # They follow the executable.
+    bounds = re.findall(rb"^(\w+)-(\w+) \S+ \S+ \S+ 0 +\[heap\]$", maps, re.MULTILINE)
+    return sum(int(end, 16) - int(start, 16) for start, end in bounds) if bounds else None
+
+
 class MachineWrites(NamedTuple):
     """The bytes that the machine has sent to its disks since boot, and those that are still due."""
 

@@ -105,6 +105,7 @@ class LiveCollectors(Collectors):
             hurried_seconds=self._hurried_seconds,
         )
         self._activity.threads.is_gil = self._is_gil
+        self._activity.growth.on_memory_growth = self._count_objects
         self._stat.quiet_pids = self._activity.quiet_pids
         self._quiet = QuietWatch(state, self._is_idle_wait)
         self._activity_task: asyncio.Task[None] | None = None
@@ -279,6 +280,11 @@ class LiveCollectors(Collectors):
     def _is_gil(self, pid: int, address: int) -> bool:
         sampler = self._runtime_driver
         return sampler is not None and sampler.is_gil(pid, address)
+
+    def _count_objects(self, pid: int) -> None:
+        # No rule for the services of a machine would use the result.
+        if (sampler := self._runtime_driver) is not None and not self._state.info.is_machine:
+            sampler.count_objects(pid)
 
     def _launch_sampler(self, sampler: Collector) -> asyncio.Task[None]:
         """Run a runtime's sampler, which takes over its threads from the /proc poller."""

@@ -89,7 +89,7 @@ from kvtop.diagnosis.rules.locks import (
     SqliteBusy,
     ThreadWait,
 )
-from kvtop.diagnosis.rules.memory import Allocators, MemoryGrowth
+from kvtop.diagnosis.rules.memory import MemoryGrowth
 from kvtop.diagnosis.rules.network import (
     ConnectionChurn,
     FixedConcurrency,
@@ -147,8 +147,10 @@ from kvtop.diagnosis.rules.summary import (
 from kvtop.diagnosis.rules.syscalls import SmallIo, SmallRequests, SyscallOverhead
 from kvtop.diagnosis.waiters import GONE
 from kvtop.model.events import (
+    ContainerGrowth,
     Hop,
     MemoryLimit,
+    ObjectGrowth,
     ThreadState,
 )
 from kvtop.model.profile.frames import Frame, FrameKind, make_frame
@@ -221,6 +223,9 @@ def stuck(*ends: Waiters, is_deadlock: bool = False, outside_pid: int = 0) -> St
     return Stuck(ends, (behind,), is_deadlock, 12.0, True, outside_pid=outside_pid)
 
 
+SESSIONS = ObjectGrowth(
+    9.0, 1, 6e6, (), (ContainerGrowth("SESSIONS", False, "dict", 9000, None, 15e3, "Session", 7e6),)
+)
 EXAMPLES: list[Rule] = [
     stuck(waiters("transfer", ThreadState.LOCK, 8, 9), is_deadlock=True),
     stuck(waiters("transfer", ThreadState.LOCK, 8), is_deadlock=True),
@@ -300,9 +305,9 @@ EXAMPLES: list[Rule] = [
     ThreadLeak(433, 18, clients_wait=False),
     FileLeak(590, 24, clients_wait=False),
     MemoryGrowth(390_000_000, 15e6),
-    MemoryGrowth(390_000_000, 15e6, 430, allocators=Allocators((SELL,), 140, True)),
-    MemoryGrowth(390_000_000, 15e6, allocators=Allocators((SELL,), 140, True, 0.4)),
-    MemoryGrowth(390_000_000, 15e6, allocators=Allocators((), 140, False, 1.0, "python")),
+    MemoryGrowth(390_000_000, 15e6, language="go", heap_share=0.0),
+    MemoryGrowth(390_000_000, 7e6, 430, language="python", objects=SESSIONS),
+    MemoryGrowth(390_000_000, 45e6, language="python", heap_share=0.9, objects=SESSIONS),
     MemoryGrowth(390_000_000, 15e6, 42, MemoryLimit.CGROUP),
     MemoryGrowth(390_000_000, 1.2e6, 9000, MemoryLimit.ADDRESS_SPACE),
     HostCpuSaturated(0.83, "mysqld", 0.45),
@@ -441,8 +446,6 @@ MACHINE_EXAMPLES = [
     services.ServiceThrottled(EXPORT._replace(container="reports"), SELL, 0.8, 0.2),
     services.ProcessStorm(EXPORT, None, 0.9, 2, 432, True, ("basename",)),
     services.ProcessStorm(EXPORT, None, 0.9, 2, 432, False),
-    services.ServiceMemoryGrowth(EXPORT, SELL, 700_000_000, 47e6, 540),
-    services.ServiceMemoryGrowth(EXPORT, SELL, 700_000_000, 47e6, 540, fault_share=0.68),
     services.ServiceMemoryGrowth(EXPORT, None, 700_000_000, 47e6, 540),
     machine.DiskBusy(EXPORT, SELL, "vda", 0.82, 0, 450e6),
     machine.DiskBusy(None, None, "vda", 0.82, 90e6, 0),

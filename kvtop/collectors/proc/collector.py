@@ -86,7 +86,7 @@ class ActivityCollector(StatusReporter):
         self._tally_due_at = self._sockets_due_at = 0.0
         self._hurried_seconds = hurried_seconds
         self._hurried_at = 0.0
-        self._growth = GrowthWatch()
+        self.growth = GrowthWatch()
         self._activity_job = Job(interval, _LONGEST_ACTIVITY_INTERVAL)
         self._quiet_job = Job(SECONDS_BETWEEN_READINGS, _LONGEST_ACTIVITY_INTERVAL)
         self._sockets_job = Job(_STEADY_POLL_PAUSE, _LONGEST_POLL_PAUSE, _STARTUP_POLL_PAUSE)
@@ -158,7 +158,7 @@ class ActivityCollector(StatusReporter):
         is_starting = self._activity_job.is_hurried
         rest = age * (_MAX_REST_PER_SECOND_OF_START if is_starting else _MAX_REST_PER_SECOND_OF_AGE)
         rest = self._activity_job.shortened_interval(rest, _MAX_CPU_SHARE_OF_EARLY_READINGS)
-        if not self._growth.is_growing:
+        if not self.growth.is_growing:
             return rest
         during_growth = self._activity_job.shortened_interval(
             _LONGEST_INTERVAL_DURING_GROWTH, _MAX_CPU_SHARE_DURING_GROWTH
@@ -179,6 +179,7 @@ class ActivityCollector(StatusReporter):
                     for process in self._processes.values():
                         process.network.poll(now)
                         process.heap.poll()
+                        process.poll_memory()
                 self._sockets_due_at = now + self._sockets_job.interval
             # A wake-up costs more than a poll, so the sockets wait for a round that is due soon.
             due_at = min(self.threads.due_at, self._sockets_due_at + self._poll_pause, deadline)
@@ -226,7 +227,7 @@ class ActivityCollector(StatusReporter):
                 del previous_stats[target.pid]  # Another process has reused the PID.
                 self._processes.pop(target.pid, None)
             process = self._processes.get(target.pid)
-            is_growing = target.pid in self._growth
+            is_growing = target.pid in self.growth
             if process and not is_growing and process.is_quiet(stat, self.threads.quiet_tids):
                 self.quiet_pids.add(target.pid)
             cpu = _cpu_percent(previous_stats.get(target.pid), stat, interval)
@@ -265,9 +266,9 @@ class ActivityCollector(StatusReporter):
                 self._read_at[pid] = now
                 activities.append(process.read_activity(stat, now, seconds, schedstats, quiet_tids))
         for activity in self._with_limited_writes(activities):
-            self._growth.add(activity)
+            self.growth.add(activity)
             emit(activity)
-        self._growth.keep_only(self._processes)
+        self.growth.keep_only(self._processes)
         self._read_at = {pid: self._read_at[pid] for pid in self._processes}
 
     def _with_limited_writes(self, activities: list[ProcessActivity]) -> Iterator[ProcessActivity]:

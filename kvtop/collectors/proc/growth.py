@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 
 from kvtop.model.events import ProcessActivity
 
 _SECONDS_COMPARED = 5.0
 """Over a shorter time, the connections and threads of any busy server seem to grow."""
+_SECONDS_BEFORE_CENSUS = 3.0
+"""Objects are counted twice after this, and a default report ends after 12 s."""
 # No rule reports slower growth than these.
 _MIN_FILES_OR_THREADS_PER_SECOND = 2.0
 _MIN_BYTES_PER_SECOND = 1e6
@@ -17,6 +19,8 @@ class GrowthWatch:
     """Compares the open files, threads and memory of each process with an earlier reading."""
 
     def __init__(self) -> None:
+        self.on_memory_growth: Callable[[int], None] = lambda pid: None
+        """Is called with the PID whenever a comparison finds that a process uses more memory."""
         self._earlier: dict[int, ProcessActivity] = {}
         self._growing: set[int] = set()
 
@@ -32,10 +36,13 @@ class GrowthWatch:
     def add(self, reading: ProcessActivity) -> None:
         """Take the newest reading of a process."""
         earlier = self._earlier.setdefault(reading.pid, reading)
-        if reading.time - earlier.time < _SECONDS_COMPARED:
+        seconds = reading.time - earlier.time
+        if seconds >= _SECONDS_BEFORE_CENSUS and _uses_more_memory(earlier, reading):
+            self.on_memory_growth(reading.pid)
+        if seconds < _SECONDS_COMPARED:
             return
         self._earlier[reading.pid] = reading
-        if _has_grown(earlier, reading):
+        if _uses_more_memory(earlier, reading) or _opens_more(earlier, reading):
             self._growing.add(reading.pid)
         else:
             self._growing.discard(reading.pid)
@@ -46,10 +53,13 @@ class GrowthWatch:
         self._growing.intersection_update(pids)
 
 
-def _has_grown(before: ProcessActivity, after: ProcessActivity) -> bool:
-    seconds = after.time - before.time
+def _opens_more(before: ProcessActivity, after: ProcessActivity) -> bool:
     files = (after.io.open_files or 0) - (before.io.open_files or 0)
     threads = after.thread_count - before.thread_count
-    if max(files, threads) >= _MIN_FILES_OR_THREADS_PER_SECOND * seconds:
-        return True
-    return after.memory.rss - before.memory.rss >= _MIN_BYTES_PER_SECOND * seconds
+    return max(files, threads) >= _MIN_FILES_OR_THREADS_PER_SECOND * (after.time - before.time)
+
+
+def _uses_more_memory(before: ProcessActivity, after: ProcessActivity) -> bool:
+    return after.memory.rss - before.memory.rss >= _MIN_BYTES_PER_SECOND * (
+        after.time - before.time
+    )

@@ -33,7 +33,14 @@ from kvtop.linux.cgroups import (
     read_memory_pressure,
 )
 from kvtop.linux.process_tree import children_of
-from kvtop.linux.procfs import ProcStat, ThreadTimes, live_task, private_memory, proc_bytes
+from kvtop.linux.procfs import (
+    ProcStat,
+    ThreadTimes,
+    heap_size,
+    live_task,
+    private_memory,
+    proc_bytes,
+)
 from kvtop.model.events import (
     ChildActivity,
     CpuActivity,
@@ -88,6 +95,8 @@ class ProcessMonitor:
         self._throttled_seconds: float | None = None
         self._cgroup_refaults: int | None = None
         self._rss = private_memory(pid)
+        self._lowest_rss: int | None = None
+        """Since the previous reading. It is polled only while the memory changes."""
 
         # The results of polls since the previous reading.
         self._thread_counts: list[int] = []
@@ -117,6 +126,11 @@ class ProcessMonitor:
     def record_thread_count(self, count: int) -> None:
         """Record how many threads a poll has found."""
         self._thread_counts.append(count)
+
+    def poll_memory(self) -> None:
+        """Look for the floor of the memory, which a reading may miss for a temporary buffer."""
+        if self._lowest_rss is not None:
+            self._lowest_rss = min(self._lowest_rss, private_memory(self.pid))
 
     def record_wait(self, tid: int, wait: PolledWait) -> None:
         """Record what a poll has found a thread doing."""
@@ -253,8 +267,13 @@ class ProcessMonitor:
         refaults = _increase(previous_refaults, self._cgroup_refaults) or 0
         previous_rss, self._rss = self._rss, private_memory(self.pid)
         memory = MemoryActivity(self._rss, min(major_faults, refaults), reached_limit)
+        if self._lowest_rss:
+            memory = replace(memory, lowest_rss=min(self._lowest_rss, self._rss))
+        has_changed = abs(self._rss - previous_rss) >= _MIN_GROWTH_TO_READ_HEADROOM
+        self._lowest_rss = self._rss if has_changed else None
         if self._rss - previous_rss < _MIN_GROWTH_TO_READ_HEADROOM:
             return memory
+        memory = replace(memory, heap=heap_size(self.pid))
         headrooms = memory_headrooms(self.pid)
         if not headrooms:
             return memory

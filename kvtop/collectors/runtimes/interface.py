@@ -11,8 +11,8 @@ bad data may raise `InconsistentReadError` but nothing else.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from typing import NamedTuple, Protocol, runtime_checkable
+from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 from kvtop.collectors.symbols.dynamic_symbols import DynamicSymbols
 from kvtop.linux.blocked_call import BlockedCall
@@ -50,6 +50,9 @@ TRUNCATED = Location("[truncated]", "", 0)
 """The root of a stack whose outer frames could not be read."""
 RawFrames = Sequence[tuple[int, ...]]
 """The addresses that identify each frame and its position, the innermost first."""
+Census = Generator[float, None, dict[str, Any] | None]
+"""Counts objects in steps, each of which yields the time before which the next is not due. It
+returns the measured fields of an `ObjectGrowth`, or None if it cannot count them."""
 
 
 class LoadedProgram:
@@ -136,6 +139,14 @@ class Forkable(Protocol):
 
     def for_child(self, memory: Memory) -> FrameListReader:
         """Return the reader of a forked copy of the process, without searching its memory."""
+
+
+@runtime_checkable
+class Countable(Protocol):
+    """Optional for a `FrameListReader` that can tell which objects a process accumulates."""
+
+    def census(self, read_maps: Callable[[], bytes]) -> Census:
+        """Return the steps of a census. ``read_maps`` returns the content of /proc/PID/maps."""
 
 
 @runtime_checkable

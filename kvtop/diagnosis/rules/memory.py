@@ -2,35 +2,30 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple, Self
+from math import inf
+from typing import Self
 
-from kvtop.analysis.app_frames import AppFunction, with_application_names
-from kvtop.analysis.memory_trend import MemoryTrend, memory_trend
-from kvtop.analysis.page_faults import FaultStacks
+from kvtop.analysis.memory_trend import PARTS, MemoryTrend, memory_trend
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
-from kvtop.diagnosis.messages.base import Message
-from kvtop.diagnosis.messages.phrases import (
-    MIN_UNNAMED_SHARE_TO_MENTION,
-    function_location,
-    function_name,
-    rough_span,
-)
+from kvtop.diagnosis.messages.base import MAX_HEADLINE_LENGTH, Message
+from kvtop.diagnosis.messages.phrases import join_sentences, rough_span
+from kvtop.diagnosis.messages.services import rate_text
 from kvtop.diagnosis.model import Kind, View
 from kvtop.diagnosis.rules.base import ProcessRule
-from kvtop.diagnosis.snapshot import Snapshot, StackQueries
+from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import Above, AtLeast, AtMost, Evaluation, ratio
-from kvtop.diagnosis.units import Unit, percent
-from kvtop.model.events import MemoryLimit
+from kvtop.diagnosis.units import Unit
+from kvtop.model.events import ContainerGrowth, MemoryLimit, ObjectGrowth, ThreadState
 from kvtop.model.profile.languages import LANGUAGES, NO_LANGUAGE, language_run_by
-from kvtop.model.profile.stacks import merge_counts
-from kvtop.util.formatting import listing, significant, size_text
+from kvtop.util.formatting import rounded_number, significant, size_text
 
-MIN_FAULT_SAMPLES = 20
-"""With fewer, one stray sample moves a function's share by more than five points."""
-MIN_SAMPLES_OF_ALLOCATOR = 3
-MIN_SHARE_OF_ALLOCATOR = 0.02
-"""It is low because a leak is often small next to the memory that is allocated and freed again."""
-MAX_ALLOCATORS = 3
+MIN_EXPLAINED_SHARE = 0.5
+"""Of the growth. Sizes are estimates, and the counts include the garbage of their moment."""
+MIN_SHARE_OF_HOLDER = 0.25
+"""Of the counted growth. Only the first objects of one entry are measured."""
+MIN_SLEEP_SHARE_IF_PACED = 0.1
+"""Less may be a pause before a retry."""
+MAX_NAMED_TYPES = 3
 URGENT_SECONDS = 60.0
 """A program that runs out of memory this soon has no worse problem."""
 COST_IF_URGENT = 1.3
@@ -42,34 +37,25 @@ _MEMORY_LIMITS = {
     MemoryLimit.CGROUP: "its cgroup's limit",
     MemoryLimit.ADDRESS_SPACE: "its RLIMIT_AS",
 }
-
-
-class Allocators(NamedTuple):
-    """The functions that touch new memory. Self shares are of all sampled page faults."""
-
-    functions: tuple[AppFunction, ...] = ()
-    samples: int = 0
-    is_matched_by_time: bool = False
-    """Whether names come from a runtime's sampler, which fires at other moments than perf."""
-    unmatched_share: float = 0.0
-    """The share of the samples that are in a runtime, in none of its functions that is known."""
-    language: str = ""
-    """The language of that runtime."""
+_PLAIN_TYPES = "str", "bytes", "int", "float", "tuple", "list", "dict"
+"""Any code makes these, so another type says more about a leak."""
+_CONTAINER_KINDS = {"functools._lru_cache_wrapper": "lru_cache"}
 
 
 class MemoryGrowth(ProcessRule, frozen=True):
     """The private resident memory of a process grows steadily.
 
     Mapped files, shared memory and temporary spikes do not count. The time left is until the
-    nearest of the cgroup's limit, RLIMIT_AS and the host's available memory. The functions are
-    those in which page faults were sampled: they allocate memory, but need not be what keeps it.
+    nearest of the cgroup's limit, RLIMIT_AS and the host's available memory. The objects of
+    CPython 3.11 to 3.14 are counted, and a cache that only fills up to its limit is no leak. No
+    function is named, because the one that allocates need not be what keeps the memory.
     """
 
     id = "memory-growth"
     kind = Kind.MEMORY
     measures_growth = True
     view = View.TIMELINE
-    incidental = ("allocators",)
+    incidental = ("heap_share", "is_paced")
 
     rss: int
     growth_per_second: float
@@ -77,9 +63,12 @@ class MemoryGrowth(ProcessRule, frozen=True):
     """The time until `limit` at this rate; None if it is unknown, or the process has exited."""
     limit: MemoryLimit = MemoryLimit.HOST
     is_server: bool = False
-    allocators: Allocators = Allocators()
-    is_followed: bool = False
-    """Whether the process is no target, so that its page faults cannot be sampled."""
+    language: str = ""
+    heap_share: float | None = None
+    """How much of the growth is in malloc's main heap. The rest is in anonymous mappings."""
+    objects: ObjectGrowth | None = None
+    is_paced: bool = False
+    """Whether its busiest thread sleeps by its own choice, so that its speed is no concern."""
 
     MIN_GROWTH = AtLeast(1e6, Unit.BYTES_PER_SECOND, "Caches and fragmentation grow more slowly.")
     MIN_GROWTH_SHARE_OF_RSS = AtLeast(
@@ -109,7 +98,9 @@ class MemoryGrowth(ProcessRule, frozen=True):
         fills_heap = any(language_run_by(name).native.fills_heap for name in profile.objects)
         if not checks.holds("it has no heap that fills up first, as a JVM has", not fills_heap):
             return None
-        points = [(interval.time, interval.memory.rss) for interval in process.intervals]
+        points = [
+            (each.time, each.memory.lowest_rss or each.memory.rss) for each in process.intervals
+        ]
         trend, rss = memory_trend(points), process.intervals[-1].memory.rss
         growth = trend.bytes_per_second
         has_exited = process.pid in snapshot.exited_pids
@@ -125,10 +116,19 @@ class MemoryGrowth(ProcessRule, frozen=True):
             if interval.memory.headroom is not None and not has_exited:
                 seconds_left = interval.memory.headroom / growth
                 limit = interval.memory.nearest_limit
-        allocators = find_allocators(snapshot.stacks, snapshot.page_faults(process.pid))
-        return cls(
-            rss, growth, seconds_left, limit, process.is_server, allocators, snapshot.is_followed
+        found = cls(
+            rss,
+            growth,
+            seconds_left,
+            limit,
+            process.is_server,
+            language=_language(snapshot, process.pid),
+            heap_share=_heap_share(process, growth),
+            objects=snapshot.object_growth.get(process.pid),
+            is_paced=_is_paced(snapshot, process),
         )
+        is_unbounded = checks.holds("no cache with a limit explains it", not found.is_bounded)
+        return found if is_unbounded else None
 
     @classmethod
     def is_steady(cls, trend: MemoryTrend, checks: Evaluation) -> bool:
@@ -156,85 +156,131 @@ class MemoryGrowth(ProcessRule, frozen=True):
     def cost(self) -> float:
         """A leak is a future problem, so it yields to any cause of slowness now.
 
-        It leads if memory is about to run out, except in a server, whose clients come first.
+        It leads if memory is about to run out or the program is in no hurry, except in a server,
+        whose clients come first.
         """
         if self.is_server or self.seconds_left is None:
             return COST_OF_FUTURE_PROBLEM
-        return self.cost_with(self.seconds_left)
+        return COST_IF_URGENT if self.is_paced else self.cost_with(self.seconds_left)
 
     @staticmethod
     def cost_with(seconds_left: float) -> float:
         """Return the cost of a leak that uses up the memory in this time."""
         return COST_IF_URGENT if seconds_left < URGENT_SECONDS else COST_OF_FUTURE_PROBLEM
 
-    def message(self) -> Message:
-        headline = f"Memory grows by {size_text(significant(self.growth_per_second, 2))}/s"
-        if self.seconds_left is not None:
-            time_left = rough_span(self.seconds_left)
-            headline += f": {_MEMORY_LIMITS[self.limit]} lasts about {time_left}"
-        detail = f"RSS has reached {size_text(self.rss)}, which may be a leak."
-        advice = []
-        allocators = self.allocators
-        if allocators.functions:
-            detail += f" {_allocator_sentences(allocators)}"
-            advice.append(find_what_keeps(allocators.functions[0]))
-        if allocators.unmatched_share >= MIN_UNNAMED_SHARE_TO_MENTION:
-            detail += f" {_unmatched_faults_sentence(allocators)}"
-            language = LANGUAGES.get(allocators.language, NO_LANGUAGE)
-            advice.append(language.advice.finding_allocations)
-        recommendation = "; ".join(filter(None, advice))
-        how = "attach to that server with" if self.is_followed else "add"
-        fallback = f"{how} -e page-faults to see what touches new memory"
-        return Message(headline, detail, recommendation or fallback)
+    @property
+    def counted_per_second(self) -> float:
+        """The bytes that the objects explain. Those in containers may be the counted ones."""
+        if self.objects is None:
+            return 0.0
+        in_containers = sum(each.bytes_per_second for each in self.objects.containers)
+        return max(self.objects.bytes_per_second, in_containers)
 
+    @property
+    def is_explained(self) -> bool:
+        """Whether the counted objects are most of the growth."""
+        return self.counted_per_second >= MIN_EXPLAINED_SHARE * self.growth_per_second
 
-def find_what_keeps(function: AppFunction) -> str:
-    """Return the recommendation for a leak whose memory a function touches first."""
-    return f"look for what keeps the objects that {function_name(function)} creates"
+    @property
+    def holders(self) -> list[ContainerGrowth]:
+        """The containers that gain a good part of the counted bytes."""
+        containers = self.objects.containers if self.objects else ()
+        least = MIN_SHARE_OF_HOLDER * min(self.counted_per_second, self.growth_per_second)
+        return [each for each in containers if each.bytes_per_second >= least]
 
-
-def find_allocators(stacks: StackQueries, faults: FaultStacks) -> Allocators:
-    """Return the functions in which page faults were sampled."""
-    counts = merge_counts(faults.by_origin.values())
-    samples = sum(counts.values())
-    if samples < MIN_FAULT_SAMPLES:
-        return Allocators()
-    named = with_application_names(stacks.app_stacks.functions(counts))
-    named_samples = sum(function.samples for function in named)
-    # perf names some unmatched faults by itself, as it does in extension modules.
-    unmatched_share = min(faults.unmatched, samples - named_samples) / samples
-    if named_samples < MIN_FAULT_SAMPLES:
-        return Allocators(
-            samples=samples, unmatched_share=unmatched_share, language=faults.language
+    @property
+    def is_bounded(self) -> bool:
+        """Whether what grows will reach its own limit before the memory runs out."""
+        seconds = self.seconds_left or inf
+        return (
+            self.is_explained
+            and bool(self.holders)
+            and all(
+                each.max_length is not None
+                and each.max_length < each.length + each.per_second * seconds
+                for each in self.holders
+            )
         )
-    min_samples = max(MIN_SAMPLES_OF_ALLOCATOR, MIN_SHARE_OF_ALLOCATOR * named_samples)
-    functions = [
-        function._replace(self_share=function.samples / samples)
-        for function in named
-        if function.samples >= min_samples
-    ]
-    located = stacks.locator.locate(functions[:MAX_ALLOCATORS], counts)
-    is_matched_by_time = faults.matched_by_time > 0
-    return Allocators(tuple(located), samples, is_matched_by_time, unmatched_share, faults.language)
+
+    def message(self) -> Message:
+        growth = f"Memory grows by {rate_text(self.growth_per_second)}"
+        if self.seconds_left is not None:
+            growth += f": {_MEMORY_LIMITS[self.limit]} lasts about {rough_span(self.seconds_left)}"
+        size = f"RSS has reached {size_text(self.rss)}, which may be a leak."
+        tool = LANGUAGES.get(self.language, NO_LANGUAGE).advice.finding_leaks
+        clauses = self._growing_objects()
+        if self.is_explained and clauses:
+            name = self.holders[0].name if self.holders else ""
+            advice = f"remove old entries from {name}, or limit its size" if name else tool
+            headline, *others = clauses
+            if name and len(headline) > MAX_HEADLINE_LENGTH:
+                rate = _count(self.holders[0].per_second)
+                headline, others = f"{name} grows by {rate} entries a second", clauses
+            detail = join_sentences(f"{growth}.", size, *(f"{each}." for each in others))
+            return Message(headline, detail, advice)
+        holder = f"{clauses[0]}." if self.holders else ""
+        detail = join_sentences(size, self._kind_sentence(), holder, self._left_over_sentence())
+        return Message(growth, detail, tool)
+
+    def _growing_objects(self) -> list[str]:
+        """Return a sentence without a period for each holder, or else for each type."""
+        if self.holders:
+            return [_container_clause(each) for each in self.holders]
+        types = self.objects.types if self.objects else ()
+        telling = sorted(types, key=lambda each: each.name in _PLAIN_TYPES)[:MAX_NAMED_TYPES]
+        return [
+            f"{each.name} objects grow by about {_count(each.per_second)} a second"
+            for each in telling
+        ]
+
+    def _left_over_sentence(self) -> str:
+        if self.objects is None or self.is_explained:
+            return ""
+        rest = rate_text(self.growth_per_second - max(0.0, self.counted_per_second))
+        return f"The counted objects leave {rest} unexplained: large buffers or native memory."
+
+    def _kind_sentence(self) -> str:
+        if self.heap_share is None:
+            return ""
+        if self.heap_share >= MIN_EXPLAINED_SHARE:
+            return "Most of the growth is in malloc's heap."
+        return "Most of the growth is in anonymous mappings, outside of malloc's main heap."
 
 
-def _unmatched_faults_sentence(allocators: Allocators) -> str:
-    reason = "the runtime's stack samples are too far apart"
-    if not allocators.functions:
-        return f"Which function touches new memory is unknown: {reason}."
-    share = percent(allocators.unmatched_share)
-    return f"The function is unknown for {share} of the samples: {reason}."
+def _heap_share(process: ProcessTotals, growth_per_second: float) -> float | None:
+    sizes = [(each.time, each.memory.heap) for each in process.intervals if each.memory.heap]
+    return memory_trend(sizes).bytes_per_second / growth_per_second if len(sizes) > PARTS else None
 
 
-def _allocator_sentences(allocators: Allocators) -> str:
-    shares = [
-        f"{function_location(function)} at {percent(function.self_share)}"
-        for function in allocators.functions
-    ]
-    method = ""
-    if allocators.is_matched_by_time:
-        method = " matched to functions by time, which can miss a brief call nearby"
-    return (
-        f"New memory is touched in {listing(shares)}, by {allocators.samples:,} page-fault samples"
-        f"{method}. These shares include memory that is freed again."
+def _is_paced(snapshot: Snapshot, process: ProcessTotals) -> bool:
+    threads = process.threads
+    busiest = max(threads, key=lambda tid: threads[tid].cpu_seconds, default=0)
+    own = (piece for piece in snapshot.breakdown.slices if piece.tid == busiest)
+    asleep = sum(piece.seconds for piece in own if piece.state is ThreadState.SLEEP)
+    return asleep >= MIN_SLEEP_SHARE_IF_PACED * process.seconds
+
+
+def _language(snapshot: Snapshot, pid: int) -> str:
+    """Return the name of the language that a process runs; "" for native code."""
+    stacks = {piece.stack for piece in snapshot.breakdown.slices if piece.pid == pid}
+    for origin, counts in snapshot.profile.counts_by_thread.items():
+        stacks.update(counts if origin.pid == pid else ())
+    table = snapshot.profile.table
+    frames = (
+        table.frame(each) for stack in stacks if stack is not None for each in table.frames(stack)
     )
+    names = (frame.language or language_run_by(frame.object).name for frame in frames)
+    return next(filter(None, names), "")
+
+
+def _container_clause(container: ContainerGrowth) -> str:
+    items = f"{container.item_type} objects" if container.item_type else "Entries"
+    kind = _CONTAINER_KINDS.get(container.type, container.type.rpartition(".")[2])
+    place = f"the {kind} {container.name}"
+    if container.is_inside or not container.name:
+        place = f"one {kind} in {container.name}" if container.name else f"one {kind}"
+    return f"{items} grow by {_count(container.per_second)} a second, in {place}"
+
+
+def _count(number: float) -> str:
+    return rounded_number(significant(number, 2))

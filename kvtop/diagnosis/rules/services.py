@@ -15,7 +15,7 @@ from kvtop.diagnosis.messages.services import rate_text, service_headline, share
 from kvtop.diagnosis.metrics import cores_without_kvtop
 from kvtop.diagnosis.model import Kind, View
 from kvtop.diagnosis.rules.base import StandaloneRule
-from kvtop.diagnosis.rules.memory import MemoryGrowth, find_allocators, find_what_keeps
+from kvtop.diagnosis.rules.memory import MemoryGrowth
 from kvtop.diagnosis.rules.resources import RAISE_CPU_LIMIT, CpuThrottled
 from kvtop.diagnosis.thresholds import AtLeast, Evaluation, ratio
 from kvtop.diagnosis.units import Unit, percent
@@ -222,8 +222,6 @@ class ServiceMemoryGrowth(ServiceRule, frozen=True):
     growth_per_second: float
     seconds_left: float
     """Until the machine has no memory available, at this rate."""
-    fault_share: float = 0.0
-    """The CPU time in page faults, if the function was found by its CPU time instead of by them."""
 
     @classmethod
     def detect(
@@ -238,28 +236,7 @@ class ServiceMemoryGrowth(ServiceRule, frozen=True):
             return None
         machine = snapshot.machine
         seconds_left = max(0, machine.memory_total - machine.memory_used) / growth
-        function, fault_share = cls._allocator(snapshot, activity)
-        name = ServiceName.of(activity)
-        return cls(name, function, activity.memory, growth, seconds_left, fault_share)
-
-    @staticmethod
-    def _allocator(
-        snapshot: MachineSnapshot, activity: ServiceActivity
-    ) -> tuple[AppFunction | None, float]:
-        """Return the function with most page faults, and the value for ``fault_share``."""
-        faults = snapshot.page_faults(activity)
-        allocators = find_allocators(snapshot.stacks, faults)
-        if allocators.functions:
-            return allocators.functions[0], 0.0
-        # A runtime's stacks are read too rarely here to match them to single faults. But if all
-        # other functions together have less than half the time of the faults, this one has most.
-        hottest, fault_share = (
-            snapshot.hottest_function(activity),
-            snapshot.fault_share(activity, faults),
-        )
-        if hottest and allocators.samples and 1 - hottest.total_share < fault_share / 2:
-            return hottest, fault_share
-        return None, 0.0
+        return cls(ServiceName.of(activity), None, activity.memory, growth, seconds_left)
 
     @staticmethod
     def _growth(snapshot: MachineSnapshot, activity: ServiceActivity, checks: Evaluation) -> float:
@@ -279,21 +256,13 @@ class ServiceMemoryGrowth(ServiceRule, frozen=True):
     def message(self) -> Message:
         """Describe a service that may leak memory."""
         growth = f"grows by {rate_text(self.growth_per_second)}"
-        origin = share_sentence(self.function, "its sampled page faults")
-        if self.fault_share:
-            whole = f"its CPU time, and page faults take {percent(self.fault_share)}"
-            origin = share_sentence(self.function, whole)
-        advice = f"{_attach_to(self.service)} to look for the function that allocates"
-        if self.function is not None:
-            advice = find_what_keeps(self.function)
         return Message(
-            service_headline(self.service, growth, self.function),
+            service_headline(self.service, growth),
             join_sentences(
                 f"Its memory has reached {size_text(self.memory)}, which may be a leak.",
                 f"The machine's free memory lasts about {rough_span(self.seconds_left)}.",
-                origin,
             ),
-            advice,
+            f"{_attach_to(self.service)} to see which memory grows",
         )
 
     @property

@@ -31,6 +31,7 @@ from kvtop.model.events.activity import (
 )
 from kvtop.model.events.cluster import NodeState, NodeStatus, StressStats
 from kvtop.model.events.exchanges import NamedThread, ObservedExchange, RequestObservations
+from kvtop.model.events.objects import ContainerGrowth, ObjectGrowth, TypeGrowth
 from kvtop.model.events.requests import (
     OTHER_ROUTES,
     PORT_PREFIX,
@@ -138,6 +139,7 @@ __all__ = [
     "ClientRequest",
     "CollectorStatus",
     "CommandExit",
+    "ContainerGrowth",
     "CounterReading",
     "CpuActivity",
     "Emit",
@@ -163,6 +165,7 @@ __all__ = [
     "NamedThread",
     "NodeState",
     "NodeStatus",
+    "ObjectGrowth",
     "ObservedExchange",
     "OnChild",
     "OnFile",
@@ -203,6 +206,7 @@ __all__ = [
     "ThreadRename",
     "ThreadStart",
     "ThreadState",
+    "TypeGrowth",
     "UpstreamActivity",
     "UpstreamBatch",
     "WaitBatch",
@@ -227,6 +231,7 @@ Event = (
     | NodeStatus
     | ProcessUsage
     | ProcessActivity
+    | ObjectGrowth
     | UpstreamActivity
     | ThreadObservations
     | QuietThreads

@@ -29,6 +29,7 @@ from kvtop.model.events import (
     Marker,
     MarkerKind,
     NodeStatus,
+    ObjectGrowth,
     Overhead,
     PipelineStats,
     ProcessActivity,
@@ -97,6 +98,7 @@ _ProfileEvent = (
     | WaitBatch
     | UpstreamBatch
     | UpstreamActivity
+    | ObjectGrowth
     | PipelineStats
     | FunctionLocation
     | WaitSite
@@ -179,6 +181,7 @@ class RunState:
         self.activity = ActivityHistory(intervals=points // 4)
         self.upstream_activity = ActivityHistory(intervals=points // 4)
         """The counters of the processes that slow requests wait for."""
+        self.object_growth = EventList[ObjectGrowth](points // 4)
         self.services = ServiceDirectory()
         self.threads = ThreadHistory(ring.seconds)
         self.holders = EventList[WaitHolders](points // 4)
@@ -359,6 +362,8 @@ class RunState:
                 self._add_samples(self.upstream_samples, event.samples)
             case UpstreamActivity():
                 self.upstream_activity.add(event.process)
+            case ObjectGrowth():
+                self.object_growth.add(event)
             case PipelineStats():
                 self._add_pipeline_stats(event)
             case FunctionLocation():

@@ -39,3 +39,13 @@ def test_a_process_that_has_exited_no_longer_grows() -> None:
     watch.keep_only(())
 
     assert not watch.is_growing
+
+
+@pytest.mark.parametrize(("grown", "expected"), [(4_000_000, [1]), (2_000_000, [])])
+def test_growing_memory_is_announced_after_three_seconds(grown: int, expected: list[int]) -> None:
+    watch, announced = GrowthWatch(), list[int]()
+    watch.on_memory_growth = announced.append
+    for time, rss in (100.0, 0), (101.0, grown), (103.0, grown):
+        watch.add(process_activity(time, 1.0, "app", 1, threads=(), rss=rss))
+
+    assert announced == expected

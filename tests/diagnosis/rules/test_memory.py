@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from bisect import bisect
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from itertools import accumulate
 from math import exp
 from random import Random
 
 import pytest
+from msgspec.structs import replace
 
 from kvtop.analysis.profiles import profile_of
+from kvtop.diagnosis.messages.base import Message
 from kvtop.diagnosis.model import Kind
 from kvtop.diagnosis.profile_only import diagnose_event
 from kvtop.diagnosis.rules.cpu import CpuHotspot
@@ -19,12 +22,15 @@ from kvtop.diagnosis.rules.summary import EventHotspot
 from kvtop.model.events import (
     ON_CPU,
     WALL_CLOCK,
+    ContainerGrowth,
     KernelState,
     MemoryLimit,
+    ObjectGrowth,
     RuntimeSampleBatch,
     SampleBatch,
     StackSample,
     TargetsChanged,
+    TypeGrowth,
 )
 from kvtop.model.profile.frames import Frame, make_frame
 from tests.diagnosis.rules.test_resources import MB, sleeper
@@ -41,7 +47,7 @@ from tests.diagnosis.scenario import (
 from tests.diagnosis.stacks import app
 
 LEAK = {"rss": 20 * MB}
-FAULT = "asm_exc_page_fault [kernel.kallsyms]"
+SESSIONS = ContainerGrowth("SESSIONS", False, "dict", 90_000, None, 15_000, "Session", 19 * MB)
 MEMSET = make_frame("__memset_avx2_unaligned_erms", "libc.so.6")
 
 
@@ -60,14 +66,20 @@ def samples(
     return tuple(StackSample(time, PID, PID, "shop", event, 1, stack) for time in times)
 
 
-def allocators_of(scenario: Scenario) -> dict[str, float]:
-    evidence = scenario.evidence(MemoryGrowth)
-    assert evidence is not None
-    return {function.symbol: function.self_share for function in evidence.allocators.functions}
+def fault_shares(scenario: Scenario) -> dict[str, float]:
+    """Return the share of each innermost function in the profile of page faults."""
+    profile, shares = profile_of(scenario.state), defaultdict[str, float](float)
+    for stack, count in profile.counts.items():
+        innermost = profile.table.frame(profile.table.frames(stack)[-1])
+        shares[innermost.symbol] += count / sum(profile.counts.values())
+    return shares
 
 
 def test_memory_growth_reports_the_rate_and_the_size() -> None:
-    assert sleeper(rss=10 * MB, growth=LEAK).first.evidence == MemoryGrowth(610 * MB, 20 * MB)
+    evidence = sleeper(rss=10 * MB, growth=LEAK).first.evidence
+
+    assert isinstance(evidence, MemoryGrowth)
+    assert (evidence.rss, evidence.growth_per_second) == (610 * MB, 20 * MB)
 
 
 def test_the_time_left_is_the_headroom_at_the_current_rate() -> None:
@@ -84,6 +96,17 @@ def test_temporary_spikes_do_not_change_the_rate() -> None:
 
     assert evidence is not None
     assert evidence.growth_per_second == pytest.approx(20 * MB)
+
+
+def test_growth_is_found_below_a_buffer_that_most_readings_include() -> None:
+    scenario = Scenario(12)
+    for second in range(12):
+        kept, buffer = 6 * MB * (second + 1), 80 * MB * bool(second % 5)
+        scenario.process(
+            SLEEPING, rss=kept + buffer, lowest_rss=kept, since=second, until=second + 1
+        )
+
+    assert scenario.matches(MemoryGrowth)
 
 
 @pytest.mark.parametrize(
@@ -127,12 +150,57 @@ def test_growth_leads_only_if_memory_is_about_to_run_out(
     assert scenario.cpu_samples(600, app("main"), app("build_csv", 11)).rule_ids == expected
 
 
-def test_cpu_samples_in_the_fault_handler_name_the_allocators() -> None:
-    scenario = sleeper(growth=LEAK).cpu_samples(500, "main shop", "compute shop")
-    scenario.cpu_samples(30, "main shop", "remember shop", FAULT)
-    scenario.cpu_samples(90, "main shop", "scan shop", FAULT, "filemap_fault [kernel.kallsyms]")
+def counted(*containers: ContainerGrowth, small_objects: float = 0.0) -> Scenario:
+    types = TypeGrowth("str", 9000), TypeGrowth("Order", 3000)
+    census = ObjectGrowth(9.0, PID, small_objects, types, containers)
+    return sleeper(growth=LEAK, headroom=4000 * MB).event(census)
 
-    assert allocators_of(scenario) == {"remember": 1.0}
+
+def message_of(scenario: Scenario) -> Message:
+    evidence = scenario.evidence(MemoryGrowth)
+    assert evidence is not None
+    return evidence.message()
+
+
+def test_the_container_that_explains_the_growth_is_the_headline() -> None:
+    headline = "Session objects grow by 15,000 a second, in the dict SESSIONS"
+    assert message_of(counted(SESSIONS)).headline == headline
+
+
+def test_a_long_headline_keeps_the_name_of_the_container() -> None:
+    long = replace(SESSIONS, name="SpecValidator.iter_errors", item_type="CachedIterable")
+    headline = "SpecValidator.iter_errors grows by 15,000 entries a second"
+    assert message_of(counted(long)).headline == headline
+
+
+def test_a_container_that_gains_little_is_not_named() -> None:
+    scenario = counted(replace(SESSIONS, bytes_per_second=MB), small_objects=19 * MB)
+    assert message_of(scenario).headline == "Order objects grow by about 3,000 a second"
+
+
+def test_growth_that_the_objects_do_not_explain_is_left_over() -> None:
+    assert "leave 16 MB/s unexplained" in message_of(counted(small_objects=4 * MB)).detail
+
+
+@pytest.mark.parametrize(
+    ("max_length", "megabytes", "is_leak"),
+    [(10**6, 19, False), (10**9, 19, True), (10**6, 2, True)],
+    ids=["fills up", "outgrows the memory", "beside a leak"],
+)
+def test_a_cache_with_a_limit_is_no_leak(max_length: int, megabytes: int, is_leak: bool) -> None:
+    cache = replace(SESSIONS, max_length=max_length, bytes_per_second=megabytes * MB)
+    assert counted(cache).matches(MemoryGrowth) is is_leak
+
+
+@pytest.mark.parametrize(("heap", "kind"), [(19, "malloc's heap"), (1, "anonymous mappings")])
+def test_the_kind_of_memory_that_grows_is_named(heap: int, kind: str) -> None:
+    scenario = sleeper(heap=MB, growth=LEAK | {"heap": heap * MB})
+    assert f"growth is in {kind}" in message_of(scenario).detail
+
+
+@pytest.mark.parametrize(("frame", "tool"), [("main shop", "heaptrack"), (app("main"), "memray")])
+def test_the_advice_is_the_tool_of_the_language(frame: Frame | str, tool: str) -> None:
+    assert tool in message_of(sleeper(growth=LEAK).cpu_samples(9, frame)).recommendation
 
 
 def test_a_fault_in_the_interpreter_gets_the_python_function_of_that_moment() -> None:
@@ -144,7 +212,7 @@ def test_a_fault_in_the_interpreter_gets_the_python_function_of_that_moment() ->
     faults = samples(scenario, "page-faults", [*seconds, *far_from_any_sample], MEMSET)
     scenario.event(SampleBatch(faults))
 
-    assert allocators_of(scenario) == {"remember": 0.5}
+    assert fault_shares(scenario) == {"remember": 0.5, MEMSET.symbol: 0.5}
 
 
 def python_loop(**milliseconds: float) -> Scenario:
@@ -168,15 +236,12 @@ def python_loop(**milliseconds: float) -> Scenario:
 @pytest.mark.parametrize("sleep", [0.0, 2.03, 10.07, 50.3])
 def test_faults_of_a_brief_function_are_not_blamed_on_its_neighbor(sleep: float) -> None:
     scenario = python_loop(work=4.01, remember=0.13, sleep=sleep)
-    evidence = scenario.evidence(MemoryGrowth)
-
-    assert evidence is not None
-    assert evidence.allocators.functions == ()
-    assert evidence.allocators.unmatched_share > 0.9
+    assert fault_shares(scenario) == {MEMSET.symbol: 1.0}
 
 
 def test_a_function_that_outlasts_the_sampling_interval_is_named() -> None:
-    assert set(allocators_of(python_loop(work=2.1, remember=20.3, sleep=40.7))) == {"remember"}
+    shares = fault_shares(python_loop(work=2.1, remember=20.3, sleep=40.7))
+    assert shares.keys() - {MEMSET.symbol} == {"remember"}
 
 
 def faulting_program() -> Scenario:

@@ -13,6 +13,8 @@ from functools import lru_cache, partial
 from io import FileIO
 from itertools import compress
 
+import msgspec
+
 from kvtop.collectors.bpf.python_stacks import PythonStacks
 from kvtop.collectors.perf.errors import ptrace_permission_hint
 from kvtop.collectors.quiet import SECONDS_BETWEEN_READINGS
@@ -57,6 +59,7 @@ from kvtop.model.events import (
     Emit,
     Health,
     Holder,
+    ObjectGrowth,
     RuntimeSampleBatch,
     StackSample,
     WaitHolders,
@@ -171,6 +174,12 @@ class RuntimeDriver:
     def set_quiet(self, tids: Sequence[int]) -> None:
         """Have the long waits of these threads reported rarely."""
         self._send(SamplerCommand.SET_QUIET, SECONDS_BETWEEN_READINGS, *tids[:_MAX_TIDS_IN_COMMAND])
+
+    def count_objects(self, pid: int) -> None:
+        """Have the objects of a growing process counted, unless that was done a moment ago."""
+        if pid in self.sampled_pids and descends_from(pid, self._pids):
+            with suppress(OSError), FileIO(f"/proc/{pid}/maps") as maps:
+                self._send(SamplerCommand.COUNT_OBJECTS, pid, descriptors=[maps.fileno()])
 
     def sample_faster(self) -> None:
         """Let the sampler exceed its CPU share for a while."""
@@ -291,6 +300,7 @@ class RuntimeDriver:
             self._open_for_sampler(pid, name)
         for name, caveat in report.caveats:
             self._caveat_by_runtime[_RUNTIME_BY_NAME[name].name] = safe_text(caveat)
+        _emit_censuses(report, emit)
         self._reads += report.reads
         self._discarded += report.discarded
         report = self._without_perfs_processes(report)
@@ -384,6 +394,12 @@ class RuntimeDriver:
                 "read, and were discarded."
             )
         return " ".join(caveats)
+
+
+def _emit_censuses(report: SamplerReport, emit: Emit) -> None:
+    """Emit the result of each census. Raises ValueError if a field has the wrong type."""
+    for pid, fields in report.censuses:
+        emit(msgspec.convert(fields | {"time": time.monotonic(), "pid": pid}, ObjectGrowth))
 
 
 def _may_become_nobody() -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Sequence
 from io import FileIO
 from math import inf
 from typing import NamedTuple
@@ -275,7 +275,8 @@ class ProcessTree:
             return opened[0]
 
         try:
-            maps = b"".join(_chunks(self._open(process, "maps")))
+            with FileIO(self._open(process, "maps")) as file:
+                maps = read_maps(file)
             runtimes = self._recognizer.runtimes_in(process.pid, maps, memory)
             process.is_skipped = bool(runtimes) and len(self.sampled) >= MAX_SAMPLED_PROCESSES
             process.problem = None
@@ -339,14 +340,13 @@ class ProcessTree:
             raise _OpenRequestedError from None
 
 
-def _chunks(descriptor: int) -> Iterator[bytes]:
-    """Yield the content of /proc/PID/maps up to a limit, and close it."""
-    size = 0
-    with FileIO(descriptor) as file:
-        file.seek(0)
-        while size < _MAX_MAPS_BYTES and (chunk := file.read(1 << 16)):
-            size += len(chunk)
-            yield chunk
+def read_maps(file: FileIO) -> bytes:
+    """Return the current content of /proc/PID/maps, up to a limit."""
+    maps = bytearray()
+    file.seek(0)
+    while len(maps) < _MAX_MAPS_BYTES and (chunk := file.read(1 << 16)):
+        maps += chunk
+    return bytes(maps)
 
 
 def _close_unused_files(process: _Process) -> None:

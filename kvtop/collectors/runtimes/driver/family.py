@@ -75,6 +75,7 @@ class FollowedFamily:
             ],
             samples=[sample for sample in report.samples if sample[1] in own],
             processes=[row for row in report.processes if row[0] in own],
+            censuses=[row for row in report.censuses if row[0] in self._members],
             kernel_layouts=[row for row in report.kernel_layouts if row[0] in own],
             problems=[problem for problem in report.problems if problem.pid in own],
             interpreter_locks=[row for row in report.interpreter_locks if row[0] in own],

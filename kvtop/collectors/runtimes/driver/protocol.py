@@ -10,7 +10,7 @@ import json
 from collections.abc import Sequence
 from enum import StrEnum
 from itertools import chain
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 CPU_SHARE = 0.035
 """Of one core, for the sampler and its helper. With the searches for processes, it makes 5%."""
@@ -37,6 +37,8 @@ class SamplerCommand(StrEnum):
     """A PID and a file name, with the descriptor attached unless kvtop cannot open it either."""
     PARSE_CODE = "parse-code"
     """It carries a file with the kernel's copies of one or more Python code objects."""
+    COUNT_OBJECTS = "count-objects"
+    """This PID grows. It carries the descriptor of its maps."""
     IGNORE = "ignore"
     """Do not sample this PID until it runs another program."""
     SET_QUIET = "set-quiet"
@@ -127,6 +129,8 @@ class SamplerReport(NamedTuple):
     """A PID, the TID of a thread that stays in a wait for a lock, and that of the lock's owner."""
     caveats: Sequence[tuple[str, str]] = ()
     """A runtime, and what one of its readers says with `Caveats`."""
+    censuses: Sequence[tuple[int, dict[str, Any]]] = ()
+    """A PID, and the result of its `Census`."""
     kernel_layouts: Sequence[tuple[int, Sequence[int]]] = ()
     """The PID of each new process that is `KernelReadable`, and its layout."""
     parsed_code: Sequence[ParsedCode] = ()
@@ -148,6 +152,7 @@ class SamplerReport(NamedTuple):
         # IDs become parts of paths in /proc, and lines are shown without being sanitized.
         integers = chain(
             (row[0] for row in (*report.processes, *report.interpreter_locks)),
+            (pid for pid, _ in report.censuses),
             (pid for pid, _ in report.kernel_layouts),
             *report.lock_owners,
             (problem.pid for problem in report.problems),

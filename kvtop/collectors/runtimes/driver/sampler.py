@@ -24,6 +24,7 @@ from functools import partial
 from io import FileIO
 from typing import Any
 
+from kvtop.collectors.runtimes.driver.censuses import Censuses
 from kvtop.collectors.runtimes.driver.discovery import AnyProcess, ProcessTree
 from kvtop.collectors.runtimes.driver.helper_client import HelperClient
 from kvtop.collectors.runtimes.driver.polled import PolledProcess
@@ -84,6 +85,7 @@ class Sampler:
         self._wakeup_clock = WakeupClock()
         self._samples: list[Sample] = []
         self._tree = ProcessTree(Tools(self._samples, watchdog, helper, self._copies))
+        self._censuses = Censuses(self._tree.sampled, watchdog)
         self._budget = CpuBudget(CPU_SHARE, _BURST_CPU_SECONDS, now)
         self._discovery_budget = CpuBudget(
             _MAX_CPU_SHARE_OF_DISCOVERY, _BURST_CPU_SECONDS_OF_DISCOVERY, now
@@ -118,6 +120,7 @@ class Sampler:
             self._tree.find_forks(now)
             cpu_before -= self._helper.cpu_seconds  # What the helper does counts too.
             cpu_before += self._sample(wakeup)
+            cpu_before += self._censuses.step()
             if now >= self._discovery_due_at:
                 cpu_before += self._discover(now)
             if now >= self._report_due_at or self._tree.open_requests or self._tree.has_new_program:
@@ -157,6 +160,8 @@ class Sampler:
                     self._discovery_due_at = 0.0
                 case [SamplerCommand.PARSE_CODE]:
                     self._parse_code(descriptors[0])
+                case [SamplerCommand.COUNT_OBJECTS, pid] if descriptors:
+                    self._censuses.start(pid, FileIO(descriptors[0]))
                 case [SamplerCommand.IGNORE, pid]:
                     self._tree.give_up(pid)
                 case [SamplerCommand.SET_QUIET, seconds, *tids]:
@@ -169,8 +174,7 @@ class Sampler:
                     self._budget.refill()
                     self._copies.budget.refill()
                     due_at = 0.0
-            if not self._tree.sampled:
-                due_at = min(due_at, self._discovery_due_at)
+            due_at = due_at if self._tree.sampled else min(due_at, self._discovery_due_at)
         return True
 
     def _set_quiet(self, quiet: Quiet) -> None:
@@ -307,13 +311,14 @@ class Sampler:
         )
         news = state._replace(
             open_requests=tree.open_requests,
+            censuses=self._censuses.results,
             kernel_layouts=tree.kernel_layouts,
             lock_owners=lock_owners,
             reads=self._reads,
             discarded=self._discarded,
         )
         has_news = tree.open_requests or tree.kernel_layouts or lock_owners or self._reads
-        if self._samples or has_news or state != self._last_report:
+        if self._samples or has_news or news.censuses or state != self._last_report:
             for report in _with_samples(news, state, self._samples):
                 sys.stdout.buffer.write(report.encode())
             sys.stdout.buffer.flush()
@@ -321,6 +326,7 @@ class Sampler:
         self._samples.clear()
         tree.open_requests.clear()
         tree.kernel_layouts.clear()
+        self._censuses.results.clear()
         tree.has_new_program = False
         self._reads = self._discarded = 0
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 from time import monotonic
 
 from kvtop.collectors.runtimes.interface import (
+    Census,
     InconsistentReadError,
     LoadedProgram,
     Location,
@@ -13,18 +15,27 @@ from kvtop.collectors.runtimes.interface import (
     Stack,
 )
 from kvtop.collectors.runtimes.python.caches import Cache
+from kvtop.collectors.runtimes.python.census import take_census
 from kvtop.collectors.runtimes.python.code_objects import CodeObjects
 from kvtop.collectors.runtimes.python.interpreter import Interpreter, find_interpreter
 from kvtop.collectors.runtimes.python.kernel_copies import KernelLayout, kernel_layout
 from kvtop.collectors.runtimes.python.locks import LockSearch
+from kvtop.collectors.runtimes.python.objects import VERSIONS, Objects
 from kvtop.collectors.runtimes.python.simple_queue import SIMPLE_QUEUE_GET, SimpleQueueCalls
-from kvtop.collectors.runtimes.python.stack_reader import MAX_THREAD_STATES, RawFrame, StackReader
+from kvtop.collectors.runtimes.python.stack_reader import (
+    MAX_THREAD_STATES,
+    POINTER_TAG_BITS,
+    RawFrame,
+    StackReader,
+)
 from kvtop.linux.procfs import Memory
 
 _MIN_SECONDS_BETWEEN_SEARCHES = 0.001
 """One search serves all threads in a round of sampling."""
 _MAX_SECONDS_BETWEEN_SEARCHES = 1.0
 _PAUSE_PER_SECOND_WITHOUT_FRAMES = 0.125
+_MAX_ROOT_THREADS, _MAX_ROOT_FRAMES, _MAX_ROOT_VARIABLES = 16, 32, 16
+"""A census starts from the oldest threads' outer frames, where long-lived objects are."""
 
 
 class _Thread:
@@ -111,6 +122,20 @@ class PythonReader:
             self._memory, self._interpreter, self._code, self.capture, tid_by_pthread
         )
         return {tid: search.owner(tid, futex) for tid, futex in futexes.items()}
+
+    def census(self, read_maps: Callable[[], bytes]) -> Census:
+        """Count the objects twice, unless this is an old or a free-threaded build."""
+        layout = self._interpreter.layout
+        if self._interpreter.version not in VERSIONS or layout.object_type != 8:
+            return None
+        variables: list[int] = []
+        for tid in list(self._threads)[:_MAX_ROOT_THREADS]:
+            with suppress(InconsistentReadError):
+                for frame, *_ in list(self._capture_known_states(tid))[-_MAX_ROOT_FRAMES:]:
+                    words = self._memory.words(frame + layout.frame_variables, _MAX_ROOT_VARIABLES)
+                    variables += (word & ~POINTER_TAG_BITS for word in words)
+        objects = Objects(self._memory, self._interpreter)
+        return (yield from take_census(objects, variables, read_maps))
 
     def _capture_known_states(self, tid: int) -> RawFrames:
         for state in self._states.get(tid, ()):

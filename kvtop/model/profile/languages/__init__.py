@@ -12,14 +12,18 @@ from functools import lru_cache
 from kvtop.model.profile.languages.go import GO
 from kvtop.model.profile.languages.java import JAVA
 from kvtop.model.profile.languages.javascript import JAVASCRIPT
-from kvtop.model.profile.languages.language import FrameName, Language
+from kvtop.model.profile.languages.language import Advice, FrameName, Language
 from kvtop.model.profile.languages.php import PHP
 from kvtop.model.profile.languages.python import PYTHON
 from kvtop.model.profile.languages.ruby import RUBY
 
 LANGUAGES = {language.name: language for language in (PYTHON, PHP, RUBY, JAVASCRIPT, JAVA, GO)}
 """The first one that recognizes a file or a name gets it."""
-NO_LANGUAGE = Language(name="", title="native code")
+NO_LANGUAGE = Language(
+    name="",
+    title="native code",
+    advice=Advice(finding_leaks="run it under heaptrack, which shows what is never freed"),
+)
 """C, C++, Rust, the kernel, and the runtimes' own native code."""
 
 

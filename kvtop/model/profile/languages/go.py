@@ -73,6 +73,7 @@ GO = Language(
         },
     ),
     advice=Advice(
+        finding_leaks="compare two heap profiles with go tool pprof -base",
         copying="give slices their capacity in advance, and reuse buffers",
         busy_polling="block on a channel or a timer",
     ),

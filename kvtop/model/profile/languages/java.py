@@ -148,6 +148,7 @@ JAVA = Language(
         },
     ),
     advice=Advice(
+        finding_leaks="see what keeps the objects with jcmd PID GC.heap_dump FILE",
         copying="use a StringBuilder for +, size collections in advance, and reuse buffers",
         busy_polling="wait on a BlockingQueue or a Condition, or use a timeout above zero",
     ),

@@ -61,5 +61,8 @@ JAVASCRIPT = Language(
             RuntimeWork.PARSING_JSON: r"v8::internal::JsonParser.*",
         },
     ),
-    advice=Advice(busy_polling="await the event, or use a timer instead of setImmediate"),
+    advice=Advice(
+        busy_polling="await the event, or use a timer instead of setImmediate",
+        finding_leaks="compare two heap snapshots from node --heapsnapshot-signal=SIGUSR2",
+    ),
 )

@@ -180,8 +180,8 @@ class Advice(Struct, frozen=True):
 
     copying: str = ""
     busy_polling: str = ""
-    finding_allocations: str = ""
-    """A clause that says which tool shows what allocates."""
+    finding_leaks: str = ""
+    """Names the one tool that shows what keeps memory."""
     other_profiler: str = ""
     """The name of a tool for the versions whose functions kvtop cannot name."""
 

@@ -91,6 +91,7 @@ PHP = Language(
         },
     ),
     advice=Advice(
+        finding_leaks="see what is never freed with the extension memprof",
         copying="avoid copies in loops: append with [] or .= instead of array_merge() or .",
         busy_polling="block in stream_select(), or use a timeout above zero",
         other_profiler="phpspy or Excimer",

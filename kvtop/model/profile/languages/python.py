@@ -136,6 +136,6 @@ PYTHON = Language(
     advice=Advice(
         copying="avoid copies in loops: use join() for +, memoryview for slices, deque for pop(0)",
         busy_polling="wait on an Event or a Queue, or use a timeout above zero",
-        finding_allocations="in Python, tracemalloc shows what allocates",
+        finding_leaks="run it under memray, whose --leaks report shows what is never freed",
     ),
 )

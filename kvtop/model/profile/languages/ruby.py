@@ -105,6 +105,7 @@ RUBY = Language(
         },
     ),
     advice=Advice(
+        finding_leaks="compare two heap dumps from ObjectSpace.dump_all",
         copying="avoid copies in loops: append with << instead of +=",
         busy_polling="wait on a Queue or a ConditionVariable, or use a timeout above zero",
         other_profiler="rbspy",

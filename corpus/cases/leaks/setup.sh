@@ -1,0 +1,1 @@
+gcc -O2 -g -o ../bin/cache "$PWD/cache.c"

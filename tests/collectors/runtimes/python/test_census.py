@@ -1,0 +1,130 @@
+"""The census of real interpreters, which grow by a known amount between the two counts."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from subprocess import Popen
+from typing import Any
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from kvtop.collectors.runtimes.interface import Countable
+from kvtop.collectors.runtimes.python.objects import VERSIONS
+from kvtop.collectors.runtimes.python.reader import attach
+from kvtop.linux.procfs import proc_bytes
+from tests.collectors.helpers import processes, read_line, send_line
+from tests.collectors.runtimes.forged_memory import ForgedMemory
+from tests.collectors.runtimes.interpreters import loaded
+from tests.collectors.runtimes.python.interpreters import (
+    is_free_threaded,
+    version_of,
+    with_every_python,
+)
+
+pytestmark = pytest.mark.e2e
+
+PROGRAM = """
+import collections, functools, sys
+class Session(object):
+    def __init__(self, n): self.token = "secret%d" % n
+class Store(object):
+    shared = set()
+    def __init__(self): self.name, self.by_id = "store", {{}}
+class Slotted(object):
+    __slots__ = ["recent"]
+def memoized():
+    cache = []
+    def remember(item): cache.append(item)
+    return remember
+SESSIONS, STORE, SLOTTED, BY_USER = {{}}, Store(), Slotted(), {{"secret": []}}
+SLOTTED.recent, remember = collections.deque(maxlen=99999), memoized()
+page = functools.lru_cache(99999)(Session) if sys.version_info[0] > 2 else None
+def main():
+    class Local(object): pass
+    local, unnamed, start = Local(), [], 0
+    local.items = []
+    for end in 10, 20010, 0:
+        for n in range(start, end): {statement}
+        start = end
+        sys.stdout.write("grown\\n"); sys.stdout.flush(); sys.stdin.readline()
+main()
+"""
+
+
+@contextmanager
+def started(python: str, statement: str) -> Iterator[Popen[Any]]:
+    with processes([python, "-c", PROGRAM.format(statement=statement)]) as (process,):
+        assert read_line(process)
+        yield process
+
+
+def census_of(process: Popen[Any], seed: int = 0, forged_share: float = 0.0) -> Any:
+    with ForgedMemory(process.pid, seed) as memory:
+        reader = attach(loaded(process.pid, memory))
+        assert isinstance(reader, Countable)
+        reader.capture(process.pid)
+        memory.share = forged_share
+        steps = reader.census(lambda: proc_bytes(f"{process.pid}/maps"))
+        try:
+            while True:
+                if next(steps):  # It waits for the second count.
+                    send_line(process, b"")
+                    assert read_line(process)
+        except StopIteration as end:
+            return end.value
+
+
+def is_countable(python: str) -> bool:
+    return version_of(python) in VERSIONS and not is_free_threaded(python)
+
+
+@with_every_python
+@pytest.mark.parametrize(
+    ("statement", "name", "max_length"),
+    [
+        ("SESSIONS['secret%d' % n] = Session(n)", "SESSIONS", None),
+        ("STORE.by_id[n] = Session(n)", "Store.by_id", None),
+        ("Store.shared.add(Session(n))", "Store.shared", None),
+        ("SLOTTED.recent.append(Session(n))", "Slotted.recent", 99999),
+        ("BY_USER['secret'].append(Session(n))", "BY_USER", None),
+        ("remember(Session(n))", "remember", None),
+        ("page and page(n)", "page", 99999),
+        ("local.items.append(Session(n))", "Local.items", None),
+    ],
+)
+def test_a_growing_container_is_named_without_its_data(
+    python: str, statement: str, name: str, max_length: int | None
+) -> None:
+    with started(python, statement) as process:
+        census = census_of(process)
+
+    if not is_countable(python):
+        assert census is None
+        return
+    (found,) = census["containers"]
+    assert (found["name"], found["item_type"]) == (name, "Session")
+    assert (found["length"], found["max_length"]) == (20010, max_length)
+    assert "secret" not in json.dumps(census)
+
+
+@with_every_python
+def test_objects_are_counted_without_a_container(python: str) -> None:
+    with started(python, "unnamed.append((Session(n), Session(n), n / 3.0))") as process:
+        census = census_of(process)
+
+    if is_countable(python):
+        rates = {each["name"]: each["per_second"] for each in census["types"]}
+        assert rates["Session"] / rates["tuple"] == pytest.approx(2, rel=0.2)
+        assert census["containers"] == []
+
+
+@settings(max_examples=10, deadline=None)
+@given(seed=st.integers(), share=st.sampled_from([0.003, 0.03, 0.3]))
+def test_forged_memory_gives_a_small_census(seed: int, share: float) -> None:
+    with started(sys.executable, "STORE.by_id[n] = Session(n)") as process:
+        assert len(json.dumps(census_of(process, seed, share))) < 4096
