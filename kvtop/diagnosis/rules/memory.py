@@ -211,7 +211,7 @@ class MemoryGrowth(ProcessRule, frozen=True):
         clauses = self._growing_objects()
         if self.is_explained and clauses:
             name = self.holders[0].name if self.holders else ""
-            advice = f"remove old entries from {name}, or limit its size" if name else tool
+            advice = f"if {name} has no limit, remove its old entries" if name else tool
             headline, *others = clauses
             if name and len(headline) > MAX_HEADLINE_LENGTH:
                 rate = _count(self.holders[0].per_second)

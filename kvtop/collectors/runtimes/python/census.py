@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 import struct
 from collections import Counter, deque
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from itertools import chain
 from time import monotonic
 from typing import Any, NamedTuple
@@ -20,6 +20,8 @@ from kvtop.collectors.runtimes.python.objects import (
     DICT,
     MAX_NAMESPACE_ENTRIES,
     TUPLE,
+    WEAK_REFERENCE,
+    WITH_DATA_AS_ATTRIBUTES,
     WRAPPERS,
     Objects,
     PyObject,
@@ -47,7 +49,9 @@ _MAX_FOLLOWED_ENTRIES = 16
 """A short container, such as a list of handlers, is structure. A longer one is data."""
 _MIN_LENGTH = 4
 _MAX_MEASURED_CONTAINERS = 32
-_MAX_OBJECTS_PER_ENTRY = 200
+_RECENT_ENTRIES, _MEASURED_ENTRIES = 64, 24
+"""The older ones are measured: the newest may be incomplete, or have data that they drop later."""
+_MAX_OBJECTS_PER_ENTRY, _MAX_OBJECTS_PER_CONTAINER = 200, 600
 _MAX_REFERENCES_TO_OWN = 8
 """An object that all entries share has more references, and does not grow with them."""
 
@@ -118,7 +122,8 @@ def _count_objects(
             continue
         used, size_class, next_offset, max_offset = _POOL.unpack_from(data)
         size = 16 * (size_class + 1)
-        if not used or max_offset != _POOL_BYTES - size or max(size, next_offset) > _POOL_BYTES:
+        is_pool = max_offset == _POOL_BYTES - size and max(used * size, next_offset) <= _POOL_BYTES
+        if not used or not is_pool:
             continue
         blocks = range(_POOL.size, min(next_offset, len(data) - size), size)
         # Objects of one size come in a repeating order, so the sample starts at varying places.
@@ -190,6 +195,8 @@ def _attributes(objects: Objects, owner: PyObject, way: _Reference) -> Iterator[
     for name_at, value in objects.attributes(owner):
         if owner.type.builtin in WRAPPERS:
             yield way._replace(address=value)
+        elif owner.type.builtin in WITH_DATA_AS_ATTRIBUTES:
+            yield way._replace(address=value, is_inside=True)
         else:
             yield _Reference(value, owner, name_at)
 
@@ -220,14 +227,20 @@ def _growing_containers(
     grown.sort(key=lambda each: each[0], reverse=True)
     rows: list[dict[str, Any]] = []
     for per_second, reference, found in grown[:_MAX_MEASURED_CONTAINERS]:
-        item_type, entry_bytes = yield from _measure_entry(objects, found)
+        entries = objects.last_entries(found, _RECENT_ENTRIES)[:_MEASURED_ENTRIES]
+        direct = list(filter(None, map(objects.at, chain(*entries[:1]))))
+        if any(each.type.builtin == WEAK_REFERENCE for each in direct):
+            continue  # It keeps nothing.
+        # A limit frees only what nothing else keeps.
+        is_shared = any(1 < each.references <= _MAX_REFERENCES_TO_OWN for each in direct[-1:])
+        item_type, entry_bytes = yield from _measure_entries(objects, entries)
         rows.append(
             {
                 "name": _name(objects, reference),
                 "is_inside": reference.is_inside,
                 "type": found.type.name,
                 "length": objects.length(found),
-                "max_length": objects.max_length(found),
+                "max_length": None if is_shared else objects.max_length(found),
                 "per_second": per_second,
                 "item_type": item_type,
                 "bytes_per_second": per_second * entry_bytes,
@@ -236,13 +249,26 @@ def _growing_containers(
     return sorted(rows, key=lambda row: row["bytes_per_second"], reverse=True)
 
 
-def _measure_entry(
-    objects: Objects, container: PyObject
-) -> Generator[float, None, tuple[str, int]]:
-    """Return what a recent entry is, and the bytes of the objects that belong to it."""
-    entries = objects.last_entries(container, 2)  # The very last one may still be incomplete.
-    addresses = list(reversed(entries[0])) if entries else []
-    own: list[PyObject] = []
+def _measure_entries(
+    objects: Objects, entries: Sequence[tuple[int, ...]]
+) -> Generator[float, None, tuple[str, float]]:
+    """Return what the first of some entries is, and the mean bytes of an entry."""
+    item_type, sizes, visited = "", [], 0
+    for entry in entries:
+        own = yield from _objects_of(objects, entry)
+        # A tuple, such as the key of a cache, only wraps what is of interest.
+        items = [each for each in own if each.type.name != TUPLE] or own
+        item_type = item_type or (items[0].type.name if items else "")
+        sizes.append(sum(map(objects.bytes_of, own)))
+        visited += len(own)
+        if visited >= _MAX_OBJECTS_PER_CONTAINER:
+            break
+    return item_type, sum(sizes) / max(1, len(sizes))
+
+
+def _objects_of(objects: Objects, entry: tuple[int, ...]) -> Generator[float, None, list[PyObject]]:
+    """Return the objects that belong to an entry, its value first."""
+    addresses, own = list(reversed(entry)), []
     for address in addresses:
         yield 0.0
         found = objects.at(address)
@@ -252,9 +278,7 @@ def _measure_entry(
             for other in chain(inner, (value for _, value in objects.attributes(found))):
                 if len(addresses) < _MAX_OBJECTS_PER_ENTRY and other not in addresses:
                     addresses.append(other)
-    # A tuple, such as the key of a cache, only wraps what is of interest.
-    items = [each for each in own if each.type.name != TUPLE] or own
-    return items[0].type.name if items else "", sum(map(objects.bytes_of, own))
+    return own
 
 
 def _name(objects: Objects, reference: _Reference) -> str:

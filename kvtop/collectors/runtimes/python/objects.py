@@ -21,7 +21,19 @@ LRU_CACHE = "functools._lru_cache_wrapper"
 CONTAINERS = DICT, LIST, TUPLE, SET, DEQUE, LRU_CACHE
 WRAPPERS = "function", "staticmethod", "classmethod", "cell"
 """What these refer to, such as a decorator's cache, is known by their own name."""
-_BUILTINS = *CONTAINERS, *WRAPPERS, "str", "bytearray", "module", "type"
+WITH_DATA_AS_ATTRIBUTES = DICT, "types.SimpleNamespace"
+"""Programs fill these from JSON, so the names of their attributes may be data."""
+WEAK_REFERENCE = "weakref.ReferenceType"
+_BUILTINS = (
+    *CONTAINERS,
+    *WRAPPERS,
+    *WITH_DATA_AS_ATTRIBUTES,
+    WEAK_REFERENCE,
+    "str",
+    "bytearray",
+    "module",
+    "type",
+)
 
 MAX_NAMESPACE_ENTRIES = 4096
 _MAX_TYPES = 50_000  # including the addresses that turned out to be none

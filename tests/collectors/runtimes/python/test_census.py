@@ -29,7 +29,7 @@ from tests.collectors.runtimes.python.interpreters import (
 pytestmark = pytest.mark.e2e
 
 PROGRAM = """
-import collections, functools, sys
+import collections, functools, sys, weakref
 class Session(object):
     def __init__(self, n): self.token = "secret%d" % n
 class Store(object):
@@ -44,6 +44,10 @@ def memoized():
 SESSIONS, STORE, SLOTTED, BY_USER = {{}}, Store(), Slotted(), {{"secret": []}}
 SLOTTED.recent, remember = collections.deque(maxlen=99999), memoized()
 page = functools.lru_cache(99999)(Session) if sys.version_info[0] > 2 else None
+class Attributes(dict):
+    def __init__(self): self.__dict__ = self
+SETTINGS, INDEX = Attributes(), weakref.WeakValueDictionary()
+SETTINGS["secret"] = []
 def main():
     class Local(object): pass
     local, unnamed, start = Local(), [], 0
@@ -92,6 +96,8 @@ def is_countable(python: str) -> bool:
         ("Store.shared.add(Session(n))", "Store.shared", None),
         ("SLOTTED.recent.append(Session(n))", "Slotted.recent", 99999),
         ("BY_USER['secret'].append(Session(n))", "BY_USER", None),
+        ("SETTINGS.secret.append(Session(n))", "SETTINGS", None),
+        ("unnamed.append(Session(n)); SLOTTED.recent.append(unnamed[-1])", "Slotted.recent", None),
         ("remember(Session(n))", "remember", None),
         ("page and page(n)", "page", 99999),
         ("local.items.append(Session(n))", "Local.items", None),
@@ -121,6 +127,18 @@ def test_objects_are_counted_without_a_container(python: str) -> None:
         rates = {each["name"]: each["per_second"] for each in census["types"]}
         assert rates["Session"] / rates["tuple"] == pytest.approx(2, rel=0.2)
         assert census["containers"] == []
+
+
+def test_a_weak_container_keeps_nothing() -> None:
+    with started(sys.executable, "unnamed.append(Session(n)); INDEX[n] = unnamed[-1]") as process:
+        assert census_of(process)["containers"] == []
+
+
+def test_data_that_only_the_newest_entries_have_is_no_growth() -> None:
+    statement = "local.items.append([bytearray(9000)]); local.items[max(0, n - 10)][:] = []"
+    with started(sys.executable, statement) as process:
+        (found,) = census_of(process)["containers"]
+    assert found["bytes_per_second"] / found["per_second"] < 1000
 
 
 @settings(max_examples=10, deadline=None)
