@@ -273,7 +273,7 @@ class ProcessMonitor:
         self._lowest_rss = self._rss if has_changed else None
         if self._rss - previous_rss < _MIN_GROWTH_TO_READ_HEADROOM:
             return memory
-        memory = replace(memory, heap=heap_size(self.pid))
+        memory = replace(memory, malloc_heap=heap_size(self.pid))
         headrooms = memory_headrooms(self.pid)
         if not headrooms:
             return memory

@@ -106,8 +106,6 @@ class MemoryGrowth(ProcessRule, frozen=True):
         has_exited = process.pid in snapshot.exited_pids
         if not cls.is_steady(trend, checks):
             return None
-        if not cls.is_significant(growth, rss, process.seconds, process.is_server, checks):
-            return None
         if has_exited and not checks.passes(cls.MIN_SECONDS_IF_EXITED, process.seconds):
             return None
 
@@ -127,6 +125,11 @@ class MemoryGrowth(ProcessRule, frozen=True):
             objects=snapshot.object_growth.get(process.pid),
             is_paced=_is_paced(snapshot, process),
         )
+        # A container that was seen to grow is no variation of the heap, however large that is.
+        has_holder = found.is_explained and bool(found.holders)
+        varying = 0 if has_holder else rss
+        if not cls.is_significant(growth, varying, process.seconds, process.is_server, checks):
+            return None
         is_unbounded = checks.holds("no cache with a limit explains it", not found.is_bounded)
         return found if is_unbounded else None
 
@@ -144,7 +147,10 @@ class MemoryGrowth(ProcessRule, frozen=True):
     def is_significant(
         cls, growth: float, rss: int, seconds: float, is_server: bool, checks: Evaluation
     ) -> bool:
-        """Return whether steady growth is fast enough for how long it has been watched."""
+        """Return whether steady growth is fast enough for how long it has been watched.
+
+        ``rss`` is the bytes whose ups and downs could account for it.
+        """
         fast_growth = cls.FAST_GROWTH.scaled(2) if is_server else cls.FAST_GROWTH
         if checks.passes(fast_growth, growth):
             return checks.passes(cls.MIN_SECONDS, seconds)
@@ -248,7 +254,11 @@ class MemoryGrowth(ProcessRule, frozen=True):
 
 
 def _heap_share(process: ProcessTotals, growth_per_second: float) -> float | None:
-    sizes = [(each.time, each.memory.heap) for each in process.intervals if each.memory.heap]
+    sizes = [
+        (each.time, each.memory.malloc_heap)
+        for each in process.intervals
+        if each.memory.malloc_heap
+    ]
     return memory_trend(sizes).bytes_per_second / growth_per_second if len(sizes) > PARTS else None
 
 

@@ -77,7 +77,7 @@ class MemoryActivity(Struct, frozen=True):
     headroom: int | None = None
     """The bytes left until ``nearest_limit``. It is read only while the process grows."""
     nearest_limit: MemoryLimit = MemoryLimit.HOST
-    heap: int | None = None
+    malloc_heap: int | None = None
     """The size of malloc's main heap, which brk(2) extends. It is read along with ``headroom``."""
     lowest_rss: int | None = None
     """The least that polls found during the interval. They run only while ``rss`` changes."""

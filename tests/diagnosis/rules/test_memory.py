@@ -194,7 +194,7 @@ def test_a_cache_with_a_limit_is_no_leak(max_length: int, megabytes: int, is_lea
 
 @pytest.mark.parametrize(("heap", "kind"), [(19, "malloc's heap"), (1, "anonymous mappings")])
 def test_the_kind_of_memory_that_grows_is_named(heap: int, kind: str) -> None:
-    scenario = sleeper(heap=MB, growth=LEAK | {"heap": heap * MB})
+    scenario = sleeper(malloc_heap=MB, growth=LEAK | {"malloc_heap": heap * MB})
     assert f"growth is in {kind}" in message_of(scenario).detail
 
 
@@ -278,6 +278,11 @@ def test_memory_growth_needs_a_minimum_rate(rate: int, expected: bool) -> None:
 @pytest.mark.parametrize(("initial_mb", "expected"), [(135, True), (145, False)])
 def test_memory_growth_must_be_large_relative_to_the_heap(initial_mb: int, expected: bool) -> None:
     assert sleeper(rss=initial_mb * MB, growth={"rss": 2 * MB}).matches(MemoryGrowth) is expected
+
+
+def test_slow_growth_is_reported_in_a_large_heap_if_a_container_explains_it() -> None:
+    census = ObjectGrowth(9.0, PID, 0.0, (), (replace(SESSIONS, bytes_per_second=2 * MB),))
+    assert sleeper(rss=900 * MB, growth={"rss": 2 * MB}).event(census).matches(MemoryGrowth)
 
 
 @pytest.mark.parametrize(("seconds", "expected"), [(11, True), (10, False)])

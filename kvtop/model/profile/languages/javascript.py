@@ -63,6 +63,6 @@ JAVASCRIPT = Language(
     ),
     advice=Advice(
         busy_polling="await the event, or use a timer instead of setImmediate",
-        finding_leaks="compare two heap snapshots from node --heapsnapshot-signal=SIGUSR2",
+        finding_leaks="start node with --heapsnapshot-signal=SIGUSR2, and compare two snapshots",
     ),
 )
