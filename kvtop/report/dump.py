@@ -19,7 +19,13 @@ from kvtop.diagnosis.context import Wait
 from kvtop.diagnosis.messages.phrases import activity, join_sentences
 from kvtop.diagnosis.waiters import wait_of
 from kvtop.model.events import ThreadState
-from kvtop.model.profile.code_origin import CodeOrigin, code_origin, is_dispatcher, is_package_code
+from kvtop.model.profile.code_origin import (
+    CodeOrigin,
+    code_origin,
+    is_dispatcher,
+    is_in_c_library,
+    is_package_code,
+)
 from kvtop.model.profile.frames import FrameKind
 from kvtop.model.profile.labels import shorten, strip_arguments
 from kvtop.model.profile.ring import SampleFilter
@@ -31,6 +37,7 @@ from kvtop.util.sanitize import safe_text
 # The limits of the text. JSON has everything.
 _MAX_GROUPS = 100
 _MAX_ROWS_OF_STACK = 40
+_MAX_ROWS_OF_IDLE_RUNTIME = 3
 _MAX_LISTED = 4
 _MAX_CELL_LENGTH = 60
 
@@ -123,14 +130,14 @@ class Dump:
         lines = [self.headline, ""]
         for group in self.groups[:_MAX_GROUPS]:
             lines.append(safe_text(_heading(group)))
-            lines += _aligned(self._rows(group.functions))
+            lines += _aligned(self._rows(group))
         if left_out := self.groups[_MAX_GROUPS:]:
             lines.append(f"... and {plural(len(left_out), 'more stack')}; see kvtop dump --json.")
         return "\n".join(lines).rstrip()
 
-    def _rows(self, functions: Sequence[AppFunction]) -> list[tuple[str, str, str]]:
+    def _rows(self, group: StackGroup) -> list[tuple[str, str, str]]:
         """Return the name, place and source of each call. Only one line of source is quoted."""
-        shown = list(_without_plumbing(functions))
+        shown = list(_without_plumbing(group.functions, group.state is ThreadState.IDLE))
         quoted = next((each for each in shown if _is_application(each)), None)
         rows = []
         for function in shown:
@@ -204,13 +211,20 @@ def _is_application(function: AppFunction) -> bool:
     return code_origin(function.frame) >= CodeOrigin.ENTRY_POINT
 
 
-def _without_plumbing(functions: Sequence[AppFunction]) -> Iterator[AppFunction]:
-    """Keep the application and its packages. Of the rest, keep the call that they wait in."""
+def _without_plumbing(functions: Sequence[AppFunction], is_idle: bool) -> Iterator[AppFunction]:
+    """Keep the application and its packages. Of the rest, keep the call that they wait in.
+
+    A stack that has only the rest is kept whole, except that of a runtime's idle thread.
+    """
     runs = groupby(functions, lambda each: _is_application(each) or is_package_code(each.frame))
     for index, (is_own, run) in enumerate(runs):
         calls = list(run)
-        if is_own or len(calls) == len(functions):
+        is_whole_stack = len(calls) == len(functions)
+        if is_own or (is_whole_stack and not is_idle):
             yield from calls
+        elif is_whole_stack:
+            telling = [each for each in calls if not is_in_c_library(each.frame)]
+            yield from (telling or calls)[:_MAX_ROWS_OF_IDLE_RUNTIME]
         elif index == 0:
             yield next(filter(_says_what_it_does, reversed(calls)), calls[0])
 

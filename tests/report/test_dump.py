@@ -85,6 +85,14 @@ def test_an_idle_event_loop_is_shown_by_its_blocking_call() -> None:
     assert "epoll_wait" in dump_of((KernelState.EVENTS, stack)).text()
 
 
+def test_an_idle_thread_of_the_runtime_takes_three_rows() -> None:
+    names = "Thread.run", "Pool.work", "Pool.take", "Queue.get", "Condition.wait"
+    stack = [stdlib(name, "threading.py") for name in names]
+    rows = dump_of((KernelState.FUTEX, stack)).text().splitlines()[3:]
+
+    assert [row.split()[0] for row in rows] == ["Condition.wait", "Queue.get", "Pool.take"]
+
+
 def test_json_follows_its_schema_and_has_every_frame_and_holder() -> None:
     dump = dump_of((KernelState.MUTEX, LAYERED), SLEEPER, holders={0: 1})
 

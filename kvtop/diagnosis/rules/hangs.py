@@ -196,8 +196,10 @@ class Stuck(StandaloneRule, frozen=True):
         return any(place in headline for place in places(end.function)[:2])
 
     def _other_side(self, told: Sequence[Waiters], headline: str) -> str:
-        """Name what the end waits for, if the headline had no room for it."""
+        """Name what the end waits for, if the headline does not."""
         wait = told[0].wait if told and not self.is_deadlock else None
+        if wait is not None and wait.state is ThreadState.LOCK and not wait.counterpart:
+            return "The lock's holder is unknown."
         if wait is None or wait.counterpart in headline:
             return ""
         is_lock = wait.state in (ThreadState.LOCK, ThreadState.FILE_LOCK)
@@ -245,7 +247,7 @@ class Stuck(StandaloneRule, frozen=True):
         if end.wait.state is ThreadState.UPSTREAM:
             return "find out why that server does not answer"
         if end.wait.state is ThreadState.CONNECTION:
-            return "look for connections or responses that are never closed"
+            return "look for connections that are never returned, or code that takes two at once"
         if end.wait.counterpart == GONE:
             return "look for a missing unlock, or for a fork while another thread held the lock"
         return ""

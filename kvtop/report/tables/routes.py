@@ -14,6 +14,7 @@ from kvtop.util.formatting import duration_text, percent_text
 
 NOT_MEASURABLE = "not measurable: multiplexed"
 _LONG_POLL = "long poll: waits by design"
+_UNANSWERED_WAIT = "no response: long poll or hang"
 _MIN_SHARE_OF_FULL_TRACING = 0.95
 """Even continuous tracing misses the moment in which it starts."""
 _MIN_SHARE_TO_NAME = 0.05
@@ -58,7 +59,9 @@ def route_row(route: Route) -> RouteRow:
         error_share=route.error_share if route.count else None,
     )
     if route.is_long_poll:
-        return replace(row, is_long_poll=True, remark=_LONG_POLL)
+        is_answered = route.count > route.abandoned
+        remark = _LONG_POLL if is_answered else _UNANSWERED_WAIT
+        return replace(row, is_long_poll=True, remark=remark)
     if route.count:
         row = replace(row, p50=route.p50, p99=route.p99, max=route.max)
     return replace(

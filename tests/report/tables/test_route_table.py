@@ -13,7 +13,7 @@ from kvtop.analysis.requests.table import FunctionTimes, Reason, RouteTable, Row
 from kvtop.model.events import Hop, ThreadState
 from kvtop.model.profile.frames import Frame, FrameKind, v8_builtin_frame
 from kvtop.report.tables.route_table import ShownTable, route_title, shown_table
-from kvtop.report.tables.routes import errors_text
+from kvtop.report.tables.routes import errors_text, route_row
 
 
 def call(name: str, mean: float, slowest: float | None = None) -> Row:
@@ -145,3 +145,10 @@ def test_a_live_row_is_folded_only_if_clearly_small(seconds: float, stays: bool)
 )
 def test_rare_errors_are_not_rounded_to_none(share: float | None, text: str) -> None:
     assert errors_text(share) == text
+
+
+@pytest.mark.parametrize(("abandoned", "remark"), [(2, "waits by design"), (3, "or hang")])
+def test_only_a_long_poll_that_was_answered_waits_by_design(abandoned: int, remark: str) -> None:
+    route = Route("GET /poll", count=3, abandoned=abandoned, is_long_poll=True)
+
+    assert route_row(route).remark.endswith(remark)
