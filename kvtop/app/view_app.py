@@ -9,6 +9,7 @@ from typing import ClassVar
 from textual import work
 from typing_extensions import override
 
+from kvtop.analysis.function_details import function_in, self_stacks
 from kvtop.app.base import ScreenApp
 from kvtop.app.screens.graph import GraphScreen
 from kvtop.formats.model import RecordedProfile
@@ -21,7 +22,7 @@ from kvtop.model.state.run_state import RunInfo, RunState
 from kvtop.util.formatting import amount, as_sentence
 from kvtop.widgets.dialogs import TextScreen
 from kvtop.widgets.keys import KEYS, Key
-from kvtop.widgets.samples import function_in, location, self_stacks
+from kvtop.widgets.samples import location
 
 _FILE_ACTIONS = ("open_selection", "back", "search", "focus_next", "save", "help", "quit")
 _REPLAY_HINT = "For the waits and the diagnosis of this recording, use kvtop view --replay."

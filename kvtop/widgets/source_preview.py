@@ -7,13 +7,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from textual.strip import Strip
 from typing_extensions import override
 
+from kvtop.analysis.function_details import Caller, FunctionWeights, function_in
 from kvtop.analysis.profiles import Measure
 from kvtop.analysis.wall_time.slices import microseconds_by_stack
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.state.sources import SourceIndex
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.perf_top import Mode, PerfTopPane
-from kvtop.widgets.samples import Caller, FunctionWeights, function_in, location, shown_profile
+from kvtop.widgets.samples import location, shown_profile
 from kvtop.widgets.toolkit.border import Label, key_label, text_label
 from kvtop.widgets.toolkit.pane import Pane
 from kvtop.widgets.toolkit.syntax import highlight_line

@@ -12,21 +12,14 @@ from textual import work
 from textual.app import ComposeResult
 from typing_extensions import override
 
-from kvtop.analysis.compact_stacks import named_functions, with_only
-from kvtop.analysis.profiles import Measure, profile_of, upstream_counts
-from kvtop.analysis.source_locations import SourceLocator
-from kvtop.analysis.timeline import timeline_of
-from kvtop.analysis.trim_stacks import trimmer_for
-from kvtop.analysis.wall_profile import WaitOptions
-from kvtop.analysis.wall_time.slices import seconds_by, slices_within
+from kvtop.analysis.function_details import Caller, FunctionDetails, callees_of, function_details
+from kvtop.analysis.profiles import Measure
 from kvtop.app.screens.base import PaneScreen
 from kvtop.collectors.perf.annotate.source_lines import AnnotateError
 from kvtop.collectors.runtimes.lines import SAMPLER
-from kvtop.model.events import ThreadState, WaitSite
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.listing import Listing, SourceFile
 from kvtop.model.profile.model import Profile
-from kvtop.model.profile.neighbors import neighbors
 from kvtop.model.profile.scope import Scope
 from kvtop.util.formatting import duration_text, plural
 from kvtop.util.sanitize import safe_text
@@ -35,12 +28,8 @@ from kvtop.widgets.flamegraph.tables import NeighborTable
 from kvtop.widgets.key_bar import KeyBar
 from kvtop.widgets.keys import Key
 from kvtop.widgets.samples import (
-    Caller,
-    FunctionWeights,
-    function_in,
     has_source,
     location,
-    self_stacks,
     share_text,
     shown_profile,
 )
@@ -78,25 +67,12 @@ class Callers(LiveTable[Caller]):
         self._viewer = viewer
         self._frame = frame
         self.snapshot = snapshot
-        self.function = self.self_time = FunctionWeights(0, 0, [], {})
-        self.wait_seconds: dict[ThreadState, float] = {}
-        """Seconds by thread state; empty if the function mostly runs on the CPU."""
-        self.wait_sites: dict[WaitSite, int] = {}
-        """The nanoseconds of a compiled function's blocking calls, the longest first."""
-        self.counts: Mapping[int, int] = {}
-        """The stacks in which the function was looked for."""
-        self.is_upstream = False
-        """Whether the function was seen only in a server that the target calls."""
+        self.details = FunctionDetails()
 
     @property
     def scope(self) -> Scope:
         """The time window of the snapshot, if there is one, or else the live one."""
         return self._viewer.scope if self.snapshot is None else self.snapshot.scope
-
-    @property
-    def unit(self) -> str:
-        """The unit of `counts`."""
-        return "ns" if self.wait_seconds else "samples"
 
     @override
     def data_revision(self) -> object:
@@ -105,65 +81,31 @@ class Callers(LiveTable[Caller]):
     @override
     def update_data(self) -> None:
         window = self.scope.filter(self.state.newest, self._viewer.label)
-        slices = timeline_of(self.state).slices(window)
-        within = slices_within(self.state.table, self._frame.function, slices)
-        not_queued = (piece for piece in within if piece.state is not ThreadState.RUNNABLE)
-        seconds_by_state = seconds_by(not_queued, lambda piece: piece.state)
-        if next(iter(seconds_by_state), ThreadState.ON_CPU) is ThreadState.ON_CPU:
-            self.wait_seconds = {}
-            counts = self._cpu_counts()
-        else:
-            self.wait_seconds = seconds_by_state
-            with_idle = WaitOptions(includes_idle=True)
-            counts = profile_of(self.state, window, Measure.WALL, waits=with_idle).counts
-        self.function = function_in(self.state.table, counts, self._frame)
-        self.is_upstream = False
-        if not self.function.total:
-            upstream = upstream_counts(self.state, self.scope.filter(self.state.newest))
-            if (function := function_in(self.state.table, upstream, self._frame)).total:
-                self.function, self.is_upstream, counts = function, True, upstream
-        self.counts = counts
-        sites = SourceLocator(self.state).wait_sites(
-            self._frame, counts if self.wait_seconds else {}
-        )
-        self.wait_sites = {site: ns for site, ns in sites.most_common() if site and site.line}
-        own = self_stacks(self.state.table, counts, self._frame, self._viewer.scope.all_frames)
-        self.self_time = function_in(self.state.table, own, self._frame)
-        self.update_items(self.function.callers)
+        all_frames = self._viewer.scope.all_frames
+        self.details = function_details(self.state, self._frame, window, self._profile, all_frames)
+        self.update_items(self.details.weights.callers)
 
     def _profile(self, measure: Measure) -> Profile:
         if self.snapshot is None:
             return shown_profile(self._viewer, measure)
         return self.snapshot.profile(measure)
 
-    def _cpu_counts(self) -> Mapping[int, int]:
-        """Return the stacks to search: perf's own if the function is only in those."""
-        cpu = self._profile(Measure.CPU)
-        if self._frame.kind is FrameKind.MANAGED:
-            return cpu.counts
-        native_counts = self._profile(Measure.NATIVE).counts
-        in_native = function_in(self.state.table, native_counts, self._frame).total
-        in_named = function_in(self.state.table, cpu.counts, self._frame).total
-        is_symbol = self._viewer.scope.all_frames and in_native > 0
-        return native_counts if is_symbol or in_native > in_named else cpu.counts
-
     @override
     def update_border(self) -> None:
         self.set_title(self._frame.symbol)
         window = time_text(self.state, self.scope) if self.snapshot is None else self.snapshot.title
-        if self.wait_seconds:
-            states = (
-                f"{state} {duration_text(seconds)}" for state, seconds in self.wait_seconds.items()
-            )
+        details = self.details
+        if waits := details.wait_seconds:
+            states = (f"{state} {duration_text(seconds)}" for state, seconds in waits.items())
             self.set_subtitle(", ".join(states), window)
             return
-        function = self.function
+        function = details.weights
         total = share_text(function.total, function.profile_total)
-        self_share = share_text(self.self_time.total, function.profile_total)
+        self_share = share_text(details.self_weights.total, function.profile_total)
         count = plural(function.total, "sample")
         shares = f"total {total}, self {self_share}"
         self.set_subtitle(
-            "in a server that it calls" if self.is_upstream else shares, count, window
+            "in a server that it calls" if details.is_upstream else shares, count, window
         )
 
     @override
@@ -176,8 +118,9 @@ class Callers(LiveTable[Caller]):
 
     @override
     def row(self, item: Caller) -> Row:
+        share = share_text(item.weight, self.details.weights.total, self.details.unit)
         return {
-            "share": Cell(share_text(item.weight, self.function.total, self.unit), "bold"),
+            "share": Cell(share, "bold"),
             "caller": Cell("", function=item.frame.symbol),
             "location": Cell(location(self._viewer, item.frame), "dim"),
             "path": Cell(" ← ".join(frame.symbol for frame in item.callers), "dim"),
@@ -187,7 +130,7 @@ class Callers(LiveTable[Caller]):
     def empty_text(self, width: int) -> list[str]:
         if self.items:
             return ["No caller matches"]
-        if self.function.total:
+        if self.details.weights.total:
             return ["No callers outside the runtime"]
         return ["No samples of this function in this time window"]
 
@@ -239,12 +182,9 @@ class FunctionScreen(PaneScreen):
         self.show_hints()
 
     def _update_callees(self) -> None:
-        table, callers = self.state.table, self.callers
-        counts = trimmer_for(table).trim(callers.counts, self.viewer.scope.all_frames)
-        function = table.intern(self.frame.function)
-        named = with_only(table, counts, named_functions(table, counts) | {function})
-        callees = neighbors(table, named, function).callees
-        self.callees.show_calls("", callees, callers.function.profile_total, callers.unit)
+        details, all_frames = self.callers.details, self.viewer.scope.all_frames
+        callees = callees_of(self.state.table, details.counts, self.frame, all_frames)
+        self.callees.show_calls("", callees, details.weights.profile_total, details.unit)
 
     @override
     def on_scope_changed(self) -> None:
@@ -275,13 +215,14 @@ class FunctionScreen(PaneScreen):
             self.source.show(Listing(), _NO_FILE)
             return
         self.source.show(Listing(), "Reading the samples, the line table and the source…")
-        if self.callers.wait_sites and self._show_compiled_waits(Listing()):
+        if self.callers.details.wait_sites and self._show_compiled_waits(Listing()):
             return  # perf annotate would take a while, and has only CPU samples.
         listing = await self._load_listing()
-        if self.callers.wait_seconds and self.callers.function.lines and listing.files:
-            self._show_waits(listing.files[0], self.callers.function.lines)
+        details = self.callers.details
+        if details.wait_seconds and details.weights.lines and listing.files:
+            self._show_waits(listing.files[0], details.weights.lines)
             return
-        if self.callers.wait_sites and self._show_compiled_waits(listing):
+        if details.wait_sites and self._show_compiled_waits(listing):
             return
         self.source.show(listing, *describe_listing(listing))
         self._show_callees(not listing.files)
@@ -299,12 +240,12 @@ class FunctionScreen(PaneScreen):
 
     def _show_compiled_waits(self, listing: Listing) -> bool:
         """Show the lines of the blocking calls, and return whether their source is known."""
-        name = next(iter(self.callers.wait_sites)).file
+        name = next(iter(self.callers.details.wait_sites)).file
         files = [file for file in listing.files if file.name == name]
         if (text := self.state.sources.file(name)) is not None:  # It may have no CPU samples.
             files.append(SourceFile(name, text.lines))
         nanoseconds = Counter[int]()
-        for site, weight in self.callers.wait_sites.items():
+        for site, weight in self.callers.details.wait_sites.items():
             if site.file == name:
                 nanoseconds[site.line] += weight
         if files:
@@ -331,11 +272,11 @@ class FunctionScreen(PaneScreen):
             collectors = viewer.session.collectors
             listing = await collectors.annotate(self.frame, start or 0.0, end, viewer.label)
         except (AnnotateError, OSError) as error:
-            if not self.frame.file or not self.callers.function.lines:
+            if not self.frame.file or not self.callers.details.weights.lines:
                 return Listing(remark=str(error))
             # As for Java, whose frames have no path. Its samples still have lines.
             listing = Listing(files=(SourceFile(self.frame.file, ()),), sampler=SAMPLER)
-            if self.frame.file.startswith("/") and not self.callers.is_upstream:
+            if self.frame.file.startswith("/") and not self.callers.details.is_upstream:
                 listing = replace(listing, remark=str(error))
         return self._with_lines_of_profile(self._with_excerpts(listing))
 
@@ -352,9 +293,9 @@ class FunctionScreen(PaneScreen):
     def _with_lines_of_profile(self, listing: Listing) -> Listing:
         """Count the same samples as every other view, if they have lines."""
         self.callers.refresh_data()
-        function, self_time = self.callers.function, self.callers.self_time
+        function, self_time = self.callers.details.weights, self.callers.details.self_weights
         has_lines = self.frame.kind is FrameKind.MANAGED and bool(function.lines)
-        if self.callers.wait_seconds or not has_lines or not listing.files:
+        if self.callers.details.wait_seconds or not has_lines or not listing.files:
             return listing
         file = replace(listing.files[0], samples=self_time.lines, totals=function.lines)
         return replace(
