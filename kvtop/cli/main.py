@@ -52,6 +52,7 @@ class Subcommand(Struct, frozen=True):
 COMMANDS = {
     "view": Subcommand("view", "show a profile in the terminal, or replay a recording"),
     "report": Subcommand("report", "write HTML, Markdown, SVG, folded, speedscope, pprof ..."),
+    "query": Subcommand("query", "print a recording's diagnosis, or one function or route"),
     "diff": Subcommand("diff", "compare two runs, optionally as a CI gate"),
     "watch": Subcommand("watch", "record continuously and save incidents", profiles=True),
     "dump": Subcommand("dump", "print the stack of every thread and waiting task, as for a hang"),
@@ -87,7 +88,7 @@ options (before a program to start; otherwise anywhere):
 
 commands:
   record, stat, top, watch, dump             as in perf; for days; all stacks
-  view, replay, report, flame, diff          for recordings and profiles
+  view, replay, query, report, flame, diff   for recordings and profiles
   server, kv, stress, simple-stress, bench   for the Raft store
   doctor, schema, completion, man            for setting kvtop up
 

@@ -28,6 +28,9 @@ if TYPE_CHECKING:
 
 PERF_COMMANDS = ("record", "stat", "top")
 DEFAULT_RECORDING = "perf.kvtop"
+_NAMING_OPTIONS = "--function", "--route"
+_QUESTIONS = ("--json", "--explain", *_NAMING_OPTIONS)
+"""With these, ``kvtop FILE`` means ``kvtop query FILE``."""
 _RUNNERS = {
     ".py": ("python3",),
     ".js": ("node",),
@@ -81,6 +84,11 @@ def parse_with_target(parser: ArgumentParser, argv: Sequence[str]) -> Namespace:
             options, command = before, argv[index:]
         elif after and not _PIDS_OR_PORTS.fullmatch(word):
             _reject_program_arguments(parser, before, word, after)
+    if flag := next((word for word in options if word in _NAMING_OPTIONS), None):
+        raise UsageError(
+            f"{flag} needs a recording; make one with --once -o run.kvtop, "
+            f"and then run kvtop run.kvtop {flag} NAME."
+        )
     arguments = parser.parse_args(options)
     arguments.command, arguments.prog, arguments.options = command, parser.prog, options
     return arguments
@@ -91,10 +99,13 @@ def as_file_command(parser: ArgumentParser, argv: Sequence[str]) -> list[str] | 
     index = next(_operands(parser, argv), None)
     if index is None or not _is_profile(argv[index]):
         return None
-    if "--once" in argv:
-        others = [word for word in argv if word != "--once"]
-        return ["report", "--format", "markdown", "-o", "-", *others]
     is_recording = argv[index].endswith(".kvtop") or Path(argv[index]).is_dir()
+    others = [word for word in argv if word != "--once"]
+    is_question = any(word.partition("=")[0] in _QUESTIONS for word in argv)
+    if is_question or (is_recording and "--once" in argv):
+        return ["query", *others]
+    if "--once" in argv:
+        return ["report", "--format", "markdown", "-o", "-", *others]
     return ["replay", "--to-end", *argv] if is_recording else ["view", *argv]
 
 
@@ -184,6 +195,8 @@ def _operands(parser: ArgumentParser, argv: Sequence[str]) -> Iterator[int]:
         if word == "--":
             return
         if word.startswith("-") and word != "-":
+            continue
+        if index and argv[index - 1] in _NAMING_OPTIONS:
             continue
         option = parser._option_string_actions.get(argv[index - 1]) if index else None
         # An optional value is never a program: --debug ./app must not write its log into ./app.

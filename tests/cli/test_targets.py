@@ -125,6 +125,8 @@ def test_a_guess_is_offered_as_a_command_instead_of_being_run(line: str, command
     ("line", "command"),
     [
         ("run.kvtop --start 5", ["replay", "--to-end", "run.kvtop", "--start", "5"]),
+        ("--once run.kvtop", ["query", "run.kvtop"]),
+        ("--function main run.kvtop", ["query", "--function", "main", "run.kvtop"]),
         ("--theme light a.folded", ["view", "--theme", "light", "a.folded"]),
         ("-o run.kvtop ./prog a.folded", None),
         ("idle.py", None),

@@ -197,6 +197,7 @@ def open_sandbox(
 def _create_input_files(work: Path, script: str, get_fixture: Callable[[str], Path]) -> None:
     """Create the files that a script reads but does not create itself."""
     (work / "examples").symlink_to(ROOT / "examples")
+    (work / "corpus").symlink_to(ROOT / "corpus")
     (work / "Makefile").write_text("all:\n\t@seq 300000 | sort -R > /dev/null\n")
     (work / "app.py").write_text("print(sum(i * i for i in range(3_000_000)))\n")
     mentioned_recordings = set(re.findall(r"[\w-]+\.kvtop\b", script))

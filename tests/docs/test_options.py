@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from kvtop.cli.main import COMMANDS, build_parser, command_parser
-from kvtop.cli.targets import PERF_COMMANDS, split_command
+from kvtop.cli.targets import PERF_COMMANDS, as_file_command, split_command
 from kvtop.config.settings import OPTIONS, load
 from tests.cli.test_completion import every_parser
 from tests.docs.pages import (
@@ -54,6 +54,10 @@ def parse_command_line(words: list[str]) -> None:
         return
     elif not arguments or re.match("-|[0-9]+$", arguments[0]) or arguments[0] in EXAMPLE_TARGETS:
         parse_dashboard_options(arguments)
+    elif arguments[0].endswith(".kvtop") and (
+        command := as_file_command(build_parser(), arguments)
+    ):
+        parse_subcommand(command[0], command[1:])
     else:
         parse_subcommand(arguments[0], arguments[1:])
 

@@ -209,7 +209,13 @@ def find_slowest_route(traffic: Traffic, functions: FunctionFinder) -> SlowRoute
     route = max(usual, key=lambda each: each.p50 or 0.0, default=None)
     if route is None or route.p50 is None or route.p50 < MIN_SECONDS_TO_DESCRIBE:
         return None
-    found = _with_largest_row(route, RouteLatency(Statistic.P50, route.p50), traffic, functions)
+    return typical_requests(route, traffic, functions)
+
+
+def typical_requests(route: Route, traffic: Traffic, functions: FunctionFinder) -> SlowRoute | None:
+    """Return where a route's mean request spends its time; None if that is mostly unknown."""
+    latency = RouteLatency(Statistic.P50, route.p50 or 0.0)
+    found = _with_largest_row(route, latency, traffic, functions)
     return None if found is None or found.row.phase is Phase.UNKNOWN else found
 
 

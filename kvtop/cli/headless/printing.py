@@ -17,7 +17,7 @@ from kvtop.session.base import Session
 
 def print_window(session: Session, config: Config) -> None:
     """Report on the last seconds."""
-    _print(make_report(session, session.window()), config)
+    print_report(make_report(session, session.window()), config)
 
 
 async def print_whole_run(
@@ -36,10 +36,11 @@ async def print_whole_run(
     if (recorder := session.recorder) is not None:
         recording = await recorder.stop()
         outcome = replace(outcome, recording=recording, recording_error=recorder.problem)
-    _print(replace(report, outcome=outcome), config)
+    print_report(replace(report, outcome=outcome), config)
 
 
-def _print(report: RunReport, config: Config) -> None:
+def print_report(report: RunReport, config: Config) -> None:
+    """Print a report as text or as JSON."""
     if config.json:
         print(format_json(report, config.full), flush=True)
     else:

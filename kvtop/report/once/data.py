@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
 from math import inf
 
@@ -54,7 +53,7 @@ def make_report(session: Session, scope: Scope, diagnosis: Diagnosis | None = No
     diagnosis = diagnosis or session.diagnosis(scope)
     start, _ = scope.span(-inf, state.newest)
     return RunReport(
-        unix_time=state.wall_time(time.monotonic()),
+        unix_time=state.wall_time(session.now),
         target=state.title,
         diagnosis=diagnosis,
         command=state.command_exit,

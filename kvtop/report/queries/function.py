@@ -1,0 +1,160 @@
+"""One function of a recording: its time, its callers, its callees and its lines."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
+from heapq import nlargest
+
+from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.function_details import (
+    FunctionDetails,
+    callees_of,
+    function_details,
+    function_in,
+)
+from kvtop.analysis.profiles import Measure, profile_of, upstream_counts
+from kvtop.analysis.source_locations import SourceLocator
+from kvtop.analysis.wall_profile import WaitOptions
+from kvtop.diagnosis.messages.phrases import function_location, function_name
+from kvtop.model.events import is_cpu_time
+from kvtop.model.profile.frames import Frame
+from kvtop.model.profile.labels import object_name, strip_arguments
+from kvtop.model.profile.ring import ALL_SAMPLES
+from kvtop.model.state.run_state import RunState
+from kvtop.report.blocks import Block, Table, Text, code_columns, number_columns
+from kvtop.report.queries.names import unknown_name
+from kvtop.util.formatting import duration_text, listing, percent_text, plural
+from kvtop.util.sanitize import safe_text
+
+_MAX_CALLS = 10
+_MAX_LINES = 20
+_MAX_NAMESAKES = 4
+_MAX_SOURCE_LENGTH = 76
+_WITH_FILE = re.compile(r"(?P<name>.+) \((?P<file>[^():]+)(:\d+)?\)")
+_BEFORE_MEMBER = ".", "::", "#", "/", "\\"
+
+
+def function_blocks(state: RunState, name: str) -> list[Block]:
+    """Describe the function that fits a name best. Raises UsageError if there is none."""
+    frame, *namesakes = _find(state, name)
+    details = function_details(state, frame, ALL_SAMPLES, partial(profile_of, state, ALL_SAMPLES))
+    function = _located(state, frame, details.counts)
+    blocks: list[Block] = [
+        Text(f"{function_location(function)}: {_time_text(state, details)}", is_strong=True),
+    ]
+    if function.file:
+        blocks.append(Text(function.file))
+    if namesakes:
+        others = [function_location(_located(state, each, {})) for each in namesakes]
+        more = ", and others" if others[_MAX_NAMESAKES:] else ""
+        blocks.append(Text(f"The name also fits {listing(others[:_MAX_NAMESAKES])}{more}."))
+    callers = [(caller.frame, caller.weight) for caller in details.weights.callers]
+    callees = callees_of(state.table, details.counts, frame).most_common()
+    return [
+        *blocks,
+        _calls(state, details, "Caller", callers),
+        _calls(state, details, "Callee", [(state.table.frame(i), each) for i, each in callees]),
+        *_lines(state, details, function),
+    ]
+
+
+def _find(state: RunState, name: str) -> list[Frame]:
+    """Return the functions with this whole name, and then those whose names end in it."""
+    functions = [AppFunction(frame, frame.file, 0) for frame in _functions_by_time(state)]
+    bare, candidates = name, functions
+    if parts := _WITH_FILE.fullmatch(name):
+        in_file = [each for each in functions if each.file.endswith(parts["file"])]
+        # A compiled function's frame has no file.
+        bare, candidates = parts["name"], in_file + [each for each in functions if not each.file]
+    endings = tuple(separator + bare for separator in _BEFORE_MEMBER)
+    whole = [each for each in candidates if {name, bare} & _names_of(each)]
+    members = [each for each in candidates if strip_arguments(each.symbol).endswith(endings)]
+    if not whole and not members:
+        raise unknown_name("function", name, (strip_arguments(each.symbol) for each in functions))
+    return list(dict.fromkeys(each.frame for each in whole + members))
+
+
+def _names_of(function: AppFunction) -> set[str]:
+    return {function.symbol, strip_arguments(function.symbol), function_name(function)}
+
+
+def _functions_by_time(state: RunState) -> list[Frame]:
+    """Return every function that was seen, by its largest share of any measure."""
+    table, shares = state.table, Counter[Frame]()
+    for counts in (
+        profile_of(state).counts,
+        profile_of(state, measure=Measure.NATIVE).counts,
+        profile_of(state, measure=Measure.WALL, waits=WaitOptions(includes_idle=True)).counts,
+        upstream_counts(state, ALL_SAMPLES),
+    ):
+        weights, total = Counter[int](), sum(counts.values()) or 1
+        for stack, weight in counts.items():
+            weights.update(dict.fromkeys(table.frames(table.without_lines(stack)), weight))
+        for frame_id, weight in weights.items():
+            frame = table.frame(frame_id)
+            shares[frame] = max(shares[frame], round(1e6 * weight / total), 1)
+    return [frame for frame, _ in shares.most_common()]
+
+
+def _located(state: RunState, frame: Frame, counts: Mapping[int, int]) -> AppFunction:
+    """Return a function at the line of its frame, or else at its busiest line."""
+    lines = {} if frame.line else function_in(state.table, counts, frame).lines
+    line = frame.line or max(lines, key=lines.__getitem__, default=0)
+    return SourceLocator(state).locate([AppFunction(frame.function, frame.file, line)], counts)[0]
+
+
+def _time_text(state: RunState, details: FunctionDetails) -> str:
+    weights = details.weights
+    if details.wait_seconds:
+        states = (f"{each} {duration_text(time)}" for each, time in details.wait_seconds.items())
+        return f"{', '.join(states)}, summed over all threads"
+    if details.is_upstream:
+        return f"{plural(weights.total, 'sample')}, in a server that the target calls"
+    total, own = (
+        percent_text(each.total / (weights.profile_total or 1))
+        for each in (weights, details.self_weights)
+    )
+    event = state.perf.event
+    quantity = event if event and not is_cpu_time(event) else "CPU time"
+    return f"total {total}, self {own} of {quantity} ({plural(weights.total, 'sample')})"
+
+
+def _share(details: FunctionDetails, weight: int) -> str:
+    return percent_text(weight / (details.weights.total or 1))
+
+
+def _calls(
+    state: RunState, details: FunctionDetails, heading: str, calls: Sequence[tuple[Frame, int]]
+) -> Table:
+    rows = []
+    for frame, weight in calls[:_MAX_CALLS]:
+        function = _located(state, frame, details.counts)
+        place = function.location or object_name(frame.object)
+        rows.append([_share(details, weight), function_name(function), place])
+    if omitted := calls[_MAX_CALLS:]:
+        rows.append(["", f"and {len(omitted):,} more", ""])
+    return Table(number_columns("Its time") + code_columns(heading, "Location"), rows)
+
+
+def _lines(state: RunState, details: FunctionDetails, function: AppFunction) -> Iterator[Block]:
+    """Yield the busiest lines in the order of the source. Each includes what it calls."""
+    weights = Counter({(function.file, line): n for line, n in details.weights.lines.items()})
+    for site, nanoseconds in details.wait_sites.items():
+        weights[site.file, site.line] += nanoseconds
+    if not weights:
+        source = _source(state, function.file, function.line)
+        busiest = f"The busiest is {function.location}   {source}" if function.line else ""
+        yield Text(f"The recording has no samples per line of this function. {busiest}")
+        return
+    rows = [
+        [_share(details, weights[file, line]), str(line), _source(state, file, line)]
+        for file, line in sorted(nlargest(_MAX_LINES, weights, key=weights.__getitem__))
+    ]
+    yield Table(number_columns("Its time", "Line") + code_columns("Source"), rows)
+
+
+def _source(state: RunState, file: str, line: int) -> str:
+    return safe_text((state.sources.line(file, line) or "").strip(), _MAX_SOURCE_LENGTH)

@@ -1,0 +1,28 @@
+"""The error for a name that a recording does not have."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from difflib import get_close_matches
+
+from kvtop.config.settings import UsageError
+from kvtop.util.sanitize import safe_text
+
+_MAX_SUGGESTIONS = 8
+_MAX_CANDIDATES = 5000
+_MAX_NAME_LENGTH = 200
+"""Comparing two names takes quadratic time, and a recording can hold any."""
+
+
+def unknown_name(kind: str, name: str, known: Iterable[str]) -> UsageError:
+    """Return the error that lists the closest names. ``known`` has the most important first."""
+    name = safe_text(name, _MAX_NAME_LENGTH)
+    names = list(dict.fromkeys(safe_text(each, _MAX_NAME_LENGTH) for each in known))
+    if not names:
+        return UsageError(f"the recording has no {kind}s; see what it has with --once.")
+    containing = [each for each in names if name.lower() in each.lower()]
+    similar = get_close_matches(name, names[:_MAX_CANDIDATES], _MAX_SUGGESTIONS)
+    closest = list(dict.fromkeys(containing + similar))
+    listed = "".join(f"\n  {each}" for each in (closest or names)[:_MAX_SUGGESTIONS])
+    heading = "The closest are" if closest else "Those with the most time are"
+    return UsageError(f"the recording has no {kind} {name!r}. {heading}:{listed}")

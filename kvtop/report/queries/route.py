@@ -1,0 +1,99 @@
+"""One route of a recording: its latency, its outline, its table and its slowest requests."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from heapq import nlargest
+from math import inf
+
+from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.outline.model import Part
+from kvtop.analysis.requests.attribution import measured_requests
+from kvtop.analysis.requests.functions import FunctionFinder
+from kvtop.analysis.requests.outline import route_outline
+from kvtop.analysis.requests.routes import Route, Traffic, served_traffic, whole_route
+from kvtop.analysis.requests.slow_route import typical_requests
+from kvtop.analysis.source_locations import SourceLocator
+from kvtop.diagnosis.messages.outline import OutlineWriter
+from kvtop.model.profile.ring import SampleFilter
+from kvtop.model.state.run_state import RunState
+from kvtop.report.blocks import Block, Code, Text, Tree
+from kvtop.report.queries.names import unknown_name
+from kvtop.report.sections.requests import route_table_block
+from kvtop.report.tables import waterfall
+from kvtop.report.tables.route_table import shown_table
+from kvtop.report.tables.routes import errors_text, route_row
+from kvtop.util.formatting import duration_text, plural, rounded_number
+
+_MAX_TABLE_ROWS = 8
+_MAX_REQUESTS = 3
+_MAX_LINES_OF_REQUESTS = 45
+
+
+def route_blocks(state: RunState, name: str) -> list[Block]:
+    """Describe the route of this name. Raises UsageError if there is none."""
+    traffic = served_traffic(state)
+    if traffic is None:
+        raise unknown_name("route", name, ())
+    route = _find(traffic, name)
+    functions = FunctionFinder(state, SampleFilter())
+    blocks: list[Block] = [Text(_headline(route), is_strong=True)]
+    if route.is_long_poll:
+        return blocks
+    if not route.table.observed_requests:
+        return [*blocks, Text("None of its requests was examined: only slow routes are.")]
+    table = shown_table(functions.named(route.table), _MAX_TABLE_ROWS)
+    return [
+        *blocks,
+        _outline(state, route, traffic, functions),
+        route_table_block(route.name, table),
+        *_slowest_requests(state, route, functions),
+    ]
+
+
+def _find(traffic: Traffic, name: str) -> Route:
+    """Accept a path without its method too, if only one route has it."""
+    routes = [each for route in traffic.routes for each in (route, *route.parts)]
+    if exact := [route for route in routes if route.name == name]:
+        return exact[0]
+    with_path = [route for route in routes if route.name.partition(" ")[2] == name]
+    if len({route.name for route in with_path}) != 1:
+        raise unknown_name("route", name, (route.name for route in routes))
+    return with_path[0]
+
+
+def _headline(route: Route) -> str:
+    row, facts = route_row(route), []
+    if row.rate is not None:
+        facts.append(f"{rounded_number(row.rate)} req/s")
+    latencies = {"p50": row.p50, "p99": row.p99, "max": row.max}
+    facts += (f"{name} {duration_text(value)}" for name, value in latencies.items() if value)
+    if row.errors:
+        facts.append(f"errors {errors_text(row.error_share)}")
+    return f"{route.name}: {', '.join(filter(None, (*facts, row.remark)))}"
+
+
+def _outline(state: RunState, route: Route, traffic: Traffic, functions: FunctionFinder) -> Tree:
+    typical, locator = typical_requests(route, traffic, functions), SourceLocator(state)
+    if typical is None:
+        return Tree(())
+
+    def locate(function: AppFunction, part: Part) -> AppFunction:
+        return locator.locate([function], part.stacks)[0]
+
+    writer = OutlineWriter(route_outline(state.table, typical), locate, is_in_seconds=True)
+    return Tree(writer.rows("mean"))
+
+
+def _slowest_requests(state: RunState, route: Route, functions: FunctionFinder) -> Iterator[Block]:
+    measured = measured_requests(state, -inf, inf)
+    own = [request for request in measured if request.name == whole_route(route.name)]
+    if own:
+        yield Text(f"The slowest of {plural(len(own), 'examined request')}:")
+    room = _MAX_LINES_OF_REQUESTS
+    for request in nlargest(_MAX_REQUESTS, own, key=lambda request: request.seconds):
+        lines = waterfall.lines(request, functions=functions)
+        if len(lines) > room:
+            break
+        room -= len(lines)
+        yield Code(lines)

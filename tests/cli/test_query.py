@@ -1,0 +1,112 @@
+"""``kvtop query``: a recording answers without the UI."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+
+import pytest
+
+from corpus.case import RECORDINGS
+from corpus.replay import replay
+from kvtop.cli.main import main
+from kvtop.report.schemas import REPORT
+from tests.docs.pages import ROOT, blocks
+from tests.schemas import parse_valid
+
+Ask = Callable[..., str]
+MAX_LINES = 99
+
+
+@pytest.fixture
+def ask(capfd: pytest.CaptureFixture[str]) -> Ask:
+    """Return the output of a question about a recording of the corpus, or else its error."""
+
+    def answer(name: str, *options: str, exit_code: int = 0) -> str:
+        assert main([str(RECORDINGS / f"{name}.kvtop"), *options]) == exit_code
+        output = capfd.readouterr()
+        return output.err if exit_code else output.out
+
+    return answer
+
+
+def test_once_prints_the_headline_of_a_live_run(ask: Ask) -> None:
+    assert "\nGET /books takes 211 ms: N+1 queries" in ask("n-plus-one", "--once")
+
+
+def test_json_follows_the_schema_and_has_the_findings(ask: Ask) -> None:
+    report = parse_valid(REPORT, ask("n-plus-one", "--json"))
+
+    assert report["findings"] == replay(RECORDINGS / "n-plus-one.kvtop")["findings"]
+
+
+def test_explain_adds_the_rules(ask: Ask) -> None:
+    assert "memory-growth" in ask("n-plus-one", "--explain")
+
+
+@pytest.mark.parametrize("options", [("--once",), ("--function", "describe")])
+def test_the_page_for_scripts_quotes_real_output(ask: Ask, options: tuple[str, ...]) -> None:
+    quoted = [block.text for block in blocks(ROOT / "docs/scripts.md") if not block.is_shell]
+
+    assert quoted[len(options) - 1].strip() in ask("n-plus-one", *options)
+
+
+def test_a_function_has_the_share_of_the_table_of_functions(ask: Ask) -> None:
+    functions = json.loads(ask("session-store", "--json", "--full"))["profile"]["functions"]
+    (percent,) = (each["total_percent"] for each in functions if each["symbol"] == "render")
+
+    assert f"total {percent:.1f}%" in ask("session-store", "--function", "render")
+
+
+def test_a_function_that_mostly_waits_has_the_line_of_its_wait(ask: Ask) -> None:
+    assert "22  usleep(70000);" in ask("native-cache", "--function", "main")
+
+
+def test_a_compiled_function_has_its_busiest_line(ask: Ask) -> None:
+    assert "The busiest is cache.c:14" in ask("native-cache", "--function", "render")
+
+
+@pytest.mark.parametrize(
+    "name", ["IssuesController#show (issues_controller.rb:110)", "column_value"]
+)
+def test_a_function_is_found_by_its_place_or_its_last_part(ask: Ask, name: str) -> None:
+    assert name.split()[0] in ask("redmine", "--function", name).splitlines()[0]
+
+
+def test_other_functions_of_the_same_name_are_listed(ask: Ask) -> None:
+    assert "also fits IssuesController#show" in ask("redmine", "--function", "show")
+
+
+def test_a_route_has_its_outline_and_its_slowest_request(ask: Ask) -> None:
+    answer = ask("redmine", "--route", "/issues/{id}")
+
+    assert "├ on CPU in IssuesController#show" in answer
+    assert "\n460 ms: GET /issues/{id} of puma" in answer
+
+
+@pytest.mark.parametrize(
+    "options", [("--route", "GET /projects/shop/issues"), ("--function", "instrument")]
+)
+def test_an_answer_about_a_large_program_is_short(ask: Ask, options: tuple[str, ...]) -> None:
+    assert len(ask("redmine", *options).splitlines()) <= MAX_LINES
+
+
+@pytest.mark.parametrize(
+    ("option", "name", "closest"),
+    [("--function", "descibe", "describe"), ("--route", "GET /book", "GET /books")],
+)
+def test_an_unknown_name_lists_the_closest(ask: Ask, option: str, name: str, closest: str) -> None:
+    assert f"The closest are:\n  {closest}\n" in ask("n-plus-one", option, name, exit_code=2)
+
+
+def test_a_command_has_no_routes(ask: Ask) -> None:
+    assert "has no routes" in ask("black", "--route", "/", exit_code=2)
+
+
+def test_one_function_has_no_json(ask: Ask) -> None:
+    assert "--json does not apply" in ask("black", "--json", "--function", "main", exit_code=2)
+
+
+def test_a_live_target_must_be_recorded_first(capfd: pytest.CaptureFixture[str]) -> None:
+    assert main(["1", "--function", "main"]) == 2
+    assert "--function needs a recording" in capfd.readouterr().err
