@@ -66,6 +66,18 @@ class ThreadGroup(Struct, frozen=True, dict=True):
         """The CPU time of its threads."""
         return total_seconds(piece for piece in self.slices if piece.state is ThreadState.ON_CPU)
 
+    def meaning_of(self, state: KernelState) -> ThreadState:
+        """Return what a kernel state, which is all that an interval has, mostly means here."""
+        return self._meanings.get(state, ThreadState.UNOBSERVED)
+
+    @cached_property
+    def _meanings(self) -> dict[KernelState, ThreadState]:
+        pairs = seconds_by(self.slices, lambda piece: (piece.channel, _shown_state(piece)))
+        return dict(reversed(pairs)) | {
+            KernelState.RUNNING: ThreadState.ON_CPU,
+            KernelState.RUNNABLE: ThreadState.RUNNABLE,
+        }
+
 
 class MainActivity(Struct, frozen=True):
     """What takes most of a group's time, leaving out idle time unless there is little else."""
@@ -131,12 +143,6 @@ class ThreadOverview:
         self, group: ThreadGroup, span: TimeRange, cells: int
     ) -> list[dict[ThreadState, float]]:
         """Divide a range into equal cells, and return each state's mean number of threads."""
-        # Intervals have the kernel's states. The slices say what those mostly mean here.
-        pairs = seconds_by(group.slices, lambda piece: (piece.channel, _shown_state(piece)))
-        meanings = dict(reversed(pairs)) | {
-            KernelState.RUNNING: ThreadState.ON_CPU,
-            KernelState.RUNNABLE: ThreadState.RUNNABLE,
-        }
         step = (span.end - span.start) / cells
         track: list[dict[ThreadState, float]] = [defaultdict(float) for _ in range(cells)]
         is_quiet = any(piece.tid == QUIET_THREADS for piece in group.slices)
@@ -150,7 +156,7 @@ class ThreadOverview:
                 )
                 if right <= left:
                     continue
-                state = meanings.get(interval.state, ThreadState.UNOBSERVED)
+                state = group.meaning_of(interval.state)
                 density = interval.seconds / (interval.end - interval.start)
                 for cell in range(max(0, int(left)), min(cells, ceil(right))):
                     track[cell][state] += density * (min(right, cell + 1) - max(left, cell))

@@ -1,4 +1,4 @@
-"""Exports a recording's requests, waits, markers and counters for https://ui.perfetto.dev.
+"""Exports a recording's requests, thread states and counters for https://ui.perfetto.dev.
 
 The output is JSON in Chrome's Trace Event Format. The ``ph`` (phase) field gives each event's type:
 ``X`` is a span with a duration, ``b`` and ``e`` begin and end a span that may overlap others, ``i``
@@ -8,44 +8,66 @@ is an instant, ``C`` a counter value, and ``M`` the name of a process or thread.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping
-from itertools import count
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import count, groupby, islice
 from math import inf
-from typing import Any
+from operator import attrgetter
+from typing import Any, NamedTuple
 
+from kvtop.analysis.requests.attribution import measured_requests
+from kvtop.analysis.source_locations import SourceLocator
+from kvtop.analysis.thread_groups import ThreadGroup, ThreadOverview
+from kvtop.analysis.timeline import timeline_of
+from kvtop.formats.model import ProfileError
 from kvtop.formats.recording.reader import Recording
 from kvtop.model.events import (
     STALL_NAMES,
     CounterReading,
     Event,
+    KernelState,
     Marker,
     NodeStatus,
+    Precision,
     ProcessUsage,
     RequestTrace,
     StackSample,
     StressStats,
     TargetsChanged,
+    ThreadInterval,
     WaitBatch,
 )
 from kvtop.model.profile.frames import FrameKind
-from kvtop.model.profile.stacks import StackTable
+from kvtop.model.profile.ring import ALL_SAMPLES
+from kvtop.model.state.run_state import RunState
 from kvtop.util.sanitize import safe_text
 
 _TraceEvent = dict[str, Any]
 
+MAX_EVENTS = 500_000
+"""They take about 80 MB, and a browser has to load them all."""
 _GLOBAL_TRACK = "kvtop"
 """The label of the pseudo-process for events that belong to the whole run."""
-_FIRST_PLACEHOLDER_PID = 1 << 30
-"""For labels whose PID is unknown. It is above Linux's PID_MAX_LIMIT."""
+_REQUESTS_TRACK = "examined requests"
+"""The label of the pseudo-process that has a server's requests."""
+_FIRST_PLACEHOLDER_ID = 1 << 30
+"""For tracks that have no PID or TID. It is above Linux's PID_MAX_LIMIT."""
 _MAX_FRAMES_PER_WAIT = 12
 
 
 def write_chrome_trace(recording: Recording, start: float = 0.0, end: float = inf) -> str:
-    """Return a recording as JSON. ``start`` and the exclusive ``end`` are seconds into it."""
+    """Return a recording as JSON. ``start`` and the exclusive ``end`` are seconds into it.
+
+    Raises ProfileError if that range has more than `MAX_EVENTS`.
+    """
+    state = recording.load_state()
     origin, _ = recording.span
-    converter = _Converter(recording.table, origin, origin + start, origin + end)
-    trace_events = [item for event in recording.events() for item in converter.convert(event)]
-    trace_events += converter.wait_events()
+    converter = _Converter(state, origin, origin + start, origin + end)
+    trace_events = list(islice(converter.convert(recording.events()), MAX_EVENTS + 1))
+    if len(trace_events) > MAX_EVENTS:
+        raise ProfileError(
+            f"the trace would have over {MAX_EVENTS:,} events; select less with --start and --end."
+        )
     document = {
         "traceEvents": [*converter.metadata_events(), *trace_events],
         "displayTimeUnit": "ms",
@@ -58,21 +80,61 @@ def write_chrome_trace(recording: Recording, start: float = 0.0, end: float = in
     return json.dumps(document, separators=(",", ":"))
 
 
-class _Converter:
-    """Converts kvtop's events to trace events. All times it receives are monotonic seconds."""
+class _Period(NamedTuple):
+    """A time range in which a thread had one state, or several in an unknown order."""
 
-    def __init__(self, table: StackTable, origin: float, start: float, end: float) -> None:
-        self._table = table
+    start: float
+    end: float
+    precision: Precision
+    shares: dict[KernelState, float]
+
+
+def _periods(intervals: Iterable[ThreadInterval]) -> list[_Period]:
+    """Join the intervals that share a range, and the consecutive parts of one state."""
+    periods: list[_Period] = []
+    by_range = groupby(intervals, attrgetter("start", "end", "precision"))
+    for (start, end, precision), parts in by_range:
+        if periods:
+            start = max(start, periods[-1].end)  # The clocks of two CPUs can disagree.
+        seconds = defaultdict[KernelState, float](float)
+        for part in parts:
+            seconds[part.state] += part.seconds
+        total = sum(seconds.values())
+        if start >= end or total <= 0:
+            continue
+        shares = {state: value / total for state, value in seconds.items()}
+        if periods and periods[-1].precision == precision and periods[-1].shares == shares:
+            start = periods.pop().start
+        periods.append(_Period(start, end, precision, shares))
+    return periods
+
+
+class _Converter:
+    """Converts a run to trace events. All times it receives are monotonic seconds."""
+
+    def __init__(self, state: RunState, origin: float, start: float, end: float) -> None:
+        self._state = state
         self._origin, self._start, self._end = origin, start, end
         self._current_pids: dict[str, int] = {}
         self._process_names: dict[int, str] = {}  # includes processes that have been restarted
         self._thread_names: dict[tuple[int, int], str] = {}
-        self._waits: list[StackSample] = []
-        self._last_wait_end: dict[int, float] = {}  # by TID
         self._span_ids = count(1)
+        self._placeholder_ids = count(_FIRST_PLACEHOLDER_ID)
         self._add_process(_GLOBAL_TRACK, 0)
 
-    def convert(self, event: Event) -> Iterator[_TraceEvent]:
+    def convert(self, events: Iterable[Event]) -> Iterator[_TraceEvent]:
+        """Yield all but the metadata. ``events`` are those that the run's state was made from."""
+        for event in events:
+            yield from self._convert_event(event)
+        for stats in self._state.throughput.intervals:
+            yield from self._load(stats)
+        yield from self._served_requests()
+        overview = ThreadOverview(self._state, ALL_SAMPLES, SourceLocator(self._state))
+        for thread in overview.everything.members:
+            for tid in thread.tids:
+                yield from self._thread_states(thread, tid)
+
+    def _convert_event(self, event: Event) -> Iterator[_TraceEvent]:
         match event:
             case TargetsChanged():
                 for target in event.targets:
@@ -80,24 +142,18 @@ class _Converter:
             case NodeStatus() if event.pid is not None:
                 self._add_process(event.name, event.pid)
             case WaitBatch():
-                self._waits += event.samples
+                for sample in event.samples:
+                    yield from self._wait(sample)
             case RequestTrace():
-                yield from self._requests(event)
+                yield from self._cluster_requests(event)
             case Marker():
                 yield from self._marker(event)
-            case StressStats():
-                yield from self._load(event)
             case ProcessUsage():
                 usage = {"CPU %": event.cpu_percent, "memory, MiB": event.rss / (1 << 20)}
                 yield from self._separate_counters(event.time, event.label, usage)
             case CounterReading() if event.value is not None and event.interval > 0:
                 rate = {f"{event.event}/s": event.value / event.interval}
                 yield from self._separate_counters(event.time, event.label, rate)
-
-    def wait_events(self) -> Iterator[_TraceEvent]:
-        """Yield the waits that `convert` has seen, which a file may have in any order."""
-        for sample in sorted(self._waits, key=lambda sample: sample.time):
-            yield from self._wait(sample)
 
     def metadata_events(self) -> Iterator[_TraceEvent]:
         """Yield the names of all processes and threads that `convert` has seen."""
@@ -112,30 +168,74 @@ class _Converter:
         self._current_pids[label] = pid
         self._process_names[pid] = label
 
+    def _pid_of(self, label: str) -> int:
+        if label not in self._current_pids:
+            self._add_process(label, next(self._placeholder_ids))
+        return self._current_pids[label]
+
+    def _thread_states(self, thread: ThreadGroup, tid: int) -> Iterator[_TraceEvent]:
+        intervals = timeline_of(self._state).intervals(
+            tid, max(self._origin, self._start), self._end
+        )
+        for start, end, precision, shares in _periods(intervals):
+            if shares.keys() == {KernelState.UNOBSERVED}:
+                continue
+            pid = intervals[0].pid
+            self._process_names.setdefault(pid, thread.process)
+            self._thread_names[pid, tid] = thread.name
+            main = max(shares, key=shares.__getitem__)
+            args: dict[str, object]
+            if len(shares) == 1:
+                # The name is what was measured. The meaning is that of all such waits together.
+                name, args = main.value, {"usually means": thread.meaning_of(main)}
+            else:
+                name = f"mixed: {shares[main]:.0%} {main}"
+                args = {f"{state}, %": round(100 * share, 2) for state, share in shares.items()}
+            yield from self._slice(pid, tid, precision, name, start, end, args)
+
     def _wait(self, sample: StackSample) -> Iterator[_TraceEvent]:
-        # The spans of one thread must not overlap, but the clocks of two CPUs can disagree.
-        start = max(sample.time - sample.period / 1e9, self._last_wait_end.get(sample.tid, -inf))
-        if start >= sample.time:
+        if not self._is_in_range(sample.time, sample.time):
             return
-        self._last_wait_end[sample.tid] = sample.time
         self._thread_names[sample.pid, sample.tid] = sample.comm
-        if not self._is_in_range(start, sample.time):
-            return
-        frames = self._table.resolved(sample.stack)[::-1]
+        frames = self._state.table.resolved(sample.stack)[::-1]
         frames = [frame for frame in frames if frame.kind is not FrameKind.KERNEL] or frames
-        start_us, end_us = self._microseconds(start), self._microseconds(sample.time)
         yield {
-            "ph": "X",
+            "ph": "i",
+            "s": "t",  # It is drawn on its thread's track.
             "cat": "wait",
             "name": f"{sample.event}: {frames[0].symbol}" if frames else sample.event,
-            "ts": start_us,
-            "dur": round(end_us - start_us, 3),
+            "ts": self._microseconds(sample.time),
             "pid": sample.pid,
             "tid": sample.tid,
             "args": {"stack": " ← ".join(frame.symbol for frame in frames[:_MAX_FRAMES_PER_WAIT])},
         }
 
-    def _requests(self, trace: RequestTrace) -> Iterator[_TraceEvent]:
+    def _served_requests(self) -> Iterator[_TraceEvent]:
+        """Yield each request above its stages. A route has a track for each concurrent one."""
+        busy_until = defaultdict[str, dict[int, float]](dict)  # by route, then by pseudo TID
+        for request in sorted(measured_requests(self._state, -inf, inf), key=attrgetter("began")):
+            if not self._is_in_range(request.began, request.ended):
+                continue
+            pid, tracks = self._pid_of(_REQUESTS_TRACK), busy_until[request.name]
+            free = (tid for tid, time in tracks.items() if time <= request.began)
+            tid = next(free, None) or next(self._placeholder_ids)
+            tracks[tid] = request.ended
+            self._thread_names[pid, tid] = request.name
+            args = {
+                "server": safe_text(request.client),
+                "status": "unanswered" if request.is_unanswered else safe_text(request.status),
+                "ms": round(1e3 * request.seconds, 3),
+            }
+            yield from self._slice(
+                pid, tid, "request", request.name, request.began, request.ended, args
+            )
+            for stage in request.stages:
+                args = {"process": safe_text(stage.process), "thread": stage.work.thread}
+                yield from self._slice(
+                    pid, tid, "stage", stage.name, stage.began, stage.ended, args
+                )
+
+    def _cluster_requests(self, trace: RequestTrace) -> Iterator[_TraceEvent]:
         label = trace.label
         for request in trace.requests:
             name = "write" if request.write else "read"
@@ -173,6 +273,30 @@ class _Converter:
         if milliseconds:
             yield from self._counter(stats.time, _GLOBAL_TRACK, "latency, ms", milliseconds)
 
+    def _slice(
+        self,
+        pid: int,
+        tid: int,
+        category: str,
+        name: str,
+        start: float,
+        end: float,
+        args: _TraceEvent,
+    ) -> Iterator[_TraceEvent]:
+        """Yield a span on a thread's track. It may contain others, but must not cross them."""
+        start_us, end_us = self._microseconds(start), self._microseconds(end)
+        if start_us < end_us:
+            yield {
+                "ph": "X",
+                "cat": category,
+                "name": safe_text(name, 400),
+                "ts": start_us,
+                "dur": end_us - start_us,
+                "pid": pid,
+                "tid": tid,
+                "args": args,
+            }
+
     def _span(
         self, label: str, category: str, name: str, start: float, end: float, args: _TraceEvent
     ) -> Iterator[_TraceEvent]:
@@ -199,9 +323,7 @@ class _Converter:
             yield counter | {"args": values}
 
     def _event(self, phase: str, category: str, name: str, time: float, label: str) -> _TraceEvent:
-        if label not in self._current_pids:
-            self._add_process(label, _FIRST_PLACEHOLDER_PID + len(self._current_pids))
-        pid = self._current_pids[label]
+        pid = self._pid_of(label)
         return {
             "ph": phase,
             "cat": category,
@@ -215,5 +337,6 @@ class _Converter:
         # A span that ends exactly where the range starts is outside; an instant there is inside.
         return start < self._end and (end > self._start or start >= self._start)
 
-    def _microseconds(self, time: float) -> float:
-        return round((time - self._origin) * 1e6, 3)
+    def _microseconds(self, time: float) -> int:
+        # Perfetto drops negative times, and fractions could make adjacent spans overlap.
+        return max(0, round((time - self._origin) * 1e6))

@@ -94,8 +94,7 @@ def test_a_trace_has_every_wait_in_the_range(case: Case) -> None:
     seconds, options = case
     with TemporaryDirectory() as directory:
         file = Recording.open(recording(Path(directory, "input"), seconds, WaitBatch, "blocked"))
-        # A wait lies just before its second.
-        trace = json.loads(write_chrome_trace(file, options.start - 0.5, options.end - 0.5))
+        trace = json.loads(write_chrome_trace(file, options.start, options.end))
 
-    stacks = {event["args"]["stack"] for event in trace["traceEvents"] if event["ph"] == "X"}
+    stacks = {event["args"]["stack"] for event in trace["traceEvents"] if event["ph"] == "i"}
     assert stacks == {f"at{second}" for second in selected(*case)}
