@@ -38,7 +38,7 @@ def test_small_blocks_are_in_the_heap_and_a_large_one_is_not() -> None:
     with processes(EXECUTE_INPUT) as (process,):
         monitor = monitor_of(process)
         execute(process, b"kept = [b'x' * size for size in [1000] * 20_000 + [50_000_000]]")
-        assert 20 * MB < (read_memory(monitor).heap or 0) < 40 * MB
+        assert 20 * MB < (read_memory(monitor).malloc_heap or 0) < 40 * MB
 
 
 def test_a_poll_finds_the_floor_between_two_buffers() -> None:
