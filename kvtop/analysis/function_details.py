@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from kvtop.analysis.compact_stacks import named_functions, with_only
 from kvtop.analysis.function_tables import shown_stacks
-from kvtop.analysis.profiles import Measure, profile_of, upstream_counts
+from kvtop.analysis.profiles import Measure, profile_of, upstream_counts, upstream_profile
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.timeline import timeline_of
 from kvtop.analysis.trim_stacks import trimmer_for
@@ -87,9 +87,11 @@ def function_details(
         counts = profile_of(state, window, Measure.WALL, waits=with_idle).counts
     weights, is_upstream = function_in(table, counts, frame), False
     if not weights.total:
-        upstream = upstream_counts(state, replace(window, labels=None))
-        if (in_upstream := function_in(table, upstream, frame)).total:
-            weights, is_upstream, counts = in_upstream, True, upstream
+        of_all = replace(window, labels=None)
+        for upstream in upstream_counts(state, of_all), upstream_profile(state, of_all).counts:
+            if (in_upstream := function_in(table, upstream, frame)).total:
+                weights, is_upstream, counts = in_upstream, True, upstream
+                break
     sites = SourceLocator(state).wait_sites(frame, counts if wait_seconds else {})
     return FunctionDetails(
         weights,

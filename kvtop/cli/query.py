@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import sys
 from math import inf
 
 from msgspec.structs import replace
@@ -64,6 +65,8 @@ async def _answer(recording: Recording, arguments: argparse.Namespace) -> None:
     config = Config(once=True, json=arguments.json, full=arguments.full, explain=arguments.explain)
     session = ReplaySession(config, recording, start=inf)
     await session.start()
+    for note in session.player.recording.notes:
+        print(f"kvtop: {note}.", file=sys.stderr)
     if arguments.function is not None:
         print_blocks(*function_blocks(session.state, arguments.function))
     elif arguments.route is not None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from pathlib import Path
 
 import pytest
 
@@ -110,3 +111,27 @@ def test_one_function_has_no_json(ask: Ask) -> None:
 def test_a_live_target_must_be_recorded_first(capfd: pytest.CaptureFixture[str]) -> None:
     assert main(["1", "--function", "main"]) == 2
     assert "--function needs a recording" in capfd.readouterr().err
+
+
+def test_a_route_is_found_by_its_shortened_name(ask: Ask) -> None:
+    name = "UPDATE pgbench_branches SET … WHERE bid = ?"
+
+    assert ask("pgbench-locks", "--route", name).startswith("UPDATE pgbench_branches SET bbalance")
+
+
+def test_a_function_of_a_called_server_is_found(ask: Ask) -> None:
+    assert "in a server that the target calls" in ask("wordpress-count", "--function", "JOIN::exec")
+
+
+def test_code_without_symbols_is_no_function(ask: Ask) -> None:
+    ask("docx-table", "--function", "code without symbols in etree", exit_code=2)
+
+
+def test_a_truncated_recording_gets_a_warning(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    whole, part = (RECORDINGS / "tail-route.kvtop").read_bytes(), tmp_path / "part.kvtop"
+    part.write_bytes(whole[: len(whole) // 2])
+
+    assert main([str(part), "--once"]) == 0
+    assert capfd.readouterr().err.startswith("kvtop: ")

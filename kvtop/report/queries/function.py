@@ -15,17 +15,18 @@ from kvtop.analysis.function_details import (
     function_details,
     function_in,
 )
-from kvtop.analysis.profiles import Measure, profile_of, upstream_counts
+from kvtop.analysis.profiles import Measure, profile_of, upstream_counts, upstream_profile
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.wall_profile import WaitOptions
 from kvtop.diagnosis.messages.phrases import function_location, function_name
 from kvtop.model.events import is_cpu_time
+from kvtop.model.profile.code_origin import is_placeholder
 from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.labels import object_name, strip_arguments
 from kvtop.model.profile.ring import ALL_SAMPLES
 from kvtop.model.state.run_state import RunState
 from kvtop.report.blocks import Block, Table, Text, code_columns, number_columns
-from kvtop.report.queries.names import unknown_name
+from kvtop.report.queries.names import is_name_of, unknown_name
 from kvtop.util.formatting import duration_text, listing, percent_text, plural
 from kvtop.util.sanitize import safe_text
 
@@ -70,25 +71,28 @@ def _find(state: RunState, name: str) -> list[Frame]:
         # A compiled function's frame has no file.
         bare, candidates = parts["name"], in_file + [each for each in functions if not each.file]
     endings = tuple(separator + bare for separator in _BEFORE_MEMBER)
-    whole = [each for each in candidates if {name, bare} & _names_of(each)]
+    whole = [each for each in candidates if any(is_name_of(bare, one) for one in _names_of(each))]
     members = [each for each in candidates if strip_arguments(each.symbol).endswith(endings)]
     if not whole and not members:
-        raise unknown_name("function", name, (strip_arguments(each.symbol) for each in functions))
+        raise unknown_name("function", bare, (strip_arguments(each.symbol) for each in functions))
     return list(dict.fromkeys(each.frame for each in whole + members))
 
 
 def _names_of(function: AppFunction) -> set[str]:
-    return {function.symbol, strip_arguments(function.symbol), function_name(function)}
+    """Return the ways in which outlines and tables write a function."""
+    short = strip_arguments(function.symbol)
+    return {function.symbol, short, short.replace(".<locals>", ""), function_name(function)}
 
 
 def _functions_by_time(state: RunState) -> list[Frame]:
-    """Return every function that was seen, by its largest share of any measure."""
+    """Return every function that has a name, by its largest share of any measure."""
     table, shares = state.table, Counter[Frame]()
     for counts in (
         profile_of(state).counts,
         profile_of(state, measure=Measure.NATIVE).counts,
         profile_of(state, measure=Measure.WALL, waits=WaitOptions(includes_idle=True)).counts,
         upstream_counts(state, ALL_SAMPLES),
+        upstream_profile(state, ALL_SAMPLES).counts,
     ):
         weights, total = Counter[int](), sum(counts.values()) or 1
         for stack, weight in counts.items():
@@ -96,7 +100,7 @@ def _functions_by_time(state: RunState) -> list[Frame]:
         for frame_id, weight in weights.items():
             frame = table.frame(frame_id)
             shares[frame] = max(shares[frame], round(1e6 * weight / total), 1)
-    return [frame for frame, _ in shares.most_common()]
+    return [frame for frame, _ in shares.most_common() if not is_placeholder(frame)]
 
 
 def _located(state: RunState, frame: Frame, counts: Mapping[int, int]) -> AppFunction:
@@ -110,7 +114,7 @@ def _time_text(state: RunState, details: FunctionDetails) -> str:
     weights = details.weights
     if details.wait_seconds:
         states = (f"{each} {duration_text(time)}" for each, time in details.wait_seconds.items())
-        return f"{', '.join(states)}, summed over all threads"
+        return f"{', '.join(states)}, summed over threads, without waits for a CPU"
     if details.is_upstream:
         return f"{plural(weights.total, 'sample')}, in a server that the target calls"
     total, own = (
@@ -154,6 +158,8 @@ def _lines(state: RunState, details: FunctionDetails, function: AppFunction) -> 
         for file, line in sorted(nlargest(_MAX_LINES, weights, key=weights.__getitem__))
     ]
     yield Table(number_columns("Its time", "Line") + code_columns("Source"), rows)
+    if not any(source for *_, source in rows):
+        yield Text("The recording does not have the text of these lines.")
 
 
 def _source(state: RunState, file: str, line: int) -> str:

@@ -1,9 +1,11 @@
-"""The error for a name that a recording does not have."""
+"""Compares the name that was asked for with those of a recording."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from difflib import get_close_matches
+from fnmatch import fnmatchcase
+from glob import escape
 
 from kvtop.config.settings import UsageError
 from kvtop.util.sanitize import safe_text
@@ -12,6 +14,12 @@ _MAX_SUGGESTIONS = 8
 _MAX_CANDIDATES = 5000
 _MAX_NAME_LENGTH = 200
 """Comparing two names takes quadratic time, and a recording can hold any."""
+
+
+def is_name_of(given: str, name: str) -> bool:
+    """Return whether ``given`` is a name, or that name as it is printed with parts left out."""
+    pattern = "*".join(map(escape, given.split("…")))
+    return fnmatchcase(name, pattern) if "…" in given else given == name
 
 
 def unknown_name(kind: str, name: str, known: Iterable[str]) -> UsageError:

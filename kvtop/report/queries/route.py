@@ -18,7 +18,7 @@ from kvtop.diagnosis.messages.outline import OutlineWriter
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.state.run_state import RunState
 from kvtop.report.blocks import Block, Code, Text, Tree
-from kvtop.report.queries.names import unknown_name
+from kvtop.report.queries.names import is_name_of, unknown_name
 from kvtop.report.sections.requests import route_table_block
 from kvtop.report.tables import waterfall
 from kvtop.report.tables.route_table import shown_table
@@ -52,14 +52,18 @@ def route_blocks(state: RunState, name: str) -> list[Block]:
 
 
 def _find(traffic: Traffic, name: str) -> Route:
-    """Accept a path without its method too, if only one route has it."""
+    """Accept a shortened name, or a path without its method, if only one route has it."""
     routes = [each for route in traffic.routes for each in (route, *route.parts)]
     if exact := [route for route in routes if route.name == name]:
         return exact[0]
-    with_path = [route for route in routes if route.name.partition(" ")[2] == name]
-    if len({route.name for route in with_path}) != 1:
-        raise unknown_name("route", name, (route.name for route in routes))
-    return with_path[0]
+    fitting = [
+        route
+        for route in routes
+        if is_name_of(name, route.name) or is_name_of(name, route.name.partition(" ")[2])
+    ]
+    if len({route.name for route in fitting}) != 1:
+        raise unknown_name("route", name, (route.name for route in fitting or routes))
+    return fitting[0]
 
 
 def _headline(route: Route) -> str:
