@@ -25,6 +25,7 @@ from msgspec import Struct
 from kvtop.collectors.perf.errors import perf_missing
 from kvtop.formats.model import ProfileError
 from kvtop.linux.procfs import proc_bytes, read_stat
+from kvtop.linux.tools import tool_search_path
 from kvtop.util import budget
 from kvtop.util.process import die_with_parent
 
@@ -97,10 +98,10 @@ class PerfData(Struct, frozen=True):
     def _start(self, arguments: tuple[str, ...], stderr: IO[bytes]) -> subprocess.Popen[bytes]:
         descriptor = self.file.fileno()
         user = self.user
-        environment = None
+        environment = {**os.environ, "PATH": tool_search_path()}
         if user is not None:
             # The owner can read the environment of their own process, so ours is not passed on.
-            environment = {"PATH": os.environ.get("PATH", os.defpath), "HOME": user.home}
+            environment = {"PATH": tool_search_path(), "HOME": user.home}
         max_memory = BASE_MEMORY_BYTES + MEMORY_BYTES_PER_BYTE * self.size
         try:
             return subprocess.Popen(

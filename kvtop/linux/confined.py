@@ -7,12 +7,14 @@ it gets the file as an open descriptor.
 
 from __future__ import annotations
 
+import errno
 import os
 import stat
 import sys
 
 from kvtop.linux.credentials import NOBODY, Credentials, drop_privileges
 from kvtop.linux.gateway_worker import copy_to_memory
+from kvtop.linux.tools import find_tool
 
 MAX_ADDRESS_SPACE_BYTES = 8 << 30
 """addr2line needs about three times the size of the debug information, which can be 2 GB."""
@@ -31,6 +33,19 @@ def share_file(descriptor: int, credentials: Credentials) -> int:
     return copy_to_memory(descriptor, min(status.st_size, _MAX_COPY_BYTES))
 
 
+def open_program(name: str) -> int:
+    """Return an inheritable descriptor for executing a program as /proc/self/fd/N. Raises OSError.
+
+    The new user may be unable to reach it by its path, as with a portable build in /root.
+    """
+    path = find_tool(name)
+    if path is None:
+        raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), name)
+    descriptor = os.open(path, os.O_PATH)
+    os.set_inheritable(descriptor, True)
+    return descriptor
+
+
 def main() -> None:
     """Run ``PROGRAM OPTION... FILE`` from the command line as nobody.
 
@@ -42,5 +57,7 @@ def main() -> None:
         sys.exit(f"{path} is not a regular file")
     descriptor = share_file(os.open(f"/proc/self/fd/{handle}", os.O_RDONLY), NOBODY)
     os.set_inheritable(descriptor, True)
+    executable = open_program(program)
     drop_privileges(NOBODY)
-    os.execve(program, [program, *options, f"/proc/self/fd/{descriptor}"], {"LC_ALL": "C"})
+    arguments = [program, *options, f"/proc/self/fd/{descriptor}"]
+    os.execve(f"/proc/self/fd/{executable}", arguments, {"LC_ALL": "C"})

@@ -13,7 +13,6 @@ import logging
 import os
 import resource
 import shlex
-import shutil
 import signal
 import subprocess
 from collections.abc import Mapping, Sequence
@@ -26,8 +25,9 @@ from typing import Self
 from msgspec import Struct
 
 from kvtop.linux import scheduling, tracefs
-from kvtop.linux.confined import MAX_ADDRESS_SPACE_BYTES
+from kvtop.linux.confined import MAX_ADDRESS_SPACE_BYTES, open_program
 from kvtop.linux.credentials import Credentials, drop_privileges
+from kvtop.linux.tools import tool_search_path
 from kvtop.util.async_tasks import result_within
 from kvtop.util.process import die_with_parent
 from kvtop.util.signals import stop_ignoring
@@ -99,13 +99,6 @@ def lower_limit(kind: int, limit: int) -> None:
         resource.setrlimit(kind, (limit, limit))
 
 
-def _find_program(name: str) -> str:
-    path = name if "/" in name else shutil.which(name)
-    if path is None:
-        raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), name)
-    return path
-
-
 _running_pids: set[int] = set()
 
 
@@ -147,10 +140,13 @@ class Child:
         A program that ``is_punctual`` has to wake up on time, and so does not share kvtop's low
         priority.
         """
-        executable = None
-        environment = {**(os.environ if environment is None else environment), "LC_ALL": "C"}
+        program = None
+        if environment is None:
+            environment = {**os.environ, "PATH": tool_search_path()}
+        environment = {**environment, "LC_ALL": "C"}
         if confinement is not None:
-            executable = _find_program(args[0])
+            program = open_program(args[0])
+            confinement = Confinement(confinement.credentials, (*confinement.descriptors, program))
             environment = {"LC_ALL": "C"}
         mount_tracefs = _needs_private_tracefs(args)
         if mount_tracefs and not tracefs.private_mount_keeps_paths():
@@ -163,7 +159,7 @@ class Child:
         try:
             process = await asyncio.create_subprocess_exec(
                 *args,
-                executable=executable,
+                executable=None if program is None else f"/proc/self/fd/{program}",
                 stdin=stdin,
                 stdout=stdout,
                 stderr=asyncio.subprocess.PIPE,
@@ -174,6 +170,9 @@ class Child:
             )
         except subprocess.SubprocessError as error:
             raise OSError(errno.EPERM, "its limits could not be set") from error
+        finally:
+            if program is not None:
+                os.close(program)
         _running_pids.add(process.pid)
         if not is_punctual:
             scheduling.add_helper(process.pid)

@@ -22,6 +22,7 @@ from kvtop.collectors.symbols.elf import SYSTEM_DEBUG_FILES, ElfFile, read_objec
 from kvtop.linux.permissions import read_permissions
 from kvtop.linux.procfs import read_mappings
 from kvtop.linux.subprocesses import output_of
+from kvtop.linux.tools import find_tool
 from kvtop.util.formatting import size_text
 from kvtop.util.sanitize import safe_text
 
@@ -53,7 +54,7 @@ async def _environment_checks() -> list[Check]:
         await asyncio.to_thread(check_request_tracer),
         await asyncio.to_thread(check_python_frames),
         await _check_libc_symbols(),
-        *check_tools({name: shutil.which(name) is not None for name in _TOOLS}),
+        *check_tools({name: find_tool(name) is not None for name in _TOOLS}),
         check_temporary_files(),
         *check_terminal(os.environ, is_terminal, locale.getpreferredencoding(False), size),
     ]

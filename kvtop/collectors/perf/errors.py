@@ -8,7 +8,6 @@ from __future__ import annotations
 import os
 import platform
 import re
-import shutil
 from contextlib import suppress
 from enum import Enum, auto
 from errno import ENOSYS, EPERM
@@ -25,6 +24,7 @@ from kvtop.linux.permissions import (
     read_permissions,
 )
 from kvtop.linux.subprocesses import output_of
+from kvtop.linux.tools import find_tool
 from kvtop.util.sanitize import safe_text
 
 _REPLY_TO_DISABLE = re.compile(r"^(Event \S+ disabled|failed: can't find '\S+' event)$", re.M)
@@ -301,7 +301,7 @@ async def count_once(events: str, within: float = PROBE_SECONDS) -> tuple[str, l
 
 async def probe() -> PerfSupport:
     """Check that perf is installed, recent enough and permitted."""
-    if shutil.which("perf") is None:
+    if find_tool("perf") is None:
         return PerfSupport("", perf_missing())
     try:
         _, version_text, version_error = await output_of(["perf", "--version"], PROBE_SECONDS)

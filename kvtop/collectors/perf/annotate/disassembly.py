@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import re
 import shlex
-import shutil
 import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -30,6 +29,7 @@ from kvtop.collectors.perf.raw_buffer import RawSampleBuffer
 from kvtop.collectors.source_code import SourceError, read_source
 from kvtop.collectors.symbols.objects import CodeAddress
 from kvtop.linux.gateway import isolated_python_command
+from kvtop.linux.tools import find_tool
 from kvtop.model.profile.frames import UNKNOWN_SYMBOL, Frame, FrameKind
 from kvtop.model.profile.listing import Instruction, Listing, SourceFile
 from kvtop.util.sanitize import safe_text
@@ -52,7 +52,7 @@ async def annotate(
     is_unsymbolized = frame.symbol in (UNKNOWN_SYMBOL, f"[{frame.object}]")
     if frame.kind in (FrameKind.UNKNOWN, FrameKind.GROUP) or is_unsymbolized:
         raise AnnotateError("An unsymbolized function cannot be annotated.")
-    if shutil.which("objdump") is None:
+    if find_tool("objdump") is None:
         raise AnnotateError("objdump is missing: install the package binutils.")
     notes = []
     if (oldest := window.oldest) is not None and span.end < oldest:
@@ -108,7 +108,7 @@ async def _read_recording(
 
 
 async def _perf_annotate(perf: list[str], data: Path, symbol: str) -> list[InstructionBlock]:
-    objdump = [*isolated_python_command("kvtop.linux.confined"), shutil.which("objdump") or ""]
+    objdump = [*isolated_python_command("kvtop.linux.confined"), find_tool("objdump") or ""]
     options = ["--stdio", "-n", "-P", "--no-source", f"--objdump={shlex.join(objdump)}"]
     command = [*perf, *options, "-i", str(data), f"--symbol={symbol}"]
     text, error = await source_lines.run_tool(command)

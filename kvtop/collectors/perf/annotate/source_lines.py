@@ -19,7 +19,6 @@ from __future__ import annotations
 import asyncio
 import os
 import re
-import shutil
 import tempfile
 import time
 from collections import Counter, defaultdict
@@ -51,6 +50,7 @@ from kvtop.linux.credentials import NOBODY
 from kvtop.linux.memfd import memfd_create
 from kvtop.linux.output_files import existing_directory
 from kvtop.linux.subprocesses import Child, Confinement, big_pipe, read_to_end
+from kvtop.linux.tools import find_tool
 from kvtop.model.events import FunctionLocation, InlinedPath
 from kvtop.model.profile.demangle import MANGLED_PREFIXES
 from kvtop.model.profile.frames import KERNEL_OBJECT, Frame, make_frame
@@ -446,7 +446,7 @@ def perf_command(subcommand: str, debug: Path | None, symbol: str, directory: Pa
 
 def has_addr2line() -> bool:
     """Return whether binutils' addr2line is installed."""
-    return shutil.which("addr2line") is not None
+    return find_tool("addr2line") is not None
 
 
 async def addr2line(
