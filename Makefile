@@ -6,6 +6,7 @@
 # make test-arm   Check kvtop on an emulated AArch64 machine (ARGS="python java"); needs Debian.
 # make explore, make sim, make torture    Search for new bugs with random inputs; takes minutes.
 # make dist       Build the sdist and the wheel into dist/, and test the wheel.
+# make portable   Build a tarball with Python, perf and binutils into dist/; needs Debian 12, micromamba.
 # make score      Print how often the diagnosis is right on the recordings in corpus/.
 # make corpus     Record them again (make corpus ARGS="ledger apps"); needs root and Debian.
 # make bench      Compare kvtop with perf, py-spy and etcd (ARGS="python store"); needs root.
@@ -29,7 +30,7 @@ ALLOW_EMPTY = $(if $(ARGS),|| test $$? = 5)
 unexport PYTHONDONTWRITEBYTECODE
 TEST_ALL_PASS = $(PYTEST) $(BY_FILE) --cov --cov-append --cov-report= $(ARGS)
 
-.PHONY: run install uninstall test test-all test-release test-arm lint check explore sim torture dist docs bpf distros clean
+.PHONY: run install uninstall test test-all test-release test-arm lint check explore sim torture dist portable docs bpf distros clean
 
 run: .venv/run.stamp
 	@$(BIN)/kvtop $(ARGS)
@@ -78,6 +79,9 @@ torture: .venv/run.stamp
 
 dist:
 	@scripts/build-dist.sh
+
+portable:
+	@scripts/build-portable.sh
 
 .PHONY: score corpus bench
 score: .venv/run.stamp

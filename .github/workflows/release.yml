@@ -34,9 +34,26 @@ jobs:
           name: release
           path: release
 
+  portable:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    # The tarball gets this system's perf and libbpf.
+    container: debian:12
+    steps:
+      - run: apt-get update -q && apt-get install -q -y --no-install-recommends ca-certificates libbpf1 linux-perf make
+      - uses: actions/checkout@v4
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - run: make portable
+      - uses: actions/upload-artifact@v4
+        with:
+          name: portable
+          path: dist
+
   # Only this job may write to the repository, and it runs none of the project's code.
   publish:
-    needs: build
+    needs: [build, portable]
     runs-on: ubuntu-24.04
     permissions:
       contents: write
@@ -44,6 +61,14 @@ jobs:
       - uses: actions/download-artifact@v4
         with:
           name: release
+      - uses: actions/download-artifact@v4
+        with:
+          name: portable
+          path: dist
+      - name: Write the checksums
+        run: |
+          (cd dist && sha256sum -- *) > SHA256SUMS
+          mv SHA256SUMS dist
       - name: Create the GitHub release
         env:
           GH_TOKEN: ${{ github.token }}

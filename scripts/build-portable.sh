@@ -1,0 +1,204 @@
+#!/usr/bin/env bash
+# Builds the portable tarball into dist/, or into the directory given as the argument.
+#
+#   kvtop              the launcher
+#   bin/, lib/         Python and its libraries from conda-forge, kvtop's packages, and libbpf
+#   bin/kvtop-tools/   addr2line and objdump from conda-forge, and a script that starts perf
+#   perf/              this system's perf, with all its libraries and its own dynamic linker
+#   licenses/          each package's license, and where to get its source
+#
+# conda-forge has no libbpf, and its perf cannot use tracepoints. So both are this system's, which
+# should be Debian 12: the libbpf of later releases needs a newer glibc than the tarball may.
+set -euo pipefail
+shopt -s inherit_errexit
+cd "$(dirname "$0")/.."
+umask 022
+export LC_ALL=C
+
+OLDEST_GLIBC=2.28
+PYTHON_VERSION=3.13
+# Later builds need libzstd. These programs run as a user who may be unable to reach our libraries.
+BINUTILS_VERSION=2.43
+
+fail() {
+    echo "$1" >&2
+    exit 2
+}
+
+command -v micromamba >/dev/null ||
+    fail "make portable needs micromamba to get Python and binutils from conda-forge. Install it and put it in PATH."
+[ "$(uname -m)" = x86_64 ] || fail "make portable supports only x86-64."
+dpkg-query --listfiles linux-perf libbpf1 2>/dev/null | grep -c 'libbpf\.so\.1$' >/dev/null ||
+    fail "make portable takes perf and libbpf from Debian 12. There, run: sudo apt install linux-perf libbpf1"
+
+dist=$(realpath -m "${1:-dist}")
+scratch=$(realpath "$(mktemp -d)")
+trap 'rm -rf "$scratch"' EXIT
+conda=$scratch/conda
+binutils=$conda/bin/x86_64-conda-linux-gnu
+bundle=$scratch/kvtop-portable
+python=$bundle/bin/python$PYTHON_VERSION
+stdlib=$bundle/lib/python$PYTHON_VERSION
+
+# Usage: take FILE DESTINATION
+# Copies a file, and notes it so that its package's license is included.
+take() {
+    install -D "$1" "$2"
+    realpath "$1" >>"$scratch/taken"
+}
+
+# Usage: libraries_of FILE...
+libraries_of() {
+    ldd "$@" | awk '$2 == "=>" && $3 ~ /^\// { print $3 }' | sort -u
+}
+
+add_python() {
+    take "$conda/bin/python$PYTHON_VERSION" "$python"
+    mkdir "$bundle/lib"
+    cp -r "$conda/lib/python$PYTHON_VERSION" "$stdlib"
+    rm -rf "$stdlib"/{site-packages,config-*,ensurepip,idlelib,pydoc_data,test,tkinter,turtledemo} \
+        "$stdlib"/lib-dynload/{_curses,_sqlite3,_test,_tkinter,readline}*
+    "$conda/bin/python" -I -m pip install --quiet --disable-pip-version-check --no-compile \
+        --root-user-action ignore --only-binary :all: --target "$stdlib/site-packages" .
+    rm -r "$stdlib"/site-packages/{bin,*.dist-info/direct_url.json}
+    # With this file, Python ignores PYTHONPATH and the current directory, also in kvtop's children.
+    printf "../lib/python$PYTHON_VERSION/%s\n" . lib-dynload site-packages >"$python._pth"
+
+    cat >"$bundle/kvtop" <<EOF
+#!/bin/sh
+# It sets no variable, because a command that kvtop starts would inherit that.
+exec "\$(dirname "\$(readlink -f "\$0")")/bin/python$PYTHON_VERSION" -I -m kvtop "\$@"
+EOF
+    chmod +x "$bundle/kvtop"
+}
+
+# Python finds them through its RPATH. Only glibc is left to the host.
+add_libraries() {
+    take /usr/lib/x86_64-linux-gnu/libbpf.so.1 "$bundle/lib/libbpf.so.1"
+    local users libraries library
+    mapfile -t users < <(find "$bundle/lib" -name '*.so*')
+    libraries=$(LD_LIBRARY_PATH=$conda/lib libraries_of "${users[@]}" | grep "^$conda/")
+    while read -r library; do
+        take "$library" "$bundle/lib/${library##*/}"
+    done <<<"$libraries"
+    # The symbols stay, because the example cluster is profiled in this Python.
+    find "$python" "$bundle/lib" \( -name '*.so*' -o -path "$python" \) \
+        -exec "$binutils-strip" --strip-debug {} +
+}
+
+add_binutils() {
+    take "$binutils-addr2line" "$bundle/bin/kvtop-tools/addr2line"
+    take "$binutils-objdump" "$bundle/bin/kvtop-tools/objdump"
+}
+
+add_perf() {
+    local library
+    for library in $(libraries_of /usr/bin/perf) /usr/libexec/coreutils/libstdbuf.so; do
+        take "$library" "$bundle/perf/lib/${library##*/}"
+    done
+    take /usr/bin/perf "$bundle/perf/lib/perf"
+    # The process gets the name of the dynamic linker's file.
+    take /lib64/ld-linux-x86-64.so.2 "$bundle/perf/perf"
+    cat >"$bundle/bin/kvtop-tools/perf" <<'EOF'
+#!/bin/sh
+# kvtop runs perf under the host's stdbuf, whose library may not fit our glibc. Ours replaces it.
+unset LD_PRELOAD
+perf=${0%/*}/../../perf
+exec "$perf/perf" --library-path '$ORIGIN' --preload libstdbuf.so "$perf/lib/perf" "$@"
+EOF
+    chmod +x "$bundle/bin/kvtop-tools/perf"
+}
+
+check_glibc() {
+    local file needed
+    find "$python" "$bundle"/bin/kvtop-tools/{addr2line,objdump} "$bundle/lib" \
+        \( -name '*.so*' -o -path "$bundle/bin/*" \) | while read -r file; do
+        needed=$("$binutils-objdump" -p "$file" | sed -n 's/.* GLIBC_\([0-9.]*\)$/\1/p' | sort -V | tail -n 1)
+        printf '%s\n' "$needed" $OLDEST_GLIBC | sort -V -C ||
+            fail "${file#"$bundle/"} needs glibc $needed, but the tarball must run on $OLDEST_GLIBC. Build it on Debian 12."
+    done
+}
+
+# Usage: add_conda_license FILE
+# Prints the line of the file's package for SOURCES.txt.
+add_conda_license() {
+    local record name version build directory
+    record=$(grep -lF "\"${1#"$conda/"}\"" "$conda"/conda-meta/*.json)
+    read -r name version build directory < <("$python" -c '
+import json, sys
+record = json.load(sys.stdin)
+print(record["name"], record["version"], record["build"], record["link"]["source"])' <"$record")
+    mkdir -p "$bundle/licenses/conda-forge/$name"
+    if [ -d "$directory/info/licenses" ]; then
+        cp -rL "$directory/info/licenses/." "$bundle/licenses/conda-forge/$name"
+    elif [ "$name" = libgcc ] || [ "$name" = libstdcxx ]; then
+        cp "$conda/share/licenses/libstdc++/RUNTIME.LIBRARY.EXCEPTION" /usr/share/common-licenses/GPL-3 \
+            "$bundle/licenses/conda-forge/$name"
+    else
+        fail "conda-forge's $name has no license file."
+    fi
+    echo "conda-forge  $name=$version=$build"
+}
+
+# Usage: add_debian_license FILE
+# Prints the line of the file's source package for SOURCES.txt.
+add_debian_license() {
+    local package
+    # dpkg knows some files of /usr/lib by their older path, in /lib.
+    package=$(dpkg-query --search "$1" 2>/dev/null || dpkg-query --search "${1#/usr}")
+    package=$(sed -n '/^diversion/!s/: .*//p' <<<"$package")
+    install -D -m 644 "/usr/share/doc/${package%:*}/copyright" "$bundle/licenses/debian/${package%:*}/copyright"
+    dpkg-query --show --showformat 'Debian       ${source:Package}=${source:Version}\n' "$package"
+}
+
+add_licenses() {
+    local file
+    install -D -m 644 LICENSE "$bundle/licenses/LICENSE"
+    mkdir "$bundle/licenses/debian"
+    cp -rL /usr/share/common-licenses "$bundle/licenses/debian"
+    cat >"$bundle/licenses/SOURCES.txt" <<EOF
+kvtop's license is in LICENSE. The other programs and libraries in this archive have their own, in
+debian/ and conda-forge/. Those of the Python packages are in their .dist-info directories, under
+../lib/python$PYTHON_VERSION/site-packages.
+
+perf, addr2line and objdump are separate programs under the GNU GPL, and several libraries are under
+the GPL or the LGPL. They are the binaries of the packages below, some without debug information.
+
+To get the source of a Debian package, run: apt-get source NAME=VERSION
+Debian's snapshot archive keeps the versions that its mirrors no longer have.
+
+To get the source of a conda-forge package, install NAME=VERSION=BUILD with micromamba. In its
+package cache, the directory info/recipe has the build scripts and the patches, and gives the
+address and the checksum of the source archive.
+
+EOF
+    while read -r file; do
+        case $file in
+        "$conda"/*) add_conda_license "$file" ;;
+        *) add_debian_license "$file" ;;
+        esac
+    done <"$scratch/taken" | sort -u >>"$bundle/licenses/SOURCES.txt"
+}
+
+# Libraries such as OpenSSL load files from the prefix that is compiled into them. That must not be
+# our temporary directory, which any user could create on the host.
+micromamba create --quiet --yes --prefix "$conda" --relocate-prefix /nonexistent --no-pyc \
+    --override-channels --channel conda-forge \
+    "python=$PYTHON_VERSION" pip "binutils_impl_linux-64=$BINUTILS_VERSION" elfutils libstdcxx
+add_python
+add_libraries
+add_binutils
+add_perf
+check_glibc
+add_licenses
+# The directory may be read-only, and copying it may change the times of its files.
+find "$stdlib" -name __pycache__ -prune -exec rm -r {} +
+"$python" -B -m compileall -q -s "$scratch" --invalidation-mode unchecked-hash "$stdlib"
+
+version=$("$bundle/kvtop" --version)
+tarball=$dist/kvtop-${version##* }-linux-x86_64.tar.gz
+mkdir -p "$dist"
+# gzip, because a minimal system has no xz.
+tar --create --gzip --file "$tarball" --directory "$scratch" --sort name \
+    --owner 0 --group 0 --numeric-owner --mode a+rX,go-w kvtop-portable
+echo "Built $tarball ($(du --si --apparent-size "$tarball" | cut -f 1)B)."

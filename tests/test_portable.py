@@ -1,0 +1,168 @@
+"""The portable tarball, used with none of this system's Python, perf and binutils."""
+
+from __future__ import annotations
+
+import os
+import platform
+import re
+import shutil
+import subprocess
+import sys
+import tarfile
+from pathlib import Path
+
+import pytest
+
+from kvtop import __version__
+from tests.collectors.helpers import needs_tracepoints, processes, read_line
+from tests.e2e.test_request_chain import CLIENT, SERVER
+from tests.environment import needs_bpf
+from tests.security.targets import BUSY_C_PROGRAM, compile_c
+
+SCRIPT = Path(__file__).parents[1] / "scripts" / "build-portable.sh"
+MAX_DOWNLOAD_BYTES = 60_000_000
+NOBODY = ("setpriv", "--reuid=65534", "--regid=65534", "--clear-groups")
+
+pytestmark = [pytest.mark.slow, pytest.mark.release, pytest.mark.e2e, pytest.mark.timeout(900)]
+
+
+@pytest.fixture(scope="module")
+def tarball(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    system = platform.freedesktop_os_release()
+    if (system["ID"], system.get("VERSION_ID")) != ("debian", "12"):
+        pytest.skip("needs Debian 12")
+    if shutil.which("micromamba") is None:
+        pytest.skip("needs micromamba")
+    directory = tmp_path_factory.mktemp("dist")
+    subprocess.run([SCRIPT, directory], check=True)
+    return directory / f"kvtop-{__version__}-linux-x86_64.tar.gz"
+
+
+@pytest.fixture(scope="module")
+def bundle(tarball: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Unpack it where no other user can reach it, as in /root."""
+    directory = tmp_path_factory.mktemp("unpacked") / "my tools"
+    directory.mkdir(mode=0o700)
+    subprocess.run(["tar", "xf", tarball, "-C", directory], check=True)
+    return directory / "kvtop-portable"
+
+
+def programs_directory(directory: Path, *names: str) -> Path:
+    """Return a directory for PATH that has only these of the system's programs."""
+    programs = directory / "bin"
+    programs.mkdir()
+    for name in names:
+        (programs / name).symlink_to(shutil.which(name) or name)
+    return programs
+
+
+@pytest.fixture
+def environment(tmp_path: Path) -> dict[str, str]:
+    programs = programs_directory(tmp_path, "dirname", "readlink", "stdbuf", "true")
+    return {"PATH": str(programs), "HOME": str(tmp_path), "PWD": str(tmp_path)}
+
+
+def output_of(environment: dict[str, str], *command: str | Path) -> str:
+    result = subprocess.run(
+        command, env=environment, cwd=environment["PWD"], capture_output=True, text=True
+    )
+    assert result.returncode == 0, result.stderr
+    return result.stdout + result.stderr
+
+
+def test_the_build_says_that_it_needs_micromamba(tmp_path: Path) -> None:
+    path = programs_directory(tmp_path, "bash", "dirname")
+
+    result = subprocess.run([SCRIPT], env={"PATH": str(path)}, capture_output=True, text=True)
+
+    assert result.returncode == 2
+    assert "needs micromamba" in result.stderr
+
+
+def test_the_download_is_small(tarball: Path) -> None:
+    assert tarball.stat().st_size < MAX_DOWNLOAD_BYTES
+
+
+def test_only_root_may_change_what_root_has_unpacked(tarball: Path) -> None:
+    with tarfile.open(tarball) as archive:
+        assert [file.name for file in archive if file.uid != 0 or file.mode & 0o022] == []
+
+
+@pytest.mark.parametrize(
+    ("license_file", "source"),
+    [
+        ("debian/linux-perf/copyright", "linux="),
+        ("debian/libbpf1/copyright", "libbpf="),
+        ("conda-forge/binutils_impl_linux-64/COPYING3", "binutils_impl_linux-64="),
+        ("conda-forge/python/LICENSE", "python="),
+    ],
+)
+def test_a_bundled_program_has_its_license_and_the_version_of_its_source(
+    bundle: Path, license_file: str, source: str
+) -> None:
+    assert (bundle / "licenses" / license_file).is_file()
+    assert f" {source}" in (bundle / "licenses" / "SOURCES.txt").read_text()
+
+
+def test_a_command_gets_the_environment_unchanged(
+    bundle: Path, environment: dict[str, str], tmp_path: Path
+) -> None:
+    environment |= {"PYTHONHOME": "/opt/app", "LD_LIBRARY_PATH": "/opt/app/lib"}
+    command = "/bin/cp", "/proc/self/environ", "seen"
+
+    output_of(environment, bundle / "kvtop", "--once", "--", *command)
+
+    entries = (tmp_path / "seen").read_text().rstrip("\0").split("\0")
+    assert dict(entry.split("=", 1) for entry in entries) == environment
+
+
+def test_the_demo_runs_and_imports_nothing_from_the_current_directory(
+    bundle: Path, environment: dict[str, str], tmp_path: Path
+) -> None:
+    for module in ("kvtop", "asyncio", "sitecustomize"):
+        (tmp_path / f"{module}.py").write_text("open('imported', 'w')")
+    environment["PYTHONPATH"] = "."
+
+    report = output_of(environment, bundle / "kvtop", "--once", "--duration", "5")
+
+    assert "leader" in report
+    assert not (tmp_path / "imported").exists()
+
+
+@needs_bpf
+def test_a_route_has_the_line_on_which_it_waits(
+    bundle: Path, environment: dict[str, str], tmp_path: Path
+) -> None:
+    script = tmp_path / "shop.py"
+    script.write_text(SERVER)
+    with processes([sys.executable, str(script)]) as (server,):
+        port = read_line(server).decode().strip()
+        with processes([sys.executable, "-c", CLIENT, port]):
+            options = "--once", "--duration", "8", "--attach", str(server.pid)
+            report = output_of(environment, bundle / "kvtop", *options)
+
+    assert "GET /orders/{id}" in report
+    assert "wait_for_stock (shop.py:6)" in report
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_another_users_c_program_has_lines(
+    bundle: Path, environment: dict[str, str], tmp_path: Path
+) -> None:
+    """addr2line runs as that user, who cannot reach the bundle."""
+    program = compile_c(BUSY_C_PROGRAM, tmp_path / "busy")
+    with processes([*NOBODY, f"./{program.name}"], cwd=tmp_path) as (busy,):
+        read_line(busy)
+        options = "--once", "--duration", "5", "--attach", str(busy.pid)
+        report = output_of(environment, bundle / "kvtop", *options)
+
+    assert "busy.c:4" in report
+
+
+@needs_tracepoints
+def test_perf_can_use_tracepoints(bundle: Path, environment: dict[str, str]) -> None:
+    options = "-e", "raw_syscalls:sys_enter", "--", "/bin/sleep", "1"
+
+    report = output_of(environment, bundle / "kvtop", "stat", *options)
+
+    assert re.search(r"\d +raw_syscalls:sys_enter|raw_syscalls:sys_enter +\d", report)
