@@ -78,11 +78,14 @@ def test_the_cause_is_found_in_the_server_behind_the_target(chain: tuple[int, in
 
     output = kvtop("--attach", str(front), "--once", "--json", "--duration", "9").stdout
 
-    text = json.loads(output)["findings"][0]["text"]
+    finding = json.loads(output)["findings"][0]
+    text = finding["text"]
     assert "GET /orders/{id}" in text
     assert f"(PID {back})" in text
     assert 'waiting for "GET /stock" in python' in text
-    assert "is sleeping in wait_for_stock (shop.py:6)" in text
+    # Whether the row also names the caller depends on how much of the time was attributed.
+    (row,) = (row for row in finding["outline"] if "is sleeping in " in row["text"])
+    assert row["text"].endswith(" wait_for_stock (shop.py:6)")
     assert "hunter2" not in output
 
 
