@@ -22,8 +22,10 @@ from kvtop.diagnosis.messages.phrases import function_location, function_name
 from kvtop.model.events import is_cpu_time
 from kvtop.model.profile.code_origin import is_placeholder
 from kvtop.model.profile.frames import Frame
+from kvtop.model.profile.hotspots import hotspots
 from kvtop.model.profile.labels import object_name, strip_arguments
 from kvtop.model.profile.ring import ALL_SAMPLES
+from kvtop.model.profile.stacks import remap_counts
 from kvtop.model.state.run_state import RunState
 from kvtop.report.blocks import Block, Table, Text, code_columns, number_columns
 from kvtop.report.queries.names import is_name_of, unknown_name
@@ -86,7 +88,8 @@ def _names_of(function: AppFunction) -> set[str]:
 
 def _functions_by_time(state: RunState) -> list[Frame]:
     """Return every function that has a name, by its largest share of any measure."""
-    table, shares = state.table, Counter[Frame]()
+    table = state.table
+    shares: dict[Frame, float] = {}
     for counts in (
         profile_of(state).counts,
         profile_of(state, measure=Measure.NATIVE).counts,
@@ -94,13 +97,12 @@ def _functions_by_time(state: RunState) -> list[Frame]:
         upstream_counts(state, ALL_SAMPLES),
         upstream_profile(state, ALL_SAMPLES).counts,
     ):
-        weights, total = Counter[int](), sum(counts.values()) or 1
-        for stack, weight in counts.items():
-            weights.update(dict.fromkeys(table.frames(table.without_lines(stack)), weight))
-        for frame_id, weight in weights.items():
-            frame = table.frame(frame_id)
-            shares[frame] = max(shares[frame], round(1e6 * weight / total), 1)
-    return [frame for frame, _ in shares.most_common() if not is_placeholder(frame)]
+        total = sum(counts.values()) or 1
+        stacks = remap_counts(counts, {stack: table.without_lines(stack) for stack in counts})
+        for spot in hotspots(table, stacks):
+            shares[spot.frame] = max(shares.get(spot.frame, 0.0), spot.total / total)
+    named = (frame for frame in shares if not is_placeholder(frame))
+    return sorted(named, key=shares.__getitem__, reverse=True)
 
 
 def _located(state: RunState, frame: Frame, counts: Mapping[int, int]) -> AppFunction:

@@ -18,8 +18,9 @@ _MAX_NAME_LENGTH = 200
 
 def is_name_of(given: str, name: str) -> bool:
     """Return whether ``given`` is a name, or that name as it is printed with parts left out."""
-    pattern = "*".join(map(escape, given.split("…")))
-    return fnmatchcase(name, pattern) if "…" in given else given == name
+    if "…" not in given:
+        return given == name
+    return fnmatchcase(name, "*".join(map(escape, given.split("…"))))
 
 
 def unknown_name(kind: str, name: str, known: Iterable[str]) -> UsageError:
