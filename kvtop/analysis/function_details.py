@@ -144,9 +144,9 @@ def function_in(table: StackTable, counts: Mapping[int, int], function: Frame) -
 
     @cache
     def is_listed_as_caller(frame: int) -> bool:
-        return (
-            frame not in table.interpreter_frames and code_origin(table.frame(frame)) >= min_owner
-        )
+        if frame in table.interpreter_frames or not table.frame(frame).symbol:
+            return False
+        return code_origin(table.frame(frame)) >= min_owner
 
     paths, lines = Counter[tuple[int, ...]](), Counter[int]()
     for stack, weight in counts.items():

@@ -84,7 +84,8 @@ def parse_with_target(parser: ArgumentParser, argv: Sequence[str]) -> Namespace:
             options, command = before, argv[index:]
         elif after and not _PIDS_OR_PORTS.fullmatch(word):
             _reject_program_arguments(parser, before, word, after)
-    if flag := next((word for word in options if word in _NAMING_OPTIONS), None):
+    flags = (word.partition("=")[0] for word in options)
+    if flag := next((each for each in flags if each in _NAMING_OPTIONS), None):
         raise UsageError(
             f"{flag} needs a recording; make one with --once -o run.kvtop, "
             f"and then run kvtop run.kvtop {flag} NAME."

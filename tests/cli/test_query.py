@@ -63,6 +63,17 @@ def test_a_function_that_mostly_waits_has_the_line_of_its_wait(ask: Ask) -> None
     assert "22  usleep(70000);" in ask("native-cache", "--function", "main")
 
 
+def test_a_synchronous_command_of_nodejs_is_not_idle(ask: Ask) -> None:
+    text = ask("exec-sync", "--function", "execSync")
+
+    assert "waits for a child process 1.7 s" in text
+    assert "idle" not in text
+
+
+def test_a_builtin_without_a_name_is_no_caller(ask: Ask) -> None:
+    assert "23.8%  processTicksAndRejections" in ask("awaits-mixed", "--function", "load")
+
+
 def test_a_compiled_function_has_its_busiest_line(ask: Ask) -> None:
     assert "The busiest is cache.c:14" in ask("native-cache", "--function", "render")
 
@@ -108,8 +119,11 @@ def test_one_function_has_no_json(ask: Ask) -> None:
     assert "--json does not apply" in ask("black", "--json", "--function", "main", exit_code=2)
 
 
-def test_a_live_target_must_be_recorded_first(capfd: pytest.CaptureFixture[str]) -> None:
-    assert main(["1", "--function", "main"]) == 2
+@pytest.mark.parametrize("options", [("--function", "main"), ("--function=main",)])
+def test_a_live_target_must_be_recorded_first(
+    capfd: pytest.CaptureFixture[str], options: tuple[str, ...]
+) -> None:
+    assert main(["1", *options]) == 2
     assert "--function needs a recording" in capfd.readouterr().err
 
 

@@ -12,7 +12,7 @@ from kvtop.analysis.wall_time.stack_traits import StackTraits
 from kvtop.model.events import KernelState, OnFile, OnSocket, WaitObject
 from kvtop.model.events import ThreadState as ThreadState
 from kvtop.model.profile.code_origin import CodeOrigin
-from kvtop.model.profile.languages.language import LOCK_WAITS, SERVER_CALL_WAITS
+from kvtop.model.profile.languages.language import CHILD_LOOP_WAITS, LOCK_WAITS, SERVER_CALL_WAITS
 
 MIN_BUSY_SHARE = 0.3
 """A thread that works for less of its time is a daemon with periodic tasks."""
@@ -90,6 +90,8 @@ def _classify(
         return _UNAMBIGUOUS_STATES[channel]
     if channel in _POLLS and {channel, KernelState.FUTEX} <= set(stack.blocks_in):
         channel = KernelState.FUTEX  # It waits for a thread or a time, and watches for signals.
+    if stack.blocks_in == CHILD_LOOP_WAITS and channel in CHILD_LOOP_WAITS:
+        channel = KernelState.CHILD
     match channel:
         case KernelState.PIPE:
             return ThreadState.QUEUE if "Queue.put" in stack.callee_path else ThreadState.OUTPUT

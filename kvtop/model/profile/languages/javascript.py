@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from kvtop.model.profile.languages.language import (
+    CHILD_LOOP_WAITS,
     Advice,
     Language,
     NativeSide,
     RuntimeWork,
+    Waits,
     functions,
 )
 
@@ -45,6 +47,7 @@ JAVASCRIPT = Language(
     # The timers, the tick queue and the module loader.
     startup=functions(in_file="^node:internal/(timers|process/|m)"),
     anonymous=_ANONYMOUS,
+    waits=Waits(blocking_calls={functions("spawnSync", in_file="^node:"): CHILD_LOOP_WAITS}),
     native=NativeSide(
         name="Node.js runtime",
         objects=r"(lib)?node(js)?[\d.-]*(\.so[\d.]*)?",

@@ -23,6 +23,8 @@ SERVER_CALL_WAITS = KernelState.PEER, KernelState.POLL, KernelState.OTHER
 """The waits of calls that always contact a server, such as ``getaddrinfo``."""
 POLL_WAITS = KernelState.POLL, KernelState.PEER, KernelState.CHILD, KernelState.OTHER
 CHILD_WAITS = KernelState.CHILD, KernelState.POLL, KernelState.OTHER, KernelState.PIPE
+CHILD_LOOP_WAITS = KernelState.EVENTS, KernelState.CHILD, KernelState.OTHER
+"""The waits of a call that runs an event loop of its own until a child process has exited."""
 FILE_WAITS = KernelState.SYNC, KernelState.DISK
 
 
