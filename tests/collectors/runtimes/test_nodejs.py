@@ -57,6 +57,7 @@ async def test_stacks_have_javascript_functions_and_lines(
 
     frames = [frame for sample in samples.of(event) for frame in samples.frames(sample)]
     assert {frame.line for frame in frames if frame.symbol == activity} <= {LINE_OF_WORK}
+    assert 1 not in {frame.line for frame in frames if frame.symbol == "execSync"}
 
 
 @pytest.mark.e2e

@@ -35,7 +35,7 @@ def frame_outside_of(runtime: Runtime) -> Frame:
 
 def _javascript_frame(location: LocationRow) -> Frame:
     """Return a frame without samples per line: its line is where the function starts."""
-    if not location.line:
+    if not location.file and not location.line:
         return v8_builtin_frame(location.function)
     function = ScriptFunction(location.function, location.file, location.line, location.column)
     if location.column:

@@ -98,7 +98,8 @@ class _Source(NamedTuple):
 class V8Unwinder:
     """Reads the JavaScript stacks of one process, which keeps running meanwhile.
 
-    A `Location` is where the function's parameter list starts. A builtin has line 0.
+    A `Location` is where the function's parameter list starts. A builtin has no file, and
+    line 0 means that the line is unknown.
     """
 
     def __init__(self, memory: Memory, constants: dict[str, int]) -> None:
@@ -117,7 +118,7 @@ class V8Unwinder:
         """By the address of their JSFunction. They name the samples that are read after an exit."""
         self._inlined: dict[tuple[int, Location], tuple[Location, ...] | None] = {}
         """The functions at an address, innermost first. None if it is not in this one's code."""
-        self._sources: dict[int, _Source] = {}
+        self._sources: dict[int, _Source | None] = {}
         """By the address of their text."""
         self._cached_lines = 0
         self._cache_expires_at = self._inlined_expires_at = 0.0
@@ -268,18 +269,22 @@ class V8Unwinder:
             return Location(name[:_MAX_NAME_LENGTH], "", 0)
         file = self._string(self._heap.field(script, "Script__name")).removeprefix("file://")
         source = self._source(script)
+        if source is None:
+            return Location(name[:_MAX_NAME_LENGTH], file[:_MAX_FILE_LENGTH], 0)
         line, column = source.lines.position(max(0, position))
         mapped_column = column + 1 if source.names_map else 0
         return Location(name[:_MAX_NAME_LENGTH], file[:_MAX_FILE_LENGTH], line + 1, mapped_column)
 
-    def _source(self, script: int) -> _Source:
+    def _source(self, script: int) -> _Source | None:
+        """Return None if the text cannot be read, as for Node.js's own modules."""
         pointer = self._heap.field(script, "Script__source")
         if pointer not in self._sources:
             if len(self._sources) >= _MAX_CACHED_SOURCES or self._cached_lines > MAX_LINES:
                 self._forget_sources()
             text = code_units(self._string(pointer, _MAX_SOURCE_LENGTH))
-            source = self._sources[pointer] = _Source(ScriptLines(text), URL_COMMENT in text)
-            self._cached_lines += len(source.lines)
+            lines = ScriptLines(text)
+            self._sources[pointer] = _Source(lines, URL_COMMENT in text) if text else None
+            self._cached_lines += len(lines)
         return self._sources[pointer]
 
     def _forget_sources(self) -> None:
