@@ -197,6 +197,8 @@ def _heading(group: StackGroup) -> str:
     if group.state is ThreadState.UNOBSERVED:
         predicate = f"was {predicate}"
     cycle = ", in a deadlock" if group.is_deadlocked else ""
+    if group.state is ThreadState.IDLE and group.count > 1:
+        return f"{subject} of {processes} are idle"
     return f"{subject} of {processes}{': each' if group.count > 1 else ''} {predicate}{cycle}"
 
 

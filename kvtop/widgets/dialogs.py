@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar
 
+from rich.console import Group
+from rich.text import Text
 from textual import events
 from textual.app import ComposeResult
 from textual.await_complete import AwaitComplete
@@ -178,9 +180,11 @@ class TextScreen(DismissesOnce, ModalScreen[None]):
     }
     """
 
-    def __init__(self, text: str, title: str) -> None:
+    def __init__(self, text: str, title: str, *, cuts_rows: bool = False) -> None:
+        """With ``cuts_rows``, an indented line that is too long is cut instead of wrapped."""
         super().__init__()
         self._text = text
+        self._cuts_rows = cuts_rows
         self._box_title = title
 
     @override
@@ -188,4 +192,9 @@ class TextScreen(DismissesOnce, ModalScreen[None]):
         with VerticalScroll() as box:
             box.border_title = Content(self._box_title)
             box.border_subtitle = Content("esc close  ↑↓ scroll")
-            yield Static(Content(self._text))
+            yield Static(Group(*map(self._line, self._text.split("\n"))))
+
+    def _line(self, line: str) -> Text:
+        if self._cuts_rows and line.startswith(" "):
+            return Text(line, no_wrap=True, overflow="ellipsis")
+        return Text(line)

@@ -67,6 +67,24 @@ async def test_d_shows_the_stacks_of_all_threads(run: Run) -> None:
     assert re.search(r"tick +shop.py:32", text)
 
 
+async def test_d_cuts_a_call_that_is_too_long_for_its_line(tmp_path: Path) -> None:
+    scenario = Scenario()
+    call = app("f" * 60)
+    scenario.traced(0, 1, KernelState.MUTEX).waits(1, KernelState.MUTEX, call)
+    scenario.event(Overhead(float(scenario.seconds), 0.0, 0.0, 0))
+    run = Run(tmp_path, "--attach", "1", state=scenario.state)
+    async with run.app.run_test(size=(80, 24)) as run.pilot:
+        text = await run.press("H", "d")
+
+    assert re.search(r"f{55,}.{0,5}…", text)
+
+
+async def test_d_waits_for_the_first_observation(tmp_path: Path) -> None:
+    run = Run(tmp_path, "--attach", "1", state=Scenario().state)
+    async with run.app.run_test(size=SIZE, notifications=True) as run.pilot:
+        assert "No thread has been observed yet." in await run.press("H", "d")
+
+
 async def test_d_shows_only_the_selected_thread(run: Run) -> None:
     async with run.app.run_test(size=SIZE) as run.pilot:
         text = await run.press("H", "down", "d")

@@ -100,8 +100,13 @@ class ThreadsScreen(PaneScreen):
     def action_show_stacks(self) -> None:
         """Show where the selected threads and their processes' tasks were in the selected time."""
         viewer = self.viewer
-        span = viewer.scope.limited_to(TimeRange(*shown_time(viewer))).filter(None, viewer.label)
-        self.app.push_screen(TextScreen(Dump(viewer.state, span).text(), "Stacks"))
+        start, end = shown_time(viewer)
+        if start >= end:
+            self.notify("No thread has been observed yet.")
+            return
+        span = viewer.scope.limited_to(TimeRange(start, end)).filter(None, viewer.label)
+        stacks = Dump(viewer.state, span).text()
+        self.app.push_screen(TextScreen(stacks, "Stacks", cuts_rows=True))
 
     @override
     def back(self) -> None:
