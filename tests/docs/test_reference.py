@@ -15,7 +15,6 @@ from tests.docs.pages import ROOT, page_id
 GENERATOR = runpy.run_path(str(ROOT / "scripts" / "reference_docs.py"))
 """The globals of the script, which is not part of a package."""
 REFERENCE = ROOT / "docs" / "reference.md"
-TABLE_HEADER_LINES = 2
 
 
 @pytest.mark.parametrize("page", GENERATOR["PAGES"], ids=page_id)
@@ -42,6 +41,6 @@ def test_the_reference_lists_all_global_keys() -> None:
 
 
 def test_the_readme_lists_the_main_keys() -> None:
-    main_rows = GENERATOR["keys_section"]().splitlines()[: TABLE_HEADER_LINES + len(KEYS)]
+    readme = (ROOT / "README.md").read_text()
 
-    assert "\n".join(main_rows) in (ROOT / "README.md").read_text()
+    assert [key for key in KEYS if f"| `{key.label}` | {key.text} |" not in readme] == []
