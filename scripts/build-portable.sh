@@ -27,6 +27,7 @@ fail() {
 
 command -v micromamba >/dev/null ||
     fail "make portable needs micromamba to get Python and binutils from conda-forge. Install it and put it in PATH."
+command -v cc >/dev/null || fail "make portable needs a C compiler for the launcher. Run: sudo apt install gcc"
 [ "$(uname -m)" = x86_64 ] || fail "make portable supports only x86-64."
 dpkg-query --listfiles linux-perf libbpf1 2>/dev/null | grep -c 'libbpf\.so\.1$' >/dev/null ||
     fail "make portable takes perf and libbpf from Debian 12. There, run: sudo apt install linux-perf libbpf1"
@@ -63,13 +64,13 @@ add_python() {
     rm -r "$stdlib"/site-packages/{bin,*.dist-info/direct_url.json}
     # With this file, Python ignores PYTHONPATH and the current directory, also in kvtop's children.
     printf "../lib/python$PYTHON_VERSION/%s\n" . lib-dynload site-packages >"$python._pth"
+}
 
-    cat >"$bundle/kvtop" <<EOF
-#!/bin/sh
-# It sets no variable, because a command that kvtop starts would inherit that.
-exec "\$(dirname "\$(readlink -f "\$0")")/bin/python$PYTHON_VERSION" -I -m kvtop "\$@"
-EOF
-    chmod +x "$bundle/kvtop"
+# It is linked against the old glibc that comes with conda-forge's binutils.
+add_launcher() {
+    local old_glibc=$conda/x86_64-conda-linux-gnu/sysroot
+    cc --sysroot "$old_glibc" -B "$old_glibc/usr/lib64" -L "$old_glibc/usr/lib64" -Os -s -Wall -Werror \
+        -D "PYTHON=\"bin/python$PYTHON_VERSION\"" -o "$bundle/kvtop" scripts/portable-launcher.c
 }
 
 # Python finds them through its RPATH. Only glibc is left to the host.
@@ -111,8 +112,8 @@ EOF
 
 check_glibc() {
     local file needed
-    find "$python" "$bundle"/bin/kvtop-tools/{addr2line,objdump} "$bundle/lib" \
-        \( -name '*.so*' -o -path "$bundle/bin/*" \) | while read -r file; do
+    find "$bundle/kvtop" "$python" "$bundle"/bin/kvtop-tools/{addr2line,objdump} "$bundle/lib" \
+        \( -name '*.so*' -o ! -path "$bundle/lib*" \) | while read -r file; do
         needed=$("$binutils-objdump" -p "$file" | sed -n 's/.* GLIBC_\([0-9.]*\)$/\1/p' | sort -V | tail -n 1)
         printf '%s\n' "$needed" $OLDEST_GLIBC | sort -V -C ||
             fail "${file#"$bundle/"} needs glibc $needed, but the tarball must run on $OLDEST_GLIBC. Build it on Debian 12."
@@ -184,8 +185,10 @@ EOF
 # our temporary directory, which any user could create on the host.
 micromamba create --quiet --yes --prefix "$conda" --relocate-prefix /nonexistent --no-pyc \
     --override-channels --channel conda-forge \
-    "python=$PYTHON_VERSION" pip "binutils_impl_linux-64=$BINUTILS_VERSION" elfutils libstdcxx
+    "python=$PYTHON_VERSION" pip "binutils_impl_linux-64=$BINUTILS_VERSION" \
+    "sysroot_linux-64=$OLDEST_GLIBC" elfutils libstdcxx
 add_python
+add_launcher
 add_libraries
 add_binutils
 add_perf

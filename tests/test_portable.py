@@ -58,7 +58,7 @@ def programs_directory(directory: Path, *names: str) -> Path:
 
 @pytest.fixture
 def environment(tmp_path: Path) -> dict[str, str]:
-    programs = programs_directory(tmp_path, "dirname", "readlink", "stdbuf", "true")
+    programs = programs_directory(tmp_path, "stdbuf", "true")
     return {"PATH": str(programs), "HOME": str(tmp_path), "PWD": str(tmp_path)}
 
 
@@ -107,13 +107,23 @@ def test_a_bundled_program_has_its_license_and_the_version_of_its_source(
 def test_a_command_gets_the_environment_unchanged(
     bundle: Path, environment: dict[str, str], tmp_path: Path
 ) -> None:
-    environment |= {"PYTHONHOME": "/opt/app", "LD_LIBRARY_PATH": "/opt/app/lib"}
+    environment |= {"PYTHONHOME": "/opt/app", "LD_LIBRARY_PATH": "/opt/app/lib", "app.mode": "1"}
     command = "/bin/cp", "/proc/self/environ", "seen"
 
     output_of(environment, bundle / "kvtop", "--once", "--", *command)
 
     entries = (tmp_path / "seen").read_text().rstrip("\0").split("\0")
     assert dict(entry.split("=", 1) for entry in entries) == environment
+
+
+def test_a_path_with_a_colon_is_refused(bundle: Path, tmp_path: Path) -> None:
+    directory = tmp_path / "a:b"
+    directory.mkdir()
+
+    result = subprocess.run([shutil.copy(bundle / "kvtop", directory)], capture_output=True)
+
+    assert result.returncode == 2
+    assert b"has a colon" in result.stderr
 
 
 def test_the_demo_runs_and_imports_nothing_from_the_current_directory(

@@ -40,7 +40,7 @@ jobs:
     # The tarball gets this system's perf and libbpf.
     container: debian:12
     steps:
-      - run: apt-get update -q && apt-get install -q -y --no-install-recommends ca-certificates libbpf1 linux-perf make
+      - run: apt-get update -q && apt-get install -q -y --no-install-recommends ca-certificates gcc libbpf1 linux-perf make
       - uses: actions/checkout@v4
       - uses: mamba-org/setup-micromamba@v2
         with:

@@ -20,6 +20,11 @@ def tool_search_path() -> str:
     return f"{_BUNDLED_TOOLS}{os.pathsep}{path}" if _BUNDLED_TOOLS.is_dir() else path
 
 
+def portable_launcher() -> Path | None:
+    """Return the program that starts the portable build, or None for any other installation."""
+    return _BUNDLED_TOOLS.parents[1] / "kvtop" if _BUNDLED_TOOLS.is_dir() else None
+
+
 def find_tool(name: str) -> str | None:
     """Return the path of a program, or None if it is not installed."""
     return shutil.which(name, path=tool_search_path())

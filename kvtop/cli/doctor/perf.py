@@ -30,6 +30,7 @@ from kvtop.linux.permissions import (
 )
 from kvtop.linux.procfs import proc_text
 from kvtop.linux.subprocesses import output_of
+from kvtop.linux.tools import portable_launcher
 
 _NO_PERF = "no samples and no counters"
 _HARDWARE_EVENTS = "cycles", "cache-misses", "branch-misses"
@@ -164,6 +165,8 @@ def _container_run_command(options: str) -> str:
 
 def sudo_kvtop() -> str:
     """Return the command that starts this kvtop as root; sudo has its own PATH."""
+    if launcher := portable_launcher():
+        return f"sudo {shlex.quote(str(launcher))}"
     if shutil.which("kvtop", path=_SUDO_PATH):
         return "sudo kvtop"
     return f"sudo {shlex.quote(sys.executable)} -P -m kvtop"
