@@ -114,7 +114,7 @@ class PerfData(Struct, frozen=True):
                 user=None if user is None else user.uid,
                 group=None if user is None else user.gid,
                 extra_groups=None if user is None else (),
-                cwd=None if user is None else "/",
+                cwd="/",  # perf would read a file named vmlinux in our directory.
                 env=environment,
                 preexec_fn=partial(_limit_child, os.getpid(), max_memory),
             )

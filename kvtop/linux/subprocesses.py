@@ -15,6 +15,7 @@ import resource
 import shlex
 import signal
 import subprocess
+import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -82,7 +83,6 @@ def _prepare_child(
 
 def _confine(confinement: Confinement) -> None:
     lower_limit(resource.RLIMIT_AS, MAX_ADDRESS_SPACE_BYTES)
-    os.chdir("/")
     # The new user can stop this process before its exec. Popen would then block our event loop,
     # because it waits until the exec closes a pipe. So close that now, along with all our others.
     for descriptor in [int(link.name) for link in Path("/proc/self/fd").iterdir()]:
@@ -138,7 +138,7 @@ class Child:
         dies, while others get SIGTERM or SIGKILL. With ``confinement`` the program runs under
         other credentials and sees none of our environment; if it cannot, the child exits with 255.
         A program that ``is_punctual`` has to wake up on time, and so does not share kvtop's low
-        priority.
+        priority. Any program but our own Python starts in the root directory.
         """
         program = None
         if environment is None:
@@ -167,6 +167,8 @@ class Child:
                 start_new_session=True,
                 preexec_fn=prepare,
                 env=environment,
+                # perf would read a file named vmlinux in our directory, which may be anybody's.
+                cwd=None if args[0] == sys.executable and confinement is None else "/",
             )
         except subprocess.SubprocessError as error:
             raise OSError(errno.EPERM, "its limits could not be set") from error

@@ -1,7 +1,8 @@
-"""Python files in the directory where kvtop is started never run."""
+"""Files in the directory where kvtop is started are neither run nor read."""
 
 from __future__ import annotations
 
+import os
 import re
 import subprocess
 import sys
@@ -30,6 +31,17 @@ def test_example_cluster_ignores_modules_in_the_working_directory(tmp_path: Path
 
     assert not evidence.exists()
     assert "node0" in result.stdout
+
+
+@pytest.mark.e2e
+def test_a_pipe_named_vmlinux_does_not_block_perf(tmp_path: Path) -> None:
+    os.mkfifo(tmp_path / "vmlinux")
+    copy = "dd", "if=/dev/zero", "of=/dev/null", "bs=1M"
+
+    command = [*module_command("kvtop"), "--once", "--duration", "4", "--", *copy]
+    result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
+
+    assert "SELF CPU" in result.stdout + result.stderr
 
 
 def test_plain_python_would_run_the_planted_module(tmp_path: Path) -> None:
