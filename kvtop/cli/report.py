@@ -147,6 +147,8 @@ def _render(arguments: argparse.Namespace, formats: set[OutputFormat]) -> dict[O
 def _render_trace(arguments: argparse.Namespace) -> bytes:
     from kvtop.formats.chrome_trace import write_chrome_trace  # slow to import, and rarely used
 
+    if filters := [flag for flag in given_filters(arguments) if flag not in ("--start", "--end")]:
+        raise UsageError(f"a trace can only be limited in time; remove {filters[0]}.")
     recording = open_recording(locate(arguments.file), "a trace")
     return write_chrome_trace(recording, arguments.start, arguments.end).encode()
 

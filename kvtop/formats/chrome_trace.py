@@ -58,12 +58,14 @@ _MAX_FRAMES_PER_WAIT = 12
 def write_chrome_trace(recording: Recording, start: float = 0.0, end: float = inf) -> str:
     """Return a recording as JSON. ``start`` and the exclusive ``end`` are seconds into it.
 
-    Raises ProfileError if that range has more than `MAX_EVENTS`.
+    Raises ProfileError if that range has no events, or more than `MAX_EVENTS`.
     """
     state = recording.load_state()
     origin, _ = recording.span
     converter = _Converter(state, origin, origin + start, origin + end)
     trace_events = list(islice(converter.convert(recording.events()), MAX_EVENTS + 1))
+    if not trace_events and (start, end) != (0.0, inf):
+        raise ProfileError("the recording has nothing in that time range: change --start or --end.")
     if len(trace_events) > MAX_EVENTS:
         raise ProfileError(
             f"the trace would have over {MAX_EVENTS:,} events; select less with --start and --end."

@@ -238,6 +238,17 @@ def test_too_many_events_are_refused_until_a_range_is_selected(
     assert main([*command, "--end", "0.9"]) == 0
 
 
+@pytest.mark.parametrize("options", [("--start", "999"), ("--only", "main")])
+def test_a_selection_is_not_ignored(
+    tmp_path: Path, options: tuple[str, str], capsys: pytest.CaptureFixture[str]
+) -> None:
+    table, output = StackTable(), tmp_path / "a.trace.json"
+    recording = write(tmp_path / "a.kvtop", events(table), table)
+
+    assert main(["report", str(recording), "-o", str(output), *options]) == 2
+    assert options[0] in capsys.readouterr().err
+
+
 def test_requests_and_stalls_become_async_spans(tmp_path: Path) -> None:
     rows = timeline(tmp_path)
     begun, ended = by_name(rows, "b"), by_name(rows, "e")
