@@ -83,8 +83,8 @@ def function_details(
         wait_seconds = {}
         counts = _cpu_counts(table, frame, sampled, all_frames)
     else:
-        with_idle = WaitOptions(includes_idle=True)
-        counts = profile_of(state, window, Measure.WALL, waits=with_idle).counts
+        like_the_states = WaitOptions(includes_idle=True, includes_run_queue=False)
+        counts = profile_of(state, window, Measure.WALL, waits=like_the_states).counts
     weights, is_upstream = function_in(table, counts, frame), False
     if not weights.total:
         of_all = replace(window, labels=None)

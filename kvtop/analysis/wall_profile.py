@@ -30,6 +30,7 @@ class WaitOptions(Struct, frozen=True):
     """Whether they have native stacks, where recorded, instead of a runtime's."""
     shows_wakers: bool = False
     """Whether a wait ends in a frame for the thread that ended it, where that was seen."""
+    includes_run_queue: bool = True
 
 
 def wall_profile(
@@ -40,6 +41,8 @@ def wall_profile(
     threads = defaultdict[tuple[int, int], dict[int, int]](dict)
     for piece in timeline.slices(samples, options.native):
         if waits_only and piece.state is ThreadState.ON_CPU:
+            continue
+        if piece.state is ThreadState.RUNNABLE and not options.includes_run_queue:
             continue
         if piece.state.is_active or options.includes_idle:
             stack = _shown_stack(state, piece, options)

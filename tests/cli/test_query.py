@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable
 from pathlib import Path
 
@@ -109,6 +110,28 @@ def test_an_answer_about_a_large_program_is_short(ask: Ask, options: tuple[str, 
 )
 def test_an_unknown_name_lists_the_closest(ask: Ask, option: str, name: str, closest: str) -> None:
     assert f"The closest are:\n  {closest}\n" in ask("n-plus-one", option, name, exit_code=2)
+
+
+def test_the_outline_of_a_port_has_the_mean_of_its_table(ask: Ask) -> None:
+    text = ask("login-server", "--route", "port 8000")
+
+    assert re.findall(r"^ *(\d+ ms) .*(?:mean|total)$", text, re.MULTILINE) == ["40 ms", "40 ms"]
+
+
+def test_a_part_of_a_port_does_not_get_the_requests_of_all(ask: Ask) -> None:
+    text = ask("login-server", "--route", "port 8000, handler not seen")
+
+    assert text.endswith("For single requests, ask for the route 'port 8000'.\n")
+
+
+def test_an_anonymous_function_is_found_as_the_headline_names_it(ask: Ask) -> None:
+    text = ask("group-by-day", "--function", "(anonymous) in groupByDay (timeline.mjs:11)")
+
+    assert text.startswith("(anonymous) (timeline.mjs:11)")
+
+
+def test_a_function_is_not_its_own_namesake(ask: Ask) -> None:
+    assert "also fits" not in ask("price-list", "--function", "operator new")
 
 
 def test_a_command_has_no_routes(ask: Ask) -> None:

@@ -36,7 +36,8 @@ _MAX_CALLS = 10
 _MAX_LINES = 20
 _MAX_NAMESAKES = 4
 _MAX_SOURCE_LENGTH = 76
-_WITH_FILE = re.compile(r"(?P<name>.+) \((?P<file>[^():]+)(:\d+)?\)")
+_WITH_FILE = re.compile(r"(?P<name>.+) \((?P<file>[^()]+?)(:(?P<line>\d{1,9}))?\)")
+_ANONYMOUS_IN_JAVASCRIPT = re.compile(r"(\(anonymous\)) in .+")
 _BEFORE_MEMBER = ".", "::", "#", "/", "\\"
 
 
@@ -50,8 +51,8 @@ def function_blocks(state: RunState, name: str) -> list[Block]:
     ]
     if function.file:
         blocks.append(Text(function.file))
-    if namesakes:
-        others = [function_location(_located(state, each, {})) for each in namesakes]
+    places = dict.fromkeys(function_location(_located(state, each, {})) for each in namesakes)
+    if others := [each for each in places if each != function_location(function)]:
         more = ", and others" if others[_MAX_NAMESAKES:] else ""
         blocks.append(Text(f"The name also fits {listing(others[:_MAX_NAMESAKES])}{more}."))
     callers = [(caller.frame, caller.weight) for caller in details.weights.callers]
@@ -70,8 +71,12 @@ def _find(state: RunState, name: str) -> list[Frame]:
     bare, candidates = name, functions
     if parts := _WITH_FILE.fullmatch(name):
         in_file = [each for each in functions if each.file.endswith(parts["file"])]
+        # In JavaScript, only their lines tell anonymous functions apart.
+        in_file.sort(key=lambda each: each.frame.line != int(parts["line"] or 0))
         # A compiled function's frame has no file.
         bare, candidates = parts["name"], in_file + [each for each in functions if not each.file]
+    if anonymous := _ANONYMOUS_IN_JAVASCRIPT.fullmatch(bare):
+        bare = anonymous[1]
     endings = tuple(separator + bare for separator in _BEFORE_MEMBER)
     whole = [each for each in candidates if any(is_name_of(bare, one) for one in _names_of(each))]
     members = [each for each in candidates if strip_arguments(each.symbol).endswith(endings)]

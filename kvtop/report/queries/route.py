@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from heapq import nlargest
 from math import inf
 
@@ -78,7 +79,8 @@ def _headline(route: Route) -> str:
 
 
 def _outline(state: RunState, route: Route, traffic: Traffic, functions: FunctionFinder) -> Tree:
-    typical, locator = typical_requests(route, traffic, functions), SourceLocator(state)
+    undivided = replace(route, divide=tuple)  # Like the table, it is about all of a port's parts.
+    typical, locator = typical_requests(undivided, traffic, functions), SourceLocator(state)
     if typical is None:
         return Tree(())
 
@@ -90,8 +92,10 @@ def _outline(state: RunState, route: Route, traffic: Traffic, functions: Functio
 
 
 def _slowest_requests(state: RunState, route: Route, functions: FunctionFinder) -> Iterator[Block]:
-    measured = measured_requests(state, -inf, inf)
-    own = [request for request in measured if request.name == whole_route(route.name)]
+    if route.is_part:
+        yield Text(f"For single requests, ask for the route {whole_route(route.name)!r}.")
+        return
+    own = [request for request in measured_requests(state, -inf, inf) if request.name == route.name]
     if own:
         yield Text(f"The slowest of {plural(len(own), 'examined request')}:")
     room = _MAX_LINES_OF_REQUESTS
