@@ -55,6 +55,8 @@ class ProcessTreeFilter:
         self._attr: pipe.EventAttr | None = None
         self._held: list[Record] = []
         """The records of the current, unfinished round."""
+        self._unclaimed: list[Record] = []
+        """The last round's other records, except samples. Their process's FORK may yet come."""
 
     def add(self, pids: Iterable[int]) -> None:
         """Forward the records of these processes too."""
@@ -75,18 +77,29 @@ class ProcessTreeFilter:
             self._held.append(record)
             if record.type == pipe.HEADER_ATTR:
                 self._attr = self._attr or pipe.read_attr(record.data)
-            elif record.type == pipe.FORK:
-                self._add_child(record)
             elif record.type == pipe.FINISHED_ROUND:
                 # Filter only now: a process's FORK may come later, from another CPU's buffer.
-                forwarded += filter(self._is_wanted, self._held)
-                self._held.clear()
+                forwarded += self._finish_round()
         return forwarded
 
-    def _add_child(self, fork: Record) -> None:
-        is_real = self._attr is not None and not self._attr.is_made_up(fork)
-        if is_real and pipe.parent_pid(fork) in self._members:
-            self._members.add(pipe.record_pid(fork.data))
+    def _finish_round(self) -> list[Record]:
+        records = self._unclaimed + self._held
+        self._add_children([record for record in records if record.type == pipe.FORK])
+        self._unclaimed = [
+            record
+            for record in self._held
+            if record.type != pipe.SAMPLE and not self._is_wanted(record)
+        ]
+        self._held = []
+        return list(filter(self._is_wanted, records))
+
+    def _add_children(self, forks: list[Record]) -> None:
+        """Go by time, because a grandchild's FORK can precede its parent's in the stream."""
+        if self._attr is None:
+            return
+        for fork in sorted(forks, key=self._attr.time_of):
+            if not self._attr.is_made_up(fork) and pipe.parent_pid(fork) in self._members:
+                self._members.add(pipe.record_pid(fork.data))
 
     def _is_wanted(self, record: Record) -> bool:
         if record.type not in _PER_PROCESS_RECORDS or self._attr is None:

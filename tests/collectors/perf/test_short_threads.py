@@ -44,14 +44,27 @@ def test_coverage_is_poor_only_after_two_undersampled_intervals() -> None:
         assert coverage.is_poor == poor, used
 
 
+def fork(pid: int, parent: int, time_ns: int) -> Record:
+    body = struct.pack("=IIIIQ", pid, parent, pid, parent, time_ns)
+    return event(FORK, body + ATTR.sample_id(pid, pid, time_ns))
+
+
+def sample(pid: int) -> Record:
+    return event(SAMPLE, struct.pack("=IIQ", pid, pid, 9))
+
+
+@pytest.mark.parametrize("between", [[], [as_record(ROUND)]], ids=["same round", "next round"])
+def test_a_grandchild_is_followed_if_its_fork_is_read_first(between: list[Record]) -> None:
+    tree_filter = ProcessTreeFilter([70])
+    tree_filter._attr = ATTR
+    records = [fork(72, 71, 6), *between, fork(71, 70, 5), sample(72), as_record(ROUND)]
+
+    forwarded = tree_filter(records)
+
+    assert sorted(forwarded, key=records.index) == sorted(records, key=records.index)
+
+
 def test_records_of_other_processes_are_dropped() -> None:
-    def fork(pid: int, parent: int, time_ns: int) -> Record:
-        body = struct.pack("=IIIIQ", pid, parent, pid, parent, time_ns)
-        return event(FORK, body + ATTR.sample_id(pid, pid, time_ns))
-
-    def sample(pid: int) -> Record:
-        return event(SAMPLE, struct.pack("=IIQ", pid, pid, 9))
-
     tree_filter = ProcessTreeFilter([os.getpid()])
     tree_filter._attr = ATTR
     our_pid, end = os.getpid(), as_record(ROUND)
