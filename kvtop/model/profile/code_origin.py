@@ -52,8 +52,10 @@ _OTHER_RUNTIME_OBJECT = re.compile(
 )
 # Installed libraries have a version, or a hash if a Python wheel bundles them. Extension modules do
 # not start with "lib". An unversioned lib*.so is taken to be part of the application.
+# Up to glibc 2.33, its files had names such as libc-2.31.so.
 _SYSTEM_OBJECT = re.compile(
-    r"lib.*(-[0-9a-f]{8}\.so|\.so\.\d).*|lib(c|m)\.so|(?!lib).*\.(so(\.\d+)*|node)|\[(vdso|vsyscall)\]"
+    r"lib.*(-[0-9a-f]{8}\.so|\.so\.\d|-\d+\.\d+\.so).*|lib(c|m)\.so"
+    r"|(?!lib).*\.(so(\.\d+)*|node)|\[(vdso|vsyscall)\]"
 )
 _C_LIBRARIES = "libc.so", "libc-", "libm.so", "libm-", "libpthread", "libstdc++", "ld-", "[vdso]"
 _LIBRARY_FUNCTION = re.compile(

@@ -373,6 +373,7 @@ _NO_USER_STACK = re.compile(
 )
 _CALLER_OF_MAIN = "__libc_start_call_main"
 """glibc may keep data in the frame pointer register here, which adds any number of bogus frames."""
+_GLIBC = re.compile(r"libc(\.so\.6|-2\.\d+\.so)")
 _MUSL_OBJECT = re.compile(r"ld-musl-.*|libc\.so|libc\.musl-.*")
 
 
@@ -404,7 +405,7 @@ def _starts_a_fiber(frames: Sequence[Frame]) -> bool:
     up the byte before it, which belongs to no function.
     """
     match frames:
-        case [root, callee, *_] if root.kind is FrameKind.UNKNOWN and root.object == "libc.so.6":
+        case [root, callee, *_] if root.kind is FrameKind.UNKNOWN and _GLIBC.match(root.object):
             return callee.kind is FrameKind.NATIVE and callee.object != root.object
     return False
 

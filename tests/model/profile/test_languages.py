@@ -95,6 +95,11 @@ def test_gos_standard_library_is_a_library_also_with_a_source_file() -> None:
     assert code_origin(frame) is CodeOrigin.LIBRARY
 
 
+@pytest.mark.parametrize("library", ["libc.so.6", "libc-2.31.so", "libpthread-2.28.so"])
+def test_the_c_library_is_system_code_also_under_its_old_names(library: str) -> None:
+    assert code_origin(make_frame("epoll_wait", f"/usr/lib/{library}")) is CodeOrigin.SYSTEM
+
+
 def test_a_program_that_is_named_after_a_runtime_is_an_application() -> None:
     assert code_origin(make_frame("main.collect", "node_exporter")) is CodeOrigin.APPLICATION
 
