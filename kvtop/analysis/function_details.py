@@ -58,8 +58,8 @@ class FunctionDetails(Struct, frozen=True):
     """Seconds by thread state; empty if the function mostly runs on the CPU."""
     wait_sites: Mapping[WaitSite, int] = {}
     """The nanoseconds of a compiled function's blocking calls, the longest first."""
-    is_upstream: bool = False
-    """Whether the function was seen only in a server that the target calls."""
+    upstream: Measure | None = None
+    """What was measured of a function that was seen only in a server that the target calls."""
 
     @property
     def unit(self) -> str:
@@ -85,12 +85,15 @@ def function_details(
     else:
         like_the_states = WaitOptions(includes_idle=True, includes_run_queue=False)
         counts = profile_of(state, window, Measure.WALL, waits=like_the_states).counts
-    weights, is_upstream = function_in(table, counts, frame), False
+    weights, upstream = function_in(table, counts, frame), None
     if not weights.total:
         of_all = replace(window, labels=None)
-        for upstream in upstream_counts(state, of_all), upstream_profile(state, of_all).counts:
-            if (in_upstream := function_in(table, upstream, frame)).total:
-                weights, is_upstream, counts = in_upstream, True, upstream
+        for measure, stacks in (
+            (Measure.WALL, upstream_counts(state, of_all)),
+            (Measure.CPU, upstream_profile(state, of_all).counts),
+        ):
+            if (in_upstream := function_in(table, stacks, frame)).total:
+                weights, upstream, counts = in_upstream, measure, stacks
                 break
     sites = SourceLocator(state).wait_sites(frame, counts if wait_seconds else {})
     return FunctionDetails(
@@ -99,7 +102,7 @@ def function_details(
         counts,
         wait_seconds,
         {site: ns for site, ns in sites.most_common() if site and site.line},
-        is_upstream,
+        upstream,
     )
 
 

@@ -13,6 +13,7 @@ from kvtop.analysis.wall_profile import WaitOptions, wall_profile
 from kvtop.model.events import WALL_CLOCK, is_cpu_time
 from kvtop.model.profile.model import Profile
 from kvtop.model.profile.ring import ALL_SAMPLES, SampleFilter, Weight
+from kvtop.model.profile.units import apportion
 from kvtop.model.state.run_state import RunState
 
 
@@ -46,8 +47,13 @@ def profile_of(
 
 
 def upstream_counts(state: RunState, samples: SampleFilter) -> Mapping[int, int]:
-    """Return the wall-clock samples of the servers that the targets call, by stack."""
-    return state.upstream_samples.stack_counts(replace(samples, events=frozenset([WALL_CLOCK])))
+    """Return the wall-clock samples of the servers that the targets call, by stack.
+
+    A long wait is sampled less often, so the samples are divided in the proportions of their time.
+    """
+    ring, wall_clock = state.upstream_samples, replace(samples, events=frozenset([WALL_CLOCK]))
+    count = ring.period_counts(wall_clock).total()
+    return apportion({WALL_CLOCK: ring.stack_counts(wall_clock, "period")}, count)[WALL_CLOCK]
 
 
 def upstream_profile(state: RunState, samples: SampleFilter) -> Profile:

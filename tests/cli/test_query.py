@@ -160,6 +160,10 @@ def test_a_function_of_a_called_server_is_found(ask: Ask) -> None:
     assert "in a server that the target calls" in ask("wordpress-count", "--function", "JOIN::exec")
 
 
+def test_a_function_of_a_called_server_says_what_was_measured(ask: Ask) -> None:
+    assert "samples of wall-clock time" in ask("login-server", "--function", "Handler.handle")
+
+
 def test_code_without_symbols_is_no_function(ask: Ask) -> None:
     ask("docx-table", "--function", "code without symbols in etree", exit_code=2)
 

@@ -105,7 +105,7 @@ class Callers(LiveTable[Caller]):
         count = plural(function.total, "sample")
         shares = f"total {total}, self {self_share}"
         self.set_subtitle(
-            "in a server that it calls" if details.is_upstream else shares, count, window
+            "in a server that it calls" if details.upstream else shares, count, window
         )
 
     @override
@@ -276,7 +276,7 @@ class FunctionScreen(PaneScreen):
                 return Listing(remark=str(error))
             # As for Java, whose frames have no path. Its samples still have lines.
             listing = Listing(files=(SourceFile(self.frame.file, ()),), sampler=SAMPLER)
-            if self.frame.file.startswith("/") and not self.callers.details.is_upstream:
+            if self.frame.file.startswith("/") and not self.callers.details.upstream:
                 listing = replace(listing, remark=str(error))
         return self._with_lines_of_profile(self._with_excerpts(listing))
 

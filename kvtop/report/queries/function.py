@@ -122,8 +122,9 @@ def _time_text(state: RunState, details: FunctionDetails) -> str:
     if details.wait_seconds:
         states = (f"{each} {duration_text(time)}" for each, time in details.wait_seconds.items())
         return f"{', '.join(states)}, summed over threads, without waits for a CPU"
-    if details.is_upstream:
-        return f"{plural(weights.total, 'sample')}, in a server that the target calls"
+    if details.upstream:
+        time = "CPU time" if details.upstream is Measure.CPU else "wall-clock time"
+        return f"{plural(weights.total, 'sample')} of {time}, in a server that the target calls"
     total, own = (
         percent_text(each.total / (weights.profile_total or 1))
         for each in (weights, details.self_weights)
