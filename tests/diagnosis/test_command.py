@@ -225,6 +225,15 @@ def test_waiting_for_a_cpu_on_a_busy_host_comes_after_the_cause() -> None:
     assert headline == f"app took 4 s: 1 s in {WORK_ROW}, 3 s without a CPU"
 
 
+def test_a_long_headline_drops_the_location_before_the_wait_for_a_cpu() -> None:
+    parse = app("parse_the_nested_lists", 312)
+    run = CommandRun("app").waits(3, KernelState.RUNNABLE).runs(1, parse)
+
+    headline = run.diagnose().findings[0].headline
+
+    assert headline == f"app took 4 s: 1 s in {parse.symbol}, 3 s without a CPU"
+
+
 def with_crashed_child(label: str) -> CommandRun:
     """Return a run whose child python3 aborts after 1 s, which a poll notices 0.5 s later."""
     run = CommandRun("sh job.sh").waits(1, CHILD).waits(2, SLEEP).process(20, "python3").runs(1)

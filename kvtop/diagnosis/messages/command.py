@@ -36,8 +36,9 @@ def run_headline(account: RunAccount, function: AppFunction | None) -> str:
     phrases = _phrases(cause, function, MAX_HEADLINE_LENGTH - len(start))
     headlines = [start + phrase for phrase in phrases]
     if account.run_queue_seconds > seconds:
-        starved = f"{headlines[0]}, {duration_text(account.run_queue_seconds)} without a CPU"
-        headlines.insert(0, starved)
+        starved = f", {duration_text(account.run_queue_seconds)} without a CPU"
+        with_names = headlines[:-1] or headlines  # The shortest one may have no function.
+        headlines = [each + starved for each in with_names] + headlines
     return safe_text(first_that_fits(*headlines))
 
 
