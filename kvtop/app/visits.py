@@ -26,7 +26,6 @@ _NEEDED_AT_START = (
     "kvtop.collectors.bpf.collector",
     "kvtop.collectors.runtimes.async_tasks",
     "kvtop.collectors.runtimes.driver.collector",
-    "kvtop.session.runtime_sampling",
 )
 """A starting session would import these on the event loop, and so freeze the screen."""
 

@@ -83,8 +83,7 @@ class Collectors:
     async def annotate(self, frame: Frame, start: float, end: float, label: str | None) -> Listing:
         """Return a function's samples by line and instruction, for one target or for all.
 
-        Raw samples reach back one minute at most. Python lines come from a sampler that may have
-        to be started first; the listing then says that more data will follow.
+        Raw samples reach back one minute at most. The listing says whether more data will follow.
 
         Raises:
             AnnotateError: The function cannot be annotated.

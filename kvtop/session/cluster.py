@@ -349,7 +349,7 @@ class WatchedSession(LiveSession):
         self.collectors.launch_tracer(requests=False)
         self.collectors.launch_process_monitors()
         self._on_members_changed(targets)
-        if self._external_store is not None and self.config.runtime_frames != "off":
+        if self.config.runtime_frames != "off":
             self.collectors.launch_runtime_samplers()
 
     def _make_status_collector(self) -> EndpointsCollector | ExternalClusterCollector:

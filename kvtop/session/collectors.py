@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Iterable, Sequence
+from importlib import import_module
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -71,7 +72,6 @@ if TYPE_CHECKING:
     from kvtop.collectors.trace.base import TraceCollector
     from kvtop.collectors.trace.memory import MemoryAccesses
     from kvtop.model.profile.listing import Listing
-    from kvtop.session.runtime_sampling import RuntimeSampling
     from kvtop.session.upstreams import UpstreamProfiler
 
 
@@ -79,6 +79,7 @@ _REDUCED_SAMPLER_CPU_SHARE = 0.002
 _HURRIED_SECONDS_AT_FULL_RATES = 30.0
 """A report cannot wait for later samples, as a live view does."""
 _SECONDS_TO_POLL_TASKS = 3.0
+_DRIVER_MODULE = "kvtop.collectors.runtimes.driver.collector"
 
 
 class LiveCollectors(Collectors):
@@ -114,7 +115,7 @@ class LiveCollectors(Collectors):
         self._tracer: BpfCollector | None = None
         self._upstreams: UpstreamProfiler | None = None
         # Runtime samplers
-        self._runtimes: RuntimeSampling | None = None
+        self._runtime_driver: RuntimeDriver | None = None
         self._task_stacks: TaskStacks | None = None
         self._python_stacks = _python_stacks_for(config, state)
         # Collectors that run only while their view is open
@@ -219,8 +220,8 @@ class LiveCollectors(Collectors):
             self._activity.threads.quiet_tids = tids = frozenset(event.tids)
             if self._tracer is not None:
                 self._tracer.quiet_tids = tids
-            if (sampler := self._runtime_driver) is not None:
-                sampler.set_quiet(event.tids)
+            if self._runtime_driver is not None:
+                self._runtime_driver.set_quiet(event.tids)
 
     def launch_tracer(self, *, requests: bool, launcher: int = 0) -> None:
         """Start tracing the targets' threads, and those that the process ``launcher`` leads to.
@@ -265,50 +266,45 @@ class LiveCollectors(Collectors):
             )
         self._upstreams.add(pids)
 
-    def _runtime_sampling(self) -> RuntimeSampling:
-        # Imported only now, so that perf starts sooner.
-        from kvtop.session.runtime_sampling import RuntimeSampling
-
-        if self._runtimes is None:
-            self._runtimes = RuntimeSampling(self._state, self._launch_sampler, self._python_stacks)
-        return self._runtimes
-
-    @property
-    def _runtime_driver(self) -> RuntimeDriver | None:
-        return None if self._runtimes is None else self._runtimes.sampler
-
     def _is_gil(self, pid: int, address: int) -> bool:
         sampler = self._runtime_driver
         return sampler is not None and sampler.is_gil(pid, address)
 
     def _count_objects(self, pid: int) -> None:
         # No rule for the services of a machine would use the result.
-        if (sampler := self._runtime_driver) is not None and not self._state.info.is_machine:
-            sampler.count_objects(pid)
+        if self._runtime_driver is not None and not self._state.info.is_machine:
+            self._runtime_driver.count_objects(pid)
 
-    def _launch_sampler(self, sampler: Collector) -> asyncio.Task[None]:
-        """Run a runtime's sampler, which takes over its threads from the /proc poller."""
+    def _launch_driver(self, pids: Iterable[int], is_command: bool = False) -> RuntimeDriver:
+        """Run the runtime sampler, which takes over its threads from the /proc poller."""
+        from kvtop.collectors.runtimes.driver.collector import RuntimeDriver
 
         def emit(event: Event) -> None:
             if isinstance(event, ThreadObservations):
                 event = self._activity.threads.from_runtime(event)
             self._emit(event)
 
-        return self.launch(sampler, emit)
+        driver = RuntimeDriver(self._state.table, pids, is_command, self._python_stacks)
+        self._runtime_driver = driver
+        self.launch(driver, emit)
+        return driver
 
     async def prepare_runtime_samplers(self, command_pid: int, at_once: bool) -> None:
         """Get ready for a command's runtime; ``at_once`` to sample its first instruction."""
         gateway.start_worker()  # A short command may exit while the worker is still starting.
-        sampling = self._runtime_sampling()  # Its imports would hold up the first polls.
+        import_module(_DRIVER_MODULE)  # Later, that would hold up the first polls.
         if at_once:
-            await sampling.prepare_for_command(command_pid)
+            await self._launch_driver([command_pid], is_command=True).wait_until_ready()
 
     def launch_runtime_samplers(self) -> None:
         """Start sampling the stacks of runtimes, and the tasks of event loops."""
         from kvtop.collectors.runtimes.async_tasks import TaskStacks
         from kvtop.session.sampler_budget import SamplerBudget
 
-        self._runtime_sampling().start(self._pids)
+        if self._runtime_driver is None:
+            self._launch_driver(self._pids)
+        else:
+            self._runtime_driver.follow(self._pids)
         if not self._config.keeps_rates:
             self.launch(SamplerBudget(self._state, self._limit_sampler))
         if not self._state.info.has_cluster and not self._state.info.is_machine:
@@ -323,13 +319,13 @@ class LiveCollectors(Collectors):
         return pids_with_event_loop(self._state)
 
     def _limit_sampler(self, cpu_share: float) -> None:
-        if (sampler := self._runtime_driver) is not None:
-            sampler.limit_cpu(cpu_share)
+        if self._runtime_driver is not None:
+            self._runtime_driver.limit_cpu(cpu_share)
 
     async def wait_for_runtime_samplers(self) -> None:
         """Wait, for a few seconds at most, until the targets' runtimes are being sampled."""
-        if (sampler := self._runtime_driver) is not None:
-            await sampler.wait_until_ready()
+        if self._runtime_driver is not None:
+            await self._runtime_driver.wait_until_ready()
         if self._task_stacks is not None and self._config.stacks_only:
             await set_within(self._task_stacks.has_polled, _SECONDS_TO_POLL_TASKS)
         if self._python_stacks is not None:
@@ -358,8 +354,8 @@ class LiveCollectors(Collectors):
             await self._tracer.flush()
         if self._tracer_task is not None and self._state.activity.machine:
             self._tracer_task.cancel()
-        if (sampler := self._runtime_driver) is not None:
-            await sampler.finish(within)
+        if self._runtime_driver is not None:
+            await self._runtime_driver.finish(within)
         self._activity.threads.report(self._emit, is_last=True)
         if self._perf_tasks:
             await asyncio.wait(self._perf_tasks, timeout=within)
@@ -424,8 +420,8 @@ class LiveCollectors(Collectors):
         for collector in (self._activity, self._trace, self._tracer):
             if collector is not None:
                 collector.retarget(targets)
-        if self._runtimes is not None:
-            self._runtimes.retarget(target.pid for target in targets)
+        if self._runtime_driver is not None:
+            self._runtime_driver.follow(target.pid for target in targets)
 
     @property
     def _pids(self) -> list[int]:
@@ -447,8 +443,8 @@ class LiveCollectors(Collectors):
 
     def boost_sampling(self) -> None:
         """Refill the runtime sampler's CPU budget."""
-        if (sampler := self._runtime_driver) is not None:
-            sampler.sample_faster()
+        if self._runtime_driver is not None:
+            self._runtime_driver.sample_faster()
 
     # Off-CPU stacks and trace views, on demand
 
@@ -513,14 +509,15 @@ class LiveCollectors(Collectors):
     async def _annotate_processes(self, frame: Frame, span: SampleRange) -> Listing:
         """Annotate a function for the given processes and time range."""
         from kvtop.collectors.perf.annotate.source_lines import AnnotateError
-        from kvtop.collectors.runtimes.lines import SAMPLER_IS_OFF, function_source
+        from kvtop.collectors.runtimes.lines import SAMPLER_IS_OFF, function_source, with_samples_of
 
         # A function that did not run within the span still has its source shown.
         readers = span.pids or self._sources.readers_of(frame.file)
         if frame.kind is FrameKind.MANAGED:
-            if self._config.runtime_frames == "off":
+            if self._runtime_driver is None:
                 return await function_source(frame, readers, SAMPLER_IS_OFF)
-            return await self._runtime_sampling().listing(frame, span, readers)
+            source = await function_source(frame, readers)
+            return with_samples_of(self._state, frame, span, source, self._runtime_driver.problem)
         if frame.file:
             return await function_source(frame, readers, "Samples per line are not available.")
         if self.record is None:

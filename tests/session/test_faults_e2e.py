@@ -275,3 +275,12 @@ async def test_endpoints_reveal_a_fault_by_measurement_alone(
         session.inject(fault(node))
 
         await outside.wait_for_headline(f"Follower {addresses[node]} {symptom}")
+
+
+async def test_endpoints_name_the_python_functions_of_local_nodes(cluster: Observer) -> None:
+    session = cluster.session
+    assert isinstance(session, ClusterSession) and session._cluster is not None
+    port = session._cluster.members[cluster.pick("leader")].status_port
+
+    async with started(make_session(config("--endpoints", f"127.0.0.1:{port}"))) as watching:
+        await until(lambda: len(watching.state.runtime_samples))

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import Counter
 from collections.abc import Iterable
 
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from kvtop.collectors.perf.annotate.source_lines import AnnotateError
+from kvtop.collectors.perf.annotate.source_lines import AnnotateError, SampleRange
 from kvtop.collectors.source_code import SourceError, read_source
 from kvtop.linux.procfs import process_exists
+from kvtop.model.events import WALL_CLOCK
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.listing import Listing, SourceFile
 from kvtop.model.profile.ring import SampleFilter, SampleRing
@@ -25,6 +27,7 @@ COLLECTING = "Collecting samples per line…"
 NOT_ON_CPU = "The function was not on a CPU in any sample."
 NO_PROCESS = "There are no samples per line, and no process that ran the function is left."
 LATER_SAMPLES = "Lines were not sampled in this time range, so later samples are shown."
+_MAX_LAG_OF_LIVE_VIEW_SECONDS = 2.0
 
 
 class LineSamples(Struct):
@@ -81,6 +84,44 @@ def with_line_samples(source: Listing, samples: LineSamples) -> Listing:
         sampler=SAMPLER if samples.total and not samples.is_from_perf else "",
         total=samples.total,
     )
+
+
+def with_samples_of(
+    state: RunState, function: Frame, span: SampleRange, source: Listing, problem: str = ""
+) -> Listing:
+    """Add the samples of ``span`` to a function's source, or say why there are none.
+
+    If a span in the past has no samples at all, later ones are used. ``problem`` is the sampler's.
+    """
+    pids = span.pids or frozenset()
+    selection = SampleFilter(span.start, span.end, pids=pids)
+    is_past = span.end < time.monotonic() - _MAX_LAG_OF_LIVE_VIEW_SECONDS
+    is_final = is_past and _sampled_seconds(state, selection) is not None
+    if is_past and not is_final:
+        selection = SampleFilter(span.end, pids=pids)
+    expects_more = not is_final and any(map(process_exists, pids))
+    samples = line_samples(state, function, selection)
+    seconds = _sampled_seconds(state, selection)
+    if samples.total:
+        remark = LATER_SAMPLES if is_past and not is_final else ""
+    elif seconds is not None:
+        remark = NOT_ON_CPU
+    elif expects_more:
+        remark = problem or COLLECTING
+    else:
+        remark = NO_PROCESS
+    return replace(
+        with_line_samples(source, samples),
+        remark=f"{source.remark} {remark}".strip(),
+        seconds=seconds if samples.total else None,
+        more=expects_more,
+    )
+
+
+def _sampled_seconds(state: RunState, selection: SampleFilter) -> float | None:
+    """Return the time from the first sample to the last, or None if there is none."""
+    times = state.runtime_samples.times(replace(selection, events=frozenset([WALL_CLOCK])))
+    return times[-1] - times[0] if times else None
 
 
 async def function_source(frame: Frame, pids: Iterable[int] | None, remark: str = "") -> Listing:

@@ -16,6 +16,7 @@ from hypothesis import strategies as st
 
 from kvtop.collectors.perf.annotate.source_lines import AnnotateError, SampleRange
 from kvtop.collectors.runtimes import lines
+from kvtop.collectors.runtimes.driver.collector import RuntimeDriver
 from kvtop.collectors.runtimes.lines import LineSamples, function_source, line_samples
 from kvtop.model.events import (
     ON_CPU,
@@ -30,11 +31,8 @@ from kvtop.model.profile.listing import Listing
 from kvtop.model.profile.ring import ALL_SAMPLES, SampleRing
 from kvtop.model.profile.stacks import StackTable
 from kvtop.model.state.run_state import RunInfo, RunState
-from kvtop.session import runtime_sampling
-from kvtop.session.jobs import Collector
-from kvtop.session.runtime_sampling import RuntimeSampling
 from kvtop.util.async_tasks import cancel
-from tests.collectors.helpers import processes, read_line, until
+from tests.collectors.helpers import processes, read_line
 
 FILE = "/srv/app.py"
 Calls = Sequence[tuple[str, int]]
@@ -42,13 +40,12 @@ Calls = Sequence[tuple[str, int]]
 
 
 class Run:
-    """A ring of runtime samples, and the sampler that fills it on demand."""
+    """A ring of runtime samples, and the sampler that fills it."""
 
     def __init__(self) -> None:
         info = RunInfo("app", "lab", "6.1", "6.1", 0.0, 0.0, False)
         self.state = RunState(info, SampleRing(StackTable()))
         self.ring = self.state.runtime_samples
-        self.sampling = RuntimeSampling(self.state, self._launch)
         self.tasks: list[asyncio.Task[None]] = []
 
     def add(
@@ -64,14 +61,17 @@ class Run:
                 )
             )
 
-    async def live_listing(self, frame: Frame, pid: int) -> Listing:
-        return await self.sampling.listing(
-            frame, SampleRange(0.0, time.monotonic(), frozenset([pid]))
-        )
+    async def listing(self, frame: Frame, span: SampleRange) -> Listing:
+        source = await function_source(frame, [os.getpid()])
+        return lines.with_samples_of(self.state, frame, span, source)
 
-    def _launch(self, collector: Collector) -> asyncio.Task[None]:
-        self.tasks.append(asyncio.create_task(collector.run(self._emit)))
-        return self.tasks[-1]
+    async def live_listing(self, frame: Frame, pid: int) -> Listing:
+        return await self.listing(frame, SampleRange(0.0, time.monotonic(), frozenset([pid])))
+
+    def start_sampler(self, pid: int) -> None:
+        self.tasks.append(
+            asyncio.create_task(RuntimeDriver(self.ring.table, [pid]).run(self._emit))
+        )
 
     def _emit(self, event: Event) -> None:
         if isinstance(event, RuntimeSampleBatch):
@@ -179,27 +179,24 @@ def past_span(seconds_ago: float, pid: int) -> SampleRange:
     return SampleRange(middle - 5, middle + 5, frozenset([pid]))
 
 
-async def test_a_past_range_with_samples_does_not_start_the_sampler(
-    run: Run, service: Path
-) -> None:
+async def test_a_past_range_with_samples_expects_no_more(run: Run, service: Path) -> None:
     at = time.monotonic() - 100
     run.add(7, [("Raft.step", 4), ("other", 9)], str(service), at)
     run.add(3, [("Raft.step", 5)], str(service), at + 2)
 
     frame = managed_frame("Raft.step", str(service))
-    listing = await run.sampling.listing(frame, past_span(100, os.getpid()))
+    listing = await run.listing(frame, past_span(100, os.getpid()))
 
     assert (listing.total, listing.samples, listing.seconds) == (10, 3, pytest.approx(2.0))
     assert (listing.sampler, listing.more, listing.remark) == (lines.SAMPLER, False, "")
     assert (listing.files[0].totals, listing.files[0].samples) == ({4: 7, 5: 3}, {5: 3})
-    assert run.tasks == []
 
 
 async def test_a_past_range_without_samples_shows_later_ones(run: Run, service: Path) -> None:
     run.add(3, [("Raft.step", 5)], str(service), time.monotonic())
 
     frame = managed_frame("Raft.step", str(service))
-    listing = await run.sampling.listing(frame, past_span(100, os.getpid()))
+    listing = await run.listing(frame, past_span(100, os.getpid()))
 
     assert (listing.total, listing.remark) == (3, lines.LATER_SAMPLES)
 
@@ -210,7 +207,7 @@ async def test_an_exited_process_does_not_get_anothers_samples(run: Run, service
         pass
 
     frame = managed_frame("Raft.step", str(service))
-    listing = await run.sampling.listing(frame, past_span(100, exited.pid), [os.getpid()])
+    listing = await run.listing(frame, past_span(100, exited.pid))
 
     assert (listing.total, listing.more, listing.remark) == (0, False, lines.NO_PROCESS)
 
@@ -246,8 +243,11 @@ def program(tmp_path: Path) -> Iterator[tuple[Frame, int]]:
 
 
 @pytest.mark.e2e
-async def test_lines_are_sampled_on_demand(run: Run, program: tuple[Frame, int]) -> None:
+async def test_lines_get_their_shares_once_the_sampler_runs(
+    run: Run, program: tuple[Frame, int]
+) -> None:
     first = listing = await run.live_listing(*program)
+    run.start_sampler(program[1])
     async with asyncio.timeout(60):
         while listing.total < 600:
             await asyncio.sleep(0.2)
@@ -260,17 +260,3 @@ async def test_lines_are_sampled_on_demand(run: Run, program: tuple[Frame, int])
     assert source.totals[LINE_WITH_70_PERCENT] / listing.total == pytest.approx(0.7, abs=0.09)
     assert source.totals[LINE_WITH_30_PERCENT] / listing.total == pytest.approx(0.3, abs=0.09)
     assert listing.samples < 0.1 * listing.total  # `spin` is the innermost frame.
-
-
-@pytest.mark.e2e
-async def test_sampling_on_demand_ends_after_the_last_request(
-    run: Run, program: tuple[Frame, int], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(runtime_sampling, "SECONDS_AFTER_LAST_REQUEST", 0.5)
-
-    await run.live_listing(*program)
-
-    (task,) = run.tasks
-    await until(task.done)
-    assert run.sampling.sampler is not None
-    assert run.sampling.sampler.child_pids == ()
