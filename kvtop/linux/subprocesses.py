@@ -40,6 +40,7 @@ MAX_HEAP_BYTES = 4 << 30
 """For each child. perf copies every name in a symbol table, and the names may all overlap."""
 _TRACEFS_COMMANDS = {("perf", "record"), ("perf", "stat"), ("perf", "list")}
 _STDERR_TAIL_BYTES = 16 << 10
+_MAX_OUTPUT_BYTES = 32 << 20
 PIPE_SIZE = 1 << 20
 """The largest pipe that an ordinary user may ask for by default (pipe(7), pipe-max-size)."""
 
@@ -253,19 +254,21 @@ async def output_of(
     within: float = 5.0,
     confinement: Confinement | None = None,
     environment: Mapping[str, str] | None = None,
+    stdin: int = asyncio.subprocess.DEVNULL,
 ) -> tuple[int, str, str]:
-    """Run a short command, and return its exit code, stdout and stderr.
+    """Run a short command, and return its exit code, the start of its stdout, and its stderr.
 
     Raises TimeoutError after ``within`` seconds, and OSError if it cannot be started.
     """
-    reader, writer = os.pipe()
-    with FileIO(reader):
+    reader, writer = big_pipe()
+    with FileIO(reader) as pipe:
         with FileIO(writer, "w"):
             child = await Child.spawn(
-                args, stdout=writer, confinement=confinement, environment=environment
+                args, stdin=stdin, stdout=writer, confinement=confinement, environment=environment
             )
         async with child, asyncio.timeout(within):
             output = await read_to_end(reader)
+            pipe.close()  # A command with more output must not block.
             return await child.wait(), output.decode(errors="replace"), child.stderr
 
 
@@ -308,11 +311,11 @@ async def write_all(fd: int, data: bytes) -> None:
                 loop.remove_writer(fd)
 
 
-async def read_to_end(fd: int, limit: int = 1 << 22) -> bytes:
-    """Read until end of file, or until at least ``limit`` bytes have arrived."""
+async def read_to_end(fd: int) -> bytes:
+    """Read until end of file, or until at least `_MAX_OUTPUT_BYTES` have arrived."""
     parts: list[bytes] = []
     size = 0
-    while size < limit:
+    while size < _MAX_OUTPUT_BYTES:
         await wait_readable(fd)
         part = os.read(fd, PIPE_SIZE)
         if not part:

@@ -49,7 +49,7 @@ from kvtop.linux.confined import share_file
 from kvtop.linux.credentials import NOBODY
 from kvtop.linux.memfd import memfd_create
 from kvtop.linux.output_files import existing_directory
-from kvtop.linux.subprocesses import Child, Confinement, big_pipe, read_to_end
+from kvtop.linux.subprocesses import Confinement, output_of
 from kvtop.linux.tools import find_tool
 from kvtop.model.events import FunctionLocation, InlinedPath
 from kvtop.model.profile.demangle import MANGLED_PREFIXES
@@ -58,7 +58,6 @@ from kvtop.model.profile.labels import strip_arguments
 from kvtop.util.sanitize import safe_text
 
 TOOL_SECONDS = 20.0
-_MAX_OUTPUT_BYTES = 32 << 20
 _WITHOUT_KERNEL_SYMBOLS = "--kallsyms", os.devnull
 """Loading them takes perf script ten times as long as a few hundred samples do."""
 SourceLocation = tuple[str, int]
@@ -496,20 +495,10 @@ async def run_tool(
     """
     with FileIO(memfd_create("kvtop-input"), "r+") as stdin:
         os.pwrite(stdin.fileno(), input_text.encode(), 0)
-        reader, writer = big_pipe()
         try:
-            with FileIO(reader) as output:
-                with FileIO(writer, "w"):
-                    child = await Child.spawn(
-                        command, stdin=stdin.fileno(), stdout=writer, confinement=confinement
-                    )
-                async with child, asyncio.timeout(timeout):
-                    data = await read_to_end(reader, _MAX_OUTPUT_BYTES)
-                    # Close the pipe, so that a tool with more output does not block.
-                    output.close()
-                    await child.wait()
+            _, output, errors = await output_of(command, timeout, confinement, stdin=stdin.fileno())
         except TimeoutError:
             raise AnnotateError(f"{command[0]} took longer than {timeout:g} s.") from None
         except FileNotFoundError:
             raise AnnotateError(f"{command[0]} is missing.") from None
-    return data.decode("utf-8", "replace"), child.stderr
+    return output, errors
