@@ -6,8 +6,6 @@ from collections.abc import Collection
 
 from kvtop.linux.procfs import proc_bytes, threads_of
 
-PF_FORKNOEXEC = 0x40
-STAT_PARENT, STAT_FLAGS = 1, 6  # counted from the state (proc_pid_stat(5))
 _MAX_CHILDREN_BYTES = 32 << 10
 """For each thread. It holds at least 4,096 PIDs, more than any collector follows."""
 _LONGEST_PAUSE_SECONDS = 10.0
@@ -50,10 +48,3 @@ def children_of(pid: int, tids: Collection[int] | None = None) -> list[int]:
     lists = (proc_bytes(file, _MAX_CHILDREN_BYTES) for file in files)
     # A space ends each PID, so this also drops one that the limit has cut off.
     return [int(child) for listed in lists for child in listed.split(b" ")[:-1]]
-
-
-def forked_from(pid: int) -> int | None:
-    """Return the parent of a process that has not called execve(2) since it was forked."""
-    fields = proc_bytes(f"{pid}/stat").rpartition(b")")[2].split()
-    is_forked_copy = fields and int(fields[STAT_FLAGS]) & PF_FORKNOEXEC
-    return int(fields[STAT_PARENT]) if is_forked_copy else None

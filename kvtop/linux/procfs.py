@@ -186,12 +186,6 @@ def _parse_stat(pid: int, task: str) -> ProcStat | None:
     )
 
 
-def is_forked_copy(pid: int) -> bool:
-    """Return whether a process has not called execve(2) since it was forked."""
-    fields = proc_bytes(f"{pid}/stat").rpartition(b")")[2].split()
-    return bool(fields and int(fields[_STAT_FLAGS]) & _PF_FORKNOEXEC)
-
-
 def start_of_stack(pid: int) -> int:
     """Return where a process's first stack begins, which execve(2) picks at random; 0 if hidden."""
     fields = proc_bytes(f"{live_task(pid)}/stat").rpartition(b")")[2].split()

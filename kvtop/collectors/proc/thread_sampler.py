@@ -24,7 +24,6 @@ from kvtop.linux.blocked_call import BlockedCall, read_blocked_call
 from kvtop.linux.process_tree import children_of
 from kvtop.linux.procfs import (
     earliest_new_start,
-    is_forked_copy,
     live_task,
     proc_bytes,
     read_stat,
@@ -296,8 +295,8 @@ class ThreadSampler:
 
     def _note_name(self, thread: _Thread) -> None:
         pid, tid = thread.pid, thread.tid
-        is_live_main_thread = tid == pid and live_task(pid) == str(pid)
-        command = read_command(pid) if is_live_main_thread and not is_forked_copy(pid) else ""
+        stat = read_stat(pid) if tid == pid and live_task(pid) == str(pid) else None
+        command = read_command(pid) if stat is not None and not stat.is_forked_copy else ""
         self._life_events.append(ThreadRename(thread.sampled_at, pid, tid, thread.name, command))
 
     def _note_exit(self, thread: _Thread, now: float, wait_status: int | None = None) -> None:

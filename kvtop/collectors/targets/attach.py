@@ -24,7 +24,7 @@ from kvtop.linux.procfs import (
     live_task,
     proc_link,
     proc_text,
-    process_exists,
+    read_stat,
 )
 from kvtop.model.events import Role, Target
 from kvtop.util import redact
@@ -33,7 +33,6 @@ from kvtop.util.sanitize import safe_text
 _PYTHON = re.compile(r"(?:^|/)(?:python|pypy)[\d.]*[a-z]*$")
 _JIT_DUMP = re.compile(r"/jit-\d+\.dump$", re.MULTILINE)
 _LIBPYTHON = re.compile(r"/(?:libpython[\d.]+[a-z]*\.so[\d.]*|python[\d.]*[a-z]*)$", re.MULTILINE)
-_PF_KTHREAD = 0x00200000
 _MAX_USER_NAME_LENGTH = 60
 
 
@@ -86,20 +85,18 @@ def python_support(pid: int) -> PythonSupport:
 def target_of(pid: int) -> Target:
     """Describe a process as a target. Raises AttachError if it cannot be profiled."""
     try:
-        stat = Path(f"/proc/{pid}/stat").read_text(errors="replace")
         status = Path(f"/proc/{pid}/status").read_text(errors="replace")
         owner = Path(f"/proc/{pid}").stat().st_uid
     except OSError:
         raise AttachError(f"there is no process {pid}; see ps -e") from None
     fields = dict(re.findall(r"^(\w+):\s*([^\n]*)$", status, re.MULTILINE))
-    comm = safe_name(stat.partition("(")[2].rpartition(")")[0])
+    stat, comm = read_stat(pid), comm_of(pid)
     leader = int(fields.get("Tgid", pid))
     if leader != pid:
         raise AttachError(f"{pid} is a thread of process {leader}: attach to {leader}")
-    if not process_exists(pid):
+    if stat is None or stat.ended:
         raise AttachError(f"process {pid} ({comm}) has exited")
-    flags = int(stat.rpartition(")")[2].split()[6])
-    if flags & _PF_KTHREAD:
+    if stat.is_kernel_thread:
         raise AttachError(f"{pid} ({comm}) is a kernel thread, which cannot be attached to")
     if not may_profile(pid):
         if str(os.getuid()) in fields.get("Uid", "").split()[:1]:

@@ -22,13 +22,7 @@ from kvtop.collectors.runtimes.interface import (
     Runtime,
 )
 from kvtop.collectors.runtimes.readers import ATTACH_BY_RUNTIME
-from kvtop.linux.process_tree import (
-    PF_FORKNOEXEC,
-    STAT_FLAGS,
-    STAT_PARENT,
-    TaskCreationWatch,
-    children_of,
-)
+from kvtop.linux.process_tree import TaskCreationWatch, children_of
 from kvtop.linux.procfs import Memory, proc_bytes, threads_of
 
 _MAX_PROCESSES = 1024
@@ -45,7 +39,9 @@ _SECONDS_TO_EXPECT_FORKS = 10.0
 _MAX_FORKING_PARENTS = _MAX_FORKING_THREADS = 8
 """Their children are listed in every round, which takes some microseconds for each thread."""
 
-_STAT_START_TIME, _STAT_VSIZE = 19, 20  # counted from the state (proc_pid_stat(5))
+# Counted from the state (proc_pid_stat(5)).
+_STAT_PARENT, _STAT_FLAGS, _STAT_START_TIME, _STAT_VSIZE = 1, 6, 19, 20
+_PF_FORKNOEXEC = 0x40
 
 AnyProcess = PolledProcess | UnwoundProcess
 
@@ -205,7 +201,7 @@ class ProcessTree:
         if not fields or fields[0] in b"ZX":
             self._remove(process.pid)
             return
-        is_forked_copy = bool(int(fields[STAT_FLAGS]) & PF_FORKNOEXEC)
+        is_forked_copy = bool(int(fields[_STAT_FLAGS]) & _PF_FORKNOEXEC)
         program = _Program(head.partition(b"(")[2], is_forked_copy, fields[_STAT_START_TIME])
         if process.program is not None and process.program.started_at != program.started_at:
             self._remove(process.pid)
@@ -218,7 +214,7 @@ class ProcessTree:
             return
         if fields[_STAT_VSIZE] == process.inspected_size or now < process.inspection_due_at:
             return
-        parent = self.sampled.get(int(fields[STAT_PARENT])) if is_forked_copy else None
+        parent = self.sampled.get(int(fields[_STAT_PARENT])) if is_forked_copy else None
         if isinstance(parent, UnwoundProcess):
             return  # Such a runtime needs its threads, so the copy is about to call execve(2).
         if not (parent and self._attach_to_fork(process, parent, now)) and not forks_only:

@@ -28,8 +28,7 @@ from kvtop.collectors.runtimes.driver.protocol import Question, WaitRow
 from kvtop.collectors.runtimes.driver.wait_rows import encode_wait
 from kvtop.linux.blocked_call import BlockedCall, read_blocked_call
 from kvtop.linux.credentials import parse_auxv
-from kvtop.linux.process_tree import forked_from
-from kvtop.linux.procfs import Memory, live_task, proc_bytes
+from kvtop.linux.procfs import Memory, live_task, proc_bytes, read_stat
 from kvtop.linux.scheduling import request_prompt_wakeups
 from kvtop.linux.stack_sampler import open_event
 
@@ -103,7 +102,9 @@ def _open_fork(pid: int, child: int, parent_memory: int) -> list[int]:
         return []
     # Checked afterwards: the descriptor stays with the address space that it was opened for.
     # A process can also adopt the fork of a setuid program, which has another auxiliary vector.
-    is_copy = forked_from(child) == pid and _auxv(child) == _auxv(pid)
+    stat = read_stat(child)
+    is_fork = stat is not None and stat.is_forked_copy and stat.parent == pid
+    is_copy = is_fork and _auxv(child) == _auxv(pid)
     if is_copy and _is_memory(child, memory) and _is_current_memory(pid, parent_memory):
         return [memory]
     os.close(memory)
