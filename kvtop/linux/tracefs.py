@@ -14,6 +14,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
+from kvtop.linux.credentials import check_libc_result
+
 MOUNT_POINT = Path("/sys/kernel/tracing")
 _LEGACY_MOUNT_POINT = Path("/sys/kernel/debug/tracing")
 _OWN_EXECUTABLE = Path("/proc/self/exe")
@@ -44,11 +46,11 @@ def mount_privately() -> None:
 
     Raises OSError without CAP_SYS_ADMIN, in a chroot, or if the kernel has no tracefs.
     """
-    _check(_libc.unshare(_CLONE_NEWNS))
+    check_libc_result(_libc.unshare(_CLONE_NEWNS))
     # As a slave, the namespace still follows the host's mounts, but the host does not see ours.
-    _check(_libc.mount(b"none", b"/", None, ctypes.c_ulong(_MS_REC | _MS_SLAVE), None))
+    check_libc_result(_libc.mount(b"none", b"/", None, ctypes.c_ulong(_MS_REC | _MS_SLAVE), None))
     flags = ctypes.c_ulong(_MS_NOSUID | _MS_NODEV | _MS_NOEXEC)
-    _check(_libc.mount(b"tracefs", bytes(MOUNT_POINT), b"tracefs", flags, None))
+    check_libc_result(_libc.mount(b"tracefs", bytes(MOUNT_POINT), b"tracefs", flags, None))
 
 
 @contextmanager
@@ -104,9 +106,3 @@ def _open_private_mount() -> int | None:
         return os.open(MOUNT_POINT, os.O_PATH | os.O_DIRECTORY)
     except OSError:
         return None
-
-
-def _check(result: int) -> None:
-    if result != 0:
-        code = ctypes.get_errno()
-        raise OSError(code, os.strerror(code))

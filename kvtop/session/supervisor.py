@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import shutil
 import signal
 import tempfile
 import time
@@ -44,7 +45,7 @@ from kvtop.util.async_tasks import result_within
 from kvtop.util.process import module_command, signal_name
 from kvtop.util.sanitize import DEFAULT_LIMIT, safe_text
 from kvtop.workload.supervisor import protocol
-from kvtop.workload.supervisor.children import TemporaryFiles, kill_group
+from kvtop.workload.supervisor.children import kill_group
 
 _log = logging.getLogger("kvtop.cluster")
 MAX_SECONDS_TO_STOP = 10.0
@@ -115,8 +116,8 @@ class SupervisorProcess:
         self._process: asyncio.subprocess.Process | None = None
         self._readers: list[asyncio.Task[None]] = []
         self._stopping = False
-        self._leftovers = TemporaryFiles()
-        """Ends processes and removes files if the supervisor is killed before it can."""
+        self._leftovers = contextlib.ExitStack()
+        """Removes the files if the supervisor is killed before it can."""
 
     async def spawn(self) -> int:
         """Start the supervisor without any members, and return its PID."""
@@ -144,7 +145,7 @@ class SupervisorProcess:
         directory = config.dir
         if directory is None:
             directory = Path(tempfile.mkdtemp(prefix="kvtop-"))
-            self._leftovers.add_path(directory)
+            self._leftovers.callback(shutil.rmtree, directory, ignore_errors=True)
         self.send(
             protocol.Start(
                 nodes=config.nodes,
@@ -180,7 +181,7 @@ class SupervisorProcess:
         await asyncio.gather(*self._readers, return_exceptions=True)
         _log.info("PID %d (the supervisor) ended: %s", process.pid, process.returncode)
         self._process = None
-        self._leftovers.remove_all()
+        self._leftovers.close()
 
     def send(self, command: protocol.Command) -> None:
         """Send a command to the supervisor. It is dropped if the supervisor is not running."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import select
-import shutil
 import signal
 import subprocess
 from collections.abc import Callable, Collection
@@ -200,23 +199,3 @@ class LineReader:
         """Read everything that is available now."""
         while select.select([self.descriptor], [], [], 0)[0] and self.read():
             pass
-
-
-class TemporaryFiles:
-    """The files to delete at the end of a run."""
-
-    def __init__(self) -> None:
-        self._paths: list[Path] = []
-
-    def add_path(self, path: Path) -> None:
-        """Register a file or a directory tree."""
-        self._paths.append(path)
-
-    def remove_all(self) -> None:
-        """Delete everything that was registered."""
-        for path in self._paths:
-            if path.is_dir() and not path.is_symlink():
-                shutil.rmtree(path, ignore_errors=True)
-            else:
-                path.unlink(missing_ok=True)
-        self._paths.clear()

@@ -13,12 +13,13 @@ from __future__ import annotations
 
 import os
 import selectors
+import shutil
 import signal
 import sys
 import tempfile
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from kvtop.util.process import adopt_orphans
@@ -30,7 +31,6 @@ from kvtop.workload.supervisor.children import (
     ForkedNode,
     LineReader,
     SupervisedChild,
-    TemporaryFiles,
     kill_orphans,
     living_children,
     reap_orphans,
@@ -92,7 +92,7 @@ class Supervisor:
     def __init__(self) -> None:
         self._selector = selectors.DefaultSelector()
         self._writer = EventWriter(sys.stdout.fileno())
-        self._temporary_files = TemporaryFiles()
+        self._temporary_files = ExitStack()
         self._children: dict[str, Child] = {}
         """The children that are running, by name."""
         self._plan = Plan({}, {})
@@ -255,7 +255,7 @@ class Supervisor:
             raise ValueError("the cluster is already running")
         directory = Path(options.dir or tempfile.mkdtemp(prefix="kvtop-")).absolute()
         if options.dir is None or options.is_temporary:
-            self._temporary_files.add_path(directory)
+            self._temporary_files.callback(shutil.rmtree, directory, ignore_errors=True)
         directory.mkdir(parents=True, exist_ok=True)
         # The local imports keep the start-up of the built-in store fast.
         if options.cluster == "raft":
@@ -397,7 +397,7 @@ class Supervisor:
                 child.kill()
         kill_orphans()
         self._reap()
-        self._temporary_files.remove_all()
+        self._temporary_files.close()
         self._emit(Stopped(time.monotonic()))
         self._writer.finish(_FINAL_FLUSH_SECONDS)
 

@@ -16,13 +16,11 @@ from __future__ import annotations
 
 import os
 import re
-import resource
 import struct
 import time
 from bisect import insort
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
 from itertools import takewhile
 
 from msgspec import Struct, field
@@ -35,6 +33,7 @@ from kvtop.collectors.perf.synthetic_records import file_id, make_mmap2, map_int
 from kvtop.linux import gateway
 from kvtop.linux.memfd import memfd_create
 from kvtop.linux.procfs import read_mappings, shares_mount_namespace
+from kvtop.util.process import raise_open_file_limit
 
 _DUMP_NAME = re.compile(rb"(?:^|/)jit-\d+\.dump$")
 _MAX_DUMP_BYTES = 128 << 20
@@ -293,7 +292,9 @@ class JitObjects:
     """
 
     def __init__(self, limit: int | None = None) -> None:
-        self.limit = _raise_descriptor_limit() if limit is None else limit
+        if limit is None:
+            limit = max(0, raise_open_file_limit(_WANTED_DESCRIPTORS) - _RESERVED_DESCRIPTORS)
+        self.limit = limit
         """The maximum number of objects. Each costs a descriptor and a few pages of memory."""
         self._objects: dict[tuple[CodeRun, int], JitObject] = {}
         self._dumps: dict[tuple[int, int], SharedDump] = {}
@@ -375,20 +376,6 @@ class JitObject(Struct, frozen=True):
     def filename(self) -> bytes:
         """The path by which perf can open the object."""
         return f"{JIT_OBJECT_DIRECTORY}{self.fd}".encode()
-
-
-def _raise_descriptor_limit() -> int:
-    """Raise RLIMIT_NOFILE if possible, and return how many descriptors JIT objects may use."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = (
-        _WANTED_DESCRIPTORS if hard == resource.RLIM_INFINITY else min(hard, _WANTED_DESCRIPTORS)
-    )
-    if soft != resource.RLIM_INFINITY and soft < wanted:
-        with suppress(OSError, ValueError):
-            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
-            soft = wanted
-    limit = _WANTED_DESCRIPTORS if soft == resource.RLIM_INFINITY else soft
-    return max(0, limit - _RESERVED_DESCRIPTORS)
 
 
 def mappings(pid: int, attr: EventAttr, time_ns: int) -> list[Record]:
