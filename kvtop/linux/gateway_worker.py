@@ -151,7 +151,6 @@ class _Target:
 
     def __init__(self, request: GatewayRequest, proc_fd: int) -> None:
         self._request = request
-        self._proc_fd = proc_fd
         # Links in /proc/PID need our privileges. O_PATH gives no access to the content.
         if request.operation is Operation.OPEN_PROC_LINK:
             self._start = os.open(request.path, os.O_PATH, dir_fd=proc_fd)

@@ -120,9 +120,9 @@ def span_text(seconds: float) -> str:
     return f"{hours} h {minutes} min" if minutes else f"{hours} h"
 
 
-def clock(unix_time: float, seconds: bool = True) -> str:
+def clock(unix_time: float) -> str:
     """Format a Unix time as the local time of day."""
-    return time.strftime("%H:%M:%S" if seconds else "%H:%M", time.localtime(unix_time))
+    return time.strftime("%H:%M:%S", time.localtime(unix_time))
 
 
 def moment(seconds: float, places: int = 0) -> str:

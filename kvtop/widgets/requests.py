@@ -64,7 +64,6 @@ class RequestTable(LiveTable[AnyRequest]):
 
     def __init__(self, viewer: RunViewer, waterfall: Waterfall) -> None:
         super().__init__(viewer.state, id="requests")
-        self._viewer = viewer
         self._waterfall = waterfall
         self._time_text = ""
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 from msgspec import Struct
 
@@ -82,15 +82,3 @@ class Sampling(Struct, frozen=True):
             events += ["--synth=task"]
         pids = (EVERY_PID,) if all_cpus else self.pids
         return record_command(events, pids, self.call_graph, start_disabled)
-
-
-def tracepoints_command(
-    events: Sequence[str], pids: Sequence[int], filters: Mapping[str, str] | None = None
-) -> list[str]:
-    """Return a command that records tracepoints, with ``filters`` by event name."""
-    options: list[str] = []
-    for event in events:
-        options += ["-e", event]
-        if condition := (filters or {}).get(event):
-            options += ["--filter", condition]
-    return record_command(options, pids, start_disabled=True)

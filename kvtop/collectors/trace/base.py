@@ -14,7 +14,7 @@ from typing import Any, ClassVar, Generic, NoReturn, Protocol, TypeVar
 from msgspec import Struct, field
 
 from kvtop.collectors.base import RestartingCollector
-from kvtop.collectors.perf.command import tracepoints_command
+from kvtop.collectors.perf.command import record_command
 from kvtop.collectors.perf.control import DutyCycleControl
 from kvtop.collectors.perf.errors import PerfFailure
 from kvtop.collectors.perf.trace import TraceEvent, TraceStream
@@ -222,7 +222,9 @@ class TracepointCollector(TraceCollector):
 
     def command(self, pids: tuple[int, ...]) -> list[str]:
         """Return the ``perf record`` command line for these processes."""
-        return tracepoints_command(self.EVENTS, (EVERY_PID,) if self.WHOLE_MACHINE else pids)
+        events = [word for event in self.EVENTS for word in ("-e", event)]
+        recorded = (EVERY_PID,) if self.WHOLE_MACHINE else pids
+        return record_command(events, recorded, start_disabled=True)
 
     def record(self, pids: tuple[int, ...]) -> TraceStream:
         """Create a stream that passes its events to `take`."""

@@ -262,9 +262,9 @@ class LineWidget(SurvivesErrors, HasKeys, StyledWidget, can_focus=True):
         """Return a line of text in named styles."""
         return self.line(self.styled(spans))
 
-    def message_lines(self, text: str, style: str = "dim") -> list[Strip]:
+    def message_lines(self, text: str) -> list[Strip]:
         """Return a message, wrapped to the width of the pane."""
-        return [self.line_of((line, style)) for line in wrap(text, self.inner_width)]
+        return [self.line_of((line, "dim")) for line in wrap(text, self.inner_width)]
 
     def blank(self) -> Strip:
         """Return an empty line."""

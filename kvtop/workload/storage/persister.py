@@ -66,7 +66,6 @@ class Recovered(Struct, frozen=True):
     torn_bytes: int
     """The size of the partly written last batch that was discarded, or 0."""
     seconds: float
-    wal_bytes: int
 
     @property
     def is_empty(self) -> bool:
@@ -226,11 +225,10 @@ class Persister:
         self.snapshot = open_newest_snapshot(self._snapshot_directory)
         meta = self.snapshot.meta if self.snapshot else bootstrap(())
 
-        scan, replay, wal_bytes = wal.Scan(), Replay(), 0
+        scan, replay = wal.Scan(), Replay()
         for batch in wal.read_batches(self._log_directory, scan):
             last_index = replay.apply(batch.payload)
             batch.segment.last_index = max(batch.segment.last_index, last_index)
-            wal_bytes += len(batch.payload)
         entries = self._entries_after_snapshot(meta, replay)
 
         self._segments = scan.segments
@@ -247,9 +245,7 @@ class Persister:
             # like a gap or a continuation of the old entries.
             self._write_batch(restart_record(meta.index))
         seconds = time.monotonic() - started
-        return Recovered(
-            replay.hard_state, self.snapshot, entries, scan.torn_bytes, seconds, wal_bytes
-        )
+        return Recovered(replay.hard_state, self.snapshot, entries, scan.torn_bytes, seconds)
 
     def _entries_after_snapshot(self, meta: SnapshotMeta, replay: Replay) -> list[Entry]:
         if replay.restarted_at is not None and replay.restarted_at > meta.index:

@@ -35,7 +35,6 @@ class TemporaryCluster:
     def __init__(self, start: Start) -> None:
         self._start = start
         self.addresses: dict[int, NodeAddress] = {}
-        self.started: dict[str, Started] = {}
         self.leader = ""
 
     def __enter__(self) -> TemporaryCluster:
@@ -69,11 +68,9 @@ class TemporaryCluster:
         """Read events until one of this type arrives, and return it. Raises ClusterError."""
         for line in self._events:
             event = event_from_json(line)
-            if isinstance(event, Started):
-                self.started[event.name] = event
-                if event.kind == "node" and event.port is not None:
-                    node = int(event.name.removeprefix("node"))
-                    self.addresses[node] = NodeAddress("127.0.0.1", event.port)
+            if isinstance(event, Started) and event.kind == "node" and event.port is not None:
+                node = int(event.name.removeprefix("node"))
+                self.addresses[node] = NodeAddress("127.0.0.1", event.port)
             elif isinstance(event, Serving):
                 self.leader = event.leader
             if isinstance(event, kind):
