@@ -42,6 +42,10 @@ def test_json_follows_the_schema_and_has_the_findings(ask: Ask) -> None:
     assert report["findings"] == replay(RECORDINGS / "n-plus-one.kvtop")["findings"]
 
 
+def test_a_long_statement_leaves_room_for_its_wait(ask: Ask) -> None:
+    assert "bid = ?\" waiting for another transaction's lock" in ask("pgbench-locks", "--once")
+
+
 def test_explain_adds_the_rules(ask: Ask) -> None:
     assert "memory-growth" in ask("n-plus-one", "--explain")
 

@@ -17,7 +17,7 @@ from kvtop.analysis.requests.stages import Phase
 from kvtop.analysis.requests.table import Row
 from kvtop.diagnosis.messages.command import MAX_COMMAND_LENGTH, commands_text
 from kvtop.diagnosis.messages.phrases import function_location, function_name, waiting_text
-from kvtop.diagnosis.messages.rows import MAX_REQUEST_LENGTH, reason_phrase, row_phrase
+from kvtop.diagnosis.messages.rows import reason_phrase, row_phrase
 from kvtop.diagnosis.model import OutlineRow
 from kvtop.diagnosis.units import percent
 from kvtop.model.events import ThreadState
@@ -26,6 +26,8 @@ from kvtop.model.profile.request_labels import shorten_request
 from kvtop.util.formatting import duration_text
 from kvtop.util.sanitize import safe_text
 
+_MAX_STATEMENT_LENGTH = 46
+"""It leaves room in its row for what the statement waits for."""
 MAX_FUNCTIONS_IN_ROW = 4
 _NOT_OF_PROGRAM = ThreadState.RUNNABLE, ThreadState.UNOBSERVED
 _MIN_SHARE_OF_COUNTED_CALLS = 0.8
@@ -113,7 +115,7 @@ class OutlineWriter(Struct, frozen=True):
             case ReasonOfRow(row, reason):
                 return reason_phrase(row, reason), " in "
             case Statement(text):
-                statement = shorten_request(text, MAX_REQUEST_LENGTH)
+                statement = shorten_request(text, _MAX_STATEMENT_LENGTH)
                 return f'"{statement}" {waiting_text(doing.state)}', ""
             case InChildren() as commands:
                 return commands_text(commands, MAX_COMMAND_LENGTH), ""
