@@ -11,12 +11,9 @@ function names.
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
-from functools import lru_cache
 from typing import NamedTuple
 
-from msgspec import Struct, field
 from msgspec.structs import replace
 
 from kvtop.model.profile.code_origin import (
@@ -27,8 +24,9 @@ from kvtop.model.profile.code_origin import (
     representative_frames,
 )
 from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.hotspots import busiest_lines, hotspots
 from kvtop.model.profile.languages.javascript import V8_BUILTINS_FILE
-from kvtop.model.profile.stacks import StackTable, pack
+from kvtop.model.profile.stacks import StackTable, pack, remap_counts
 
 
 class AppFunction(NamedTuple):
@@ -73,136 +71,68 @@ def with_application_names(functions: Sequence[AppFunction]) -> list[AppFunction
     return [function for function in functions if code_origin(function.frame) >= CodeOrigin.LIBRARY]
 
 
-class _Attribution(Struct, frozen=True):
-    """The functions that a stack's weight counts for, as IDs of frames without lines."""
-
-    innermost: int | None
-    lines: dict[int, int]
-    """The line that each function was executing, outermost function first."""
-
-
-class _FunctionWeights(Struct):
-    total: int = 0
-    self_weight: int = 0
-    by_line: dict[int, int] = field(default_factory=dict)
-
-    @property
-    def hottest_line(self) -> int:
-        return max(reversed(self.by_line), key=self.by_line.__getitem__, default=0)
+def app_functions(table: StackTable, counts: Mapping[int, int]) -> list[AppFunction]:
+    """Return the application's functions in stack counts, in descending order of self share."""
+    calls_of, without_lines = table.cached(_listed_calls), table.cached(StackTable.without_lines)
+    calls = remap_counts(counts, {stack: calls_of(stack) for stack in counts})
+    functions = remap_counts(calls, {stack: without_lines(stack) for stack in calls})
+    rows = rows_of_all_frames(table, functions, sum(counts.values()))
+    lines = busiest_lines(table, calls)
+    return [row._replace(line=lines.get(row.frame, row.line)) for row in rows]
 
 
-class AppStacks:
-    """Reduces stacks to their application functions, and caches the result for each stack.
+def rows_of_all_frames(
+    table: StackTable, counts: Mapping[int, int], total: int
+) -> list[AppFunction]:
+    """Return a row for each frame, the most self time first. Its shares are of ``total``."""
+    return [
+        AppFunction(
+            spot.frame,
+            spot.frame.file,
+            spot.frame.line,
+            self_share=spot.self_weight / total,
+            total_share=spot.total / total,
+            samples=spot.self_weight,
+        )
+        for spot in hotspots(table, counts)
+        if spot.total
+    ]
+
+
+def reduced_frames(table: StackTable, stack: int) -> list[Frame]:
+    """Return the frames that a stack's weight counts for, outermost first.
 
     ``main > checkout > json.loads > memmove`` becomes ``main > checkout``.
-
-    All methods take stack counts: a mapping from stack ID to weight.
     """
+    frames = table.resolved(stack)
+    infos = list(map(table.cached(_classify), table.frames(stack)))
+    highest_origin, kept = representative_frames(infos)
+    if highest_origin >= CodeOrigin.ENTRY_POINT:
+        # Add main and module-level code, but not code that only started an event loop.
+        dispatchers = [i for i, (_, dispatches) in enumerate(infos[: kept[0]]) if dispatches]
+        candidates = frames[max(dispatchers, default=0) :]
+        return [frame for frame in candidates if code_origin(frame) >= CodeOrigin.ENTRY_POINT]
+    if kept and highest_origin < CodeOrigin.LIBRARY:
+        # That is all there is of an interpreter's executable if its code is in a library.
+        if frames[kept[-1]].symbol != "_start":
+            frames = frames[: kept[-1] + 1]
+        return [frames[_innermost_named_in_user_space(frames)]]
+    return [frames[index] for index in kept]
 
-    def __init__(self, table: StackTable) -> None:
-        self._table = table
-        self._table_version = table.generation, table.rename_count
-        self._origins: dict[int, tuple[CodeOrigin, bool]] = {}
-        """By frame: whose code it is, and whether it is a dispatcher."""
-        self._reduced: dict[int, int] = {}
-        """By original stack."""
-        self._attributions: dict[int, _Attribution] = {}
-        """By reduced stack."""
 
-    @property
-    def table(self) -> StackTable:
-        """The table that the stack IDs refer to."""
-        return self._table
+def _classify(table: StackTable, frame_id: int) -> tuple[CodeOrigin, bool]:
+    frame = table.frame(frame_id)
+    return code_origin(frame), is_dispatcher(frame)
 
-    def reduced(self, stack: int) -> int:
-        """Return the stack of the functions that a stack's weight counts for."""
-        self._drop_stale_ids()
-        if stack not in self._reduced:
-            self._reduced[stack] = self._reduce_stack(stack)
-        return self._reduced[stack]
 
-    def functions(self, counts: Mapping[int, int]) -> list[AppFunction]:
-        """Return the functions of a profile, in descending order of self share."""
-        reduced_counts = Counter[int]()
-        for stack, weight in counts.items():
-            reduced_counts[self.reduced(stack)] += weight
-        total_weight = sum(reduced_counts.values())
-        functions = []
-        for function_id, weights in self._weigh_functions(reduced_counts).items():
-            frame = self._table.frame(function_id)
-            function = AppFunction(
-                frame,
-                frame.file,
-                weights.hottest_line,
-                self_share=weights.self_weight / total_weight,
-                total_share=weights.total / total_weight,
-                samples=weights.self_weight,
-            )
-            functions.append(function)
-        return sorted(functions, key=_rank)
-
-    def _weigh_functions(self, reduced_counts: Mapping[int, int]) -> dict[int, _FunctionWeights]:
-        functions = defaultdict[int, _FunctionWeights](_FunctionWeights)
-        for stack, weight in reduced_counts.items():
-            attribution = self._attributions.get(stack) or self._attribute(stack)
-            if attribution.innermost is None:
-                continue
-            for function_id, line in attribution.lines.items():
-                weights = functions[function_id]
-                weights.total += weight
-                if line:
-                    weights.by_line[line] = weights.by_line.get(line, 0) + weight
-            functions[attribution.innermost].self_weight += weight
-        return functions
-
-    def _attribute(self, reduced: int) -> _Attribution:
-        function_id, lines = None, dict[int, int]()
-        for frame in map(self._table.frame, self._without_entry_points(reduced)):
-            function_id = self._table.intern(frame.function)
-            lines[function_id] = frame.line  # In a recursion, the innermost call wins.
-        self._attributions[reduced] = _Attribution(function_id, lines)
-        return self._attributions[reduced]
-
-    def _without_entry_points(self, reduced: int) -> Sequence[int]:
-        """Return a stack's frames without ``main`` and the like, unless there is nothing else."""
-        frame_ids = self._table.frames(reduced)
-        named = [
-            frame_id
-            for frame_id in frame_ids
-            if code_origin(self._table.frame(frame_id)) is not CodeOrigin.ENTRY_POINT
-        ]
-        return named or frame_ids[-1:]
-
-    def _drop_stale_ids(self) -> None:
-        version = self._table.generation, self._table.rename_count
-        if version != self._table_version:
-            self._table_version = version
-            self._origins.clear()
-            self._reduced.clear()
-            self._attributions.clear()
-
-    def _reduce_stack(self, stack: int) -> int:
-        frame_ids = self._table.frames(stack)
-        infos = [self._origins.get(frame_id) or self._classify(frame_id) for frame_id in frame_ids]
-        origins = [origin for origin, _ in infos]
-        highest_origin, kept = representative_frames(infos)
-        if highest_origin >= CodeOrigin.ENTRY_POINT:
-            # Add main and module-level code, but not code that only started an event loop.
-            dispatchers = [i for i, (_, dispatches) in enumerate(infos[: kept[0]]) if dispatches]
-            candidates = range(max(dispatchers, default=0), len(origins))
-            kept = [index for index in candidates if origins[index] >= CodeOrigin.ENTRY_POINT]
-        elif kept and highest_origin < CodeOrigin.LIBRARY:
-            frames = [self._table.frame(frame_id) for frame_id in frame_ids]
-            # That is all there is of an interpreter's executable if its code is in a library.
-            if frames[kept[-1]].symbol != "_start":
-                frames = frames[: kept[-1] + 1]
-            kept = [_innermost_named_in_user_space(frames)]
-        return self._table.packed_id(pack([frame_ids[index] for index in kept]))
-
-    def _classify(self, frame_id: int) -> tuple[CodeOrigin, bool]:
-        frame = self._table.frame(frame_id)
-        self._origins[frame_id] = code_origin(frame), is_dispatcher(frame)
-        return self._origins[frame_id]
+def _listed_calls(table: StackTable, stack: int) -> int:
+    """Leave out ``main`` and the like, unless there is nothing else, and outer recursive calls."""
+    frames = reduced_frames(table, stack)
+    named = [frame for frame in frames if code_origin(frame) is not CodeOrigin.ENTRY_POINT]
+    innermost_calls: dict[Frame, int] = {}
+    for frame in reversed(named or frames[-1:]):
+        innermost_calls.setdefault(frame.function, table.intern(frame))
+    return table.packed_id(pack(list(reversed(innermost_calls.values()))))
 
 
 def _innermost_named_in_user_space(frames: Sequence[Frame]) -> int:
@@ -219,13 +149,3 @@ def _innermost_named_in_user_space(frames: Sequence[Frame]) -> int:
         if not is_placeholder(frames[index]):
             return index
     return innermost
-
-
-def _rank(function: AppFunction) -> tuple[float, float, str, str]:
-    return -function.self_share, -function.total_share, function.symbol, function.file
-
-
-@lru_cache(maxsize=2)
-def app_stacks(table: StackTable) -> AppStacks:
-    """Return the `AppStacks` that all views of a table share. Use it from the main thread only."""
-    return AppStacks(table)

@@ -19,7 +19,7 @@ from functools import cached_property
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvtop.analysis.app_frames import AppFunction, app_stacks
+from kvtop.analysis.app_frames import AppFunction, reduced_frames, rows_of_all_frames
 from kvtop.analysis.function_stacks import function_stacks
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.wall_time.rows import BreakdownRow, breakdown_rows
@@ -38,7 +38,7 @@ from kvtop.model.profile.code_origin import (
     library_name,
 )
 from kvtop.model.profile.frames import Frame, FrameKind, unsymbolized_address, whole_object
-from kvtop.model.profile.hotspots import busiest_lines, hotspots
+from kvtop.model.profile.hotspots import busiest_lines
 from kvtop.model.profile.labels import strip_arguments
 from kvtop.model.profile.mixed_stacks import as_beside_python
 from kvtop.model.profile.model import Profile
@@ -107,7 +107,7 @@ def listed_functions(table: StackTable, counts: Mapping[int, int]) -> list[AppFu
             caller = table.frames(shown_of(stack))[-len(calls) - 1]
             passed_on[table.frame(caller)] += weight
     total = sum(counts.values())
-    rows = _rows_of_all_frames(table, in_libraries, total)
+    rows = rows_of_all_frames(table, in_libraries, total)
     for function in program_functions(table, counts):
         if function.frame in passed_on:
             own = function.samples - passed_on[function.frame]
@@ -132,7 +132,7 @@ def listed_symbols(table: StackTable, counts: Mapping[int, int]) -> list[AppFunc
     has_python = not all(map(table.interpreter_frames.isdisjoint, map(table.frames, counts)))
     symbols_of = table.cached(_symbols_beside_python if has_python else StackTable.without_lines)
     stacks = remap_counts(counts, {stack: symbols_of(stack) for stack in counts})
-    rows = _rows_of_all_frames(table, stacks, sum(counts.values()))
+    rows = rows_of_all_frames(table, stacks, sum(counts.values()))
     lines = busiest_lines(table, counts) if table.managed_languages() else {}
     return [row._replace(line=lines.get(row.frame, row.line)) for row in rows]
 
@@ -206,26 +206,9 @@ def _background_stack(table: StackTable, stack: int) -> int:
     """Return the frames that stand for a stack with only runtime and system code."""
     if calls := table.cached(_library_calls)(stack):
         return table.stack_id(calls)
-    frames = map(table.frame, table.frames(table.without_lines(app_stacks(table).reduced(stack))))
+    frames = (frame.function for frame in reduced_frames(table, stack))
     named = (whole_object(each) if unsymbolized_address(each.symbol) else each for each in frames)
     return table.packed_id(pack(list(map(table.intern, named))))
-
-
-def _rows_of_all_frames(
-    table: StackTable, counts: Mapping[int, int], total: int
-) -> list[AppFunction]:
-    return [
-        AppFunction(
-            spot.frame,
-            spot.frame.file,
-            spot.frame.line,
-            self_share=spot.self_weight / total,
-            total_share=spot.total / total,
-            samples=spot.self_weight,
-        )
-        for spot in hotspots(table, counts)
-        if spot.total
-    ]
 
 
 def _rank(function: AppFunction) -> tuple[int, float, str, str]:

@@ -10,7 +10,7 @@ from math import ceil
 
 from msgspec import Struct
 
-from kvtop.analysis.app_frames import AppFunction, app_stacks, with_application_names
+from kvtop.analysis.app_frames import AppFunction, app_functions, with_application_names
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.timeline import timeline_of
 from kvtop.analysis.wall_time.slices import (
@@ -198,7 +198,7 @@ class ThreadOverview:
 
     def _main_function(self, slices: Sequence[Slice]) -> AppFunction | None:
         counts = microseconds_by_stack(slices)
-        functions = with_application_names(app_stacks(self._state.table).functions(counts))
+        functions = with_application_names(app_functions(self._state.table, counts))
         if not functions:
             return None
         self._locator.request(functions[0].frame)

@@ -9,7 +9,6 @@ from math import ceil, inf
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from kvtop.analysis.app_frames import AppStacks
 from kvtop.analysis.command.account import account_for_run
 from kvtop.analysis.command.parts import RunAccount
 from kvtop.analysis.crashes import as_at_exit
@@ -115,22 +114,18 @@ class Diagnoser:
         state: RunState,
         *,
         resolve: Callable[[Frame], object] = lambda frame: None,
-        stacks: AppStacks | None = None,
         is_final: bool = False,
         exhaustive: bool = False,
         is_live: bool = False,
     ) -> None:
         """Create a diagnoser that has shown nothing yet.
 
-        ``resolve`` is called with compiled functions whose source line is wanted. ``stacks`` shares
-        a cache with other views. See `Analyzer` for ``is_final`` and ``exhaustive``, and
-        `Rhythm` for ``is_live``.
+        ``resolve`` is called with compiled functions whose source line is wanted. See `Analyzer`
+        for ``is_final`` and ``exhaustive``, and `Rhythm` for ``is_live``.
         """
         self._is_live = is_live
         self._state = state
-        self._stacks = StackQueries(
-            timeline_of(state), stacks or AppStacks(state.table), SourceLocator(state, resolve)
-        )
+        self._stacks = StackQueries(timeline_of(state), state.table, SourceLocator(state, resolve))
         self._cluster = ClusterMonitor(state)
         self._analyzer = Analyzer(state, self._stacks, self._cluster, is_final, exhaustive)
         self._caches: dict[Scope, _ScopeCache] = {}

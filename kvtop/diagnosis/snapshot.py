@@ -10,7 +10,7 @@ from statistics import fmean
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvtop.analysis.app_frames import AppFunction, AppStacks
+from kvtop.analysis.app_frames import AppFunction, app_functions
 from kvtop.analysis.outline.causes import main_function
 from kvtop.analysis.profiles import Measure, profile_of, upstream_profile
 from kvtop.analysis.requests.followed_server import awaited_processes
@@ -43,6 +43,7 @@ from kvtop.model.profile.code_origin import CodeOrigin, code_origin
 from kvtop.model.profile.model import CountsByThread, Profile
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.profile.scope import shown_event_other_than_time
+from kvtop.model.profile.stacks import StackTable
 from kvtop.model.state.run_state import RunState
 from kvtop.model.state.threads import ObservedThread
 
@@ -62,22 +63,22 @@ class StackQueries(Struct, frozen=True):
     """Looks up functions in the stacks of a wall-time breakdown. Its caches outlive a snapshot."""
 
     timeline: Timeline
-    app_stacks: AppStacks
+    table: StackTable
     locator: SourceLocator
 
     def functions(self, slices: Iterable[Slice]) -> list[AppFunction]:
         """Return the application's functions, weighted by wall time, highest self time first."""
-        return self.app_stacks.functions(microseconds_by_stack(slices))
+        return app_functions(self.table, microseconds_by_stack(slices))
 
     def main_function(self, slices: Iterable[Slice]) -> AppFunction | None:
         """Return the function that stands out in some slices, with its line."""
         weights = microseconds_by_stack(slices)
-        function = main_function(self.app_stacks.table, weights)
+        function = main_function(self.table, weights)
         return function and self.locator.with_line(function, weights)
 
     def within(self, function: AppFunction, slices: Collection[Slice]) -> list[Slice]:
         """Return the slices that have a function on their stack."""
-        return slices_within(self.app_stacks.table, function.frame, slices)
+        return slices_within(self.table, function.frame, slices)
 
     def locate(self, function: AppFunction, slices: Sequence[Slice]) -> AppFunction:
         """Set the file, and the line that takes most of these slices, as far as they are known."""

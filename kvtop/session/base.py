@@ -276,13 +276,11 @@ class Session(ABC):
 
     def _new_diagnoser(self, is_final: bool) -> Diagnoser:
         # Imported late, so that a command starts sooner.
-        from kvtop.analysis.app_frames import app_stacks
         from kvtop.diagnosis.diagnoser import Diagnoser
 
         return Diagnoser(
             self.state,
             resolve=self.native_lines.request_hottest_line,
-            stacks=app_stacks(self.state.table),
             is_final=is_final,
             exhaustive=self.config.explain,
             is_live=self.is_live,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvtop.analysis.app_frames import AppFunction, AppStacks
+from kvtop.analysis.app_frames import AppFunction, app_functions
 from kvtop.analysis.profiles import profile_of
 from kvtop.model.events import (
     ON_CPU,
@@ -74,7 +74,7 @@ class Profile:
 
     @property
     def functions(self) -> list[AppFunction]:
-        return AppStacks(self.table).functions(self.merged.counts)
+        return app_functions(self.table, self.merged.counts)
 
     @property
     def shares(self) -> dict[str, tuple[int, int]]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.analysis.app_frames import AppStacks
+from kvtop.analysis.app_frames import reduced_frames
 from tests.analysis.profiles import Profile, python
 
 STDLIB = "/usr/lib/python3.13"
@@ -92,7 +92,7 @@ def test_a_program_that_is_an_installed_package_has_named_functions() -> None:
 def test_entry_points_stay_in_reduced_stacks_but_are_not_listed_as_functions() -> None:
     profile = Profile()
     profile.add_perf(3, python("<module>"), python("main"), python("build"), "memmove libc.so.6")
-    (stack,) = map(AppStacks(profile.table).reduced, profile.perf.stack_counts())
-    names = [profile.table.frame(frame_id).symbol for frame_id in profile.table.frames(stack)]
+    (stack,) = profile.perf.stack_counts()
+    names = [frame.symbol for frame in reduced_frames(profile.table, stack)]
     assert names == ["<module>", "main", "build"]
     assert profile.shares == {"build": (100, 100)}

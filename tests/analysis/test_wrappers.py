@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.analysis.app_frames import AppFunction, AppStacks
+from kvtop.analysis.app_frames import AppFunction, app_functions
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.wall_time.wrappers import WrapperMarker
 from kvtop.model.events import Event, FunctionLocation, WaitSite
@@ -21,7 +21,7 @@ def waiting_function(calls: list[str], libc_call: str, *events: Event) -> AppFun
         table.frame_id(libc_call, "libc.so.6"),
     ]
     counts = {WrapperMarker(table, state.wait_sites).mark(table.stack_id(frames)): 1}
-    return SourceLocator(state).locate(AppStacks(table).functions(counts), counts)[0]
+    return SourceLocator(state).locate(app_functions(table, counts), counts)[0]
 
 
 @pytest.mark.parametrize(

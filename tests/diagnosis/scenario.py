@@ -7,7 +7,6 @@ from typing import Any, Self, TypeVar
 
 from msgspec.structs import replace
 
-from kvtop.analysis.app_frames import AppStacks
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.timeline import timeline_of
 from kvtop.diagnosis.analyzer import Analysis, Analyzer
@@ -227,7 +226,7 @@ class Scenario:
         """The data behind the first finding, or else behind the summary."""
         self._flush_tasks()
         state = self.state
-        stacks = StackQueries(timeline_of(state), AppStacks(state.table), SourceLocator(state))
+        stacks = StackQueries(timeline_of(state), state.table, SourceLocator(state))
         analyzer = Analyzer(state, stacks, ClusterMonitor(state), is_final=False, exhaustive=False)
         return analyzer.analyze(SCOPE, Analysis()).shown[0]
 

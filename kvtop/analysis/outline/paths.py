@@ -8,7 +8,7 @@ from itertools import pairwise
 
 from msgspec import Struct
 
-from kvtop.analysis.app_frames import app_stacks
+from kvtop.analysis.app_frames import reduced_frames
 from kvtop.analysis.function_stacks import FunctionRole, StackStep, Steps, function_stacks
 from kvtop.analysis.wall_time.library_calls import find_library_frames
 from kvtop.model.profile.code_origin import (
@@ -124,8 +124,7 @@ def _without_function(table: StackTable, stack: int, frames: Sequence[Frame]) ->
         each for each in frames if each.kind is FrameKind.UNKNOWN and is_perf_map(each.object)
     ]:
         return [_as_object(generated[-1])]
-    standing_for_it = map(table.frame, table.frames(app_stacks(table).reduced(stack)))
-    return [_as_object(frame) for frame in standing_for_it]
+    return [_as_object(frame) for frame in reduced_frames(table, stack)]
 
 
 def _call_into_runtime(frames: Sequence[Frame]) -> Frame | None:

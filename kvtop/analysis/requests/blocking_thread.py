@@ -14,7 +14,7 @@ from statistics import median
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvtop.analysis.app_frames import AppFunction, AppStacks
+from kvtop.analysis.app_frames import AppFunction, app_functions
 from kvtop.analysis.outline.causes import main_function
 from kvtop.analysis.requests.attribution import measured_requests
 from kvtop.analysis.requests.cluster_stalls import MAX_REQUESTS, Explanation, explain
@@ -30,7 +30,7 @@ from kvtop.model.events import (
 )
 from kvtop.model.profile.mixed_stacks import is_read_in_kernel
 from kvtop.model.profile.ring import SampleFilter
-from kvtop.model.profile.stacks import merge_counts
+from kvtop.model.profile.stacks import StackTable, merge_counts
 from kvtop.model.state.run_state import RunState
 
 BASELINE_SECONDS = 600.0
@@ -143,15 +143,15 @@ def functions_during_stalls(
         stall_counts = merge_counts(map(ring.stack_counts, ranges))
         if sum(stall_counts.values()) >= MIN_SAMPLES:
             usual_counts = ring.stack_counts(SampleFilter(start, end, tids=frozenset(stalls)))
-            return _compare_profiles(AppStacks(state.table), stall_counts, usual_counts)
+            return _compare_profiles(state.table, stall_counts, usual_counts)
     return []
 
 
 def _compare_profiles(
-    stacks: AppStacks, stall_counts: Mapping[int, int], usual_counts: Mapping[int, int]
+    table: StackTable, stall_counts: Mapping[int, int], usual_counts: Mapping[int, int]
 ) -> list[StallFunction]:
-    usual = {function.frame: function.total_share for function in stacks.functions(usual_counts)}
-    functions = stacks.functions(stall_counts)
+    usual = {each.frame: each.total_share for each in app_functions(table, usual_counts)}
+    functions = app_functions(table, stall_counts)
     rows = [
         StallFunction(function, function.total_share, usual.get(function.frame, 0.0))
         for function in functions
@@ -159,7 +159,7 @@ def _compare_profiles(
     unusual = [row for row in rows if row.increase >= MIN_SHARE_INCREASE]
     if unusual:
         return sorted(unusual, key=lambda row: row.increase, reverse=True)
-    main = main_function(stacks.table, stall_counts)
+    main = main_function(table, stall_counts)
     return [row for row in rows if main and row.function.frame == main.frame]
 
 

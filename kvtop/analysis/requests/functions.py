@@ -10,7 +10,7 @@ from functools import cache, cached_property, partial
 from math import inf
 from typing import NamedTuple
 
-from kvtop.analysis.app_frames import AppFunction, app_stacks
+from kvtop.analysis.app_frames import AppFunction, app_functions, with_application_names
 from kvtop.analysis.interpreters import find_interpreter, has_named_functions
 from kvtop.analysis.native_work import recognize
 from kvtop.analysis.outline.causes import main_function
@@ -44,7 +44,6 @@ from kvtop.model.events import (
     ThreadState,
     is_cpu_time,
 )
-from kvtop.model.profile.code_origin import CodeOrigin, code_origin
 from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.mixed_stacks import is_read_in_kernel
 from kvtop.model.profile.model import Profile
@@ -173,7 +172,6 @@ class FunctionFinder:
         self._state = state
         self._span = span
         self._locator = locator or SourceLocator(state)
-        self._stacks = app_stacks(state.table)
         self._path_of = cache(partial(application_path, state.table))
         runtime_rings = state.runtime_samples, state.upstream_samples
         self._running = _Samples(runtime_rings, ON_CPU.__eq__, span)
@@ -220,7 +218,7 @@ class FunctionFinder:
             waits = self._wall_clock.during(periods, counts_rounds=True) or self._on_cpu(periods)
             return self._main_function(waits, ThreadState.ON_CPU)
         counts = self._on_cpu(periods)
-        running = [each for each in self._stacks.functions(counts) if each.self_share]
+        running = [each for each in app_functions(self._state.table, counts) if each.self_share]
         if counts.total() < MIN_SAMPLES and len(running) > 1:
             return None
         function = self._cpu_function(counts, stages)
@@ -424,13 +422,12 @@ class FunctionFinder:
         counts = self._on_cpu(_unambiguous_periods(stages))
         return {
             each.frame
-            for each in self._stacks.functions(counts)
+            for each in app_functions(self._state.table, counts)
             if round(each.total_share * counts.total()) >= MIN_SAMPLES
         }
 
     def _named_functions(self, counts: _Counts) -> list[AppFunction]:
-        functions = self._stacks.functions(counts)
-        return [each for each in functions if code_origin(each.frame) >= CodeOrigin.LIBRARY]
+        return with_application_names(app_functions(self._state.table, counts))
 
     def _main_function(self, places: _Counts, state: ThreadState) -> AppFunction | None:
         function = main_function(self._state.table, places, Doing(state))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Self
 
-from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.app_frames import AppFunction, app_functions
 from kvtop.analysis.spinning import CpuUse, shares_by_use, stacks_above
 from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals
 from kvtop.analysis.wall_time.slices import microseconds_by_stack
@@ -167,7 +167,7 @@ def _calling_function(snapshot: Snapshot, thread: ThreadTotals, call: CpuUse) ->
         piece for piece in snapshot.breakdown.active if piece.tid == thread.tid
     )
     for counts in native, named:
-        for function in snapshot.stacks.app_stacks.functions(counts):
+        for function in app_functions(snapshot.profile.table, counts):
             if code_origin(function.frame) >= CodeOrigin.ENTRY_POINT:
                 return snapshot.stacks.locator.with_line(function, counts)
     return None
