@@ -23,11 +23,7 @@ from kvtop.analysis.app_frames import AppFunction, reduced_frames, rows_of_all_f
 from kvtop.analysis.function_stacks import function_stacks
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.wall_time.rows import BreakdownRow, breakdown_rows
-from kvtop.analysis.wall_time.slices import (
-    Slice,
-    microseconds_by_stack,
-    seconds_by,
-)
+from kvtop.analysis.wall_time.slices import Slice, microseconds_by_stack
 from kvtop.model.events import ThreadState
 from kvtop.model.profile.code_origin import (
     CodeOrigin,
@@ -80,18 +76,6 @@ class CpuFunctions(Struct, frozen=True, dict=True):
                 row, call = found
                 weights[row][call] += weight
         return weights
-
-
-class WaitFunction(Struct, frozen=True):
-    """The time that threads are blocked in one application function, in one state."""
-
-    function: AppFunction | None
-    """The innermost application function; None if there is none, or if no stack was recorded."""
-    state: ThreadState
-    share: float
-    """The share of all threads' active time, which excludes idle and unobserved time."""
-    seconds: float
-    threads: int
 
 
 def listed_functions(table: StackTable, counts: Mapping[int, int]) -> list[AppFunction]:
@@ -217,39 +201,17 @@ def _rank(function: AppFunction) -> tuple[int, float, str, str]:
 
 def located_rows(slices: Collection[Slice], locator: SourceLocator) -> list[BreakdownRow]:
     """Return the rows of a wall-time breakdown, with the lines of compiled functions as well."""
-    groups = defaultdict[tuple[Frame, ThreadState], list[Slice]](list)
-    for piece in slices:
-        if piece.traits.function is not None:
-            groups[piece.traits.function.function, piece.state].append(piece)
-
-    def located(row: BreakdownRow) -> BreakdownRow:
-        if (frame := row.function) is None:
-            return row
-        weights = microseconds_by_stack(groups[frame.function, row.state])
-        [found] = locator.locate([AppFunction(frame.function, frame.file, frame.line)], weights)
-        return replace(row, function=replace(frame, file=found.file, line=found.line))
-
-    return list(map(located, breakdown_rows(slices)))
+    return [_located(row, locator) for row in breakdown_rows(slices)]
 
 
-def wait_functions(slices: Iterable[Slice], locator: SourceLocator) -> tuple[WaitFunction, ...]:
-    """Return the off-CPU rows of a wall-time breakdown, the longest wait first."""
-    active = [piece for piece in slices if piece.state.is_active]
-    groups = defaultdict[tuple[Frame, ThreadState], list[Slice]](list)
-    for piece in active:
-        if piece.traits.function is not None and piece.state is not ThreadState.ON_CPU:
-            groups[piece.traits.function.function, piece.state].append(piece)
+def wait_functions(slices: Iterable[Slice], locator: SourceLocator) -> tuple[BreakdownRow, ...]:
+    """Return the off-CPU ones among the `located_rows` of the active time, the longest first."""
+    rows = breakdown_rows([piece for piece in slices if piece.state.is_active])
+    return tuple(_located(row, locator) for row in rows if row.state is not ThreadState.ON_CPU)
 
-    def locate_function(row: BreakdownRow) -> AppFunction | None:
-        if row.function is None:
-            return None
-        waits = groups[row.function.function, row.state]
-        frame = next(iter(seconds_by(waits, lambda piece: piece.traits.function))) or row.function
-        function = AppFunction(frame.function, frame.file, frame.line)
-        return locator.locate([function], microseconds_by_stack(waits))[0]
 
-    return tuple(
-        WaitFunction(locate_function(row), row.state, row.share, row.seconds, row.threads)
-        for row in breakdown_rows(active)
-        if row.state is not ThreadState.ON_CPU
-    )
+def _located(row: BreakdownRow, locator: SourceLocator) -> BreakdownRow:
+    if row.function is None:
+        return row
+    [function] = locator.locate([row.function], microseconds_by_stack(row.slices))
+    return replace(row, function=function)

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from kvtop.analysis.command.account import account_for_run
 from kvtop.analysis.command.parts import RunAccount
 from kvtop.analysis.crashes import as_at_exit
-from kvtop.analysis.function_tables import CpuFunctions, WaitFunction, cpu_functions, wait_functions
+from kvtop.analysis.function_tables import CpuFunctions, cpu_functions, wait_functions
 from kvtop.analysis.node_functions import hottest_node_function
 from kvtop.analysis.outline.model import Outline, portions_in, portions_of
 from kvtop.analysis.profiles import profile_of
@@ -20,6 +20,7 @@ from kvtop.analysis.requests.outline import by_statement
 from kvtop.analysis.requests.routes import Traffic, traffic_in
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.timeline import timeline_of
+from kvtop.analysis.wall_time.rows import BreakdownRow
 from kvtop.analysis.wall_time.slices import Slice
 from kvtop.config.crash_log import report_crash
 from kvtop.diagnosis import reasons
@@ -89,7 +90,7 @@ class _ScopeCache(Struct):
     cpu_tables: dict[str | None, CpuFunctions] = field(default_factory=dict)
     """By label."""
     cpu_revision: object = None
-    wait_tables: dict[str | None, tuple[WaitFunction, ...]] = field(default_factory=dict)
+    wait_tables: dict[str | None, tuple[BreakdownRow, ...]] = field(default_factory=dict)
     slices: Sequence[Slice] = ()
     """What the tables of waits add up: the analysis's, or newer ones while they are shown."""
     slices_until: float = -inf
@@ -186,7 +187,7 @@ class Diagnoser:
         """Make the last diagnosis of a moving window that of the fixed range that it covered."""
         self._frozen = fixed.range, self._cache(scope.of_threads(None)).diagnosis
 
-    def wait_functions(self, scope: Scope, label: str | None = None) -> tuple[WaitFunction, ...]:
+    def wait_functions(self, scope: Scope, label: str | None = None) -> tuple[BreakdownRow, ...]:
         """Return where threads are blocked, for one target or for all."""
         self.diagnosis(scope)
         cache = self._cache(scope.of_threads(None))
@@ -195,7 +196,7 @@ class Diagnoser:
         slices = self._stacks.timeline.slices(scope.filter(self._state.newest, label))
         return wait_functions(slices, self._stacks.locator)
 
-    def _wait_table(self, cache: _ScopeCache, label: str | None) -> tuple[WaitFunction, ...]:
+    def _wait_table(self, cache: _ScopeCache, label: str | None) -> tuple[BreakdownRow, ...]:
         if label not in cache.wait_tables:
             pids = self._pids(label)
             selected = (piece for piece in cache.slices if piece.pid in pids)

@@ -21,8 +21,9 @@ from kvtop.session.errors import FaultError
 
 if TYPE_CHECKING:
     from kvtop.analysis.changes import ChangeTracker
-    from kvtop.analysis.function_tables import CpuFunctions, WaitFunction
+    from kvtop.analysis.function_tables import CpuFunctions
     from kvtop.analysis.requests.routes import Traffic
+    from kvtop.analysis.wall_time.rows import BreakdownRow
     from kvtop.collectors.perf.annotate.resolver import NativeLines
     from kvtop.collectors.perf.annotate.source_lines import SampleRange
     from kvtop.collectors.symbols.objects import CodeAddress
@@ -229,7 +230,7 @@ class Session(ABC):
         """Return the application's functions by CPU time. Findings quote their ``total`` share."""
         return self._diagnoser.cpu_functions(scope, label)
 
-    def wait_functions(self, scope: Scope, label: str | None = None) -> tuple[WaitFunction, ...]:
+    def wait_functions(self, scope: Scope, label: str | None = None) -> tuple[BreakdownRow, ...]:
         """Return where threads are blocked, the longest wait first. Findings quote these shares."""
         return self._diagnoser.wait_functions(scope, label)
 
@@ -254,7 +255,7 @@ class Session(ABC):
 
         for row in breakdown_rows(diagnosis.breakdown.active):
             if row.function is not None and row.share >= _MIN_SHARE_FOR_LINE:
-                self.native_lines.request_hottest_line(row.function.function)
+                self.native_lines.request_hottest_line(row.function.frame)
 
     @cached_property
     def native_lines(self) -> NativeLines:

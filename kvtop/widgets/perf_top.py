@@ -13,9 +13,10 @@ from msgspec import Struct
 from msgspec.structs import replace
 from typing_extensions import override
 
-from kvtop.analysis.function_tables import WaitFunction, listed_symbols
+from kvtop.analysis.function_tables import listed_symbols
 from kvtop.analysis.function_trends import FunctionTrends
 from kvtop.analysis.profiles import Measure
+from kvtop.analysis.wall_time.rows import BreakdownRow
 from kvtop.diagnosis.bottleneck import INCUMBENT_ADVANTAGE
 from kvtop.model.events import Health, ThreadState, is_cpu_time
 from kvtop.model.profile.categories import Category, category
@@ -491,7 +492,7 @@ def _whole_or_blank(text: str, width: int) -> list[Span]:
     return [(fit(text if width_of(text) <= width else "", width), "dim")]
 
 
-def _wait_row(wait: WaitFunction) -> TopRow:
+def _wait_row(wait: BreakdownRow) -> TopRow:
     function, site = wait.function, ""
     if function is not None and function.line and not function.frame.file:
         site = f"{function.file.rpartition('/')[2]}:{function.line}"

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 
 from msgspec import Struct
 
+from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.wall_time.slices import Slice, seconds_by, total_seconds, waiter_count
 from kvtop.model.events import ThreadState
 from kvtop.model.profile.frames import Frame
@@ -17,7 +18,7 @@ UNSYMBOLIZED_CODE = "unsymbolized code"
 class BreakdownRow(Struct, frozen=True):
     """The time that threads spend in one function and one state."""
 
-    function: Frame | None
+    function: AppFunction | None
     """The innermost application function, with the line that takes the most time."""
     other: str
     """Without a function: what runs instead, such as "the event loop". Empty if unknown."""
@@ -27,6 +28,7 @@ class BreakdownRow(Struct, frozen=True):
     seconds: float
     share: float
     """The share of the time of all rows, from 0 to 1."""
+    slices: Sequence[Slice]
 
 
 def breakdown_rows(slices: Collection[Slice]) -> list[BreakdownRow]:
@@ -42,10 +44,13 @@ def breakdown_rows(slices: Collection[Slice]) -> list[BreakdownRow]:
     total = total_seconds(slices) or 1.0
     rows = []
     for (_, other, state), group in groups.items():
-        hottest_line = next(iter(seconds_by(group, lambda piece: piece.traits.function)))
+        frame = next(iter(seconds_by(group, lambda piece: piece.traits.function)))
+        function = None if frame is None else AppFunction(frame.function, frame.file, frame.line)
         seconds = total_seconds(group)
         rows.append(
-            BreakdownRow(hottest_line, other, state, waiter_count(group), seconds, seconds / total)
+            BreakdownRow(
+                function, other, state, waiter_count(group), seconds, seconds / total, group
+            )
         )
     return sorted(rows, key=lambda row: row.seconds, reverse=True)
 
