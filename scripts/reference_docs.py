@@ -16,7 +16,8 @@ from kvtop.config.settings import GROUPS
 from kvtop.diagnosis.explain import states_explained_by
 from kvtop.diagnosis.impact import ImpactThresholds
 from kvtop.diagnosis.rules import ALL_RULES
-from kvtop.diagnosis.rules.base import BottleneckRule, Rule, thresholds_of
+from kvtop.diagnosis.rules.base import BottleneckRule, Rule
+from kvtop.diagnosis.thresholds import Threshold
 from kvtop.widgets.keys import KEYS, SECONDARY_KEYS
 
 DOCS = Path(__file__).parents[1] / "docs"
@@ -58,7 +59,7 @@ def rules_section() -> str:
         paragraphs += [f"### {module.rpartition('.')[2]}.py", _summary_line(sys.modules[module])]
         for rule in rules:
             paragraphs.append(_rule_description(rule))
-            if thresholds_of(rule):
+            if _thresholds_of(rule):
                 paragraphs.append(_threshold_table(rule))
     return "\n\n".join(paragraphs)
 
@@ -88,10 +89,18 @@ def _rule_description(rule: type[Rule]) -> str:
     return text
 
 
+def _thresholds_of(owner: type) -> list[Threshold]:
+    """Return the thresholds that a class declares or inherits."""
+    attributes: dict[str, object] = {}
+    for base in reversed(owner.__mro__):
+        attributes |= vars(base)
+    return [value for value in attributes.values() if isinstance(value, Threshold)]
+
+
 def _threshold_table(owner: type) -> str:
     rows = [
         (f"`{threshold.name}`", _escape(str(threshold)), threshold.reason)
-        for threshold in thresholds_of(owner)
+        for threshold in _thresholds_of(owner)
     ]
     return _table(("threshold", "value", "reason"), rows)
 

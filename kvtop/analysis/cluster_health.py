@@ -137,10 +137,6 @@ class ClusterHealth(Struct, frozen=True):
         """The number of nodes that a quorum needs."""
         return self.total // 2 + 1
 
-    def nodes_with(self, kind: ProblemKind) -> tuple[str, ...]:
-        """Return the names of the nodes whose most severe problem is of this kind."""
-        return tuple(problem.node for problem in self.problems if problem.kind is kind)
-
     def election_that_replaced(self, problem: NodeProblem) -> Election | None:
         """Return the latest election if it replaced the leader that has this problem."""
         if self.election is None or self.election.previous_leader != problem.node:

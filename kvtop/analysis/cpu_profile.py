@@ -35,9 +35,7 @@ def cpu_profile(
     """
     if not len(state.ring):
         # Without permission to use perf, the samples of running threads stand for CPU time.
-        running = _Selection(
-            state, replace(samples, events=frozenset([ON_CPU]), comms=None), weight
-        )
+        running = _Selection(state, replace(samples, events=frozenset([ON_CPU])), weight)
         naming = RuntimeNaming(1.0 if running.count else 0.0, running.count, running.count)
         return running.profile(running.stacks, naming)
 

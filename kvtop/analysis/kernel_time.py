@@ -37,7 +37,7 @@ def with_kernel_time(
     """Return stacks that are weighted by period, with the kernel's share added to each thread."""
     stack = kernel_stack(state.table)
     # System time is known only by process, so its other threads take their part too.
-    all_threads = replace(samples, tids=None, comms=None)
+    all_threads = replace(samples, tids=None)
     whole = sampled
     if all_threads != samples:
         whole = state.ring.stack_counts_by_origin(all_threads, "period")

@@ -141,8 +141,7 @@ def runtime_threads(
 ) -> StacksByThread:
     """Return the runtime's samples of one event by thread and stack, in nanoseconds by default."""
     threads = StacksByThread()
-    # A runtime's thread names may differ from the kernel's, so they cannot be filtered on.
-    samples = replace(samples, events=frozenset([event]), comms=None)
+    samples = replace(samples, events=frozenset([event]))
     for origin, counts in runtime_samples.stack_counts_by_origin(samples, weight).items():
         threads.setdefault((origin.pid, origin.tid), Counter()).update(counts)
     return threads

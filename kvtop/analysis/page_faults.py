@@ -58,7 +58,7 @@ def fault_stacks(state: RunState, samples: SampleFilter) -> FaultStacks:
     """
     table = state.table
     timelines = defaultdict[tuple[int, int], list[StackSample]](list)
-    of_threads = replace(samples, events=frozenset([ON_CPU, WALL_CLOCK]), comms=None)
+    of_threads = replace(samples, events=frozenset([ON_CPU, WALL_CLOCK]))
     for sample, _, _ in state.runtime_samples.iter_samples(of_threads):
         timelines[sample.pid, sample.tid].append(sample)
 

@@ -49,5 +49,4 @@ def _rows(state: RunState, process: ProcessTotals, start: float, end: float) -> 
             thread.cpu_seconds,
             thread.run_queue_seconds,
             max(delays, default=0.0) or None,
-            process.seconds,
         )

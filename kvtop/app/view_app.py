@@ -141,6 +141,5 @@ def _empty_state(profile: Profile) -> RunState:
         started=0.0,
         wall_offset=0.0,
         has_cluster=False,
-        readonly=True,
     )
     return RunState(info, SampleRing(profile.table))

@@ -106,11 +106,6 @@ class ProgramMetrics(Struct, frozen=True, dict=True):
         """The part of `cpu_cores` that is spent in the kernel."""
         return self.rate(lambda interval: interval.cpu.system_seconds)
 
-    @property
-    def runnable_threads(self) -> float:
-        """The mean number of threads that wait for a CPU."""
-        return sum(process.runnable_threads for process in self.processes)
-
     def cpu_share_of_threads(self, name: re.Pattern[str]) -> float:
         """Return the share of CPU time that threads with a matching name use."""
         matching = sum(thread.cpu_seconds for thread in self.threads if name.match(thread.name))

@@ -73,15 +73,6 @@ class ReportInput(Struct, dict=True):
             return ""
         return event
 
-    @property
-    def measure(self) -> str:
-        """The name of the quantity that the weights measure, such as ``CPU time`` or ``bytes``."""
-        if self.unit == SAMPLES_UNIT:
-            return self.counted_event or "CPU time"
-        if not self.profile.is_time:
-            return self.unit
-        return "CPU time" if measures_cpu_time(self.profile.meta.event) else "time"
-
     @cached_property
     def samples_per_weight(self) -> float:
         """The number of samples behind a weight of 1; 0 if the sampling error is unknown."""

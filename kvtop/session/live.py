@@ -129,7 +129,6 @@ class LiveSession(Session):
             has_cluster=has_cluster,
             watched=watched,
             is_machine=is_machine,
-            readonly=self.config.readonly,
         )
         points = round(DEFAULT_POINTS * self._ring.seconds / _SECONDS_KEPT)
         self.state = RunState(info, self._ring, points)

@@ -12,6 +12,7 @@ from kvtop.analysis.cluster_health import (
     MIN_LAG_SECONDS,
     RECENT_RESTART_SECONDS,
     ClusterCondition,
+    ClusterHealth,
     LagTrend,
     ProblemKind,
     assess_cluster,
@@ -33,6 +34,10 @@ OUTAGES = [
     (FakeCluster.restart, ProblemKind.RESTARTING),
 ]
 SILENT = {"state": NodeState.SILENT, "error": "connection refused"}
+
+
+def nodes_with(health: ClusterHealth, kind: ProblemKind) -> tuple[str, ...]:
+    return tuple(problem.node for problem in health.problems if problem.kind is kind)
 
 
 def test_a_run_without_nodes_has_no_health() -> None:
@@ -93,8 +98,8 @@ def test_killing_the_leader_and_pausing_the_next_leaves_no_quorum() -> None:
 
     health = cluster.health
     assert (health.condition, health.available) == (ClusterCondition.NO_QUORUM, 1)
-    assert health.nodes_with(ProblemKind.DOWN) == ("node0",)
-    assert health.nodes_with(ProblemKind.PAUSED) == ("node1",)
+    assert nodes_with(health, ProblemKind.DOWN) == ("node0",)
+    assert nodes_with(health, ProblemKind.PAUSED) == ("node1",)
     assert health.commit == cluster.commit
 
 
@@ -178,7 +183,7 @@ def test_a_node_that_keeps_missing_the_leader_is_partitioned(
 
     cluster.run(seconds)
 
-    assert cluster.health.nodes_with(ProblemKind.PARTITIONED) == isolated
+    assert nodes_with(cluster.health, ProblemKind.PARTITIONED) == isolated
 
 
 def test_a_node_is_not_partitioned_for_having_waited_through_an_outage() -> None:
@@ -189,7 +194,7 @@ def test_a_node_is_not_partitioned_for_having_waited_through_an_outage() -> None
 
     cluster.elect("node1")
 
-    assert cluster.health.nodes_with(ProblemKind.PARTITIONED) == ()
+    assert nodes_with(cluster.health, ProblemKind.PARTITIONED) == ()
 
 
 def test_a_node_that_somebody_else_stopped_is_paused() -> None:

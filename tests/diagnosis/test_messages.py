@@ -385,9 +385,7 @@ def row(
 
 
 def slow_route(statistic: Statistic, largest: Row, **fields: Any) -> SlowRoute:
-    latency = RouteLatency(
-        statistic, 0.25, unanswered=7 if statistic is Statistic.UNANSWERED else 0
-    )
+    latency = RouteLatency(statistic, 0.25)
     table = RouteTable((largest, Row(Phase.UNKNOWN, REST)), Times(0.25, 0.25))
     return SlowRoute("GET /orders", latency, table, largest, 0.9, 0.002, **fields)
 

@@ -96,7 +96,7 @@ EVENTS = (
 )  # fmt: skip
 
 
-def make_state(has_cluster: bool = True, readonly: bool = False) -> RunState:
+def make_state(has_cluster: bool = True) -> RunState:
     info = RunInfo(
         title="3-node Raft KV cluster" if has_cluster else "worker (4242)",
         host="lab7",
@@ -105,7 +105,6 @@ def make_state(has_cluster: bool = True, readonly: bool = False) -> RunState:
         started=START,
         wall_offset=WALL,
         has_cluster=has_cluster,
-        readonly=readonly,
     )
     return RunState(info, SampleRing(StackTable(), max_samples=200_000))
 
@@ -117,15 +116,15 @@ def fill(state: RunState, seconds: float = 60.0) -> RunState:
     return state
 
 
-def filled(seconds: float = 60.0, has_cluster: bool = True, readonly: bool = False) -> RunState:
+def filled(seconds: float = 60.0, has_cluster: bool = True) -> RunState:
     """Return a private copy of the state after ``seconds``. The run is simulated only once."""
-    state: RunState = pickle.loads(_filled(seconds, has_cluster, readonly))
+    state: RunState = pickle.loads(_filled(seconds, has_cluster))
     return state
 
 
 @cache
-def _filled(seconds: float, has_cluster: bool, readonly: bool) -> bytes:
-    return pickle.dumps(fill(make_state(has_cluster, readonly), seconds))
+def _filled(seconds: float, has_cluster: bool) -> bytes:
+    return pickle.dumps(fill(make_state(has_cluster), seconds))
 
 
 def targets() -> tuple[Target, ...]:

@@ -76,7 +76,7 @@ class FakeSession(Session):
     def __init__(self, config: Config, state: RunState | None = None) -> None:
         super().__init__(config)
         has_cluster = not config.attach
-        self.state = state or filled(has_cluster=has_cluster, readonly=config.readonly)
+        self.state = state or filled(has_cluster=has_cluster)
         self.collectors: FakeCollectors = FakeCollectors(config, self.state)
         self.recorder = Recorder(self.state, config)
         self.is_example = has_cluster

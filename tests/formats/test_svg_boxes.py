@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 from kvtop.formats.svg.boxes import SvgBox, layout_boxes, layout_visible_boxes
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.stacks import StackTable
-from kvtop.model.profile.tree import CallTree, TreeOptions, call_tree
-from tests.factories.stacks import STACKS, Stacks, stack_counts
+from kvtop.model.profile.tree import CallTree, call_tree
+from tests.factories.stacks import STACKS, Stacks, is_interpreter, stack_counts
 
 
 def with_frames(tree: CallTree, boxes: list[SvgBox]) -> set[tuple[Frame, int, int, int]]:
@@ -25,7 +25,7 @@ def test_hiding_frames_during_layout_equals_hiding_them_in_the_tree(
     table = StackTable()
     groups = {"": stack_counts(table, stacks)}
     complete = call_tree(groups, table, reverse=reverse)
-    filtered = call_tree(groups, table, TreeOptions().hides, reverse)
+    filtered = call_tree(groups, table, is_interpreter, reverse)
     is_hidden = [frame.kind is FrameKind.INTERPRETER for frame in complete.frames]
     expected = with_frames(filtered, layout_boxes(filtered, min_weight))
     assert with_frames(complete, layout_visible_boxes(complete, is_hidden, min_weight)) == expected

@@ -65,7 +65,6 @@ def account_for_run(state: RunState, locator: SourceLocator) -> RunAccount | Non
         outline,
         samples=max(len(state.perf), len(state.runtimes)),
         cores_used=run.cores_used,
-        cores=run.cpus,
         run_queue_seconds=total_seconds(one for one in path if one.state is ThreadState.RUNNABLE),
         children=tuple(notable[:MAX_CHILDREN]),
         is_mostly_children=sum(each.seconds for each in children) > total_seconds(working),

@@ -41,8 +41,6 @@ class RunAccount(Struct, frozen=True, dict=True):
     """In seconds. What it says about a child command is an `InChildren`."""
     samples: int = 0
     cores_used: float = 0.0
-    cores: int = 0
-    """How many it was allowed to use."""
     run_queue_seconds: float = 0.0
     """For how long the critical path waited for a CPU, in child commands too."""
     children: tuple[InChildren, ...] = ()

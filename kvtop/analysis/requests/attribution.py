@@ -144,7 +144,6 @@ class Attributor:
             calls=tuple(self._calls) if self._seen.has_all_calls(request) else None,
             status=request.status,
             writes=request.response_parts,
-            response_bytes=request.response_bytes,
             client_seconds=request.client_seconds,
         )
 

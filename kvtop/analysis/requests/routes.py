@@ -73,8 +73,6 @@ class Route:
     divide: Callable[[], tuple[Route, ...]] = field(default=tuple, compare=False, repr=False)
     is_part: bool = False
     """Whether it is one of a port's `parts`. It has only a table and an estimated histogram."""
-    handler: Frame | None = None
-    """For a part: the function in which its requests were seen, if any."""
 
     @property
     def is_port(self) -> bool:
@@ -226,7 +224,6 @@ def _parts(
             histogram=histogram,
             tabulate=partial(tabulate, group, histogram, slow_seconds),
             is_part=True,
-            handler=handler,
         )
         for handler, group, histogram in zip(handlers, groups, histograms, strict=True)
         if histogram.count >= MIN_REQUESTS_OF_HANDLER

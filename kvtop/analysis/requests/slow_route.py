@@ -56,7 +56,6 @@ class RouteLatency(Struct, frozen=True):
 
     statistic: Statistic
     seconds: float
-    unanswered: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,9 +95,7 @@ class SlowRoute:
         seconds = percentiles.get(self.latency.statistic, route.max)
         if seconds is None:
             return self
-        return replace(
-            self, latency=RouteLatency(self.latency.statistic, seconds, route.unanswered)
-        )
+        return replace(self, latency=RouteLatency(self.latency.statistic, seconds))
 
     @property
     def reason(self) -> Reason | None:
@@ -300,11 +297,11 @@ def _latency(route: Route, threshold: float) -> RouteLatency:
     """Return the lowest of a route's percentiles that is slow."""
     longest = route.max or 0.0
     if route.unanswered > route.count:
-        return RouteLatency(Statistic.UNANSWERED, longest, route.unanswered)
+        return RouteLatency(Statistic.UNANSWERED, longest)
     for statistic, seconds in ((Statistic.P50, route.p50), (Statistic.P99, route.p99)):
         if seconds is not None and seconds >= threshold:
-            return RouteLatency(statistic, seconds, route.unanswered)
-    return RouteLatency(Statistic.MAX, longest, route.unanswered)
+            return RouteLatency(statistic, seconds)
+    return RouteLatency(Statistic.MAX, longest)
 
 
 def _count_episodes(slow: Iterable[Request]) -> int:

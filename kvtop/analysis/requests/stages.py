@@ -190,7 +190,6 @@ class Request(_BaseRequest, frozen=True, weakref=True):
     """Such as "200"; empty if unknown."""
     writes: int
     """How many the response took; 0 if unknown."""
-    response_bytes: int
     client_seconds: float
     """The part of its time that is not counted as latency, because the client was slow."""
 

@@ -59,7 +59,6 @@ class Reason:
     state: ThreadState
     process: str
     times: Times = field(compare=False)
-    pid: int = 0
     hops: tuple[Hop, ...] = ()
     """The calls for another request that lead to the thread."""
     is_garbage_collection: bool = False
@@ -179,7 +178,6 @@ class RouteTable:
     slowest_share: float = SLOWEST_SHARE
     """It is smaller if fewer requests are slow."""
     observed_requests: int = 0
-    response_bytes: float = 0.0
     has_all_calls: bool = False
     """Whether most of the requests are known with all of their calls."""
     handler: AppFunction | None = None
@@ -304,7 +302,6 @@ def tabulate(requests: Iterable[Request], histogram: Histogram, slow_seconds: fl
         _total(row.times for row in rows),
         min(SLOWEST_SHARE, slowest_count / histogram.count),
         len(observed),
-        response_bytes=_mean(counted, lambda request: request.response_bytes) or 0.0,
         has_all_calls=sum(each.calls is not None for each in observed) > len(observed) / 2,
     )
 
@@ -510,7 +507,7 @@ def _one_row_for(calls: Sequence[Row]) -> Row:
         return first
     by_work = defaultdict[Reason, list[Reason]](list)
     for reason in (reason for row in calls for reason in row.reasons):
-        by_work[dataclasses.replace(reason, pid=0)].append(reason)
+        by_work[reason].append(reason)
     reasons = (
         dataclasses.replace(
             same[0],
@@ -541,7 +538,6 @@ def _reason(key: _ReasonKey, total: _Sum) -> Reason:
         key.state,
         key.process,
         total.times,
-        work.pid,
         work.hops,
         key.is_garbage_collection,
         key.is_between_calls,

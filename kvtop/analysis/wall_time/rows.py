@@ -47,11 +47,8 @@ def breakdown_rows(slices: Collection[Slice]) -> list[BreakdownRow]:
         frame = next(iter(seconds_by(group, lambda piece: piece.traits.function)))
         function = None if frame is None else AppFunction(frame.function, frame.file, frame.line)
         seconds = total_seconds(group)
-        rows.append(
-            BreakdownRow(
-                function, other, state, waiter_count(group), seconds, seconds / total, group
-            )
-        )
+        threads = waiter_count(group)
+        rows.append(BreakdownRow(function, other, state, threads, seconds, seconds / total, group))
     return sorted(rows, key=lambda row: row.seconds, reverse=True)
 
 

@@ -16,7 +16,7 @@ from kvtop.diagnosis.bottleneck import Bottleneck
 from kvtop.diagnosis.messages.base import Message
 from kvtop.diagnosis.model import Kind, Severity, View
 from kvtop.diagnosis.snapshot import Snapshot
-from kvtop.diagnosis.thresholds import Evaluation, Threshold
+from kvtop.diagnosis.thresholds import Evaluation
 from kvtop.util.records import PartlyCompared
 
 
@@ -174,11 +174,3 @@ class HostRule(StandaloneRule, frozen=True):
     @abstractmethod
     def detect(cls, snapshot: Snapshot, checks: Evaluation) -> Self | None:
         """Return the evidence, or None if the rule does not match."""
-
-
-def thresholds_of(owner: type) -> list[Threshold]:
-    """Return the thresholds that a class declares or inherits."""
-    attributes: dict[str, object] = {}
-    for base in reversed(owner.__mro__):
-        attributes |= vars(base)
-    return [value for value in attributes.values() if isinstance(value, Threshold)]

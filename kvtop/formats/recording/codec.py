@@ -90,8 +90,6 @@ class Decoder:
             return decode
         if origin is tuple:
             return self._build_tuple(arguments)
-        if value_type == Mapping[int, int]:
-            return _decode_counts
         if isinstance(value_type, type) and issubclass(value_type, Struct):
             return self._build_struct(value_type)
         members = _enum_members(value_type)
@@ -191,16 +189,6 @@ def _decode_list(raw: object) -> list[Any]:
     if not isinstance(raw, list):
         raise DecodeError("expected a list")
     return raw
-
-
-def _decode_counts(raw: object) -> dict[int, int]:
-    if not isinstance(raw, dict):
-        raise DecodeError("expected an object of counts")
-    try:
-        # JSON keys are always strings.
-        return {decode_int(int(key)): decode_int(count) for key, count in raw.items()}
-    except ValueError as error:
-        raise DecodeError(str(error)) from None
 
 
 def decode_int(raw: object) -> int:

@@ -94,8 +94,6 @@ class QueueRow(Struct, frozen=True):
     """The time spent runnable but waiting for a CPU."""
     longest: float | None
     """The longest single wait. This is the only field that needs BPF."""
-    seconds: float
-    """The length of the period that the other fields cover."""
 
 
 class BlockRow(Struct, frozen=True):

@@ -58,7 +58,6 @@ class SampleFilter(Struct, frozen=True):
     roles: frozenset[Role] | None = None
     pids: frozenset[int] | None = None
     tids: frozenset[int] | None = None
-    comms: frozenset[str] | None = None
     events: frozenset[str] | None = None
 
     def accepts(self, origin: Origin) -> bool:
@@ -68,7 +67,6 @@ class SampleFilter(Struct, frozen=True):
             and (self.roles is None or origin.role in self.roles)
             and (self.pids is None or origin.pid in self.pids)
             and (self.tids is None or origin.tid in self.tids)
-            and (self.comms is None or origin.comm in self.comms)
             and (self.events is None or origin.event in self.events)
         )
 

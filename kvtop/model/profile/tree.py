@@ -40,14 +40,10 @@ _HIDDEN = chr(0x10FFFF)
 
 
 class TreeOptions(Struct, frozen=True):
-    """How stacks are turned into a tree. A hidden frame's time counts toward its caller."""
+    """How stacks are turned into a tree."""
 
     inverted: bool = False
     """Whether the leaf functions are the root's children, with their callers below them."""
-
-    def hides(self, frame: Frame) -> bool:
-        """Return whether a frame is hidden. Interpreter frames always are."""
-        return frame.kind is FrameKind.INTERPRETER
 
 
 class ViewOptions(Struct, frozen=True):

@@ -135,8 +135,6 @@ class CounterHistory:
 
     def __init__(self, points: int) -> None:
         self.revision = 0
-        self.time: float | None = None
-        """The time of the newest reading."""
         self._last: dict[tuple[str, str], CounterReading] = {}
         self._rates: dict[tuple[str, str], Series] = defaultdict(partial(Series, points))
         self._totals: dict[tuple[str, str], Cumulative] = defaultdict(partial(Cumulative, points))
@@ -157,7 +155,6 @@ class CounterHistory:
                 self._multiplexed.add(key)
         rates.append(reading.time, rate)
         self._last[key] = reading
-        self.time = reading.time if self.time is None else max(self.time, reading.time)
         self.revision += 1
 
     @property

@@ -120,7 +120,6 @@ class RunInfo(Struct, frozen=True):
     wall_offset: float
     """Unix time minus monotonic time, at the start."""
     has_cluster: bool
-    readonly: bool = False
     watched: bool = False
     """Whether the cluster was already running, so that kvtop only observes it."""
     is_machine: bool = False

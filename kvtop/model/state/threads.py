@@ -132,8 +132,6 @@ class ThreadHistory:
         self.quiet_thread_blocked_at = -inf
         """When `QuietThreads.newly_blocked` last reported one."""
         self.revision = 0
-        self.complete_since = -inf
-        """Intervals that ended before this time have been dropped."""
         self._seconds = seconds
         self._max_intervals = max_intervals
         self._max_threads = max_threads
@@ -289,7 +287,6 @@ class ThreadHistory:
         }
 
     def _forget_intervals(self, ended_by: float) -> None:
-        self.complete_since = max(self.complete_since, ended_by)
         self._interval_count = 0
         for intervals in self._interval_lists():
             intervals.forget(ended_by)

@@ -16,7 +16,9 @@ from kvtop.analysis.run_metrics import (
     own_cpu_cores,
 )
 from kvtop.analysis.services import machine_means
+from kvtop.formats.model import measures_cpu_time
 from kvtop.model.events import Role
+from kvtop.model.profile.scope import is_clock_event
 from kvtop.model.profile.units import SAMPLES_UNIT
 from kvtop.model.state.run_state import RunState
 from kvtop.report.blocks import (
@@ -148,7 +150,8 @@ def _samples_tile(source: ReportInput) -> Tile:
             note = "none lost"
     total = amount(sum(source.profile.counts.values()), source.unit)
     if source.profile.is_time:
-        return Tile(source.measure[0].upper() + source.measure[1:], total, note)
+        name = "CPU time" if measures_cpu_time(source.profile.meta.event) else "Time"
+        return Tile(name, total, note)
     weight, _, unit = total.partition(" ")
     return Tile("Samples" if unit == SAMPLES_UNIT else unit, weight, note)
 
@@ -324,19 +327,15 @@ def _counter_table(state: RunState, events: Sequence[str], labels: Sequence[str]
     return [Table(columns, rows, "Counters"), Text(note, muted=True)]
 
 
-def _counts_milliseconds(event: str) -> bool:
-    return event.endswith("-clock")
-
-
 def _rate(state: RunState, labels: Sequence[str], event: str) -> float | None:
     """Return the events per second. Clocks are in seconds."""
     rate = event_rate(state, labels, event)
-    return rate / 1e3 if rate is not None and _counts_milliseconds(event) else rate
+    return rate / 1e3 if rate is not None and is_clock_event(event) else rate
 
 
 def _per_operation_text(state: RunState, labels: Sequence[str], event: str) -> str:
     cost = _per_operation(state, _rate(state, labels, event))
-    return duration_text(cost) if _counts_milliseconds(event) else number(cost)
+    return duration_text(cost) if is_clock_event(event) else number(cost)
 
 
 def _ipc(state: RunState, label: str) -> float | None:

@@ -198,7 +198,7 @@ def test_requests_without_any_response_are_reported_with_their_age() -> None:
 
     latency = slow_route(scenario).latency
 
-    assert (latency.statistic, latency.seconds, latency.unanswered) == (Statistic.UNANSWERED, 11, 2)
+    assert (latency.statistic, latency.seconds) == (Statistic.UNANSWERED, 11)
 
 
 @pytest.mark.parametrize(("seconds", "expected"), [(0.022, True), (0.018, False)])

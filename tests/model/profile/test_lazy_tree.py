@@ -11,12 +11,13 @@ from kvtop.model.profile.frames import FrameKind
 from kvtop.model.profile.layout import layout
 from kvtop.model.profile.lazy_tree import LazyTree
 from kvtop.model.profile.stacks import StackTable
-from kvtop.model.profile.tree import ROOT, CallTree, TreeOptions, call_tree
+from kvtop.model.profile.tree import ROOT, CallTree, call_tree
 from tests.factories.stacks import (
     INTERPRETER_FUNCTION,
     PYTHON,
     STACKS,
     Stacks,
+    is_interpreter,
     nodes_of,
     stack_counts,
 )
@@ -38,7 +39,7 @@ def both_trees(draw: st.DrawFn) -> tuple[LazyTree, CallTree]:
     table = table_with(*draw(st.permutations(["a", "b", f"py::{PYTHON}:x"])))
     groups = {name: stack_counts(table, stacks) for name, stacks in draw(GROUPS).items()}
     reverse = draw(st.booleans())
-    full = call_tree(groups, table, TreeOptions().hides, reverse)
+    full = call_tree(groups, table, is_interpreter, reverse)
     return LazyTree(groups, table, reverse), full
 
 

@@ -53,7 +53,6 @@ FILTERS = [
     SampleFilter(roles=frozenset({Role.LEADER})),
     SampleFilter(pids=frozenset({20})),
     SampleFilter(tids=frozenset({11})),
-    SampleFilter(comms=frozenset({"c10"})),
     SampleFilter(events=frozenset({"cpu-clock"})),
     SampleFilter(start=3.0, roles=frozenset({Role.LEADER})),
 ]
@@ -68,7 +67,6 @@ def passes(filter: SampleFilter, entry: Entry) -> bool:
         and (filter.roles is None or role in filter.roles)
         and (filter.pids is None or sample.pid in filter.pids)
         and (filter.tids is None or sample.tid in filter.tids)
-        and (filter.comms is None or sample.comm in filter.comms)
         and (filter.events is None or sample.event in filter.events)
     )
 

@@ -10,7 +10,14 @@ from hypothesis import strategies as st
 from kvtop.model.profile.frames import FrameKind
 from kvtop.model.profile.stacks import StackTable
 from kvtop.model.profile.tree import CallTree, TreeOptions, call_tree
-from tests.factories.stacks import INTERPRETER_FUNCTION, STACKS, Stacks, paths_of, stack_counts
+from tests.factories.stacks import (
+    INTERPRETER_FUNCTION,
+    STACKS,
+    Stacks,
+    is_interpreter,
+    paths_of,
+    stack_counts,
+)
 
 OPTIONS = st.builds(TreeOptions, st.booleans())
 
@@ -35,7 +42,7 @@ def test_tree_has_the_weights_of_its_stacks_and_a_consistent_structure(
 ) -> None:
     table = StackTable()
     groups = {"": stack_counts(table, ungrouped), "node\x1b1": stack_counts(table, grouped)}
-    tree = call_tree(groups, table, options.hides, options.inverted)
+    tree = call_tree(groups, table, is_interpreter, options.inverted)
     expected = expected_weights(ungrouped, options)
     expected.update(
         {("node\\x1b1", *path): n for path, n in expected_weights(grouped, options).items()}
