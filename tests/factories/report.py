@@ -237,7 +237,7 @@ def tool_rows() -> dict[TraceView, tuple[Row, ...]]:
             LockRow("spinlock", "__schedule", "[kernel]", 102, "kv", Latency(9, 9, 0.009, 0.004)),
         ),
         TraceView.BLOCK_IO: (
-            BlockRow("vda", "write sync", "kv", Latency(100, 100, 0.02, 0.004), 409_600, 3, ()),
+            BlockRow("vda", "write sync", "kv", Latency(100, 100, 0.02, 0.004), 409_600, 3),
         ),
     }
 

@@ -25,8 +25,6 @@ from kvtop.model.events.trace import BlockRow, TraceView
 from kvtop.util.sanitize import safe_text
 
 _ISSUE, _COMPLETE = "block:block_rq_issue", "block:block_rq_complete"
-_FAILED = 1000
-"""The key of failed requests in `Totals.breakdown`. Lower keys are histogram buckets."""
 # The letters of the rwbs field: blk_fill_rwbs() in kernel/trace/blktrace.c.
 _OPERATIONS = {"R": "read", "W": "write", "D": "discard", "E": "erase", "F": "flush"}
 _FLAGS = {"A": "ahead", "S": "sync", "M": "metadata", "F": "through"}
@@ -91,28 +89,22 @@ class BlockIo(TracepointCollector):
     def _add_duration(self, key: _Key, duration_ns: int, error: int) -> None:
         totals = self._totals.totals_for(key)
         totals.add_duration(duration_ns)
-        totals.breakdown[bucket_of(duration_ns)] += 1
         if error:
-            totals.breakdown[_FAILED] += 1
+            totals.breakdown[-error] += 1
 
     def rows(self) -> tuple[BlockRow, ...]:
-        """Return one row per device, operation and command, with a latency histogram."""
-        rows = []
-        for key, totals in self._totals.sums().items():
-            failed = totals.breakdown.pop(_FAILED, 0)
-            histogram = tuple(sorted(totals.breakdown.items()))
-            rows.append(
-                BlockRow(
-                    _device_name(key.device),
-                    key.operation,
-                    key.comm,
-                    totals.latency,
-                    totals.size,
-                    failed,
-                    histogram,
-                )
+        """Return one row per device, operation and command."""
+        return tuple(
+            BlockRow(
+                _device_name(key.device),
+                key.operation,
+                key.comm,
+                totals.latency,
+                totals.size,
+                failed=totals.breakdown.total(),
             )
-        return tuple(rows)
+            for key, totals in self._totals.sums().items()
+        )
 
 
 @cache
@@ -122,11 +114,6 @@ def _device_name(number: int) -> str:
     with suppress(OSError):
         name = Path(f"/sys/dev/block/{name}").readlink().name
     return safe_text(name, 40)
-
-
-def bucket_of(nanoseconds: int) -> int:
-    """Return N for a duration from 2**N to 2**(N+1) microseconds, or 0 for a shorter one."""
-    return max(0, (nanoseconds // 1000).bit_length() - 1)
 
 
 def operation(rwbs: str) -> str:

@@ -106,8 +106,6 @@ class BlockRow(Struct, frozen=True):
     requests: Latency
     size: int
     failed: int
-    buckets: tuple[tuple[int, int], ...]
-    """A histogram: (N, requests that took 2**N to 2**(N+1) microseconds)."""
 
 
 class MemoryRow(Struct, frozen=True):

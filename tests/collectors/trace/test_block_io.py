@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvtop.collectors.perf.trace import GAP, TraceEvent
-from kvtop.collectors.trace.block_io import BlockIo, bucket_of, operation
+from kvtop.collectors.trace.block_io import BlockIo, operation
 from kvtop.collectors.trace.tracepoints import parse_format
 from kvtop.model.events import Event
 from kvtop.model.events.trace import BlockRow, TraceReading
@@ -69,8 +69,8 @@ def test_a_request_lasts_from_issue_to_completion_of_its_sector() -> None:
     )
     by_key = rows(collector)
     write, read = by_key["write sync", "db"], by_key["read", "re\\x1bad"]
-    assert write.requests.total == 70e-6 and write.size == 4096 and write.buckets == ((6, 1),)
-    assert read.requests.longest == 3e-3 and read.failed == 1 and read.buckets == ((11, 1),)
+    assert write.requests.total == 70e-6 and write.size == 4096
+    assert read.requests.longest == 3e-3 and read.failed == 1
     assert len(by_key) == 2
 
 
@@ -78,7 +78,7 @@ def test_requests_across_a_gap_are_not_timed() -> None:
     collector = make_collector()
     collector.take([issue(0, 100, b"W", 1), TraceEvent(1, GAP, 0, 0, b""), complete(2, 100)])
     (row,) = rows(collector).values()
-    assert (row.requests.count, row.requests.timed, row.size, row.buckets) == (1, 0, 1, ())
+    assert (row.requests.count, row.requests.timed, row.size) == (1, 0, 1)
 
 
 def test_requests_without_a_completion_are_counted_but_not_timed() -> None:
@@ -87,7 +87,7 @@ def test_requests_without_a_completion_are_counted_but_not_timed() -> None:
     collector.take([issue(0, 100, b"W", 10), issue(9 * US, 100, b"W", 10), complete(12 * US, 100)])
     (row,) = rows(collector).values()
     assert (row.requests.count, row.requests.timed, row.size) == (2, 1, 20)
-    assert row.requests.total == 3e-6 and row.buckets == ((1, 1),)
+    assert row.requests.total == 3e-6
 
 
 @pytest.mark.parametrize(
@@ -104,10 +104,6 @@ def test_rwbs_letters_are_spelled_out(rwbs: str, expected: str) -> None:
     assert operation(rwbs) == expected
 
 
-def test_buckets_are_powers_of_two_of_microseconds() -> None:
-    assert [bucket_of(us * US) for us in (0, 1, 2, 3, 4, 1023, 1024)] == [0, 0, 1, 1, 2, 9, 10]
-
-
 @given(
     st.lists(
         st.tuples(st.sampled_from([ISSUE, COMPLETE, GAP, 3]), st.binary(max_size=70)), max_size=60
@@ -120,7 +116,7 @@ def test_any_events_make_printable_rows(events: list[tuple[int, bytes]]) -> None
     )
     for row in rows(collector).values():
         assert (row.device + row.operation + row.comm).isprintable()
-        assert sum(n for _, n in row.buckets) == row.requests.count
+        assert row.requests.timed == row.requests.count
 
 
 WRITER = """
