@@ -6,7 +6,6 @@ from collections import defaultdict
 from collections.abc import Sequence
 
 from kvtop.analysis.app_frames import AppFunction
-from kvtop.analysis.outline.model import Part
 from kvtop.analysis.requests.stages import Phase
 from kvtop.compare.comparison import Comparison
 from kvtop.compare.culprit import Culprit
@@ -73,7 +72,7 @@ def outline_rows(comparison: Comparison) -> tuple[OutlineRow, ...]:
         return ()
     by_frame = {pair.table.frame(each.frame_id): each for each in comparison.functions}
 
-    def locate(function: AppFunction, part: Part) -> AppFunction:
+    def locate(function: AppFunction, stacks: object) -> AppFunction:
         known = by_frame.get(function.frame)
         return as_app_function(pair, known)._replace(within=function.within) if known else function
 

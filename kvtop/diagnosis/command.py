@@ -66,7 +66,7 @@ def _about_run(detection: Detection, account: RunAccount, tables: Tables) -> Det
     """Give a detection the run's outline, and its headline unless a rule has a better one."""
     function: AppFunction | None = None
     if account.causes and (cause := account.causes[0]).function is not None:
-        function = tables.locate(cause.function, cause)
+        function = tables.locate(cause.function, cause.stacks)
     evidence = detection.evidence
     is_own = evidence.has_own_headline and detection.kind is not Kind.SUMMARY
     return dataclasses.replace(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import re
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -51,13 +51,13 @@ class Tables(Struct, frozen=True):
     quantity: str = "CPU time"
     """What the samples of ``cpu`` measure."""
 
-    def locate(self, function: AppFunction, part: Part) -> AppFunction:
+    def locate(self, function: AppFunction, stacks: Mapping[int, int]) -> AppFunction:
         """Return a function with its line. That of a compiled one arrives in the background."""
         if self.locator is None:
             return function
         if code_origin(function.frame) >= CodeOrigin.ENTRY_POINT:
             self.locator.request(function.frame)
-        return self.locator.locate([function], part.stacks)[0]
+        return self.locator.locate([function], stacks)[0]
 
 
 def render_all(detections: Iterable[Detection], tables: Tables, note: str = "") -> list[Finding]:

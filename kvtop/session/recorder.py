@@ -25,7 +25,7 @@ from kvtop.config.safeguard import Safeguard
 from kvtop.config.settings import Config, UsageError
 from kvtop.formats.recording.history import EventHistory
 from kvtop.formats.recording.meta import RecordingError, RecordingMeta
-from kvtop.formats.recording.writer import RecordingWriter, starts_like_recording
+from kvtop.formats.recording.writer import RecordingWriter
 from kvtop.linux.output_files import open_own_file, rename_file
 from kvtop.model.events import WALL_CLOCK, CollectorStatus, Event, FunctionSource, Health, LogLine
 from kvtop.model.profile.code_origin import CodeOrigin, code_origin
@@ -269,12 +269,14 @@ def back_up_existing(path: Path) -> None:
 
 def _check_is_recording(path: Path) -> None:
     """Raise RecordingError unless a file is the user's own recording, or empty."""
+    from kvtop.formats.detect import HEAD_SIZE, is_recording  # Most runs start without it.
+
     name = safe_text(str(path))
     refusal = f"{name} exists and is not a recording: choose another name"
     try:
         with open_own_file(path) as file:
             is_empty = os.fstat(file.fileno()).st_size == 0
-            if not is_empty and not starts_like_recording(file):
+            if not is_empty and not is_recording(file.read(HEAD_SIZE)):
                 raise RecordingError(refusal)
     except PermissionError as error:
         raise RecordingError(f"cannot replace {name}: {error.strerror}") from error

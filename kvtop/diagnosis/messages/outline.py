@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import groupby, takewhile
 
 from msgspec import Struct
@@ -33,8 +33,8 @@ _NOT_OF_PROGRAM = ThreadState.RUNNABLE, ThreadState.UNOBSERVED
 _MIN_SHARE_OF_COUNTED_CALLS = 0.8
 """Of a row's time. The number of its calls is not known for a smaller part."""
 
-Locate = Callable[[AppFunction, Part], AppFunction]
-"""Returns a function of a part with its file and line, as far as they are known now."""
+Locate = Callable[[AppFunction, Mapping[int, int]], AppFunction]
+"""Returns a function with its file and line, as far as known now, given the stacks of its part."""
 
 
 class OutlineWriter(Struct, frozen=True):
@@ -91,7 +91,7 @@ class OutlineWriter(Struct, frozen=True):
     def _located_chain(self, part: Part) -> list[AppFunction]:
         chain = list(part.chain[-1:] if part.calls_back else part.chain)
         for index in _located_indices(chain):
-            chain[index] = self.locate(chain[index], part)
+            chain[index] = self.locate(chain[index], part.stacks)
         return chain
 
     def _texts(self, part: Part, chain: Sequence[AppFunction], doing: Doing | None) -> list[str]:

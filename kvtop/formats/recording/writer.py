@@ -14,13 +14,13 @@ import zlib
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
-from typing import Any, BinaryIO, get_args, get_type_hints
+from typing import Any, get_args, get_type_hints
 
 from msgspec import Struct
 
 from kvtop.formats.recording.codec import dump_line, field_names
 from kvtop.formats.recording.lines import encode_event
-from kvtop.formats.recording.meta import MAGIC, RecordingError, RecordingMeta
+from kvtop.formats.recording.meta import RecordingError, RecordingMeta
 from kvtop.formats.recording.samples import SampleEncoder
 from kvtop.linux.output_files import create_file, remove_file
 from kvtop.model.events import Batch, Event
@@ -60,16 +60,6 @@ def schema() -> dict[str, list[str]]:
 
     visit(Event)
     return names_by_class
-
-
-def starts_like_recording(file: BinaryIO) -> bool:
-    """Return whether a file begins as `RecordingWriter` begins one, in any version."""
-    start = f'{{"{MAGIC}"'.encode()
-    compressed = file.read(4096)  # far more than gzip's header and the first Huffman tables
-    try:
-        return zlib.decompressobj(GZIP_FORMAT).decompress(compressed, len(start)) == start
-    except zlib.error:
-        return False
 
 
 class RecordingWriter:

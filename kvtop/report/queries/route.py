@@ -5,11 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 from heapq import nlargest
-from math import inf
 
-from kvtop.analysis.app_frames import AppFunction
-from kvtop.analysis.outline.model import Part
-from kvtop.analysis.requests.attribution import measured_requests
 from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.outline import route_outline
 from kvtop.analysis.requests.routes import Route, Traffic, served_traffic, whole_route
@@ -48,7 +44,7 @@ def route_blocks(state: RunState, name: str) -> list[Block]:
         *blocks,
         _outline(state, route, traffic, functions),
         route_table_block(route.name, table),
-        *_slowest_requests(state, route, functions),
+        *_slowest_requests(traffic, route, functions),
     ]
 
 
@@ -80,22 +76,19 @@ def _headline(route: Route) -> str:
 
 def _outline(state: RunState, route: Route, traffic: Traffic, functions: FunctionFinder) -> Tree:
     undivided = replace(route, divide=tuple)  # Like the table, it is about all of a port's parts.
-    typical, locator = typical_requests(undivided, traffic, functions), SourceLocator(state)
+    typical = typical_requests(undivided, traffic, functions)
     if typical is None:
         return Tree(())
-
-    def locate(function: AppFunction, part: Part) -> AppFunction:
-        return locator.locate([function], part.stacks)[0]
-
-    writer = OutlineWriter(route_outline(state.table, typical), locate, is_in_seconds=True)
+    outline = route_outline(state.table, typical)
+    writer = OutlineWriter(outline, SourceLocator(state).with_line, is_in_seconds=True)
     return Tree(writer.rows("mean"))
 
 
-def _slowest_requests(state: RunState, route: Route, functions: FunctionFinder) -> Iterator[Block]:
+def _slowest_requests(traffic: Traffic, route: Route, functions: FunctionFinder) -> Iterator[Block]:
     if route.is_part:
         yield Text(f"For single requests, ask for the route {whole_route(route.name)!r}.")
         return
-    own = [request for request in measured_requests(state, -inf, inf) if request.name == route.name]
+    own = [request for request in traffic.requests if request.name == route.name]
     if own:
         yield Text(f"The slowest of {plural(len(own), 'examined request')}:")
     room = _MAX_LINES_OF_REQUESTS
