@@ -26,6 +26,9 @@ from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.profile.stacks import StackTable
 from kvtop.model.state.run_state import RunState
 
+_MIN_SECONDS_IN_STATE = 1e-6
+"""Less is a rounding error from dividing a wait among states."""
+
 
 class Caller(Struct, frozen=True):
     """A direct caller. The line of ``frame`` is that of its heaviest call path."""
@@ -78,7 +81,8 @@ def function_details(
     table = state.table
     within = slices_within(table, frame.function, timeline_of(state).slices(window))
     not_queued = (piece for piece in within if piece.state is not ThreadState.RUNNABLE)
-    wait_seconds = seconds_by(not_queued, lambda piece: piece.state)
+    by_state = seconds_by(not_queued, lambda piece: piece.state)
+    wait_seconds = {each: time for each, time in by_state.items() if time >= _MIN_SECONDS_IN_STATE}
     if next(iter(wait_seconds), ThreadState.ON_CPU) is ThreadState.ON_CPU:
         wait_seconds = {}
         counts = _cpu_counts(table, frame, sampled, all_frames)

@@ -55,6 +55,11 @@ def test_a_call_into_an_http_library_is_a_client_call() -> None:
     assert inspect(CHECKOUT, python("post", f"{PACKAGES}/requests/api.py")).is_client
 
 
+def test_an_installed_application_below_a_web_servers_worker_has_a_job() -> None:
+    worker = python("SyncWorker.handle_request", f"{PACKAGES}/gunicorn/workers/sync.py")
+    assert not inspect(worker, python("delay_response", f"{PACKAGES}/httpbin/core.py")).awaits_work
+
+
 def test_a_thread_in_queue_get_awaits_work() -> None:
     assert inspect(CHECKOUT, QUEUE_GET, CONDITION_WAIT).awaits_work
 

@@ -40,6 +40,8 @@ _THREAD_LOOPS = functions(
     r"(.*\.)?(serve_forever|process_request_thread|_bootstrap(_inner)?|_worker)", _LIBRARY
 )
 _WORKERS = functions(in_file=r"-packages/.*(worker|consumer)s?[/.]")
+_QUEUE_WORKERS = functions(in_file=r"-packages/(?!gunicorn/|uvicorn/).*(worker|consumer)s?[/.]")
+"""Below a web server's worker, an application that is installed as a package handles requests."""
 
 
 def _stdlib(modules: str, names: str = r".*") -> Functions:
@@ -92,7 +94,7 @@ PYTHON = Language(
         | _stdlib("process", "join")
         | _stdlib("pool", "get|next|wait")
         | _stdlib("_base", "result|wait|as_completed"),
-        idle_threads=_WORKERS,
+        idle_threads=_QUEUE_WORKERS,
         workers=_WORKERS,
         queue_puts=functions(r".*Queue\.put", "multiproc"),
         clients=CLIENTS
