@@ -1,5 +1,5 @@
 #!/bin/sh
-# Prints the changelog's entry for a Git tag, such as v1.1.0.
+# Prints the changelog's entry for a Git tag, such as v2.0.0.
 #
 # It exits with 2 if the tag is not the version of the code, or if the changelog has no entry for it.
 set -eu
