@@ -283,6 +283,7 @@ def test_processes_of_other_users_are_refused(
     code = (
         "import os, sys; from kvtop.collectors.targets.rules import ProcessSelection, find\n"
         "from kvtop.collectors.targets.attach import AttachError\n"
+        "import re2  # now, since the next user may be unable to read the checkout\n"
         "os.setgroups([]); os.setgid(65534); os.setuid(65534)\n"
         "try: find(ProcessSelection(name=sys.argv[1][::-1]))\n"
         "except AttachError as error: print(error)"
