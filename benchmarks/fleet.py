@@ -19,9 +19,10 @@ import tempfile
 import time
 from collections import Counter
 from collections.abc import Iterator
-from dataclasses import replace
 from pathlib import Path
 from statistics import fmean, median
+
+from msgspec.structs import replace
 
 from benchmarks.cpu_clock import cpu_seconds
 from benchmarks.micro.profile import make_fold
