@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 if TYPE_CHECKING:
-    from kvtop.diagnosis.model import Diagnosis, OutlineRow
+    from kvtop.diagnosis.model import Diagnosis, Finding, OutlineRow
 
 _WIDTH_IN_DOCUMENT = 120
 
@@ -223,7 +223,7 @@ class Report(Struct, frozen=True):
         """The recommendations of all findings, most important first and without duplicates."""
         reasons: dict[str, list[str]] = {}
         for finding in self.diagnosis.findings:
-            if advice := finding.recommendation:
+            if advice := finding.recommendation or _advice_on_function(finding):
                 reasons.setdefault(f"{advice[0].upper()}{advice[1:]}.", []).append(finding.headline)
         return [Recommendation(action, headlines) for action, headlines in reasons.items()]
 
@@ -237,3 +237,14 @@ class Report(Struct, frozen=True):
         if self.diagnosis.summary is not None:
             return "None: the diagnosis found no problem."
         return f"None. {self.no_findings_text}"
+
+
+def _advice_on_function(finding: Finding) -> str:
+    """Return advice for a hot function, so that a lesser finding's does not come first."""
+    # Imported only now, because tables and texts are also printed without a diagnosis.
+    from kvtop.diagnosis.messages.phrases import function_location
+    from kvtop.diagnosis.model import Kind
+
+    if finding.kind is not Kind.CPU or finding.function is None:
+        return ""
+    return f"speed up {function_location(finding.function)}, or call it less often"

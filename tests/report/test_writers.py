@@ -13,6 +13,7 @@ import pytest
 from markdown_it import MarkdownIt
 from msgspec.structs import replace
 
+from kvtop.analysis.app_frames import AppFunction
 from kvtop.diagnosis.model import Diagnosis, Finding, Kind, OutlineRow, Severity
 from kvtop.report.blocks import (
     Chart,
@@ -32,6 +33,7 @@ from kvtop.report.html import write_html
 from kvtop.report.markdown import write_markdown
 from kvtop.report.source import open_input
 from kvtop.util.formatting import number
+from tests.diagnosis.stacks import app
 from tests.factories import report as factory
 from tests.formats.test_svg import HOSTILE
 
@@ -214,6 +216,16 @@ def test_a_report_ends_with_each_recommendation_once(write: Callable[[Report], s
         "Allocate less",
     ]
     assert "save waits; log waits" in ending
+
+
+def test_a_hot_function_is_recommended_before_a_lesser_findings_advice() -> None:
+    checksum = AppFunction(app("checksum").function, "shop.py", 4)
+    findings = (
+        Finding("a", Kind.CPU, Severity.WARNING, "checksum uses 90%", function=checksum),
+        Finding("b", Kind.GC, Severity.WARNING, "GC pauses", recommendation="allocate less"),
+    )
+    ending = text_after_last_section(write_markdown, Diagnosis(findings))
+    assert "1. **Speed up checksum (shop.py:4)" in ending
 
 
 @pytest.mark.parametrize("write", [page_text, write_markdown])
