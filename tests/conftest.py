@@ -10,6 +10,8 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
+from kvtop.linux import scans
+
 pytest_plugins = ["pytester", "tests.skips"]
 
 # A busy machine must not fail a test, so there are no deadlines. Examples are the same on every
@@ -88,3 +90,9 @@ def _natural_order(line: str) -> list[tuple[int, str]]:
     """Return a sort key that puts 25 before 100."""
     words = line.replace(":", " ").replace(".", " ").split()
     return [(int(word), "") if word.isdigit() else (-1, word) for word in words]
+
+
+@pytest.fixture(autouse=True)
+def fresh_process(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let each test start as kvtop does, whatever earlier ones have searched and named."""
+    monkeypatch.setattr(scans, "_budget", scans._Budget())

@@ -16,6 +16,8 @@ from itertools import islice
 from pathlib import Path
 from typing import NamedTuple, Self
 
+from kvtop.linux.scans import keep_to_budget
+
 _SECONDS_PER_TICK = 1 / os.sysconf("SC_CLK_TCK")
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 _STATES = {
@@ -98,6 +100,7 @@ def proc_bytes(name: str, max_bytes: int = MAX_FILE_BYTES) -> bytes:
     This avoids Path.read_bytes(), which takes three times the CPU: kvtop reads many of these files
     every second.
     """
+    keep_to_budget()
     try:
         fd = os.open(f"/proc/{name}", os.O_RDONLY | os.O_CLOEXEC)
     except OSError:
@@ -245,6 +248,7 @@ def cpu_seconds_with_children(pid: int, user_only: bool) -> float:
 
 def proc_link(name: str) -> str:
     """Return the target of a /proc symlink such as "123/fd/4", or "" if that fails."""
+    keep_to_budget()
     with suppress(OSError):
         return os.readlink(f"/proc/{name}")  # noqa: PTH115 (Path takes several times the CPU)
     return ""
@@ -288,6 +292,7 @@ class Memory(FileIO):
     def __init__(self, pid: int, descriptor: int | None = None) -> None:
         """Open /proc/PID/mem, or take over a ``descriptor`` of it."""
         super().__init__(f"/proc/{live_task(pid)}/mem" if descriptor is None else descriptor)
+        self.pid = pid
 
     @classmethod
     def of_thread(cls, tid: int) -> Memory:

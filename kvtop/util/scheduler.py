@@ -70,6 +70,10 @@ class Job:
     def __exit__(self, *exception: object) -> None:
         self.note_run(self._started_at, time.thread_time() - self._cpu_at_start)
 
+    def add_cost(self, cpu_seconds: float) -> None:
+        """Inside the block, count the CPU time that another thread has used for it."""
+        self._cpu_at_start -= cpu_seconds
+
     def note_run(self, started_at: float, cpu_seconds: float) -> None:
         """Account for a run that has measured itself, instead of using ``with``."""
         self._runs += 1

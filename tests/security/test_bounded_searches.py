@@ -22,7 +22,7 @@ from kvtop.collectors.targets.attach import AttachError, target_of
 from kvtop.collectors.targets.lookup import find_services
 from kvtop.collectors.targets.rules import ProcessSelection, find
 from kvtop.linux import command_lines, owners, procfs, sock_diag
-from kvtop.model.events import CollectorStatus, Event
+from kvtop.model.events import CollectorStatus, Event, ProcessActivity
 from tests.collectors.helpers import kvtop, needs_perf, of_kind, processes, running, until
 from tests.security.attacker import Sandbox
 from tests.security.targets import compile_c, wait_until_ready
@@ -35,6 +35,18 @@ int main(void) {
     struct rlimit limit = {4096, 4096}; setrlimit(RLIMIT_NOFILE, &limit);
     for (int i = 0; i < 4000; i++) dup(0);
     for (int i = 0; i < 300; i++) if (!fork()) pause();
+    puts("ready"); fflush(stdout); pause();
+}
+"""
+POOL_ON_A_PIPE = """
+#include <stdio.h>
+#include <sys/resource.h>
+#include <unistd.h>
+int main(void) {
+    struct rlimit limit = {4096, 4096}; setrlimit(RLIMIT_NOFILE, &limit);
+    for (int i = 0; i < 4000; i++) dup(0);
+    int ends[2]; pipe(ends);
+    for (int i = 0; i < 60; i++) if (!fork()) { close(ends[1]); return read(ends[0], ends, 1); }
     puts("ready"); fflush(stdout); pause();
 }
 """
@@ -102,6 +114,28 @@ def test_a_port_is_found_beside_a_strangers_descriptors(listener: socket.socket)
 def test_the_machine_report_says_that_descriptors_were_left_unsearched() -> None:
     result = kvtop("-a", "--once", "--duration", "1")
     assert "Ports may be missing" in result.stdout
+
+
+@pytest.mark.e2e
+async def test_the_descriptors_of_a_pool_are_not_listed_on_the_event_loop(
+    sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pool = wait_until_ready(sandbox.start(compile_c(POOL_ON_A_PIPE, sandbox.directory / "pool")))
+    scandir, listers = os.scandir, set[threading.Thread]()
+
+    def noting_scandir(path: str) -> object:
+        if str(path).endswith("/fd"):
+            listers.add(threading.current_thread())
+        assert threading.main_thread() not in listers
+        return scandir(path)
+
+    monkeypatch.setattr(os, "scandir", noting_scandir)
+    targets = [target_of(pid) for pid in (pool.pid, *procfs.descendants(pool.pid))]
+    events: list[Event] = []
+    async with running(ActivityCollector(targets), events.append):
+        await until(lambda: len(of_kind(events, ProcessActivity)) > 3 * len(targets))
+
+    assert listers
 
 
 def test_blocked_command_lines_cost_a_lookup_two_waits_for_each_user(

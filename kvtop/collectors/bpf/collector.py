@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from itertools import islice
 from math import inf
-from pathlib import Path
 from typing import TypeVar
 
 from kvtop.collectors.base import StatusReporter
@@ -19,7 +16,8 @@ from kvtop.collectors.bpf.session import TracingSession
 from kvtop.collectors.bpf.tracer import Tracer
 from kvtop.collectors.privacy import Privacy
 from kvtop.collectors.requests.intervals import IntervalResult
-from kvtop.linux.procfs import live_task
+from kvtop.linux.procfs import descriptors, live_task, proc_link, process_exists, socket_inode
+from kvtop.linux.scans import Scan
 from kvtop.model.events import REQUEST_TRACER, Emit, Health, LogLine, Target
 from kvtop.util.scheduler import STARTUP_SECONDS, Job
 
@@ -68,6 +66,7 @@ class BpfCollector(StatusReporter):
         self._full_rates_until = time.monotonic() + STARTUP_SECONDS if may_lower_rates else inf
         self._warn_at = 0.0
         self._socket_check = Job(_SECONDS_BETWEEN_SOCKET_CHECKS, _MAX_SECONDS_WITHOUT_CHECK)
+        self._socket_scan = Scan(_any_may_have_socket)
         self._running: tuple[TracingSession, Emit] | None = None
         # One thread, so that closing waits for a step that was cancelled.
         self._executor = ThreadPoolExecutor(1, "bpf")
@@ -144,7 +143,11 @@ class BpfCollector(StatusReporter):
         if self._max_hops is None or not self._socket_check.is_due:
             return False
         with self._socket_check:
-            return any(map(_may_have_socket, self._pids))
+            checked = self._socket_scan.poll(self._pids)
+            if checked is None:
+                return False
+            self._socket_check.add_cost(checked.cpu_seconds)
+            return checked.result
 
     def _warn_of_skipped_events(self, session: TracingSession, emit: Emit) -> None:
         now = time.monotonic()
@@ -168,20 +171,15 @@ class BpfCollector(StatusReporter):
             self._profile_upstreams(result.upstream_pids)
 
 
+def _any_may_have_socket(pids: Sequence[int]) -> bool:
+    return any(map(_may_have_socket, pids))
+
+
 def _may_have_socket(pid: int) -> bool:
     """Return whether a process has a socket other than its standard streams, or hides that."""
-    try:
-        with os.scandir(f"/proc/{live_task(pid)}/fd") as entries:
-            return any(map(_is_own_socket, islice(entries, _MAX_DESCRIPTORS_CHECKED)))
-    except PermissionError:
-        return True
-    except OSError:
-        return False
-
-
-def _is_own_socket(descriptor: os.DirEntry[str]) -> bool:
-    if int(descriptor.name) <= _LAST_STANDARD_STREAM:
-        return False
-    with suppress(FileNotFoundError):  # It has just been closed.
-        return Path(descriptor).readlink().name.startswith("socket:")
-    return False
+    task = live_task(pid)
+    listed = descriptors(task, _MAX_DESCRIPTORS_CHECKED)
+    if listed is None:
+        return process_exists(pid)
+    own = (number for number in listed if int(number) > _LAST_STANDARD_STREAM)
+    return any(socket_inode(proc_link(f"{task}/fd/{number}")) for number in own)

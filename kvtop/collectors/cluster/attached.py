@@ -74,7 +74,8 @@ class AttachedStoreCollector(ClusterCollector):
         node = self._processes.get(name)
         if node is None or not process_exists(node.pid):
             return NodeStatus(time.monotonic(), name, None, NodeState.DOWN)
-        status = await super().fetch_node_status(name, pid, _checked_host(node), node.status_port)
+        host = await _checked_host(node)
+        status = await super().fetch_node_status(name, pid, host, node.status_port)
         return replace(status, pid=node.pid)
 
     async def _report_requests(self, emit: Emit) -> None:
@@ -103,9 +104,9 @@ class AttachedStoreCollector(ClusterCollector):
             await asyncio.sleep(seconds_until_tick(self.interval))
 
 
-def _checked_host(node: NodeProcess) -> str:
+async def _checked_host(node: NodeProcess) -> str:
     """Return where to connect to a node. Call this for each connection: ports change hands."""
-    host = status_host(node)
+    host = await asyncio.to_thread(status_host, node)
     if host is None:
         raise HttpError(f"it does not listen on port {node.status_port} of a loopback address")
     return host
@@ -113,7 +114,7 @@ def _checked_host(node: NodeProcess) -> str:
 
 async def _totals_of(node: NodeProcess) -> RequestTotals | None:
     try:
-        return await fetch_request_totals(_checked_host(node), node.status_port, TIMEOUT)
+        return await fetch_request_totals(await _checked_host(node), node.status_port, TIMEOUT)
     except HttpError:
         return None
 

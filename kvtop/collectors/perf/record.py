@@ -206,6 +206,13 @@ class PerfRecord(StatusReporter):
         return not options.event and not options.period and options.pids != (EVERY_PID,)
 
     @property
+    def expects_samples(self) -> bool:
+        """Whether the targets' CPU time should bring samples right now."""
+        is_sampling = self._sampling_since is not None and self._finished_at == inf
+        has_rate = not self.options.event and not self.options.period
+        return is_sampling and has_rate and not self._coverage.is_poor
+
+    @property
     def forwarded(self) -> int:
         """The number of samples that the current stream has passed to perf script."""
         return self._stream.rewriter.forwarded if self._stream is not None else 0
@@ -241,7 +248,8 @@ class PerfRecord(StatusReporter):
                     await self._give_up(emit, ALL_EXITED)
                     continue
                 # perf does not follow children that started before it attached, so list them.
-                pids = tuple(dict.fromkeys((*alive, *started_since(alive, self._began_at))))
+                children = await asyncio.to_thread(started_since, alive, self._began_at)
+                pids = tuple(dict.fromkeys((*alive, *children)))
                 failure = await self._attach_and_stream(pids, emit)
                 if self._finished_at < inf:
                     if not self._parser.samples and failure is not None and failure is not ENDED:
@@ -385,7 +393,7 @@ class PerfRecord(StatusReporter):
         """Stop perf when the targets have exited. When sampling CPUs, it does not notice that."""
         await first_completed(self.attached.wait(), self._changed.wait())
         # Add the children that started while perf was attaching.
-        tree_filter.add(started_since(pids, self._began_at))
+        tree_filter.add(await asyncio.to_thread(started_since, pids, self._began_at))
         while not await set_within(self._changed, 2.0):
             if self._stream is not None and not tree_filter.forget_ended():
                 self._stream.finish()
@@ -471,6 +479,8 @@ class PerfRecord(StatusReporter):
         attr = stream.rewriter.attr
         if self._all_cpus or not self._samples_cpu_time or attr is None:
             return
+        if not stream.rewriter.exited:
+            return  # Samples may be missing, but not for this reason.
         cpu_seconds = sum(
             cpu_seconds_with_children(pid, attr.exclude_kernel) for pid in options.pids
         )

@@ -9,10 +9,10 @@ from __future__ import annotations
 import os
 import stat
 import struct
-import time
-from collections.abc import Iterable, Iterator
+from collections import defaultdict
+from collections.abc import Collection, Iterator
 from contextlib import suppress
-from functools import cached_property
+from functools import cache, cached_property
 from typing import NamedTuple
 
 from kvtop.collectors.proc.sockets import Sockets
@@ -33,10 +33,9 @@ from kvtop.linux.procfs import (
     read_stat,
     threads_of,
 )
+from kvtop.linux.scans import Scan
 from kvtop.model.events import Holder, KernelState, OnFile, OnFutex, OnSocket
 
-_MAX_CPU_SECONDS_OF_SEARCH = 0.02
-"""It holds up the event loop. The remaining waits are the first in the next search."""
 _MAX_RELATIVES = 64
 _MAX_LOCKS_BYTES = 512 << 10
 """About 10,000 locks. Anybody can take more, and the kernel starts over for each page of them."""
@@ -64,26 +63,51 @@ class HolderSearch:
 
     def __init__(self, sockets: Sockets) -> None:
         self._sockets = sockets
+        self._scan = Scan(_find_holders)
         self._found: dict[LastingWait, Holder | None] = {}
 
-    def of(self, waits: Iterable[LastingWait]) -> tuple[Holder, ...]:
+    def of(self, waits: Collection[LastingWait]) -> tuple[Holder, ...]:
         """Return the holders that are known."""
-        known, self._found = self._found, {}
-        lookup, deadline = _Lookup(self._sockets), time.thread_time() + _MAX_CPU_SECONDS_OF_SEARCH
-        for each in sorted(waits, key=lambda each: each.wait.state not in _CHANGING_OWNERS):
-            if each in known and each.wait.state not in _CHANGING_OWNERS:
-                self._found[each] = known[each]
-            elif time.thread_time() < deadline:
-                self._found[each] = lookup.holder(each)
-        return tuple(filter(None, self._found.values()))
+        found = self._found = {
+            each: self._found[each]
+            for each in waits
+            if each in self._found and each.wait.state not in _CHANGING_OWNERS
+        }
+        new = [each for each in waits if each not in found]
+        found.update((each, self._server(each)) for each in new if _is_on_server(each))
+        others = [each for each in new if not _is_on_server(each)]
+        if others and (searched := self._scan.poll(others)):
+            # A late result may be about waits that have ended.
+            found.update((each, searched.result[each]) for each in searched.result.keys() & others)
+        return tuple(filter(None, map(found.get, waits)))
+
+    def _server(self, lasting: LastingWait) -> Holder | None:
+        assert isinstance(lasting.wait.waits_on, OnSocket)
+        server = self._sockets.server_pid(lasting.pid, lasting.wait.waits_on.peer)
+        return _process_holder(lasting.tid, server)
+
+
+def _is_on_server(lasting: LastingWait) -> bool:
+    return lasting.wait.state is KernelState.PEER and isinstance(lasting.wait.waits_on, OnSocket)
+
+
+def _find_holders(waits: list[LastingWait]) -> dict[LastingWait, Holder | None]:
+    lookup = _Lookup()
+    return {each: lookup.holder(each) for each in waits}
+
+
+def _process_holder(tid: int, pid: int) -> Holder | None:
+    name = safe_name(proc_text(f"{pid}/comm").strip()) if pid > 0 else ""
+    return Holder(tid, pid, name=name) if name else None
 
 
 class _Lookup:
     """The state of the machine at one search."""
 
-    def __init__(self, sockets: Sockets) -> None:
-        self._sockets = sockets
+    def __init__(self) -> None:
         self._tids_by_pid: dict[int, dict[int, int]] = {}
+        self._pipes_of = cache(_open_pipes)
+        """All workers of a pool have the same relatives."""
 
     def holder(self, lasting: LastingWait) -> Holder | None:
         pid, tid, _, wait = lasting
@@ -96,15 +120,17 @@ class _Lookup:
             case KernelState.FILE_LOCK, _:
                 other = self._file_lock_holders.get(pid, 0)
             case KernelState.PIPE, OnFile(name) if name.startswith(_PIPE_PREFIX):
-                other = _other_end(pid, name, stat.S_IRUSR)
+                other = self._other_end(pid, name, stat.S_IRUSR)
             case KernelState.OTHER, OnFile(name) if name.startswith(_PIPE_PREFIX):
                 # Any other thread of the process might write to its own pipe.
                 is_alone = len(threads_of(pid)) == 1
-                other = _other_end(pid, name, stat.S_IWUSR) if is_alone else 0
-            case KernelState.PEER, OnSocket(peer):
-                other = self._sockets.server_pid(pid, peer)
-        name = safe_name(proc_text(f"{other}/comm").strip()) if other > 0 else ""
-        return Holder(tid, other, name=name) if name else None
+                other = self._other_end(pid, name, stat.S_IWUSR) if is_alone else 0
+        return _process_holder(tid, other)
+
+    def _other_end(self, pid: int, pipe: str, mode: int) -> int:
+        """Return the only relative that has a pipe open for reading or writing, or else 0."""
+        found = [other for other in _relatives(pid) if self._pipes_of(other).get(pipe, 0) & mode]
+        return found[0] if len(found) == 1 else 0
 
     @cached_property
     def _file_lock_holders(self) -> dict[int, int]:
@@ -160,12 +186,6 @@ def file_lock_holders() -> dict[int, int]:
     return holders
 
 
-def _other_end(pid: int, pipe: str, mode: int) -> int:
-    """Return the only relative that has a pipe open for reading or writing, or else 0."""
-    found = [other for other in _relatives(pid) if _has_open(other, pipe, mode)]
-    return found[0] if len(found) == 1 else 0
-
-
 def _relatives(pid: int) -> Iterator[int]:
     """Yield those that a process shares its pipes with: itself, its parent, siblings, children."""
     own = read_stat(pid)
@@ -173,12 +193,11 @@ def _relatives(pid: int) -> Iterator[int]:
     yield from list(dict.fromkeys([pid, *family[:1], *children_of(pid), *family]))[:_MAX_RELATIVES]
 
 
-def _has_open(pid: int, pipe: str, mode: int) -> bool:
-    """Look at the links in /proc/PID/fd, whose permissions are the modes of the open files."""
-    task = live_task(pid)
+def _open_pipes(pid: int) -> dict[str, int]:
+    """Return the modes in which a process has each pipe open: those of its links in /proc."""
+    task, modes = live_task(pid), defaultdict[str, int](int)
     for descriptor in descriptors(task, MAX_DESCRIPTORS) or ():
-        if proc_link(f"{task}/fd/{descriptor}") == pipe:
+        if (name := proc_link(f"{task}/fd/{descriptor}")).startswith(_PIPE_PREFIX):
             with suppress(OSError):
-                if os.lstat(f"/proc/{task}/fd/{descriptor}").st_mode & mode:
-                    return True
-    return False
+                modes[name] |= os.lstat(f"/proc/{task}/fd/{descriptor}").st_mode
+    return modes

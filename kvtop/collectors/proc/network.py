@@ -15,9 +15,10 @@ from typing import NamedTuple
 
 from msgspec import Struct, field
 
-from kvtop.collectors.proc.postgres import LockHolder, is_running_query
+from kvtop.collectors.proc.postgres import LockHolder, PendingQuery, is_running_query
 from kvtop.collectors.proc.sockets import NO_UPSTREAM, PacketCounts, SlowClient, Sockets, Upstream
 from kvtop.linux.procfs import descriptor_count, descriptors, live_task, socket_inodes
+from kvtop.linux.scans import Scan
 from kvtop.linux.sock_diag import Connection
 from kvtop.model.events import InboundActivity, OutboundActivity
 
@@ -79,7 +80,9 @@ class NetworkMonitor:
         self.open_files: int | None = None
         """The number of file descriptors, or None if it is unknown."""
         self._inodes: frozenset[int] = frozenset()
+        self._files_scan = Scan(_list_files)
         self._files_due_at = 0.0
+        self._query_scan = Scan(PendingQuery.read)
         self._ports: frozenset[int] = frozenset()
         """The ports on which the process serves clients."""
         self._ports_read_at = 0.0
@@ -133,7 +136,7 @@ class NetworkMonitor:
         self._count_packets()
         tally, self._tally = self._tally, _Tally()
         peer = _main_peer(tally, upstream)
-        query, lock_holder = self._sockets.pending_query(self._pid, self._inodes, peer)
+        query, lock_holder = self._read_query(peer)
         return NetworkReading(
             inbound=self._inbound(tally),
             outbound=self._read_outbound(tally, peer, upstream),
@@ -141,6 +144,12 @@ class NetworkMonitor:
             query=query,
             lock_holder=lock_holder,
         )
+
+    def _read_query(self, peer: str) -> tuple[str, LockHolder]:
+        pending = self._sockets.pending_query(self._pid, self._inodes, peer)
+        read = None if pending is None else self._query_scan.poll(pending)
+        # A late answer is about an earlier interval.
+        return read.result if read and read.subject is pending else ("", LockHolder())
 
     def _inbound(self, tally: _Tally) -> InboundActivity:
         clients, latencies, _ = self._completed_waits
@@ -188,10 +197,9 @@ class NetworkMonitor:
 
     def _refresh_files(self, now: float) -> None:
         """List the process's sockets as often as the CPU budget allows, and find its ports."""
-        if now >= self._files_due_at:
-            cpu_before = time.thread_time()
-            self.open_files, self._inodes = count_files(self._pid), socket_inodes(self._pid)
-            self._files_due_at = now + (time.thread_time() - cpu_before) / self._sockets.budget
+        if now >= self._files_due_at and (listed := self._files_scan.poll(self._pid)):
+            self.open_files, self._inodes = listed.result
+            self._files_due_at = now + listed.cpu_seconds / self._sockets.budget
         is_due = now - self._ports_read_at >= _PORTS_INTERVAL
         if is_due:
             self._ports_read_at = now
@@ -237,6 +245,10 @@ def _main_peer(tally: _Tally, upstream: Upstream) -> str:
     if tally.bytes_by_server.total():
         return tally.bytes_by_server.most_common(1)[0][0]
     return ""
+
+
+def _list_files(pid: int) -> tuple[int | None, frozenset[int]]:
+    return count_files(pid), socket_inodes(pid)
 
 
 def count_files(pid: int) -> int | None:

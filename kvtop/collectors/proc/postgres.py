@@ -73,6 +73,21 @@ class _Backend(Struct, frozen=True):
         return bool(inodes and inodes & socket_inodes(self.pid))
 
 
+class PendingQuery(Struct, frozen=True):
+    """Where to find the query that a process awaits."""
+
+    client_pid: int
+    server_pid: int
+    connections: Collection[Connection] | None
+    """The server's ends of the client's TCP connections. None if ``server_pid`` is the backend."""
+
+    def read(self) -> tuple[str, LockHolder]:
+        """Return the query, and the transaction that blocks it."""
+        if self.connections is None:
+            return query_and_blocker(self.server_pid, self.client_pid)
+        return query_of_client(self.server_pid, self.client_pid, self.connections)
+
+
 def query_of(pid: int) -> str:
     """Return a backend's query on one line and without literals; "" if none can be read."""
     query = " ".join(redact.sql(raw_query_of(pid)).split())

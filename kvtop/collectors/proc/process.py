@@ -41,6 +41,7 @@ from kvtop.linux.procfs import (
     private_memory,
     proc_bytes,
 )
+from kvtop.linux.scans import Scan
 from kvtop.model.events import (
     ChildActivity,
     CpuActivity,
@@ -69,6 +70,7 @@ _MIN_CPU_SHARE_FOR_QUERY = 0.1
 """A PostgreSQL backend that uses less CPU is mostly idle, so its query would explain nothing."""
 _MIN_GROWTH_TO_READ_HEADROOM = 500_000
 """Bytes per reading. Slower growth is never reported, and the limits take several files to read."""
+_LOCKS_OF_PROCESSES = KernelState.TRANSACTION, KernelState.FILE_LOCK
 _NS_PER_SECOND = 1e9
 _NO_TIME = ThreadTimes()
 
@@ -86,6 +88,7 @@ class ProcessMonitor:
         self.heap = HeapMonitor(pid)
         self._count_started = count_started
         self._thread_names = ThreadNames()
+        self._holder_scan = Scan(self._find_lock_holder)
 
         # Cumulative counters at the previous reading.
         self._stat = stat
@@ -170,7 +173,7 @@ class ProcessMonitor:
 
         holder = network.lock_holder
         if not holder.description:
-            holder = _lock_holder(self.pid, states)
+            holder = self._lock_holder(states)
         return ProcessActivity(
             time=now,
             interval=interval,
@@ -191,6 +194,19 @@ class ProcessMonitor:
             is_deadlocked=holder.is_deadlocked,
             heap=self.heap.read(threads, interval),
         )
+
+    def _lock_holder(self, states: set[KernelState]) -> LockHolder:
+        """Describe who holds the transaction or file lock that the process waits for."""
+        lock = next((state for state in _LOCKS_OF_PROCESSES if state in states), None)
+        found = None if lock is None else self._holder_scan.poll(lock)
+        return found.result if found and found.subject is lock else LockHolder()
+
+    def _find_lock_holder(self, lock: KernelState) -> LockHolder:
+        if lock is KernelState.TRANSACTION:
+            return transaction_holder(self.pid, target_pid=self.pid)
+        holder = file_lock_holders().get(self.pid, 0)
+        name = safe_name(procfs.proc_text(f"{holder}/comm").strip(), MAX_PROGRAM_NAME_LENGTH)
+        return LockHolder(f"{name} (PID {holder})" if name else "")
 
     def _read_threads(
         self,
@@ -403,14 +419,3 @@ def _increase(previous: int | None, current: int | None) -> int | None:
     if previous is None or current is None or current < previous:
         return None
     return current - previous
-
-
-def _lock_holder(pid: int, states: set[KernelState]) -> LockHolder:
-    """Describe who holds the transaction or file lock that a process waits for."""
-    if KernelState.TRANSACTION in states:
-        return transaction_holder(pid, target_pid=pid)
-    if KernelState.FILE_LOCK in states:
-        holder = file_lock_holders().get(pid, 0)
-        name = safe_name(procfs.proc_text(f"{holder}/comm").strip(), MAX_PROGRAM_NAME_LENGTH)
-        return LockHolder(f"{name} (PID {holder})" if name else "")
-    return LockHolder()

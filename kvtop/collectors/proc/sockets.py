@@ -24,7 +24,7 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from kvtop.collectors.proc.postgres import LockHolder, query_and_blocker, query_of_client
+from kvtop.collectors.proc.postgres import PendingQuery
 from kvtop.collectors.thread_names import safe_name
 from kvtop.linux import sock_diag
 from kvtop.linux.owners import within_budget
@@ -35,6 +35,7 @@ from kvtop.linux.procfs import (
     read_stat,
     socket_inodes,
 )
+from kvtop.linux.scans import Scan
 from kvtop.linux.sock_diag import CONTROL_FRAME_SECONDS, SLOW_SECONDS, Connection
 
 MAX_PROGRAM_NAME_LENGTH = 40
@@ -94,6 +95,13 @@ class PacketCounts(Struct, frozen=True):
     """For a listening socket: connections that did not fit into its accept queue."""
 
 
+class _Server(Struct, frozen=True):
+    """A local server address, and the sockets that it has."""
+
+    address: str
+    inodes: list[int]
+
+
 class _Program(Struct, frozen=True):
     """The process behind a local server address."""
 
@@ -112,6 +120,7 @@ class Sockets:
         self._namespaces_by_inode: dict[int, _Namespace] = {}
         self._namespaces_by_pid: dict[int, _Namespace] = {}
         self._programs_by_address: dict[str, _Program] = {}
+        self._owner_scan = Scan(_find_owner)
         self._searches_paid_at = 0.0
         """When the budget will have covered the searches for servers so far."""
 
@@ -354,13 +363,16 @@ class Sockets:
 
     def _find_server(self, pid: int, address: str) -> None:
         """Search all processes, unless that has been done too often: a target has many peers."""
-        now, cpu_before = time.monotonic(), time.thread_time()
+        now = time.monotonic()
         if self._searches_paid_at > now + _BURST_OF_SEARCHES_SECONDS:
+            return
+        found = self._owner_scan.poll(_Server(address, self._server_inodes(pid, address)))
+        if found is None:
             return
         if len(self._programs_by_address) >= _MAX_CACHE_ENTRIES:
             self._programs_by_address.clear()
-        self._programs_by_address[address] = _find_owner(self._server_inodes(pid, address))
-        cost = (time.thread_time() - cpu_before) / _HIGH_CPU_BUDGET
+        self._programs_by_address[found.subject.address] = found.result
+        cost = found.cpu_seconds / _HIGH_CPU_BUDGET
         self._searches_paid_at = max(now, self._searches_paid_at) + cost
 
     def forget_server_if_exited(self, address: str) -> None:
@@ -372,20 +384,14 @@ class Sockets:
         if stat is None or stat.started != server.started:
             del self._programs_by_address[address]
 
-    def pending_query(
-        self, pid: int, inodes: Iterable[int], address: str
-    ) -> tuple[str, LockHolder]:
-        """Return the query that a process awaits from PostgreSQL, and the transaction blocking it.
-
-        Both are empty unless `describe_server` has identified ``address`` as a PostgreSQL server.
-        """
+    def pending_query(self, pid: int, inodes: Iterable[int], address: str) -> PendingQuery | None:
+        """Return None unless `describe_server` has identified ``address`` as PostgreSQL."""
         server = self._programs_by_address.get(address, _Program())
         if server.name != "postgres":
-            return "", LockHolder()
+            return None
         if address.startswith(_UNIX_PREFIX):  # The peer of a Unix socket is the backend itself.
-            return query_and_blocker(server.pid, pid)
-        clients = self._namespace(pid).server_ends(inodes, address)
-        return query_of_client(server.pid, pid, clients)
+            return PendingQuery(pid, server.pid, None)
+        return PendingQuery(pid, server.pid, self._namespace(pid).server_ends(inodes, address))
 
     def _server_inodes(self, pid: int, address: str) -> list[int]:
         """Return the inodes of the server's sockets at a local address."""
@@ -565,9 +571,9 @@ def _received_ordinary_request(current: Connection, previous: Connection) -> boo
     return abs(traffic.since_sent - traffic.since_received) > CONTROL_FRAME_SECONDS
 
 
-def _find_owner(inodes: Iterable[int]) -> _Program:
-    """Search all processes for one that has any of these sockets open."""
-    wanted = set(inodes) - {0}
+def _find_owner(server: _Server) -> _Program:
+    """Search all processes for one that has any of a server's sockets open."""
+    wanted = set(server.inodes) - {0}
     if not wanted:
         return _Program()
     for pid in within_budget(all_pids(), _CPU_SECONDS_TO_FIND_SERVER):

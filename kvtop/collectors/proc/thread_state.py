@@ -33,6 +33,7 @@ from kvtop.linux.procfs import (
     socket_inode,
     socket_inodes,
 )
+from kvtop.linux.scans import Scan
 from kvtop.model.events import (
     KernelState,
     OnChild,
@@ -107,6 +108,7 @@ class WaitClassifier:
     def __init__(self, sockets: Sockets | None = None) -> None:
         self._sockets = sockets or Sockets()
         self._ports_by_pid: dict[int, frozenset[int]] = {}
+        self._sockets_scan = Scan(socket_inodes)
         self._is_postgres_by_pid: dict[int, bool] = {}
         self._caches_expire_at = 0.0
 
@@ -163,11 +165,13 @@ class WaitClassifier:
         if server:
             kind = FileKind.AWAITED_CONNECTION if ":" in server else FileKind.UNIX_CONNECTION
             return _File(kind, OnSocket(server), inode)
-        if pid not in self._ports_by_pid:
-            self._ports_by_pid[pid] = self._sockets.serving_ports(pid, socket_inodes(pid))
+        if pid not in self._ports_by_pid and (listed := self._sockets_scan.poll(pid)):
+            owner = listed.subject
+            self._ports_by_pid[owner] = self._sockets.serving_ports(owner, listed.result)
         # In a server, a new socket may well be an accepted connection. Elsewhere it is one that
         # the process opened, and as with a Unix socket, who sent last is not known.
-        kind = FileKind.NONE if self._ports_by_pid[pid] else FileKind.UNIX_CONNECTION
+        may_be_server = self._ports_by_pid.get(pid) != frozenset()
+        kind = FileKind.NONE if may_be_server else FileKind.UNIX_CONNECTION
         return _File(kind, is_certain=False)
 
     def _waits_for_transaction(self, pid: int) -> bool:

@@ -27,12 +27,14 @@ from kvtop.linux.exit_events import FailedExits
 from kvtop.linux.process_tree import TaskCreationWatch
 from kvtop.linux.procfs import (
     MAX_COMM_LENGTH,
+    ProcStat,
     ancestors,
     arguments,
     nearest_roots,
     proc_link,
     read_stat,
 )
+from kvtop.linux.scans import Scan
 from kvtop.model.events import (
     TARGETS,
     Emit,
@@ -100,8 +102,9 @@ class TargetWatch:
         self._attach_more = attach_more
         self._strangers = strangers
         self._table = ProcessTable(cpu_only=True)
-        self._table.refresh()
-        stats = self._table.stats
+        self._table_scan = Scan(_read_stats)
+        self._selection_scan = Scan(find)
+        stats = _read_stats(self._table)
         self._not_followed = {stats[p].identity for p in nearest_roots(stats.values(), self._alive)}
         """Descendants that predate perf. It follows neither them nor their children."""
         self._ancestors = {pid: set(ancestors(pid)) for pid in self._alive}
@@ -165,29 +168,32 @@ class TargetWatch:
             with job:
                 before = dict(self._alive)
                 self._selection.first_owners.follow_user_changes()
-                if creation.should_scan(time.monotonic()):
+                if self._table_scan.is_pending or creation.should_scan(time.monotonic()):
                     may_have_new_matches = self._selection.is_rule
-                    self._add(self._new_descendants())
+                    self._add_descendants(job)
                 any_root = next((pid for pid, t in self._alive.items() if t.parent is None), None)
                 self._add(dict.fromkeys(self._sampled, any_root))
                 self._sampled.clear()
                 polls += 1
                 if may_have_new_matches and polls % _POLLS_PER_SEARCH == 0:
-                    may_have_new_matches = False
-                    self._search(emit)
+                    self._search(job, emit)
+                    may_have_new_matches = self._selection_scan.is_pending
                 if is_early or self._has_news or self._alive != before or safeguard.is_due:
                     with safeguard:
                         self._update_known(before, emit)
                     # An event may precede what /proc and the kernel's exit status show.
                     self._has_news = self._alive != before
 
-    def _new_descendants(self) -> dict[int, int]:
-        """Map the descendants that perf follows to their nearest ancestor among the targets."""
-        self._table.refresh()
-        stats = self._table.stats
+    def _add_descendants(self, job: Job) -> None:
+        """Add the descendants that perf follows, each below its nearest ancestor."""
+        scanned = self._table_scan.poll(self._table)
+        if scanned is None:
+            return
+        job.add_cost(scanned.cpu_seconds)
+        stats = scanned.result
         roots = {p for p in self._alive if p in stats and stats[p].started == self._started[p]}
         followed = (stat for stat in stats.values() if stat.identity not in self._not_followed)
-        return nearest_roots(followed, roots)
+        self._add(nearest_roots(followed, roots))
 
     def _update_known(self, before: dict[int, Target], emit: Emit) -> None:
         self._remove_exited()
@@ -221,12 +227,15 @@ class TargetWatch:
             if parent is None:
                 self._ancestors[pid] = set(ancestors(pid))
 
-    def _search(self, emit: Emit) -> None:
+    def _search(self, job: Job, emit: Emit) -> None:
         try:
-            selected = find(self._selection)
+            selected = self._selection_scan.poll(self._selection)
         except AttachError:
             return
-        new = [pid for pid in selected.pids if pid not in self._alive]
+        if selected is None:
+            return
+        job.add_cost(selected.cpu_seconds)
+        new = [pid for pid in selected.result.pids if pid not in self._alive]
         for pid in new:
             self._add({pid: None})
         if any(pid in self._alive for pid in new):
@@ -338,6 +347,11 @@ def describe_failed_exit(wait_status: int) -> str:
     code = os.WEXITSTATUS(wait_status)
     is_orderly = code == 0 or code - _SIGNAL_EXIT_BASE in _STOP_SIGNALS
     return "" if is_orderly else f"exited with code {code}"
+
+
+def _read_stats(table: ProcessTable) -> dict[int, ProcStat]:
+    table.refresh()
+    return table.stats
 
 
 def _start_of(pid: int) -> float | None:

@@ -1,0 +1,154 @@
+"""Runs searches of /proc outside of the event loop, within one budget of CPU time.
+
+A target decides how many descriptors and relatives there are to search, and limits for each process
+multiply. So all searches share one budget, which `kvtop.linux.procfs` checks at every file that it
+reads. A search that has used it up goes on slowly, and its caller gets the result at a later poll.
+
+The runtime sampler imports this module, so it must stay quick to import.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from collections.abc import Callable
+from functools import partial
+from queue import SimpleQueue
+from typing import Generic, NamedTuple, TypeVar
+
+_CPU_SHARE = 0.05
+"""Of one core: about 10,000 descriptors a second."""
+_BURST_CPU_SECONDS = 0.3
+"""Enough to search an ordinary machine for the owners of several sockets."""
+_MIN_REST_SECONDS = 0.1
+"""Waking up after each file would cost more than reading it."""
+_MAX_WAIT_SECONDS = 1.0
+"""For a search that is within the budget, but gets no CPU or is blocked in the kernel."""
+
+_Subject = TypeVar("_Subject")
+_Result = TypeVar("_Result")
+
+
+class Finished(NamedTuple, Generic[_Subject, _Result]):
+    """What a search has found, and what it has cost."""
+
+    subject: _Subject
+    result: _Result
+    cpu_seconds: float
+
+
+class Scan(Generic[_Subject, _Result]):
+    """A search that its owner repeats, one run at a time.
+
+    Scans of the same function share a thread, so a long one delays only others of its kind. The
+    function must not touch what the event loop changes.
+    """
+
+    def __init__(self, search: Callable[[_Subject], _Result]) -> None:
+        self._search = search
+        self._outcome: Finished[_Subject, _Result] | Exception | None = None
+        self.is_pending = False
+        """Whether a run has been started whose result `poll` has not returned yet."""
+
+    def poll(self, subject: _Subject) -> Finished[_Subject, _Result] | None:
+        """Start a run unless one is pending, and return the result of the run if there is one yet.
+
+        This waits for a new run for as long as that is within the budget, so on an ordinary target
+        the result is there at once. Otherwise a later call returns it, whatever its ``subject``.
+        Raises what the search has raised.
+        """
+        if not self.is_pending:
+            self.is_pending = True
+            _lane_of(self._search.__qualname__).start(partial(self._run, subject))
+        outcome = self._outcome
+        if outcome is None:
+            return None
+        self._outcome, self.is_pending = None, False
+        if isinstance(outcome, Exception):
+            raise outcome
+        return outcome
+
+    def _run(self, subject: _Subject) -> None:
+        cpu_before = time.thread_time()
+        try:
+            result = self._search(subject)
+        except Exception as error:
+            self._outcome = error
+        else:
+            self._outcome = Finished(subject, result, time.thread_time() - cpu_before)
+
+
+def keep_to_budget() -> None:
+    """In a scan, rest if the budget is used up. Anywhere else, do nothing."""
+    if (lane := _this_thread.lane) is not None:
+        lane.rest_if_in_debt()
+
+
+class _Budget:
+    def __init__(self) -> None:
+        self._repaid_at = 0.0
+        """When the CPU time that has been used so far will be within `_CPU_SHARE`."""
+        self._lock = threading.Lock()
+
+    def charge(self, cpu_seconds: float) -> float:
+        """Return for how many seconds the scans now have to rest."""
+        with self._lock:
+            now = time.monotonic()
+            self._repaid_at = max(self._repaid_at, now) + cpu_seconds / _CPU_SHARE
+            return self._repaid_at - now - _BURST_CPU_SECONDS / _CPU_SHARE
+
+
+class _Lane:
+    """A thread that runs scans in turn. As a daemon, it never keeps kvtop from exiting."""
+
+    def __init__(self) -> None:
+        self._runs: SimpleQueue[tuple[Callable[[], None], threading.Event]] = SimpleQueue()
+        self._stop_waiting = threading.Event()
+        self._is_late = False
+        """Whether it is busy with a run for which nobody waits any more."""
+        self._cpu_seconds_charged = 0.0
+        threading.Thread(target=self._serve, name="scans", daemon=True).start()
+
+    def start(self, run: Callable[[], None]) -> None:
+        """Queue a run, and wait until it ends or has to rest, unless earlier ones are late."""
+        stop_waiting = threading.Event()
+        is_next = not self._is_late and self._runs.empty()
+        self._runs.put((run, stop_waiting))
+        if is_next and not stop_waiting.wait(_MAX_WAIT_SECONDS):
+            self._is_late = True
+
+    def rest_if_in_debt(self) -> None:
+        if (seconds := self._charge()) > 0:
+            self._is_late = True
+            self._stop_waiting.set()
+            time.sleep(max(seconds, _MIN_REST_SECONDS))
+
+    def _charge(self) -> float:
+        before, self._cpu_seconds_charged = self._cpu_seconds_charged, time.thread_time()
+        return _budget.charge(self._cpu_seconds_charged - before)
+
+    def _serve(self) -> None:
+        _this_thread.lane = self
+        while True:
+            run, self._stop_waiting = self._runs.get()
+            run()
+            self._charge()
+            self._is_late = not self._runs.empty()
+            self._stop_waiting.set()
+
+
+class _ThisThread(threading.local):
+    lane: _Lane | None = None
+
+
+def _lane_of(function: str) -> _Lane:
+    if function not in _lanes:
+        _lanes[function] = _Lane()
+    return _lanes[function]
+
+
+_budget = _Budget()
+_lanes: dict[str, _Lane] = {}
+_this_thread = _ThisThread()
+os.register_at_fork(after_in_child=_lanes.clear)
