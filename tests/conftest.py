@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
+from kvtop.collectors.named_files import NAMED_FILES
 from kvtop.linux import scans
 
 pytest_plugins = ["pytester", "tests.skips"]
@@ -95,4 +96,5 @@ def _natural_order(line: str) -> list[tuple[int, str]]:
 @pytest.fixture(autouse=True)
 def fresh_process(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let each test start as kvtop does, whatever earlier ones have searched and named."""
+    monkeypatch.setattr(NAMED_FILES, "_contexts", {})
     monkeypatch.setattr(scans, "_budget", scans._Budget())

@@ -8,8 +8,10 @@ import time
 from collections.abc import Iterable
 from io import FileIO
 
+from kvtop.collectors.named_files import NAMED_FILES
 from kvtop.collectors.symbols.mapped_scripts import MAPPED_SCRIPTS
 from kvtop.linux import gateway
+from kvtop.linux.gateway import TargetContext
 from kvtop.model.events import Emit, SourceExcerpt, StackSample
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.stacks import StackTable
@@ -28,7 +30,7 @@ class SourceError(Exception):
 
 
 def read_source(pid: int, path: str) -> SourceText:
-    """Read a source file that process ``pid`` has named, with that process's permissions.
+    """Read a source file of process ``pid``, if all processes that have named it may read it.
 
     A copy in one of the process's source maps is preferred: it is the text that was compiled, and
     the file is often not deployed. This blocks for a few seconds at most. Raises SourceError.
@@ -39,25 +41,32 @@ def read_source(pid: int, path: str) -> SourceText:
     shown = safe_text(path, 120)
     if not path.startswith("/"):
         raise SourceError(f"{shown or 'The file name'} is not an absolute path.")
+    others = NAMED_FILES.named_by(path) - {gateway.context_of(pid)}
     try:
-        with FileIO(gateway.open_file(pid, path, MAX_BYTES)) as file:
-            if os.fstat(file.fileno()).st_size > MAX_BYTES:
-                raise SourceError(f"{shown} is larger than {MAX_BYTES >> 20} MiB.")
-            data = file.read(MAX_BYTES)
+        # A link may be changed between two of these, so each must find the same content.
+        data, *differing = {_read_file(pid, path, named_by) for named_by in (None, *others)}
     except PermissionError:
-        raise SourceError(f"{shown} is not shown, because the program may not read it.") from None
+        who = "a process that has named it" if others else "the program"
+        raise SourceError(f"{shown} is not shown, because {who} may not read it.") from None
     except OSError as error:
         raise SourceError(f"{shown} cannot be read: {error.strerror}.") from None
+    if differing:
+        raise SourceError(f"{shown} has changed while it was read.")
     if b"\0" in data:
         raise SourceError(f"{shown} is not a text file.")
     return SourceText(data.decode("utf-8", "replace"))
 
 
-class SourceCollector:
-    """Emits a SourceExcerpt for the frames that are passed to it.
+def _read_file(pid: int, path: str, named_by: TargetContext | None) -> bytes:
+    """Return the content of a file. Raises OSError, and SourceError if it is too large."""
+    with FileIO(gateway.open_file(pid, path, MAX_BYTES, named_by)) as file:
+        if os.fstat(file.fileno()).st_size > MAX_BYTES:
+            raise SourceError(f"{safe_text(path, 120)} is larger than {MAX_BYTES >> 20} MiB.")
+        return file.read(MAX_BYTES)
 
-    A file is read with the permissions of the process whose stack named it.
-    """
+
+class SourceCollector:
+    """Emits a SourceExcerpt for the frames that are passed to it."""
 
     name = "source"
 
@@ -70,6 +79,8 @@ class SourceCollector:
         self._seen_files: set[str] = set()
         self._readable: set[tuple[int, str]] = set()
         self._unreadable: set[tuple[int, str]] = set()
+        self._read_for: dict[str, frozenset[TargetContext]] = {}
+        """Who had named each file when it was last read."""
         self._pending: dict[tuple[int, str], list[Frame]] = {}
         """The frames that wait for their source, by PID and file."""
         self._has_work = asyncio.Event()
@@ -82,22 +93,36 @@ class SourceCollector:
         if self._generation != table.generation or len(self._seen_stacks) > _MAX_REMEMBERED_STACKS:
             self._generation = table.generation
             self._seen_stacks.clear()
+        frames = []
         for sample in samples:
-            if sample.stack in self._seen_stacks:
-                continue
-            self._seen_stacks.add(sample.stack)
-            for frame_id in table.frames(sample.stack):
-                self.note_frame(sample.pid, table.frame(frame_id))
+            if sample.stack not in self._seen_stacks:
+                self._seen_stacks.add(sample.stack)
+                frames += [(sample.pid, frame) for frame in table.resolved(sample.stack)]
+        self.note_frames(frames)
 
-    def note_frame(self, pid: int, frame: Frame) -> None:
-        """Queue a frame of process ``pid``, if it names a file and is new."""
-        if not frame.file.startswith("/") or frame in self._seen_frames:
+    def note_frames(self, frames: Iterable[tuple[int, Frame]]) -> None:
+        """Queue the frames that name a file and are new. Each comes with the PID that has it."""
+        new = [
+            (pid, frame)
+            for pid, frame in frames
+            if frame.file.startswith("/") and frame not in self._seen_frames
+        ]
+        NAMED_FILES.note((pid, frame.file) for pid, frame in new)
+        for pid, frame in new:
+            if self._has_new_namer(frame.file):
+                self._index.remove_file(frame.file)  # Views take any line from a whole file.
+            self._queue(pid, frame)
+
+    def _has_new_namer(self, path: str) -> bool:
+        return self._read_for.get(path) != NAMED_FILES.named_by(path)
+
+    def _queue(self, pid: int, frame: Frame) -> None:
+        if frame in self._seen_frames or len(self._seen_frames) >= MAX_ENTRIES:
             return
-        if len(self._seen_frames) >= MAX_ENTRIES or (pid, frame.file) in self._unreadable:
+        if (pid, frame.file) in self._unreadable:
             return
         if frame.file not in self._seen_files and len(self._seen_files) >= _MAX_FILES:
             return
-        gateway.remember(pid)
         self._seen_files.add(frame.file)
         self._seen_frames.add(frame)
         self._pending.setdefault((pid, frame.file), []).append(frame)
@@ -126,17 +151,19 @@ class SourceCollector:
             self._is_idle.set()
 
     async def _read(self, pid: int, path: str) -> SourceText | None:
-        # One process's permission to read a file says nothing about another's.
+        # In another container, the same path is another file.
         cached = self._index.file(path) if (pid, path) in self._readable else None
         if cached is not None:
             return cached
+        self._read_for[path] = NAMED_FILES.named_by(path)
         try:
             text = await asyncio.to_thread(read_source, pid, path)
         except SourceError:
             self._unreadable.add((pid, path))
             return None
         self._readable.add((pid, path))
-        self._index.add_file(path, text)
+        if not self._has_new_namer(path):
+            self._index.add_file(path, text)
         return text
 
 

@@ -48,15 +48,21 @@ class TargetContext(Struct, frozen=True):
     shares_root: bool = True
     """False in a container, and after chroot(2)."""
     shares_user_namespace: bool = True
+    root: str = ""
+    """Tells the root directories of processes apart. It is empty for kvtop's own."""
 
 
-def open_file(pid: int, path: str, max_bytes: int) -> int:
+def open_file(pid: int, path: str, max_bytes: int, named_by: TargetContext | None = None) -> int:
     """Open a regular file for reading as process ``pid`` would, and return the descriptor.
 
     Reading from the descriptor cannot hang: a file on a network or FUSE file system is copied into
     memory first, unless it has more than ``max_bytes``. The caller limits how much it reads.
+
+    With ``named_by``, the path is still looked up in the root directory of ``pid``, but with the
+    rights of that other process. It has those of nobody in a root directory that is not its own.
     """
-    return _open(pid, Operation.OPEN, path, max_bytes)
+    request = GatewayRequest(Operation.OPEN, path, NOBODY, TIMEOUT_SECONDS, max_bytes=max_bytes)
+    return _send_request(pid, request, named_by)
 
 
 def open_private_file(pid: int, path: str, max_bytes: int) -> int:
@@ -138,7 +144,7 @@ def _open(pid: int, operation: Operation, path: str, max_bytes: int) -> int:
     )
 
 
-def _send_request(pid: int, request: GatewayRequest) -> int:
+def _send_request(pid: int, request: GatewayRequest, named_by: TargetContext | None = None) -> int:
     """Fill in the context of ``pid``, and return the descriptor from the worker."""
     if "\0" in request.path or len(request.path) > _MAX_PATH_BYTES:
         raise OSError(errno.EINVAL, "it is not a valid path")
@@ -147,12 +153,13 @@ def _send_request(pid: int, request: GatewayRequest) -> int:
             opens_path = request.operation in (Operation.OPEN, Operation.OPEN_PRIVATE)
             if not opens_path or not context.shares_root:
                 raise OSError(errno.ESRCH, "the process has exited")
+        reader = named_by or context
         request = request._replace(
-            credentials=context.credentials,
+            credentials=reader.credentials if reader.root == context.root else NOBODY,
             uses_our_root=context.shares_root,
             trusts_overlayfs=context.shares_user_namespace,
         )
-        uid = context.credentials.uid
+        uid = reader.credentials.uid
         with _stalls.limit(uid), _event_loop_budget.limit(uid):
             return _worker.call(request, proc_fd)
 
@@ -266,7 +273,8 @@ def _inspect(proc_fd: int) -> _Sighting | None:
     try:
         mount_namespace = link("ns/mnt")
         shares_mount_namespace = mount_namespace == proc_link("self/ns/mnt")
-        shares_root = shares_mount_namespace and link("root") == "/"
+        root_path = link("root")
+        shares_root = shares_mount_namespace and root_path == "/"
         status = read("status").decode(errors="replace")
         # Read after the status: a process that entered a user namespace in between would be
         # credited with the capabilities that it has only there. The same goes for an exec.
@@ -277,7 +285,10 @@ def _inspect(proc_fd: int) -> _Sighting | None:
         start_ticks = int(read("stat").rpartition(b")")[2].split()[_START_TIME_FIELD])
     except (OSError, LookupError, ValueError):
         return None
-    context = TargetContext(credentials, shares_mount_namespace, shares_root, shares_user_namespace)
+    root = "" if shares_root else mount_namespace + root_path
+    context = TargetContext(
+        credentials, shares_mount_namespace, shares_root, shares_user_namespace, root
+    )
     return _Sighting(context, mount_namespace, start_ticks)
 
 

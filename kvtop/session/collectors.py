@@ -401,7 +401,7 @@ class LiveCollectors(Collectors):
             code = self.code_address(Frame(outer or event.symbol, event.object, FrameKind.NATIVE))
             if code is not None:
                 frame = Frame(event.symbol, event.object, FrameKind.NATIVE, event.file, event.line)
-                self._sources.note_frame(code.pid, frame)
+                self._sources.note_frames([(code.pid, frame)])
 
     async def wait_for_sources(self) -> None:
         """Wait, for a few seconds at most, until all queued source files have been read."""

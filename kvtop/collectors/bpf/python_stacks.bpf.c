@@ -68,6 +68,7 @@ struct code_header {
 	u64 id;
 	u16 name_bytes, file_bytes;
 	u32 line_table_bytes;
+	u32 pid;  // of the process that it was copied from
 };
 
 struct code {
@@ -98,11 +99,11 @@ struct met_code {
 // The state of the loops is in a map, because the verifier would track each value on the stack.
 struct walk {
 	u64 interpreter, thread_state, frame, steps;
-	u64 copied_bytes, file_address, file_hash;
+	u64 user, copied_bytes, file_address, file_hash;
 	// When this CPU's earlier walks will have been made up for.
 	u64 paid_at;
 	struct met_code met[SLOTS_OF_WALK];
-	u32 native_id;
+	u32 pid, native_id;
 	bool is_inconsistent;
 	struct string name, file;
 	char frame_bytes[MAX_HEADER_BYTES + 9], code_bytes[MAX_HEADER_BYTES + 9];
@@ -219,6 +220,7 @@ static __noinline bool report_code(struct reader *reader, u64 id)
 	struct code_header *header = &code->header;
 	header->type = RECORD_CODE;
 	header->id = id;
+	header->pid = walk->pid;
 	header->first_line = member(walk->code_bytes, layout->code_first_line);
 	header->name_width = name->width;
 	header->file_width = file->width;
@@ -240,7 +242,8 @@ static __noinline bool report_code(struct reader *reader, u64 id)
 // Returns the ID of a code object, which is reported once, or 0 if there is none at the address.
 //
 // A new object often gets the address of a freed one, and so do its strings. So the ID depends on
-// their text too. Forks have the same IDs.
+// their text too. Forks have the same IDs for as long as they are the same user. One that wants to
+// can still make up another's ID, so the record says where it is from.
 static __always_inline u64 identify_code(struct reader *reader, u64 address)
 {
 	struct layout *layout = &reader->process->layout;
@@ -250,7 +253,7 @@ static __always_inline u64 identify_code(struct reader *reader, u64 address)
 	if (!read_header(header, layout->code_bytecode, address) ||
 	    member(header, layout->object_type) != layout->code_type)
 		return 0;
-	u64 hash = mixed(mixed(0, reader->process->start_stack), address);
+	u64 hash = mixed(mixed(walk->user, reader->process->start_stack), address);
 	hash = mixed(hash, (u32)member(header, layout->code_first_line));
 	hash = mixed(hash, member(header, layout->object_size));
 	hash = mixed(hash, member(header, layout->code_line_table));
@@ -396,6 +399,8 @@ int sampled(void *context)
 		return 1;
 	u64 now = bpf_ktime_get_ns();
 	walk->header = (struct stack_header){RECORD_STACK, .tid = tid_in(task, *namespace), .time = now};
+	walk->user = bpf_get_current_uid_gid();
+	walk->pid = pid_in(task, *namespace);
 	walk->copied_bytes = walk->is_inconsistent = 0;
 	walk->file_address = -1;
 	if (walk->paid_at < now + BURST_NS * TIME_PER_OWN_TIME) {

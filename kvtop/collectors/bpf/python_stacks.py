@@ -30,6 +30,7 @@ from kvtop.collectors.bpf.python_program import (
     instruction_of,
     why_not_in_kernel,
 )
+from kvtop.collectors.named_files import NAMED_FILES
 from kvtop.collectors.runtimes.interface import TRUNCATED
 from kvtop.model.events import StackSample
 from kvtop.model.profile.frames import Frame, managed_frame
@@ -120,13 +121,16 @@ class PythonStacks:
 
     def add_code(self, parsed: Iterable[ParsedCode]) -> None:
         """Take the sampler's answer to `parse_code`."""
+        names = []
         for code in parsed:
             if self._code_bytes > _MAX_HELD_BYTES:
                 self._code, self._code_bytes = {}, 0
             function = managed_frame(code.function, code.file, language=PYTHON.name)
+            names.append((code.supplier, function.file))
             self._code[code.id] = _Code(function, array("I", code.ends), array("I", code.lines))
             range_bytes = 4 * (len(code.ends) + len(code.lines))
             self._code_bytes += _BYTES_PER_OBJECT + function.name_bytes + range_bytes
+        NAMED_FILES.note(names)
 
     async def update(self) -> None:
         """Fetch what the kernel has read so far, and wait until its code objects are parsed."""

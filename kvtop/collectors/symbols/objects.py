@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Generic, NamedTuple, Protocol, TypeVar
 
 from msgspec import Struct
 
+from kvtop.collectors.named_files import NAMED_FILES
 from kvtop.collectors.symbols.elf import ElfFile, is_held_by_kvtop, named_functions, read_object
 from kvtop.collectors.symbols.gopclntab import GoTable, go_table
 from kvtop.collectors.symbols.perf_map import MAX_FUNCTIONS, PerfMap, map_pid
@@ -95,7 +96,10 @@ class ObjectSymbols:
         """
         jit_pid = map_pid(path)
         if jit_pid is not None:
-            return self._perf_map(jit_pid).name(address)
+            name = self._perf_map(jit_pid).name(address)
+            if name is not None and jit_pid != pid:  # A fork has the map of its parent.
+                NAMED_FILES.note([(jit_pid, make_frame(name, path).file)])
+            return name
         code = CodeAddress(pid, path, address, self.raw)
         name = self._go_tables.name(code) or self._mini_debug_tables.name(code)
         if name is None and not shares_mount_namespace(pid):

@@ -54,6 +54,11 @@ class SourceIndex:
             self._files.popitem(last=False)
         self.revision += 1
 
+    def remove_file(self, path: str) -> None:
+        """Forget a whole file. Its excerpts stay."""
+        if self._files.pop(path, None) is not None:
+            self.revision += 1
+
     def file(self, path: str) -> SourceText | None:
         """Return a whole file, if it has been read and is still held."""
         if path in self._files:

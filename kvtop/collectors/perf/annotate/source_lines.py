@@ -33,6 +33,7 @@ from typing import NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
+from kvtop.collectors.named_files import NAMED_FILES
 from kvtop.collectors.perf.pipe import SAMPLE, EventAttr, as_record
 from kvtop.collectors.perf.raw_buffer import RawSampleBuffer
 from kvtop.collectors.symbols.elf import (
@@ -293,7 +294,7 @@ async def _read_calls(
         for address in addresses
     }
     linked = await asyncio.to_thread(_link, code.path, pid, codes)
-    # Use code.pid, not pid: the source files are later read with its permissions.
+    # Use code.pid, not pid: the source files are later looked up in its root directory.
     functions = await functions_at(code, debug, list(linked.values()))
     return FunctionSamples(chains, dict(zip(linked, functions, strict=False)))
 
@@ -326,6 +327,7 @@ async def functions_at(
     # twice, and use the second results.
     text = await addr2line(code.pid, code.path, debug, 2 * others, "-a", "-i", "-f")
     found = in_go | dict(zip(others, parse_inlined(text)[len(others) :], strict=False))
+    NAMED_FILES.note({(code.pid, each.file) for each in chain.from_iterable(found.values())})
     return [found.get(address, []) for address in addresses]
 
 

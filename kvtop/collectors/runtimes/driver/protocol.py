@@ -84,6 +84,8 @@ class ParsedCode(NamedTuple):
     """A Python code object that the kernel has copied. The names are raw text from the target."""
 
     id: int
+    supplier: int
+    """The process from whose memory it was copied."""
     function: str
     file: str
     ends: list[int]
@@ -158,6 +160,7 @@ class SamplerReport(NamedTuple):
             (problem.pid for problem in report.problems),
             *(sample[1:3] for sample in report.samples),
             *((at.pid, at.line, at.column) for at in report.locations),
+            (code.supplier for code in report.parsed_code),
         )
         if any(type(each) is not int for each in integers):
             raise ValueError("the sampler's report is malformed")

@@ -19,6 +19,7 @@ _MAX_EXCEPTION_TABLE_BYTES = 4096  # about 700 handlers
 _MAX_NAMES = 1024
 _NAMES_BEFORE_FLAGS, _EXCEPTION_TABLE_BEFORE_FLAGS = 16, 8  # bytes, since 3.11
 _MAX_LINE = 1 << 30
+_BYTES_PER_READER = 64  # a slot of a set
 _MAX_BYTECODE_COPIES = 1024  # one for each thread
 _RESUMABLE_FLAGS = 0x20 | 0x80 | 0x200  # CO_GENERATOR, CO_COROUTINE, CO_ASYNC_GENERATOR
 _DECODE_BY_CHARACTER_SIZE = {
@@ -37,10 +38,20 @@ class _Code(NamedTuple):
     line_table: bytes
     locations: dict[int, Location]
     """By the frame's instruction member."""
+    read_from: set[int]
+    """The processes in whose memory these names and this table have been found."""
+
+    def has_content_of(self, other: _Code) -> bool:
+        own = self.identity, self.start, self.is_resumable, self.line_table
+        return own == (other.identity, other.start, other.is_resumable, other.line_table)
 
 
 class CodeObjects:
-    """The code objects of one process and its forked copies, cached by address."""
+    """The code objects of one process and its forked copies, cached by address.
+
+    They share the decoded lines, but each reads the object itself once: a fork may have become
+    another user, and changed the object's strings in place.
+    """
 
     def __init__(self, interpreter: Interpreter) -> None:
         self.line_table_bytes_scanned = 0
@@ -99,16 +110,21 @@ class CodeObjects:
             raise InconsistentReadError
         first_line = _number(header, layout.code_first_line, 4)
         identity = first_line, *[_number(header, offset) for offset in self._identity_offsets]
-        code = self._cache.get(address)
-        if code is not None and code.identity == identity:
-            return code
+        known = self._cache.get(address)
+        if known is not None and known.identity == identity and memory.pid in known.read_from:
+            return known
         name = self._string(memory, _number(header, layout.code_name), MAX_NAME_LENGTH)
         file = self._string(memory, _number(header, layout.code_file), MAX_FILE_LENGTH)
         table = self._bytes(memory, _number(header, layout.code_line_table), _MAX_LINE_TABLE_BYTES)
         is_resumable = bool(_number(header, layout.code_flags, 4) & _RESUMABLE_FLAGS)
-        code = _Code(identity, Location(name, file, first_line), is_resumable, table, {})
-        self._cache[address] = code
-        CACHES.used_bytes += BYTES_PER_ENTRY + sum(map(getsizeof, (name, file, table)))
+        code = _Code(identity, Location(name, file, first_line), is_resumable, table, {}, set())
+        if known is not None and known.has_content_of(code):
+            code = known
+        else:
+            self._cache[address] = code
+            CACHES.used_bytes += BYTES_PER_ENTRY + sum(map(getsizeof, (name, file, table)))
+        code.read_from.add(memory.pid)
+        CACHES.used_bytes += _BYTES_PER_READER
         return code
 
     def _bytecode_offset(self, memory: Memory, code: int, instruction: int) -> int:

@@ -16,7 +16,7 @@ from kvtop.collectors.runtimes.python.code_objects import decode_string, valid_l
 from kvtop.collectors.runtimes.python.interpreter import Interpreter
 from kvtop.collectors.runtimes.python.line_tables import location_entries
 
-_CODE_HEADER = struct.Struct("=xBBxIQHHI")  # struct code_header
+_CODE_HEADER = struct.Struct("=xBBxIQHHII4x")  # struct code_header
 _MAX_HEADER_BYTES = 0xFF
 _UNREADABLE = "[unknown]"
 
@@ -82,7 +82,8 @@ def parse_code_records(data: bytes, cpu_seconds: float = inf) -> Iterator[Parsed
     start, deadline = 0, thread_time() + cpu_seconds
     while start + _CODE_HEADER.size <= len(data):
         header = _CODE_HEADER.unpack_from(data, start)
-        name_width, file_width, first_line, code_id, name_bytes, file_bytes, table_bytes = header
+        name_width, file_width, first_line, code_id, *sizes, pid = header
+        name_bytes, file_bytes, table_bytes = sizes
         name_start = start + _CODE_HEADER.size
         file_start = name_start + name_bytes
         table_start = file_start + file_bytes
@@ -91,7 +92,7 @@ def parse_code_records(data: bytes, cpu_seconds: float = inf) -> Iterator[Parsed
         file = decode_string(data[file_start:table_start], file_width)
         table = data[table_start:start] if thread_time() < deadline else b""
         ends, lines = _line_ranges(table, first_line)
-        yield ParsedCode(code_id, name or _UNREADABLE, file or "", ends, lines)
+        yield ParsedCode(code_id, pid, name or _UNREADABLE, file or "", ends, lines)
 
 
 def _line_ranges(table: bytes, first_line: int) -> tuple[list[int], list[int]]:

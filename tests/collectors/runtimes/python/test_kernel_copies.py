@@ -18,7 +18,8 @@ from kvtop.model.profile.stacks import StackTable
 
 def record(name: bytes, file: bytes, table: bytes, first_line: int = 1, width: int = 1) -> bytes:
     sizes = len(name), len(file), len(table)
-    return struct.pack("=BBBxIQHHI", 1, width, width, first_line, 7, *sizes) + name + file + table
+    header = struct.pack("=BBBxIQHHII4x", 1, width, width, first_line, 7, *sizes, 42)
+    return header + name + file + table
 
 
 def test_every_instruction_of_a_real_function_gets_its_line() -> None:

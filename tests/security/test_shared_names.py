@@ -1,0 +1,143 @@
+"""A name that one process supplies is not opened with the rights of another."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from kvtop.collectors.bpf.python_stacks import PythonStacks
+from kvtop.collectors.named_files import NAMED_FILES
+from kvtop.collectors.perf.annotate.source_lines import functions_at
+from kvtop.collectors.runtimes.driver.protocol import ParsedCode
+from kvtop.collectors.source_code import SourceCollector, SourceError, read_source
+from kvtop.collectors.symbols.elf import symbol_table
+from kvtop.collectors.symbols.objects import CodeAddress
+from kvtop.model.profile.frames import managed_frame
+from kvtop.model.profile.stacks import StackTable
+from kvtop.model.state.sources import SourceIndex
+from tests.collectors.helpers import needs_perf, running, until
+from tests.faults.helpers import attached
+from tests.security.attacker import ATTACKER, Sandbox
+from tests.security.targets import BUSY_C_PROGRAM, compile_c, container_command, wait_until_ready
+
+pytestmark = pytest.mark.e2e
+
+FILE = "the_master_of_a_server_that_forks.py"
+"""The kernel tells files apart by the end of their path."""
+MASTER = f"""
+import ctypes, os, sys, time
+def tidy(rest):
+    time.sleep(rest)
+    for _ in rest * [0]: sum(range(10**10))
+    while True: pass  # the master's line
+print("ready", flush=True)
+input()
+if os.fork():
+    input()
+    tidy(0)
+os.setgroups([]); os.setgid({ATTACKER}); os.setuid({ATTACKER})
+name = tidy.__code__.co_filename
+at = ctypes.string_at(id(name), name.__sizeof__()).index(b"/original/")
+ctypes.memmove(id(name) + at, b"/attacker/", 10)
+tidy(1)
+"""
+"""Its worker renames the file of a function in place, and runs that function first."""
+
+
+def go_on(master: subprocess.Popen[bytes]) -> None:
+    assert master.stdin is not None
+    master.stdin.write(b"\n")
+    master.stdin.flush()
+
+
+@needs_perf
+@pytest.mark.parametrize("options", [[], ["--no-bpf"]])
+async def test_a_worker_cannot_rename_its_masters_file(
+    sandbox: Sandbox, options: list[str]
+) -> None:
+    script, link = sandbox.directory / "original" / FILE, sandbox.attacker_home / FILE
+    script.parent.mkdir(mode=0o755)
+    script.write_text(MASTER)
+    script.chmod(0o644)
+    sandbox.plant("symlink", link, sandbox.write_secret_file())
+    master = wait_until_ready(sandbox.start("python3", script, user=0, group=0))
+
+    async with attached(master.pid, options=options) as session:
+        state = session.state
+
+        def quoted() -> str:
+            return "".join(str(excerpt.lines) for excerpt in state.sources.excerpts(0.0))
+
+        await until(lambda: "input()" in quoted())
+        go_on(master)
+        await until(lambda: NAMED_FILES.named_by(str(link)) and state.perf.last_time)
+        go_on(master)
+        await until(lambda: "the master's line" in quoted() or sandbox.secret in quoted())
+
+    assert sandbox.secret not in quoted()
+
+
+def assert_root_may_not_quote(path: Path) -> None:
+    with pytest.raises(SourceError, match="a process that has named it may not read it"):
+        read_source(os.getpid(), str(path))
+
+
+def test_a_code_object_that_the_kernel_copied_counts_as_its_suppliers(sandbox: Sandbox) -> None:
+    secret, worker = sandbox.write_secret_file(), sandbox.start("sleep", "60")
+
+    PythonStacks(StackTable()).add_code([ParsedCode(1, worker.pid, "f", str(secret), [], [])])
+
+    assert_root_may_not_quote(secret)
+
+
+async def test_a_path_in_debug_information_counts_as_its_programs(sandbox: Sandbox) -> None:
+    secret = sandbox.write_secret_file()
+    source = f'#line 1 "{secret}"\n{BUSY_C_PROGRAM}'
+    busy = compile_c(source, sandbox.directory / "busy", "-gdwarf-4")
+    table = symbol_table(busy)
+    assert table is not None
+    work = next(start for start in table.starts if table.name(start) == "work")
+    target = wait_until_ready(sandbox.start(busy))
+
+    await functions_at(CodeAddress(target.pid, str(busy), work, raw=False), None, [work])
+
+    assert_root_may_not_quote(secret)
+
+
+def test_root_in_a_container_has_no_rights_to_the_hosts_file(sandbox: Sandbox) -> None:
+    secret = sandbox.write_secret_file()
+    command = *container_command(), "sh", "-c", "echo; sleep 60"
+    container = wait_until_ready(sandbox.start(*command, user=0, group=0))
+
+    NAMED_FILES.note([(container.pid, str(secret))])
+
+    assert_root_may_not_quote(secret)
+
+
+def test_a_file_that_all_who_named_it_may_read_is_shown(sandbox: Sandbox) -> None:
+    shared = sandbox.directory / "shared.py"
+    shared.write_text("pass\n")
+    shared.chmod(0o640)
+    os.chown(shared, 0, ATTACKER)
+
+    NAMED_FILES.note([(sandbox.start("sleep", "60").pid, str(shared))])
+
+    assert read_source(os.getpid(), str(shared)).line(1) == "pass"
+
+
+async def test_a_worker_cannot_choose_lines_of_a_file_that_was_read_for_root(
+    sandbox: Sandbox,
+) -> None:
+    path, worker = str(sandbox.write_secret_file()), sandbox.start("sleep", "60")
+    index = SourceIndex()
+    sources = SourceCollector(StackTable(), index)
+    async with running(sources, lambda event: None):
+        sources.note_frames([(os.getpid(), managed_frame("main", path, 1))])
+        await until(lambda: index.file(path))
+
+        sources.note_frames([(worker.pid, managed_frame("forged", path, 7))])
+
+        assert index.line(path, 7) is None
