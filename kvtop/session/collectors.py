@@ -14,7 +14,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
+from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING
 
@@ -36,6 +37,7 @@ from kvtop.linux import gateway
 from kvtop.linux.output_files import OutputDirectory
 from kvtop.linux.permissions import buffer_size
 from kvtop.model.events import (
+    REQUEST_TRACER,
     TASK_CLOCK,
     CollectorStatus,
     Emit,
@@ -45,6 +47,7 @@ from kvtop.model.events import (
     KernelState,
     LogLine,
     QuietThreads,
+    Role,
     RuntimeSampleBatch,
     SampleBatch,
     StackSample,
@@ -56,10 +59,12 @@ from kvtop.model.events import (
 from kvtop.model.events.trace import TraceView
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.state.run_state import RunState
+from kvtop.session import expectations
 from kvtop.session.base import Collectors
 from kvtop.session.head_start import needs_sampler_at_once
 from kvtop.session.jobs import Collector, OnDemand, counted_events, keep_running
 from kvtop.session.sampling_hints import may_have_tasks, pids_with_event_loop
+from kvtop.session.staleness import StaleWatch
 from kvtop.util.async_tasks import cancel, set_within
 from kvtop.util.scheduler import STARTUP_SECONDS
 
@@ -111,6 +116,8 @@ class LiveCollectors(Collectors):
         self._quiet = QuietWatch(state, self._is_idle_wait)
         self._activity_task: asyncio.Task[None] | None = None
         self._tracer_task: asyncio.Task[None] | None = None
+        self._stale = StaleWatch(state)
+        self._stale_task: asyncio.Task[None] | None = None
         self._sources = SourceCollector(state.table, state.sources)
         self._tracer: BpfCollector | None = None
         self._upstreams: UpstreamProfiler | None = None
@@ -207,6 +214,36 @@ class LiveCollectors(Collectors):
         self._activity_task = self.launch(self._activity)
         self.launch(self._sources)
         self.launch(self._quiet)
+        self._watch_for_staleness()
+
+    def _watch_for_staleness(self) -> None:
+        for expectation in (
+            expectations.perf_samples(self._pids_sampled_by_perf, self._config.frequency),
+            expectations.counts(partial(self._pids_once_working, "perf_stat"), self._stat.interval),
+            expectations.runtime_stacks(self._pids_sampled_by_runtime),
+            expectations.request_counts(partial(self._pids_once_working, REQUEST_TRACER)),
+            expectations.stress_stats(self._stress_client_pids),
+        ):
+            self._stale.expect(expectation)
+        self._stale_task = self.launch(self._stale)
+
+    def _pids_sampled_by_perf(self) -> Collection[int]:
+        return self._pids if self.record is not None and self.record.expects_samples else ()
+
+    def _pids_sampled_by_runtime(self) -> Collection[int]:
+        return () if self._runtime_driver is None else self._runtime_driver.sampled_pids
+
+    def _pids_once_working(self, collector: str) -> Collection[int]:
+        return () if self._state.health(collector).health is Health.STARTING else self._pids
+
+    def _pids_traced_for(self, view: TraceView) -> Collection[int]:
+        is_open = self._trace.collector is not None and self._trace.collector.name == view
+        return self._pids_once_working(view) if is_open else ()
+
+    def _stress_client_pids(self) -> Collection[int]:
+        if self._state.throughput.last is None:
+            return ()
+        return [each.pid for each in self._state.targets.values() if each.role is Role.CLIENT]
 
     def _is_idle_wait(self, pid: int, channel: KernelState, stack: int | None) -> bool:
         from kvtop.analysis.timeline import timeline_of
@@ -214,7 +251,8 @@ class LiveCollectors(Collectors):
         return timeline_of(self._state).is_idle_wait(pid, channel, stack)
 
     def note_activity(self, event: Event) -> None:
-        """Learn from an event which threads are quiet, and tell the collectors."""
+        """Learn from an event which threads are quiet, and which collectors deliver."""
+        self._stale.note(event)
         self._quiet.note(event)
         if isinstance(event, QuietThreads):
             self._activity.threads.quiet_tids = tids = frozenset(event.tids)
@@ -341,6 +379,8 @@ class LiveCollectors(Collectors):
 
     async def finish(self, within: float) -> None:
         """Stop perf, and wait up to ``within`` seconds for its last data."""
+        if self._stale_task is not None:
+            self._stale_task.cancel()
         if self._config.stacks_only:  # Only the counters show that a thread has not run.
             self._activity.read_now(self._emit)
         if self.record is not None:
@@ -462,6 +502,9 @@ class LiveCollectors(Collectors):
         self._state.traces.clear(tool)
         if (record := self._require_perf(tool)) is not None:
             self._trace.begin(self._make_trace_collector(tool, record))
+        if tool is not TraceView.MEMORY:  # That one works in long steps, with time limits.
+            pids = partial(self._pids_traced_for, tool)
+            self._stale.expect(expectations.trace_readings(pids, tool))
 
     def _make_trace_collector(
         self, tool: TraceView, record: PerfRecord

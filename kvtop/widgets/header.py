@@ -74,7 +74,9 @@ class Header(Pane, can_focus=False):
         elif viewer.label is not None:
             items.append(_Item(f" only {safe_text(viewer.label)} (esc: all) ", "brand"))
         items.append(_Item(f"up {moment(state.newest - state.info.started)[1:]}", rank=2))
-        if state.pipeline is not None:
+        if state.stale_collectors:
+            items.append(_Item("▲ stale", "warn bold"))
+        elif state.pipeline is not None:
             items.append(_Item(state.pipeline.rate_text, rank=3))
         shown_time = window_text(state, viewer.scope)
         if viewer.scope.range is None or viewer.paused or is_whole_run(state, viewer.scope):

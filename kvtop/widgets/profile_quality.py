@@ -101,6 +101,8 @@ class ProfileQuality:
             and not ended_with_samples
         ):
             return safe_text(status.reason, 300)
+        if stale := state.stale_collectors:
+            return safe_text(" ".join(each.reason for each in stale), 300)
         for runtime in STATUS_NAMES:
             if state.health(runtime).health is Health.UNAVAILABLE:
                 return safe_text(state.health(runtime).reason, 300)

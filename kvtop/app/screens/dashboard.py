@@ -49,11 +49,11 @@ class FlamegraphPane(LiveFlamegraph):
 
     @override
     def status_labels(self) -> Sequence[Label]:
-        return (
-            [text_label("live", "good")]
-            if is_live(self._viewer) and not self._viewer.paused
-            else []
-        )
+        if not is_live(self._viewer) or self._viewer.paused:
+            return []
+        if self._viewer.state.has_stale_samples:
+            return [text_label("stale", "warn")]
+        return [text_label("live", "good")]
 
     @override
     def footer_labels(self) -> Sequence[Label]:

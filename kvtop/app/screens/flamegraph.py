@@ -287,7 +287,7 @@ class FlamegraphScreen(GraphScreen):
         if self.viewer.scope.range is not None:
             return "fixed time range"
         if self.is_live:
-            return "live"
+            return "stale" if self.state.has_stale_samples else "live"
         return self.snapshot.title
 
     def _caption(self) -> list[str]:

@@ -73,7 +73,8 @@ class TraceTable(LiveTable[TraceLine]):
     @override
     def collector_warning(self) -> str:
         status = self.state.health(self.tool)
-        return safe_text(status.reason) if status.health is Health.UNAVAILABLE else ""
+        lacks_events = status.health in (Health.STALE, Health.UNAVAILABLE)
+        return safe_text(status.reason) if lacks_events else ""
 
     @override
     def update_border(self) -> None:

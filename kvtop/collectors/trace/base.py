@@ -196,8 +196,10 @@ class TraceCollector(RestartingCollector):
                 slice_began = now
                 continue
             seconds = recorded - recorded_before
+            if not seconds:
+                continue  # perf pauses, or does not answer.
             self.end_slice(seconds, now - slice_began)
-            rate = (counts.seen - seen_before) / seconds if seconds > 0 else 0.0
+            rate = (counts.seen - seen_before) / seconds
             slice_began, recorded_before, seen_before = now, recorded, counts.seen
             self._report(emit, Health.DEGRADED if self._limitation else Health.OK, self._limitation)
             self.emit_rows(emit, rate, counts.lost)

@@ -59,7 +59,14 @@ class Health(StrEnum):
     STARTING = "starting"
     OK = "ok"
     DEGRADED = "degraded"
+    STALE = "stale"
+    """It has delivered nothing although it should have."""
     UNAVAILABLE = "unavailable"
+
+    @property
+    def is_problem(self) -> bool:
+        """Whether data is missing."""
+        return self not in (Health.STARTING, Health.OK)
 
 
 class CollectorStatus(Struct, frozen=True):

@@ -272,6 +272,16 @@ class RunState:
         return self.collectors.get(collector, starting)
 
     @property
+    def stale_collectors(self) -> list[CollectorStatus]:
+        """The statuses of the collectors that deliver nothing although they should."""
+        return [status for status in self.collectors.values() if status.health is Health.STALE]
+
+    @property
+    def has_stale_samples(self) -> bool:
+        """Whether perf or the sampler of runtimes is one of those."""
+        return any(each.collector in ("perf_record", "runtimes") for each in self.stale_collectors)
+
+    @property
     def is_perf_starting(self) -> bool:
         """Whether perf has neither delivered anything nor failed yet."""
         if self.pipeline is not None or self.ring.last_time is not None:

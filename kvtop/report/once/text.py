@@ -368,10 +368,9 @@ def _collector_problems(report: RunReport) -> Iterator[str]:
         printed.add(report.requests.not_measured)
     moot_objects = {issue.object for issue in _moot_issues(report.profile)}
     for name, status in report.collectors.items():
-        has_problem = status.health in (Health.DEGRADED, Health.UNAVAILABLE)
         has_caveat = status.health is Health.OK and name in STATUS_NAMES
         is_moot = status.truncated_in in moot_objects
-        if (has_problem or has_caveat) and not is_moot and status.text not in printed:
+        if (status.health.is_problem or has_caveat) and not is_moot and status.text not in printed:
             printed.add(status.text)
             yield f"{name}: {status.text}"
 

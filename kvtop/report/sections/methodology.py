@@ -178,7 +178,7 @@ def _problem_periods(history: Sequence[CollectorStatus]) -> dict[str, tuple[floa
     periods: dict[str, tuple[float, float | None]] = {}
     next_times = [*(status.time for status in history[1:]), None]
     for status, next_time in zip(history, next_times, strict=False):
-        if status.reason and status.health in (Health.DEGRADED, Health.UNAVAILABLE):
+        if status.reason and status.health.is_problem:
             since, _ = periods.get(status.text, (status.time, None))
             periods[status.text] = since, next_time
     return periods

@@ -79,6 +79,7 @@ class LiveFlamegraph(Flamegraph):
             state.table.rename_count,
             self.size,
             self._is_overview,
+            state.has_stale_samples,
         )
         revision = state.sample_revision, state.newest
         if view == self._built_for:

@@ -1,0 +1,111 @@
+"""A collector that delivers nothing although it should is marked as stale."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+import time
+from collections.abc import Collection
+
+import psutil
+import pytest
+
+from kvtop.app.app import KvtopApp
+from kvtop.model.events import CollectorStatus, Health, SampleBatch
+from kvtop.session import expectations
+from kvtop.session.live import LiveSession
+from kvtop.session.staleness import StaleWatch
+from tests.collectors.helpers import needs_perf, processes, until
+from tests.factories.activity import process_activity
+from tests.factories.run import make_state
+from tests.faults.helpers import attached, samples_of
+from tests.widgets.render import screen_text
+
+PID = 7
+SIZE = 120, 40
+BUSY = sys.executable, "-c", "while True: sum(range(1000))"
+
+
+class SilentPerf:
+    """A run in which perf delivers only what the test says."""
+
+    def __init__(self, pids: Collection[int] = (PID,)) -> None:
+        self.state = make_state(has_cluster=False)
+        self.watch = StaleWatch(self.state)
+        self.watch.expect(expectations.perf_samples(lambda: pids, frequency=99))
+
+    def run(self, seconds: int, cores: float) -> CollectorStatus:
+        for _ in range(seconds):
+            end = time.monotonic() + 1
+            self.watch.note(process_activity(end, 1.0, "app", PID, user_seconds=cores))
+            self.watch.tick(self.state.apply)
+        return self.state.health("perf_record")
+
+
+def test_perf_is_stale_if_a_busy_process_has_no_samples() -> None:
+    assert SilentPerf().run(10, cores=1.0).health is Health.STALE
+
+
+def test_an_idle_process_needs_no_samples() -> None:
+    assert SilentPerf().run(100, cores=0.0).health is Health.STARTING
+
+
+def test_a_process_that_perf_does_not_sample_needs_no_samples() -> None:
+    assert SilentPerf(pids=[PID + 1]).run(100, cores=1.0).health is Health.STARTING
+
+
+def test_a_delivery_brings_back_what_the_collector_had_said() -> None:
+    perf = SilentPerf()
+    perf.state.apply(CollectorStatus(0.0, "perf_record", Health.DEGRADED, "Stacks are truncated."))
+    perf.run(10, cores=1.0)
+
+    perf.watch.note(SampleBatch(()))
+
+    assert perf.run(1, cores=1.0).reason == "Stacks are truncated."
+
+
+def test_a_collector_that_has_failed_keeps_its_reason() -> None:
+    perf = SilentPerf()
+    perf.state.apply(CollectorStatus(0.0, "perf_record", Health.UNAVAILABLE, "perf is missing."))
+
+    assert perf.run(10, cores=1.0).reason == "perf is missing."
+
+
+def helper_of(session: LiveSession, words: str) -> int:
+    pids = session.collectors.child_pids()
+    return next(pid for pid in pids if words in " ".join(psutil.Process(pid).cmdline()))
+
+
+@pytest.mark.e2e
+@needs_perf
+@pytest.mark.parametrize(
+    ("helper", "collector"),
+    [("perf record", "perf_record"), ("perf script", "perf_record"), (".sampler", "runtimes")],
+)
+async def test_a_stopped_helper_is_stale_until_it_continues(helper: str, collector: str) -> None:
+    with processes(BUSY) as (busy,):
+        async with attached(busy.pid) as session:
+            state = session.state
+            await until(lambda: samples_of(session) and state.runtimes.last_time)
+            pid = helper_of(session, helper)
+
+            os.kill(pid, signal.SIGSTOP)
+            await until(lambda: state.health(collector).health is Health.STALE)
+            os.kill(pid, signal.SIGCONT)
+
+            await until(lambda: not state.stale_collectors)
+
+
+@pytest.mark.e2e
+@needs_perf
+async def test_the_screen_is_not_called_live_while_perf_is_stopped() -> None:
+    with processes(BUSY) as (busy,):
+        async with attached(busy.pid) as session, (app := KvtopApp(session)).run_test(size=SIZE):
+            await until(lambda: " Hz" in screen_text(app) and " live " in screen_text(app))
+            pid = helper_of(session, "perf record")
+
+            os.kill(pid, signal.SIGSTOP)
+            await until(lambda: "No samples from perf since" in screen_text(app))
+            await until(lambda: " Hz" not in screen_text(app) and " live " not in screen_text(app))
+            os.kill(pid, signal.SIGCONT)
