@@ -21,6 +21,7 @@ from kvtop.model.state.history import MIN_SHARE_NOT_MULTIPLEXED
 from kvtop.model.state.run_state import RunState
 from kvtop.util.formatting import (
     MISSING,
+    count,
     duration_text,
     integer_text,
     number,
@@ -43,8 +44,13 @@ _MIN_TREND_WIDTH_BESIDE_TARGETS = 12
 _HEADROOM = 1.25
 """Keeps a tall sparkline from touching the one above it."""
 _MS_PER_SECOND = 1000
-_FIRST_ROWS = TASK_CLOCK, "context-switches", "fdatasync", "disk written", "waiting for a CPU"
-"""A small pane has room for no more."""
+_FIRST_ROWS = (
+    *("cycles", "instructions", "IPC", "cache-misses", "branch-misses"),
+    *(TASK_CLOCK, "context-switches", "fdatasync", "disk written", "waiting for a CPU"),
+)
+"""A small pane has room for five. The hardware's counters lead, as no other pane has them."""
+_MAX_EXACT_COUNT = 999_999
+"""With the mark of an estimate, a larger one may not fit into `_VALUE_WIDTH`."""
 _Show = Callable[[float | None], str]
 
 
@@ -84,6 +90,10 @@ def _per_second(amount: float | None, activity: ProcessActivity) -> float | None
 
 def _tenths_text(value: float | None) -> str:
     return MISSING if value is None else f"{value:,.1f}"
+
+
+def _count_text(value: float | None) -> str:
+    return integer_text(value) if value is None or value <= _MAX_EXACT_COUNT else count(value)
 
 
 def _cores_text(ms_per_second: float | None) -> str:
@@ -138,11 +148,11 @@ def counter_rows(viewer: RunViewer, since: float, label: str | None) -> list[Cou
 def _event_row(viewer: RunViewer, event: str, since: float, label: str | None) -> CounterRow:
     points = time_series.counter_rate(viewer.state, event, since, label)
     if finished_command(viewer) is not None:
-        show = _clock_text if is_clock_event(event) else integer_text
+        show = _clock_text if is_clock_event(event) else _count_text
         return CounterRow(event, _total(viewer.state, event, label), show, points)
     if is_clock_event(event):
         return CounterRow(event, _mean(viewer, points), _cores_text, points, "cores")
-    return CounterRow(event, _mean(viewer, points), integer_text, points)
+    return CounterRow(event, _mean(viewer, points), _count_text, points)
 
 
 def _other_rows(viewer: RunViewer, since: float, label: str | None) -> Iterator[CounterRow]:

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from kvtop.collectors.perf.stat import EVENTS
 from kvtop.model.events import (
     CommandExit,
     CounterReading,
@@ -66,6 +67,27 @@ async def test_a_ratio_follows_its_events(
         count(state, "a", event, value)
 
     assert (await rows(state, tmp_path))[2:] == [ratio]
+
+
+async def test_the_smallest_pane_shows_the_hardware_counters(tmp_path: Path) -> None:
+    state = state_with_targets("node0", "node1", "node2", has_cluster=True)
+    for event in EVENTS:
+        count(state, "node0", event, 400)
+    run = Run(tmp_path, state=state)
+    async with run.app.run_test(size=(80, 24)) as run.pilot:
+        await run.text()
+        lines = widget_text(run.app.shown.dashboard.perf_stat).splitlines()[1:6]
+
+    names = [line.split()[1] for line in lines]
+    assert names == ["cycles", "instructions", "IPC", "cache-misses", "branch-misses"]
+
+
+async def test_billions_fit_into_the_column_of_a_process(tmp_path: Path) -> None:
+    state = state_with_targets("a", "b")
+    count(state, "a", "cycles", 3_412_345_678, running=0.5)
+    count(state, "b", "cycles", 999_999, running=0.5)
+
+    assert (await rows(state, tmp_path))[1] == "cycles ~3.41G ~3.41G ~999,999"
 
 
 async def test_a_multiplexed_counter_is_marked_as_an_estimate(tmp_path: Path) -> None:
