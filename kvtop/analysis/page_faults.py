@@ -29,7 +29,7 @@ MIN_MATCHES_PER_SIDE = 2
 """A single sample on one side of the faults may just have been late."""
 MIN_SHARE_PER_SIDE = 0.2
 """A function that causes the faults is sampled about as often before them as after them."""
-_PAGE_FAULT_EVENTS = ("page-faults", "faults", "minor-faults")
+_PAGE_FAULT_EVENTS = ("page-faults", "minor-faults")
 
 _Function = tuple[str, str]
 """A file and a name."""

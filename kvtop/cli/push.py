@@ -9,9 +9,10 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from kvtop.collectors.perf.events import single_events
 from kvtop.config.settings import Config, UsageError
 from kvtop.config.values import InvalidValue, duration, storage_size
-from kvtop.model.events import is_cpu_time
+from kvtop.model.events import event_name, is_cpu_time
 
 if TYPE_CHECKING:
     from kvtop.fleet.clickhouse.pusher import Pusher
@@ -80,5 +81,6 @@ def pushing(
 
 
 def _reject_unpushable(config: Config) -> None:
-    if config.event and not is_cpu_time(config.event.lstrip("{").split(",")[0]):
+    events = single_events(config.event or "")
+    if events and not is_cpu_time(event_name(events[0])):
         raise UsageError("--push stores CPU time, which that event does not measure; omit --event.")

@@ -14,7 +14,12 @@ from msgspec.structs import replace
 
 from kvtop.analysis.profiles import Measure, profile_of
 from kvtop.formats.model import ProfileError, ReadOptions, RecordedProfile
-from kvtop.formats.perf.samples import other_events_note, unit_of_event, unknown_event_error
+from kvtop.formats.perf.samples import (
+    find_event,
+    other_events_note,
+    unit_of_event,
+    unknown_event_error,
+)
 from kvtop.formats.recording.meta import RecordingError
 from kvtop.formats.recording.reader import Recording
 from kvtop.model.events import ON_CPU, TASKS, WALL_CLOCK
@@ -100,10 +105,10 @@ def _all_events(state: RunState) -> list[str]:
 def _select_event(state: RunState, wanted: str | None) -> str:
     if wanted is None:
         return shown_event(state.perf) or shown_event(state.runtimes)
-    for event in _all_events(state):
-        if wanted in (event, event.partition(":")[0]):
-            return event
-    raise unknown_event_error(wanted, _all_events(state))
+    event = find_event(wanted, _all_events(state))
+    if event is None:
+        raise unknown_event_error(wanted, _all_events(state))
+    return event
 
 
 def _event_notes(state: RunState, event: str, profile: Profile) -> list[str]:

@@ -32,6 +32,7 @@ from kvtop.model.events import (
     UpstreamBatch,
     WaitBatch,
     WaitObject,
+    event_name,
 )
 from kvtop.model.profile.stacks import StackTable
 from kvtop.model.state.run_state import RunInfo
@@ -56,6 +57,8 @@ META = RecordingMeta(
 EVENT_CLASSES: tuple[type, ...] = get_args(Event)
 BATCHES = (SampleBatch, RuntimeSampleBatch, WaitBatch, UpstreamBatch)
 printable = st.text(st.characters(codec="utf-8", categories=("L", "N", "P", "S")), max_size=20)
+event_names = printable.filter(lambda text: event_name(text) == text)
+"""The reader turns any other spelling of a perf event into its name."""
 times = st.integers(0, 10**15).map(lambda ns: (1000 * 10**9 + ns) / 1e9)
 
 
@@ -86,7 +89,7 @@ def strategy(hint: Any, table: StackTable) -> st.SearchStrategy[Any]:
     if hint is StackSample:
         ids, weights = st.integers(0, 2**31), st.integers(0, 2**40)
         stacks = st.sampled_from(sorted(table._stacks))
-        return st.builds(StackSample, times, ids, ids, printable, printable, weights, stacks)
+        return st.builds(StackSample, times, ids, ids, printable, event_names, weights, stacks)
     if isinstance(hint, type) and issubclass(hint, Struct):
         hints = get_type_hints(hint)
         return st.builds(hint, **{name: field_strategy(name, hints[name], table) for name in hints})
@@ -180,6 +183,8 @@ def field_strategy(name: str, hint: Any, table: StackTable) -> st.SearchStrategy
     """Return a strategy for a field, limited to the range that the reader accepts."""
     if name == "time":
         return times
+    if name == "events" and hint == tuple[str, ...]:
+        return st.lists(event_names, max_size=4).map(tuple)
     if name == "first_line":
         return st.integers(0, MAX_LINE_NUMBER)
     if name.endswith(("buckets", "latencies")):

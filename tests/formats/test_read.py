@@ -11,10 +11,13 @@ import pytest
 
 from kvtop.formats.model import ProfileError, ReadOptions
 from kvtop.formats.read import open_profile
+from kvtop.formats.recording.reader import Recording
 from kvtop.formats.write import OutputFormat, render
-from kvtop.model.events import StackSample
+from kvtop.model.events import PipelineStats, SampleBatch, StackSample
 from kvtop.model.profile.model import Profile, Split
+from kvtop.model.profile.stacks import StackTable
 from tests.factories.perf_data import perf_data, record
+from tests.factories.recordings import STARTED, write
 from tests.factories.stacks import symbols_of
 from tests.formats.test_foreign_profiles import perf, pprof
 from tests.formats.test_perf_text import FRAMES, HEADER, HEADS
@@ -79,8 +82,8 @@ def test_the_first_event_is_shown_and_the_others_are_named(tmp_path: Path) -> No
     assert sum(symbols(profile)[""].values()) == 2
     assert any("--event" in note and "faults" in note for note in profile.notes)
     other = open_profile(name, ReadOptions(event="faults"))
-    assert (sum(symbols(other)[""].values()), other.meta.event) == (1, "faults")
-    with pytest.raises(ProfileError, match="it has cycles, faults"):
+    assert (sum(symbols(other)[""].values()), other.meta.event) == (1, "page-faults")
+    with pytest.raises(ProfileError, match="it has cycles, page-faults"):
         open_profile(name, ReadOptions(event="misses"))
 
 
@@ -275,6 +278,39 @@ def test_a_hybrid_cpu_event_can_be_selected_by_name_or_pmu(
     profile = open_profile(write_file(tmp_path, "x", data), ReadOptions(event=event))
     assert sum(symbols(profile)[""].values()) == samples
     assert any("--event" in note for note in profile.notes)
+
+
+@pytest.mark.parametrize("wanted", [None, "cpu-cycles", "armv8_cortex_a76"])
+def test_an_event_has_its_one_name_however_it_was_selected(
+    wanted: str | None, tmp_path: Path
+) -> None:
+    data = perf_text("a").replace(b"cycles", b"armv8_cortex_a76/cpu_cycles/")
+    profile = open_profile(write_file(tmp_path, "x", data), ReadOptions(event=wanted))
+    assert profile.meta.event == "cycles"
+
+
+def test_the_cycles_of_a_cache_are_another_event_than_those_of_the_cores(tmp_path: Path) -> None:
+    events = (b"armv8_pmuv3_0/cycles/", b"armv8_pmuv3_1/cycles/", b"arm_dsu_0/cycles/")
+    data = b"".join(perf_text("a").replace(b"cycles", event) for event in events)
+    profile = open_profile(write_file(tmp_path, "x", data))
+    assert sum(symbols(profile)[""].values()) == 2
+
+
+@pytest.mark.parametrize("wanted", [None, "cpu_core/cycles/P"])
+def test_a_recording_with_a_name_for_each_kind_of_core_has_one_event(
+    wanted: str | None, tmp_path: Path
+) -> None:
+    table, events = StackTable(), ("cpu_atom/cycles/", "cpu_core/cycles/")
+    stack = table.stack_id([table.frame_id("main", "/bin/app")])
+    samples = tuple(StackSample(STARTED + 1, 7, 7, "app", event, 1, stack) for event in events)
+    stats = PipelineStats(STARTED + 2, 2, 0, 0, 0, 0.0, ",".join(events), 99, "fp", events=events)
+    path = write(tmp_path / "x.kvtop", [SampleBatch(samples), stats], table)
+
+    profile = open_profile(str(path), ReadOptions(event=wanted))
+
+    assert (profile.meta.event, sum(symbols(profile)[""].values())) == ("cycles", 2)
+    pipeline = Recording.open(str(path)).load_state().pipeline
+    assert pipeline is not None and (pipeline.event, pipeline.events) == ("cycles", ("cycles",))
 
 
 def test_an_unsymbolized_pprof_file_says_how_to_symbolize_it(tmp_path: Path) -> None:

@@ -25,6 +25,7 @@ from kvtop.linux.permissions import (
 )
 from kvtop.linux.subprocesses import output_of
 from kvtop.linux.tools import find_tool
+from kvtop.model.events import event_name
 from kvtop.util.sanitize import safe_text
 
 _REPLY_TO_DISABLE = re.compile(r"^(Event \S+ disabled|failed: can't find '\S+' event)$", re.M)
@@ -291,11 +292,14 @@ def _explain_silent_exit(code: int | None) -> PerfFailure:
 async def count_once(events: str, within: float = PROBE_SECONDS) -> tuple[str, list[str]]:
     """Run ``perf stat`` once, and return its error output and the unsupported events.
 
-    The error output is empty if perf succeeded.
+    The error output is empty if perf succeeded. An event is supported if any kind of core has it.
     """
     command = ["perf", "stat", "-x", ";", "--log-fd", "1", "-e", events, "--", "true"]
     code, counts, error = await output_of(command, within)
-    unsupported = re.findall(r"^<not supported>;[^;]*;([^;\n]+)", counts, re.MULTILINE)
+    lines = re.findall(r"^([^;\n]*);[^;\n]*;([^;\n]+)", counts, re.MULTILINE)
+    supported = {event_name(event) for count, event in lines if count != "<not supported>"}
+    names = dict.fromkeys(event_name(event) for _, event in lines)
+    unsupported = [name for name in names if name not in supported]
     return error + counts if code else "", unsupported
 
 

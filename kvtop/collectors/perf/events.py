@@ -39,6 +39,15 @@ def split_events(spec: str) -> list[str]:
     return [part for a, b in pairwise(commas) if (part := spec[a + 1 : b].strip())]
 
 
+def single_events(spec: str) -> list[str]:
+    """Return each event of a list, also those inside a group: ``a,{b,c}:S`` has three."""
+    events = []
+    for part in split_events(spec):
+        group = re.fullmatch(r"\{(.*)\}(:\w+)?", part)
+        events += split_events(group[1]) if group else [part]
+    return events
+
+
 async def check_sampling(event: str | None, options: tuple[str, ...] = ()) -> str:
     """Return an error message if perf cannot sample this event, or "" if it can.
 
@@ -89,7 +98,7 @@ async def _check(event: str | None, options: tuple[str, ...]) -> str:
     if stat_error:
         return _explain(event, stat_error)
     if unsupported:
-        names = ", ".join(dict.fromkeys(safe_text(name, 60) for name in unsupported))
+        names = ", ".join(safe_text(name, 60) for name in unsupported)
         return (
             f"{names}: not supported by this machine, which does not expose that hardware "
             "counter (common in a virtual machine): choose a software event such as cpu-clock."

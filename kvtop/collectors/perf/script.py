@@ -27,7 +27,7 @@ from kvtop.collectors.perf.stack_quality import IssueKey, StackIssueCounts, find
 from kvtop.collectors.perf.synthetic_records import PADDING_MARK
 from kvtop.collectors.symbols.objects import ObjectSymbols
 from kvtop.collectors.thread_names import safe_name
-from kvtop.model.events import EVENT_MODIFIERS, StackIssueKind, StackSample
+from kvtop.model.events import StackIssueKind, StackSample, event_name
 from kvtop.model.profile.frames import FrameKind
 from kvtop.model.profile.stacks import StackTable
 from kvtop.util.sanitize import safe_text
@@ -70,6 +70,8 @@ class ScriptParser:
         self.malformed = 0
         self.divert: Callable[[StackSample, str], bool] | None = None
         """Gets each sample with its text. If it returns True, that is neither kept nor counted."""
+        self.name_event: Callable[[str], str] = event_name
+        """Turns perf's spelling of an event into the name that its samples get."""
         self.frames = FrameParser(table, renamed, cache_size, symbols)
         self._table = table
         self._cache_size = cache_size
@@ -245,7 +247,7 @@ class ScriptParser:
             self.malformed += 1
             return None
         thread = safe_name(header["comm"].strip()), int(header["pid"]), int(header["tid"])
-        event = safe_text(EVENT_MODIFIERS.sub(_scope, header["event"]))
+        event = safe_text(self.name_event(header["event"]))
         fields = lines[0].split(_FIELD_END, 2)
         has_plain_header = header_lines == 1 and len(fields) == 3 and not fields[2].strip()
         if has_plain_header:
@@ -325,12 +327,6 @@ class ScriptParser:
     def _forget_stacks(self) -> None:
         self._stack_by_hash.clear()
         self._issues_by_stack.clear()
-
-
-def _scope(modifiers: re.Match[str]) -> str:
-    """Reduce an event's modifiers to ":u", ":k" or nothing. The others do not matter here."""
-    scope = {"u", "k"} & set(modifiers[1])
-    return f":{scope.pop()}" if len(scope) == 1 else ""
 
 
 def _find_header(lines: list[str]) -> tuple[int, re.Match[str] | None]:

@@ -7,11 +7,11 @@ from collections import Counter
 from collections.abc import Sequence
 
 from kvtop.collectors.perf.command import Sampling
-from kvtop.collectors.perf.events import split_events
+from kvtop.collectors.perf.events import single_events
 from kvtop.collectors.perf.rewriter import Rewriter
 from kvtop.collectors.perf.script import ScriptParser
 from kvtop.collectors.perf.unwinding import Unwinding
-from kvtop.model.events import PipelineStats, StackIssue, StackIssueKind, StackSample
+from kvtop.model.events import PipelineStats, StackIssue, StackIssueKind, StackSample, parse_event
 
 
 class StreamStats:
@@ -61,9 +61,10 @@ class StreamStats:
         assert self._rewriter is not None
         parser, counts = self._parser, self._counts()
         every = self._rewriter.downsampler.every
-        names = self._event_names(options.event or "")
+        requested = [parse_event(event).base for event in single_events(options.event or "")]
+        names = self._event_names(requested)
         event = options.event or ",".join(names)
-        if len(names) == 1 and len(split_events(event)) == 1:
+        if len(names) == 1 and len(set(requested)) <= 1:
             # Report the event that perf actually used, which may be a fallback.
             event = names[0]
         return PipelineStats(
@@ -85,9 +86,10 @@ class StreamStats:
             unwind_every=every,
         )
 
-    def _event_names(self, requested: str) -> tuple[str, ...]:
+    def _event_names(self, requested: list[str]) -> tuple[str, ...]:
         def position(name: str) -> int:
-            return requested.find(name) if name in requested else len(requested)
+            base = parse_event(name).base
+            return requested.index(base) if base in requested else len(requested)
 
         if self._events:
             return tuple(sorted(self._events, key=position))

@@ -6,16 +6,15 @@ sample's period is the number of those events that it stands for.
 
 from __future__ import annotations
 
-import re
 from collections import Counter, deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from math import inf
 from operator import attrgetter
 
 from msgspec import Struct, field
 
 from kvtop.formats.model import ProfileError, ReadOptions, SampleSink
-from kvtop.model.events import StackSample
+from kvtop.model.events import StackSample, core_pmu_of, parse_event
 from kvtop.model.profile.model import CountsByThread
 from kvtop.model.profile.ring import Origin
 from kvtop.model.profile.scope import is_clock_event
@@ -24,11 +23,6 @@ from kvtop.util.sanitize import safe_text
 
 _MIN_PERIOD_EVENNESS = 0.5
 """Below this, counting samples gives a clearly different picture than counting events."""
-_PMU_EVENT = re.compile(r"[\w.-]+/(?![\w-]+=)([^/:]+)(?::(\w+))?/:?(\w*)")
-"""An event of a specific PMU, such as ``cpu_core/cycles/P``.
-
-Hybrid CPUs have one performance monitoring unit per kind of core, and record each event on both.
-"""
 
 _StackOfThread = tuple[str, int, int, int]
 """A thread's name, PID and TID, and a stack ID."""
@@ -69,19 +63,29 @@ class PerfSamples:
         self._undecided: deque[list[StackSample]] = deque()
         """The batches that may be in the range, if an earlier sample is still to come."""
         self._first_time, self._last_time = inf, -inf
-        self._merged_names: dict[str, str] = {}
-        """The name that each event is counted under: ``cycles`` for ``cpu_core/cycles/P``."""
+        self._core_pmus: dict[str, set[str]] = {}
+        """The kinds of core on which each event was sampled."""
+        self._wanted_pmu = core_pmu_of(options.event or "")
+        """``cpu_atom`` if the user asked for that, or for ``cpu_atom/cycles/``."""
 
     @property
     def seconds(self) -> float:
         """The time from the first selected sample to the last."""
         return max(self._last_time - self._first_time, 0.0)
 
+    def name_event(self, spelling: str) -> str:
+        """Return the name of an event in the file. Kinds of core that are unwanted stay apart."""
+        event = parse_event(spelling)
+        if event.core_pmu:
+            if self._wanted_pmu not in ("", event.core_pmu):
+                return spelling
+            self._core_pmus.setdefault(event.name, set()).add(event.core_pmu)
+        return event.name
+
     def add(self, samples: Sequence[StackSample]) -> None:
         """Add the next batch of samples from the file."""
         if not samples:
             return
-        samples = self._merge_pmus(samples)
         if not self._options.has_range:
             self._count(samples)
             return
@@ -119,10 +123,10 @@ class PerfSamples:
             return "", EventTotals()
         wanted = self._options.event
         if wanted is None:
-            event = self._find_event(_without_pmu(recorded_first))
+            event = find_event(recorded_first, self.events)
             event = event or max(self.events, key=self._informativeness)
         else:
-            event = self._find_event(wanted)
+            event = find_event(wanted, self.events) or self._first_event_of_pmu(wanted)
             if event is None:
                 raise unknown_event_error(wanted, self.events)
         return event, self.events[event]
@@ -141,13 +145,9 @@ class PerfSamples:
                 f"its samples stand for very different numbers of {event}: use --weight period to "
                 "count those, as perf report does"
             )
-        pmu_events = [
-            original
-            for original, merged in self._merged_names.items()
-            if merged == event and original != event
-        ]
-        if len(pmu_events) > 1:
-            notes.append(f"{event} is the sum of {' and '.join(pmu_events)}; --event selects one")
+        if len(pmus := sorted(self._core_pmus.get(event, ()))) > 1:
+            kinds = safe_text(" and ".join(pmus), 400)
+            notes.append(f"{event} is the sum of {kinds}; --event with such a name selects one")
         return notes
 
     def _aggregate(self, event: str, samples: Sequence[StackSample]) -> None:
@@ -169,22 +169,11 @@ class PerfSamples:
             if is_clock_event(event):
                 _add_weights(totals.nanoseconds_by_thread, period_sums)
 
-    def _merge_pmus(self, samples: Sequence[StackSample]) -> Sequence[StackSample]:
-        """Give an event the same name on all PMUs, unless the user asked for a specific one."""
-        new_events = set(map(attrgetter("event"), samples)).difference(self._merged_names)
-        for event in sorted(new_events):
-            is_wanted = _matches_pmu(event, self._options.event or "")
-            self._merged_names[event] = event if is_wanted else _without_pmu(event)
-        if all(original == merged for original, merged in self._merged_names.items()):
-            return samples
-        return [sample._replace(event=self._merged_names[sample.event]) for sample in samples]
-
-    def _find_event(self, name: str) -> str | None:
-        """Find an event by name. Modifiers such as ``:u`` may be missing on either side."""
+    def _first_event_of_pmu(self, wanted: str) -> str | None:
+        """Find an event by the name of its PMU alone, such as ``cpu_atom`` or ``ibs_op``."""
+        pmu = wanted.rstrip("/")
         for event in self.events:
-            if name == _without_modifiers(event) or _without_modifiers(name) == event:
-                return event
-            if _matches_pmu(event, name):
+            if pmu in self._core_pmus.get(event, ()) or event.startswith(f"{pmu}/"):
                 return event
         return None
 
@@ -207,6 +196,15 @@ def _add_weights(totals: CountsByThread, weights: Counter[_StackOfThread]) -> No
     for (comm, pid, tid, stack), weight in weights.items():
         counts = totals.setdefault(Origin(pid, tid, comm), {})
         counts[stack] = counts.get(stack, 0) + weight
+
+
+def find_event(wanted: str, events: Collection[str]) -> str | None:
+    """Find an event by any of its spellings. ``:u`` or ``:k`` may be missing on either side."""
+    event = parse_event(wanted)
+    for name in (event.name, event.base):
+        if name in events:
+            return name
+    return next((name for name in events if _without_modifiers(name) == event.name), None)
 
 
 def unknown_event_error(wanted: str, events: Iterable[str]) -> ProfileError:
@@ -235,18 +233,3 @@ def _without_modifiers(event: str) -> str:
 def _is_off_cpu(event: str) -> bool:
     """Return whether an event is from ``perf record --off-cpu``, which has one sample per stack."""
     return _without_modifiers(event) == "offcpu-time"
-
-
-def _matches_pmu(event: str, name: str) -> bool:
-    """Return whether ``name`` is the event, or a prefix of it such as ``cpu_core``."""
-    return event == name or (name != "" and event.startswith(name.rstrip("/") + "/"))
-
-
-def _without_pmu(event: str) -> str:
-    """Return ``cycles`` for ``cpu_core/cycles/P``. A restriction to ``:u`` or ``:k`` is kept."""
-    match = _PMU_EVENT.fullmatch(event)
-    if match is None:
-        return event
-    name, inner_modifiers, outer_modifiers = match.groups(default="")
-    privilege_levels = {"u", "k"}.intersection(inner_modifiers + outer_modifiers)
-    return f"{name}:{privilege_levels.pop()}" if len(privilege_levels) == 1 else name

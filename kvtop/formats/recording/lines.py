@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from kvtop.formats.recording.codec import DecodeError, Decoder, pack
 from kvtop.formats.recording.exchanges import EXCHANGES, decode_requests, encode_requests
 from kvtop.formats.recording.samples import Line, SampleDecoder, SampleEncoder
@@ -11,7 +13,14 @@ from kvtop.formats.recording.threads import (
     decode_observations,
     encode_observations,
 )
-from kvtop.model.events import Batch, Event, RequestObservations, ThreadObservations
+from kvtop.model.events import (
+    Batch,
+    Event,
+    PipelineStats,
+    RequestObservations,
+    ThreadObservations,
+    event_name,
+)
 
 
 def encode_event(event: Event, samples: SampleEncoder) -> list[Line]:
@@ -39,4 +48,12 @@ def decode_event(line: Line, decoder: Decoder, samples: SampleDecoder) -> Event 
     event: Event = decode_observations(line, decoder) if is_columnar else decoder.value(Event, line)
     if isinstance(event, ThreadObservations):
         check_observations(event)
-    return event
+    return _with_event_names(event) if isinstance(event, PipelineStats) else event
+
+
+def _with_event_names(stats: PipelineStats) -> PipelineStats:
+    """Name the sampled events as their samples are named. kvtop 2.0 wrote perf's spelling."""
+    if all(event == event_name(event) for event in stats.events):
+        return stats
+    names = tuple(dict.fromkeys(map(event_name, stats.events)))
+    return replace(stats, event=",".join(names), events=names)

@@ -24,7 +24,7 @@ from typing import Any, get_args
 from msgspec import Struct, field
 
 from kvtop.formats.recording.codec import MAX_INT, DecodeError, decode_int, decode_str
-from kvtop.model.events import Batch, StackSample
+from kvtop.model.events import Batch, StackSample, event_name
 from kvtop.model.profile.frames import FRAME_KINDS_BY_NAME, Frame
 from kvtop.model.profile.stacks import MAX_LIVE_NAME_BYTES, StackTable
 
@@ -259,7 +259,8 @@ def decode_columns(columns: list[Any], count: int) -> list[list[int]]:
 def _decode_origin(raw: object) -> _Origin:
     match raw:
         case [pid, tid, comm, event, *_]:
-            return decode_int(pid), decode_int(tid), decode_str(comm), decode_str(event)
+            name = event_name(decode_str(event))  # kvtop 2.0 wrote perf's spelling.
+            return decode_int(pid), decode_int(tid), decode_str(comm), name
     raise DecodeError("expected an origin")
 
 

@@ -32,6 +32,7 @@ from kvtop.model.events.activity import (
 from kvtop.model.events.cluster import NodeState, NodeStatus, StressStats
 from kvtop.model.events.exchanges import NamedThread, ObservedExchange, RequestObservations
 from kvtop.model.events.objects import ContainerGrowth, ObjectGrowth, TypeGrowth
+from kvtop.model.events.perf_names import EVENT_MODIFIERS, core_pmu_of, event_name, parse_event
 from kvtop.model.events.requests import (
     OTHER_ROUTES,
     PORT_PREFIX,
@@ -53,7 +54,6 @@ from kvtop.model.events.requests import (
 from kvtop.model.events.samples import (
     BLOCKED,
     ENOUGH_SAMPLES,
-    EVENT_MODIFIERS,
     ON_CPU,
     PYTHON_SAMPLER,
     SOURCE_LINES,
@@ -213,8 +213,11 @@ __all__ = [
     "WaitHolders",
     "WaitObject",
     "WaitSite",
+    "core_pmu_of",
+    "event_name",
     "is_cpu_time",
     "is_user_time",
+    "parse_event",
 ]
 
 Event = (

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from enum import StrEnum
 from typing import NamedTuple
 
@@ -10,9 +9,6 @@ from msgspec import Struct
 
 ENOUGH_SAMPLES = 200
 """The fewest samples to draw conclusions from: 30% of 200 has a 95% interval of ±6 points."""
-
-EVENT_MODIFIERS = re.compile(r":([ukhHGIpPSDWeb]+)$")
-"""Matches the modifiers after an event name, such as ``:u`` in ``cycles:u`` (perf-list(1))."""
 
 TASK_CLOCK = "task-clock"
 """The perf event for CPU time. ``perf stat`` reports it in milliseconds."""
@@ -40,7 +36,7 @@ Its period is the nanoseconds for which that task is known not to have run.
 
 def is_cpu_time(event: str) -> bool:
     """Return whether a perf event measures time on a CPU, as opposed to, say, cache misses."""
-    return event.partition(":")[0] in ("cpu-clock", TASK_CLOCK, "cycles", "cpu-cycles")
+    return event.partition(":")[0] in ("cpu-clock", TASK_CLOCK, "cycles")
 
 
 def is_user_time(event: str) -> bool:

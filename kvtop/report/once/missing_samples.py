@@ -7,13 +7,13 @@ import sys
 
 from kvtop.collectors.base import ALL_EXITED
 from kvtop.model.events import (
-    EVENT_MODIFIERS,
     TASK_CLOCK,
     Health,
     PipelineStats,
     StackIssueKind,
     is_cpu_time,
     is_user_time,
+    parse_event,
 )
 from kvtop.model.state.run_state import RunState
 from kvtop.session.base import Session
@@ -86,7 +86,7 @@ def _idle_reason(state: RunState) -> str:
     stats, since = state.pipeline, state.sampled_spans.first
     if stats is None or since is None:
         return ""
-    event = EVENT_MODIFIERS.sub("", (stats.events or (stats.event,))[0])
+    event = parse_event((stats.events or (stats.event,))[0]).base
     counter = TASK_CLOCK if is_cpu_time(event) else event
     if counter not in state.counters.events:
         return ""

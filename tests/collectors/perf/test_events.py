@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvtop.collectors.perf.errors import count_once
 from kvtop.collectors.perf.events import check_sampling, split_events
 from kvtop.linux.subprocesses import output_of
-from tests.collectors.helpers import sampled_name
+from tests.collectors.helpers import needs_perf, sampled_name
+from tests.faults.helpers import put_before_perf
 
 
 @given(st.lists(st.sampled_from(["a", "{b,c}:S", "cpu/event=1,umask=2/", "s:t"]), max_size=5))
@@ -33,6 +37,22 @@ async def test_events_are_validated_by_running_perf(event: str, expected: str) -
     message = await check_sampling(event)
     assert expected in message and bool(message) == bool(expected)
     assert message.isprintable()
+
+
+PERF_WITH_TWO_KINDS_OF_CORE = """
+print("<not supported>;;cpu_atom/LLC-loads:u/;0;100.00;;")
+print("7;;cpu_core/LLC-loads:u/;1;100.00;;")
+print("<not supported>;;cpu_atom/node-loads:u/;0;100.00;;")
+print("<not supported>;;cpu_core/node-loads:u/;0;100.00;;")
+"""
+
+
+@needs_perf
+async def test_an_event_is_unsupported_only_if_no_kind_of_core_has_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    put_before_perf(tmp_path, PERF_WITH_TWO_KINDS_OF_CORE, monkeypatch)
+    assert await count_once("LLC-loads:u,node-loads:u") == ("", ["node-loads:u"])
 
 
 @pytest.mark.e2e

@@ -142,6 +142,7 @@ def test_the_parser_survives_a_compaction_of_the_table() -> None:
         ("cpu-clock:pppH", "cpu-clock"),
         ("cpu-clock:uhpppH", "cpu-clock:u"),
         ("cycles:uk", "cycles"),
+        ("cpu_atom/cycles:P/u", "cycles:u"),
         ("cycles", "cycles"),
     ],
 )

@@ -1,0 +1,79 @@
+"""The one name of a perf event, however perf or the user spells it.
+
+A processor with several kinds of core has a performance monitoring unit (PMU) for each kind, and
+perf opens an event on all of them. Depending on its version, it then calls ``cycles:u``
+``cpu_core/cycles:u/``, ``cpu_atom/cycles/u`` or ``armv8_cortex_a76/cycles/:u``.
+"""
+
+from __future__ import annotations
+
+import re
+
+from msgspec import Struct
+
+EVENT_MODIFIERS = re.compile(r":([ukhHGIpPSDWeb]+)$")
+"""Matches the modifiers after an event name, such as ``:u`` in ``cycles:u`` (perf-list(1))."""
+
+_WITH_TERMS = re.compile(r"([\w.-]+)/([^/]+)/:?([a-zA-Z]*)")
+_CORE_PMU = re.compile(r"cpu|cpu_(?:core|atom|lowpower)|armv\d_\w+|apple_\w+_pmu")
+"""As the kernel's drivers name them. Other PMUs have ``cycles`` too: those of a cache or a bus."""
+_SAMPLING_TERMS = "period", "freq", "call-graph", "stack-size", "max-stack"
+"""These say how an event is sampled. Others, such as ``cmask``, change what it counts."""
+_ALIASES = {
+    "cpu-cycles": "cycles",
+    "branch-instructions": "branches",
+    "cs": "context-switches",
+    "faults": "page-faults",
+    "migrations": "cpu-migrations",
+    # ARM's names of the events that the kernel opens for the generic ones.
+    "cpu_cycles": "cycles",
+    "inst_retired": "instructions",
+}
+
+
+class PerfEvent(Struct, frozen=True):
+    """What the spelling of an event says."""
+
+    base: str
+    """The name without modifiers, such as ``cycles``."""
+    scope: str
+    """``:u`` if it counts only in user space, ``:k`` if only in the kernel, and otherwise ''."""
+    core_pmu: str
+    """The kind of core that it counts on, such as ``cpu_atom``, or '' if none is named."""
+
+    @property
+    def name(self) -> str:
+        """The name under which kvtop keeps and shows the event's samples."""
+        return self.base + self.scope
+
+
+def parse_event(spelling: str) -> PerfEvent:
+    """Take one event apart. Raw codes and the events of other PMUs keep their whole spelling."""
+    base, modifiers = _split_modifiers(spelling)
+    core_pmu = ""
+    if match := _WITH_TERMS.fullmatch(spelling):
+        front, (inside, inner_modifiers) = match[1], _split_modifiers(match[2])
+        terms = [term for term in inside.split(",") if term.split("=")[0] not in _SAMPLING_TERMS]
+        if not terms:  # cycles/period=1000/
+            base, modifiers = front, match[3]
+        elif _CORE_PMU.fullmatch(front) and "=" not in terms[0]:
+            base, modifiers, core_pmu = ",".join(terms), inner_modifiers + match[3], front
+    levels = {"u", "k"}.intersection(modifiers)
+    scope = f":{levels.pop()}" if len(levels) == 1 else ""
+    return PerfEvent(_ALIASES.get(base.lower(), base), scope, core_pmu)
+
+
+def event_name(spelling: str) -> str:
+    """Return ``cycles`` for ``cpu_core/cycles/P``. Call this wherever an event enters kvtop."""
+    return parse_event(spelling).name
+
+
+def core_pmu_of(choice: str) -> str:
+    """Return the kind of core that ``cpu_atom`` or ``cpu_atom/cycles/`` selects, or else ''."""
+    pmu = choice.partition("/")[0]
+    return pmu if _CORE_PMU.fullmatch(pmu) else ""
+
+
+def _split_modifiers(text: str) -> tuple[str, str]:
+    match = EVENT_MODIFIERS.search(text)
+    return (text[: match.start()], match[1]) if match else (text, "")
