@@ -15,6 +15,8 @@ import signal
 import time
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack
+from itertools import takewhile
+from math import inf
 from pathlib import Path
 from typing import NamedTuple
 
@@ -23,7 +25,7 @@ from msgspec.structs import replace
 
 from kvtop.collectors.base import StatusReporter
 from kvtop.collectors.perf.errors import explain, perf_missing
-from kvtop.collectors.perf.events import split_events
+from kvtop.collectors.perf.events import single_events
 from kvtop.collectors.perf.pipe import HARDWARE
 from kvtop.collectors.perf.stream import open_pipe
 from kvtop.collectors.proc.counters import EVENTS as PROC_EVENTS
@@ -31,7 +33,7 @@ from kvtop.collectors.proc.counters import read_counts
 from kvtop.collectors.quiet import SECONDS_BETWEEN_READINGS
 from kvtop.linux.procfs import EVERY_PID, process_exists, read_stat, started_since
 from kvtop.linux.subprocesses import Child, wait_readable
-from kvtop.model.events import EVENT_MODIFIERS, CounterReading, Emit, Event, Health, Target
+from kvtop.model.events import CounterReading, Emit, Event, Health, Target, parse_event
 from kvtop.util.async_tasks import cancel
 from kvtop.util.sanitize import safe_text
 from kvtop.util.scheduler import Job, seconds_until_tick
@@ -43,8 +45,8 @@ _CPU_EVENTS_DIRECTORY = Path("/sys/bus/event_source/devices/cpu/events")
 SEPARATOR = ";"
 _TIME = re.compile(r"[0-9]{1,10}\.[0-9]{1,9}")
 _NUMBER = re.compile(r"[0-9]{1,20}(\.[0-9]{1,9})?")
-# On a hybrid CPU, cpu_core/cycles/ and cpu_atom/cycles/ are reported as one event.
-_HYBRID = re.compile(r"cpu_(?:core|atom|lowpower)/([^/]+)/[a-zA-Z]*")
+_SHARE_STEP = 0.01
+"""perf 6.1 rounds the share in which a counter ran down to a whole percentage."""
 _MAX_LINE_LENGTH = 1 << 16
 _MAX_EXITED_THREADS = 10
 """/proc forgets the context switches of exited threads, so with more the counts are too low."""
@@ -63,24 +65,14 @@ def default_events() -> tuple[str, ...]:
 
 def with_sampled(events: Sequence[str], sampled: Sequence[str]) -> tuple[str, ...]:
     """Add the sampled events to those that are counted, ignoring modifiers and aliases."""
-    known = {_plain_name(part) for event in events for part in _group_members(event)}
+    known = {(parse_event(event).base, "") for event in single_events(",".join(events))}
     added = []
-    for name in (part for event in sampled for part in _group_members(event)):
-        if _plain_name(name) not in known:
-            known.add(_plain_name(name))
-            added.append(name)
+    for spelling in single_events(",".join(sampled)):
+        event = parse_event(spelling)
+        if known.isdisjoint({(event.base, ""), (event.base, event.core_pmu)}):
+            known.add((event.base, event.core_pmu))
+            added.append(spelling)
     return (*events, *added)
-
-
-def _group_members(event: str) -> list[str]:
-    inner = re.fullmatch(r"\{(.*)\}(:\w+)?", event)
-    return split_events(inner[1]) if inner else [event]
-
-
-def _plain_name(event: str) -> str:
-    name = EVENT_MODIFIERS.sub("", event)
-    aliases = {"cs": "context-switches", "faults": "page-faults", "migrations": "cpu-migrations"}
-    return aliases.get(name, name)
 
 
 class StatLine(Struct, frozen=True):
@@ -93,6 +85,9 @@ class StatLine(Struct, frozen=True):
     supported: bool
     running: float
     """The share of the interval in which the counter was scheduled. ``value`` is scaled up."""
+    running_ns: float
+    core_pmu: str
+    """The kind of core that the line is about, or '' if it is about all."""
 
 
 def parse_line(line: str) -> StatLine | None:
@@ -103,83 +98,128 @@ def parse_line(line: str) -> StatLine | None:
     raw, unit, name = parts[1].strip(), parts[2].strip(), parts[3].strip()
     if not name:
         return None
-    if hybrid := _HYBRID.fullmatch(name):
-        name = hybrid[1]
-    plain_name = EVENT_MODIFIERS.sub("", name)
-    event, modifiers = safe_text(plain_name, 80), name[len(plain_name) :]
+    event = parse_event(name)
     value: float | None = None
     if _NUMBER.fullmatch(raw):
         value = float(raw)
     elif raw not in ("<not counted>", "<not supported>"):
         return None
-    share = parts[5].strip() if len(parts) > 5 else ""
-    running = min(float(share) / 100, 1.0) if _NUMBER.fullmatch(share) else 1.0
+    running_ns, percent = (text.strip() for text in (*parts, "", "")[4:6])
     supported = raw != "<not supported>"
-    is_user_only = "u" in modifiers and "k" not in modifiers
-    if is_user_only and event in ("context-switches", "cpu-migrations"):
+    if event.scope == ":u" and event.base in ("context-switches", "cpu-migrations"):
         # These happen only in the kernel, so a count restricted to user space is always 0.
         value, supported = None, False
-    return StatLine(float(parts[0]), event, value, safe_text(unit, 20), supported, running)
+    return StatLine(
+        float(parts[0]),
+        safe_text(event.base, 80),
+        value,
+        safe_text(unit, 20),
+        supported,
+        running=min(float(percent) / 100, 1.0) if _NUMBER.fullmatch(percent) else 1.0,
+        running_ns=float(running_ns) if _NUMBER.fullmatch(running_ns) else 0.0,
+        core_pmu=event.core_pmu,
+    )
 
 
 class StatParser:
-    """Turns the output of one ``perf stat`` into readings with absolute times and intervals."""
+    """Turns the output of one ``perf stat`` into readings with absolute times and intervals.
 
-    def __init__(self, label: str) -> None:
+    An event has a line for each kind of core, and they become one reading. The first interval
+    shows how many kinds there are, so such a reading of it is returned only when the next begins.
+    """
+
+    def __init__(self, label: str, is_system_wide: bool = False) -> None:
         self._label = label
-        self._began_at: float | None = None
+        self._add_up = _total_of_cpus if is_system_wide else _total_of_process
+        self._began_at = inf
         """When perf's clock was 0, estimated from the line that arrived with the least delay."""
         self._unfinished = ""
         self._newest_line_time = 0.0
         self._interval = 0.0
+        self._lines: dict[str, dict[str, StatLine]] = {}
+        """Those of the newest interval, by event and kind of core."""
+        self._returned_events = 0
+        """How many events of `_lines` have become readings."""
+        self._kinds_by_event: dict[str, int] = {}
+        """The number of lines that each event had in the previous interval."""
 
     def feed(self, data: bytes, now: float) -> list[CounterReading]:
-        """Return the readings of the lines that ``data``, which arrived at ``now``, completes."""
+        """Return the readings that ``data``, which arrived at ``now``, completes."""
         *texts, self._unfinished = (self._unfinished + data.decode(errors="replace")).split("\n")
         if len(self._unfinished) > _MAX_LINE_LENGTH:
             self._unfinished = ""
         lines = [line for text in texts if (line := parse_line(text)) is not None]
-        merged: dict[tuple[float, str], StatLine] = {}
+        self._began_at = min([self._began_at, *(now - line.time for line in lines)])
+        readings = []
         for line in lines:
-            key = line.time, line.event
-            merged[key] = _merge(merged[key], line) if key in merged else line
-        readings: list[CounterReading] = []
-        if lines:
-            estimated_start = now - max(line.time for line in lines)
-            self._began_at = (
-                estimated_start if self._began_at is None else min(self._began_at, estimated_start)
-            )
-        for line in merged.values():
             if line.time > self._newest_line_time:
+                readings += self.end_interval()
                 self._interval = line.time - self._newest_line_time
                 self._newest_line_time = line.time
             if line.time == self._newest_line_time and self._interval > 0:
-                measured_at = (self._began_at or 0.0) + line.time
-                readings.append(
-                    CounterReading(
-                        measured_at,
-                        self._interval,
-                        self._label,
-                        line.event,
-                        line.value,
-                        line.unit,
-                        line.supported,
-                        line.running,
-                    )
-                )
+                self._lines.setdefault(line.event, {}).setdefault(line.core_pmu, line)
+        return readings + self._take(takewhile(self._is_complete, self._waiting_events()))
+
+    def end_interval(self) -> list[CounterReading]:
+        """Return the readings that were waiting for further lines. Call this when perf exits."""
+        readings = self._take(self._waiting_events())
+        self._kinds_by_event = {event: len(lines) for event, lines in self._lines.items()}
+        self._lines, self._returned_events = {}, 0
         return readings
 
+    def _waiting_events(self) -> list[str]:
+        return list(self._lines)[self._returned_events :]
 
-def _merge(first: StatLine, second: StatLine) -> StatLine:
-    """Add up one event's counts from the two core types of a hybrid CPU."""
-    values = [line.value for line in (first, second) if line.value is not None]
-    return replace(
-        first,
-        value=sum(values) if values else None,
-        unit=first.unit or second.unit,
-        supported=first.supported or second.supported,
-        running=min(first.running, second.running),
-    )
+    def _is_complete(self, event: str) -> bool:
+        lines = self._lines[event]
+        return "" in lines or len(lines) == self._kinds_by_event.get(event)
+
+    def _take(self, events: Iterable[str]) -> list[CounterReading]:
+        readings = [self._reading(self._lines[event]) for event in events]
+        self._returned_events += len(readings)
+        return readings
+
+    def _reading(self, lines_by_pmu: Mapping[str, StatLine]) -> CounterReading:
+        lines = [lines_by_pmu[""]] if "" in lines_by_pmu else list(lines_by_pmu.values())
+        counted = [line for line in lines if line.value is not None]
+        first = (counted or lines)[0]
+        value, running = self._add_up(counted) if len(counted) > 1 else (first.value, first.running)
+        return CounterReading(
+            self._began_at + first.time,
+            self._interval,
+            self._label,
+            first.event,
+            value,
+            first.unit,
+            any(line.supported for line in lines),
+            running,
+        )
+
+
+def _total_of_cpus(kinds: Sequence[StatLine]) -> tuple[float, float]:
+    """Return an event's count on the whole machine, and the share in which it was counted.
+
+    Each kind of core has CPUs of its own, and perf scales its count only if it was multiplexed.
+    """
+    return sum(line.value or 0.0 for line in kinds), min(line.running for line in kinds)
+
+
+def _total_of_process(kinds: Sequence[StatLine]) -> tuple[float, float]:
+    """Return an event's count in a process, and the share in which it was counted.
+
+    A counter stands still while the process is on another kind of core. perf takes that for
+    multiplexing, and scales each count up to the whole time, which is undone here. Only if the
+    shares of all kinds leave a gap was there real multiplexing, and then the sum is scaled up.
+    """
+    all_running_ns = sum(line.running_ns for line in kinds) or 1.0
+    count = running = 0.0
+    for line in kinds:
+        # Without multiplexing, the running times have the digits that the printed share lacks.
+        share = min(max(line.running_ns / all_running_ns, line.running), line.running + _SHARE_STEP)
+        count += (line.value or 0.0) * share
+        running += share
+    running = min(running, 1.0)
+    return count / (running or 1.0), running
 
 
 class _Counted(NamedTuple):
@@ -346,7 +386,8 @@ class PerfStat(StatusReporter):
         delay = round((self._delay_until - time.monotonic()) * 1000)
         if delay > 0:
             args += ["-D", str(delay)]
-        args += ["-a"] if pids == (EVERY_PID,) else ["-p", ",".join(map(str, pids))]
+        is_system_wide = pids == (EVERY_PID,)
+        args += ["-a"] if is_system_wide else ["-p", ",".join(map(str, pids))]
 
         async with AsyncExitStack() as stack:
             source, sink = open_pipe(stack)
@@ -354,9 +395,8 @@ class PerfStat(StatusReporter):
             sink.close()
             self._children[counted.label] = child.pid
             stack.callback(self._children.pop, counted.label)
-            reading = asyncio.create_task(
-                self._deliver(source.fileno(), StatParser(counted.label), emit)
-            )
+            parser = StatParser(counted.label, is_system_wide)
+            reading = asyncio.create_task(self._deliver(source.fileno(), parser, emit))
             try:
                 output = await asyncio.shield(reading)
             except asyncio.CancelledError:
@@ -377,4 +417,6 @@ class PerfStat(StatusReporter):
             for reading in parser.feed(data, time.monotonic()):
                 self._report(emit, Health.OK)
                 emit(reading)
+        for reading in parser.end_interval():
+            emit(reading)
         return last_output.decode(errors="replace")

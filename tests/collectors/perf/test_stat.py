@@ -28,12 +28,12 @@ from tests.collectors.helpers import (
 from tests.faults.helpers import put_before_perf
 
 
-def parse(text: bytes, size: int) -> list[CounterReading]:
-    parser = StatParser("node0")
+def parse(text: bytes, size: int, is_system_wide: bool = False) -> list[CounterReading]:
+    parser = StatParser("node0", is_system_wide)
     readings = []
     for offset in range(0, len(text), size):
         readings += parser.feed(text[offset : offset + size], 10.0)
-    return readings
+    return readings + parser.end_interval()
 
 
 def test_hardware_counters_are_parsed_with_scaling_and_missing_values() -> None:
@@ -48,9 +48,61 @@ def test_hardware_counters_are_parsed_with_scaling_and_missing_values() -> None:
     assert first["cycles"].interval == pytest.approx(0.500605363)
     assert first["cycles"].time == pytest.approx(10.0 - 0.500605363)
     second = {r.event: r for r in readings if r.time == 10.0}
-    assert second["cycles"].value == 1000 and second["cycles"].running == 0.375
+    assert second["cycles"].value == pytest.approx(650) and second["cycles"].running == 1
     assert second["instructions"].value is None and second["instructions"].supported
     assert second["cycles"].interval == pytest.approx(0.500605363)
+
+
+def cycles_on_two_kinds(first: str, second: str, time: float = 0.5) -> bytes:
+    """Return perf's lines for an interval, given "COUNT;RUNNING_NS;PERCENT" of each kind."""
+    lines = []
+    for pmu, fields in ("armv8_cortex_a55", first), ("armv8_cortex_a76", second):
+        count, _, running = fields.partition(";")
+        lines.append(f"{time};{count};;{pmu}/cycles/u;{running};;\n")
+    return "".join(lines).encode()
+
+
+@pytest.mark.parametrize("size", [1, 1000])
+@pytest.mark.parametrize(
+    ("first", "second", "cycles"),
+    [
+        pytest.param("1000;250;25.00", "2000;750;75.00", 1750, id="on both"),
+        pytest.param("1000;249;24.00", "2000;751;75.00", 1751, id="shares rounded down"),
+        pytest.param("<not counted>;0;0.00", "2000;1000;100.00", 2000, id="on one"),
+        pytest.param("1000;500;100.00", "2000;500;100.00", 3000, id="not scaled by perf"),
+    ],
+)
+def test_a_process_that_changes_the_kind_of_core_is_counted_exactly(
+    first: str, second: str, cycles: int, size: int
+) -> None:
+    (reading,) = parse(cycles_on_two_kinds(first, second), size)
+    assert (reading.event, reading.value) == ("cycles", pytest.approx(cycles))
+    assert reading.running == pytest.approx(1)
+
+
+def test_multiplexing_on_two_kinds_of_core_gives_an_estimate_for_the_whole_time() -> None:
+    (reading,) = parse(cycles_on_two_kinds("1000;125;12.50", "2000;375;37.50"), 1000)
+    assert reading.value == pytest.approx(1750, rel=0.01)
+    assert reading.running == pytest.approx(0.5, abs=0.03)
+
+
+def test_the_kinds_of_core_of_a_whole_machine_are_added_as_perf_scaled_them() -> None:
+    text = cycles_on_two_kinds("1000;500;50.00", "2000;1000;100.00")
+    (reading,) = parse(text, 1000, is_system_wide=True)
+    assert (reading.value, reading.running) == (3000, 0.5)
+
+
+def test_a_reading_is_returned_as_soon_as_all_kinds_of_core_are_known_to_be_there() -> None:
+    parser, half = StatParser("node0"), "1000;500;50.00"
+    assert parser.feed(cycles_on_two_kinds(half, half, time=1.0), 101) == []
+    readings = parser.feed(cycles_on_two_kinds(half, half, time=2.0), 102)
+    assert [reading.time for reading in readings] == [101, 102]
+
+
+def test_the_cycles_of_a_cache_are_not_added_to_those_of_the_cores() -> None:
+    text = b"0.5;7;;armv8_pmuv3_0/cycles/;1;100.00;;\n0.5;9;;arm_dsu_0/cycles/;1;100.00;;\n"
+    values = {reading.event: reading.value for reading in parse(text, 1000)}
+    assert values == {"cycles": 7, "arm_dsu_0/cycles/": 9}
 
 
 def test_unsupported_counters_have_no_value() -> None:
@@ -143,6 +195,11 @@ def test_sampled_events_are_also_counted_but_only_once() -> None:
     assert with_sampled(
         ("page-faults", "cycles"), ["{faults,sched:sched_switch}:S", "cycles:u"]
     ) == (*("page-faults", "cycles"), "sched:sched_switch")
+
+
+def test_an_event_is_counted_on_each_chosen_kind_of_core_unless_it_is_on_all() -> None:
+    loads = "cpu_core/mem-loads/", "cpu_atom/mem-loads/"
+    assert with_sampled(["cycles"], ["cpu_core/cpu-cycles/P", *loads]) == ("cycles", *loads)
 
 
 FAMILY = """
