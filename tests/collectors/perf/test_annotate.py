@@ -71,6 +71,18 @@ def test_perf_annotate_output_is_parsed_into_one_block_per_object() -> None:
     ]
 
 
+def test_the_instructions_have_the_samples_of_all_kinds_of_core_but_of_one_event() -> None:
+    samples = {"cpu_atom/cycles/": 2, "cpu_core/cycles/": 5, "cpu_core/cache-misses/": 1}
+    text = "".join(
+        f"Samples | Source code & Disassembly of /hot for {event} ({count} samples)\n"
+        f"{count} : 22: ret\n"
+        for event, count in samples.items()
+    )
+    assert parse_annotate(text) == [
+        InstructionBlock("/hot", count, (Instruction(0x22, count, "ret"),)) for count in (7, 1)
+    ]
+
+
 @given(
     st.text(),
     st.lists(

@@ -30,11 +30,12 @@ from kvtop.collectors.source_code import SourceError, read_source
 from kvtop.collectors.symbols.objects import CodeAddress
 from kvtop.linux.gateway import isolated_python_command
 from kvtop.linux.tools import find_tool
+from kvtop.model.events import event_name
 from kvtop.model.profile.frames import UNKNOWN_SYMBOL, Frame, FrameKind
 from kvtop.model.profile.listing import Instruction, Listing, SourceFile
 from kvtop.util.sanitize import safe_text
 
-_BLOCK_HEAD = re.compile(r"^.*\|\s*Source code & Disassembly of (.*?) for \S.*\((\d+) samples")
+_BLOCK_HEAD = re.compile(r"^.*\|\s*Source code & Disassembly of (.*?) for (\S.*?) ?\((\d+) samples")
 _INSTRUCTION = re.compile(r"^\s*(\d+)\s*:\s*([0-9a-f]+):\s*(.*?)\s*$")
 _MAX_INSTRUCTIONS = 50_000
 _MAX_SOURCE_FILES = 8
@@ -138,22 +139,38 @@ class InstructionBlock(Struct, frozen=True):
 
 
 def parse_annotate(text: str) -> list[InstructionBlock]:
-    """Parse ``perf annotate --stdio -n -P --no-source``, which prints one block per object.
+    """Parse ``perf annotate --stdio -n -P --no-source`` into one block per object and event.
 
     Samples | Source code & Disassembly of /srv/hot for cpu-clock (15 samples, ...)
          13 :   1164:   mov    0x2ebd(%rip),%r9
     """
-    heads: list[tuple[str, int]] = []
+    heads: list[tuple[str, str, int]] = []
     bodies: list[list[Instruction]] = []
     for line in text.split("\n"):
         if head := _BLOCK_HEAD.match(line):
-            heads.append((head[1], int(head[2])))
+            heads.append((head[1], event_name(head[2]), int(head[3])))
             bodies.append([])
         elif bodies and len(bodies[-1]) < _MAX_INSTRUCTIONS and (match := _INSTRUCTION.match(line)):
             code = safe_text(match[3].expandtabs(8), 200)
             bodies[-1].append(Instruction(int(match[2], 16), int(match[1]), code))
-    blocks = zip(heads, bodies, strict=True)
-    return [InstructionBlock(name, samples, tuple(body)) for (name, samples), body in blocks]
+    blocks: list[InstructionBlock] = []
+    index_by_code: dict[tuple[str, str, tuple[int, ...]], int] = {}
+    for (name, event, samples), body in zip(heads, bodies, strict=True):
+        block = InstructionBlock(name, samples, tuple(body))
+        # perf prints the same instructions once for each kind of core.
+        key = name, event, tuple(instruction.address for instruction in body)
+        if key in index_by_code:
+            blocks[index_by_code[key]] = _sum_of(blocks[index_by_code[key]], block)
+        else:
+            index_by_code[key] = len(blocks)
+            blocks.append(block)
+    return blocks
+
+
+def _sum_of(first: InstructionBlock, second: InstructionBlock) -> InstructionBlock:
+    pairs = zip(first.instructions, second.instructions, strict=True)
+    instructions = tuple(replace(one, samples=one.samples + other.samples) for one, other in pairs)
+    return InstructionBlock(first.object, first.samples + second.samples, instructions)
 
 
 def _select_block(blocks: Sequence[InstructionBlock], frame: Frame) -> InstructionBlock:
