@@ -9,6 +9,8 @@ from __future__ import annotations
 import ctypes
 import os
 import struct
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import NamedTuple
 
 # Capabilities, as bits of a capability set (linux/capability.h).
@@ -17,6 +19,7 @@ CAP_DAC_READ_SEARCH = 1 << 2
 CAP_SETGID = 1 << 6
 CAP_SETUID = 1 << 7
 CAP_SYS_PTRACE = 1 << 19
+CAP_SYS_ADMIN = 1 << 21
 
 # Entries of the auxiliary vector (getauxval(3)).
 _AT_UID, _AT_EUID, _AT_GID, _AT_EGID, _AT_SECURE = 11, 12, 13, 14, 23
@@ -113,11 +116,21 @@ def parse_auxv(auxv: bytes) -> dict[int, int]:
 
 def has_capabilities(wanted: int) -> bool:
     """Return whether this process has all of these ``CAP_*`` bits in its effective set."""
-    header = ctypes.create_string_buffer(struct.pack("=Ii", _LINUX_CAPABILITY_VERSION_3, 0))
-    sets = (ctypes.c_uint32 * 6)()
-    check_libc_result(_libc.capget(header, sets))
-    effective: int = sets[0]
-    return effective & wanted == wanted
+    return _capability_sets()[0] & wanted == wanted
+
+
+@contextmanager
+def without_capabilities(unwanted: int) -> Iterator[None]:
+    """Take these ``CAP_*`` bits out of this thread's effective set within the block."""
+    before = _capability_sets()
+    if not before[0] & unwanted:
+        yield
+        return
+    _set_capabilities(before[0] & ~unwanted, *before[1:])
+    try:
+        yield
+    finally:
+        _set_capabilities(*before)
 
 
 def drop_privileges(credentials: Credentials) -> None:
@@ -141,13 +154,22 @@ def drop_privileges(credentials: Credentials) -> None:
     _prctl(_PR_SET_DUMPABLE, 0)
 
 
-def _limit_capabilities(wanted: int) -> None:
+def _capability_sets() -> list[int]:
+    """Return the low 32 bits of the effective, permitted and inheritable set, then the high."""
     header = ctypes.create_string_buffer(struct.pack("=Ii", _LINUX_CAPABILITY_VERSION_3, 0))
-    # Effective, permitted and inheritable sets: first the low 32 bits of each, then the high ones.
     sets = (ctypes.c_uint32 * 6)()
     check_libc_result(_libc.capget(header, sets))
-    kept = wanted & sets[1]
-    check_libc_result(_libc.capset(header, (ctypes.c_uint32 * 6)(kept, kept, kept)))
+    return list(sets)
+
+
+def _set_capabilities(*sets: int) -> None:
+    header = ctypes.create_string_buffer(struct.pack("=Ii", _LINUX_CAPABILITY_VERSION_3, 0))
+    check_libc_result(_libc.capset(header, (ctypes.c_uint32 * 6)(*sets)))
+
+
+def _limit_capabilities(wanted: int) -> None:
+    kept = wanted & _capability_sets()[1]
+    _set_capabilities(kept, kept, kept)
     for number in range(kept.bit_length()):
         if kept & (1 << number):
             _prctl(_PR_CAP_AMBIENT, _PR_CAP_AMBIENT_RAISE, number)

@@ -12,6 +12,7 @@ from bisect import bisect_right
 from collections.abc import Sequence
 from operator import attrgetter
 
+from kvtop.linux.pagemap import PageMap
 from kvtop.linux.procfs import Memory, proc_bytes
 
 _MAX_MOUNTINFO_BYTES = 1 << 20
@@ -19,9 +20,6 @@ _LOCAL_MOUNT = re.compile(
     rb"^\d+ \d+ 0:(\d+) .* - (?:overlay|btrfs|zfs|bcachefs|erofs|tmpfs|ramfs|rootfs) ", re.MULTILINE
 )
 _FILE_WITHOUT_BLOCK_DEVICE = re.compile(rb"^(\w+)-(\w+) \S+ \w+ 00:(\w+) [1-9]", re.MULTILINE)
-_PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
-_PAGEMAP_ENTRY_BYTES = 8
-_PRESENT = 0x80  # in an entry's highest byte (proc_pid_pagemap(5))
 _STOP = attrgetter("stop")
 
 
@@ -57,15 +55,9 @@ class LocalMemory(Memory):
         return super().at(address, size)
 
     def _present_until(self, start: int, end: int) -> int:
-        pages = range(start // _PAGE_BYTES, (end - 1) // _PAGE_BYTES + 1)
         try:
-            with open(f"/proc/{self._tid}/pagemap", "rb", buffering=0) as pagemap:  # noqa: PTH123
-                pagemap.seek(pages.start * _PAGEMAP_ENTRY_BYTES)
-                entries = pagemap.read(len(pages) * _PAGEMAP_ENTRY_BYTES)
+            with PageMap(f"/proc/{self._tid}/pagemap") as pagemap:
+                runs = pagemap.resident(start, end)
         except OSError:
             return start
-        highest_bytes = entries[_PAGEMAP_ENTRY_BYTES - 1 :: _PAGEMAP_ENTRY_BYTES]
-        for page, flags in zip(pages, highest_bytes, strict=False):
-            if not flags & _PRESENT:
-                return max(start, page * _PAGE_BYTES)
-        return end
+        return runs[0].stop if runs and runs[0].start == start else start

@@ -1,0 +1,101 @@
+"""Tells which of a process's pages are in RAM, so that a scan of its memory can leave the rest.
+
+Reading any other page faults it in. The kernel swaps it in, fetches it from its file or maps zeros,
+and the process keeps the page tables for that. Reading the page map changes nothing, and takes no
+more permissions than reading the memory does. Source: proc_pid_pagemap(5).
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator, Sequence
+from io import FileIO
+from operator import attrgetter
+
+from kvtop.linux.credentials import CAP_SYS_ADMIN, without_capabilities
+from kvtop.linux.procfs import Memory, live_task
+
+MAX_SCANNED_ADDRESS_SPACE_BYTES = 128 << 30
+"""Reserving address space costs a target nothing, but its page map takes 1 ms per GB to read."""
+_BYTES_PER_STEP = 256 << 20
+_PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
+_ENTRY_BYTES = 8
+_IS_PRESENT = bytes(byte >> 7 for byte in range(256))
+"""Translates the highest byte of an entry to its bit 63."""
+_PRESENT_PAGES = re.compile(rb"\x01\x01*")  # Unlike \x01+, this is searched for as a literal.
+_STOP = attrgetter("stop")
+
+
+class PageMap(FileIO):
+    """An open /proc/PID/pagemap. Where it cannot be read, no page counts as resident."""
+
+    @classmethod
+    def of_process(cls, pid: int) -> PageMap:
+        """Open it so that it shows no physical addresses, whoever gets it. Raises OSError."""
+        with without_capabilities(CAP_SYS_ADMIN):
+            return cls(f"/proc/{live_task(pid)}/pagemap")
+
+    def resident(self, start: int, end: int) -> list[range]:
+        """Return the runs of addresses from ``start`` to ``end`` that are in RAM, in order."""
+        first, last = start // _PAGE_BYTES, (end - 1) // _PAGE_BYTES
+        try:
+            data = os.pread(self.fileno(), (last + 1 - first) * _ENTRY_BYTES, first * _ENTRY_BYTES)
+        except (OSError, OverflowError):
+            return []
+        pages = data[_ENTRY_BYTES - 1 :: _ENTRY_BYTES].translate(_IS_PRESENT)
+        base = first * _PAGE_BYTES
+        return [
+            range(
+                max(start, base + run.start() * _PAGE_BYTES),
+                min(end, base + run.end() * _PAGE_BYTES),
+            )
+            for run in _PRESENT_PAGES.finditer(pages)
+        ]
+
+    def scan(self, mappings: Iterable[range]) -> Iterator[list[range]]:
+        """Yield the `resident` runs of some mappings in short steps, many of which find none."""
+        for part in _parts_within_limit(mappings):
+            for start in part[::_BYTES_PER_STEP]:
+                yield self.resident(start, min(start + _BYTES_PER_STEP, part.stop))
+
+
+def _parts_within_limit(mappings: Iterable[range]) -> Iterator[range]:
+    """Yield the small mappings first, and only the two ends of one that exceeds its share.
+
+    A reservation is used from its start, and the kernel merges neighboring mappings into its ends.
+    """
+    by_size = sorted(mappings, key=lambda mapping: mapping.stop - mapping.start)
+    remaining_bytes = MAX_SCANNED_ADDRESS_SPACE_BYTES
+    for index, mapping in enumerate(by_size):
+        half_share = remaining_bytes // (len(by_size) - index) // (2 * _PAGE_BYTES) * _PAGE_BYTES
+        size = mapping.stop - mapping.start
+        if size <= 2 * half_share:
+            yield mapping
+        else:
+            yield range(mapping.start, mapping.start + half_share)
+            yield range(mapping.stop - half_share, mapping.stop)
+        remaining_bytes -= min(size, 2 * half_share)
+
+
+class ResidentMemory(Memory):
+    """A view of an open `Memory` in which a page that is not in RAM reads as zeros."""
+
+    def __init__(self, memory: Memory, pagemap: PageMap, exempt: Sequence[range] = ()) -> None:
+        """Let only a read that starts within ``exempt``, which is sorted, fault pages in."""
+        FileIO.__init__(self, memory.fileno(), closefd=False)
+        self._memory = memory
+        self._pagemap = pagemap
+        self._exempt = exempt
+
+    def at(self, address: int, size: int) -> bytes:
+        """Return up to ``size`` bytes at ``address``."""
+        index = bisect_right(self._exempt, address, key=_STOP)
+        if index < len(self._exempt) and self._exempt[index].start <= address:
+            return self._memory.at(address, size)
+        data = bytearray(size)
+        for run in self._pagemap.resident(address, address + size):
+            part, offset = self._memory.at(run.start, len(run)), run.start - address
+            data[offset : offset + len(part)] = part
+        return bytes(data)
