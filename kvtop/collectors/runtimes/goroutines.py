@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from kvtop.collectors.symbols.elf import ElfFile, ElfSection, read_object
 from kvtop.collectors.symbols.gopclntab import GoTable, go_frame, go_table
+from kvtop.linux.pagemap import PageMap, ResidentMemory
 from kvtop.linux.procfs import Memory, proc_link, read_mappings
 from kvtop.model.profile.code_origin import CodeOrigin, code_origin
 from kvtop.model.profile.frames import UNKNOWN_SYMBOL, Frame, make_frame
@@ -125,7 +126,9 @@ class GoroutineReader:
         Stripped programs have no names of variables, so it is recognized by its content.
         """
         start = self._bss.address + self._load_bias
-        words = memory.words(start, min(self._bss.size // _WORD_BYTES, _MAX_BSS_WORDS))
+        with PageMap.of_process(self._pid) as pagemap:
+            count = min(self._bss.size // _WORD_BYTES, _MAX_BSS_WORDS)
+            words = ResidentMemory(memory, pagemap).words(start, count)
         slice_headers = zip(words, words[1:], words[2:], strict=False)
         for index, (array, length, capacity) in enumerate(slice_headers):
             is_plausible = array and 1 < length <= capacity < _MAX_ALLGS_CAPACITY

@@ -16,14 +16,15 @@ import pytest
 from kvtop.collectors.runtimes.async_tasks import TaskStack, read_task_stacks, task_reader
 from kvtop.collectors.runtimes.python.coroutines import (
     MAX_LINE_TABLE_BYTES_PER_READ,
-    MAX_SCANNED_ADDRESS_SPACE_BYTES,
 )
+from kvtop.linux.pagemap import MAX_SCANNED_ADDRESS_SPACE_BYTES
 from tests.collectors.helpers import processes, read_line, until
 from tests.collectors.runtimes.python.interpreters import (
     installed_pythons,
     is_free_threaded,
     version_of,
 )
+from tests.collectors.runtimes.reservations import RESERVE, page_table_kb
 
 PYTHON_PROGRAM = """import asyncio, contextlib, sys
 @contextlib.asynccontextmanager
@@ -208,12 +209,14 @@ reserved = [
 print(flush=True)
 time.sleep(99)
 """
-    pagemap_bytes = 8 * mapping_bytes // os.sysconf("SC_PAGE_SIZE")
+    max_pagemap_bytes = 8 * MAX_SCANNED_ADDRESS_SPACE_BYTES // os.sysconf("SC_PAGE_SIZE")
     sizes: list[int] = []
     pread = os.pread
 
     def recording_pread(descriptor: int, size: int, offset: int) -> bytes:
-        sizes.append(size)
+        is_pagemap = Path(f"/proc/self/fd/{descriptor}").readlink().name == "pagemap"
+        if is_pagemap and size > 4096:  # The short reads are those before each block.
+            sizes.append(size)
         return pread(descriptor, size, offset)
 
     with started(sys.executable, "-c", program) as pid:
@@ -222,7 +225,25 @@ time.sleep(99)
         monkeypatch.setattr(os, "pread", recording_pread)
         read_task_stacks(pid, reader)
 
-    assert 0 < sizes.count(pagemap_bytes) <= MAX_SCANNED_ADDRESS_SPACE_BYTES // mapping_bytes
+    assert 0 < sum(sizes) <= max_pagemap_bytes
+
+
+def test_the_scan_for_tasks_stops_where_the_resident_pages_end() -> None:
+    """Each touched page is the last one of its page table, so the next would need a new table."""
+    program = f"""{RESERVE}
+arena = reserve(4 << 30)
+for offset in range(-address_of(arena) % (2 << 20) + (2 << 20) - 1, len(arena), 4 << 20):
+    arena[offset] = 1
+{PYTHON_PROGRAM}"""
+    with started(sys.executable, "-c", program) as pid:
+        reader = task_reader(pid)
+        assert reader is not None
+        before = page_table_kb(pid)
+        stacks = read_task_stacks(pid, reader)
+        growth = page_table_kb(pid) - before
+
+    assert growth < 100
+    assert len(stacks) >= TASKS
 
 
 REDIS_CLIENT = """import asyncio, socket, redis.asyncio

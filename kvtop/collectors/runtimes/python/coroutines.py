@@ -12,15 +12,13 @@ at the moment in between.
 
 from __future__ import annotations
 
-import os
 import re
 import struct
 import time
 from collections.abc import Container, Iterator
 from contextlib import suppress
-from itertools import islice
+from itertools import chain, islice
 from math import inf
-from pathlib import Path
 
 from msgspec import Struct
 
@@ -32,6 +30,7 @@ from kvtop.collectors.runtimes.interface import (
 from kvtop.collectors.runtimes.python.code_objects import CodeObjects
 from kvtop.collectors.runtimes.python.interpreter import Interpreter, find_interpreter
 from kvtop.collectors.runtimes.python.stack_reader import POINTER_TAG_BITS
+from kvtop.linux.pagemap import PageMap, ResidentMemory
 from kvtop.linux.procfs import Memory, proc_bytes, read_mappings
 from kvtop.model.profile.frames import Frame, managed_frame
 
@@ -47,8 +46,6 @@ _COPIED_BYTES = 1024
 """Of each coroutine. That includes its value stack, unless it has more than 100 variables."""
 _MAX_BLOCKS = 1 << 15  # 2 GB
 _MAX_MAPPING_BYTES = 16 << 30  # Larger mappings are reserved address space, not heap.
-MAX_SCANNED_ADDRESS_SPACE_BYTES = 256 << 30
-"""Reserving address space costs a target nothing, but its page map has to be read: 2 MB per GB."""
 MAX_LINE_TABLE_BYTES_PER_READ = 4 << 20
 """About 0.4 s of decoding. Lines are cached, so the next read continues where this one stopped."""
 
@@ -56,10 +53,6 @@ _MAX_CPU_SECONDS_PER_READ = 2.0
 """Each of the coroutines can start a forged chain of its own, and kvtop waits for a read."""
 
 _WORD_BYTES = 8
-_PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
-_PAGEMAP_ENTRY_BYTES = 8
-_RUN_OF_PRESENT_PAGES = re.compile(rb"[\x80-\xff]{1,%d}" % (_BLOCK_BYTES // _PAGE_BYTES))
-"""Matches the highest bytes of pagemap entries; bit 63 means present (proc_pid_pagemap(5))."""
 
 # Byte offsets that all supported versions share, except for their free-threaded builds.
 _REFERENCE_COUNT_BYTES = 4
@@ -158,16 +151,17 @@ class CoroutineReader:
 
     def waiting_stacks(self, memory: Memory) -> list[tuple[Frame, ...]]:
         """Return the chain of coroutines of each suspended task, root first. Raises OSError."""
-        if time.monotonic() >= self._scan_due_at:
-            self._scan_heap(memory)
+        with PageMap.of_process(self._pid) as pagemap:
+            heap = ResidentMemory(memory, pagemap)
+            if time.monotonic() >= self._scan_due_at:
+                self._scan_heap(heap, pagemap)
+            found = (each for block in self._blocks for each in self._candidates_in(heap, block))
+            candidates = sorted(set(islice(found, _MAX_COROUTINES)))
         cpu_deadline = time.thread_time() + _MAX_CPU_SECONDS_PER_READ
         self._frames.clear()
         scanned_before = self._code_objects.line_table_bytes_scanned
         self._line_table_limit = scanned_before + MAX_LINE_TABLE_BYTES_PER_READ
-        found = (
-            address for block in self._blocks for address in self._candidates_in(memory, block)
-        )
-        copies = _copy_twice(memory, sorted(set(islice(found, _MAX_COROUTINES))))
+        copies = _copy_twice(memory, candidates)
         suspensions: dict[int, _Suspension | None] = dict.fromkeys(copies)
         awaited: set[int] = set()
         for coroutine, versions in copies.items():
@@ -186,11 +180,11 @@ class CoroutineReader:
                 return []
             chains[root] = self._chain(memory, root, suspensions)
         awaited.update(suspension.awaited for suspension in suspensions.values() if suspension)
-        return [chain for root, chain in chains.items() if chain and root not in awaited]
+        return [stack for root, stack in chains.items() if stack and root not in awaited]
 
-    def _candidates_in(self, memory: Memory, block: int) -> Iterator[int]:
+    def _candidates_in(self, heap: ResidentMemory, block: int) -> Iterator[int]:
         """Yield the addresses of everything that looks like a coroutine."""
-        data, offset = memory.at(block, _BLOCK_BYTES), -1
+        data, offset = heap.at(block, _BLOCK_BYTES), -1
         while (offset := data.find(self._search_key, offset + 1)) >= 0:
             # A heap that is full of the key alone must not cost a turn of this loop for each.
             if (offset := data.find(self._type_pointer, offset)) < 0:
@@ -217,33 +211,26 @@ class CoroutineReader:
             coroutine, suspension = awaited, suspensions[awaited]
         return tuple(frames)
 
-    def _scan_heap(self, memory: Memory) -> None:
+    def _scan_heap(self, heap: ResidentMemory, pagemap: PageMap) -> None:
         cpu_before = time.thread_time()
         self._blocks = [
             block
-            for block in islice(self._resident_heap_blocks(), _MAX_BLOCKS)
-            if any(self._candidates_in(memory, block))
+            for block in islice(self._resident_heap_blocks(pagemap), _MAX_BLOCKS)
+            if any(self._candidates_in(heap, block))
         ]
         cpu_seconds = time.thread_time() - cpu_before
         self._scan_due_at = time.monotonic() + cpu_seconds / _MAX_CPU_SHARE_OF_HEAP_SCANS
 
-    def _resident_heap_blocks(self) -> Iterator[int]:
-        """Yield the addresses of heap blocks in RAM. Reading the others would swap them in."""
-        remaining_bytes = MAX_SCANNED_ADDRESS_SPACE_BYTES
-        with Path(f"/proc/{self._pid}/pagemap").open("rb", buffering=0) as pagemap:
-            for start, end, *_, file in read_mappings(self._pid):
-                is_anonymous = file in ("", "[heap]") or file.startswith("[anon:")
-                if not is_anonymous or end - start >= _MAX_MAPPING_BYTES:
-                    continue
-                if end - start > remaining_bytes:
-                    continue
-                remaining_bytes -= end - start
-                size = (end - start) // _PAGE_BYTES * _PAGEMAP_ENTRY_BYTES
-                offset = start // _PAGE_BYTES * _PAGEMAP_ENTRY_BYTES
-                entries = os.pread(pagemap.fileno(), size, offset)
-                highest_bytes = entries[_PAGEMAP_ENTRY_BYTES - 1 :: _PAGEMAP_ENTRY_BYTES]
-                for run in _RUN_OF_PRESENT_PAGES.finditer(highest_bytes):
-                    yield start + run.start() * _PAGE_BYTES
+    def _resident_heap_blocks(self, pagemap: PageMap) -> Iterator[int]:
+        """Yield the addresses of the heap blocks that start in RAM."""
+        mappings = (
+            range(start, end)
+            for start, end, *_, file in read_mappings(self._pid)
+            if file in ("", "[heap]") or file.startswith("[anon:")
+            if end - start < _MAX_MAPPING_BYTES
+        )
+        for run in chain.from_iterable(pagemap.scan(mappings)):
+            yield from run[::_BLOCK_BYTES]
 
     def _current_position(self, memory: Memory, coroutine: int) -> _Position | None:
         return self._position(memory, coroutine, memory.at(coroutine, _COPIED_BYTES))
