@@ -16,6 +16,7 @@ from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 from kvtop.collectors.symbols.dynamic_symbols import DynamicSymbols
 from kvtop.linux.blocked_call import BlockedCall
+from kvtop.linux.pagemap import PageMap
 from kvtop.linux.procfs import Memory
 from kvtop.linux.stack_sampler import StackCopy
 
@@ -145,7 +146,7 @@ class Forkable(Protocol):
 class Countable(Protocol):
     """Optional for a `FrameListReader` that can tell which objects a process accumulates."""
 
-    def census(self, read_maps: Callable[[], bytes]) -> Census:
+    def census(self, read_maps: Callable[[], bytes], pagemap: PageMap) -> Census:
         """Return the steps of a census. ``read_maps`` returns the content of /proc/PID/maps."""
 
 

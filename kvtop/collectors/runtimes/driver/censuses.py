@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import ExitStack
 from io import FileIO
 from time import monotonic, thread_time
 from typing import Any
@@ -12,6 +13,7 @@ from kvtop.collectors.runtimes.driver.polled import PolledProcess
 from kvtop.collectors.runtimes.driver.watchdog import ReaderError, Watchdog
 from kvtop.collectors.runtimes.interface import Census, Countable, InconsistentReadError
 from kvtop.collectors.runtimes.pacing import CpuBudget
+from kvtop.linux.pagemap import PageMap
 
 _CPU_SHARE_WHILE_COUNTING = 0.25
 _MAX_CPU_SECONDS_PER_STEP = 0.02
@@ -24,9 +26,9 @@ _SECONDS_BETWEEN_CENSUSES = 20.0
 
 
 class _Running:
-    def __init__(self, steps: Census, maps: FileIO) -> None:
+    def __init__(self, steps: Census, files: ExitStack) -> None:
         self.steps = steps
-        self.maps = maps
+        self.files = files
         self.due_at = 0.0
         self.cpu_seconds = 0.0
 
@@ -45,8 +47,11 @@ class Censuses:
         self._allowed_cpu_seconds = 0.0
         self._budget = CpuBudget(_CPU_SHARE, _BURST_CPU_SECONDS, monotonic())
 
-    def start(self, pid: int, maps: FileIO) -> None:
-        """Begin a census, if that is possible and due. Take over the process's open ``maps``."""
+    def start(self, pid: int, maps: FileIO, pagemap: PageMap) -> None:
+        """Begin a census, if that is possible and due. Take over the process's two open files."""
+        files = ExitStack()
+        files.enter_context(maps)
+        files.enter_context(pagemap)
         now, process = monotonic(), self._processes.get(pid)
         recent = now - _SECONDS_BETWEEN_CENSUSES
         self._started_at = {pid: at for pid, at in self._started_at.items() if at > recent}
@@ -55,9 +60,9 @@ class Censuses:
         reader = process.reader if isinstance(process, PolledProcess) else None
         if is_due and isinstance(reader, Countable):
             self._started_at[pid] = now
-            self._running[pid] = _Running(reader.census(lambda: read_maps(maps)), maps)
+            self._running[pid] = _Running(reader.census(lambda: read_maps(maps), pagemap), files)
         else:
-            maps.close()
+            files.close()
 
     def step(self) -> float:
         """Go on with the oldest census that has work, and return the CPU seconds used."""
@@ -70,7 +75,7 @@ class Censuses:
                 goes_on = pid in self._processes and self._advance(pid, census, now + allowed)
                 census.cpu_seconds += thread_time() - cpu_before
                 if not goes_on or census.cpu_seconds > _MAX_CPU_SECONDS:
-                    self._running.pop(pid).maps.close()
+                    self._running.pop(pid).files.close()
                 break
         cpu_seconds = thread_time() - cpu_before
         self._allowed_cpu_seconds = allowed - cpu_seconds

@@ -49,6 +49,7 @@ from kvtop.linux.credentials import (
     has_capabilities,
 )
 from kvtop.linux.memfd import memfd_create
+from kvtop.linux.pagemap import PageMap
 from kvtop.linux.permissions import read_permissions
 from kvtop.linux.procfs import proc_bytes, read_stat
 from kvtop.linux.subprocesses import PIPE_SIZE, wait_readable
@@ -178,8 +179,13 @@ class RuntimeDriver:
     def count_objects(self, pid: int) -> None:
         """Have the objects of a growing process counted, unless that was done a moment ago."""
         if pid in self.sampled_pids and descends_from(pid, self._pids):
-            with suppress(OSError), FileIO(f"/proc/{pid}/maps") as maps:
-                self._send(SamplerCommand.COUNT_OBJECTS, pid, descriptors=[maps.fileno()])
+            with (
+                suppress(OSError),
+                FileIO(f"/proc/{pid}/maps") as maps,
+                PageMap.of_process(pid) as pagemap,
+            ):
+                descriptors = maps.fileno(), pagemap.fileno()
+                self._send(SamplerCommand.COUNT_OBJECTS, pid, descriptors=descriptors)
 
     def sample_faster(self) -> None:
         """Let the sampler exceed its CPU share for a while."""

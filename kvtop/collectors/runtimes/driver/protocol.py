@@ -38,7 +38,7 @@ class SamplerCommand(StrEnum):
     PARSE_CODE = "parse-code"
     """It carries a file with the kernel's copies of one or more Python code objects."""
     COUNT_OBJECTS = "count-objects"
-    """This PID grows. It carries the descriptor of its maps."""
+    """This PID grows. It carries the descriptors of its maps and its page map."""
     IGNORE = "ignore"
     """Do not sample this PID until it runs another program."""
     SET_QUIET = "set-quiet"

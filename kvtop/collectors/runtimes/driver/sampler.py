@@ -50,6 +50,7 @@ from kvtop.collectors.runtimes.pacing import (
 )
 from kvtop.collectors.runtimes.python.kernel_copies import parse_code_records
 from kvtop.linux.credentials import Credentials, drop_privileges
+from kvtop.linux.pagemap import PageMap
 from kvtop.linux.procfs import proc_bytes
 from kvtop.linux.scheduling import request_prompt_wakeups
 from kvtop.linux.thread_probe import Wakeup, WakeupClock
@@ -144,7 +145,7 @@ class Sampler:
     def _serve_commands_until(self, due_at: float) -> bool:
         """Return False if the sampler has to stop."""
         while self._wait_for_command(due_at):
-            message, descriptors, _, _ = socket.recv_fds(self._control, MAX_COMMAND_BYTES, 1)
+            message, descriptors, _, _ = socket.recv_fds(self._control, MAX_COMMAND_BYTES, 2)
             command: list[Any] = json.loads(message) if message else [SamplerCommand.FINISH]
             match command:
                 case [SamplerCommand.FINISH]:
@@ -160,8 +161,8 @@ class Sampler:
                     self._discovery_due_at = 0.0
                 case [SamplerCommand.PARSE_CODE]:
                     self._parse_code(descriptors[0])
-                case [SamplerCommand.COUNT_OBJECTS, pid] if descriptors:
-                    self._censuses.start(pid, FileIO(descriptors[0]))
+                case [SamplerCommand.COUNT_OBJECTS, pid] if len(descriptors) == 2:
+                    self._censuses.start(pid, FileIO(descriptors[0]), PageMap(descriptors[1]))
                 case [SamplerCommand.IGNORE, pid]:
                     self._tree.give_up(pid)
                 case [SamplerCommand.SET_QUIET, seconds, *tids]:

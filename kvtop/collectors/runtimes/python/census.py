@@ -2,6 +2,8 @@
 
 Small objects are counted by type in pymalloc's pools. Containers are found by their names, from
 the modules and the running functions, so that a key which is data is never taken for a name.
+
+Only pages in RAM are read. That also holds for pointers, because many are mere guesses.
 """
 
 from __future__ import annotations
@@ -15,6 +17,7 @@ from time import monotonic
 from typing import Any, NamedTuple
 
 from kvtop.collectors.runtimes.interface import Census
+from kvtop.collectors.runtimes.python.interpreter import Interpreter
 from kvtop.collectors.runtimes.python.objects import (
     CONTAINERS,
     DICT,
@@ -26,6 +29,8 @@ from kvtop.collectors.runtimes.python.objects import (
     Objects,
     PyObject,
 )
+from kvtop.linux.pagemap import PageMap, ResidentMemory
+from kvtop.linux.procfs import Memory
 
 SECONDS_BETWEEN_COUNTS = 4.0
 """Growth is noticed after 3 to 4 s, and a default report ends after 12 s."""
@@ -38,9 +43,12 @@ _POOL = struct.Struct("<I32xIII")  # pool_header: ref.count, szidx, nextoffset, 
 _POOL_SAMPLE_BYTES, _MAX_BLOCKS_PER_POOL = 2048, 12
 _MAX_POOLS = 8192
 """They take 0.1 to 0.2 s. Of a heap above 128 MB, every second pool is read, or fewer."""
+_MAX_RESIDENT_RUNS = 100_000
+"""This bounds the sampler's memory. A heap has few gaps, unless much of it is swapped out."""
 _MAX_REFERENCES = 1 << 32
 """A free block, or the garbage collector's header, has a pointer in the place of this count."""
 _ANONYMOUS = re.compile(rb"^([0-9a-f]+)-([0-9a-f]+) rw-p \S+ \S+ 0 *(?:\[anon:.*)?$", re.MULTILINE)
+_FILE = re.compile(rb"^([0-9a-f]+)-([0-9a-f]+) ..(.)p \S+ (\S+ [1-9]\d*)", re.MULTILINE)
 
 _MAX_VISITS = 80_000  # up to a second
 _MAX_REFERENCES_SEEN = 200_000
@@ -54,6 +62,14 @@ _RECENT_ENTRIES, _MEASURED_ENTRIES = 64, 24
 _MAX_OBJECTS_PER_ENTRY, _MAX_OBJECTS_PER_CONTAINER = 200, 600
 _MAX_REFERENCES_TO_OWN = 8
 """An object that all entries share has more references, and does not grow with them."""
+
+
+class _Pools(NamedTuple):
+    """The places in RAM where a pool may be."""
+
+    time: float
+    numbers: list[range]
+    """A number is an address / the size of a pool."""
 
 
 class _Count(NamedTuple):
@@ -81,14 +97,23 @@ class _Container(NamedTuple):
     time: float
 
 
-def take_census(objects: Objects, variables: list[int], read_maps: Callable[[], bytes]) -> Census:
+def take_census(
+    memory: Memory,
+    interpreter: Interpreter,
+    variables: list[int],
+    read_maps: Callable[[], bytes],
+    pagemap: PageMap,
+) -> Census:
     """Count twice. ``variables`` has the addresses in the variables of the running functions."""
-    pools = _pools(read_maps())
-    stride = 1 + sum(map(len, pools)) // _MAX_POOLS
+    maps = read_maps()
+    objects = Objects(ResidentMemory(memory, pagemap, exempt=_program_files(maps)), interpreter)
+    pools = yield from _find_pools(maps, pagemap)
+    stride = 1 + sum(map(len, pools.numbers)) // _MAX_POOLS
     first = yield from _count_objects(objects, pools, stride)
     containers = yield from _find_containers(objects, variables)
     yield first.time + SECONDS_BETWEEN_COUNTS
-    second = yield from _count_objects(objects, _pools(read_maps()), stride)
+    pools = yield from _find_pools(read_maps(), pagemap)
+    second = yield from _count_objects(objects, pools, stride)
     growing = yield from _growing_containers(objects, containers)
     seconds = second.time - first.time
     gained = second.bytes - first.bytes
@@ -104,18 +129,35 @@ def take_census(objects: Objects, variables: list[int], read_maps: Callable[[], 
     }
 
 
-def _pools(maps: bytes) -> list[range]:
-    """Return the numbers of all places for a pool, where a number is an address / its size."""
-    bounds = ((int(start, 16), int(end, 16)) for start, end in _ANONYMOUS.findall(maps))
-    return [range(-(-start // _POOL_BYTES), end // _POOL_BYTES) for start, end in bounds]
+def _program_files(maps: bytes) -> list[range]:
+    """Return the addresses of the program and its libraries.
+
+    They have the names of built-in types, on pages that the process itself may never touch.
+    """
+    mappings = _FILE.findall(maps)
+    with_code = {file for _, _, execute, file in mappings if execute == b"x"}
+    return [
+        range(int(start, 16), int(end, 16)) for start, end, _, file in mappings if file in with_code
+    ]
 
 
-def _count_objects(
-    objects: Objects, pools: list[range], stride: int
-) -> Generator[float, None, _Count]:
+def _find_pools(maps: bytes, pagemap: PageMap) -> Generator[float, None, _Pools]:
+    pools = _Pools(monotonic(), [])
+    mappings = (range(int(start, 16), int(end, 16)) for start, end in _ANONYMOUS.findall(maps))
+    for runs in pagemap.scan(mappings):
+        places = (range(-(-run.start // _POOL_BYTES), -(-run.stop // _POOL_BYTES)) for run in runs)
+        pools.numbers.extend(filter(None, places))
+        if len(pools.numbers) >= _MAX_RESIDENT_RUNS:
+            break
+        yield 0.0
+    return pools
+
+
+def _count_objects(objects: Objects, pools: _Pools, stride: int) -> Generator[float, None, _Count]:
     """Estimate from the first blocks of each pool. Pools that stay as they are cancel out."""
-    count = _Count(monotonic(), Counter(), Counter())
-    for number in chain.from_iterable(each[-each.start % stride :: stride] for each in pools):
+    count = _Count(pools.time, Counter(), Counter())
+    samples = (each[-each.start % stride :: stride] for each in pools.numbers)
+    for number in chain.from_iterable(samples):
         yield 0.0
         data = objects.memory.at(number * _POOL_BYTES, _POOL_SAMPLE_BYTES)
         if len(data) < _POOL_SAMPLE_BYTES:

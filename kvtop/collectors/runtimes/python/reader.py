@@ -20,7 +20,7 @@ from kvtop.collectors.runtimes.python.code_objects import CodeObjects
 from kvtop.collectors.runtimes.python.interpreter import Interpreter, find_interpreter
 from kvtop.collectors.runtimes.python.kernel_copies import KernelLayout, kernel_layout
 from kvtop.collectors.runtimes.python.locks import LockSearch
-from kvtop.collectors.runtimes.python.objects import VERSIONS, Objects
+from kvtop.collectors.runtimes.python.objects import VERSIONS
 from kvtop.collectors.runtimes.python.simple_queue import SIMPLE_QUEUE_GET, SimpleQueueCalls
 from kvtop.collectors.runtimes.python.stack_reader import (
     MAX_THREAD_STATES,
@@ -28,6 +28,7 @@ from kvtop.collectors.runtimes.python.stack_reader import (
     RawFrame,
     StackReader,
 )
+from kvtop.linux.pagemap import PageMap
 from kvtop.linux.procfs import Memory
 
 _MIN_SECONDS_BETWEEN_SEARCHES = 0.001
@@ -123,7 +124,7 @@ class PythonReader:
         )
         return {tid: search.owner(tid, futex) for tid, futex in futexes.items()}
 
-    def census(self, read_maps: Callable[[], bytes]) -> Census:
+    def census(self, read_maps: Callable[[], bytes], pagemap: PageMap) -> Census:
         """Count the objects twice, unless this is an old or a free-threaded build."""
         layout = self._interpreter.layout
         if self._interpreter.version not in VERSIONS or layout.object_type != 8:
@@ -134,8 +135,8 @@ class PythonReader:
                 for frame, *_ in list(self._capture_known_states(tid))[-_MAX_ROOT_FRAMES:]:
                     words = self._memory.words(frame + layout.frame_variables, _MAX_ROOT_VARIABLES)
                     variables += (word & ~POINTER_TAG_BITS for word in words)
-        objects = Objects(self._memory, self._interpreter)
-        return (yield from take_census(objects, variables, read_maps))
+        steps = take_census(self._memory, self._interpreter, variables, read_maps, pagemap)
+        return (yield from steps)
 
     def _capture_known_states(self, tid: int) -> RawFrames:
         for state in self._states.get(tid, ()):

@@ -16,6 +16,7 @@ from hypothesis import strategies as st
 from kvtop.collectors.runtimes.interface import Countable
 from kvtop.collectors.runtimes.python.objects import VERSIONS
 from kvtop.collectors.runtimes.python.reader import attach
+from kvtop.linux.pagemap import PageMap
 from kvtop.linux.procfs import proc_bytes
 from tests.collectors.helpers import processes, read_line, send_line
 from tests.collectors.runtimes.forged_memory import ForgedMemory
@@ -25,6 +26,7 @@ from tests.collectors.runtimes.python.interpreters import (
     version_of,
     with_every_python,
 )
+from tests.collectors.runtimes.reservations import RESERVE, page_table_kb
 
 pytestmark = pytest.mark.e2e
 
@@ -61,19 +63,20 @@ main()
 
 
 @contextmanager
-def started(python: str, statement: str) -> Iterator[Popen[Any]]:
-    with processes([python, "-c", PROGRAM.format(statement=statement)]) as (process,):
+def started(python: str, statement: str, setup: str = "") -> Iterator[Popen[Any]]:
+    with processes([python, "-c", setup + PROGRAM.format(statement=statement)]) as (process,):
         assert read_line(process)
         yield process
 
 
 def census_of(process: Popen[Any], seed: int = 0, forged_share: float = 0.0) -> Any:
-    with ForgedMemory(process.pid, seed) as memory:
-        reader = attach(loaded(process.pid, memory))
+    pid = process.pid
+    with ForgedMemory(pid, seed) as memory, PageMap.of_process(pid) as pagemap:
+        reader = attach(loaded(pid, memory))
         assert isinstance(reader, Countable)
-        reader.capture(process.pid)
+        reader.capture(pid)
         memory.share = forged_share
-        steps = reader.census(lambda: proc_bytes(f"{process.pid}/maps"))
+        steps = reader.census(lambda: proc_bytes(f"{pid}/maps"), pagemap)
         try:
             while True:
                 if next(steps):  # It waits for the second count.
@@ -139,6 +142,52 @@ def test_data_that_only_the_newest_entries_have_is_no_growth() -> None:
     with started(sys.executable, statement) as process:
         (found,) = census_of(process)["containers"]
     assert found["bytes_per_second"] / found["per_second"] < 1000
+
+
+@pytest.mark.parametrize(
+    "setup",
+    [
+        pytest.param("ARENA = reserve(256 << 30)", id="untouched", marks=pytest.mark.gate),
+        pytest.param("ARENA = reserve(256 << 30); ARENA[: 1 << 20] = bytes(1 << 20)", id="start"),
+        pytest.param("ARENA = reserve(64 << 30, touch_every=100 << 20)", id="sparse"),
+        pytest.param("ARENA = reserve(16 << 40)", id="terabytes"),
+        pytest.param("ARENAS = [reserve(1 << 30) for _ in range(500)]", id="many"),
+        pytest.param(
+            "ARENA = reserve(8 << 30); start = address_of(ARENA)\n"
+            "BLOCKS = [(ctypes.c_uint64 * 4)(1, start + (n << 21)) for n in range(4096)]",
+            id="what looks like types in it",
+        ),
+    ],
+)
+def test_a_leak_is_found_without_building_page_tables_for_a_reservation(setup: str) -> None:
+    with started(sys.executable, "SESSIONS[n] = Session(n)", RESERVE + setup) as process:
+        before = page_table_kb(process.pid)
+        census = census_of(process)
+        growth = page_table_kb(process.pid) - before
+
+    assert growth < 100  # The leak itself takes about 20 kB.
+    assert "Session" in [each["name"] for each in census["types"]]
+    assert [each["name"] for each in census["containers"]] == ["SESSIONS"]
+
+
+EVICT_CONSTANTS = """
+import ctypes
+def evict_constants():
+    name_at = ctypes.c_uint64.from_address(id(float) + 24).value
+    for line in open("/proc/self/maps"):
+        start, end = (int(address, 16) for address in line.split()[0].split("-"))
+        if start <= name_at < end:
+            constants = ctypes.c_void_p(start), ctypes.c_size_t(end - start)
+    ctypes.CDLL(None).madvise(*constants, 4)  # MADV_DONTNEED
+"""
+
+
+def test_a_built_in_type_has_its_name_although_that_is_not_in_ram() -> None:
+    statement = "SESSIONS[n] = n / 3.0; n == end - 1 and evict_constants()"
+    with started(sys.executable, statement, EVICT_CONSTANTS) as process:
+        (found,) = census_of(process)["containers"]
+
+    assert (found["name"], found["type"], found["item_type"]) == ("SESSIONS", "dict", "float")
 
 
 @settings(max_examples=10, deadline=None)
