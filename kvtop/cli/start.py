@@ -46,6 +46,10 @@ def run(config: Config) -> int:
 
 def run_session(config: Config, reporter: Reporter | None, exporter: Exporter | None) -> int:
     """Run a session to its end, while ``exporter`` publishes its metrics. Returns the exit code."""
+    if config.record is not None:
+        from kvtop.session.recorder import check_can_record  # A slow import: see `head_start`.
+
+        check_can_record(config.record)
     with _printing_reports(config):
         return run_event_loop(_run(config, reporter, exporter))
 

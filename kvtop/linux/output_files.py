@@ -117,6 +117,20 @@ def open_for_append(path: Path, *, make_parents: bool = False) -> int:
         return _open_own_file(location, os.O_WRONLY | os.O_APPEND)
 
 
+def check_room(path: Path, size: int) -> None:
+    """Raise OSError unless ``size`` bytes can be written beside ``path``. Nothing is changed.
+
+    It tries, because statvfs(3) knows nothing of quotas. Directories on the way may be missing.
+    """
+    while path.parent != path and not os.path.lexists(path.parent):
+        path = path.parent
+    with _resolve(path, follow_last=False) as location:
+        temporary = _temporary_name()
+        with os.fdopen(_create(location.directory, temporary), "wb") as file:
+            os.unlink(temporary, dir_fd=location.directory)
+            file.write(os.urandom(size))  # A file system may compress zeros to nothing.
+
+
 def _check_unreadable_for_others(entry: os.stat_result, path: Path) -> None:
     """Refuse a readable log: another user may have given this name to any file of ours."""
     if entry.st_mode & (stat.S_IRGRP | stat.S_IROTH):
@@ -613,13 +627,17 @@ def _make_directory(parent: int, name: str, hand_over: bool = True) -> None:
             _hand_over(directory, parent, name)
 
 
+def _temporary_name() -> str:
+    return f".kvtop-{os.urandom(8).hex()}"
+
+
 @contextmanager
 def _replacement(location: _PathEnd) -> Iterator[BinaryIO]:
     """Yield a temporary file that takes the place of the location when the block ends."""
     if location.entry is not None:
         _check_regular(location.entry, location.path)
     directory = location.directory
-    temporary = f".kvtop-{os.urandom(8).hex()}"
+    temporary = _temporary_name()
     descriptor = _create(directory, temporary)
     try:
         with os.fdopen(descriptor, "wb") as file:

@@ -8,6 +8,7 @@ arrive. A thread compresses and writes them once a second, so that a slow disk b
 from __future__ import annotations
 
 import asyncio
+import errno
 import logging
 import os
 import platform
@@ -26,7 +27,7 @@ from kvtop.config.settings import Config, UsageError
 from kvtop.formats.recording.history import EventHistory
 from kvtop.formats.recording.meta import RecordingError, RecordingMeta
 from kvtop.formats.recording.writer import RecordingWriter
-from kvtop.linux.output_files import open_own_file, rename_file
+from kvtop.linux.output_files import check_room, open_own_file, rename_file
 from kvtop.model.events import WALL_CLOCK, CollectorStatus, Event, FunctionSource, Health, LogLine
 from kvtop.model.profile.code_origin import CodeOrigin, code_origin
 from kvtop.model.profile.frames import Frame, FrameKind
@@ -46,6 +47,8 @@ _MAX_SOURCE_LINES = 500
 _ASSUMED_LINES_OF_COMPILED_FUNCTION = 60
 """It is not known where a compiled function's source ends."""
 _EVENTS_PER_FLUSH = 500
+_MIN_FREE_BYTES = 64 << 10
+"""Enough for the header and the first seconds. With less, a run would be in vain."""
 _log = logging.getLogger("kvtop.recorder")
 
 
@@ -229,6 +232,20 @@ def _function_source(state: RunState, frame: Frame) -> FunctionSource | None:
     return FunctionSource(time.monotonic(), frame.symbol, file, first, lines)
 
 
+def check_can_record(path: Path) -> None:
+    """Raise UsageError if ``--record`` would fail at once. No file is changed."""
+    name = safe_text(str(path))
+    try:
+        _check_can_back_up(path)
+        check_room(path, _MIN_FREE_BYTES)
+    except RecordingError as error:
+        raise UsageError(f"--record: {error}.") from error
+    except OSError as error:
+        is_full = error.errno in (errno.ENOSPC, errno.EDQUOT)
+        fix = "; free some space, or choose a file on another disk" if is_full else ""
+        raise UsageError(f"--record: cannot write {name}: {error.strerror}{fix}.") from error
+
+
 def open_recorder(state: RunState, config: Config) -> Recorder:
     """Return the recorder for a run, and start it if ``--record`` was given.
 
@@ -255,16 +272,24 @@ def back_up_existing(path: Path) -> None:
     Raises:
         RecordingError: That would move or replace something other than a recording.
     """
+    _check_can_back_up(path)
     if not os.path.lexists(path):
         return
-    old = path.with_name(f"{path.name}.old")
-    _check_is_recording(path)
-    if os.path.lexists(old):
-        _check_is_recording(old)
     try:
-        rename_file(path, old.name)
+        rename_file(path, _backup_of(path).name)
     except OSError as error:
         raise RecordingError(f"cannot rename {safe_text(str(path))}: {error.strerror}") from error
+
+
+def _backup_of(path: Path) -> Path:
+    return path.with_name(f"{path.name}.old")
+
+
+def _check_can_back_up(path: Path) -> None:
+    if os.path.lexists(path):
+        _check_is_recording(path)
+        if os.path.lexists(old := _backup_of(path)):
+            _check_is_recording(old)
 
 
 def _check_is_recording(path: Path) -> None:
