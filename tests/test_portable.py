@@ -28,6 +28,9 @@ pytestmark = [pytest.mark.slow, pytest.mark.release, pytest.mark.e2e, pytest.mar
 
 @pytest.fixture(scope="module")
 def tarball(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Build it, unless ``$KVTOP_TEST_TARBALL`` names one, as in the release workflow."""
+    if "KVTOP_TEST_TARBALL" in os.environ:
+        return Path(os.environ["KVTOP_TEST_TARBALL"]).resolve(strict=True)
     system = platform.freedesktop_os_release()
     if (system["ID"], system.get("VERSION_ID")) != ("debian", "12"):
         pytest.skip("needs Debian 12")
@@ -92,6 +95,8 @@ def test_only_root_may_change_what_root_has_unpacked(tarball: Path) -> None:
     ("license_file", "source"),
     [
         ("debian/linux-perf/copyright", "linux="),
+        ("debian/libdw1/copyright", "elfutils="),
+        ("debian/libunwind8/copyright", "libunwind="),
         ("debian/libbpf1/copyright", "libbpf="),
         ("conda-forge/binutils_impl_linux-64/COPYING3", "binutils_impl_linux-64="),
         ("conda-forge/python/LICENSE", "python="),
@@ -102,6 +107,14 @@ def test_a_bundled_program_has_its_license_and_the_version_of_its_source(
 ) -> None:
     assert (bundle / "licenses" / license_file).is_file()
     assert f" {source}" in (bundle / "licenses" / "SOURCES.txt").read_text()
+
+
+def test_the_listed_version_of_linux_is_that_of_perf(
+    bundle: Path, environment: dict[str, str]
+) -> None:
+    version = output_of(environment, bundle / "bin/kvtop-tools/perf", "version").split()[-1]
+
+    assert f" linux={version}-" in (bundle / "licenses" / "SOURCES.txt").read_text()
 
 
 def test_a_command_gets_the_environment_unchanged(

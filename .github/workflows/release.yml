@@ -40,7 +40,11 @@ jobs:
     # The tarball gets this system's perf and libbpf.
     container: debian:12
     steps:
-      - run: apt-get update -q && apt-get install -q -y --no-install-recommends ca-certificates gcc libbpf1 linux-perf make
+      # The upgrade is for the libraries that perf takes from the image, such as glibc.
+      - run: |
+          apt-get update -q
+          apt-get upgrade -q -y
+          apt-get install -q -y --no-install-recommends ca-certificates gcc libbpf1 linux-perf make
       - uses: actions/checkout@v4
       - uses: mamba-org/setup-micromamba@v2
         with:
@@ -51,12 +55,54 @@ jobs:
           name: portable
           path: dist
 
-  # Only this job may write to the repository, and it runs none of the project's code.
+  # Not in a container, which may not use perf, BPF or tracefs. It also shows that the tarball works
+  # on another distribution than the one that built it.
+  test-portable:
+    needs: portable
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.13"
+      - uses: actions/download-artifact@v4
+        with:
+          name: portable
+          path: dist
+      - run: make .venv/test.stamp PYTHON="$pythonLocation/bin/python"
+      # With CI set, a skipped test fails.
+      - name: Test the tarball that is published
+        run: |
+          tarball=$(realpath dist/*.tar.gz)
+          sudo env CI=true "KVTOP_TEST_TARBALL=$tarball" .venv/bin/python -m pytest -m release tests/test_portable.py
+
+  # The packages and the tarball have the committed objects, which nobody can review.
+  bpf:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    # Only this system's clang gives the same bytes.
+    container: debian:12
+    steps:
+      - run: |
+          apt-get update -q
+          apt-get install -q -y --no-install-recommends ca-certificates clang libbpf-dev llvm
+      - uses: actions/checkout@v4
+      - name: Compare the BPF objects with a rebuild
+        run: |
+          rebuilt=$(mktemp -d)
+          scripts/build-bpf.sh "$rebuilt"
+          (cd "$rebuilt" && sha256sum -- *.o) > "$rebuilt/sums"
+          (cd kvtop/collectors/bpf && sha256sum -- *.o) | diff "$rebuilt/sums" -
+
+  # Only this job may write to the repository and sign, and it runs none of the project's code.
   publish:
-    needs: [build, portable]
+    needs: [build, portable, test-portable, bpf]
     runs-on: ubuntu-24.04
     permissions:
       contents: write
+      id-token: write
+      attestations: write
     steps:
       - uses: actions/download-artifact@v4
         with:
@@ -69,6 +115,10 @@ jobs:
         run: |
           (cd dist && sha256sum -- *) > SHA256SUMS
           mv SHA256SUMS dist
+      - name: Attest the files
+        uses: actions/attest-build-provenance@v3
+        with:
+          subject-path: dist/*
       - name: Create the GitHub release
         env:
           GH_TOKEN: ${{ github.token }}
