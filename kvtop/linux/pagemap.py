@@ -20,6 +20,8 @@ from kvtop.linux.procfs import Memory, live_task
 MAX_SCANNED_ADDRESS_SPACE_BYTES = 128 << 30
 """Reserving address space costs a target nothing, but its page map takes 1 ms per GB to read."""
 _BYTES_PER_STEP = 256 << 20
+_MAX_REMEMBERED_PAGES = 50_000
+"""They take 4 MB. Asking the kernel before each small read would double the cost."""
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 _ENTRY_BYTES = 8
 _IS_PRESENT = bytes(byte >> 7 for byte in range(256))
@@ -80,7 +82,10 @@ def _parts_within_limit(mappings: Iterable[range]) -> Iterator[range]:
 
 
 class ResidentMemory(Memory):
-    """A view of an open `Memory` in which a page that is not in RAM reads as zeros."""
+    """A view of an open `Memory` in which a page that is not in RAM reads as zeros.
+
+    It remembers which pages it has found in RAM, so use it only for some seconds.
+    """
 
     def __init__(self, memory: Memory, pagemap: PageMap, exempt: Sequence[range] = ()) -> None:
         """Let only a read that starts within ``exempt``, which is sorted, fault pages in."""
@@ -88,14 +93,27 @@ class ResidentMemory(Memory):
         self._memory = memory
         self._pagemap = pagemap
         self._exempt = exempt
+        self._readable_pages: set[int] = set()
 
     def at(self, address: int, size: int) -> bytes:
         """Return up to ``size`` bytes at ``address``."""
-        index = bisect_right(self._exempt, address, key=_STOP)
-        if index < len(self._exempt) and self._exempt[index].start <= address:
+        page = address // _PAGE_BYTES
+        if page in self._readable_pages and address % _PAGE_BYTES + size <= _PAGE_BYTES:
+            return self._memory.at(address, size)
+        wanted = range(address, address + size)
+        runs = (
+            [wanted] if self._is_exempt(address) else self._pagemap.resident(address, wanted.stop)
+        )
+        if runs == [wanted]:
+            if size and len(self._readable_pages) < _MAX_REMEMBERED_PAGES:
+                self._readable_pages.add(page)
             return self._memory.at(address, size)
         data = bytearray(size)
-        for run in self._pagemap.resident(address, address + size):
+        for run in runs:
             part, offset = self._memory.at(run.start, len(run)), run.start - address
             data[offset : offset + len(part)] = part
         return bytes(data)
+
+    def _is_exempt(self, address: int) -> bool:
+        index = bisect_right(self._exempt, address, key=_STOP)
+        return index < len(self._exempt) and self._exempt[index].start <= address
