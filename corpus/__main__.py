@@ -8,13 +8,23 @@ import subprocess
 import sys
 from collections import defaultdict
 
-from corpus.case import CORPUS, Case, read_cases
-from corpus.judge import Verdict, checks_of, judge, statements
+from corpus.case import CORPUS, REAL_GROUPS, Case, read_cases
+from corpus.judge import Verdict, checks_of, judge
 from corpus.record import record
-from corpus.replay import Report, replay
+from corpus.replay import replay
+from corpus.transcript import transcript
 from corpus.workspace import RecordError, Workspace
 
-COLUMNS = "diagnosis", "healthy", "profile", "diff", "no false claim", "all right"
+COLUMNS = (
+    "headline",
+    "diagnosis",
+    "healthy",
+    "numbers",
+    "profile",
+    "diff",
+    "no false claim",
+    "all right",
+)
 
 
 def print_score(cases: list[Case], verbose: bool) -> None:
@@ -26,13 +36,15 @@ def print_score(cases: list[Case], verbose: bool) -> None:
         if verbose or verdict.misses or verdict.false_claims:
             _print_verdict(case, verdict)
         if verbose:
-            _print_statements("says", report)
+            print(transcript(report), end="")
         for column, passed in _results(case, verdict).items():
             passes[case.group, column].append(passed)
+            if case.group in REAL_GROUPS:
+                passes["real software", column].append(passed)
             passes["total", column].append(passed)
 
     print(f"\n| cases | {' | '.join(COLUMNS)} |\n|---|{'--:|' * len(COLUMNS)}")
-    for row in [*dict.fromkeys(case.group for case in cases), "total"]:
+    for row in [*dict.fromkeys(case.group for case in cases), "real software", "total"]:
         columns = [passes[row, column] for column in COLUMNS]
         cells = [f"{sum(column)} of {len(column)}" if column else "-" for column in columns]
         print(f"| {row} | {' | '.join(cells)} |")
@@ -60,9 +72,9 @@ def record_cases(cases: list[Case]) -> None:
         replayed = replay(case.recording)
         verdict = judge(case, replayed)
         _print_verdict(case, verdict)
-        _print_statements("says", replayed)
-        if _sentences(live) != _sentences(replayed):
-            _print_statements("but said live", live)
+        print(transcript(replayed), end="", flush=True)
+        if transcript(live) != transcript(replayed):
+            print(f"  But it said live:\n{transcript(live)}", end="")
         if _results(case, judge(case, live)) != _results(case, verdict):
             print("  The live run got another verdict.")
 
@@ -73,18 +85,6 @@ def _print_verdict(case: Case, verdict: Verdict) -> None:
         print(f"  MISS ({check}): {fault}")
     for name, words in verdict.false_claims.items():
         print(f"  FALSE CLAIM ({name}): {words}")
-
-
-def _print_statements(label: str, report: Report) -> None:
-    for sentence in _sentences(report):
-        print(f"  {label}: {sentence}", flush=True)
-
-
-def _sentences(report: Report) -> list[str]:
-    return [
-        f"[{one['kind']}, {one['rule']}] {one['text']} {one['recommendation'] or ''}"
-        for one in statements(report)
-    ]
 
 
 def main() -> None:

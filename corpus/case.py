@@ -10,6 +10,8 @@ from typing import Any
 CORPUS = Path(__file__).parent
 GROUPS = CORPUS / "cases"
 RECORDINGS = CORPUS / "recordings"
+REAL_GROUPS = "packages", "real", "servers", "unseen", "wild"
+"""Their programs and problems are not ours, except for a few lines that call them."""
 
 
 @dataclass(frozen=True)
@@ -33,7 +35,7 @@ class Answer:
     """It names one of these functions of `source`. Its line, if it has one, is in that function."""
     source: str = ""
     text: list[str] = field(default_factory=list)
-    """Its headline and evidence together match all of these."""
+    """It matches all of these. They are tried on its whole text, and on its headline alone."""
     headline: str = ""
     """Its headline alone matches this."""
 
@@ -75,6 +77,8 @@ class Case:
     answer: Answer | None = None
     summary_may_answer: bool = False
     """The problem is mild, so without a finding, the summary is judged."""
+    same_cause: str = ""
+    """A word that cases with one cause share. An answer must reject the reports of all others."""
     times_itself: bool = False
     """It prints ``clocks FUNCTION=SECONDS ... total=SECONDS``, and the profile must agree."""
     max_self_percent: dict[str, float] = field(default_factory=dict)
@@ -84,10 +88,12 @@ class Case:
     """A finding of a kind that is neither here nor in `answer.kind` is a false claim."""
     never: dict[str, str] = field(default_factory=dict)
     """Patterns of false claims, by name. They also apply to recommendations."""
+    cure: str = ""
+    """Matches the advice that would cure it. Other advice is a false claim, named "advice"."""
 
     # What kvtop gets wrong today. The values tell what it says instead.
     known_misses: dict[str, str] = field(default_factory=dict)
-    """By check: diagnosis, profile or diff."""
+    """By check: diagnosis, headline, numbers, profile or diff."""
     known_false_claims: dict[str, str] = field(default_factory=dict)
     """By name in `never`, or by kind."""
 

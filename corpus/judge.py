@@ -10,10 +10,14 @@ from pathlib import Path
 from typing import Any
 
 from corpus.case import GROUPS, Case
+from corpus.numbers import TOLERANCE_POINTS, wrong_numbers
 from corpus.replay import Report, diff_headline, folded_stacks
 
-TOLERANCE_POINTS = 10
-"""How far a share may be from the program's clocks: over four standard errors at 500 samples."""
+POINTS_TO_A_TOOL = re.compile(
+    r"(attach to it|find out why|find what|list the|look for|profile it with|read (its|the)"
+    r"|run it under|restart it with node --perf|(build it without strip.* )?install its debug)"
+)
+"""The start of advice that only says how to learn more, which is always allowed."""
 
 Check = Callable[[Case, Report], Iterator[str]]
 """Yields a sentence for each thing that is wrong."""
@@ -30,14 +34,18 @@ class Verdict:
 def judge(case: Case, report: Report) -> Verdict:
     faults = {name: "; ".join(check(case, report)) for name, check in checks_of(case).items()}
     misses = {name: fault for name, fault in faults.items() if fault}
-    return Verdict(misses, dict(_false_claims(case, report)))
+    return Verdict(misses, dict(false_claims(case, report)))
 
 
 def checks_of(case: Case) -> dict[str, Check]:
     """Return the checks that apply to a case, by name."""
     checks: dict[str, Check] = {}
     if case.healthy or case.answer:
-        checks["diagnosis"] = _check_healthy if case.healthy else _check_answer
+        checks["diagnosis"] = _check_healthy if case.healthy else check_answer
+    if case.answer:
+        checks["headline"] = _check_headline
+    if case.command or case.clocks.exists():
+        checks["numbers"] = _check_numbers
     if case.times_itself:
         checks["profile"] = _check_profile
     if case.baseline:
@@ -57,20 +65,45 @@ def _check_healthy(case: Case, report: Report) -> Iterator[str]:
         yield f"no diagnosis: {report['no_findings']}"
 
 
-def _check_answer(case: Case, report: Report) -> Iterator[str]:
-    candidates = statements(report) if case.summary_may_answer else report["findings"]
-    if not candidates:
+def check_answer(case: Case, report: Report) -> Iterator[str]:
+    """Judge the first finding as a whole."""
+    first, answer = _first(case, report), case.answer
+    if first is None:
         yield f"no finding: {report['no_findings']}"
         return
-    first, answer = candidates[0], case.answer
     if answer.kind and first["kind"] not in answer.kind:
         yield f"the kind is {first['kind']}, not {' or '.join(answer.kind)}"
-    if not re.search(answer.headline, first["headline"]):
-        yield f"{answer.headline} is not in: {first['headline']}"
-    yield from _missing_patterns(answer.text, first["text"])
+    yield from _missing_answer(case, first, first["text"])
     source = GROUPS / case.group / answer.source
-    if answer.function and not any(_blames(first, source, name) for name in answer.function):
-        yield f"{' or '.join(answer.function)}, with its line, is not in: {first['text']}"
+    named = [name for name in answer.function if _names(first["text"], name)]
+    if named and not any(_is_located_in(first, source, name) for name in named):
+        yield f"{first['file']}:{first['line']} is not in {' or '.join(named)}"
+
+
+def _check_headline(case: Case, report: Report) -> Iterator[str]:
+    first = _first(case, report)
+    if first is None:
+        yield f"no finding: {report['no_findings']}"
+    else:
+        yield from _missing_answer(case, first, first["headline"])
+
+
+def _first(case: Case, report: Report) -> dict[str, Any] | None:
+    return next(iter(statements(report) if case.summary_may_answer else report["findings"]), None)
+
+
+def _missing_answer(case: Case, finding: dict[str, Any], words: str) -> Iterator[str]:
+    answer = case.answer
+    yield from _missing_patterns([answer.headline], finding["headline"])
+    yield from _missing_patterns(answer.text, words)
+    if answer.function and not any(_names(words, name) for name in answer.function):
+        yield f"{' or '.join(answer.function)} is not in: {words}"
+
+
+def _check_numbers(case: Case, report: Report) -> Iterator[str]:
+    clocks = json.loads(case.clocks.read_text()) if case.clocks.exists() else {}
+    for statement in statements(report):
+        yield from wrong_numbers(statement, clocks, report["command"])
 
 
 def _check_diff(case: Case, report: Report) -> Iterator[str]:
@@ -99,7 +132,8 @@ def _check_profile(case: Case, report: Report) -> Iterator[str]:
             yield f"{function} has {percent:.0f}% self time"
 
 
-def _false_claims(case: Case, report: Report) -> Iterator[tuple[str, str]]:
+def false_claims(case: Case, report: Report) -> Iterator[tuple[str, str]]:
+    """Yield the name of each false claim, and what kvtop said."""
     true_kinds = case.true_kinds + (case.answer.kind if case.answer else [])
     for finding in report["findings"]:
         if finding["kind"] not in true_kinds:
@@ -109,6 +143,13 @@ def _false_claims(case: Case, report: Report) -> Iterator[tuple[str, str]]:
         for name, pattern in case.never.items():
             if re.search(pattern, words):
                 yield name, words
+        if (advice := statement["recommendation"]) and not _is_sound(advice, case):
+            yield "advice", advice
+
+
+def _is_sound(advice: str, case: Case) -> bool:
+    cures = bool(case.cure) and re.search(case.cure, advice) is not None
+    return cures or POINTS_TO_A_TOOL.match(advice) is not None
 
 
 def _missing_patterns(patterns: list[str], text: str) -> Iterator[str]:
@@ -120,9 +161,11 @@ def _names(text: str, function: str) -> bool:
     return re.search(rf"\b{function}(\b|_\[)", text) is not None
 
 
-def _blames(finding: dict[str, Any], source: Path, function: str) -> bool:
-    line = finding["line"]
-    return _names(finding["text"], function) and (not line or line in lines_of(source, function))
+def _is_located_in(finding: dict[str, Any], source: Path, function: str) -> bool:
+    if not finding["line"]:
+        return True
+    is_in_file = Path(finding["file"]).name == source.name
+    return is_in_file and finding["line"] in lines_of(source, function)
 
 
 def lines_of(source: Path, function: str) -> range:

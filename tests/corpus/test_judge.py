@@ -18,21 +18,24 @@ LEDGER = Case(
     "planted",
     "append calls fsync",
     answer=Answer(["disk"], ["append"], "ledger.py", text=["waits", "fsync"], headline="disk"),
+    cure="flush less often",
     never={"idle": "Idle"},
 )
 HEALTHY = Case("night-job", "planted", "sleeps", healthy=True)
 RIGHT = {
     "kind": "disk",
-    "headline": "append waits for the disk",
+    "headline": "append waits for the disk in fsync",
     "text": "append waits for the disk. It calls fsync.",
     "recommendation": None,
+    "outline": [],
+    "file": "/srv/ledger.py",
     "line": lines_of(GROUPS / "planted" / "ledger.py", "append")[1],
 }
 IDLE = RIGHT | {"kind": "summary", "headline": "Idle", "text": "Idle."}
 
 
 def report(*findings: dict[str, Any], summary: dict[str, Any] | None = None) -> Report:
-    return {"findings": findings, "summary": summary, "no_findings": None}
+    return {"findings": findings, "summary": summary, "no_findings": None, "command": None}
 
 
 def test_right_finding_passes() -> None:
@@ -45,6 +48,7 @@ def test_right_finding_passes() -> None:
         pytest.param(report(RIGHT | {"kind": "cpu"}), id="kind"),
         pytest.param(report(RIGHT | {"text": "payment waits in fsync"}), id="function"),
         pytest.param(report(RIGHT | {"line": 1}), id="line"),
+        pytest.param(report(RIGHT | {"file": "/srv/other.py"}), id="file"),
         pytest.param(report(RIGHT | {"text": "append waits"}), id="one of two patterns"),
         pytest.param(report(RIGHT | {"headline": "append waits"}), id="headline"),
         pytest.param(report(RIGHT | {"line": 1}, RIGHT), id="only the second finding"),
@@ -52,7 +56,26 @@ def test_right_finding_passes() -> None:
     ],
 )
 def test_other_answers_are_misses(wrong: Report) -> None:
-    assert list(judge(LEDGER, wrong).misses) == ["diagnosis"]
+    assert "diagnosis" in judge(LEDGER, wrong).misses
+
+
+def test_an_answer_that_is_only_in_the_outline_is_a_miss_of_the_headline() -> None:
+    said = report(RIGHT | {"headline": "Something waits for the disk"})
+
+    assert list(judge(LEDGER, said).misses) == ["headline"]
+
+
+@pytest.mark.parametrize("advice", ["flush less often", "profile it with perf"])
+def test_advice_may_cure_the_case_or_name_a_tool(advice: str) -> None:
+    assert judge(LEDGER, report(RIGHT | {"recommendation": advice})).false_claims == {}
+
+
+@pytest.mark.parametrize(("percent", "misses"), [(70, []), (50, ["numbers"])])
+def test_a_quoted_share_is_compared_with_the_clocks(percent: int, misses: list[str]) -> None:
+    case = replace(CASES["go-inlined"], answer=None, times_itself=False)
+    said = RIGHT | {"headline": f"scoreRoutes uses {percent}% of CPU time"}
+
+    assert list(judge(case, report(said)).misses) == misses
 
 
 def test_summary_may_answer_if_the_case_says_so() -> None:
@@ -76,7 +99,11 @@ def test_lack_of_a_diagnosis_does_not_pass_for_health() -> None:
     [
         pytest.param(report(RIGHT, RIGHT | {"kind": "lock"}), "lock", id="later finding"),
         pytest.param(report(RIGHT, summary=IDLE), "idle", id="summary"),
-        pytest.param(report(RIGHT | {"recommendation": "Idle less."}), "idle", id="recommendation"),
+        pytest.param(
+            report(RIGHT | {"recommendation": "flush less often, Idle"}),
+            "idle",
+            id="recommendation",
+        ),
     ],
 )
 def test_false_claim_is_found_beside_a_right_answer(said: Report, claim: str) -> None:

@@ -11,8 +11,8 @@ from pathlib import Path
 _DIRECTORY = Path(__file__).parent / "goldens"
 
 
-def check(name: str, text: str) -> None:
-    """Assert that a text equals the golden file of this name, line by line."""
+def check(name: str | Path, text: str) -> None:
+    """Assert that a text equals the golden file of this name or path, line by line."""
     path = _DIRECTORY / name
     if os.environ.get("KVTOP_UPDATE_GOLDENS"):
         path.parent.mkdir(exist_ok=True)
