@@ -35,13 +35,13 @@ def read_source(pid: int, path: str) -> SourceText:
     A copy in one of the process's source maps is preferred: it is the text that was compiled, and
     the file is often not deployed. This blocks for a few seconds at most. Raises SourceError.
     """
-    content = MAPPED_SCRIPTS.content(pid, path)
+    others = NAMED_FILES.named_by(path) - {gateway.context_of(pid)}
+    content = MAPPED_SCRIPTS.content(pid, path, others)
     if content is not None and len(content) <= MAX_BYTES:
         return SourceText(content)
     shown = safe_text(path, 120)
     if not path.startswith("/"):
         raise SourceError(f"{shown or 'The file name'} is not an absolute path.")
-    others = NAMED_FILES.named_by(path) - {gateway.context_of(pid)}
     try:
         # A link may be changed between two of these, so each must find the same content.
         data, *differing = {_read_file(pid, path, named_by) for named_by in (None, *others)}

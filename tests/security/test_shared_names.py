@@ -14,11 +14,13 @@ from kvtop.collectors.perf.annotate.source_lines import functions_at
 from kvtop.collectors.runtimes.driver.protocol import ParsedCode
 from kvtop.collectors.source_code import SourceCollector, SourceError, read_source
 from kvtop.collectors.symbols.elf import symbol_table
+from kvtop.collectors.symbols.mapped_scripts import MAPPED_SCRIPTS
 from kvtop.collectors.symbols.objects import CodeAddress
 from kvtop.model.profile.frames import managed_frame
 from kvtop.model.profile.stacks import StackTable
 from kvtop.model.state.sources import SourceIndex
 from tests.collectors.helpers import needs_perf, running, until
+from tests.collectors.symbols.bundles import deploy
 from tests.faults.helpers import attached
 from tests.security.attacker import ATTACKER, Sandbox
 from tests.security.targets import BUSY_C_PROGRAM, compile_c, container_command, wait_until_ready
@@ -141,3 +143,30 @@ async def test_a_worker_cannot_choose_lines_of_a_file_that_was_read_for_root(
         sources.note_frames([(worker.pid, managed_frame("forged", path, 7))])
 
         assert index.line(path, 7) is None
+
+
+def source_in_map(directory: Path, *readers: int) -> str:
+    """Let processes load a source map, and return the path of a source that only the map has."""
+    function = deploy(directory)
+    for pid in readers:
+        MAPPED_SCRIPTS.load((pid, function.file))
+    return MAPPED_SCRIPTS.original(readers[0], function).file
+
+
+def test_a_stranger_cannot_name_a_source_in_roots_source_map(sandbox: Sandbox) -> None:
+    path = source_in_map(sandbox.root_only, os.getpid())
+    assert read_source(os.getpid(), path).lines
+
+    NAMED_FILES.note([(sandbox.start("sleep", "60").pid, path)])
+
+    with pytest.raises(SourceError):
+        read_source(os.getpid(), path)
+
+
+def test_a_source_in_a_map_that_all_who_named_it_have_read_is_shown(sandbox: Sandbox) -> None:
+    worker = sandbox.start("sleep", "60")
+    path = source_in_map(sandbox.attacker_home, os.getpid(), worker.pid)
+
+    NAMED_FILES.note([(worker.pid, path)])
+
+    assert read_source(os.getpid(), path).lines

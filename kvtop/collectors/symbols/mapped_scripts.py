@@ -12,6 +12,7 @@ import posixpath
 import re
 import threading
 import time
+from collections.abc import Set
 from functools import partial
 from hashlib import sha256
 from io import FileIO
@@ -80,13 +81,24 @@ class MappedScripts:
         source_map = self._decide((pid, function.file), None)
         return function if source_map is None else source_map.original(function)
 
-    def content(self, pid: int, path: str) -> str | None:
-        """Return the text of a source, if one of the process's maps includes it."""
-        for script, source_map in self._by_script.copy().items():
-            content = source_map.content(path) if source_map and script[0] == pid else None
-            if content and self._readers.get(script) == gateway.context_of(pid):
-                return content
-        return None
+    def content(
+        self, pid: int, path: str, others: Set[gateway.TargetContext] = frozenset()
+    ) -> str | None:
+        """Return the text of a source, if one of the process's maps includes it.
+
+        Each of the ``others`` must have read a map with the same text.
+        """
+        context = gateway.context_of(pid)
+        maps = [
+            (script[0], self._readers.get(script), source_map)
+            for script, source_map in self._by_script.copy().items()
+            if source_map is not None
+        ]
+        own = (each.content(path) for by, reader, each in maps if (by, reader) == (pid, context))
+        content = next(filter(None, own), None)
+        maps_of_others = {(reader, each) for _, reader, each in maps if reader in others}
+        have_read = {reader for reader, each in maps_of_others if each.content(path) == content}
+        return content if others <= have_read else None
 
     def _decide(self, script: Script, source_map: SourceMap | None) -> SourceMap | None:
         if len(self._by_script) >= _MAX_SCRIPTS:
