@@ -97,4 +97,5 @@ def _natural_order(line: str) -> list[tuple[int, str]]:
 def fresh_process(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let each test start as kvtop does, whatever earlier ones have searched and named."""
     monkeypatch.setattr(NAMED_FILES, "_contexts", {})
+    monkeypatch.setattr(NAMED_FILES, "_from_unknown", set())
     monkeypatch.setattr(scans, "_budget", scans._Budget())

@@ -6,12 +6,15 @@ import asyncio
 import os
 import time
 from collections.abc import Iterable
+from functools import cache
 from io import FileIO
+from typing import NamedTuple
 
-from kvtop.collectors.named_files import NAMED_FILES
+from kvtop.collectors.named_files import NAMED_FILES, is_unknown
 from kvtop.collectors.symbols.mapped_scripts import MAPPED_SCRIPTS
 from kvtop.linux import gateway
 from kvtop.linux.gateway import TargetContext
+from kvtop.linux.procfs import process_exists
 from kvtop.model.events import Emit, SourceExcerpt, StackSample
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.stacks import StackTable
@@ -35,7 +38,11 @@ def read_source(pid: int, path: str) -> SourceText:
     A copy in one of the process's source maps is preferred: it is the text that was compiled, and
     the file is often not deployed. This blocks for a few seconds at most. Raises SourceError.
     """
-    others = NAMED_FILES.named_by(path) - {gateway.context_of(pid)}
+    return _read_for_all(pid, path, NAMED_FILES.named_by(path))
+
+
+def _read_for_all(pid: int, path: str, namers: frozenset[TargetContext]) -> SourceText:
+    others = namers - {gateway.context_of(pid)}
     content = MAPPED_SCRIPTS.content(pid, path, others)
     if content is not None and len(content) <= MAX_BYTES:
         return SourceText(content)
@@ -65,6 +72,23 @@ def _read_file(pid: int, path: str, named_by: TargetContext | None) -> bytes:
         return file.read(MAX_BYTES)
 
 
+def _is_known(pid: int) -> bool:
+    """Return whether a process can answer for the frames in its stacks.
+
+    One that has exited cannot, because it may have been given the stacks of its siblings.
+    """
+    return process_exists(pid) and not is_unknown(gateway.context_of(pid))
+
+
+class _Request(NamedTuple):
+    """What some frames that wait for their source have in common."""
+
+    pid: int
+    path: str
+    is_own: bool
+    """Whether the process is known, and no unknown one can have chosen these lines."""
+
+
 class SourceCollector:
     """Emits a SourceExcerpt for the frames that are passed to it."""
 
@@ -76,56 +100,72 @@ class SourceCollector:
         self._generation = table.generation
         self._seen_stacks: set[int] = set()
         self._seen_frames: set[Frame] = set()
+        self._withheld: set[Frame] = set()
+        """Seen frames that got no source, but may get it if a known process has them as its own."""
         self._seen_files: set[str] = set()
         self._readable: set[tuple[int, str]] = set()
         self._unreadable: set[tuple[int, str]] = set()
         self._read_for: dict[str, frozenset[TargetContext]] = {}
         """Who had named each file when it was last read."""
-        self._pending: dict[tuple[int, str], list[Frame]] = {}
-        """The frames that wait for their source, by PID and file."""
+        self._pending: dict[_Request, list[Frame]] = {}
         self._has_work = asyncio.Event()
         self._is_idle = asyncio.Event()
         self._is_idle.set()
 
-    def note_samples(self, samples: Iterable[StackSample]) -> None:
-        """Queue the frames of all stacks that are new."""
+    def note_samples(self, samples: Iterable[StackSample], from_own_memory: bool = False) -> None:
+        """Queue the frames of all stacks that are new. See `note_frames`."""
         table = self._table
         if self._generation != table.generation or len(self._seen_stacks) > _MAX_REMEMBERED_STACKS:
             self._generation = table.generation
             self._seen_stacks.clear()
         frames = []
-        for sample in samples:
-            if sample.stack not in self._seen_stacks:
-                self._seen_stacks.add(sample.stack)
-                frames += [(sample.pid, frame) for frame in table.resolved(sample.stack)]
-        self.note_frames(frames)
+        for pid, stack in dict.fromkeys((sample.pid, sample.stack) for sample in samples):
+            if stack not in self._seen_stacks:
+                resolved = table.resolved(stack)
+                frames += [(pid, frame) for frame in resolved]
+                if self._withheld.isdisjoint(resolved):
+                    self._seen_stacks.add(stack)
+        self.note_frames(frames, from_own_memory)
 
-    def note_frames(self, frames: Iterable[tuple[int, Frame]]) -> None:
-        """Queue the frames that name a file and are new. Each comes with the PID that has it."""
+    def note_frames(
+        self, frames: Iterable[tuple[int, Frame]], from_own_memory: bool = False
+    ) -> None:
+        """Queue the frames that name a file and are new. Each comes with the PID that has it.
+
+        ``from_own_memory`` says that none is from BPF, whose code objects are shared by forks.
+        """
+        named = [(pid, frame) for pid, frame in frames if frame.file.startswith("/")]
+        is_known = cache(_is_known)
+
+        def is_own(pid: int, frame: Frame) -> bool:
+            return (from_own_memory or not NAMED_FILES.may_be_from_unknown(frame)) and is_known(pid)
+
         new = [
             (pid, frame)
-            for pid, frame in frames
-            if frame.file.startswith("/") and frame not in self._seen_frames
+            for pid, frame in named
+            if frame not in self._seen_frames or (frame in self._withheld and is_own(pid, frame))
         ]
-        NAMED_FILES.note((pid, frame.file) for pid, frame in new)
+        NAMED_FILES.note_frames(new)
         for pid, frame in new:
             if self._has_new_namer(frame.file):
                 self._index.remove_file(frame.file)  # Views take any line from a whole file.
-            self._queue(pid, frame)
+            self._queue(_Request(pid, frame.file, is_own(pid, frame)), frame)
 
     def _has_new_namer(self, path: str) -> bool:
         return self._read_for.get(path) != NAMED_FILES.named_by(path)
 
-    def _queue(self, pid: int, frame: Frame) -> None:
-        if frame in self._seen_frames or len(self._seen_frames) >= MAX_ENTRIES:
+    def _queue(self, request: _Request, frame: Frame) -> None:
+        if (request.pid, frame.file) in self._unreadable:
             return
-        if (pid, frame.file) in self._unreadable:
+        if frame in self._withheld:
+            self._withheld.remove(frame)
+        elif frame in self._seen_frames or len(self._seen_frames) >= MAX_ENTRIES:
             return
         if frame.file not in self._seen_files and len(self._seen_files) >= _MAX_FILES:
             return
         self._seen_files.add(frame.file)
         self._seen_frames.add(frame)
-        self._pending.setdefault((pid, frame.file), []).append(frame)
+        self._pending.setdefault(request, []).append(frame)
         self._has_work.set()
         self._is_idle.clear()
 
@@ -142,11 +182,18 @@ class SourceCollector:
         while True:
             await self._has_work.wait()
             while self._pending:
-                pid, path = next(iter(self._pending))
-                frames = self._pending.pop((pid, path))
-                text = await self._read(pid, path)
+                request = next(iter(self._pending))
+                frames = self._pending.pop(request)
+                text = await self._read(request.pid, request.path)
+                if text is None and request.is_own:
+                    text = await self._read_for_known(request.pid, request.path)
                 if text is not None:
-                    emit(await asyncio.to_thread(_make_excerpt, path, text, frames))
+                    emit(await asyncio.to_thread(_make_excerpt, request.path, text, frames))
+                elif request.is_own and _is_known(request.pid):
+                    self._unreadable.add((request.pid, request.path))
+                else:
+                    self._withheld.update(frames)
+                    self._seen_stacks.clear()
             self._has_work.clear()
             self._is_idle.set()
 
@@ -159,12 +206,21 @@ class SourceCollector:
         try:
             text = await asyncio.to_thread(read_source, pid, path)
         except SourceError:
-            self._unreadable.add((pid, path))
             return None
         self._readable.add((pid, path))
         if not self._has_new_namer(path):
             self._index.add_file(path, text)
         return text
+
+    async def _read_for_known(self, pid: int, path: str) -> SourceText | None:
+        """Read a file that unknown processes may not read. It must not be kept as a whole."""
+        known = NAMED_FILES.named_by_known(path)
+        if known == NAMED_FILES.named_by(path):
+            return None
+        try:
+            return await asyncio.to_thread(_read_for_all, pid, path, known)
+        except SourceError:
+            return None
 
 
 def _make_excerpt(path: str, text: SourceText, frames: list[Frame]) -> SourceExcerpt:

@@ -435,7 +435,7 @@ class LiveCollectors(Collectors):
     def note_source_locations(self, event: Event) -> None:
         """Queue the source files that an event of the targets refers to for reading."""
         if isinstance(event, SampleBatch | RuntimeSampleBatch | WaitBatch):
-            self._sources.note_samples(event.samples)
+            self._sources.note_samples(event.samples, isinstance(event, RuntimeSampleBatch))
         elif isinstance(event, FunctionLocation | WaitSite):
             outer = event.inlined_into if isinstance(event, FunctionLocation) else ""
             code = self.code_address(Frame(outer or event.symbol, event.object, FrameKind.NATIVE))

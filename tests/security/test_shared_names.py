@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import subprocess
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
@@ -16,6 +18,7 @@ from kvtop.collectors.source_code import SourceCollector, SourceError, read_sour
 from kvtop.collectors.symbols.elf import symbol_table
 from kvtop.collectors.symbols.mapped_scripts import MAPPED_SCRIPTS
 from kvtop.collectors.symbols.objects import CodeAddress
+from kvtop.model.events import Event, SourceExcerpt, StackSample
 from kvtop.model.profile.frames import managed_frame
 from kvtop.model.profile.stacks import StackTable
 from kvtop.model.state.sources import SourceIndex
@@ -170,3 +173,107 @@ def test_a_source_in_a_map_that_all_who_named_it_have_read_is_shown(sandbox: San
     NAMED_FILES.note([(worker.pid, path)])
 
     assert read_source(os.getpid(), path).lines
+
+
+def brief_fork() -> int:
+    """Return the PID of a process that has exited before the gateway saw it."""
+    with subprocess.Popen(["true"]) as process:
+        return process.pid
+
+
+class PrivateScript:
+    """A file that only root may read, and what a run quotes of it."""
+
+    def __init__(self, sandbox: Sandbox) -> None:
+        self.path = str(sandbox.write_secret_file())
+        self.table, self.index = StackTable(), SourceIndex()
+        self.sources = SourceCollector(self.table, self.index)
+
+    def apply(self, event: Event) -> None:
+        assert isinstance(event, SourceExcerpt)
+        self.index.add_excerpt(event)
+
+    async def sample(self, pid: int, function: str, line: int, by_sampler: bool = False) -> None:
+        stack = self.table.stack_id([self.table.intern(managed_frame(function, self.path, line))])
+        self.sources.note_samples([StackSample(0.0, pid, pid, "app", "", 1, stack)], by_sampler)
+        await self.sources.wait_until_idle(30)
+
+    def share(self, pid: int, function: str) -> None:
+        PythonStacks(self.table).add_code([ParsedCode(1, pid, function, self.path, [], [])])
+
+    @property
+    def quoted_lines(self) -> list[int]:
+        return [line for line in range(1, 21) if self.index.line(self.path, line)]
+
+
+@asynccontextmanager
+async def private_script(sandbox: Sandbox) -> AsyncIterator[PrivateScript]:
+    script = PrivateScript(sandbox)
+    async with running(script.sources, script.apply):
+        yield script
+
+
+async def test_a_brief_fork_neither_chooses_lines_nor_hides_its_parents(sandbox: Sandbox) -> None:
+    async with private_script(sandbox) as script:
+        await script.sample(os.getpid(), "early", 1)
+        script.share(fork := brief_fork(), "forged")
+        await script.sample(fork, "forged", 7)
+        await script.sample(os.getpid(), "late", 12)
+
+    assert script.quoted_lines == [1, 12]
+    assert_root_may_not_quote(Path(script.path))
+
+
+async def test_a_line_that_a_brief_fork_ran_first_is_quoted_for_its_parent(
+    sandbox: Sandbox,
+) -> None:
+    async with private_script(sandbox) as script:
+        await script.sample(brief_fork(), "work", 3)
+        await script.sample(brief_fork(), "work", 3)
+        await script.sample(os.getpid(), "work", 3)
+
+    assert script.quoted_lines == [3]
+
+
+async def test_a_brief_fork_cannot_choose_lines_through_its_parents_stack(sandbox: Sandbox) -> None:
+    async with private_script(sandbox) as script:
+        script.share(brief_fork(), "main")
+        await script.sample(os.getpid(), "main", 7)
+        await script.sample(os.getpid(), "main", 9)
+        await script.sample(os.getpid(), "main", 9, by_sampler=True)
+
+    assert script.quoted_lines == [9]
+
+
+FORKS_BRIEFLY = """
+import os, sys, select
+def late():
+    while True: pass  # the parent's line
+print("ready", flush=True)
+while not select.select([sys.stdin], [], [], 0)[0]:
+    if not os.fork():
+        exec(compile("\\n" * (os.getpid() % 1000 + 20) + "sum(range(300000))", __file__, "exec"))
+        os._exit(0)
+    os.wait()
+late()
+"""
+"""Each fork names another line, so some line is first seen in one that has exited."""
+
+
+@needs_perf
+@pytest.mark.parametrize("user", [0, ATTACKER])
+@pytest.mark.parametrize("options", [[], ["--no-bpf"]])
+async def test_a_private_script_that_forks_briefly_is_still_quoted(
+    sandbox: Sandbox, user: int, options: list[str]
+) -> None:
+    script = sandbox.directory / "job.py"
+    script.write_text(FORKS_BRIEFLY)
+    script.chmod(0o600)
+    os.chown(script, user, user)
+    parent = wait_until_ready(sandbox.start("python3", script, user=user, group=user))
+
+    async with attached(parent.pid, options=options) as session:
+        await until(lambda: len(NAMED_FILES.named_by(str(script))) > 1)
+        go_on(parent)
+
+        await until(lambda: session.state.sources.line(str(script), 4))

@@ -121,16 +121,16 @@ class PythonStacks:
 
     def add_code(self, parsed: Iterable[ParsedCode]) -> None:
         """Take the sampler's answer to `parse_code`."""
-        names = []
+        functions = []
         for code in parsed:
             if self._code_bytes > _MAX_HELD_BYTES:
                 self._code, self._code_bytes = {}, 0
             function = managed_frame(code.function, code.file, language=PYTHON.name)
-            names.append((code.supplier, function.file))
+            functions.append((code.supplier, function))
             self._code[code.id] = _Code(function, array("I", code.ends), array("I", code.lines))
             range_bytes = 4 * (len(code.ends) + len(code.lines))
             self._code_bytes += _BYTES_PER_OBJECT + function.name_bytes + range_bytes
-        NAMED_FILES.note(names)
+        NAMED_FILES.note_frames(functions, are_shared=True)
 
     async def update(self) -> None:
         """Fetch what the kernel has read so far, and wait until its code objects are parsed."""
