@@ -47,13 +47,19 @@ def traced_allocations() -> Iterator[None]:
     tracemalloc.stop()
 
 
+def collect_all_garbage() -> None:
+    """One pass frees a run's state, but only the next what weak dictionaries have held for it."""
+    while gc.collect():
+        pass
+
+
 def retained_bytes() -> int:
-    gc.collect()
+    collect_all_garbage()
     return tracemalloc.get_traced_memory()[0]
 
 
 def retained_objects() -> int:
-    gc.collect()
+    collect_all_garbage()
     return sys.getallocatedblocks()
 
 
@@ -90,6 +96,19 @@ def serve_and_watch(state: RunState, seconds: range) -> None:
             traffic = measure_traffic(state, start, end)
             assert traffic is not None and traffic.total.table.rows
             assert timeline_of(state).slices(SampleFilter(start, end))
+
+
+def test_a_run_that_has_ended_is_not_counted_as_retained() -> None:
+    state = make_state(has_cluster=False)
+    serve_and_watch(state, range(60))
+    timeline = weakref.ref(timeline_of(state))
+    session: list[object] = [state]
+    session.append(session)  # Only the garbage collector can free it.
+    del state, session
+
+    retained_objects()
+
+    assert timeline() is None
 
 
 def test_no_more_objects_are_retained_after_thirty_minutes_than_after_twelve(
