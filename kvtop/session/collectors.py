@@ -55,6 +55,8 @@ from kvtop.model.events import (
     ThreadObservations,
     WaitBatch,
     WaitSite,
+    is_cpu_time,
+    is_user_time,
 )
 from kvtop.model.events.trace import TraceView
 from kvtop.model.profile.frames import Frame, FrameKind
@@ -218,7 +220,9 @@ class LiveCollectors(Collectors):
 
     def _watch_for_staleness(self) -> None:
         for expectation in (
-            expectations.perf_samples(self._pids_sampled_by_perf, self._config.frequency),
+            expectations.perf_samples(
+                self._pids_sampled_by_perf, self._config.frequency, self._samples_kernel
+            ),
             expectations.counts(partial(self._pids_once_working, "perf_stat"), self._stat.interval),
             expectations.runtime_stacks(self._pids_sampled_by_runtime),
             expectations.request_counts(partial(self._pids_once_working, REQUEST_TRACER)),
@@ -229,6 +233,14 @@ class LiveCollectors(Collectors):
 
     def _pids_sampled_by_perf(self) -> Collection[int]:
         return self._pids if self.record is not None and self.record.expects_samples else ()
+
+    def _samples_kernel(self) -> bool:
+        pipeline = self._state.pipeline
+        return (
+            pipeline is not None
+            and is_cpu_time(pipeline.event)
+            and not is_user_time(pipeline.event)
+        )
 
     def _pids_sampled_by_runtime(self) -> Collection[int]:
         return () if self._runtime_driver is None else self._runtime_driver.sampled_pids

@@ -29,8 +29,8 @@ _LONGEST_QUIET_SECONDS = 3 * SECONDS_BETWEEN_READINGS
 Pids = Callable[[], Collection[int]]
 
 
-def perf_samples(pids: Pids, frequency: int) -> Expectation:
-    """Expect samples only of processes that run."""
+def perf_samples(pids: Pids, frequency: int, sees_kernel: Callable[[], bool]) -> Expectation:
+    """Expect samples only of processes that run where perf may sample them."""
     return Expectation(
         "perf_record",
         "samples from perf",
@@ -38,6 +38,7 @@ def perf_samples(pids: Pids, frequency: int) -> Expectation:
         pids,
         longest_silence_if_busy=_LONGEST_DELAY_SECONDS,
         cpu_seconds=_CERTAIN_SAMPLES / frequency,
+        sees_kernel=sees_kernel,
     )
 
 

@@ -35,7 +35,8 @@ class Expectation(Struct, frozen=True):
     longest_silence_if_busy: float = inf
     """In seconds, from the time at which they have used `cpu_seconds`."""
     cpu_seconds: float = 0.5
-    """In user mode, because the kernel may be hidden from kvtop."""
+    sees_kernel: Callable[[], bool] = lambda: False
+    """Whether CPU time in the kernel counts too."""
 
 
 class _Silence(Struct):
@@ -75,6 +76,8 @@ class StaleWatch:
                 is_within_silence = event.time - event.interval >= silence.since
                 if is_within_silence and event.pid in expectation.pids():
                     silence.cpu_seconds += event.cpu.user_seconds
+                    if expectation.sees_kernel():
+                        silence.cpu_seconds += event.cpu.system_seconds
 
     async def run(self, emit: Emit) -> None:
         """Check until cancelled."""

@@ -30,21 +30,32 @@ BUSY = sys.executable, "-c", "while True: sum(range(1000))"
 class SilentPerf:
     """A run in which perf delivers only what the test says."""
 
-    def __init__(self, pids: Collection[int] = (PID,)) -> None:
+    def __init__(self, pids: Collection[int] = (PID,), sees_kernel: bool = True) -> None:
         self.state = make_state(has_cluster=False)
         self.watch = StaleWatch(self.state)
-        self.watch.expect(expectations.perf_samples(lambda: pids, frequency=99))
+        self.watch.expect(expectations.perf_samples(lambda: pids, 99, lambda: sees_kernel))
 
-    def run(self, seconds: int, cores: float) -> CollectorStatus:
+    def run(self, seconds: int, cores: float, in_kernel: float = 0.0) -> CollectorStatus:
         for _ in range(seconds):
             end = time.monotonic() + 1
-            self.watch.note(process_activity(end, 1.0, "app", PID, user_seconds=cores))
+            used = {"user_seconds": cores, "system_seconds": in_kernel}
+            self.watch.note(process_activity(end, 1.0, "app", PID, **used))
             self.watch.tick(self.state.apply)
         return self.state.health("perf_record")
 
 
 def test_perf_is_stale_if_a_busy_process_has_no_samples() -> None:
     assert SilentPerf().run(10, cores=1.0).health is Health.STALE
+
+
+def test_time_in_the_kernel_needs_samples() -> None:
+    assert SilentPerf().run(10, cores=0.0, in_kernel=1.0).health is Health.STALE
+
+
+def test_time_in_a_hidden_kernel_needs_no_samples() -> None:
+    perf = SilentPerf(sees_kernel=False)
+
+    assert perf.run(100, cores=0.0, in_kernel=1.0).health is Health.STARTING
 
 
 def test_an_idle_process_needs_no_samples() -> None:
@@ -108,4 +119,19 @@ async def test_the_screen_is_not_called_live_while_perf_is_stopped() -> None:
             os.kill(pid, signal.SIGSTOP)
             await until(lambda: "No samples from perf since" in screen_text(app))
             await until(lambda: " Hz" not in screen_text(app) and " live " not in screen_text(app))
+            os.kill(pid, signal.SIGCONT)
+
+
+@pytest.mark.e2e
+@needs_perf
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+async def test_a_stopped_perf_is_stale_while_the_target_is_in_the_kernel() -> None:
+    with processes(("dd", "if=/dev/urandom", "of=/dev/null", "bs=4M")) as (busy,):
+        async with attached(busy.pid) as session:
+            state = session.state
+            await until(lambda: state.pipeline is not None and samples_of(session))
+            pid = helper_of(session, "perf record")
+
+            os.kill(pid, signal.SIGSTOP)
+            await until(lambda: state.has_stale_samples)
             os.kill(pid, signal.SIGCONT)
