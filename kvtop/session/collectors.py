@@ -223,7 +223,11 @@ class LiveCollectors(Collectors):
             expectations.perf_samples(
                 self._pids_sampled_by_perf, self._config.frequency, self._samples_kernel
             ),
-            expectations.counts(partial(self._pids_once_working, "perf_stat"), self._stat.interval),
+            expectations.counts(
+                partial(self._pids_once_working, "perf_stat"),
+                self._stat.interval,
+                self._stat.labels_with_perf,
+            ),
             expectations.runtime_stacks(self._pids_sampled_by_runtime),
             expectations.request_counts(partial(self._pids_once_working, REQUEST_TRACER)),
             expectations.stress_stats(self._stress_client_pids),

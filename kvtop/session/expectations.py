@@ -42,8 +42,11 @@ def perf_samples(pids: Pids, frequency: int, sees_kernel: Callable[[], bool]) ->
     )
 
 
-def counts(pids: Pids, interval: float) -> Expectation:
-    """Expect a reading every ``interval`` seconds, or rarely of quiet processes."""
+def counts(pids: Pids, interval: float, labels: Callable[[], Collection[str]]) -> Expectation:
+    """Expect a reading every ``interval`` seconds, or rarely of quiet processes.
+
+    ``labels`` are the targets that each have a perf stat.
+    """
     return Expectation(
         "perf_stat",
         "counts from perf stat",
@@ -51,6 +54,8 @@ def counts(pids: Pids, interval: float) -> Expectation:
         pids,
         longest_silence=_LONGEST_QUIET_SECONDS + interval,
         longest_silence_if_busy=_LONGEST_DELAY_SECONDS + interval,
+        separate_labels=labels,
+        label_of=lambda event: event.label if isinstance(event, CounterReading) else "",
     )
 
 

@@ -12,7 +12,7 @@ import psutil
 import pytest
 
 from kvtop.app.app import KvtopApp
-from kvtop.model.events import CollectorStatus, Health, SampleBatch
+from kvtop.model.events import CollectorStatus, CounterReading, Health, SampleBatch
 from kvtop.session import expectations
 from kvtop.session.live import LiveSession
 from kvtop.session.staleness import StaleWatch
@@ -83,6 +83,28 @@ def test_a_collector_that_has_failed_keeps_its_reason() -> None:
     assert perf.run(10, cores=1.0).reason == "perf is missing."
 
 
+def counts_after(seconds: int, counted: list[str], delivered: list[str]) -> CollectorStatus:
+    state = make_state(has_cluster=False)
+    watch = StaleWatch(state)
+    watch.expect(expectations.counts(lambda: [PID, PID + 1], 1.0, lambda: counted))
+    for _ in range(seconds):
+        for label in delivered:
+            watch.note(CounterReading(time.monotonic(), 1.0, label, "cycles", 1.0, ""))
+        watch.tick(state.apply)
+    return state.health("perf_stat")
+
+
+def test_the_counts_of_one_target_do_not_stand_in_for_anothers() -> None:
+    status = counts_after(60, counted=["web", "db"], delivered=["web"])
+
+    assert status.health is Health.STALE
+    assert status.reason.startswith("No counts from perf stat for db since")
+
+
+def test_counts_of_all_targets_are_not_stale() -> None:
+    assert counts_after(60, ["web", "db"], ["web", "db"]).health is Health.STARTING
+
+
 def helper_of(session: LiveSession, words: str) -> int:
     pids = session.collectors.child_pids()
     return next(pid for pid in pids if words in " ".join(psutil.Process(pid).cmdline()))
@@ -135,3 +157,20 @@ async def test_a_stopped_perf_is_stale_while_the_target_is_in_the_kernel() -> No
             os.kill(pid, signal.SIGSTOP)
             await until(lambda: state.has_stale_samples)
             os.kill(pid, signal.SIGCONT)
+
+
+@pytest.mark.e2e
+@needs_perf
+async def test_one_stopped_perf_stat_of_two_is_stale(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvtop.collectors.perf.stat._MAX_THREADS_FOR_PROC", 0)
+    with processes(BUSY, BUSY) as (first, second):
+        async with attached(first.pid, second.pid) as session:
+            state = session.state
+            await until(lambda: state.health("perf_stat").health is Health.OK)
+            pid = helper_of(session, "perf stat")
+
+            os.kill(pid, signal.SIGSTOP)
+            await until(lambda: state.health("perf_stat").health is Health.STALE)
+            os.kill(pid, signal.SIGCONT)
+
+            await until(lambda: not state.stale_collectors)

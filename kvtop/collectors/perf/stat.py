@@ -252,7 +252,8 @@ class PerfStat(StatusReporter):
         """The targets, by PID."""
         self._changed = asyncio.Event()
         self._finished = False
-        self._children: dict[str, int] = {}
+        self._children: dict[int, int] = {}
+        """The PIDs of the perf processes, by that of their target."""
         self._parents: frozenset[int | None] = frozenset()
         self._began_at = time.clock_gettime(time.CLOCK_BOOTTIME)
         self._proc_job = Job(self.interval, _LONGEST_PROC_INTERVAL)
@@ -262,6 +263,10 @@ class PerfStat(StatusReporter):
     def child_pids(self) -> tuple[int, ...]:
         """The PIDs of the running perf processes."""
         return tuple(self._children.values())
+
+    def labels_with_perf(self) -> list[str]:
+        """Return the targets that a perf process counts right now."""
+        return [self._labels[pid] for pid in self._children if pid in self._labels]
 
     def retarget(self, targets: Sequence[Target], parents: Iterable[int | None] = ()) -> None:
         """Count these targets from now on, without interrupting the existing ones.
@@ -393,8 +398,8 @@ class PerfStat(StatusReporter):
             source, sink = open_pipe(stack)
             child = await stack.enter_async_context(await Child.spawn(args, stdout=sink.fileno()))
             sink.close()
-            self._children[counted.label] = child.pid
-            stack.callback(self._children.pop, counted.label)
+            self._children[counted.pid] = child.pid
+            stack.callback(self._children.pop, counted.pid)
             parser = StatParser(counted.label, is_system_wide)
             reading = asyncio.create_task(self._deliver(source.fileno(), parser, emit))
             try:
