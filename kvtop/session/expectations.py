@@ -101,11 +101,11 @@ def trace_readings(pids: Pids, view: TraceView) -> Expectation:
 
 
 def stress_stats(pids: Pids) -> Expectation:
-    """Expect figures even of an interval without operations."""
+    """Expect the figures of all clients, even of an interval without operations."""
     return Expectation(
         "stress",
-        "figures from the stress clients",
-        lambda event: isinstance(event, StressStats),
+        "complete figures from the stress clients",
+        lambda event: isinstance(event, StressStats) and not event.is_partial,
         pids,
         longest_silence=_LONGEST_DELAY_SECONDS,
     )

@@ -12,7 +12,7 @@ import psutil
 import pytest
 
 from kvtop.app.app import KvtopApp
-from kvtop.model.events import CollectorStatus, CounterReading, Health, SampleBatch
+from kvtop.model.events import CollectorStatus, CounterReading, Health, SampleBatch, StressStats
 from kvtop.session import expectations
 from kvtop.session.live import LiveSession
 from kvtop.session.staleness import StaleWatch
@@ -103,6 +103,20 @@ def test_the_counts_of_one_target_do_not_stand_in_for_anothers() -> None:
 
 def test_counts_of_all_targets_are_not_stale() -> None:
     assert counts_after(60, ["web", "db"], ["web", "db"]).health is Health.STARTING
+
+
+@pytest.mark.parametrize("is_partial", [False, True])
+def test_the_stress_figures_are_stale_while_they_lack_a_client(is_partial: bool) -> None:
+    state = make_state(has_cluster=True)
+    watch = StaleWatch(state)
+    watch.expect(expectations.stress_stats(lambda: [PID, PID + 1]))
+    stats = StressStats(0.0, 0.5, 0, 0, 0, 0, None, None, None, 4, 0, 0, is_partial=is_partial)
+
+    for _ in range(10):
+        watch.note(stats)
+        watch.tick(state.apply)
+
+    assert bool(state.stale_collectors) == is_partial
 
 
 def helper_of(session: LiveSession, words: str) -> int:

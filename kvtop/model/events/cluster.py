@@ -80,6 +80,8 @@ class StressStats(Struct, frozen=True):
     """A histogram: (N, operations that took 2**N to 2**(N+1) microseconds)."""
     latency_seconds: float | None = None
     """The sum of the latencies in ``buckets``, or None if they are not kvtop's own clients'."""
+    is_partial: bool = False
+    """Whether a running client process has not reported in time, and is left out."""
 
     @property
     def rate(self) -> float:

@@ -154,6 +154,7 @@ def _service(activity: ServiceActivity) -> dict[str, Any]:
 def _stress(stats: StressStats) -> dict[str, Any]:
     content = _fields(stats)
     del content["buckets"], content["latency_seconds"]  # Only --metrics needs the histogram.
+    del content["is_partial"]  # The status of the collector says that.
     return content
 
 

@@ -142,6 +142,7 @@ class ChildOutputParser:
                 target_rate=reports[-1].get("target_rate"),
                 total_operations=self._total_operations,
                 total_errors=self._total_errors,
+                is_partial=len(reports) < len(self._running_clients),
                 **sums,
             )
         )

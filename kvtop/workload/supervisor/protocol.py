@@ -235,6 +235,8 @@ class Stress(Struct, frozen=True):
     """Pairs of N and the number of operations that took 2**N to 2**(N+1) microseconds."""
     latency_seconds: float | None = None
     """The sum of their latencies."""
+    is_partial: bool = False
+    """Whether a running client process has not reported in time."""
 
 
 class Trace(Struct, frozen=True):

@@ -53,6 +53,7 @@ def test_an_interval_is_emitted_once_all_processes_have_reported(
     (stress,) = events
     assert (stress.operations, stress.errors, stress.clients) == (100, 3, 8)
     assert (stress.reads, stress.writes) == (2, 98)
+    assert not stress.is_partial
     assert stress.p50 == pytest.approx(0.001, rel=0.02)
     assert stress.p99 == pytest.approx(0.1, rel=0.02)
 
@@ -119,7 +120,7 @@ def test_a_late_report_is_left_out_of_an_interval_that_was_already_emitted(
     parser.poll(1.55)
     assert not events
     parser.poll(1.65)
-    assert [s.clients for s in events] == [4]
+    assert [(s.clients, s.is_partial) for s in events] == [(4, True)]
     parser.output("client1", report(1.5, [0.001]))
     assert len(events) == 1
     parser.output("client0", report(2.0, [0.001]))
