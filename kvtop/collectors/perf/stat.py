@@ -327,8 +327,10 @@ class PerfStat(StatusReporter):
             await asyncio.sleep(self._delay_until - time.monotonic())
             await self._count_in_proc(counted, emit)
         while process_exists(pid):
-            # perf follows only new children, so list those that started while /proc was read.
-            pids = pid, *(started_since((pid,), self._began_at) if reads_proc else ())
+            pids: tuple[int, ...] = (pid,)
+            if reads_proc:
+                # perf follows only new children, so list those that started while /proc was read.
+                pids += await asyncio.to_thread(started_since, pids, self._began_at)
             try:
                 error = await self._count(counted, pids, emit)
             except FileNotFoundError:

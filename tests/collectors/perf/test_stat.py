@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
+import threading
 from functools import partial
 from pathlib import Path
 
@@ -273,6 +274,24 @@ async def test_a_child_that_has_just_exited_does_not_stop_the_counting(
             await until(lambda: len(events) > before)
     statuses = [event for event in events if isinstance(event, CollectorStatus)]
     assert [status.health for status in statuses] == [Health.OK]
+
+
+@pytest.mark.e2e
+async def test_children_are_listed_beside_the_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
+    threads: list[threading.Thread] = []
+
+    def list_children(*_: object) -> tuple[int, ...]:
+        threads.append(threading.current_thread())
+        return ()
+
+    monkeypatch.setattr("kvtop.collectors.perf.stat.started_since", list_children)
+    with processes(("sleep", "60")) as (program,):
+        stat = PerfStat(interval=0.1)
+        stat.uses_proc = True
+        stat.retarget([Target("node0", program.pid, Role.OTHER)], parents=[program.pid])
+        async with running(stat, lambda event: None):
+            await until(lambda: threads)
+    assert threading.current_thread() not in threads
 
 
 LATE_PERF = """
