@@ -4,11 +4,13 @@ set -eu
 # Without dbconfig-no-thanks, Redmine's installation needs a running database.
 packages="
     apache2-bin apache2-utils checkstyle curl dbconfig-no-thanks default-jdk-headless
-    docker-registry esbuild g++ git golang-github-gomodule-redigo-dev golang-go haproxy imagemagick
-    iproute2 libhikaricp-java liblog4j1.2-java libnginx-mod-http-echo libpostgresql-jdbc-java make
-    mariadb-server mediawiki nginx nodejs openssl php-apcu php-cli php-fpm php-mysql php-twig
-    postgresql procps prometheus puma python3-venv redis-server redmine redmine-pgsql ruby-sinatra
-    sqlite3 tomcat10-common varnish wordpress wordpress-theme-twentytwentythree
+    docker-registry esbuild etcd-client etcd-server g++ git golang-github-gomodule-redigo-dev
+    golang-github-mattn-go-sqlite3-dev golang-go haproxy imagemagick iproute2 libhikaricp-java
+    liblog4j1.2-java libnginx-mod-http-echo libpostgresql-jdbc-java libsqlite3-dev make
+    mariadb-server mediawiki mosquitto nats-server nginx nodejs openssl pgbouncer php-apcu php-cli
+    php-fpm php-mysql php-twig postgresql procps prometheus puma python3-venv redis-server redmine
+    redmine-pgsql ruby-sinatra sqlite3 tomcat10-common varnish wordpress
+    wordpress-theme-twentytwentythree
 "
 # Some builds of nodejs include npm, and conflict with its package.
 [ -x /usr/bin/npm ] || packages="$packages npm"

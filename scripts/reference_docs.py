@@ -7,17 +7,13 @@ A generated section lies between ``<!-- NAME -->`` and ``<!-- /NAME -->``.
 from __future__ import annotations
 
 import re
-import sys
-from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
+from typing import Any
 
 from kvtop.config.settings import GROUPS
-from kvtop.diagnosis.explain import states_explained_by
-from kvtop.diagnosis.impact import ImpactThresholds
-from kvtop.diagnosis.rules import ALL_RULES
-from kvtop.diagnosis.rules.base import BottleneckRule, Rule
-from kvtop.diagnosis.thresholds import Threshold
+from kvtop.diagnosis import catalog
+from kvtop.diagnosis.table import Condition, Row
 from kvtop.widgets.keys import KEYS, SECONDARY_KEYS
 
 DOCS = Path(__file__).parents[1] / "docs"
@@ -44,30 +40,20 @@ def options_section() -> str:
     return "\n\n".join(paragraphs)
 
 
-def impact_section() -> str:
-    """Return a table of the thresholds that decide whether a bottleneck is a problem."""
-    return _threshold_table(ImpactThresholds)
-
-
 def rules_section() -> str:
-    """Return every diagnosis rule with its thresholds, grouped by module."""
-    rules_by_module = defaultdict[str, list[type[Rule]]](list)
-    for rule in ALL_RULES:
-        rules_by_module[rule.__module__].append(rule)
+    """Return the tables of the diagnosis, and what has an ID without being a row."""
     paragraphs = []
-    for module, rules in sorted(rules_by_module.items()):
-        paragraphs += [f"### {module.rpartition('.')[2]}.py", _summary_line(sys.modules[module])]
-        for rule in rules:
-            paragraphs.append(_rule_description(rule))
-            if _thresholds_of(rule):
-                paragraphs.append(_threshold_table(rule))
+    for title, rows in catalog.TABLES.items():
+        paragraphs += [f"### {title}", _table(("ID", "what", "if all hold"), map(_cells, rows))]
+    for title, descriptions in catalog.LISTS.items():
+        cells = ((f"`{rule_id}`", _escape(text)) for rule_id, text in descriptions.items())
+        paragraphs += [f"### {title}", _table(("ID", "what"), cells)]
     return "\n\n".join(paragraphs)
 
 
 SECTIONS: dict[str, Callable[[], str]] = {
     "keys": keys_section,
     "options": options_section,
-    "impact": impact_section,
     "rules": rules_section,
 }
 
@@ -82,32 +68,12 @@ def regenerate(page_text: str) -> str:
     return _GENERATED_SECTION.sub(current_section, page_text)
 
 
-def _rule_description(rule: type[Rule]) -> str:
-    text = f"**`{rule.id}`**: {_summary_line(rule)}"
-    if issubclass(rule, BottleneckRule):
-        text += f" Explains: {', '.join(states_explained_by(rule))}."
-    return text
+def _cells(row: Row[Any]) -> tuple[str, str, str]:
+    return f"`{row.id}`", _escape(row.about), "<br>".join(map(_condition_text, row.when))
 
 
-def _thresholds_of(owner: type) -> list[Threshold]:
-    """Return the thresholds that a class declares or inherits."""
-    attributes: dict[str, object] = {}
-    for base in reversed(owner.__mro__):
-        attributes |= vars(base)
-    return [value for value in attributes.values() if isinstance(value, Threshold)]
-
-
-def _threshold_table(owner: type) -> str:
-    rows = [
-        (f"`{threshold.name}`", _escape(str(threshold)), threshold.reason)
-        for threshold in _thresholds_of(owner)
-    ]
-    return _table(("threshold", "value", "reason"), rows)
-
-
-def _summary_line(documented: object) -> str:
-    """Return the first line of a docstring."""
-    return (documented.__doc__ or "").partition("\n")[0]
+def _condition_text(condition: Condition) -> str:
+    return _escape(f"`{condition.text}`" + (f": {condition.reason}" if condition.reason else ""))
 
 
 def _table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:

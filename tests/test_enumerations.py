@@ -8,10 +8,9 @@ from enum import Enum
 from functools import cache
 from importlib import import_module
 from pathlib import Path
-from typing import get_args
 
 import kvtop
-from kvtop.model.events import STALL_NAMES, StepState
+from kvtop.model.events import STALL_NAMES
 
 INTENTIONALLY_PARTIAL = {
     "_SINGLE_EVENT_READERS",  # The other formats need options.
@@ -22,9 +21,8 @@ INTENTIONALLY_PARTIAL = {
 }
 """Tables that are never indexed with a missing member, although no ``in`` check shows that."""
 KEYED_BY_SOME_STATES = {
-    ("kvtop.diagnosis.messages.requests", "_STALLS"): set(STALL_NAMES),
-    ("kvtop.diagnosis.messages.requests", "RECOMMENDATIONS"): set(STALL_NAMES),
-    ("kvtop.diagnosis.messages.endpoints", "_RECOMMENDATIONS"): set(get_args(StepState)),
+    ("kvtop.diagnosis.wording.requests", "_STALLS"): set(STALL_NAMES),
+    ("kvtop.diagnosis.wording.requests", "RECOMMENDATIONS"): set(STALL_NAMES),
 }
 """The keys that these tables need."""
 PACKAGE = Path(kvtop.__file__).parent
@@ -94,4 +92,4 @@ def test_tables_keyed_by_an_enum_cover_all_its_members() -> None:
 
     assert not {table: members for table, members in missing.items() if members}
     # A known table proves that the search finds anything at all.
-    assert missing["kvtop.diagnosis.messages.requests", "RECOMMENDATIONS"] == set()
+    assert missing["kvtop.diagnosis.wording.requests", "RECOMMENDATIONS"] == set()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Sequence
+from enum import StrEnum
 
 from msgspec import Struct
 
@@ -25,7 +26,18 @@ WAITS_DURING_WORK = (
     ThreadState.CONNECTION,
 )
 """Those on the world outside come first: the others are more often their victims."""
+MAX_CORES_OF_IDLE_RUNTIME = 0.05
+"""The timers of an idle JVM use far less, but CPU time is counted in steps of 10 ms."""
+_FUTEX_WAITS = KernelState.FUTEX, KernelState.FUTEX_TIMED
 _READS_STREAM = re.compile(r"\.(stream|iter_lines|watch)\b")
+
+
+class Awaited(StrEnum):
+    """What a thread waits for although the kernel cannot tell its wait from that for work."""
+
+    RESULT = "a result"
+    THREAD = "another thread"
+    INITIALIZATION = "a class's initialization"
 
 
 class Hang(Struct, frozen=True):
@@ -36,10 +48,63 @@ class Hang(Struct, frozen=True):
     waiters: tuple[ThreadStack, ...]
     """The other threads on the chains."""
     is_deadlock: bool = False
+    awaited: Awaited | None = None
+    """Set if the state of the ends does not say what they wait for."""
 
 
 def find_hangs(stacks: Sequence[ThreadStack]) -> list[Hang]:
     """Return the hangs, the most likely cause of the others first."""
+    if hang := _without_worker(stacks):
+        return [hang]
+    return _chains_of_waits(stacks) or _behind_initializers(stacks)
+
+
+def _without_worker(stacks: Sequence[ThreadStack]) -> Hang | None:
+    """Find waits for results or threads, if no thread is left that could end any of them.
+
+    A task was lost with its worker, or all workers wait for tasks that are queued behind them.
+    """
+    waiting = [each for each in stacks if each.traits.awaits_result or each.traits.joins_thread]
+    if not waiting or not all(each.is_still and not each.is_task for each in waiting):
+        return None
+    managed_pids = {each.pid for each in stacks if each.traits.is_managed}
+    others = [each for each in stacks if each not in waiting]
+    if not all(each.pid in managed_pids and _has_no_task(each) for each in others):
+        return None
+    awaits_processes = any(each.channel not in _FUTEX_WAITS for each in others)
+    if awaits_processes and len(managed_pids) == 1:
+        return None  # The workers are not watched.
+    # A thread that has a task is nearer to the cause than the one that gave it the task.
+    waiting.sort(key=lambda each: (each.tid == each.pid, -each.traits.origin))
+    if ends := tuple(each for each in waiting if each.traits.awaits_result):
+        joining = tuple(each for each in waiting if each not in ends)
+        return Hang(ends, joining, awaited=Awaited.RESULT)
+    return Hang(tuple(waiting), (), awaited=Awaited.THREAD)
+
+
+def _has_no_task(stack: ThreadStack) -> bool:
+    if stack.traits.is_managed:
+        return stack.is_still and stack.traits.is_without_task
+    # A runtime's native threads wake up for their timers.
+    return stack.channel in _FUTEX_WAITS and stack.process.cpu_cores <= MAX_CORES_OF_IDLE_RUNTIME
+
+
+def _behind_initializers(stacks: Sequence[ThreadStack]) -> list[Hang]:
+    """Find threads that block outside of any blocking call, while an initializer stands still."""
+    still = [each for each in stacks if each.is_still and each.traits.is_managed]
+    initializers = [each for each in still if each.traits.in_initializer]
+    pids = {each.pid for each in initializers}
+    blocked = [
+        each
+        for each in still
+        if each.pid in pids and each.channel is KernelState.FUTEX and not each.traits.blocks_in
+    ]
+    blocked.sort(key=lambda each: not each.traits.in_initializer)
+    others = tuple(each for each in initializers if each not in blocked)
+    return [Hang(tuple(blocked), others, awaited=Awaited.INITIALIZATION)] if blocked else []
+
+
+def _chains_of_waits(stacks: Sequence[ThreadStack]) -> list[Hang]:
     graph = _WaitGraph(stacks)
     chains = defaultdict[object, list[tuple[list[ThreadStack], list[ThreadStack]]]](list)
     for first in (stack for stack in stacks if stack.is_still):

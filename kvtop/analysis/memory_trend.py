@@ -11,15 +11,21 @@ from msgspec import Struct
 
 PARTS = 4
 """The time range is cut into this many parts, so that growth that levels off is noticed."""
+MIN_SECONDS_BETWEEN_STEPS = 5.0
+"""A program that allocates all the time does not pause for this long."""
+MIN_SECONDS_OF_STEPS = 20.0
+"""In less time, a pause is as likely one between two phases of a start."""
+MIN_SHARE_OF_STEP = 0.25
+"""Of the mean growth between two readings. Less is noise on level memory."""
 
 
 class MemoryTrend(Struct, frozen=True):
     """The growth of a process's private resident memory, without its temporary spikes."""
 
     bytes_per_second: float = 0.0
-    """The median rate of the parts."""
+    """The median rate of the parts, or the mean rate if it grows in steps."""
     slowest_bytes_per_second: float = 0.0
-    """The rate of the part that grew least."""
+    """The rate of the part that grew least. One part may lie between two steps, and is left out."""
     largest_drop_share: float = 0.0
     """The most memory that was given back, as a share of the range from lowest to highest."""
 
@@ -43,4 +49,25 @@ def memory_trend(points: Sequence[tuple[float, int]]) -> MemoryTrend:
             return MemoryTrend()  # There are too few readings.
         rates.append((floors[end] - floors[start]) / (times[end] - times[start]))
     largest_drop = max(size - floor for size, floor in zip(sizes, floors, strict=True))
-    return MemoryTrend(median(rates), min(rates), largest_drop / (max(sizes) - min(sizes)))
+    drop_share = largest_drop / (max(sizes) - min(sizes))
+    if _grows_in_steps(times, floors):
+        mean_rate = (floors[-1] - floors[0]) / (times[-1] - times[0])
+        return MemoryTrend(mean_rate, sorted(rates)[1], drop_share)
+    return MemoryTrend(median(rates), min(rates), drop_share)
+
+
+def _grows_in_steps(times: Sequence[float], floors: Sequence[int]) -> bool:
+    """Return whether growth has resumed after a long pause, and has not paused for longer since.
+
+    That is how a runtime's heap grows, and a program that keeps something of each large job.
+    """
+    seconds = times[-1] - times[0]
+    if seconds < MIN_SECONDS_OF_STEPS:
+        return False
+    least = MIN_SHARE_OF_STEP * (floors[-1] - floors[0]) / len(floors)
+    changes = zip(times[1:], pairwise(floors), strict=True)
+    rises = [time for time, (before, after) in changes if after - before > least]
+    pause = max((later - earlier for earlier, later in pairwise(rises)), default=0.0)
+    if pause < max(MIN_SECONDS_BETWEEN_STEPS, seconds / PARTS / 2):
+        return False
+    return pause >= max(rises[0] - times[0], times[-1] - rises[-1])

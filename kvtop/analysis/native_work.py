@@ -38,14 +38,15 @@ class NativeWork(Struct, frozen=True):
     share: float
     """The share of all samples, from 0 to 1."""
     recommendation: str
-    """An imperative in lower case."""
+    """An imperative in lower case, or empty."""
 
 
 class Activity(Struct, frozen=True, eq=False, dict=True):
     """A kind of work, and the names that show it."""
 
     description: str
-    recommendation: str
+    recommendation: str = ""
+    """Only one that cures a case of the corpus, and misleads in none."""
     functions: tuple[str, ...] = ()
     """Regexes, one for each code base, that match a function's whole name."""
     libraries: tuple[str, ...] = ()
@@ -81,16 +82,13 @@ _COMPILING = {
 
 SORTING_ROWS = Activity(
     "sorting rows",
-    "sort fewer rows, or by indexed columns; no index helps with a random order",
     functions=(
         r"filesort|create_sort_index|merge_(buffers|many_buff)|Filesort_buffer::.*",  # MySQL
         r"tuplesort_\w+",  # PostgreSQL
         r"(sqlite3V|v)dbeSorter\w+",
     ),
 )
-TEMPORARY_FILES = Activity(
-    "spilling rows to temporary files", "raise work_mem", functions=(r"BufFile\w+",)
-)
+TEMPORARY_FILES = Activity("spilling rows to temporary files", functions=(r"BufFile\w+",))
 TABLE_SCAN = Activity(
     "scanning a whole table",
     "create an index on the filtered columns, and confirm with EXPLAIN",
@@ -102,7 +100,6 @@ TABLE_SCAN = Activity(
 COMPILING_PHP = _COMPILING[php.COMPILER]
 REGEX_MATCHING = Activity(
     "matching regular expressions",
-    "check the pattern for catastrophic backtracking",
     functions=(
         r"pcre2?_.*",
         r"onig_(search|match)\w*",
@@ -120,12 +117,10 @@ ACTIVITIES = (
     # Work that a whole request or background job consists of.
     Activity(
         "saving a snapshot",
-        "save less often (save, auto-aof-rewrite-percentage), or save on a replica",
         functions=(r"rdbSave(Rio|Db|KeyValuePair)?|rewriteAppendOnlyFile(Rio)?",),
     ),
     Activity(
         "running a Lua script",
-        "shorten the script: redis serves nobody else while it runs",
         functions=(r"evalGenericCommand|fcallCommandGeneric",),
     ),
     Activity("listing all keys", "use SCAN instead of KEYS", functions=(r"keysCommand",)),
@@ -136,12 +131,10 @@ ACTIVITIES = (
     ),
     Activity(
         "evicting keys",
-        "raise maxmemory, or store less",
         functions=(r"performEvictions|freeMemoryIfNeeded",),
     ),
     Activity(
         "vacuuming a table",
-        "throttle it with vacuum_cost_delay, or run it at a quiet time",
         functions=(r"heap_vacuum_rel",),
     ),
     Activity(
@@ -166,7 +159,6 @@ ACTIVITIES = (
     # Databases. PostgreSQL compiles an expression when a scan or a sort first evaluates it.
     Activity(
         "JIT-compiling a query",
-        "set jit = off, or raise jit_above_cost",
         functions=(r"jit_compile_expr|llvm_compile_(expr|module)",),
         libraries=(r"llvmjit",),
     ),
@@ -185,7 +177,6 @@ ACTIVITIES = (
     TABLE_SCAN,
     Activity(
         "parsing and planning queries",
-        "use prepared statements, or send fewer queries",
         functions=(r"MYSQLparse|raw_parser|base_yyparse|standard_planner|sqlite3RunParser",),
     ),
     # Compilers
@@ -196,10 +187,9 @@ ACTIVITIES = (
         functions=_in_runtimes(RuntimeWork.JIT_COMPILING),
     ),
     # Data formats. Where a library does two things, the one with function names comes first.
-    Activity("generating YAML", "cache the output, or use JSON", functions=(r"yaml_emitter_\w+",)),
+    Activity("generating YAML", functions=(r"yaml_emitter_\w+",)),
     Activity(
         "parsing YAML",
-        "parse the file once and keep the result",
         functions=(r"yaml_parser_\w+",),
         libraries=(r"libyaml(-\w+)?|psych|_?yaml(\..*)?",),
     ),
@@ -210,7 +200,6 @@ ACTIVITIES = (
     ),
     Activity(
         "parsing JSON",
-        "parse less data, or keep the parsed result",
         functions=(
             r"pg_parse_json|cJSON_Parse\w*|json_tokener_parse\w*|yajl_parse",
             *_in_runtimes(RuntimeWork.PARSING_JSON),
@@ -218,13 +207,11 @@ ACTIVITIES = (
     ),
     Activity(
         "parsing XML",
-        "parse less data, or keep the parsed result",
         functions=(r"(xml|html)Parse[A-Z]\w+|(PyExpat_)?XML_Parse(Buffer)?",),
         libraries=(r"libexpat",),
     ),
     Activity(
         "decompressing data",
-        "keep the decompressed data, or use a faster format such as LZ4",
         functions=(
             r"inflate(_fast)?|BrotliDecoder\w+|BZ2_bzDecompress",
             r"(ZSTD|LZ4F?|pglz|lzf)_decompress\w*",
@@ -245,7 +232,6 @@ ACTIVITIES = (
     # What any of the above may do along the way.
     Activity(
         "forking",
-        "fork less often: its cost grows with the memory of the process",
         functions=(r"_*(libc_)?[fF]ork|redisFork|dup_mmap?|copy_page_range",),
     ),
     REGEX_MATCHING,
@@ -258,7 +244,6 @@ ACTIVITIES = (
     ),
     Activity(
         "in cryptographic code",
-        "keep TLS connections open, and hash or encrypt less data",
         libraries=(r"libcrypto|libssl|libgnutls|libnettle|libhogweed|libsodium",),
     ),
 )

@@ -16,8 +16,8 @@ from kvtop.compare.metrics import MetricChange
 from kvtop.compare.model import CPU_TIME, RUN_TIME
 from kvtop.compare.routes import RouteChange
 from kvtop.compare.text import measured_change_text, rate_unit
-from kvtop.diagnosis.messages.phrases import function_location
 from kvtop.diagnosis.model import Finding, Kind, Severity
+from kvtop.diagnosis.wording.phrases import function_location
 from kvtop.util.formatting import duration_text, listing, number, rounded_number
 from kvtop.util.sanitize import safe_text
 

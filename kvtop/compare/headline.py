@@ -15,9 +15,9 @@ from kvtop.compare.metrics import MIN_WAIT_SHARE, MetricChange
 from kvtop.compare.model import MICROSECONDS_PER_SECOND, RUN_TIME, Pair, Run
 from kvtop.compare.routes import RouteChange
 from kvtop.compare.run_time import RunTimeChange
-from kvtop.diagnosis.messages.outline import OutlineWriter
-from kvtop.diagnosis.messages.phrases import function_location, function_name, optional
 from kvtop.diagnosis.model import OutlineRow
+from kvtop.diagnosis.wording.outline import OutlineWriter
+from kvtop.diagnosis.wording.phrases import function_location, function_name, optional
 from kvtop.formats.model import measures_cpu_time
 from kvtop.model.events import ThreadState
 from kvtop.model.profile.code_origin import MAX_NAME_LENGTH, is_package_code

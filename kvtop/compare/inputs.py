@@ -27,7 +27,7 @@ from kvtop.compare.fleet import load_fleet_run
 from kvtop.compare.model import NOT_SAMPLED, OPS, Block, Pair, Run, Selection, Timing, total_counts
 from kvtop.compare.route_inputs import read_routes
 from kvtop.config.settings import UsageError
-from kvtop.diagnosis.messages import requests as request_messages
+from kvtop.diagnosis.wording import requests as request_messages
 from kvtop.formats.model import ReadOptions, RecordedProfile
 from kvtop.formats.url import is_clickhouse_url
 from kvtop.model.events import MarkerKind, SampleBatch, StackSample

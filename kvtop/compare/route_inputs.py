@@ -14,7 +14,7 @@ from kvtop.analysis.requests.stages import Phase
 from kvtop.analysis.requests.table import RouteTable, Row
 from kvtop.compare.blocks import MAX_BLOCKS
 from kvtop.compare.model import MAX_UNATTRIBUTED_SHARE, RouteBlock, RouteCost, RouteRun
-from kvtop.diagnosis.messages.rows import is_query
+from kvtop.diagnosis.wording.rows import is_query
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.state.run_state import RunState
 from kvtop.report.tables.route_table import line_of

@@ -1,17 +1,18 @@
-"""Explains why a program is slow.
+"""Explains why a program is slow, from what was observed.
 
-One diagnosis passes through these modules, in this order:
+A diagnosis is these steps, and nothing goes back:
 
-1. `snapshot` collects everything that rules may read.
-2. `bottleneck` finds the parts of the threads' outline that stand out.
-3. `impact` decides whether anybody waits for the program. If not, nothing is a problem.
-4. `engine` runs the `rules`. A rule that matches returns evidence: data, not text.
-5. `ranking` orders the results, and `hysteresis` keeps them steady between refreshes.
-6. `render` turns them into findings, with each rule's own `message()` and an outline.
+1. `snapshot` collects everything that may be read.
+2. `subjects` outlines what somebody waits for, and `impact` says whether that is a problem.
+3. `causes` picks the part that stands out. `places` names it by a path, and `other_side` says
+   what a lock's holder, a server or a child did meanwhile.
+4. The first of the `signs` that applies names its work, and may give advice.
+5. `limits` are checked for each process and the host, and `searches` look for hangs and leaks.
+6. `verdict` puts all that in a fixed order, and `statements` and `summary` draft the words.
 
-`analyzer` runs steps 1 to 5 every few seconds. `diagnoser` is the entry point: it
-caches that result, and repeats step 6 on each call so that percentages are current.
+`analyzer` does this every few seconds. `diagnoser` is the entry point: it finishes the `drafts` on
+each call, so that their numbers are those of the panes.
 
 The package reads only the run's state, never /proc or a source file, so a replay gets the same
-diagnosis as the live run. docs/rules.md lists the rules; CONTRIBUTING.md shows how to add one.
+diagnosis as the live run. docs/rules.md lists the rows; CONTRIBUTING.md shows how to add one.
 """

@@ -11,17 +11,16 @@ from msgspec.structs import replace
 
 from kvtop.analysis.command.account import account_for_run
 from kvtop.analysis.command.parts import RunAccount
-from kvtop.analysis.crashes import as_at_exit
 from kvtop.analysis.function_tables import CpuFunctions, cpu_functions, wait_functions
 from kvtop.analysis.node_functions import hottest_node_function
-from kvtop.analysis.outline.model import Outline, portions_in, portions_of
+from kvtop.analysis.outline.model import Outline, Portion, portions_in, portions_of
 from kvtop.analysis.profiles import profile_of
 from kvtop.analysis.requests.outline import by_statement
 from kvtop.analysis.requests.routes import Traffic, traffic_in
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.timeline import timeline_of
 from kvtop.analysis.wall_time.rows import BreakdownRow
-from kvtop.analysis.wall_time.slices import Slice
+from kvtop.analysis.wall_time.slices import Slice, without_waits_for_children
 from kvtop.config.crash_log import report_crash
 from kvtop.diagnosis import reasons
 from kvtop.diagnosis.analyzer import (
@@ -31,21 +30,18 @@ from kvtop.diagnosis.analyzer import (
     Analyzer,
     awaited_language,
     has_restarted,
-    stopped_targets,
 )
+from kvtop.diagnosis.cluster import cluster_findings, cluster_summary
 from kvtop.diagnosis.cluster_state import ClientImpact, ClusterMonitor, ClusterState
-from kvtop.diagnosis.command import command_findings, command_summary
-from kvtop.diagnosis.detection import Detection, standalone_detection
-from kvtop.diagnosis.engine import diagnose_cluster
+from kvtop.diagnosis.drafts import Panes
 from kvtop.diagnosis.live_outline import LiveOutline
 from kvtop.diagnosis.model import Diagnosis, Finding, Kind
-from kvtop.diagnosis.ranking import pair_with_cpu_saturation
-from kvtop.diagnosis.render import Tables, render, render_all
 from kvtop.diagnosis.rhythm import MAX_SECONDS_BETWEEN_CHECKS, SECONDS_BETWEEN_CHECKS, Rhythm
-from kvtop.diagnosis.rules.resources import ProcessStopped
-from kvtop.diagnosis.rules.subprocess import ProcessCrashed
+from kvtop.diagnosis.searches.processes import latest_crash, stopped_process, stopped_targets
 from kvtop.diagnosis.snapshot import StackQueries
-from kvtop.diagnosis.thresholds import Evaluation
+from kvtop.diagnosis.table import Trace
+from kvtop.diagnosis.verdict import Verdict
+from kvtop.diagnosis.wording.phrases import join_sentences
 from kvtop.model.events import ThreadState
 from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.ring import SampleFilter
@@ -73,6 +69,8 @@ class _ScopeCache(Struct):
     active_outline: LiveOutline
     analysis: Analysis = field(default_factory=Analysis)
     analysis_revision: object = None
+    shown: Verdict = Verdict()
+    """That of the analysis, or of the one before it."""
     analyzed_functions: CpuFunctions | None = None
     """perf top at the time of the analysis."""
     moved_at: float = -inf
@@ -98,6 +96,18 @@ class _ScopeCache(Struct):
         default_factory=lambda: Job(1.0, MAX_SECONDS_BETWEEN_CHECKS, share=HURRIED_SHARE)
     )
 
+    @property
+    def is_contested(self) -> bool:
+        """Whether the last analysis has disagreed with what is shown."""
+        return self.shown is not self.analysis.verdict
+
+    def set_analysis(self, analysis: Analysis, may_keep: bool) -> None:
+        """Show its verdict, unless that is the first to disagree with what is shown."""
+        is_kept = may_keep and not self.is_contested and self.shown.outlasts(analysis.verdict)
+        self.analysis = analysis
+        if not is_kept:
+            self.shown = analysis.verdict
+
     def set_traffic(self, traffic: Traffic | None, until: float) -> None:
         """Keep the requests up to a time."""
         self.traffic, self.traffic_until = traffic, until
@@ -116,19 +126,18 @@ class Diagnoser:
         *,
         resolve: Callable[[Frame], object] = lambda frame: None,
         is_final: bool = False,
-        exhaustive: bool = False,
         is_live: bool = False,
     ) -> None:
         """Create a diagnoser that has shown nothing yet.
 
         ``resolve`` is called with compiled functions whose source line is wanted. See `Analyzer`
-        for ``is_final`` and ``exhaustive``, and `Rhythm` for ``is_live``.
+        for ``is_final``, and `Rhythm` for ``is_live``.
         """
         self._is_live = is_live
         self._state = state
         self._stacks = StackQueries(timeline_of(state), state.table, SourceLocator(state, resolve))
         self._cluster = ClusterMonitor(state)
-        self._analyzer = Analyzer(state, self._stacks, self._cluster, is_final, exhaustive)
+        self._analyzer = Analyzer(state, self._stacks, self._cluster, is_final)
         self._caches: dict[Scope, _ScopeCache] = {}
         self._account: tuple[object, RunAccount | None] = None, None
         """With the revision that it was computed for."""
@@ -236,7 +245,9 @@ class Diagnoser:
         is_new_analysis = is_due or revision != cache.analysis_revision
         if is_new_analysis:
             with cache.rhythm.analyzing():
-                cache.analysis = self._analyzer.analyze(scope, cache.analysis)
+                analysis = self._analyzer.analyze(scope, self._command_account(scope))
+            is_moving = not self._analyzer.is_complete(scope) and not is_first
+            cache.set_analysis(analysis, is_moving and revision == cache.analysis_revision)
             cache.analysis_revision = revision
             cache.cpu_outline.allow_new_shape()
             cache.active_outline.allow_new_shape()
@@ -250,7 +261,7 @@ class Diagnoser:
         settled_at = self._cluster.settled_at() if scope.range is None else -inf
         if settled_at != cache.cluster_settled_at and not is_new_analysis:
             # They describe the time before a fault. A new analysis now would delay showing it.
-            cache.analysis.problems.clear()
+            cache.shown = cache.analysis.verdict = Verdict(summary=cache.shown.summary)
         cache.cluster_settled_at = settled_at
         diagnosis = self._render(scope, cache)
         if is_new_analysis or diagnosis != cache.diagnosis:
@@ -260,12 +271,13 @@ class Diagnoser:
     def _has_reason(self, scope: Scope, cache: _ScopeCache) -> bool:
         """Return whether the rules may come to another result than the last time."""
         state, analysis = self._state, cache.analysis
-        if state.info.is_machine or cache.shows_details(state):
+        if state.info.is_machine or cache.shows_details(state) or cache.is_contested:
             return True
         if analysis.seconds < min(_SECONDS_FOR_STANDING_VERDICT, scope.window / 2):
             return True
         # perf top tells when a hot function cools down. Only its rule knows when another ends.
-        if any(each.kind is not Kind.CPU or each.route for each in analysis.problems):
+        problems = [draft.finding for draft in analysis.verdict.problems]
+        if any(each.kind is not Kind.CPU or each.route is not None for each in problems):
             return True
         if not state.activity.machine:
             return False
@@ -275,7 +287,7 @@ class Diagnoser:
         if state.info.has_cluster:
             # While the stress clients are served well, whatever else the rules find is dropped.
             impact = self._cluster.client_impact(max(start, self._cluster.settled_at()), end)
-            return bool(analysis.problems) or impact is not ClientImpact.NONE
+            return bool(problems) or impact is not ClientImpact.NONE
 
         if cache.moved_at > start:
             return True  # The window is still filling with the time since then.
@@ -342,101 +354,76 @@ class Diagnoser:
         start, _ = scope.span(-inf, state.newest)
         return self._cluster.current_state(start, hottest)
 
-    def _crash(self, scope: Scope) -> list[Detection]:
-        """Return the detection of the latest crash in a scope, if there is one."""
-        # A crash changes the load, so the window soon starts after it.
-        start, _ = replace(scope, since=None).span(-inf, self._state.sampled_until)
-        end = inf if scope.range is None else scope.range.end
-        state = self._state
-        crashes = [one for one in state.markers.items if one.signal and start <= one.time < end]
-        if not crashes:
-            return []
-        latest = as_at_exit(state, crashes[-1])
-        # kvtop's own start-up is no part of a command's run.
-        started = state.command_exit.started_at if state.command_exit else state.info.started
-        seconds = max(0.0, latest.time - started)
-        evidence = ProcessCrashed(latest.label, latest.signal, seconds, len(crashes))
-        return [standalone_detection(evidence, Evaluation(evidence.id))]
-
     def _awaits_first_result(self, scope: Scope, analysis: Analysis) -> bool:
         """Return whether a live view has too little data for an analysis that may find problems."""
         if self._analyzer.is_complete(scope):
             return False
         needed_seconds = self._analyzer.seconds_for_problems(scope)
-        return analysis.summary is None or analysis.seconds < needed_seconds
+        return analysis.verdict.summary is None or analysis.seconds < needed_seconds
 
     def _analysis_revision(self) -> object:
         """Return a value that changes whenever the rules have to run again at once."""
         state = self._state
         if not state.activity.machine:
-            return "no data"
+            return "no data", self._command_revision()
         return (
             awaited_language(state),
             state.perf.event,
             bool(state.targets),
             self._command_revision(),
             sorted(stopped_targets(state)),
+            state.table.generation,  # A new one voids the IDs of stacks.
         )
 
-    def _tables(self, scope: Scope, cache: _ScopeCache) -> Tables:
+    def _panes(self, scope: Scope, cache: _ScopeCache) -> Panes:
         def cpu_outline() -> Outline:
             functions = self.cpu_functions(scope)
             return cache.cpu_outline.of(functions, lambda: portions_of(functions.profile.counts))
 
         def active_outline() -> Outline:
-            active = (piece for piece in cache.slices if piece.state.is_active)
-            return cache.active_outline.of(
-                cache.slices, lambda: by_statement(portions_in(active), cache.traffic)
-            )
+            return cache.active_outline.of(cache.slices, active_portions)
+
+        def active_portions() -> list[Portion]:
+            active = [piece for piece in cache.slices if piece.state.is_active]
+            return by_statement(portions_in(without_waits_for_children(active)), cache.traffic)
 
         cpu = partial(self.cpu_functions, scope)
-        return Tables(cpu, cpu_outline, active_outline, cache.traffic, self._stacks.locator)
+        return Panes(cpu, cpu_outline, active_outline, cache.traffic, self._stacks.locator)
 
     def _render(self, scope: Scope, cache: _ScopeCache) -> Diagnosis:
-        analysis, tables = cache.analysis, self._tables(scope, cache)
-        if scope.range is None and (account := self._command_account()) is not None:
-            detections = [*self._crash(scope), *analysis.problems]
-            return Diagnosis(
-                findings=tuple(command_findings(account, detections, tables)),
-                summary=command_summary(account, tables),
-                account=account,
-                breakdown=analysis.breakdown,
-                requests=analysis.requests,
-                evaluations=tuple(analysis.evaluations),
-            )
-        caveat = self._caveat(scope, analysis)
-        is_machine = self._state.info.is_machine
-        problems = analysis.problems if is_machine else pair_with_cpu_saturation(analysis.problems)
-        findings = render_all(problems, tables, caveat)
-        cluster = self._cluster_state(scope)  # It outranks the time window.
-        # A cluster has a rule for paused nodes, and a machine's stopped jobs are no problem.
-        if scope.range is None and cluster is None and not is_machine:
-            findings += [render(problem, tables) for problem in self._stopped_process()]
-        findings[:0] = [render(crash, tables) for crash in self._crash(scope)]
-        summary, evaluations = None, analysis.evaluations
+        state, analysis, panes = self._state, cache.analysis, self._panes(scope, cache)
+        account = self._command_account(scope)
+        caveat = "" if account else self._caveat(scope, analysis)
+        findings = [draft.finish(panes) for draft in cache.shown.problems]
+        findings[:1] = [_with_note(first, caveat) for first in findings[:1]]
+        summary = None
+        if cache.shown.summary is not None:
+            summary = _with_note(cache.shown.summary.finish(panes), caveat)
 
+        # These are the state now, and outrank the time window.
+        cluster, trace = self._cluster_state(scope), Trace()
+        current = [latest_crash(state, scope)]
         if cluster is not None:
-            result = diagnose_cluster(cluster)
-            current = [render(problem, tables) for problem in result.problems]
-            findings = _without_repetitions([*current, *findings])
-            summary = render(result.summary, tables) if result.summary else None
-            evaluations = [*evaluations, *result.evaluations]
-        if summary is None and analysis.summary is not None:
-            summary = render(analysis.summary, tables, caveat)
+            current[:0] = cluster_findings(cluster, trace)
+            summary = cluster_summary(cluster) or summary
+        elif scope.range is None and not state.info.is_machine:
+            current.append(stopped_process(state))  # A machine's stopped jobs are no problem.
+        findings[:0] = filter(None, current)
         return Diagnosis(
-            findings=tuple(findings),
+            findings=tuple(_without_repetitions(findings) if cluster else findings),
             summary=summary,
             pending="" if findings or summary else self._why_pending(scope, analysis),
+            account=account,
             load_verdict=cluster.load_verdict if cluster else None,
             breakdown=analysis.breakdown,
             requests=analysis.requests,
-            evaluations=tuple(evaluations),
+            rows=(*analysis.trace.results, *trace.results),
         )
 
-    def _command_account(self) -> RunAccount | None:
+    def _command_account(self, scope: Scope) -> RunAccount | None:
         """Return the account of a command that somebody waited for, as opposed to a server."""
         state = self._state
-        if state.command_exit is None:
+        if state.command_exit is None or scope.range is not None:
             return None
         revision = self._command_revision()
         if revision != self._account[0]:
@@ -456,16 +443,6 @@ class Diagnoser:
         is_settled = state.newest > state.command_exit.time + SECONDS_BETWEEN_CHECKS
         lines = state.sources.revision, tuple(state.locations.values())
         return state.command_exit, is_settled or observed, lines
-
-    def _stopped_process(self) -> list[Detection]:
-        """Return the detection of the first target that is stopped now, if there is one."""
-        stopped = stopped_targets(self._state)
-        if not stopped:
-            return []
-        label, usage = next(iter(stopped.items()))
-        is_whole_program = len(stopped) == len(self._state.targets)
-        evidence = ProcessStopped(label, usage.pid, is_whole_program)
-        return [standalone_detection(evidence, Evaluation(evidence.id))]
 
     def _why_pending(self, scope: Scope, analysis: Analysis) -> str:
         """Return why an analysis has not even a summary."""
@@ -489,7 +466,7 @@ class Diagnoser:
         if self._state.command_exit is not None:
             # perf samples a command from its start, before the first wall-time interval.
             seconds = self._state.command_exit.wall_seconds
-        elif analysis.summary is None:
+        elif analysis.verdict.summary is None:
             return ""
         if seconds >= SECONDS_FOR_PROBLEMS:
             return ""
@@ -497,6 +474,10 @@ class Diagnoser:
 
     def _sample_count(self) -> str:
         return plural(len(self._state.perf) or len(self._state.runtimes), "sample")
+
+
+def _with_note(finding: Finding, note: str) -> Finding:
+    return replace(finding, detail=join_sentences(finding.detail, note))
 
 
 def _without_repetitions(findings: Sequence[Finding]) -> list[Finding]:

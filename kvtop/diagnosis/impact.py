@@ -1,4 +1,4 @@
-"""Decides whether anybody waits for the program.
+"""Decides whether a subject is a problem: whether anybody waits for it, and for too long.
 
 Every program has a hottest function. It is a problem only if clients wait for responses, if
 somebody waits for a busy batch job to finish, or if a server has no capacity left.
@@ -7,83 +7,271 @@ somebody waits for a busy batch job to finish, or if a server has no capacity le
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
-from enum import Enum
+from collections.abc import Iterable
+from functools import cached_property
 
+from kvtop.analysis.outline.causes import is_spread_out
 from kvtop.analysis.requests.routes import SLOW_SECONDS
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
 from kvtop.analysis.wall_time.slices import Slice, seconds_by
 from kvtop.analysis.wall_time.thread_state import MIN_BUSY_SHARE
-from kvtop.diagnosis.bottleneck import BLOCKING_STATES, Bottleneck
+from kvtop.diagnosis.causes import BLOCKING_STATES, Cause
 from kvtop.diagnosis.metrics import ProgramMetrics
+from kvtop.diagnosis.places import shares_in
 from kvtop.diagnosis.snapshot import Snapshot
-from kvtop.diagnosis.thresholds import AtLeast, Evaluation, ratio
-from kvtop.diagnosis.units import Unit
+from kvtop.diagnosis.subjects import Subject
+from kvtop.diagnosis.table import Row, at_least, holds, lacks, ratio
 from kvtop.model.events import KernelState, ThreadState
 
-RELEASE_FACTOR = 0.5
-"""Once a problem is shown, it stays until the measurements fall to this part of the thresholds."""
 MAX_CPU_SECONDS_OF_CHEAP_REQUEST = 0.01
 """Above this, requests are CPU-bound, and the process's CPU use is its utilization."""
+MIN_SLOW_CLIENT_SHARE = 0.2
 
 
-class Impact(Enum):
-    """Who is affected by the program's speed."""
+class Demand:
+    """Who waits for the program's work."""
 
-    CLIENTS_WAIT = "clients wait for slow responses"
-    BATCH_JOB_BUSY = "a job or an event loop is held up"
-    WORKERS_SATURATED = "a thread, process or lock is saturated"
-    NONE = "nobody waits for this program"
+    def __init__(self, snapshot: Snapshot, cause: Cause | None) -> None:
+        self._snapshot = snapshot
+        self._cause = cause
+
+    @cached_property
+    def slow_request_share(self) -> float:
+        """The seconds of slow requests per traced second."""
+        traffic = self._snapshot.traffic
+        if traffic is None or traffic.total.max is None:
+            return 0.0
+        return ratio(traffic.total.histogram.total_seconds(SLOW_SECONDS), traffic.traced_seconds)
+
+    @cached_property
+    def has_measured_requests(self) -> bool:
+        """Whether all requests were traced."""
+        return self._snapshot.has_measured_requests
+
+    @cached_property
+    def unread_request_share(self) -> float:
+        """How often a request lay unread. The tracer learns of one only when it is read."""
+        return self._snapshot.program.unread_request_share
+
+    @cached_property
+    def polled_slow_share(self) -> float:
+        """How often polls found a slow client. Each process may see only a few of them."""
+        return sum(process.slow_request_share for process in self._snapshot.program.processes)
+
+    @cached_property
+    def polled_slow_seconds(self) -> float:
+        """For how long they did."""
+        processes = self._snapshot.program.processes
+        return sum(process.slow_request_share * process.seconds for process in processes)
+
+    @cached_property
+    def is_finished_command(self) -> bool:
+        """Whether it is a command that has ended, and no server."""
+        return self._snapshot.ran_to_exit and not self._snapshot.program.is_server
+
+    @cached_property
+    def _critical(self) -> list[Slice]:
+        return _critical_slices(self._snapshot)
+
+    @cached_property
+    def busy_share_of_job(self) -> float:
+        """Of its busiest thread. Time in the run queue counts neither for nor against it."""
+        program = self._snapshot.program
+        runnable = [piece for piece in self._critical if piece.state is ThreadState.RUNNABLE]
+        working = [piece for piece in self._critical if piece.state is not ThreadState.RUNNABLE]
+        schedulable = 1 - busiest_thread_share(program, runnable)
+        return busiest_thread_share(program, working) / schedulable if schedulable > 0 else 1.0
+
+    @cached_property
+    def is_queue_worker(self) -> bool:
+        """Whether it takes its jobs from a queue."""
+        return any(piece.traits.in_worker for piece in self._critical)
+
+    @cached_property
+    def utilization(self) -> float:
+        """That of the busiest thread, process or lock. It may exceed 1."""
+        snapshot = self._snapshot
+        of_lock = _lock_utilization(self._cause) if self._cause else 0.0
+        return max(_thread_utilization(snapshot), _process_utilization(snapshot), of_lock)
+
+    @property
+    def serves_quickly(self) -> bool:
+        """Whether a server's requests were measured, and are quick however busy it is."""
+        traffic, processes = self._snapshot.traffic, self._snapshot.program.processes
+        if traffic is None or traffic.total.max is None or not self.has_measured_requests:
+            return False
+        has_backlog = any(process.unread_request_share for process in processes)
+        return not has_backlog and self.slow_request_share < MIN_SLOW_CLIENT_SHARE
 
 
-class ImpactThresholds:
-    """The limits from which on somebody is considered to wait for the program."""
+class SlowRequests:
+    """The slow ones among a server's measured requests."""
 
-    MIN_SLOW_CLIENT_SHARE = AtLeast(
-        0.2, Unit.SHARE, "Healthy servers have slow responses too, but not a fifth of the time."
-    )
-    MIN_SLOW_CLIENT_SECONDS = AtLeast(
-        3.0, Unit.SECONDS, "Sockets are polled, so one or two slow intervals may be chance."
-    )
-    MIN_JOB_BUSY_SHARE = AtLeast(
-        MIN_BUSY_SHARE, Unit.SHARE, "A program that works less is a daemon with periodic tasks."
-    )
-    MIN_QUEUE_WORKER_BUSY_SHARE = AtLeast(
-        2 * MIN_BUSY_SHARE,
-        Unit.SHARE,
-        "Jobs do not queue up for a worker that is free half the time.",
-    )
-    MIN_UTILIZATION = AtLeast(
-        0.9, Unit.SHARE, "Queues grow quickly above this, even before responses are slow."
-    )
+    def __init__(self, subject: Subject, of_work: Cause | None) -> None:
+        assert subject.route is not None
+        self.subject = subject
+        self._of_work = of_work
+        self._route = subject.route
+
+    @cached_property
+    def latency(self) -> float:
+        """The lowest of the route's percentiles that is slow, in seconds."""
+        return self._route.latency.seconds
+
+    @cached_property
+    def median(self) -> float:
+        """The latency of all requests, slow or not, in seconds."""
+        return self._route.median_seconds
+
+    @cached_property
+    def times_median(self) -> float:
+        """The ratio of the two."""
+        return ratio(self.latency, self.median)
+
+    @cached_property
+    def count(self) -> int:
+        """The number of slow requests."""
+        return self._route.slow_requests
+
+    @cached_property
+    def share(self) -> float:
+        """Of all requests."""
+        return ratio(self.count, self._route.all_requests)
+
+    @cached_property
+    def episodes(self) -> int:
+        """The number of separate periods with slow requests."""
+        return self._route.episodes
+
+    @cached_property
+    def waits_for_cpu(self) -> bool:
+        """Whether their time is mostly run-queue delay."""
+        return self._route.waits_for_cpu
+
+    @cached_property
+    def is_recent(self) -> bool:
+        """Whether some were in the later half of the time. kvtop's own start takes a CPU."""
+        return self._route.is_recent
+
+    @cached_property
+    def is_spread_out(self) -> bool:
+        """Whether no part has most of their time, as in any large application."""
+        if self._route.mostly_waits_avoidably or not self.subject.is_of_requests:
+            return False
+        return is_spread_out(self.subject.outline)
+
+    @cached_property
+    def is_in_hot_function(self) -> bool:
+        """Whether their largest row is mostly in the function that stands out in all CPU time."""
+        of_work = self._of_work
+        if of_work is None or of_work.place is None or not self._route.waits_for_computation:
+            return False
+        [share] = shares_in(
+            of_work.snapshot.profile.table, self._route.row.places, [of_work.place.main]
+        )
+        return share > 1 / 2
 
 
-def assess_impact(
-    snapshot: Snapshot, hot_functions: Sequence[Bottleneck], was_problem: bool, checks: Evaluation
-) -> Impact:
-    """Return who waits for the program. ``was_problem`` lowers the thresholds."""
-    factor = RELEASE_FACTOR if was_problem else 1.0
-    if _clients_wait(snapshot, factor, checks):
-        return Impact.CLIENTS_WAIT
-    is_awaited_command = snapshot.ran_to_exit and not snapshot.program.is_server
-    if is_awaited_command or _job_is_busy(snapshot, factor, checks):
-        return Impact.BATCH_JOB_BUSY
-    utilization = _highest_utilization(snapshot, hot_functions)
-    if checks.passes(ImpactThresholds.MIN_UTILIZATION.scaled(factor), utilization):
-        return Impact.WORKERS_SATURATED
-    return Impact.NONE
+_A_FIFTH = "Healthy servers have slow responses too, but not a fifth of the time."
+CLIENTS_WAIT: tuple[Row[Demand], ...] = (
+    Row(
+        "clients-wait",
+        "Traced requests are slow for much of the time.",
+        (at_least(Demand.slow_request_share, MIN_SLOW_CLIENT_SHARE, _A_FIFTH),),
+    ),
+    Row(
+        "clients-wait",
+        "Requests lie unread in their sockets.",
+        (
+            holds(Demand.has_measured_requests),
+            at_least(Demand.unread_request_share, MIN_SLOW_CLIENT_SHARE, _A_FIFTH),
+        ),
+    ),
+    Row(
+        "clients-wait",
+        "Requests are not traced, and polls of the sockets find clients that wait.",
+        (
+            lacks(Demand.has_measured_requests),
+            at_least(Demand.polled_slow_share, MIN_SLOW_CLIENT_SHARE, _A_FIFTH),
+            at_least(Demand.polled_slow_seconds, 3, "One or two slow intervals may be chance."),
+        ),
+    ),
+)
+AWAITED: tuple[Row[Demand], ...] = (
+    *CLIENTS_WAIT,
+    Row("job-is-busy", "A command has run to its end.", (holds(Demand.is_finished_command),)),
+    Row(
+        "job-is-busy",
+        "A batch job works, or an event loop is held up.",
+        (
+            lacks(Demand.is_queue_worker),
+            at_least(Demand.busy_share_of_job, MIN_BUSY_SHARE, "Less is a daemon's periodic task."),
+        ),
+    ),
+    Row(
+        "job-is-busy",
+        "The worker of a job queue is seldom free.",
+        (at_least(Demand.busy_share_of_job, 2 * MIN_BUSY_SHARE, "With less, jobs do not queue."),),
+    ),
+    Row(
+        "saturated",
+        "A thread, a process or a lock has no capacity left.",
+        (at_least(Demand.utilization, 0.9, "Above this, queues grow before responses are slow."),),
+    ),
+)
+"""The program's work is a problem if any of these applies."""
 
-
-def serves_quickly(snapshot: Snapshot) -> bool:
-    """Return whether a server's requests were measured, and are quick however busy it is.
-
-    A latency includes the time in the socket's queue, but a request that is never read has none.
-    """
-    slow_share = _slow_request_share(snapshot)
-    if slow_share is None or not snapshot.has_measured_requests:
-        return False
-    has_backlog = any(process.unread_request_share for process in snapshot.program.processes)
-    return not has_backlog and not ImpactThresholds.MIN_SLOW_CLIENT_SHARE.accepts(slow_share)
+_SEVERAL = at_least(SlowRequests.count, 4, "Fewer may be the first ones, with cold caches.")
+_REPEATED = at_least(SlowRequests.episodes, 2, "Any machine has a hiccup now and then.")
+STALL: Row[SlowRequests] = Row(
+    "slow-requests",
+    "A request takes a second, wherever that goes.",
+    (at_least(SlowRequests.latency, 1.0, "A user notices that, even if it happens once."),),
+)
+SLOW: tuple[Row[SlowRequests], ...] = (
+    STALL,
+    Row(
+        "slow-requests",
+        "Most requests are slow.",
+        (_SEVERAL, at_least(SlowRequests.median, SLOW_SECONDS, "Less feels immediate.")),
+    ),
+    Row(
+        "slow-requests",
+        "The tail is slow.",
+        (
+            _SEVERAL,
+            _REPEATED,
+            lacks(SlowRequests.waits_for_cpu),
+            at_least(SlowRequests.share, 0.005, "From here on, slow requests shape the p99."),
+        ),
+    ),
+    Row(
+        "slow-requests",
+        "Rare stalls are long.",
+        (
+            _SEVERAL,
+            _REPEATED,
+            lacks(SlowRequests.waits_for_cpu),
+            at_least(SlowRequests.times_median, 100, "At high rates, a stall catches only a few."),
+        ),
+    ),
+    Row(
+        "slow-requests",
+        "Requests keep waiting for a CPU.",
+        (
+            _SEVERAL,
+            _REPEATED,
+            holds(SlowRequests.is_recent),
+            at_least(SlowRequests.share, 0.03, "On a small machine, any burst delays a few."),
+        ),
+    ),
+)
+"""A route is examined if any of these applies."""
+ORDINARY: Row[SlowRequests] = Row(
+    "ordinary-latency",
+    "A route without a sign, whose time is spread, is no problem unless it takes a second.",
+    (holds(SlowRequests.is_spread_out), lacks(SlowRequests.is_in_hot_function)),
+)
 
 
 def busiest_thread_share(program: ProgramMetrics, slices: Iterable[Slice]) -> float:
@@ -96,51 +284,6 @@ def busiest_thread_share(program: ProgramMetrics, slices: Iterable[Slice]) -> fl
             process.threads[piece.tid], piece.seconds
         )
     return max(shares.values(), default=0.0)
-
-
-def _clients_wait(snapshot: Snapshot, factor: float, checks: Evaluation) -> bool:
-    threshold = ImpactThresholds.MIN_SLOW_CLIENT_SHARE.scaled(factor)
-    slow_share = _slow_request_share(snapshot)
-    if slow_share is not None and checks.passes(threshold, slow_share):
-        return True
-    if snapshot.has_measured_requests:
-        # The tracer learns of a request only when the server reads it.
-        return checks.passes(threshold, snapshot.program.unread_request_share)
-    return _clients_seem_to_wait(snapshot.program, factor, checks)
-
-
-def _slow_request_share(snapshot: Snapshot) -> float | None:
-    """Return the seconds of slow requests per traced second; None if no latency was measured."""
-    traffic = snapshot.traffic
-    if traffic is None or traffic.total.max is None:
-        return None
-    return ratio(traffic.total.histogram.total_seconds(SLOW_SECONDS), traffic.traced_seconds)
-
-
-def _clients_seem_to_wait(program: ProgramMetrics, factor: float, checks: Evaluation) -> bool:
-    """Estimate from polls of the sockets."""
-    # Shares are added up, because each of a server's processes may see only a few clients.
-    share = sum(process.slow_request_share for process in program.processes)
-    if not checks.passes(ImpactThresholds.MIN_SLOW_CLIENT_SHARE.scaled(factor), share):
-        return False
-    seconds = sum(process.slow_request_share * process.seconds for process in program.processes)
-    return checks.passes(ImpactThresholds.MIN_SLOW_CLIENT_SECONDS.scaled(factor), seconds)
-
-
-def _job_is_busy(snapshot: Snapshot, factor: float, checks: Evaluation) -> bool:
-    program = snapshot.program
-    critical = _critical_slices(snapshot)
-    runnable = [piece for piece in critical if piece.state is ThreadState.RUNNABLE]
-    working = [piece for piece in critical if piece.state is not ThreadState.RUNNABLE]
-    # Time in the run queue counts neither for nor against the program.
-    schedulable_share = 1 - busiest_thread_share(program, runnable)
-    working_share = busiest_thread_share(program, working)
-    busy_share = working_share / schedulable_share if schedulable_share > 0 else 1.0
-
-    threshold = ImpactThresholds.MIN_JOB_BUSY_SHARE
-    if any(piece.traits.in_worker for piece in critical):
-        threshold = ImpactThresholds.MIN_QUEUE_WORKER_BUSY_SHARE
-    return checks.passes(threshold.scaled(factor), busy_share)
 
 
 def _critical_slices(snapshot: Snapshot) -> list[Slice]:
@@ -178,15 +321,6 @@ def _waits_for_next_job(piece: Slice, process: ProcessTotals) -> bool:
         return True  # It does not run at all for seconds at a time.
     is_idle_loop = piece.channel is KernelState.EVENTS and not piece.task_count
     return is_idle_loop and not process.sends_requests
-
-
-def _highest_utilization(snapshot: Snapshot, hot_functions: Sequence[Bottleneck]) -> float:
-    """Return the utilization of the busiest thread, process or lock. It may exceed 1."""
-    return max(
-        _thread_utilization(snapshot),
-        _process_utilization(snapshot),
-        _lock_utilization(snapshot.program, hot_functions),
-    )
 
 
 def _thread_utilization(snapshot: Snapshot) -> float:
@@ -230,12 +364,12 @@ def _has_costly_requests(snapshot: Snapshot, process: ProcessTotals) -> bool:
     return process.cpu_cores / snapshot.request_rate > MAX_CPU_SECONDS_OF_CHEAP_REQUEST
 
 
-def _lock_utilization(program: ProgramMetrics, hot_functions: Sequence[Bottleneck]) -> float:
-    """Return the highest mean number of threads that queue for a lock in one function."""
-    queue_lengths = [0.0]
-    for function in hot_functions:
-        seconds = seconds_by(function.inclusive_slices, lambda piece: piece.state)
-        # Unless the holder computes in the same function, the threads may be waiting for an event.
-        if seconds.get(ThreadState.ON_CPU, 0.0) >= MIN_BUSY_SHARE * program.seconds:
-            queue_lengths.append(seconds.get(ThreadState.LOCK, 0.0) / program.seconds)
-    return max(queue_lengths)
+def _lock_utilization(cause: Cause) -> float:
+    """Return the mean number of threads that queue for a lock in the cause's function."""
+    snapshot, function = cause.snapshot, cause.work.function
+    inside = snapshot.stacks.within(function, snapshot.work) if function else []
+    seconds = seconds_by(inside, lambda piece: piece.state)
+    # Unless the holder computes in the same function, the threads may be waiting for an event.
+    if seconds.get(ThreadState.ON_CPU, 0.0) < MIN_BUSY_SHARE * snapshot.program.seconds:
+        return 0.0
+    return seconds.get(ThreadState.LOCK, 0.0) / snapshot.program.seconds

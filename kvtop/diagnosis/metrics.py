@@ -14,7 +14,7 @@ from msgspec import Struct
 
 from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals, most_common_name
 from kvtop.analysis.wall_time.slices import Slice, concurrent_threads, total_seconds
-from kvtop.diagnosis.thresholds import ratio
+from kvtop.diagnosis.table import ratio
 from kvtop.model.events import KernelState, MachineActivity, ProcessActivity
 
 MIN_INTERVALS_WITH_UPSTREAM_CALLS = 5
@@ -78,7 +78,7 @@ class ProgramMetrics(Struct, frozen=True, dict=True):
     @cached_property
     def seconds(self) -> float:
         """How long the longest-lived process was measured."""
-        return max(process.seconds for process in self.processes)
+        return max((process.seconds for process in self.processes), default=0.0)
 
     @cached_property
     def intervals(self) -> list[ProcessActivity]:

@@ -12,12 +12,15 @@ from kvtop.analysis.cluster_health import NodeProblem
 from kvtop.analysis.command.parts import RunAccount
 from kvtop.analysis.requests.cluster_stalls import Explanation
 from kvtop.analysis.wall_time.breakdown import Breakdown
-from kvtop.diagnosis.thresholds import Evaluation
 from kvtop.model.events.trace import TraceView
 from kvtop.util.sanitize import safe_text
 
 MAX_FINDINGS_SHOWN = 3
 """Screens and ``--once`` show this many findings. JSON and reports have all of them."""
+MAX_HEADLINE_LENGTH = 110
+"""Fits 120 columns together with a pane's frame and an icon."""
+NARROW_HEADLINE_LENGTH = 72
+"""Fits 80 columns together with a pane's frame and an icon."""
 MAX_ROW_LENGTH = 200
 
 
@@ -33,7 +36,7 @@ class Severity(IntEnum):
 
 
 class Kind(StrEnum):
-    """A family of related rules. A function gets at most one finding of each kind."""
+    """What a finding is about."""
 
     SUMMARY = "summary"
     REGRESSION = "regression"
@@ -131,17 +134,17 @@ class Finding(Struct, frozen=True):
     kind: Kind
     severity: Severity
     headline: str
-    """Fits into an 80-column pane. It has no final period."""
+    """It has at most `MAX_HEADLINE_LENGTH` characters, and no final period."""
     detail: str = ""
     """Measured facts that have no place in an outline, in full sentences."""
     recommendation: str = ""
     """An imperative in lower case, which reads well after "Try: "."""
     function: AppFunction | None = None
     view: View = View.FLAMEGRAPH
-    cost: float = 0.0
-    """The ranking score: about the share of time that is lost, and above 1 if it is urgent."""
-    evidence: object = None
-    """The instance of the rule that matched."""
+    shorter_headlines: tuple[str, ...] = ()
+    """Ever shorter forms of the headline, for a narrow screen."""
+    pid: int = 0
+    """On a machine, the main process of the service that it is about."""
     outline: tuple[OutlineRow, ...] = ()
     """Where the time goes, in at most eight rows. It is empty if that adds nothing."""
     route: str | None = None
@@ -150,6 +153,11 @@ class Finding(Struct, frozen=True):
     """Set if its share is of one node's CPU time. perf top then shows only that node."""
     node_problems: tuple[NodeProblem, ...] = ()
     """What the recommendation would end, so that a dashboard can name the key for it."""
+
+    def headline_within(self, width: int) -> str:
+        """Return the longest form of the headline that fits a width, or else the shortest one."""
+        forms = self.headline, *self.shorter_headlines
+        return next((form for form in forms if len(form) <= width), forms[-1])
 
     @property
     def text(self) -> str:
@@ -161,6 +169,29 @@ class Finding(Struct, frozen=True):
     def sentences(self) -> str:
         """The headline and the detail, for a person who gets only one line."""
         return ". ".join(filter(None, (self.headline, self.detail)))
+
+
+class Check(Struct, frozen=True):
+    """A condition of a row, and what was measured."""
+
+    condition: str
+    value: str
+    passed: bool
+
+
+class RowResult(Struct, frozen=True):
+    """How a row of a table compared with the measurements."""
+
+    row_id: str
+    subject: str
+    """The function, route or process that it was applied to."""
+    checks: tuple[Check, ...]
+    """Up to the first that failed."""
+
+    @property
+    def applies(self) -> bool:
+        """Whether all conditions hold."""
+        return all(check.passed for check in self.checks)
 
 
 @dataclass(frozen=True)
@@ -180,8 +211,8 @@ class Diagnosis:
     breakdown: Breakdown = field(default=Breakdown(), compare=False)
     """The wall-time breakdown."""
     requests: Explanation = field(default=Explanation(), compare=False)
-    evaluations: tuple[Evaluation, ...] = field(default=(), compare=False)
-    """Every check that was made, for ``--explain``."""
+    rows: tuple[RowResult, ...] = field(default=(), compare=False)
+    """Every row that was tried, for ``--explain``."""
 
     @property
     def shown(self) -> tuple[Finding, ...]:

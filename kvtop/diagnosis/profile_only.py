@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from kvtop.analysis.function_tables import CpuFunctions, listed_functions, program_functions
+from kvtop.analysis.function_tables import CpuFunctions, listed_functions
 from kvtop.analysis.outline.causes import causes
-from kvtop.analysis.outline.model import Outline, portions_of
+from kvtop.analysis.outline.model import portions_of
 from kvtop.analysis.outline.tree import outline_of
-from kvtop.diagnosis.context import Context, Wait
-from kvtop.diagnosis.detection import Detection
-from kvtop.diagnosis.model import Diagnosis, View
-from kvtop.diagnosis.render import Tables, render
-from kvtop.diagnosis.rules.cpu import rule_for
-from kvtop.diagnosis.rules.summary import EventHotspot
+from kvtop.diagnosis.drafts import Draft, Panes
+from kvtop.diagnosis.model import Diagnosis, Finding, Severity
+from kvtop.diagnosis.places import place_of
+from kvtop.diagnosis.signs import FLAT_PROFILE, UNSIGNED
+from kvtop.diagnosis.statements import Statement
+from kvtop.diagnosis.subjects import Subject
+from kvtop.diagnosis.summary import event_hotspot
 from kvtop.model.events import ThreadState
 from kvtop.model.profile.model import Profile
 
@@ -29,21 +30,19 @@ def diagnose_profile(profile: Profile, samples: int | None, is_cpu_time: bool) -
         return _TOO_FEW
     outline = outline_of(profile.table, portions_of(profile.counts))
     cause = next((part for part in causes(outline) if part.function), None)
-    function, rule = None if cause is None else cause.function, rule_for(cause)
-    context = Context(Wait(ThreadState.ON_CPU), function)
-    detection = Detection(rule, rule.kind, View.FLAMEGRAPH, 1.0, function, context)
+    place = None
+    if cause is not None and cause.function is not None:
+        place = place_of(profile.table, cause.stacks, cause.function.frame)
+    statement = Statement(Subject(outline), cause if place else None, place=place)
+    rule_id, kind = UNSIGNED[ThreadState.ON_CPU] if place else FLAT_PROFILE
+    unworded = Finding(rule_id, kind, Severity.WARNING, "")
     cpu = CpuFunctions(tuple(listed_functions(profile.table, profile.counts)), profile)
-    quantity = "CPU time" if is_cpu_time else "the time"
-    finding = render(detection, Tables(lambda: cpu, lambda: outline, quantity=quantity))
-    return Diagnosis((finding,)) if cause else Diagnosis(summary=finding)
+    panes = Panes(lambda: cpu, lambda: outline, quantity="CPU time" if is_cpu_time else "the time")
+    finding = Draft(unworded, statement.headlines, statement.outline, place).finish(panes)
+    return Diagnosis((finding,)) if place else Diagnosis(summary=finding)
 
 
 def diagnose_event(profile: Profile, event: str) -> Diagnosis:
     """Name the function with the most samples of an event that is not time."""
-    table, counts = profile.table, profile.counts
-    functions = program_functions(table, counts) or listed_functions(table, counts)
-    if not functions or profile.total < MIN_SAMPLES:
-        return _TOO_FEW
-    hotspot = EventHotspot.among(event, functions)
-    detection = Detection(hotspot, hotspot.kind, View.FLAMEGRAPH, hotspot.share, hotspot.function)
-    return Diagnosis(summary=render(detection, Tables(lambda: CpuFunctions((), profile), Outline)))
+    summary = event_hotspot(profile, event) if profile.total >= MIN_SAMPLES else None
+    return Diagnosis(summary=summary) if summary else _TOO_FEW

@@ -13,7 +13,6 @@ from statistics import fmean
 from kvtop.analysis.function_tables import CpuFunctions
 from kvtop.analysis.requests.routes import Traffic
 from kvtop.analysis.wall_time.slices import Slice, seconds_by
-from kvtop.diagnosis.hysteresis import RELATIVE_TOLERANCE
 from kvtop.diagnosis.snapshot import MIN_RELEVANT_SHARE
 from kvtop.model.events import ProcessActivity, ThreadState
 from kvtop.model.profile.frames import Frame
@@ -79,7 +78,7 @@ def has_traffic_moved(before: Traffic | None, now: Traffic | None) -> bool:
         return before is not now
     old, new = before.total, now.total
     pairs = (old.rate, new.rate), (old.p50, new.p50), (old.p99, new.p99)
-    return not all(isclose(a or 0.0, b or 0.0, rel_tol=RELATIVE_TOLERANCE) for a, b in pairs)
+    return not all(isclose(a or 0.0, b or 0.0, rel_tol=MIN_MOVE_OF_SHARE) for a, b in pairs)
 
 
 def do_clients_suffer(state: RunState, traffic: Traffic | None, start: float, end: float) -> bool:

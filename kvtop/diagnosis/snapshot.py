@@ -1,4 +1,4 @@
-"""Everything that rules may read about one time range."""
+"""Everything that the diagnosis may read about one time range."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ from kvtop.analysis.wall_time.breakdown import Breakdown
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
 from kvtop.analysis.wall_time.slices import (
     Slice,
-    main_state,
     microseconds_by_stack,
     slices_within,
     total_seconds,
+    without_waits_for_children,
 )
 from kvtop.diagnosis.metrics import HostMetrics, ProgramMetrics
 from kvtop.model.events import (
@@ -96,6 +96,8 @@ class ShortLivedChildren(Struct, frozen=True):
     profile: Profile
     most_started: tuple[str, ...] = ()
     """The programs by their number of processes, whereas `commands` goes by CPU time."""
+    stacks: Mapping[int, int] = {}
+    """Their wall time, in which `function` was found."""
 
 
 class EventSamples(Struct, frozen=True):
@@ -134,6 +136,10 @@ class Snapshot(Struct, frozen=True, dict=True):
     other_event: EventSamples | None = None
     """Set if the user has chosen an event that is not time. ``profile`` is empty then."""
     exited_pids: frozenset[int] = frozenset()
+    child_labels: tuple[str, ...] = ()
+    """The targets that are children of other targets."""
+    main_pid: int = 0
+    """The first target that is no child of another."""
     object_growth: Mapping[int, ObjectGrowth] = {}
     """By PID: the latest census of each process that has had one lately."""
     ran_to_exit: bool = False
@@ -189,7 +195,7 @@ class Snapshot(Struct, frozen=True, dict=True):
 
     @cached_property
     def work(self) -> Sequence[Slice]:
-        """The slices among which bottlenecks are found: time on a CPU or blocked.
+        """The slices among which causes are found: time on a CPU or blocked.
 
         Run-queue delay belongs to no function, and the host rules report it. Overhead is left out
         as well, unless there is almost nothing else.
@@ -197,14 +203,14 @@ class Snapshot(Struct, frozen=True, dict=True):
         active = [
             piece for piece in self.breakdown.active if piece.state is not ThreadState.RUNNABLE
         ]
-        # If the parent waits for them, that wait stands for their time.
-        if main_state(active) is not ThreadState.CHILD:
-            workers = (piece for piece in self.other_slices if piece.pid in self.short_workers)
-            active += [
-                each
-                for each in workers
-                if each.state.is_active and each.state is not ThreadState.RUNNABLE
-            ]
+        workers = [
+            piece
+            for piece in self.other_slices
+            if piece.pid in self.short_workers
+            and piece.state.is_active
+            and piece.state is not ThreadState.RUNNABLE
+        ]
+        active = without_waits_for_children([*active, *workers])
         useful = [piece for piece in active if not self._is_overhead(piece)]
         return useful if total_seconds(useful) >= self.min_relevant_seconds else active
 
@@ -293,6 +299,8 @@ def take_snapshot(
         has_left_out_processes=state.health(TARGETS).health is Health.DEGRADED,
         other_event=other_event,
         exited_pids=pids - {target.pid for target in state.targets.values()},
+        child_labels=tuple(each.label for each in state.targets.values() if each.parent in pids),
+        main_pid=next((each.pid for each in state.targets.values() if each.parent not in pids), 0),
         object_growth={
             each.pid: each
             for each in state.object_growth.items
@@ -331,7 +339,7 @@ def _find_children(
     if function is not None and code_origin(function.frame) < CodeOrigin.ENTRY_POINT:
         function = None
     profile = Profile(state.table, counts_by_thread=threads)
-    return ShortLivedChildren(commands, function, profile, most_started)
+    return ShortLivedChildren(commands, function, profile, most_started, wall_time)
 
 
 def _program_of(process: ObservedThread) -> str:

@@ -1,205 +1,302 @@
-"""Chooses the informational finding that says where a program's time goes, or how things stand."""
+"""The summary: where a program's time goes, whether or not that is a problem."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from functools import partial
 
-from msgspec.structs import replace
-
-from kvtop.analysis.app_frames import AppFunction
-from kvtop.analysis.cluster_health import ClusterCondition
+from kvtop.analysis.app_frames import AppFunction, with_application_names
+from kvtop.analysis.command.parts import RunAccount
 from kvtop.analysis.function_tables import listed_functions, program_functions
 from kvtop.analysis.outline.causes import is_spread_out, main_function
 from kvtop.analysis.requests.outline import route_outline
-from kvtop.analysis.wall_time.slices import main_state, majority
-from kvtop.diagnosis.bottleneck import Bottleneck, kernel_bottleneck
-from kvtop.diagnosis.cluster_state import ClusterState
-from kvtop.diagnosis.context import Context, Wait, describe
-from kvtop.diagnosis.detection import Detection
+from kvtop.analysis.requests.routes import Route
+from kvtop.analysis.source_locations import SourceLocator
+from kvtop.analysis.wall_time.slices import Slice, main_state, majority, microseconds_by_stack
+from kvtop.diagnosis.causes import Cause
+from kvtop.diagnosis.drafts import Draft, Panes
 from kvtop.diagnosis.impact import busiest_thread_share
-from kvtop.diagnosis.machine_snapshot import MachineSnapshot
-from kvtop.diagnosis.model import Kind, LoadVerdict, View
-from kvtop.diagnosis.render import MIN_SAMPLES_FOR_SHARE
-from kvtop.diagnosis.rules.cluster import ClusterHealthy
-from kvtop.diagnosis.rules.machine import MachineLoad
-from kvtop.diagnosis.rules.summary import (
-    BriefChildren,
-    Busy,
-    EventHotspot,
-    Idle,
-    RequestsUnknown,
-    ServesRequests,
-    Sleeping,
-    Unobserved,
-)
+from kvtop.diagnosis.model import Finding, Kind, Severity, View
+from kvtop.diagnosis.places import Place, place_of
 from kvtop.diagnosis.snapshot import Snapshot
+from kvtop.diagnosis.statements import (
+    MIN_SAMPLES_FOR_SHARE,
+    Statement,
+    route_rows,
+    statement_of,
+    view_of,
+)
+from kvtop.diagnosis.subjects import Subject, has_guessed_phases
+from kvtop.diagnosis.units import percent
+from kvtop.diagnosis.wording.headlines import paths
+from kvtop.diagnosis.wording.phrases import (
+    MIN_UNNAMED_SHARE_TO_MENTION,
+    NOTHING_STANDS_OUT,
+    function_location,
+)
 from kvtop.model.events import ThreadState
 from kvtop.model.profile.code_origin import CodeOrigin
+from kvtop.model.profile.frames import FrameKind
+from kvtop.model.profile.model import Profile
+from kvtop.util.formatting import duration_text, listing, plural, rounded_number
+from kvtop.util.sanitize import safe_text
+
+REQUESTS_UNKNOWN = "requests-unknown"
+SUMMARIES = {
+    "event-hotspot": "The sampled event is not time, and this function causes most of it.",
+    "command-time": "A command ran to its end, and this is the main part of its run time.",
+    "unexplained-wait": "A request is parked, or a loop sleeps. Either may be by design.",
+    "sleeping": "The program sleeps between rounds of work for longer than it works.",
+    REQUESTS_UNKNOWN: "A server uses little time, but its requests cannot be seen.",
+    "serving": "A server's requests were measured.",
+    "brief-children": "Children use most of the CPU time, and exit before they can be measured.",
+    "unobserved": "The program does little work, and it is unknown what a thread waits for.",
+    "idle": "No thread does a measurable amount of work.",
+    "busy": "The share of time in which the busiest thread runs, is runnable or is blocked.",
+}
+"""By ID, in their order of precedence."""
 
 MAX_IDLE_SHARE = 0.005
 """Anything less is shown as 0%."""
 MAX_MOSTLY_IDLE_SHARE = 0.15
 """Below this there are so few samples that the hottest library function changes all the time."""
+MIN_SAMPLES_OF_LIGHT_WORK = 100
+"""Unless it has this many, over a longer time."""
 MAX_UNOBSERVED_SHARE = 0.5
 """A program is not called idle if more of one thread's time is unknown."""
 MIN_SAMPLES_OF_BRIEF_CHILDREN = 5
 """An idle program that runs a small command now and then is still idle."""
 
 
-def summarize(snapshot: Snapshot, causes: Sequence[Bottleneck]) -> Detection:
-    """Return the summary."""
-    hotspot = _event_hotspot(snapshot)
-    if hotspot is None:
-        return _summarize_time(snapshot, causes)
-    return Detection(hotspot, Kind.SUMMARY, View.FLAMEGRAPH, hotspot.share, hotspot.function)
-
-
-def summarize_cluster(cluster: ClusterState) -> Detection | None:
-    """Return the summary of a cluster, if it is healthy and keeps up with its load."""
-    is_overloaded = cluster.load_verdict is LoadVerdict.OVERLOADED
-    if cluster.health.condition is not ClusterCondition.HEALTHY or is_overloaded:
-        return None
-    view = View.TIMELINE if cluster.load is None else View.SLOW_REQUESTS
-    healthy = ClusterHealthy(cluster.health, cluster.load, cluster.is_settling, cluster.totals)
-    return Detection(healthy, Kind.SUMMARY, view, 0.0)
-
-
-def summarize_machine(snapshot: MachineSnapshot, is_within_limits: bool) -> Detection:
-    """Return the summary of how much of a machine is in use."""
-    load = MachineLoad.of(snapshot.machine, is_within_limits)
-    return Detection(load, Kind.SUMMARY, View.FLAMEGRAPH, 0.0)
-
-
-def _summarize_time(snapshot: Snapshot, causes: Sequence[Bottleneck]) -> Detection:
-    program, active = snapshot.program, snapshot.breakdown.active
+def summarize(snapshot: Snapshot, cause: Cause | None) -> Draft:
+    """Return the summary of a program. ``cause`` is that of its work."""
     # A mean would let idle threads and processes hide the one that works.
-    busy_share = busiest_thread_share(program, active)
-    sleeper, sleep_share = _find_sleep(snapshot)
-    if sleeper is not None and sleep_share > busy_share:
-        sleeping = Sleeping(sleep_share, sleeper)
-        return Detection(sleeping, Kind.SUMMARY, View.WALL_CLOCK, busy_share, sleeper)
-    if (unknown := _unknown_requests(snapshot, busy_share)) is not None:
-        return Detection(unknown, Kind.SUMMARY, View.WALL_CLOCK, busy_share)
-    context = _main_context(snapshot, causes, busy_share)
-    if (serving := _serving(snapshot, context, busy_share)) is not None:
-        return serving
-    if (children := _brief_children(snapshot)) is not None:
-        return Detection(children, Kind.SUMMARY, View.FLAMEGRAPH, busy_share, children.function)
-    return _idle_or_busy(snapshot, busy_share, context)
+    busy_share = busiest_thread_share(snapshot.program, snapshot.breakdown.active)
+    statement = _statement(snapshot, cause, busy_share) if cause else None
+    return (
+        _of_other_event(snapshot)
+        or _sleeping(snapshot, busy_share)
+        or _requests_unknown(snapshot, busy_share)
+        or _serving(snapshot, statement)
+        or _brief_children(snapshot)
+        or _unobserved(snapshot, busy_share)
+        or (_idle(snapshot) if busy_share < MAX_IDLE_SHARE else None)
+        or _busy(snapshot, busy_share, statement)
+    )
 
 
-def _main_context(
-    snapshot: Snapshot, causes: Sequence[Bottleneck], busy_share: float
-) -> Context | None:
-    """Describe where most of the work is, unless there is too little of it to tell."""
-    if busy_share < MAX_MOSTLY_IDLE_SHARE:
-        return None
-    has_samples = _has_enough_cpu_samples(snapshot)
-    if snapshot.has_measured_requests:  # They show which waits matter.
-        causes = [cause for cause in causes if cause.state is ThreadState.ON_CPU]
-    known = (cause for cause in causes if has_samples or cause.state is not ThreadState.ON_CPU)
-    if main := kernel_bottleneck(snapshot) or next(known, None):
-        return describe(snapshot, main)
-    return Context(Wait(ThreadState.ON_CPU)) if has_samples else None
+def summarize_run(run: RunAccount, cause: Cause | None, note: str) -> Draft:
+    """Return how long a command took, and where that time went."""
+    statement = statement_of(cause) if cause else Statement(Subject(run.outline, run))
+    finding = _summary("command-time", detail=note, view=view_of(statement.wait.state))
+    return Draft(finding, statement.headlines, statement.outline, statement.place)
 
 
-def _serving(snapshot: Snapshot, context: Context | None, cost: float) -> Detection | None:
-    """Give the outline of the slowest route, or of the program if all routes are quick."""
-    total = None if snapshot.traffic is None else snapshot.traffic.total
-    if total is None or total.p50 is None or total.p99 is None:
-        return None
-    serving = ServesRequests(total.rate, total.p50, total.p99)
-    if (route := snapshot.slowest_route) is not None:
-        outline = route_outline(snapshot.profile.table, route)
-        serving = replace(serving, is_spread_out=is_spread_out(outline))
-        view = View.SLOW_REQUESTS
-        return Detection(serving, Kind.SUMMARY, view, cost, route=route, outline=outline)
-    if context is None:
-        return Detection(serving, Kind.SUMMARY, View.SLOW_REQUESTS, cost)
-    return Detection(serving, Kind.SUMMARY, View.FLAMEGRAPH, cost, context.function, context)
+def state_wait(cause: Cause) -> Draft:
+    """Return the summary that states a wait which may be by design."""
+    statement, route = statement_of(cause), cause.subject.route
+    finding = _summary("unexplained-wait", view=View.SLOW_REQUESTS if route else View.WALL_CLOCK)
+    return Draft(finding, statement.headlines, statement.outline, statement.place)
 
 
-def _idle_or_busy(snapshot: Snapshot, busy_share: float, context: Context | None) -> Detection:
-    unknown = (each for each in snapshot.breakdown.slices if each.state is ThreadState.UNOBSERVED)
-    unknown_share = busiest_thread_share(snapshot.program, unknown)
-    if busy_share < MAX_MOSTLY_IDLE_SHARE and unknown_share > MAX_UNOBSERVED_SHARE:
-        return Detection(Unobserved(unknown_share), Kind.SUMMARY, View.WALL_CLOCK, busy_share, None)
-    if busy_share < MAX_IDLE_SHARE:
-        idle = Idle(snapshot.has_left_out_processes)
-        return Detection(idle, Kind.SUMMARY, View.FLAMEGRAPH, busy_share, None)
-
-    active = snapshot.breakdown.active
-    busy = Busy(busy_share, main_state(active) is ThreadState.RUNNABLE)
-    computes = context is None or context.wait.state is ThreadState.ON_CPU
-    if not busy.is_mostly_runnable and computes:
-        # Nothing else would explain why the CPU usage is so much lower.
-        waits = majority(active, lambda piece: piece.state is not ThreadState.ON_CPU)
-        busy = replace(busy, is_mostly_waiting=bool(waits))
-    function = None if context is None else context.function
-    return Detection(busy, Kind.SUMMARY, View.FLAMEGRAPH, busy_share, function, context)
-
-
-def _has_enough_cpu_samples(snapshot: Snapshot) -> bool:
-    """Return whether the samples can tell which function uses the CPU, or that none stands out."""
-    if snapshot.profile.total >= MIN_SAMPLES_FOR_SHARE:
-        return True
-    return snapshot.named_profile().total >= MIN_SAMPLES_FOR_SHARE
-
-
-def _event_hotspot(snapshot: Snapshot) -> EventHotspot | None:
-    """Name the function with the most samples, if they are of an event that is not time."""
-    samples = snapshot.other_event
-    if samples is None or sum(samples.named.counts.values()) < MIN_SAMPLES_FOR_SHARE:
-        return None
-    table, counts = samples.named.table, samples.named.counts
+def event_hotspot(
+    samples: Profile, event: str, locator: SourceLocator | None = None
+) -> Finding | None:
+    """Name the function with the most samples of an event that is not time."""
+    table, counts = samples.table, samples.counts
     functions = program_functions(table, counts) or listed_functions(table, counts)
     if not functions:
         return None
-    hotspot = EventHotspot.among(samples.event, functions)
-    [function] = snapshot.stacks.locator.locate([hotspot.function], samples.named.counts)
-    return replace(hotspot, function=function)
+    named = with_application_names(functions)
+    function = (named or functions)[0]
+    if locator is not None:
+        [function] = locator.locate([function], counts)
+    location, share = function_location(function), percent(function.self_share)
+    unnamed_share = 1 - sum(each.self_share for each in named)
+    if not named:
+        headline = f"Which function of the program causes {event} is unknown"
+        detail = f"{location} has {share} of the samples."
+    elif unnamed_share < MIN_UNNAMED_SHARE_TO_MENTION:
+        headline, detail = f"{location} causes {share} of {event}", ""
+    else:
+        headline = f"{location} causes at least {share} of {event}"
+        detail = f"No function of the program is known for {percent(unnamed_share)} of them."
+    return _summary("event-hotspot", headline, detail, function=function)
 
 
-def _unknown_requests(snapshot: Snapshot, busy_share: float) -> RequestsUnknown | None:
-    """Keep a server that seems idle from being called so, unless its requests were measured."""
-    traffic, processes = snapshot.traffic, snapshot.program.processes
-    listens = any(process.is_server or process.has_unix_listener for process in processes)
-    if not listens or busy_share >= MAX_MOSTLY_IDLE_SHARE:
+def _summary(
+    rule_id: str,
+    headline: str = "",
+    detail: str = "",
+    advice: str = "",
+    view: View = View.FLAMEGRAPH,
+    function: AppFunction | None = None,
+) -> Finding:
+    headline, detail, advice = map(safe_text, (headline, detail, advice))
+    return Finding(rule_id, Kind.SUMMARY, Severity.INFO, headline, detail, advice, function, view)
+
+
+def _statement(snapshot: Snapshot, cause: Cause, busy_share: float) -> Statement | None:
+    """Say where most of the work is, unless too little of it was sampled."""
+    if busy_share < MAX_MOSTLY_IDLE_SHARE:
+        is_clear = cause.place is not None and snapshot.profile.total >= MIN_SAMPLES_OF_LIGHT_WORK
+        return statement_of(cause) if is_clear and cause.state is ThreadState.ON_CPU else None
+    if cause.state is not ThreadState.ON_CPU and cause.stands_out:
+        # Measured requests show which waits matter.
+        return None if snapshot.has_measured_requests else statement_of(cause)
+    samples = max(snapshot.profile.total, snapshot.named_profile().total)
+    return statement_of(cause) if samples >= MIN_SAMPLES_FOR_SHARE or cause.is_in_kernel else None
+
+
+def _of_other_event(snapshot: Snapshot) -> Draft | None:
+    samples = snapshot.other_event
+    if samples is None or sum(samples.named.counts.values()) < MIN_SAMPLES_FOR_SHARE:
         return None
-    if traffic is None:
-        if (status := snapshot.why_untraced) is not None:
-            return RequestsUnknown(busy_share, status.reason, status.fix)
-        if busy_share >= MAX_IDLE_SHARE:
-            return None
-        return RequestsUnknown(busy_share, "Requests were not traced in this run.")
-    if traffic.multiplexed and traffic.total.max is None:
-        return RequestsUnknown(busy_share, multiplexed=traffic.multiplexed)
-    return None
+    finding = event_hotspot(samples.named, samples.event, snapshot.stacks.locator)
+    return Draft(finding) if finding else None
 
 
-def _brief_children(snapshot: Snapshot) -> BriefChildren | None:
-    """Keep a wrapper from being called idle while children that only perf has seen do its work."""
-    children = snapshot.children
-    samples = sum(children.profile.counts.values())
-    other_samples = sum(snapshot.profile.counts.values())
-    if samples < MIN_SAMPLES_OF_BRIEF_CHILDREN or samples <= other_samples:
-        return None
-    if not children.commands:
-        return None
-    function = children.function or main_function(children.profile.table, children.profile.counts)
-    return BriefChildren(children.commands, samples / (samples + other_samples), function)
-
-
-def _find_sleep(snapshot: Snapshot) -> tuple[AppFunction | None, float]:
-    """Return the application function that sleeps between rounds of work, and its share of time."""
+def _sleeping(snapshot: Snapshot, busy_share: float) -> Draft | None:
+    """Name the application's function that sleeps between rounds of work."""
     if snapshot.program.is_server:
-        return None, 0.0  # A server's sleeping threads are housekeeping.
+        return None  # A server's sleeping threads are housekeeping.
     idle = (piece for piece in snapshot.breakdown.slices if piece.state is ThreadState.IDLE)
     sleeps = [
         piece for piece in idle if piece.is_sleep and piece.traits.origin >= CodeOrigin.ENTRY_POINT
     ]
     frame = majority(sleeps, lambda piece: piece.traits.function)
-    if frame is None:
-        return None, 0.0
-    function = AppFunction(frame.function, frame.file, frame.line)
-    return snapshot.stacks.locate(function, sleeps), snapshot.program.share_of_thread_time(sleeps)
+    if frame is None or (share := snapshot.program.share_of_thread_time(sleeps)) <= busy_share:
+        return None
+    function = snapshot.stacks.locate(AppFunction(frame.function, frame.file, frame.line), sleeps)
+    headline = f"Idle {percent(share)}: {function_location(function)} sleeps"
+    return Draft(_summary("sleeping", headline, view=View.WALL_CLOCK, function=function))
+
+
+def _requests_unknown(snapshot: Snapshot, busy_share: float) -> Draft | None:
+    """Keep a server that seems idle from being called so, unless its requests were measured."""
+    if not _listens(snapshot) or busy_share >= MAX_MOSTLY_IDLE_SHARE:
+        return None
+    traffic, status, latency = snapshot.traffic, snapshot.why_untraced, "unknown"
+    if traffic is None and status is not None:
+        detail, advice = status.reason, status.fix
+    elif traffic is None and busy_share < MAX_IDLE_SHARE:
+        detail, advice = "Requests were not traced in this run.", ""
+    elif traffic is not None and traffic.multiplexed and traffic.total.max is None:
+        detail = f"Requests on {listing(traffic.multiplexed)} are multiplexed."
+        latency = "not measurable"
+        advice = "look up their latency in the server's access log or traces"
+    else:
+        return None
+    headline = f"Busy {percent(busy_share)}; request latency is {latency}"
+    return Draft(_summary(REQUESTS_UNKNOWN, headline, detail, advice, View.WALL_CLOCK))
+
+
+def _listens(snapshot: Snapshot) -> bool:
+    return any(each.is_server or each.has_unix_listener for each in snapshot.program.processes)
+
+
+def _serving(snapshot: Snapshot, statement: Statement | None) -> Draft | None:
+    """Give the outline of the slowest route, or of the program if all routes are quick."""
+    total = None if snapshot.traffic is None else snapshot.traffic.total
+    if total is None or total.p50 is None or total.p99 is None:
+        return None
+    finding = _summary("serving", view=View.SLOW_REQUESTS)
+    if (route := snapshot.slowest_route) is not None:
+        if has_guessed_phases(snapshot, route):
+            return None  # Requests and responses do not alternate, so there are no latencies.
+        outline = route_outline(snapshot.profile.table, route)
+        rows = partial(route_rows, Subject(outline, route=route, is_of_requests=True))
+        return Draft(finding, partial(_latencies, total, is_spread_out(outline)), rows)
+    headlines = partial(_latencies, total, False)
+    if statement is None:
+        return Draft(finding, headlines)
+    return Draft(_summary("serving"), headlines, statement.outline, statement.place)
+
+
+def _latencies(analyzed: Route, is_spread: bool, panes: Panes) -> Iterator[str]:
+    now = panes.traffic.total if panes.traffic else analyzed
+    total = analyzed if now.p50 is None or now.p99 is None else now
+    if not total.count and total.unanswered:
+        yield f"No response; {plural(total.unanswered, 'request')} unanswered"
+        return
+    latencies = f"p50 {duration_text(total.p50 or 0.0)}, p99 {duration_text(total.p99 or 0.0)}"
+    headline = f"Serving {rounded_number(total.rate)} req/s: {latencies}"
+    if is_spread:
+        yield f"{headline}. {NOTHING_STANDS_OUT}"
+    yield headline
+
+
+def _brief_children(snapshot: Snapshot) -> Draft | None:
+    """Keep a wrapper from being called idle while children that only perf has seen do its work."""
+    children = snapshot.children
+    samples = sum(children.profile.counts.values())
+    other_samples = sum(snapshot.profile.counts.values())
+    if samples < MIN_SAMPLES_OF_BRIEF_CHILDREN or samples <= other_samples or not children.commands:
+        return None
+    share = percent(samples / (samples + other_samples))
+    detail = f"The children run {listing(children.commands)}."
+    function = children.function or main_function(children.profile.table, children.profile.counts)
+    if function is not None:
+        detail += f" The hottest function is {function_location(function)}."
+    headline = f"Short-lived child processes use {share} of CPU time"
+    return Draft(_summary("brief-children", headline, detail, function=function))
+
+
+def _unobserved(snapshot: Snapshot, busy_share: float) -> Draft | None:
+    unknown = (each for each in snapshot.breakdown.slices if each.state is ThreadState.UNOBSERVED)
+    share = busiest_thread_share(snapshot.program, unknown)
+    if busy_share >= MAX_MOSTLY_IDLE_SHARE or share <= MAX_UNOBSERVED_SHARE:
+        return None
+    headline = f"Unknown: {percent(share)} of a thread's time was not observed"
+    return Draft(_summary("unobserved", headline, view=View.WALL_CLOCK))
+
+
+def _idle(snapshot: Snapshot) -> Draft:
+    """Call only a server idle. Of another program, it is not known whether it should wait."""
+    if snapshot.has_left_out_processes:
+        headline = "Unknown: the watched processes are idle, but others are left out"
+        return Draft(_summary("idle", headline))
+    if _listens(snapshot):
+        return Draft(_summary("idle", "Idle: all threads are waiting for work"))
+    nothing = "Almost nothing" if snapshot.program.cpu_cores else "Nothing"
+    headline = f"{nothing} ran for {duration_text(round(snapshot.program.seconds) or 1)}"
+    place = _place_of_main_thread(snapshot, snapshot.breakdown.slices)
+    finding = _summary("idle", headline, view=View.WALL_CLOCK)
+    if place is None:
+        return Draft(finding)
+
+    def headlines(panes: Panes) -> Iterator[str]:
+        return (f"{headline}: main is in {path}" for _, path in paths(place, panes.locate))
+
+    return Draft(finding, headlines, place=place)
+
+
+def _place_of_main_thread(snapshot: Snapshot, slices: Sequence[Slice]) -> Place | None:
+    """Return where the first process's main thread is, if that is in the application's code."""
+    pid = snapshot.main_pid
+    named = [piece for piece in slices if piece.tid == pid and _is_in_application(piece)]
+    return place_of(snapshot.profile.table, microseconds_by_stack(named), is_wait=True)
+
+
+def _is_in_application(piece: Slice) -> bool:
+    """Return False in a launcher such as the JVM's, which only waits for the program's threads."""
+    function = piece.traits.function
+    return function is not None and (function.kind is FrameKind.MANAGED or bool(function.file))
+
+
+def _busy(snapshot: Snapshot, busy_share: float, statement: Statement | None) -> Draft:
+    active = snapshot.breakdown.active
+    busy = plain = f"Busy {percent(busy_share)}"
+    computes = statement is None or statement.wait.state is ThreadState.ON_CPU
+    if main_state(active) is ThreadState.RUNNABLE:
+        busy += ", mostly waiting for a CPU"
+    elif computes and majority(active, lambda piece: piece.state is not ThreadState.ON_CPU):
+        busy += ", mostly in waits"  # Nothing else would explain why the CPU usage is so low.
+    if statement is None:
+        return Draft(_summary("busy", busy))
+
+    def headlines(panes: Panes) -> list[str]:
+        forms = statement.headlines(panes)
+        return [*(f"{how}. {form}" for form in forms for how in (busy, plain)), busy]
+
+    return Draft(_summary("busy"), headlines, statement.outline, statement.place)

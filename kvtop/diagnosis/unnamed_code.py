@@ -51,7 +51,8 @@ class UnnamedCode(Struct, frozen=True):
 def identify_unnamed_code(snapshot: Snapshot) -> UnnamedCode:
     """Return whose code most CPU samples are in."""
     profile = snapshot.profile
-    pid = max(snapshot.program.processes, key=lambda process: process.cpu_cores).pid
+    busiest = max(snapshot.program.processes, key=lambda process: process.cpu_cores, default=None)
+    pid = busiest.pid if busiest else 0
     runtime = _find_runtime(snapshot, pid)
     if runtime is not None and share_with(profile, JIT_FRAMES) >= MIN_JIT_SHARE:
         return UnnamedCode(runtime.name, pid, runtime=runtime)

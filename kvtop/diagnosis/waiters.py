@@ -1,12 +1,21 @@
-"""Says what a `ThreadStack` waits on, for the rule about hangs and for dumps."""
+"""Says what a thread waits on."""
 
 from __future__ import annotations
 
+from msgspec import Struct
+
 from kvtop.analysis.thread_stacks import ThreadStack
-from kvtop.diagnosis.context import Wait
 from kvtop.model.events import KernelState, OnChild, OnFile, OnSocket, ThreadState
 
 GONE = "a thread that is gone"
+
+
+class Wait(Struct, frozen=True):
+    """A thread state, with the other party if that is known."""
+
+    state: ThreadState
+    counterpart: str = ""
+    """The server that owes a response, or the process that holds a file lock."""
 
 
 def wait_of(stack: ThreadStack) -> Wait:

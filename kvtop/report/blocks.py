@@ -242,8 +242,8 @@ class Report(Struct, frozen=True):
 def _advice_on_function(finding: Finding) -> str:
     """Return advice for a hot function, so that a lesser finding's does not come first."""
     # Imported only now, because tables and texts are also printed without a diagnosis.
-    from kvtop.diagnosis.messages.phrases import function_location
     from kvtop.diagnosis.model import Kind
+    from kvtop.diagnosis.wording.phrases import function_location
 
     if finding.kind is not Kind.CPU or finding.function is None:
         return ""

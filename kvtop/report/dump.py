@@ -15,9 +15,8 @@ from kvtop.analysis.hangs import find_hangs
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.thread_stacks import ThreadStack, thread_stacks
 from kvtop.analysis.timeline import timeline_of
-from kvtop.diagnosis.context import Wait
-from kvtop.diagnosis.messages.phrases import activity, join_sentences
-from kvtop.diagnosis.waiters import wait_of
+from kvtop.diagnosis.waiters import Wait, wait_of
+from kvtop.diagnosis.wording.phrases import activity, join_sentences
 from kvtop.model.events import ThreadState
 from kvtop.model.profile.code_origin import (
     CodeOrigin,

@@ -283,7 +283,6 @@ class Session(ABC):
             self.state,
             resolve=self.native_lines.request_hottest_line,
             is_final=is_final,
-            exhaustive=self.config.explain,
             is_live=self.is_live,
         )
 

@@ -206,7 +206,8 @@ class DiagnosisPane(Pane):
                 lines += self._finding_lines(index, width)
             else:
                 symbol, _ = _SYMBOL_AND_STYLE[finding.severity]
-                headline = [(f"{symbol} {safe_text(finding.headline)}", self.style("dim"))]
+                text = safe_text(finding.headline_within(width - len(_INDENT)))
+                headline = [(f"{symbol} {text}", self.style("dim"))]
                 lines.append(_Line(headline, _OTHER_FINDING, index))
         if self._steps:
             lines.append(self._steps_line())
@@ -234,7 +235,8 @@ class DiagnosisPane(Pane):
         symbol, style = _SYMBOL_AND_STYLE[finding.severity]
         if self.has_focus and len(self.findings) > 1 and (index, None) == self._selection:
             style += " cursor"
-        lines = self._paragraph(f"{symbol} ", finding.headline, style, _HEADLINE, width)
+        headline = finding.headline_within(width - len(_INDENT))
+        lines = self._paragraph(f"{symbol} ", headline, style, _HEADLINE, width)
         detail = safe_text(finding.detail, _MAX_TEXT_LENGTH)
         headline_width = sum(width_of(text) for text, _ in lines[-1].pieces)
         is_short = headline_width + 2 + width_of(detail) <= width

@@ -17,7 +17,6 @@ from kvtop.analysis.function_tables import listed_symbols
 from kvtop.analysis.function_trends import FunctionTrends
 from kvtop.analysis.profiles import Measure
 from kvtop.analysis.wall_time.rows import BreakdownRow
-from kvtop.diagnosis.bottleneck import INCUMBENT_ADVANTAGE
 from kvtop.model.events import Health, ThreadState, is_cpu_time
 from kvtop.model.profile.categories import Category, category
 from kvtop.model.profile.frames import Frame
@@ -41,6 +40,9 @@ from kvtop.widgets.toolkit.line import Span, fit, shorten, width_of, wrap
 from kvtop.widgets.toolkit.table import COLUMN_GAP, Cell, ColumnLayout, LiveTable, Row
 from kvtop.widgets.tracks import is_live
 from kvtop.widgets.viewer import RunViewer
+
+_ADVANTAGE_OF_UPPER_ROW = 1.25
+"""A row stays above another until that has this many times its share."""
 
 
 class Mode(StrEnum):
@@ -200,7 +202,7 @@ class PerfTopPane(LiveTable[TopRow]):
         is_sampled = self.mode is not Mode.WAITS and self._samples > 0
         error = sqrt(upper.self_share / self._samples) if is_sampled else 0.0
         return lower.self_share > max(
-            INCUMBENT_ADVANTAGE * upper.self_share, upper.self_share + error
+            _ADVANTAGE_OF_UPPER_ROW * upper.self_share, upper.self_share + error
         )
 
     def _choose_mode(self) -> None:

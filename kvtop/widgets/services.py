@@ -14,8 +14,6 @@ from typing_extensions import override
 from kvtop.analysis import services
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.diagnosis.model import Finding
-from kvtop.diagnosis.rules.machine import MachineRule
-from kvtop.diagnosis.rules.services import ServiceRule
 from kvtop.model.events import MACHINE_COLLECTOR, MachineActivity, ServiceActivity
 from kvtop.util.formatting import MISSING, count, plural, size_text
 from kvtop.util.sanitize import safe_text
@@ -275,12 +273,7 @@ class ServicesPane(LiveTable[ServiceActivity]):
 
 
 def _accused_pids(findings: Sequence[Finding]) -> list[int]:
-    rules = (finding.evidence for finding in findings)
-    return [
-        rule.service.pid
-        for rule in rules
-        if isinstance(rule, ServiceRule | MachineRule) and rule.service is not None
-    ]
+    return [finding.pid for finding in findings if finding.pid]
 
 
 def _rate_cell(bytes_per_second: float, is_visible: bool) -> Cell:

@@ -15,7 +15,7 @@ from typing_extensions import override
 
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.thread_groups import MainActivity, ThreadGroup, ThreadOverview
-from kvtop.diagnosis.messages.phrases import function_location, function_name
+from kvtop.diagnosis.wording.phrases import function_location, function_name
 from kvtop.model.events import ThreadState
 from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.scope import TimeRange

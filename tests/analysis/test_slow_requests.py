@@ -11,7 +11,7 @@ from kvtop.analysis.requests.blocking_thread import (
 )
 from kvtop.analysis.requests.cluster_stalls import Explanation, explain
 from kvtop.analysis.requests.stages import Cause, ClusterRequest, ClusterStage
-from kvtop.diagnosis.messages.requests import describe_explanation
+from kvtop.diagnosis.wording.requests import describe_explanation
 from kvtop.model.events import (
     ClientRequest,
     LeaderBatch,

@@ -167,7 +167,7 @@ async def test_explain_prints_one_report_with_the_rules(capsys: pytest.CaptureFi
     fake.ended = True
     assert fake.config.once
     await print_reports(fake, fake.config)
-    assert "fsync [sell]: REPORTED" in capsys.readouterr().out.splitlines()
+    assert "fsync [sell]: APPLIES" in capsys.readouterr().out.splitlines()
 
 
 def test_a_table_says_which_collector_does_not_work() -> None:

@@ -14,9 +14,8 @@ from msgspec.structs import replace
 
 from kvtop.cli.headless.loop import print_reports
 from kvtop.cli.main import main
-from kvtop.diagnosis.detection import Detection
-from kvtop.diagnosis.model import Diagnosis
-from kvtop.diagnosis.render import render
+from kvtop.diagnosis.catalog import RULE_IDS
+from kvtop.diagnosis.model import Diagnosis, Finding, Kind, Severity
 from kvtop.formats.recording.reader import Recording
 from kvtop.model.events import REQUEST_TRACER, CollectorStatus, CommandExit, Health
 from kvtop.model.profile.scope import WHOLE_RUN
@@ -27,7 +26,6 @@ from kvtop.report.once.model import RunReport
 from kvtop.report.schemas import DIFF, REPORT, SCHEMAS, Schema
 from kvtop.session.replay import ReplaySession
 from tests.corpus.selection import RUNS
-from tests.diagnosis.test_messages import DETECTIONS, NATIVE, SELL, tables
 from tests.factories.run import filled, make_state
 from tests.factories.server import HTTP2_PORT, ITEMS, LONG_POLL, ORDERS, STUCK, server_state
 from tests.factories.session import FakeSession, config
@@ -87,14 +85,14 @@ async def test_a_real_run_gives_a_valid_report_with_a_short_form(path: Path) -> 
     assert len(short) < MAX_SHORT_BYTES
 
 
-@pytest.mark.parametrize("detection", DETECTIONS, ids=lambda detection: detection.evidence.id)
-def test_the_finding_of_every_rule_is_valid(detection: Detection, empty_report: RunReport) -> None:
-    finding = render(detection, tables(SELL, NATIVE))
+@pytest.mark.parametrize("rule_id", sorted(RULE_IDS))
+def test_a_finding_of_every_rule_is_valid(rule_id: str, empty_report: RunReport) -> None:
+    finding = Finding(rule_id, Kind.CPU, Severity.WARNING, "A headline", "A detail.")
 
     text = format_json(replace(empty_report, diagnosis=Diagnosis((finding,))), is_full=True)
 
     [printed] = parse_valid(REPORT, text)["findings"]
-    assert (printed["rule"], printed["evidence"]) == (detection.evidence.id, finding.detail)
+    assert (printed["rule"], printed["evidence"]) == (rule_id, finding.detail)
 
 
 def with_all_kinds_of_routes() -> RunState:

@@ -33,7 +33,7 @@ def ask(capfd: pytest.CaptureFixture[str]) -> Ask:
 
 
 def test_once_prints_the_headline_of_a_live_run(ask: Ask) -> None:
-    assert "\nGET /books takes 211 ms: N+1 queries" in ask("n-plus-one", "--once")
+    assert "\nGET /books takes 211 ms: 90% in 151 calls to postgres" in ask("n-plus-one", "--once")
 
 
 def test_json_follows_the_schema_and_has_the_findings(ask: Ask) -> None:
@@ -47,7 +47,7 @@ def test_a_long_statement_leaves_room_for_its_wait(ask: Ask) -> None:
 
 
 def test_explain_adds_the_rules(ask: Ask) -> None:
-    assert "memory-growth" in ask("n-plus-one", "--explain")
+    assert "n-plus-one [describe]: APPLIES" in ask("n-plus-one", "--explain")
 
 
 @pytest.mark.parametrize("options", [("--once",), ("--function", "describe")])

@@ -23,7 +23,9 @@ LOCAL_PATH = re.compile(
 """Outside the distribution's directories, or in a hidden one, such as a version manager's."""
 NEUTRAL_DIRECTORIES = f"{WORKSPACES}/", "/home/iojs/build/"
 """The second is in the debug information of the official builds of Node.js."""
-PROGRAMS_OF_THE_CASES = {"", "python", "python3", "redis-benchmark"}
+QUOTED_PATH = "~/.cache/parso/"
+"""In a docstring of parso, whose source is in a recording."""
+PROGRAMS_OF_THE_CASES = {"", "python", "python3", "redis-benchmark", "redis-server"}
 """Those that may be the busiest process besides the target. kvtop names that on a full machine."""
 
 each_recording = pytest.mark.parametrize(
@@ -60,7 +62,7 @@ def test_every_known_miss_names_a_check_of_its_case() -> None:
 
 @each_recording
 def test_paths_are_neutral(recording: Path) -> None:
-    paths = LOCAL_PATH.findall(content_of(recording))
+    paths = LOCAL_PATH.findall(content_of(recording).replace(QUOTED_PATH, ""))
 
     assert {path for path in paths if not path.startswith(NEUTRAL_DIRECTORIES)} == set()
 

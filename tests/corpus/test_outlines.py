@@ -18,7 +18,7 @@ from kvtop.analysis.profiles import profile_of
 from kvtop.app.replay_app import ReplayApp
 from kvtop.config.settings import Config
 from kvtop.diagnosis.diagnoser import Diagnoser
-from kvtop.diagnosis.messages.outline import OutlineWriter
+from kvtop.diagnosis.wording.outline import OutlineWriter
 from kvtop.formats.recording.reader import Recording
 from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.model import Profile

@@ -11,7 +11,7 @@ from corpus.case import CORPUS, read_cases
 from corpus.judge import Verdict, check_answer, checks_of, false_claims, judge, statements
 from corpus.replay import Report, replay
 from corpus.transcript import transcript
-from kvtop.diagnosis.rules import ALL_RULES
+from kvtop.diagnosis.catalog import RULE_IDS
 from tests.widgets import golden
 
 CASES = read_cases()
@@ -21,6 +21,8 @@ RULES_WITHOUT_RECORDING = {
     "memory-full": "it takes the memory of the whole machine",
     "gil-wait": "in the recordings, one function holds the GIL, which gil-contention reports",
     "link-saturated": "a case has only the loopback interface, which has no link speed",
+    "slow-query": "the recorded clients' requests are traced, so their outlines have the query",
+    "expensive-query": "the recorded databases' statements are traced, and so are routes",
     "unobserved": "it needs waits that kvtop cannot read, and the corpus is recorded as root",
 }
 """With the reason. These have only their unit tests."""
@@ -141,4 +143,4 @@ def test_an_answer_rejects_the_reports_on_other_causes(name: str) -> None:
 def test_every_rule_is_reported_for_a_recording_or_has_a_reason() -> None:
     reported = {statement["rule"] for name in CASES for statement in statements(report_of(name))}
 
-    assert {rule.id for rule in ALL_RULES} - reported == set(RULES_WITHOUT_RECORDING)
+    assert RULE_IDS - reported == set(RULES_WITHOUT_RECORDING)

@@ -3,20 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from msgspec.structs import replace
 
-from kvtop.analysis.source_locations import SourceLocator
-from kvtop.analysis.timeline import timeline_of
-from kvtop.diagnosis.analyzer import Analysis, Analyzer
-from kvtop.diagnosis.cluster_state import ClusterMonitor
-from kvtop.diagnosis.context import Context
-from kvtop.diagnosis.detection import Detection
+from kvtop.diagnosis.catalog import TABLES
 from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.diagnosis.model import Diagnosis, Finding
-from kvtop.diagnosis.rules.base import Rule
-from kvtop.diagnosis.snapshot import StackQueries
 from kvtop.model.events import (
     BLOCKED,
     TASKS,
@@ -74,8 +67,6 @@ _DEFAULT_FIELDS: dict[str, Any] = {
     "polls_with_backlog": 0,
     "peer": PEER,
 }
-
-AnyRule = TypeVar("AnyRule", bound=Rule)
 
 
 class Scenario:
@@ -222,29 +213,14 @@ class Scenario:
         return self.diagnose().shown[0].text
 
     @property
-    def detection(self) -> Detection:
-        """The data behind the first finding, or else behind the summary."""
-        self._flush_tasks()
-        state = self.state
-        stacks = StackQueries(timeline_of(state), state.table, SourceLocator(state))
-        analyzer = Analyzer(state, stacks, ClusterMonitor(state), is_final=False, exhaustive=False)
-        return analyzer.analyze(SCOPE, Analysis()).shown[0]
+    def headline(self) -> str:
+        """That of the first finding, or else of the summary."""
+        return self.diagnose().shown[0].headline
 
-    @property
-    def context(self) -> Context:
-        context = self.detection.context
-        assert context is not None
-        return context
-
-    def evidence(self, rule: type[AnyRule]) -> AnyRule | None:
-        """Return what a rule detects, even if another rule wins. The rule must have been run."""
-        evaluations = self.diagnose(exhaustive=True).evaluations
-        results = [item.evidence for item in evaluations if item.rule_id == rule.id]
-        assert results, f"{rule.id} was not evaluated"
-        return next((result for result in results if isinstance(result, rule)), None)
-
-    def matches(self, rule: type[Rule]) -> bool:
-        return self.evidence(rule) is not None
+    def matches(self, row_id: str) -> bool:
+        """Return whether a row of the tables applies."""
+        assert row_id in {row.id for rows in TABLES.values() for row in rows}
+        return any(row.applies for row in self.diagnose().rows if row.row_id == row_id)
 
     def _samples(
         self,

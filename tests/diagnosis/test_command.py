@@ -57,7 +57,9 @@ def test_sleep_and_computation_are_listed_with_their_lines() -> None:
 def test_the_first_finding_and_the_summary_have_the_same_headline() -> None:
     diagnosis = suite().diagnose()
     assert diagnosis.summary is not None
-    assert diagnosis.summary.headline == "pytest took 2.5 s: 1.5 s sleeping in backoff (shop.py:3)"
+    assert diagnosis.summary.headline == (
+        "pytest took 2.5 s: 1.5 s sleeping in test_retry → backoff (shop.py:3)"
+    )
     assert diagnosis.findings[0].headline == diagnosis.summary.headline
     assert [finding.kind for finding in diagnosis.findings] == [Kind.SLEEP]
 
@@ -229,7 +231,7 @@ def test_a_long_headline_drops_the_location_before_the_wait_for_a_cpu() -> None:
     parse = app("parse_the_nested_lists", 312)
     run = CommandRun("app").waits(3, KernelState.RUNNABLE).runs(1, parse)
 
-    headline = run.diagnose().findings[0].headline
+    headline = run.diagnose().findings[0].headline_within(72)
 
     assert headline == f"app took 4 s: 1 s in {parse.symbol}, 3 s without a CPU"
 

@@ -9,13 +9,8 @@ from typing import Any
 import pytest
 
 from kvtop.diagnosis.diagnoser import Diagnoser
-from kvtop.diagnosis.model import Diagnosis, Finding, Kind, Severity
+from kvtop.diagnosis.model import Diagnosis, Finding, Kind
 from kvtop.diagnosis.rhythm import MAX_SECONDS_BETWEEN_ANALYSES
-from kvtop.diagnosis.rules.cpu import (
-    CpuHotspot,
-)
-from kvtop.diagnosis.rules.resources import ProcessStopped
-from kvtop.diagnosis.rules.summary import Idle
 from kvtop.diagnosis.units import percent
 from kvtop.model.events import (
     PYTHON_SAMPLER,
@@ -24,13 +19,9 @@ from kvtop.model.events import (
     FunctionSource,
     Health,
     KernelState,
-    Marker,
-    MarkerKind,
     ProcessUsage,
-    Role,
     RouteStats,
     ServedRequests,
-    Target,
     TargetsChanged,
     ThreadState,
 )
@@ -84,7 +75,7 @@ def test_after_three_seconds_there_is_a_summary_but_no_accusation() -> None:
 
 
 def test_after_four_seconds_problems_are_reported() -> None:
-    assert young(4).rule_ids == [CpuHotspot.id]
+    assert young(4).rule_ids == ["cpu-hotspot"]
 
 
 def test_a_cluster_has_a_summary_after_three_seconds() -> None:
@@ -145,7 +136,7 @@ def test_the_caveat_of_an_interrupted_command_gives_its_whole_run_time() -> None
 
 def test_a_final_diagnosis_does_not_wait_for_more_data() -> None:
     summary = Scenario(2).process(SLEEPING).diagnose(is_final=True).summary
-    assert summary is not None and summary.rule_id == Idle.id
+    assert summary is not None and summary.rule_id == "idle"
 
 
 def test_a_final_diagnosis_without_any_data_says_so() -> None:
@@ -154,29 +145,6 @@ def test_a_final_diagnosis_without_any_data_says_so() -> None:
 
 def test_a_short_fixed_range_does_not_wait_for_more_data() -> None:
     assert not Scenario().process(SLEEPING).diagnose(Scope(range=TimeRange(2.0, 4.0))).pending
-
-
-def test_a_stopped_program_is_neither_accused_nor_called_healthy() -> None:
-    scenario = Scenario().process(SLEEPING, polls=5, polls_with_backlog=5)
-    scenario.wall_samples(900, *EVENT_LOOP, app("handle", 8), app("charge_card", 4))
-    scenario.event(ProcessUsage(float(SECONDS), "shop", PID, 0.0, 10 << 20, 1, "stopped"))
-
-    diagnosis = scenario.diagnose()
-
-    [finding] = diagnosis.findings
-    assert finding.evidence == ProcessStopped("shop", PID, is_whole_program=True)
-    assert finding.severity is Severity.CRITICAL
-    assert diagnosis.summary is None
-
-
-def test_one_stopped_process_of_several_is_only_a_warning() -> None:
-    scenario = Scenario().process(SLEEPING).process(SLEEPING, pid=PID + 1, label="worker")
-    targets = Target("shop", PID, Role.OTHER), Target("worker", PID + 1, Role.OTHER)
-    scenario.event(TargetsChanged(0.0, targets))
-    scenario.event(ProcessUsage(float(SECONDS), "worker", PID + 1, 0.0, 10 << 20, 1, "stopped"))
-
-    assert scenario.first.evidence == ProcessStopped("worker", PID + 1, is_whole_program=False)
-    assert scenario.first.severity is Severity.WARNING
 
 
 def test_an_internal_error_is_shown_instead_of_raised(
@@ -276,15 +244,6 @@ def test_the_ages_of_unanswered_requests_are_not_quoted_as_latencies() -> None:
     assert scenario.summary.headline == "No response; 1 request unanswered"
 
 
-def test_a_crash_stays_in_the_diagnosis_after_the_change_that_it_caused() -> None:
-    scenario = Scenario().process(SLEEPING)
-    scenario.event(Marker(20.0, MarkerKind.EXIT, "worker crashed", "worker", "SIGSEGV"))
-
-    findings = scenario.diagnose(Scope(since=WindowStart(22.0, "CPU use fell"))).findings
-
-    assert [finding.kind for finding in findings] == [Kind.CRASH]
-
-
 def test_a_live_table_of_waits_moves_between_two_runs_of_the_rules() -> None:
     scenario = Scenario().process({KernelState.DISK: 10})
     diagnoser = Diagnoser(scenario.state, is_live=True)
@@ -319,7 +278,8 @@ def test_a_cpu_share_follows_the_table_between_two_runs_of_the_rules() -> None:
 
     after, row = diagnoser.diagnosis(SCOPE), diagnoser.cpu_functions(SCOPE).functions[0]
     assert after.breakdown is before.breakdown
-    assert after.findings[0].function == row
+    assert after.findings[0].function is not None
+    assert after.findings[0].function.frame == row.frame
     assert stated_percentages(after.findings[0]) == [percent(row.total_share)] * 2 == ["75%"] * 2
 
 

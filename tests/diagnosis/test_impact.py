@@ -9,14 +9,8 @@ import pytest
 from msgspec.structs import replace
 
 from kvtop.collectors.runtimes.python.simple_queue import SIMPLE_QUEUE_GET
-from kvtop.diagnosis.detection import SlowClients
-from kvtop.diagnosis.engine import IMPACT_ID
-from kvtop.diagnosis.impact import Impact
+from kvtop.diagnosis.impact import AWAITED
 from kvtop.diagnosis.model import Kind, Severity
-from kvtop.diagnosis.rules.cpu import (
-    CpuHotspot,
-)
-from kvtop.diagnosis.rules.summary import Busy, Sleeping
 from kvtop.model.events import (
     KernelState,
     ThreadState,
@@ -57,9 +51,9 @@ from tests.diagnosis.stacks import (
 from tests.factories.activity import PolledThread
 
 
-def impact_of(scenario: Scenario) -> object:
-    evaluations = scenario.diagnose().evaluations
-    return next(item.evidence for item in evaluations if item.rule_id == IMPACT_ID)
+def impact_of(scenario: Scenario) -> str:
+    """Return the ID of the row by which somebody waits for the program, or ""."""
+    return next((row.id for row in AWAITED if scenario.matches(row.id)), "")
 
 
 def slow_for(slow_seconds: int, seconds: int = SECONDS) -> Scenario:
@@ -71,20 +65,18 @@ def slow_for(slow_seconds: int, seconds: int = SECONDS) -> Scenario:
 
 @pytest.mark.parametrize(("slow_seconds", "expected"), [(7, True), (5, False)])
 def test_clients_must_wait_a_fifth_of_the_time(slow_seconds: int, expected: bool) -> None:
-    assert impact_of(slow_for(slow_seconds)) is (Impact.CLIENTS_WAIT if expected else Impact.NONE)
+    assert impact_of(slow_for(slow_seconds)) == ("clients-wait" if expected else "")
 
 
 @pytest.mark.parametrize(("slow_seconds", "expected"), [(3, True), (2, False)])
 def test_clients_must_wait_for_three_seconds(slow_seconds: int, expected: bool) -> None:
-    assert impact_of(slow_for(slow_seconds, seconds=8)) is (
-        Impact.CLIENTS_WAIT if expected else Impact.NONE
-    )
+    assert impact_of(slow_for(slow_seconds, seconds=8)) == ("clients-wait" if expected else "")
 
 
 @pytest.mark.parametrize(("cpu", "expected"), [(0.31, True), (0.29, False)])
 def test_a_batch_job_must_be_busy(cpu: float, expected: bool) -> None:
     scenario = Scenario().process(PARKED, cpu=cpu)
-    assert impact_of(scenario) is (Impact.BATCH_JOB_BUSY if expected else Impact.NONE)
+    assert impact_of(scenario) == ("job-is-busy" if expected else "")
 
 
 @pytest.mark.parametrize(("polls", "expected"), [(61, True), (59, False)])
@@ -92,20 +84,20 @@ def test_a_job_queues_worker_must_be_busy_most_of_the_time(polls: int, expected:
     scenario = Scenario().process({KernelState.PEER: polls, KernelState.EVENTS: 100 - polls})
     scenario.wall_samples(100 - polls, CELERY_WORKER, SELECT)
     scenario.wall_samples(polls, CELERY_WORKER, app("sell"), HTTP_POST, SOCKET_READ)
-    assert impact_of(scenario) is (Impact.BATCH_JOB_BUSY if expected else Impact.NONE)
+    assert impact_of(scenario) == ("job-is-busy" if expected else "")
 
 
 @pytest.mark.parametrize(("cpu", "expected"), [(0.91, True), (0.89, False)])
 def test_a_server_thread_must_be_saturated(cpu: float, expected: bool) -> None:
     scenario = Scenario().process(IN_EPOLL, cpu=cpu, **SERVER)
-    assert impact_of(scenario) is (Impact.WORKERS_SATURATED if expected else Impact.NONE)
+    assert impact_of(scenario) == ("saturated" if expected else "")
 
 
 def test_python_threads_saturate_their_process_together() -> None:
     scenario = Scenario().process(RUNNING, RUNNING, cpu=0.5, **SERVER)
     scenario.cpu_samples(9, app("store")).cpu_samples(9, app("store"), tid=PID + 1)
-    assert impact_of(scenario) is Impact.WORKERS_SATURATED
-    assert scenario.rule_ids == [CpuHotspot.id]
+    assert impact_of(scenario) == "saturated"
+    assert scenario.rule_ids == ["cpu-hotspot"]
 
 
 @pytest.mark.parametrize(("requests", "expected"), [(130, True), (140, False)])
@@ -142,32 +134,28 @@ def test_a_lock_is_saturated_if_its_holder_computes(computes_in: str, expected: 
 
 def test_periodic_cpu_stalls_make_clients_wait() -> None:
     scenario = stalling_server(RUNNING, cpu=1).cpu_samples(9, "main.count shop", "memeqbody shop")
-    assert (scenario.first.rule_id, scenario.detection.slow_clients) == (
-        CpuHotspot.id,
-        SlowClients(None),
-    )
+    assert scenario.first.rule_id == "cpu-hotspot"
+    assert "Requests are waiting" in scenario.first.detail
 
 
 def test_periodic_disk_stalls_make_clients_wait() -> None:
     scenario = stalling_server({KernelState.SYNC: 20})
-    assert (scenario.first.kind, scenario.detection.slow_clients) == (Kind.DISK, SlowClients(None))
+    assert scenario.first.kind == Kind.DISK
+    assert "Requests are waiting" in scenario.first.detail
 
 
 def test_one_very_long_request_makes_clients_wait() -> None:
     scenario = blocked(KernelState.PEER, until=29, polls=1, **CALLS_UPSTREAM)
     scenario.process(PARKED, since=29, slow_latency=20.0, polls=1, **CALLS_UPSTREAM)
-    assert (scenario.first.kind, scenario.detection.slow_clients) == (
-        Kind.NETWORK,
-        SlowClients(None),
-    )
+    assert scenario.first.kind == Kind.NETWORK
+    assert "Requests are waiting" in scenario.first.detail
 
 
 @pytest.mark.parametrize(("slow_seconds", "expected"), [(10, True), (9, False)])
 def test_the_latency_is_stated_once_enough_slow_requests_were_seen(
     slow_seconds: int, expected: bool
 ) -> None:
-    latency = pytest.approx(0.52) if expected else None
-    assert slow_for(slow_seconds).detection.slow_clients == SlowClients(latency)
+    assert ("take about 520 ms" in slow_for(slow_seconds).first.detail) is expected
 
 
 @pytest.mark.parametrize(("pausing", "expected"), [(0, True), (29, False)])
@@ -179,7 +167,7 @@ def test_tasks_that_mostly_pause_are_idle_even_if_one_always_has_a_call_in_fligh
         pausing, app("watch", 8), asyncio_call("sleep")
     )
     assert bool(scenario.rule_ids) is expected
-    assert scenario.summary.rule_id == (Busy.id if expected else Sleeping.id)
+    assert scenario.summary.rule_id == ("busy" if expected else "sleeping")
 
 
 # Healthy programs

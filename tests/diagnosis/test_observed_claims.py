@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.diagnosis.context import Relation, Wait
-from kvtop.diagnosis.rules.locks import SqliteBusy, ThreadWait
 from kvtop.model.events import (
     KernelState,
     OnFutex,
@@ -25,10 +23,8 @@ OTHER = PID + 1
 FUTEX = OnFutex(64)
 
 
-def blocker_of(scenario: Scenario) -> tuple[Relation, ThreadState, str]:
-    blocker = scenario.context.blocker
-    assert blocker is not None and blocker.function is not None
-    return blocker.relation, blocker.wait.state, blocker.function.symbol
+def other_side(scenario: Scenario) -> str:
+    return scenario.headline.partition("; ")[2]
 
 
 def bookings() -> Scenario:
@@ -40,14 +36,14 @@ def bookings() -> Scenario:
 
 
 def test_without_a_waker_nobody_is_called_the_holder() -> None:
-    assert blocker_of(bookings()) == (Relation.CONCURRENT, ThreadState.SLEEP, "save")
+    assert other_side(bookings()) == "meanwhile another thread sleeps in book → save (shop.py:1)"
 
 
 def test_the_holder_is_what_the_waker_did_during_the_wait() -> None:
     scenario = bookings().traced(0, 0.4, KernelState.FUTEX, waits_on=FUTEX, waker=OTHER)
     scenario.traced(0.4, 1, KernelState.EVENTS).traced(0, 0.35, KernelState.SLEEP, OTHER)
     scenario.traced(0.35, 1, KernelState.EVENTS, OTHER)
-    assert blocker_of(scenario) == (Relation.HOLDER, ThreadState.SLEEP, "save")
+    assert other_side(scenario) == "the holder sleeps in book → save (shop.py:1)"
 
 
 def test_sums_of_short_waits_do_not_show_what_the_holder_did() -> None:
@@ -55,7 +51,7 @@ def test_sums_of_short_waits_do_not_show_what_the_holder_did() -> None:
     scenario.traced(0, 1, KernelState.SLEEP, OTHER, seconds=0.4)
     for tid in PID, OTHER:
         scenario.traced(0, 1, KernelState.EVENTS, tid, seconds=0.6)
-    assert blocker_of(scenario)[0] is Relation.CONCURRENT
+    assert other_side(scenario).startswith("meanwhile")
 
 
 def handler_woken_by(state: KernelState) -> Scenario:
@@ -70,8 +66,8 @@ def test_a_sleeping_thread_that_a_handler_waits_for_is_not_idle() -> None:
     scenario = handler_woken_by(KernelState.SLEEP)
     states = {piece.state for piece in scenario.diagnose().breakdown.active}
     assert states == {ThreadState.THREAD, ThreadState.SLEEP}
-    assert scenario.first.rule_id == ThreadWait.id
-    assert blocker_of(scenario) == (Relation.WAKER, ThreadState.SLEEP, "apply")
+    assert scenario.first.rule_id == "thread-wait"
+    assert other_side(scenario) == "another thread sleeps in apply (shop.py:1)"
 
 
 def test_a_worker_that_an_idle_listener_wakes_is_idle() -> None:
@@ -84,11 +80,11 @@ def test_the_peer_is_that_of_the_wait_and_not_of_the_process(
     socket: OnSocket | None, peer: str
 ) -> None:
     scenario = Scenario().process({}, cpu=0.05).waits(1, KernelState.PEER, app("pay"), on=socket)
-    assert scenario.context.wait == Wait(ThreadState.UPSTREAM, peer)
+    assert scenario.headline.endswith(f"from {peer}" if peer else "waits for a response")
 
 
 @pytest.mark.parametrize(
-    ("delays", "expected"), [((15, 25, 50, 100), [SqliteBusy.id]), ((100, 200, 400, 800), [])]
+    ("delays", "expected"), [((15, 25, 50, 100), ["sqlite-busy"]), ((100, 200, 400, 800), [])]
 )
 def test_sqlites_busy_handler_is_known_by_its_delays(
     delays: tuple[int, ...], expected: list[str]
@@ -106,4 +102,4 @@ def test_the_waits_of_a_process_for_each_request_count() -> None:
         wait = ThreadInterval(pid, pid, second, end, 0.5, KernelState.FILE_LOCK, Precision.TRACED)
         life = ThreadStart(second, pid, pid, "shop", PID), ThreadExit(end, pid, pid)
         scenario.event(ThreadObservations(end, (wait,), life))
-    assert scenario.context.wait.state is ThreadState.FILE_LOCK
+    assert scenario.rule_ids == ["file-lock"]

@@ -5,13 +5,10 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from kvtop.diagnosis.diagnoser import Diagnoser
-from kvtop.diagnosis.rules.cpu import CpuHotspot, FlatProfile, SlowImport
-from kvtop.diagnosis.rules.host import HostCpuSaturated
 from kvtop.model.events import CommandExit, TargetsChanged
 from kvtop.model.profile.frames import javascript_frame, managed_frame, v8_builtin_frame
 from tests.diagnosis.command_run import CommandRun
-from tests.diagnosis.scenario import RUNNING, SCOPE, Scenario, cpu_bound, rows
+from tests.diagnosis.scenario import RUNNING, Scenario, cpu_bound, rows
 from tests.diagnosis.stacks import app, package
 
 FIND = package("find", "schema/rules.py")
@@ -26,16 +23,10 @@ def in_package() -> Scenario:
     return cpu_bound().cpu_samples(700, app("check", 4), FIND).cpu_samples(300, app("check", 5))
 
 
-def test_the_headline_names_the_caller_of_a_package_and_the_outline_its_function() -> None:
+def test_the_headline_names_the_caller_of_a_package_and_its_function() -> None:
     finding = in_package().first
-    assert finding.headline == "check (shop.py:4) uses 100% of CPU time"
+    assert finding.headline == "check (shop.py:4) → find uses 70% of CPU time"
     assert rows(finding) == ["100% └ check (shop.py:4)", "70%   └ find (rules.py:9)"]
-
-
-def test_the_function_of_the_headline_has_the_shares_of_its_row_in_the_table() -> None:
-    diagnoser = Diagnoser(in_package().state)
-    [finding] = diagnoser.diagnosis(SCOPE).findings
-    assert finding.function in diagnoser.cpu_functions(SCOPE).functions
 
 
 def test_a_function_that_many_modules_call_is_one_finding() -> None:
@@ -61,8 +52,8 @@ def test_a_slow_import_is_named_by_its_module_and_its_hot_function() -> None:
     importlib = managed_frame("_call_with_frames_removed", "<frozen importlib._bootstrap>")
     stack = app("<module>"), importlib, package("<module>", "schema/rules.py"), FIND
     finding = cpu_bound().cpu_samples(900, *stack).first
-    assert finding.evidence == SlowImport("schema.rules", is_in_function=True)
-    assert "import of schema.rules" in finding.headline and "find" in finding.headline
+    assert finding.rule_id == "slow-import"
+    assert "import schema.rules" in finding.headline and "find" in finding.headline
 
 
 def test_a_command_with_a_flat_profile_gets_its_largest_function() -> None:
@@ -70,7 +61,7 @@ def test_a_command_with_a_flat_profile_gets_its_largest_function() -> None:
     for step in range(10):
         scenario.cpu_samples(85, app("main"), app(f"step_{step}"))
     finding = exited(scenario).first
-    assert finding.rule_id == FlatProfile.id and "No single part" in finding.headline
+    assert finding.rule_id == "flat-profile" and "No single part" in finding.headline
     assert "largest" in finding.outline[0].text
 
 
@@ -92,13 +83,13 @@ def test_a_top_level_that_mostly_calls_others_is_not_blamed() -> None:
 
 def test_host_saturation_outranks_a_top_level_that_mostly_calls_others() -> None:
     scenario = Scenario(busy_cores=2.0).process(RUNNING, cpu=0.3, runnable=0.7)
-    assert script_with_small_callees(scenario).first.rule_id == HostCpuSaturated.id
+    assert script_with_small_callees(scenario).first.rule_id == "host-cpu-saturated"
 
 
 def test_host_saturation_comes_after_the_function_of_a_command() -> None:
     scenario = Scenario(busy_cores=2.0).process(RUNNING, cpu=0.1, runnable=0.9)
     scenario.cpu_samples(900, app("build_csv"))
-    assert exited(scenario).rule_ids == [CpuHotspot.id, HostCpuSaturated.id]
+    assert exited(scenario).rule_ids == ["cpu-hotspot", "host-cpu-saturated"]
 
 
 def test_a_command_that_exits_before_the_first_poll_is_diagnosed_from_its_samples() -> None:

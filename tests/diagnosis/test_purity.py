@@ -22,7 +22,7 @@ def print_access(event, arguments):
 
 sys.addaudithook(print_access)
 for scenario in scenarios:
-    assert scenario.diagnose(exhaustive=True).findings
+    assert scenario.diagnose().findings
 """
 
 

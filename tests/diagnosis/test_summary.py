@@ -6,19 +6,17 @@ from typing import Any
 
 import pytest
 
-from kvtop.diagnosis.context import Wait
-from kvtop.diagnosis.rules.summary import BriefChildren, Busy, Idle, Sleeping
 from kvtop.model.events import (
     TARGETS,
     CollectorStatus,
     Health,
     KernelState,
     SourceExcerpt,
-    ThreadState,
 )
 from kvtop.model.profile.frames import Frame
 from tests.diagnosis.scenario import (
     IN_EPOLL,
+    PARKED,
     PID,
     SERVER,
     SLEEPING,
@@ -27,6 +25,7 @@ from tests.diagnosis.scenario import (
 from tests.diagnosis.served import serve
 from tests.diagnosis.stacks import (
     AIOHTTP,
+    CONDITION_WAIT,
     EVENT_LOOP,
     FLASK,
     HTTP_POST,
@@ -56,10 +55,7 @@ def sleeping_poller(*callers: Frame, **fields: Any) -> Scenario:
 def test_a_healthy_server_is_summarized_by_its_hottest_function() -> None:
     scenario = light_server(0.2).cpu_samples(200, app("main"), app("log", 3))
     scenario.cpu_samples(400, app("main"), app("build_csv", 11))
-    assert (scenario.summary.evidence, function_of(scenario)) == (
-        Busy(pytest.approx(0.2)),
-        "build_csv",
-    )
+    assert scenario.headline == "Busy 20%. build_csv (shop.py:11) uses 67% of CPU time"
 
 
 @pytest.mark.parametrize(("samples", "expected"), [(20, "tidy"), (19, None)])
@@ -75,12 +71,21 @@ def test_a_few_samples_do_not_show_that_no_function_stands_out() -> None:
 def test_a_function_that_does_not_fit_the_headline_is_only_in_the_outline() -> None:
     name = "collect_the_statistics_of_the_allocator"
     summary = light_server(0.06, runnable=0.12).cpu_samples(30, app(name)).summary
-    assert summary.headline == "Busy 18%, mostly waiting for a CPU"
+    assert summary.headline_within(60) == "Busy 18%, mostly waiting for a CPU"
     assert summary.outline[-1].text.startswith(name)
 
 
-def test_a_mostly_idle_server_has_no_hot_function() -> None:
-    assert function_of(light_server(0.02).cpu_samples(900, app("tidy"))) is None
+@pytest.mark.parametrize(("samples", "expected"), [(100, "tidy"), (99, None)])
+def test_a_mostly_idle_server_has_a_hot_function_only_after_many_samples(
+    samples: int, expected: str | None
+) -> None:
+    assert function_of(light_server(0.02).cpu_samples(samples, app("tidy"))) == expected
+
+
+def test_a_program_in_which_nothing_ran_says_so_and_where() -> None:
+    scenario = Scenario().process(PARKED).wall_samples(90, app("convert", 18), CONDITION_WAIT)
+
+    assert scenario.summary.headline == "Nothing ran for 30 s: main is in convert (shop.py:18)"
 
 
 def test_a_healthy_program_is_summarized_by_its_longest_wait() -> None:
@@ -90,19 +95,18 @@ def test_a_healthy_program_is_summarized_by_its_longest_wait() -> None:
         .waits(0.84, KernelState.EVENTS, *EVENT_LOOP)
         .waits(0.16, KernelState.DISK, *EVENT_LOOP, app("save", 4))
     )
-    assert (scenario.summary.evidence, function_of(scenario)) == (Busy(pytest.approx(0.16)), "save")
-    assert scenario.context.wait == Wait(ThreadState.DISK)
+    assert scenario.headline == "Busy 16%. save (shop.py:4) waits for disk I/O"
 
 
 def test_a_request_handlers_wait_is_summarized_even_if_no_client_is_seen_to_wait() -> None:
     scenario = light_server(0.0).tasks(1, AIOHTTP, app("rate"), HTTP_POST)
     assert (scenario.rule_ids, function_of(scenario)) == ([], "rate")
-    assert scenario.context.wait.state is ThreadState.UPSTREAM
+    assert "waits for a response" in scenario.headline
 
 
 @pytest.mark.parametrize(("cpu", "expected"), [(0.004, True), (0.006, False)])
 def test_a_program_is_idle_below_half_a_percent(cpu: float, expected: bool) -> None:
-    assert serve(light_server(cpu)).summary.rule_id == (Idle.id if expected else Busy.id)
+    assert serve(light_server(cpu)).summary.rule_id == ("idle" if expected else "busy")
 
 
 @pytest.mark.parametrize(("cpu", "expected"), [(0.16, True), (0.14, False)])
@@ -115,12 +119,11 @@ def test_idle_processes_do_not_dilute_a_busy_one() -> None:
     scenario = light_server(0.5)
     for pid in range(PID + 1, PID + 20):
         scenario.process(SLEEPING, pid=pid)
-    assert scenario.summary.evidence == Busy(0.5)
+    assert scenario.headline == "Busy 50%"
 
 
 def test_run_queue_delay_is_told_apart_from_work() -> None:
-    evidence = light_server(0.1, runnable=0.4).summary.evidence
-    assert evidence == Busy(pytest.approx(0.5), is_mostly_runnable=True)
+    assert light_server(0.1, runnable=0.4).summary.headline == "Busy 50%, mostly waiting for a CPU"
 
 
 def test_work_without_a_hot_function_is_summarized_as_spread_out() -> None:
@@ -134,20 +137,19 @@ def test_a_program_that_sleeps_is_summarized_by_its_sleep() -> None:
     scenario = sleeping_poller()
     assert (scenario.rule_ids, scenario.summary.rule_id, function_of(scenario)) == (
         [],
-        Sleeping.id,
+        "sleeping",
         "poll",
     )
 
 
 def test_the_work_between_sleeps_does_not_count_as_sleep() -> None:
-    evidence = sleeping_poller(cpu=0.2).cpu_samples(90, app("mix", 6)).summary.evidence
-    assert isinstance(evidence, Sleeping) and evidence.sleep_share == pytest.approx(0.8)
+    assert sleeping_poller(cpu=0.2).cpu_samples(90, app("mix", 6)).headline.startswith("Idle 80%")
 
 
 def test_a_sleep_that_a_servers_library_calls_is_not_idle_while_a_client_waits() -> None:
     scenario = sleeping_poller(HTTP_POST, polls=1, slow_clients=1)
-    assert (scenario.summary.rule_id, function_of(scenario)) == (Busy.id, "poll")
-    assert scenario.context.wait == Wait(ThreadState.SLEEP)
+    assert (scenario.summary.rule_id, function_of(scenario)) == ("busy", "poll")
+    assert scenario.summary.headline.endswith("sleeps")
 
 
 def wrapper_with_child_samples(count: int) -> Scenario:
@@ -158,12 +160,12 @@ def wrapper_with_child_samples(count: int) -> Scenario:
 def test_a_wrapper_is_not_idle_while_a_child_that_only_perf_saw_works() -> None:
     scenario = wrapper_with_child_samples(60)
 
-    assert scenario.summary.rule_id == BriefChildren.id
+    assert scenario.summary.rule_id == "brief-children"
     assert function_of(scenario) == "pack"
 
 
 def test_a_few_samples_of_a_child_leave_a_program_idle() -> None:
-    assert wrapper_with_child_samples(2).summary.evidence == Idle()
+    assert wrapper_with_child_samples(2).summary.rule_id == "idle"
 
 
 def test_a_wrapper_whose_children_are_left_out_is_not_called_idle() -> None:

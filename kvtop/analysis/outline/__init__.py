@@ -5,5 +5,5 @@
 3. `causes` says which of its parts stand out.
 
 A program, a route, a command and a comparison differ only in their portions. The wording is in
-`kvtop.diagnosis.messages.outline`.
+`kvtop.diagnosis.wording.outline`.
 """

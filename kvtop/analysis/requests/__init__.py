@@ -14,5 +14,5 @@ For kvtop's own Raft cluster, whose nodes report their stalls:
 2. `cluster_stalls` looks for a stall that the slowest have in common, and returns `evidence`.
 3. `blocking_thread` adds what the CPU samples and /proc know about the thread that stalled.
 
-Times are monotonic seconds. The wording is in `kvtop.diagnosis.messages`.
+Times are monotonic seconds. The wording is in `kvtop.diagnosis.wording`.
 """

@@ -47,6 +47,8 @@ def route_outline(table: StackTable, route: SlowRoute, tasks: TaskWaits | None =
         doing, places = Doing(_state_of(row), row), row.places
         if _waits_for_collector(row):
             places = {}  # A thread stops wherever it happens to be.
+        elif row.state is ThreadState.TRANSACTION and not row.hops:
+            places = {}  # The user of a database knows statements, and no C functions.
         elif tasks is not None and row is tasks.row and not row.function:
             doing, places = tasks.doing if route.is_parked else doing, tasks.stacks
         portions += spread_over(places, row.times.of(route.is_tail), doing)

@@ -1,6 +1,6 @@
 """Finds the route whose requests are slow, and the largest row of its table.
 
-The result says what was measured. Whether it is a problem is for `kvtop.diagnosis.rules.requests`
+The result says what was measured. Whether it is a problem is for `kvtop.diagnosis.impact`
 to decide.
 """
 
@@ -110,11 +110,6 @@ class SlowRoute:
         if self.reason is None or self.row.hops or self.row.function or self.reason.function:
             return False
         return self.reason.state is ThreadState.IDLE
-
-    @property
-    def tells_where(self) -> bool:
-        """Whether its largest row says more than the stacks of the program's threads and tasks."""
-        return not self.is_parked and self.row.phase is not Phase.UNKNOWN
 
     @property
     def mostly_waits_avoidably(self) -> bool:

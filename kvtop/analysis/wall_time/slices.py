@@ -117,3 +117,15 @@ def slices_within(table: StackTable, function: Frame, slices: Collection[Slice])
         stack for stack in stacks if not matching_frames.isdisjoint(frames_by_stack[stack])
     }
     return [piece for piece in slices if piece.stack in matching_stacks]
+
+
+def without_waits_for_children(slices: Collection[Slice]) -> list[Slice]:
+    """Leave out the waits for child processes, if other processes' functions explain them.
+
+    Otherwise the same seconds would count twice.
+    """
+    waits = [piece for piece in slices if piece.state is ThreadState.CHILD]
+    parents = {piece.pid for piece in waits}
+    others = (piece for piece in slices if piece.pid not in parents and piece.traits.function)
+    is_explained = total_seconds(others) > total_seconds(waits) / 2
+    return [piece for piece in slices if piece.state is not ThreadState.CHILD or not is_explained]

@@ -87,6 +87,24 @@ class StackTraits(Struct, frozen=True):
     """Whether it is taking a connection from a pool."""
     awaits_thread: bool = False
     """Whether it waits for work that it has handed to a pool of threads or processes."""
+    is_without_task: bool = False
+    """Whether it is a pool's thread between two tasks, or one of the runtime's own."""
+    in_initializer: bool = False
+    """Whether it is initializing a class, so that other threads cannot use that yet."""
+
+    @property
+    def awaits_result(self) -> bool:
+        """Whether the application waits for a future, or for the result of a pool's task."""
+        return self._application_calls(self.waits.results)
+
+    @property
+    def joins_thread(self) -> bool:
+        """Whether the application waits for the end of a thread."""
+        return self._application_calls(self.waits.joins)
+
+    def _application_calls(self, pattern: str) -> bool:
+        is_application = self.origin >= CodeOrigin.ENTRY_POINT
+        return is_application and re.search(pattern, self.callee_path) is not None
 
     @property
     def waits(self) -> Waits:
@@ -128,7 +146,19 @@ def _inspect_runtime_stack(frames: Sequence[Frame], origin: CodeOrigin) -> Stack
         in_event_loop=any(map(is_event_loop, frames)),
         blocks_in=states_of_blocking_call(frames),
         awaits_work=True,
+        is_without_task=_is_without_task([f for f in frames if f.kind is FrameKind.MANAGED]),
     )
+
+
+def _is_without_task(managed_frames: Sequence[Frame]) -> bool:
+    if not managed_frames:
+        return False
+    pattern = language_of(managed_frames[-1]).waits.without_task
+    return re.search(pattern, job_waits.join_symbols(managed_frames)) is not None
+
+
+def _is_initializer(frame: Frame) -> bool:
+    return frame in language_of(frame).waits.initializers
 
 
 def _runtime_name(frames: Sequence[Frame], origin: CodeOrigin) -> str:
@@ -171,6 +201,8 @@ class _FunctionStack(Struct, dict=True):
             awaits_work=self._awaits_work(),
             awaits_connection=self.awaits_connection,
             awaits_thread=self.awaits_thread,
+            is_without_task=self.is_library and _is_without_task(self.managed_frames),
+            in_initializer=any(map(_is_initializer, self.managed_frames)),
         )
 
     @property

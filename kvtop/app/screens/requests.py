@@ -14,8 +14,8 @@ from kvtop.analysis.requests.blocking_thread import functions_during_stalls
 from kvtop.analysis.requests.cluster_stalls import MAX_REQUESTS, Explanation
 from kvtop.analysis.requests.stages import AnyRequest, Request
 from kvtop.app.screens.base import PaneScreen
-from kvtop.diagnosis.messages.requests import describe_explanation, describe_slowest
 from kvtop.diagnosis.model import Diagnosis, Kind
+from kvtop.diagnosis.wording.requests import describe_explanation, describe_slowest
 from kvtop.model.profile.frames import Frame
 from kvtop.report.tables.routes import findings_about
 from kvtop.widgets.key_bar import KeyBar

@@ -7,7 +7,7 @@ from math import inf
 from kvtop.analysis.timeline import timeline_of
 from kvtop.analysis.wall_time.breakdown import Breakdown
 from kvtop.analysis.wall_time.slices import Slice, total_seconds
-from kvtop.diagnosis.analyzer import stopped_targets
+from kvtop.diagnosis.searches.processes import stopped_targets
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.state.run_state import RunState
 

@@ -127,7 +127,6 @@ def _finding(finding: Finding) -> dict[str, Any]:
     return finding_keys(finding) | {
         "kind": finding.kind,
         "severity": finding.severity.name.lower(),
-        "cost": finding.cost,
     }
 
 

@@ -9,8 +9,8 @@ from kvtop.analysis.command.parts import RunAccount
 from kvtop.analysis.wall_time.rows import BreakdownRow
 from kvtop.collectors.runtimes.registry import STATUS_NAMES
 from kvtop.diagnosis.model import MAX_FINDINGS_SHOWN, Finding, View
-from kvtop.diagnosis.rules.base import Rule
 from kvtop.diagnosis.snapshot import MIN_RELEVANT_SHARE
+from kvtop.diagnosis.summary import REQUESTS_UNKNOWN
 from kvtop.model.events import (
     CommandExit,
     Health,
@@ -143,7 +143,9 @@ def _diagnosis(report: RunReport) -> Iterator[Block]:
     diagnosis = report.diagnosis
     if diagnosis.account is None:
         yield Text(f"{clock(report.unix_time)}  {report.target}")
-    yield from finding_blocks(diagnosis.shown[:MAX_FINDINGS_SHOWN], with_advice=True)
+    yield from finding_blocks(
+        diagnosis.shown[:MAX_FINDINGS_SHOWN], with_advice=True, width=MAX_WIDTH
+    )
     if not diagnosis.shown:
         yield Text(diagnosis.pending)
     if report.source_line:
@@ -380,8 +382,7 @@ def _summary_of_unknown_requests(report: RunReport) -> Finding | None:
     summary = report.diagnosis.summary
     if summary is None or not report.no_findings or report.diagnosis.account is not None:
         return None
-    rule = summary.evidence
-    return summary if isinstance(rule, Rule) and rule.says_why_untraced else None
+    return summary if summary.rule_id == REQUESTS_UNKNOWN else None
 
 
 def _moot_issues(profile: ProfileSummary) -> list[StackIssue]:

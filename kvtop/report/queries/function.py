@@ -18,7 +18,7 @@ from kvtop.analysis.function_details import (
 from kvtop.analysis.profiles import Measure, profile_of, upstream_counts, upstream_profile
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.wall_profile import WaitOptions
-from kvtop.diagnosis.messages.phrases import function_location, function_name
+from kvtop.diagnosis.wording.phrases import function_location, function_name
 from kvtop.model.events import is_cpu_time
 from kvtop.model.profile.code_origin import is_placeholder
 from kvtop.model.profile.frames import Frame

@@ -11,7 +11,7 @@ from kvtop.analysis.requests.outline import route_outline
 from kvtop.analysis.requests.routes import Route, Traffic, served_traffic, whole_route
 from kvtop.analysis.requests.slow_route import typical_requests
 from kvtop.analysis.source_locations import SourceLocator
-from kvtop.diagnosis.messages.outline import OutlineWriter
+from kvtop.diagnosis.wording.outline import OutlineWriter
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.state.run_state import RunState
 from kvtop.report.blocks import Block, Code, Text, Tree

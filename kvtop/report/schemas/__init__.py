@@ -40,7 +40,7 @@ class Schema(Struct, frozen=True):
         return header | {key: _without_infinities(value) for key, value in content.items()}
 
 
-REPORT = Schema("report", 2)
+REPORT = Schema("report", 3)
 """The output of ``kvtop --json``, with or without ``--once``."""
 DIFF = Schema("diff", 5)
 """The output of ``kvtop diff --format json``."""

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from math import ceil
 
 from kvtop.analysis.command.parts import InChildren, RunAccount
-from kvtop.diagnosis.messages.command import MAX_COMMAND_LENGTH, commands_text
+from kvtop.diagnosis.wording.command import MAX_COMMAND_LENGTH, commands_text
 from kvtop.report.blocks import Block, Table, code_columns, text_columns
 
 _BAR_CELLS = 20

@@ -8,11 +8,17 @@ from kvtop.diagnosis.model import Finding
 from kvtop.report.blocks import Block, Text, Tree
 
 
-def finding_blocks(findings: Sequence[Finding], with_advice: bool) -> Iterator[Block]:
-    """Yield the headline, the outline and the detail of each. Several are numbered."""
+def finding_blocks(
+    findings: Sequence[Finding], with_advice: bool, width: int = 0
+) -> Iterator[Block]:
+    """Yield the headline, the outline and the detail of each. Several are numbered.
+
+    With a ``width``, a headline has the longest form that fits one line.
+    """
     for number, finding in enumerate(findings, 1):
         rank = f"{number}. " if len(findings) > 1 else ""
-        yield Text(rank + finding.headline, is_strong=True)
+        headline = finding.headline_within(width - len(rank)) if width else finding.headline
+        yield Text(rank + headline, is_strong=True)
         yield Tree(finding.outline)
         if finding.detail:
             yield Text(finding.detail)

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 from kvtop.analysis.requests.blocking_thread import explain_slow_requests
 from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.routes import served_traffic
-from kvtop.diagnosis.messages.requests import describe_explanation
 from kvtop.diagnosis.model import Finding
+from kvtop.diagnosis.wording.requests import describe_explanation
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.report.blocks import Block, Code, Table, Text, code_columns, number_columns, text_columns
 from kvtop.report.tables import waterfall

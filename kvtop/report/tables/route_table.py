@@ -16,10 +16,10 @@ from kvtop.analysis.requests.functions import MIN_SHARE_TO_EXAMINE, FunctionFind
 from kvtop.analysis.requests.routes import Route, Traffic
 from kvtop.analysis.requests.stages import Phase
 from kvtop.analysis.requests.table import MAX_RATIO_OF_CLOSEST, Reason, RouteTable, Row, Times
-from kvtop.diagnosis.messages.phrases import function_name
-from kvtop.diagnosis.messages.rows import reason_text, row_title, work_text
 from kvtop.diagnosis.model import Finding
 from kvtop.diagnosis.units import percent
+from kvtop.diagnosis.wording.phrases import function_name
+from kvtop.diagnosis.wording.rows import reason_text, row_title, work_text
 from kvtop.model.events import ThreadState
 from kvtop.report.tables.routes import main_routes
 from kvtop.util.formatting import duration_text, plural, rounded_number

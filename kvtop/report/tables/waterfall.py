@@ -18,7 +18,7 @@ from kvtop.analysis.requests.stages import (
     Stage,
     total_duration,
 )
-from kvtop.diagnosis.messages.rows import place_text
+from kvtop.diagnosis.wording.rows import place_text
 from kvtop.model.events import STALL_NAMES, ThreadState
 from kvtop.model.profile.request_labels import shorten_request
 from kvtop.util.formatting import duration_text

@@ -36,4 +36,4 @@ def test_a_fixed_caller_of_the_hottest_function_is_in_the_outline() -> None:
 
 
 def test_a_slow_import_is_not_blamed_on_the_import_around_it() -> None:
-    assert finding_for("dateparser").headline == "Slow import of dateparser.timezone_parser"
+    assert finding_for("dateparser").headline.startswith("import dateparser.timezone_parser ")

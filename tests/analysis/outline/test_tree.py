@@ -19,7 +19,7 @@ from kvtop.analysis.outline.model import (
     walk,
 )
 from kvtop.analysis.outline.tree import outline_of, remeasured
-from kvtop.diagnosis.messages.outline import OutlineWriter
+from kvtop.diagnosis.wording.outline import OutlineWriter
 from kvtop.model.events import ThreadState
 from kvtop.model.profile.frames import Frame, make_frame
 from kvtop.model.profile.stacks import StackTable

@@ -14,7 +14,7 @@ from kvtop.analysis.requests.routes import measure_traffic
 from kvtop.analysis.requests.stages import Phase
 from kvtop.analysis.requests.table import Row
 from kvtop.collectors.requests.records import Exchange
-from kvtop.diagnosis.messages.rows import row_title
+from kvtop.diagnosis.wording.rows import row_title
 from kvtop.model.events import (
     TASKS,
     Hop,

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from kvtop.analysis.requests.attribution import Attributor
 from kvtop.analysis.requests.stages import Phase, Request
 from kvtop.analysis.requests.table import RouteTable, Row, tabulate
-from kvtop.diagnosis.messages.rows import row_title
+from kvtop.diagnosis.wording.rows import row_title
 from kvtop.model.events import Hop, KernelState, ThreadState
 from kvtop.util.histogram import GROWTH, Histogram
 from tests.factories.observed import Calling, Doing, Part, Queued, WaitingFor, observed

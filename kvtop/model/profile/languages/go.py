@@ -23,7 +23,8 @@ _STANDARD_LIBRARY = functions(
     r"(archive|bufio|bytes|cmp|compress|container|context|crypto|database|debug|encoding|errors"
     r"|expvar|fmt|go|hash|html|image|internal|io|iter|log|maps|math|mime|net|os|path|reflect|regexp"
     r"|slices|sort|strconv|strings|sync|syscall|text|time|unicode|unique|vendor|weak"
-    r"|golang\.org/x|google\.golang\.org)(/[\w./-]+)?\.[A-Z(\[a-z].*"
+    r"|golang\.org/x|google\.golang\.org)(/[\w./-]+)?"
+    r"\.(?![\w.-]*/)[A-Z(\[a-z].*"  # A domain such as go.etcd.io only starts like a package.
 )
 _MODULES = functions(in_object=r"\[\w[\w.-]*/.*\]") | functions(in_file="/pkg/mod/(?!.*toolchain@)")
 _SCHEDULER = functions(r"runtime\.(mcall|schedule|stopm|sysmon)")
@@ -74,7 +75,6 @@ GO = Language(
     ),
     advice=Advice(
         finding_leaks="compare two heap profiles with go tool pprof -base",
-        copying="give slices their capacity in advance, and reuse buffers",
         busy_polling="block on a channel or a timer",
     ),
 )

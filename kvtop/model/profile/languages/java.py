@@ -110,6 +110,12 @@ JAVA = Language(
         | functions(in_file=r"(?i)(client|connect)[^/]{0,100}$")
         | _in_packages(_DRIVERS),
         delegation=r"^FutureTask\.get",
+        results=r"(^|>)(FutureTask|CompletableFuture|ForkJoinTask)\.(get|join)>",
+        joins=r"^Thread\.join>",
+        # A scheduled task is not being worked on, and yet it will run.
+        without_task=r"ThreadPoolExecutor\.getTask>(?!Scheduled)|ForkJoinPool\.awaitWork"
+        r"|\$(ReferenceHandler|FinalizerThread)\.run|CleanerImpl\.run",
+        initializers=functions(r".*\.<clinit>"),
     ),
     native=NativeSide(
         name="JVM",
@@ -149,7 +155,6 @@ JAVA = Language(
     ),
     advice=Advice(
         finding_leaks="see what keeps the objects with jcmd PID GC.heap_dump FILE",
-        copying="use a StringBuilder for +, size collections in advance, and reuse buffers",
         busy_polling="wait on a BlockingQueue or a Condition, or use a timeout above zero",
     ),
 )

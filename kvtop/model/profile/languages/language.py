@@ -115,6 +115,14 @@ class Waits(Struct, frozen=True):
     """They take a connection from a pool."""
     delegation: str = NEVER
     """A regex for call paths like ``a>b``: they wait for work that they gave to a thread pool."""
+    results: str = NEVER
+    """A regex for the call paths below a function that waits for the result of a pool's task."""
+    joins: str = NEVER
+    """The same for one that waits for the end of a thread."""
+    without_task: str = NEVER
+    """A regex for whole call paths: a pool's threads between two tasks, and the runtime's own."""
+    initializers: Functions = NOTHING
+    """While one runs, other threads that use its class block, in no call that a stack shows."""
     task_states: Mapping[str, ThreadState] = field(default_factory=dict)
     """What a suspended task waits for, by a regex for its call path. The first match wins."""
     stream_reads: str = NEVER
@@ -140,8 +148,8 @@ class Compiler(Struct, frozen=True):
 
     activity: str
     """A phrase that reads well after "it is"."""
-    advice: str
     functions: str
+    advice: str = ""
 
 
 class OwnThreads(Struct, frozen=True):
@@ -180,7 +188,6 @@ class NativeSide(Struct, frozen=True):
 class Advice(Struct, frozen=True):
     """Imperatives in lower case. Without one, a finding has its general advice, or none."""
 
-    copying: str = ""
     busy_polling: str = ""
     finding_leaks: str = ""
     """Names the one tool that shows what keeps memory."""

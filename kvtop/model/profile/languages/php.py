@@ -21,8 +21,8 @@ from kvtop.model.profile.languages.language import (
 
 COMPILER = Compiler(
     "compiling PHP files",
-    "enable OPcache (opcache.enable=1), and make it large enough for all files",
     r"(dtrace_|phar_)?compile_file|zend_compile(_\w+)?|zendparse|lex_scan|pass_two",
+    "enable OPcache (opcache.enable=1), and make it large enough for all files",
 )
 
 # Composer's packages, and those of PEAR and the distribution.
@@ -92,7 +92,6 @@ PHP = Language(
     ),
     advice=Advice(
         finding_leaks="see what is never freed with the extension memprof",
-        copying="avoid copies in loops: append with [] or .= instead of array_merge() or .",
         busy_polling="block in stream_select(), or use a timeout above zero",
         other_profiler="phpspy or Excimer",
     ),

@@ -100,6 +100,11 @@ PYTHON = Language(
         clients=CLIENTS
         | functions(in_file=r"/(asyncpg|psycopg\w*|httpx|httpcore|requests|urllib3)/"),
         delegation=r"to_thread|run_in_(threadpool|executor)|run_sync|SyncToAsync|^Future\.result",
+        results=r"(^|>)(Future\.result|as_completed|ApplyResult\.wait|IMapIterator\.next)>"
+        r"|^wait>Event\.wait",
+        joins=r"(^|>)Thread\.join(>|$)",
+        without_task=r">(_?worker>SimpleQueue\.get|_worker$|_process_worker>Queue\.get"
+        r"|Pool\._handle_\w+|_ExecutorManagerThread\.run|Queue\._feed)",
         task_states={
             # SQLAlchemy runs its pool in a greenlet, whose frames are not visible.
             r"wait_for_\w*connection|greenlet_spawn>wait_for": ThreadState.CONNECTION,
@@ -123,7 +128,6 @@ PYTHON = Language(
         r"|Task(Step|Wakeup)MethWrapper_call|FutureIter_\w+|context_run|_asyncio_\w+",
         compiler=Compiler(
             "compiling Python code",
-            "compile code and templates once, and let Python write its .pyc files",
             r"Py_CompileString\w*|_PyAST_Compile|_PyPegen_\w+",
         ),
         work={
@@ -136,7 +140,6 @@ PYTHON = Language(
         },
     ),
     advice=Advice(
-        copying="avoid copies in loops: use join() for +, memoryview for slices, deque for pop(0)",
         busy_polling="wait on an Event or a Queue, or use a timeout above zero",
         finding_leaks="run it under memray, whose --leaks report shows what is never freed",
     ),

@@ -94,7 +94,6 @@ RUBY = Language(
         bytecode_loop=r"(rb_)?vm_exec(_core)?",
         compiler=Compiler(
             "compiling Ruby code",
-            "load code and templates once: turn off reloading, and cache templates",
             r"rb_parser_compile_\w+|ruby_yyparse|rb_iseq_(compile_node|new_with_opt)",
         ),
         work={
@@ -106,7 +105,6 @@ RUBY = Language(
     ),
     advice=Advice(
         finding_leaks="compare two heap dumps from ObjectSpace.dump_all",
-        copying="avoid copies in loops: append with << instead of +=",
         busy_polling="wait on a Queue or a ConditionVariable, or use a timeout above zero",
         other_profiler="rbspy",
     ),

@@ -1,0 +1,49 @@
+"""Everything that the diagnosis can say, for docs/rules.md and for the corpus's coverage."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from kvtop.diagnosis.cluster import CLUSTER_ROWS
+from kvtop.diagnosis.impact import AWAITED, ORDINARY, SLOW
+from kvtop.diagnosis.limits import LIMITS
+from kvtop.diagnosis.machine import MACHINE_ROWS
+from kvtop.diagnosis.searches import SEARCHES
+from kvtop.diagnosis.signs import FLAT_PROFILE, SIGNS, SLOW_ENDPOINT, UNSIGNED
+from kvtop.diagnosis.summary import SUMMARIES
+from kvtop.diagnosis.table import Row
+from kvtop.diagnosis.waiters import Wait
+from kvtop.diagnosis.wording.phrases import activity
+
+_OF_FINDINGS: Mapping[str, Sequence[Row[Any]]] = {
+    "Signs": SIGNS,
+    "Limits": LIMITS,
+    "Limits of a machine and its services": MACHINE_ROWS,
+    "Limits of a cluster": CLUSTER_ROWS,
+}
+TABLES: Mapping[str, Sequence[Row[Any]]] = {
+    "When the program's work is a problem": AWAITED,
+    "When a route is a problem": (*SLOW, ORDINARY),
+    **_OF_FINDINGS,
+}
+"""By title."""
+LISTS: Mapping[str, Mapping[str, str]] = {
+    "Causes without a sign": {
+        **{id_: f"The cause {activity(Wait(state))}." for state, (id_, _) in UNSIGNED.items()},
+        SLOW_ENDPOINT[0]: "Requests queue, or wait for another server or a CPU.",
+        FLAT_PROFILE[0]: "No part of the CPU time stands out.",
+    },
+    "Searches": SEARCHES,
+    "Summaries": {
+        **SUMMARIES,
+        "cluster-healthy": "A cluster has a leader, and keeps up with its load.",
+        "machine-load": "How much of a machine's CPUs, memory and busiest disk is in use.",
+    },
+}
+"""By title: a sentence for each ID that is no row."""
+
+RULE_IDS = frozenset(row.id for rows in _OF_FINDINGS.values() for row in rows).union(
+    *LISTS.values()
+)
+"""All values of `Finding.rule_id`."""

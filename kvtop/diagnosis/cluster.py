@@ -1,0 +1,445 @@
+"""The limits of a replicated store: its nodes, its leader, and how it copes with its load.
+
+`kvtop.analysis.cluster_health` and `kvtop.analysis.client_load` assess these, and have the
+thresholds for that. The rows decide what is reported.
+"""
+
+from __future__ import annotations
+
+from functools import cached_property
+from math import inf
+from typing import Any
+
+from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.client_load import LoadSummary
+from kvtop.analysis.cluster_health import (
+    RECENT_RESTART_SECONDS,
+    ClusterCondition,
+    ClusterHealth,
+    NodeProblem,
+    ProblemKind,
+)
+from kvtop.analysis.node_functions import NodeFunction
+from kvtop.analysis.outline.tree import MIN_SHARE_OF_CAUSE
+from kvtop.analysis.requests.cluster_stalls import Explanation
+from kvtop.analysis.run_metrics import ClientLoad
+from kvtop.diagnosis.cluster_state import ClusterState
+from kvtop.diagnosis.findings import Limit, Measured, check_limits, make_finding
+from kvtop.diagnosis.model import Finding, Kind, LoadVerdict, Severity, View
+from kvtop.diagnosis.table import Condition, Row, Trace, at_least, at_most, holds, lacks, one_of
+from kvtop.diagnosis.units import percent
+from kvtop.diagnosis.wording import cluster as words
+from kvtop.diagnosis.wording.base import narrow_headline
+from kvtop.diagnosis.wording.phrases import function_location, function_name, join_sentences
+from kvtop.diagnosis.wording.requests import describe_explanation
+from kvtop.model.state.leadership import describe_election
+from kvtop.util.formatting import duration_text
+from kvtop.workload.supervisor.protocol import MAX_BACKLOG_SECONDS
+
+
+class _Cluster(Measured):
+    """The nodes together."""
+
+    def __init__(self, health: ClusterHealth) -> None:
+        self.health = health
+
+    @cached_property
+    def condition(self) -> ClusterCondition:
+        return self.health.condition
+
+    @cached_property
+    def has_quorum(self) -> bool:
+        return self.condition is not ClusterCondition.NO_QUORUM
+
+    @cached_property
+    def has_leader(self) -> bool:
+        return self.health.leader is not None
+
+    @cached_property
+    def has_missing_nodes(self) -> bool:
+        return bool(words.missing_nodes(self.health))
+
+    @cached_property
+    def previous_leader(self) -> str | None:
+        """The one that the last election replaced, unless a current problem accounts for that."""
+        health = self.health
+        if health.election is None or any(map(health.election_that_replaced, health.problems)):
+            return None
+        return health.election.previous_leader
+
+    @cached_property
+    def seconds_since_election(self) -> float:
+        election = self.health.election
+        return inf if election is None else self.health.time - election.time
+
+    @cached_property
+    def was_previous_leader_restarted(self) -> bool:
+        return self.previous_leader in self.health.restarted
+
+    @property
+    def election_text(self) -> str:
+        assert self.health.election is not None
+        return describe_election(self.health.election)
+
+
+class _Quorum(_Cluster):
+    """The nodes together, with those that are missing."""
+
+    def __init__(self, health: ClusterHealth) -> None:
+        super().__init__(health)
+        self.node_problems = words.missing_nodes(health)
+
+
+class _TroubledNode(_Cluster):
+    """A node with its worst problem."""
+
+    def __init__(self, health: ClusterHealth, problem: NodeProblem) -> None:
+        super().__init__(health)
+        self.problem = problem
+        self.label, self.node_problems = problem.node, (problem,)
+
+    @cached_property
+    def worst_problem(self) -> ProblemKind:
+        return self.problem.kind
+
+    @property
+    def has_caused_outage(self) -> bool:
+        """Whether the election that its loss has caused still goes on."""
+        return self.condition is ClusterCondition.ELECTING and self.problem.kind.loses_vote
+
+
+class _RestartedNode(_Cluster):
+    """A node that was restarted just now."""
+
+    def __init__(self, health: ClusterHealth, node: str) -> None:
+        super().__init__(health)
+        self.label = node
+
+    @cached_property
+    def was_leader(self) -> bool:
+        return self.previous_leader == self.label
+
+    @property
+    def is_leader(self) -> bool:
+        """A node that leads now was elected after its restart."""
+        return self.health.leader == self.label
+
+
+class _Load(_Cluster):
+    """How the cluster copes with its clients, and the function that it points to."""
+
+    def __init__(self, cluster: ClusterState, hottest: NodeFunction | None) -> None:
+        super().__init__(cluster.health)
+        self.load, self.is_host_saturated = cluster.load, cluster.is_host_saturated
+        self.hottest = hottest
+        self.hot_node = hottest.node if hottest else None
+
+    @property
+    def function(self) -> AppFunction | None:
+        return self.hottest.function if self.hottest else None
+
+    @cached_property
+    def self_share_of_hottest_function(self) -> float:
+        return self.function.self_share if self.function else 0.0
+
+    @cached_property
+    def is_full_load(self) -> bool:
+        return self.load is not None and not self.load.target_rate
+
+    @cached_property
+    def misses_target_rate(self) -> bool:
+        return self.load is not None and self.load.is_overloaded
+
+    @property
+    def keeps_up(self) -> bool:
+        """Whether the stress clients are known to get their rate and a low latency."""
+        load = self.load
+        return load is not None and not (self.is_full_load or load.is_slow or load.is_overloaded)
+
+
+class _SlowRequests(Measured):
+    """The slowest requests, as the cluster's own traces explain them."""
+
+    def __init__(self, explanation: Explanation) -> None:
+        self.explanation = explanation
+
+    @cached_property
+    def have_something_in_common(self) -> bool:
+        return self.explanation.evidence is not None
+
+    @cached_property
+    def has_known_cause(self) -> bool:
+        return self.explanation.kind is not None
+
+
+def _node_limit(rule_id: str, kind: ProblemKind, about: str) -> Limit[_TroubledNode]:
+    """Without a quorum, the finding about that lists the node."""
+    return Limit(
+        rule_id,
+        about,
+        (one_of(_TroubledNode.worst_problem, kind), holds(_Cluster.has_quorum)),
+        lambda node: words.node_headline(node.problem, node.health),
+        lambda node: words.node_advice(node.problem),
+        lambda node: words.node_detail(node.problem, node.health),
+        Kind.CLUSTER,
+        lambda node: Severity.CRITICAL if node.has_caused_outage else Severity.WARNING,
+    )
+
+
+def _new_leader(cluster: _Cluster) -> str:
+    assert cluster.health.election is not None
+    return narrow_headline(cluster.election_text, f"{cluster.health.election.leader} elected")
+
+
+def _change_of_leader(cluster: _Cluster) -> str:
+    previous = f"The previous leader was {cluster.previous_leader}."
+    return join_sentences(previous, words.availability(cluster.health))
+
+
+def _restart_of_leader(node: _RestartedNode) -> str:
+    event = f"{node.label} restarted{'' if node.is_leader else ' as a follower'}"
+    return narrow_headline(f"{event}; {node.election_text}", event)
+
+
+def _restart(node: _RestartedNode) -> str:
+    event = f"{'' if node.is_leader else 'Follower '}{node.label} restarted"
+    return narrow_headline(f"{event} and rejoined the cluster", event)
+
+
+def _uses(hottest: NodeFunction) -> str:
+    return f"uses {percent(hottest.function.self_share)} of {hottest.node}'s CPU time"
+
+
+def _hotspot(load: _Load) -> str:
+    assert load.hottest is not None
+    function, uses = load.hottest.function, _uses(load.hottest)
+    return narrow_headline(
+        f"{function_location(function)} {uses}", f"{function_name(function)} {uses}"
+    )
+
+
+def _hotspot_limit(*when: Condition) -> Limit[_Load]:
+    """Nodes that wait for each other never look saturated, so only the share can tell."""
+    return Limit(
+        "cluster-hotspot",
+        "One function uses much of a node's CPU time.",
+        when,
+        _hotspot,
+        detail=lambda load: "The cluster still keeps up." if load.keeps_up else "",
+        kind=Kind.CPU,
+        severity=lambda load: Severity.INFO if load.keeps_up else Severity.WARNING,
+        view=View.FLAMEGRAPH,
+    )
+
+
+def _overload(load: _Load) -> str:
+    """Leave the rate that it reaches to the chart."""
+    assert load.load is not None
+    return f"Overloaded: the cluster cannot keep up with {load.load.target_rate:,.0f} ops/s"
+
+
+def _overload_advice(load: _Load) -> str:
+    if load.is_host_saturated:
+        return "lower --rate; kvtop -a lists the programs that use the CPUs"
+    return "lower --rate, or send more requests at once with --clients"
+
+
+def _overload_detail(load: _Load) -> str:
+    hottest = load.hottest
+    return join_sentences(
+        f"{function_location(hottest.function)} {_uses(hottest)}." if hottest else "",
+        "The host's CPUs are saturated." if load.is_host_saturated else "",
+        f"Latency includes up to {duration_text(MAX_BACKLOG_SECONDS)} of client backlog.",
+    )
+
+
+_HAS_LEADER = holds(_Cluster.has_leader)
+_RECENT_ELECTION = at_most(
+    _Cluster.seconds_since_election,
+    RECENT_RESTART_SECONDS,
+    "An election is over too quickly to read about it.",
+)
+
+_QUORUM: tuple[Limit[_Quorum], ...] = (
+    Limit(
+        "no-quorum",
+        "So many nodes are unavailable that nothing can be committed.",
+        (lacks(_Cluster.has_quorum),),
+        lambda cluster: words.no_quorum_headline(cluster.health),
+        lambda cluster: ", or ".join(map(words.node_advice, cluster.node_problems)),
+        lambda cluster: words.no_quorum_detail(cluster.health),
+        Kind.CLUSTER,
+        Severity.CRITICAL,
+    ),
+    Limit(
+        "no-leader",
+        "An election is in progress, although no node is missing.",
+        (one_of(_Cluster.condition, ClusterCondition.ELECTING), lacks(_Cluster.has_missing_nodes)),
+        lambda cluster: "No leader; election in progress",
+        "check the network between the nodes if this lasts",
+        lambda cluster: words.REQUESTS_WAIT,
+        Kind.CLUSTER,
+        Severity.CRITICAL,
+    ),
+)
+_NODES = (
+    _node_limit("node-down", ProblemKind.DOWN, "A node's process has ended."),
+    _node_limit("node-paused", ProblemKind.PAUSED, "A signal has stopped a node."),
+    _node_limit(
+        "node-partitioned", ProblemKind.PARTITIONED, "A node has no contact with the leader."
+    ),
+    _node_limit(
+        "node-unreachable", ProblemKind.UNREACHABLE, "A node's status port does not respond."
+    ),
+    _node_limit(
+        "node-failed",
+        ProblemKind.FAILED,
+        "A node reports an error of its own, such as a full disk.",
+    ),
+    _node_limit(
+        "node-restarting", ProblemKind.RESTARTING, "A node has been restarted and is not ready yet."
+    ),
+    _node_limit(
+        "node-slow-disk", ProblemKind.SLOW_DISK, "A node's fdatasync calls are persistently slow."
+    ),
+)
+_HOTSPOT = (
+    _hotspot_limit(
+        at_least(
+            _Load.self_share_of_hottest_function,
+            0.5,
+            "It then costs more than the node's other work.",
+        )
+    ),
+    _hotspot_limit(
+        holds(_Load.is_full_load),
+        at_least(
+            _Load.self_share_of_hottest_function,
+            0.3,
+            "A store spreads its time over network, log and state machine.",
+        ),
+    ),
+)
+_LAGGING = _node_limit(
+    "node-lagging", ProblemKind.LAGGING, "A follower lacks entries that were committed seconds ago."
+)
+_NEW_LEADER: Limit[_Cluster] = Limit(
+    "new-leader",
+    "A new leader was elected just now, and no current problem or restart accounts for it.",
+    (
+        _HAS_LEADER,
+        holds(_Cluster.previous_leader),
+        _RECENT_ELECTION,
+        lacks(_Cluster.was_previous_leader_restarted),
+    ),
+    _new_leader,
+    detail=_change_of_leader,
+    kind=Kind.CLUSTER,
+)
+_RESTARTS: tuple[Limit[_RestartedNode], ...] = (
+    Limit(
+        "node-restarted",
+        "The leader was restarted just now, which caused an election, and is back.",
+        (_HAS_LEADER, holds(_RestartedNode.was_leader), _RECENT_ELECTION),
+        _restart_of_leader,
+        detail=_change_of_leader,
+        kind=Kind.CLUSTER,
+    ),
+    Limit(
+        "node-restarted",
+        "A node was restarted just now, and is back.",
+        (_HAS_LEADER,),
+        _restart,
+        detail=lambda node: words.availability(node.health),
+        kind=Kind.CLUSTER,
+    ),
+)
+_OVERLOADED: Limit[_Load] = Limit(
+    "overloaded",
+    "The cluster serves fewer requests than kvtop's stress clients are set to send.",
+    (_HAS_LEADER, holds(_Load.misses_target_rate)),
+    _overload,
+    _overload_advice,
+    _overload_detail,
+    Kind.CLUSTER,
+)
+_SLOW_REQUESTS: Limit[_SlowRequests] = Limit(
+    "slow-requests",
+    "The slowest requests to kvtop's own Raft cluster have a common cause.",
+    (holds(_SlowRequests.have_something_in_common), holds(_SlowRequests.has_known_cause)),
+    lambda slow: describe_explanation(slow.explanation).headline,
+    lambda slow: describe_explanation(slow.explanation).recommendation,
+    lambda slow: describe_explanation(slow.explanation).detail,
+    Kind.REQUESTS,
+    view=View.SLOW_REQUESTS,
+)
+
+CLUSTER_ROWS: tuple[Row[Any], ...] = (
+    *_QUORUM,
+    *_NODES,
+    *_HOTSPOT,
+    _LAGGING,
+    _NEW_LEADER,
+    *_RESTARTS,
+    _OVERLOADED,
+    _SLOW_REQUESTS,
+)
+"""In the order of their findings."""
+
+
+def cluster_findings(cluster: ClusterState, trace: Trace) -> list[Finding]:
+    """Return what is wrong with a cluster right now, the worst first."""
+    health = cluster.health
+    nodes = [_TroubledNode(health, problem) for problem in health.problems]
+    findings = check_limits(_QUORUM, _Quorum(health), trace)
+    for limit in _NODES:
+        findings += [each for node in nodes for each in check_limits([limit], node, trace)]
+    # A hot function comes before the lag that it causes.
+    findings += check_limits(_HOTSPOT, _Load(cluster, cluster.hottest), trace)
+    findings += [each for node in nodes for each in check_limits([_LAGGING], node, trace)]
+    findings += check_limits([_NEW_LEADER], _Cluster(health), trace)
+    for name in health.restarted:
+        findings += check_limits(_RESTARTS, _RestartedNode(health, name), trace)
+    return findings + check_limits([_OVERLOADED], _Load(cluster, _cause_of_load(cluster)), trace)
+
+
+def _cause_of_load(cluster: ClusterState) -> NodeFunction | None:
+    """Return the hottest function, unless it is small and a lack of CPUs explains more."""
+    hottest = cluster.hottest
+    is_small = hottest is not None and hottest.function.self_share < MIN_SHARE_OF_CAUSE
+    return None if is_small and cluster.is_host_saturated else hottest
+
+
+def slow_cluster_requests(requests: Explanation, trace: Trace) -> Finding | None:
+    """Return the common cause of the slowest requests, if they have one."""
+    return next(iter(check_limits([_SLOW_REQUESTS], _SlowRequests(requests), trace)), None)
+
+
+def cluster_summary(cluster: ClusterState) -> Finding | None:
+    """Return the summary of a cluster, if it is healthy and keeps up with its load."""
+    health, load = cluster.health, cluster.load
+    is_overloaded = cluster.load_verdict is LoadVerdict.OVERLOADED
+    if health.condition is not ClusterCondition.HEALTHY or is_overloaded:
+        return None
+    term = "" if health.term is None else f" in term {health.term}"
+    leads = f"{health.leader} leads{term}"
+    detail = join_sentences(f"{leads}.", words.availability(health))
+    if cluster.is_settling:
+        headline = "Measuring the effect on the clients"
+    elif load is None or cluster.totals is None:
+        headline = narrow_headline(f"Healthy: {leads}", "Healthy: the cluster has a leader")
+        detail = words.availability(health)
+    else:
+        headline = _throughput(load, cluster.totals)
+    view = View.TIMELINE if load is None else View.SLOW_REQUESTS
+    return make_finding(
+        "cluster-healthy", Kind.SUMMARY, [headline], detail, severity=Severity.INFO, view=view
+    )
+
+
+def _throughput(load: LoadSummary, totals: ClientLoad) -> str:
+    verdict = "Slow" if load.is_slow else "Healthy"
+    text = f"{verdict}{'' if load.target_rate else ' at full load'}: {totals.rate:,.0f} ops/s"
+    if totals.p50 is not None and totals.p99 is not None:
+        text += f", p50 {duration_text(totals.p50)}, p99 {duration_text(totals.p99)}"
+    return text

@@ -1,0 +1,84 @@
+"""A finding whose numbers follow the panes. It is put into words again on each refresh."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.function_tables import CpuFunctions
+from kvtop.analysis.outline.model import Outline
+from kvtop.analysis.requests.routes import Traffic
+from kvtop.analysis.source_locations import SourceLocator
+from kvtop.diagnosis.model import MAX_HEADLINE_LENGTH, NARROW_HEADLINE_LENGTH, Finding, OutlineRow
+from kvtop.diagnosis.places import Place
+from kvtop.model.profile.code_origin import CodeOrigin, code_origin
+from kvtop.util.sanitize import safe_text
+
+
+class Panes(Struct, frozen=True):
+    """What the panes show, so that findings quote the same numbers. It is computed when needed."""
+
+    cpu: Callable[[], CpuFunctions]
+    cpu_outline: Callable[[], Outline]
+    active_outline: Callable[[], Outline] = Outline
+    traffic: Traffic | None = None
+    locator: SourceLocator | None = None
+    quantity: str = "CPU time"
+    """What the samples of ``cpu`` measure."""
+
+    def locate(self, function: AppFunction, stacks: Mapping[int, int]) -> AppFunction:
+        """Return a function with its line. That of a compiled one arrives in the background."""
+        if self.locator is None:
+            return function
+        if code_origin(function.frame) >= CodeOrigin.ENTRY_POINT:
+            self.locator.request(function.frame)
+        return self.locator.locate([function], stacks)[0]
+
+
+class Draft(Struct, frozen=True):
+    """A finding, and how to complete it."""
+
+    finding: Finding
+    headlines: Callable[[Panes], Iterable[str]] | None = None
+    """Returns forms of the headline, the best first. None keeps that of the finding."""
+    outline: Callable[[Panes, str], tuple[OutlineRow, ...]] | None = None
+    """Returns the rows below a headline. They leave out only what a narrow screen has in it."""
+    place: Place | None = None
+
+    @property
+    def is_about_subject(self) -> bool:
+        """Whether it says where the time goes."""
+        return self.outline is not None
+
+    @property
+    def identity(self) -> object:
+        """What stays the same while its numbers change: its subject, its sign and its function."""
+        finding = self.finding
+        function = self.place.main if self.place else finding.function
+        return finding.route, finding.rule_id, finding.pid, function and function.frame
+
+    def finish(self, panes: Panes) -> Finding:
+        """Return the finding with the numbers and lines that are known now."""
+        finding = self.finding
+        if self.headlines is not None:
+            headline, *shorter = _ever_shorter(self.headlines(panes))
+            finding = replace(finding, headline=headline, shorter_headlines=tuple(shorter))
+        if self.place is not None:
+            finding = replace(finding, function=panes.locate(self.place.main, self.place.stacks))
+        if self.outline is not None:
+            rows = self.outline(panes, finding.headline_within(NARROW_HEADLINE_LENGTH))
+            finding = replace(finding, outline=rows)
+        return finding
+
+
+def _ever_shorter(forms: Iterable[str]) -> list[str]:
+    """Keep the forms that fit, and that are shorter than all better ones."""
+    kept: list[str] = []
+    form = ""
+    for form in forms:
+        if len(form) < (len(kept[-1]) if kept else MAX_HEADLINE_LENGTH + 1):
+            kept.append(form)
+    return [safe_text(each, MAX_HEADLINE_LENGTH) for each in kept or [form]]

@@ -1,0 +1,387 @@
+"""The limits: rows that are checked for each process, for the host and for each route."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from msgspec.structs import replace
+
+from kvtop.analysis.command.parts import RunAccount
+from kvtop.analysis.native_work import COMPILING_PHP
+from kvtop.analysis.requests.slow_route import SlowRoute
+from kvtop.analysis.wall_time.thread_state import MIN_BUSY_SHARE
+from kvtop.diagnosis.findings import Limit, check_limits
+from kvtop.diagnosis.model import Finding, Kind, Severity, View
+from kvtop.diagnosis.resources import Host, HostOfProgram, Process, Responses
+from kvtop.diagnosis.searches.busy_loops import find_busy_loops
+from kvtop.diagnosis.searches.memory import find_leaks
+from kvtop.diagnosis.snapshot import Snapshot
+from kvtop.diagnosis.table import Row, Trace, at_least, holds, lacks, ratio
+from kvtop.diagnosis.units import percent
+from kvtop.diagnosis.wording.advice import SET_NODELAY
+from kvtop.diagnosis.wording.phrases import NAGLE_DETAIL, optional
+from kvtop.util.formatting import rounded_number, size_text
+
+RAISE_CPU_LIMIT = "raise the limit (docker --cpus, CPUQuota=)"
+MIN_THROTTLED = 0.1, "Short bursts are throttled now and then in any container."
+MIN_SWAP_INS = 100, "Idle programs that wake up read back a few pages."
+MIN_SHARE_OF_NEIGHBOR = 0.2
+"""Of the host's CPUs. Stopping a smaller program would not help much."""
+
+_COME_FIRST = frozenset(
+    {
+        "file-limit",
+        "heap-full",
+        "garbage-collection",
+        "memory-limit",
+        "swapping",
+        "cpu-throttled",
+        "host-cpu-saturated",
+        "php-recompiling",
+    }
+)
+"""These make every function slow or fail, so the time's place is only their symptom."""
+
+
+def _full_collections(process: Process) -> str:
+    rate = rounded_number(ratio(process.full_collections, process.seconds_with_heap))
+    return (
+        f"The old generation ({size_text(process.heaps[-1].max_old_bytes)}) stays that full "
+        f"despite {rate} full collections per second."
+    )
+
+
+def _neighbor(host: HostOfProgram) -> str:
+    name, share = host.metrics.busiest_neighbor()
+    if not name or share <= MIN_SHARE_OF_NEIGHBOR:
+        return ""
+    return f"Another program, {name}, uses {percent(share)} of the machine's CPUs."
+
+
+_OLD_GENERATION_IS_FULL = (
+    at_least(Process.full_collections, 2, "Any old generation is full before a collection."),
+    holds(Process.collects_for_lack_of_space),
+    at_least(Process.used_share_of_old_generation, 0.8, "The rest must take young survivors."),
+)
+_HEAP_FULL: Limit[Process] = Limit(
+    "heap-full",
+    "The old generation of a JVM (G1, Serial or Parallel) stays nearly full, although full "
+    "collections keep running.",
+    (
+        *_OLD_GENERATION_IS_FULL,
+        at_least(Process.share_of_pauses, 0.3, "A heap may be tight and yet work well."),
+    ),
+    lambda process: (
+        f"The Java heap is full ({percent(process.used_share_of_old_generation)} in use), "
+        f"and GC pauses take {percent(process.share_of_pauses)} of the time"
+    ),
+    lambda process: (
+        f"raise -Xmx, or see what keeps the objects: jcmd {process.pid} GC.heap_dump FILE"
+    ),
+    _full_collections,
+    Kind.GC,
+)
+
+_OF_PROCESS: tuple[Limit[Process], ...] = (
+    Limit(
+        "file-limit",
+        "A process has as many open files as RLIMIT_NOFILE allows.",
+        (at_least(Process.used_share_of_file_limit, 0.99, "It keeps closing and opening a few."),),
+        lambda process: f"Limit of {process.latest.io.max_open_files:,} open files reached",
+        "close unused files, or raise the limit (ulimit -n, LimitNOFILE=)",
+        lambda process: "The process can neither open a file nor accept a connection.",
+        Kind.FILES,
+        Severity.CRITICAL,
+    ),
+    _HEAP_FULL,
+    replace(
+        _HEAP_FULL,
+        about="Its pauses are shorter, but they are what slow requests wait for.",
+        when=(*_OLD_GENERATION_IS_FULL, holds(Process.requests_wait_for_collector)),
+    ),
+    Limit(
+        "memory-limit",
+        "The cgroup of a process is at its memory limit, so evicted pages are read from disk.",
+        (
+            at_least(
+                Process.major_faults_per_second_at_limit,
+                200,
+                "The page cache fills any cgroup; only rereading it costs time.",
+            ),
+        ),
+        lambda process: f"Memory limit of {size_text(process.memory_limit)} reached",
+        "raise the limit (docker --memory, MemoryMax=)",
+        lambda process: (
+            f"The process rereads {rounded_number(process.major_faults_per_second_at_limit)} "
+            "evicted pages per second from disk (major faults)."
+        ),
+        Kind.MEMORY_LIMIT,
+        view=View.MEMORY,
+    ),
+    Limit(
+        "cpu-throttled",
+        "The cgroup of a process has used up its CPU quota.",
+        (at_least(Process.throttled_share, *MIN_THROTTLED),),
+        lambda process: f"CPU throttled {percent(process.throttled_share)} of the time",
+        RAISE_CPU_LIMIT,
+        lambda process: (
+            "The cgroup has used up its CPU limit of "
+            f"{rounded_number(process.latest.cpu.quota_cores)} cores."
+        ),
+        Kind.CPU_LIMIT,
+        view=View.RUN_QUEUE,
+    ),
+    Limit(
+        "php-recompiling",
+        "PHP compiles its source files again for every request, because OPcache is off or full.",
+        (
+            holds(Process.stands_for_all_workers),
+            at_least(Process.cores_of_program, 0.05, "Less may be each file's first compilation."),
+            at_least(Process.share_of_php_compiler, 0.3, "A warm OPcache leaves next to nothing."),
+        ),
+        lambda process: (
+            f"Compiling PHP files uses {percent(process.share_of_php_compiler)} of CPU time"
+        ),
+        COMPILING_PHP.recommendation,
+        kind=Kind.CPU,
+        view=View.FLAMEGRAPH,
+    ),
+    Limit(
+        "nagle-responses",
+        "Nagle's algorithm delays the responses that a server sends in several small writes.",
+        (holds(Process.is_server), holds(Process.is_delayed_by_nagle)),
+        lambda process: "Nagle's algorithm delays responses by up to 40 ms",
+        SET_NODELAY,
+        lambda process: NAGLE_DETAIL,
+        Kind.NAGLE,
+        view=View.OFF_CPU,
+    ),
+    Limit(
+        "listen-backlog-full",
+        "A server's accept queue overflows, so the kernel drops new connections.",
+        (at_least(Process.dropped_connections_per_second, 1, "A single burst drops fewer."),),
+        lambda process: (
+            f"Listen backlog full: {rounded_number(process.dropped_connections_per_second)} "
+            "connections dropped per second"
+        ),
+        "raise the backlog of listen(), or accept connections sooner",
+        lambda process: "A client retries a dropped connection after 1 s.",
+        Kind.BACKLOG,
+    ),
+)
+
+_OF_GROWTH: tuple[Limit[Process], ...] = (
+    Limit(
+        "thread-leak",
+        "The number of threads grows steadily.",
+        (at_least(Process.more_threads_per_second, 2, "Pools that warm up grow more slowly."),),
+        lambda process: (
+            f"Thread leak: {rounded_number(process.more_threads_per_second)} "
+            "more threads every second"
+        ),
+        "let finished threads exit, or use a thread pool",
+        lambda process: f"The process has {process.latest.thread_count:,.0f} threads now.",
+        Kind.THREADS,
+    ),
+    Limit(
+        "file-leak",
+        "The number of open files grows steadily.",
+        (
+            at_least(Process.more_files_per_second, 2, "Pools that warm up grow more slowly."),
+            at_least(Process.seconds, 15.5, "A garbage collector may still close forgotten files."),
+        ),
+        lambda process: (
+            f"File descriptor leak: {rounded_number(process.more_files_per_second)} "
+            "more open files every second"
+        ),
+        "list the open files with lsof -p, and close the kind that piles up",
+        lambda process: f"The process has {process.latest.io.open_files or 0:,.0f} open files now.",
+        Kind.FILES,
+    ),
+)
+"""Growth takes long to show, so these also look at the time before the last change."""
+
+_COLLECTOR_OF_SERVER: Limit[Process] = Limit(
+    "garbage-collection",
+    "Requests wait for the CPU time of another server, much of which is garbage collection.",
+    (
+        at_least(
+            Process.share_of_collector,
+            0.3,
+            "Healthy programs that allocate a lot spend up to a quarter on it.",
+        ),
+    ),
+    lambda process: f"Garbage collection uses {percent(process.share_of_collector)} of CPU time",
+    "allocate or retain fewer objects, or collect less often",
+    kind=Kind.GC,
+)
+
+CPU_STEAL: Limit[Host] = Limit(
+    "cpu-steal",
+    "The hypervisor withholds CPU time from this virtual machine.",
+    (
+        at_least(Host.stolen_share, 0.1, "A few percent are normal in any cloud."),
+        at_least(Host.stolen_cores, 0.1, "On an idle host, the share is noise."),
+    ),
+    lambda host: f"CPU steal time is {percent(host.stolen_share)}",
+    "check whether its CPU credits are used up, or choose a larger instance",
+    lambda host: "The hypervisor withholds CPU time from this virtual machine.",
+    Kind.STEAL,
+)
+"""As it is for a whole machine, where any program may suffer."""
+
+_MIN_RUN_QUEUE_SHARE = 0.3, "Shorter delays are normal on a shared host."
+_PROGRAM_COMPUTES = at_least(
+    HostOfProgram.cores_of_program, MIN_BUSY_SHARE, "A program that hardly computes loses little."
+)
+_OF_HOST: tuple[Limit[HostOfProgram], ...] = (
+    Limit(
+        "swapping",
+        "The host is out of memory and reads pages back from swap.",
+        (at_least(Host.swap_ins_per_second, *MIN_SWAP_INS),),
+        lambda host: "The host is out of memory and swapping",
+        "give the host more memory; kvtop -a lists the programs that use it",
+        lambda host: (
+            f"{rounded_number(host.swap_ins_per_second)} pages per second are read back from swap."
+        ),
+        Kind.SWAP,
+        view=View.MEMORY,
+    ),
+    Limit(
+        "host-cpu-saturated",
+        "Other programs keep the CPUs busy, so the program's threads wait in the run queue.",
+        (
+            at_least(Host.utilization, 0.95, "With idle CPUs, run-queue delay has another cause."),
+            at_least(
+                HostOfProgram.share_used_by_others,
+                0.5,
+                "Otherwise the program mostly competes with itself, or with kvtop.",
+            ),
+            at_least(HostOfProgram.run_queue_share_of_worst_thread, *_MIN_RUN_QUEUE_SHARE),
+            at_least(HostOfProgram.run_queue_share, *_MIN_RUN_QUEUE_SHARE),
+        ),
+        lambda host: (
+            "Host CPUs are saturated: "
+            f"the program waits for a CPU {percent(host.run_queue_share)} of the time"
+        ),
+        "stop or move the other workloads, or give the host more CPUs",
+        _neighbor,
+        Kind.CPU_WAIT,
+        view=View.RUN_QUEUE,
+    ),
+    Limit(
+        CPU_STEAL.id,
+        CPU_STEAL.about,
+        (*CPU_STEAL.when, _PROGRAM_COMPUTES),
+        CPU_STEAL.says,
+        CPU_STEAL.advice,
+        CPU_STEAL.detail,
+        CPU_STEAL.kind,
+        view=View.RUN_QUEUE,
+    ),
+    Limit(
+        "packet-loss",
+        "The network loses packets, so TCP retransmits them.",
+        (
+            at_least(Host.retransmits_per_second, 3, "One dead connection retransmits less often."),
+            at_least(Host.retransmitted_share, 0.02, "Healthy networks lose well under 1%."),
+            holds(HostOfProgram.program_uses_network),
+        ),
+        lambda host: (
+            f"Packet loss: TCP retransmits {percent(host.retransmitted_share)} of all segments"
+        ),
+        "check the interfaces for errors (ip -s link) and for saturated links",
+        lambda host: (
+            f"{rounded_number(host.retransmits_per_second)} segments per second are sent again."
+        ),
+        Kind.PACKETS,
+        view=View.OFF_CPU,
+    ),
+)
+
+_FAILING_ROUTE: Limit[Responses] = Limit(
+    "failing-endpoint",
+    "Most responses of a route are HTTP's 5xx or server errors of gRPC, so its latency is not that "
+    "of its real work.",
+    (
+        at_least(Responses.share_of_errors, 0.5, "The median is then the latency of a failure."),
+        at_least(Responses.errors, 5, "Fewer may be one client's bad request, and its retries."),
+        lacks(Responses.are_errors_of_database),
+    ),
+    lambda route: (
+        f"fails: {percent(route.share_of_errors)} of its {route.measured.count:,} responses "
+        f"are errors{optional(' (', route.error_status, ')')}"
+    ),
+    "look for the error in the server's log",
+    lambda route: "The route's latency includes these responses.",
+    Kind.ERRORS,
+    view=View.SLOW_REQUESTS,
+)
+
+LIMITS: tuple[Row[Any], ...] = (
+    *_OF_PROCESS,
+    *_OF_GROWTH,
+    _COLLECTOR_OF_SERVER,
+    *_OF_HOST,
+    _FAILING_ROUTE,
+)
+
+
+def comes_first(finding: Finding) -> bool:
+    """Return whether a limit goes before the finding about where the time goes."""
+    return finding.rule_id in _COME_FIRST
+
+
+def process_limits(snapshot: Snapshot, trace: Trace) -> list[Finding]:
+    """Return the limits that processes have reached or are heading for, the worst first.
+
+    There is one finding for each resource. Processes often share a limit, such as their cgroup's,
+    and then the busiest of them is named.
+    """
+    found: dict[Kind, Finding] = {}
+    for totals in sorted(snapshot.program.processes, key=lambda each: each.cpu_cores, reverse=True):
+        findings = check_limits((*_OF_PROCESS, *_OF_GROWTH), Process(snapshot, totals), trace)
+        if longer := snapshot.across_changes.get(totals.pid):
+            findings += check_limits(_OF_GROWTH, Process(snapshot, longer), trace)
+        for finding in findings:
+            found.setdefault(finding.kind, finding)
+    order = [limit.id for limit in LIMITS]
+    return sorted(found.values(), key=lambda finding: order.index(finding.rule_id))
+
+
+def host_limits(snapshot: Snapshot, trace: Trace, run: RunAccount | None = None) -> list[Finding]:
+    """Return what the host lacks. It is a problem only if somebody waits for the program.
+
+    ``run`` is the account of a command that has ended.
+    """
+    return check_limits(_OF_HOST, HostOfProgram(snapshot, run), trace)
+
+
+def failing_routes(snapshot: Snapshot, trace: Trace) -> list[Finding]:
+    """Return a finding for each route that mostly fails, the worst first."""
+    if snapshot.traffic is None:
+        return []
+    routes = (each for each in snapshot.traffic.routes if each.errors and not each.is_long_poll)
+    return [
+        finding
+        for route in sorted(routes, key=lambda route: route.error_share, reverse=True)
+        for finding in check_limits(
+            [_FAILING_ROUTE], Responses(route, snapshot.traffic.requests), trace
+        )
+    ]
+
+
+def followed_server_limits(snapshot: Snapshot, route: SlowRoute, trace: Trace) -> list[Finding]:
+    """Return what is wrong with the processes of the server that a route mostly waits for."""
+    server = snapshot.followed_server(route)
+    if server is None:
+        return []
+    findings = process_limits(server, trace)
+    # A full heap says why the collector is busy.
+    if route.waits_for_computation and not any(each.kind is Kind.GC for each in findings):
+        process = Process(server, server.program.processes[0])
+        findings += check_limits([_COLLECTOR_OF_SERVER], process, trace)
+    findings += [loop.finding for loop in find_busy_loops(server)]
+    findings += find_leaks(server)
+    # No other view shows that server.
+    return [replace(finding, view=View.SLOW_REQUESTS) for finding in findings]

@@ -1,0 +1,158 @@
+"""What was on the other side of a wait: a lock's holder, a worker, a server or a child."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import replace
+
+from kvtop.analysis.outline.causes import main_function
+from kvtop.analysis.requests.outline import ReasonOfRow
+from kvtop.analysis.requests.stages import Phase
+from kvtop.analysis.wall_time.process_totals import most_common_name
+from kvtop.analysis.wall_time.slices import (
+    Slice,
+    main_state,
+    majority,
+    microseconds_by_stack,
+    seconds_by,
+    total_seconds,
+)
+from kvtop.diagnosis.causes import Cause
+from kvtop.diagnosis.metrics import command_name
+from kvtop.diagnosis.places import place_of
+from kvtop.diagnosis.snapshot import Snapshot
+from kvtop.diagnosis.waiters import Wait
+from kvtop.diagnosis.wording.headlines import Clause
+from kvtop.diagnosis.wording.phrases import activity
+from kvtop.diagnosis.wording.rows import is_all_the_work, reason_phrase
+from kvtop.model.events import KernelState, OnSocket, ThreadState
+from kvtop.util.formatting import listing
+
+LOCK_STATES = ThreadState.LOCK, ThreadState.CONNECTION, ThreadState.GIL
+_ENDED_BY_A_THREAD = *LOCK_STATES, ThreadState.QUEUE, ThreadState.THREAD
+
+MIN_SHARE_OF_OTHER_SIDE = 0.3
+"""What takes less than this share of a wait does not explain it, and may have preceded it."""
+
+
+def other_side(cause: Cause) -> Clause | None:
+    """Return what somebody else was seen to do while a cause waited."""
+    if cause.waits_for_collector and cause.phase is Phase.BLOCKED:
+        return None
+    if cause.row is not None and cause.row.has_telling_reasons and not cause.waits_as_task:
+        return _inside_of_row(cause)
+    if cause.state is ThreadState.CHILD and cause.subject.run is None:
+        return _children(cause.snapshot)
+    if cause.state in _ENDED_BY_A_THREAD and cause.slices:
+        return _waker(cause) or _meanwhile(cause)
+    return None
+
+
+def wait_in(snapshot: Snapshot, state: ThreadState, slices: Collection[Slice]) -> Wait:
+    """Return a state with the server or the lock's holder that most of its slices were for."""
+    program = snapshot.program.only({piece.pid for piece in slices})
+    if state is ThreadState.FILE_LOCK:
+        return Wait(state, program.lock_holder)
+    if state is not ThreadState.UPSTREAM:
+        return Wait(state)
+    socket = majority(slices, lambda piece: piece.waits_on)
+    if isinstance(socket, OnSocket):
+        return Wait(state, socket.peer)
+    if majority(slices, lambda piece: piece.channel is KernelState.PEER):
+        return Wait(state)
+    # An event loop waits on all of its sockets. These are the ones that owed it a response.
+    return Wait(state, most_common_name(each.outbound.upstream for each in program.intervals))
+
+
+def _inside_of_row(cause: Cause) -> Clause | None:
+    """Return the part of a route's outline below a call, a queue or a lock."""
+    known = (part for part in cause.part.children if part.state is not ThreadState.UNOBSERVED)
+    largest = max(known, key=lambda part: part.weight, default=None)
+    if largest is None or largest.weight < MIN_SHARE_OF_OTHER_SIDE * cause.part.weight:
+        return None
+    if largest.doing is None or not isinstance(largest.doing.about, ReasonOfRow):
+        return None
+    row, reason = largest.doing.about
+    if reason.is_between_calls:
+        return None
+    if cause.phase is Phase.QUEUED and cause.work is not cause.part and cause.place is not None:
+        return None  # It is the cause itself.
+    if reason.native is not None and (cause.known_work or not is_all_the_work(reason.native)):
+        reason = replace(reason, native=None)  # A sign says that, or it is only a part.
+    is_named = largest.function is not None and not (reason.hops or reason.is_garbage_collection)
+    blamed = largest.function.frame if largest.function and is_named else None
+    is_wait = reason.state is not ThreadState.ON_CPU
+    table = cause.snapshot.profile.table
+    place = place_of(table, largest.stacks, blamed, is_wait) if blamed else None
+    return Clause(reason_phrase(row, reason), place)
+
+
+def _children(snapshot: Snapshot) -> Clause | None:
+    """Return what the children run, and the function of those that are too brief for a row."""
+    children = snapshot.children
+    commands = children.commands or sorted(set(map(command_name, snapshot.child_labels)))
+    if not commands:
+        return None
+    table = snapshot.profile.table
+    place = children.function and place_of(table, children.stacks, children.function.frame)
+    return Clause(f"the children run {listing(commands)}", place)
+
+
+def _waker(cause: Cause) -> Clause | None:
+    """Return what the threads that ended the waits did during them, if the scheduler was traced."""
+    snapshot, waits = cause.snapshot, cause.slices
+    if any(piece.task_count for piece in waits):
+        return None
+    during = snapshot.stacks.timeline.wakers_during(snapshot.span, waits, snapshot.breakdown.slices)
+    if total_seconds(during) < total_seconds(waits) / 2:
+        return None
+    # Before its turn, the waker stood in the same queue.
+    own_turn = [piece for piece in during if piece.state is not cause.state]
+    delaying = list(filter(_may_delay_others, own_turn))
+    if total_seconds(delaying) <= total_seconds(own_turn) / 2:
+        return None
+    who = "the holder" if cause.state in LOCK_STATES else "another thread"
+    return _doing(snapshot, who, delaying)
+
+
+def _meanwhile(cause: Cause) -> Clause | None:
+    """Return what other threads did in the same function, or else anywhere. That is no proof."""
+    snapshot, waits, function = cause.snapshot, cause.slices, cause.work.function
+    longest_wait = max(seconds_by(waits, lambda piece: piece.tid).values())
+    # Tasks share their thread's time.
+    tasks = sum(piece.task_count for piece in waits)
+    enough = MIN_SHARE_OF_OTHER_SIDE * longest_wait / max(1.0, tasks)
+    waiters = {piece.tid for piece in waits}
+    only_waiter = waiters if len(waiters) == 1 and not tasks else ()
+
+    # Idle time is included, because a holder that sleeps counts as idle.
+    inside = snapshot.stacks.within(function, snapshot.breakdown.slices) if function else []
+    for candidates in inside, snapshot.work:
+        others = [
+            piece
+            for piece in candidates
+            if _may_delay_others(piece)
+            and piece.state is not cause.state
+            and piece.tid not in only_waiter
+            # An event loop computes for all of its tasks, not just for the holder.
+            and not (tasks and piece.state is ThreadState.ON_CPU)
+        ]
+        if others and total_seconds(others) >= enough:
+            return _doing(snapshot, f"meanwhile another {'task' if tasks else 'thread'}", others)
+    return None
+
+
+def _may_delay_others(piece: Slice) -> bool:
+    if piece.state in (*LOCK_STATES, ThreadState.RUNNABLE):
+        return False
+    return piece.state.is_active or piece.is_sleep
+
+
+def _doing(snapshot: Snapshot, who: str, work: Sequence[Slice]) -> Clause:
+    state, table = main_state(work), snapshot.profile.table
+    slices = [piece for piece in work if piece.state is state]
+    wait = wait_in(snapshot, ThreadState.SLEEP if state is ThreadState.IDLE else state, slices)
+    stacks = microseconds_by_stack(slices)
+    function = main_function(table, stacks)
+    place = function and place_of(table, stacks, function.frame, state is not ThreadState.ON_CPU)
+    return Clause(f"{who} {activity(wait)}", place)

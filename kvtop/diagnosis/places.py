@@ -1,0 +1,171 @@
+"""Names some stacks by a path: the operation that owns their time, and where that time ends.
+
+The end is the deepest function with most of the time. By itself it is often a helper, such as
+``flatten`` or ``iterate``, so the path also has whoever asked its module for the work, and the last
+line of the application. That depends on the structure of the code, and not on sample counts.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+
+from msgspec import Struct
+
+from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.outline.paths import call_path, is_application, is_call
+from kvtop.analysis.outline.tree import MIN_SHARE_OF_CHAIN
+from kvtop.model.profile.code_origin import CodeOrigin, code_origin, is_anonymous, is_placeholder
+from kvtop.model.profile.frames import Frame
+from kvtop.model.profile.labels import strip_arguments
+from kvtop.model.profile.stacks import StackTable
+
+MIN_SHARE_OF_END = 2 / 3
+"""Of the cause. A deeper function would leave too much of it out."""
+_GO_CLOSURE = re.compile(r"\.(func|gowrap)\d+(\.\d+)*$|-fm$")
+_GO_PACKAGE = re.compile(r"([^()\[]*/)?[^.]*")
+_SCOPE = re.compile(r"(.*)(?:\.|::)")
+
+Weights = Mapping[int, int]
+"""By stack ID."""
+
+
+class Place(Struct, frozen=True):
+    """Where most of some time is spent."""
+
+    functions: tuple[AppFunction, ...]
+    """The outermost first."""
+    by_importance: tuple[AppFunction, ...]
+    """The same. A short form has only the first ones, and only the very first has its line."""
+    stacks: Weights
+    shares: tuple[float, ...]
+    """Of those stacks: what has the first by importance, what has the first two, and so on."""
+    imported: Frame | None = None
+    """The one among them that is the body of a module which is being imported."""
+
+    @property
+    def main(self) -> AppFunction:
+        """The function that enter opens."""
+        return self.by_importance[0]
+
+
+def place_of(
+    table: StackTable, stacks: Weights, blamed: Frame | None = None, is_wait: bool = False
+) -> Place | None:
+    """Return None if no function has most of the weight. ``blamed`` is the outline's function."""
+    totals, weight = _totals(table, stacks), sum(stacks.values())
+    common = {frame for frame in totals if totals[frame] > weight / 2}
+    if not common:
+        return None
+    typical = max(stacks, key=lambda s: (len(common & set(_functions(table, s))), stacks[s]))
+    spine = [frame for frame in _functions(table, typical) if frame in common]
+    least = MIN_SHARE_OF_END * (totals[blamed] if blamed in spine else weight)
+    spine = [frame for frame in spine if totals[frame] >= least] or spine
+
+    owner = next(filter(_is_users, reversed(spine)), None)
+    # How a library waits says nothing: the call that was written is enough.
+    end = owner if is_wait and owner else _end_of(spine)
+    above, below = spine[: spine.index(end)], spine[spine.index(end) + 1 :]
+    callers = [each for each in above if totals[each] >= MIN_SHARE_OF_CHAIN * totals[end]]
+    imports = (table.frame(each) for each in reversed(call_path(table, typical).imports))
+    imported = next((each for each in imports if each in spine), None)
+
+    main = owner if owner is not None and _has_name(owner) else end
+    if is_anonymous(end):  # Its name says which function it is in.
+        callers = [each for each in callers if each.file != end.file]
+    ranked = [main, end, imported, *_operations(callers, end, owner), _call_below(below)]
+    chosen = list(dict.fromkeys(frame for frame in ranked if frame is not None))
+    functions = {frame: _with_line(table, frame, stacks, spine) for frame in chosen}
+    in_order = (functions[frame] for frame in spine if frame in functions)
+    by_importance = tuple(functions.values())
+    shares = tuple(shares_in(table, stacks, by_importance))
+    return Place(tuple(in_order), by_importance, stacks, shares, imported)
+
+
+def shares_in(table: StackTable, stacks: Weights, functions: Sequence[AppFunction]) -> list[float]:
+    """Return the shares of some stacks that have the first function, the first two, and so on."""
+    wanted, path_of = [table.intern(each.frame) for each in functions], table.cached(call_path)
+    weights = [0] * len(wanted)
+    for stack, weight in stacks.items():
+        on_stack = path_of(stack).functions
+        for index, function in enumerate(wanted):
+            if function not in on_stack:
+                break
+            weights[index] += weight
+    total = sum(stacks.values())
+    return [weight / total if weight else 0.0 for weight in weights]
+
+
+def _end_of(spine: Sequence[Frame]) -> Frame:
+    """Return the last function outside of the standard library, if there is one."""
+    own = [each for each in spine if not is_call(each) and not _GO_CLOSURE.search(each.symbol)]
+    return (own or spine)[-1]
+
+
+def _operations(callers: Sequence[Frame], end: Frame, owner: Frame | None) -> list[Frame]:
+    """Return who asks the end's module for the work, and the function through which it does."""
+    if owner is not None:
+        # Above the application there is only a framework, which dispatches.
+        above = callers.index(owner) if owner in callers else len(callers)
+        callers = [each for i, each in enumerate(callers) if i >= above or is_application(each)]
+    named = list(filter(_has_name, callers))
+    for unit in _package, _module:
+        if outside := [index for index, each in enumerate(named) if unit(each) != unit(end)]:
+            return named[outside[-1] :][:2]
+    return named[-1:]
+
+
+def _package(frame: Frame) -> str:
+    """Return a Go function's import path. Its methods' types would divide it too finely."""
+    path = _GO_PACKAGE.match(frame.symbol) if frame.language == "go" else None
+    return path[0] if path else ""
+
+
+def _module(frame: Frame) -> str:
+    """Return a function's file. Compiled code tells only its class or namespace."""
+    scope = _SCOPE.match(strip_arguments(frame.symbol))
+    return frame.file or (scope[1] if scope else frame.object)
+
+
+def _call_below(below: Sequence[Frame]) -> Frame | None:
+    """Return the library call that was written, or of compiled code the system's function."""
+    calls = list(filter(_has_name, below))
+    if not calls:
+        return None
+    return calls[0] if calls[0].language or "::" in calls[0].symbol else calls[-1]
+
+
+def _is_users(frame: Frame) -> bool:
+    """Return whether a function is known to be the user's, by the path of its source."""
+    return is_application(frame) and bool(frame.file)
+
+
+def _has_name(frame: Frame) -> bool:
+    is_closure = is_anonymous(frame) or _GO_CLOSURE.search(frame.symbol) is not None
+    is_start = code_origin(frame) is CodeOrigin.ENTRY_POINT
+    return not (is_closure or is_start or is_placeholder(frame))
+
+
+def _with_line(
+    table: StackTable, frame: Frame, stacks: Weights, spine: Sequence[Frame]
+) -> AppFunction:
+    lines, function, path_of = Counter[int](), table.intern(frame), table.cached(call_path)
+    for stack, weight in stacks.items():
+        lines[path_of(stack).lines.get(function, 0)] += weight
+    line = max(sorted(filter(None, lines)), key=lines.__getitem__, default=frame.line)
+    around = (each for each in reversed(spine[: spine.index(frame)]) if each.file == frame.file)
+    within = next((each.symbol for each in around if not is_anonymous(each)), "")
+    return AppFunction(frame, frame.file, line, within=within if is_anonymous(frame) else "")
+
+
+def _functions(table: StackTable, stack: int) -> Iterable[Frame]:
+    return map(table.frame, table.cached(call_path)(stack).functions)
+
+
+def _totals(table: StackTable, stacks: Weights) -> Counter[Frame]:
+    by_id, path_of = Counter[int](), table.cached(call_path)
+    for stack, weight in stacks.items():
+        for function in path_of(stack).functions:
+            by_id[function] += weight
+    return Counter({table.frame(function): weight for function, weight in by_id.items()})

@@ -1,0 +1,291 @@
+"""What limits are checked for: a process, its host and a route, with their measurements."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from functools import cached_property
+from itertools import dropwhile
+
+from kvtop.analysis.command.parts import RunAccount
+from kvtop.analysis.native_work import COMPILING_PHP, GARBAGE_COLLECTION, share_of
+from kvtop.analysis.requests.routes import Route
+from kvtop.analysis.requests.stages import Request
+from kvtop.analysis.wall_time.process_totals import ProcessTotals
+from kvtop.diagnosis.findings import Measured, process_prefix
+from kvtop.diagnosis.metrics import HostMetrics, command_name, cores_without_kvtop
+from kvtop.diagnosis.snapshot import Snapshot
+from kvtop.diagnosis.table import ratio
+from kvtop.model.events.exchanges import DATABASE_ERROR
+from kvtop.model.profile.request_labels import shorten_request
+from kvtop.model.profile.runtime_frames import COLLECTOR_THREADS
+
+_MAX_ROUTE_IN_NARROW_HEADLINE = 28
+
+
+class Process(Measured):
+    """One process of a program."""
+
+    def __init__(self, snapshot: Snapshot, totals: ProcessTotals) -> None:
+        self.snapshot, self.totals = snapshot, totals
+        self.label, self.pid = totals.label, totals.pid
+        self.latest = totals.intervals[-1]
+        self.heaps = [interval.heap for interval in totals.intervals if interval.heap]
+
+    def headlines(self, says: str) -> Sequence[str]:
+        """Say which process it is, if there are several."""
+        return [process_prefix(self.snapshot, self.totals) + says]
+
+    @cached_property
+    def seconds(self) -> float:
+        """For how long it was measured."""
+        return self.totals.seconds
+
+    # CPU time
+
+    @cached_property
+    def throttled_share(self) -> float:
+        """The share of the time in which its cgroup had no CPU quota left."""
+        return self.totals.rate(lambda interval: interval.cpu.throttled_seconds)
+
+    @cached_property
+    def stands_for_all_workers(self) -> bool:
+        """Whether it is the first process of the busiest command, and so their parent."""
+        processes = self.snapshot.program.processes
+        command = command_name(max(processes, key=lambda each: each.cpu_cores).label)
+        return self.pid == min(
+            each.pid for each in processes if command_name(each.label) == command
+        )
+
+    @cached_property
+    def cores_of_program(self) -> float:
+        """The CPU time of all processes together."""
+        return self.snapshot.program.cpu_cores
+
+    @cached_property
+    def share_of_php_compiler(self) -> float:
+        """Of the samples of all processes."""
+        return share_of(self.snapshot.profile, COMPILING_PHP)
+
+    @cached_property
+    def share_of_collector(self) -> float:
+        """Of all processes' CPU time: that of the collector's threads, or of its functions."""
+        threads = self.snapshot.program.cpu_share_of_threads(COLLECTOR_THREADS)
+        return max(threads, share_of(self.snapshot.profile, GARBAGE_COLLECTION))
+
+    # A JVM's heap
+
+    @cached_property
+    def full_collections(self) -> int:
+        """Their number."""
+        return sum(heap.full_collections for heap in self.heaps)
+
+    @cached_property
+    def collects_for_lack_of_space(self) -> bool:
+        """Whether that, and not a call of ``System.gc``, has caused any of them."""
+        return any(heap.lacks_space for heap in self.heaps)
+
+    @cached_property
+    def used_share_of_old_generation(self) -> float:
+        """The least that was seen in use, from the first full collection on."""
+        since_first = dropwhile(lambda heap: not heap.full_collections, self.heaps)
+        return min((ratio(heap.old_bytes, heap.max_old_bytes) for heap in since_first), default=0.0)
+
+    @cached_property
+    def seconds_with_heap(self) -> float:
+        """For how long the heap's counters were read."""
+        return self.totals.total(lambda interval: interval.interval if interval.heap else None)
+
+    @cached_property
+    def share_of_pauses(self) -> float:
+        """The share of the time in which the collector stopped all threads."""
+        # A pause counts when it ends, so the first one may have begun before the range.
+        paused = sum(heap.pause_seconds for heap in self.heaps)
+        return min(1.0, ratio(paused, self.seconds_with_heap))
+
+    @cached_property
+    def requests_wait_for_collector(self) -> bool:
+        """Whether that is where the slow requests spend their time."""
+        route = self.snapshot.slow_route
+        return route is not None and route.waits_for_collector
+
+    # Sockets
+
+    @cached_property
+    def is_server(self) -> bool:
+        """Whether it listens on a TCP socket."""
+        return self.totals.is_server
+
+    @cached_property
+    def is_delayed_by_nagle(self) -> bool:
+        """Whether most socket polls found a small segment that was held back."""
+        return self.totals.is_delayed_by_nagle
+
+    @cached_property
+    def dropped_connections_per_second(self) -> float:
+        """By the counters of its listening sockets."""
+        return self.totals.rate(lambda interval: interval.inbound.dropped_connections)
+
+    # Memory, files and threads
+
+    @cached_property
+    def major_faults_per_second_at_limit(self) -> float:
+        """Those while its cgroup was full."""
+        return self.totals.rate(
+            lambda interval: interval.memory.major_faults if interval.memory.reached_limit else 0
+        )
+
+    @property
+    def memory_limit(self) -> int:
+        """The bytes at which its cgroup was full."""
+        return max(interval.memory.reached_limit for interval in self.totals.intervals)
+
+    @cached_property
+    def used_share_of_file_limit(self) -> float:
+        """By the latest reading; 0 without a limit."""
+        files = self.latest.io
+        return (files.open_files or 0) / files.max_open_files if files.max_open_files else 0.0
+
+    @cached_property
+    def more_threads_per_second(self) -> float:
+        """The sustained growth of their number."""
+        return self.totals.growth_rate(lambda interval: interval.thread_count)
+
+    @cached_property
+    def more_files_per_second(self) -> float:
+        """The sustained growth of the number of file descriptors."""
+        growth_rate = self.totals.growth_rate
+        return min(
+            growth_rate(lambda interval: interval.io.open_files),
+            # The connections of waiting clients pile up in an overloaded server, and are in use.
+            growth_rate(lambda each: (each.io.open_files or 0) - each.inbound.slow_clients),
+        )
+
+
+class Host(Measured):
+    """A host by itself."""
+
+    def __init__(self, metrics: HostMetrics) -> None:
+        self.metrics = metrics
+
+    @cached_property
+    def utilization(self) -> float:
+        """The share of its CPUs that is in use."""
+        return ratio(self.metrics.busy_cores, self.metrics.cores)
+
+    @cached_property
+    def stolen_cores(self) -> float:
+        """The CPU time that the hypervisor withheld."""
+        return self.metrics.stolen_cores
+
+    @cached_property
+    def stolen_share(self) -> float:
+        """Of the CPU time that the host asked for."""
+        return self.stolen_cores / self.metrics.busy_cores if self.metrics.busy_cores else 0.0
+
+    @cached_property
+    def swap_ins_per_second(self) -> float:
+        """In pages."""
+        return self.metrics.swap_ins_per_second
+
+    @cached_property
+    def retransmits_per_second(self) -> float:
+        """In TCP segments."""
+        return self.metrics.retransmits_per_second
+
+    @cached_property
+    def retransmitted_share(self) -> float:
+        """Of the segments that are sent for the first time."""
+        return self.retransmits_per_second / max(1.0, self.metrics.segments_per_second)
+
+
+class HostOfProgram(Host):
+    """A host, and what a program needs from it."""
+
+    def __init__(self, snapshot: Snapshot, run: RunAccount | None) -> None:
+        super().__init__(snapshot.host)
+        self.program, self.run = snapshot.program, run
+
+    @cached_property
+    def cores_of_program(self) -> float:
+        """Its CPU time."""
+        return self.program.cpu_cores
+
+    @cached_property
+    def share_used_by_others(self) -> float:
+        """The share of the CPUs that neither the program, its children nor kvtop use."""
+        host, processes = self.metrics, self.program.processes
+        # A process's children may be targets themselves, so the two estimates cannot be added.
+        families = (
+            process.cpu_cores + process.rate(lambda interval: interval.child_processes.cpu_seconds)
+            for process in processes
+        )
+        # Processes that ran one after the other did not use their cores at the same time.
+        cpu_seconds = sum(process.cpu_cores * process.seconds for process in processes)
+        used = max([ratio(cpu_seconds, self.program.seconds), *families])
+        others = host.busy_cores - host.own_cores - used
+        return ratio(others, cores_without_kvtop(host.cores, host.own_cores))
+
+    @cached_property
+    def run_queue_share_of_worst_thread(self) -> float:
+        """The largest share of a thread's time that it waited for a CPU."""
+        shares = [0.0]
+        for process in self.program.processes:
+            # The kernel counts cgroup throttling as run-queue delay, but no neighbor causes that.
+            throttled = process.rate(lambda interval: interval.cpu.throttled_seconds)
+            shares += [
+                process.share_of_wall_time(thread, thread.run_queue_seconds) - throttled
+                for thread in process.threads.values()
+            ]
+        return max(shares)
+
+    @cached_property
+    def run_queue_share(self) -> float:
+        """The same, but for a command that has ended only the delay that made its run longer."""
+        if self.run is None:
+            return self.run_queue_share_of_worst_thread
+        return ratio(self.run.run_queue_seconds, self.run.seconds)
+
+    @cached_property
+    def program_uses_network(self) -> bool:
+        """Whether any of its processes sends or receives requests."""
+        return any(each.receives_requests or each.sends_requests for each in self.program.processes)
+
+
+class Responses(Measured):
+    """The measured responses of one route."""
+
+    def __init__(self, measured: Route, examined: Iterable[Request]) -> None:
+        self.measured, self._examined = measured, examined
+        self.label = self.route = measured.name
+
+    def headlines(self, says: str) -> Sequence[str]:
+        """Start with the route."""
+        names = self.label, shorten_request(self.label, _MAX_ROUTE_IN_NARROW_HEADLINE)
+        return [f"{name} {says}" for name in names]
+
+    @cached_property
+    def errors(self) -> int:
+        """Their number."""
+        return self.measured.errors
+
+    @cached_property
+    def share_of_errors(self) -> float:
+        """Of all responses."""
+        return self.measured.error_share
+
+    @cached_property
+    def are_errors_of_database(self) -> bool:
+        """Any client can cause those of SQL and Redis with a bad command."""
+        return DATABASE_ERROR in self._statuses
+
+    @property
+    def error_status(self) -> str:
+        """The most common of HTTP's 5xx among the requests that were examined, if any."""
+        statuses = (status for status, _ in self._statuses.most_common())
+        return next((status for status in statuses if re.fullmatch(r"5\d\d", status)), "")
+
+    @cached_property
+    def _statuses(self) -> Counter[str]:
+        return Counter(request.status for request in self._examined if request.name == self.label)

@@ -1,0 +1,18 @@
+"""The findings that take a search through threads, samples or events, and so are no rows."""
+
+SEARCHES = {
+    "process-crashed": (
+        "A child process was ended by a signal that is no request to stop, such as SIGSEGV."
+    ),
+    "process-stopped": (
+        "A signal has stopped a process, which is critical if no other one of the program runs."
+    ),
+    "stuck": (
+        "Threads or tasks are in the middle of some work, and have not run for the whole window."
+    ),
+    "busy-polling": (
+        "A thread never blocks, although it keeps sleeping, polling, yielding or reading the clock."
+    ),
+    "memory-growth": "The private resident memory of a process grows steadily.",
+}
+"""What each finds, by its ID."""

@@ -1,0 +1,318 @@
+"""Finds threads that stand still in the middle of their work.
+
+It names the end of their chain of waits. That is a deadlock only if every link of a cycle was read.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from kvtop.analysis import hangs
+from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.hangs import MAX_CORES_OF_IDLE_RUNTIME, WAITS_DURING_WORK, Awaited
+from kvtop.analysis.thread_stacks import ThreadStack, thread_stacks
+from kvtop.analysis.wall_time.slices import seconds_by
+from kvtop.diagnosis.findings import make_finding
+from kvtop.diagnosis.model import Finding, Kind, Severity, View
+from kvtop.diagnosis.snapshot import Snapshot
+from kvtop.diagnosis.waiters import GONE, Wait, wait_of
+from kvtop.diagnosis.wording.base import narrow_headline
+from kvtop.diagnosis.wording.phrases import (
+    activity,
+    function_location,
+    join_sentences,
+    optional,
+    places,
+)
+from kvtop.model.events import KernelState, ThreadState
+from kvtop.model.profile.frames import Frame
+from kvtop.util.formatting import listing, plural
+
+MIN_SECONDS = 5.0
+"""A shorter wait may be that for a slow response."""
+MAX_SENTENCES_ABOUT_THREADS = 4
+MAX_THREADS_TO_LIST = 4
+
+
+class Hang(Struct, frozen=True):
+    """Threads or tasks that are stuck."""
+
+    finding: Finding
+    functions: frozenset[Frame]
+    """All on their stacks."""
+
+
+def find_hang(snapshot: Snapshot) -> Hang | None:
+    """Look for a hang in the whole window, and then in its later half."""
+    span, timeline = snapshot.span, snapshot.stacks.timeline
+    readings = snapshot.program.intervals
+    end = max((each.time for each in readings), default=0.0)
+    first = min((each.time - each.interval for each in readings), default=0.0)
+    window = end - max(first, span.start or first)
+    half = max(window / 2, MIN_SECONDS)
+    if snapshot.ran_to_exit or window < MIN_SECONDS or not _may_hang(snapshot, half):
+        return None
+    for seconds in dict.fromkeys((window, half)):
+        stacks = thread_stacks(timeline, replace(span, start=end - seconds, end=end))
+        stacks = [each for each in stacks if each.pid not in snapshot.exited_pids]
+        found = hangs.find_hangs(stacks)
+        if snapshot.has_left_out_processes:  # One of those may be working on the result.
+            found = [each for each in found if each.awaited is not Awaited.RESULT]
+        if found:
+            return _described(snapshot, found, stacks, seconds)
+    return None
+
+
+def _described(
+    snapshot: Snapshot, found: Sequence[hangs.Hang], stacks: Sequence[ThreadStack], seconds: float
+) -> Hang:
+    first, *rest = found
+    others = [*first.waiters, *(each for hang in rest for each in (*hang.ends, *hang.waiters))]
+    others = [each for each in dict.fromkeys(others) if each not in first.ends]
+    pids, holder = {each.pid for each in stacks}, first.ends[0].holder
+    ends, behind = _grouped(snapshot, first.ends), _grouped(snapshot, others)
+    if first.awaited is not None:
+        ends = tuple(replace(end, wait=Wait(ThreadState.THREAD, first.awaited)) for end in ends)
+        behind = tuple(map(_not_idle, behind))
+    stuck = Stuck(
+        ends,
+        behind,
+        first.is_deadlock,
+        seconds,
+        has_anything_run=any(each.process.cpu_cores for each in stacks),
+        has_several_processes=len(pids) > 1,
+        outside_pid=holder.pid if holder is not None and holder.pid not in pids else 0,
+        awaited=first.awaited,
+    )
+    table = snapshot.profile.table
+    known = {each.stack for each in (*first.ends, *others) if each.stack is not None}
+    frames = (table.frame(frame) for stack in known for frame in table.frames(stack))
+    return Hang(stuck.finding(), frozenset(frame.function for frame in frames))
+
+
+def _not_idle(group: Waiters) -> Waiters:
+    is_idle = group.wait.state is ThreadState.IDLE
+    return replace(group, wait=Wait(ThreadState.THREAD)) if is_idle else group
+
+
+class Waiters(Struct, frozen=True):
+    """The threads or tasks that wait in the same way in one function."""
+
+    function: AppFunction | None
+    wait: Wait
+    """Its counterpart is left out unless all of them have the same one."""
+    count: int
+    names: tuple[str, ...]
+    """Each thread's ID, with its name if it has one of its own. Empty for tasks."""
+    processes: tuple[str, ...]
+    are_main_threads: bool = False
+
+    @property
+    def text(self) -> str:
+        """Such as ``2 threads``."""
+        return plural(self.count, "thread" if self.names else "task")
+
+
+class Stuck(Struct, frozen=True):
+    """The words for a hang."""
+
+    ends: tuple[Waiters, ...]
+    others: tuple[Waiters, ...]
+    """Those that wait for the ends come first, and then whichever others are stuck."""
+    is_deadlock: bool
+    seconds: float
+    """For how long they are known not to have run."""
+    has_anything_run: bool
+    has_several_processes: bool
+    outside_pid: int
+    """The process that the end waits for, if kvtop does not watch it."""
+    awaited: Awaited | None = None
+
+    def finding(self) -> Finding:
+        """Name the end of the chain in the headline, and the other threads in the detail."""
+        headlines = list(self._deadlocks() if self.is_deadlock else self._hangs())
+        return make_finding(
+            "stuck",
+            Kind.HANG,
+            headlines,
+            self._detail(narrow_headline(*headlines)),
+            self._recommendation(),
+            severity=Severity.CRITICAL,
+            view=View.WALL_CLOCK,
+            function=next(filter(None, (end.function for end in self._ends_by_interest)), None),
+        )
+
+    @property
+    def _ends_by_interest(self) -> list[Waiters]:
+        """A parent that waits for its child is what can be changed, and the child is not."""
+        return sorted(self.ends, key=lambda end: end.wait.state is not ThreadState.CHILD)
+
+    def _detail(self, headline: str) -> str:
+        """Say what the shortest form of the headline leaves out."""
+        told = [end for end in self.ends if self._is_told(end, headline)]
+        ends = (end for end in self._ends_by_interest if end not in told)
+        sentences = [self._other_side(told, headline), self._identities(told)]
+        sentences += map(self._sentence, (*ends, *self.others))
+        sentences = list(filter(None, sentences))[:MAX_SENTENCES_ABOUT_THREADS]
+        subject = "This has lasted" if self.has_anything_run else "Nothing has run"
+        duration = f"{subject} for at least {int(self.seconds)} s."
+        return join_sentences(*sentences, duration)
+
+    def _deadlocks(self) -> Iterator[str]:
+        first, *_ = self._ends_by_interest
+        states, count = {end.wait.state for end in self.ends}, sum(end.count for end in self.ends)
+        if count == 1:
+            own = "a lock that it holds" if first.wait.state is ThreadState.LOCK else "itself"
+            yield from (f"Deadlock: {subject} waits for {own}" for subject in _subjects(first))
+        elif states == {ThreadState.CHILD, ThreadState.OUTPUT} and count == len(states):
+            for subject in _subjects(first):
+                yield f"Deadlock: {subject} waits for a child whose output is unread"
+        else:
+            is_one_process = len({name for end in self.ends for name in end.processes}) == 1
+            start = f"Deadlock: {count} {'threads' if is_one_process else 'processes'}"
+            if all(end.function for end in self.ends):
+                for names in zip(*map(_subjects, self.ends), strict=True):
+                    yield f"{start} wait for each other in {listing(list(dict.fromkeys(names)))}"
+            yield f"{start} wait for each other"
+
+    def _hangs(self) -> Iterator[str]:
+        end = self.ends[0]
+        is_waiting = end.wait.state in WAITS_DURING_WORK or self.awaited is not None
+        form = "Stuck: {} {}" if is_waiting else "Stuck behind {}, which {}"
+        subjects = _subjects(end)
+        yield from (form.format(subject, activity(end.wait)) for subject in subjects[:2])
+        yield from (form.format(subject, activity(Wait(end.wait.state))) for subject in subjects)
+
+    def _is_told(self, end: Waiters, headline: str) -> bool:
+        """Return whether a headline says where some threads are, or all that is known of them."""
+        if end.function is None:
+            return activity(end.wait) in headline
+        return any(place in headline for place in places(end.function)[:2])
+
+    def _other_side(self, told: Sequence[Waiters], headline: str) -> str:
+        """Name what the end waits for, if the headline does not."""
+        if self.awaited is Awaited.INITIALIZATION:
+            return ""
+        if self.awaited is not None:
+            return "No thread is working on a task."
+        wait = told[0].wait if told and not self.is_deadlock else None
+        if wait is not None and wait.state is ThreadState.LOCK and not wait.counterpart:
+            return "The lock's holder is unknown."
+        if wait is None or wait.counterpart in headline:
+            return ""
+        is_lock = wait.state in (ThreadState.LOCK, ThreadState.FILE_LOCK)
+        return f"The {'holder' if is_lock else 'other side'} is {wait.counterpart}."
+
+    def _identities(self, ends: Sequence[Waiters]) -> str:
+        """Say which threads a headline is about, unless there is only one."""
+        count, names = sum(end.count for end in ends), [each for end in ends for each in end.names]
+        if not ends or (count == 1 and not self.others and not self.has_several_processes):
+            return ""
+        if not names or count > MAX_THREADS_TO_LIST:
+            return f"This concerns {plural(count, 'thread' if names else 'task')}."
+        is_of_processes = self.has_several_processes and all(end.are_main_threads for end in ends)
+        processes = listing(list(dict.fromkeys(name for end in ends for name in end.processes)))
+        if is_of_processes:
+            return f"The process{'es are' if count > 1 else ' is'} {processes}."
+        owner = optional(" of ", processes if self.has_several_processes else "")
+        return f"The thread{'s are' if count > 1 else ' is'} {listing(names)}{owner}."
+
+    def _sentence(self, group: Waiters) -> str:
+        place = "" if group.function is None else function_location(group.function)
+        doing = _in_plural(activity(group.wait)) if group.count > 1 else activity(group.wait)
+        return f"{self._who(group)}{optional(' in ', place)} {doing}."
+
+    def _who(self, group: Waiters) -> str:
+        if len(group.processes) > 1:
+            processes = plural(len(group.processes), "process", "processes")
+            return processes if group.are_main_threads else f"{group.text} of {processes}"
+        if self.has_several_processes and group.are_main_threads:
+            return f"Process {group.processes[0]}"
+        process = optional(" of ", group.processes[0] if self.has_several_processes else "")
+        return (f"Thread {group.names[0]}" if len(group.names) == 1 else group.text) + process
+
+    def _recommendation(self) -> str:
+        end, states = self.ends[0], {end.wait.state for end in self.ends}
+        if self.is_deadlock and states == {ThreadState.CHILD, ThreadState.OUTPUT}:
+            return "read the child's output while waiting for it, or send it to a file"
+        if self.is_deadlock and states == {ThreadState.CHILD, ThreadState.INPUT}:
+            return "close the child's input before waiting for it"
+        if self.is_deadlock and states <= {ThreadState.LOCK, ThreadState.FILE_LOCK}:
+            is_own = sum(end.count for end in self.ends) == 1
+            return "release it first" if is_own else "take the locks in the same order everywhere"
+        if self.outside_pid:
+            return f"see what the other process does: kvtop dump {self.outside_pid}"
+        if end.wait.state is ThreadState.UPSTREAM:
+            return "find out why that server does not answer"
+        if end.wait.state is ThreadState.CONNECTION:
+            return "look for connections that are never returned, or code that takes two at once"
+        if end.wait.counterpart == GONE:
+            return "look for a missing unlock, or for a fork while another thread held the lock"
+        return ""
+
+
+def _may_hang(snapshot: Snapshot, seconds: float) -> bool:
+    """Return False for most programs, at little cost."""
+    latest = (process.intervals[-1] for process in snapshot.program.processes)
+    is_quiet = all(
+        each.cpu.user_seconds + each.cpu.system_seconds <= MAX_CORES_OF_IDLE_RUNTIME * each.interval
+        for each in latest
+    )
+    suspects = (
+        piece
+        for piece in snapshot.breakdown.slices
+        if piece.state in WAITS_DURING_WORK
+        or piece.channel is KernelState.CHILD
+        or piece.traits.in_initializer
+        or (is_quiet and (piece.traits.awaits_result or piece.traits.joins_thread))
+    )
+    by_place = seconds_by(suspects, lambda piece: (piece.tid, piece.traits.function))
+    if max(by_place.values(), default=0.0) >= seconds / 2:
+        return True
+    timeline = snapshot.stacks.timeline
+    return any(
+        timeline.traits(stack).function is not None and still_seconds >= seconds / 2
+        for process in snapshot.program.processes
+        for stack, still_seconds in timeline.last_tasks(process.pid, snapshot.span)
+    )
+
+
+def _grouped(snapshot: Snapshot, stacks: Iterable[ThreadStack]) -> tuple[Waiters, ...]:
+    groups = defaultdict[object, list[ThreadStack]](list)
+    for stack in stacks:
+        groups[stack.traits.function, wait_of(stack).state, stack.is_task].append(stack)
+    return tuple(_waiters(snapshot, group) for group in groups.values())
+
+
+def _waiters(snapshot: Snapshot, group: Sequence[ThreadStack]) -> Waiters:
+    first, waits = group[0], set(map(wait_of, group))
+    function = None
+    if (frame := first.traits.function) is not None and first.stack is not None:
+        found = AppFunction(frame.function, frame.file, frame.line)
+        function = snapshot.stacks.locator.with_line(found, {first.stack: 1})
+    return Waiters(
+        function,
+        wait_of(first) if len(waits) == 1 else Wait(wait_of(first).state),
+        sum(each.count for each in group),
+        tuple(_name_of(each) for each in group if not each.is_task),
+        tuple(dict.fromkeys(each.process.label for each in group)),
+        are_main_threads=all(each.tid == each.pid for each in group),
+    )
+
+
+def _name_of(thread: ThreadStack) -> str:
+    return f"{thread.tid}{optional(' (', thread.own_name, ')')}"
+
+
+def _subjects(group: Waiters) -> list[str]:
+    return places(group.function) if group.function else [group.processes[0]]
+
+
+def _in_plural(predicate: str) -> str:
+    verb, _, rest = predicate.partition(" ")
+    rest = rest.replace("its child", "the child").replace("its ", "their ")
+    return f"{'are' if verb == 'is' else verb.removesuffix('s')} {rest}".rstrip()

@@ -1,0 +1,321 @@
+"""Finds processes whose private resident memory grows.
+
+Mapped files, shared memory and temporary spikes do not count. The objects of CPython 3.11 to 3.14
+are counted, and a cache that only fills up to its limit is no leak. No function is named, because
+the one that allocates need not be what keeps the memory.
+"""
+
+from __future__ import annotations
+
+from math import inf
+
+from msgspec import Struct
+
+from kvtop.analysis.memory_trend import PARTS, MemoryTrend, memory_trend
+from kvtop.analysis.wall_time.process_totals import ProcessTotals
+from kvtop.diagnosis.findings import make_finding, process_prefix
+from kvtop.diagnosis.model import NARROW_HEADLINE_LENGTH, Finding, Kind
+from kvtop.diagnosis.snapshot import Snapshot
+from kvtop.diagnosis.table import ratio
+from kvtop.diagnosis.wording.phrases import join_sentences, optional, rough_span
+from kvtop.diagnosis.wording.services import rate_text
+from kvtop.model.events import ContainerGrowth, MemoryLimit, ObjectGrowth
+from kvtop.model.profile.languages import LANGUAGES, NO_LANGUAGE, language_run_by
+from kvtop.util.formatting import rounded_number, significant, size_text
+from kvtop.util.sanitize import safe_text
+
+MIN_GROWTH = 1e6
+"""Bytes per second. Caches and fragmentation grow more slowly."""
+FAST_GROWTH = 5e6
+"""Bytes per second, or 18 GB an hour. A server needs twice as much."""
+MIN_GROWTH_SHARE_OF_RSS = 0.3
+"""A large heap varies by many megabytes without leaking."""
+MIN_SHARE_IN_SLOWEST_QUARTER = 0.35
+"""Growth that levels off is warm-up, and a single step is one allocation."""
+MAX_DROP_SHARE = 0.5
+"""A garbage collector gives back most of what the heap has grown."""
+SECONDS_OF_START = 10
+"""Every program grows while it starts."""
+SECONDS_OF_WARM_UP = 25
+"""A server under new load fills its caches and pools, and a short command builds its data."""
+MIN_RISE = 10e6
+"""Bytes, from the first quarter of the time to the last. An allocator's arenas vary by less."""
+MIN_RISE_SHARE = 0.15
+"""Of the size in the first quarter. A large heap varies by many megabytes."""
+MIN_EXPLAINED_SHARE = 0.5
+"""Of the growth. Sizes are estimates, and the counts include the garbage of their moment."""
+MIN_SHARE_OF_HOLDER = 0.25
+"""Of the counted growth. Only the first objects of one entry are measured."""
+MAX_NAMED_TYPES = 3
+_MEMORY_LIMITS = {
+    MemoryLimit.HOST: "the host's free memory",
+    MemoryLimit.CGROUP: "its cgroup's limit",
+    MemoryLimit.ADDRESS_SPACE: "its RLIMIT_AS",
+}
+_PLAIN_TYPES = "str", "bytes", "int", "float", "tuple", "list", "dict"
+"""Any code makes these, so another type says more about a leak."""
+_CONTAINER_KINDS = {"functools._lru_cache_wrapper": "lru_cache"}
+
+
+def find_leaks(snapshot: Snapshot) -> list[Finding]:
+    """Return a finding for each process whose memory grows steadily, the fastest first."""
+    profile = snapshot.other_event.native if snapshot.other_event else snapshot.profile
+    if any(language_run_by(name).native.fills_heap for name in profile.objects):
+        return []  # A JVM grows until its heap is full, whatever it keeps.
+    leaks = []
+    for process in snapshot.program.processes:
+        leak = _leak_of(snapshot, process)
+        if leak is None and process.pid in snapshot.across_changes:
+            leak = _leak_of(snapshot, snapshot.across_changes[process.pid])
+        if leak is not None:
+            leaks.append((leak, process))
+    findings = []
+    for leak, process in sorted(leaks, key=lambda each: each[0].growth_per_second, reverse=True):
+        forms, detail, advice = leak.texts()
+        headlines = [process_prefix(snapshot, process) + form for form in forms]
+        findings.append(
+            make_finding("memory-growth", Kind.MEMORY, headlines, detail, advice, pid=process.pid)
+        )
+    return findings
+
+
+def rise_of_memory(snapshot: Snapshot) -> str:
+    """Return a sentence about the process whose memory rose most; empty if none clearly did."""
+    processes = [snapshot.across_changes.get(each.pid, each) for each in snapshot.program.processes]
+    process = max(processes, key=_clear_rise, default=None)
+    if process is None or not _clear_rise(process):
+        return ""
+    first, last = process.intervals[0], process.intervals[-1]
+    whose = f"The memory of {process.label}" if len(processes) > 1 else "Memory"
+    sizes = f"from {size_text(first.memory.rss)} to {size_text(last.memory.rss)}"
+    sentence = f"{whose} rose {sizes} in {rough_span(last.time - first.time)}"
+    objects = snapshot.object_growth.get(process.pid)
+    # A census covers a few seconds, so it says nothing about now if memory has leveled off.
+    if objects is not None and objects.containers and _trend(process).slowest_bytes_per_second:
+        container = min(objects.containers, key=lambda each: each.max_length is not None)
+        sentence += f", and {_gains(container)}"
+    return safe_text(f"{sentence}.")
+
+
+def _clear_rise(process: ProcessTotals) -> int:
+    """Return by how many bytes all of the last quarter is above all of the first; 0 if by few."""
+    sizes = [each.memory.rss for each in process.intervals]
+    quarter = len(sizes) // PARTS
+    if process.seconds <= SECONDS_OF_START or not quarter:
+        return 0
+    before = max(sizes[:quarter])
+    rise = min(sizes[-quarter:]) - before
+    return rise if rise >= max(MIN_RISE, MIN_RISE_SHARE * before) else 0
+
+
+def is_steady(trend: MemoryTrend) -> bool:
+    """Return whether memory grows all the time, and is not given back."""
+    return (
+        trend.bytes_per_second >= MIN_GROWTH
+        and trend.slowest_bytes_per_second / trend.bytes_per_second >= MIN_SHARE_IN_SLOWEST_QUARTER
+        and trend.largest_drop_share <= MAX_DROP_SHARE
+    )
+
+
+def is_significant(growth: float, rss: int, seconds: float, is_server: bool) -> bool:
+    """Return whether steady growth is fast enough for how long it has been watched.
+
+    ``rss`` is the bytes whose ups and downs could account for it.
+    """
+    if growth >= (2 * FAST_GROWTH if is_server else FAST_GROWTH):
+        return seconds > SECONDS_OF_START
+    return ratio(growth * seconds, rss) >= MIN_GROWTH_SHARE_OF_RSS and seconds > SECONDS_OF_WARM_UP
+
+
+def _leak_of(snapshot: Snapshot, process: ProcessTotals) -> _Leak | None:
+    trend = _trend(process)
+    if not is_steady(trend):
+        return None
+    if process.pid in snapshot.exited_pids and process.seconds <= SECONDS_OF_WARM_UP:
+        return None
+    growth, rss = trend.bytes_per_second, process.intervals[-1].memory.rss
+    leak = _Leak(
+        rss,
+        growth,
+        *_time_left(snapshot, process, growth),
+        language=_language(snapshot, process.pid),
+        heap_share=_heap_share(process, growth),
+        objects=snapshot.object_growth.get(process.pid),
+    )
+    # A container that was seen to grow is no variation of the heap, however large that is.
+    varying = 0 if leak.is_explained and leak.holders else rss
+    if not is_significant(growth, varying, process.seconds, process.is_server):
+        return None
+    return None if leak.is_bounded else leak
+
+
+def _trend(process: ProcessTotals) -> MemoryTrend:
+    return memory_trend(
+        [(each.time, each.memory.lowest_rss or each.memory.rss) for each in process.intervals]
+    )
+
+
+def _time_left(
+    snapshot: Snapshot, process: ProcessTotals, growth: float
+) -> tuple[float | None, MemoryLimit]:
+    """Return the seconds until the nearest limit is reached, and which one that is."""
+    known = [each.memory for each in process.intervals if each.memory.headroom is not None]
+    if not known or process.pid in snapshot.exited_pids:
+        return None, MemoryLimit.HOST
+    return ratio(known[-1].headroom or 0, growth), known[-1].nearest_limit
+
+
+class _Leak(Struct, frozen=True):
+    """The steady growth of one process, and what is known to grow."""
+
+    rss: int
+    growth_per_second: float
+    seconds_left: float | None
+    """The time until `limit` at this rate; None if it is unknown, or the process has exited."""
+    limit: MemoryLimit
+    language: str
+    heap_share: float | None
+    """How much of the growth is in malloc's main heap. The rest is in anonymous mappings."""
+    objects: ObjectGrowth | None
+
+    @property
+    def counted_per_second(self) -> float:
+        """The bytes that the objects explain. Those in containers may be the counted ones."""
+        if self.objects is None:
+            return 0.0
+        in_containers = sum(each.bytes_per_second for each in self.objects.containers)
+        return max(self.objects.bytes_per_second, in_containers)
+
+    @property
+    def is_explained(self) -> bool:
+        """Whether the counted objects are most of the growth."""
+        return self.counted_per_second >= MIN_EXPLAINED_SHARE * self.growth_per_second
+
+    @property
+    def holders(self) -> list[ContainerGrowth]:
+        """The containers that gain a good part of the counted bytes."""
+        containers = self.objects.containers if self.objects else ()
+        least = MIN_SHARE_OF_HOLDER * min(self.counted_per_second, self.growth_per_second)
+        return [each for each in containers if each.bytes_per_second >= least]
+
+    @property
+    def small_containers(self) -> list[ContainerGrowth]:
+        """The others that have no limit. An entry may own far more than was measured of it."""
+        containers = self.objects.containers if self.objects else ()
+        return [each for each in containers if each.max_length is None and each not in self.holders]
+
+    @property
+    def is_bounded(self) -> bool:
+        """Whether what grows will reach its own limit before the memory runs out."""
+        seconds = self.seconds_left or inf
+        return (
+            self.is_explained
+            and bool(self.holders)
+            and all(
+                each.max_length is not None
+                and each.max_length < each.length + each.per_second * seconds
+                for each in self.holders
+            )
+        )
+
+    def texts(self) -> tuple[list[str], str, str]:
+        """Return the forms of the headline, the detail and the advice."""
+        rate = growth = f"Memory grows by {rate_text(self.growth_per_second)}"
+        time_left = ""
+        if self.seconds_left is not None:
+            time_left = f"{_MEMORY_LIMITS[self.limit]} lasts about {rough_span(self.seconds_left)}"
+            growth += f": {time_left}"
+        size = f"RSS has reached {size_text(self.rss)}, which may be a leak."
+        tool = LANGUAGES.get(self.language, NO_LANGUAGE).advice.finding_leaks
+        clauses, small = self._growing_objects(), self.small_containers
+        also = [f"Meanwhile, {_gains(each)}." for each in small]
+        if self.is_explained and clauses:
+            name = self.holders[0].name if self.holders else ""
+            advice = f"if {name} has no limit, remove its old entries" if name else tool
+            headline, *others = clauses
+            if name and len(headline) > NARROW_HEADLINE_LENGTH:
+                entries = _count(self.holders[0].per_second)
+                headline, others = f"{name} grows by {entries} entries a second", clauses
+            detail = join_sentences(f"{growth}.", size, *(f"{each}." for each in others), *also)
+            return [headline], detail, advice
+        holder = f"{clauses[0]}." if self.holders else ""
+        facts = size, self._kind_sentence(), holder, self._left_over_sentence()
+        if self.holders or not small or not small[0].name:
+            return [growth], join_sentences(*facts, *also), tool
+        entries = _count(small[0].per_second)
+        headlines = [
+            f"{rate}, and {_gains(small[0])}",
+            f"{rate}, and {small[0].name} by {entries} entries a second",
+        ]
+        outlook = optional("At that rate, ", time_left, ".")
+        return headlines, join_sentences(outlook, *facts, *also[1:]), tool
+
+    def _growing_objects(self) -> list[str]:
+        """Return a sentence without a period for each holder, or else for each type."""
+        if self.holders:
+            return [_container_clause(each) for each in self.holders]
+        types = self.objects.types if self.objects else ()
+        telling = sorted(types, key=lambda each: each.name in _PLAIN_TYPES)[:MAX_NAMED_TYPES]
+        return [
+            f"{each.name} objects grow by about {_count(each.per_second)} a second"
+            for each in telling
+        ]
+
+    def _left_over_sentence(self) -> str:
+        if self.objects is None or self.is_explained:
+            return ""
+        rest = rate_text(self.growth_per_second - max(0.0, self.counted_per_second))
+        return f"The counted objects leave {rest} unexplained: large buffers or native memory."
+
+    def _kind_sentence(self) -> str:
+        if self.heap_share is None:
+            return ""
+        if self.heap_share >= MIN_EXPLAINED_SHARE:
+            return "Most of the growth is in malloc's heap."
+        return "Most of the growth is in anonymous mappings, outside of malloc's main heap."
+
+
+def _heap_share(process: ProcessTotals, growth_per_second: float) -> float | None:
+    sizes = [
+        (each.time, each.memory.malloc_heap)
+        for each in process.intervals
+        if each.memory.malloc_heap
+    ]
+    return memory_trend(sizes).bytes_per_second / growth_per_second if len(sizes) > PARTS else None
+
+
+def _language(snapshot: Snapshot, pid: int) -> str:
+    """Return the name of the language that a process runs; "" for native code."""
+    stacks = {piece.stack for piece in snapshot.breakdown.slices if piece.pid == pid}
+    for origin, counts in snapshot.profile.counts_by_thread.items():
+        stacks.update(counts if origin.pid == pid else ())
+    table = snapshot.profile.table
+    frames = (
+        table.frame(each) for stack in stacks if stack is not None for each in table.frames(stack)
+    )
+    names = (frame.language or language_run_by(frame.object).name for frame in frames)
+    return next(filter(None, names), "")
+
+
+def _container_clause(container: ContainerGrowth) -> str:
+    items = f"{container.item_type} objects" if container.item_type else "Entries"
+    return (
+        f"{items} grow by {_count(container.per_second)} a second, in {_container_name(container)}"
+    )
+
+
+def _gains(container: ContainerGrowth) -> str:
+    return f"{_container_name(container)} gains {_count(container.per_second)} entries a second"
+
+
+def _container_name(container: ContainerGrowth) -> str:
+    kind = _CONTAINER_KINDS.get(container.type, container.type.rpartition(".")[2])
+    if not container.name:
+        return f"one {kind}"
+    return (
+        f"one {kind} in {container.name}" if container.is_inside else f"the {kind} {container.name}"
+    )
+
+
+def _count(number: float) -> str:
+    return rounded_number(significant(number, 2))

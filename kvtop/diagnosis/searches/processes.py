@@ -1,0 +1,64 @@
+"""Finds the processes that have crashed or are stopped. Neither is a measurement over time."""
+
+from __future__ import annotations
+
+from math import inf
+
+from msgspec.structs import replace
+
+from kvtop.analysis.crashes import as_at_exit
+from kvtop.diagnosis.findings import make_finding
+from kvtop.diagnosis.model import Finding, Kind, Severity
+from kvtop.model.events import ProcessUsage
+from kvtop.model.profile.scope import Scope
+from kvtop.model.state.run_state import RunState
+from kvtop.util.formatting import duration_text
+
+
+def latest_crash(state: RunState, scope: Scope) -> Finding | None:
+    """Return the finding about the latest crash in a scope, if there is one."""
+    # A crash changes the load, so the window soon starts after it.
+    start, _ = replace(scope, since=None).span(-inf, state.sampled_until)
+    end = inf if scope.range is None else scope.range.end
+    crashes = [each for each in state.markers.items if each.signal and start <= each.time < end]
+    if not crashes:
+        return None
+    crash = as_at_exit(state, crashes[-1])
+    # kvtop's own start-up is no part of a command's run.
+    started = state.command_exit.started_at if state.command_exit else state.info.started
+    detail = f"That was seen {duration_text(max(0.0, crash.time - started))} into the run."
+    if len(crashes) > 1:
+        detail += f" There were {len(crashes):,} such exits in all."
+    if crash.signal == "SIGKILL":
+        headline = f"{crash.label} was killed by SIGKILL"
+        advice = "check dmesg for the OOM killer, and the parent's log for a timeout"
+    else:
+        headline = f"{crash.label} crashed with {crash.signal}"
+        advice = "read its error output, or open its core dump (ulimit -c, coredumpctl)"
+    return make_finding(
+        "process-crashed", Kind.CRASH, [headline], detail, advice, severity=Severity.CRITICAL
+    )
+
+
+def stopped_process(state: RunState) -> Finding | None:
+    """Return the finding about the first target that is stopped now, if there is one."""
+    stopped = stopped_targets(state)
+    if not stopped:
+        return None
+    label, usage = next(iter(stopped.items()))
+    others_run = len(stopped) < len(state.targets)  # They may take over its work.
+    return make_finding(
+        "process-stopped",
+        Kind.STOPPED,
+        [f"{label} is stopped"],
+        "A signal such as SIGSTOP or Ctrl-Z has suspended it.",
+        f"resume it with kill -CONT {usage.pid}",
+        severity=Severity.WARNING if others_run else Severity.CRITICAL,
+    )
+
+
+def stopped_targets(state: RunState) -> dict[str, ProcessUsage]:
+    """Return the targets that a signal has stopped, by label."""
+    usages = state.processes.usage.items()
+    live = ((label, usage) for label, usage in usages if label in state.targets)
+    return {label: usage for label, usage in live if usage.status == "stopped"}

@@ -1,0 +1,508 @@
+"""The signs: rows that name the work of a cause. They add to its place, and never replace it.
+
+The first that applies wins. Only a sign gives advice, and only advice that has cured a case of the
+corpus and misleads in none.
+"""
+
+from __future__ import annotations
+
+from kvtop.analysis.requests.stages import Phase
+from kvtop.analysis.requests.table import MIN_CALLS_OF_CHATTY_ROW
+from kvtop.analysis.runtime_threads import OWN_THREADS
+from kvtop.analysis.wall_time.thread_state import MIN_SPAWNS_PER_SECOND
+from kvtop.diagnosis.causes import BLOCKING_STATES, Cause
+from kvtop.diagnosis.model import Kind
+from kvtop.diagnosis.table import Row, at_least, at_most, holds, lacks, one_of
+from kvtop.diagnosis.units import percent
+from kvtop.diagnosis.wording.advice import COMMIT_SOONER, SET_NODELAY
+from kvtop.diagnosis.wording.phrases import join_sentences, optional, query_sentence
+from kvtop.diagnosis.wording.rows import is_all_the_work
+from kvtop.model.events import ThreadState
+from kvtop.util.formatting import listing, rounded_number, size_text
+
+Sign = Row[Cause]
+
+_ON_CPU = one_of(Cause.state, ThreadState.ON_CPU)
+_UPSTREAM = one_of(Cause.state, ThreadState.UPSTREAM)
+_IS_TYPICAL = holds(Cause.is_typical)
+_MOST = "It then costs more than all its other work together."
+_SMALL_IO = (
+    _ON_CPU,
+    _IS_TYPICAL,
+    lacks(Cause.has_untraced_clients),
+    at_least(Cause.io_calls_per_cpu_second, 100_000, "That leaves 10 µs between two calls."),
+    at_most(Cause.bytes_per_io_call, 512, "Library buffers hold 4 KiB or more."),
+    at_least(Cause.kernel_share, 0.3, "Below this, fewer calls would save too little."),
+)
+_MIN_SHARE_OF_COLLECTOR = 0.3
+_HEALTHY_COLLECTORS = "Healthy programs that allocate a lot spend up to a quarter on it."
+_KEEP_CONNECTIONS = "keep connections open, for example in a pool"
+_COLLECT_LESS = "allocate or retain fewer objects, or collect less often"
+
+
+def _io_rate(cause: Cause) -> str:
+    return f"{rounded_number(cause.program.io_calls_per_second)} system calls per second"
+
+
+def _opening_connections(cause: Cause) -> str:
+    return "" if cause.phase is Phase.CONNECTING else "opening new connections"
+
+
+def _blocked_query(cause: Cause) -> str:
+    return join_sentences(_lock_holder(cause), query_sentence(cause.awaited_query))
+
+
+def _lock_holder(cause: Cause) -> str:
+    return optional("The lock is held by ", cause.program.lock_holder, ".")
+
+
+def _unblocking(cause: Cause) -> str:
+    is_deadlocked = cause.program.is_deadlocked
+    return "lock rows in the same order everywhere" if is_deadlocked else COMMIT_SOONER
+
+
+def _large_result(cause: Cause) -> str:
+    assert cause.largest_call is not None
+    return f"fetching {size_text(cause.response_bytes)} from {cause.largest_call.hops[-1].server}"
+
+
+def _known_work(cause: Cause) -> str:
+    assert cause.known_work is not None
+    work = cause.known_work
+    partly = "" if is_all_the_work(work) else "partly "
+    who = f"{cause.reason.process} is " if cause.is_in_other_server and cause.reason else ""
+    return who + partly + work.description
+
+
+def _cure_of_known_work(cause: Cause) -> str:
+    return cause.known_work.recommendation if cause.known_work else ""
+
+
+def _cure_of_runtime_threads(cause: Cause) -> str:
+    return OWN_THREADS[cause.runtime_threads].advice if cause.runtime_threads else ""
+
+
+def _busy_workers(cause: Cause) -> str:
+    return "there is only one worker" if cause.workers == 1 else f"all {cause.workers} workers wait"
+
+
+def _optimizing(cause: Cause) -> str:
+    names = (frame.symbol.lstrip("<") for frame in cause.uninlined_functions)
+    is_rust = any(name.startswith(("core::", "alloc::")) for name in names)
+    return "build with cargo build --release" if is_rust else "build with -O2"
+
+
+def _perf_map_hint(cause: Cause) -> str:
+    code = cause.unnamed_code
+    assert code is not None and code.runtime is not None
+    return code.runtime.enable_map_hint.format(pid=code.pid)
+
+
+def _other_profiler(cause: Cause) -> str:
+    assert cause.unnamed_code is not None and cause.unnamed_code.interpreter is not None
+    return f"profile it with {cause.unnamed_code.interpreter.profiler}"
+
+
+def _getting_symbols(cause: Cause) -> str:
+    """Users can rebuild their own program, but libraries mostly come from the distribution."""
+    assert cause.unnamed_code is not None
+    advice = "install its debug symbols, or set DEBUGINFOD_URLS"
+    is_library = ".so" in cause.unnamed_code.name
+    return advice if is_library else f"build it without strip if it is yours; otherwise {advice}"
+
+
+def _timeouts(cause: Cause) -> str:
+    if any(interval.outbound.cannot_connect for interval in cause.program.intervals):
+        return "it does not accept connections"
+    return "the calls time out"
+
+
+def _concurrency(cause: Cause) -> str:
+    calls = cause.program.upstream_calls
+    assert calls is not None
+    return f"calls are made {'one' if calls.concurrency == 1 else calls.concurrency} at a time"
+
+
+SIGNS: tuple[Sign, ...] = (
+    # Garbage collection
+    Row(
+        "garbage-collection",
+        "Requests stand still while the garbage collector runs.",
+        (holds(Cause.waits_for_collector),),
+        advice=_COLLECT_LESS,
+        kind=Kind.GC,
+    ),
+    Row(
+        "garbage-collection",
+        "The garbage collector of Python, Java, Node.js, Go or .NET runs on the cause's stacks.",
+        (_ON_CPU, at_least(Cause.share_of_collector, _MIN_SHARE_OF_COLLECTOR, _HEALTHY_COLLECTORS)),
+        lambda cause: f"{percent(cause.share_of_collector)} of that is garbage collection",
+        _COLLECT_LESS,
+        kind=Kind.GC,
+    ),
+    Row(
+        "garbage-collection",
+        "The collector's own threads use much of the CPU time, and may stop the others.",
+        (
+            one_of(Cause.state, ThreadState.ON_CPU, ThreadState.LOCK),
+            _IS_TYPICAL,
+            at_least(Cause.cores, 0.3, "In a process that hardly runs, pauses are short."),
+            at_least(
+                Cause.share_of_collector_threads, _MIN_SHARE_OF_COLLECTOR, _HEALTHY_COLLECTORS
+            ),
+        ),
+        lambda cause: (
+            f"garbage collection uses {percent(cause.share_of_collector_threads)} of CPU time"
+        ),
+        _COLLECT_LESS,
+        kind=Kind.GC,
+    ),
+    # Blocking calls
+    Row(
+        "event-loop-blocked",
+        "A blocking call on the thread of an event loop stalls all of its other tasks.",
+        (
+            one_of(Cause.state, *BLOCKING_STATES),
+            one_of(Cause.phase, None, Phase.WORKING, Phase.CALLING, Phase.QUEUED),
+            holds(Cause.in_event_loop),
+        ),
+        lambda cause: "the event loop is blocked",
+        "move the call to a thread or process, or use its asynchronous version",
+        kind=Kind.EVENT_LOOP,
+    ),
+    Row(
+        "connection-churn",
+        "The CPU time goes to opening connections.",
+        (_ON_CPU, holds(Cause.connects)),
+        _opening_connections,
+        _KEEP_CONNECTIONS,
+    ),
+    Row(
+        "connection-churn",
+        "The program waits for connections, and opens them all the time.",
+        (
+            holds(Cause.connects),
+            lacks(Cause.intervals_with_timeouts),
+            at_least(Cause.connections_per_second, 0.5, "A pool replaces its connections rarely."),
+        ),
+        _opening_connections,
+        _KEEP_CONNECTIONS,
+    ),
+    Row(
+        "sqlite-busy",
+        "A database call sleeps, as SQLite's busy handler does while the database is locked.",
+        (one_of(Cause.state, ThreadState.SLEEP), holds(Cause.is_in_busy_handler)),
+        lambda cause: "the database is locked",
+        COMMIT_SOONER,
+        kind=Kind.LOCK,
+    ),
+    Row(
+        "fsync",
+        "The program waits for fsync or fdatasync, as it does for every commit.",
+        (
+            one_of(Cause.state, ThreadState.DISK),
+            at_least(Cause.share_of_flushes, 0.5, "Flushes then cause more waits than reads do."),
+        ),
+        lambda cause: "flushing it (fsync)",
+        "flush less often",
+    ),
+    Row(
+        "disk-reads",
+        "The program reads data that is not in the page cache.",
+        (
+            one_of(Cause.state, ThreadState.DISK),
+            _IS_TYPICAL,
+            at_least(Cause.disk_read_rate, 1e5, "25 random reads a second keep a slow disk busy."),
+        ),
+        lambda cause: f"uncached reads of {size_text(cause.disk_read_rate)}/s",
+        "keep hot data in memory, or check the disk's I/O limits (cgroup, cloud)",
+    ),
+    # Databases and other servers
+    Row(
+        "transaction-lock",
+        "Many short transactions of a database queue for the same rows.",
+        (
+            one_of(Cause.state, ThreadState.TRANSACTION),
+            at_least(Cause.rate_of_blocked_statement, 100, "Each then holds a row up to 10 ms."),
+            at_most(Cause.typical_lock_wait, 0.1, "It may still wait for one long transaction."),
+        ),
+        advice="spread the updates over more rows, or combine them into fewer",
+        detail=lambda cause: (
+            "Short transactions queue for the same rows, "
+            f"{rounded_number(cause.rate_of_blocked_statement)} a second."
+        ),
+        kind=Kind.TRANSACTION,
+    ),
+    Row(
+        "transaction-lock",
+        "A database backend waits for a lock that another transaction holds.",
+        (one_of(Cause.state, ThreadState.TRANSACTION),),
+        advice=_unblocking,
+        detail=_lock_holder,
+        kind=Kind.TRANSACTION,
+    ),
+    Row(
+        "query-blocked",
+        "A client waits for a query that is blocked by another transaction's lock.",
+        (_UPSTREAM, at_least(Cause.share_of_blocked_query, 0.5, "Short lock waits are normal.")),
+        lambda cause: "blocked by another transaction",
+        _unblocking,
+        _blocked_query,
+        Kind.TRANSACTION,
+    ),
+    Row(
+        "nagle-requests",
+        "Nagle's algorithm delays the requests that the program sends in several small writes.",
+        (_UPSTREAM, holds(Cause.is_delayed_by_nagle)),
+        lambda cause: "Nagle's algorithm delays its requests",
+        SET_NODELAY,
+        kind=Kind.NAGLE,
+    ),
+    Row(
+        "slow-dns",
+        "The program waits for a DNS server.",
+        (_UPSTREAM, holds(Cause.waits_for_name_server)),
+        lambda cause: "that is a name server",
+        "check /etc/resolv.conf, or cache lookups",
+        kind=Kind.NETWORK,
+    ),
+    Row(
+        "upstream-timeout",
+        "Calls to another server time out, or it does not accept connections.",
+        (_UPSTREAM, at_least(Cause.intervals_with_timeouts, 2, "One may have been cancelled.")),
+        _timeouts,
+        kind=Kind.NETWORK,
+    ),
+    Row(
+        "n-plus-one",
+        "Each request makes many small calls to one server, where one large call would do.",
+        (at_least(Cause.calls, MIN_CALLS_OF_CHATTY_ROW, "Ordinary handlers make a handful."),),
+        lambda cause: "N+1 queries",
+        "batch them: ask for all items in one query or call",
+        kind=Kind.NETWORK,
+    ),
+    Row(
+        "large-result",
+        "Each request fetches a large amount of data from another server.",
+        (at_least(Cause.response_bytes, 1e6, "Parsing this much takes tens of milliseconds."),),
+        _large_result,
+        "fetch only what the response needs: filter and aggregate on the server",
+        kind=Kind.NETWORK,
+    ),
+    Row(
+        "sequential-calls",
+        "Each request makes several calls to one server, one after the other.",
+        (
+            at_least(Cause.calls, 4, "Batching them would save three round trips."),
+            at_most(Cause.overlap_of_calls, 1.3, "Above this, several are in flight at a time."),
+        ),
+        lambda cause: "sequential calls",
+        "send those that do not depend on each other at once, or batch them",
+        kind=Kind.NETWORK,
+    ),
+    Row(
+        "known-work",
+        "Library functions reveal what the awaited server does, such as a table scan.",
+        (holds(Cause.is_in_other_server), holds(Cause.known_work)),
+        _known_work,
+        _cure_of_known_work,
+    ),
+    Row(
+        "workers-busy",
+        "Requests queue while all workers wait for another server.",
+        (holds(Cause.workers_call_server), holds(Cause.workers)),
+        _busy_workers,
+        "add workers, or speed up what they wait for",
+        kind=Kind.REQUESTS,
+    ),
+    Row(
+        "small-writes",
+        "A response of a protocol that kvtop parses is sent in many writes.",
+        (at_least(Cause.writes, 100, "A buffer of 64 KiB sends megabytes in fewer."),),
+        advice="send the response in fewer, larger parts",
+    ),
+    Row(
+        "slow-query",
+        "Polls have found the query that the program waits for.",
+        (_UPSTREAM, holds(Cause.awaited_query)),
+        detail=lambda cause: query_sentence(cause.awaited_query),
+        kind=Kind.NETWORK,
+    ),
+    Row(
+        "fixed-concurrency",
+        "A batch job always has the same number of calls in flight, which limits its throughput.",
+        (
+            _UPSTREAM,
+            at_least(Cause.share_of_same_concurrency, 0.75, "Without a limit, it would vary."),
+        ),
+        _concurrency,
+    ),
+    # CPU time
+    Row(
+        "small-requests",
+        "A server reads and writes a few bytes at a time, because its requests are that small.",
+        (
+            *_SMALL_IO,
+            at_most(Cause.io_calls_per_request, 4, "A proxy needs two of each."),
+            at_most(Cause.io_bytes_per_request, 1024, "Larger ones gain little from batching."),
+        ),
+        lambda cause: f"many small requests, {_io_rate(cause)}",
+        "pipeline or batch requests in the clients, or add server processes",
+        kind=Kind.SYSCALLS,
+    ),
+    Row(
+        "small-io",
+        "Unbuffered I/O: the kernel's cost per call dwarfs the data that is moved.",
+        _SMALL_IO,
+        lambda cause: f"unbuffered I/O, {_io_rate(cause)}",
+        "read and write through a buffer",
+        kind=Kind.SYSCALLS,
+    ),
+    Row(
+        "thread-churn",
+        "The program starts a thread for each small task.",
+        (
+            one_of(Cause.state, ThreadState.ON_CPU, ThreadState.LOCK),
+            _IS_TYPICAL,
+            at_least(Cause.threads_per_second, 30, "Pools that grow and shrink start fewer."),
+            at_least(Cause.threads_per_cpu_second, 1000, "At 0.1 ms each, that is a tenth."),
+        ),
+        lambda cause: f"{rounded_number(cause.threads_per_second)} threads are started per second",
+        "reuse threads from a pool",
+        kind=Kind.THREAD_CHURN,
+    ),
+    Row(
+        "process-churn",
+        "The program starts a process for each small task.",
+        (
+            one_of(Cause.state, ThreadState.ON_CPU, ThreadState.CHILD),
+            at_least(Cause.processes_per_second, MIN_SPAWNS_PER_SECOND, "Fewer are slow anyway."),
+            at_least(Cause.processes_per_cpu_second, 50, "At 2 ms each, that is a tenth."),
+            lacks(Cause.has_slow_children),
+        ),
+        lambda cause: (
+            f"at least {rounded_number(cause.processes_per_second)} processes start per second"
+        ),
+        "do the work in-process, or give each child many tasks",
+        lambda cause: optional(
+            "The program often starts ", listing(cause.snapshot.children.most_started), "."
+        ),
+        Kind.PROCESSES,
+    ),
+    Row(
+        "gil-contention",
+        "A function holds the global interpreter lock while other threads need it.",
+        (
+            _ON_CPU,
+            holds(Cause.has_function),
+            at_least(Cause.gil_waiters, 2, "One is often just a timer or logging thread."),
+            at_least(Cause.share_of_gil_waits, 0.1, "Every threaded program waits briefly."),
+        ),
+        lambda cause: f"{cause.gil_waiters} threads wait for the GIL",
+        "move CPU-bound work from threads to processes",
+        kind=Kind.GIL,
+    ),
+    Row(
+        "unoptimized-build",
+        "A C++ or Rust program or extension module was compiled without optimization.",
+        (
+            _ON_CPU,
+            at_least(Cause.uninlined_count, 3, "An optimizer may leave one or two."),
+            at_least(Cause.share_of_uninlined, 0.2, "With less, optimizing would save little."),
+        ),
+        lambda cause: "compiled without optimization",
+        _optimizing,
+    ),
+    Row(
+        "jvm-overhead",
+        "The JVM's own threads, such as its compilers, use more CPU time than Java code does.",
+        (_ON_CPU, holds(Cause.runtime_threads)),
+        advice=_cure_of_runtime_threads,
+    ),
+    Row(
+        "slow-import",
+        "The time is spent while a module is being imported.",
+        (_ON_CPU, holds(Cause.is_importing)),
+    ),
+    Row(
+        "known-work",
+        "Library functions reveal the work, such as compression or a database's table scan.",
+        (at_least(Cause.share_of_known_work, 0.5, _MOST),),
+        _known_work,
+        _cure_of_known_work,
+        lambda cause: "" if cause.row else query_sentence(cause.executed_query),
+    ),
+    Row(
+        "expensive-query",
+        "The program is a database, and polls have found the query that it runs.",
+        (_ON_CPU, holds(Cause.executed_query), lacks(Cause.phase)),
+        detail=lambda cause: query_sentence(cause.executed_query),
+    ),
+    Row(
+        "memory-copying",
+        "The time goes to copying and allocating memory.",
+        (_ON_CPU, at_least(Cause.share_of_copying, 0.5, _MOST)),
+        detail=lambda cause: (
+            f"{percent(cause.share_of_copying)} of that is copying and allocating."
+        ),
+    ),
+    Row(
+        "page-faults",
+        "The time goes to the kernel's handling of page faults.",
+        (_ON_CPU, at_least(Cause.share_of_page_faults, 0.5, _MOST)),
+        detail=lambda cause: f"{percent(cause.share_of_page_faults)} of that is page faults.",
+    ),
+    Row(
+        "syscall-overhead",
+        "The time is spent in system calls.",
+        (_ON_CPU, at_least(Cause.share_of_system_calls, 0.5, _MOST), holds(Cause.system_calls)),
+        detail=lambda cause: (
+            f"{percent(cause.share_of_system_calls)} of that is in system calls, "
+            f"mostly {listing(cause.system_calls)}."
+        ),
+    ),
+    # Code without names
+    Row(
+        "jit-symbols-missing",
+        "The hot code was compiled by a JIT that wrote no perf map, so it has no function names.",
+        (holds(Cause.is_unnamed_jit_code),),
+        lambda cause: "its JIT-compiled functions have no symbols",
+        _perf_map_hint,
+    ),
+    Row(
+        "interpreted-code",
+        "The hot code is Perl, R, or a version of PHP or Ruby whose functions kvtop cannot name.",
+        (holds(Cause.is_unnamed_interpreted_code),),
+        lambda cause: "kvtop cannot name its functions",
+        _other_profiler,
+    ),
+    Row(
+        "symbols-missing",
+        "The hot code is in a stripped executable or library.",
+        (holds(Cause.is_in_stripped_file),),
+        advice=_getting_symbols,
+    ),
+)
+
+UNSIGNED: dict[ThreadState, tuple[str, Kind]] = {
+    ThreadState.ON_CPU: ("cpu-hotspot", Kind.CPU),
+    ThreadState.UPSTREAM: ("upstream-wait", Kind.NETWORK),
+    ThreadState.DISK: ("disk-wait", Kind.DISK),
+    ThreadState.CHILD: ("child-wait", Kind.CHILD),
+    ThreadState.SLEEP: ("sleep", Kind.SLEEP),
+    ThreadState.TASK: ("task-wait", Kind.SLEEP),
+    ThreadState.LOCK: ("lock-contention", Kind.LOCK),
+    ThreadState.CONNECTION: ("pool-exhausted", Kind.LOCK),
+    ThreadState.FILE_LOCK: ("file-lock", Kind.LOCK),
+    ThreadState.THREAD: ("thread-wait", Kind.LOCK),
+    ThreadState.GIL: ("gil-wait", Kind.GIL),
+    ThreadState.OUTPUT: ("output-blocked", Kind.OUTPUT),
+    ThreadState.QUEUE: ("queue-full", Kind.OUTPUT),
+    ThreadState.TRANSACTION: ("transaction-lock", Kind.TRANSACTION),
+    ThreadState.CLIENT: ("head-of-line-blocking", Kind.QUEUE),
+}
+"""The ID and the kind of a finding that only says where the time goes, by its cause's state."""
+SLOW_ENDPOINT = "slow-endpoint", Kind.REQUESTS
+"""The same for requests that queue, or wait for another server or a CPU."""
+FLAT_PROFILE = "flat-profile", Kind.CPU
+"""The same if no part stands out."""

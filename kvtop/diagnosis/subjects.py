@@ -1,0 +1,77 @@
+"""What somebody waits for: a command's run, a slow route, or else the program's work."""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+from kvtop.analysis.command.parts import RunAccount
+from kvtop.analysis.outline.model import Doing, Outline, portions_in
+from kvtop.analysis.outline.tree import outline_of
+from kvtop.analysis.requests.outline import TaskWaits, by_statement, route_outline
+from kvtop.analysis.requests.slow_route import SlowRoute
+from kvtop.analysis.requests.stages import Phase
+from kvtop.analysis.wall_time.slices import main_state, microseconds_by_stack
+from kvtop.diagnosis.snapshot import Snapshot
+from kvtop.model.events import ThreadState
+
+_GUESSED_PHASES = Phase.SENDING, Phase.UNKNOWN
+
+
+class Subject(Struct, frozen=True):
+    """Some time, and where it goes. Without a run or a route, it is the program's work."""
+
+    outline: Outline
+    run: RunAccount | None = None
+    route: SlowRoute | None = None
+    """The requests that make its title."""
+    is_of_requests: bool = False
+    """Whether the outline is that of the route's requests. Otherwise it is the program's."""
+
+    @property
+    def is_in_seconds(self) -> bool:
+        """Whether the outline's weights are seconds that somebody has waited."""
+        return self.run is not None or self.is_of_requests
+
+
+def work_of(snapshot: Snapshot) -> Subject:
+    """Return the time in which the program's threads run or are blocked."""
+    work = snapshot.work
+    if snapshot.other_event is not None:  # Its CPU time has no stacks.
+        work = [piece for piece in work if piece.state is not ThreadState.ON_CPU]
+    portions = by_statement(portions_in(work), snapshot.traffic)
+    return Subject(outline_of(snapshot.profile.table, portions))
+
+
+def requests_of(snapshot: Snapshot, route: SlowRoute, work: Subject) -> Subject:
+    """Return a route's requests. Where their phases are a guess, the program's work says more."""
+    # That also tells a database's waits for locks by their statements, if the route is none.
+    is_locked = route.row.state is ThreadState.TRANSACTION and not route.name and not route.row.hops
+    if is_locked or has_guessed_phases(snapshot, route):
+        return Subject(work.outline, route=route)
+    outline = route_outline(snapshot.profile.table, route, _task_waits(snapshot, route))
+    return Subject(outline, route=route, is_of_requests=True)
+
+
+def has_guessed_phases(snapshot: Snapshot, route: SlowRoute) -> bool:
+    """Without a parser, kvtop knows when bytes come and go, but not which are one response."""
+    assert snapshot.traffic is not None
+    measured = snapshot.traffic.route(route.name) or snapshot.traffic.routes[0]
+    if route.row.phase is Phase.UNKNOWN:
+        return True
+    return measured.is_port and route.row.phase in _GUESSED_PHASES
+
+
+def _task_waits(snapshot: Snapshot, route: SlowRoute) -> TaskWaits | None:
+    """Return where tasks wait. The kernel sees only their idle thread."""
+    tasks = [piece for piece in snapshot.work if piece.task_count]
+    if route.row.phase in (Phase.CALLING, Phase.CONNECTING):
+        tasks = [piece for piece in tasks if piece.state is ThreadState.UPSTREAM]
+    elif route.is_parked or route.row.phase is Phase.BLOCKED:
+        tasks = [piece for piece in tasks if piece.state is not ThreadState.UPSTREAM]
+    else:
+        return None
+    if not tasks or route.row.function is not None:
+        return None
+    state = main_state(tasks)
+    stacks = microseconds_by_stack(piece for piece in tasks if piece.state is state)
+    return TaskWaits(route.row, Doing(state), stacks)

@@ -1,0 +1,149 @@
+"""Tables of rows that apply if all of their conditions hold, and the record of applying them.
+
+A row is about some facts: an object whose measurements are `functools.cached_property`, so that
+each is computed at most once, and only if a row gets as far as asking for it. ``--explain`` and
+docs/rules.md are made from the rows.
+"""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Callable, Iterable
+from functools import cached_property
+from math import inf
+from typing import Any, Generic, TypeVar, cast
+
+from msgspec import Struct, field
+
+from kvtop.diagnosis.model import Check, Kind, RowResult
+
+Facts = TypeVar("Facts")
+Measurement = Callable[[Any], object]
+"""A `cached_property` of the facts' class, which mypy sees as its function."""
+
+_COMPARISONS: dict[str, Callable[[Any, Any], bool]] = {
+    "at least": operator.ge,
+    "at most": operator.le,
+    "one of": lambda value, choices: value in choices,
+    "is": lambda value, wanted: bool(value) is wanted,
+}
+
+
+class Condition(Struct, frozen=True):
+    """One measurement against a value."""
+
+    measurement: Measurement
+    comparison: str
+    limit: Any
+    reason: str = ""
+    """Why the limit has this value."""
+
+    @property
+    def name(self) -> str:
+        """That of the measurement."""
+        return cast("cached_property[object]", self.measurement).attrname or ""
+
+    @property
+    def text(self) -> str:
+        """Such as ``calls at least 10``."""
+        if self.comparison == "is":
+            return self.name if self.limit else f"not {self.name}"
+        if self.comparison == "one of":
+            return f"{self.name} is {' or '.join(map(value_text, self.limit))}"
+        return f"{self.name} {self.comparison} {value_text(self.limit)}"
+
+    def check(self, facts: object) -> Check:
+        """Take the measurement, and compare it."""
+        value = getattr(facts, self.name)
+        return Check(self.text, value_text(value), _COMPARISONS[self.comparison](value, self.limit))
+
+
+def at_least(measurement: Measurement, limit: float, reason: str) -> Condition:
+    """Return an inclusive lower limit."""
+    return Condition(measurement, "at least", limit, reason)
+
+
+def at_most(measurement: Measurement, limit: float, reason: str) -> Condition:
+    """Return an inclusive upper limit."""
+    return Condition(measurement, "at most", limit, reason)
+
+
+def one_of(measurement: Measurement, *choices: object) -> Condition:
+    """Return the condition that a measurement has one of some values."""
+    return Condition(measurement, "one of", choices)
+
+
+def holds(measurement: Measurement) -> Condition:
+    """Return the condition that a measurement is true, or is not empty."""
+    return Condition(measurement, "is", True)
+
+
+def lacks(measurement: Measurement) -> Condition:
+    """Return the condition that a measurement is false or empty."""
+    return Condition(measurement, "is", False)
+
+
+def nothing(facts: object) -> str:
+    """Stand for a text that a row does not have."""
+    return ""
+
+
+class Row(Struct, Generic[Facts], frozen=True):
+    """Something that kvtop can say beyond where the time goes."""
+
+    id: str
+    """Stable across releases: scripts match on it in JSON output."""
+    about: str
+    """One sentence for the documentation."""
+    when: tuple[Condition, ...]
+    says: Callable[[Facts], str] = nothing
+    advice: str | Callable[[Facts], str] = ""
+    """An imperative in lower case. Following it must cure a case of the corpus, or name a tool."""
+    detail: Callable[[Facts], str] = nothing
+    """Further measurements, in full sentences."""
+    kind: Kind | None = None
+    """None leaves it to what the row is about."""
+
+    def advice_for(self, facts: Facts) -> str:
+        """Return the advice."""
+        return self.advice if isinstance(self.advice, str) else self.advice(facts)
+
+
+class Trace(Struct):
+    """Applies rows, and keeps the results for ``--explain``."""
+
+    results: list[RowResult] = field(default_factory=list)
+
+    def applies(self, row: Row[Facts], facts: Facts, subject: str = "") -> bool:
+        """Check a row's conditions in their order, up to the first that fails."""
+        checks = []
+        for condition in row.when:
+            checks.append(condition.check(facts))
+            if not checks[-1].passed:
+                break
+        self.results.append(RowResult(row.id, subject, tuple(checks)))
+        return self.results[-1].applies
+
+    def first(
+        self, rows: Iterable[Row[Facts]], facts: Facts, subject: str = ""
+    ) -> Row[Facts] | None:
+        """Return the first row that applies."""
+        return next((row for row in rows if self.applies(row, facts, subject)), None)
+
+
+def value_text(value: object) -> str:
+    """Format a measurement or a limit."""
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    if isinstance(value, int | float):
+        return f"{value:,.0f}" if "e+" in f"{value:.3g}" else f"{value:.3g}"
+    if value is None or isinstance(value, str):
+        return str(getattr(value, "name", value) or "none").lower()
+    return str(getattr(value, "name", "yes")).lower()
+
+
+def ratio(numerator: float, denominator: float) -> float:
+    """Divide two measurements: 0/0 is 0, and anything else over 0 is infinite."""
+    if denominator > 0:
+        return numerator / denominator
+    return inf if numerator > 0 else 0.0

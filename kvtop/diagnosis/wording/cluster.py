@@ -1,0 +1,189 @@
+"""The words for the state of a cluster and of its nodes."""
+
+from __future__ import annotations
+
+from typing import assert_never
+
+from kvtop.analysis.cluster_health import (
+    ClusterCondition,
+    ClusterHealth,
+    Lag,
+    LagTrend,
+    NodeProblem,
+    ProblemKind,
+)
+from kvtop.diagnosis.wording.base import narrow_headline
+from kvtop.diagnosis.wording.phrases import join_sentences
+from kvtop.model.state.leadership import describe_election
+from kvtop.util.formatting import duration_text, significant
+
+REQUESTS_WAIT = "Requests wait until a majority of the nodes agrees on a leader."
+_STATES = {
+    ProblemKind.DOWN: "is down",
+    ProblemKind.PAUSED: "paused",
+    ProblemKind.PARTITIONED: "partitioned",
+    ProblemKind.UNREACHABLE: "is not responding",
+    ProblemKind.FAILED: "reports an error",
+    ProblemKind.RESTARTING: "is restarting",
+    ProblemKind.SLOW_DISK: "has a slow disk",
+    ProblemKind.LAGGING: "is lagging",
+}
+_LAG_TRENDS = {
+    LagTrend.STUCK: "it commits no new entries",
+    LagTrend.GROWING: "it cannot keep up",
+    LagTrend.SHRINKING: "it is catching up",
+    LagTrend.UNKNOWN: "it has only just become a follower",
+}
+_LAG_RECOMMENDATIONS = {
+    LagTrend.STUCK: "check the log, disk and CPU of {node}",
+    LagTrend.GROWING: "check the log, disk and CPU of {node}",
+    LagTrend.SHRINKING: "wait for {node} to catch up",
+    LagTrend.UNKNOWN: "wait a few seconds to see whether {node} catches up",
+}
+
+
+def missing_nodes(health: ClusterHealth) -> tuple[NodeProblem, ...]:
+    """Return the problems of the nodes that cannot vote."""
+    return tuple(problem for problem in health.problems if problem.kind.loses_vote)
+
+
+def no_quorum_headline(health: ClusterHealth) -> str:
+    """Name the nodes that are missing from the quorum, or else count them."""
+    lost = missing_nodes(health)
+    return narrow_headline(
+        "NO QUORUM: " + ", ".join(map(_what_happened, lost)),
+        "NO QUORUM: " + ", ".join(map(_state, lost)),
+        f"NO QUORUM: {len(lost)} of {health.total} nodes are unavailable",
+    )
+
+
+def no_quorum_detail(health: ClusterHealth) -> str:
+    """Count the nodes, and give the reasons that the headline has no room for."""
+    count = (
+        f"Nothing can be committed: {health.available} of {health.total} nodes available, "
+        f"{health.majority} needed."
+    )
+    headline = no_quorum_headline(health)
+    untold = (problem for problem in missing_nodes(health) if problem.reason not in headline)
+    return join_sentences(count, *map(_reason, untold))
+
+
+def node_headline(problem: NodeProblem, health: ClusterHealth) -> str:
+    """Describe a node's problem, and the election that it caused."""
+    role, consequence = _role(problem.is_leader, health), _consequence(problem, health)
+    return narrow_headline(
+        f"{role} {_what_happened(problem)}{consequence}",
+        f"{role} {_state(problem)}{consequence}",
+        f"{role} {_state(problem)}",
+    )
+
+
+def node_detail(problem: NodeProblem, health: ClusterHealth) -> str:
+    """Say what a node's problem means for the cluster."""
+    reason = "" if problem.reason in node_headline(problem, health) else _reason(problem)
+    return join_sentences(reason, _impact(problem, health))
+
+
+def _role(is_leader: bool, health: ClusterHealth) -> str:
+    if is_leader:
+        return "Leader"
+    has_had_leader = health.election is not None or health.leader is not None
+    return "Follower" if has_had_leader else "Node"
+
+
+def _state(problem: NodeProblem) -> str:
+    return f"{problem.node} {_STATES[problem.kind]}"
+
+
+def _what_happened(problem: NodeProblem) -> str:
+    if problem.kind is ProblemKind.DOWN and problem.reason:
+        return problem.reason
+    return _state(problem)
+
+
+def _reason(problem: NodeProblem) -> str:
+    reason = problem.reason.rstrip(".")
+    return f"{reason}." if problem.kind is ProblemKind.DOWN else f"{problem.node}: {reason}."
+
+
+def _consequence(problem: NodeProblem, health: ClusterHealth) -> str:
+    """Return the second half of a headline, with its punctuation."""
+    if problem.fdatasync_seconds is not None:
+        return f": fdatasync takes about {duration_text(significant(problem.fdatasync_seconds, 1))}"
+    if problem.lag is not None:
+        return f": {_LAG_TRENDS[problem.lag.trend]}"
+    if not problem.kind.loses_vote:
+        return ""
+    if health.condition is ClusterCondition.ELECTING:
+        return "; election in progress"
+    if election := health.election_that_replaced(problem):
+        return f"; {describe_election(election)}"
+    if health.available < health.majority:
+        return ""
+    return f"; quorum holds with {health.available} of {health.total} nodes"
+
+
+def _impact(problem: NodeProblem, health: ClusterHealth) -> str:
+    if problem.lag is not None:
+        return _lag(problem.lag)
+    if problem.kind is ProblemKind.SLOW_DISK:
+        return _slow_disk_impact(health)
+    if health.condition is ClusterCondition.ELECTING:
+        return REQUESTS_WAIT
+    if health.available < health.majority:
+        return "The cluster still makes progress, so kvtop may be unable to reach working nodes."
+    if problem.kind.loses_vote and not health.election_that_replaced(problem):
+        return _margin(health)  # The headline has the count.
+    return availability(health)
+
+
+def _lag(lag: Lag) -> str:
+    return f"The leader is {lag.entries:,} entries and at least {lag.seconds:.0f} s ahead."
+
+
+def _slow_disk_impact(health: ClusterHealth) -> str:
+    if health.total - len(health.problems) >= health.majority:
+        return "The other nodes form a majority, so writes can commit without this disk."
+    return "Every majority includes a slow node, so every write waits."
+
+
+def availability(health: ClusterHealth) -> str:
+    """Say how many nodes there are, and how many are needed."""
+    return f"{health.available} of {health.total} nodes available. {_margin(health)}"
+
+
+def _margin(health: ClusterHealth) -> str:
+    if health.available > health.majority:
+        return f"A quorum needs {health.majority}."
+    return "The cluster cannot lose another node."
+
+
+def node_advice(problem: NodeProblem) -> str:
+    """Return what would end a node's problem."""
+    node = problem.node
+    match problem.kind:
+        case ProblemKind.DOWN:
+            return f"restart {node}"
+        case ProblemKind.PAUSED if problem.injected:
+            return f"resume {node}"
+        case ProblemKind.PAUSED:
+            return f"resume {node} with kill -CONT {problem.pid}"
+        case ProblemKind.PARTITIONED if problem.injected:
+            return f"heal the partition of {node}"
+        case ProblemKind.PARTITIONED:
+            return f"check the network between {node} and the leader"
+        case ProblemKind.UNREACHABLE:
+            return f"check that {node} runs and can be reached"
+        case ProblemKind.FAILED:
+            return f"read the log of {node}"
+        case ProblemKind.RESTARTING:
+            return f"wait for {node} to recover"
+        case ProblemKind.SLOW_DISK if problem.injected:
+            return f"restore the disk of {node}"
+        case ProblemKind.SLOW_DISK:
+            return f"find out what else writes to the disk of {node}, or use a faster one"
+        case ProblemKind.LAGGING:
+            trend = LagTrend.UNKNOWN if problem.lag is None else problem.lag.trend
+            return _LAG_RECOMMENDATIONS[trend].format(node=node)
+        case _:
+            assert_never(problem.kind)

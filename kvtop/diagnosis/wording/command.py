@@ -1,0 +1,25 @@
+"""The words for the child commands of a run."""
+
+from __future__ import annotations
+
+from kvtop.analysis.command.parts import InChildren
+from kvtop.util.sanitize import safe_text
+
+MAX_COMMAND_LENGTH = 56
+
+
+def commands_text(children: InChildren, width: int) -> str:
+    """Return a child's command line, and how many there were like it."""
+    runs = f"{len(children.spans):,} commands like " if len(children.spans) > 1 else ""
+    return runs + _fitted_command(children.command, width - len(runs))
+
+
+def _fitted_command(command: str, width: int) -> str:
+    """Shorten a command line. Its options go first, and its last operands stay."""
+    if len(command) <= width:
+        return command
+    program, *arguments = command.split() or [""]
+    operands = [word.rpartition("/")[2] for word in arguments if not word.startswith("-")]
+    while len(operands) > 1 and len(" ".join([program, "…", *operands])) > width:
+        del operands[0]
+    return safe_text(" ".join([program, "…", *operands]), max(width, 1))

@@ -1,0 +1,135 @@
+"""The headline about a subject: where its time goes, who was on the other side, and the sign.
+
+Each function returns ever shorter forms, of which a screen shows the longest that fits.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Sequence
+
+from msgspec import Struct
+
+from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.command.parts import MIN_NOTABLE_SECONDS, RunAccount
+from kvtop.analysis.requests.slow_route import RouteLatency, SlowRoute, Statistic
+from kvtop.diagnosis.places import Place
+from kvtop.diagnosis.wording.outline import Locate
+from kvtop.diagnosis.wording.phrases import (
+    NOTHING_STANDS_OUT,
+    function_location,
+    function_name,
+    optional,
+    places,
+)
+from kvtop.diagnosis.wording.rows import MAX_REQUEST_LENGTH
+from kvtop.model.profile.code_origin import MAX_NAME_LENGTH
+from kvtop.model.profile.labels import shorten, strip_arguments
+from kvtop.model.profile.modules import module_name
+from kvtop.model.profile.request_labels import shorten_request
+from kvtop.util.formatting import duration_text, rounded_number
+from kvtop.util.sanitize import safe_text
+
+_GO_RECEIVER = re.compile(r"^[^(]*\.\(\*?([^)]+)\)\.")
+_MAX_ROUTE_LENGTH = 28
+_MAX_PROGRAM_LENGTH = 20
+
+
+class Clause(Struct, frozen=True):
+    """What is done, and where."""
+
+    doing: str
+    place: Place | None = None
+    link: str = " in "
+    """The words between the two."""
+
+    def forms(self, locate: Locate) -> list[str]:
+        """Return its text with ever fewer functions."""
+        if self.place is None:
+            return [self.doing]
+        return [f"{self.doing}{self.link}{path}".lstrip() for _, path in paths(self.place, locate)]
+
+
+def paths(place: Place, locate: Locate) -> list[tuple[int, str]]:
+    """Return a place's paths, each with its number of functions. An arrow need not be one call."""
+    main = locate(place.main, place.stacks)
+
+    def name(function: AppFunction) -> str:
+        if function.frame == place.imported:
+            return f"import {module_name(function.frame)}"
+        if function is place.main:
+            return function_location(main, _brief_name(main))
+        return _brief_name(function)
+
+    longer = [
+        (count, " → ".join(name(f) for f in place.functions if f in place.by_importance[:count]))
+        for count in range(len(place.functions), 1, -1)
+    ]
+    alone = [name(place.main), *places(main)[1:]]
+    return [*longer, *((1, text) for text in dict.fromkeys(alone))]
+
+
+def _brief_name(function: AppFunction) -> str:
+    """Leave out what Go puts before a name: an import path, and the package of a method."""
+    if function.frame.language != "go":
+        return function_name(function)
+    name = strip_arguments(function.symbol).rpartition("/")[2]
+    return shorten(_GO_RECEIVER.sub(r"\1.", name), MAX_NAME_LENGTH)
+
+
+def with_clauses(
+    statements: Sequence[Sequence[str]], other_side: Sequence[str], sign: str
+) -> Iterator[str]:
+    """Add what is known besides, to groups of statements that each say less than the one before.
+
+    Within a group, a path gets shorter before the other side is left out. The sign stays longest.
+    """
+    for last in dict.fromkeys((sign, "")):
+        for group in statements:
+            for other in *other_side, "":
+                yield from ("; ".join(filter(None, (each, other, last))) for each in group)
+
+
+def run_title(account: RunAccount) -> str:
+    """Return ``pytest took 3.2 s``."""
+    program = safe_text(account.program, _MAX_PROGRAM_LENGTH) or "The command"
+    return f"{program} took {duration_text(account.seconds)}"
+
+
+def spread_run(account: RunAccount) -> str:
+    """Return the headline of a run without a cause."""
+    own_seconds = account.seconds - account.run_queue_seconds
+    is_spread = own_seconds >= MIN_NOTABLE_SECONDS and account.was_sampled
+    return run_title(account) + (f". {NOTHING_STANDS_OUT}" if is_spread else "")
+
+
+def route_titles(route: SlowRoute) -> list[str]:
+    """Return ``GET /orders takes 140 ms``, with an ever shorter name."""
+    names = dict.fromkeys((route.name, shorten_request(route.name, _MAX_ROUTE_LENGTH)))
+    return [_route_title(name, route.latency) for name in names]
+
+
+def _route_title(route: str, latency: RouteLatency) -> str:
+    duration = duration_text(latency.seconds)
+    if latency.statistic is Statistic.UNANSWERED:
+        return f"{route or 'Requests'} unanswered for {duration}"
+    takes = f"{route} takes" if route else "Requests take"
+    if latency.statistic is Statistic.MAX:
+        return f"{takes} up to {duration}"
+    return f"{takes} {duration}" + (" (p99)" if latency.statistic is Statistic.P99 else "")
+
+
+def total_text(route: SlowRoute, headline: str, is_slowest: bool) -> str:
+    """Say what a route's outline is of. That is a mean, whereas headlines have percentiles."""
+    name = "" if route.name in headline else shorten_request(route.name, MAX_REQUEST_LENGTH)
+    if route.is_tail:
+        slowest = rounded_number(100 * route.table.slowest_share)
+        return f"mean of the slowest {slowest}%{optional(' of ', name)}"
+    if name:
+        return f"mean of {name}, the slowest route" if is_slowest else f"mean of {name}"
+    return "mean request"
+
+
+def titled(titles: Sequence[str], statements: Iterable[str]) -> list[str]:
+    """Return each statement after each title."""
+    return [f"{title}: {statement}" for statement in statements for title in titles]

@@ -1,0 +1,192 @@
+"""The rows of an outline, as every view shows them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import groupby, takewhile
+
+from msgspec import Struct
+
+from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.command.parts import InChildren
+from kvtop.analysis.outline.model import COMPUTING, IMPORTING, Doing, Outline, Part, shown
+from kvtop.analysis.outline.paths import is_application, is_call
+from kvtop.analysis.outline.tree import MIN_SHARE_OF_PART
+from kvtop.analysis.requests.outline import ReasonOfRow, Statement
+from kvtop.analysis.requests.stages import Phase
+from kvtop.analysis.requests.table import Row
+from kvtop.diagnosis.model import OutlineRow
+from kvtop.diagnosis.units import percent
+from kvtop.diagnosis.wording.command import MAX_COMMAND_LENGTH, commands_text
+from kvtop.diagnosis.wording.phrases import function_location, function_name, waiting_text
+from kvtop.diagnosis.wording.rows import reason_phrase, row_phrase
+from kvtop.model.events import ThreadState
+from kvtop.model.profile.modules import installed_package
+from kvtop.model.profile.request_labels import shorten_request
+from kvtop.util.formatting import duration_text
+from kvtop.util.sanitize import safe_text
+
+_MAX_STATEMENT_LENGTH = 46
+"""It leaves room in its row for what the statement waits for."""
+MAX_FUNCTIONS_IN_ROW = 4
+_NOT_OF_PROGRAM = ThreadState.RUNNABLE, ThreadState.UNOBSERVED
+_MIN_SHARE_OF_COUNTED_CALLS = 0.8
+"""Of a row's time. The number of its calls is not known for a smaller part."""
+
+Locate = Callable[[AppFunction, Mapping[int, int]], AppFunction]
+"""Returns a function with its file and line, as far as known now, given the stacks of its part."""
+
+
+class OutlineWriter(Struct, frozen=True):
+    """Puts one outline into words."""
+
+    outline: Outline
+    locate: Locate
+    is_in_seconds: bool = False
+    """Whether its weights are seconds that somebody has waited. Otherwise only shares are shown."""
+    seconds_of: Callable[[Row], float] = lambda row: row.times.mean
+    """Returns the time of a route's row."""
+
+    def rows(self, total: str) -> tuple[OutlineRow, ...]:
+        """Return the rows, below one that says what the ``total`` is, unless that is empty."""
+        parts, rest = _by_weight(self.outline.parts), self.outline.rest
+        if not parts:
+            return ()
+        has_rest = rest >= MIN_SHARE_OF_PART * self.outline.total
+        rows = [self._row("", self.outline.total, [total])] if total else []
+        working = [part for part in parts if part.state not in _NOT_OF_PROGRAM]
+        only_computes = all(part.doing == COMPUTING and part.chain for part in working)
+        implied = COMPUTING if only_computes else None
+        indent = "" if total else None
+        rows += self._rows_of(parts, implied, indent, has_more=has_rest)
+        if has_rest:
+            rows.append(self._row("└ " if total else "", rest, ["other"]))
+        return tuple(rows)
+
+    def _rows_of(
+        self, parts: Sequence[Part], implied: Doing | None, indent: str | None, has_more: bool
+    ) -> Iterator[OutlineRow]:
+        for part in parts:
+            is_last = part is parts[-1] and not has_more
+            branch = "" if indent is None else indent + ("└ " if is_last else "├ ")
+            chain = self._located_chain(part)
+            texts = self._texts(part, chain, None if part.doing == implied else part.doing)
+            yield self._row(branch, part.weight, texts, _function_to_open(chain))
+            below = "" if indent is None else indent + ("  " if is_last else "│ ")
+            yield from self._rows_of(_by_weight(part.children), part.doing, below, has_more=False)
+
+    def _row(
+        self, branch: str, weight: float, texts: Sequence[str], function: AppFunction | None = None
+    ) -> OutlineRow:
+        share = weight / self.outline.total
+        return OutlineRow(
+            duration_text(weight) if self.is_in_seconds else percent(share),
+            branch,
+            tuple(dict.fromkeys(map(safe_text, texts))),
+            function,
+            share,
+            weight if self.is_in_seconds else None,
+        )
+
+    def _located_chain(self, part: Part) -> list[AppFunction]:
+        chain = list(part.chain[-1:] if part.calls_back else part.chain)
+        for index in _located_indices(chain):
+            chain[index] = self.locate(chain[index], part.stacks)
+        return chain
+
+    def _texts(self, part: Part, chain: Sequence[AppFunction], doing: Doing | None) -> list[str]:
+        """Return a part's text in ever shorter forms."""
+        phrase, link = ("", "") if doing is None else self.phrase(doing, part)
+        indices = _by_importance(chain, part.state is ThreadState.UPSTREAM)[:MAX_FUNCTIONS_IN_ROW]
+        paths = [_path(chain, indices[:count]) for count in range(len(indices), 0, -1)]
+        if part.is_remainder:
+            paths = [f"{path}, outside the rows above" for path in paths]
+        if not phrase:
+            return paths
+        return [*(f"{phrase}{link}{path}" for path in paths), phrase]
+
+    def has_all_calls(self, row: Row, part: Part) -> bool:
+        """Return whether the number of a row's calls is also that of a part of it."""
+        return part.weight >= _MIN_SHARE_OF_COUNTED_CALLS * self.seconds_of(row)
+
+    def phrase(self, doing: Doing, part: Part) -> tuple[str, str]:
+        """Return what is done, and the words that lead from that to a function."""
+        match doing.about:
+            case Row() as row:
+                is_call = row.phase in (Phase.CALLING, Phase.CONNECTING) or bool(row.hops)
+                phrase = row_phrase(row, with_count=self.has_all_calls(row, part))
+                return phrase, ", from " if is_call else " in "
+            case ReasonOfRow(row, reason):
+                return reason_phrase(row, reason), " in "
+            case Statement(text):
+                statement = shorten_request(text, _MAX_STATEMENT_LENGTH)
+                return f'"{statement}" {waiting_text(doing.state)}', ""
+            case InChildren() as commands:
+                return commands_text(commands, MAX_COMMAND_LENGTH), ""
+        if doing == IMPORTING:
+            return "importing modules", ": "
+        if doing.state is ThreadState.ON_CPU:
+            return "on CPU", " in "
+        return waiting_text(doing.state, str(doing.about or "")), " in "
+
+
+def _path(chain: Sequence[AppFunction], indices: Sequence[int]) -> str:
+    """Return some functions of a chain. An arrow need not be a direct call."""
+    located = _located_indices(chain)
+    names = (
+        (function_location if i in located else function_name)(chain[i]) for i in sorted(indices)
+    )
+    return " → ".join(names)
+
+
+def _by_weight(parts: Sequence[Part]) -> list[Part]:
+    return sorted(shown(parts), key=lambda part: part.weight, reverse=True)
+
+
+def _last(chain: Sequence[AppFunction], matches: Callable[[AppFunction], bool]) -> list[int]:
+    return [index for index, function in enumerate(chain) if matches(function)][-1:]
+
+
+def _main_index(chain: Sequence[AppFunction]) -> list[int]:
+    """Return the last function of the application or of a package, or else the last call."""
+    return _last(chain, lambda each: not is_call(each.frame)) or _last(chain, bool)
+
+
+def _located_indices(chain: Sequence[AppFunction]) -> set[int]:
+    """Return the application's last line, the last function, and a call into a native library."""
+    own = _last(chain, lambda each: is_application(each.frame))
+    native = [len(chain) - 1] if chain and not chain[-1].frame.language else []
+    return {*own, *_main_index(chain), *native}
+
+
+def _by_importance(chain: Sequence[AppFunction], calls_server: bool) -> list[int]:
+    """Order a chain's indices: who asked and what did it come first, and then the way between."""
+    if not chain:
+        return []
+    [main] = _main_index(chain)
+    own = _last(chain, lambda each: is_application(each.frame))
+    last, first_call = len(chain) - 1, min(main + 1, len(chain) - 1)
+    # In a standard library, the call that was written says more than its helpers.
+    calls = [first_call] if chain[last].frame.language or "::" in chain[last].symbol else [last]
+    since_own = range(own[0] + 1 if own else 0, main)
+    by_package = groupby(since_own, key=lambda index: installed_package(chain[index].frame))
+    package = installed_package(chain[main].frame)
+    exits = [list(indices)[-1] for name, indices in by_package if name != package]
+    callers = list(takewhile(lambda index: _is_caller(chain, index, main), reversed(range(main))))
+    if calls_server:  # The functions in the same file are the client's own wrappers.
+        outside = [index for index in callers if chain[index].file != chain[main].file]
+        callers = outside or callers
+    first = [*own, main] if own and chain[own[0]].file else [main, *own]
+    return list(dict.fromkeys([*first, *calls, *exits[-1:], *callers[:2], *exits[::-1]]))
+
+
+def _is_caller(chain: Sequence[AppFunction], index: int, main: int) -> bool:
+    """Return False for a framework above the application, and for ``main``, which says nothing."""
+    if is_application(chain[main].frame) and not is_application(chain[index].frame):
+        return False
+    return chain[index].symbol.rpartition(".")[2] not in ("main", "<module>", "{main}")
+
+
+def _function_to_open(chain: Sequence[AppFunction]) -> AppFunction | None:
+    indices = _last(chain, lambda each: is_application(each.frame)) or _main_index(chain)
+    return next((chain[index] for index in indices), None)

@@ -1,0 +1,127 @@
+"""The phrases that describe a function and what it does, for all findings."""
+
+from __future__ import annotations
+
+from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.wall_time.library_calls import call_name
+from kvtop.diagnosis.waiters import Wait
+from kvtop.model.events import ThreadState
+from kvtop.model.profile.code_origin import (
+    MAX_NAME_LENGTH,
+    CodeOrigin,
+    code_origin,
+    is_anonymous,
+    is_package_code,
+)
+from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.labels import object_name, shorten, strip_arguments
+from kvtop.model.profile.modules import module_name
+from kvtop.util.formatting import significant
+from kvtop.util.sanitize import safe_text
+
+NOTHING_STANDS_OUT = "No single part stands out"
+MIN_UNNAMED_SHARE_TO_MENTION = 0.05
+"""Less is within the sampling error."""
+
+NAGLE_DETAIL = "The kernel holds back each small segment until a delayed ACK arrives."
+
+_PREDICATES = {ThreadState.ON_CPU: "runs on the CPU", ThreadState.IDLE: "is idle"}
+"""The values of all other states are predicates already."""
+_WITH_COUNTERPART = {
+    ThreadState.UPSTREAM: "waits for a response from {}",
+    ThreadState.OUTPUT: "waits for its output to be read by {}",
+    ThreadState.INPUT: "waits for input from {}",
+    ThreadState.CHILD: "waits for its child {}",
+    ThreadState.THREAD: "waits for {}",
+    ThreadState.DISK: "waits for disk I/O on {}",
+}
+_WAITING = {
+    ThreadState.SLEEP: "sleeping",
+    ThreadState.IDLE: "waiting",
+    ThreadState.KERNEL: "blocked in the kernel",
+    ThreadState.STOPPED: "stopped",
+}
+
+
+def function_name(function: AppFunction) -> str:
+    """Return a function's name without arguments, at a readable length.
+
+    An anonymous function is named with its owner: ``<lambda> in sort_rows``. One of a standard
+    library has its module: ``json.loads``.
+    """
+    frame = function.frame
+    if frame.kind is FrameKind.UNKNOWN and frame.object:
+        return f"code without symbols in {object_name(frame.object).strip('[]')}"
+    if _is_body_of_installed_module(frame):
+        return f"import {safe_text(module_name(frame), MAX_NAME_LENGTH)}"
+    if not is_anonymous(frame):
+        is_standard = code_origin(frame) < CodeOrigin.ENTRY_POINT and not is_package_code(frame)
+        return _short_name(call_name(frame) if is_standard else function.symbol)
+    scopes, _, name = strip_arguments(function.symbol).rpartition(".")
+    owner = scopes.removesuffix(".<locals>") or function.within
+    return f"{name} in {_short_name(owner)}" if owner else name
+
+
+def _is_body_of_installed_module(frame: Frame) -> bool:
+    is_body = strip_arguments(frame.symbol).endswith("<module>") and is_package_code(frame)
+    return is_body and not frame.file.endswith("/__main__.py")
+
+
+def function_location(function: AppFunction, name: str = "") -> str:
+    """Return ``build_csv (slow.py:11)``, or ``deflate (libz)`` in a shared library.
+
+    ``name`` replaces the function's full name.
+    """
+    name, frame = name or function_name(function), function.frame
+    if frame.kind is FrameKind.NATIVE and frame.object and code_origin(frame) is CodeOrigin.SYSTEM:
+        return f"{name} ({object_name(frame.object)})"
+    return f"{name} ({function.location})" if function.location else name
+
+
+def places(function: AppFunction) -> list[str]:
+    """Return ever shorter ways to say where something happens. The line stays the longest."""
+    name = function_name(function)
+    bare = name if " " in name else name.replace("::", ".").rpartition(".")[2]
+    return [function_location(function), function_location(function, bare), name, bare]
+
+
+def activity(wait: Wait) -> str:
+    """Return a predicate such as ``waits for a response from 10.0.0.5:5432``."""
+    text = _PREDICATES.get(wait.state, wait.state.value)
+    if not wait.counterpart:
+        return text
+    return _WITH_COUNTERPART.get(wait.state, text + " held by {}").format(wait.counterpart)
+
+
+def waiting_text(state: ThreadState, peer: str = "") -> str:
+    """Return ``waiting for a lock``, or ``waiting for 10.0.0.5:5432`` if the peer is known."""
+    if peer:
+        return f"waiting for {peer}"
+    return _WAITING.get(state) or state.value.replace("waits ", "waiting ", 1)
+
+
+def _short_name(symbol: str) -> str:
+    return shorten(strip_arguments(symbol), MAX_NAME_LENGTH)
+
+
+def rough_span(seconds: float) -> str:
+    """Format an extrapolated time without false precision: 45 s, 7 min, 3 h."""
+    for unit, unit_seconds in ("h", 3600), ("min", 60):
+        if seconds >= 2 * unit_seconds:
+            return f"{significant(round(seconds / unit_seconds), 2):,.0f} {unit}"
+    return f"{significant(max(1, round(seconds)), 2):.0f} s"
+
+
+def optional(prefix: str, value: str, suffix: str = "") -> str:
+    """Return a value between two texts, or nothing if the value is unknown."""
+    return f"{prefix}{value}{suffix}" if value else ""
+
+
+def query_sentence(query: str) -> str:
+    """Quote a query, if it is known."""
+    return optional('The query is "', query, '".')
+
+
+def join_sentences(*sentences: str) -> str:
+    """Join those that are not empty."""
+    return " ".join(filter(None, sentences))

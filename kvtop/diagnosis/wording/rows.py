@@ -1,0 +1,187 @@
+"""The wording for the rows of a route's table, in findings and in the table itself."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.native_work import NativeWork
+from kvtop.analysis.outline.tree import MIN_SHARE_OF_CHAIN
+from kvtop.analysis.requests.stages import Phase
+from kvtop.analysis.requests.table import Reason, Row
+from kvtop.diagnosis.units import percent
+from kvtop.diagnosis.wording.phrases import function_location, function_name, optional
+from kvtop.model.events import STEP_NAMES, Hop, ThreadState
+from kvtop.model.profile.request_labels import is_sql, shorten_request
+from kvtop.util.formatting import plural
+
+MAX_REQUEST_LENGTH = 72
+_SHORT_REQUEST_LENGTHS = 48, 32
+_MIN_CALLS_TO_COUNT = 1.5
+_AWAITED = {
+    ThreadState.LOCK: "a lock",
+    ThreadState.GIL: "the GIL",
+    ThreadState.CONNECTION: "a pooled connection",
+    ThreadState.QUEUE: "space in a queue",
+    ThreadState.TRANSACTION: "another transaction's lock",
+    ThreadState.THREAD: "another thread",
+    ThreadState.TASK: "a timer or another task",
+    ThreadState.CLIENT: "one client",
+}
+_DOING: dict[ThreadState, str] = {state: name for state, name in STEP_NAMES.items()}  # noqa: C416
+
+
+def row_title(row: Row) -> str:
+    """Return what a row is, without its function: a call's name, or a phrase in lower case."""
+    server = row.hops[-1].server if row.hops else ""
+    match row.phase:
+        case Phase.CALLING:
+            return row.hops[-1].request or f"calls to {server}"
+        case Phase.CONNECTING:
+            return f"connecting to {server}"
+        case Phase.SENDING:
+            return f"sending the response in {plural(round(row.writes), 'write')}"
+        case Phase.CLIENT:
+            return "waiting for the client to read"
+        case Phase.WORKING if row.state in _AWAITED:
+            return f"waiting for {_AWAITED[row.state]}"
+        case Phase.WORKING if row.state is not None:
+            return _DOING[row.state]
+        case Phase.AWAITING_THREAD:
+            return "waiting for its thread to start"
+        case Phase.QUEUED:
+            return f"queued in {server}" if server else "waiting for a worker"
+        case Phase.BLOCKED | Phase.AWAITING_TURN:
+            return f"waiting for {_awaited(row)}" + (f" in {server}" if server else "")
+    return Phase.UNKNOWN.value
+
+
+def short_call_phrases(row: Row, with_count: bool) -> list[str]:
+    """Return ever shorter forms of a row of calls for a headline. The last has no request."""
+    last = row.hops[-1]
+    is_counted = with_count and is_repeated(row)
+    how = f"in {round(row.calls or 0):,} ×" if is_counted else "waiting for"
+    requests = (shorten_request(last.request, n) for n in _SHORT_REQUEST_LENGTHS if last.request)
+    asked = [f'{how} "{request}" in {last.server}' for request in dict.fromkeys(requests)]
+    if is_counted:
+        return [*asked, f"in {count_text(row)} to {last.server}"]
+    return [*asked, f"{'in' if row.has_telling_reasons else 'waiting for'} {last.server}"]
+
+
+def row_phrase(row: Row, with_count: bool) -> str:
+    """Return what a row is in an outline, without its function."""
+    reason = row.main_reason()
+    if row.phase is Phase.CALLING:
+        if with_count and is_repeated(row) and not row.hops[-1].request:
+            return f"{count_text(row)} to {call_text(row.hops)}"
+        count = f"{round(row.calls or 0):,} × " if with_count and is_repeated(row) else ""
+        return f"{count or 'waiting for '}{call_text(row.hops)}"
+    if row.phase is Phase.WORKING and reason is not None and reason.native is not None:
+        return _native_text(reason.native)
+    if row.phase is Phase.SENDING and reason is not None and reason.native is not None:
+        return f"{_native_text(reason.native)} for the response"
+    if row.phase is Phase.AWAITING_TURN and reason is not None:
+        return f"queued until another call to {reason.process} has been answered"
+    if row.is_of_goroutines:
+        return "running or waiting in goroutines, which move between threads"
+    if row.phase is Phase.QUEUED and row.behind:
+        server = optional(" in ", row.hops[-1].server) if row.hops else ""
+        return f"queued behind {shorten_request(row.behind, MAX_REQUEST_LENGTH)}{server}"
+    return row_title(row)
+
+
+def reason_phrase(row: Row, reason: Reason) -> str:
+    """Return what the other side of a row does, without its function."""
+    doing = reason_text(replace(reason, function=None))
+    if reason.is_between_calls:
+        return f"between the calls, {doing}"
+    if row.hops and not reason.hops and reason.state is not ThreadState.UPSTREAM:
+        return f"{reason.process} is {doing}"
+    if row.phase is Phase.QUEUED:
+        return f"the worker is {doing}"
+    return f"another thread is {doing}" if row.phase is Phase.BLOCKED else doing
+
+
+def is_repeated(row: Row) -> bool:
+    """Return whether a request makes several of a row's calls."""
+    return (row.calls or 0) >= _MIN_CALLS_TO_COUNT
+
+
+def _awaited(row: Row) -> str:
+    reason = row.main_reason()
+    if reason is not None and row.phase is Phase.AWAITING_TURN:
+        return f"its turn to call {reason.process}"
+    if reason is not None and reason.is_garbage_collection:
+        return "garbage collection"
+    if reason is not None and reason.is_safepoint:
+        return "a JVM safepoint"
+    if waits_for_other_session(row):
+        return "a lock"
+    return _AWAITED.get(row.state or ThreadState.THREAD, "another thread")
+
+
+def waits_for_other_session(row: Row) -> bool:
+    """Return whether a query waits for a thread that has its own client, unlike a helper."""
+    reason = row.main_reason()
+    if row.phase is not Phase.BLOCKED or not row.hops or not is_query(row) or reason is None:
+        return False
+    return bool(row.behind) or reason.state in (ThreadState.IDLE, ThreadState.INPUT)
+
+
+def reason_text(reason: Reason, with_location: bool = True) -> str:
+    """Return a phrase that reads well after "it is", such as "sleeping in retry (mail.py:12)"."""
+    if reason.is_garbage_collection:
+        return "collecting garbage"
+    if reason.hops:
+        return f"waiting for {call_text(reason.hops)}"
+    if reason.state is ThreadState.UPSTREAM:
+        return f"waiting for {reason.process}"
+    return work_text(reason, with_location)
+
+
+def work_text(reason: Reason, with_location: bool = True) -> str:
+    """Return what the thread at the end of a reason's calls does."""
+    doing = _native_text(reason.native) if reason.native else _DOING[reason.state]
+    if reason.state is ThreadState.IDLE and reason.thread_name:
+        doing = "idle"
+    if reason.function is None or (reason.native is not None and not reason.function.file):
+        return doing
+    return f"{doing} in {place_text(reason.function, with_location)}"
+
+
+def _native_text(work: NativeWork) -> str:
+    """Return what a thread does on the CPU. A stack without names may hide more of that work."""
+    if is_all_the_work(work):
+        return work.description
+    return f"on CPU (at least {percent(work.share)} {work.description})"
+
+
+def is_all_the_work(work: NativeWork) -> bool:
+    """Return whether an activity can stand for all of the CPU time that it was found in."""
+    return work.share >= MIN_SHARE_OF_CHAIN
+
+
+def place_text(function: AppFunction, with_location: bool = True) -> str:
+    """Return a function's name, with or without its file and line."""
+    return function_location(function) if with_location else function_name(function)
+
+
+def call_text(hops: tuple[Hop, ...]) -> str:
+    """Return the last of some calls: ``"SELECT ?" in postgres, via gunicorn``."""
+    *via, last = hops
+    request = shorten_request(last.request, MAX_REQUEST_LENGTH)
+    route = f", via {' and '.join(hop.server for hop in via)}" if via else ""
+    return (f'"{request}" in {last.server}' if request else last.server) + route
+
+
+def is_query(row: Row) -> bool:
+    """Return whether a row's calls are SQL queries."""
+    return is_sql(row.hops[-1].request)
+
+
+def count_text(row: Row) -> str:
+    """Return the number of a row's calls per request: "150 queries" or "5 calls"."""
+    count = max(1, round(row.calls or 0))
+    if is_query(row):
+        return plural(count, "query", "queries")
+    return plural(count, "call")

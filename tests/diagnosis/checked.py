@@ -1,0 +1,56 @@
+"""Asks the limits and the searches about a `Scenario`, whatever the verdict would show of that."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from kvtop.analysis.requests.routes import traffic_in
+from kvtop.analysis.source_locations import SourceLocator
+from kvtop.analysis.timeline import timeline_of
+from kvtop.diagnosis.limits import LIMITS, failing_routes, host_limits, process_limits
+from kvtop.diagnosis.model import Finding
+from kvtop.diagnosis.searches import SEARCHES
+from kvtop.diagnosis.searches.busy_loops import find_busy_loops
+from kvtop.diagnosis.searches.memory import find_leaks
+from kvtop.diagnosis.snapshot import Snapshot, StackQueries, take_snapshot
+from kvtop.diagnosis.table import Trace
+from kvtop.model.profile.ring import SampleFilter
+from tests.diagnosis.scenario import SCOPE, SECONDS, SLEEPING, Scenario
+
+MB = 1_000_000
+
+
+def sleeper(seconds: int = SECONDS, **fields: Any) -> Scenario:
+    return Scenario(seconds).process(SLEEPING, **fields)
+
+
+def snapshot_of(scenario: Scenario) -> Snapshot:
+    state = scenario.state
+    stacks = StackQueries(timeline_of(state), state.table, SourceLocator(state))
+    span = SampleFilter(*SCOPE.bounds(state.activity.last_time))
+    processes = [each for each in stacks.timeline.processes(span) if each.intervals]
+    return take_snapshot(state, stacks, processes, span, traffic_in(state, SCOPE))
+
+
+def found(scenario: Scenario, rule_id: str) -> Finding | None:
+    """Return what a limit or a search says about the processes, the host or the routes."""
+    assert rule_id in {*SEARCHES, *(limit.id for limit in LIMITS)}
+    snapshot, trace = snapshot_of(scenario), Trace()
+    findings = [
+        *process_limits(snapshot, trace),
+        *host_limits(snapshot, trace),
+        *failing_routes(snapshot, trace),
+        *find_leaks(snapshot),
+        *(loop.finding for loop in find_busy_loops(snapshot)),
+    ]
+    return next((finding for finding in findings if finding.rule_id == rule_id), None)
+
+
+def matches(scenario: Scenario, rule_id: str) -> bool:
+    return found(scenario, rule_id) is not None
+
+
+def said(scenario: Scenario, rule_id: str) -> str:
+    """Return the headline and the detail; empty if nothing is found."""
+    finding = found(scenario, rule_id)
+    return finding.sentences if finding else ""

@@ -1,0 +1,42 @@
+"""Routes whose responses are mostly errors."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvtop.model.events import KernelState
+from tests.diagnosis.scenario import Scenario
+from tests.diagnosis.served import SLOW_ROUTE, light_server, serve
+from tests.factories.observed import Doing, observed
+
+QUICK = Doing(KernelState.RUNNING, 0.002)
+
+
+@pytest.mark.parametrize(("errors", "expected"), [(5, ["failing-endpoint"]), (4, [])])
+def test_a_fast_route_is_a_problem_if_half_of_its_responses_are_errors(
+    errors: int, expected: list[str]
+) -> None:
+    scenario = serve(light_server(), QUICK, fast=99, slow_per_second=10, errors_per_second=errors)
+    assert scenario.rule_ids == expected
+
+
+@pytest.mark.parametrize(("errors", "expected"), [(5, ["failing-endpoint"]), (4, [])])
+def test_a_few_errors_are_no_problem(errors: int, expected: list[str]) -> None:
+    seconds = range(10, 10 + errors)
+    scenario = serve(light_server(), QUICK, fast=99, slow_in=seconds, errors_per_second=1)
+    assert scenario.rule_ids == expected
+
+
+def failing_with(status: str) -> Scenario:
+    scenario = serve(light_server(), QUICK, fast=99, errors_per_second=1)
+    scenario.event(observed(SLOW_ROUTE, [QUICK], scenario.seconds - 0.5, status=status))
+    return scenario
+
+
+def test_a_failing_route_has_its_status_code() -> None:
+    [finding] = failing_with("503").diagnose().findings
+    assert finding.headline.endswith("are errors (503)")
+
+
+def test_failed_commands_of_a_databases_clients_are_no_problem() -> None:
+    assert failing_with("error").rule_ids == []

@@ -1,0 +1,237 @@
+"""The words of the limits and the searches. Other tests quote only the numbers that they check."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+from hypothesis import given
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.client_load import LoadSummary
+from kvtop.analysis.cluster_health import (
+    ClusterCondition,
+    ClusterHealth,
+    Lag,
+    LagTrend,
+    NodeProblem,
+    ProblemKind,
+)
+from kvtop.analysis.node_functions import NodeFunction
+from kvtop.analysis.requests.cluster_stalls import Explanation
+from kvtop.analysis.requests.evidence import Affected, CommonStall
+from kvtop.analysis.run_metrics import client_totals
+from kvtop.diagnosis.cluster import (
+    CLUSTER_ROWS,
+    cluster_findings,
+    cluster_summary,
+    slow_cluster_requests,
+)
+from kvtop.diagnosis.cluster_state import ClusterState
+from kvtop.diagnosis.findings import make_finding
+from kvtop.diagnosis.limits import LIMITS, followed_server_limits
+from kvtop.diagnosis.machine import MACHINE_ROWS
+from kvtop.diagnosis.model import (
+    MAX_HEADLINE_LENGTH,
+    NARROW_HEADLINE_LENGTH,
+    Finding,
+    Kind,
+    Severity,
+)
+from kvtop.diagnosis.searches import SEARCHES
+from kvtop.diagnosis.searches.hangs import Stuck, Waiters
+from kvtop.diagnosis.searches.processes import latest_crash, stopped_process
+from kvtop.diagnosis.table import Trace
+from kvtop.diagnosis.waiters import GONE, Wait
+from kvtop.model.events import (
+    Marker,
+    MarkerKind,
+    MemoryLimit,
+    ProcessUsage,
+    Service,
+    ServiceActivity,
+    ThreadState,
+)
+from kvtop.model.state.leadership import Election
+from tests.diagnosis.checked import MB, found, sleeper, snapshot_of
+from tests.diagnosis.limits.test_failing_routes import failing_with
+from tests.diagnosis.limits.test_followed_server import COLLECTING, front
+from tests.diagnosis.limits.test_heap import jvm
+from tests.diagnosis.limits.test_host import client, starved
+from tests.diagnosis.limits.test_machine import diagnose
+from tests.diagnosis.limits.test_processes import php_server
+from tests.diagnosis.scenario import IN_EPOLL, PID, SCOPE, Scenario
+from tests.diagnosis.searches.test_busy_loops import EPOLL, loop
+from tests.diagnosis.searches.test_memory import LEAK, SESSIONS, counted
+from tests.diagnosis.stacks import app
+from tests.factories.cluster import FakeCluster
+from tests.widgets import golden
+
+GOLDEN = Path(__file__).with_name("wording.txt")
+
+
+def waiters(name: str, state: ThreadState, *tids: int, counterpart: str = "") -> Waiters:
+    function = AppFunction(app(name, 4), "shop.py", 4)
+    names = tuple(map(str, tids))
+    return Waiters(function, Wait(state, counterpart), len(tids), names, ("shop(7)",))
+
+
+def stuck(*ends: Waiters, is_deadlock: bool = False, outside_pid: int = 0) -> Finding:
+    behind = waiters("audit", ThreadState.LOCK, 20, 21, 22, 23, 24)
+    return Stuck(ends, (behind,), is_deadlock, 12.0, True, False, outside_pid).finding()
+
+
+def of_searches() -> Iterator[Finding | None]:
+    yield stuck(waiters("transfer", ThreadState.LOCK, 8, 9), is_deadlock=True)
+    yield stuck(waiters("transfer", ThreadState.LOCK, 8), is_deadlock=True)
+    yield stuck(
+        waiters("export", ThreadState.CHILD, 7, counterpart="8"),
+        waiters("ask", ThreadState.INPUT, 8, counterpart="shop(7)"),
+        is_deadlock=True,
+    )
+    yield stuck(waiters("fetch", ThreadState.UPSTREAM, 7, counterpart="10.0.0.5:80"))
+    yield stuck(waiters("save", ThreadState.FILE_LOCK, 7, counterpart="backup(90)"), outside_pid=90)
+    yield stuck(waiters("log", ThreadState.LOCK, 7, counterpart=GONE))
+    yield stuck(waiters("refresh", ThreadState.SLEEP, 8))
+
+    stopped = sleeper().event(ProcessUsage(30.0, "shop", PID, 0.0, MB, 1, "stopped"))
+    yield stopped_process(stopped.state)
+    crashing = sleeper()
+    for signal in "SIGABRT", "SIGKILL":
+        crashing.event(Marker(12.0, MarkerKind.EXIT, "crashed", "shop(8)", signal))
+        yield latest_crash(crashing.state, SCOPE)
+    for call in EPOLL, "usleep libc.so.6", "__sched_yield libc.so.6", "clock_gettime libc.so.6":
+        yield found(loop(0.8, call), "busy-polling")
+    for leaking in (
+        sleeper(growth=LEAK),
+        sleeper(growth=LEAK, headroom=840 * MB, nearest_limit=MemoryLimit.CGROUP),
+        sleeper(growth=LEAK, headroom=180_000 * MB, nearest_limit=MemoryLimit.ADDRESS_SPACE),
+        counted(SESSIONS),
+        counted(replace(SESSIONS, bytes_per_second=3 * MB)).cpu_samples(9, app("main")),
+    ):
+        yield found(leaking, "memory-growth")
+
+
+def of_program() -> Iterator[Finding | None]:
+    yield found(sleeper(open_files=1024, max_open_files=1024), "file-limit")
+    yield found(jvm(), "heap-full")
+    yield found(sleeper(major_faults=6400, reached_limit=100 * MB), "memory-limit")
+    yield found(sleeper(throttled_seconds=0.8, quota_cores=0.2), "cpu-throttled")
+    yield found(php_server(0.85, 0.5), "php-recompiling")
+    yield found(Scenario().process(IN_EPOLL, polls=10, nagle_delays=9), "nagle-responses")
+    yield found(sleeper(dropped_connections=30), "listen-backlog-full")
+    yield found(sleeper(growth={"thread_count": 18}), "thread-leak")
+    yield found(sleeper(growth={"open_files": 24}), "file-leak")
+    yield found(client(swap_in_rate=2836), "swapping")
+    yield found(starved(top_program="mysqld", top_program_cores=0.9), "host-cpu-saturated")
+    yield found(client(steal_cores=0.8), "cpu-steal")
+    yield found(client(retransmit_rate=12), "packet-loss")
+    yield found(failing_with("503"), "failing-endpoint")
+    snapshot = snapshot_of(front(threads=COLLECTING))
+    assert snapshot.slow_route is not None
+    yield from followed_server_limits(snapshot, snapshot.slow_route, Trace())
+
+
+def of_cluster() -> Iterator[Finding | None]:
+    healthy = ClusterHealth(9.0, ClusterCondition.HEALTHY, 3, 3, "node2", 2, 1000)
+    degraded = replace(healthy, condition=ClusterCondition.DEGRADED, available=2)
+    lost = NodeProblem("node0", ProblemKind.DOWN), NodeProblem("node1", ProblemKind.PAUSED, pid=42)
+    details: dict[ProblemKind, dict[str, Any]] = {
+        ProblemKind.PAUSED: {"pid": 42},
+        ProblemKind.SLOW_DISK: {"fdatasync_seconds": 0.05},
+        ProblemKind.LAGGING: {"lag": Lag(1300, 12.0, LagTrend.STUCK)},
+    }
+    problems = (NodeProblem("node1", kind, **details.get(kind, {})) for kind in ProblemKind)
+    election = Election(8.0, "node2", 2, "node0", leaderless_seconds=0.48, is_exact=True)
+    for health in (
+        replace(healthy, condition=ClusterCondition.NO_QUORUM, available=1, problems=lost),
+        replace(healthy, condition=ClusterCondition.ELECTING, leader=None),
+        *(replace(degraded, problems=(problem,)) for problem in problems),
+        replace(healthy, election=election),
+        replace(healthy, election=election, restarted=("node0", "node1")),
+    ):
+        yield from cluster_findings(ClusterState(health, None), Trace())
+    hottest = NodeFunction("node2", AppFunction(app("sell", 0), "shop.py", 4, self_share=0.62))
+    overloaded = ClusterState(healthy, LoadSummary(10_000, is_overloaded=True), hottest=hottest)
+    yield from cluster_findings(overloaded, Trace())
+    stall = CommonStall(ThreadState.DISK, ("node2",), Affected(12, 71, "write", 0.203, 0.205))
+    yield slow_cluster_requests(Explanation(stall, ThreadState.DISK, "node2", 0.9), Trace())
+    yield cluster_summary(ClusterState(healthy, None))
+    yield cluster_summary(ClusterState(healthy, None, is_settling=True))
+    load, totals = LoadSummary(1000, is_overloaded=False), client_totals(FakeCluster().state)
+    yield cluster_summary(ClusterState(healthy, load, totals=totals))
+
+
+def of_machine() -> Iterator[Finding | None]:
+    storm = {"cpu_cores": 0.9, "exited_cores": 0.8}
+    readings: list[tuple[dict[str, Any], dict[str, Any]]] = [
+        ({"cpu_cores": 1.0, "busiest_thread_share": 0.98}, {}),
+        ({"cpu_cores": 3.4}, {"busy_cores": 4}),
+        ({"cpu_cores": 0.2, "throttled_share": 0.8, "quota_cores": 0.2}, {}),
+        (storm | {"start_rate": 432}, {}),
+        (storm, {"fork_rate": 432}),
+        ({"cpu_cores": 0.1}, {"growth": 47 * MB, "memory_total": 25_000 * MB}),
+        ({"disk_write_rate": 450e6}, {"disk_busy_share": 0.82, "disk_write_rate": 450e6}),
+        ({}, {"disk_busy_share": 0.82, "disk_read_rate": 90e6}),
+        ({}, {"memory_used": 7800 * MB, "memory_total": 8000 * MB, "swap_in_rate": 300}),
+        ({}, {"memory_used": 2000 * MB, "memory_total": 8000 * MB, "swap_in_rate": 300}),
+        ({"tcp_rate": 110e6}, {"link_rate": 125e6, "send_rate": 119e6}),
+        ({}, {"link_rate": 125e6, "send_rate": 119e6}),
+        ({"cpu_cores": 0.4}, {"busy_cores": 3.9, "own_cores": 0.3}),
+        ({"cpu_cores": 0.08}, {}),
+    ]
+    service = Service("python3 export.py", 4211, (4211,), container="reports")
+    export = ServiceActivity(service, 6000 * MB, 6000 * MB)
+    for activity, machine in readings:
+        yield from diagnose(replace(export, **activity), **machine).shown
+
+
+@cache
+def examples() -> list[Finding]:
+    findings = [*of_searches(), *of_program(), *of_cluster(), *of_machine()]
+    assert None not in findings
+    return list(filter(None, findings))
+
+
+def test_the_wording_matches_the_golden_file() -> None:
+    entries = []
+    for finding in examples():
+        advice = f"Try: {finding.recommendation}" if finding.recommendation else ""
+        lines = finding.headline, *finding.shorter_headlines, finding.detail, advice
+        entries.append("\n    ".join(filter(None, (finding.rule_id, *lines))))
+    golden.check(str(GOLDEN), "\n".join(entries))
+
+
+def test_every_limit_and_search_has_an_example() -> None:
+    rows = *LIMITS, *CLUSTER_ROWS, *MACHINE_ROWS
+    problems = {finding.rule_id for finding in examples() if finding.kind is not Kind.SUMMARY}
+    assert problems == {*SEARCHES, *(row.id for row in rows)}
+
+
+def test_every_headline_has_a_whole_form_for_a_narrow_screen() -> None:
+    headlines = (finding.headline_within(NARROW_HEADLINE_LENGTH) for finding in examples())
+    assert [each for each in headlines if len(each) > NARROW_HEADLINE_LENGTH or "…" in each] == []
+
+
+def test_every_problem_with_a_known_fix_has_a_recommendation() -> None:
+    problems = (finding for finding in examples() if finding.severity is not Severity.INFO)
+    without = [finding.rule_id for finding in problems if not finding.recommendation]
+    # A holder that sleeps and a hot function are only places, and the others are over.
+    assert without == ["stuck", "new-leader", "node-restarted", "node-restarted", "cluster-hotspot"]
+
+
+@given(st.lists(st.text(min_size=1, max_size=200), min_size=1, max_size=4), st.text())
+def test_any_names_give_printable_headlines_that_get_ever_shorter(
+    headlines: list[str], text: str
+) -> None:
+    finding = make_finding("stuck", Kind.HANG, headlines, text, text)
+
+    forms = finding.headline, *finding.shorter_headlines
+    lengths = [len(form) for form in forms]
+    assert lengths == sorted(set(lengths), reverse=True)
+    assert lengths[0] <= MAX_HEADLINE_LENGTH and lengths[-1] <= NARROW_HEADLINE_LENGTH
+    assert "".join((*forms, finding.detail, finding.recommendation)).isprintable()
