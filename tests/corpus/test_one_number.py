@@ -134,6 +134,17 @@ def test_the_comparison(path: Path) -> None:
     assert json_rows(path)[0] in rows
 
 
+def share_with_all(path: Path, functions: set[str]) -> float:
+    """Return the share of the folded stacks that have all of these functions."""
+    stacks = folded_stacks(path)
+    having = (
+        weight
+        for stack, weight in stacks
+        if functions <= {re.split(r" \(|_\[", frame)[0] for frame in stack.split(";")}
+    )
+    return sum(having) / sum(weight for _, weight in stacks)
+
+
 def test_the_finding(path: Path) -> None:
     report = json_report(path)
     finding = (report["findings"] or [report["summary"]])[0]
@@ -141,7 +152,10 @@ def test_the_finding(path: Path) -> None:
     totals = {row["symbol"]: row["total_percent"] for row in report["profile"]["functions"]}
     percent = totals[finding["function"]]
     if report["command"] is None:
-        assert f"{percent:.0f}% of CPU time" in finding["headline"]
+        named, _, share = finding["headline"].partition(" uses ")
+        names = {name.partition(" (")[0] for name in named.split(" → ")}
+        assert finding["function"] in names
+        assert share == f"{share_with_all(path, names):.0%} of CPU time"
     else:  # Its outline is of wall time, in which threads that run together share a moment.
         caller, row, *_ = finding["outline"]
         expected = percent / totals[caller["function"]]
