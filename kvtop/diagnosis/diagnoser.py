@@ -41,7 +41,6 @@ from kvtop.diagnosis.searches.processes import latest_crash, stopped_process, st
 from kvtop.diagnosis.snapshot import StackQueries
 from kvtop.diagnosis.table import Trace
 from kvtop.diagnosis.verdict import Verdict
-from kvtop.diagnosis.wording.phrases import join_sentences
 from kvtop.model.events import ThreadState
 from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.ring import SampleFilter
@@ -395,10 +394,10 @@ class Diagnoser:
         account = self._command_account(scope)
         caveat = "" if account else self._caveat(scope, analysis)
         findings = [draft.finish(panes) for draft in cache.shown.problems]
-        findings[:1] = [_with_note(first, caveat) for first in findings[:1]]
+        findings[:1] = [first.with_note(caveat) for first in findings[:1]]
         summary = None
         if cache.shown.summary is not None:
-            summary = _with_note(cache.shown.summary.finish(panes), caveat)
+            summary = cache.shown.summary.finish(panes).with_note(caveat)
 
         # These are the state now, and outrank the time window.
         cluster, trace = self._cluster_state(scope), Trace()
@@ -474,10 +473,6 @@ class Diagnoser:
 
     def _sample_count(self) -> str:
         return plural(len(self._state.perf) or len(self._state.runtimes), "sample")
-
-
-def _with_note(finding: Finding, note: str) -> Finding:
-    return replace(finding, detail=join_sentences(finding.detail, note))
 
 
 def _without_repetitions(findings: Sequence[Finding]) -> list[Finding]:

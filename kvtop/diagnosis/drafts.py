@@ -12,10 +12,9 @@ from kvtop.analysis.function_tables import CpuFunctions
 from kvtop.analysis.outline.model import Outline
 from kvtop.analysis.requests.routes import Traffic
 from kvtop.analysis.source_locations import SourceLocator
-from kvtop.diagnosis.model import MAX_HEADLINE_LENGTH, NARROW_HEADLINE_LENGTH, Finding, OutlineRow
+from kvtop.diagnosis.model import NARROW_HEADLINE_LENGTH, Finding, OutlineRow, ever_shorter
 from kvtop.diagnosis.places import Place
 from kvtop.model.profile.code_origin import CodeOrigin, code_origin
-from kvtop.util.sanitize import safe_text
 
 
 class Panes(Struct, frozen=True):
@@ -60,11 +59,15 @@ class Draft(Struct, frozen=True):
         function = self.place.main if self.place else finding.function
         return finding.route, finding.rule_id, finding.pid, function and function.frame
 
+    def with_note(self, note: str) -> Draft:
+        """Return it with one more sentence in its detail."""
+        return replace(self, finding=self.finding.with_note(note))
+
     def finish(self, panes: Panes) -> Finding:
         """Return the finding with the numbers and lines that are known now."""
         finding = self.finding
         if self.headlines is not None:
-            headline, *shorter = _ever_shorter(self.headlines(panes))
+            headline, *shorter = ever_shorter(self.headlines(panes))
             finding = replace(finding, headline=headline, shorter_headlines=tuple(shorter))
         if self.place is not None:
             finding = replace(finding, function=panes.locate(self.place.main, self.place.stacks))
@@ -72,13 +75,3 @@ class Draft(Struct, frozen=True):
             rows = self.outline(panes, finding.headline_within(NARROW_HEADLINE_LENGTH))
             finding = replace(finding, outline=rows)
         return finding
-
-
-def _ever_shorter(forms: Iterable[str]) -> list[str]:
-    """Keep the forms that fit, and that are shorter than all better ones."""
-    kept: list[str] = []
-    form = ""
-    for form in forms:
-        if len(form) < (len(kept[-1]) if kept else MAX_HEADLINE_LENGTH + 1):
-            kept.append(form)
-    return [safe_text(each, MAX_HEADLINE_LENGTH) for each in kept or [form]]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from itertools import takewhile
 from typing import TypeVar
 
 from msgspec.structs import replace
@@ -10,13 +11,7 @@ from msgspec.structs import replace
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.cluster_health import NodeProblem
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
-from kvtop.diagnosis.model import (
-    MAX_HEADLINE_LENGTH,
-    Finding,
-    Kind,
-    Severity,
-    View,
-)
+from kvtop.diagnosis.model import Finding, Kind, Severity, View, ever_shorter
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.table import Row, Trace
 from kvtop.diagnosis.wording.base import narrow_headline
@@ -36,14 +31,9 @@ def make_finding(
     pid: int = 0,
 ) -> Finding:
     """Return a finding with printable texts. ``headlines`` are its forms, the best one first."""
-    narrow = narrow_headline(*headlines)
-    last = safe_text(headlines[-1], MAX_HEADLINE_LENGTH)
-    forms: list[str] = []
-    for form in *map(safe_text, headlines), last, narrow:
-        if len(form) <= (len(forms[-1]) - 1 if forms else MAX_HEADLINE_LENGTH):
-            forms.append(form)
-        if form == narrow:
-            break
+    fitting = narrow_headline(*headlines)
+    wider = takewhile(lambda form: safe_text(form) != fitting, headlines)
+    forms = ever_shorter([*wider, fitting])
     return Finding(
         rule_id,
         kind,

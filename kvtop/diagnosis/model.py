@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from enum import Enum, IntEnum, StrEnum, auto
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.cluster_health import NodeProblem
@@ -143,6 +145,8 @@ class Finding(Struct, frozen=True):
     view: View = View.FLAMEGRAPH
     shorter_headlines: tuple[str, ...] = ()
     """Ever shorter forms of the headline, for a narrow screen."""
+    sign: str = ""
+    """The headline's last clause, such as "N+1 queries". A shorter form may lack it."""
     pid: int = 0
     """On a machine, the main process of the service that it is about."""
     outline: tuple[OutlineRow, ...] = ()
@@ -159,16 +163,39 @@ class Finding(Struct, frozen=True):
         forms = self.headline, *self.shorter_headlines
         return next((form for form in forms if len(form) <= width), forms[-1])
 
+    def detail_below(self, headline: str) -> str:
+        """Return the detail, after the sign if a form of the headline has no room for that."""
+        if self.sign in headline:
+            return self.detail
+        return f"{self.sign[0].upper()}{self.sign[1:]}. {self.detail}".rstrip()
+
+    def with_note(self, note: str) -> Finding:
+        """Return it with one more sentence in its detail."""
+        return replace(self, detail=f"{self.detail} {note}".strip())
+
     @property
     def text(self) -> str:
         """The headline, the outline and the detail on one line."""
         rows = (f"{row.amount} {row.text}" for row in self.outline)
-        return ". ".join(filter(None, (self.headline, *rows, self.detail)))
+        return ". ".join(filter(None, (self.headline, *rows, self.detail_below(self.headline))))
 
     @property
     def sentences(self) -> str:
         """The headline and the detail, for a person who gets only one line."""
-        return ". ".join(filter(None, (self.headline, self.detail)))
+        return ". ".join(filter(None, (self.headline, self.detail_below(self.headline))))
+
+
+def ever_shorter(forms: Iterable[str]) -> list[str]:
+    """Return the forms of a headline that fit, and that are shorter than all better ones.
+
+    They are made printable. If none fits, the last one is truncated.
+    """
+    kept: list[str] = []
+    form = ""
+    for form in map(safe_text, forms):
+        if len(form) < (len(kept[-1]) if kept else MAX_HEADLINE_LENGTH + 1):
+            kept.append(form)
+    return kept or [safe_text(form, MAX_HEADLINE_LENGTH)]
 
 
 class Check(Struct, frozen=True):

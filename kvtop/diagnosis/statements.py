@@ -88,7 +88,7 @@ class Statement(Struct, frozen=True):
             total = "" if run_title(subject.run) in headline else "run time"
             return _writer(subject, panes.locate).rows(total)
         if subject.is_of_requests and subject.route is not None:
-            return route_rows(subject, panes, headline)
+            return route_rows(subject, panes, headline, is_slowest_of_all=False)
         if self.wait.state is not ThreadState.ON_CPU:
             return OutlineWriter(panes.active_outline(), panes.locate).rows("active time")
         return _cpu_rows(panes, headline)
@@ -170,6 +170,7 @@ def draft_of(cause: Cause, sign: Sign | None, severity: Severity, note: str = ""
         detail=safe_text(join_sentences(*detail)),
         recommendation=safe_text((sign.advice_for(cause) if sign else "") or _next_tool(cause)),
         view=View.SLOW_REQUESTS if route else view_of(cause.state),
+        sign=safe_text(statement.sign),
         route=route.name if route else None,
     )
     return Draft(finding, statement.headlines, statement.outline, statement.place)
@@ -180,13 +181,14 @@ def view_of(state: ThreadState) -> View:
     return View.FLAMEGRAPH if state is ThreadState.ON_CPU else View.WALL_CLOCK
 
 
-def route_rows(subject: Subject, panes: Panes, headline: str) -> tuple[OutlineRow, ...]:
-    """Return the outline of a route's requests."""
+def route_rows(
+    subject: Subject, panes: Panes, headline: str, *, is_slowest_of_all: bool
+) -> tuple[OutlineRow, ...]:
+    """Return the outline of a route's requests. ``is_slowest_of_all`` if the headline has all."""
     route = subject.route
     assert route is not None
     writer = _writer(subject, panes.locate)
-    is_of_all_routes = not headline.startswith(tuple(route_titles(route)))
-    return writer.rows(total_text(route, headline, is_of_all_routes and not route.is_tail))
+    return writer.rows(total_text(route, headline, is_slowest_of_all))
 
 
 def _unsigned(cause: Cause) -> tuple[str, Kind]:
@@ -208,7 +210,7 @@ def _doing(cause: Cause) -> Iterator[Clause]:
     elif cause.state is ThreadState.TRANSACTION and cause.statement not in ("", route_name):
         yield Clause(f'waiting for a lock in "{cause.who}"')
     elif cause.phase is Phase.QUEUED and cause.work is not part and place is not None:
-        yield _queued(cause)
+        yield from _queued(cause)
     elif row is not None and row.phase is Phase.CALLING:
         *asked, plain = short_call_phrases(row, writer.has_all_calls(row, part))
         for phrase in asked:
@@ -223,13 +225,14 @@ def _doing(cause: Cause) -> Iterator[Clause]:
         yield Clause(phrase, place, link)
 
 
-def _queued(cause: Cause) -> Clause:
+def _queued(cause: Cause) -> Iterator[Clause]:
     assert cause.row is not None and cause.reason is not None
-    if cause.state is ThreadState.ON_CPU and not cause.waits_for_collector:
-        return Clause("queued behind", cause.place, " ")
-    waiting = waiting_text(cause.state, cause.reason.process if cause.reason.hops else "")
-    doing = "collecting garbage" if cause.waits_for_collector else waiting
-    return Clause(f"queued; the worker is {doing}", cause.place)
+    if cause.waits_for_collector:
+        yield Clause("queued; the worker is collecting garbage", cause.place)
+    elif cause.state is not ThreadState.ON_CPU:
+        waiting = waiting_text(cause.state, cause.reason.process if cause.reason.hops else "")
+        yield Clause(f"queued; the worker is {waiting}", cause.place)
+    yield Clause("queued behind", cause.place, " ")
 
 
 def _unnamed_work(cause: Cause) -> str:

@@ -205,7 +205,8 @@ def _serving(snapshot: Snapshot, statement: Statement | None) -> Draft | None:
         if has_guessed_phases(snapshot, route):
             return None  # Requests and responses do not alternate, so there are no latencies.
         outline = route_outline(snapshot.profile.table, route)
-        rows = partial(route_rows, Subject(outline, route=route, is_of_requests=True))
+        subject = Subject(outline, route=route, is_of_requests=True)
+        rows = partial(route_rows, subject, is_slowest_of_all=True)
         return Draft(finding, partial(_latencies, total, is_spread_out(outline)), rows)
     headlines = partial(_latencies, total, False)
     if statement is None:

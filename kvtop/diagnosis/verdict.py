@@ -36,7 +36,6 @@ from kvtop.diagnosis.statements import draft_of
 from kvtop.diagnosis.subjects import Subject, requests_of, work_of
 from kvtop.diagnosis.summary import state_wait, summarize, summarize_run
 from kvtop.diagnosis.table import Trace
-from kvtop.diagnosis.wording.phrases import join_sentences
 from kvtop.model.events import ThreadState
 from kvtop.util.formatting import duration_text, plural, significant
 
@@ -112,8 +111,8 @@ def judge(snapshot: Snapshot, run: RunAccount | None, trace: Trace) -> Verdict:
     problems = _in_order(snapshot, accusation, [*found, *leaks])
 
     if not leaks and (rise := rise_of_memory(snapshot)):
-        problems[:1] = [_with_note(first, rise) for first in problems[:1]]
-        summary = _with_note(summary, rise)
+        problems[:1] = [first.with_note(rise) for first in problems[:1]]
+        summary = summary.with_note(rise)
     return Verdict(problems, summary)
 
 
@@ -217,8 +216,3 @@ def _in_order(
         subject = replace(subject, finding=replace(subject.finding, recommendation=""))
     drafts = [*map(Draft, before), *([subject] if subject else []), *map(Draft, after)]
     return sorted(drafts, key=lambda draft: draft.finding.severity is Severity.INFO)
-
-
-def _with_note(draft: Draft, note: str) -> Draft:
-    detail = join_sentences(draft.finding.detail, note)
-    return replace(draft, finding=replace(draft.finding, detail=detail))

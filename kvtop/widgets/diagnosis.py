@@ -237,7 +237,7 @@ class DiagnosisPane(Pane):
             style += " cursor"
         headline = finding.headline_within(width - len(_INDENT))
         lines = self._paragraph(f"{symbol} ", headline, style, _HEADLINE, width)
-        detail = safe_text(finding.detail, _MAX_TEXT_LENGTH)
+        detail = safe_text(finding.detail_below(headline), _MAX_TEXT_LENGTH)
         headline_width = sum(width_of(text) for text, _ in lines[-1].pieces)
         is_short = headline_width + 2 + width_of(detail) <= width
         if detail and is_short:

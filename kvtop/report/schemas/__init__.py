@@ -56,7 +56,7 @@ def finding_keys(finding: Finding) -> dict[str, Any]:
         "text": finding.text,
         "headline": finding.headline,
         "outline": [outline_row(row) for row in finding.outline],
-        "evidence": finding.detail,
+        "evidence": finding.detail_below(finding.headline),
         "recommendation": finding.recommendation,
         **source_location(finding.function),
     }

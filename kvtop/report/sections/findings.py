@@ -20,7 +20,7 @@ def finding_blocks(
         headline = finding.headline_within(width - len(rank)) if width else finding.headline
         yield Text(rank + headline, is_strong=True)
         yield Tree(finding.outline)
-        if finding.detail:
-            yield Text(finding.detail)
+        if detail := finding.detail_below(headline):
+            yield Text(detail)
         if with_advice and finding.recommendation:
             yield Text(f"Try: {finding.recommendation}")
