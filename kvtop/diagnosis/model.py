@@ -167,7 +167,7 @@ class Finding(Struct, frozen=True):
         """Return the detail, after the sign if a form of the headline has no room for that."""
         if self.sign in headline:
             return self.detail
-        return f"{self.sign[0].upper()}{self.sign[1:]}. {self.detail}".rstrip()
+        return f"Also: {self.sign}. {self.detail}".rstrip()
 
     def with_note(self, note: str) -> Finding:
         """Return it with one more sentence in its detail."""

@@ -227,12 +227,13 @@ def _doing(cause: Cause) -> Iterator[Clause]:
 
 def _queued(cause: Cause) -> Iterator[Clause]:
     assert cause.row is not None and cause.reason is not None
+    server = cause.reason.process if cause.reason.hops else ""
     if cause.waits_for_collector:
         yield Clause("queued; the worker is collecting garbage", cause.place)
     elif cause.state is not ThreadState.ON_CPU:
-        waiting = waiting_text(cause.state, cause.reason.process if cause.reason.hops else "")
-        yield Clause(f"queued; the worker is {waiting}", cause.place)
-    yield Clause("queued behind", cause.place, " ")
+        yield Clause(f"queued; the worker is {waiting_text(cause.state, server)}", cause.place)
+    if cause.state is ThreadState.ON_CPU or not server:  # The server says more than a sign.
+        yield Clause("queued behind", cause.place, " ")
 
 
 def _unnamed_work(cause: Cause) -> str:

@@ -12,12 +12,13 @@ from kvtop.analysis.outline.causes import is_spread_out, main_function
 from kvtop.analysis.requests.outline import route_outline
 from kvtop.analysis.requests.routes import Route
 from kvtop.analysis.source_locations import SourceLocator
-from kvtop.analysis.wall_time.slices import Slice, main_state, majority, microseconds_by_stack
+from kvtop.analysis.thread_stacks import ThreadStack
+from kvtop.analysis.wall_time.slices import main_state, majority
 from kvtop.diagnosis.causes import Cause
 from kvtop.diagnosis.drafts import Draft, Panes
 from kvtop.diagnosis.impact import busiest_thread_share
 from kvtop.diagnosis.model import Finding, Kind, Severity, View
-from kvtop.diagnosis.places import Place, place_of
+from kvtop.diagnosis.places import place_of
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.statements import (
     MIN_SAMPLES_FOR_SHARE,
@@ -27,15 +28,24 @@ from kvtop.diagnosis.statements import (
     view_of,
 )
 from kvtop.diagnosis.subjects import Subject, has_guessed_phases
+from kvtop.diagnosis.thread_groups import (
+    MAX_SENTENCES_ABOUT_THREADS,
+    Waiters,
+    grouped,
+    latest_stacks,
+    watched_seconds,
+)
 from kvtop.diagnosis.units import percent
 from kvtop.diagnosis.wording.headlines import paths
 from kvtop.diagnosis.wording.phrases import (
     MIN_UNNAMED_SHARE_TO_MENTION,
     NOTHING_STANDS_OUT,
     function_location,
+    join_sentences,
+    places,
 )
 from kvtop.model.events import ThreadState
-from kvtop.model.profile.code_origin import CodeOrigin
+from kvtop.model.profile.code_origin import CodeOrigin, code_origin
 from kvtop.model.profile.frames import FrameKind
 from kvtop.model.profile.model import Profile
 from kvtop.util.formatting import duration_text, listing, plural, rounded_number
@@ -45,7 +55,7 @@ REQUESTS_UNKNOWN = "requests-unknown"
 SUMMARIES = {
     "event-hotspot": "The sampled event is not time, and this function causes most of it.",
     "command-time": "A command ran to its end, and this is the main part of its run time.",
-    "unexplained-wait": "A request is parked, or a loop sleeps. Either may be by design.",
+    "unexplained-wait": "A parked request, a loop's sleep or a wait for a result may be by design.",
     "sleeping": "The program sleeps between rounds of work for longer than it works.",
     REQUESTS_UNKNOWN: "A server uses little time, but its requests cannot be seen.",
     "serving": "A server's requests were measured.",
@@ -75,6 +85,7 @@ def summarize(snapshot: Snapshot, cause: Cause | None) -> Draft:
     statement = _statement(snapshot, cause, busy_share) if cause else None
     return (
         _of_other_event(snapshot)
+        or _awaiting_result(snapshot, busy_share)
         or _sleeping(snapshot, busy_share)
         or _requests_unknown(snapshot, busy_share)
         or _serving(snapshot, statement)
@@ -154,6 +165,28 @@ def _of_other_event(snapshot: Snapshot) -> Draft | None:
         return None
     finding = event_hotspot(samples.named, samples.event, snapshot.stacks.locator)
     return Draft(finding) if finding else None
+
+
+def _awaiting_result(snapshot: Snapshot, busy_share: float) -> Draft | None:
+    """State a wait for a result that lasts. It is no hang as long as some thread may end it."""
+    slices, seconds = snapshot.breakdown.slices, watched_seconds(snapshot)
+    if busy_share >= MAX_MOSTLY_IDLE_SHARE or snapshot.has_measured_requests:
+        return None
+    if not any(piece.traits.awaits_result for piece in slices):
+        return None
+    stacks = _application_stacks(snapshot, seconds)
+    waiting = [each for each in stacks if each.traits.awaits_result and each.is_still]
+    # A thread that has a task is nearer to the cause than the one that gave it the task.
+    waiting.sort(key=lambda each: each.tid == each.pid)
+    if not waiting:
+        return None
+    first, *others = grouped(snapshot, dict.fromkeys([*waiting, *stacks]))
+    assert first.function is not None
+    waited = f"has waited for a result for at least {_whole_seconds(seconds)}"
+    headlines = [f"{place} {waited}" for place in places(first.function)]
+    detail = _sentences(snapshot, others)
+    finding = _summary("unexplained-wait", "", detail, "", View.WALL_CLOCK, first.function)
+    return Draft(finding, lambda panes: headlines)
 
 
 def _sleeping(snapshot: Snapshot, busy_share: float) -> Draft | None:
@@ -260,9 +293,15 @@ def _idle(snapshot: Snapshot) -> Draft:
     if _listens(snapshot):
         return Draft(_summary("idle", "Idle: all threads are waiting for work"))
     nothing = "Almost nothing" if snapshot.program.cpu_cores else "Nothing"
-    headline = f"{nothing} ran for {duration_text(round(snapshot.program.seconds) or 1)}"
-    place = _place_of_main_thread(snapshot, snapshot.breakdown.slices)
-    finding = _summary("idle", headline, view=View.WALL_CLOCK)
+    seconds = watched_seconds(snapshot)
+    headline = f"{nothing} ran for {_whole_seconds(seconds)}"
+    stacks = _application_stacks(snapshot, seconds)
+    main = next((each for each in stacks if _is_main(snapshot, each)), None)
+    place = None
+    if main is not None and main.stack is not None:
+        place = place_of(snapshot.profile.table, {main.stack: 1}, is_wait=True)
+    others = grouped(snapshot, (each for each in stacks if each is not main or place is None))
+    finding = _summary("idle", headline, _sentences(snapshot, others), view=View.WALL_CLOCK)
     if place is None:
         return Draft(finding)
 
@@ -272,17 +311,34 @@ def _idle(snapshot: Snapshot) -> Draft:
     return Draft(finding, headlines, place=place)
 
 
-def _place_of_main_thread(snapshot: Snapshot, slices: Sequence[Slice]) -> Place | None:
-    """Return where the first process's main thread is, if that is in the application's code."""
-    pid = snapshot.main_pid
-    named = [piece for piece in slices if piece.tid == pid and _is_in_application(piece)]
-    return place_of(snapshot.profile.table, microseconds_by_stack(named), is_wait=True)
+def _application_stacks(snapshot: Snapshot, seconds: float) -> list[ThreadStack]:
+    """Return the threads and tasks in the application's code. A JVM's launcher is not in it."""
+    return [
+        each
+        for each in latest_stacks(snapshot, seconds)
+        if (function := each.traits.function) is not None
+        and each.traits.origin >= CodeOrigin.ENTRY_POINT
+        and (function.kind is FrameKind.MANAGED or function.file)
+    ]
 
 
-def _is_in_application(piece: Slice) -> bool:
-    """Return False in a launcher such as the JVM's, which only waits for the program's threads."""
-    function = piece.traits.function
-    return function is not None and (function.kind is FrameKind.MANAGED or bool(function.file))
+def _is_main(snapshot: Snapshot, stack: ThreadStack) -> bool:
+    """Return whether it is the first process's main thread, or else runs its function ``main``."""
+    table = snapshot.profile.table
+    frames = () if stack.stack is None else map(table.frame, table.frames(stack.stack))
+    own = (frame for frame in frames if code_origin(frame) >= CodeOrigin.ENTRY_POINT)
+    runs_main = any(frame.symbol.rpartition(".")[2] == "main" for frame in own)
+    return stack.pid == snapshot.main_pid and (stack.tid == stack.pid or runs_main)
+
+
+def _sentences(snapshot: Snapshot, groups: Sequence[Waiters]) -> str:
+    names_process = len(snapshot.program.processes) > 1
+    shown = groups[:MAX_SENTENCES_ABOUT_THREADS]
+    return join_sentences(*(each.sentence(names_process) for each in shown))
+
+
+def _whole_seconds(seconds: float) -> str:
+    return duration_text(int(seconds) or 1)
 
 
 def _busy(snapshot: Snapshot, busy_share: float, statement: Statement | None) -> Draft:

@@ -30,12 +30,14 @@ from kvtop.diagnosis.model import Finding, Kind, Severity
 from kvtop.diagnosis.searches.busy_loops import find_busy_loops
 from kvtop.diagnosis.searches.hangs import find_hang
 from kvtop.diagnosis.searches.memory import find_leaks, rise_of_memory
+from kvtop.diagnosis.searches.transactions import idle_transactions
 from kvtop.diagnosis.signs import SIGNS, Sign
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.statements import draft_of
 from kvtop.diagnosis.subjects import Subject, requests_of, work_of
 from kvtop.diagnosis.summary import state_wait, summarize, summarize_run
 from kvtop.diagnosis.table import Trace
+from kvtop.diagnosis.wording.phrases import join_sentences
 from kvtop.model.events import ThreadState
 from kvtop.util.formatting import duration_text, plural, significant
 
@@ -110,10 +112,9 @@ def judge(snapshot: Snapshot, run: RunAccount | None, trace: Trace) -> Verdict:
     leaks = [each for each in find_leaks(snapshot) if not run or each.pid not in run.child_pids]
     problems = _in_order(snapshot, accusation, [*found, *leaks])
 
-    if not leaks and (rise := rise_of_memory(snapshot)):
-        problems[:1] = [first.with_note(rise) for first in problems[:1]]
-        summary = summary.with_note(rise)
-    return Verdict(problems, summary)
+    note = join_sentences(idle_transactions(snapshot), "" if leaks else rise_of_memory(snapshot))
+    problems[:1] = [first.with_note(note) for first in problems[:1]]
+    return Verdict(problems, summary.with_note(note))
 
 
 def _sign_of(cause: Cause, trace: Trace) -> Sign | None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+from kvtop.analysis.hangs import Awaited
 from kvtop.analysis.thread_stacks import ThreadStack
 from kvtop.model.events import KernelState, OnChild, OnFile, OnSocket, ThreadState
 
@@ -28,6 +29,8 @@ def wait_of(stack: ThreadStack) -> Wait:
             return Wait(state, name)
         case OnChild(pid) if state is ThreadState.CHILD:
             return Wait(state, str(pid))
+    if holder is None and state is ThreadState.THREAD and stack.traits.awaits_result:
+        return Wait(state, Awaited.RESULT)
     if holder is None or state in (ThreadState.IDLE, ThreadState.SLEEP):
         return Wait(state)
     if not holder.pid:
@@ -42,6 +45,8 @@ def _state_of(stack: ThreadStack) -> ThreadState:
         return ThreadState.CHILD
     if stack.channel is KernelState.SLEEP or stack.traits.sleeps:
         return ThreadState.SLEEP
+    if stack.holder is None and (stack.traits.awaits_result or stack.traits.joins_thread):
+        return ThreadState.THREAD
     if stack.holder is None or stack.channel is KernelState.PEER:
         return ThreadState.IDLE
     return ThreadState.THREAD if stack.holder.tid else ThreadState.INPUT

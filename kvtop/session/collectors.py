@@ -65,7 +65,7 @@ from kvtop.session import expectations
 from kvtop.session.base import Collectors
 from kvtop.session.head_start import needs_sampler_at_once
 from kvtop.session.jobs import Collector, OnDemand, counted_events, keep_running
-from kvtop.session.sampling_hints import may_have_tasks, pids_with_event_loop
+from kvtop.session.sampling_hints import may_have_tasks, pids_with_tasks
 from kvtop.session.staleness import StaleWatch
 from kvtop.util.async_tasks import cancel, set_within
 from kvtop.util.scheduler import STARTUP_SECONDS
@@ -370,7 +370,7 @@ class LiveCollectors(Collectors):
     def _pids_with_tasks(self) -> list[int]:
         if self._config.stacks_only:
             return list(filter(may_have_tasks, self._pids))
-        return pids_with_event_loop(self._state)
+        return pids_with_tasks(self._state)
 
     def _limit_sampler(self, cpu_share: float) -> None:
         if self._runtime_driver is not None:

@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
-from kvtop.collectors.perf.go_callers import runs_go
+from functools import lru_cache
+
+from kvtop.collectors.symbols.gopclntab import is_go_program
 from kvtop.linux.procfs import MAX_DESCRIPTORS, descriptors, live_task, proc_link
 from kvtop.model.events import KernelState
 from kvtop.model.state.run_state import RunState
 
 _RECENT_SECONDS = 3.0
+_is_go_program = lru_cache(maxsize=4096)(is_go_program)
 
 
-def pids_with_event_loop(state: RunState) -> list[int]:
-    """Return the targets with a thread in epoll. Their tasks may be waiting for something else."""
+def pids_with_tasks(state: RunState) -> list[int]:
+    """Return the targets with a thread in epoll, and those in Go, which needs none to wait."""
     return [
         target.pid
         for target in state.targets.values()
         if state.threads.was_seen_in(target.pid, KernelState.EVENTS, _RECENT_SECONDS)
+        or _runs_go(target.pid)
     ]
 
 
@@ -23,4 +27,8 @@ def may_have_tasks(pid: int) -> bool:
     """Return whether a process runs Go or has an event loop, even a blocked one, right now."""
     task = live_task(pid)
     files = (proc_link(f"{task}/fd/{each}") for each in descriptors(task, MAX_DESCRIPTORS) or ())
-    return "anon_inode:[eventpoll]" in files or runs_go((pid,))
+    return "anon_inode:[eventpoll]" in files or _runs_go(pid)
+
+
+def _runs_go(pid: int) -> bool:
+    return _is_go_program(pid, proc_link(f"{live_task(pid)}/exe"))

@@ -43,6 +43,11 @@ def test_a_thread_that_is_blocked_on_a_monitor_waits_for_a_lock() -> None:
     assert states(KernelState.FUTEX, SERVE, java_native("synchronized")) == {ThreadState.LOCK}
 
 
+def test_a_monitor_is_a_lock_also_for_a_thread_without_application_code() -> None:
+    stack = java("Thread.run"), java("ThreadPoolExecutor.runWorker"), java_native("synchronized")
+    assert states(KernelState.FUTEX, *stack) == {ThreadState.LOCK}
+
+
 @pytest.mark.parametrize("method", ["synchronized", "FileDispatcherImpl.write0"])
 def test_a_dump_does_not_overrule_the_kernel_about_an_idle_library_thread(method: str) -> None:
     stack = java("Thread.run"), java("Poller.run"), java_native(method)

@@ -88,6 +88,14 @@ def test_a_program_in_which_nothing_ran_says_so_and_where() -> None:
     assert scenario.summary.headline == "Nothing ran for 30 s: main is in convert (shop.py:18)"
 
 
+def test_a_program_in_which_nothing_ran_says_where_its_tasks_are() -> None:
+    scenario = Scenario().process({}).waits(1.0, KernelState.EVENTS, *EVENT_LOOP)
+    scenario.tasks(1, app("main", 9)).tasks(3, app("fetch", 2))
+
+    assert scenario.summary.headline == "Nothing ran for 30 s: main is in main (shop.py:9)"
+    assert scenario.summary.detail.startswith("3 tasks in fetch (shop.py:2) wait")
+
+
 def test_a_healthy_program_is_summarized_by_its_longest_wait() -> None:
     scenario = (
         Scenario()

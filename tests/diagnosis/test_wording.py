@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from kvtop.diagnosis import units
-from kvtop.diagnosis.model import MAX_HEADLINE_LENGTH, Finding
+from kvtop.diagnosis.model import MAX_HEADLINE_LENGTH, Finding, Kind, Severity
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.util.formatting import rounded_number, size_text
 from tests.diagnosis.scenario import READING, Scenario, cpu_bound
@@ -80,3 +80,11 @@ def test_a_location_that_does_not_fit_the_headline_is_in_the_outline() -> None:
 )
 def test_numbers_have_one_format(text: str, expected: str) -> None:
     assert text == expected
+
+
+def test_a_sign_that_a_short_headline_lacks_opens_the_detail() -> None:
+    sign = "the event loop is blocked"
+    finding = Finding("x", Kind.EVENT_LOOP, Severity.WARNING, f"Slow; {sign}", "Fact.", sign=sign)
+
+    assert finding.detail_below(finding.headline) == "Fact."
+    assert finding.detail_below("Slow") == "Also: the event loop is blocked. Fact."

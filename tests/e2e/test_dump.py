@@ -56,6 +56,12 @@ import ("fmt"; "time")
 func wait(done chan int) { <-done }
 func main() { for i := 0; i < 3000; i++ { go wait(nil) }; fmt.Println(); time.Sleep(time.Hour) }
 """
+HELD_MUTEX = """package main
+import ("fmt"; "sync"; "time")
+func refund(lock *sync.Mutex) { lock.Lock() }
+func main() { var lock sync.Mutex; lock.Lock(); go time.Sleep(time.Hour)
+    fmt.Println(); refund(&lock) }
+"""
 
 
 def dump_of(*command: str) -> dict[str, Any]:
@@ -134,3 +140,11 @@ def test_a_dump_needs_a_running_program() -> None:
 
     assert result.returncode == 2
     assert "name a running program" in result.stderr
+
+
+def test_a_report_knows_the_goroutines_of_a_program_without_sockets(tmp_path: Path) -> None:
+    program = built(tmp_path / "held.go", HELD_MUTEX, "go", "build")
+    with processes([program]) as (process,):
+        assert read_line(process)
+        result = kvtop("--once", "--duration", "7", "--attach", str(process.pid))
+    assert "main.refund (held.go:3)" in result.stdout

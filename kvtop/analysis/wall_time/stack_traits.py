@@ -79,6 +79,8 @@ class StackTraits(Struct, frozen=True):
 
     blocks_in: KernelStates = ()
     """The states of the runtime's blocking call that the stack ends in; () if there is none."""
+    enters_monitor: bool = False
+    """Whether it waits to enter a monitor. That is never a wait for work, in whatever code."""
     awaits_queue_space: bool = False
     """Whether it is putting an item into a bounded queue."""
     awaits_work: bool = False
@@ -145,6 +147,7 @@ def _inspect_runtime_stack(frames: Sequence[Frame], origin: CodeOrigin) -> Stack
         is_managed=is_managed,
         in_event_loop=any(map(is_event_loop, frames)),
         blocks_in=states_of_blocking_call(frames),
+        enters_monitor=_enters_monitor(frames),
         awaits_work=True,
         is_without_task=_is_without_task([f for f in frames if f.kind is FrameKind.MANAGED]),
     )
@@ -155,6 +158,10 @@ def _is_without_task(managed_frames: Sequence[Frame]) -> bool:
         return False
     pattern = language_of(managed_frames[-1]).waits.without_task
     return re.search(pattern, job_waits.join_symbols(managed_frames)) is not None
+
+
+def _enters_monitor(frames: Sequence[Frame]) -> bool:
+    return any(frame in language_of(frame).waits.monitor_entries for frame in frames[-1:])
 
 
 def _is_initializer(frame: Frame) -> bool:
@@ -197,6 +204,7 @@ class _FunctionStack(Struct, dict=True):
             is_callback=self._is_callback(),
             in_worker=not self.is_library and any(map(job_waits.is_worker, self.managed_frames)),
             blocks_in=states_of_blocking_call(self.frames),
+            enters_monitor=_enters_monitor(self.frames),
             awaits_queue_space=is_in_queue_put(self.frames),
             awaits_work=self._awaits_work(),
             awaits_connection=self.awaits_connection,

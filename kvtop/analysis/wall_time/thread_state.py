@@ -70,6 +70,8 @@ def _may_be_standing_by(
     """Return whether a wait that never ends is as likely that for a signal or a notification."""
     if stack.is_callback or stack.in_worker or stack.in_event_loop:
         return False
+    if state is ThreadState.THREAD:
+        return True  # As with other futures, the thread that does the work has slices of its own.
     if state is ThreadState.LOCK:
         is_barrier = "barrier" in stack.callee_path.lower()
         return channel is not KernelState.MUTEX and not waits_for_mutex(stack) and not is_barrier
@@ -183,12 +185,16 @@ def _classify_futex(
 ) -> ThreadState:
     if stack.awaits_queue_space:
         return ThreadState.QUEUE
+    if stack.enters_monitor:
+        return ThreadState.LOCK
     if _is_idle_worker(stack):
         return ThreadState.IDLE
     if stack.awaits_connection:
         return ThreadState.CONNECTION
     if stack.is_client and (process.upstream_wait_share or process.sends_requests):
         return ThreadState.UPSTREAM  # The library's I/O thread reads the response.
+    if stack.awaits_result:
+        return ThreadState.THREAD
     if stack.hides_builtins and not stack.blocks_in:
         # Python's conditions, events and queues wait in ``Condition.wait``; a lock has no frame.
         may_be_gil = channel is KernelState.FUTEX_TIMED and waits_on is None

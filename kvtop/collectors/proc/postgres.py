@@ -114,6 +114,12 @@ def is_running_query(pid: int) -> bool:
     return backend is not None and not backend.activity.startswith("idle")
 
 
+def is_idle_in_transaction(pid: int) -> bool:
+    """Return whether a backend waits for its client, and holds a transaction open meanwhile."""
+    backend = _active_backend(pid)
+    return backend is not None and backend.activity == "idle in transaction"
+
+
 def query_and_blocker(
     pid: int, target_pid: int, clients: Collection[Connection] = ()
 ) -> tuple[str, LockHolder]:

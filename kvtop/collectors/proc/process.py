@@ -20,7 +20,12 @@ from msgspec.structs import replace
 from kvtop.collectors.proc.holders import file_lock_holders
 from kvtop.collectors.proc.java_heap import HeapMonitor
 from kvtop.collectors.proc.network import NetworkMonitor
-from kvtop.collectors.proc.postgres import LockHolder, query_of, transaction_holder
+from kvtop.collectors.proc.postgres import (
+    LockHolder,
+    is_idle_in_transaction,
+    query_of,
+    transaction_holder,
+)
 from kvtop.collectors.proc.sockets import MAX_PROGRAM_NAME_LENGTH, Sockets
 from kvtop.collectors.proc.thread_state import PolledWait
 from kvtop.collectors.quiet import has_news
@@ -193,6 +198,7 @@ class ProcessMonitor:
             lock_holder=holder.description,
             is_deadlocked=holder.is_deadlocked,
             heap=self.heap.read(threads, interval),
+            is_idle_in_transaction=self.is_postgres and is_idle_in_transaction(self.pid),
         )
 
     def _lock_holder(self, states: set[KernelState]) -> LockHolder:

@@ -39,7 +39,7 @@ class TaskStacks(StatusReporter):
         pids: Callable[[], Iterable[int]],
         hurried_seconds: float = STARTUP_SECONDS,
     ) -> None:
-        """``pids`` returns the processes that currently have an event loop."""
+        """``pids`` returns the processes that currently have an event loop, or run Go."""
         self.has_polled = asyncio.Event()
         self._hurried_seconds = hurried_seconds
         self._table = table

@@ -5,25 +5,29 @@ It names the end of their chain of waits. That is a deadlock only if every link 
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from kvtop.analysis import hangs
-from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.hangs import MAX_CORES_OF_IDLE_RUNTIME, WAITS_DURING_WORK, Awaited
-from kvtop.analysis.thread_stacks import ThreadStack, thread_stacks
+from kvtop.analysis.thread_stacks import ThreadStack
 from kvtop.analysis.wall_time.slices import seconds_by
 from kvtop.diagnosis.findings import make_finding
 from kvtop.diagnosis.model import Finding, Kind, Severity, View
 from kvtop.diagnosis.snapshot import Snapshot
-from kvtop.diagnosis.waiters import GONE, Wait, wait_of
+from kvtop.diagnosis.thread_groups import (
+    MAX_SENTENCES_ABOUT_THREADS,
+    Waiters,
+    grouped,
+    latest_stacks,
+    watched_seconds,
+)
+from kvtop.diagnosis.waiters import GONE, Wait
 from kvtop.diagnosis.wording.base import narrow_headline
 from kvtop.diagnosis.wording.phrases import (
     activity,
-    function_location,
     join_sentences,
     optional,
     places,
@@ -34,7 +38,6 @@ from kvtop.util.formatting import listing, plural
 
 MIN_SECONDS = 5.0
 """A shorter wait may be that for a slow response."""
-MAX_SENTENCES_ABOUT_THREADS = 4
 MAX_THREADS_TO_LIST = 4
 
 
@@ -48,17 +51,12 @@ class Hang(Struct, frozen=True):
 
 def find_hang(snapshot: Snapshot) -> Hang | None:
     """Look for a hang in the whole window, and then in its later half."""
-    span, timeline = snapshot.span, snapshot.stacks.timeline
-    readings = snapshot.program.intervals
-    end = max((each.time for each in readings), default=0.0)
-    first = min((each.time - each.interval for each in readings), default=0.0)
-    window = end - max(first, span.start or first)
+    window = watched_seconds(snapshot)
     half = max(window / 2, MIN_SECONDS)
     if snapshot.ran_to_exit or window < MIN_SECONDS or not _may_hang(snapshot, half):
         return None
     for seconds in dict.fromkeys((window, half)):
-        stacks = thread_stacks(timeline, replace(span, start=end - seconds, end=end))
-        stacks = [each for each in stacks if each.pid not in snapshot.exited_pids]
+        stacks = latest_stacks(snapshot, seconds)
         found = hangs.find_hangs(stacks)
         if snapshot.has_left_out_processes:  # One of those may be working on the result.
             found = [each for each in found if each.awaited is not Awaited.RESULT]
@@ -74,7 +72,7 @@ def _described(
     others = [*first.waiters, *(each for hang in rest for each in (*hang.ends, *hang.waiters))]
     others = [each for each in dict.fromkeys(others) if each not in first.ends]
     pids, holder = {each.pid for each in stacks}, first.ends[0].holder
-    ends, behind = _grouped(snapshot, first.ends), _grouped(snapshot, others)
+    ends, behind = grouped(snapshot, first.ends), grouped(snapshot, others)
     if first.awaited is not None:
         ends = tuple(replace(end, wait=Wait(ThreadState.THREAD, first.awaited)) for end in ends)
         behind = tuple(map(_not_idle, behind))
@@ -97,24 +95,6 @@ def _described(
 def _not_idle(group: Waiters) -> Waiters:
     is_idle = group.wait.state is ThreadState.IDLE
     return replace(group, wait=Wait(ThreadState.THREAD)) if is_idle else group
-
-
-class Waiters(Struct, frozen=True):
-    """The threads or tasks that wait in the same way in one function."""
-
-    function: AppFunction | None
-    wait: Wait
-    """Its counterpart is left out unless all of them have the same one."""
-    count: int
-    names: tuple[str, ...]
-    """Each thread's ID, with its name if it has one of its own. Empty for tasks."""
-    processes: tuple[str, ...]
-    are_main_threads: bool = False
-
-    @property
-    def text(self) -> str:
-        """Such as ``2 threads``."""
-        return plural(self.count, "thread" if self.names else "task")
 
 
 class Stuck(Struct, frozen=True):
@@ -156,7 +136,7 @@ class Stuck(Struct, frozen=True):
         told = [end for end in self.ends if self._is_told(end, headline)]
         ends = (end for end in self._ends_by_interest if end not in told)
         sentences = [self._other_side(told, headline), self._identities(told)]
-        sentences += map(self._sentence, (*ends, *self.others))
+        sentences += (each.sentence(self.has_several_processes) for each in (*ends, *self.others))
         sentences = list(filter(None, sentences))[:MAX_SENTENCES_ABOUT_THREADS]
         subject = "This has lasted" if self.has_anything_run else "Nothing has run"
         duration = f"{subject} for at least {int(self.seconds)} s."
@@ -221,20 +201,6 @@ class Stuck(Struct, frozen=True):
         owner = optional(" of ", processes if self.has_several_processes else "")
         return f"The thread{'s are' if count > 1 else ' is'} {listing(names)}{owner}."
 
-    def _sentence(self, group: Waiters) -> str:
-        place = "" if group.function is None else function_location(group.function)
-        doing = _in_plural(activity(group.wait)) if group.count > 1 else activity(group.wait)
-        return f"{self._who(group)}{optional(' in ', place)} {doing}."
-
-    def _who(self, group: Waiters) -> str:
-        if len(group.processes) > 1:
-            processes = plural(len(group.processes), "process", "processes")
-            return processes if group.are_main_threads else f"{group.text} of {processes}"
-        if self.has_several_processes and group.are_main_threads:
-            return f"Process {group.processes[0]}"
-        process = optional(" of ", group.processes[0] if self.has_several_processes else "")
-        return (f"Thread {group.names[0]}" if len(group.names) == 1 else group.text) + process
-
     def _recommendation(self) -> str:
         end, states = self.ends[0], {end.wait.state for end in self.ends}
         if self.is_deadlock and states == {ThreadState.CHILD, ThreadState.OUTPUT}:
@@ -281,38 +247,5 @@ def _may_hang(snapshot: Snapshot, seconds: float) -> bool:
     )
 
 
-def _grouped(snapshot: Snapshot, stacks: Iterable[ThreadStack]) -> tuple[Waiters, ...]:
-    groups = defaultdict[object, list[ThreadStack]](list)
-    for stack in stacks:
-        groups[stack.traits.function, wait_of(stack).state, stack.is_task].append(stack)
-    return tuple(_waiters(snapshot, group) for group in groups.values())
-
-
-def _waiters(snapshot: Snapshot, group: Sequence[ThreadStack]) -> Waiters:
-    first, waits = group[0], set(map(wait_of, group))
-    function = None
-    if (frame := first.traits.function) is not None and first.stack is not None:
-        found = AppFunction(frame.function, frame.file, frame.line)
-        function = snapshot.stacks.locator.with_line(found, {first.stack: 1})
-    return Waiters(
-        function,
-        wait_of(first) if len(waits) == 1 else Wait(wait_of(first).state),
-        sum(each.count for each in group),
-        tuple(_name_of(each) for each in group if not each.is_task),
-        tuple(dict.fromkeys(each.process.label for each in group)),
-        are_main_threads=all(each.tid == each.pid for each in group),
-    )
-
-
-def _name_of(thread: ThreadStack) -> str:
-    return f"{thread.tid}{optional(' (', thread.own_name, ')')}"
-
-
 def _subjects(group: Waiters) -> list[str]:
     return places(group.function) if group.function else [group.processes[0]]
-
-
-def _in_plural(predicate: str) -> str:
-    verb, _, rest = predicate.partition(" ")
-    rest = rest.replace("its child", "the child").replace("its ", "their ")
-    return f"{'are' if verb == 'is' else verb.removesuffix('s')} {rest}".rstrip()

@@ -198,6 +198,8 @@ class ProcessActivity(Struct, frozen=True):
     is_deadlocked: bool = False
     """Whether `lock_holder` waits for a lock itself, as all other transactions do."""
     heap: HeapActivity | None = None
+    is_idle_in_transaction: bool = False
+    """Whether it is a database's session whose client has left a transaction open, at ``time``."""
 
     @property
     def run_queue_length(self) -> float:

@@ -13,7 +13,13 @@ from typing import NamedTuple
 
 import pytest
 
-from kvtop.collectors.proc.postgres import LockHolder, query_of, query_of_client, transaction_holder
+from kvtop.collectors.proc.postgres import (
+    LockHolder,
+    is_idle_in_transaction,
+    query_of,
+    query_of_client,
+    transaction_holder,
+)
 from kvtop.collectors.proc.sockets import _Namespace
 from kvtop.linux.procfs import proc_bytes
 from kvtop.linux.sock_diag import Connection, open_netlink
@@ -30,7 +36,12 @@ int main(void) { puts("ready"); fflush(stdout); sleep(60); }
 
 @contextmanager
 def backend(
-    directory: Path, query: str, link_option: str = "-fPIE", port: int = 55, fds: Sequence[int] = ()
+    directory: Path,
+    query: str,
+    link_option: str = "-fPIE",
+    port: int = 55,
+    fds: Sequence[int] = (),
+    activity: str = "SELECT",
 ) -> Iterator[int]:
     """Run a program that holds a query (in C syntax) as PostgreSQL does, and yield its PID."""
     compiler = shutil.which("cc") or pytest.skip("needs a C compiler")
@@ -39,7 +50,7 @@ def backend(
         [compiler, "-rdynamic", link_option, "-x", "c", "-", "-o", program],
         input=BACKEND_SOURCE.replace("QUERY", query).encode(),
     )
-    title = f"postgres: anna shop 127.0.0.1({port}) SELECT"
+    title = f"postgres: anna shop 127.0.0.1({port}) {activity}"
     with subprocess.Popen(
         [title], executable=program, stdout=subprocess.PIPE, pass_fds=fds
     ) as process:
@@ -76,6 +87,12 @@ def client() -> Iterator[Client]:
 def test_the_query_is_read_from_memory_and_sanitized(tmp_path: Path, link_option: str) -> None:
     with backend(tmp_path, r"select name\n  from rooms\x1b[m", link_option) as pid:
         assert query_of(pid) == r"select name from rooms\x1b[m"
+
+
+@pytest.mark.parametrize("activity", ["idle in transaction", "idle", "SELECT"])
+def test_the_title_tells_whether_a_transaction_is_left_open(tmp_path: Path, activity: str) -> None:
+    with backend(tmp_path, "", activity=activity) as pid:
+        assert is_idle_in_transaction(pid) is (activity == "idle in transaction")
 
 
 def test_another_program_has_no_query() -> None:

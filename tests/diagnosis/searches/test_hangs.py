@@ -131,3 +131,21 @@ def test_classes_that_need_each_other_for_their_initialization_are_stuck() -> No
 def test_an_initializer_that_nobody_waits_for_is_not_stuck() -> None:
     consuming = java_app("Shop.<clinit>"), java("LinkedBlockingQueue.take"), *JAVA_PARK
     assert parked(consuming).rule_ids == []
+
+
+HEARTBEAT = *THREAD, app("beat", 2), *QUEUE_GET
+
+
+def test_a_lasting_wait_for_a_result_is_stated_although_a_thread_may_deliver_it() -> None:
+    summary = parked(AWAITING, HEARTBEAT).summary
+
+    assert summary.headline == "export (shop.py:6) has waited for a result for at least 30 s"
+    assert "in beat (shop.py:2)" in summary.detail
+
+
+def test_a_wait_for_a_completable_future_is_no_wait_for_a_lock() -> None:
+    awaiting = java_app("Shop.export"), java("CompletableFuture.join"), *JAVA_PARK
+    scenario = parked(awaiting, (java("Thread.run"), java("TimerThread.mainLoop"), *JAVA_PARK))
+
+    assert scenario.rule_ids == []
+    assert scenario.summary.headline.startswith("Shop.export (Shop.java:3) has waited for a result")

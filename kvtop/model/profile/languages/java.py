@@ -105,6 +105,7 @@ JAVA = Language(
             r"ServerSocket\w*\.accept|StandardServer\.await|.*\.awaitTermination"
             r"|\w+(Queue|Deque)\.poll\w*|Thread\.join|CountDownLatch\.await"
         ),
+        monitor_entries=functions("synchronized"),
         idle_threads=_LIBRARY,
         clients=CLIENTS_BY_NAME
         | functions(in_file=r"(?i)(client|connect)[^/]{0,100}$")

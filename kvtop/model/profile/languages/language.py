@@ -97,6 +97,8 @@ class Waits(Struct, frozen=True):
     """The innermost functions that block, and in which kernel states. The first match wins."""
     pauses: Functions = NOTHING
     """The language's own sleeps and conditions. A function that calls one waits by itself."""
+    monitor_entries: Functions = NOTHING
+    """The innermost functions of a thread that waits to enter a monitor."""
     timed_parks: Functions = NOTHING
     """Libraries build locks from these. If the application calls one itself, it is a sleep."""
     job_waits: Functions = NOTHING
