@@ -280,6 +280,11 @@ def share_of(profile: Profile, activity: Activity) -> float:
     return samples / max(1, stacks.total())
 
 
+def is_garbage_collector(frame: Frame) -> bool:
+    """Return whether a function belongs to a runtime's garbage collector."""
+    return GARBAGE_COLLECTION in _activities_of(frame)
+
+
 def _most_telling(stack: StackTags[Activity]) -> Activity:
     return min(stack.tags, key=ACTIVITIES.index)
 

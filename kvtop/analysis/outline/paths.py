@@ -10,6 +10,7 @@ from msgspec import Struct
 
 from kvtop.analysis.app_frames import reduced_frames
 from kvtop.analysis.function_stacks import FunctionRole, StackStep, Steps, function_stacks
+from kvtop.analysis.native_work import is_garbage_collector
 from kvtop.analysis.wall_time.library_calls import find_library_frames
 from kvtop.model.profile.code_origin import (
     CodeOrigin,
@@ -46,6 +47,7 @@ class CallPath(Struct, frozen=True):
     """The functions that call one of their own callers, as middleware calls ``next()``."""
     is_importing: bool = False
     has_only_calls: bool = False
+    is_collecting_garbage: bool = False
 
     @property
     def callers_of_owner(self) -> int:
@@ -57,11 +59,12 @@ def call_path(table: StackTable, stack: int) -> CallPath:
     """Return the path of a stack. Use it through `StackTable.cached`."""
     frames = table.resolved(stack)
     steps = function_stacks(table).steps(stack)
+    collects = any(map(is_garbage_collector, frames))
     if steps is None:
         calls = _ids(table, _without_function(table, stack, frames))
         telling = [call for call in calls if not is_in_c_library(table.frame(call))] or calls
         last = telling[-1] if telling else None
-        return CallPath(calls, last, last, has_only_calls=True)
+        return CallPath(calls, last, last, has_only_calls=True, is_collecting_garbage=collects)
     below = _calls_below(frames, steps.innermost_depth)
     own = (step.function for step in reversed(steps.calls) if _is_own(table, step))
     imports = tuple(step.function for step in steps.calls if step.role is FunctionRole.IMPORT)
@@ -73,6 +76,7 @@ def call_path(table: StackTable, stack: int) -> CallPath:
         imports=imports,
         handing_back=_handing_back(steps),
         is_importing=bool(imports) or any(map(_is_import_machinery, frames)),
+        is_collecting_garbage=collects,
     )
 
 

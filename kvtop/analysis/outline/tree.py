@@ -11,13 +11,14 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from math import ceil
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.outline.model import (
+    COLLECTING_GARBAGE,
     COMPUTING,
     IMPORTING,
     Doing,
@@ -49,6 +50,8 @@ MIN_SHARE_OF_CHAIN = 0.85
 """Of a part. A function with less gets a row of its own."""
 MIN_SHARE_OF_SCAFFOLDING = 0.9
 """Of the whole. That a function has this much says nothing, unless it does the work itself."""
+MIN_SHARE_OF_LEFTOVER = 1 / 3
+"""Sleep and garbage collection get a row if they are this much of what would have none."""
 MAX_LEAVES_OF_ONE_THING = 3
 """If half of a part is in this few functions, it is a loop. Ordinary work is in dozens."""
 _SHARE_OF_EVERY_STACK = 0.999
@@ -93,10 +96,14 @@ def outline_of(
     builder = _Builder(table, total, working, insides)
     only_computes = by_doing.keys() == {COMPUTING}
     scaffolding = _scaffolding(_samples(table, backdrop, {}) or samples)
-    parts = builder.parts(_without(scaffolding, samples), COMPUTING if only_computes else None)
+    samples = _without(scaffolding, samples)
+    parts, leftover = builder.divide(samples, COMPUTING if only_computes else None)
     parts = tuple(
         replace(part, is_shown=False) if _only_says_cpu(part, working) else part for part in parts
     )
+    sleep, _ = _split(leftover, Doing(ThreadState.SLEEP))
+    if sleep and builder.is_much_of_leftover(sleep, samples, parts):
+        parts = (*parts, builder.one_part(sleep))
     return _pruned(Outline(total, parts))
 
 
@@ -119,9 +126,16 @@ def remeasured(outline: Outline, table: StackTable, portions: Iterable[Portion])
         ends.update([_end(table, chain), *chain[-1:]])
     merged = _sum_by(
         _samples(table, portions, {}),
-        lambda sample: (tuple(filter(ends.__contains__, sample.functions)), sample.doing),
+        lambda sample: (
+            tuple(filter(ends.__contains__, sample.functions)),
+            sample.doing,
+            sample.path.is_collecting_garbage,
+        ),
     )
-    samples = [_Sample(weight, *key, _NO_PATH, None) for key, weight in merged.items()]
+    samples = [
+        _Sample(weight, functions, doing, CallPath(is_collecting_garbage=collects), None)
+        for (functions, doing, collects), weight in merged.items()
+    ]
     return replace(outline, total=_weight(samples), parts=measure(outline.parts, samples))
 
 
@@ -129,7 +143,8 @@ def is_like(old: Outline, new: Outline) -> bool:
     """Return whether two outlines of the same time differ only in parts of borderline size."""
     min_weight = _min_weight(new.total, new.working)
     old_parts = [part for part in walk(old.parts) if part.is_shown]
-    if any(part.weight < min_weight / _STEADY_FACTOR for part in old_parts):
+    sized = (part for part in old_parts if part.doing != COLLECTING_GARBAGE)
+    if any(part.weight < min_weight / _STEADY_FACTOR for part in sized):
         return False
     known = {function.frame for part in old_parts for function in part.chain}
     doings = {part.doing for part in old_parts}
@@ -184,6 +199,18 @@ def _without(functions: Set[int], samples: Iterable[_Sample]) -> list[_Sample]:
     ]
 
 
+class _Group(NamedTuple):
+    samples: Sequence[_Sample]
+    function: int | None = None
+    """The one by which they were chosen, unless that was their doing."""
+
+
+class _Division(NamedTuple):
+    parts: tuple[Part, ...]
+    leftover: Sequence[_Sample]
+    """The samples that are in no part."""
+
+
 class _Builder(Struct, frozen=True):
     table: StackTable
     total: float
@@ -191,43 +218,74 @@ class _Builder(Struct, frozen=True):
     """The total without the time in the run queue."""
     insides: Insides
 
-    def parts(self, samples: Sequence[_Sample], doing: Doing | None) -> tuple[Part, ...]:
+    def divide(self, samples: Sequence[_Sample], doing: Doing | None) -> _Division:
         """Divide some samples. ``doing`` is set if they all have it."""
-        parts, everything = [], samples
+        parts, everything = list[Part](), samples
         while largest := self._largest_group(samples, is_mixed=doing is None):
             own_doing, chain = self._shared_by(largest)
             candidates, _ = _split(samples, own_doing)
-            while chain and self._is_called_elsewhere(chain, largest, candidates):
+            while chain and self._is_called_elsewhere(chain, largest.samples, candidates):
                 chain.pop()
             taken, samples = _split(samples, own_doing, _end(self.table, chain))
             part = self._part(taken, own_doing, chain)
             comparable, _ = _split(everything, own_doing)
             is_remainder = bool(chain) and self._is_called_elsewhere(chain, taken, comparable)
             parts.append(replace(part, is_remainder=is_remainder))
-        return tuple(parts)
+        garbage, others = _split(samples, COLLECTING_GARBAGE)
+        is_all = _weight(garbage) >= MIN_SHARE_OF_CHAIN * _weight(everything)
+        if garbage and not is_all and self.is_much_of_leftover(garbage, everything, parts):
+            return _Division((*parts, Part(_weight(garbage), COLLECTING_GARBAGE, ())), others)
+        return _Division(tuple(parts), samples)
 
-    def _largest_group(self, samples: Sequence[_Sample], is_mixed: bool) -> list[_Sample]:
+    def is_much_of_leftover(
+        self, group: Sequence[_Sample], everything: Sequence[_Sample], parts: Iterable[Part]
+    ) -> bool:
+        """Return whether a group is much of the time that no shown part has, and that is large."""
+        leftover = _weight(everything) - sum(part.weight for part in shown(parts))
+        is_large = leftover >= _min_weight(self.total, self.working)
+        return is_large and _weight(group) >= MIN_SHARE_OF_LEFTOVER * leftover
+
+    def one_part(self, samples: Sequence[_Sample]) -> Part:
+        """Return one part for samples that have one doing, however few they are."""
+        doing, chain = self._shared_by(_Group(samples))
+        return self._part(_split(samples, doing, _end(self.table, chain))[0], doing, chain)
+
+    def _largest_group(self, samples: Sequence[_Sample], is_mixed: bool) -> _Group | None:
         """Return the samples of the function or the doing with the most time, if that is enough."""
         functions = _function_totals(map(_without_early_calls, samples))
         doings = _sum_by(samples if is_mixed else (), lambda sample: sample.doing)
         function = max(functions, key=functions.__getitem__, default=None)
         doing = max(doings, key=doings.__getitem__, default=None)
         if doing is not None and (function is None or doings[doing] > functions[function]):
-            group, _ = _split(samples, doing)
+            group = _Group(_split(samples, doing)[0])
+        elif function is not None:
+            group = _Group(_split(samples, None, function)[0], function)
         else:
-            group = [] if function is None else _split(samples, None, function)[0]
-        return group if _weight(group) >= _min_weight(self.total, self.working) else []
+            return None
+        return group if _weight(group.samples) >= _min_weight(self.total, self.working) else None
 
-    def _shared_by(self, samples: Sequence[_Sample]) -> tuple[Doing | None, list[int]]:
+    def _shared_by(self, group: _Group) -> tuple[Doing | None, list[int]]:
         """Return the doing and the functions that all but a negligible part of the time has."""
-        weight = _weight(samples)
+        samples, weight = group.samples, _weight(group.samples)
         min_weight = max(MIN_SHARE_OF_CHAIN * weight, weight - MIN_SHARE_OF_PART * self.total)
         doings = _sum_by(samples, lambda sample: sample.doing)
         doing = next((each for each in doings if doings[each] > min_weight), None)
         samples, _ = _split(samples, doing)
         shared = {each for each, total in _function_totals(samples).items() if total > min_weight}
+        # A library call that several functions share must not take the row of a large one.
+        callers = _sum_by(samples, lambda sample: sample.path.leaf)
+        large = _min_weight(self.total, self.working)
+        has_large_caller = any(
+            large <= callers[each] <= min_weight and self._is_own(each) for each in callers
+        )
+        if has_large_caller:
+            calls = {each for each in shared if is_call(self.table.frame(each))}
+            shared -= calls - {group.function}
         typical = max(samples, key=lambda s: (len(shared.intersection(s.functions)), s.weight))
         return doing, [function for function in typical.functions if function in shared]
+
+    def _is_own(self, function: int | None) -> bool:
+        return function is not None and _is_application(self.table, function)
 
     def _is_called_elsewhere(
         self, chain: Sequence[int], group: Sequence[_Sample], samples: Sequence[_Sample]
@@ -250,7 +308,7 @@ class _Builder(Struct, frozen=True):
         else:
             stands_out = function is not None and self._is_loop(samples)
         by_stack = _sum_by(samples, lambda sample: sample.stack).items()
-        children = self.parts(below, doing) or self._inside(doing, weight)
+        children = self.divide(below, doing).parts or self._inside(doing, weight)
         return Part(
             weight,
             doing,
@@ -294,7 +352,7 @@ class _Builder(Struct, frozen=True):
         samples = _samples(self.table, scaled, {})
         for sample in _without(_scaffolding(samples), samples):
             by_doing[sample.doing].append(sample)
-        return tuple(part for group in by_doing.values() for part in self.parts(group, None))
+        return tuple(part for group in by_doing.values() for part in self.divide(group, None).parts)
 
     def _calls_back(self, end: Frame, below: Sequence[_Sample]) -> bool:
         if is_application(end):
@@ -431,8 +489,14 @@ def _split(
     matching, others = list[_Sample](), list[_Sample]()
     for sample in samples:
         has_function = function is None or function in sample.functions
-        (matching if has_function and doing in (None, sample.doing) else others).append(sample)
+        (matching if has_function and _has_doing(sample, doing) else others).append(sample)
     return matching, others
+
+
+def _has_doing(sample: _Sample, doing: Doing | None) -> bool:
+    if doing == COLLECTING_GARBAGE:
+        return sample.path.is_collecting_garbage and sample.doing.state is ThreadState.ON_CPU
+    return doing in (None, sample.doing)
 
 
 def _below(samples: Sequence[_Sample], chain: Sequence[int]) -> Sequence[_Sample]:

@@ -9,7 +9,15 @@ from msgspec import Struct
 
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.command.parts import InChildren
-from kvtop.analysis.outline.model import COMPUTING, IMPORTING, Doing, Outline, Part, shown
+from kvtop.analysis.outline.model import (
+    COLLECTING_GARBAGE,
+    COMPUTING,
+    IMPORTING,
+    Doing,
+    Outline,
+    Part,
+    shown,
+)
 from kvtop.analysis.outline.paths import is_application, is_call
 from kvtop.analysis.outline.tree import MIN_SHARE_OF_PART
 from kvtop.analysis.requests.outline import ReasonOfRow, Statement
@@ -54,7 +62,11 @@ class OutlineWriter(Struct, frozen=True):
             return ()
         has_rest = rest >= MIN_SHARE_OF_PART * self.outline.total
         rows = [self._row("", self.outline.total, [total])] if total else []
-        working = [part for part in parts if part.state not in _NOT_OF_PROGRAM]
+        working = [
+            part
+            for part in parts
+            if part.state not in _NOT_OF_PROGRAM and part.doing != COLLECTING_GARBAGE
+        ]
         only_computes = all(part.doing == COMPUTING and part.chain for part in working)
         implied = COMPUTING if only_computes else None
         indent = "" if total else None
@@ -123,6 +135,8 @@ class OutlineWriter(Struct, frozen=True):
                 return f'"{statement}" {waiting_text(doing.state)}', ""
             case InChildren() as commands:
                 return commands_text(commands, MAX_COMMAND_LENGTH), ""
+        if doing == COLLECTING_GARBAGE:
+            return "collecting garbage", ""
         if doing == IMPORTING:
             return "importing modules", ": "
         if doing.state is ThreadState.ON_CPU:

@@ -22,12 +22,14 @@ from kvtop.analysis.outline.tree import outline_of, remeasured
 from kvtop.diagnosis.wording.outline import OutlineWriter
 from kvtop.model.events import ThreadState
 from kvtop.model.profile.frames import Frame, make_frame
+from kvtop.model.profile.model import Profile as StackProfile
 from kvtop.model.profile.stacks import StackTable
 from tests.analysis.outline.stacks import (
     MAIN,
     STDLIB,
     names,
     outline,
+    outline_in,
     package,
     profile_of,
     spread,
@@ -185,3 +187,39 @@ def test_functions_that_only_pass_the_time_on_change_nothing(
     handled = [(weight, [python("handle"), *stack], doing) for weight, stack, doing in profile]
     middleware = [frame(f"middleware_{number}") for number in range(10)]
     assert rows(outline_for(handled, middleware)) == rows(outline_for(handled))
+
+
+COLLECTOR = "gc_collect_main libpython3.11.so.1.0"
+
+
+def with_garbage() -> StackProfile:
+    """Return a profile in which many small functions each start the collector."""
+    collecting = [(1, [python(f"step_{number}"), COLLECTOR]) for number in range(28)]
+    return profile_of((52, [python("render")]), *collecting, *spread(20))
+
+
+def test_garbage_collection_is_not_hidden_in_other() -> None:
+    found = rows(outline_in(with_garbage()))
+    assert found[2:] == [("28%", "├ ", "collecting garbage"), ("20%", "└ ", "other")]
+
+
+def test_garbage_collection_is_measured_again_like_any_part() -> None:
+    profile = with_garbage()
+    found = outline_in(profile)
+    again = remeasured(found, profile.table, portions_of(profile.merged.counts))
+    assert rows(again) == rows(found)
+
+
+def test_a_small_sleep_is_not_hidden_in_other() -> None:
+    profile = profile_of((80, [python("render")]), *spread(12))
+    pause = profile.table.stack_id([profile.table.intern(python("pause", line=3))])
+    portions = [*portions_of(profile.merged.counts), Portion(8, pause, Doing(ThreadState.SLEEP))]
+    found = rows(outline_of(profile.table, portions))
+    assert ("8%", "├ ", "sleeping in pause (shop.py:3)") in found
+
+
+def test_a_library_call_of_several_functions_does_not_hide_a_large_one() -> None:
+    sort = "qsort libc.so.6"
+    small = [(5, [MAIN, python(name), sort]) for name in "abcd"]
+    found = outline((70, [MAIN, python("rank"), sort]), *small, (10, [python("idle")]))
+    assert any("rank" in text for _, _, text in rows(found))
