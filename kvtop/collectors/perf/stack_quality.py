@@ -241,8 +241,8 @@ def _explain_dwarf_failure(culprit: str, jit_dumps: bool) -> tuple[str, str]:
         return cause, "run it without -X perf, which kvtop does not need"
     if _PYTHON.fullmatch(culprit):
         return "the stack is deeper than perf copies", f"try {_DWARF_GRAPH},65528"
-    cause = f"{culprit} has no unwind tables, or the stack is deeper than perf copies"
-    return cause, COPY_MORE
+    # perf does not say why. Nearly every object has unwind tables, so the copy is the first to try.
+    return f"unwinding stopped in {culprit}", COPY_MORE
 
 
 def _explain_replaced(culprit: str) -> tuple[str, str]:
@@ -284,7 +284,7 @@ def _explain_truncated_jit(culprit: str, frame_pointers: bool, jit_dumps: bool) 
     runtime = None if pid is None else runtime_of(pid)
     if runtime is None and jit_dumps:
         return _UNFLUSHED_SYMBOLS
-    subject = runtime.name if runtime is not None else "code compiled by a JIT"
+    subject = f"code compiled by {runtime.name if runtime is not None else 'a JIT'}"
     keep = runtime.frame_pointer_hint if runtime is not None else ""
     if frame_pointers:
         return f"{subject} keeps no frame pointers", keep or _NO_FIX

@@ -86,7 +86,7 @@ def test_the_fix_mentions_debuginfod_when_it_is_configured(
     ("call_graph", "jit_dumps", "cause", "hint"),
     [
         ("fp", False, "x keeps no frame pointers", "dwarf"),
-        ("dwarf", False, "unwind tables", "--call-graph fp"),
+        ("dwarf", False, "unwinding stopped in x", "--call-graph fp"),
         ("dwarf", True, "not written", "without -X perf_jit"),
     ],
 )
@@ -109,7 +109,7 @@ def test_a_truncated_stack_is_explained(
         ("python3.12", "fp", "python3.12 keeps no frame", "dwarf without -X perf"),
         ("py", "fp", "this Python keeps no frame", "without -X perf"),
         ("py", "dwarf", "python -X perf writes no unwind tables", "without -X perf"),
-        ("pythonic", "dwarf", "pythonic has no unwind tables", "-fno-omit-frame-pointer"),
+        ("pythonic", "dwarf", "unwinding stopped in pythonic", "-fno-omit-frame-pointer"),
     ],
 )
 def test_truncated_python_stacks_get_python_specific_fixes(
@@ -127,6 +127,11 @@ def test_truncated_python_stacks_get_python_specific_fixes(
 def test_a_program_with_a_jit_dump_is_not_told_to_write_a_perf_map(frames: list[str]) -> None:
     for issue in issues_of(frames, "dwarf", True):
         assert "not written" in issue.cause and "without -X perf_jit" in issue.hint
+
+
+def test_a_library_in_which_unwinding_stops_is_not_said_to_lack_unwind_tables() -> None:
+    (issue,) = issues_of(["1 descend (/lib/libdeep.so)"], "dwarf")
+    assert issue.cause == "unwinding stopped in libdeep.so"
 
 
 def test_an_empty_stack_suggests_sudo_only_to_ordinary_users() -> None:

@@ -46,8 +46,8 @@ async def test_each_runtime_gets_its_own_hints(
     assert hint.format(pid=program.pid) in unsymbolized.hint
     # The runtime is still known after the program has exited.
     assert issue_for(program.pid, StackIssueKind.TRUNCATED, "fp") == truncated
-    assert truncated.cause == f"{name} keeps no frame pointers"
-    assert truncated_with_dwarf.cause == f"{name} has no unwind tables"
+    assert truncated.cause == f"code compiled by {name} keeps no frame pointers"
+    assert truncated_with_dwarf.cause == f"code compiled by {name} has no unwind tables"
     # DWARF cannot help, because JIT code has no unwind tables.
     assert "dwarf" not in truncated.hint and "--call-graph fp" in truncated_with_dwarf.hint
     assert ("PreserveFramePointer" in truncated.hint) == (name == "Java")
