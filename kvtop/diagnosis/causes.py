@@ -233,7 +233,7 @@ class Cause:
         if self.is_in_kernel:
             return "The kernel (sudo shows where)"
         code = self._code
-        if code.is_stripped:
+        if code.lacks_symbols:
             return f"{object_name(code.name)}, which has no symbols,"
         return code.name or "Code without names"
 
@@ -430,11 +430,11 @@ class Cause:
 
     @cached_property
     def unnamed_code(self) -> UnnamedCode | None:
-        """The language or the stripped file that its time is in, if it has no functions."""
+        """The language or the code without symbols that its time is in, if it has no functions."""
         if self.has_function or self.state is not ThreadState.ON_CPU:
             return None
         code = self._code
-        return code if code.is_language or code.is_stripped else None
+        return code if code.is_language or code.lacks_symbols else None
 
     @cached_property
     def is_unnamed_jit_code(self) -> bool:

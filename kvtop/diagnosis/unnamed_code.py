@@ -11,6 +11,7 @@ from kvtop.analysis.interpreters import find_interpreter, has_named_functions
 from kvtop.analysis.native_work import recognize
 from kvtop.analysis.runtime_threads import OWN_THREADS
 from kvtop.analysis.wall_time.slices import Slice
+from kvtop.collectors.perf.stack_quality import JIT_CODE
 from kvtop.collectors.symbols.runtimes import JIT_RUNTIMES, JitRuntime
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.model.profile.code_origin import library_name
@@ -35,8 +36,8 @@ class UnnamedCode(Struct, frozen=True):
     """The process that uses the most CPU time."""
     runtime: JitRuntime | None = None
     """Set if the code was compiled by a JIT that wrote no perf map."""
-    is_stripped: bool = False
-    """Whether `name` is a file without symbols."""
+    lacks_symbols: bool = False
+    """Whether `name` is a file or a mapping without symbols."""
     interpreter: KnownInterpreter | None = None
     """Set if the code is an interpreter that runs the application."""
     has_named_functions: bool = False
@@ -46,6 +47,12 @@ class UnnamedCode(Struct, frozen=True):
     def is_language(self) -> bool:
         """Whether `name` stands for all of the application's code, and not for a part of it."""
         return self.runtime is not None or self.interpreter is not None
+
+    @property
+    def is_stripped(self) -> bool:
+        """Whether it is a file without symbols, unlike generated code, the vDSO or the kernel."""
+        is_file = not self.name.startswith("[") and not JIT_CODE.fullmatch(self.name)
+        return self.lacks_symbols and is_file
 
 
 def identify_unnamed_code(snapshot: Snapshot) -> UnnamedCode:
@@ -89,9 +96,9 @@ def _hottest_native_code(profile: Profile, pid: int) -> UnnamedCode:
 
     samples_by_file = Counter[str]()
     for frame, count in leaves.items():
-        samples_by_file[frame.object.rpartition("/")[2].strip("[]")] += count
+        samples_by_file[frame.object.rpartition("/")[2]] += count
     [(file, _)] = samples_by_file.most_common(1)
-    return UnnamedCode(file, pid, is_stripped=True)
+    return UnnamedCode(file, pid, lacks_symbols=True)
 
 
 def _find_runtime(snapshot: Snapshot, pid: int) -> JitRuntime | None:

@@ -196,6 +196,12 @@ def test_a_stripped_file_is_named(file: str, is_library: bool) -> None:
     assert file.partition(".")[0] in scenario.first.headline
 
 
+@pytest.mark.parametrize("mapping", ["perf-77.map", "anon", "memfd:code", "[vdso]", "[unknown]"])
+def test_code_that_comes_from_no_file_gets_no_advice_about_stripping(mapping: str) -> None:
+    finding = cpu_bound().cpu_samples(900, f"[unknown] {mapping}").first
+    assert (finding.rule_id, finding.recommendation) == ("cpu-hotspot", "")
+
+
 def test_a_runtimes_own_named_code_needs_no_symbols() -> None:
     scenario = cpu_bound().cpu_samples(900, "worker node", "sha512_block_data_order_avx2 node")
     assert scenario.first.rule_id == "cpu-hotspot"
