@@ -1,4 +1,4 @@
-"""Describes missing symbols, truncated stacks and lost samples, and how to fix them."""
+"""Describes missing symbols, truncated stacks and lost records, and how to fix them."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from kvtop.util.sanitize import safe_text
 _SERIOUS_PERCENT = 5.0  # of the samples; less would not change the order of the hot functions
 _MIN_UNSYMBOLIZED_SHARE = 0.2
 _TITLE_BY_KIND = {
-    StackIssueKind.LOST: "Lost samples",
+    StackIssueKind.LOST: "Lost records (samples, mappings, starts and exits)",
     StackIssueKind.TRUNCATED: "Truncated stacks",
     StackIssueKind.MISSING_CALLER: "Callers skipped by frame-pointer unwinding",
     StackIssueKind.UNSYMBOLIZED_LEAF: "Unsymbolized functions",
@@ -80,10 +80,10 @@ class ProfileQuality:
         shares = []
         for issue in self._recent[-1].stack_issues:
             affected = issue.samples - before.get((issue.kind, issue.object), 0)
-            # Lost samples are not among those that arrived.
-            all_samples = samples + affected if issue.kind is StackIssueKind.LOST else samples
+            is_loss = issue.kind is StackIssueKind.LOST
+            total = self._increase_of("all_records") if is_loss else samples
             if affected > 0:
-                shares.append((100 * affected / all_samples, issue))
+                shares.append((100 * affected / max(total, affected), issue))
         return sorted(shares, key=lambda pair: -pair[0])
 
     def problem(self, unsymbolized_share: float = 1.0) -> str:
@@ -129,7 +129,7 @@ class ProfileQuality:
             return self.problem() or "There are no samples yet."
         lines = [
             f"{safe_text(stats.event)} @ {stats.rate_text}, call graph: {stats.call_graph}",
-            f"{count(state.sample_rate.last)} samples/s, {count(stats.lost)} lost",
+            f"{count(state.sample_rate.last)} samples/s, {count(stats.lost)} records lost",
         ]
         if stats.event.endswith(":u"):
             lines.append(

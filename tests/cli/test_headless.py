@@ -219,6 +219,15 @@ def test_common_stack_issues_are_explained() -> None:
     assert "truncated (60 samples): x is odd; fix x" in text and "y is odd" not in text
 
 
+def test_what_perf_has_lost_is_not_called_samples() -> None:
+    state = make_state()
+    stack = state.table.stack_id([state.table.frame_id("main", "/bin/x")])
+    state.apply(SampleBatch((StackSample(state.info.started, 1, 1, "x", "cycles", 1, stack),)))
+    loss = StackIssue(StackIssueKind.LOST, "perf", 5657, "full", "fix it")
+    state.apply(PipelineStats(state.info.started, 100, 5657, 0, 0, 0, "cycles", 99, "fp", (loss,)))
+    assert "lost (5,657 records): full; fix it" in report_text(session(state=state))
+
+
 @pytest.mark.parametrize(("named_percent", "is_shown"), [(0, True), (100, False)])
 def test_an_interpreters_missing_symbols_matter_only_without_its_functions(
     named_percent: int, is_shown: bool

@@ -164,7 +164,7 @@ def test_sample_counts_continue_across_perf_restarts() -> None:
     state = make_state()
     for event in (stats(1, 50, 1), stats(2, 100, 2), stats(3, 10, 0), stats(4, 30, 3)):
         state.apply(event)
-    assert (state.samples_and_lost, len(state.streams)) == ((130, 5), 2)
+    assert (state.lost_of_records, len(state.streams)) == ((5, 135), 2)
 
 
 def test_collector_problems_have_their_time_range() -> None:

@@ -186,13 +186,13 @@ def test_the_flamegraph_and_metrics_come_first_and_are_expanded(report: Report) 
     assert [section.id for section in report.sections][:2] == ["flamegraph", "metrics"]
 
 
-def test_methodology_reports_stack_quality_and_lost_samples(report: Report) -> None:
+def test_methodology_reports_stack_quality_and_lost_records(report: Report) -> None:
     counts = samples_of(*NODES, "client0")
     total = sum(counts.values())
     text = " ".join(b.text for b in blocks(report, "methodology") if isinstance(b, Text))
     assert "unsymbolized" not in text  # The table says it.
     lost = factory.LOST_PER_SECOND * factory.SECONDS
-    assert f"perf lost {lost:,} more ({100 * lost / (total + lost):.2f}%)" in text
+    assert f"perf lost {lost:,} records ({100 * lost / (total + lost):.2f}%)" in text
     issues = table(report, "methodology", "Stack quality")
     assert issues.rows[0][0] == f"{100 * counts['unsymbolized'] / total:.1f}%"
     assert issues.rows[0][1:3] == ("unsymbolized leaf", "libx.so")

@@ -107,15 +107,15 @@ class Rewriter:
         """The threads that each PID has started. With True, its child processes instead."""
         self.exited = 0
         """The number of threads that have exited, in all processes."""
-        self._samples_read = 0
-        self._lost = {pipe.LOST: 0.0, pipe.LOST_SAMPLES: 0.0}
-        """Lost samples, as counted by the kernel during the run and by perf at its end."""
+        self.records = 0
+        """The number of the kernel's records that have arrived, of all kinds."""
+        self._lost = {pipe.LOST: 0, pipe.LOST_SAMPLES: 0}
+        """Lost records, as counted by the kernel during the run and by perf at its end."""
 
     @property
     def lost(self) -> int:
-        """Estimate how many of the lost samples the filter would have passed on."""
-        passed_share = (self.downsampler.seen + 1) / (self._samples_read + 1)
-        return round(max(self._lost.values()) * min(1.0, passed_share))
+        """The number of lost records. The kernel does not say how many of them were samples."""
+        return max(self._lost.values())
 
     def feed(self, records: list[Record], now: float) -> bytes:
         """Take new records, and return the bytes to forward now."""
@@ -123,7 +123,7 @@ class Rewriter:
         if records:
             # perf ends each pass over its buffers with this record.
             self._perf_has_more = records[-1].type != pipe.FINISHED_ROUND
-        self._samples_read += len([record for record in records if record.type == pipe.SAMPLE])
+        self.records += len([record for record in records if record.type < pipe.FIRST_USER_TYPE])
         if self._filter is not None:
             records = self._filter(records)
         forwarded_before = self.forwarded
@@ -253,7 +253,7 @@ class Rewriter:
         elif record.type == pipe.THROTTLE:
             self.throttled += 1
         elif record.type in self._lost:
-            self._lost[record.type] += pipe.lost_count(record) / self.downsampler.every
+            self._lost[record.type] += pipe.lost_count(record)
         elif record.type == pipe.FORK:
             if self._is_fork_before_exec(record):
                 return

@@ -43,7 +43,6 @@ class ShortRun:
         self.is_undecided = True
         self._normal: list[StackSample] = []
         self._fast: list[StackSample] = []
-        self._seen_count = self._used_count = 0
         self._uses_fast_event = False
 
     @property
@@ -54,7 +53,6 @@ class ShortRun:
     def add(self, samples: Iterable[StackSample]) -> list[StackSample]:
         """Take samples of both events, and return those that can be used now."""
         for sample in samples:
-            self._seen_count += 1
             if not is_fast(sample):
                 self._normal.append(sample)
             elif self.is_undecided:
@@ -68,14 +66,8 @@ class ShortRun:
 
     def _release(self, samples: list[StackSample]) -> list[StackSample]:
         self._normal, self._fast = [], []
-        self._used_count += len(samples)
         return samples
 
     def of_chosen_event(self, stats: PipelineStats) -> PipelineStats:
-        """Reduce the losses, which perf reports for both events together, to the chosen one."""
-        share = self._used_count / max(self._seen_count, 1)
-        return replace(
-            stats,
-            lost=round(share * stats.lost),
-            frequency=FAST_FREQUENCY if self._uses_fast_event else stats.frequency,
-        )
+        """Return the statistics with the frequency of the chosen event."""
+        return replace(stats, frequency=FAST_FREQUENCY) if self._uses_fast_event else stats

@@ -136,7 +136,7 @@ class StackIssueCounts:
     ) -> tuple[StackIssue, ...]:
         """Return all issues with their causes and fixes, the most frequent first.
 
-        ``jit_dumps`` says whether a target writes a JIT dump. ``lost`` is the number of samples
+        ``jit_dumps`` says whether a target writes a JIT dump. ``lost`` is the number of records
         that did not fit into perf's buffers. ``dwarf_fails`` means that DWARF was tried and did not
         help.
         """

@@ -43,7 +43,12 @@ class StreamStats:
         rewriter = self._rewriter
         if rewriter is None:
             return self._earlier_counts
-        counts = Counter(lost=rewriter.lost, copied=rewriter.copied, throttled=rewriter.throttled)
+        counts = Counter(
+            records=rewriter.records,
+            lost=rewriter.lost,
+            copied=rewriter.copied,
+            throttled=rewriter.throttled,
+        )
         return self._earlier_counts + counts
 
     def issues(self) -> tuple[StackIssue, ...]:
@@ -84,6 +89,7 @@ class StreamStats:
             period=options.period,
             sampled_seconds=seconds,
             unwind_every=every,
+            records=counts["records"],
         )
 
     def _event_names(self, requested: list[str]) -> tuple[str, ...]:

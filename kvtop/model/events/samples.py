@@ -107,12 +107,13 @@ class StackIssueKind(StrEnum):
     UNSYMBOLIZED_CALLER = "caller unnamed"
     """The leaf frame has a symbol, but a JIT-compiled caller has none."""
     LOST = "lost"
-    """The kernel dropped the sample because the ring buffer was full."""
+    """The kernel dropped a record, which may be a sample, because the ring buffer was full."""
 
     @property
     def label(self) -> str:
         """The name to show to the user."""
-        return {"broken": "cut stacks", "unresolved": "no name"}.get(self.value, self.value)
+        labels = {"broken": "cut stacks", "unresolved": "no name", "lost": "lost records"}
+        return labels.get(self.value, self.value)
 
 
 class StackIssue(Struct, frozen=True):
@@ -121,7 +122,7 @@ class StackIssue(Struct, frozen=True):
     kind: StackIssueKind
     object: str
     samples: int
-    """The number of affected samples since the stream started."""
+    """The number of affected samples since the stream started, or that of lost records."""
     cause: str
     hint: str
     """What the user can do about it."""
@@ -135,6 +136,7 @@ class PipelineStats(Struct, frozen=True):
     time: float
     samples: int
     lost: int
+    """Records of any kind: samples, but also new mappings, threads and exits."""
     truncated: int
     """Stacks that do not reach their thread's entry point."""
     unsymbolized: int
@@ -159,6 +161,13 @@ class PipelineStats(Struct, frozen=True):
     """For how long the current stream has been sampling."""
     unwind_every: int = 1
     """Only one in this many of perf's samples is used. ``frequency`` is the rate of those."""
+    records: int = 0
+    """Those of any kind that have arrived. It is 0 in older recordings."""
+
+    @property
+    def all_records(self) -> int:
+        """The number of records that have arrived or were lost."""
+        return (self.records or self.samples) + self.lost
 
     @property
     def rate_text(self) -> str:

@@ -332,10 +332,10 @@ class RunState:
         return self.ring.revision, self.runtime_samples.revision, names, system_time
 
     @property
-    def samples_and_lost(self) -> tuple[int, int]:
-        """How many samples perf has delivered, and how many it has lost, in the whole run."""
-        samples = sum(stream.samples for stream in self.streams)
-        return samples, sum(stream.lost for stream in self.streams)
+    def lost_of_records(self) -> tuple[int, int]:
+        """How many records perf has lost in the whole run, and of how many."""
+        lost = sum(stream.lost for stream in self.streams)
+        return lost, sum(stream.all_records for stream in self.streams)
 
     def sampled_seconds(self, start: float = -inf, end: float = inf) -> float:
         """Return how many seconds of a time range are covered by the samples in the ring."""

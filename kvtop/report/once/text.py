@@ -16,6 +16,7 @@ from kvtop.model.events import (
     Health,
     NodeStatus,
     StackIssue,
+    StackIssueKind,
     StressStats,
     ThreadState,
     is_cpu_time,
@@ -409,7 +410,8 @@ def _stack_issues(report: RunReport, min_share: float = _MIN_STACK_ISSUE_SHARE) 
         is_moot = issue in _moot_issues(report.profile)
         if is_common and not is_moot and not any(issue.cause in text for text in printed):
             kind = issue.kind.name.lower().replace("_", " ")
-            yield f"{kind} ({plural(issue.samples, 'sample')}): {issue.cause}; {issue.hint}"
+            unit = "record" if issue.kind is StackIssueKind.LOST else "sample"
+            yield f"{kind} ({plural(issue.samples, unit)}): {issue.cause}; {issue.hint}"
 
 
 def _outcome(outcome: RunOutcome, has_run_time: bool) -> Iterator[Text]:

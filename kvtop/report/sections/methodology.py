@@ -70,8 +70,14 @@ def _describe_sampling(source: ReportInput, state: RunState) -> Iterator[str]:
     )
     if state.perf.event is not None:
         yield f"Several events were sampled; this report shows only {state.perf.event}."
-    _, lost = state.samples_and_lost
-    yield f"perf lost {lost:,} more ({_lost_share(state)})." if lost else "perf lost none."
+    lost, _ = state.lost_of_records
+    if lost:
+        yield (
+            f"perf lost {plural(lost, 'record')} ({_lost_share(state)}), which may be samples, "
+            "memory mappings, or the starts and exits of threads."
+        )
+    else:
+        yield "perf lost none."
     if throttled := sum(stream.throttled for stream in state.streams):
         yield f"The kernel throttled sampling {plural(throttled, 'time')}."
     intervals = state.throughput.intervals
@@ -110,8 +116,8 @@ def _describe_stack_quality(source: ReportInput) -> Iterator[str]:
 
 
 def _lost_share(state: RunState) -> str:
-    samples, lost = state.samples_and_lost
-    return percent_text(lost / (samples + lost or 1), 2)
+    lost, records = state.lost_of_records
+    return percent_text(lost / (records or 1), 2)
 
 
 def _stack_issue_table(state: RunState, stats: PipelineStats) -> Table:
@@ -119,7 +125,7 @@ def _stack_issue_table(state: RunState, stats: PipelineStats) -> Table:
     for issue in stats.stack_issues[:_MAX_STACK_ISSUES]:
         share = percent_text(issue.samples / (stats.samples or 1))
         if issue.kind is StackIssueKind.LOST:
-            share = _lost_share(state)
+            share = f"{_lost_share(state)} of records"
         kind = issue.kind.name.lower().replace("_", " ")
         is_moot = has_runtime_stacks(state) and is_about_runtime_code(issue)
         fix = "none is needed: the functions are read from the runtime" if is_moot else issue.hint

@@ -143,10 +143,10 @@ def _fdatasync_tiles(state: RunState) -> list[Tile]:
 def _samples_tile(source: ReportInput) -> Tile:
     note = f"over {span_text(source.seconds)}" if source.seconds else "in this file"
     if source.recorded is not None:
-        samples, lost = source.recorded.state.samples_and_lost
+        lost, records = source.recorded.state.lost_of_records
         if lost:
-            note = f"{percent_text(lost / (samples + lost), 2)} lost"
-        elif samples:
+            note = f"{percent_text(lost / records, 2)} of records lost"
+        elif records:
             note = "none lost"
     total = amount(sum(source.profile.counts.values()), source.unit)
     if source.profile.is_time:

@@ -75,13 +75,11 @@ def test_a_new_dump_is_read_before_each_batch(rewriter: Rewriter, tmp_path: Path
     assert forward(rewriter, sample(5), now=100.01) == ["name", 5]
 
 
-def test_lost_samples_are_scaled_by_the_downsampling_factor(rewriter: Rewriter) -> None:
-    forward(rewriter, sample(1), event(LOST_SAMPLES, struct.pack("=Q", 3)), now=100)
-    assert rewriter.lost == 3
+def test_lost_records_are_not_scaled_like_samples(rewriter: Rewriter) -> None:
+    forward(rewriter, sample(1), now=100)
     rewriter.set_downsampling(2)
-    for now in range(101, 111):
-        forward(rewriter, event(LOST_SAMPLES, struct.pack("=Q", 1)), now=now)
-    assert rewriter.lost == 8
+    forward(rewriter, lost(10), now=101)
+    assert rewriter.lost == 10
 
 
 def test_a_loss_that_perf_repeats_at_exit_is_counted_once(rewriter: Rewriter) -> None:
@@ -91,13 +89,13 @@ def test_a_loss_that_perf_repeats_at_exit_is_counted_once(rewriter: Rewriter) ->
     assert rewriter.lost == 20
 
 
-def test_a_loss_is_scaled_by_the_share_of_samples_that_pass_the_filter() -> None:
-    substitutes, other = SubstituteFiles(), sample(2)
-    one_of_four = Rewriter(substitutes, filter=lambda records: [r for r in records if r != other])
+def test_the_records_that_a_filter_drops_have_arrived_too() -> None:
+    substitutes = SubstituteFiles()
+    rewriter = Rewriter(substitutes, filter=lambda records: [])
 
-    forward(one_of_four, *[sample(1)] * 24, *[other] * 75, lost(100), now=1)
+    forward(rewriter, sample(1), mmap2(7, b"/bin/x"), now=1)
 
-    assert one_of_four.lost == 25
+    assert rewriter.records == 2
     substitutes.close()
 
 

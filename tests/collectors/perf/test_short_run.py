@@ -1,7 +1,7 @@
 """The choice between the normal and the fast event of a command."""
 
 from kvtop.collectors.perf.short_run import ShortRun
-from kvtop.model.events import PipelineStats, StackSample
+from kvtop.model.events import StackSample
 
 NORMAL = StackSample(1.0, 7, 7, "app", "cpu-clock:u", 10_000_000, 0)
 FAST = StackSample(1.0, 7, 7, "app", "short_run:u", 2_500_000, 0)
@@ -18,11 +18,3 @@ def test_a_long_run_gets_only_the_normal_samples_even_if_fast_ones_arrive_late()
     run.add([FAST, NORMAL, FAST])
     assert run.decide(is_short=False) == [NORMAL]
     assert run.add([FAST, NORMAL]) == [NORMAL]
-
-
-def test_the_lost_samples_of_the_discarded_event_do_not_count() -> None:
-    run = ShortRun(has_cycles=False)
-    run.add([NORMAL, *4 * [FAST]])
-    run.decide(is_short=False)
-    both = PipelineStats(1.0, 5, 50, 0, 0, 0.1, "cpu-clock", 99, "dwarf", ())
-    assert run.of_chosen_event(both).lost == 10
