@@ -35,6 +35,7 @@ LONG_NAMES = [
     "MediaWiki\\Parser\\Preprocessor::parse",
     "Admin::RepositoriesController#show",
     "net/http.(*conn).serve.func1",
+    "go.etcd.io/etcd/raft/v3.(*raft).stepLeader",
     "Server.handle.<locals>.<lambda>",
     "std::ostream& operator<< <char>(std::ostream&, X<(1 > 0)>)",
     "operator new(unsigned long)",

@@ -331,7 +331,7 @@
   const CXX_NOISE = /\(anonymous namespace\)::|\[abi:\w+\]/g;
   const RUST_HASH = /::h[0-9a-f]{16}$/;
   const QUALIFIERS = /(\s(const|volatile|noexcept|&&?))+$/;
-  const ANONYMOUS_PART = /^([<{.:]|(func|abi)?\d+(\W|$)|(run|call|apply|invoke|execute)$)/;
+  const ANONYMOUS_PART = /^([<{.:]|(func|abi|v)?\d+(\W|$)|(run|call|apply|invoke|execute)$)/;
   const END_OF_IDENTIFIER = /[\p{L}\p{N}_~>\uE007]/u;
   const CLOSING_BRACKETS = { "<": ">", "(": ")", "{": "}", "[": "]" };
   const MIN_WIDTH_FOR_BOTH_ENDS = 14;
@@ -409,13 +409,17 @@
     return bare.trim() || symbol;
   }
 
-  // Returns the name with one more namespace or class removed each time.
+  // Returns the name with one more directory, namespace or class removed each time.
   function withoutScopes(name) {
     const endsScope = (index) => /[./\\#]/.test(name[index]) || (index > 0 && name.startsWith("::", index - 1));
-    return topLevelIndexes(name)
-      .filter(endsScope)
+    const indexes = topLevelIndexes(name);
+    const slashes = indexes.filter((index) => name[index] === "/");
+    const endOfPath = slashes.pop() ?? 0;
+    const tails = indexes
+      .filter((index) => index >= endOfPath && endsScope(index))
       .map((index) => name.slice(index + 1))
       .filter((tail) => tail && !ANONYMOUS_PART.test(tail));
+    return [...slashes.map((index) => `…${name.slice(index)}`), ...tails];
   }
 
   // Returns the name, and for a method also the name with only the beginning of its class.

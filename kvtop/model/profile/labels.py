@@ -25,8 +25,8 @@ _TOKEN = re.compile(
 )
 # Prefixes added by the kernel, glibc and Cython, and leading underscores.
 _PREFIX = re.compile(r"^(__(x64|ia32|arm64)_(?=sys_)|__GI_+|__Pyx_(?=Py)|_+)")
-# `{closure#0}`, Go's `func1` and `abi0`, or `run` are meaningless without the name before them.
-_ANONYMOUS_PART = re.compile(r"[<{.:]|(func|abi)?\d+(\W|$)|(run|call|apply|invoke|execute)$")
+# `{closure#0}`, Go's `func1`, `abi0` and `v3`, or `run` mean nothing without the name before them.
+_ANONYMOUS_PART = re.compile(r"[<{.:]|(func|abi|v)?\d+(\W|$)|(run|call|apply|invoke|execute)$")
 _METHOD = re.compile(r"(?P<class>[A-Z][\w$]*)(?P<rest>(?:\.|::|#)[\w$?!=]+)")
 _SHARED_OBJECT_SUFFIX = re.compile(r"(\.(abi3|cpython-\w+)[\w-]*)?\.so(\.\d+)*$")
 _PERF_MAP = re.compile(r"perf-\d+\.map")
@@ -67,9 +67,10 @@ def shorten(symbol: str, width: int) -> str:
 
     1. call arguments, and compiler and linker suffixes: ``std::map<int, X>::find``
     2. template arguments: ``std::map::find``
-    3. namespaces from the left, the end of the class, and the class: ``map::find``, ``find``
-    4. prefixes such as ``__x64_``
-    5. the middle or the end of the name
+    3. the directories of an import path from the left: ``…/etcd/mvcc.New``, ``mvcc.New``
+    4. namespaces from the left, the end of the class, and the class: ``map::find``, ``find``
+    5. prefixes such as ``__x64_``
+    6. the middle or the end of the name
     """
     if len(symbol) <= width:
         return symbol
@@ -104,8 +105,13 @@ def _ever_shorter_names(symbol: str, width: int) -> Iterator[str]:
     yield name
     name = name.replace(".<locals>", "")
     yield name
-    scoped = name
-    for index, token in _top_level_tokens(name):
+    scoped, tokens = name, list(_top_level_tokens(name))
+    end_of_path = max((index for index, token in tokens if token == "/"), default=0)
+    for index, token in tokens:
+        if index < end_of_path:
+            if token == "/":  # Without a mark, the rest would look like another package's path.
+                yield f"…{name[index:]}"
+            continue
         ends_scope = token in "./\\#" or name.startswith("::", index - 1)
         tail = name[index + 1 :]
         if ends_scope and tail and not _ANONYMOUS_PART.match(tail):

@@ -66,12 +66,13 @@ def test_arguments_and_suffixes_are_stripped(symbol: str, bare: str) -> None:
         (
             "go.etcd.io/etcd/raft/v3.(*raft).stepLeader",
             {
-                41: "etcd.io/etcd/raft/v3.(*raft).stepLeader",
-                24: "v3.(*raft).stepLeader",
-                19: "(*raft).stepLeader",
+                41: "…/etcd/raft/v3.(*raft).stepLeader",
+                28: "…/raft/v3.(*raft).stepLeader",
+                24: "(*raft).stepLeader",
                 10: "stepLeader",
             },
         ),
+        ("go.etcd.io/etcd/mvcc.New", {22: "…/etcd/mvcc.New", 14: "mvcc.New"}),
         (
             "Raft.append.<locals>.<lambda>",
             {28: "Raft.append.<lambda>", 19: "append.<lambda>", 10: "append.<l…"},
