@@ -161,7 +161,8 @@ def draft_of(cause: Cause, sign: Sign | None, severity: Severity, note: str = ""
     """Return the finding about a cause. ``note`` is a last sentence for its detail."""
     rule_id, kind = _unsigned(cause)
     route, statement = cause.subject.route, statement_of(cause, sign)
-    detail = [sign.detail(cause) if sign else "", *_route_facts(cause), note]
+    detail = [sign.detail(cause) if sign else "", *_route_facts(cause)]
+    detail += _handshakes(cause), note
     finding = Finding(
         rule_id=sign.id if sign else rule_id,
         kind=sign.kind or kind if sign else kind,
@@ -296,6 +297,18 @@ def _route_facts(cause: Cause) -> Iterator[str]:
         pid, *others = route.server_pids
         more = f" and {len(others)} more" if others else ""
         yield f"The requests were followed into {reason.process} (PID {pid}{more})."
+
+
+def _handshakes(cause: Cause) -> str:
+    route, traffic = cause.subject.route, cause.snapshot.traffic
+    if route is None or traffic is None:
+        return ""
+    seconds = (traffic.route(route.name) or traffic.total).handshake_seconds
+    if not seconds:
+        return ""
+    return (
+        f"The latency leaves out TLS handshakes, which take {duration_text(seconds)} per request."
+    )
 
 
 def _next_tool(cause: Cause) -> str:

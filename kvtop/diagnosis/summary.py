@@ -41,6 +41,7 @@ from kvtop.diagnosis.wording.phrases import (
     MIN_UNNAMED_SHARE_TO_MENTION,
     NOTHING_STANDS_OUT,
     function_location,
+    handshakes_text,
     join_sentences,
     places,
 )
@@ -255,7 +256,10 @@ def _latencies(analyzed: Route, is_spread: bool, panes: Panes) -> Iterator[str]:
         return
     latencies = f"p50 {duration_text(total.p50 or 0.0)}, p99 {duration_text(total.p99 or 0.0)}"
     headline = f"Serving {rounded_number(total.rate)} req/s: {latencies}"
-    if is_spread:
+    if total.handshake_seconds:
+        yield f"{headline}, {handshakes_text(total.handshake_seconds)}"
+        yield f"{headline}, plus TLS handshakes"
+    elif is_spread:
         yield f"{headline}. {NOTHING_STANDS_OUT}"
     yield headline
 

@@ -37,6 +37,8 @@ MIN_TAIL_TIMES_MEDIAN = 5.0
 """Queueing in a healthy server makes the p99 a few times the median."""
 MIN_SHARE_OF_MEDIAN = 0.9
 """If the median itself is slow, requests just below it belong to the same problem."""
+MIN_SHARE_OF_HANDSHAKES = 0.1
+"""Of the requests' time. With less, as when connections are reused, the latencies hold as is."""
 FOR_CPU, FOR_WORKER, FOR_TURN = "waiting for a CPU", "waiting for a worker", "waiting for its turn"
 CPU, DISK, WAITING = "CPU", "disk", "waiting"
 """These six are the categories of `Route.time_shares`. Any other names a server."""
@@ -68,6 +70,8 @@ class Route:
     errors: int = 0
     """Responses with HTTP's 5xx, or an error of SQL or Redis. They are part of ``count``."""
     is_long_poll: bool = False
+    handshake_seconds: float = 0.0
+    """The mean time per request of TLS handshakes, which the latencies leave out; 0 if minor."""
     histogram: Histogram = field(default_factory=Histogram, compare=False, repr=False)
     tabulate: Callable[[], RouteTable] = field(default=RouteTable, compare=False, repr=False)
     divide: Callable[[], tuple[Route, ...]] = field(default=tuple, compare=False, repr=False)
@@ -255,15 +259,19 @@ def _add_up(
     is_long_poll: bool,
 ) -> Route:
     histogram, unanswered = Histogram(), list[float]()
-    responses, abandoned, errors = 0.0, 0, 0
+    responses, abandoned, errors, handshake_seconds = 0.0, 0, 0, 0.0
     for interval, stats in parts:
         histogram.merge(stats.histogram())
         responses += stats.count * interval.scale
         abandoned += stats.abandoned
         errors += stats.errors
+        handshake_seconds += stats.handshake_seconds
         if interval is intervals[-1]:  # Earlier ones have been answered since, or are listed again.
             unanswered += stats.unanswered_seconds
     count = histogram.count
+    has_handshakes = (
+        count and handshake_seconds >= MIN_SHARE_OF_HANDSHAKES * histogram.total_seconds()
+    )
     for age in unanswered:
         histogram.add(age)
     seconds = sum(interval.interval for interval in intervals)
@@ -278,6 +286,7 @@ def _add_up(
         abandoned=abandoned,
         errors=errors,
         is_long_poll=is_long_poll,
+        handshake_seconds=handshake_seconds / count if has_handshakes else 0.0,
         histogram=histogram,
     )
 

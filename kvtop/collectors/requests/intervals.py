@@ -23,6 +23,7 @@ from kvtop.collectors.requests.route_stats import (
     MIN_UNANSWERED_SECONDS,
     calibrate_weights,
     count_routes,
+    with_handshakes,
 )
 from kvtop.collectors.scheduler.recent import RecentIntervals
 from kvtop.collectors.thread_names import ThreadNames
@@ -97,7 +98,7 @@ class IntervalAnalyzer:
             time=period.traced_until,
             interval=period.seconds,
             traced_seconds=period.traced_until - period.began,
-            routes=count_routes(requests, self._is_long_poll),
+            routes=with_handshakes(count_routes(requests, self._is_long_poll), front),
             multiplexed=multiplexed,
             lost_records=reading.lost_records,
             renamed_routes=tuple(reading.renamed_routes.items()),

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+
+from msgspec.structs import replace
 
 from kvtop.collectors.requests.records import Exchange
 from kvtop.model.events import OTHER_ROUTES, RouteStats
@@ -44,6 +46,19 @@ def count_routes(
         for name, waits in sorted(routes, key=total_seconds, reverse=True)[MAX_ROUTES:]:
             routes[OTHER_ROUTES, waits] += routes.pop((name, waits))
     return tuple(_route_stats(name, waits, group) for (name, waits), group in routes.items())
+
+
+def with_handshakes(
+    routes: Iterable[RouteStats], served: Iterable[Exchange]
+) -> tuple[RouteStats, ...]:
+    """Give each encrypted port the time of the handshakes that are among ``served``."""
+    seconds = defaultdict[str, float](float)
+    for exchange in served:
+        is_answered = not exchange.is_unanswered and not exchange.is_abandoned
+        # A database's login has a name, and is a route of its own.
+        if exchange.label.is_handshake and not exchange.label.name and is_answered:
+            seconds[exchange.name] += exchange.weight * exchange.seconds
+    return tuple(replace(route, handshake_seconds=seconds[route.name]) for route in routes)
 
 
 def _route_stats(name: str, is_long_poll: bool, requests: Sequence[Exchange]) -> RouteStats:

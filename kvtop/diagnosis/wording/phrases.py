@@ -16,7 +16,7 @@ from kvtop.model.profile.code_origin import (
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.labels import object_name, shorten, strip_arguments
 from kvtop.model.profile.modules import module_name
-from kvtop.util.formatting import significant
+from kvtop.util.formatting import duration_text, significant
 from kvtop.util.sanitize import safe_text
 
 NOTHING_STANDS_OUT = "No single part stands out"
@@ -102,6 +102,11 @@ def waiting_text(state: ThreadState, peer: str = "") -> str:
 
 def _short_name(symbol: str) -> str:
     return shorten(strip_arguments(symbol), MAX_NAME_LENGTH)
+
+
+def handshakes_text(seconds_per_request: float) -> str:
+    """Say what a latency leaves out."""
+    return f"plus {duration_text(seconds_per_request)} per request in TLS handshakes"
 
 
 def rough_span(seconds: float) -> str:

@@ -185,6 +185,8 @@ class RouteStats(Struct, frozen=True):
     """How many got a server error: HTTP's 5xx, or an error of SQL or Redis."""
     min_seconds: float = 0.0
     """0 if unknown."""
+    handshake_seconds: float = 0.0
+    """For a port: the total time that TLS handshakes took in the server. No latency has it."""
 
     def histogram(self) -> Histogram:
         """Return a new histogram of the requests that ended."""

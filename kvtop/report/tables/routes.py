@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from kvtop.analysis.requests.routes import Route, Traffic, whole_route
 from kvtop.diagnosis.model import Finding
+from kvtop.diagnosis.wording.phrases import handshakes_text
 from kvtop.model.events import PORT_PREFIX, UNIX_SOCKET
 from kvtop.util.formatting import duration_text, percent_text
 
@@ -43,7 +44,7 @@ class RouteRow(Struct, frozen=True):
     is_long_poll: bool = False
     time_shares: tuple[tuple[str, float], ...] = ()
     remark: str = ""
-    """Why values are missing, or which requests have no response."""
+    """Why values are missing, which requests have no response, or what latencies leave out."""
 
 
 def route_row(route: Route) -> RouteRow:
@@ -69,17 +70,19 @@ def route_row(route: Route) -> RouteRow:
         unanswered=route.unanswered,
         abandoned=route.abandoned,
         time_shares=route.time_shares,
-        remark=_missing_responses(route),
+        remark=_left_out(route),
     )
 
 
-def _missing_responses(route: Route) -> str:
+def _left_out(route: Route) -> str:
     parts = []
     if route.unanswered:
         oldest = "" if route.count else f" for up to {duration_text(route.max)}"
         parts.append(f"{route.unanswered:,} unanswered{oldest}")
     if route.abandoned:
         parts.append(f"{route.abandoned:,} abandoned")
+    if route.handshake_seconds:
+        parts.append(handshakes_text(route.handshake_seconds))
     return ", ".join(parts)
 
 
