@@ -34,6 +34,7 @@ from kvtop.analysis.wall_time.slices import (
     main_state,
     microseconds_by_stack,
     slices_within,
+    total_seconds,
 )
 from kvtop.model.events import (
     ON_CPU,
@@ -208,7 +209,7 @@ class FunctionFinder:
                 for reason in row.reasons
             )
             named = replace(row, reasons=tuple(reasons))
-            rows.append(self._named_row(named) if matters(row.times) else named)
+            rows.append(self._named_row(named, table.count) if matters(row.times) else named)
         return replace(table, rows=tuple(rows), handler=self._handler(rows))
 
     def function_during(self, stages: Sequence[Stage]) -> AppFunction | None:
@@ -252,7 +253,7 @@ class FunctionFinder:
                 return self._located(AppFunction(frame, frame.file, 0), counts)
         return None
 
-    def _named_row(self, row: Row) -> Row:
+    def _named_row(self, row: Row, requests: int) -> Row:
         reason = row.main_reason(row.telling_stages is row.slowest_stages)
         if reason is None:
             return row
@@ -265,9 +266,9 @@ class FunctionFinder:
             functions = () if reason.unnamed_runtime else self._cpu_functions(row, stacks)
             return _in_own_place(replace(row, functions=functions, stacks=stacks), reason)
         if row.phase is Phase.BLOCKED:
-            return self._named_wait(row, _WAITS_FOR_THREAD)
+            return self._named_wait(row, requests, _WAITS_FOR_THREAD)
         if row.phase in (Phase.CALLING, Phase.CONNECTING):
-            return replace(self._named_wait(row, [ThreadState.UPSTREAM]), state=None)
+            return replace(self._named_wait(row, requests, [ThreadState.UPSTREAM]), state=None)
         return row
 
     def _mutex_waits(self, parked: Sequence[Row], has_all_calls: bool) -> Counter[int]:
@@ -307,7 +308,7 @@ class FunctionFinder:
         )
         return covered > total_duration(stages) / 2
 
-    def _named_wait(self, row: Row, states: Sequence[ThreadState]) -> Row:
+    def _named_wait(self, row: Row, requests: int, states: Sequence[ThreadState]) -> Row:
         """Find where the requests' own threads wait, and what the timeline calls that wait."""
         stacks = self._wall_clock.during(_own_periods(row.telling_stages), counts_rounds=True)
         threads = {stage.thread for stage in row.telling_stages}
@@ -318,7 +319,10 @@ class FunctionFinder:
             # A stack is read a moment after its time, when the thread may be in its next wait.
             strays = self._stacks_of_other_waits(threads, states) - own_stacks
             stacks = Counter({stack: n for stack, n in stacks.items() if stack not in strays})
-        places = _if_enough(stacks) or self._unless_refuted(microseconds_by_stack(waits), stacks)
+        # The timeline has the waits of all routes and calls. They tell only of a row that has most.
+        has_most = row.times.mean * requests > total_seconds(waits) / 2
+        of_timeline = microseconds_by_stack(waits) if stacks or has_most else {}
+        places = _if_enough(stacks) or self._unless_refuted(of_timeline, stacks)
         function = self._main_function(places, states[0])
         if function is not None:
             waits = slices_within(self._state.table, function.frame, waits) or waits

@@ -180,6 +180,8 @@ class RouteTable:
     observed_requests: int = 0
     has_all_calls: bool = False
     """Whether most of the requests are known with all of their calls."""
+    count: int = 0
+    """The number of requests that were timed."""
     handler: AppFunction | None = None
     """The application's function that most of the time is under, from `FunctionFinder.named`."""
 
@@ -303,6 +305,7 @@ def tabulate(requests: Iterable[Request], histogram: Histogram, slow_seconds: fl
         min(SLOWEST_SHARE, slowest_count / histogram.count),
         len(observed),
         has_all_calls=sum(each.calls is not None for each in observed) > len(observed) / 2,
+        count=histogram.count,
     )
 
 

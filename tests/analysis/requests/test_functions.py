@@ -13,7 +13,7 @@ from kvtop.analysis.requests.attribution import measured_requests
 from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.routes import measure_traffic
 from kvtop.analysis.requests.table import RouteTable, tabulate
-from kvtop.model.events import Hop, KernelState, ThreadState
+from kvtop.model.events import Hop, KernelState, OnSocket, ThreadState
 from kvtop.model.profile.frames import managed_frame
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.report.tables.route_table import line_of
@@ -48,6 +48,21 @@ def test_each_call_has_its_own_calling_line() -> None:
     rows = named_table(with_two_calls()).rows
 
     assert [place(row.function) for row in rows] == [("load", 12), ("add_tax", 20)]
+
+
+@pytest.mark.parametrize(("seconds", "expected"), [(0.3, ("report", 8)), (0.01, None)])
+def test_a_call_without_samples_gets_the_line_of_its_threads_waits_only_if_it_is_most_of_them(
+    seconds: float, expected: tuple[str, int] | None
+) -> None:
+    """The sampler's rounds all fall after the examined requests."""
+    scenario = serve(Scenario().process({}), Calling(QUERY, seconds=seconds))
+    to_database = OnSocket(QUERY.server)
+    scenario.waits(0.45, KernelState.PEER, FLASK, app("report", 8), SOCKET_READ, on=to_database)
+    scenario.waits(0.5, KernelState.EVENTS, FLASK)
+
+    [row] = named_table(scenario).rows
+
+    assert place(row.function) == expected
 
 
 def test_the_handler_is_where_the_framework_enters_the_application() -> None:
