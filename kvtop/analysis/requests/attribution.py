@@ -522,7 +522,17 @@ class Attributor:
             return None
         served = self._seen.on_thread(thread, interval.start, interval.end, is_call=False)
         others = (other for other in served if other is not path.request)
+        # An event loop that computes does not do so for a request that awaits a response.
+        if activity_of(interval) is ThreadState.ON_CPU:
+            others = (other for other in others if not self._awaits_response(other, interval))
         return most_overlapping(others, interval.start, interval.end)
+
+    def _awaits_response(self, request: ObservedExchange, interval: ThreadInterval) -> bool:
+        """Return whether one of a request's calls had no response, or an unread one, throughout."""
+        if interval.seconds <= MAX_REACTION_SECONDS:
+            return False  # It may be the work of sending the call, or of taking its response.
+        calls = self._seen.calls_of(request)
+        return any(call.began <= interval.start and interval.end <= call.read for call in calls)
 
     @staticmethod
     def _on_own_thread(path: _Path, interval: ThreadInterval) -> _Path:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable
-from itertools import islice
+from itertools import islice, takewhile
 
 from kvtop.collectors.privacy import Privacy
 from kvtop.collectors.requests.exchange_index import ExchangeIndex
@@ -117,6 +117,7 @@ class Excerpt:
                 self._add_call(exchange, hops)
             elif exchange.seconds >= MIN_SECONDS_TO_FOLLOW and self.size < MAX_SIZE:
                 self._exchanges[exchange.id] = exchange
+                self._add_unread_call(exchange, began)
         if wakers >= MAX_WAKERS:
             return
         # An event loop's wait for a worker may be cut into many by its other work.
@@ -124,6 +125,13 @@ class Excerpt:
             if self.size >= self._size_to_stop_following and (rank or wakers):
                 return
             self._add_thread(waker, began, min(ended, until), hops, wakers + 1)
+
+    def _add_unread_call(self, request: Exchange, time: float) -> None:
+        """Add a request's call whose response had arrived at some time, and had not been read."""
+        answered = takewhile(lambda call: call.ended < time, self._index.calls_for(request))
+        unread = next((call for call in answered if call.read > time), None)
+        if unread is not None and self.size < MAX_SIZE:
+            self._exchanges[unread.id] = unread
 
     def finish(
         self, time: float, privacy: Privacy, thread_name: Callable[[int, int], str]

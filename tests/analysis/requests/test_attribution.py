@@ -90,6 +90,15 @@ def test_queueing_names_the_request_in_front() -> None:
     assert (served.phase, served.work.behind) == (Phase.WORKING, "")
 
 
+def test_background_work_is_not_charged_to_a_request_that_awaits_a_response_meanwhile() -> None:
+    parked = request(0.8, 3.002, "GET /report")
+    unread = call(0.9, 1.1, parent=parked.id, read=3.001)
+
+    queued, _ = explain(request(2, 3.1, read=3), [running(SERVER, 1, 4)], [parked, unread])
+
+    assert (queued.phase, queued.work.behind) == (Phase.QUEUED, "")
+
+
 @pytest.mark.parametrize(
     ("others", "phase"),
     [([], Phase.WORKING), ([request(1, 3, "GET /report")], Phase.QUEUED)],
