@@ -15,7 +15,6 @@ import pytest
 ALLOWED_REASONS = {
     # The version of Python
     "needs Python 3.13 with -X perf_jit",
-    "its stacks end before the trampolines",
     # The hardware, and how the kernel was built and configured
     "this machine counts cycles",
     "this machine has no ::1",

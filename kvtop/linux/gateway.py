@@ -339,7 +339,7 @@ class _StallBudget:
 class _EventLoopBudget:
     """Limits the share of time that one user's requests, even quick ones, block the event loop."""
 
-    BURST_SECONDS = 2.0  # 500 processes that start at once and write JIT dumps
+    BURST_SECONDS = 2.0  # 500 processes that start at once and whose files are opened
     SHARE = 0.1
 
     def __init__(self) -> None:

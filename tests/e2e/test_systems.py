@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import platform
 import sys
 from collections.abc import Callable
@@ -15,30 +14,16 @@ from kvtop.formats.recording.reader import Recording
 from kvtop.model.events import RuntimeSampleBatch, SampleBatch, StackSample
 from kvtop.model.profile.frames import Frame, FrameKind
 from tests.collectors.helpers import compiled, kvtop, of_kind
-from tests.environment import HAS_PERF_JIT, needs_perf_jit
+from tests.environment import HAS_PERF_JIT
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 SERVICE = """
-import ctypes, time
 def hash_keys(n):
     return sum(i * i for i in range(n))
 def serve():
     while True:
         hash_keys(20000)
-        # The interpreter buffers its jitdump file, which has the functions' names.
-        ctypes.CDLL(None).fflush(None)
-serve()
-"""
-MIGRATING_SERVICE = """
-import ctypes, os, sys
-def serve():
-    os.sched_setaffinity(0, {int(sys.argv[1])})
-    for number in range(600):  # more trampolines than fit into their first mapping
-        exec(f"x = {number}")
-    while True:
-        sum(range(20000))
-        ctypes.CDLL(None).fflush(None)
 serve()
 """
 
@@ -83,17 +68,10 @@ def is_store_code(frame: Frame) -> bool:
     return frame.kind is FrameKind.MANAGED and "/kvtop/workload/" in frame.file
 
 
-def profile_python_service(directory: Path, *python_options: str) -> Profile:
+def profile_python_service(directory: Path) -> Profile:
     script = directory / "service.py"
     script.write_text(SERVICE)
-    return profile_command(directory, sys.executable, *python_options, str(script))
-
-
-def profile_command(directory: Path, *command: str) -> Profile:
-    profile = Profile(directory, "--", *command)
-    for pid in {sample.pid for sample in profile.perf_samples}:
-        Path(f"/tmp/jit-{pid}.dump").unlink(missing_ok=True)
-    return profile
+    return Profile(directory, "--", sys.executable, str(script))
 
 
 def test_the_cluster_has_complete_stacks_with_its_python_functions(
@@ -128,26 +106,3 @@ def test_python_functions_come_from_the_python_sampler_by_default(tmp_path: Path
 
     assert profile.complete_share >= 0.95
     assert "hash_keys" in profile.symbols(profile.runtime_samples)
-
-
-@needs_perf_jit
-def test_python_functions_come_from_perf_with_perf_jit(tmp_path: Path) -> None:
-    profile = profile_python_service(tmp_path, "-X", "perf_jit")
-
-    assert profile.complete_share >= 0.95
-    assert "hash_keys" in profile.symbols(profile.perf_samples)
-
-
-@needs_perf_jit
-@pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="needs two CPUs")
-def test_early_python_functions_survive_a_move_to_another_cpu(tmp_path: Path) -> None:
-    """perf reads the lowest CPU's buffer first, so later mappings overtake that of the dump."""
-    lowest, *_, highest = sorted(os.sched_getaffinity(0))
-    script = tmp_path / "service.py"
-    script.write_text(MIGRATING_SERVICE)
-    python = sys.executable, "-X", "perf_jit", str(script), str(lowest)
-
-    profile = profile_command(tmp_path, "taskset", "--cpu-list", str(highest), *python)
-
-    second_half = profile.perf_samples[len(profile.perf_samples) // 2 :]
-    assert "serve" in profile.symbols(second_half)

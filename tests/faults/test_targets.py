@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import signal
 import sys
 from pathlib import Path
@@ -22,7 +21,6 @@ from tests.collectors.helpers import (
     send_line,
     until,
 )
-from tests.environment import needs_perf_jit
 from tests.faults.helpers import attached, samples_of, symbols_of
 from tests.widgets.render import screen_text
 
@@ -100,43 +98,3 @@ async def test_a_target_with_two_thousand_threads_is_profiled() -> None:
             assert state.processes.usage[label].threads == 2001
             await until(lambda: state.counters.last(label, "task-clock"))
             assert state.health("perf_record").health is Health.OK
-
-
-COMPILES_FOREVER = """
-import time, types
-def work(): return sum(range(1500))
-start = time.monotonic()
-for n in range(1_000_000_000):
-    name = f"churn_{n}"
-    types.FunctionType(work.__code__.replace(co_name=name, co_qualname=name), globals())()
-    if n % 1000 == 0:
-        print(n, flush=True)
-    if n % 100 == 0:
-        time.sleep(max(0, start + n / 10_000 - time.monotonic()))
-"""
-
-
-@needs_perf_jit
-async def test_kvtop_keeps_up_with_ten_thousand_new_jit_functions_per_second(
-    tmp_path: Path,
-) -> None:
-    script = tmp_path / "churn.py"
-    script.write_text(COMPILES_FOREVER)
-    with processes([sys.executable, "-X", "perf_jit", str(script)]) as (program,):
-        read_line(program)
-        async with attached(program.pid) as session:
-
-            def churned() -> set[str]:
-                return {name for name in symbols_of(session) if re.fullmatch(r"churn_\d+", name)}
-
-            await until(lambda: len(churned()) > 50)
-            seen = churned()
-            newest = max(int(name.removeprefix("churn_")) for name in seen)
-            # Functions compiled a second after the first ones get their symbols too.
-            await until(
-                lambda: any(int(n.removeprefix("churn_")) > newest + 10_000 for n in churned())
-            )
-            record = session.state.health("perf_record")
-            assert record.health is Health.OK, record.reason
-            stats = session.state.pipeline
-            assert stats is not None and stats.unsymbolized <= 0.1 * stats.samples

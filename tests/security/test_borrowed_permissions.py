@@ -11,8 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.perf.jit.injector import JIT_OBJECT_DIRECTORY, JitDumps, JitObjects
 from kvtop.collectors.perf.pipe import MmapRecord, as_record
+from kvtop.collectors.perf.rewriter import Rewriter
+from kvtop.collectors.perf.substitute_files import SubstituteFiles
 from kvtop.collectors.perf.synthetic_records import make_mmap2
 from kvtop.collectors.source_code import SourceError, read_source
 from kvtop.collectors.symbols.elf import symbol_table
@@ -25,7 +26,7 @@ from kvtop.linux.credentials import (
     without_gains_from_exec,
 )
 from tests.collectors.helpers import needs_perf
-from tests.collectors.perf.test_jit import ATTR
+from tests.collectors.perf.records import ATTR
 from tests.security.attacker import Sandbox
 from tests.security.targets import (
     BUSY_C_PROGRAM,
@@ -139,10 +140,11 @@ def test_a_symbol_table_cannot_name_a_source_file_for_another_process(sandbox: S
 
 
 def test_a_mapping_cannot_pass_for_a_descriptor_of_kvtop() -> None:
-    name = f"{JIT_OBJECT_DIRECTORY}0".encode()
+    name = f"/proc/{os.getpid()}/task/{os.getpid()}/fd/0".encode()
     mapping = MmapRecord(1, 1, 0x1000, 0x1000, 0, name, bytes(16))
+    rewriter = Rewriter(SubstituteFiles())
 
-    assert not JitDumps(JitObjects()).passes(as_record(make_mmap2(mapping, ATTR, 0)), ATTR)
+    assert not rewriter.feed([as_record(make_mmap2(mapping, ATTR, 0))], now=0.0)
 
 
 REUSES_A_PID = """

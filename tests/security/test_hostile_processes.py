@@ -5,8 +5,6 @@ from __future__ import annotations
 import os
 import signal
 import sys
-import time
-from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -14,15 +12,13 @@ import psutil
 import pytest
 
 from kvtop.collectors.perf import substitute_files
-from kvtop.collectors.perf.jit import injector
-from kvtop.collectors.perf.jit.injector import JitDumps, JitObjects
 from kvtop.collectors.perf.pipe import MmapRecord, Record, as_record
 from kvtop.collectors.perf.synthetic_records import file_id, make_mmap2
 from kvtop.linux import gateway, procfs
 from kvtop.linux.subprocesses import MAX_HEAP_BYTES, output_of
 from kvtop.report.once.missing_samples import START_TIMEOUT_SECONDS
 from tests.collectors.helpers import KVTOP, needs_perf, until
-from tests.collectors.perf.test_jit import ATTR, HEADER, load
+from tests.collectors.perf.records import ATTR
 from tests.security.attacker import ATTACKER, Sandbox
 from tests.security.targets import BUSY_C_PROGRAM, compile_c, dead_mount, wait_until_ready
 
@@ -105,49 +101,6 @@ def test_a_huge_deleted_program_is_not_held(sandbox: Sandbox) -> None:
     program.unlink()
 
     assert substitute_files.SubstituteFiles().substitute(record, ATTR) == record
-
-
-@pytest.fixture
-def dumps() -> Iterator[JitDumps]:
-    objects = JitObjects()
-    dumps = JitDumps(objects)
-    yield dumps
-    dumps.close()
-    objects.close()
-
-
-def map_dump(dumps: JitDumps, directory: Path, content: bytes) -> None:
-    path = directory / "jit-1.dump"
-    path.write_bytes(HEADER + content)
-    dumps.passes(mapping_record(os.getpid(), str(path)), ATTR)
-
-
-def test_a_jit_dump_is_not_opened_again_and_again(dumps: JitDumps, tmp_path: Path) -> None:
-    for _ in range(2 * injector.MAX_OPENS_PER_PROCESS):
-        map_dump(dumps, tmp_path, b"")
-
-    assert dumps.opened == injector.MAX_OPENS_PER_PROCESS
-
-
-def test_a_jit_dump_is_read_only_up_to_a_number_of_functions(
-    dumps: JitDumps, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(injector, "MAX_RUNS", 1)
-    map_dump(dumps, tmp_path, load(b"first"))
-    assert dumps.poll(ATTR)
-
-    with (tmp_path / "jit-1.dump").open("ab") as file:
-        file.write(load(b"second", address=0x100000))
-
-    assert not dumps.poll(ATTR)
-
-
-def test_a_function_from_the_future_is_not_kept_forever(dumps: JitDumps, tmp_path: Path) -> None:
-    map_dump(dumps, tmp_path, load(b"f", time=1 << 62))
-
-    ((time_ns, _),) = dumps.poll(ATTR)
-
-    assert time_ns <= time.monotonic_ns()
 
 
 async def test_quick_requests_cannot_occupy_the_event_loop(

@@ -23,7 +23,7 @@ from kvtop.linux.local_memory import LocalMemory, remote_ranges
 from kvtop.linux.procfs import proc_bytes, read_mappings
 from kvtop.model.events import Event, ThreadObservations, ThreadRename, WaitObject
 from tests.collectors.helpers import of_kind, processes, read_line, until
-from tests.collectors.perf.test_jit import ATTR
+from tests.collectors.perf.records import ATTR
 
 MAPS_A_FILE = """import ctypes, mmap, os
 file = ctypes.CDLL(None).memfd_create(b"unmounted", 0)

@@ -1,9 +1,8 @@
-"""Malformed ELF files, JIT dumps and perf maps cost bounded memory and raise no surprise."""
+"""Malformed ELF files and perf maps cost bounded memory and raise no surprise."""
 
 from __future__ import annotations
 
 import os
-import struct
 from contextlib import closing
 from pathlib import Path
 
@@ -11,15 +10,12 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from kvtop.collectors.perf.jit.elf_writer import jit_elf, make_runs
-from kvtop.collectors.perf.jit.jitdump import ENCODINGS, JitDumpReader
 from kvtop.collectors.symbols import perf_map
 from kvtop.collectors.symbols.elf import MAX_BYTES_READ, ElfError, ElfFile, ElfSection
 from kvtop.collectors.symbols.objects import ObjectSymbols
 from kvtop.collectors.symbols.stripped import function_starts
 from kvtop.model.profile.frames import managed_frame
 from kvtop.model.profile.stacks import OVERFLOW_FRAME, StackTable
-from tests.collectors.perf.test_jit import HEADER, load
 from tests.security.targets import BUSY_C_PROGRAM, compile_c
 
 ELF_HEADER_BYTES = 64
@@ -79,17 +75,6 @@ def test_a_symbol_is_not_taken_for_a_python_attribute(tmp_path: Path) -> None:
 
     with closing(ElfFile(library)) as elf:
         assert function_starts(elf) is not None
-
-
-def test_jit_dump_cannot_claim_a_huge_mapping() -> None:
-    frame_tables = bytes(16) + struct.pack("=I", 20) + bytes(20)
-    tables = frame_tables + struct.pack("=4siIii", ENCODINGS, 0, 1, 0, -24)
-    body = struct.pack("=QQQ", len(tables), 20, 1 << 60) + tables
-    unwinding_info = struct.pack("=IIQ", 4, 16 + len(body), 0) + body
-
-    ((_, run),) = make_runs(JitDumpReader().feed(HEADER + unwinding_info + load(b"f")))
-
-    assert len(jit_elf(run)) < 1 << 20
 
 
 def test_perf_map_keeps_a_bounded_number_of_functions(monkeypatch: pytest.MonkeyPatch) -> None:

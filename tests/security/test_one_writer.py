@@ -14,7 +14,7 @@ PACKAGE = Path(kvtop.__file__).parent
 EXEMPT = {
     "linux/output_files.py": "the writer",
     "workload/storage/": "the store's data, in a directory that was checked before it started",
-    "workload/supervisor/": "the same directory, and the jitdump files of the nodes",
+    "workload/supervisor/": "the same directory",
     "workload/etcd/cluster.py": "the same directory",
     "util/process.py": "/proc/self/task/TID/comm",
     "linux/scheduling.py": "/proc/PID/autogroup",

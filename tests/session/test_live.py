@@ -36,7 +36,6 @@ from kvtop.session.live import AttachedSession
 from kvtop.session.supervisor import SupervisorProcess
 from kvtop.workload.supervisor.protocol import Kill, Pause, Restart, Resume
 from tests.collectors.helpers import needs_perf, processes, until
-from tests.collectors.perf.test_record import remove_dump
 from tests.environment import needs_perf_jit
 from tests.factories.run import make_state
 from tests.factories.session import config
@@ -145,13 +144,12 @@ async def test_the_python_sampler_names_the_functions_of_the_cluster() -> None:
 
 @pytest.mark.e2e
 @needs_perf_jit
-async def test_the_python_sampler_stands_in_while_names_for_perf_are_in_a_buffer() -> None:
-    # CPython flushes its jitdump only when the buffer is full, and so few functions never fill it.
+async def test_python_functions_have_names_under_perf_jit() -> None:
     command = (sys.executable, "-X", "perf_jit", "-c", BUSY)
     async with started(make_session(replace(config(), command=command))) as session:
         (pid,) = (target.pid for target in session.state.targets.values())
         await until(lambda: len(session.state.runtime_samples))
-    remove_dump(pid)
+    await asyncio.to_thread(Path(f"/tmp/jit-{pid}.dump").unlink)
 
 
 @pytest.mark.e2e

@@ -24,7 +24,7 @@ _MAX_WAITING_SAMPLES = 10_000
 _MAX_LAG_SECONDS = 1.2
 """perf is asked for its records at least once a second, so older mappings have all arrived."""
 _SECONDS_UNTIL_RETRY = 10.0
-"""For a stack with a missing name, which a JIT dump or debuginfod may supply later."""
+"""For a stack with a missing name, which a perf map or debuginfod may supply later."""
 _KERNEL_OBJECT = "[kernel.kallsyms]"
 _GO_SCHEDULER_ROOT = "runtime.mcall"
 """Its frame pointer still leads into the goroutine that the thread has left."""

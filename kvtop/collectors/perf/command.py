@@ -15,7 +15,6 @@ DWARF = "dwarf,40960"
 
 libuv's uv__io_poll alone keeps 12 KiB on the stack. With 16 KiB, a quarter of a uvloop program's
 stacks are truncated, and with 24 KiB one in ten.
-Under -X perf_jit, an asyncio server needs 32 to 40 KiB.
 """
 _DEFAULT_EVENT = "cycles:P"
 """It has to be named once there is a second event. perf falls back to cpu-clock all the same."""

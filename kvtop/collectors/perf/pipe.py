@@ -15,8 +15,6 @@ from __future__ import annotations
 
 import platform
 import struct
-from bisect import bisect_right
-from collections.abc import Sequence
 from typing import NamedTuple
 
 from msgspec import Struct
@@ -322,22 +320,16 @@ def read_mmap2(data: bytes) -> MmapRecord | None:
     return MmapRecord(pid, tid, address, length, offset, name, data[40:56])
 
 
-def trim_stack(data: bytes | memoryview, attr: EventAttr, functions: Sequence[int] = ()) -> bytes:
+def trim_stack(data: bytes | memoryview, attr: EventAttr) -> bytes:
     """Return a SAMPLE record without the unused space after its copy of the user stack.
 
     The kernel writes ``{u64 size, char data[size], u64 used}`` with the requested size, of which
     typically half is used.
-
-    ``functions`` are the sorted start addresses of the process's JIT-compiled code. The copy is
-    also cut off before them. The kernel copies past the end of a thread's stack, and perf script
-    would read the functions' unwind tables from that copy instead of from their ELF objects.
     """
     stack_offset, used_offset = _find_stack(data, attr)
     if not stack_offset:
         return bytes(data)
     (used,) = _U64.unpack_from(data, used_offset)
-    if functions:
-        used = min(used, _bytes_until_jit_code(data, stack_offset, attr, functions))
     padded_size = (used + 7) & ~7
     kind, misc, _ = HEAD.unpack_from(data)
     length = stack_offset + padded_size + len(data) - used_offset
@@ -377,17 +369,6 @@ def _find_stack(data: bytes | memoryview, attr: EventAttr) -> tuple[int, int]:
         if stack_offset >= 16 and _U64.unpack_from(data, stack_offset - 8)[0] == size:
             return stack_offset, used_offset
     return 0, 0
-
-
-def _bytes_until_jit_code(
-    data: bytes | memoryview, stack_offset: int, attr: EventAttr, functions: Sequence[int]
-) -> int:
-    """Return the distance from the stack pointer to the next JIT-compiled function above it."""
-    pointer = _user_register(data, stack_offset, attr, _SP_BIT)
-    if pointer is None:
-        return attr.stack_size
-    above = bisect_right(functions, pointer)
-    return attr.stack_size if above == len(functions) else functions[above] - pointer
 
 
 def user_instruction_pointer(sample: bytes, attr: EventAttr) -> int | None:

@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import BinaryIO
 
 from kvtop.collectors.perf import pipe
-from kvtop.collectors.perf.jit.injector import JIT_OBJECT_DIRECTORY
 from kvtop.collectors.perf.obsolete_records import find_obsolete
 from kvtop.collectors.perf.pipe import EventAttr, MmapRecord, Record
 from kvtop.collectors.perf.substitute_files import MAX_TOTAL_BYTES
@@ -134,9 +133,9 @@ class RawSampleBuffer:
     def write(self, directory: OutputDirectory, since: float) -> int:
         """Write the samples that arrived at ``since`` or later to perf.data, and count them.
 
-        ``perf script -i`` and ``perf report -i`` can read the file. JIT objects and replaced
-        binaries are copied into perf.data.jit next to it. Raises OSError if writing fails, and
-        ValueError if nothing was recorded.
+        ``perf script -i`` and ``perf report -i`` can read the file. Replaced binaries are copied
+        into perf.data.jit next to it. Raises OSError if writing fails, and ValueError if nothing
+        was recorded.
         """
         if (attr := self.attr) is None:
             raise ValueError("perf has recorded nothing yet")
@@ -161,24 +160,23 @@ class RawSampleBuffer:
         mapped = pipe.read_mmap2(record.data) if record.type == pipe.MMAP2 else None
         if mapped is None:
             return record
-        is_jit_object = mapped.filename.startswith(JIT_OBJECT_DIRECTORY.encode())
-        source = Path(os.fsdecode(mapped.filename)) if is_jit_object else self.find_copy(mapped)
+        source = self.find_copy(mapped)
         is_vdso = mapped.filename == b"[vdso]"
         if source is None or (is_vdso and not self._with_vdso):
             return record
         if source not in copies:
             name = Path(os.fsdecode(mapped.filename).removesuffix(" (deleted)")).name
-            copy_name = f"jitted-{len(copies)}.so" if is_jit_object else f"{len(copies)}/{name}"
+            copy_name = f"{len(copies)}/{name}"
             try:
                 copies[source] = _copy_object(source, directory, Path("perf.data.jit", copy_name))
             except FileNotFoundError:
-                # JIT objects are closed at the end of a run.
+                # kvtop's files are closed at the end of a run.
                 return record
         copy, file = copies[source]
         mapped = mapped._replace(filename=os.fsencode(copy), file=file)
         mapped = mapped._replace(offset=0) if is_vdso else mapped
         data = make_mmap2(mapped, attr, attr.time_of(record))
-        return pipe.as_record(data if is_jit_object else data + map_into_own_process(data, attr))
+        return pipe.as_record(data + map_into_own_process(data, attr))
 
     def _drop_oldest_sample(self) -> None:
         self._sample_bytes -= sum(map(len, self._samples.popleft()[1]))

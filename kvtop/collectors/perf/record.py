@@ -78,7 +78,10 @@ from kvtop.model.profile.listing import Listing
 from kvtop.model.profile.runtime_frames import is_idle
 from kvtop.model.profile.stacks import StackTable
 from kvtop.util.async_tasks import first_completed, set_within
+from kvtop.util.process import raise_open_file_limit
 
+_WANTED_OPEN_FILES = 65536
+"""perf inherits the limit, and needs a descriptor for each thread and event."""
 _STATS_INTERVAL = 1.0
 _BACKOFF = (0.5, 1.0, 2.0, 4.0, 8.0)
 _ALL_CPUS_NOTE = "switched to sampling all CPUs: most threads are too short-lived to be sampled"
@@ -145,6 +148,7 @@ class PerfRecord(StatusReporter):
         self.process_log = ProcessLog()
         """Filled only while the whole machine is the target."""
         self.window = RawSampleBuffer()
+        raise_open_file_limit(_WANTED_OPEN_FILES)
         self.substitutes = SubstituteFiles()
         """Shared with the other streams that record the same processes."""
         self.window.find_copy = self.substitutes.path
@@ -361,7 +365,7 @@ class PerfRecord(StatusReporter):
         mappings = LostMappings(self._table, rewriter)
         deliver = partial(self._deliver, mappings, emit)
         self._stream = stream = Stream(
-            command, pids, rewriter, control, self._parser, deliver, self._python_stacks
+            command, rewriter, control, self._parser, deliver, self._python_stacks
         )
         stop_condition = (
             self._until_changed()

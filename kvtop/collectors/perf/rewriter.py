@@ -2,9 +2,8 @@
 
 `Rewriter.feed` takes records and returns the bytes to forward. Most records pass unchanged, but:
 
-- Mappings for JIT-compiled functions are inserted, each before the first record that is newer than
-  the function. While code is being compiled, the dumps are read before each batch of records.
-- The callchains of blocked threads are inserted likewise, to be named (`CallchainNames`).
+- The callchains of blocked threads are inserted, each before the first record that is newer, to be
+  named (`CallchainNames`).
 - Records that would mislead perf script are changed or dropped.
 - Event names get a random marker. perf script prints symbols and paths verbatim, so a name with
   line breaks could imitate a sample of any process, but it cannot contain the marker.
@@ -16,21 +15,20 @@ from __future__ import annotations
 import os
 import struct
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Sequence
-from heapq import heappop, heappush
+from collections.abc import Callable, Iterable
 from math import inf
 
 from kvtop.collectors.perf import pipe
+from kvtop.collectors.perf.anonymous_code import AnonymousCode
 from kvtop.collectors.perf.callchains import CallchainNames
 from kvtop.collectors.perf.downsampling import Downsampler
-from kvtop.collectors.perf.jit.anonymous_code import AnonymousCode
-from kvtop.collectors.perf.jit.injector import JitDumps, mappings
 from kvtop.collectors.perf.life_events import LifeEvents
-from kvtop.collectors.perf.pipe import EventAttr, Record, trim_stack
+from kvtop.collectors.perf.pipe import EventAttr, Record
 from kvtop.collectors.perf.raw_buffer import RawSampleBuffer
 from kvtop.collectors.perf.substitute_files import SubstituteFiles
 from kvtop.collectors.perf.synthetic_records import (
     ROUND,
+    current_mappings,
     forget_mappings,
     name_event,
     padding,
@@ -45,9 +43,6 @@ _MARK_BYTES = 12
 _POLL_INTERVAL = 0.25
 _CALLCHAIN_POLL_INTERVAL = 1.0
 _ATTACH_POLL_INTERVAL = 0.05
-_COMPILING_SECONDS_AFTER_DUMP = 5.0
-_COMPILING_SECONDS_AFTER_FUNCTION = 1.0
-"""How long more functions are expected after a new dump, and after a new function."""
 _MAX_TRACKED_EXECS = 4096
 _MAX_TRACKED_FULL_COPIES = 4096
 _COMM_IDS = struct.Struct("=II")  # the PID and TID with which a COMM record begins
@@ -85,14 +80,7 @@ class Rewriter:
 
         self._added_mappings: list[Record] = []
         """Those of `add_mappings` that have not been forwarded yet."""
-        self.dumps = JitDumps(substitutes.jit)
         self._anonymous_code = AnonymousCode()
-        self._known_dumps = 0
-        self._next_poll_at = 0.0
-        self._compiling_until = 0.0
-        """Until this time, more JIT functions are expected, so dumps are read for each batch."""
-        self._jit_mappings: list[tuple[int, bytes]] = []
-        """A heap of JIT functions newer than the last record: time (ns) and mapping record."""
         self._exec_time_ns: dict[int, int] = {}
         """When each process last called exec."""
         self._perf_has_more = self._script_holds_samples = False
@@ -130,7 +118,7 @@ class Rewriter:
         output = self._rewrite(records, now)
         if self._life_events is not None and self.attr is not None:
             self._life_events.feed(records, self.attr, now)
-        overdue = self._overdue_callchains(now, now, is_drained)
+        overdue = self._overdue_callchains(now, is_drained)
         output += overdue
         if overdue and not records:
             self._perf_has_more = False  # perf ends no round for targets that never run.
@@ -141,9 +129,9 @@ class Rewriter:
             self._script_holds_samples = False
         return output
 
-    def finish(self, now: float) -> bytes:
+    def finish(self) -> bytes:
         """Return what is left to forward when perf has exited."""
-        return self._overdue_callchains(inf, now, is_drained=True)
+        return self._overdue_callchains(inf, is_drained=True)
 
     def timeout(self) -> float | None:
         """Return the seconds until `feed` has work without new records, or None for never."""
@@ -151,7 +139,7 @@ class Rewriter:
             return 0.0
         if self._callchains is not None and self._callchains.awaits_attach:
             return _ATTACH_POLL_INTERVAL
-        if self.dumps.pids or self._filter is not None:
+        if self._filter is not None:
             return _POLL_INTERVAL
         return None if self._callchains is None else _CALLCHAIN_POLL_INTERVAL
 
@@ -162,77 +150,39 @@ class Rewriter:
 
     def add_mappings(self, pid: int, now: float) -> None:
         """Send perf script a process's current mappings, in case perf has lost those records."""
-        self.dumps.discover((pid,))
         if self.attr is not None:
             # Backdate them: perf script accepts late records, but an early one ends its round.
-            self._added_mappings += mappings(pid, self.attr, int((now - 1) * 1e9))
+            self._added_mappings += current_mappings(pid, self.attr, int((now - 1) * 1e9))
 
     def _rewrite(self, records: list[Record], now: float) -> bytes:
-        """Return the records, each preceded by the JIT mappings that it may need."""
+        """Return the records, each preceded by the callchains that are older."""
         added, self._added_mappings = self._added_mappings, []
-        self._notice_new_dump(now)
-        is_compiling = now < self._compiling_until
-        if now >= self._next_poll_at or (is_compiling and records):
-            self._poll_dumps(now)
         parts: list[bytes] = []
         for record in (*added, *records):
-            self._insert_callchains(record, now, parts)
-            self._insert_jit_mappings(record, now, parts)
+            self._insert_callchains(record, parts)
             self._forward(record, now, parts)
             if record.type == pipe.HEADER_ATTR:
                 parts.append(self._default_name(record))
             for mapping in _mappings_that_perf_misses(record, self.attr):
                 self._forward(mapping, now, parts)
-            if self._notice_new_dump(now):
-                self._poll_dumps(now)
         return b"".join(parts)
 
-    def _notice_new_dump(self, now: float) -> bool:
-        if self.dumps.opened == self._known_dumps:
-            return False
-        self._known_dumps = self.dumps.opened
-        self._compiling_until = now + _COMPILING_SECONDS_AFTER_DUMP
-        return True
-
-    def _poll_dumps(self, now: float) -> None:
-        if self.attr is not None:
-            self._next_poll_at = now + _POLL_INTERVAL
-            for name in self.dumps.poll(self.attr):
-                heappush(self._jit_mappings, name)
-                expected_until = now + _COMPILING_SECONDS_AFTER_FUNCTION
-                self._compiling_until = max(self._compiling_until, expected_until)
-
-    def _insert_callchains(self, record: Record, now: float, parts: list[bytes]) -> None:
+    def _insert_callchains(self, record: Record, parts: list[bytes]) -> None:
         """Append the callchains that are older than the record."""
         callchains, attr = self._callchains, self.attr
         if callchains and callchains.has_unsent and attr and record.type < pipe.FIRST_USER_TYPE:
-            parts.append(self._made_up(callchains.records_before(attr.time_of(record), attr), now))
+            parts.append(self._made_up(callchains.records_before(attr.time_of(record), attr)))
 
-    def _overdue_callchains(self, due_by: float, now: float, is_drained: bool) -> bytes:
+    def _overdue_callchains(self, due_by: float, is_drained: bool) -> bytes:
         if self._callchains is None or self.attr is None:
             return b""
-        return self._made_up(self._callchains.overdue_records(due_by, self.attr, is_drained), now)
+        return self._made_up(self._callchains.overdue_records(due_by, self.attr, is_drained))
 
-    def _made_up(self, samples: Iterable[Record], now: float) -> bytes:
-        """Return samples that are neither counted nor kept, with the mappings that they need."""
-        parts: list[bytes] = []
-        for sample in samples:
-            self._insert_jit_mappings(sample, now, parts)
-            parts.append(sample.data)
-            self._script_holds_samples = True
-        return b"".join(parts)
-
-    def _insert_jit_mappings(self, record: Record, now: float, parts: list[bytes]) -> None:
-        """Append the mappings of the JIT functions that are older than the record.
-
-        They must not be sent earlier. perf script sorts by time within each round, and a record
-        that is ahead of the stream ends the round too early.
-        """
-        if not self._jit_mappings or self.attr is None or record.type >= pipe.FIRST_USER_TYPE:
-            return
-        time_ns = self.attr.time_of(record)
-        while self._jit_mappings and self._jit_mappings[0][0] <= time_ns:
-            parts.append(self._buffer(pipe.as_record(heappop(self._jit_mappings)[1]), now))
+    def _made_up(self, samples: Iterable[Record]) -> bytes:
+        """Return samples that are neither counted nor kept."""
+        data = b"".join(sample.data for sample in samples)
+        self._script_holds_samples |= bool(data)
+        return data
 
     def _forward(self, record: Record, now: float, parts: list[bytes]) -> None:
         """Append a record to ``parts``.
@@ -243,7 +193,7 @@ class Rewriter:
         if record.type == pipe.SAMPLE:
             self._forward_sample(record, now, parts)
             return
-        if not self.dumps.passes(record, attr):
+        if _impersonates_substitute(record):
             return
         self.exited += record.type == pipe.EXIT
         if record.type == pipe.HEADER_ATTR:
@@ -291,11 +241,6 @@ class Rewriter:
 
     def _forward_sample(self, record: Record, now: float, parts: list[bytes]) -> None:
         self._newest_sample = record
-        code: Sequence[int] = ()
-        if self.attr is not None and self.dumps.pids:
-            code = self.dumps.code_of(self.attr.pid_and_time(record.data)[0])
-            if code:
-                record = record._replace(data=trim_stack(record.data, self.attr, code))
         self.copied += len(record.data)
         self._buffer(record, now)
         if not self.downsampler.passes():
@@ -303,7 +248,7 @@ class Rewriter:
         self.forwarded += 1
         if self.attr is not None and pipe.has_full_stack_copy(record.data, self.attr):
             self.full_copy_times.append(self.attr.time_of(record) / 10**9)
-        if self.attr is None or code:  # The functions of a JIT dump have ELF files.
+        if self.attr is None:
             parts.append(record.data)
         else:
             parts.append(self._anonymous_code.keep_leaf(record.data, self.attr))
@@ -336,6 +281,15 @@ class Rewriter:
         return record.data
 
 
+def _impersonates_substitute(record: Record) -> bool:
+    """Return whether a mapping could pass for one of kvtop's open files (`SubstituteFiles`).
+
+    Only a mount over /proc gives it such a name.
+    """
+    mapped = pipe.read_mmap2(record.data) if record.type == pipe.MMAP2 else None
+    return mapped is not None and mapped.filename.startswith(b"/proc/")
+
+
 def _mappings_that_perf_misses(comm: Record, attr: EventAttr | None) -> Iterable[Record]:
     """Return the mappings of a process whose main thread had exited before perf attached.
 
@@ -349,4 +303,4 @@ def _mappings_that_perf_misses(comm: Record, attr: EventAttr | None) -> Iterable
     pid, tid = _COMM_IDS.unpack_from(comm.data, pipe.HEAD.size)
     if pid != tid or live_task(pid) == str(pid):
         return ()
-    return mappings(pid, attr, 0)
+    return current_mappings(pid, attr, 0)

@@ -53,9 +53,9 @@ class ScriptParser:
     """Parses the output of ``perf script -F FIELDS --ns --no-inline``, fed in chunks of any size.
 
     Samples are returned in the order of the text, and ``table`` assigns the IDs of their frames and
-    stacks. ``renamed`` maps an object's path, or its directory with a trailing slash, to a display
-    name. ``symbols`` resolves the functions that perf cannot name. Each cache holds at most
-    ``cache_size`` entries. All counters are running totals.
+    stacks. ``renamed`` maps an object's path to a display name. ``symbols`` resolves the functions
+    that perf cannot name. Each cache holds at most ``cache_size`` entries. All counters are running
+    totals.
     """
 
     def __init__(

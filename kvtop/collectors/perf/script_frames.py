@@ -22,7 +22,7 @@ from typing import Any, cast
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvtop.collectors.perf.jit.anonymous_code import KERNEL_LINE_START, without_repeated_leaf
+from kvtop.collectors.perf.anonymous_code import KERNEL_LINE_START, without_repeated_leaf
 from kvtop.collectors.perf.stack_quality import JIT_CODE, KERNEL_OBJECT, KERNEL_SPACE
 from kvtop.collectors.perf.unwinding import keeps_frame_pointers
 from kvtop.collectors.symbols.gopclntab import dependency_module, go_frame
@@ -233,7 +233,7 @@ class FrameParser:
         """Return the display name for the object path that perf printed."""
         if path == UNKNOWN_SYMBOL and address >= KERNEL_SPACE:
             return KERNEL_OBJECT
-        return self._renamed.get(path) or self._renamed.get(path[: path.rfind("/") + 1]) or path
+        return self._renamed.get(path, path)
 
     def _note_properties(self, frame_id: int, code: CodeAddress) -> None:
         frame = self._table.frame(frame_id)

@@ -40,7 +40,7 @@ _PYTHON = re.compile(r"(lib)?python[\d.]*[dt]?(\.so[\d.]*)?")
 _DELETED = "(deleted)"
 JIT_CODE = re.compile(
     r"perf-\d+\.map|anon|anon_hugepage\b.*|memfd:.*|zero|SYSV[0-9a-f]+"
-    r"|\[(anon|heap|stack)\b.*\]|jit"
+    r"|\[(anon|heap|stack)\b.*\]"
 )
 _DATA_MAPPINGS = "[heap]", "[stack]"
 _JIT_SYMBOL_DIRECTORY = Path("/tmp")  # runtimes ignore TMPDIR for these files
@@ -49,10 +49,6 @@ _MIN_FREE_BYTES = 64 << 10
 _DEFAULT_MAX_STACK = 127
 _MAX_DISTINCT_ISSUES = 64
 _THEN_RESTART = "then restart kvtop"
-_UNFLUSHED_SYMBOLS = (
-    "Python has not written all function names yet",
-    "wait, or run it without -X perf_jit, which kvtop does not need",
-)
 _DWARF_GRAPH = "--call-graph dwarf"
 TRY_DWARF = f"try {_DWARF_GRAPH}"
 TRY_FP = "try --call-graph fp"
@@ -132,20 +128,19 @@ class StackIssueCounts:
         return self._archived[kind] + sum(n for (k, _), n in self._counts.items() if k is kind)
 
     def explained(
-        self, call_graph: str, jit_dumps: bool = False, lost: int = 0, dwarf_fails: bool = False
+        self, call_graph: str, lost: int = 0, dwarf_fails: bool = False
     ) -> tuple[StackIssue, ...]:
         """Return all issues with their causes and fixes, the most frequent first.
 
-        ``jit_dumps`` says whether a target writes a JIT dump. ``lost`` is the number of records
-        that did not fit into perf's buffers. ``dwarf_fails`` means that DWARF was tried and did not
-        help.
+        ``lost`` is the number of records that did not fit into perf's buffers. ``dwarf_fails``
+        means that DWARF was tried and did not help.
         """
         issues = [
             StackIssue(
                 kind,
                 culprit,
                 samples,
-                *_explain(kind, culprit, call_graph, jit_dumps),
+                *_explain(kind, culprit, call_graph),
                 runtime=_runtime_name(culprit),
             )
             for (kind, object_name), samples in self._counts.items()
@@ -164,9 +159,7 @@ class StackIssueCounts:
         return tuple(sorted(issues, key=lambda issue: -issue.samples))
 
 
-def _explain(
-    kind: StackIssueKind, culprit: str, call_graph: str, jit_dumps: bool
-) -> tuple[str, str]:
+def _explain(kind: StackIssueKind, culprit: str, call_graph: str) -> tuple[str, str]:
     """Return the cause of an issue, and its fix."""
     if culprit == _NO_STACK:
         if os.geteuid():
@@ -176,18 +169,18 @@ def _explain(
     if kind is StackIssueKind.MISSING_CALLER:
         return f"{culprit} keeps no frame pointers, so its callers are skipped", TRY_DWARF
     if kind is StackIssueKind.TRUNCATED:
-        return _explain_truncated(culprit, frame_pointers, jit_dumps)
-    return _explain_unsymbolized(culprit, frame_pointers, jit_dumps)
+        return _explain_truncated(culprit, frame_pointers)
+    return _explain_unsymbolized(culprit, frame_pointers)
 
 
-def _explain_unsymbolized(culprit: str, frame_pointers: bool, jit_dumps: bool) -> tuple[str, str]:
+def _explain_unsymbolized(culprit: str, frame_pointers: bool) -> tuple[str, str]:
     if culprit.startswith("[kernel"):
         return _explain_kernel()
     if culprit == UNKNOWN_SYMBOL:
         cause = "addresses outside of every mapped file"
         return cause, TRY_DWARF if frame_pointers else _NO_FIX
     if JIT_CODE.fullmatch(culprit):
-        return _explain_full_tmp() or _explain_unsymbolized_jit(culprit, jit_dumps)
+        return _explain_full_tmp() or _explain_unsymbolized_jit(culprit)
     if culprit.endswith(_DELETED):
         return _explain_replaced(culprit)
     for interpreter in interpreters_in(culprit):
@@ -203,7 +196,7 @@ def _explain_unsymbolized(culprit: str, frame_pointers: bool, jit_dumps: bool) -
     return f"{culprit} has no symbols", hint
 
 
-def _explain_truncated(culprit: str, frame_pointers: bool, jit_dumps: bool) -> tuple[str, str]:
+def _explain_truncated(culprit: str, frame_pointers: bool) -> tuple[str, str]:
     if culprit == _MAX_STACK:
         if frame_pointers:
             cause = f"the kernel truncates stacks at {max_stack_depth()} frames ({_MAX_STACK})"
@@ -214,10 +207,10 @@ def _explain_truncated(culprit: str, frame_pointers: bool, jit_dumps: bool) -> t
     if culprit in _DATA_MAPPINGS:
         return "unwinding lost its way, and reached data", TRY_DWARF if frame_pointers else _NO_FIX
     if JIT_CODE.fullmatch(culprit):
-        return _explain_full_tmp() or _explain_truncated_jit(culprit, frame_pointers, jit_dumps)
+        return _explain_full_tmp() or _explain_truncated_jit(culprit, frame_pointers)
     if frame_pointers:
         return _explain_missing_frame_pointers(culprit)
-    return _explain_dwarf_failure(culprit, jit_dumps)
+    return _explain_dwarf_failure(culprit)
 
 
 def _explain_missing_frame_pointers(culprit: str) -> tuple[str, str]:
@@ -231,11 +224,9 @@ def _explain_missing_frame_pointers(culprit: str) -> tuple[str, str]:
     return cause, f"{TRY_DWARF} without -X perf"
 
 
-def _explain_dwarf_failure(culprit: str, jit_dumps: bool) -> tuple[str, str]:
+def _explain_dwarf_failure(culprit: str) -> tuple[str, str]:
     if culprit.endswith(_DELETED):
         return _explain_replaced(culprit)
-    if jit_dumps:
-        return _explain_full_tmp() or _UNFLUSHED_SYMBOLS
     if culprit == _PYTHON_CODE:
         cause = "python -X perf writes no unwind tables"
         return cause, "run it without -X perf, which kvtop does not need"
@@ -263,7 +254,7 @@ def _runtime_name(culprit: str) -> str:
     return "" if runtime is None else runtime.name
 
 
-def _explain_unsymbolized_jit(culprit: str, jit_dumps: bool) -> tuple[str, str]:
+def _explain_unsymbolized_jit(culprit: str) -> tuple[str, str]:
     pid = _map_pid(culprit)
     runtime = None if pid is None else runtime_of(pid)
     if pid is not None and has_perf_map(pid):
@@ -274,16 +265,12 @@ def _explain_unsymbolized_jit(culprit: str, jit_dumps: bool) -> tuple[str, str]:
     if runtime is not None:
         cause = f"compiled by {runtime.name} without a map"
         return cause, runtime.enable_map_hint.format(pid=pid)
-    if jit_dumps:
-        return _UNFLUSHED_SYMBOLS
     return "compiled by a JIT without a map", _NO_FIX
 
 
-def _explain_truncated_jit(culprit: str, frame_pointers: bool, jit_dumps: bool) -> tuple[str, str]:
+def _explain_truncated_jit(culprit: str, frame_pointers: bool) -> tuple[str, str]:
     pid = _map_pid(culprit)
     runtime = None if pid is None else runtime_of(pid)
-    if runtime is None and jit_dumps:
-        return _UNFLUSHED_SYMBOLS
     subject = f"code compiled by {runtime.name if runtime is not None else 'a JIT'}"
     keep = runtime.frame_pointer_hint if runtime is not None else ""
     if frame_pointers:

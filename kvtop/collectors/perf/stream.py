@@ -133,7 +133,6 @@ class Stream(RecordStream):
     def __init__(
         self,
         command: Sequence[str],
-        pids: tuple[int, ...],
         rewriter: Rewriter,
         control: Control,
         parser: ScriptParser,
@@ -143,13 +142,11 @@ class Stream(RecordStream):
         super().__init__(command, control)
         self._python_stacks = python_stacks
         self.rewriter = rewriter
-        self._targets = pids
         self._parser = parser
         self._deliver = deliver
 
     async def begin(self, stack: AsyncExitStack) -> tuple[Child, ...]:
         """Start ``perf script``."""
-        stack.callback(self.rewriter.dumps.close)
         source, self._script_in = open_pipe(stack)
         self._script_out, sink = open_pipe(stack)
         # Pin the size of the stdout buffer: glibc uses the page size, which may be larger.
@@ -167,7 +164,6 @@ class Stream(RecordStream):
     async def until_end(self, pump: asyncio.Task[None]) -> None:
         """Wait until either perf process ends, then read the remaining samples."""
         reading = asyncio.create_task(self._read(self._script_out.fileno()))
-        dump_search = asyncio.create_task(self._find_dumps())
         try:
             await asyncio.wait((pump, reading), return_when=asyncio.FIRST_COMPLETED)
             # Closing the pipes makes both perf processes exit.
@@ -175,7 +171,7 @@ class Stream(RecordStream):
             self._script_in.close()
             await asyncio.wait((reading,), timeout=_SCRIPT_DRAIN_SECONDS)
         finally:
-            await cancel(pump, reading, dump_search)
+            await cancel(pump, reading)
             # With both pipes closed, perf script cannot block while it cleans up.
             self._script_in.close()
             self._script_out.close()
@@ -191,15 +187,8 @@ class Stream(RecordStream):
 
     async def _pump(self, source: int) -> None:
         await super()._pump(source)
-        if output := self.rewriter.finish(time.monotonic()):
+        if output := self.rewriter.finish():
             await write_all(self._script_in.fileno(), output)
-
-    async def _find_dumps(self) -> None:
-        """Look for JIT dumps that perf missed between reading mappings and recording new ones."""
-        await self._control.attached.wait()
-        self.rewriter.dumps.discover(self._targets)
-        await asyncio.sleep(1.0)
-        self.rewriter.dumps.discover(self._targets)
 
     async def _read(self, source: int) -> None:
         while True:

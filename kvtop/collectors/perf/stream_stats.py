@@ -53,9 +53,8 @@ class StreamStats:
 
     def issues(self) -> tuple[StackIssue, ...]:
         """Return the stack issues so far, the most frequent first."""
-        jit_dumps = self._rewriter is not None and self._rewriter.dumps.opened > 0
         lost, unwinding = self._counts()["lost"], self._unwinding
-        return self._parser.issues.explained(unwinding.mode, jit_dumps, lost, unwinding.dwarf_fails)
+        return self._parser.issues.explained(unwinding.mode, lost, unwinding.dwarf_fails)
 
     def most_common_truncation(self) -> StackIssue:
         """Return the main cause of truncated stacks. There must be at least one such stack."""

@@ -17,7 +17,6 @@ import weakref
 from pathlib import Path
 
 from kvtop.collectors.perf import pipe
-from kvtop.collectors.perf.jit.injector import JIT_OBJECT_DIRECTORY, JitObjects
 from kvtop.collectors.perf.pipe import EventAttr, MmapRecord, Record
 from kvtop.collectors.perf.synthetic_records import (
     hide_perf_map,
@@ -31,7 +30,6 @@ from kvtop.linux.procfs import proc_link, read_mappings, shares_mount_namespace
 
 VDSO = "[vdso]"
 _DIRECTORY = f"/proc/{os.getpid()}/task/{os.getpid()}/fd/"
-"""This differs from `JIT_OBJECT_DIRECTORY`, so that a path shows which kind of file it is."""
 _DELETED = b" (deleted)"
 MAX_TOTAL_BYTES = 1 << 30
 """Held files are copied to disk beside each perf.data, and a sparse one can claim any size."""
@@ -45,16 +43,15 @@ class SubstituteFiles:
     """The open files that perf reads instead. Streams of the same processes share them."""
 
     def __init__(self) -> None:
-        self.jit = JitObjects()
-        self.names = {JIT_OBJECT_DIRECTORY: "jit"}
-        """Display names by the path or directory that perf script prints."""
+        self.names: dict[str, str] = {}
+        """Display names by the path that perf script prints."""
         self._descriptors: dict[_Key, int | None] = {}
         """None stands for a file that cannot be opened, or is too large."""
         self._total_bytes = 0
         self._first_file_of_path: dict[tuple[bytes, int], bytes] = {}
         """The first file ID seen for each path, separately for inodes and build IDs."""
         # A collector that is cancelled before it starts never gets to call close().
-        self._closer = weakref.finalize(self, _close, self._descriptors, self.jit)
+        self._closer = weakref.finalize(self, _close, self._descriptors)
         self._remember((VDSO.encode(), b""), _copy_vdso())
 
     def substitute(self, record: Record, attr: EventAttr) -> Record:
@@ -115,8 +112,7 @@ def _key(mapped: MmapRecord) -> _Key:
     return mapped.filename, b"" if mapped.filename == VDSO.encode() else mapped.file
 
 
-def _close(descriptors: dict[_Key, int | None], jit: JitObjects) -> None:
-    jit.close()
+def _close(descriptors: dict[_Key, int | None]) -> None:
     for fd in descriptors.values():
         if fd is not None:
             os.close(fd)

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from kvtop.collectors.perf import pipe
 from kvtop.collectors.perf.pipe import HEAD, MMAP2_BODY, EventAttr, MmapRecord, Record, as_record
 from kvtop.collectors.symbols.perf_map import UNREADABLE_DIRECTORY
+from kvtop.linux.procfs import read_mappings
 
 _USER_MODE = 2
 ROUND = struct.pack("=IHH", pipe.FINISHED_ROUND, 0, 8)
@@ -34,6 +35,25 @@ def make_mmap2(mapped: MmapRecord, attr: EventAttr, time_ns: int) -> bytes:
     )
     body += name + attr.sample_id(mapped.pid, mapped.tid, time_ns)
     return HEAD.pack(pipe.MMAP2, _USER_MODE, 8 + len(body)) + body
+
+
+def current_mappings(pid: int, attr: EventAttr, time_ns: int) -> list[Record]:
+    """Return an MMAP2 record for each current file mapping of a process.
+
+    They replace lost records, without which perf script could not unwind the process's stacks.
+    """
+    records = []
+    for mapping in read_mappings(pid):
+        name = os.fsencode(mapping.file)
+        if not name.startswith((b"/", b"[vdso]")):
+            continue
+        device = (int(number, 16) for number in mapping.device.split(":"))
+        file = struct.pack("=IIQ", *device, mapping.inode)
+        mapped = MmapRecord(
+            pid, pid, mapping.start, mapping.end - mapping.start, mapping.offset, name, file
+        )
+        records.append(as_record(make_mmap2(mapped, attr, time_ns)))
+    return records
 
 
 def file_id(status: os.stat_result) -> bytes:

@@ -85,10 +85,10 @@ def choose_call_graph(pids: Sequence[int], requested: str = "auto") -> str:
         return requested
     if EVERY_PID in pids and is_large_machine():
         return "fp"
-    supports = [python_support(pid) for pid in pids]
-    if platform.machine() == "aarch64" and not any(s.jit_dump for s in supports):
+    if platform.machine() == "aarch64":
         return "fp"
-    if any(s.is_python and (s.jit_dump or not s.perf_map) for s in supports):
+    supports = [python_support(pid) for pid in pids]
+    if any(s.is_python and not s.perf_map for s in supports):
         return "dwarf"
     lacks_tables = any(s.perf_map for s in supports) or any(
         runtime_of(pid) is not None

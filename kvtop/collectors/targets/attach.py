@@ -31,7 +31,6 @@ from kvtop.util import redact
 from kvtop.util.sanitize import safe_text
 
 _PYTHON = re.compile(r"(?:^|/)(?:python|pypy)[\d.]*[a-z]*$")
-_JIT_DUMP = re.compile(r"/jit-\d+\.dump$", re.MULTILINE)
 _LIBPYTHON = re.compile(r"/(?:libpython[\d.]+[a-z]*\.so[\d.]*|python[\d.]*[a-z]*)$", re.MULTILINE)
 _MAX_USER_NAME_LENGTH = 60
 
@@ -44,8 +43,6 @@ class PythonSupport(Struct, frozen=True):
     """Whether a process is Python, and how it exposes its functions to perf."""
 
     is_python: bool
-    jit_dump: bool
-    """Started with -X perf_jit (3.13 or newer), which gives symbols and complete stacks."""
     perf_map: bool
     """Started with -X perf (3.12 or newer), which gives symbols but needs frame pointers."""
 
@@ -74,12 +71,10 @@ def attachable(pid: int) -> bool:
 def python_support(pid: int) -> PythonSupport:
     """Inspect a process's mappings and command line for Python and its perf support."""
     maps = proc_text(f"{live_task(pid)}/maps")
-    jit = _JIT_DUMP.search(maps) is not None
     command = arguments(pid)
     is_python = _LIBPYTHON.search(maps) is not None
     is_python = is_python or bool(command and _PYTHON.search(command[0]))
-    perf_map = is_python and not jit and has_perf_map(pid)
-    return PythonSupport(is_python, is_python and jit, perf_map)
+    return PythonSupport(is_python, is_python and has_perf_map(pid))
 
 
 def target_of(pid: int) -> Target:
@@ -114,7 +109,7 @@ def target_of(pid: int) -> Target:
         pid,
         Role.OTHER,
         command,
-        python_frames=support.jit_dump or support.perf_map,
+        python_frames=support.perf_map,
         executable=executable,
         started_as=started_as,
     )

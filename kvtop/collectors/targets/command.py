@@ -56,7 +56,7 @@ _LINES_KEPT = 1000
 _CHUNK_BYTES = 1 << 16
 _MAX_CHUNKS_PER_READ = 16
 _PYTHON = re.compile(r"(^|/)(python|pypy)[\d.]*[a-z]*$")
-_PERF_OPTION = re.compile(r" -X ?perf(_jit)?( |$)")
+_PERF_OPTION = re.compile(r" -X ?perf( |$)")
 _LAUNCHER_COMM = "kvtop-launcher"
 _LAUNCHER = f"""
 import os, resource, signal, sys, time
@@ -200,9 +200,8 @@ class Command:
     @property
     def call_graph(self) -> str:
         """The value of --call-graph that suits the program."""
-        match = _PERF_OPTION.search(" ".join(self.argv))
         # The trampolines of -X perf have no unwind tables.
-        is_under_perf = _is_python(self._program) and match is not None and not match[1]
+        is_under_perf = _is_python(self._program) and self._has_perf_option
         program = Path(self._program)
         if is_under_perf or is_runtime(program):
             return "fp"

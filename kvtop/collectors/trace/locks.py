@@ -123,7 +123,7 @@ class _Recording(Stream):
             substitutes, filter=lambda records: self._waits.feed(records, time.monotonic_ns())
         )
         command = locks_command(pids, call_graph, has_kernel_locks)
-        super().__init__(command, pids, rewriter, self.timer, parser, self._add_samples)
+        super().__init__(command, rewriter, self.timer, parser, self._add_samples)
 
     def _add_samples(self, samples: list[StackSample]) -> None:
         for sample in samples:

@@ -27,7 +27,7 @@ class Target(Struct, frozen=True):
     role: Role
     command: str = ""
     python_frames: bool = False
-    """Whether it names its Python functions to perf, under ``-X perf`` or ``-X perf_jit``."""
+    """Whether it names its Python functions to perf, under ``-X perf``."""
     parent: int | None = None
     """The target that this one descends from, and whose counters therefore include it."""
     executable: str = ""

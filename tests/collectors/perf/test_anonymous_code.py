@@ -8,10 +8,10 @@ import struct
 import pytest
 
 from kvtop.collectors.perf import pipe
-from kvtop.collectors.perf.jit.anonymous_code import AnonymousCode, without_repeated_leaf
+from kvtop.collectors.perf.anonymous_code import AnonymousCode, without_repeated_leaf
 from kvtop.collectors.perf.pipe import EventAttr, MmapRecord, Record, as_record
 from kvtop.collectors.perf.synthetic_records import make_mmap2
-from tests.collectors.perf.test_jit import event
+from tests.collectors.perf.records import event
 
 pytestmark = pytest.mark.skipif(platform.machine() != "x86_64", reason="uses x86-64 registers")
 

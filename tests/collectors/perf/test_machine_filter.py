@@ -12,7 +12,7 @@ from kvtop.collectors.perf.pipe import MmapRecord, Record, as_record
 from kvtop.collectors.perf.synthetic_records import ROUND, make_mmap2
 from kvtop.collectors.perf.unwinding import Unwinding
 from kvtop.linux.procfs import EVERY_PID
-from tests.collectors.perf.test_jit import ATTR, event
+from tests.collectors.perf.records import ATTR, event
 
 PID = 5_000_000
 END = as_record(ROUND)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import base64
 import json
-import shlex
 import shutil
 import subprocess
 import sys
@@ -17,7 +16,6 @@ from pathlib import Path
 import pytest
 
 from kvtop.collectors.perf.record import PerfRecord
-from kvtop.linux.procfs import descendants
 from kvtop.model.events import Event, PipelineStats
 from kvtop.util.async_tasks import cancel
 from kvtop.workload.supervisor.plan import free_ports
@@ -30,7 +28,6 @@ from tests.collectors.helpers import (
     read_line,
     until,
 )
-from tests.environment import needs_perf_jit
 
 pytestmark = [pytest.mark.e2e, needs_perf]
 NODE_SOURCE = """
@@ -46,15 +43,6 @@ for (;;) hotNumbers(300000);
 
 
 INTERPRETER = Path(sys.executable).resolve()
-FLUSHING = """
-import ctypes, threading, time
-def busy():
-    for _ in range(10000): pass
-def flush():
-    while not time.sleep(0.05): ctypes.CDLL(None).fflush(None)
-threading.Thread(target=flush, daemon=True).start()
-while True: busy()
-"""
 
 
 class Profile(CollectedEvents):
@@ -176,19 +164,3 @@ def container(*options: str) -> list[str]:
 
 def is_running(pid: int, program: Path) -> bool:
     return Path(f"/proc/{pid}/exe").readlink().name == program.name
-
-
-@needs_perf_jit
-async def test_python_functions_in_a_container_have_symbols() -> None:
-    # The container sees neither kvtop's processes nor its files.
-    command = f"exec {shlex.quote(str(INTERPRETER))} -X perf_jit -c '{FLUSHING}'"
-    inside = ["sh", "-c", f"mount -t tmpfs none /tmp && {command}"]
-    own_pids = "--pid", "--mount-proc", "--fork", "--kill-child"
-    with processes([*container(*own_pids), *inside]) as (outer,):
-        await until(lambda: descendants(outer.pid))
-        python = descendants(outer.pid)[0]
-        await until(lambda: "/jit-" in Path(f"/proc/{python}/maps").read_text())
-        profile = Profile(python, "auto")
-        await profile.run(200)
-    assert profile.share(lambda names: "busy" in names) > 0.9
-    assert profile.stats.truncated <= 0.1 * profile.stats.samples

@@ -13,7 +13,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.collectors.perf.jit.injector import JIT_OBJECT_DIRECTORY
 from kvtop.collectors.perf.pipe import (
     AUXTRACE,
     COMM,
@@ -41,7 +40,6 @@ from kvtop.collectors.perf.pipe import (
 )
 from kvtop.collectors.perf.raw_buffer import RawSampleBuffer
 from kvtop.collectors.perf.synthetic_records import forget_mappings, make_mmap2
-from kvtop.linux.memfd import memfd_create
 from kvtop.linux.output_files import existing_directory
 
 TID, TIME, ID, IDENTIFIER = 1 << 1, 1 << 2, 1 << 6, 1 << 16
@@ -222,24 +220,6 @@ def test_a_saved_file_has_all_metadata_followed_by_the_recent_samples(tmp_path: 
     assert [r.type for r in parsed] == [MMAP2, SAMPLE, SAMPLE]
     assert parsed[-1].data[8:] == bytes([4] * 8)
     assert [path.name for path in tmp_path.iterdir()] == ["perf.data"]
-
-
-def test_jit_objects_are_copied_afresh_for_each_save(tmp_path: Path) -> None:
-    """A descriptor number from an earlier save may refer to other functions by now."""
-    for content in (b"first", b"second"):
-        object_file = memfd_create("object")
-        os.write(object_file, content)
-        buffer = make_buffer()
-        buffer.keep(mapping(7, f"{JIT_OBJECT_DIRECTORY}{object_file}".encode()), 0.0)
-        directory = tmp_path / content.decode()
-        save(buffer, directory, 0.0)
-        os.close(object_file)
-        (parsed,) = written(directory / "perf.data")
-        mapped = read_mmap2(parsed.data)
-        assert mapped is not None and (mapped.pid, mapped.address) == (7, 0x1000)
-        assert attr().time_of(parsed) == 5
-        copy = Path(os.fsdecode(mapped.filename))
-        assert copy.parent == directory / "perf.data.jit" and copy.read_bytes() == content
 
 
 def test_the_vdso_is_copied_only_for_perf_annotate(tmp_path: Path) -> None:

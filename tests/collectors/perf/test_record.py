@@ -25,7 +25,6 @@ from kvtop.linux.permissions import call_graph_options
 from kvtop.linux.subprocesses import output_of
 from kvtop.model.events import Health, Marker, StackSample
 from tests.collectors.helpers import (
-    FIXTURES,
     CollectedEvents,
     compiled,
     needs_perf,
@@ -35,16 +34,11 @@ from tests.collectors.helpers import (
     send_line,
     until,
 )
-from tests.environment import PERF_EVENT_PARANOID, needs_perf_jit
+from tests.environment import PERF_EVENT_PARANOID
 from tests.faults.helpers import put_before_perf
 from tests.machine import NOBODY, on_machine
 
 pytestmark = [pytest.mark.e2e, needs_perf]
-
-
-def remove_dump(pid: int) -> None:
-    """Delete the dump that a process wrote under -X perf_jit."""
-    Path(f"/tmp/jit-{pid}.dump").unlink()
 
 
 class Live(CollectedEvents):
@@ -121,57 +115,19 @@ async def test_perf_does_not_spin_after_a_target_exits(spin_program: str) -> Non
             assert used < 0.4 * (time.monotonic() - began)
 
 
-@needs_perf_jit
-async def test_python_functions_have_symbols_after_late_calls_and_a_restart() -> None:
-    family = [sys.executable, str(FIXTURES / "python_family.py")]
-    with processes(family) as (parent,):
-        read_line(parent)
-        dumps = []
-        async with live([parent.pid], "dwarf") as run:
-            pids = []
-            for commands in (b"start", b"kill\nstart"):
-                send_line(parent, commands)
-                pids.append(int(read_line(parent)))
-                dumps.append(Path(f"/tmp/jit-{pids[-1]}.dump"))
-                pid = pids[-1]
-                # Stacks are truncated until the function's symbol has been flushed and read.
-                await run.next_samples(
-                    1, lambda s, p=pid: s.pid == p and "called_late" in run.symbols(s)
-                )
-                samples = await run.next_samples(200, lambda s, p=pid: s.pid == p)
-                complete = [s for s in samples if not run.table.is_truncated(s.stack)]
-                assert len(complete) >= 0.95 * len(samples)
-                symbols = {name for s in complete for name in run.symbols(s)}
-                assert {"hot_outer", "hot_inner", "called_late", "_start"} <= symbols
-            assert pids[0] != pids[1]
-            send_line(parent, b"quit")
-            await until(lambda: bool(run.statuses) and "exited" in run.statuses[-1].reason)
-        for dump in dumps:
-            dump.unlink()
-            # perf inject would have left one of these per function.
-            assert not jit_objects(dump)
-
-
-@needs_perf_jit
-async def test_python_functions_have_symbols_after_records_were_lost_at_startup(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+async def test_truncated_stacks_recover_after_perf_reports_a_loss(
+    spin_program: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The lost records include the mapping of the JIT dump."""
+    """The lost records are the mappings of libc, so the innermost frames still have names."""
     # Keep the mapping's sample ID trailer, because perf 7 rejects a record without one.
     end = "data[data.index(0, 64) // 8 * 8 + 8 :]"
     lost = f'struct.pack("=IHH", {LOST}, 0, 24 + len({end})), struct.pack("=QQ", 1, 9) + {end}'
-    lossy_perf = LOSSY_PERF.format(condition='b"/jit-" in data', instead=lost)
+    lossy_perf = LOSSY_PERF.format(condition='b"/libc." in data', instead=lost)
     put_before_perf(tmp_path, lossy_perf, monkeypatch)
-    with processes([sys.executable, str(FIXTURES / "python_family.py")]) as (parent,):
-        read_line(parent)
-        async with live([parent.pid], "dwarf") as run:
-            # Wait until the search for dumps at startup is over.
-            await asyncio.sleep(2.0)
-            send_line(parent, b"start")
-            pid = int(read_line(parent))
-            await run.next_samples(50, lambda s: s.pid == pid and "hot_outer" in run.symbols(s))
-            send_line(parent, b"quit")
-    remove_dump(pid)
+    with processes(["sh", "-c", f"read _; exec {spin_program}"]) as (program,):
+        async with live([program.pid], "dwarf") as run:
+            send_line(program, b"")
+            await run.next_samples(20, lambda s: {"_start", "main"} <= set(run.symbols(s)))
 
 
 async def test_recent_samples_can_be_saved_and_read_by_perf(
@@ -209,21 +165,20 @@ async def test_a_saved_profile_includes_a_replaced_program(
     assert re.search(r"\bserver +\[\.\] leaf\b", text)
 
 
-@needs_perf_jit
-async def test_a_restarted_perf_follows_existing_children() -> None:
-    family = [sys.executable, str(FIXTURES / "python_family.py")]
-    with processes(family) as (parent,):
-        read_line(parent)
+async def test_a_restarted_perf_follows_existing_children(spin_program: str) -> None:
+    script = f"read _; {spin_program} & echo $!; read _; kill $!"
+    with processes(["sh", "-c", script]) as (parent,):
         async with live([parent.pid], "dwarf") as run:
-            send_line(parent, b"start")
+            send_line(parent, b"")
             child = int(read_line(parent))
-            await run.next_samples(20, lambda s: s.pid == child)
-            os.kill(run.record.child_pids[0], signal.SIGKILL)
-            await until(lambda: any(isinstance(e, Marker) for e in run.events))
-            await run.next_samples(1, lambda s: s.pid == child and "hot_inner" in run.symbols(s))
-            send_line(parent, b"quit")
+            try:
+                await run.next_samples(20, lambda s: s.pid == child)
+                os.kill(run.record.child_pids[0], signal.SIGKILL)
+                await until(lambda: any(isinstance(e, Marker) for e in run.events))
+                await run.next_samples(1, lambda s: s.pid == child and "leaf" in run.symbols(s))
+            finally:
+                send_line(parent, b"")
             await until(lambda: "exited" in run.statuses[-1].reason)
-        remove_dump(child)
 
 
 async def test_a_killed_perf_leaves_no_file() -> None:
@@ -245,61 +200,26 @@ async def test_a_killed_perf_leaves_no_file() -> None:
     await until(lambda: vdso_files() <= left)  # other perf processes remove their own
 
 
-@needs_perf_jit
-async def test_stacks_may_be_deeper_than_perf_shows_by_default() -> None:
-    code = (
-        "import ctypes, time\n"
-        "def deep(n):\n"
-        "    return deep(n - 1) if n else sum(range(100_000))\n"
-        "while True: deep(50), ctypes.CDLL(None).fflush(None)\n"
-    )
-    with processes([sys.executable, "-X", "perf_jit", "-c", code]) as (program,):
+RECURSION = """
+void deep(int n) { if (n) deep(n - 1); else for (;;); }
+int main(void) { deep(200); }
+"""
+
+
+async def test_stacks_may_be_deeper_than_perf_shows_by_default(tmp_path: Path) -> None:
+    source, binary = tmp_path / "deep.c", tmp_path / "deep"
+    source.write_text(RECURSION)
+    assert (await output_of(["cc", "-O0", "-o", str(binary), str(source)], 60))[0] == 0
+    with processes([str(binary)]) as (program,):
         async with live([program.pid], "dwarf,65528") as run:
             samples = await run.next_samples(100, lambda s: s.pid == program.pid)
     depths = [run.symbols(s).count("deep") for s in samples if not run.table.is_truncated(s.stack)]
     assert len(depths) >= 0.9 * len(samples)
-    assert max(depths) == 51
-    assert max(len(run.table.frames(s.stack)) for s in samples) > 127
-
-
-@needs_perf_jit
-async def test_short_lived_threads_have_complete_stacks_and_symbols() -> None:
-    """Each thread runs its own function, which is compiled when the thread starts."""
-    code = (
-        "import ctypes, threading, time\n"
-        "flush = ctypes.CDLL(None).fflush\n"
-        "def spin(end):\n"
-        "    while time.thread_time() < end: sum(range(2000))\n"
-        "print('ready', flush=True)\n"
-        "for n in range(10_000):\n"
-        "    exec(f'def thread_{n}(): spin(0.2)', globals())\n"
-        "    thread = threading.Thread(target=globals().pop(f'thread_{n}'))\n"
-        "    thread.start()\n"
-        "    while thread.is_alive(): flush(None), time.sleep(0.03)\n"
-    )
-    with processes([sys.executable, "-X", "perf_jit", "-c", code]) as (program,):
-        # perf misses mappings that are created while it attaches, so wait for the dump.
-        assert read_line(program)
-        async with live([program.pid], "dwarf") as run:
-            await run.next_samples(20, lambda s: True)
-            samples = await run.next_samples(300, lambda s: s.tid != s.pid)
-    complete = [s for s in samples if not run.table.is_truncated(s.stack)]
-    assert len(complete) >= 0.95 * len(samples)
-    functions_by_tid = {
-        s.tid: {n for n in run.symbols(s) if re.fullmatch(r"thread_\d+", n)} for s in complete
-    }
-    assert len(functions_by_tid) >= 5
-    # No thread seems to run another one's function.
-    names = [name for functions in functions_by_tid.values() for name in functions]
-    assert len(names) == len(set(names)) >= 0.6 * len(functions_by_tid)
+    assert max(depths) == 201
 
 
 def vdso_files() -> set[Path]:
     return set(Path("/tmp").glob("perf-vdso.so-*"))
-
-
-def jit_objects(dump: Path) -> list[Path]:
-    return list(dump.parent.glob(f"jitted-{dump.stem.removeprefix('jit-')}-*"))
 
 
 async def test_a_single_sample_does_not_wait_for_the_next() -> None:

@@ -1,4 +1,4 @@
-"""Tests the order in which the rewriter forwards records: JIT symbols before their samples."""
+"""Tests which records the rewriter forwards, and in what order."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from kvtop.collectors.perf.substitute_files import SubstituteFiles
 from kvtop.collectors.perf.synthetic_records import ROUND
 from kvtop.collectors.proc.blocked_stacks import Callchain
 from kvtop.model.profile.stacks import StackTable
-from tests.collectors.perf.test_jit import ATTR, HEADER, event, load, mmap2
+from tests.collectors.perf.records import ATTR, event
 
 
 @pytest.fixture
@@ -40,7 +40,6 @@ def rewriter() -> Iterator[Rewriter]:
     rewriter = Rewriter(substitutes)
     rewriter.attr = ATTR
     yield rewriter
-    rewriter.dumps.close()
     substitutes.close()
 
 
@@ -61,18 +60,7 @@ def forward(rewriter: Rewriter, *records: Record, now: float) -> list[str | int]
             forwarded.append(ATTR.time_of(record))
         else:
             forwarded.append(Path(os.fsdecode(mapped.filename)).name if mapped else "round")
-    return ["name" if isinstance(item, str) and item.isdigit() else item for item in forwarded]
-
-
-def test_a_new_dump_is_read_before_each_batch(rewriter: Rewriter, tmp_path: Path) -> None:
-    dump = tmp_path / "jit-7.dump"
-    dump.write_bytes(HEADER)
-    dump_mapping = mmap2(os.getpid(), os.fsencode(dump))
-    assert forward(rewriter, sample(2), dump_mapping, now=100) == [2, "jit-7.dump"]
-
-    dump.write_bytes(HEADER + load(b"py::f:/x.py", time=4))
-
-    assert forward(rewriter, sample(5), now=100.01) == ["name", 5]
+    return forwarded
 
 
 def test_lost_records_are_not_scaled_like_samples(rewriter: Rewriter) -> None:
@@ -93,29 +81,10 @@ def test_the_records_that_a_filter_drops_have_arrived_too() -> None:
     substitutes = SubstituteFiles()
     rewriter = Rewriter(substitutes, filter=lambda records: [])
 
-    forward(rewriter, sample(1), mmap2(7, b"/bin/x"), now=1)
+    forward(rewriter, sample(1), sample(2), now=1)
 
     assert rewriter.records == 2
     substitutes.close()
-
-
-def test_jit_mappings_are_interleaved_with_samples_by_time(
-    rewriter: Rewriter, tmp_path: Path
-) -> None:
-    """A mapping that came early would make perf script advance its clock too far."""
-    dump = tmp_path / "jit-7.dump"
-    loads = [load(b"py::f:/x.py", time_ns * 4096, time_ns) for time_ns in (4, 6, 6, 9)]
-    dump.write_bytes(HEADER + b"".join(loads))
-    records = [
-        mmap2(os.getpid(), os.fsencode(dump)),
-        sample(3),
-        sample(5),
-        as_record(ROUND),
-        sample(6),
-    ]
-    forwarded = forward(rewriter, *records, now=1)
-    assert forwarded == ["jit-7.dump", 3, "name", 5, "round", "name", "name", 6]
-    assert forward(rewriter, sample(10), now=120) == ["name", 10]
 
 
 def fork(pid: int, tid: int, time_ns: int) -> Record:

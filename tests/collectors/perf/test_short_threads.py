@@ -23,7 +23,7 @@ from tests.collectors.helpers import (
     running,
     until,
 )
-from tests.collectors.perf.test_jit import ATTR, event
+from tests.collectors.perf.records import ATTR, event
 from tests.environment import Capability, needs_all_cpus, needs_capability
 from tests.faults.helpers import put_before_perf
 

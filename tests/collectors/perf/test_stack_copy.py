@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import platform
 import struct
 
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -19,8 +17,7 @@ from kvtop.collectors.perf.pipe import (
 )
 from tests.collectors.perf.test_pipe import record
 
-TID, TIME, REGS, STACK, SOURCE = 1 << 1, 1 << 2, 1 << 12, 1 << 13, 1 << 15
-POINTER = 0x7000
+TID, TIME, STACK, SOURCE = 1 << 1, 1 << 2, 1 << 13, 1 << 15
 
 
 @given(st.integers(0, 64), st.booleans())
@@ -55,32 +52,3 @@ def test_a_sample_with_another_layout_is_unchanged(body: bytes) -> None:
     data = record(SAMPLE, body)
     assert trim_stack(data, layout) == data
     assert trim_stack(data, EventAttr(1, 0, TID | TIME, True, False)) == data
-
-
-@pytest.mark.parametrize("trimmed", [False, True])
-@pytest.mark.parametrize(
-    ("code", "left"),
-    [
-        ((), 56),
-        ((POINTER - 8, POINTER + 24, POINTER + 32), 24),
-        ((POINTER - 8, POINTER), 56),
-        ((POINTER + 4096,), 56),
-    ],
-)
-def test_the_copy_ends_where_jit_code_begins(
-    code: tuple[int, ...], left: int, trimmed: bool
-) -> None:
-    """If a thread's stack lies right below JIT code, the kernel copies that code too."""
-    register_mask = 1 | 0b11 << (31 if platform.machine() == "aarch64" else 7)
-    layout = EventAttr(1, 0, TID | TIME | REGS | STACK, True, False, 64, user_regs=register_mask)
-    pid_tid_time = struct.pack("=IIQ", 7, 7, 5)
-    regs = struct.pack("=QQQQ", 2, 1, POINTER, 3)
-    stack = bytes(range(64))
-    data = record(SAMPLE, pid_tid_time + regs + struct.pack("=Q64sQ", 64, stack, 56))
-    if trimmed:
-        data = trim_stack(data, layout)
-    data = trim_stack(data, layout, code)
-    begin = 8 + len(pid_tid_time) + len(regs) + 8
-    assert struct.unpack_from("=Q", data, begin - 8) == (left,)
-    assert data[begin:] == stack[:left] + struct.pack("=Q", left)
-    assert int.from_bytes(data[6:8], "little") == len(data)

@@ -16,14 +16,12 @@ FULL_TMP = {"/tmp": Path("/proc")}
 """Mounts a file system without any free space on /tmp."""
 
 
-def issues_of(
-    frames: list[str], call_graph: str = "fp", jit_dumps: bool = False
-) -> list[StackIssue]:
+def issues_of(frames: list[str], call_graph: str = "fp") -> list[StackIssue]:
     """Return the issues of one stack, which is given leaf first."""
     parser = ScriptParser(StackTable())
     lines = "".join(f"\t{frame}\n" for frame in frames)
     assert len(parser.feed(f"a 1/1 1.0:  5 cycles: \n{lines}\n".encode())) == 1
-    return list(parser.issues.explained(call_graph, jit_dumps))
+    return list(parser.issues.explained(call_graph))
 
 
 def test_a_stack_that_ends_in_the_heap_is_not_blamed_on_a_jit() -> None:
@@ -83,19 +81,16 @@ def test_the_fix_mentions_debuginfod_when_it_is_configured(
 
 
 @pytest.mark.parametrize(
-    ("call_graph", "jit_dumps", "cause", "hint"),
+    ("call_graph", "cause", "hint"),
     [
-        ("fp", False, "x keeps no frame pointers", "dwarf"),
-        ("dwarf", False, "unwinding stopped in x", "--call-graph fp"),
-        ("dwarf", True, "not written", "without -X perf_jit"),
+        ("fp", "x keeps no frame pointers", "dwarf"),
+        ("dwarf", "unwinding stopped in x", "--call-graph fp"),
     ],
 )
-def test_a_truncated_stack_is_explained(
-    call_graph: str, jit_dumps: bool, cause: str, hint: str
-) -> None:
+def test_a_truncated_stack_is_explained(call_graph: str, cause: str, hint: str) -> None:
     frames = ["1 write (/lib/libc.so.6)", "2 work (/bin/x)", "7fff [unknown] ([unknown])"]
 
-    (issue,) = issues_of(frames, call_graph, jit_dumps)
+    (issue,) = issues_of(frames, call_graph)
 
     assert (issue.kind, issue.object) == (StackIssueKind.TRUNCATED, "x")
     assert cause in issue.cause
@@ -120,15 +115,6 @@ def test_truncated_python_stacks_get_python_specific_fixes(
     assert issue.cause.startswith(cause) and hint in issue.hint
 
 
-@pytest.mark.parametrize(
-    "frames",
-    [["7f2a [unknown] (/tmp/perf-77.map)"], ["7f2a [unknown] (/tmp/perf-77.map)", "2 _start (/x)"]],
-)
-def test_a_program_with_a_jit_dump_is_not_told_to_write_a_perf_map(frames: list[str]) -> None:
-    for issue in issues_of(frames, "dwarf", True):
-        assert "not written" in issue.cause and "without -X perf_jit" in issue.hint
-
-
 def test_a_library_in_which_unwinding_stops_is_not_said_to_lack_unwind_tables() -> None:
     (issue,) = issues_of(["1 descend (/lib/libdeep.so)"], "dwarf")
     assert issue.cause == "unwinding stopped in libdeep.so"
@@ -142,19 +128,16 @@ def test_an_empty_stack_suggests_sudo_only_to_ordinary_users() -> None:
 
 
 @pytest.mark.parametrize(
-    ("frames", "call_graph", "jit_dumps"),
+    ("frames", "call_graph"),
     [
-        (["1 write (/lib/libc.so.6)", "2 work (/bin/x)"], "dwarf", True),
-        (["1 write (/lib/libc.so.6)", "2 [unknown] (/tmp/perf-77.map)"], "dwarf", False),
-        (["7f2a [unknown] (/tmp/perf-77.map)", "2 _start (/bin/x)"], "fp", False),
+        (["1 write (/lib/libc.so.6)", "2 [unknown] (/tmp/perf-77.map)"], "dwarf"),
+        (["7f2a [unknown] (/tmp/perf-77.map)", "2 _start (/bin/x)"], "fp"),
     ],
 )
-def test_missing_jit_symbols_are_blamed_on_a_full_tmp(
-    frames: list[str], call_graph: str, jit_dumps: bool
-) -> None:
-    (before,) = issues_of(frames, call_graph, jit_dumps)
+def test_missing_jit_symbols_are_blamed_on_a_full_tmp(frames: list[str], call_graph: str) -> None:
+    (before,) = issues_of(frames, call_graph)
     assert "no space left" not in before.cause
-    (issue,) = on_machine(FULL_TMP, lambda: issues_of(frames, call_graph, jit_dumps))
+    (issue,) = on_machine(FULL_TMP, lambda: issues_of(frames, call_graph))
     assert issue.cause == "/tmp has no space left for JIT symbols"
     assert "restart the program" in issue.hint
 

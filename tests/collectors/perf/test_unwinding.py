@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
-import sys
 import time
 from pathlib import Path
 
@@ -33,7 +32,6 @@ from tests.collectors.helpers import (
     running,
     until,
 )
-from tests.environment import needs_perf_jit
 
 SLEEP = "sleep", "60"
 
@@ -215,23 +213,6 @@ async def test_the_kernel_depth_limit_is_reported_for_deep_stacks(tmp_path: Path
             await until(reasons)
     assert reasons()[0].startswith(f"the kernel truncates stacks at {max_stack_depth()} frames")
     assert "sudo sysctl kernel.perf_event_max_stack=" in reasons()[0]
-
-
-@pytest.mark.e2e
-@needs_perf
-@needs_perf_jit
-@pytest.mark.skipif(sys.version_info >= (3, 14), reason="its stacks end before the trampolines")
-async def test_unflushed_jit_symbols_are_reported_in_the_final_stats() -> None:
-    output = CollectedEvents()
-    work = "def work():\n while True: sum(range(999))\nwork()"
-    with processes([sys.executable, "-X", "perf_jit", "-c", work]) as (process,):
-        record = PerfRecord(output.table, [process.pid], frequency=499)
-
-        async with running(record, output.events.append):
-            await until(lambda: record.forwarded > 100)
-            record.finish()
-            await until(lambda: not record.child_pids)
-        assert "has not written" in of_kind(output.events, PipelineStats)[-1].stack_issues[0].cause
 
 
 @pytest.mark.e2e

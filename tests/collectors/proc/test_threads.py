@@ -43,7 +43,7 @@ from tests.collectors.helpers import (
     send_line,
     until,
 )
-from tests.environment import Capability, needs_capability, needs_perf_jit
+from tests.environment import Capability, needs_capability
 
 pytestmark = pytest.mark.e2e
 
@@ -132,15 +132,6 @@ async def test_waits_match_the_programs_own_log(tmp_path: Path) -> None:
     )
     share = run.seconds_in("sleeps") / (run.seconds_in("sleeps") + run.seconds_in("reads"))
     assert share == pytest.approx(slept / (slept + read), abs=0.05)
-
-
-@needs_perf
-@needs_perf_jit
-async def test_waiting_python_functions_have_symbols() -> None:
-    command = [sys.executable, "-X", "perf_jit", str(FIXTURES / "python_waits.py")]
-    with processes(command) as (program,):
-        async with with_stacks(program.pid) as run:
-            assert (await run.stack_with("naps")).startswith(("_start;", "clone3;"))
 
 
 @needs_perf

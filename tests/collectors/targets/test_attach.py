@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
-import sys
 import threading
 from pathlib import Path
 
@@ -15,8 +14,7 @@ from kvtop.collectors.perf.unwinding import choose_call_graph
 from kvtop.collectors.targets.attach import AttachError, python_support, resolve
 from kvtop.linux.procfs import arguments
 from kvtop.model.events import Role
-from tests.collectors.helpers import processes, read_line, until
-from tests.environment import needs_perf_jit
+from tests.collectors.helpers import processes, until
 
 
 async def test_an_ordinary_process_becomes_a_target() -> None:
@@ -77,14 +75,5 @@ def test_a_kernel_thread_is_refused() -> None:
 
 def test_python_is_detected_by_its_mappings() -> None:
     support = python_support(os.getpid())
-    assert support.is_python and not support.jit_dump
+    assert support.is_python and not support.perf_map
     assert choose_call_graph([os.getpid()]) == "dwarf"
-
-
-@needs_perf_jit
-def test_perf_jit_is_detected_by_its_dump() -> None:
-    command = [sys.executable, "-X", "perf_jit", "-c", "print(1, flush=True); input()"]
-    with processes(command) as (process,):
-        assert read_line(process) == b"1\n"
-        assert resolve([process.pid])[0].python_frames
-        assert choose_call_graph([process.pid]) == "dwarf"

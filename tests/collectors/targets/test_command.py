@@ -298,7 +298,7 @@ async def choices_for(*argv: str | Path) -> Choices:
     [
         (["sleep"], Choices("dwarf")),
         ([sys.executable], Choices("dwarf", is_plain_python=True)),
-        ([sys.executable, "-X", "perf_jit", "app.py"], Choices("dwarf", python_frames=True)),
+        ([sys.executable, "-X", "perf_jit", "app.py"], Choices("dwarf", is_plain_python=True)),
         ([sys.executable, "-X", "perf", "app.py"], Choices("fp", python_frames=True)),
     ],
 )

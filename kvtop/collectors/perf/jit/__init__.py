@@ -1,1 +1,0 @@
-"""Gives ``perf script`` the symbols and unwind tables of JIT-compiled code."""
