@@ -39,7 +39,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--explain", action="store_true", help="add each rule's measurements and thresholds")
     add_one = parser.add_mutually_exclusive_group().add_argument
     add_one("--function", metavar="NAME", help="print a function's callers, callees and lines")
-    add_one("--route", metavar="NAME", help="print a route's outline and slowest requests")
+    add_one("--route", metavar="NAME", help="print a route's table and slowest requests")
     add_limit_argument(parser)
 
 

@@ -8,16 +8,17 @@ from math import inf, nextafter
 
 from msgspec.structs import replace
 
+from kvtop.analysis.outline.tree import MIN_SHARE_OF_CHAIN
 from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.routes import Route, Traffic, measure_traffic
 from kvtop.analysis.requests.stages import Phase
 from kvtop.analysis.requests.table import RouteTable, Row
 from kvtop.compare.blocks import MAX_BLOCKS
 from kvtop.compare.model import MAX_UNATTRIBUTED_SHARE, RouteBlock, RouteCost, RouteRun
-from kvtop.diagnosis.wording.rows import is_query
+from kvtop.diagnosis.wording.phrases import function_name
+from kvtop.diagnosis.wording.rows import is_query, row_phrase
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.state.run_state import RunState
-from kvtop.report.tables.route_table import line_of
 
 _MAX_ROUTES = 20
 """Those with the most time. The collector examines the requests of fewer in each second."""
@@ -70,23 +71,34 @@ def _unattributed_share(table: RouteTable) -> float:
 def _costs(route: Route, table: RouteTable) -> RouteBlock:
     costs: dict[Hashable, RouteCost] = {}
     for row in table.rows:
-        line = line_of(row)
-        function = line.function or next((part.function for part in row.functions), None)
         cost = RouteCost(
-            line.title,
+            _title(row),
             row.phase,
             row.state,
             row.times.mean,
             row.calls or 0.0,
-            function,
+            row.function,
             depth=len(row.hops),
             is_query=row.phase is Phase.CALLING and is_query(row),
         )
-        key = _key_across_runs(row) if row.hops else line.key
+        key = _key_across_runs(row) if row.hops else row.key
         if same := costs.get(key):
             cost = replace(same, seconds=same.seconds + cost.seconds, calls=same.calls + cost.calls)
         costs[key] = cost
     return RouteBlock(route.count, costs)
+
+
+def _title(row: Row) -> str:
+    """Return a row's name. The numbers of its calls are compared, and so no part of it."""
+    request = row.hops[-1].request if row.hops else ""
+    if row.phase is Phase.CALLING:
+        servers = " → ".join(hop.server for hop in row.hops)
+        return f"{servers}: {request}" if request else f"calls to {row.hops[-1].server}"
+    title, reason = row_phrase(row, with_count=False), row.main_reason()
+    if row.phase is Phase.WORKING and reason and reason.function:
+        is_all_in_function = reason.share_of_function >= MIN_SHARE_OF_CHAIN
+        return f"{title} in {function_name(reason.function)}" if is_all_in_function else title
+    return f"{title} (for {request})" if request else title
 
 
 def _key_across_runs(row: Row) -> Hashable:

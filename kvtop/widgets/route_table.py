@@ -16,8 +16,6 @@ from kvtop.analysis.requests.table import RouteTable
 from kvtop.model.events import PORT_PREFIX, REQUEST_TRACER, UNIX_SOCKET
 from kvtop.model.profile.request_labels import shorten_request
 from kvtop.report.tables.route_table import (
-    PART_MARK,
-    LineCells,
     ShownTable,
     TableLine,
     route_title,
@@ -29,8 +27,8 @@ from kvtop.util.sanitize import safe_text
 from kvtop.widgets.requests import function_finder
 from kvtop.widgets.time_labels import time_text
 from kvtop.widgets.toolkit.border import Label, text_label, value_label
-from kvtop.widgets.toolkit.line import fit, width_of, wrap
-from kvtop.widgets.toolkit.table import COLUMN_GAP, Cell, ColumnLayout, LiveTable, Row, widened
+from kvtop.widgets.toolkit.line import fit, wrap
+from kvtop.widgets.toolkit.table import COLUMN_GAP, Cell, ColumnLayout, LiveTable, Row
 from kvtop.widgets.viewer import RunViewer
 
 _MAX_ROWS = 20
@@ -45,8 +43,9 @@ _MIN_WIDTH_FOR_BARS = 110
 
 
 class _Line(Struct, frozen=True):
+    branch: str
+    """Empty unless it is a part of a row."""
     line: TableLine
-    cells: LineCells
 
 
 class RouteTablePane(LiveTable[_Line]):
@@ -58,10 +57,8 @@ class RouteTablePane(LiveTable[_Line]):
     COLUMNS: ClassVar[tuple[ColumnLayout, ...]] = (
         ColumnLayout("mean", "", 6),
         ColumnLayout("slowest", "", 10),
-        ColumnLayout("calls", "", 5, rank=1),
         ColumnLayout("bar", "", _BAR_WIDTH, rank=3, align_right=False),
         ColumnLayout("title", "", 24, align_right=False),
-        ColumnLayout("location", "", 8, rank=2, align_right=False, clip_middle=True),
     )
 
     def __init__(self, viewer: RunViewer, route: str) -> None:
@@ -72,9 +69,6 @@ class RouteTablePane(LiveTable[_Line]):
         """With its functions."""
         self._shown: ShownTable | None = None
         self._summary: RouteRow | None = None
-        self._title_width = 0
-        self._location = self.COLUMNS[-1]
-        """Neither column ever shrinks, so that both stay in place."""
         self._titles: dict[Hashable, list[str]] = {}
         """The lines of each shown item's title, as last drawn."""
 
@@ -100,15 +94,11 @@ class RouteTablePane(LiveTable[_Line]):
             self.table, self._shown, self._summary = RouteTable(), None, None
             self.update_items([])
             return
-        self.table = function_finder(self._viewer).named(route.table)
+        functions = function_finder(self._viewer)
+        self.table = functions.named(route.table)
         self._summary, self._heading = route_row(route), route_title(route, self.table)
-        self._shown = shown_table(self.table, _MAX_ROWS, previous=self._shown)
-        lines = [
-            _Line(line, LineCells(*map(safe_text, cells))) for line, cells in self._shown.lines()
-        ]
-        self._title_width = max(self._title_width, *(width_of(each.cells.title) for each in lines))
-        self._location = widened(self._location, (each.cells.location for each in lines))
-        self.update_items(lines)
+        self._shown = shown_table(self.table, functions, _MAX_ROWS, previous=self._shown)
+        self.update_items([_Line(*each) for each in self._shown.lines()])
 
     def _find_route(self) -> Route | None:
         traffic = self._viewer.session.traffic(self._viewer.scope)
@@ -116,18 +106,16 @@ class RouteTablePane(LiveTable[_Line]):
 
     @override
     def columns(self) -> Sequence[ColumnLayout]:
-        headings = self._shown.headings._asdict() if self._shown else {}
-        mean, slowest, calls, bar, title, location = (
-            replace(column, title=headings.get(column.key, ""))
-            for column in (*self.COLUMNS[:-1], self._location)
-        )
-        numbers = [mean, replace(slowest, width=max(slowest.width, len(slowest.title))), calls]
+        mean, slowest, bar, title = self.COLUMNS
+        if self._shown is not None:
+            of_mean, of_slowest, of_title = self._shown.headings
+            mean, title = replace(mean, title=of_mean), replace(title, title=of_title)
+            slowest = replace(slowest, title=of_slowest, width=max(slowest.width, len(of_slowest)))
+        numbers = [mean, slowest]
         if self.inner_width >= _MIN_WIDTH_FOR_BARS:
             numbers.append(bar)
-        # The location follows the longest title, and not the far edge of a wide terminal.
-        room = self.inner_width - sum(each.width + COLUMN_GAP for each in (*numbers, location))
-        title_width = max(title.width, min(self._title_width, room))
-        return [*numbers, replace(title, width=title_width), location]
+        room = self.inner_width - sum(each.width + COLUMN_GAP for each in numbers)
+        return [*numbers, replace(title, width=max(title.width, room))]
 
     @property
     @override
@@ -140,30 +128,29 @@ class RouteTablePane(LiveTable[_Line]):
 
     @override
     def filter_text(self, item: _Line) -> str:
-        return f"{item.cells.title} {item.cells.location}"
+        return item.line.texts[0]
 
     @override
     def row(self, item: _Line) -> Row:
         assert self._shown is not None
-        total, is_part = self._shown.total, not item.cells.mean
-        style = "bold" if item.line is total else "dim" if item.line.phase is None else ""
-        row = {key: Cell(text, style) for key, text in item.cells._asdict().items()}
-        row["location"] = Cell(item.cells.location, "dim")
-        if item.line is not total and not is_part and total.times.mean:
-            cells = round(_BAR_WIDTH * item.line.times.mean / total.times.mean)
-            row["bar"] = Cell("━" * cells, "first")
+        total, line = self._shown.total, item.line
+        style = "bold" if line is total else "dim" if line.phase is None else ""
+        mean, slowest = (Cell(duration_text(seconds), style) for seconds in line.times)
+        title = Cell(self._titles.get(line.key, line.texts)[0], style)
+        row = {"mean": mean, "slowest": slowest, "title": title}
+        if line is not total and not item.branch and total.times.mean:
+            row["bar"] = Cell("━" * round(_BAR_WIDTH * line.times.mean / total.times.mean), "first")
         return row
 
     @override
     def item_lines(self, item: _Line, has_cursor: bool, width: int) -> list[Strip]:
-        titles = self._titles[item.line.key]
+        _, *wrapped = self._titles[item.line.key]
         indent = " " * self.cells_of("title").start
         style = "cursor" if has_cursor else "dim" if item.line.phase is None else ""
-        lines = [self.line_of((fit(indent + title, width), style)) for title in titles]
-        if item.cells.mean or item.cells.location:
-            first = replace(item, cells=item.cells._replace(title=titles[0]))
-            lines[:1] = super().item_lines(first, has_cursor, width)
-        return lines
+        return [
+            *super().item_lines(item, has_cursor, width),
+            *(self.line_of((fit(indent + title, width), style)) for title in wrapped),
+        ]
 
     @override
     def draw(self, width: int, height: int) -> list[Strip]:
@@ -172,24 +159,22 @@ class RouteTablePane(LiveTable[_Line]):
         spare = max(0, height - self.header_height - len(self.shown))
         self._titles = {}
         for item in self.shown:
-            lines = self._wrapped_title(item, width, min(_MAX_LINES_PER_TITLE, 1 + spare))
+            lines = self._wrapped_title(item, min(_MAX_LINES_PER_TITLE, 1 + spare))
             self._titles[item.line.key] = lines
             spare -= len(lines) - 1
         return super().draw(width, height)
 
-    def _wrapped_title(self, item: _Line, width: int, max_lines: int) -> list[str]:
-        title, cells = item.cells.title, self.cells_of("title")
-        is_part = not item.cells.mean
-        # A part without a location uses that column too.
-        room = width - cells.start if is_part and not item.cells.location else len(cells)
-        if width_of(title) <= room:
-            return [title]
-        if max_lines == 1:
-            return [shorten_request(title, room)]
-        mark = PART_MARK if is_part else ""
-        title = shorten_request(title, max_lines * room)
-        first, *rest = wrap(title.removeprefix(mark), room - len(mark), max_lines) or [""]
-        return [mark + first, *(" " * len(mark) + line for line in rest)]
+    def _wrapped_title(self, item: _Line, max_lines: int) -> list[str]:
+        """Return the longest form of a line's text that fits, behind its branch."""
+        room = max(1, len(self.cells_of("title")) - len(item.branch))
+        for text in item.line.texts:
+            lines = wrap(text, room, max_lines + 1)
+            if len(lines) <= max_lines:
+                break
+        else:
+            lines = wrap(item.line.texts[-1], room, max_lines)
+        first, *rest = lines or [""]
+        return [item.branch + first, *(" " * len(item.branch) + line for line in rest)]
 
     @override
     def index_at(self, line: int) -> int:

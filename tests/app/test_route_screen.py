@@ -46,9 +46,10 @@ async def test_enter_shows_the_table_of_a_route(tmp_path: Path, size: tuple[int,
         text = await run.text()
 
     assert re.search(r"GET /books ─+ 4 req/s  p50 \d+ ms  p99 \d+ ms  errors 25%", text)
-    assert re.search(rf"149 ms +149 ms +15 [ ━]+db:5432: {re.escape(QUERY)} +books.py:9 ", text)
-    assert re.search(r"50 ms +50 ms [ ━]+on CPU in render +books.py:21", text)
-    assert re.search(r"199 ms +199 ms +15 +total", text)
+    calls = f'15 × "{QUERY}" in db:5432, from describe (books.py:9)'
+    assert f"149 ms 149 ms {calls}" in " ".join(re.sub("[│━]", "", text).split())
+    assert re.search(r"50 ms +50 ms [ ━]+on CPU in render \(books.py:21\)", text)
+    assert re.search(r"199 ms +199 ms +total, with 15 calls", text)
     assert re.search(r"enter source  esc back  f its flamegraph .* r slowest", text)
 
 
@@ -76,7 +77,9 @@ async def test_r_says_why_the_requests_of_a_server_are_not_traced(tmp_path: Path
 async def test_a_long_query_leaves_room_for_its_location(tmp_path: Path) -> None:
     state = Shop(query="SELECT " + "column, " * 20).state()
     async with opened(tmp_path, state, size=(80, 24)) as run:
-        assert re.search(r"SELECT column.*, +books.py:9 .*\n.*\n.*column.*…", await run.text())
+        words = " ".join((await run.text()).replace("│", "").split())
+
+    assert 'column,…" in db:5432, from describe (books.py:9)' in words
 
 
 async def test_a_narrow_screen_wraps_what_the_worker_does(tmp_path: Path) -> None:
@@ -85,8 +88,8 @@ async def test_a_narrow_screen_wraps_what_the_worker_does(tmp_path: Path) -> Non
     async with opened(tmp_path, state, size=(80, 24)) as run:
         words = " ".join((await run.text()).replace("│", "").split())
 
-    assert "waiting for a worker, behind GET /export/customers" in words
-    assert f'200 ms waiting for "{QUERY}" in db:5432' in words
+    assert "queued behind GET /export/customers" in words
+    assert f'200 ms └ the worker is waiting for "{QUERY}" in db:5432' in words
 
 
 async def test_a_click_below_a_wrapped_row_selects_the_row_under_it(tmp_path: Path) -> None:
@@ -112,7 +115,7 @@ async def test_a_narrow_footer_keeps_its_keys_while_recording(tmp_path: Path) ->
 
 async def test_control_characters_in_a_query_are_escaped(tmp_path: Path) -> None:
     async with opened(tmp_path, Shop(query="GET \x1b[2J").state()) as run:
-        assert r"db:5432: GET \x1b[2J" in await run.text()
+        assert r'"GET \x1b[2J" in db:5432' in await run.text()
 
 
 async def test_the_finding_about_the_route_is_above_its_table(tmp_path: Path) -> None:
@@ -138,7 +141,7 @@ async def test_the_table_follows_new_requests(tmp_path: Path) -> None:
         for event in Shop(queries=40, seconds=40).events(state.table, state.newest):
             state.apply(event)
 
-        assert re.search(r"450 ms +450 ms +40 +total", await run.text())
+        assert re.search(r"450 ms +450 ms +total, with 40 calls", await run.text())
 
 
 async def test_the_screen_says_when_the_requests_have_stopped(tmp_path: Path) -> None:

@@ -386,11 +386,11 @@ def test_text_has_the_table_of_a_route_that_is_not_slow() -> None:
     text = report_text(session("--attach", "1", state=shop.state()))
 
     lines = [" ".join(line.split()) for line in text.splitlines()]
-    first = lines.index("MEAN SLOWEST 5% CALLS SPENT ON LOCATION") + 1
+    first = lines.index("MEAN SLOWEST 5% SPENT ON") + 1
     assert lines[first : first + 3] == [
-        f"20 ms 20 ms 2 db:5432: {QUERY} books.py:9",
-        "10 ms 10 ms on CPU in render books.py:21",
-        "30 ms 30 ms 2 total",
+        f'20 ms 20 ms 2 × "{QUERY}" in db:5432, from describe (books.py:9)',
+        "10 ms 10 ms on CPU in render (books.py:21)",
+        "30 ms 30 ms total, with 2 calls",
     ]
 
 

@@ -94,10 +94,10 @@ def test_other_functions_of_the_same_name_are_listed(ask: Ask) -> None:
     assert "also fits IssuesController#show" in ask("redmine", "--function", "show")
 
 
-def test_a_route_has_its_outline_and_its_slowest_request(ask: Ask) -> None:
+def test_a_route_has_its_table_and_its_slowest_request(ask: Ask) -> None:
     answer = ask("redmine", "--route", "/issues/{id}")
 
-    assert "├ on CPU in IssuesController#show" in answer
+    assert " ms  on CPU in IssuesController#show" in answer
     assert "\n460 ms: GET /issues/{id} of puma" in answer
 
 
@@ -116,10 +116,10 @@ def test_an_unknown_name_lists_the_closest(ask: Ask, option: str, name: str, clo
     assert f"The closest are:\n  {closest}\n" in ask("n-plus-one", option, name, exit_code=2)
 
 
-def test_the_outline_of_a_port_has_the_mean_of_its_table(ask: Ask) -> None:
+def test_the_table_of_a_port_is_about_all_of_its_handlers(ask: Ask) -> None:
     text = ask("login-server", "--route", "port 8000")
 
-    assert re.findall(r"^ *(\d+ ms) .*(?:mean|total)$", text, re.MULTILINE) == ["40 ms", "40 ms"]
+    assert re.findall(r"^ *(\d+ ms) .*  total$", text, re.MULTILINE) == ["40 ms"]
 
 
 def test_a_part_of_a_port_does_not_get_the_requests_of_all(ask: Ask) -> None:

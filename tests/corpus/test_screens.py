@@ -54,7 +54,7 @@ async def screen(case: str, directory: Path, *keys: str) -> str:
         ("shell-script", "2.5 s sleep 2.5 381 ms gzip -f numbers.txt WHEN IT RAN ███··"),
         ("shell-script", "CPU time is from 42 samples of cpu-clock"),
         ("java-serial", "SELF CPU TOTAL CPU SAMPLES FUNCTION"),
-        ("hikari-pool", "10.213.7.2:80: GET /v1/tax Invoices.java:15"),
+        ("hikari-pool", '"GET /v1/tax" in 10.213.7.2:80, from Invoices.askTax (Invoices.java:15)'),
         ("tail-route", "Only 5 threads work on these requests"),
         ("go-memmove", "637 main.dropOldest events.go:17"),
         ("go-memmove", "634 runtime.memmove"),

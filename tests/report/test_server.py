@@ -67,9 +67,9 @@ def test_a_route_has_its_error_rate_and_its_table(shop: dict[str, Sequence[Block
     assert isinstance(routes, Table) and isinstance(table, Table)
     assert "25%" in routes.rows[0]
     assert table.rows == [
-        ("149 ms", "149 ms", "15", f"db:5432: {QUERY}", "books.py:9"),
-        ("50 ms", "50 ms", "", "on CPU in render", "books.py:21"),
-        ("199 ms", "199 ms", "15", "total", ""),
+        ["149 ms", "149 ms", f'15 × "{QUERY}" in db:5432, from describe (books.py:9)'],
+        ["50 ms", "50 ms", "on CPU in render (books.py:21)"],
+        ["199 ms", "199 ms", "total, with 15 calls"],
     ]
 
 

@@ -42,6 +42,8 @@ from kvtop.model.profile.stacks import StackTable
 
 MAX_PARTS = 7
 """With its total, an outline has eight rows. The time in no part takes one of these."""
+_MAX_PARTS_BELOW_ONE = 5
+"""A table has several such parts, and they must fit a screen together."""
 MIN_SHARE_OF_PART = 0.1
 """Of the whole. No fix of a smaller part would be noticed."""
 MIN_SHARE_OF_CAUSE = 0.2
@@ -103,8 +105,18 @@ def outline_of(
     )
     sleep, _ = _split(leftover, Doing(ThreadState.SLEEP))
     if sleep and builder.is_much_of_leftover(sleep, samples, parts):
-        parts = (*parts, builder.one_part(sleep))
+        parts = (*parts, builder.whole(sleep))
     return _pruned(Outline(total, parts))
+
+
+def as_one_part(table: StackTable, portions: Iterable[Portion], min_weight: float) -> Part:
+    """Return portions with one doing as a part, whose children have at least ``min_weight``."""
+    samples = _samples(table, portions, {})
+    samples = _without(_scaffolding(samples), samples)
+    total = min_weight / MIN_SHARE_OF_PART
+    whole = _Builder(table, total, total, {}).whole(samples)
+    below = _pruned(Outline(whole.weight, whole.children), _MAX_PARTS_BELOW_ONE)
+    return replace(whole, children=below.parts)
 
 
 def remeasured(outline: Outline, table: StackTable, portions: Iterable[Portion]) -> Outline:
@@ -245,10 +257,9 @@ class _Builder(Struct, frozen=True):
         is_large = leftover >= _min_weight(self.total, self.working)
         return is_large and _weight(group) >= MIN_SHARE_OF_LEFTOVER * leftover
 
-    def one_part(self, samples: Sequence[_Sample]) -> Part:
-        """Return one part for samples that have one doing, however few they are."""
-        doing, chain = self._shared_by(_Group(samples))
-        return self._part(_split(samples, doing, _end(self.table, chain))[0], doing, chain)
+    def whole(self, samples: Sequence[_Sample]) -> Part:
+        """Return one part for all of some samples, however few they are."""
+        return self._part(samples, *self._shared_by(_Group(samples)))
 
     def _largest_group(self, samples: Sequence[_Sample], is_mixed: bool) -> _Group | None:
         """Return the samples of the function or the doing with the most time, if that is enough."""
@@ -435,12 +446,12 @@ def _only_says_cpu(part: Part, working: float) -> bool:
     return part.doing == COMPUTING and not part.chain and is_everything and bool(part.children)
 
 
-def _pruned(outline: Outline) -> Outline:
+def _pruned(outline: Outline, max_parts: int = MAX_PARTS) -> Outline:
     """Hide the parts with the least time of their own, until the others fit."""
     while True:
         parts = [part for part in walk(outline.parts) if part.is_shown]
         has_rest = outline.rest >= MIN_SHARE_OF_PART * outline.total
-        if len(parts) + has_rest <= MAX_PARTS:
+        if len(parts) + has_rest <= max_parts:
             return outline
         least = min(filter(_can_be_hidden, parts), key=_own_weight)
         outline = replace(outline, parts=_with_hidden(least, outline.parts))

@@ -10,7 +10,7 @@ from functools import cache, cached_property, partial
 from math import inf
 from typing import NamedTuple
 
-from kvtop.analysis.app_frames import AppFunction, app_functions, with_application_names
+from kvtop.analysis.app_frames import AppFunction, app_functions
 from kvtop.analysis.interpreters import find_interpreter, has_named_functions
 from kvtop.analysis.native_work import recognize
 from kvtop.analysis.outline.causes import main_function
@@ -25,7 +25,7 @@ from kvtop.analysis.requests.handlers import (
     group_by_handler,
 )
 from kvtop.analysis.requests.stages import Phase, Request, Stage, total_duration
-from kvtop.analysis.requests.table import FunctionTimes, Reason, RouteTable, Row, Times
+from kvtop.analysis.requests.table import CpuSamples, Reason, RouteTable, Row, Times
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.timeline import timeline_of
 from kvtop.analysis.wall_time.blocking_calls import states_of_blocking_call
@@ -57,8 +57,6 @@ MIN_SHARE_TO_EXAMINE = 0.02
 """Of a route's time. Smaller rows and reasons have too few samples to be worth the effort."""
 MIN_SHARE_OF_NATIVE_WORK = 0.3
 """With less of the samples, a recognized activity is not what makes the requests slow."""
-MIN_SHARE_OF_CPU_FUNCTION = 0.1
-MAX_CPU_FUNCTIONS = 5
 MAX_MINOR_SHARE = 0.5
 """A function with no more than this share of the CPU samples needs `MIN_SAMPLES` of its own."""
 MAX_SECONDS_TO_START_CHILD = 0.02
@@ -172,7 +170,8 @@ class FunctionFinder:
         self._given_slices = slices
         self._state = state
         self._span = span
-        self._locator = locator or SourceLocator(state)
+        self.stacks = state.table
+        self.locator = locator or SourceLocator(state)
         self._path_of = cache(partial(application_path, state.table))
         runtime_rings = state.runtime_samples, state.upstream_samples
         self._running = _Samples(runtime_rings, ON_CPU.__eq__, span)
@@ -263,8 +262,8 @@ class FunctionFinder:
                 stacks = self._wall_clock.during(periods, counts_rounds=True)
                 return _in_own_place(replace(row, stacks=stacks), reason)
             stacks = self._on_cpu(periods)
-            functions = () if reason.unnamed_runtime else self._cpu_functions(row, stacks)
-            return _in_own_place(replace(row, functions=functions, stacks=stacks), reason)
+            samples = None if reason.unnamed_runtime else self._cpu_samples(row, stacks)
+            return _in_own_place(replace(row, cpu_samples=samples, stacks=stacks), reason)
         if row.phase is Phase.BLOCKED:
             return self._named_wait(row, requests, _WAITS_FOR_THREAD)
         if row.phase in (Phase.CALLING, Phase.CONNECTING):
@@ -400,26 +399,13 @@ class FunctionFinder:
             fewer.append(counts)
         return next(filter(None, fewer), Counter())
 
-    def _cpu_functions(self, row: Row, stacks: Counter[int]) -> tuple[FunctionTimes, ...]:
-        slowest_stacks = self._on_cpu(_own_periods(row.slowest_stages))
-        mean, slowest = (
-            {each.frame: each for each in self._named_functions(counts)}
-            if counts.total() >= MIN_SAMPLES
-            else {}
-            for counts in (stacks, slowest_stacks)
-        )
-        slowest = slowest or mean
-        well_sampled = self._well_sampled(row.stages)
-        parts = []
-        for frame, function in (slowest | mean).items():
-            shares = [
-                column[frame].self_share if frame in column else 0.0 for column in (mean, slowest)
-            ]
-            is_known = frame in well_sampled or max(shares) > MAX_MINOR_SHARE
-            if max(shares) >= MIN_SHARE_OF_CPU_FUNCTION and is_known:
-                times = Times(shares[0] * row.times.mean, shares[1] * row.times.slowest)
-                parts.append(FunctionTimes(self._located(function, stacks), times))
-        return tuple(sorted(parts, key=lambda part: part.times, reverse=True)[:MAX_CPU_FUNCTIONS])
+    def _cpu_samples(self, row: Row, stacks: Counter[int]) -> CpuSamples | None:
+        if row.phase is not Phase.WORKING or stacks.total() < MIN_SAMPLES:
+            return None
+        slowest = _if_enough(self._on_cpu(_own_periods(row.slowest_stages)))
+        if not slowest or not slowest.keys() <= stacks.keys():  # They are another sampler's.
+            slowest = stacks
+        return CpuSamples(stacks, slowest, self._on_cpu(_unambiguous_periods(row.stages)))
 
     def _well_sampled(self, stages: Iterable[Stage]) -> set[Frame]:
         """Return the functions with enough samples that cannot be those of another route."""
@@ -430,15 +416,12 @@ class FunctionFinder:
             if round(each.total_share * counts.total()) >= MIN_SAMPLES
         }
 
-    def _named_functions(self, counts: _Counts) -> list[AppFunction]:
-        return with_application_names(app_functions(self._state.table, counts))
-
     def _main_function(self, places: _Counts, state: ThreadState) -> AppFunction | None:
         function = main_function(self._state.table, places, Doing(state))
         return function and self._located(function, places)
 
     def _located(self, function: AppFunction, counts: _Counts) -> AppFunction:
-        located = self._locator.with_line(function, counts)
+        located = self.locator.with_line(function, counts)
         return AppFunction(located.frame, located.file, located.line, within=located.within)
 
     def _with_native_work(self, reason: Reason, counts: Counter[int]) -> Reason:

@@ -5,17 +5,22 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from kvtop.analysis.outline.model import Doing, Outline, Portion, spread_over
-from kvtop.analysis.outline.tree import outline_of
+from msgspec import Struct
+from msgspec.structs import replace
+
+from kvtop.analysis.outline.model import Doing, Outline, Part, Portion, shown, spread_over
+from kvtop.analysis.outline.tree import as_one_part, outline_of
+from kvtop.analysis.requests.functions import MAX_MINOR_SHARE, MIN_SAMPLES
 from kvtop.analysis.requests.routes import Route, Traffic
 from kvtop.analysis.requests.slow_route import SlowRoute
 from kvtop.analysis.requests.stages import Phase
-from kvtop.analysis.requests.table import Reason, Row
+from kvtop.analysis.requests.table import Reason, Row, Times, sum_of
 from kvtop.model.events import ThreadState
 from kvtop.model.profile.stacks import StackTable
 
 _MAX_STATEMENTS = 20
 """Those with the most time come first. Each one costs a table."""
+_TimesByStack = Mapping[int | None, Times]
 
 
 class ReasonOfRow(NamedTuple):
@@ -39,22 +44,89 @@ class TaskWaits(NamedTuple):
     stacks: Mapping[int, int]
 
 
+class TimedPart(Struct, frozen=True):
+    """A part of an outline, with its time in the mean and in the slowest requests."""
+
+    part: Part
+    times: Times
+    children: tuple[TimedPart, ...] = ()
+
+
 def route_outline(table: StackTable, route: SlowRoute, tasks: TaskWaits | None = None) -> Outline:
     """Return the outline of the mean request, or for a tail of the slowest ones, in seconds."""
     portions: list[Portion] = []
     insides = {}
     for row in route.table.rows:
         doing, places = Doing(_state_of(row), row), row.places
-        if _waits_for_collector(row):
-            places = {}  # A thread stops wherever it happens to be.
-        elif row.state is ThreadState.TRANSACTION and not row.hops:
-            places = {}  # The user of a database knows statements, and no C functions.
+        if _has_no_place(row):
+            places = {}
         elif tasks is not None and row is tasks.row and not row.function:
             doing, places = tasks.doing if route.is_parked else doing, tasks.stacks
         portions += spread_over(places, row.times.of(route.is_tail), doing)
-        if doing.about is row and row.has_telling_reasons and row.phase is not Phase.AWAITING_TURN:
+        if doing.about is row and _has_inside(row):
             insides[doing] = _inside(row, route.is_tail)
     return outline_of(table, portions, insides)
+
+
+def outline_of_row(table: StackTable, row: Row, min_times: Times) -> TimedPart:
+    """Return a row with both of its times, divided by function or by what the other side did.
+
+    A function gets a part if it has at least one of the ``min_times``.
+    """
+    doing = Doing(_state_of(row), row)
+    if (samples := row.cpu_samples) is not None:
+        whole = _timed(table, doing, _spread(row.times, samples.mean, samples.slowest), min_times)
+        return _well_sampled(whole, row.times, samples.unambiguous)
+    places = {} if _has_no_place(row) else row.places
+    whole = _timed(table, doing, _spread(row.times, places, places), min_times)
+    if not _has_inside(row) and row.phase is not Phase.SENDING:
+        return whole
+    inside = []
+    for reason in (reason for reason in row.reasons if any(reason.times)):
+        times = _spread(reason.times, _places_of(reason), _places_of(reason))
+        inside.append(
+            _timed(table, Doing(reason.state, ReasonOfRow(row, reason)), times, min_times)
+        )
+    return replace(whole, children=tuple(inside))
+
+
+def _spread(times: Times, mean: Mapping[int, int], slowest: Mapping[int, int]) -> _TimesByStack:
+    """Divide each of two times in the proportions of its own samples."""
+    in_mean, in_slowest = sum(mean.values()), sum(slowest.values())
+    if not in_mean or not in_slowest:
+        return {None: times}
+    return {
+        stack: Times(
+            times.mean * count / in_mean,
+            times.slowest * slowest.get(stack, 0) / in_slowest,
+        )
+        for stack, count in mean.items()
+    }
+
+
+def _timed(table: StackTable, doing: Doing, by_stack: _TimesByStack, min_times: Times) -> TimedPart:
+    def timed_children(part: Part) -> tuple[TimedPart, ...]:
+        return tuple(
+            TimedPart(child, sum_of(by_stack[s] for s in child.stacks), timed_children(child))
+            for child in shown(part.children)
+            if child.chain
+        )
+
+    # A stack weighs as much as in the column to which it matters more.
+    portions = (Portion(times.share_of(min_times), s, doing) for s, times in by_stack.items())
+    whole = replace(as_one_part(table, portions, min_weight=1.0), doing=doing)
+    return TimedPart(whole, sum_of(by_stack.values()), timed_children(whole))
+
+
+def _well_sampled(timed: TimedPart, of_row: Times, unambiguous: Mapping[int, int]) -> TimedPart:
+    """Leave out the smaller parts of CPU time that have too few samples of surely this route."""
+    children = (
+        _well_sampled(child, of_row, unambiguous)
+        for child in timed.children
+        if child.times.share_of(of_row) > MAX_MINOR_SHARE
+        or sum(unambiguous.get(stack, 0) for stack in child.part.stacks) >= MIN_SAMPLES
+    )
+    return replace(timed, children=tuple(children))
 
 
 def blocked_statements(traffic: Traffic) -> dict[str, float]:
@@ -101,9 +173,20 @@ def by_statement(portions: Sequence[Portion], traffic: Traffic | None) -> list[P
     ]
 
 
-def _waits_for_collector(row: Row) -> bool:
+def _has_no_place(row: Row) -> bool:
+    if row.state is ThreadState.TRANSACTION and not row.hops:
+        return True  # The user of a database knows statements, and no C functions.
+    # For garbage collection, a thread stops wherever it happens to be.
     reason = row.main_reason()
     return row.phase is Phase.BLOCKED and reason is not None and reason.is_garbage_collection
+
+
+def _places_of(reason: Reason) -> Mapping[int, int]:
+    return {} if reason.is_between_calls else reason.places
+
+
+def _has_inside(row: Row) -> bool:
+    return row.has_telling_reasons and row.phase is not Phase.AWAITING_TURN
 
 
 def _is_blocked(row: Row) -> bool:
@@ -122,6 +205,5 @@ def _inside(row: Row, is_tail: bool) -> list[Portion]:
     portions = []
     for reason in row.reasons:
         doing = Doing(reason.state, ReasonOfRow(row, reason))
-        places = {} if reason.is_between_calls else reason.places
-        portions += spread_over(places, reason.times.of(is_tail), doing)
+        portions += spread_over(_places_of(reason), reason.times.of(is_tail), doing)
     return portions

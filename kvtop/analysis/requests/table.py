@@ -10,7 +10,7 @@ from __future__ import annotations
 import dataclasses
 from bisect import bisect_left, bisect_right
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import ceil
 from typing import NamedTuple
@@ -51,6 +51,11 @@ class Times(NamedTuple):
         """Return one of the two."""
         return self.slowest if is_tail else self.mean
 
+    def share_of(self, total: Times) -> float:
+        """Return the larger of its shares in the mean and in the slowest requests."""
+        pairs = zip(self, total, strict=True)
+        return max((part / whole for part, whole in pairs if whole), default=0.0)
+
 
 @dataclass(frozen=True)
 class Reason:
@@ -79,6 +84,12 @@ class Reason:
     """Those of the slowest requests, if it matters mostly to them."""
 
     @property
+    def key(self) -> Hashable:
+        """What tells it from the other reasons of its row, whatever its times and functions are."""
+        hops = _names(self.hops)
+        return self.state, self.process, hops, self.is_garbage_collection, self.is_between_calls
+
+    @property
     def is_telling(self) -> bool:
         """Whether it says more than the name of its row does."""
         if self.is_garbage_collection or self.state is ThreadState.UNOBSERVED:
@@ -91,11 +102,14 @@ class Reason:
         return self.thread_name == SAFEPOINT_THREAD
 
 
-class FunctionTimes(NamedTuple):
-    """A function's own part of a row's CPU time."""
+class CpuSamples(Struct, frozen=True):
+    """How often each stack was seen during a row's CPU time."""
 
-    function: AppFunction
-    times: Times
+    mean: Mapping[int, int]
+    slowest: Mapping[int, int]
+    """A subset of ``mean``, or all of it if the slowest requests have too few."""
+    unambiguous: Mapping[int, int]
+    """Those that cannot be of another route."""
 
 
 @dataclass(frozen=True)
@@ -129,8 +143,8 @@ class Row:
     """
     places: Mapping[int, int] = field(default_factory=dict, compare=False, repr=False)
     """The weights of the stacks that say where: ``stacks`` if those are enough to tell."""
-    functions: tuple[FunctionTimes, ...] = field(default=(), compare=False)
-    """For CPU time: its larger parts. The rest had no sample, or is spread thinly."""
+    cpu_samples: CpuSamples | None = field(default=None, compare=False, repr=False)
+    """For CPU time with enough samples to divide it."""
     stacks: Mapping[int, int] = field(default_factory=dict, compare=False, repr=False)
     """The samples of each stack of the requests' own thread."""
     stages: Sequence[Stage] = field(default=(), compare=False, repr=False)
@@ -139,6 +153,15 @@ class Row:
     """In `Phase.UNKNOWN`: whether the requests may have run on any thread meanwhile."""
     threads: frozenset[int] = field(default=frozenset(), compare=False, repr=False)
     """Those that had a request's longest stage. A thread that only hands requests on has none."""
+
+    @property
+    def key(self) -> Hashable:
+        """What tells it from the other rows of its table, whatever its times and functions are."""
+        if self.phase is Phase.WORKING:
+            return self.phase, self.state
+        hops = tuple((hop.server, hop.request) for hop in self.hops)
+        is_collection = self.phase is Phase.BLOCKED and self.reasons[0].is_garbage_collection
+        return self.phase, hops, is_collection
 
     def main_reason(self, is_tail: bool = False) -> Reason | None:
         """Return the reason with the most time, in the mean or in the slowest requests."""
@@ -191,7 +214,7 @@ class RouteTable:
         same = (row for row in self.rows if row.phase is Phase.WORKING and row.state is state)
         merged = [*same, *idle]
         model = merged[0]
-        times = _total(row.times for row in merged)
+        times = sum_of(row.times for row in merged)
         reason = dataclasses.replace(model.reasons[0], state=state, times=times)
         rows = [row for row in self.rows if not any(row is each for each in merged)]
         rows.append(dataclasses.replace(model, state=state, times=times, reasons=(reason,)))
@@ -201,7 +224,7 @@ class RouteTable:
         """Return the table with the time of goroutines' rows in the one that is not attributed."""
         merged = [*doubtful, *(row for row in self.rows if row.phase is Phase.UNKNOWN)]
         rows = [row for row in self.rows if not any(row is each for each in merged)]
-        rows.append(Row(Phase.UNKNOWN, _total(row.times for row in merged), is_of_goroutines=True))
+        rows.append(Row(Phase.UNKNOWN, sum_of(row.times for row in merged), is_of_goroutines=True))
         return dataclasses.replace(self, rows=tuple(sorted(rows, key=_by_size, reverse=True)))
 
     def with_calls_of_slowest(self) -> RouteTable:
@@ -292,7 +315,7 @@ def tabulate(requests: Iterable[Request], histogram: Histogram, slow_seconds: fl
         for (row, reason), part in _parts_of(request).items():
             sums[row][reason].add(part, Times(*weights))
     unattributed = Times(mean.unattributed_seconds, slowest.unattributed_seconds)
-    unattributed = _total([unattributed, *(each.times for each in sums.pop(_UNKNOWN, {}).values())])
+    unattributed = sum_of([unattributed, *(each.times for each in sums.pop(_UNKNOWN, {}).values())])
     counted = list(zip(observed, mean.of_counts, strict=True))
     counted_slowest = list(zip(observed, slowest.of_counts, strict=True))
     rows = [_row(key, reasons, counted, counted_slowest) for key, reasons in sums.items()]
@@ -301,7 +324,7 @@ def tabulate(requests: Iterable[Request], histogram: Histogram, slow_seconds: fl
         rows.append(Row(Phase.UNKNOWN, unattributed))
     return RouteTable(
         tuple(rows),
-        _total(row.times for row in rows),
+        sum_of(row.times for row in rows),
         min(SLOWEST_SHARE, slowest_count / histogram.count),
         len(observed),
         has_all_calls=sum(each.calls is not None for each in observed) > len(observed) / 2,
@@ -435,14 +458,15 @@ class _Sum:
 
     def add(self, part: _Part, weights: Times) -> None:
         added = Times(part.seconds * weights.mean, part.seconds * weights.slowest)
-        self.times = _total([self.times, added])
+        self.times = sum_of([self.times, added])
         self.stages += part.stages
         self.threads.add(part.main_thread)
         if weights.slowest:
             self.slowest_stages += part.stages
 
 
-def _total(times: Iterable[Times]) -> Times:
+def sum_of(times: Iterable[Times]) -> Times:
+    """Add up each of the two times."""
     return Times(*map(sum, zip(Times(), *times, strict=True)))
 
 
@@ -453,7 +477,7 @@ def _is_of_tail(times: Times) -> bool:
 def _row(
     key: _RowKey, sums: Mapping[_ReasonKey, _Sum], counted: _Weighted, counted_slowest: _Weighted
 ) -> Row:
-    times = _total(each.times for each in sums.values())
+    times = sum_of(each.times for each in sums.values())
     stages = [stage for each in sums.values() for stage in each.stages]
     slowest_stages = [stage for each in sums.values() for stage in each.slowest_stages]
     telling = slowest_stages if _is_of_tail(times) else stages
@@ -514,14 +538,14 @@ def _one_row_for(calls: Sequence[Row]) -> Row:
     reasons = (
         dataclasses.replace(
             same[0],
-            times=_total(each.times for each in same),
+            times=sum_of(each.times for each in same),
             stages=[stage for each in same for stage in each.stages],
         )
         for same in by_work.values()
     )
     return Row(
         Phase.CALLING,
-        _total(row.times for row in calls),
+        sum_of(row.times for row in calls),
         (*first.hops[:-1], replace(first.hops[-1], request="")),
         calls=sum(row.calls or 0.0 for row in calls) or None,
         slowest_calls=sum(row.slowest_calls or 0.0 for row in calls) or None,

@@ -14,9 +14,9 @@ from kvtop.analysis.requests.table import RouteTable
 from kvtop.app.screens.base import PaneScreen, ProfileScreen
 from kvtop.app.screens.graph import GraphScreen
 from kvtop.app.screens.requests import RequestsScreen
+from kvtop.diagnosis.wording.rows import row_phrase
 from kvtop.model.profile.stacks import StackTable, merge_counts
 from kvtop.model.profile.tree import Groups
-from kvtop.report.tables.route_table import line_of
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.diagnosis import RouteDiagnosisPane
 from kvtop.widgets.key_bar import KeyBar, KeyHint
@@ -144,5 +144,5 @@ def _microseconds_by_row(table: RouteTable, stacks: StackTable) -> Groups:
         samples = row.stacks or {stacks.stack_id([]): 1}
         per_sample = _MICROSECONDS_PER_SECOND * row.times.mean / sum(samples.values())
         weights = Counter({stack: round(count * per_sample) for stack, count in samples.items()})
-        groups[safe_text(line_of(row).title)] += weights
+        groups[safe_text(row_phrase(row, with_count=False))] += weights
     return groups

@@ -27,7 +27,7 @@ from kvtop.diagnosis.model import OutlineRow
 from kvtop.diagnosis.units import percent
 from kvtop.diagnosis.wording.command import MAX_COMMAND_LENGTH, commands_text
 from kvtop.diagnosis.wording.phrases import function_location, function_name, waiting_text
-from kvtop.diagnosis.wording.rows import reason_phrase, row_phrase
+from kvtop.diagnosis.wording.rows import MAX_REQUEST_LENGTH, reason_phrase, row_phrase
 from kvtop.model.events import ThreadState
 from kvtop.model.profile.modules import installed_package
 from kvtop.model.profile.request_labels import shorten_request
@@ -54,6 +54,8 @@ class OutlineWriter(Struct, frozen=True):
     """Whether its weights are seconds that somebody has waited. Otherwise only shares are shown."""
     seconds_of: Callable[[Row], float] = lambda row: row.times.mean
     """Returns the time of a route's row."""
+    max_request_length: int = MAX_REQUEST_LENGTH
+    max_functions: int = MAX_FUNCTIONS_IN_ROW
 
     def rows(self, total: str) -> tuple[OutlineRow, ...]:
         """Return the rows, below one that says what the ``total`` is, unless that is empty."""
@@ -81,11 +83,15 @@ class OutlineWriter(Struct, frozen=True):
         for part in parts:
             is_last = part is parts[-1] and not has_more
             branch = "" if indent is None else indent + ("└ " if is_last else "├ ")
-            chain = self._located_chain(part)
-            texts = self._texts(part, chain, None if part.doing == implied else part.doing)
-            yield self._row(branch, part.weight, texts, _function_to_open(chain))
+            yield self._row(branch, part.weight, *self.describe(part, implied))
             below = "" if indent is None else indent + ("  " if is_last else "│ ")
             yield from self._rows_of(_by_weight(part.children), part.doing, below, has_more=False)
+
+    def describe(self, part: Part, implied: Doing | None) -> tuple[list[str], AppFunction | None]:
+        """Return a part's texts, without a doing that its parent says, and its function."""
+        chain = self._located_chain(part)
+        texts = self._texts(part, chain, None if part.doing == implied else part.doing)
+        return texts, _function_to_open(chain)
 
     def _row(
         self, branch: str, weight: float, texts: Sequence[str], function: AppFunction | None = None
@@ -109,7 +115,7 @@ class OutlineWriter(Struct, frozen=True):
     def _texts(self, part: Part, chain: Sequence[AppFunction], doing: Doing | None) -> list[str]:
         """Return a part's text in ever shorter forms."""
         phrase, link = ("", "") if doing is None else self.phrase(doing, part)
-        indices = _by_importance(chain, part.state is ThreadState.UPSTREAM)[:MAX_FUNCTIONS_IN_ROW]
+        indices = _by_importance(chain, part.state is ThreadState.UPSTREAM)[: self.max_functions]
         paths = [_path(chain, indices[:count]) for count in range(len(indices), 0, -1)]
         if part.is_remainder:
             paths = [f"{path}, outside the rows above" for path in paths]
@@ -126,7 +132,7 @@ class OutlineWriter(Struct, frozen=True):
         match doing.about:
             case Row() as row:
                 is_call = row.phase in (Phase.CALLING, Phase.CONNECTING) or bool(row.hops)
-                phrase = row_phrase(row, with_count=self.has_all_calls(row, part))
+                phrase = row_phrase(row, self.has_all_calls(row, part), self.max_request_length)
                 return phrase, ", from " if is_call else " in "
             case ReasonOfRow(row, reason):
                 return reason_phrase(row, reason), " in "

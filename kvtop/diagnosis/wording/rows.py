@@ -1,16 +1,13 @@
-"""The wording for the rows of a route's table, in findings and in the table itself."""
+"""The wording for the rows of a route's table, in outlines and headlines."""
 
 from __future__ import annotations
 
-from dataclasses import replace
-
-from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.native_work import NativeWork
 from kvtop.analysis.outline.tree import MIN_SHARE_OF_CHAIN
 from kvtop.analysis.requests.stages import Phase
 from kvtop.analysis.requests.table import Reason, Row
 from kvtop.diagnosis.units import percent
-from kvtop.diagnosis.wording.phrases import function_location, function_name, optional
+from kvtop.diagnosis.wording.phrases import optional
 from kvtop.model.events import STEP_NAMES, Hop, ThreadState
 from kvtop.model.profile.request_labels import is_sql, shorten_request
 from kvtop.util.formatting import plural
@@ -68,14 +65,14 @@ def short_call_phrases(row: Row, with_count: bool) -> list[str]:
     return [*asked, f"{'in' if row.has_telling_reasons else 'waiting for'} {last.server}"]
 
 
-def row_phrase(row: Row, with_count: bool) -> str:
-    """Return what a row is in an outline, without its function."""
+def row_phrase(row: Row, with_count: bool, max_length: int = MAX_REQUEST_LENGTH) -> str:
+    """Return what a row is in an outline, without its function. ``max_length`` is a request's."""
     reason = row.main_reason()
     if row.phase is Phase.CALLING:
         if with_count and is_repeated(row) and not row.hops[-1].request:
-            return f"{count_text(row)} to {call_text(row.hops)}"
+            return f"{count_text(row)} to {call_text(row.hops, max_length)}"
         count = f"{round(row.calls or 0):,} × " if with_count and is_repeated(row) else ""
-        return f"{count or 'waiting for '}{call_text(row.hops)}"
+        return f"{count or 'waiting for '}{call_text(row.hops, max_length)}"
     if row.phase is Phase.WORKING and reason is not None and reason.native is not None:
         return _native_text(reason.native)
     if row.phase is Phase.SENDING and reason is not None and reason.native is not None:
@@ -86,13 +83,13 @@ def row_phrase(row: Row, with_count: bool) -> str:
         return "running or waiting in goroutines, which move between threads"
     if row.phase is Phase.QUEUED and row.behind:
         server = optional(" in ", row.hops[-1].server) if row.hops else ""
-        return f"queued behind {shorten_request(row.behind, MAX_REQUEST_LENGTH)}{server}"
+        return f"queued behind {shorten_request(row.behind, max_length)}{server}"
     return row_title(row)
 
 
 def reason_phrase(row: Row, reason: Reason) -> str:
     """Return what the other side of a row does, without its function."""
-    doing = reason_text(replace(reason, function=None))
+    doing = _reason_text(reason)
     if reason.is_between_calls:
         return f"between the calls, {doing}"
     if row.hops and not reason.hops and reason.state is not ThreadState.UPSTREAM:
@@ -128,25 +125,17 @@ def waits_for_other_session(row: Row) -> bool:
     return bool(row.behind) or reason.state in (ThreadState.IDLE, ThreadState.INPUT)
 
 
-def reason_text(reason: Reason, with_location: bool = True) -> str:
-    """Return a phrase that reads well after "it is", such as "sleeping in retry (mail.py:12)"."""
+def _reason_text(reason: Reason) -> str:
+    """Return a phrase that reads well after "it is", such as "sleeping"."""
     if reason.is_garbage_collection:
         return "collecting garbage"
     if reason.hops:
         return f"waiting for {call_text(reason.hops)}"
     if reason.state is ThreadState.UPSTREAM:
         return f"waiting for {reason.process}"
-    return work_text(reason, with_location)
-
-
-def work_text(reason: Reason, with_location: bool = True) -> str:
-    """Return what the thread at the end of a reason's calls does."""
-    doing = _native_text(reason.native) if reason.native else _DOING[reason.state]
     if reason.state is ThreadState.IDLE and reason.thread_name:
-        doing = "idle"
-    if reason.function is None or (reason.native is not None and not reason.function.file):
-        return doing
-    return f"{doing} in {place_text(reason.function, with_location)}"
+        return "idle"
+    return _native_text(reason.native) if reason.native else _DOING[reason.state]
 
 
 def _native_text(work: NativeWork) -> str:
@@ -161,15 +150,10 @@ def is_all_the_work(work: NativeWork) -> bool:
     return work.share >= MIN_SHARE_OF_CHAIN
 
 
-def place_text(function: AppFunction, with_location: bool = True) -> str:
-    """Return a function's name, with or without its file and line."""
-    return function_location(function) if with_location else function_name(function)
-
-
-def call_text(hops: tuple[Hop, ...]) -> str:
+def call_text(hops: tuple[Hop, ...], max_length: int = MAX_REQUEST_LENGTH) -> str:
     """Return the last of some calls: ``"SELECT ?" in postgres, via gunicorn``."""
     *via, last = hops
-    request = shorten_request(last.request, MAX_REQUEST_LENGTH)
+    request = shorten_request(last.request, max_length)
     route = f", via {' and '.join(hop.server for hop in via)}" if via else ""
     return (f'"{request}" in {last.server}' if request else last.server) + route
 

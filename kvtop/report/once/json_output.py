@@ -186,17 +186,13 @@ def _route_table(route: TableOfRoute) -> dict[str, Any]:
         "calls": table.total.calls,
         "slowest_share": table.slowest_share,
         "examined": table.observed_requests,
-        "rows": [
-            _table_line(row)
-            | {"phase": row.phase, "calls": row.calls}
-            | {"parts": [_table_line(part) for part in row.parts]}
-            for row in table.rows
-        ],
+        "rows": [_table_line(row) | {"phase": row.phase, "calls": row.calls} for row in table.rows],
     }
 
 
 def _table_line(line: TableLine) -> dict[str, Any]:
-    return {"text": line.title, **_times(line), **source_location(line.function)}
+    parts = [_table_line(part) for part in line.parts]
+    return {"text": line.texts[0], **_times(line), **source_location(line.function), "parts": parts}
 
 
 def _times(line: TableLine) -> dict[str, float]:

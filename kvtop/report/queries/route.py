@@ -1,20 +1,15 @@
-"""One route of a recording: its latency, its outline, its table and its slowest requests."""
+"""One route of a recording: its latency, its table and its slowest requests."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import replace
 from heapq import nlargest
 
 from kvtop.analysis.requests.functions import FunctionFinder
-from kvtop.analysis.requests.outline import route_outline
 from kvtop.analysis.requests.routes import Route, Traffic, served_traffic, whole_route
-from kvtop.analysis.requests.slow_route import typical_requests
-from kvtop.analysis.source_locations import SourceLocator
-from kvtop.diagnosis.wording.outline import OutlineWriter
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.state.run_state import RunState
-from kvtop.report.blocks import Block, Code, Text, Tree
+from kvtop.report.blocks import Block, Code, Text
 from kvtop.report.queries.names import is_name_of, unknown_name
 from kvtop.report.sections.requests import route_table_block
 from kvtop.report.tables import waterfall
@@ -39,10 +34,9 @@ def route_blocks(state: RunState, name: str) -> list[Block]:
         return blocks
     if not route.table.observed_requests:
         return [*blocks, Text("None of its requests was examined: only slow routes are.")]
-    table = shown_table(functions.named(route.table), _MAX_TABLE_ROWS)
+    table = shown_table(functions.named(route.table), functions, _MAX_TABLE_ROWS)
     return [
         *blocks,
-        _outline(state, route, traffic, functions),
         route_table_block(route.name, table),
         *_slowest_requests(traffic, route, functions),
     ]
@@ -72,16 +66,6 @@ def _headline(route: Route) -> str:
     if row.errors:
         facts.append(f"errors {errors_text(row.error_share)}")
     return f"{route.name}: {', '.join(filter(None, (*facts, row.remark)))}"
-
-
-def _outline(state: RunState, route: Route, traffic: Traffic, functions: FunctionFinder) -> Tree:
-    undivided = replace(route, divide=tuple)  # Like the table, it is about all of a port's parts.
-    typical = typical_requests(undivided, traffic, functions)
-    if typical is None:
-        return Tree(())
-    outline = route_outline(state.table, typical)
-    writer = OutlineWriter(outline, SourceLocator(state).with_line, is_in_seconds=True)
-    return Tree(writer.rows("mean"))
 
 
 def _slowest_requests(traffic: Traffic, route: Route, functions: FunctionFinder) -> Iterator[Block]:

@@ -25,7 +25,6 @@ from kvtop.report.tables.routes import (
     traffic_rows,
 )
 from kvtop.util.formatting import MISSING, duration_text, rounded_number
-from kvtop.util.sanitize import safe_text
 
 if TYPE_CHECKING:  # --once prints a table from here, and should not load every file format.
     from kvtop.report.source import RecordedRun
@@ -60,13 +59,13 @@ def endpoints(recorded: RecordedRun, findings: Sequence[Finding]) -> list[Block]
 
 
 def route_table_block(name: str, table: ShownTable) -> Table:
-    """Return where the time of one route goes, for reports and for ``--once``."""
-    mean, slowest, calls, title, location = map(str.capitalize, table.headings)
-    columns = number_columns(mean, slowest, calls) + text_columns(title, location)
-    rows: list[tuple[str, ...]] = [
-        cells._replace(title=safe_text(cells.title, _MAX_TITLE_LENGTH))
-        for _, cells in table.lines()
+    """Return where the time of one route goes, for reports, ``--once`` and ``--route``."""
+    mean, slowest, title = map(str.capitalize, table.headings)
+    rows = [
+        [*map(duration_text, line.times), branch + line.text_within(_MAX_TITLE_LENGTH)]
+        for branch, line in table.lines()
     ]
+    columns = number_columns(mean, slowest) + text_columns(title)
     return Table(columns, rows, f"Time per request ({name}; {table.basis})")
 
 

@@ -1,51 +1,52 @@
-"""Turns a route's table into the lines that the route screen, ``--once``, JSON and reports show."""
+"""A route's table, as the route screen, ``--once``, ``--route``, JSON and reports show it.
+
+It is the route's outline with two columns: the mean, and the mean of the slowest requests. Unlike
+the outline of a finding, it has each call and each small row on a line of its own.
+"""
 
 from __future__ import annotations
 
-import dataclasses
-from collections import defaultdict
 from collections.abc import Hashable, Iterable, Iterator, Sequence
-from typing import NamedTuple
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from kvtop.analysis.app_frames import AppFunction
-from kvtop.analysis.outline.tree import MIN_SHARE_OF_CHAIN
+from kvtop.analysis.outline.model import Doing, Outline, Part
+from kvtop.analysis.outline.tree import MIN_SHARE_OF_PART
 from kvtop.analysis.requests.functions import MIN_SHARE_TO_EXAMINE, FunctionFinder
+from kvtop.analysis.requests.outline import ReasonOfRow, TimedPart, outline_of_row
 from kvtop.analysis.requests.routes import Route, Traffic
 from kvtop.analysis.requests.stages import Phase
-from kvtop.analysis.requests.table import MAX_RATIO_OF_CLOSEST, Reason, RouteTable, Row, Times
+from kvtop.analysis.requests.table import RouteTable, Row, Times
 from kvtop.diagnosis.model import Finding
-from kvtop.diagnosis.units import percent
+from kvtop.diagnosis.wording.outline import OutlineWriter
 from kvtop.diagnosis.wording.phrases import function_name
-from kvtop.diagnosis.wording.rows import reason_text, row_title, work_text
-from kvtop.model.events import ThreadState
+from kvtop.diagnosis.wording.rows import MAX_REQUEST_LENGTH
 from kvtop.report.tables.routes import main_routes
-from kvtop.util.formatting import duration_text, plural, rounded_number
+from kvtop.util.formatting import plural, rounded_number
+from kvtop.util.sanitize import safe_text
 
 PART_MARK = "└ "
 MIN_SHARE_OF_ROW = MIN_SHARE_TO_EXAMINE
 """Of the mean or of the slowest requests. Smaller rows have no functions, and are folded."""
-MIN_SHARE_OF_DIVIDED_ROW = 0.1
-"""Of the same totals. Nobody would act on a part of a smaller row."""
-MIN_SHARE_OF_PART = 0.15
-"""Of its row."""
 MAX_PARTS = 3
+"""Of one line. Each needs as large a share of either total as a part of any outline does."""
+_REQUEST_LENGTHS = 1000, MAX_REQUEST_LENGTH, 32
+"""A table is the place to read a whole query, if there is room."""
 _SHARE_OF_MINIMUM_TO_STAY = 0.5
 """A line on a live screen stays until it is this far below its minimum, so it does not flicker."""
 _MIN_RATIO_TO_OVERTAKE = 1.15
 """A line on a live screen moves up only if it is this much larger than the one above it."""
-_MIN_SHARE_OF_ONLY_FUNCTION = 0.9
-"""A function with this much of a row's CPU time is the row, and not a part of it."""
 
 
 class TableLine(Struct, frozen=True):
-    """A row of the table, or a part of one. Its texts come from the target, and are unsanitized."""
+    """A row of the table, or a part of one. Its time includes that of its parts."""
 
     key: Hashable
     """It stays the same while the times change."""
-    title: str
+    texts: tuple[str, ...]
+    """Printable forms of what it is, each shorter than the one before."""
     times: Times
     calls: float | None = None
     function: AppFunction | None = None
@@ -54,15 +55,10 @@ class TableLine(Struct, frozen=True):
     parts: tuple[TableLine, ...] = ()
     """The larger ones only, so they need not add up."""
 
-
-class LineCells(NamedTuple):
-    """The text in each column of a line."""
-
-    mean: str
-    slowest: str
-    calls: str
-    title: str
-    location: str
+    def text_within(self, width: int) -> str:
+        """Return the longest form that fits a width, or else the shortest one, truncated."""
+        fitting = (text for text in self.texts if len(text) <= width)
+        return next(fitting, None) or safe_text(self.texts[-1], width)
 
 
 class ShownTable(Struct, frozen=True):
@@ -74,25 +70,21 @@ class ShownTable(Struct, frozen=True):
     observed_requests: int
 
     @property
-    def headings(self) -> LineCells:
+    def headings(self) -> tuple[str, str, str]:
         """The titles of the columns."""
         slowest = f"slowest {rounded_number(100 * self.slowest_share)}%"
-        return LineCells("mean", slowest, "calls", "spent on", "location")
+        return "mean", slowest, "spent on"
 
     @property
     def basis(self) -> str:
         """What the rows rest on."""
         return f"{plural(self.observed_requests, 'request')} examined"
 
-    def lines(self) -> Iterator[tuple[TableLine, LineCells]]:
-        """Yield every line with its text: each row followed by its parts, and then the total."""
+    def lines(self) -> Iterator[tuple[str, TableLine]]:
+        """Yield every line after its branch of the tree: each row, its parts, and the total."""
         for row in (*self.rows, self.total):
-            mean, slowest = map(duration_text, row.times)
-            yield row, LineCells(mean, slowest, calls_text(row.calls), row.title, _location(row))
-            for part in row.parts:
-                # Its time is in its text, so that the columns add up.
-                title = f"{PART_MARK}{_times_text(part.times)} {part.title}"
-                yield part, LineCells("", "", "", title, _location(part))
+            yield "", row
+            yield from _branches(row.parts, indent="")
 
 
 class TableOfRoute(Struct, frozen=True):
@@ -115,60 +107,33 @@ def main_tables(
     tables = []
     for route in main_routes(traffic, findings, max_tables):
         named = functions.named(route.table)
-        title, lines = route_title(route, named), shown_table(named, max_rows)
+        title, lines = route_title(route, named), shown_table(named, functions, max_rows)
         tables.append(TableOfRoute(route.name, title, route.rate, lines))
     return tables
 
 
 def shown_table(
-    table: RouteTable, max_rows: int | None = None, previous: ShownTable | None = None
+    table: RouteTable,
+    functions: FunctionFinder,
+    max_rows: int | None = None,
+    previous: ShownTable | None = None,
 ) -> ShownTable:
-    """Return the lines of a table, with the small rows and those beyond ``max_rows`` in one.
+    """Return the lines of a named table, with the small rows and those beyond ``max_rows`` in one.
 
     The result keeps the lines and the order of ``previous`` unless the times have clearly changed.
     """
     earlier = previous.rows if previous else ()
-    earlier_parts = {row.key: row.parts for row in earlier}
-    lines = [line_of(row) for row in table.rows]
+    lines = [_line_of_row(row, table.total, functions) for row in table.rows]
     large = _large(lines, table.total, MIN_SHARE_OF_ROW, max_rows, earlier)
     small = [line for line in lines if line not in large]
     large.sort(key=lambda line: line.phase is Phase.UNKNOWN)
-    rows = []
-    for line in large:
-        before = earlier_parts.get(line.key, ())
-        parts = _large(line.parts, line.times, MIN_SHARE_OF_PART, MAX_PARTS, before)
-        is_divided = _weight(line, table.total, is_shown=bool(before)) >= MIN_SHARE_OF_DIVIDED_ROW
-        rows.append(replace(line, parts=tuple(parts) if is_divided else ()))
+    rows = [_with_large_parts(line, table.total, earlier) for line in large]
     if len(small) == 1:
         rows.append(replace(small[0], parts=()))
     elif small:
         rows.append(_sum_of("smaller", f"{len(small):,} smaller rows", small))
     total = _sum_of("total", "total", lines)
     return ShownTable(tuple(rows), total, table.slowest_share, table.observed_requests)
-
-
-def line_of(row: Row) -> TableLine:
-    """Return the line of a row, with all of its parts."""
-    title, parts = row_title(row), _parts_by_reason(row)
-    reason, function = row.main_reason(), row.function
-    if row.phase is Phase.CALLING and row.hops[-1].request:
-        title = f"{' → '.join(hop.server for hop in row.hops)}: {title}"
-    elif row.phase.is_for_others:
-        title += f", behind {row.behind}" if row.behind else ""
-        # Each call to a server has its own row for the wait in that server.
-        title += f" (for {row.hops[-1].request})" if row.hops and row.hops[-1].request else ""
-    elif row.phase is Phase.WORKING:
-        parts = _parts_by_function(row)
-        if any(_share(part.times, row.times) >= _MIN_SHARE_OF_ONLY_FUNCTION for part in parts[:1]):
-            parts = []
-        if parts:
-            function = None
-        elif reason is not None:
-            is_partial = reason.share_of_function < MIN_SHARE_OF_CHAIN
-            if is_partial and reason.state is ThreadState.ON_CPU:
-                reason, function = dataclasses.replace(reason, function=None), None
-            title = work_text(reason, with_location=False)
-    return TableLine(_key_of(row), title, row.times, row.calls, function, row.phase, tuple(parts))
 
 
 def route_title(route: Route, table: RouteTable) -> str:
@@ -183,63 +148,66 @@ def calls_text(calls: float | None) -> str:
     return rounded_number(calls) if calls else ""
 
 
-def _key_of(row: Row) -> Hashable:
-    hops = tuple((hop.server, hop.request) for hop in row.hops)
-    if row.phase is Phase.WORKING:
-        return row.phase, row.state
-    is_collection = row.phase is Phase.BLOCKED and row.reasons[0].is_garbage_collection
-    return row.phase, hops, is_collection
+def _line_of_row(row: Row, total: Times, functions: FunctionFinder) -> TableLine:
+    min_share = _SHARE_OF_MINIMUM_TO_STAY * MIN_SHARE_OF_PART
+    min_times = Times(min_share * total.mean, min_share * total.slowest)
+    writer = OutlineWriter(
+        Outline(),
+        functions.locator.with_line,
+        seconds_of=lambda row: 0.0,  # Its line has all of a row's calls.
+        max_functions=1,
+    )
+    line = _line(row.key, outline_of_row(functions.stacks, row, min_times), None, writer)
+    if remark := _remark_on_wait(row):
+        line = replace(line, texts=(line.texts[0] + safe_text(remark), *line.texts))
+    return replace(line, calls=row.calls, phase=row.phase)
 
 
-def _parts_by_function(row: Row) -> list[TableLine]:
-    return [
-        TableLine(
-            (_key_of(row), function.frame), f"in {function_name(function)}", times, None, function
-        )
-        for function, times in row.functions
-    ]
+def _remark_on_wait(row: Row) -> str:
+    """Return what an outline has no room for. Each call has its own row for a wait in a server."""
+    if not row.phase.is_for_others:
+        return ""
+    behind = f", behind {row.behind}" if row.behind and row.phase is not Phase.QUEUED else ""
+    return behind + (f" (for {row.hops[-1].request})" if row.hops and row.hops[-1].request else "")
 
 
-def _parts_by_reason(row: Row) -> list[TableLine]:
-    """Return what the threads behind a row did, unless that only repeats the row's title."""
-    if not row.has_telling_reasons and row.phase is not Phase.SENDING:
-        return []
-    by_title = defaultdict[str, list[TableLine]](list)
-    for reason in row.reasons:
-        title = _reason_title(row, reason)
-        by_title[title].append(TableLine(title, title, reason.times, function=reason.function))
-    return [
-        replace(_sum_of((_key_of(row), title), title, same), function=same[0].function)
-        for title, same in by_title.items()
-    ]
+def _line(
+    key: Hashable, timed: TimedPart, implied: Doing | None, writer: OutlineWriter
+) -> TableLine:
+    with_function, without_function = [], []
+    for length in _REQUEST_LENGTHS:
+        forms, function = replace(writer, max_request_length=length).describe(timed.part, implied)
+        with_function += forms[:-1]
+        without_function += forms[-1:]
+    texts = tuple(dict.fromkeys(map(safe_text, with_function + without_function)))
+    parts = (
+        _line((key, _key_of_part(child.part, timed.part)), child, timed.part.doing, writer)
+        for child in timed.children
+    )
+    return TableLine(key, texts, timed.times, function=function, parts=tuple(parts))
 
 
-def _reason_title(row: Row, reason: Reason) -> str:
-    doing = reason_text(reason, with_location=False)
-    if reason.function is not None and reason.share_of_function < MIN_SHARE_OF_CHAIN:
-        plain = reason_text(dataclasses.replace(reason, function=None))
-        if plain != doing:
-            share = percent(reason.share_of_function)
-            doing = f"{plain}, {share} of that in {function_name(reason.function)}"
-    if reason.is_between_calls:
-        return f"between the calls, {doing}"
-    if reason.hops or reason.state is ThreadState.UPSTREAM:
-        return doing
-    if row.hops:
-        return f"{reason.process} is {doing}"
-    if reason.thread_name:
-        return f"thread {reason.thread_name} is {doing}"
-    return f"the worker is {doing}" if row.phase is Phase.QUEUED else doing
+def _key_of_part(part: Part, parent: Part) -> Hashable:
+    about = part.doing.about if part.doing and part.doing != parent.doing else None
+    return about.reason.key if isinstance(about, ReasonOfRow) else part.end
 
 
-def _share(times: Times, total: Times) -> float:
-    """Return the larger of the shares in the mean and in the slowest requests."""
-    pairs = zip(times, total, strict=True)
-    return max((part / whole for part, whole in pairs if whole), default=0.0)
+def _branches(parts: Sequence[TableLine], indent: str) -> Iterator[tuple[str, TableLine]]:
+    """Indent with a visible mark, because HTML and Markdown drop leading spaces."""
+    for part in parts:
+        yield indent + (PART_MARK if part is parts[-1] else "├ "), part
+        yield from _branches(part.parts, indent + ("· " if part is parts[-1] else "│ "))
+
+
+def _with_large_parts(line: TableLine, total: Times, earlier: Sequence[TableLine]) -> TableLine:
+    """``earlier`` are the lines that were shown at this line's level."""
+    before = next((each.parts for each in earlier if each.key == line.key), ())
+    parts = _large(line.parts, total, MIN_SHARE_OF_PART, MAX_PARTS, before)
+    return replace(line, parts=tuple(_with_large_parts(part, total, before) for part in parts))
 
 
 def _weight(line: TableLine, total: Times, is_shown: bool) -> float:
-    share = _share(line.times, total)
+    share = line.times.share_of(total)
     return share / _SHARE_OF_MINIMUM_TO_STAY if is_shown else share
 
 
@@ -273,19 +241,5 @@ def _sum_of(key: Hashable, title: str, lines: Iterable[TableLine]) -> TableLine:
         mean += line.times.mean
         slowest += line.times.slowest
         calls += line.calls or 0.0
-    return TableLine(key, title, Times(mean, slowest), calls or None)
-
-
-def _times_text(times: Times) -> str:
-    mean, slowest = map(duration_text, times)
-    is_of_tail = times.slowest > MAX_RATIO_OF_CLOSEST * times.mean
-    return f"{mean} (slowest: {slowest})" if is_of_tail else mean
-
-
-def _location(line: TableLine) -> str:
-    """Return ``books.py:9``, or else the function's name if the title lacks it."""
-    function = line.function
-    if function is None:
-        return ""
-    name = function_name(function)
-    return function.location or ("" if name in line.title else name)
+    with_calls = [f"{title}, with {round(calls):,} calls"] if round(calls) > 1 else []
+    return TableLine(key, (*with_calls, title), Times(mean, slowest), calls or None)

@@ -18,7 +18,7 @@ from kvtop.analysis.requests.stages import (
     Stage,
     total_duration,
 )
-from kvtop.diagnosis.wording.rows import place_text
+from kvtop.diagnosis.wording.phrases import function_location
 from kvtop.model.events import STALL_NAMES, ThreadState
 from kvtop.model.profile.request_labels import shorten_request
 from kvtop.util.formatting import duration_text
@@ -117,7 +117,7 @@ def _place_of(stages: Sequence[Stage], functions: FunctionFinder) -> Bar | None:
 def _function_row(preposition: str, function: AppFunction | None) -> Bar | None:
     if function is None:
         return None
-    text = f"{preposition} {place_text(function)}"
+    text = f"{preposition} {function_location(function)}"
     return Bar(text, "", 0.0, (), is_cause=True, is_text=True, function=function)
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 from math import inf
 
 import pytest
@@ -16,7 +15,8 @@ from kvtop.analysis.requests.table import RouteTable, tabulate
 from kvtop.model.events import Hop, KernelState, OnSocket, ThreadState
 from kvtop.model.profile.frames import managed_frame
 from kvtop.model.profile.ring import SampleFilter
-from kvtop.report.tables.route_table import line_of
+from kvtop.model.state.run_state import RunState
+from kvtop.report.tables.route_table import TableLine, shown_table
 from tests.diagnosis.scenario import Scenario
 from tests.diagnosis.served import serve
 from tests.diagnosis.stacks import FLASK, SOCKET_READ, app
@@ -29,6 +29,11 @@ def named_table(scenario: Scenario) -> RouteTable:
     traffic = measure_traffic(scenario.state, 0.0, inf)
     assert traffic is not None
     return FunctionFinder(scenario.state, SampleFilter()).named(traffic.routes[0].table)
+
+
+def shown_row(state: RunState, named: RouteTable) -> TableLine:
+    [line] = shown_table(named, FunctionFinder(state, SampleFilter())).rows
+    return line
 
 
 def place(function: AppFunction | None) -> tuple[str, int] | None:
@@ -106,10 +111,10 @@ def test_cpu_time_is_divided_among_functions() -> None:
     scenario = serve(Scenario(), Doing(KernelState.RUNNING, 1.0))
     scenario.wall_samples(300, app("render", 4)).wall_samples(100, app("parse", 9))
 
-    [row] = named_table(scenario).rows
+    row = shown_row(scenario.state, named_table(scenario))
 
-    shares = {part.function.symbol: part.times.mean / row.times.mean for part in row.functions}
-    assert shares == pytest.approx({"render": 0.75, "parse": 0.25}, abs=0.01)
+    shares = {place(part.function): part.times.mean / row.times.mean for part in row.parts}
+    assert shares == pytest.approx({("render", 4): 0.75, ("parse", 9): 0.25}, abs=0.01)
 
 
 @pytest.mark.parametrize(("count", "expected"), [(10, ("render", 4)), (9, None)])
@@ -132,9 +137,11 @@ def with_three_functions(samples_of_each: int) -> Scenario:
 def test_a_smaller_part_of_the_cpu_time_needs_enough_samples_of_its_own(
     count: int, is_named: bool
 ) -> None:
-    [row] = named_table(with_three_functions(count)).rows
+    scenario = with_three_functions(count)
+    table = named_table(scenario)
 
-    assert (bool(row.functions), row.function is not None) == (is_named, is_named)
+    assert bool(shown_row(scenario.state, table).parts) is is_named
+    assert (table.rows[0].function is not None) is is_named
 
 
 def test_samples_that_may_be_another_routes_name_no_smaller_part() -> None:
@@ -153,9 +160,9 @@ def test_samples_that_may_be_another_routes_name_no_smaller_part() -> None:
     ]
     table = tabulate(requests, traffic.total.histogram, inf)
 
-    [row] = FunctionFinder(state, SampleFilter()).named(table).rows
+    named = FunctionFinder(state, SampleFilter()).named(table)
 
-    assert (row.functions, row.function) == ((), None)
+    assert (shown_row(state, named).parts, named.rows[0].function) == ((), None)
 
 
 @pytest.mark.parametrize(("other", "expected"), [("render", ("render", 4)), ("parse", None)])
@@ -173,8 +180,8 @@ def test_a_few_cpu_samples_of_one_request_name_a_function_only_if_they_agree(
 
 
 def test_a_line_of_the_table_does_not_give_all_cpu_time_to_a_function_with_a_part_of_it() -> None:
-    [row] = named_table(with_three_functions(10)).rows
+    scenario = with_three_functions(10)
 
-    line = line_of(dataclasses.replace(row, functions=()))
+    line = shown_row(scenario.state, named_table(scenario))
 
-    assert (line.title, line.function) == ("on CPU", None)
+    assert (line.texts, line.function) == (("on CPU",), None)

@@ -2,18 +2,30 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import replace
 
 import pytest
 
 from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.routes import Route
 from kvtop.analysis.requests.stages import Phase
-from kvtop.analysis.requests.table import FunctionTimes, Reason, RouteTable, Row, Times
+from kvtop.analysis.requests.table import CpuSamples, Reason, RouteTable, Row, Times
 from kvtop.model.events import Hop, ThreadState
-from kvtop.model.profile.frames import Frame, FrameKind, v8_builtin_frame
-from kvtop.report.tables.route_table import ShownTable, route_title, shown_table
+from kvtop.model.profile.frames import Frame, managed_frame, v8_builtin_frame
+from kvtop.model.profile.ring import SampleFilter
+from kvtop.report.sections.requests import route_table_block
+from kvtop.report.tables import route_table
+from kvtop.report.tables.route_table import ShownTable, route_title
 from kvtop.report.tables.routes import errors_text, route_row
+from tests.diagnosis.scenario import Scenario
+
+RENDER, PARSE = managed_frame("render", "/srv/a.py", 1), managed_frame("parse", "/srv/a.py", 2)
+
+
+def waiting_for(name: str) -> str:
+    return f'waiting for "{name}" in db'
 
 
 def call(name: str, mean: float, slowest: float | None = None) -> Row:
@@ -22,16 +34,20 @@ def call(name: str, mean: float, slowest: float | None = None) -> Row:
     return Row(Phase.CALLING, times, (Hop("db", 9, name),), calls=1.0, reasons=(reason,))
 
 
-def computing(**seconds_by_function: float) -> Row:
-    functions = [
-        FunctionTimes(AppFunction(Frame(name, "", FrameKind.MANAGED), "/a.py", line), Times(s, s))
-        for line, (name, s) in enumerate(seconds_by_function.items(), 1)
-    ]
-    seconds = sum(seconds_by_function.values())
-    times, largest = Times(seconds, seconds), functions[0].function
-    reasons = (Reason(ThreadState.ON_CPU, "shop", times, function=largest),)
-    row = Row(Phase.WORKING, times, state=ThreadState.ON_CPU, reasons=reasons)
-    return replace(row, function=largest, functions=tuple(functions))
+FUNCTIONS = FunctionFinder(Scenario().state, SampleFilter())
+
+
+def stacks(samples: Mapping[Frame, int]) -> dict[int, int]:
+    known = FUNCTIONS.stacks
+    return {known.stack_id([known.intern(frame)]): count for frame, count in samples.items()}
+
+
+def computing(mean: Mapping[Frame, int], slowest: Mapping[Frame, int] | None = None) -> Row:
+    """Return 100 ms of CPU time with these samples."""
+    times = Times(0.1, 0.1)
+    samples = CpuSamples(stacks(mean), stacks(slowest or mean), stacks(mean))
+    reasons = (Reason(ThreadState.ON_CPU, "shop", times),)
+    return Row(Phase.WORKING, times, state=ThreadState.ON_CPU, reasons=reasons, cpu_samples=samples)
 
 
 def table(*rows: Row) -> RouteTable:
@@ -39,57 +55,85 @@ def table(*rows: Row) -> RouteTable:
     return RouteTable(rows, total)
 
 
+def shown_table(
+    named: RouteTable, max_rows: int | None = None, previous: ShownTable | None = None
+) -> ShownTable:
+    return route_table.shown_table(named, FUNCTIONS, max_rows, previous)
+
+
 def titles(shown: ShownTable) -> list[str]:
-    return [cells.title for _, cells in shown.lines()]
+    return [branch + line.texts[0] for branch, line in shown.lines()]
+
+
+def cells(row: Row) -> list[tuple[str, ...]]:
+    """Return the printed lines of a row."""
+    return [tuple(line) for line in route_table_block("", shown_table(table(row))).rows[:-1]]
 
 
 def test_tiny_rows_are_folded_so_that_the_rows_still_add_up() -> None:
     shown = shown_table(table(call("A", 1.0), call("B", 0.01), call("C", 0.005)))
 
-    assert titles(shown) == ["db: A", "2 smaller rows", "total"]
+    assert titles(shown) == [
+        waiting_for("A"),
+        "2 smaller rows, with 2 calls",
+        "total, with 3 calls",
+    ]
     assert sum(row.times.mean for row in shown.rows) == pytest.approx(1.015)
     assert [row.calls for row in (*shown.rows, shown.total)] == [1, 2, 3]
 
 
 def test_a_single_tiny_row_keeps_its_name() -> None:
-    assert titles(shown_table(table(call("A", 1.0), call("B", 0.01))))[1] == "db: B"
+    assert titles(shown_table(table(call("A", 1.0), call("B", 0.01))))[1] == waiting_for("B")
 
 
 def test_a_row_that_matters_only_to_the_slowest_requests_is_among_the_few_shown() -> None:
     rows = call("A", 1.0), call("B", 0.2), call("C", 0.1), call("D", 0.01, slowest=2.0)
 
-    assert titles(shown_table(table(*rows), max_rows=2))[:3] == ["db: A", "db: D", "2 smaller rows"]
+    assert titles(shown_table(table(*rows), max_rows=2))[:3] == [
+        waiting_for("A"),
+        waiting_for("D"),
+        "2 smaller rows, with 2 calls",
+    ]
 
 
 def test_time_that_is_not_attributed_follows_the_known_rows() -> None:
     shown = shown_table(table(call("A", 1.0), Row(Phase.UNKNOWN, Times(2.0, 2.0))))
 
-    assert titles(shown) == ["db: A", "not attributed", "total"]
+    assert titles(shown) == [waiting_for("A"), "not attributed", "total"]
 
 
 def test_cpu_time_in_one_function_is_one_line() -> None:
-    (_, row), _ = shown_table(table(computing(render=0.1))).lines()
-
-    assert row == ("100 ms", "100 ms", "", "on CPU in render", "a.py:1")
+    assert cells(computing({RENDER: 100})) == [("100 ms", "100 ms", "on CPU in render (a.py:1)")]
 
 
 def test_a_function_of_v8_itself_has_no_location() -> None:
-    frame = v8_builtin_frame("stringify")
-    row = replace(computing(stringify=0.1), function=AppFunction(frame, frame.file, 0))
+    [(_, _, text)] = cells(computing({v8_builtin_frame("stringify"): 100}))
 
-    (_, cells), _ = shown_table(table(row)).lines()
-
-    assert (cells.title, cells.location) == ("on CPU in stringify", "")
+    assert text == "on CPU in stringify"
 
 
 def test_cpu_time_in_several_functions_has_a_part_for_each() -> None:
-    lines = shown_table(table(computing(render=0.06, parse=0.04))).lines()
-
-    assert [(cells.mean, cells.title, cells.location) for _, cells in lines][:3] == [
-        ("100 ms", "on CPU", ""),
-        ("", "└ 60 ms in render", "a.py:1"),
-        ("", "└ 40 ms in parse", "a.py:2"),
+    assert cells(computing({RENDER: 60, PARSE: 40})) == [
+        ("100 ms", "100 ms", "on CPU"),
+        ("60 ms", "60 ms", "├ render (a.py:1)"),
+        ("40 ms", "40 ms", "└ parse (a.py:2)"),
     ]
+
+
+def test_a_function_that_matters_only_to_the_slowest_requests_has_a_part() -> None:
+    row = computing({RENDER: 980, PARSE: 20}, slowest={RENDER: 5, PARSE: 20})
+
+    assert cells(row)[-1] == ("2 ms", "80 ms", "└ parse (a.py:2)")
+
+
+@pytest.mark.parametrize(("samples", "stays"), [(70, True), (30, False)])
+def test_a_live_part_is_dropped_only_if_clearly_small(samples: int, stays: bool) -> None:
+    previous = shown_table(table(computing({RENDER: 800, PARSE: 200})))
+
+    row = computing({RENDER: 1000 - samples, PARSE: samples})
+
+    assert ("└ parse (a.py:2)" in titles(shown_table(table(row), previous=previous))) is stays
+    assert "└ parse (a.py:2)" not in titles(shown_table(table(row)))
 
 
 def test_a_call_says_what_its_server_and_its_caller_did() -> None:
@@ -98,11 +142,9 @@ def test_a_call_says_what_its_server_and_its_caller_did() -> None:
         Reason(ThreadState.SLEEP, "db", Times(0.03, 0.5)),
     )
 
-    shown = shown_table(table(replace(call("A", 0.1, 0.57), reasons=reasons)))
-
-    assert titles(shown)[1:3] == [
-        "└ 70 ms between the calls, on CPU",
-        "└ 30 ms (slowest: 500 ms) db is sleeping",
+    assert cells(replace(call("A", 0.1, 0.57), reasons=reasons))[1:] == [
+        ("70 ms", "70 ms", "├ between the calls, on CPU"),
+        ("30 ms", "500 ms", "└ db is sleeping"),
     ]
 
 
@@ -110,7 +152,7 @@ def test_a_call_says_what_its_server_and_its_caller_did() -> None:
     ("name", "title"), [("port 443", "port 443, mostly in books"), ("GET /", "GET /")]
 )
 def test_only_a_port_is_named_with_its_handler(name: str, title: str) -> None:
-    named = RouteTable(handler=computing(books=1.0).function)
+    named = RouteTable(handler=AppFunction(managed_frame("books", "/srv/a.py", 1), "/srv/a.py", 1))
 
     assert route_title(Route(name), named) == title
 
@@ -121,7 +163,7 @@ def test_the_waits_of_two_calls_in_one_server_have_different_titles() -> None:
     assert titles(shown_table(table(*rows)))[:2] == ["queued in db (for A)", "queued in db (for B)"]
 
 
-@pytest.mark.parametrize(("seconds", "first"), [(1.1, "db: A"), (1.3, "db: B")])
+@pytest.mark.parametrize(("seconds", "first"), [(1.1, waiting_for("A")), (1.3, waiting_for("B"))])
 def test_a_live_row_overtakes_another_only_if_clearly_larger(seconds: float, first: str) -> None:
     previous = shown_table(table(call("A", 1.0), call("B", 0.9)))
 
@@ -137,7 +179,7 @@ def test_a_live_row_is_folded_only_if_clearly_small(seconds: float, stays: bool)
 
     shown = shown_table(table(*others, call("B", seconds)), previous=previous)
 
-    assert ("db: B" in titles(shown)) is stays
+    assert (waiting_for("B") in titles(shown)) is stays
 
 
 @pytest.mark.parametrize(
