@@ -159,7 +159,7 @@ class RoutesPane(LiveTable[RouteRow]):
         """Leave out the port of a handler while its row is under that of the port."""
         part = part_of_route(row.name)
         is_under_port = part and self.sort_key is None and self.pattern is None
-        return safe_text(PART_MARK + part.removeprefix("handler ") if is_under_port else row.name)
+        return safe_text(PART_MARK + part if is_under_port else row.name)
 
     def _time_spans(self, row: RouteRow, width: int) -> list[Span]:
         """Draw a route's bar and name its largest part. A remark takes the place of that name."""

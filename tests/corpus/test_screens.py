@@ -102,7 +102,7 @@ async def test_java_that_is_named_needs_no_perf_map(tmp_path: Path) -> None:
 
 
 async def test_handlers_are_listed_under_their_port(tmp_path: Path) -> None:
-    assert "└ recent_activity" in await screen("tls-transaction", tmp_path)
+    assert "└ handler check_token" in await screen("login-server", tmp_path)
 
 
 async def test_a_replay_shows_the_sampled_lines_of_typescript(tmp_path: Path) -> None:

@@ -26,6 +26,8 @@ MIN_SAMPLES_IN_CALLEE = 2
 """Per request. A shorter callee is missing from the samples of some requests by mere chance."""
 MIN_SHARE_OF_CALLEE = 0.9
 """Of its requests' samples. A callee with less is a step of a handler, and not dispatched to."""
+MIN_RATIO_OF_OTHER_HANDLER = 1.5
+"""Between median latencies. Those of a few requests to one handler differ by less."""
 MAX_DISPATCHERS = 8
 """Middleware and decorators nest a few levels deep. Stacks from a target can be of any depth."""
 MAX_CALLEES = 50
@@ -49,6 +51,14 @@ def application_path(table: StackTable, stack: int) -> CallPath:
         if is_own and (path or code_origin(caller) < CodeOrigin.ENTRY_POINT):
             path.append(frame.function)
     return tuple(path)
+
+
+def are_alike(seen: Sequence[Request], unseen: Sequence[Request]) -> bool:
+    """Return whether nothing but a lack of samples sets some requests apart from others."""
+    if not seen or not unseen:
+        return True
+    shorter, longer = sorted(median(each.seconds for each in group) for group in (seen, unseen))
+    return longer < MIN_RATIO_OF_OTHER_HANDLER * shorter
 
 
 def group_by_handler(sampled: Iterable[SampledRequest]) -> dict[Frame, list[Request]]:

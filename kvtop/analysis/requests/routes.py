@@ -10,7 +10,7 @@ from math import inf, nextafter
 
 from kvtop.analysis.requests.attribution import measured_requests, renamed_routes
 from kvtop.analysis.requests.functions import FunctionFinder
-from kvtop.analysis.requests.handlers import MIN_REQUESTS_OF_HANDLER
+from kvtop.analysis.requests.handlers import MIN_REQUESTS_OF_HANDLER, are_alike
 from kvtop.analysis.requests.long_polls import are_long_polls, long_poll_routes
 from kvtop.analysis.requests.stages import Phase, Request
 from kvtop.analysis.requests.table import Reason, RouteTable, Row, divide_latencies, tabulate
@@ -221,6 +221,8 @@ def _parts(
     seen = {id(request) for group in by_handler.values() for request in group}
     handlers = [*by_handler, None]
     groups = [*by_handler.values(), [each for each in requests if id(each) not in seen]]
+    if len(by_handler) == 1 and are_alike(*groups):
+        return ()  # The sampler has merely missed some of the one handler's requests.
     histograms = divide_latencies(groups, port.histogram)
     parts = [
         Route(

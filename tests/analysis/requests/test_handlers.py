@@ -99,6 +99,10 @@ def test_a_port_with_one_handler_is_not_divided() -> None:
     assert handlers(BOOKS) == []
 
 
+def test_requests_that_the_sampler_missed_do_not_divide_a_port_with_one_handler() -> None:
+    assert handlers(BOOKS, BOOKS._replace(stacks=())) == []
+
+
 def test_a_route_with_a_name_is_not_divided() -> None:
     [named] = traffic_of(serving(BOOKS, AUTHOR, name="GET /")).routes
 
