@@ -29,6 +29,7 @@ from kvtop.report.blocks import (
     number_columns,
     text_columns,
 )
+from kvtop.report.tables.functions import location_cell
 from kvtop.report.tables.route_table import MIN_SHARE_OF_ROW, calls_text
 from kvtop.util.formatting import MISSING, amount, duration_text, number, plural
 from kvtop.util.sanitize import safe_text
@@ -238,9 +239,7 @@ def _function_row(function: FunctionChange, change: SampleChange, scale: float) 
 
 def _location(function: FunctionChange) -> str:
     frame = function.frame
-    location = safe_text(frame.object.rsplit("/", 1)[-1], 24).strip("[]")
-    if frame.line:
-        location += f":{frame.line}"
+    location = location_cell(frame.file, frame.line, frame.object)
     return "" if location == frame.symbol.strip("[]") else location
 
 

@@ -106,7 +106,7 @@ def test_a_plain_profile_gets_fewer_sections(tmp_path: Path) -> None:
     assert any("only stacks" in caveat for caveat in report.caveats)
     assert [(tile.name, tile.value) for tile in report.tiles] == [("Samples", "400")]
     hot = next(section for section in report.sections if section.id == "functions").blocks[1]
-    assert isinstance(hot, Table) and hot.rows[0][0] == "75.0%"
+    assert isinstance(hot, Table) and hot.rows[0][0] == "75%"
 
 
 def test_an_empty_recording_gets_a_report(tmp_path: Path) -> None:

@@ -111,8 +111,13 @@ def test_the_report(path: Path) -> None:
     table = hot_functions(open_input(str(path)))[1]
 
     assert isinstance(table, Table)
-    rows = [(symbol, own, total) for own, _, total, _, symbol, _ in table.rows]
-    assert rows and rows == json_rows(path)[: len(rows)]
+    assert table.rows
+    expected = json_report(path)["profile"]["functions"]
+    for (own, _, total, samples, symbol, _), row in zip(table.rows, expected, strict=False):
+        places = len(own.removesuffix("%").partition(".")[2])
+        assert (symbol, samples) == (row["symbol"], f"{row['samples']:,}")
+        assert own == f"{row['self_percent']:.{places}f}%"
+        assert total == f"{row['total_percent']:.{places}f}%"
 
 
 def test_the_exported_flamegraph(path: Path) -> None:

@@ -16,7 +16,7 @@ from tests.formats.test_foreign_profiles import CASES, DIFFERENCES
     [
         (
             CASES["empty stacks"][0],
-            [": 100 samples**", "No single part stands out", "| 5.0% | ±4.3 | 5.0% | 5 | `b` |"],
+            [": 100 samples**", "No single part stands out", "| 5% | ±4 | 5% | 5 | `b` |"],
         ),
         (CASES["Greek letter mu"][0], [": 7 us**", "| 100.0% | 100.0% | 7 us | `a` |"]),
         (DIFFERENCES["net decrease"][0], ["**less: 8,192 bytes**", "**more: 4,096 bytes**"]),

@@ -28,11 +28,11 @@ from kvtop.report.once.model import (
     LoadTotals,
     PercentileRange,
     ProfileSummary,
-    ReportedFunction,
     RequestSummary,
     RunOutcome,
     RunReport,
 )
+from kvtop.report.tables.functions import ReportedFunction, location_cell, reported_function
 from kvtop.report.tables.route_table import main_tables
 from kvtop.report.tables.routes import route_row, total_row
 from kvtop.session.base import Session
@@ -82,7 +82,7 @@ def _source_line(state: RunState, diagnosis: Diagnosis) -> str:
     function = diagnosis.shown[0].function if diagnosis.account else None
     if function is None or not (code := state.sources.line(function.file, function.line)):
         return ""
-    place = f"{function.file.rpartition('/')[2]}:{function.line}"
+    place = location_cell(function.file, function.line)
     return f"{place}   {safe_text(code.strip(), _MAX_SOURCE_LENGTH)}"
 
 
@@ -193,18 +193,5 @@ def _top(by_self_time: Sequence[AppFunction]) -> list[AppFunction]:
 
 
 def _function_row(state: RunState, function: AppFunction) -> ReportedFunction:
-    frame = state.table.display_frame(function.frame)
-    if frame.file:
-        frame = replace(frame, line=function.line)
-    elif function.line:  # A compiled function's frame has no source, which is looked up later.
-        frame = replace(frame, file=function.file, line=function.line)
-    return ReportedFunction(
-        symbol=frame.symbol,
-        object=frame.object,
-        file=frame.file,
-        line=state.sources.line_number(frame),
-        kind=frame.kind.name.lower(),
-        samples=function.samples,
-        self_percent=100 * function.self_share,
-        total_percent=100 * function.total_share,
-    )
+    row = reported_function(state.table, function)
+    return row if row.line else replace(row, line=state.sources.line_number(function.frame))

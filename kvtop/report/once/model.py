@@ -20,22 +20,10 @@ from kvtop.model.events import (
     StressStats,
 )
 from kvtop.model.state.run_state import RunInfo
+from kvtop.report.tables.functions import ReportedFunction
 from kvtop.report.tables.route_table import TableOfRoute
 from kvtop.report.tables.routes import RouteRow
 from kvtop.session.recorder import SavedRecording
-
-
-class ReportedFunction(Struct, frozen=True):
-    """A function's part of the CPU time. The fields are keys of ``--json``."""
-
-    symbol: str
-    object: str
-    file: str
-    line: int
-    kind: str
-    samples: int
-    self_percent: float
-    total_percent: float
 
 
 class ProfileSummary(Struct, frozen=True):

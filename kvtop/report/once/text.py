@@ -23,8 +23,7 @@ from kvtop.model.events import (
 )
 from kvtop.model.profile.frames import FrameKind
 from kvtop.model.profile.interpreters import is_about_runtime_code
-from kvtop.model.profile.labels import object_name, shorten
-from kvtop.model.profile.languages.javascript import V8_BUILTINS_FILE
+from kvtop.model.profile.labels import shorten
 from kvtop.model.profile.request_labels import shorten_request
 from kvtop.model.profile.scope import is_clock_event
 from kvtop.report.blocks import (
@@ -32,14 +31,12 @@ from kvtop.report.blocks import (
     Code,
     Table,
     Text,
-    code_columns,
     number_columns,
     text_columns,
 )
 from kvtop.report.once.model import (
     CounterTotal,
     ProfileSummary,
-    ReportedFunction,
     RequestSummary,
     RunOutcome,
     RunReport,
@@ -48,6 +45,7 @@ from kvtop.report.sections.command import children_blocks
 from kvtop.report.sections.findings import finding_blocks
 from kvtop.report.sections.machine import machine_blocks
 from kvtop.report.sections.requests import route_table_block
+from kvtop.report.tables.functions import ReportedFunction, function_table, location_cell
 from kvtop.report.tables.routes import (
     NOT_MEASURABLE,
     RouteRow,
@@ -74,7 +72,6 @@ _MIN_SAMPLES_OF_SYMBOL = 2
 _MAX_ROUTE_ROWS = 10
 _MAX_ROUTE_LENGTH = 64
 _MAX_SHARES_PER_ROUTE = 2
-_MAX_SYMBOL_LENGTH = 44
 _MIN_ROW_SHARE = 0.005
 """Smaller rows of the wall-time table would be printed as 0%."""
 _MAX_HIDDEN_WAIT_SHARE = 0.2
@@ -264,11 +261,14 @@ def _profile(report: RunReport) -> Iterator[Block]:
         if note := report.diagnosis.breakdown.unobserved_note:
             yield Text(note)
     else:
-        yield _function_table("Function", profile.functions[:_MAX_FUNCTION_ROWS], profile.event)
+        functions = profile.functions[:_MAX_FUNCTION_ROWS]
+        yield _function_table("Function", functions, _samples_behind_names(profile), profile.event)
     if quiet := report.diagnosis.breakdown.quiet_threads:
         yield Text(f"{quiet:,} threads were idle alike: their time is summed for each process.")
     symbols = _telling_symbols(profile)[:_MAX_SYMBOL_ROWS]
-    yield _function_table("Symbol (with libraries, kernel)", symbols, profile.event)
+    yield _function_table(
+        "Symbol (with libraries, kernel)", symbols, profile.samples, profile.event
+    )
     yield Text(_sample_count(report))
 
 
@@ -296,33 +296,25 @@ def _wall_time_table(wall_time: Sequence[BreakdownRow]) -> Table:
         if share < _MIN_ROW_SHARE:
             continue
         name = shorten(function.symbol if function else row.other or "(no stack)", 30)
-        location = _location(function.file, function.line) if function else ""
+        location = location_cell(function.file, function.line) if function else ""
         rows.append([f"{share:.0%}", str(row.threads), f"{name} {row.state}", location])
     columns = number_columns("Wall time", "Threads")
     return Table(columns + text_columns("Spent on (excluding idle)", "Location"), rows)
 
 
 def _function_table(
-    heading: str, functions: Sequence[ReportedFunction], event: str | None
+    heading: str, functions: Sequence[ReportedFunction], observations: int, event: str | None
 ) -> Table:
-    rows = [
-        [
-            f"{function.self_percent:.2f}%",
-            f"{function.total_percent:.2f}%",
-            str(function.samples),
-            shorten(function.symbol, _MAX_SYMBOL_LENGTH),
-            _location(function.file or object_name(function.object), function.line),
-        ]
-        for function in functions
-    ]
     unit = " CPU" if event is None or is_cpu_time(event) else ""
-    columns = number_columns(f"Self{unit}", f"Total{unit}", "Samples")
-    return Table(columns + code_columns(heading) + text_columns("Location"), rows)
+    return function_table(
+        functions, observations, (f"Self{unit}", f"Total{unit}", "Samples", heading)
+    )
 
 
-def _location(path: str, line: int) -> str:
-    name = "" if path == V8_BUILTINS_FILE else path.rpartition("/")[2].strip("[]")
-    return f"{safe_text(name, 20)}:{line}" if name and line else safe_text(name, 26)
+def _samples_behind_names(profile: ProfileSummary) -> int:
+    """Return the fewer of perf's samples and of those from which a runtime's sampler named them."""
+    counts = profile.samples, profile.runtime_samples if profile.runtime_sampled_percent else 0
+    return min(filter(None, counts), default=0)
 
 
 def _sampled_span(report: RunReport) -> str:

@@ -23,12 +23,13 @@ from kvtop.model.events import is_cpu_time
 from kvtop.model.profile.code_origin import is_placeholder
 from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.hotspots import hotspots
-from kvtop.model.profile.labels import object_name, strip_arguments
+from kvtop.model.profile.labels import strip_arguments
 from kvtop.model.profile.ring import ALL_SAMPLES
 from kvtop.model.profile.stacks import remap_counts
 from kvtop.model.state.run_state import RunState
 from kvtop.report.blocks import Block, Table, Text, code_columns, number_columns
 from kvtop.report.queries.names import is_name_of, unknown_name
+from kvtop.report.tables.functions import location_cell
 from kvtop.util.formatting import duration_text, listing, percent_text, plural
 from kvtop.util.sanitize import safe_text
 
@@ -144,7 +145,7 @@ def _calls(
     rows = []
     for frame, weight in calls[:_MAX_CALLS]:
         function = _located(state, frame, details.counts)
-        place = function.location or object_name(frame.object)
+        place = location_cell(function.file, function.line, frame.object)
         rows.append([_share(details, weight), function_name(function), place])
     if omitted := calls[_MAX_CALLS:]:
         rows.append(["", f"and {len(omitted):,} more", ""])

@@ -3,29 +3,28 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from math import sqrt
+
+from msgspec.structs import replace
 
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.function_tables import listed_functions, listed_symbols
 from kvtop.analysis.profiles import profile_of
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.model.events import Role
-from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.model import Profile, Split
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.profile.stacks import merge_counts
 from kvtop.model.profile.tree import Groups
 from kvtop.model.state.run_state import RunState
-from kvtop.report.blocks import Block, Table, Text, code_columns, number_columns
+from kvtop.report.blocks import Block, Table, Text
 from kvtop.report.source import ReportInput
-from kvtop.util.formatting import amount, integer_text, percent_text
+from kvtop.report.tables.functions import function_table, reported_function
+from kvtop.util.formatting import amount, integer_text
 
 _MAX_FUNCTIONS = 15
-_MIN_FUNCTION_SHARE = 0.005
 _MIN_PROCESS_SHARE = 0.05
 """Smaller processes get no table of their own."""
 _MAX_PROCESS_TABLES = 8
-_Z_95 = 1.96
 _ROLE_GROUPS = {
     "nodes": frozenset((Role.LEADER, Role.FOLLOWER, Role.CANDIDATE, Role.UNKNOWN)),
     "leader": frozenset((Role.LEADER,)),
@@ -97,27 +96,16 @@ def _function_table(
     independent_share: float = 1.0,
 ) -> Table:
     """Return the top functions. ``total`` includes weight without a function, such as idle time."""
-    samples = total * source.samples_per_weight * independent_share
-    rows = []
-    for function in functions[:_MAX_FUNCTIONS]:
-        if function.samples < _MIN_FUNCTION_SHARE * total:
-            break
-        self_share, total_share = function.self_share, function.total_share
-        if samples:
-            margin = _Z_95 * sqrt(self_share * (1 - self_share) / samples)
-            values = [
-                f"±{100 * margin:.1f}",
-                percent_text(total_share),
-                integer_text(function.samples * source.samples_per_weight),
-            ]
-        else:
-            values = [percent_text(total_share), amount(function.samples, source.unit)]
-        frame = source.table.display_frame(function.frame_with_line)
-        rows.append([percent_text(self_share), *values, frame.symbol, _location(frame)])
-    headings = ("Self", "±", "Total", "Samples") if samples else ("Self", "Total", "Weight")
-    columns = number_columns(*headings) + code_columns("Function", "Location")
-    return Table(columns, rows, f"{name}: {amount(total, source.unit)}")
+    per_weight = source.samples_per_weight
 
+    def weight_text(weight: int) -> str:
+        return integer_text(weight * per_weight) if per_weight else amount(weight, source.unit)
 
-def _location(frame: Frame) -> str:
-    return f"{frame.object}:{frame.line}" if frame.file and frame.line else frame.object
+    table = function_table(
+        [reported_function(source.table, function) for function in functions[:_MAX_FUNCTIONS]],
+        total * per_weight * independent_share,
+        ("Self", "Total", "Samples" if per_weight else "Weight", "Function"),
+        weight_text,
+        with_error=True,
+    )
+    return replace(table, caption=f"{name}: {amount(total, source.unit)}")

@@ -1,0 +1,107 @@
+"""The table of functions that ``--once`` and reports print, and the location in any such table."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from math import sqrt
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from kvtop.analysis.app_frames import AppFunction
+from kvtop.model.profile.frames import short_file_name
+from kvtop.model.profile.labels import object_name
+from kvtop.model.profile.languages.javascript import V8_BUILTINS_FILE
+from kvtop.model.profile.stacks import StackTable
+from kvtop.report.blocks import Table, code_columns, number_columns
+from kvtop.util.formatting import integer_text
+from kvtop.util.sanitize import safe_text
+
+_MIN_SELF_PERCENT = 0.5
+"""Nobody would act on less, and without decimals it would be printed as 0%."""
+_MIN_SAMPLES_FOR_DECIMAL = 1000
+"""With fewer, a single sample is more than a tenth of a percent."""
+_MAX_FILE_NAME_LENGTH = 40
+_Z_95 = 1.96
+
+
+class ReportedFunction(Struct, frozen=True):
+    """A function's part of the CPU time. The fields are keys of ``--json``."""
+
+    symbol: str
+    object: str
+    file: str
+    line: int
+    kind: str
+    samples: int
+    self_percent: float
+    total_percent: float
+
+
+def reported_function(table: StackTable, function: AppFunction) -> ReportedFunction:
+    """Return a function with the names and the line that are shown for it."""
+    frame = table.display_frame(function.frame)
+    if frame.file:
+        frame = replace(frame, line=function.line)
+    elif function.line:  # A compiled function's frame has no source, which is looked up later.
+        frame = replace(frame, file=function.file, line=function.line)
+    return ReportedFunction(
+        symbol=frame.symbol,
+        object=frame.object,
+        file=frame.file,
+        line=frame.line,
+        kind=frame.kind.name.lower(),
+        samples=function.samples,
+        self_percent=100 * function.self_share,
+        total_percent=100 * function.total_share,
+    )
+
+
+def function_table(
+    functions: Sequence[ReportedFunction],
+    observations: float,
+    headings: tuple[str, str, str, str],
+    weight_text: Callable[[int], str] = integer_text,
+    with_error: bool = False,
+) -> Table:
+    """Return the functions with a self time worth printing, with no more digits than are known.
+
+    ``observations`` is the number of independent samples, or 0 if the weights are not samples.
+    ``headings`` are those of the self share, the total share, the self weight and the name.
+    """
+    places = 0 if 0 < observations < _MIN_SAMPLES_FOR_DECIMAL else 1
+    has_error = with_error and observations > 0
+    rows = []
+    for function in functions:
+        own = function.self_percent
+        if own < _MIN_SELF_PERCENT:
+            continue
+        error = [f"±{_sampling_error(own, observations):.{places}f}"] if has_error else []
+        rows.append(
+            [
+                f"{own:.{places}f}%",
+                *error,
+                f"{function.total_percent:.{places}f}%",
+                weight_text(function.samples),
+                function.symbol,
+                location_cell(function.file, function.line, function.object),
+            ]
+        )
+    of_self, of_total, of_weight, of_name = headings
+    numbers = number_columns(of_self, *(["±"] if has_error else []), of_total, of_weight)
+    return Table(numbers + code_columns(of_name, "Location"), rows)
+
+
+def _sampling_error(percent: float, observations: float) -> float:
+    """Return half of a share's 95% confidence interval, in points."""
+    return _Z_95 * sqrt(percent * max(0.0, 100 - percent) / observations)
+
+
+def location_cell(file: str, line: int, object_file: str = "") -> str:
+    """Return ``books.py:9``, or without a source file the library, such as ``libc``."""
+    if file == V8_BUILTINS_FILE:
+        return ""
+    if not file:
+        return safe_text(object_name(object_file).strip("[]"), _MAX_FILE_NAME_LENGTH)
+    name = safe_text(short_file_name(file), _MAX_FILE_NAME_LENGTH)
+    return f"{name}:{line}" if line else name
