@@ -14,7 +14,6 @@ from kvtop.model.profile.scope import WHOLE_RUN
 from kvtop.model.profile.units import SAMPLES_UNIT
 from kvtop.report.blocks import Report, Section
 from kvtop.report.sections import (
-    command,
     environment,
     flamegraphs,
     fleet,
@@ -25,9 +24,11 @@ from kvtop.report.sections import (
     target,
     traces,
 )
-from kvtop.report.sections.machine import machine_blocks
+from kvtop.report.sections.run import run_sections
 from kvtop.report.source import ReportInput
 from kvtop.util.formatting import span_text
+
+_MAX_ROUTES = 40
 
 
 def compose(
@@ -40,8 +41,6 @@ def compose(
     file_title = source.recorded.meta.run.title if source.recorded else source.profile.meta.title
     diagnosis = diagnosis or _diagnose(source)
     sections = [each for each in _sections(source, with_flamegraphs, diagnosis) if each.blocks]
-    if diagnosis.account and (children := list(command.children_blocks(diagnosis.account))):
-        sections.insert(0, Section("commands", "Commands", children, collapsed=False))
     return Report(
         title=title or file_title or source.name,
         subtitle=_subtitle(source),
@@ -59,10 +58,8 @@ def _sections(
 ) -> Iterator[Section]:
     recorded = source.recorded
     if recorded is not None:
-        endpoints = requests.endpoints(recorded, diagnosis.findings)
-        yield Section("endpoints", "Endpoints", endpoints, collapsed=False)
-        if (machine := machine_means(recorded.state)) is not None:
-            yield Section("services", "Services", [*machine_blocks(machine)], collapsed=False)
+        served = requests.recorded_requests(recorded, diagnosis.findings)
+        yield from run_sections(diagnosis, served, machine_means(recorded.state), _MAX_ROUTES)
     if source.fleet is not None:
         yield Section("hosts", "Hosts", fleet.hosts(source.fleet), collapsed=False)
         yield Section("endpoints", "Endpoints", fleet.endpoints(source.fleet), collapsed=False)

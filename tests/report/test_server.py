@@ -33,26 +33,30 @@ def recording(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="module")
-def endpoints(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[str]]:
+def endpoints(tmp_path_factory: pytest.TempPathFactory) -> Sequence[Block]:
     events = list(served([ORDERS, ITEMS, LONG_POLL], (HTTP2_PORT,), start=STARTED))
     path = tmp_path_factory.mktemp("routes") / "run.kvtop"
-    table, *_ = report_of(write(path, events, StackTable(), META_OF_SERVER)).sections[0].blocks
-    assert isinstance(table, Table)
-    return {name: cells for name, *cells in table.rows}
+    return report_of(write(path, events, StackTable(), META_OF_SERVER)).sections[0].blocks
 
 
-def test_an_endpoint_has_its_rate_latency_and_breakdown(endpoints: dict[str, list[str]]) -> None:
-    rate, _, _, longest, errors, breakdown = endpoints[ORDERS.name]
+def row_of(name: str, endpoints: Sequence[Block]) -> Sequence[str]:
+    table = next(block for block in endpoints if isinstance(block, Table))
+    return next(row for row in table.rows if row[-1].startswith(name))
+
+
+def test_an_endpoint_has_its_rate_latency_and_breakdown(endpoints: Sequence[Block]) -> None:
+    rate, _, _, longest, errors, text = row_of(ORDERS.name, endpoints)
 
     assert (rate, longest) == (str(ORDERS.count), duration_text(ORDERS.max_seconds))
-    assert (errors, breakdown) == ("0%", "90% postgres, 10% CPU")
+    assert (errors, text) == ("", f"{ORDERS.name}  [90% postgres, 10% CPU]")
 
 
-@pytest.mark.parametrize("name", [LONG_POLL.name, HTTP2_PORT])
-def test_no_latency_is_given_where_it_would_mislead(
-    endpoints: dict[str, list[str]], name: str
-) -> None:
-    assert endpoints[name][1:4] == [MISSING] * 3
+def test_a_long_poll_has_no_latency(endpoints: Sequence[Block]) -> None:
+    assert row_of(LONG_POLL.name, endpoints)[1:4] == [MISSING] * 3
+
+
+def test_a_multiplexed_port_is_not_measurable(endpoints: Sequence[Block]) -> None:
+    assert Text(f"requests on {HTTP2_PORT} are not measurable: multiplexed") in endpoints
 
 
 @pytest.fixture(scope="module")
@@ -62,7 +66,7 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Sequence[Block]]
 
 
 def test_a_route_has_its_error_rate_and_its_table(shop: dict[str, Sequence[Block]]) -> None:
-    routes, table = shop["endpoints"]
+    _, routes, table = shop["endpoints"]
 
     assert isinstance(routes, Table) and isinstance(table, Table)
     assert "25%" in routes.rows[0]

@@ -28,13 +28,11 @@ from kvtop.report.once.model import (
     LoadTotals,
     PercentileRange,
     ProfileSummary,
-    RequestSummary,
     RunOutcome,
     RunReport,
 )
 from kvtop.report.tables.functions import ReportedFunction, location_cell, reported_function
-from kvtop.report.tables.route_table import main_tables
-from kvtop.report.tables.routes import route_row, total_row
+from kvtop.report.tables.route_table import RequestSummary, summarize_requests
 from kvtop.session.base import Session
 from kvtop.util.sanitize import safe_text
 
@@ -123,15 +121,8 @@ def _requests(session: Session, scope: Scope, diagnosis: Diagnosis) -> RequestSu
     if state.serves_requests and (traffic := traffic_in(state, scope)) is not None:
         start, _ = scope.span(state.info.started, state.newest)
         functions = FunctionFinder(state, SampleFilter(start))
-        return RequestSummary(
-            total_row(traffic),
-            [route_row(route) for route in traffic.routes],
-            traffic.multiplexed,
-            traffic.traced_share,
-            tables=main_tables(
-                traffic, diagnosis.findings, functions, _MAX_TABLES, _MAX_TABLE_ROWS
-            ),
-        )
+        findings = diagnosis.findings
+        return summarize_requests(traffic, findings, functions, _MAX_TABLES, _MAX_TABLE_ROWS)
     status = state.health(REQUEST_TRACER)
     if status.health is Health.UNAVAILABLE:
         return RequestSummary(not_measured=status.text)

@@ -14,7 +14,7 @@ from msgspec import Struct, to_builtins
 from msgspec.structs import replace
 
 from kvtop import __version__
-from kvtop.analysis.requests.routes import QUEUES
+from kvtop.analysis.requests.routes import QUEUES, part_of_route
 from kvtop.analysis.wall_time.rows import BreakdownRow
 from kvtop.diagnosis.model import Diagnosis, Finding
 from kvtop.model.events import (
@@ -26,12 +26,11 @@ from kvtop.model.events import (
 )
 from kvtop.report.once.model import (
     ProfileSummary,
-    RequestSummary,
     RunOutcome,
     RunReport,
 )
 from kvtop.report.schemas import REPORT, finding_keys, source_location
-from kvtop.report.tables.route_table import TableLine, TableOfRoute
+from kvtop.report.tables.route_table import RequestSummary, TableLine, TableOfRoute
 from kvtop.report.tables.routes import RouteRow
 
 _MACHINE_KEYS = (
@@ -166,7 +165,9 @@ def _requests(requests: RequestSummary, is_full: bool) -> dict[str, Any]:
         "tables": [_route_table(route) for route in requests.tables],
     }
     if is_full:
-        content["routes"] = [_route(route) for route in requests.routes]
+        content["routes"] = [
+            _route(route) for route in requests.routes if not part_of_route(route.name)
+        ]
     return content
 
 

@@ -21,8 +21,7 @@ from kvtop.model.events import (
 )
 from kvtop.model.state.run_state import RunInfo
 from kvtop.report.tables.functions import ReportedFunction
-from kvtop.report.tables.route_table import TableOfRoute
-from kvtop.report.tables.routes import RouteRow
+from kvtop.report.tables.route_table import RequestSummary
 from kvtop.session.recorder import SavedRecording
 
 
@@ -44,18 +43,6 @@ class ProfileSummary(Struct, frozen=True):
     runtime_samples: int
     runtime_missed_percent: float
     hot_symbols: Sequence[ReportedFunction]
-
-
-class RequestSummary(Struct, frozen=True):
-    """A server's requests, or why they are unknown."""
-
-    total: RouteRow | None = None
-    routes: Sequence[RouteRow] = ()
-    not_measurable: Sequence[str] = ()
-    """The ports whose requests are multiplexed."""
-    traced_share: float | None = None
-    not_measured: str | None = None
-    tables: Sequence[TableOfRoute] = ()
 
 
 class PercentileRange(Struct, frozen=True):

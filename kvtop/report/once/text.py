@@ -24,7 +24,6 @@ from kvtop.model.events import (
 from kvtop.model.profile.frames import FrameKind
 from kvtop.model.profile.interpreters import is_about_runtime_code
 from kvtop.model.profile.labels import shorten
-from kvtop.model.profile.request_labels import shorten_request
 from kvtop.model.profile.scope import is_clock_event
 from kvtop.report.blocks import (
     Block,
@@ -37,22 +36,12 @@ from kvtop.report.blocks import (
 from kvtop.report.once.model import (
     CounterTotal,
     ProfileSummary,
-    RequestSummary,
     RunOutcome,
     RunReport,
 )
-from kvtop.report.sections.command import children_blocks
 from kvtop.report.sections.findings import finding_blocks
-from kvtop.report.sections.machine import machine_blocks
-from kvtop.report.sections.requests import route_table_block
+from kvtop.report.sections.run import run_sections
 from kvtop.report.tables.functions import ReportedFunction, function_table, location_cell
-from kvtop.report.tables.routes import (
-    NOT_MEASURABLE,
-    RouteRow,
-    errors_text,
-    method_text,
-    shares_text,
-)
 from kvtop.report.text import MAX_WIDTH, write_text
 from kvtop.util.formatting import (
     MISSING,
@@ -60,18 +49,14 @@ from kvtop.util.formatting import (
     duration_text,
     integer_text,
     plural,
-    rounded_number,
     size_text,
 )
-from kvtop.util.sanitize import safe_text
 
 _MAX_FUNCTION_ROWS = 20
 _MAX_SYMBOL_ROWS = 8
 _MIN_SAMPLES_OF_SYMBOL = 2
 """A single sample can hit any symbol that ran at all."""
 _MAX_ROUTE_ROWS = 10
-_MAX_ROUTE_LENGTH = 64
-_MAX_SHARES_PER_ROUTE = 2
 _MIN_ROW_SHARE = 0.005
 """Smaller rows of the wall-time table would be printed as 0%."""
 _MAX_HIDDEN_WAIT_SHARE = 0.2
@@ -102,18 +87,13 @@ def report_blocks(report: RunReport, is_full: bool) -> Iterator[Block]:
     """
     account = report.diagnosis.account
     yield from _diagnosis(report)
+    for section in run_sections(report.diagnosis, report.requests, report.machine, _MAX_ROUTE_ROWS):
+        yield from section.blocks
     if report.command is not None:
         yield _command(report.command)
-    if report.machine is not None:
-        yield from machine_blocks(report.machine)
     if report.stress is not None:
         yield _stress(report.stress)
     yield _node_table(report.nodes)
-    if report.requests is not None:
-        yield from _requests(report.requests)
-        for route in report.requests.tables:
-            title = shorten_request(safe_text(route.title), _MAX_ROUTE_LENGTH)
-            yield route_table_block(title, route.table)
     if account is None or is_full:
         yield from _profile(report)
         yield from map(Text, [*_collector_problems(report), *_stack_issues(report)])
@@ -148,8 +128,6 @@ def _diagnosis(report: RunReport) -> Iterator[Block]:
         yield Text(diagnosis.pending)
     if report.source_line:
         yield Code([report.source_line])
-    if diagnosis.account is not None:
-        yield from children_blocks(diagnosis.account)
 
 
 def _command(command: CommandExit) -> Text:
@@ -205,49 +183,6 @@ def _stress(stress: StressStats) -> Text:
     if stress.p50 is not None and not stress.clients:  # No client is kvtop's, so no error is known.
         return Text(f"served: {stress.rate:,.0f} ops/s  {latencies}  (timed in the nodes)")
     return Text(f"stress: {stress.rate:,.0f} ops/s  {latencies}  errors {stress.total_errors:,}")
-
-
-def _requests(requests: RequestSummary) -> Iterator[Block]:
-    """Yield a server's totals and routes. `_collector_problems` says why there are none."""
-    total = requests.total
-    if total is None or requests.traced_share is None:
-        return
-    if total.rate is not None:
-        rate, p50, p99, longest = _route_numbers(total)
-        errors = f"errors {errors_text(total.error_share)}" if total.errors else ""
-        parts = f"{rate} req/s  p50 {p50}  p99 {p99}  max {longest}", errors, total.remark
-        method = method_text(requests.traced_share)
-        yield Text(f"requests: {'  '.join(filter(None, parts))}  ({method})")
-    for port in requests.not_measurable:
-        yield Text(f"requests on {port} are {NOT_MEASURABLE}")
-    yield _route_list(requests.routes)
-
-
-def _route_list(routes: Sequence[RouteRow]) -> Table:
-    has_errors = any(route.errors for route in routes)
-    rows = [
-        [
-            *_route_numbers(route),
-            errors_text(route.error_share) if has_errors else "",
-            _route_text(route),
-        ]
-        for route in routes[:_MAX_ROUTE_ROWS]
-    ]
-    if omitted := routes[_MAX_ROUTE_ROWS:]:
-        rows.append(["", "", "", "", "", f"and {len(omitted):,} more"])
-    columns = number_columns("Req/s", "p50", "p99", "Max", "Errors" if has_errors else "")
-    return Table(columns + text_columns("Endpoint [where slow requests spend time]"), rows)
-
-
-def _route_numbers(route: RouteRow) -> list[str]:
-    rate = MISSING if route.rate is None else rounded_number(route.rate)
-    return [rate, *map(duration_text, (route.p50, route.p99, route.max))]
-
-
-def _route_text(route: RouteRow) -> str:
-    name = shorten_request(safe_text(route.name), _MAX_ROUTE_LENGTH)
-    notes = route.remark, shares_text(route.time_shares[:_MAX_SHARES_PER_ROUTE])
-    return f"{name}  [{'; '.join(filter(None, notes))}]" if any(notes) else name
 
 
 def _profile(report: RunReport) -> Iterator[Block]:

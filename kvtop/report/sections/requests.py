@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import replace
+from collections.abc import Iterator, Sequence
 from math import inf
 from typing import TYPE_CHECKING
 
@@ -12,50 +11,57 @@ from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.routes import served_traffic
 from kvtop.diagnosis.model import Finding
 from kvtop.diagnosis.wording.requests import describe_explanation
+from kvtop.model.profile.request_labels import shorten_request
 from kvtop.model.profile.ring import SampleFilter
-from kvtop.report.blocks import Block, Code, Table, Text, code_columns, number_columns, text_columns
+from kvtop.report.blocks import Block, Code, Table, Text, number_columns, text_columns
 from kvtop.report.tables import waterfall
-from kvtop.report.tables.route_table import ShownTable, main_tables
+from kvtop.report.tables.route_table import RequestSummary, ShownTable, summarize_requests
 from kvtop.report.tables.routes import (
+    NOT_MEASURABLE,
     RouteRow,
     errors_text,
     method_text,
     shares_text,
-    total_row,
-    traffic_rows,
 )
 from kvtop.util.formatting import MISSING, duration_text, rounded_number
+from kvtop.util.sanitize import safe_text
 
-if TYPE_CHECKING:  # --once prints a table from here, and should not load every file format.
+if TYPE_CHECKING:  # --once prints the endpoints from here, and should not load every file format.
     from kvtop.report.source import RecordedRun
 
-_MAX_ROUTES = 40
+_MAX_ROUTE_LENGTH = 96
+_MAX_SHARES_PER_ROUTE = 2
 _MAX_TABLES = 8
 _MAX_TABLE_ROWS = 12
 _MAX_TITLE_LENGTH = 160
 
 
-def endpoints(recorded: RecordedRun, findings: Sequence[Finding]) -> list[Block]:
-    """Return the list of a server's routes, and where the time of the main ones goes."""
+def recorded_requests(recorded: RecordedRun, findings: Sequence[Finding]) -> RequestSummary | None:
+    """Return all requests of a recording; None if its target served none."""
     traffic = served_traffic(recorded.state)
     if traffic is None:
-        return []
+        return None
     functions = FunctionFinder(recorded.state, SampleFilter())
-    shown, omitted = traffic.routes[:_MAX_ROUTES], traffic.routes[_MAX_ROUTES:]
-    rows = traffic_rows(replace(traffic, routes=shown))
-    if len(traffic.routes) > 1:
-        rows.append(total_row(traffic))
-    columns = [
-        *code_columns("Endpoint"),
-        *number_columns("req/s", "p50", "p99", "Max", "Errors"),
-        *text_columns("Where its slowest requests spend time"),
-    ]
-    caption = f"Requests ({method_text(traffic.traced_share)})"
-    blocks: list[Block] = [Table(columns, [_cells(row) for row in rows], caption)]
-    if omitted:
-        blocks.append(Text(f"Further endpoints not shown: {len(omitted):,}.", muted=True))
-    tables = main_tables(traffic, findings, functions, _MAX_TABLES, _MAX_TABLE_ROWS)
-    return [*blocks, *(route_table_block(route.title, route.table) for route in tables)]
+    return summarize_requests(traffic, findings, functions, _MAX_TABLES, _MAX_TABLE_ROWS)
+
+
+def endpoint_blocks(requests: RequestSummary, max_routes: int) -> Iterator[Block]:
+    """Yield a server's totals, its routes, and where the time of the main ones goes."""
+    total = requests.total
+    if total is None or requests.traced_share is None:
+        return
+    if total.rate is not None:
+        rate, p50, p99, longest = _route_numbers(total)
+        errors = f"errors {errors_text(total.error_share)}" if total.errors else ""
+        parts = f"{rate} req/s  p50 {p50}  p99 {p99}  max {longest}", errors, total.remark
+        method = method_text(requests.traced_share)
+        yield Text(f"requests: {'  '.join(filter(None, parts))}  ({method})")
+    for port in requests.not_measurable:
+        yield Text(f"requests on {port} are {NOT_MEASURABLE}")
+    yield _route_list(requests.routes, max_routes)
+    for route in requests.tables:
+        title = shorten_request(safe_text(route.title), _MAX_ROUTE_LENGTH)
+        yield route_table_block(title, route.table)
 
 
 def route_table_block(name: str, table: ShownTable) -> Table:
@@ -69,14 +75,31 @@ def route_table_block(name: str, table: ShownTable) -> Table:
     return Table(columns, rows, f"Time per request ({name}; {table.basis})")
 
 
-def _cells(row: RouteRow) -> list[str]:
-    return [
-        row.name,
-        MISSING if row.rate is None else rounded_number(row.rate),
-        *map(duration_text, (row.p50, row.p99, row.max)),
-        errors_text(row.error_share),
-        "; ".join(filter(None, (row.remark, shares_text(row.time_shares)))),
+def _route_list(routes: Sequence[RouteRow], max_routes: int) -> Table:
+    has_errors = any(route.errors for route in routes)
+    rows = [
+        [
+            *_route_numbers(route),
+            errors_text(route.error_share) if has_errors else "",
+            _route_text(route),
+        ]
+        for route in routes[:max_routes]
     ]
+    if omitted := routes[max_routes:]:
+        rows.append(["", "", "", "", "", f"and {len(omitted):,} more"])
+    columns = number_columns("Req/s", "p50", "p99", "Max", "Errors" if has_errors else "")
+    return Table(columns + text_columns("Endpoint [where slow requests spend time]"), rows)
+
+
+def _route_numbers(route: RouteRow) -> list[str]:
+    rate = MISSING if route.rate is None else rounded_number(route.rate)
+    return [rate, *map(duration_text, (route.p50, route.p99, route.max))]
+
+
+def _route_text(route: RouteRow) -> str:
+    name = shorten_request(safe_text(route.name), _MAX_ROUTE_LENGTH)
+    notes = route.remark, shares_text(route.time_shares[:_MAX_SHARES_PER_ROUTE])
+    return f"{name}  [{'; '.join(filter(None, notes))}]" if any(notes) else name
 
 
 def slowest_request(recorded: RecordedRun) -> list[Block]:

@@ -23,7 +23,7 @@ from kvtop.diagnosis.model import Finding
 from kvtop.diagnosis.wording.outline import OutlineWriter
 from kvtop.diagnosis.wording.phrases import function_name
 from kvtop.diagnosis.wording.rows import MAX_REQUEST_LENGTH
-from kvtop.report.tables.routes import main_routes
+from kvtop.report.tables.routes import RouteRow, main_routes, route_rows, total_row
 from kvtop.util.formatting import plural, rounded_number
 from kvtop.util.sanitize import safe_text
 
@@ -96,20 +96,39 @@ class TableOfRoute(Struct, frozen=True):
     table: ShownTable
 
 
-def main_tables(
+class RequestSummary(Struct, frozen=True):
+    """A server's requests, or why they are unknown."""
+
+    total: RouteRow | None = None
+    routes: Sequence[RouteRow] = ()
+    """Each port is followed by its handlers."""
+    not_measurable: Sequence[str] = ()
+    """The ports whose requests are multiplexed."""
+    traced_share: float | None = None
+    not_measured: str | None = None
+    tables: Sequence[TableOfRoute] = ()
+
+
+def summarize_requests(
     traffic: Traffic,
     findings: Sequence[Finding],
     functions: FunctionFinder,
     max_tables: int,
     max_rows: int,
-) -> list[TableOfRoute]:
-    """Return the tables that ``--once`` and reports print: those of the `main_routes`."""
+) -> RequestSummary:
+    """Return all routes, and the tables of the `main_routes`."""
     tables = []
     for route in main_routes(traffic, findings, max_tables):
         named = functions.named(route.table)
         title, lines = route_title(route, named), shown_table(named, functions, max_rows)
         tables.append(TableOfRoute(route.name, title, route.rate, lines))
-    return tables
+    return RequestSummary(
+        total_row(traffic),
+        route_rows(traffic),
+        traffic.multiplexed,
+        traffic.traced_share,
+        tables=tables,
+    )
 
 
 def shown_table(

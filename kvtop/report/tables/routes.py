@@ -86,11 +86,15 @@ def _left_out(route: Route) -> str:
     return ", ".join(parts)
 
 
+def route_rows(traffic: Traffic) -> list[RouteRow]:
+    """Return a row for each route and its parts."""
+    return [route_row(each) for route in traffic.routes for each in (route, *route.parts)]
+
+
 def traffic_rows(traffic: Traffic) -> list[RouteRow]:
-    """Return a row for each route and its parts, and then for each port that is not measurable."""
+    """Return the `route_rows`, and then a row for each port that is not measurable."""
     ports = [RouteRow(port, remark=NOT_MEASURABLE) for port in traffic.multiplexed]
-    routes = (each for route in traffic.routes for each in (route, *route.parts))
-    return [*map(route_row, routes), *ports]
+    return [*route_rows(traffic), *ports]
 
 
 def total_row(traffic: Traffic) -> RouteRow:
