@@ -219,7 +219,15 @@ class Cause:
         if work.function is None and is_unnamed:
             return None
         blamed = work.function and work.function.frame
-        return place_of(self._table, work.stacks, blamed, self.state is not ThreadState.ON_CPU)
+        place = place_of(self._table, work.stacks, blamed, self.state is not ThreadState.ON_CPU)
+        return place and place.measured_in(self._table, self.around_work.stacks)
+
+    @cached_property
+    def around_work(self) -> Part:
+        """The outermost part that has its `work` and the same doing, and so all of its `place`."""
+        work = self.work
+        alike = (each for each in walk(self.subject.outline.parts) if each.doing == work.doing)
+        return next((each for each in alike if any(p is work for p in walk(each.children))), work)
 
     @cached_property
     def who(self) -> str:

@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.outline.paths import call_path, is_application, is_call
@@ -48,6 +49,11 @@ class Place(Struct, frozen=True):
     def main(self) -> AppFunction:
         """The function that enter opens."""
         return self.by_importance[0]
+
+    def measured_in(self, table: StackTable, stacks: Weights) -> Place:
+        """Return the same path with its shares of other stacks."""
+        shares = tuple(shares_in(table, stacks, self.by_importance))
+        return replace(self, stacks=stacks, shares=shares)
 
 
 def place_of(

@@ -147,7 +147,7 @@ def statement_of(cause: Cause, sign: Sign | None = None) -> Statement:
     return Statement(
         cause.subject,
         cause.part,
-        cause.work.weight,
+        cause.around_work.weight,
         wait_in(cause.snapshot, cause.state, cause.slices),
         cause.place,
         cause.who,
