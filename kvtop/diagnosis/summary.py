@@ -214,7 +214,7 @@ def _requests_unknown(snapshot: Snapshot, busy_share: float) -> Draft | None:
     if traffic is None and status is not None:
         detail, advice = status.reason, status.fix
     elif traffic is None and busy_share < MAX_IDLE_SHARE:
-        detail, advice = "Requests were not traced in this run.", ""
+        detail, advice = "No request has been traced so far.", ""
     elif traffic is not None and traffic.multiplexed and traffic.total.max is None:
         detail = f"Requests on {listing(traffic.multiplexed)} are multiplexed."
         latency = "not measurable"
