@@ -39,7 +39,7 @@ from kvtop.diagnosis.summary import state_wait, summarize, summarize_run
 from kvtop.diagnosis.table import Trace
 from kvtop.diagnosis.wording.phrases import join_sentences
 from kvtop.model.events import ThreadState
-from kvtop.util.formatting import duration_text, plural, significant
+from kvtop.util.formatting import duration_text, significant
 
 MIN_CORES_TO_DELAY_CLIENTS = 0.1
 """Clients count as waiting from 0.2 s per second on. Less CPU time explains not even half."""
@@ -136,7 +136,7 @@ def _accuse_run(run: RunAccount, cause: Cause, trace: Trace) -> _Accusation | No
 def _caveat(run: RunAccount) -> str:
     is_rough = run.samples < MIN_SAMPLES_WITHOUT_CAVEAT
     if is_rough and run.causes and run.main_state is ThreadState.ON_CPU:
-        return f"The run has only {plural(run.samples, 'sample')}."
+        return "The run has few samples, so these times are rough."
     return ""
 
 
