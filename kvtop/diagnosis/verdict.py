@@ -13,6 +13,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from kvtop.analysis.command.parts import InChildren, RunAccount
+from kvtop.analysis.outline.tree import MIN_SHARE_OF_CAUSE
 from kvtop.analysis.wall_time.slices import majority, total_seconds
 from kvtop.diagnosis import limits
 from kvtop.diagnosis.causes import Cause, cause_of
@@ -181,6 +182,13 @@ def _host_limits(
     return [replace(each, severity=Severity.INFO) for each in found] if is_harmless else found
 
 
+def _is_large_in_requests(cause: Cause) -> bool:
+    """Return whether a place has much of the requests' time, even counting their wait for a CPU."""
+    subject = cause.subject
+    is_large = cause.around_work.weight >= MIN_SHARE_OF_CAUSE * subject.outline.total
+    return subject.is_of_requests and cause.place is not None and is_large
+
+
 def _in_order(
     snapshot: Snapshot, accusation: _Accusation | None, others: Sequence[Finding]
 ) -> list[Draft]:
@@ -201,10 +209,13 @@ def _in_order(
 
     route = cause.subject.route if cause else None
     is_starved = route is not None and route.waits_for_cpu
+    has_large_cause = subject is not None and cause is not None and _is_large_in_requests(cause)
 
     def comes_first(limit: Finding) -> bool:
         if cause is not None and cause.subject.run is not None:
             return limit.severity is Severity.CRITICAL  # The question is where its time went.
+        if limit.kind is Kind.CPU_WAIT and has_large_cause:
+            return False  # Its outline has the wait for a CPU too.
         if limit.kind is Kind.MEMORY:
             # A leak matters more than speed, except in a server, whose clients come first.
             return route is None and not snapshot.program.is_server

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from kvtop.analysis.requests.slow_route import SlowRoute, Statistic
 from kvtop.analysis.requests.table import Reason
+from kvtop.diagnosis.model import Kind
 from kvtop.model.events import (
     ON_CPU,
     REQUEST_TRACER,
@@ -542,3 +543,15 @@ def test_nothing_is_said_about_a_worker_that_was_not_traced() -> None:
 
     assert "queued behind GET /report" in finding.headline
     assert "not traced" not in finding.headline + finding.detail
+
+
+@pytest.mark.parametrize(("computes", "first"), [(0.15, Kind.CPU), (0.03, Kind.CPU_WAIT)])
+def test_a_busy_host_does_not_displace_a_large_cause_of_a_route(
+    computes: float, first: Kind
+) -> None:
+    scenario = Scenario(busy_cores=2.0).process(RUNNING, cpu=0.2, runnable=0.3, **SERVER)
+    serve(scenario, Doing(KernelState.RUNNING, computes), Doing(KernelState.RUNNABLE, 0.25))
+    during = samples(scenario, ON_CPU, [0.01, 0.02], app("handle", 2), app("localize", 9))
+    scenario.event(RuntimeSampleBatch(tuple(during)))
+
+    assert scenario.first.kind is first
