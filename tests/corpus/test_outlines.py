@@ -128,4 +128,5 @@ def test_a_function_with_a_part_of_a_servers_time_has_its_own_line_in_the_table(
 def test_the_sampling_error_is_that_of_the_fewer_samples_that_name_the_functions() -> None:
     markdown, _ = documents_of(RECORDINGS / "checkstyle-javadoc.kvtop")
     rows = re.findall(r"\| ([\d.]+)% \| ±([\d.]+) \|.*`JavadocNodeImpl", markdown)
-    assert rows and all(float(margin) > float(share) for share, margin in rows)
+    # Both are rounded. By the count of perf's samples, the margin would be 0.
+    assert rows and all(float(margin) >= float(share) for share, margin in rows)

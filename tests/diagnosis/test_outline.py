@@ -96,7 +96,7 @@ def test_a_command_that_exits_before_the_first_poll_is_diagnosed_from_its_sample
     finding = (
         CommandRun("app", is_traced=False).runs(0.3, app("check", 4), FIND).diagnose().findings[0]
     )
-    assert "check" in finding.headline and "30 samples" in finding.detail
+    assert "check" in finding.headline and "few samples" in finding.detail
 
 
 @pytest.mark.parametrize(("samples", "expected"), [(110, True), (90, False)])
