@@ -100,7 +100,11 @@ def check_share(replay: Replay) -> None:
     if share and finding and finding.function and top.mode is Mode.FUNCTIONS:
         frame = finding.function.frame
         [row] = (row for row in top.items if row.frame and row.frame.function == frame)
-        assert share in (f"{row.self_share:.0%}", f"{row.total_share:.0%}")
+        if " → " in replay.headline:
+            # A path has only the samples with all of its functions. test_one_number counts those.
+            assert int(share.rstrip("%")) <= round(100 * row.total_share)
+        else:
+            assert share in (f"{row.self_share:.0%}", f"{row.total_share:.0%}")
 
 
 def check_outline(replay: Replay) -> None:

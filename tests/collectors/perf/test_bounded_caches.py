@@ -69,10 +69,9 @@ def test_rewriter_remembers_only_the_most_recent_execs() -> None:
     with closing(SubstituteFiles()) as substitutes:
         rewriter = Rewriter(substitutes)
         rewriter.attr = attr
-        with closing(rewriter.dumps):
-            for pid in pids:
-                body = struct.pack("=II16s", pid, pid, b"sh") + attr.sample_id(pid, pid, pid)
-                header = struct.pack("=IHH", COMM, MISC_EXEC, 8 + len(body))
-                rewriter.feed([Record(COMM, MISC_EXEC, header + body)], 0.0)
+        for pid in pids:
+            body = struct.pack("=II16s", pid, pid, b"sh") + attr.sample_id(pid, pid, pid)
+            header = struct.pack("=IHH", COMM, MISC_EXEC, 8 + len(body))
+            rewriter.feed([Record(COMM, MISC_EXEC, header + body)], 0.0)
 
     assert sorted(rewriter._exec_time_ns) == list(pids[-_MAX_TRACKED_EXECS:])
