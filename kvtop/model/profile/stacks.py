@@ -373,6 +373,8 @@ _NO_USER_STACK = re.compile(
 )
 _CALLER_OF_MAIN = "__libc_start_call_main"
 """glibc may keep data in the frame pointer register here, which adds any number of bogus frames."""
+_STD_THREAD = re.compile(r"std::thread::_State_impl<.*>::_M_run\b")
+"""It calls a thread's function. Only libstdc++ and libc are above it, without frame pointers."""
 _GLIBC = re.compile(r"libc(\.so\.6|-2\.\d+\.so)")
 _MUSL_OBJECT = re.compile(r"ld-musl-.*|libc\.so|libc\.musl-.*")
 
@@ -389,7 +391,7 @@ def _reaches_thread_entry(frames: Sequence[Frame]) -> bool:
     if _is_thread_entry(root.symbol) or _starts_in_musl(frames) or _starts_a_fiber(frames):
         return True
     if root.kind is not FrameKind.KERNEL:
-        return False
+        return _STD_THREAD.match(root.symbol) is not None
     return any(_NO_USER_STACK.fullmatch(frame.symbol) for frame in frames)
 
 

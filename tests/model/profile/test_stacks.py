@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.model.profile.frames import FrameKind
+from kvtop.model.profile.frames import FrameKind, make_frame
 from kvtop.model.profile.stacks import PinnedStacks, StackTable
 from tests.factories.stacks import stack
 
@@ -119,6 +119,12 @@ TRUNCATED = [
 def test_a_stack_that_reaches_a_thread_entry_is_complete(symbols: tuple[str, ...]) -> None:
     table = StackTable()
     assert not table.is_truncated(stack(table, *symbols))
+
+
+def test_a_stack_that_reaches_the_function_of_a_std_thread_is_complete() -> None:
+    table, run = StackTable(), "std::thread::_State_impl<std::thread::_Invoker<Work> >::_M_run"
+    frames = [make_frame(symbol, "/bin/x") for symbol in ("[unknown]", run, "work")]
+    assert not table.is_truncated(table.stack_id(list(map(table.intern, frames))))
 
 
 @pytest.mark.parametrize("symbols", TRUNCATED)
