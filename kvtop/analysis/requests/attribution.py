@@ -120,6 +120,8 @@ class Attributor:
         self._report = report
         self._seen = Observed(report, go)
         self._calls: list[Call] = []
+        self._calls_beside_work: dict[tuple[int, int], list[ObservedExchange]] = {}
+        """By the ID of a request and a thread. A request may have hundreds of calls to search."""
 
     def requests(self) -> list[Request]:
         """Return each request, with consecutive stages from its arrival to its last byte.
@@ -522,17 +524,29 @@ class Attributor:
             return None
         served = self._seen.on_thread(thread, interval.start, interval.end, is_call=False)
         others = (other for other in served if other is not path.request)
-        # An event loop that computes does not do so for a request that awaits a response.
-        if activity_of(interval) is ThreadState.ON_CPU:
+        # An event loop neither computes nor wants a CPU for a request that awaits a response.
+        if activity_of(interval) in (ThreadState.ON_CPU, ThreadState.RUNNABLE):
             others = (other for other in others if not self._awaits_response(other, interval))
         return most_overlapping(others, interval.start, interval.end)
 
     def _awaits_response(self, request: ObservedExchange, interval: ThreadInterval) -> bool:
-        """Return whether one of a request's calls had no response, or an unread one, throughout."""
-        if interval.seconds <= MAX_REACTION_SECONDS:
-            return False  # It may be the work of sending the call, or of taking its response.
-        calls = self._seen.calls_of(request)
+        """Return whether an interval lies in a call, during which the thread did other work."""
+        key = request.id, interval.tid
+        if key not in self._calls_beside_work:
+            calls = self._seen.calls_of(request)
+            self._calls_beside_work[key] = [
+                call for call in calls if self._computes_during(call, interval.tid)
+            ]
+        calls = self._calls_beside_work[key]
         return any(call.began <= interval.start and interval.end <= call.read for call in calls)
+
+    def _computes_during(self, call: ObservedExchange, thread: int) -> bool:
+        """Return whether a thread used more CPU time than sending a call and reading it take."""
+        if call.last_thread != thread or call.read - call.began <= MAX_REACTION_SECONDS:
+            return False
+        intervals = self._seen.intervals(thread, call.began, call.read)
+        running = (each for each in intervals if activity_of(each) is ThreadState.ON_CPU)
+        return sum(each.seconds for each in running) > MAX_REACTION_SECONDS
 
     @staticmethod
     def _on_own_thread(path: _Path, interval: ThreadInterval) -> _Path:

@@ -99,6 +99,31 @@ def test_background_work_is_not_charged_to_a_request_that_awaits_a_response_mean
     assert (queued.phase, queued.work.behind) == (Phase.QUEUED, "")
 
 
+def test_background_work_that_is_often_preempted_is_not_charged_to_a_request_either() -> None:
+    parked = request(0.8, 3.002, "GET /report")
+    unread = call(0.9, 1.1, parent=parked.id, read=3.001)
+    slices = [
+        running(SERVER, 1, 2.002),
+        raw_slice(SERVER, (2.002, 2.5, 2.502, 2.502), KernelState.RUNNABLE),
+        raw_slice(SERVER, (2.502, 2.9, 4, 4), KernelState.RUNNABLE),
+    ]
+
+    stages = explain(request(2, 3.1, read=3), slices, [parked, unread])
+
+    assert {stage.work.state for stage in stages} == {ThreadState.ON_CPU, ThreadState.RUNNABLE}
+    assert {stage.work.behind for stage in stages} == {""}
+
+
+def test_a_worker_that_only_lacks_a_cpu_to_read_a_response_is_still_taken() -> None:
+    ahead = request(0.8, 3.002, "GET /report")
+    unread = call(0.9, 1.1, parent=ahead.id, read=3.001)
+    slices = [raw_slice(SERVER, (0.9, 3, 4, 4), KernelState.RUNNABLE)]
+
+    queued, *_ = explain(request(2, 3.1, read=3), slices, [ahead, unread])
+
+    assert (queued.work.state, queued.work.behind) == (ThreadState.RUNNABLE, "GET /report")
+
+
 @pytest.mark.parametrize(
     ("others", "phase"),
     [([], Phase.WORKING), ([request(1, 3, "GET /report")], Phase.QUEUED)],
