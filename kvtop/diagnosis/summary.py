@@ -92,7 +92,8 @@ def summarize(snapshot: Snapshot, cause: Cause | None) -> Draft:
         or _serving(snapshot, statement)
         or _brief_children(snapshot)
         or _unobserved(snapshot, busy_share)
-        or (_idle(snapshot) if busy_share < MAX_IDLE_SHARE else None)
+        or (_idle(snapshot, watched_seconds(snapshot)) if busy_share < MAX_IDLE_SHARE else None)
+        or (None if statement else _at_rest(snapshot, busy_share))
         or _busy(snapshot, busy_share, statement)
     )
 
@@ -170,11 +171,12 @@ def _of_other_event(snapshot: Snapshot) -> Draft | None:
 
 def _awaiting_result(snapshot: Snapshot, busy_share: float) -> Draft | None:
     """State a wait for a result that lasts. It is no hang as long as some thread may end it."""
-    slices, seconds = snapshot.breakdown.slices, watched_seconds(snapshot)
+    slices = snapshot.breakdown.slices
     if busy_share >= MAX_MOSTLY_IDLE_SHARE or snapshot.has_measured_requests:
         return None
     if not any(piece.traits.awaits_result for piece in slices):
         return None
+    seconds = _seconds_at_rest(snapshot) or watched_seconds(snapshot)
     stacks = _application_stacks(snapshot, seconds)
     waiting = [each for each in stacks if each.traits.awaits_result and each.is_still]
     # A thread that has a task is nearer to the cause than the one that gave it the task.
@@ -289,15 +291,39 @@ def _unobserved(snapshot: Snapshot, busy_share: float) -> Draft | None:
     return Draft(_summary("unobserved", headline, view=View.WALL_CLOCK))
 
 
-def _idle(snapshot: Snapshot) -> Draft:
+def _seconds_at_rest(snapshot: Snapshot) -> float:
+    """Return for how long no CPU time has been used, if that is most of the window; or else 0."""
+    readings = snapshot.program.intervals
+    worked = (each for each in readings if each.cpu.user_seconds or each.cpu.system_seconds)
+    last = max((each.time for each in worked), default=None)
+    if last is None:
+        return 0.0
+    # CPU time is counted in ticks, so the work may have ended during the next reading.
+    later = [each.time for each in readings if each.time - each.interval / 2 > last]
+    seconds = max(later) - min(later) if later else 0.0
+    return seconds if seconds > watched_seconds(snapshot) / 2 else 0.0
+
+
+def _at_rest(snapshot: Snapshot, busy_share: float) -> Draft | None:
+    """Say where a program is that has stood still since a little work, such as its start-up."""
+    if busy_share >= MAX_MOSTLY_IDLE_SHARE or _listens(snapshot):
+        return None
+    seconds = _seconds_at_rest(snapshot)
+    stacks = latest_stacks(snapshot, seconds) if seconds else []
+    if not stacks or not all(each.is_still for each in stacks):
+        return None
+    return _idle(snapshot, seconds)
+
+
+def _idle(snapshot: Snapshot, seconds: float) -> Draft:
     """Call only a server idle. Of another program, it is not known whether it should wait."""
     if snapshot.has_left_out_processes:
         headline = "Unknown: the watched processes are idle, but others are left out"
         return Draft(_summary("idle", headline))
     if _listens(snapshot):
         return Draft(_summary("idle", "Idle: all threads are waiting for work"))
-    nothing = "Almost nothing" if snapshot.program.cpu_cores else "Nothing"
-    seconds = watched_seconds(snapshot)
+    has_run = snapshot.program.cpu_cores and seconds >= watched_seconds(snapshot)
+    nothing = "Almost nothing" if has_run else "Nothing"
     headline = f"{nothing} ran for {_whole_seconds(seconds)}"
     stacks = _application_stacks(snapshot, seconds)
     main = next((each for each in stacks if _is_main(snapshot, each)), None)

@@ -30,6 +30,7 @@ from tests.diagnosis.stacks import (
     FLASK,
     HTTP_POST,
     app,
+    stdlib,
 )
 
 
@@ -203,3 +204,13 @@ def test_busy_time_that_is_mostly_waiting_is_told_apart_from_work() -> None:
         .waits(0.1, KernelState.DISK)
     )
     assert scenario.summary.headline == "Busy 10%, mostly in waits"
+
+
+def test_a_program_that_has_stood_still_since_its_start_up_says_where() -> None:
+    scenario = Scenario().process(PARKED, cpu=0.2, runnable=0.4, until=1).process(PARKED, since=1)
+    stack = app("main", 4), stdlib("Queue.get", "queue.py"), CONDITION_WAIT
+
+    headline = scenario.waits(1.0, KernelState.FUTEX, *stack).headline
+
+    assert headline.startswith("Nothing ran for ")
+    assert headline.endswith("main is in main (shop.py:4) → queue.Queue.get")
