@@ -88,6 +88,17 @@ def test_a_wait_for_a_result_is_not_stuck_while_a_thread_may_deliver_it(other: S
     assert parked(AWAITING, WORKER, other).rule_ids == []
 
 
+@pytest.mark.parametrize("cpu_at_start", [0.0, 0.3], ids=["attached", "started"])
+def test_joining_a_queue_is_a_wait_for_a_result(cpu_at_start: float) -> None:
+    joining = app("export", 6), stdlib("Queue.join", "queue.py"), CONDITION_WAIT
+    scenario = Scenario().process(PARKED, PARKED, cpu=cpu_at_start, until=1)
+    scenario.process(PARKED, PARKED, since=1).waits(1.0, KernelState.FUTEX, *joining)
+    scenario.waits(1.0, KernelState.FUTEX, *THREAD, app("consume"), *QUEUE_GET, tid=PID + 1)
+
+    assert scenario.rule_ids == []
+    assert scenario.headline.startswith("export (shop.py:6) has waited for a result")
+
+
 def test_a_thread_that_gets_one_result_after_another_is_not_stuck() -> None:
     assert "stuck" not in parked(AWAITING, WORKER, cpu=0.001).rule_ids
 

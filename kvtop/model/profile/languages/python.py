@@ -88,6 +88,7 @@ PYTHON = Language(
         # sched, APScheduler and Celery beat sleep until the next job is due.
         job_waits=functions(in_file=r"/(ap)?sched\w*[/.]|/beat\.py"),
         final_job_waits=_stdlib("queues?", "get")
+        | _stdlib("queue", "join")
         | _stdlib("threading", "join|_shutdown|_wait_for_tstate_lock")
         | _stdlib("connection", "wait|accept")
         | _stdlib("socket", "accept")
@@ -101,7 +102,7 @@ PYTHON = Language(
         | functions(in_file=r"/(asyncpg|psycopg\w*|httpx|httpcore|requests|urllib3)/"),
         delegation=r"to_thread|run_in_(threadpool|executor)|run_sync|SyncToAsync|^Future\.result",
         results=r"(^|>)(Future\.result|as_completed|ApplyResult\.wait|IMapIterator\.next)>"
-        r"|^wait>Event\.wait",
+        r"|^wait>Event\.wait|(^|>)Queue\.join>Condition\.wait",
         joins=r"(^|>)Thread\.join(>|$)",
         without_task=r">(_?worker>SimpleQueue\.get|_worker$|_process_worker>Queue\.get"
         r"|Pool\._handle_\w+|_ExecutorManagerThread\.run|Queue\._feed)",
