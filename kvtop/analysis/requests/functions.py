@@ -7,6 +7,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cache, cached_property, partial
+from itertools import groupby
 from math import inf
 from typing import NamedTuple
 
@@ -229,12 +230,16 @@ class FunctionFinder:
         return group_by_handler(SampledRequest(each, self._paths(each)) for each in requests)
 
     def _paths(self, request: Request) -> Counter[CallPath]:
-        # While a request is parked, its event loop runs the handlers of others.
-        periods = _own_periods(stage for stage in request.stages if not _is_parked(stage))
-        paths = Counter[CallPath]()
+        stages = list(_in_handler(request.stages))
+        periods, paths = _own_periods(stages), Counter[CallPath]()
+        traits = timeline_of(self._state).traits
+        is_in_go = any(stage.pid in self._go_processes for stage in stages)
         for source in (self._wall_clock, self._running, self._perf):
-            for stack, count in source.during(periods, source is self._wall_clock).items():
-                if path := self._path_of(stack):
+            counts = source.during(periods, source is self._wall_clock)
+            for stack, count in counts.items():
+                # Go's threads also run background goroutines, which no library has called.
+                may_be_stray = is_in_go and counts.total() == 1 and not traits(stack).is_callback
+                if (path := self._path_of(stack)) and not may_be_stray:
                     paths[path] += count
             if paths:
                 break
@@ -477,6 +482,21 @@ def _is_idle(row: Row) -> bool:
 def _awaits_turn(row: Row) -> bool:
     """Return whether calls take turns, as they do if a mutex is held during them."""
     return row.phase is Phase.AWAITING_TURN and not row.hops
+
+
+def _in_handler(stages: Iterable[Stage]) -> Iterator[Stage]:
+    """Leave out the stages in which a request's thread is in other work.
+
+    That is while the request is parked or queued, also if that work then has to wait for a CPU.
+    """
+
+    def is_held_up(stage: Stage) -> bool:
+        return stage.phase is Phase.QUEUED or stage.work.state is ThreadState.RUNNABLE
+
+    for _, group in groupby(stages, is_held_up):
+        adjacent = list(group)
+        if all(stage.phase is not Phase.QUEUED for stage in adjacent):
+            yield from (stage for stage in adjacent if not _is_parked(stage))
 
 
 def _is_parked(stage: Stage) -> bool:

@@ -83,6 +83,11 @@ class Route:
         """Whether it is all requests to a port, because they are encrypted or undecodable."""
         return self.name.startswith((PORT_PREFIX, UNIX_SOCKET)) and not self.is_part
 
+    @property
+    def is_remainder(self) -> bool:
+        """Whether it is the part of a port whose requests were seen in no handler."""
+        return self.is_part and self.name.endswith(_PART_SEPARATOR + _NOT_SEEN)
+
     @cached_property
     def parts(self) -> tuple[Route, ...]:
         """A port's requests by handler, the most time first; empty unless stacks set some apart."""

@@ -111,11 +111,18 @@ def main_routes(traffic: Traffic, findings: Sequence[Finding], limit: int) -> li
     routes = [
         part
         for route in traffic.routes
-        for index, part in enumerate(route.parts or [route])
+        for index, part in enumerate(_with_tables(route))
         if (route.name in accused and not index) or part.histogram.total_seconds() >= min_seconds
         if part.table.observed_requests
     ]
     return sorted(routes, key=lambda route: whole_route(route.name) not in accused)[:limit]
+
+
+def _with_tables(route: Route) -> Sequence[Route]:
+    """Return a port's parts. If most of its time is in no handler, the whole port comes first."""
+    if not route.parts or route.parts[0].is_remainder:
+        return route, *route.parts[1:]
+    return route.parts
 
 
 def findings_about(route: str | None, findings: Sequence[Finding]) -> list[Finding]:

@@ -7,19 +7,23 @@ from math import inf
 from typing import NamedTuple
 
 import pytest
+from msgspec.structs import replace
 
 from kvtop.analysis.requests.functions import FunctionFinder
-from kvtop.analysis.requests.routes import Traffic, measure_traffic
+from kvtop.analysis.requests.routes import Traffic, measure_traffic, part_of_route
 from kvtop.analysis.requests.slow_route import find_slow_route
+from kvtop.analysis.requests.stages import Phase, Request
 from kvtop.model.events import (
+    TASKS,
     WALL_CLOCK,
     Hop,
     KernelState,
     RuntimeSampleBatch,
     ServedRequests,
     StackSample,
+    ThreadState,
 )
-from kvtop.model.profile.frames import Frame
+from kvtop.model.profile.frames import Frame, make_frame
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.state.run_state import RunState
 from kvtop.report.tables.routes import main_routes, traffic_rows
@@ -132,6 +136,47 @@ def test_a_parked_request_does_not_get_the_handler_that_runs_meanwhile() -> None
     parked = Kind(5, [Doing(KernelState.EVENTS, 0.02)], samples(2, "author"))
 
     assert handlers(BOOKS, parked) == ["books", "not seen"]
+
+
+def test_the_work_that_a_request_is_queued_behind_is_not_its_handler() -> None:
+    state = serving(BOOKS, AUTHOR)
+    finder, requests = FunctionFinder(state, SampleFilter()), traffic_of(state).requests
+
+    def held_up(request: Request) -> Request:
+        first = request.stages[0]
+        queued = replace(first, ended=first.began, phase=Phase.QUEUED)
+        runnable = first.work._replace(state=ThreadState.RUNNABLE)
+        preempted = replace(first, ended=request.ended, phase=Phase.WORKING, work=runnable)
+        return replace(request, stages=(queued, preempted))
+
+    assert finder.by_handler(requests)
+    assert not finder.by_handler(map(held_up, requests))
+
+
+def test_one_sample_of_a_background_goroutine_does_not_make_it_a_handler() -> None:
+    def in_go(*symbols: str) -> list[Frame]:
+        return [make_frame(symbol, "/srv/shop") for symbol in ("runtime.goexit", *symbols)]
+
+    handler = in_go("net/http.(*conn).serve", "main.books")
+    computing = Kind(5, [Doing(KernelState.RUNNING, 0.02)], [handler])
+    state = serving(computing, HEALTH._replace(stacks=[in_go("main.heartbeat")]))
+    stack = state.table.stack_id([state.table.intern(frame) for frame in handler])
+    state.apply(RuntimeSampleBatch((StackSample(10.0, PID, PID, "task", TASKS, 1, stack),)))
+
+    [port] = traffic_of(state).routes
+
+    assert [part_of_route(part.name) for part in port.parts] == [
+        "handler main.books",
+        "handler not seen",
+    ]
+
+
+def test_a_port_whose_time_is_mostly_in_no_handler_keeps_its_own_table() -> None:
+    traffic = traffic_of(serving(BOOKS, HEALTH._replace(per_second=1000)))
+
+    shown = main_routes(traffic, [], limit=3)
+
+    assert [each.name for each in shown] == [PORT, f"{PORT}, handler books"]
 
 
 def test_a_handler_is_listed_without_a_rate_or_percentiles() -> None:
