@@ -56,8 +56,10 @@ def endpoint_blocks(requests: RequestSummary, max_routes: int) -> Iterator[Block
         parts = f"{rate} req/s  p50 {p50}  p99 {p99}  max {longest}", errors, total.remark
         method = method_text(requests.traced_share)
         yield Text(f"requests: {'  '.join(filter(None, parts))}  ({method})")
+    measured = {route.name for route in requests.routes}
     for port in requests.not_measurable:
-        yield Text(f"requests on {port} are {NOT_MEASURABLE}")
+        which = "some requests" if port in measured else "requests"
+        yield Text(f"{which} on {port} are {NOT_MEASURABLE}")
     yield _route_list(requests.routes, max_routes)
     for route in requests.tables:
         title = shorten_request(safe_text(route.title), _MAX_ROUTE_LENGTH)

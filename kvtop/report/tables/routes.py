@@ -14,6 +14,7 @@ from kvtop.model.events import PORT_PREFIX, UNIX_SOCKET
 from kvtop.util.formatting import duration_text, percent_text
 
 NOT_MEASURABLE = "not measurable: multiplexed"
+_PARTLY_MEASURED = "only partly measured"
 _LONG_POLL = "long poll: waits by design"
 _UNANSWERED_WAIT = "no response: long poll or hang"
 _MIN_SHARE_OF_FULL_TRACING = 0.95
@@ -88,13 +89,20 @@ def _left_out(route: Route) -> str:
 
 def route_rows(traffic: Traffic) -> list[RouteRow]:
     """Return a row for each route and its parts."""
-    return [route_row(each) for route in traffic.routes for each in (route, *route.parts)]
+    rows = (route_row(each) for route in traffic.routes for each in (route, *route.parts))
+    return [
+        replace(row, remark=", ".join(filter(None, (_PARTLY_MEASURED, row.remark))))
+        if row.name in traffic.multiplexed
+        else row
+        for row in rows
+    ]
 
 
 def traffic_rows(traffic: Traffic) -> list[RouteRow]:
-    """Return the `route_rows`, and then a row for each port that is not measurable."""
-    ports = [RouteRow(port, remark=NOT_MEASURABLE) for port in traffic.multiplexed]
-    return [*route_rows(traffic), *ports]
+    """Return the `route_rows`, and then a row for each port of which nothing was measured."""
+    measured = {route.name for route in traffic.routes}
+    ports = (port for port in traffic.multiplexed if port not in measured)
+    return [*route_rows(traffic), *(RouteRow(port, remark=NOT_MEASURABLE) for port in ports)]
 
 
 def total_row(traffic: Traffic) -> RouteRow:
