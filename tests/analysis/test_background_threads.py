@@ -15,7 +15,7 @@ from kvtop.analysis.wall_time.stack_traits import StackTraits
 from kvtop.model.events import Hop, KernelState, ThreadState
 from kvtop.model.state.history import KeptReport
 from tests.diagnosis.scenario import PID, SERVER, SLEEPING, Scenario
-from tests.diagnosis.stacks import FLASK, app
+from tests.diagnosis.stacks import FLASK, app, stdlib
 from tests.factories.activity import process_activity
 from tests.factories.observed import Doing, observed
 
@@ -86,3 +86,9 @@ def test_without_tracing_a_thread_must_outsleep_the_clients(
 def test_the_timeline_shows_a_callback_that_nobody_waits_for_as_idle() -> None:
     scenario = Scenario().process(SLEEPING, **SERVER).wall_samples(900, FLASK, app("reap"))
     assert {piece.state for piece in timeline_of(scenario.state).slices()} == {ThreadState.IDLE}
+
+
+def test_a_sleep_during_a_handshake_is_not_idle() -> None:
+    stack = app("serve"), stdlib("SSLSocket.do_handshake", "ssl.py"), app("pick_certificate")
+    scenario = Scenario().process(SLEEPING, **SERVER).waits(1.0, KernelState.SLEEP, *stack)
+    assert {piece.state for piece in timeline_of(scenario.state).slices()} == {ThreadState.SLEEP}

@@ -54,9 +54,9 @@ def with_sleeps_idle(slices: Iterable[Slice], tids: Set[int]) -> list[Slice]:
 
 
 def _may_be_pause(piece: Slice, process: ProcessTotals) -> bool:
-    """Return whether a slice is a sleep, and holds up neither a job nor an event loop."""
+    """Return whether a slice is a sleep, and holds up no job, event loop or handshake."""
     stack = piece.traits
-    if not piece.is_sleep or stack.in_worker or stack.in_event_loop:
+    if not piece.is_sleep or stack.in_worker or stack.in_event_loop or stack.in_handshake:
         return False
     # A batch job that backs off may have a port too, for metrics or a debugger.
     return process.receives_requests or not stack.in_library

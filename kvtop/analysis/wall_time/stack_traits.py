@@ -40,6 +40,7 @@ _CELERY_RESULT_WAITS = "AsyncResult.", "ResultSet."
 _CPP_THREAD_CALL = re.compile(
     r"std::(_\w+::)?(this_thread|j?thread|condition_variable\w*|\w*future\w*|__atomic_futex\w*)[:<]"
 )
+_HANDSHAKE = re.compile(r"[Hh]andshake$|^SSL_accept$")
 _OPENS_CONNECTION = re.compile(r"(?!.*(Engine|Pool|Signal)).*\.(connect|(create|open)_connection)")
 
 
@@ -76,6 +77,8 @@ class StackTraits(Struct, frozen=True):
     """Whether a library or a server called the application, as for each request."""
     in_worker: bool = False
     """Whether the worker of a job queue called the application, and so has a job already."""
+    in_handshake: bool = False
+    """Whether a library called the function during a handshake, for which the peer waits."""
 
     blocks_in: KernelStates = ()
     """The states of the runtime's blocking call that the stack ends in; () if there is none."""
@@ -164,6 +167,10 @@ def _enters_monitor(frames: Sequence[Frame]) -> bool:
     return any(frame in language_of(frame).waits.monitor_entries for frame in frames[-1:])
 
 
+def _shakes_hands(frame: Frame) -> bool:
+    return bool(_HANDSHAKE.search(frame.symbol)) and code_origin(frame) < CodeOrigin.ENTRY_POINT
+
+
 def _is_initializer(frame: Frame) -> bool:
     return frame in language_of(frame).waits.initializers
 
@@ -203,6 +210,7 @@ class _FunctionStack(Struct, dict=True):
             in_event_loop=any(map(is_event_loop, self.frames)),
             is_callback=self._is_callback(),
             in_worker=not self.is_library and any(map(job_waits.is_worker, self.managed_frames)),
+            in_handshake=any(map(_shakes_hands, self.frames[: self.innermost_index])),
             blocks_in=states_of_blocking_call(self.frames),
             enters_monitor=_enters_monitor(self.frames),
             awaits_queue_space=is_in_queue_put(self.frames),

@@ -173,7 +173,7 @@ def _classify_sleep(
         return ThreadState.IDLE
     schedulable_seconds = thread.seconds - thread.run_queue_seconds
     is_busy = thread.cpu_seconds >= MIN_BUSY_SHARE * schedulable_seconds
-    handles_request = process.is_server and stack.is_callback
+    handles_request = process.is_server and (stack.is_callback or stack.in_handshake)
     # In C, a plain pause goes through a library as well, such as APR or GLib.
     library_backs_off = stack.in_library and (stack.is_managed or stack.is_client)
     delays_work = any((is_busy, library_backs_off, handles_request, stack.in_event_loop))
