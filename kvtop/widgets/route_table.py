@@ -192,26 +192,24 @@ class RouteTablePane(LiveTable[_Line]):
     @override
     def status_labels(self) -> Sequence[Label]:
         row = self._summary
-        if row is None or row.rate is None:
+        if row is None or row.rate is None or not row.count:
             return []
-        labels = [text_label(row.remark, "bad bold")] if row.remark else []
-        if row.count:
-            labels += [
-                text_label(f"{rounded_number(row.rate)} req/s", "bold"),
-                value_label("p50", duration_text(row.p50)),
-                value_label("p99", duration_text(row.p99)),
-                value_label(
-                    "errors", errors_text(row.error_share), "bad" if row.errors else "bold"
-                ),
-            ]
-        return labels
+        return [
+            text_label(f"{rounded_number(row.rate)} req/s", "bold"),
+            value_label("p50", duration_text(row.p50)),
+            value_label("p99", duration_text(row.p99)),
+            value_label("errors", errors_text(row.error_share), "bad" if row.errors else "bold"),
+        ]
 
     @override
     def footer_labels(self) -> Sequence[Label]:
         window = text_label(time_text(self.state, self._viewer.scope))
-        if self._shown is None:
+        if self._shown is None or self._summary is None:
             return [window]
-        return [window, text_label(self._shown.basis)]
+        # What the latencies leave out is too long to share a line with the title.
+        remark = "" if self._summary.rate is None else self._summary.remark
+        caveats = [text_label(remark, "bad bold")] if remark else []
+        return [*caveats, window, text_label(self._shown.basis)]
 
     @override
     def empty_text(self, width: int) -> list[str]:

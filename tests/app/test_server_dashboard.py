@@ -152,3 +152,14 @@ async def test_the_layout_stays_when_the_requests_stop(tmp_path: Path) -> None:
 
         assert "No requests in this time window" in await run.text()
         assert (dashboard.routes.region, dashboard.latency.region) == before
+
+
+async def test_a_narrow_route_screen_has_the_time_of_the_handshakes(tmp_path: Path) -> None:
+    port = replace(route("port 18703 (TLS) on a long address", 10, 0.005), handshake_seconds=1.2)
+    run = attached(tmp_path, server_state([port]))
+    async with run.app.run_test(size=(80, 24)) as run.pilot:
+        await run.text()
+        text = await run.press("1", "enter")
+        assert run.app.screen is not run.app.shown.dashboard
+
+    assert "plus 120 ms per request in TLS handshakes" in text and "p50 5" in text
