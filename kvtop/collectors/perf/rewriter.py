@@ -97,6 +97,8 @@ class Rewriter:
         """The number of threads that have exited, in all processes."""
         self.records = 0
         """The number of the kernel's records that have arrived, of all kinds."""
+        self.samples = 0
+        """How many of these were samples."""
         self._lost = {pipe.LOST: 0, pipe.LOST_SAMPLES: 0}
         """Lost records, as counted by the kernel during the run and by perf at its end."""
 
@@ -112,6 +114,7 @@ class Rewriter:
             # perf ends each pass over its buffers with this record.
             self._perf_has_more = records[-1].type != pipe.FINISHED_ROUND
         self.records += len([record for record in records if record.type < pipe.FIRST_USER_TYPE])
+        self.samples += len([record for record in records if record.type == pipe.SAMPLE])
         if self._filter is not None:
             records = self._filter(records)
         forwarded_before = self.forwarded

@@ -128,12 +128,16 @@ class StackIssueCounts:
         return self._archived[kind] + sum(n for (k, _), n in self._counts.items() if k is kind)
 
     def explained(
-        self, call_graph: str, lost: int = 0, dwarf_fails: bool = False
+        self,
+        call_graph: str,
+        lost: int = 0,
+        dwarf_fails: bool = False,
+        is_mostly_samples: bool = True,
     ) -> tuple[StackIssue, ...]:
         """Return all issues with their causes and fixes, the most frequent first.
 
         ``lost`` is the number of records that did not fit into perf's buffers. ``dwarf_fails``
-        means that DWARF was tried and did not help.
+        means that DWARF was tried and did not help. ``is_mostly_samples`` is about what did fit.
         """
         issues = [
             StackIssue(
@@ -151,12 +155,18 @@ class StackIssueCounts:
         if call_graph == LARGEST_COPY:
             issues = [replace(f, hint=TRY_FP_IF_KEPT) if f.hint == COPY_MORE else f for f in issues]
         if lost:
-            smaller = "" if call_graph.startswith("fp") else ", or --call-graph fp"
-            hint = f"try a lower --frequency{smaller}"
-            issues.append(
-                StackIssue(StackIssueKind.LOST, "perf", lost, "perf's buffers overflowed", hint)
-            )
+            cause, hint = _explain_loss(call_graph, is_mostly_samples)
+            issues.append(StackIssue(StackIssueKind.LOST, "perf", lost, cause, hint))
         return tuple(sorted(issues, key=lambda issue: -issue.samples))
+
+
+def _explain_loss(call_graph: str, is_mostly_samples: bool) -> tuple[str, str]:
+    cause = "perf's buffers overflowed"
+    if not is_mostly_samples:
+        cause += ", mostly with memory mappings or the starts and exits of threads"
+        return cause, "sampling less would not help"
+    smaller = "" if call_graph.startswith("fp") else ", or --call-graph fp"
+    return cause, f"try a lower --frequency{smaller}"
 
 
 def _explain(kind: StackIssueKind, culprit: str, call_graph: str) -> tuple[str, str]:

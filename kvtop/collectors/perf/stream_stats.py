@@ -13,6 +13,9 @@ from kvtop.collectors.perf.script import ScriptParser
 from kvtop.collectors.perf.unwinding import Unwinding
 from kvtop.model.events import PipelineStats, StackIssue, StackIssueKind, StackSample, parse_event
 
+_BYTES_OF_OTHER_RECORD = 100
+"""A mapping takes about this much, and the start or the exit of a thread half as much."""
+
 
 class StreamStats:
     """Builds the `PipelineStats` of a run, which may consist of several streams."""
@@ -45,6 +48,7 @@ class StreamStats:
             return self._earlier_counts
         counts = Counter(
             records=rewriter.records,
+            samples=rewriter.samples,
             lost=rewriter.lost,
             copied=rewriter.copied,
             throttled=rewriter.throttled,
@@ -53,8 +57,15 @@ class StreamStats:
 
     def issues(self) -> tuple[StackIssue, ...]:
         """Return the stack issues so far, the most frequent first."""
-        lost, unwinding = self._counts()["lost"], self._unwinding
-        return self._parser.issues.explained(unwinding.mode, lost, unwinding.dwarf_fails)
+        counts, unwinding = self._counts(), self._unwinding
+        # A sample with a copy of the stack fills as much of a buffer as a hundred other records.
+        other_bytes = _BYTES_OF_OTHER_RECORD * (counts["records"] - counts["samples"])
+        return self._parser.issues.explained(
+            unwinding.mode,
+            counts["lost"],
+            unwinding.dwarf_fails,
+            is_mostly_samples=counts["copied"] >= other_bytes,
+        )
 
     def most_common_truncation(self) -> StackIssue:
         """Return the main cause of truncated stacks. There must be at least one such stack."""

@@ -14,6 +14,7 @@ from kvtop.collectors.perf.callchains import CallchainNames
 from kvtop.collectors.perf.pipe import (
     COMM,
     EVENT_UPDATE,
+    EXIT,
     FORK,
     HEADER_ATTR,
     LOST,
@@ -27,8 +28,11 @@ from kvtop.collectors.perf.pipe import (
     read_mmap2,
 )
 from kvtop.collectors.perf.rewriter import Rewriter
+from kvtop.collectors.perf.script import ScriptParser
+from kvtop.collectors.perf.stream_stats import StreamStats
 from kvtop.collectors.perf.substitute_files import SubstituteFiles
 from kvtop.collectors.perf.synthetic_records import ROUND
+from kvtop.collectors.perf.unwinding import Unwinding
 from kvtop.collectors.proc.blocked_stacks import Callchain
 from kvtop.model.profile.stacks import StackTable
 from tests.collectors.perf.records import ATTR, event
@@ -68,6 +72,20 @@ def test_lost_records_are_not_scaled_like_samples(rewriter: Rewriter) -> None:
     rewriter.set_downsampling(2)
     forward(rewriter, lost(10), now=101)
     assert rewriter.lost == 10
+
+
+@pytest.mark.parametrize(("exits", "is_advised"), [(0, True), (50, False)])
+def test_a_lower_frequency_is_advised_only_if_samples_fill_the_buffers(
+    rewriter: Rewriter, exits: int, is_advised: bool
+) -> None:
+    stats = StreamStats(ScriptParser(StackTable()), Unwinding("fp"))
+    stats.begin(rewriter)
+    exited = event(EXIT, struct.pack("=IIIIQ", 7, 7, 8, 8, 1))
+
+    rewriter.feed([*map(sample, range(9)), *[exited] * exits, lost(20)], now=1)
+
+    [issue] = stats.issues()
+    assert ("--frequency" in issue.hint) == is_advised
 
 
 def test_a_loss_that_perf_repeats_at_exit_is_counted_once(rewriter: Rewriter) -> None:
