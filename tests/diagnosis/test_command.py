@@ -301,3 +301,18 @@ def test_a_short_thread_without_a_sample_gets_the_functions_of_its_population() 
         run.thread(tid, at=0.05 * index).runs(0.05, *([WORK] if index % 2 else []))
 
     assert run.parts() == {WORK_ROW: 2.0}
+
+
+def test_a_run_that_mostly_waited_for_a_cpu_is_not_called_spread_out() -> None:
+    run = CommandRun("app").waits(3, KernelState.RUNNABLE)
+    for index in range(20):
+        run.runs(0.05, app(f"step{index}"))
+
+    summary = run.diagnose().summary
+
+    assert summary is not None and summary.headline == "app took 4 s: 3 s without a CPU"
+
+
+def test_a_single_sample_names_no_function() -> None:
+    run = CommandRun("true").runs(0.01, WORK).waits(0.02, KernelState.UNOBSERVED)
+    assert set(run.parts()) == {"not observed", "on CPU"}

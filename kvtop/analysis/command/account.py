@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterator, Sequence
 from msgspec.structs import replace
 
 from kvtop.analysis.command.family import Family, FamilyMember
-from kvtop.analysis.command.parts import InChildren, RunAccount
+from kvtop.analysis.command.parts import MIN_NOTABLE_SECONDS, InChildren, RunAccount
 from kvtop.analysis.command.path_slices import finished_command, path_slices, scaled_to
 from kvtop.analysis.outline.model import Doing, Portion, portions_in
 from kvtop.analysis.outline.tree import outline_of
@@ -45,7 +45,7 @@ def account_for_run(state: RunState, locator: SourceLocator) -> RunAccount | Non
 
     own = [piece for piece in slices if piece.pid in own_pids]
     own = _without_self_contention(state, family, own, own_pids, run.cpus)
-    own = _with_stacks_of_population(state, family, own)
+    own = _without_stray_samples(_with_stacks_of_population(state, family, own))
     path = own + [piece for piece in slices if piece.pid not in own_pids] + in_last_command
     children = [
         *_child_parts(family, slices, own_pids),
@@ -70,6 +70,14 @@ def account_for_run(state: RunState, locator: SourceLocator) -> RunAccount | Non
         is_mostly_children=sum(each.seconds for each in children) > total_seconds(working),
         child_pids=frozenset(family.members.keys() - own_pids),
     )
+
+
+def _without_stray_samples(path: list[Slice]) -> list[Slice]:
+    """Name no function for CPU time that is too short in all to have more than a few samples."""
+    on_cpu = ThreadState.ON_CPU
+    if total_seconds(piece for piece in path if piece.state is on_cpu) >= MIN_NOTABLE_SECONDS:
+        return path
+    return [piece.without_stack() if piece.state is on_cpu else piece for piece in path]
 
 
 def _as_awaited(piece: Slice) -> Slice:

@@ -99,6 +99,8 @@ def run_title(account: RunAccount) -> str:
 def spread_run(account: RunAccount) -> str:
     """Return the headline of a run without a cause."""
     own_seconds = account.seconds - account.run_queue_seconds
+    if account.run_queue_seconds > max(own_seconds, MIN_NOTABLE_SECONDS):
+        return f"{run_title(account)}: {duration_text(account.run_queue_seconds)} without a CPU"
     is_spread = own_seconds >= MIN_NOTABLE_SECONDS and account.was_sampled
     return run_title(account) + (f". {NOTHING_STANDS_OUT}" if is_spread else "")
 
