@@ -61,7 +61,7 @@ MIN_SHARE_OF_NATIVE_WORK = 0.3
 MAX_MINOR_SHARE = 0.5
 """A function with no more than this share of the CPU samples needs `MIN_SAMPLES` of its own."""
 MAX_SECONDS_TO_START_CHILD = 0.02
-"""From a fork until the parent waits. An older child was not started for that wait."""
+"""From a fork until the parent waits, and from the exit until it wakes, if it waits for that."""
 SECONDS_PER_ROUND = 0.01
 """The runtime sampler reports all rounds that find a thread in the same wait as one sample."""
 _WAITS_FOR_THREAD = (
@@ -192,7 +192,7 @@ class FunctionFinder:
         if in_mutex:
             table = table.with_rows_as(ThreadState.LOCK, parked)
         # Node.js waits for a synchronous command in an event loop of its own.
-        elif any(self._runs_children(row.stages) for row in idle):
+        elif any(self._runs_children(_own_periods(row.stages)) for row in idle):
             table = table.with_rows_as(ThreadState.CHILD, idle)
         elif may_have_run(self._state, self._stages_in_go(idle)):
             table = table.with_rows_unknown(idle)
@@ -298,19 +298,21 @@ class FunctionFinder:
                 asleep += count
         return counts.total() >= MIN_SAMPLES and asleep > counts.total() / 2
 
-    def _runs_children(self, stages: Sequence[Stage]) -> bool:
-        """Return whether processes that the requests' threads started fill most of their waits."""
+    def _runs_children(self, waits: Sequence[_Period]) -> bool:
+        """Return whether processes that some threads have started fill most of their waits."""
         lives = defaultdict[int, list[tuple[float, float]]](list)
         for thread in self._state.threads.by_tid.values():
             if thread.tid == thread.pid and thread.creator:
                 lives[thread.creator].append((thread.start, thread.end))
         covered = sum(
-            min(end, stage.ended) - max(start, stage.began)
-            for stage in stages
-            for start, end in lives.get(stage.thread, ())
-            if stage.began - MAX_SECONDS_TO_START_CHILD <= start < stage.ended and end > stage.began
+            max(0.0, min(end, wait.ended) - max(start, wait.began))
+            for wait in waits
+            for start, end in lives.get(wait.thread, ())
+            # A request that queues sees only the end of its worker's wait.
+            if start >= wait.began - MAX_SECONDS_TO_START_CHILD
+            or abs(end - wait.ended) <= MAX_SECONDS_TO_START_CHILD
         )
-        return covered > total_duration(stages) / 2
+        return covered > sum(wait.ended - wait.began for wait in waits) / 2
 
     def _named_wait(self, row: Row, requests: int, states: Sequence[ThreadState]) -> Row:
         """Find where the requests' own threads wait, and what the timeline calls that wait."""
@@ -355,6 +357,8 @@ class FunctionFinder:
         periods = _work_periods(reason.stages)
         if reason.state is ThreadState.ON_CPU:
             return self._named_computation(reason, periods)
+        if reason.state is ThreadState.IDLE and self._runs_children(periods):
+            reason = replace(reason, state=ThreadState.CHILD)
         if reason.state is ThreadState.IDLE and not reason.thread_name:
             # The timer belongs to a task, of which the thread's stack shows nothing. The stack of
             # another thread does show why it has not ended the wait yet.
@@ -362,7 +366,11 @@ class FunctionFinder:
         if reason.state is ThreadState.IDLE and self._sleeps(periods):
             reason = replace(reason, state=ThreadState.SLEEP)
         places = _if_enough(self._wall_clock.during(periods, counts_rounds=True))
-        places = places or microseconds_by_stack(self._slices_like(reason.stages))
+        if not places:
+            # An event loop waits for a child in the same system call as for work.
+            alike = self._slices_like(reason.stages)
+            in_state = [piece for piece in alike if piece.state is reason.state]
+            places = microseconds_by_stack(in_state or alike)
         return self._with_places(reason, places)
 
     def _named_computation(self, reason: Reason, periods: Sequence[_Period]) -> Reason:
