@@ -29,3 +29,9 @@ def test_a_workers_wait_for_a_child_is_that_also_for_the_requests_behind_it() ->
     assert {text for text in texts if text.startswith("the worker is waiting")} == {
         "the worker is waiting for a child process in output (panel.js:4)"
     }
+
+
+def test_the_tasks_of_another_routes_handler_are_not_in_an_outline() -> None:
+    outline = report_of("connect-each-time")["findings"][0]["outline"]
+
+    assert {row["function"] for row in outline} == {None, "check_health"}

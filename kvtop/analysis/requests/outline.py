@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from kvtop.analysis.outline.model import Doing, Outline, Part, Portion, shown, spread_over
 from kvtop.analysis.outline.tree import as_one_part, outline_of
 from kvtop.analysis.requests.functions import MAX_MINOR_SHARE, MIN_SAMPLES
+from kvtop.analysis.requests.handlers import application_path
 from kvtop.analysis.requests.routes import Route, Traffic
 from kvtop.analysis.requests.slow_route import SlowRoute
 from kvtop.analysis.requests.stages import Phase
@@ -61,11 +62,28 @@ def route_outline(table: StackTable, route: SlowRoute, tasks: TaskWaits | None =
         if _has_no_place(row):
             places = {}
         elif tasks is not None and row is tasks.row and not row.function:
-            doing, places = tasks.doing if route.is_parked else doing, tasks.stacks
+            doing = tasks.doing if route.is_parked else doing
+            places = _in_own_handlers(table, route, tasks.stacks)
         portions += spread_over(places, row.times.of(route.is_tail), doing)
         if doing.about is row and _has_inside(row):
             insides[doing] = _inside(row, route.is_tail)
     return outline_of(table, portions, insides)
+
+
+def _in_own_handlers(
+    table: StackTable, route: SlowRoute, tasks: Mapping[int, int]
+) -> Mapping[int, int]:
+    """Leave out the tasks in handlers that the route's samples, if it has any, do not show.
+
+    The tasks are those of all routes. One that a handler has started is in no handler itself.
+    """
+    path_of = table.cached(application_path)
+    own = {path[0] for row in route.table.rows for path in map(path_of, row.stacks) if path}
+    return {
+        stack: weight
+        for stack, weight in tasks.items()
+        if not own or own.issuperset(path_of(stack)[:1])
+    }
 
 
 def outline_of_row(table: StackTable, row: Row, min_times: Times) -> TimedPart:
