@@ -35,3 +35,9 @@ def test_the_tasks_of_another_routes_handler_are_not_in_an_outline() -> None:
     outline = report_of("connect-each-time")["findings"][0]["outline"]
 
     assert {row["function"] for row in outline} == {None, "check_health"}
+
+
+def test_a_server_that_forks_for_each_client_does_not_wait_for_those_children() -> None:
+    rows = report_of("orders")["requests"]["tables"][0]["rows"]
+
+    assert not any("child process" in line["text"] for line in lines_of(rows))

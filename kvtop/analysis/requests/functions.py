@@ -298,8 +298,11 @@ class FunctionFinder:
                 asleep += count
         return counts.total() >= MIN_SAMPLES and asleep > counts.total() / 2
 
-    def _runs_children(self, waits: Sequence[_Period]) -> bool:
-        """Return whether processes that some threads have started fill most of their waits."""
+    def _runs_children(self, waits: Sequence[_Period], may_join_late: bool = False) -> bool:
+        """Return whether processes that some threads have started fill most of their waits.
+
+        A request that queues sees only the end of its worker's wait, which follows a child's exit.
+        """
         lives = defaultdict[int, list[tuple[float, float]]](list)
         for thread in self._state.threads.by_tid.values():
             if thread.tid == thread.pid and thread.creator:
@@ -308,9 +311,8 @@ class FunctionFinder:
             max(0.0, min(end, wait.ended) - max(start, wait.began))
             for wait in waits
             for start, end in lives.get(wait.thread, ())
-            # A request that queues sees only the end of its worker's wait.
             if start >= wait.began - MAX_SECONDS_TO_START_CHILD
-            or abs(end - wait.ended) <= MAX_SECONDS_TO_START_CHILD
+            or (may_join_late and 0 <= wait.ended - end <= MAX_SECONDS_TO_START_CHILD)
         )
         return covered > sum(wait.ended - wait.began for wait in waits) / 2
 
@@ -357,7 +359,7 @@ class FunctionFinder:
         periods = _work_periods(reason.stages)
         if reason.state is ThreadState.ON_CPU:
             return self._named_computation(reason, periods)
-        if reason.state is ThreadState.IDLE and self._runs_children(periods):
+        if reason.state is ThreadState.IDLE and self._runs_children(periods, may_join_late=True):
             reason = replace(reason, state=ThreadState.CHILD)
         if reason.state is ThreadState.IDLE and not reason.thread_name:
             # The timer belongs to a task, of which the thread's stack shows nothing. The stack of
