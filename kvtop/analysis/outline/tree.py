@@ -246,7 +246,8 @@ class _Builder(Struct, frozen=True):
         garbage, others = _split(samples, COLLECTING_GARBAGE)
         is_all = _weight(garbage) >= MIN_SHARE_OF_CHAIN * _weight(everything)
         if garbage and not is_all and self.is_much_of_leftover(garbage, everything, parts):
-            return _Division((*parts, Part(_weight(garbage), COLLECTING_GARBAGE, ())), others)
+            part = Part(_weight(garbage), COLLECTING_GARBAGE, (), stacks=_stacks_of(garbage))
+            return _Division((*parts, part), others)
         return _Division(tuple(parts), samples)
 
     def is_much_of_leftover(
@@ -318,7 +319,6 @@ class _Builder(Struct, frozen=True):
             stands_out = True
         else:
             stands_out = function is not None and self._is_loop(samples)
-        by_stack = _sum_by(samples, lambda sample: sample.stack).items()
         children = self.divide(below, doing).parts or self._inside(doing, weight)
         return Part(
             weight,
@@ -331,7 +331,7 @@ class _Builder(Struct, frozen=True):
             calls_back=calls_back,
             is_shown=stands_out or any(shown(children)) or not _is_middleware(chain, samples),
             imported=None if imported is None else self.table.frame(imported),
-            stacks={stack: ceil(1e6 * n / weight) for stack, n in by_stack if stack is not None},
+            stacks=_stacks_of(samples),
         )
 
     def _function_to_name(
@@ -522,6 +522,11 @@ def _after(function: int, functions: tuple[int, ...]) -> tuple[int, ...]:
 
 def _weight(samples: Iterable[_Sample]) -> float:
     return sum(sample.weight for sample in samples)
+
+
+def _stacks_of(samples: Sequence[_Sample]) -> dict[int, int]:
+    weight, by_stack = _weight(samples), _sum_by(samples, lambda sample: sample.stack)
+    return {stack: ceil(1e6 * n / weight) for stack, n in by_stack.items() if stack is not None}
 
 
 def _function_totals(samples: Iterable[_Sample]) -> dict[int, float]:

@@ -127,7 +127,7 @@ def _timed(table: StackTable, doing: Doing, by_stack: _TimesByStack, min_times: 
         return tuple(
             TimedPart(child, sum_of(by_stack[s] for s in child.stacks), timed_children(child))
             for child in shown(part.children)
-            if child.chain
+            if child.stacks
         )
 
     # A stack weighs as much as in the column to which it matters more.
