@@ -16,6 +16,7 @@ from kvtop.analysis.native_work import GARBAGE_COLLECTION, NativeWork, recognize
 from kvtop.analysis.outline.causes import causes, main_function
 from kvtop.analysis.outline.model import COMPUTING, IMPORTING, Doing, Outline, Part, walk
 from kvtop.analysis.outline.paths import call_path
+from kvtop.analysis.outline.tree import MIN_SHARE_OF_CHAIN
 from kvtop.analysis.requests.outline import (
     ReasonOfRow,
     Statement,
@@ -219,8 +220,20 @@ class Cause:
         if work.function is None and is_unnamed:
             return None
         blamed = work.function and work.function.frame
+        if self.has_all_calls:  # Their number and their time need the place of all of them.
+            place = place_of(self._table, work.stacks, blamed, True, MIN_SHARE_OF_CHAIN)
+            return place and replace(place, shares=(1.0,) * len(place.shares))
         place = place_of(self._table, work.stacks, blamed, self.state is not ThreadState.ON_CPU)
-        return place and place.measured_in(self._table, self.around_work.stacks)
+        # The functions by which the outline names a route's row stand for all of that row.
+        named = self.around_work.chain if self.subject.is_of_requests else ()
+        given = {function.frame for function in named}
+        return place and place.measured_in(self._table, self.around_work.stacks, given)
+
+    @cached_property
+    def has_all_calls(self) -> bool:
+        """Whether it is the whole of a row of several calls, so that their number is its own."""
+        row = self.row
+        return row is not None and row.is_repeated and self.part is self.around_work
 
     @cached_property
     def around_work(self) -> Part:

@@ -6,6 +6,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 
 from kvtop.analysis.outline.causes import main_function
+from kvtop.analysis.requests.observed import UNNAMED_PROCESS
 from kvtop.analysis.requests.outline import ReasonOfRow
 from kvtop.analysis.requests.stages import Phase
 from kvtop.analysis.wall_time.process_totals import most_common_name
@@ -75,6 +76,8 @@ def _inside_of_row(cause: Cause) -> Clause | None:
     row, reason = largest.doing.about
     if reason.is_between_calls:
         return None
+    if reason.process == UNNAMED_PROCESS and largest.function is None:
+        return None  # That says less than the line which it would push out of the headline.
     if cause.phase is Phase.QUEUED and cause.work is not cause.part and cause.place is not None:
         return None  # It is the cause itself.
     if reason.native is not None and (cause.known_work or not is_all_the_work(reason.native)):

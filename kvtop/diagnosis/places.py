@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence, Set
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -50,18 +50,22 @@ class Place(Struct, frozen=True):
         """The function that enter opens."""
         return self.by_importance[0]
 
-    def measured_in(self, table: StackTable, stacks: Weights) -> Place:
-        """Return the same path with its shares of other stacks."""
-        shares = tuple(shares_in(table, stacks, self.by_importance))
+    def measured_in(self, table: StackTable, stacks: Weights, given: Set[Frame]) -> Place:
+        """Return the same path with its shares of other stacks, as if all had ``given``."""
+        shares = tuple(shares_in(table, stacks, self.by_importance, given))
         return replace(self, stacks=stacks, shares=shares)
 
 
 def place_of(
-    table: StackTable, stacks: Weights, blamed: Frame | None = None, is_wait: bool = False
+    table: StackTable,
+    stacks: Weights,
+    blamed: Frame | None = None,
+    is_wait: bool = False,
+    min_share: float = 0.5,
 ) -> Place | None:
-    """Return None if no function has most of the weight. ``blamed`` is the outline's function."""
+    """Return None if no function has over ``min_share``. ``blamed`` is the outline's function."""
     totals, weight = _totals(table, stacks), sum(stacks.values())
-    common = {frame for frame in totals if totals[frame] > weight / 2}
+    common = {frame for frame in totals if totals[frame] > min_share * weight}
     if not common:
         return None
     typical = max(stacks, key=lambda s: (len(common & set(_functions(table, s))), stacks[s]))
@@ -89,14 +93,19 @@ def place_of(
     return Place(tuple(in_order), by_importance, stacks, shares, imported)
 
 
-def shares_in(table: StackTable, stacks: Weights, functions: Sequence[AppFunction]) -> list[float]:
+def shares_in(
+    table: StackTable,
+    stacks: Weights,
+    functions: Sequence[AppFunction],
+    given: Set[Frame] = frozenset(),
+) -> list[float]:
     """Return the shares of some stacks that have the first function, the first two, and so on."""
     wanted, path_of = [table.intern(each.frame) for each in functions], table.cached(call_path)
-    weights = [0] * len(wanted)
+    weights, on_all = [0] * len(wanted), set(map(table.intern, given))
     for stack, weight in stacks.items():
         on_stack = path_of(stack).functions
         for index, function in enumerate(wanted):
-            if function not in on_stack:
+            if function not in on_stack and function not in on_all:
                 break
             weights[index] += weight
     total = sum(stacks.values())

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from msgspec import Struct
-from msgspec.structs import replace
 
 from kvtop.analysis.command.parts import InChildren, RunAccount
 from kvtop.analysis.function_tables import program_functions
@@ -34,7 +33,7 @@ from kvtop.diagnosis.wording.headlines import (
     total_text,
     with_clauses,
 )
-from kvtop.diagnosis.wording.outline import Locate, OutlineWriter
+from kvtop.diagnosis.wording.outline import Locate, OutlineWriter, for_all_of
 from kvtop.diagnosis.wording.phrases import (
     NOTHING_STANDS_OUT,
     activity,
@@ -115,11 +114,13 @@ class Statement(Struct, frozen=True):
 
     def _amounts(self, clause: Clause, panes: Panes) -> Iterator[tuple[float, str]]:
         """Yield what the part is, each time with the weight that has all the functions named."""
-        assert self.part is not None
+        part = self.part
+        assert part is not None
         if clause.place is None:
-            yield self.part.weight, clause.doing
+            yield part.weight, clause.doing
             return
-        for count, path in paths(clause.place, panes.locate):
+        forms = paths(clause.place, lambda each, on: for_all_of(part, panes.locate(each, on)))
+        for count, path in forms:
             text = f"{clause.doing}{clause.link}{path}".lstrip()
             yield self.weight * clause.place.shares[count - 1], text
 
@@ -213,7 +214,7 @@ def _doing(cause: Cause) -> Iterator[Clause]:
     elif cause.phase is Phase.QUEUED and cause.work is not part and place is not None:
         yield from _queued(cause)
     elif row is not None and row.phase is Phase.CALLING:
-        *asked, plain = short_call_phrases(row, writer.has_all_calls(row, part))
+        *asked, plain = short_call_phrases(row, cause.has_all_calls)
         for phrase in asked:
             yield from (Clause(phrase, place, ", from "), Clause(phrase))
         yield from (Clause(plain, place, ", from "), Clause(plain))
@@ -244,8 +245,7 @@ def _unnamed_work(cause: Cause) -> str:
 
 
 def _writer(subject: Subject, locate: Locate = lambda function, _: function) -> OutlineWriter:
-    writer = OutlineWriter(subject.outline, locate, is_in_seconds=True)
-    return replace(writer, seconds_of=subject.route.seconds_of) if subject.route else writer
+    return OutlineWriter(subject.outline, locate, is_in_seconds=True)
 
 
 def _cpu_use(place: Place, panes: Panes) -> Iterator[str]:

@@ -45,6 +45,48 @@ def test_the_tasks_of_another_routes_handler_are_not_in_an_outline() -> None:
     assert {row["function"] for row in outline} == {None, "check_health"}
 
 
+@pytest.mark.parametrize(
+    ("case", "expected"),
+    [
+        ("backoffice", "92% in 502 calls to mariadbd, from Purchase::toArray (index.php:24)"),
+        ("courses", "87% in 401 calls to postgres, from programme → describe (views.py)"),
+    ],
+)
+def test_a_count_of_calls_has_the_share_and_the_place_of_all_of_them(
+    case: str, expected: str
+) -> None:
+    finding = report_of(case)["findings"][0]
+
+    assert expected in finding["headline"]
+    assert [row["function"] for row in finding["outline"] if row["depth"] > 1] == [None] * 3
+
+
+@pytest.mark.parametrize(
+    "case", ["n-plus-one", "pypiserver-scan", "registry-bcrypt", "wordpress-count", "chain-random"]
+)
+def test_a_row_has_the_same_time_in_the_outline_and_in_the_table(case: str) -> None:
+    report = report_of(case)
+    rows = report["requests"]["tables"][0]["rows"]
+
+    for part in report["findings"][0]["outline"][1:]:
+        if part["depth"] == 1 and part["text"] != "other":
+            assert part["seconds"] in [pytest.approx(row["mean"]) for row in rows]
+        elif part["depth"] == 2 and " is on CPU" in part["text"]:
+            assert part["seconds"] == pytest.approx(rows[0]["parts"][0]["mean"])
+
+
+@pytest.mark.parametrize("case", ["n-plus-one", "registry-bcrypt"])
+def test_a_headline_about_a_row_has_its_share_in_the_table(case: str) -> None:
+    report = report_of(case)
+    table = report["requests"]["tables"][0]
+
+    assert f": {table['rows'][0]['mean'] / table['mean']:.0%} " in report["findings"][0]["headline"]
+
+
+def test_a_function_with_most_of_the_time_in_several_rows_stands_out() -> None:
+    assert "No single part" not in report_of("page-in-memory")["summary"]["headline"]
+
+
 def test_a_server_that_forks_for_each_client_does_not_wait_for_those_children() -> None:
     rows = report_of("orders")["requests"]["tables"][0]["rows"]
 
@@ -62,3 +104,9 @@ def test_the_table_has_the_outlines_part_for_garbage_collection() -> None:
     [part] = (row for row in outline if row["text"] == "collecting garbage")
     times = {line.texts[0]: line.times.slowest for _, line in table.lines()}
     assert times[part["text"]] == pytest.approx(part["seconds"], rel=0.01)
+
+
+def test_a_process_without_a_name_does_not_take_the_room_of_a_headlines_line() -> None:
+    headline = report_of("connect-each-time")["findings"][0]["headline"]
+
+    assert headline.endswith("from check_health (documents.py:20)")

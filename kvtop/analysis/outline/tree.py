@@ -81,22 +81,19 @@ class _Sample(Struct, frozen=True):
 def outline_of(
     table: StackTable,
     portions: Iterable[Portion],
-    insides: Insides | None = None,
     backdrop: Iterable[Portion] = (),
 ) -> Outline:
     """Return the outline of some portions of time, whose stacks are in a table.
 
     If they are a difference, ``backdrop`` is a whole profile, which tells what is scaffolding.
     """
-    insides = insides or {}
-    samples = _samples(table, portions, insides)
+    samples = _samples(table, portions, {})
     total = _weight(samples)
     if total <= 0:
         return Outline()
-    by_doing = _sum_by(samples, lambda sample: sample.doing)
-    working = total - sum(by_doing[each] for each in by_doing if each.state is ThreadState.RUNNABLE)
-    builder = _Builder(table, total, working, insides)
-    only_computes = by_doing.keys() == {COMPUTING}
+    working = _working(samples)
+    builder = _Builder(table, total, working, {})
+    only_computes = all(sample.doing == COMPUTING for sample in samples)
     scaffolding = _scaffolding(_samples(table, backdrop, {}) or samples)
     samples = _without(scaffolding, samples)
     parts, leftover = builder.divide(samples, COMPUTING if only_computes else None)
@@ -107,6 +104,25 @@ def outline_of(
     if sleep and builder.is_much_of_leftover(sleep, samples, parts):
         parts = (*parts, builder.whole(sleep))
     return _pruned(Outline(total, parts))
+
+
+def outline_by_doing(
+    table: StackTable,
+    portions: Iterable[Portion],
+    insides: Insides,
+    undivided: Set[Doing] = frozenset(),
+) -> Outline:
+    """Return an outline whose parts each have all the time of a doing, as a table's rows do.
+
+    That is for times which were measured, and of which samples only tell the place. The parts
+    of the ``undivided`` doings have no functions as their children, but only their insides.
+    """
+    samples = _samples(table, portions, insides)
+    total = _weight(samples)
+    if total <= 0:
+        return Outline()
+    builder = _Builder(table, total, _working(samples), insides, undivided)
+    return _pruned(Outline(total, builder.by_doing(samples)))
 
 
 def as_one_part(table: StackTable, portions: Iterable[Portion], min_weight: float) -> Part:
@@ -165,6 +181,10 @@ def is_like(old: Outline, new: Outline) -> bool:
         for part in walk(new.parts)
         if part.is_shown and part.weight >= _STEADY_FACTOR * min_weight
     )
+
+
+def _working(samples: Iterable[_Sample]) -> float:
+    return _weight(each for each in samples if each.doing.state is not ThreadState.RUNNABLE)
 
 
 def _min_weight(total: float, working: float) -> float:
@@ -229,6 +249,7 @@ class _Builder(Struct, frozen=True):
     working: float
     """The total without the time in the run queue."""
     insides: Insides
+    undivided: Set[Doing] = frozenset()
 
     def divide(self, samples: Sequence[_Sample], doing: Doing | None) -> _Division:
         """Divide some samples. ``doing`` is set if they all have it."""
@@ -257,6 +278,14 @@ class _Builder(Struct, frozen=True):
         leftover = _weight(everything) - sum(part.weight for part in shown(parts))
         is_large = leftover >= _min_weight(self.total, self.working)
         return is_large and _weight(group) >= MIN_SHARE_OF_LEFTOVER * leftover
+
+    def by_doing(self, samples: Sequence[_Sample]) -> tuple[Part, ...]:
+        """Return one part for each doing with enough time."""
+        groups = defaultdict[Doing, list[_Sample]](list)
+        for sample in _without(_scaffolding(samples), samples):
+            groups[sample.doing].append(sample)
+        min_weight = _min_weight(self.total, self.working)
+        return tuple(self.whole(group) for group in groups.values() if _weight(group) >= min_weight)
 
     def whole(self, samples: Sequence[_Sample]) -> Part:
         """Return one part for all of some samples, however few they are."""
@@ -319,7 +348,8 @@ class _Builder(Struct, frozen=True):
             stands_out = True
         else:
             stands_out = function is not None and self._is_loop(samples)
-        children = self.divide(below, doing).parts or self._inside(doing, weight)
+        by_function = () if doing in self.undivided else self.divide(below, doing).parts
+        children = by_function or self._inside(doing, weight)
         return Part(
             weight,
             doing,
@@ -359,11 +389,7 @@ class _Builder(Struct, frozen=True):
         portions = () if doing is None else self.insides.get(doing, ())
         scale = weight / (sum(portion.weight for portion in portions) or 1.0)
         scaled = (portion._replace(weight=scale * portion.weight) for portion in portions)
-        by_doing = defaultdict[Doing, list[_Sample]](list)
-        samples = _samples(self.table, scaled, {})
-        for sample in _without(_scaffolding(samples), samples):
-            by_doing[sample.doing].append(sample)
-        return tuple(part for group in by_doing.values() for part in self.divide(group, None).parts)
+        return self.by_doing(_samples(self.table, scaled, {}))
 
     def _calls_back(self, end: Frame, below: Sequence[_Sample]) -> bool:
         if is_application(end):

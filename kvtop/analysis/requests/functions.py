@@ -17,6 +17,7 @@ from kvtop.analysis.native_work import recognize
 from kvtop.analysis.outline.causes import main_function
 from kvtop.analysis.outline.model import Doing
 from kvtop.analysis.outline.paths import call_path
+from kvtop.analysis.outline.tree import MIN_SHARE_OF_CHAIN
 from kvtop.analysis.requests.goroutines import go_processes, may_have_run, mutex_waits
 from kvtop.analysis.requests.handlers import (
     MIN_SHARE_OF_HANDLER,
@@ -335,7 +336,20 @@ class FunctionFinder:
         if function is not None:
             waits = slices_within(self._state.table, function.frame, waits) or waits
         state = main_state(waits) if waits else row.state
+        if row.is_repeated:
+            row = replace(row, on_several_lines=self._on_several_lines(places))
         return replace(row, function=function, places=places, state=state, stacks=stacks)
+
+    def _on_several_lines(self, places: _Counts) -> frozenset[Frame]:
+        table, by_function = self._state.table, defaultdict[int, Counter[int]](Counter)
+        for stack, weight in places.items():
+            for function, line in table.cached(call_path)(stack).lines.items():
+                by_function[function][line] += weight
+        return frozenset(
+            table.frame(function)
+            for function, lines in by_function.items()
+            if max(lines.values()) < MIN_SHARE_OF_CHAIN * lines.total()
+        )
 
     def _unless_refuted(self, of_timeline: _Counts, samples: _Counts) -> _Counts:
         """Keep the stacks in functions that a row's few samples have. It may have none."""

@@ -29,6 +29,7 @@ CPU time for one call."""
 MAX_LOOKUPS = 200_000
 """Exchanges and intervals that may be visited per report. In a hostile recording, all of them can
 refer to each other."""
+UNNAMED_PROCESS = "another process"
 _PARKED = KernelState.FUTEX, KernelState.FUTEX_TIMED
 _POLLING = KernelState.EVENTS, KernelState.POLL
 _END, _ENDED = attrgetter("end"), attrgetter("ended")
@@ -123,7 +124,7 @@ class Observed:
 
     def process_name(self, pid: int) -> str:
         """Return the name of a process."""
-        return self._names.get(pid) or "another process"
+        return self._names.get(pid) or UNNAMED_PROCESS
 
     def other_end(self, call: ObservedExchange) -> ObservedExchange | None:
         """Return the request that a call was for a followed server."""

@@ -9,7 +9,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from kvtop.analysis.outline.model import Doing, Outline, Part, Portion, shown, spread_over
-from kvtop.analysis.outline.tree import as_one_part, outline_of
+from kvtop.analysis.outline.tree import as_one_part, outline_by_doing
 from kvtop.analysis.requests.functions import MAX_MINOR_SHARE, MIN_SAMPLES
 from kvtop.analysis.requests.handlers import application_path
 from kvtop.analysis.requests.routes import Route, Traffic
@@ -61,13 +61,17 @@ def route_outline(table: StackTable, route: SlowRoute, tasks: TaskWaits | None =
         doing, places = Doing(_state_of(row), row), row.places
         if _has_no_place(row):
             places = {}
+        elif row.cpu_samples is not None:
+            places = row.cpu_samples.slowest if route.is_tail else row.cpu_samples.mean
         elif tasks is not None and row is tasks.row and not row.function:
             doing = tasks.doing if route.is_parked else doing
             places = _in_own_handlers(table, route, tasks.stacks)
         portions += spread_over(places, row.times.of(route.is_tail), doing)
         if doing.about is row and _has_inside(row):
             insides[doing] = _inside(row, route.is_tail)
-    return outline_of(table, portions, insides)
+    # The table has measured each kind of call. Samples would give their callers other numbers.
+    repeated = {each for each in insides if isinstance(each.about, Row) and each.about.is_repeated}
+    return outline_by_doing(table, portions, insides, undivided=repeated)
 
 
 def _in_own_handlers(

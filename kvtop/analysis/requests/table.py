@@ -23,6 +23,7 @@ from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.native_work import NativeWork
 from kvtop.analysis.requests.stages import Call, Phase, Request, Stage, Work, total_duration
 from kvtop.model.events import Hop, ThreadState
+from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.languages.java import SAFEPOINT_THREAD
 from kvtop.model.profile.runtime_frames import COLLECTOR_THREADS
 from kvtop.util.histogram import Histogram
@@ -32,6 +33,8 @@ MAX_RATIO_OF_SIMILAR = 1.1
 """Requests whose latencies are this close count alike."""
 MAX_RATIO_OF_CLOSEST = 3.0
 """A request that was this much slower or faster says nothing about another."""
+MIN_CALLS_OF_REPEATED_ROW = 1.5
+"""A mean of fewer rounds to one call."""
 MIN_CALLS_OF_CHATTY_ROW = 10
 """Ordinary request handlers make a handful of calls."""
 MIN_WRITES_OF_STREAM = 10
@@ -139,8 +142,10 @@ class Row:
     function: AppFunction | None = None
     """Where the requests' own thread was: the line that calls, waits or computes.
 
-    This and the next three come from `kvtop.analysis.requests.functions`.
+    This and the next four come from `kvtop.analysis.requests.functions`.
     """
+    on_several_lines: frozenset[Frame] = field(default=frozenset(), compare=False, repr=False)
+    """Of repeated calls: the functions in which no one line makes nearly all of them."""
     places: Mapping[int, int] = field(default_factory=dict, compare=False, repr=False)
     """The weights of the stacks that say where: ``stacks`` if those are enough to tell."""
     cpu_samples: CpuSamples | None = field(default=None, compare=False, repr=False)
@@ -179,6 +184,11 @@ class Row:
             return False
         telling = sum(reason.times.mean for reason in self.reasons if reason.is_telling)
         return telling > MIN_SHARE_OF_TELLING_REASONS * self.times.mean
+
+    @property
+    def is_repeated(self) -> bool:
+        """Whether a request makes several of its calls."""
+        return (self.calls or 0) >= MIN_CALLS_OF_REPEATED_ROW
 
     @property
     def is_chatty(self) -> bool:

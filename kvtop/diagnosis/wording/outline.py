@@ -17,6 +17,7 @@ from kvtop.analysis.outline.model import (
     Outline,
     Part,
     shown,
+    walk,
 )
 from kvtop.analysis.outline.paths import is_application, is_call
 from kvtop.analysis.outline.tree import MIN_SHARE_OF_PART
@@ -38,8 +39,6 @@ _MAX_STATEMENT_LENGTH = 46
 """It leaves room in its row for what the statement waits for."""
 MAX_FUNCTIONS_IN_ROW = 4
 _NOT_OF_PROGRAM = ThreadState.RUNNABLE, ThreadState.UNOBSERVED
-_MIN_SHARE_OF_COUNTED_CALLS = 0.8
-"""Of a row's time. The number of its calls is not known for a smaller part."""
 
 Locate = Callable[[AppFunction, Mapping[int, int]], AppFunction]
 """Returns a function with its file and line, as far as known now, given the stacks of its part."""
@@ -52,8 +51,6 @@ class OutlineWriter(Struct, frozen=True):
     locate: Locate
     is_in_seconds: bool = False
     """Whether its weights are seconds that somebody has waited. Otherwise only shares are shown."""
-    seconds_of: Callable[[Row], float] = lambda row: row.times.mean
-    """Returns the time of a route's row."""
     max_request_length: int = MAX_REQUEST_LENGTH
     max_functions: int = MAX_FUNCTIONS_IN_ROW
 
@@ -90,7 +87,8 @@ class OutlineWriter(Struct, frozen=True):
     def describe(self, part: Part, implied: Doing | None) -> tuple[list[str], AppFunction | None]:
         """Return a part's texts, without a doing that its parent says, and its function."""
         chain = self._located_chain(part)
-        texts = self._texts(part, chain, None if part.doing == implied else part.doing)
+        named = [for_all_of(part, function) for function in chain]
+        texts = self._texts(part, named, None if part.doing == implied else part.doing)
         return texts, _function_to_open(chain)
 
     def _row(
@@ -123,16 +121,17 @@ class OutlineWriter(Struct, frozen=True):
             return paths
         return [*(f"{phrase}{link}{path}" for path in paths), phrase]
 
-    def has_all_calls(self, row: Row, part: Part) -> bool:
-        """Return whether the number of a row's calls is also that of a part of it."""
-        return part.weight >= _MIN_SHARE_OF_COUNTED_CALLS * self.seconds_of(row)
-
     def phrase(self, doing: Doing, part: Part) -> tuple[str, str]:
         """Return what is done, and the words that lead from that to a function."""
         match doing.about:
             case Row() as row:
                 is_call = row.phase in (Phase.CALLING, Phase.CONNECTING) or bool(row.hops)
-                phrase = row_phrase(row, self.has_all_calls(row, part), self.max_request_length)
+                # The number of a row's calls is not known for a part of it.
+                is_below = any(
+                    each.doing == doing and any(child is part for child in each.children)
+                    for each in walk(self.outline.parts)
+                )
+                phrase = row_phrase(row, not is_below, self.max_request_length)
                 return phrase, ", from " if is_call else " in "
             case ReasonOfRow(row, reason):
                 return reason_phrase(row, reason), " in "
@@ -148,6 +147,13 @@ class OutlineWriter(Struct, frozen=True):
         if doing.state is ThreadState.ON_CPU:
             return "on CPU", " in "
         return waiting_text(doing.state, str(doing.about or "")), " in "
+
+
+def for_all_of(part: Part, function: AppFunction) -> AppFunction:
+    """Return a function without its line, if a part's repeated calls come from several."""
+    about = part.doing.about if part.doing else None
+    is_spread = isinstance(about, Row) and function.frame in about.on_several_lines
+    return function._replace(line=0) if is_spread else function
 
 
 def _path(chain: Sequence[AppFunction], indices: Sequence[int]) -> str:

@@ -14,7 +14,6 @@ from kvtop.util.formatting import plural
 
 MAX_REQUEST_LENGTH = 72
 _SHORT_REQUEST_LENGTHS = 48, 32
-_MIN_CALLS_TO_COUNT = 1.5
 _AWAITED = {
     ThreadState.LOCK: "a lock",
     ThreadState.GIL: "the GIL",
@@ -56,7 +55,7 @@ def row_title(row: Row) -> str:
 def short_call_phrases(row: Row, with_count: bool) -> list[str]:
     """Return ever shorter forms of a row of calls for a headline. The last has no request."""
     last = row.hops[-1]
-    is_counted = with_count and is_repeated(row)
+    is_counted = with_count and row.is_repeated
     how = f"in {round(row.calls or 0):,} ×" if is_counted else "waiting for"
     requests = (shorten_request(last.request, n) for n in _SHORT_REQUEST_LENGTHS if last.request)
     asked = [f'{how} "{request}" in {last.server}' for request in dict.fromkeys(requests)]
@@ -69,9 +68,9 @@ def row_phrase(row: Row, with_count: bool, max_length: int = MAX_REQUEST_LENGTH)
     """Return what a row is in an outline, without its function. ``max_length`` is a request's."""
     reason = row.main_reason()
     if row.phase is Phase.CALLING:
-        if with_count and is_repeated(row) and not row.hops[-1].request:
+        if with_count and row.is_repeated and not row.hops[-1].request:
             return f"{count_text(row)} to {call_text(row.hops, max_length)}"
-        count = f"{round(row.calls or 0):,} × " if with_count and is_repeated(row) else ""
+        count = f"{round(row.calls or 0):,} × " if with_count and row.is_repeated else ""
         return f"{count or 'waiting for '}{call_text(row.hops, max_length)}"
     if row.phase is Phase.WORKING and reason is not None and reason.native is not None:
         return _native_text(reason.native)
@@ -97,11 +96,6 @@ def reason_phrase(row: Row, reason: Reason) -> str:
     if row.phase is Phase.QUEUED:
         return f"the worker is {doing}"
     return f"another thread is {doing}" if row.phase is Phase.BLOCKED else doing
-
-
-def is_repeated(row: Row) -> bool:
-    """Return whether a request makes several of a row's calls."""
-    return (row.calls or 0) >= _MIN_CALLS_TO_COUNT
 
 
 def _awaited(row: Row) -> str:

@@ -170,12 +170,7 @@ def calls_text(calls: float | None) -> str:
 def _line_of_row(row: Row, total: Times, functions: FunctionFinder) -> TableLine:
     min_share = _SHARE_OF_MINIMUM_TO_STAY * MIN_SHARE_OF_PART
     min_times = Times(min_share * total.mean, min_share * total.slowest)
-    writer = OutlineWriter(
-        Outline(),
-        functions.locator.with_line,
-        seconds_of=lambda row: 0.0,  # Its line has all of a row's calls.
-        max_functions=1,
-    )
+    writer = OutlineWriter(Outline(), functions.locator.with_line, max_functions=1)
     line = _line(row.key, outline_of_row(functions.stacks, row, min_times), None, writer)
     if remark := _remark_on_wait(row):
         line = replace(line, texts=(line.texts[0] + safe_text(remark), *line.texts))

@@ -18,7 +18,7 @@ from kvtop.analysis.outline.model import (
     shown,
     walk,
 )
-from kvtop.analysis.outline.tree import outline_of, remeasured
+from kvtop.analysis.outline.tree import outline_by_doing, outline_of, remeasured
 from kvtop.diagnosis.wording.outline import OutlineWriter
 from kvtop.model.events import ThreadState
 from kvtop.model.profile.frames import Frame, make_frame
@@ -95,7 +95,7 @@ def test_the_smallest_parts_make_room_for_the_rest() -> None:
 def test_what_the_other_side_of_a_wait_does_divides_that_wait() -> None:
     profile, query = profile_of((1, ["scan db"])), Doing(ThreadState.UPSTREAM, "db")
     inside = [*portions_of(profile.merged.counts), Portion(3, None, Doing(ThreadState.DISK))]
-    [part] = outline_of(profile.table, [Portion(8, None, query)], {query: inside}).parts
+    [part] = outline_by_doing(profile.table, [Portion(8, None, query)], {query: inside}).parts
     children = [(child.state, names(child), child.weight) for child in part.children]
     assert children == [(ThreadState.ON_CPU, ["scan"], 2), (ThreadState.DISK, [], 6)]
 
@@ -105,7 +105,7 @@ def test_a_wait_keeps_its_row_above_what_its_other_side_does() -> None:
     profile, query = profile_of(*steps), Doing(ThreadState.UPSTREAM, "db")
     portions = [*portions_of(profile.merged.counts), Portion(310, None, query)]
     inside = [Portion(1, None, Doing(ThreadState.DISK))]
-    found = outline_of(profile.table, portions, {query: inside})
+    found = outline_by_doing(profile.table, portions, {query: inside})
     assert query in [part.doing for part in shown(found.parts)]
 
 
