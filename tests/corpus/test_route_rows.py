@@ -83,8 +83,9 @@ def test_a_headline_about_a_row_has_its_share_in_the_table(case: str) -> None:
     assert f": {table['rows'][0]['mean'] / table['mean']:.0%} " in report["findings"][0]["headline"]
 
 
-def test_a_function_with_most_of_the_time_in_several_rows_stands_out() -> None:
-    assert "No single part" not in report_of("page-in-memory")["summary"]["headline"]
+@pytest.mark.parametrize("case", ["page-in-memory", "ok-django"])
+def test_a_function_with_most_of_the_time_in_several_rows_stands_out(case: str) -> None:
+    assert "No single part" not in report_of(case)["summary"]["headline"]
 
 
 def test_a_server_that_forks_for_each_client_does_not_wait_for_those_children() -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 
 from msgspec.structs import replace
@@ -15,6 +14,7 @@ from kvtop.analysis.outline.model import (
     Outline,
     Part,
     portions_of,
+    shown,
     walk,
 )
 from kvtop.analysis.outline.paths import is_call
@@ -47,12 +47,10 @@ def is_spread_out(outline: Outline) -> bool:
     """Return whether no one thing takes most of the time. Without stacks, that is not known."""
     if not any(part.stacks for part in outline.parts):
         return False
-    by_function = defaultdict[Frame, float](float)
-    for part in outline.parts:  # A function can be in several rows of a route.
-        if part.stands_out and part.function is not None:
-            by_function[part.function.frame] += part.weight
-    if any(weight > outline.total / 2 for weight in by_function.values()):
-        return False
+    rows = list(shown(outline.parts))  # A function can be in several rows of a route.
+    for end in {part.end for part in rows if part.stands_out} - {None}:
+        if sum(part.weight for part in rows if part.end == end) > outline.total / 2:
+            return False
     large = (part for part in walk(outline.parts) if part.weight > outline.total / 2)
     return not any(part.stands_out for part in large)
 
