@@ -86,6 +86,7 @@ class Node:
                 max_inflight_messages=parameters.max_inflight_messages,
                 snapshot_chunk_bytes=parameters.snapshot_chunk_bytes,
                 keep_entries=parameters.keep_entries,
+                replicates_at_once=parameters.replicates_at_once,
             ),
             random.Random(self._rng.random()),
             stored.hard_state,

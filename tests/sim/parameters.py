@@ -36,6 +36,7 @@ class Parameters:
     max_message_entries: int = 64
     max_message_bytes: int = 1 << 20
     max_inflight_messages: int = 16
+    replicates_at_once: bool = True
     snapshot_chunk_bytes: int = 64
     keep_entries: int = 10
 
@@ -77,6 +78,7 @@ class Parameters:
             max_message_entries=rng.choice((1, 2, 8, 64)),
             max_message_bytes=rng.choice((40, 200, 1 << 20)),
             max_inflight_messages=rng.choice((1, 2, 16)),
+            replicates_at_once=seed % 4 != 3,
             snapshot_chunk_bytes=rng.choice((16, 64, 4096)),
             snapshot_every=rng.choice((5, 20, 60, 1_000_000)),
             keep_entries=rng.choice((0, 3, 20)),

@@ -164,6 +164,13 @@ class Raft(ElectionRules, FollowerRules, LeaderRules):
         if self.peers[to].match == self.log.last_index:
             self._send(TimeoutNow(self.id, to, self.term))
 
+    def change_settings(self, settings: Settings) -> None:
+        """Go on with other timeouts and limits. Safety depends on none of them."""
+        has_new_timeout = settings.election_ticks != self.settings.election_ticks
+        self.settings = settings
+        if has_new_timeout:
+            self._reset_election_timer()
+
     def report_unreachable(self, node: int) -> None:
         """Report that the connection to ``node`` broke, so messages in flight are probably lost."""
         progress = self.peers.get(node)

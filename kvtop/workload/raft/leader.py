@@ -35,7 +35,8 @@ class LeaderRules(RaftBase):
     # --- timers --------------------------------------------------------------------------------
 
     def _tick_leader(self, missed: int) -> None:
-        self._open_log_to_all_peers()
+        if self.settings.replicates_at_once:
+            self._open_log_to_all_peers()
         self._election_elapsed += 1
         if self._election_elapsed >= self.settings.election_ticks:
             self._election_elapsed = 0
@@ -53,6 +54,7 @@ class LeaderRules(RaftBase):
             self._heartbeat_elapsed = 0
             for progress in self.peers.values():
                 progress.check_for_stall()
+            self._open_log_to_all_peers()
             self._broadcast_heartbeat()
 
     def _check_quorum(self) -> bool:
@@ -76,8 +78,9 @@ class LeaderRules(RaftBase):
         last_index, settings = self.log.last_index, self.settings
         if self._must_choose_quorum and self.log.committed >= self._broadcast_index:
             self._choose_thrifty_quorum()
+        served_at_once = self._thrifty_quorum if settings.replicates_at_once else ()
         for node, progress in self.peers.items():
-            if progress.next > self._broadcast_index and node not in self._thrifty_quorum:
+            if progress.next > self._broadcast_index and node not in served_at_once:
                 continue
             while progress.next <= last_index and progress.may_send(
                 settings.max_inflight_messages, settings.max_inflight_bytes

@@ -37,6 +37,8 @@ class Settings(Struct, frozen=True):
     """Entries that compaction leaves in memory, so a slightly slow follower needs no snapshot."""
     keep_bytes: int = 8 << 20
     """The size limit of those entries."""
+    replicates_at_once: bool = True
+    """Otherwise new entries wait for the next heartbeat, as in many tutorials."""
 
     def __post_init__(self) -> None:
         if not 0 < self.heartbeat_ticks < self.election_ticks:

@@ -6,6 +6,7 @@ Sections refer to Ongaro's dissertation, "Consensus: Bridging Theory and Practic
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from kvtop.workload.raft.core import MAX_TERM_JUMP, Settings
 from kvtop.workload.raft.types import (
@@ -85,6 +86,14 @@ def test_a_denied_pre_vote_tells_the_candidate_the_current_term() -> None:
     time_out(raft)
     deliver(raft, PreVoteReply(1, 0, 7, False))
     assert (role_of(raft), raft.term) == (RaftRole.FOLLOWER, 7)
+
+
+def test_a_new_election_timeout_applies_at_once() -> None:
+    raft = make_node()
+    ticks = raft.settings.election_ticks
+    raft.change_settings(replace(raft.settings, election_ticks=4 * ticks))
+    tick(raft, 3 * ticks)
+    assert role_of(raft) is RaftRole.FOLLOWER
 
 
 # --- check-quorum (sections 4.2.3 and 6.2) ---

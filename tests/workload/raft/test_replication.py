@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from kvtop.workload.raft.core import Settings
 from kvtop.workload.raft.progress import ProgressState
 from kvtop.workload.raft.types import (
@@ -283,3 +285,14 @@ def test_heartbeat_replies_and_rejections_do_not_wait_for_the_disk() -> None:
     raft.step(append_entries(raft, (7, 1), [1]))
     rejected = raft.ready()
     assert [type(message) for message in rejected.messages] == [AppendEntriesReply]
+
+
+def test_a_leader_can_be_set_to_hold_entries_back_until_its_heartbeat() -> None:
+    raft = make_leader(commit=True)
+    raft.change_settings(replace(raft.settings, replicates_at_once=False, heartbeat_ticks=4))
+    raft.propose(b"x")
+    sent = []
+    for _ in range(4):
+        sent.append(bool(drain(raft).of(AppendEntries)))
+        tick(raft, 1)
+    assert not any(sent) and drain(raft).of(AppendEntries)
