@@ -9,13 +9,11 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import os
 import re
 from html import escape, unescape
 from math import inf
 from pathlib import Path
 from typing import NamedTuple
-from unittest.mock import patch
 
 import resvg_py
 from rich.cells import cell_len
@@ -52,8 +50,6 @@ class Picture(NamedTuple):
     """Columns and lines of the terminal."""
     keys: tuple[str, ...] = ()
     seconds_after_keys: float = 1.0
-    python_path: str = ""
-    """A directory in examples/ whose sitecustomize.py plants a problem in the nodes."""
     case: str = ""
     """A corpus case, whose recording is shown instead of a live run and its real processes."""
 
@@ -66,9 +62,7 @@ PICTURES = {
     "slow-program": Picture(Config(command=("python3", "examples/slow.py"))),
     "machine": Picture(Config(), case="machine-python-hog"),
     "route": Picture(Config(), size=(120, 17), keys=("1", "enter"), case="redis-loop"),
-    "slow-put": Picture(
-        Config(rate=100), size=(100, 26), keys=("r",), python_path="examples/slow_disk"
-    ),
+    "tuning": Picture(Config(rate=100), keys=("T", "3"), seconds_after_keys=12.0),
 }
 
 
@@ -171,9 +165,7 @@ def main() -> None:
     parser.add_argument("names", nargs="*", metavar="NAME", help=", ".join(PICTURES))
     arguments = parser.parse_args()
     for name in arguments.names or PICTURES:
-        picture = PICTURES[name]
-        with patch.dict(os.environ, PYTHONPATH=picture.python_path):
-            svg = asyncio.run(take_screenshot(picture, arguments.seconds))
+        svg = asyncio.run(take_screenshot(PICTURES[name], arguments.seconds))
         path = IMAGES / f"{name}.png"
         path.write_bytes(render_png(svg))
         print(path)

@@ -10,7 +10,7 @@ from importlib import import_module
 from pathlib import Path
 
 import kvtop
-from kvtop.model.events import STALL_NAMES
+from kvtop.model.events import STALL_NAMES, StallCause
 
 INTENTIONALLY_PARTIAL = {
     "_SINGLE_EVENT_READERS",  # The other formats need options.
@@ -21,8 +21,8 @@ INTENTIONALLY_PARTIAL = {
 }
 """Tables that are never indexed with a missing member, although no ``in`` check shows that."""
 KEYED_BY_SOME_STATES = {
-    ("kvtop.diagnosis.wording.requests", "_STALLS"): set(STALL_NAMES),
-    ("kvtop.diagnosis.wording.requests", "RECOMMENDATIONS"): set(STALL_NAMES),
+    # Waiting for a leader is a phase.
+    ("kvtop.diagnosis.wording.rows", "_STALLS"): set(STALL_NAMES) - {StallCause.NO_LEADER},
 }
 """The keys that these tables need."""
 PACKAGE = Path(kvtop.__file__).parent
@@ -92,4 +92,4 @@ def test_tables_keyed_by_an_enum_cover_all_its_members() -> None:
 
     assert not {table: members for table, members in missing.items() if members}
     # A known table proves that the search finds anything at all.
-    assert missing["kvtop.diagnosis.wording.requests", "RECOMMENDATIONS"] == set()
+    assert missing["kvtop.diagnosis.wording.rows", "_STALLS"] == set()

@@ -30,6 +30,10 @@ _SECONDS_TO_TAKE_EFFECT = 0.5
 """A node finishes what it is doing, such as the last checksums of a hotspot that was removed."""
 _SECONDS_TO_FILL = 1.0
 """A window is shown once it has this much, so that the panes are never empty."""
+_SAMPLES_TO_FILL = 30
+"""A cluster's window needs these too. Fewer are a list of single hits, and no profile."""
+_MAX_SECONDS_TO_FILL = 6.0
+"""A cluster without a quorum hardly runs, and a collector may have stopped."""
 _MIN_FACTOR = 1.5
 _READINGS_OF_LEVEL = 1, 4
 """A change lasts twice as long as the levels that it is compared with. A single reading may be an
@@ -58,6 +62,7 @@ _CAUSES = {
     MarkerKind.LOAD: "the new load",
     MarkerKind.HOTSPOT: "the hotspot",
     MarkerKind.HOTSPOT_REMOVED: "the hotspot ended",
+    MarkerKind.TUNING: "setting {text}",
 }
 
 
@@ -100,8 +105,49 @@ def last_fault(state: RunState, until: float = inf) -> WindowStart | None:
     first_election = next((each for each in markers if each.kind is MarkerKind.ELECTION), None)
     for marker in reversed(markers):
         if marker is not first_election and (began_at or -inf) < marker.time <= until:
-            return WindowStart(marker.time, _CAUSES[marker.kind])
+            return WindowStart(marker.time, _CAUSES[marker.kind].format(text=marker.text))
     return None if began_at is None else WindowStart(began_at)
+
+
+class LastChange(NamedTuple):
+    """A cluster's last fault or new load."""
+
+    time: float
+    cause: str
+    """Of changes in quick succession, that of the first."""
+    steady_before: tuple[float, float]
+    """The last time range before it in which the effects of earlier ones were over."""
+
+
+def last_change(state: RunState) -> LastChange | None:
+    """Return None if there was none, or no steady time before it. An election is only an effect."""
+    began_at = state.throughput.began_at or inf
+    markers = [
+        each for each in state.markers.items if each.kind in _CAUSES and each.time > began_at
+    ]
+    last = next((each for each in markers[::-1] if each.kind is not MarkerKind.ELECTION), None)
+    if last is None:
+        return None
+    markers = [each for each in markers if each.time <= last.time]
+    starts = [began_at, *(each.time for each in markers[:-1])]
+    for earlier, marker in reversed(list(zip(starts, markers, strict=True))):
+        start = max(earlier + SETTLE_SECONDS, marker.time - DEFAULT_WINDOW)
+        if marker.time - start >= _SECONDS_TO_FILL:
+            cause = _CAUSES[marker.kind].format(text=marker.text)
+            return LastChange(last.time, cause, (start, marker.time))
+    return None
+
+
+def pending_change(state: RunState, start: float) -> str:
+    """Return the cause of a fault or new load that a live window from ``start`` is about to follow.
+
+    Until then, the window's figures are old. The result is empty at any other time.
+    """
+    fault = last_fault(state)
+    if fault is None or start >= fault.time:
+        return ""
+    is_recent = state.newest <= fault.time + _SECONDS_TO_TAKE_EFFECT + _MAX_SECONDS_TO_FILL
+    return fault.cause if is_recent else ""
 
 
 def change_between(metric: TrackedMetric, earlier: Sequence[float], new: Sequence[float]) -> str:
@@ -135,12 +181,17 @@ class ChangeTracker:
         self._readings = _Readings(self._state)
         self._compared_until = self._origin.time
 
+    @property
+    def last_fault(self) -> WindowStart | None:
+        """A cluster's, even if the window does not start there yet."""
+        return last_fault(self._state)
+
     def latest(self) -> WindowStart | None:
         """Return where the window starts; None if nothing has changed, or the run is over."""
         state, now = self._state, self._state.newest
         if state.ended is not None and not state.info.has_cluster:
             return None
-        filled_until = _delivered_until(state) - _SECONDS_TO_FILL
+        filled_until = _filled_until(state)
         fault = last_fault(state, filled_until - _SECONDS_TO_TAKE_EFFECT)
         if fault is not None and fault.cause:
             fault = WindowStart(fault.time + _SECONDS_TO_TAKE_EFFECT, fault.cause)
@@ -153,7 +204,16 @@ class ChangeTracker:
             self._compare(now)
         self._compared_until = now
         self._look_for_blocked_worker()
-        return self._changes[-1] if self._changes else self._fault
+        changes = self._changes
+        if state.cluster.nodes:
+            # What is measured after the next fault is only its effect.
+            next_fault = self.last_fault
+            is_pending = next_fault is not None and next_fault.time > self._origin.time
+            until = (
+                min(filled_until, next_fault.time) if next_fault and is_pending else filled_until
+            )
+            changes = [change for change in changes if change.time <= until]
+        return changes[-1] if changes else self._fault
 
     def _look_for_blocked_worker(self) -> None:
         """One worker among many shows in no sum. Where workers often block, it is no change."""
@@ -236,6 +296,18 @@ class ChangeTracker:
             is_unsettled = metric.is_pressure or self._fault is not None
             first = max(start, settled_at) if is_unsettled else start
             yield metric, [reading for reading in readings if first < reading[0] <= end]
+
+
+def _filled_until(state: RunState) -> float:
+    """Return the latest start of a window in which each of a cluster's panes has enough to show."""
+    limits = [_delivered_until(state) - _SECONDS_TO_FILL]
+    earliest = state.newest - _MAX_SECONDS_TO_FILL
+    if state.cluster.nodes and state.perf.last_time is not None:
+        times = state.perf.times(SampleFilter(earliest))
+        limits.append(times[-_SAMPLES_TO_FILL] if len(times) >= _SAMPLES_TO_FILL else earliest)
+    if state.cluster.nodes and state.counters.last_time is not None:
+        limits.append(state.counters.last_time - _SECONDS_TO_FILL)
+    return max(earliest, min(limits))
 
 
 def _delivered_until(state: RunState) -> float:

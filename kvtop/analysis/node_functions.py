@@ -29,10 +29,12 @@ class NodeFunction(NamedTuple):
 
     node: str
     function: AppFunction
+    share_of_all: float = 0.0
+    """Its self time in all processes, as perf top shows it."""
 
 
 def hottest_node_function(
-    profile: Profile, nodes: Iterable[str], table_of: Callable[[str], CpuFunctions]
+    profile: Profile, nodes: Iterable[str], table_of: Callable[[str | None], CpuFunctions]
 ) -> NodeFunction | None:
     """Return the function with the most self time in one node; None if none stands out.
 
@@ -49,7 +51,11 @@ def hottest_node_function(
         runtime_samples = functions[0].self_share * runtime.samples
         if runtime.share <= _MOSTLY or runtime_samples >= MIN_RUNTIME_SAMPLES_OF_FUNCTION:
             candidates.append(NodeFunction(node, functions[0]))
-    return max(candidates, key=lambda candidate: candidate.function.samples, default=None)
+    hottest = max(candidates, key=lambda candidate: candidate.function.samples, default=None)
+    if hottest is None:
+        return None
+    same = (each for each in table_of(None).functions if each.frame == hottest.function.frame)
+    return hottest._replace(share_of_all=sum(each.self_share for each in same))
 
 
 def _largest_self_share(profile: Profile, node: str) -> float:

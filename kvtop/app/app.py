@@ -88,7 +88,7 @@ class KvtopApp(ScreenApp):
             can_explain = is_untraced and state.activity.has_server
             return has_requests or can_explain or session.load is not None
         if action == "toggle_processes":
-            return state.serves_requests
+            return state.has_routes
         if action == "next_event":
             return len(state.perf.events) > 1
         return True

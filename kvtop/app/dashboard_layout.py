@@ -60,7 +60,7 @@ def dashboard_layout(
         width: Columns of the terminal.
         height: Lines between the header and the footer.
         target_rows: Lines that the targets pane would need inside its frame.
-        has_outline: Whether findings have outlines, which those about a cluster do not.
+        has_outline: Whether findings have outlines, which those about other stores do not.
     """
     diagnosis, *others = bands = _bands_that_fit(width, height, target_rows)
     if has_outline:  # It takes only spare lines, so that no pane has to go.

@@ -45,6 +45,8 @@ def headline(comparison: Comparison) -> str:
     """Return what changed, as a sentence without a final period."""
     if comparison.run_time is not None:
         return _describe_runs(comparison, comparison.run_time)
+    if settings := _changed_settings(comparison.pair):
+        return f"With {settings}: {_effect_of_settings(comparison)}"
     if comparison.routes and _leads(comparison, comparison.routes[0]):
         return route_sentence(comparison.routes[0])
     if comparison.pair.symbol_mismatch:
@@ -59,16 +61,38 @@ def headline(comparison: Comparison) -> str:
     return _describe_share(comparison, comparison.culprit)
 
 
+def _changed_settings(pair: Pair) -> str:
+    """Return ``--nodes 5 instead of 3``, for the options that each side's runs agree on."""
+    changes = []
+    for flag in pair.before[0].cluster_options if pair.before else ():
+        before, after = (
+            {run.cluster_options.get(flag) for run in side} for side in (pair.before, pair.after)
+        )
+        if len(before) == len(after) == 1 and before != after and None not in after:
+            changes.append(f"{flag} {after.pop()} instead of {before.pop()}")
+    return safe_text(", ".join(changes))
+
+
+def _effect_of_settings(comparison: Comparison) -> str:
+    """Name no function: the same code has only been given other work."""
+    if comparison.routes:
+        return route_sentence(comparison.routes[0])
+    changed = (row for row in comparison.metrics if row.significant(comparison.alpha))
+    return next(map(_describe_metric, changed), "no significant change")
+
+
 def main_culprit(comparison: Comparison) -> FunctionChange | None:
     """Return the function that best explains the change, unless noise could explain it too."""
     culprit = comparison.culprit
-    return culprit.function if culprit is not None and culprit.is_established else None
+    if culprit is None or not culprit.is_established or _changed_settings(comparison.pair):
+        return None
+    return culprit.function
 
 
 def outline_rows(comparison: Comparison) -> tuple[OutlineRow, ...]:
     """Return the outline of the change, unless noise could explain it or it is only the culprit."""
     pair, culprit = comparison.pair, comparison.culprit
-    if culprit is None or not culprit.is_established or pair.symbol_mismatch:
+    if culprit is None or main_culprit(comparison) is None or pair.symbol_mismatch:
         return ()
     by_frame = {pair.table.frame(each.frame_id): each for each in comparison.functions}
 

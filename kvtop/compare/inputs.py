@@ -15,7 +15,6 @@ from msgspec.structs import replace
 
 from kvtop.analysis.function_stacks import FunctionStacks, function_stacks
 from kvtop.analysis.function_tables import shown_stacks
-from kvtop.analysis.requests.blocking_thread import explain_slow_requests
 from kvtop.compare.blocks import (
     BlockReader,
     block_boundaries,
@@ -27,7 +26,6 @@ from kvtop.compare.fleet import load_fleet_run
 from kvtop.compare.model import NOT_SAMPLED, OPS, Block, Pair, Run, Selection, Timing, total_counts
 from kvtop.compare.route_inputs import read_routes
 from kvtop.config.settings import UsageError
-from kvtop.diagnosis.wording import requests as request_messages
 from kvtop.formats.model import ReadOptions, RecordedProfile
 from kvtop.formats.url import is_clickhouse_url
 from kvtop.model.events import MarkerKind, SampleBatch, StackSample
@@ -40,6 +38,7 @@ from kvtop.model.profile.ring import SampleRing
 from kvtop.model.profile.scope import is_clock_event
 from kvtop.model.profile.stacks import StackTable, remap_counts
 from kvtop.model.profile.units import SAMPLES_UNIT, common_unit
+from kvtop.model.state.leadership import describe_election
 from kvtop.model.state.run_state import RunInfo, RunState
 from kvtop.report.loader import load_profile
 from kvtop.util.sanitize import safe_text
@@ -280,8 +279,9 @@ def _run_with_blocks(path: str, profile: Profile, state: RunState, selection: Se
         raise UsageError(f"every block of {safe_text(path, 200)} has a gap; record it again.")
 
     notes = list(profile.notes if recording is None else recording.notes)
-    if evidence := explain_slow_requests(state, start, end).evidence:
-        notes.append(request_messages.describe(evidence).headline)
+    election = state.cluster.leadership.election
+    if election is not None and election.previous_leader and start <= election.time <= end:
+        notes.append(describe_election(election))
     if reason := why_requests_are_ignored(state):
         notes.append(f"requests are not compared, because {reason}")
     if dropped := len(ranges) - len(blocks):
@@ -293,6 +293,7 @@ def _run_with_blocks(path: str, profile: Profile, state: RunState, selection: Se
         blocks,
         stack_blocks,
         notes=notes,
+        cluster_options=state.cluster_options,
         top_waiters=reader.top_waiters(),
         locations=state.locations,
         sources=state.sources,

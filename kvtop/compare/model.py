@@ -189,6 +189,8 @@ class Run(Struct):
     exit_status: int | None = None
     """That command's status, as a shell reports it."""
     notes: list[str] = field(default_factory=list)
+    cluster_options: Mapping[str, str] = field(default_factory=dict)
+    """The settings of a cluster that kvtop started, at the end of the run."""
     top_waiters: dict[str, str] = field(default_factory=dict)
     """The function that spends the most time in each thread state."""
     locations: Mapping[tuple[str, str], FunctionLocation] = field(default_factory=dict)

@@ -37,6 +37,7 @@ class Group(StrEnum):
 
     TARGET = "target"
     CLUSTER = "cluster"
+    TUNING = "tuning"
     STRESS = "stress"
     PROFILE = "profile"
     SCREEN = "screen"

@@ -21,6 +21,17 @@ from kvtop.linux.listeners import ListeningSocket
 from kvtop.linux.output_files import prepare_data_directory
 from kvtop.linux.owners import FirstOwners
 from kvtop.util import redact
+from kvtop.workload.tuning import (
+    AT_ONCE,
+    ELECTION_TIMEOUT_RANGE,
+    HEARTBEAT_RANGE,
+    OFF,
+    ON,
+    WITH_HEARTBEAT,
+    Tuning,
+)
+
+_TUNING = Tuning()
 
 DEFAULT_RATE = 400
 """At this many operations per second, the cluster, its clients and kvtop use less than one CPU."""
@@ -117,6 +128,28 @@ class Config:
     hotspot: Annotated[bool, Option(
         Group.CLUSTER, "plant a CPU hotspot in the first leader, as the key h does",
     )] = False
+
+    group_commit: Annotated[str, Option(
+        Group.TUNING, "off commits one write at a time, each with its own fdatasync "
+        "(default: {default})",
+        "on|off", values.choice(ON, OFF), choices=(ON, OFF),
+    )] = _TUNING.group_commit
+    pipelining: Annotated[str, Option(
+        Group.TUNING, "off sends a follower one AppendEntries at a time (default: {default})",
+        "on|off", values.choice(ON, OFF), choices=(ON, OFF),
+    )] = _TUNING.pipelining
+    replicate: Annotated[str, Option(
+        Group.TUNING, "when to send new entries: at-once or with-heartbeat (default: {default})",
+        "WHEN", values.choice(AT_ONCE, WITH_HEARTBEAT), choices=(AT_ONCE, WITH_HEARTBEAT),
+    )] = _TUNING.replicate
+    heartbeat: Annotated[int, Option(
+        Group.TUNING, "time between the leader's heartbeats (default: {default})",
+        "MS", values.integer(*HEARTBEAT_RANGE),
+    )] = _TUNING.heartbeat
+    election_timeout: Annotated[int, Option(
+        Group.TUNING, "a follower campaigns after one to two times this (default: {default})",
+        "MS", values.integer(*ELECTION_TIMEOUT_RANGE),
+    )] = _TUNING.election_timeout
 
     clients: Annotated[int, Option(
         Group.STRESS, "concurrent stress clients (default: {default})",
@@ -245,6 +278,11 @@ class Config:
         "write a debug log, without profile data (default: ~/.local/state/kvtop/debug.log)",
         "FILE", Path, implicit_value=_DEFAULT_LOG,
     )] = None
+
+    @property
+    def tuning(self) -> Tuning:
+        """The options of that group."""
+        return Tuning(*(getattr(self, name) for name in Tuning.__struct_fields__))
 
     @property
     def headless(self) -> bool:
@@ -458,8 +496,10 @@ def _check_targets(config: Config) -> None:
 
 def _check_applies(option: Option, config: Config, has_target: bool) -> None:
     """Reject a flag that would be silently ignored."""
-    if has_target and option.group in (Group.CLUSTER, Group.STRESS):
+    if has_target and option.group in (Group.CLUSTER, Group.TUNING, Group.STRESS):
         raise UsageError(f"{option.flag} only applies to a cluster that kvtop starts; remove it.")
+    if option.group is Group.TUNING and config.cluster != "raft":
+        raise UsageError(f"{option.flag} needs kvtop's own store; remove --cluster.")
     if option.name == "full" and not config.json and not config.runs_foreground_command:
         raise UsageError("--full only applies to JSON and to --once -- COMMAND; add --json.")
     if config.cluster.endswith(".toml") and option.name in _BUILT_IN_STORE_OPTIONS:

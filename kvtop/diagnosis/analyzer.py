@@ -8,14 +8,13 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from kvtop.analysis.command.parts import RunAccount
-from kvtop.analysis.requests.blocking_thread import explain_slow_requests
-from kvtop.analysis.requests.cluster_stalls import Explanation
+from kvtop.analysis.requests.attribution import slowest_requests
 from kvtop.analysis.requests.routes import Traffic, traffic_in
+from kvtop.analysis.requests.stages import Request
 from kvtop.analysis.services import intervals_between
 from kvtop.analysis.wall_time.breakdown import Breakdown
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
 from kvtop.collectors.runtimes.registry import RUNTIMES
-from kvtop.diagnosis.cluster import slow_cluster_requests
 from kvtop.diagnosis.cluster_state import ClientImpact, ClusterMonitor
 from kvtop.diagnosis.drafts import Draft
 from kvtop.diagnosis.machine import machine_findings, machine_summary
@@ -25,7 +24,7 @@ from kvtop.diagnosis.searches.processes import stopped_targets
 from kvtop.diagnosis.snapshot import StackQueries, take_snapshot
 from kvtop.diagnosis.table import Trace
 from kvtop.diagnosis.verdict import Verdict, judge
-from kvtop.model.events import WALL_CLOCK, Health, ThreadState
+from kvtop.model.events import WALL_CLOCK, Health
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.profile.scope import Scope
 from kvtop.model.state.run_state import RunState
@@ -38,10 +37,6 @@ MAX_SECONDS_WITHOUT_RUNTIME_STACKS = 10.0
 """The sampler normally delivers within 1 s. If it has not by now, the diagnosis does without it."""
 SECONDS_FOR_PROBLEMS_AFTER_CHANGE = 1.5
 """Two readings. The program has long started, and the user is waiting for the answer."""
-SECONDS_FOR_CLUSTER_PROBLEMS = 10.0
-"""Of load. Until then, the slowest requests are still those that waited for the nodes to start."""
-
-
 _OF_HOST = Kind.CPU_WAIT, Kind.STEAL, Kind.SWAP, Kind.PACKETS
 
 
@@ -50,7 +45,7 @@ class Analysis(Struct):
 
     verdict: Verdict = Verdict()
     breakdown: Breakdown = field(default_factory=Breakdown)
-    requests: Explanation = field(default_factory=Explanation)
+    requests: Sequence[Request] = ()
     traffic: Traffic | None = None
     trace: Trace = field(default_factory=Trace)
     seconds: float = 0.0
@@ -81,7 +76,7 @@ class Analyzer(Struct, frozen=True):
         """Judge a scope. ``run`` is set for a command that ran to its end."""
         state, analysis = self.state, Analysis()
         if not state.activity.machine and run is None:
-            return analysis
+            return Analysis(traffic=traffic_in(state, scope) if state.info.has_cluster else None)
         if state.info.is_machine:
             return self._analyze_machine(scope)
         start, end = self.time_range(scope)
@@ -89,7 +84,9 @@ class Analyzer(Struct, frozen=True):
         self._analyze_program(analysis, scope, run)
         # The newest requests may be later than the last poll of /proc.
         until = end if scope.range else max(end, state.newest)
-        analysis.requests = explain_slow_requests(state, start, until)
+        if state.info.has_cluster:  # Those that a fault has held up ended before the window began.
+            start, _ = self.time_range(replace(scope, since=None))
+        analysis.requests = slowest_requests(state, start, until)
         if analysis.verdict.summary is not None:
             problems = self._as_stress_clients_see_it(analysis, scope)
             analysis.verdict = replace(analysis.verdict, problems=problems)
@@ -101,26 +98,18 @@ class Analyzer(Struct, frozen=True):
         start, end = self.time_range(scope)
         is_complete = self.is_complete(scope)
         if state.info.has_cluster:
-            if not is_complete and end - self._load_began_at < SECONDS_FOR_CLUSTER_PROBLEMS:
+            if not is_complete and self.cluster.is_starting(end):
                 return []
             problems = [each for each in problems if not _waits_for_other_nodes(each)]
 
         # What a fault has held up is not held against the cluster once the fault is undone.
         recent = start if is_complete else max(start, self.cluster.settled_at())
-        requests = (
-            analysis.requests if recent == start else explain_slow_requests(state, recent, end)
-        )
         impact = self.cluster.client_impact(recent, end) if scope.range is None else None
         if impact in (ClientImpact.NONE, ClientImpact.SPIKES):
             problems = [each for each in problems if not each.is_about_subject]
         if impact is ClientImpact.NONE:
             problems = [each for each in problems if each.finding.kind not in _OF_HOST]
-
-        slow = slow_cluster_requests(requests, analysis.trace)
-        is_saturated = any(each.finding.kind is Kind.CPU_WAIT for each in problems)
-        if slow is None or (is_saturated and requests.kind is ThreadState.RUNNABLE):
-            return problems
-        return [Draft(slow), *problems]
+        return problems
 
     def _analyze_machine(self, scope: Scope) -> Analysis:
         state, analysis = self.state, Analysis()
@@ -167,7 +156,9 @@ class Analyzer(Struct, frozen=True):
 
         needed_seconds = self.seconds_for_problems(scope)
         mature = [process for process in running if process.seconds >= needed_seconds]
-        snapshot = take_snapshot(self.state, self.stacks, mature or running, span, analysis.traffic)
+        # A cluster's requests are judged with the state of its nodes, in `cluster`.
+        traffic = None if self.state.info.has_cluster else analysis.traffic
+        snapshot = take_snapshot(self.state, self.stacks, mature or running, span, traffic)
         if (earlier_start := self._start_without_change(scope)) is not None:
             longer = {each.pid: self._since(earlier_start, each) for each in running}
             snapshot = replace(snapshot, across_changes=longer)

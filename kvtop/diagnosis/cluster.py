@@ -6,12 +6,15 @@ thresholds for that. The rows decide what is reported.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import cached_property
 from math import inf
 from typing import Any
 
+from msgspec.structs import replace
+
 from kvtop.analysis.app_frames import AppFunction
-from kvtop.analysis.client_load import LoadSummary
+from kvtop.analysis.client_load import SPIKE_SECONDS, LoadSummary
 from kvtop.analysis.cluster_health import (
     RECENT_RESTART_SECONDS,
     ClusterCondition,
@@ -21,20 +24,27 @@ from kvtop.analysis.cluster_health import (
 )
 from kvtop.analysis.node_functions import NodeFunction
 from kvtop.analysis.outline.tree import MIN_SHARE_OF_CAUSE
-from kvtop.analysis.requests.cluster_stalls import Explanation
+from kvtop.analysis.requests.routes import Traffic
 from kvtop.analysis.run_metrics import ClientLoad
 from kvtop.diagnosis.cluster_state import ClusterState
 from kvtop.diagnosis.findings import Limit, Measured, check_limits, make_finding
 from kvtop.diagnosis.model import Finding, Kind, LoadVerdict, Severity, View
+from kvtop.diagnosis.store import StoreTimes
 from kvtop.diagnosis.table import Condition, Row, Trace, at_least, at_most, holds, lacks, one_of
 from kvtop.diagnosis.units import percent
 from kvtop.diagnosis.wording import cluster as words
+from kvtop.diagnosis.wording import store as store_words
 from kvtop.diagnosis.wording.base import narrow_headline
 from kvtop.diagnosis.wording.phrases import function_location, function_name, join_sentences
-from kvtop.diagnosis.wording.requests import describe_explanation
+from kvtop.model.events import ThreadState
 from kvtop.model.state.leadership import describe_election
-from kvtop.util.formatting import duration_text
+from kvtop.util.formatting import duration_text, rounded_number
 from kvtop.workload.supervisor.protocol import MAX_BACKLOG_SECONDS
+
+_MIN_SHARE_OF_NEIGHBORS = 0.25
+"""Of a saturated host's CPUs. With less, the cluster mostly competes with itself and with kvtop."""
+_MIN_SHARE_OF_MAIN_STALL = 0.5
+"""Of the requests' time. With less, it is one of several reasons why they are slow."""
 
 
 class _Cluster(Measured):
@@ -130,9 +140,8 @@ class _Load(_Cluster):
 
     def __init__(self, cluster: ClusterState, hottest: NodeFunction | None) -> None:
         super().__init__(cluster.health)
-        self.load, self.is_host_saturated = cluster.load, cluster.is_host_saturated
+        self.load, self.is_host_saturated = cluster.load, cluster.saturated_host is not None
         self.hottest = hottest
-        self.hot_node = hottest.node if hottest else None
 
     @property
     def function(self) -> AppFunction | None:
@@ -157,19 +166,51 @@ class _Load(_Cluster):
         return load is not None and not (self.is_full_load or load.is_slow or load.is_overloaded)
 
 
-class _SlowRequests(Measured):
-    """The slowest requests, as the cluster's own traces explain them."""
+class _Operations(Measured):
+    """The Puts to kvtop's own store, as its traces explain them."""
 
-    def __init__(self, explanation: Explanation) -> None:
-        self.explanation = explanation
+    def __init__(self, cluster: ClusterState, times: StoreTimes) -> None:
+        self._cluster, self.times = cluster, times
+        self.label = self.route = times.route.name
+        self.is_tail = (times.route.p50 or 0.0) < SPIKE_SECONDS
+        stall = times.main_stall(self.is_tail)
+        self.stall = stall if stall and stall.share >= MIN_SHARE_OF_CAUSE else None
+        # Nodes report only long waits for a CPU, and on a saturated host most are short.
+        is_own = self.share_of_main_stall >= _MIN_SHARE_OF_MAIN_STALL
+        is_own = is_own and stall is not None and stall.kind is not ThreadState.RUNNABLE
+        host = cluster.saturated_host
+        has_neighbors = host and host.cores_of_others >= _MIN_SHARE_OF_NEIGHBORS * host.cpus
+        self.host = host if has_neighbors and not is_own else None
 
     @cached_property
-    def have_something_in_common(self) -> bool:
-        return self.explanation.evidence is not None
+    def are_slow(self) -> bool:
+        return self._cluster.load is not None and self._cluster.load.is_slow
 
     @cached_property
+    def have_spikes(self) -> bool:
+        return self._cluster.has_spikes
+
+    @cached_property
+    def share_of_main_stall(self) -> float:
+        return self.stall.share if self.stall else 0.0
+
+    @property
+    def function(self) -> AppFunction | None:
+        return self.stall.function if self.stall and not self.host else None
+
+    @property
     def has_known_cause(self) -> bool:
-        return self.explanation.kind is not None
+        return self.host is not None or self.share_of_main_stall >= _MIN_SHARE_OF_MAIN_STALL
+
+    @property
+    def advice(self) -> str:
+        if self.host is not None:
+            return store_words.stall_advice(ThreadState.RUNNABLE)
+        return store_words.stall_advice(self.stall.kind) if self.stall else ""
+
+    def headlines(self, says: str) -> Sequence[str]:
+        cause, slowed_by = self.host or self.stall, self._cluster.store.slowed_by
+        return store_words.slow_headlines(self.times, self.is_tail, cause, slowed_by)
 
 
 def _node_limit(rule_id: str, kind: ProblemKind, about: str) -> Limit[_TroubledNode]:
@@ -207,7 +248,7 @@ def _restart(node: _RestartedNode) -> str:
 
 
 def _uses(hottest: NodeFunction) -> str:
-    return f"uses {percent(hottest.function.self_share)} of {hottest.node}'s CPU time"
+    return f"uses {percent(hottest.share_of_all)} of CPU time, most on {hottest.node}"
 
 
 def _hotspot(load: _Load) -> str:
@@ -250,6 +291,17 @@ def _overload_detail(load: _Load) -> str:
         f"{function_location(hottest.function)} {_uses(hottest)}." if hottest else "",
         "The host's CPUs are saturated." if load.is_host_saturated else "",
         f"Latency includes up to {duration_text(MAX_BACKLOG_SECONDS)} of client backlog.",
+    )
+
+
+def _slow_operations_limit(about: str, *when: Condition) -> Limit[_Operations]:
+    return Limit(
+        "slow-requests",
+        about,
+        when,
+        advice=lambda operations: operations.advice,
+        kind=Kind.REQUESTS,
+        view=View.SLOW_REQUESTS,
     )
 
 
@@ -363,26 +415,31 @@ _OVERLOADED: Limit[_Load] = Limit(
     _overload_detail,
     Kind.CLUSTER,
 )
-_SLOW_REQUESTS: Limit[_SlowRequests] = Limit(
-    "slow-requests",
-    "The slowest requests to kvtop's own Raft cluster have a common cause.",
-    (holds(_SlowRequests.have_something_in_common), holds(_SlowRequests.has_known_cause)),
-    lambda slow: describe_explanation(slow.explanation).headline,
-    lambda slow: describe_explanation(slow.explanation).recommendation,
-    lambda slow: describe_explanation(slow.explanation).detail,
-    Kind.REQUESTS,
-    view=View.SLOW_REQUESTS,
+_SLOW_OPERATIONS = (
+    _slow_operations_limit(
+        "The stress clients' latency is high, whether or not its cause is known.",
+        holds(_Operations.are_slow),
+    ),
+    _slow_operations_limit(
+        "The slowest requests to kvtop's own Raft store wait for one kind of stall.",
+        holds(_Operations.have_spikes),
+        at_least(
+            _Operations.share_of_main_stall,
+            _MIN_SHARE_OF_MAIN_STALL,
+            "Some requests are always the slowest.",
+        ),
+    ),
 )
 
 CLUSTER_ROWS: tuple[Row[Any], ...] = (
     *_QUORUM,
     *_NODES,
+    *_SLOW_OPERATIONS,
     *_HOTSPOT,
     _LAGGING,
     _NEW_LEADER,
     *_RESTARTS,
     _OVERLOADED,
-    _SLOW_REQUESTS,
 )
 """In the order of their findings."""
 
@@ -394,6 +451,7 @@ def cluster_findings(cluster: ClusterState, trace: Trace) -> list[Finding]:
     findings = check_limits(_QUORUM, _Quorum(health), trace)
     for limit in _NODES:
         findings += [each for node in nodes for each in check_limits([limit], node, trace)]
+    findings += _slow_operations(cluster, trace)
     # A hot function comes before the lag that it causes.
     findings += check_limits(_HOTSPOT, _Load(cluster, cluster.hottest), trace)
     findings += [each for node in nodes for each in check_limits([_LAGGING], node, trace)]
@@ -403,43 +461,82 @@ def cluster_findings(cluster: ClusterState, trace: Trace) -> list[Finding]:
     return findings + check_limits([_OVERLOADED], _Load(cluster, _cause_of_load(cluster)), trace)
 
 
+def _slow_operations(cluster: ClusterState, trace: Trace) -> list[Finding]:
+    if cluster.store.times is None or cluster.health.leader is None:
+        return []
+    operations = _Operations(cluster, cluster.store.times)
+    if cluster.load_verdict is LoadVerdict.OVERLOADED and not operations.has_known_cause:
+        return []  # The load is the cause.
+    rows = store_words.operation_rows(cluster.store, operations.is_tail)
+    found = check_limits(_SLOW_OPERATIONS, operations, trace)
+    return [replace(finding, outline=rows) for finding in found]
+
+
 def _cause_of_load(cluster: ClusterState) -> NodeFunction | None:
     """Return the hottest function, unless it is small and a lack of CPUs explains more."""
     hottest = cluster.hottest
     is_small = hottest is not None and hottest.function.self_share < MIN_SHARE_OF_CAUSE
-    return None if is_small and cluster.is_host_saturated else hottest
+    return None if is_small and cluster.saturated_host else hottest
 
 
-def slow_cluster_requests(requests: Explanation, trace: Trace) -> Finding | None:
-    """Return the common cause of the slowest requests, if they have one."""
-    return next(iter(check_limits([_SLOW_REQUESTS], _SlowRequests(requests), trace)), None)
+def with_outline(finding: Finding, cluster: ClusterState) -> Finding:
+    """Add the phases of the election that a finding is about, or else those of a Put."""
+    if finding.outline or not cluster.health.leader:
+        return finding
+    is_its_effect = finding.kind is Kind.CLUSTER and not cluster.has_changed_since_election
+    election = cluster.election if is_its_effect or finding.rule_id == _NEW_LEADER.id else None
+    if election is not None and (rows := store_words.election_rows(election)):
+        cost = store_words.cost_sentences(cluster.election_cost)
+        detail = join_sentences(cost, store_words.change_sentence(cluster.store), finding.detail)
+        view = View.SLOW_REQUESTS if cost else finding.view
+        return replace(finding, outline=rows, detail=detail, view=view)
+    return replace(finding, outline=store_words.operation_rows(cluster.store))
 
 
 def cluster_summary(cluster: ClusterState) -> Finding | None:
-    """Return the summary of a cluster, if it is healthy and keeps up with its load."""
-    health, load = cluster.health, cluster.load
+    """Return the summary of a cluster that keeps up, or whose operations are explained."""
+    health, store = cluster.health, cluster.store
+    is_healthy = health.condition is ClusterCondition.HEALTHY
     is_overloaded = cluster.load_verdict is LoadVerdict.OVERLOADED
-    if health.condition is not ClusterCondition.HEALTHY or is_overloaded:
+    if store.times is None and (not is_healthy or is_overloaded):
         return None
+    rows = store_words.operation_rows(store)
     term = "" if health.term is None else f" in term {health.term}"
     leads = f"{health.leader} leads{term}"
-    detail = join_sentences(f"{leads}.", words.availability(health))
-    if cluster.is_settling:
+    detail = "" if rows else join_sentences(f"{leads}.", words.availability(health))
+    rule_id = "cluster-healthy" if is_healthy and not is_overloaded else "serving"
+    if store.times is not None:
+        is_fine = is_healthy and cluster.load_verdict is None
+        headline = _operations(store.times.traffic, cluster.load if is_fine else None)
+    elif cluster.is_settling or store.comparison is not None:
         headline = "Measuring the effect on the clients"
-    elif load is None or cluster.totals is None:
+    elif cluster.is_unused:
+        headline = "Idle: no requests yet"
+    elif cluster.load is None or cluster.totals is None:
         headline = narrow_headline(f"Healthy: {leads}", "Healthy: the cluster has a leader")
         detail = words.availability(health)
     else:
-        headline = _throughput(load, cluster.totals)
-    view = View.TIMELINE if load is None else View.SLOW_REQUESTS
-    return make_finding(
-        "cluster-healthy", Kind.SUMMARY, [headline], detail, severity=Severity.INFO, view=view
+        headline = _throughput(cluster.load, cluster.totals)
+    view = View.TIMELINE if cluster.load is None else View.SLOW_REQUESTS
+    summary = make_finding(
+        rule_id, Kind.SUMMARY, [headline], detail, severity=Severity.INFO, view=view
     )
+    return replace(summary, outline=rows, route=store.times.route.name if store.times else None)
+
+
+def _operations(traffic: Traffic, healthy_load: LoadSummary | None) -> str:
+    text = f"{rounded_number(traffic.total.rate)} ops/s. {store_words.latencies_text(traffic)}"
+    return text if healthy_load is None else f"Healthy{_at_load(healthy_load)}: {text}"
+
+
+def _at_load(load: LoadSummary) -> str:
+    return "" if load.target_rate else " at full load"
 
 
 def _throughput(load: LoadSummary, totals: ClientLoad) -> str:
-    verdict = "Slow" if load.is_slow else "Healthy"
-    text = f"{verdict}{'' if load.target_rate else ' at full load'}: {totals.rate:,.0f} ops/s"
+    """Give the clients' totals, for a store that does not trace its requests."""
+    verdict = f"Slow{_at_load(load)}, cause unknown" if load.is_slow else f"Healthy{_at_load(load)}"
+    text = f"{verdict}: {totals.rate:,.0f} ops/s"
     if totals.p50 is not None and totals.p99 is not None:
         text += f", p50 {duration_text(totals.p50)}, p99 {duration_text(totals.p99)}"
     return text

@@ -5,6 +5,7 @@ from __future__ import annotations
 from enum import Enum
 from itertools import islice
 from math import inf
+from statistics import fmean
 
 from msgspec import Struct
 
@@ -18,10 +19,22 @@ from kvtop.analysis.client_load import (
 )
 from kvtop.analysis.cluster_health import ClusterCondition, ClusterHealth, assess_cluster
 from kvtop.analysis.node_functions import NodeFunction
-from kvtop.analysis.run_metrics import ClientLoad, client_totals
+from kvtop.analysis.requests.routes import Traffic
+from kvtop.analysis.run_metrics import ClientLoad, client_totals, cpu_cores
+from kvtop.analysis.source_locations import SourceLocator
 from kvtop.diagnosis.model import LoadVerdict
+from kvtop.diagnosis.store import (
+    ElectionCost,
+    SaturatedHost,
+    StoreMonitor,
+    StoreState,
+    election_cost,
+)
+from kvtop.model.state.leadership import Election
 from kvtop.model.state.run_state import RunState
 
+_SECONDS_TO_START = 10.0
+"""Of load. kvtop's own start competes with the cluster for about as long."""
 _SATURATED_SHARE = 0.95
 """Of the host's CPU time. From here on, nodes and clients wait for a CPU."""
 
@@ -48,9 +61,18 @@ class ClusterState(Struct, frozen=True):
     """Whether `load` is missing because of a fault or a new load."""
     hottest: NodeFunction | None = None
     """The function with the most self time in one node."""
-    is_host_saturated: bool = False
+    saturated_host: SaturatedHost | None = None
     totals: ClientLoad | None = None
     """What the clients measured in the time window."""
+    is_unused: bool = False
+    """Whether its requests are counted, and there has been none."""
+    has_spikes: bool = False
+    """Whether they keep seeing stalls, although most requests may be quick."""
+    store: StoreState = StoreState()
+    election: Election | None = None
+    """The last one that replaced a leader."""
+    has_changed_since_election: bool = False
+    election_cost: ElectionCost | None = None
 
     @property
     def load_verdict(self) -> LoadVerdict | None:
@@ -63,14 +85,17 @@ class ClusterState(Struct, frozen=True):
 
 
 class ClusterMonitor:
-    """Assesses one cluster again and again. Its only state is for hysteresis."""
+    """Assesses one cluster again and again. Its state is for hysteresis and caching."""
 
-    def __init__(self, state: RunState) -> None:
+    def __init__(self, state: RunState, locator: SourceLocator) -> None:
         self._state = state
+        self._store = StoreMonitor(state, locator)
         self._load: LoadSummary | None = None
         self._had_latency_problem = False
 
-    def current_state(self, start: float, hottest: NodeFunction | None) -> ClusterState | None:
+    def current_state(
+        self, start: float, hottest: NodeFunction | None, traffic: Traffic | None
+    ) -> ClusterState | None:
         """Return the state now, and the load since ``start``; None without a cluster.
 
         This is cheap enough for every redraw.
@@ -85,19 +110,40 @@ class ClusterMonitor:
         self._load = load or self._load
         newest, fault = self._state.throughput.last, last_fault(self._state)
         has_clients = newest is not None and newest.target_rate is not None
+        election = health.election if health.election and health.election.previous_leader else None
+        impact = self.client_impact(max(start, self.settled_at()), inf)
         return ClusterState(
             health,
             load,
             is_settling=load is None and has_clients and fault is not None and bool(fault.cause),
             hottest=hottest,
-            is_host_saturated=self._is_host_saturated(),
+            saturated_host=self._saturated_host(),
             totals=client_totals(self._state, start),
+            is_unused=newest is not None and not has_clients and not newest.total_operations,
+            has_spikes=impact is ClientImpact.SPIKES and not self.is_starting(health.time),
+            store=self._store.current_state(traffic, start),
+            election=election,
+            has_changed_since_election=bool(election and fault and fault.time > election.time),
+            election_cost=election_cost(self._state, election) if election else None,
         )
 
-    def _is_host_saturated(self) -> bool:
-        recent = list(islice(reversed(self._state.activity.machine), MIN_INTERVALS))
-        busy_cores = sum(interval.busy_cores for interval in recent)
-        return busy_cores > _SATURATED_SHARE * sum(interval.cpus for interval in recent)
+    def is_starting(self, now: float) -> bool:
+        """Return whether the slowest requests may be those that waited for the nodes to start."""
+        began_at = self._state.throughput.began_at or self._state.info.started
+        return now - began_at < _SECONDS_TO_START
+
+    def _saturated_host(self) -> SaturatedHost | None:
+        state = self._state
+        recent = list(islice(reversed(state.activity.machine), MIN_INTERVALS))
+        if not recent:
+            return None
+        busy_cores, cpus = fmean(each.busy_cores for each in recent), recent[0].cpus
+        if busy_cores <= _SATURATED_SHARE * cpus:
+            return None
+        own = cpu_cores(state, state.targets, recent[-1].time - recent[-1].interval) or 0.0
+        own += state.overhead.cpu_percent / 100 if state.overhead else 0.0
+        busiest = max(recent, key=lambda each: each.top_program_cores)
+        return SaturatedHost(cpus, max(0.0, busy_cores - own), busiest.top_program)
 
     def client_impact(self, start: float, end: float) -> ClientImpact:
         """Return how the stress clients fared in a time range."""

@@ -31,7 +31,7 @@ from kvtop.diagnosis.analyzer import (
     awaited_language,
     has_restarted,
 )
-from kvtop.diagnosis.cluster import cluster_findings, cluster_summary
+from kvtop.diagnosis.cluster import cluster_findings, cluster_summary, with_outline
 from kvtop.diagnosis.cluster_state import ClientImpact, ClusterMonitor, ClusterState
 from kvtop.diagnosis.drafts import Panes
 from kvtop.diagnosis.live_outline import LiveOutline
@@ -135,7 +135,7 @@ class Diagnoser:
         self._is_live = is_live
         self._state = state
         self._stacks = StackQueries(timeline_of(state), state.table, SourceLocator(state, resolve))
-        self._cluster = ClusterMonitor(state)
+        self._cluster = ClusterMonitor(state, self._stacks.locator)
         self._analyzer = Analyzer(state, self._stacks, self._cluster, is_final)
         self._caches: dict[Scope, _ScopeCache] = {}
         self._account: tuple[object, RunAccount | None] = None, None
@@ -351,7 +351,7 @@ class Diagnoser:
         if hottest is not None:
             self._stacks.locator.request(hottest.function.frame)
         start, _ = scope.span(-inf, state.newest)
-        return self._cluster.current_state(start, hottest)
+        return self._cluster.current_state(start, hottest, self._cache(scope).traffic)
 
     def _awaits_first_result(self, scope: Scope, analysis: Analysis) -> bool:
         """Return whether a live view has too little data for an analysis that may find problems."""
@@ -408,8 +408,11 @@ class Diagnoser:
         elif scope.range is None and not state.info.is_machine:
             current.append(stopped_process(state))  # A machine's stopped jobs are no problem.
         findings[:0] = filter(None, current)
+        if cluster is not None:
+            findings = _without_repetitions(findings)
+            findings[:1] = [with_outline(first, cluster) for first in findings[:1]]
         return Diagnosis(
-            findings=tuple(_without_repetitions(findings) if cluster else findings),
+            findings=tuple(findings),
             summary=summary,
             pending="" if findings or summary else self._why_pending(scope, analysis),
             account=account,
@@ -476,9 +479,9 @@ class Diagnoser:
 
 
 def _without_repetitions(findings: Sequence[Finding]) -> list[Finding]:
-    """Keep the first on each subject: an election or a hot function is also in the time window."""
+    """Keep the first on each subject: a hot function may also be what requests wait for."""
     by_subject: dict[str | Frame, Finding] = {}
     for finding in findings:
-        function = finding.function if finding.kind is Kind.CPU else None
+        function = finding.function if finding.kind in (Kind.CPU, Kind.REQUESTS) else None
         by_subject.setdefault(function.frame if function else finding.headline, finding)
     return list(by_subject.values())

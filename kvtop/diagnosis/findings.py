@@ -62,7 +62,6 @@ class Measured:
     """Its name in ``--explain``."""
     pid = 0
     route: str | None = None
-    hot_node: str | None = None
     node_problems: tuple[NodeProblem, ...] = ()
 
     @property
@@ -98,9 +97,7 @@ class Limit(Row[Facts], frozen=True):
             function=facts.function,
             pid=facts.pid,
         )
-        return replace(
-            finding, route=facts.route, hot_node=facts.hot_node, node_problems=facts.node_problems
-        )
+        return replace(finding, route=facts.route, node_problems=facts.node_problems)
 
 
 def check_limits(limits: Iterable[Limit[Facts]], facts: Facts, trace: Trace) -> list[Finding]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, IntEnum, StrEnum, auto
 
@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.cluster_health import NodeProblem
 from kvtop.analysis.command.parts import RunAccount
-from kvtop.analysis.requests.cluster_stalls import Explanation
+from kvtop.analysis.requests.stages import Request
 from kvtop.analysis.wall_time.breakdown import Breakdown
 from kvtop.model.events.trace import TraceView
 from kvtop.util.sanitize import safe_text
@@ -112,6 +112,10 @@ class OutlineRow(Struct, frozen=True):
     share: float = 0.0
     seconds: float | None = None
     """None in an outline of shares."""
+    seconds_before: float | None = None
+    """In a comparison: those before the change. ``amount`` then has both."""
+    is_rest: bool = False
+    """Whether it is only what its siblings leave over, and so the first to go on a small screen."""
 
     @property
     def depth(self) -> int:
@@ -153,8 +157,6 @@ class Finding(Struct, frozen=True):
     """Where the time goes, in at most eight rows. It is empty if that adds nothing."""
     route: str | None = None
     """Set if it is about measured requests: their route, or "" for all of them."""
-    hot_node: str | None = None
-    """Set if its share is of one node's CPU time. perf top then shows only that node."""
     node_problems: tuple[NodeProblem, ...] = ()
     """What the recommendation would end, so that a dashboard can name the key for it."""
 
@@ -237,7 +239,8 @@ class Diagnosis:
     """None if a cluster copes with its load, or if there is none."""
     breakdown: Breakdown = field(default=Breakdown(), compare=False)
     """The wall-time breakdown."""
-    requests: Explanation = field(default=Explanation(), compare=False)
+    requests: Sequence[Request] = field(default=(), compare=False)
+    """The slowest that were examined, the slowest first."""
     rows: tuple[RowResult, ...] = field(default=(), compare=False)
     """Every row that was tried, for ``--explain``."""
 

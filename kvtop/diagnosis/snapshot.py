@@ -129,6 +129,8 @@ class Snapshot(Struct, frozen=True, dict=True):
     """The measured requests; None if they were not traced."""
     route_functions: FunctionFinder | None = None
     """Names the functions in the tables of ``traffic``."""
+    has_served: bool = False
+    """Whether a request was traced at any time of the run."""
     why_untraced: CollectorStatus | None = None
     """The request tracer's status, if it cannot run."""
     has_left_out_processes: bool = False
@@ -295,6 +297,7 @@ def take_snapshot(
         stacks=stacks,
         traffic=traffic,
         route_functions=functions,
+        has_served=state.has_routes,
         why_untraced=tracer if tracer.health is Health.UNAVAILABLE else None,
         has_left_out_processes=state.health(TARGETS).health is Health.DEGRADED,
         other_event=other_event,

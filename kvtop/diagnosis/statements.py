@@ -103,7 +103,8 @@ class Statement(Struct, frozen=True):
         return [titled([run_title(run)], forms)]
 
     def _of_route(self, route: SlowRoute, panes: Panes) -> list[list[str]]:
-        titles = route_titles(route.with_latency_in(panes.traffic) if panes.traffic else route)
+        route = route.with_latency_in(panes.traffic) if panes.traffic else route
+        titles = route_titles(route.with_mean() if self.subject.is_of_requests else route)
         if not self.subject.is_of_requests:
             return [[f"{title}. {each}" for each in self._of_work(panes) for title in titles]]
         total = self.subject.outline.total

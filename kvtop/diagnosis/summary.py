@@ -321,7 +321,9 @@ def _idle(snapshot: Snapshot, seconds: float) -> Draft:
         headline = "Unknown: the watched processes are idle, but others are left out"
         return Draft(_summary("idle", headline))
     if _listens(snapshot):
-        return Draft(_summary("idle", "Idle: all threads are waiting for work"))
+        is_unused = snapshot.traffic is not None and not snapshot.has_served
+        why = "no requests yet" if is_unused else "all threads are waiting for work"
+        return Draft(_summary("idle", f"Idle: {why}"))
     has_run = snapshot.program.cpu_cores and seconds >= watched_seconds(snapshot)
     nothing = "Almost nothing" if has_run else "Nothing"
     headline = f"{nothing} ran for {_whole_seconds(seconds)}"

@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from kvtop.model.state.run_state import RunState
     from kvtop.session.recorder import Recorder
     from kvtop.workload.supervisor.protocol import Fault
+    from kvtop.workload.tuning import Tuning
 
 _MIN_SHARE_FOR_LINE = 0.1
 """Of the active time. Each lookup delays the final report, so small rows go without a line."""
@@ -187,8 +188,11 @@ class Session(ABC):
     def latest_change(self) -> WindowStart | None:
         """Return where the time window starts; None if the run has been steady, or is over."""
         change = self._changes.latest()
-        if change is not None and change.cause and change.time > self._hurried_for:
-            self._hurried_for = change.time
+        # A cluster's window waits for samples of the time after a fault.
+        starts = filter(None, (change, self._changes.last_fault))
+        newest = max(starts, key=lambda start: start.time, default=None)
+        if newest is not None and newest.cause and newest.time > self._hurried_for:
+            self._hurried_for = newest.time
             self.collectors.hurry()
         return change
 
@@ -328,6 +332,15 @@ class Session(ABC):
 
     def change_load(self, faster: bool) -> None:
         """Raise or lower `load` by one step; do nothing at the last step or if it is None."""
+        return
+
+    @property
+    def tuning(self) -> Tuning | None:
+        """The settings of kvtop's own store; None if they cannot be changed."""
+        return None
+
+    def tune(self, tuning: Tuning) -> None:
+        """Change `tuning` on all nodes; do nothing if it is None."""
         return
 
     def inject(self, fault: Fault) -> None:

@@ -10,7 +10,7 @@ from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING, get_args
 
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from kvtop.collectors.cluster.status import ClusterCollector, LogStatusCollector
 from kvtop.collectors.perf.errors import PerfSupport, permission_hint, probe
@@ -19,9 +19,12 @@ from kvtop.config.settings import Config, NoTargetError, UsageError, prepare_sto
 from kvtop.linux.procfs import process_exists
 from kvtop.model.events import (
     Batch,
+    ClusterSettings,
     CollectorStatus,
     Event,
     Health,
+    Marker,
+    MarkerKind,
     NodeState,
     NodeStatus,
     PipelineStats,
@@ -49,6 +52,7 @@ from kvtop.workload.supervisor.protocol import (
     SetLoad,
     SignalFault,
     SlowDisk,
+    Tune,
 )
 
 if TYPE_CHECKING:
@@ -56,6 +60,7 @@ if TYPE_CHECKING:
     from kvtop.collectors.cluster.external import ExternalClusterCollector
     from kvtop.collectors.cluster.store_processes import Store
     from kvtop.workload.external.monitor import ExternalStore
+from kvtop.workload.tuning import Tuning, describe_change
 
 MAX_SECONDS_TO_SERVE = 20.0
 """A cluster that has no leader by then has failed to start."""
@@ -95,6 +100,7 @@ class ClusterSession(LiveSession):
         self._status: ClusterCollector | None = None
         self._supervisor_pid = 0
         self._load = config.rate
+        self._tuning = config.tuning
         self._profiled_since = inf
         self._node_up_since: dict[int, float] = {}
         """When each node first answered, by PID; infinity while it is starting."""
@@ -125,6 +131,9 @@ class ClusterSession(LiveSession):
         await self.wait_attached()
         if external is not None:
             self._begin_profile()
+        if config.cluster == "raft":
+            cluster.send(Tune(**asdict(self._tuning)))
+        self._emit_settings()
         try:
             cluster.start(config)
         except OSError as error:
@@ -283,6 +292,34 @@ class ClusterSession(LiveSession):
         if load != self._load:
             self._load = load
             self._cluster.send(SetLoad(load))
+            self._emit_settings()
+
+    @property
+    def tuning(self) -> Tuning | None:
+        """That of kvtop's own store, unless ``--readonly`` is set."""
+        return self._tuning if self.config.cluster == "raft" and not self.config.readonly else None
+
+    def tune(self, tuning: Tuning) -> None:
+        """Send a tuning to the nodes, and mark the moment."""
+        if self.tuning in (None, tuning) or self._cluster is None:
+            return
+        text, self._tuning = describe_change(self._tuning, tuning), tuning
+        self._cluster.send(Tune(**asdict(tuning)))
+        self.emit(Marker(time.monotonic(), MarkerKind.TUNING, text))
+        self._emit_settings()
+
+    def _emit_settings(self) -> None:
+        if self._external_store is not None:
+            return
+        config = self.config
+        values: dict[str, object] = {"cluster": config.cluster, "nodes": config.nodes}
+        if config.cluster == "raft":
+            values |= asdict(self._tuning)
+        if not config.no_stress:
+            values |= {"clients": config.clients, "rate": self._load, "keys": config.keys}
+            values |= {"mix": ":".join(map(str, config.mix)), "value_size": config.value_size}
+        options = ((f"--{name.replace('_', '-')}", str(value)) for name, value in values.items())
+        self.emit(ClusterSettings(time.monotonic(), tuple(options)))
 
     def inject(self, fault: Fault) -> None:
         """Check that a fault applies to its member, and pass it to the supervisor."""

@@ -14,8 +14,9 @@ import shutil
 import signal
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
+from typing import Any
 
 from msgspec import Struct, to_builtins
 from msgspec.structs import replace
@@ -23,6 +24,8 @@ from msgspec.structs import replace
 from kvtop.config.settings import Config
 from kvtop.linux.scheduling import restore_priority
 from kvtop.model.events import (
+    GET,
+    PUT,
     STALL_NAMES,
     ClientRequest,
     CollectorStatus,
@@ -35,6 +38,8 @@ from kvtop.model.events import (
     NodeState,
     RequestTrace,
     Role,
+    RouteStats,
+    ServedRequests,
     Stall,
     StressStats,
     Target,
@@ -42,6 +47,7 @@ from kvtop.model.events import (
 )
 from kvtop.util import redact
 from kvtop.util.async_tasks import result_within
+from kvtop.util.histogram import Histogram
 from kvtop.util.process import module_command, signal_name
 from kvtop.util.sanitize import DEFAULT_LIMIT, safe_text
 from kvtop.workload.supervisor import protocol
@@ -235,6 +241,9 @@ class SupervisorProcess:
                 buckets = tuple((exponent, count) for exponent, count in event.buckets)
                 self._emit(replace(StressStats(**to_builtins(event)), buckets=buckets))
                 self.loaded.set()
+            case protocol.Latencies():
+                routes = _route_stats(PUT, event.writes), _route_stats(GET, event.reads)
+                self._emit(ServedRequests(event.time, event.interval, event.interval, routes))
             case protocol.Trace():
                 self._on_trace(event)
             case protocol.LoadChanged():
@@ -370,3 +379,9 @@ class SupervisorProcess:
             if member.state is not NodeState.DOWN
         )
         self._emit(TargetsChanged(time, targets))
+
+
+def _route_stats(name: str, latencies: Mapping[str, Any]) -> RouteStats:
+    histogram = Histogram.from_json(latencies)
+    buckets = tuple(sorted(histogram.buckets.items()))
+    return RouteStats(name, buckets, histogram.maximum, min_seconds=histogram.minimum)

@@ -218,6 +218,8 @@ class ClusterPane(TargetTable):
             labels.append(value_label("term", integer_text(health.term)))
         if health.commit is not None:
             labels.append(value_label("commit", integer_text(health.commit)))
+        if self.state.has_routes:
+            labels.append(key_label("P", "Put and Get", "screen.toggle_processes"))
         return labels
 
     @override
@@ -252,7 +254,7 @@ class ClusterPane(TargetTable):
         if not isinstance(self.fault_of("h"), PlantHotspot) or not self.offers_fault("h"):
             return ""
         victim = "the leader" if self.chosen == self.state.cluster.leader else self.chosen
-        return f"Press h to plant a hotspot, or x to kill {victim}."
+        return f"Press h to plant a hotspot, x to kill {victim}, or T to tune the store."
 
     def remedy(self, problems: Sequence[NodeProblem]) -> str:
         """Return which keys end these problems, such as "press x"; '' if none does."""

@@ -40,19 +40,21 @@ _SYMBOL_AND_STYLE = {
 # If there are more lines than fit, those with the highest rank are left out.
 (
     _HEADLINE,
+    _COMPARISON,  # Whoever has pressed a key is waiting for it.
     _QUALITY,
-    _INVITATION,
     _RECOMMENDATION,  # No other pane has it, and the headline has said where the time goes.
     _MAIN_ROW,
+    _INVITATION,
     _SOURCE,
     _DETAIL,
     _REST_OF_QUALITY,
     _TOTAL_ROW,
     _OTHER_ROW,
+    _REPEATED_TOTAL,
     _CONTINUATION,
     _SOURCE_WITHOUT_OUTLINE,
     _OTHER_FINDING,
-) = range(13)
+) = range(15)
 
 
 class _Line(Struct, frozen=True):
@@ -116,7 +118,10 @@ class DiagnosisPane(Pane):
     def _invitation(self) -> str:
         if self._cluster is None or not self._viewer.session.is_example:
             return ""
-        return self._cluster.invitation() if self.findings and not self._has_problems else ""
+        if not self.findings or self._has_problems:
+            return ""
+        has_changed = any(row.seconds_before is not None for row in self.findings[0].outline)
+        return "" if has_changed else self._cluster.invitation()
 
     @override
     def update_data(self) -> None:
@@ -356,16 +361,27 @@ def _outline_lines(finding: Finding) -> list[_Line]:
     if not (rows := finding.outline):
         return []
     is_total = rows[0].share == 1 and rows[0].function is None
-    shares, ranks = [row.share for row in rows], [_OTHER_ROW] * len(rows)
-    if rows[-1].function is None and rows[-1].depth == (1 if is_total else 0):
-        shares[-1] = 0.0  # "other" would seem to include the rows that are left out.
+    shares, ranks = [_importance(row, rows[0]) for row in rows], [_OTHER_ROW] * len(rows)
     by_size = sorted(range(len(rows)), key=lambda index: -shares[index])
-    # Only the total says which route the outline of a summary is about.
-    if is_total and not (finding.kind is Kind.SUMMARY and finding.view is View.SLOW_REQUESTS):
+    is_of_requests = finding.kind is Kind.SUMMARY and finding.view is View.SLOW_REQUESTS
+    if rows[0].seconds_before is not None:
+        ranks[by_size.pop(0)] = _COMPARISON
+    elif is_total and is_of_requests and finding.route is not None:
+        ranks[by_size.pop(0)] = _REPEATED_TOTAL
+    elif is_total and not is_of_requests:  # Otherwise only the total says which route it is about.
         ranks[by_size.pop(0)] = _TOTAL_ROW
     for index in by_size[:_MAIN_ROWS]:
         ranks[index] = _MAIN_ROW
     return [_Line([], ranks[index], row=index, share=shares[index]) for index in range(len(rows))]
+
+
+def _importance(row: OutlineRow, total: OutlineRow) -> float:
+    """Return a row's share, before or after a change. A rest would seem to include hidden rows."""
+    if row.is_rest:
+        return 0.0
+    if row.seconds_before and total.seconds_before:
+        return max(row.share, row.seconds_before / total.seconds_before)
+    return row.share
 
 
 def _branch(rows: Sequence[OutlineRow], index: int) -> str:

@@ -6,7 +6,6 @@ from collections import defaultdict
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 from enum import StrEnum
 from functools import partial
-from math import sqrt
 from typing import ClassVar
 
 from msgspec import Struct
@@ -24,7 +23,6 @@ from kvtop.model.profile.labels import object_name, strip_arguments
 from kvtop.model.profile.scope import shown_event
 from kvtop.util.formatting import plural
 from kvtop.util.sanitize import safe_text
-from kvtop.util.steady_order import steady_order
 from kvtop.util.user_regex import Pattern
 from kvtop.widgets.keys import ALL_FRAMES_HELP, Key
 from kvtop.widgets.samples import (
@@ -38,11 +36,7 @@ from kvtop.widgets.toolkit.border import Label, key_label, text_label
 from kvtop.widgets.toolkit.glyphs import bar, sparkline
 from kvtop.widgets.toolkit.line import Span, fit, shorten, width_of, wrap
 from kvtop.widgets.toolkit.table import COLUMN_GAP, Cell, ColumnLayout, LiveTable, Row
-from kvtop.widgets.tracks import is_live
 from kvtop.widgets.viewer import RunViewer
-
-_ADVANTAGE_OF_UPPER_ROW = 1.25
-"""A row stays above another until that has this many times its share."""
 
 
 class Mode(StrEnum):
@@ -142,8 +136,6 @@ class PerfTopPane(LiveTable[TopRow]):
         self._mode_chosen_for: object = None
         self._label: str | None = None
         """The target whose samples the functions are of; None for all."""
-        self._ordered_for: object = None
-        self._ordered_at = viewer.state.newest
         self._samples = 0
         self._unnamed_share = 0.0
         self._unobserved_note = ""
@@ -159,15 +151,8 @@ class PerfTopPane(LiveTable[TopRow]):
     def data_revision(self) -> object:
         state, viewer = self.state, self._viewer
         data = state.sample_revision, int(state.newest)
-        self._label = viewer.label or self._accused_node()
+        self._label = viewer.label
         return data, viewer.scope, self._label, self.mode, state.sources.revision
-
-    def _accused_node(self) -> str | None:
-        """Return the node that the headline quotes a share of, so that the rows have that share."""
-        scope = self._viewer.scope
-        findings = self._viewer.session.diagnosis(scope).findings
-        nodes = (finding.hot_node for finding in findings if finding.hot_node)
-        return next(nodes, None) if scope.tids is None and self.mode is Mode.FUNCTIONS else None
 
     @override
     def update_data(self) -> None:
@@ -185,25 +170,6 @@ class PerfTopPane(LiveTable[TopRow]):
         }
         rows = read_rows[self.mode]()
         self.update_items(rows if self.pattern is not None else rows[:_MAX_ROWS])
-
-    @override
-    def _sorted(self, items: list[TopRow], key: str) -> list[TopRow]:
-        """Keep near ties in their order, for as long as the same window moves on."""
-        rows, viewer = super()._sorted(items, key), self._viewer
-        view = viewer.scope, self._label, self.mode, self.pattern, key, self.descending
-        is_moving_on = view == self._ordered_for and self.state.newest >= self._ordered_at
-        self._ordered_for, self._ordered_at = view, self.state.newest
-        if is_moving_on and key == "self" and self.descending and is_live(viewer):
-            return steady_order(self.shown, rows, self.identity, self._outweighs)
-        return rows
-
-    def _outweighs(self, lower: TopRow, upper: TopRow) -> bool:
-        """Like a finding, a row has to lead clearly, and by more than the sampling error."""
-        is_sampled = self.mode is not Mode.WAITS and self._samples > 0
-        error = sqrt(upper.self_share / self._samples) if is_sampled else 0.0
-        return lower.self_share > max(
-            _ADVANTAGE_OF_UPPER_ROW * upper.self_share, upper.self_share + error
-        )
 
     def _choose_mode(self) -> None:
         """Show the tab that has the function which the diagnosis blames."""

@@ -13,7 +13,7 @@ from typing_extensions import override
 
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.requests.functions import FunctionFinder
-from kvtop.analysis.requests.stages import AnyRequest
+from kvtop.analysis.requests.stages import Request
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.model.events import REQUEST_TRACER, Health
 from kvtop.model.profile.ring import SampleFilter
@@ -46,7 +46,7 @@ def function_finder(viewer: RunViewer) -> FunctionFinder:
     return FunctionFinder(viewer.state, SampleFilter(*shown_time(viewer)), locator)
 
 
-class RequestTable(LiveTable[AnyRequest]):
+class RequestTable(LiveTable[Request]):
     """Lists the slowest requests, and shows the selected one in the waterfall."""
 
     NAME = "Slowest requests"
@@ -67,7 +67,7 @@ class RequestTable(LiveTable[AnyRequest]):
         self._waterfall = waterfall
         self._time_text = ""
 
-    def show(self, requests: list[AnyRequest], time_text: str) -> None:
+    def show(self, requests: list[Request], time_text: str) -> None:
         """Replace the requests. ``time_text`` names their time window."""
         self._time_text = time_text
         self.update_items(requests)
@@ -96,19 +96,19 @@ class RequestTable(LiveTable[AnyRequest]):
         self.app.call_later(self.app.run_action, "open_selection")
 
     @override
-    def identity(self, item: AnyRequest) -> tuple[str, float, float]:
+    def identity(self, item: Request) -> tuple[str, float, float]:
         return item.client, item.began, item.ended
 
     @override
-    def sort_value(self, item: AnyRequest, key: str) -> float | str | None:
+    def sort_value(self, item: Request, key: str) -> float | str | None:
         return item.seconds if key == "total" else super().sort_value(item, key)
 
     @override
-    def filter_text(self, item: AnyRequest) -> str:
+    def filter_text(self, item: Request) -> str:
         return " ".join(cell.text for cell in self.row(item).values())
 
     @override
-    def row(self, item: AnyRequest) -> Row:
+    def row(self, item: Request) -> Row:
         step, seconds = longest_step(item)
         return {
             "total": value_cell(duration_text, item.seconds),
@@ -142,7 +142,7 @@ class Waterfall(Pane):
         Key("up,k down,j", "cursor(-1) cursor(1)", footer="function", rank=1, shown="↑↓"),
     )
 
-    _request: AnyRequest | None = None
+    _request: Request | None = None
     _bars: Sequence[Bar] = ()
     _cursor = 0
     """An index into `_functions`."""
@@ -151,7 +151,7 @@ class Waterfall(Pane):
         super().__init__(viewer.state, id="waterfall")
         self._viewer = viewer
 
-    def show(self, request: AnyRequest | None) -> None:
+    def show(self, request: Request | None) -> None:
         """Show a request, or nothing."""
         selected = self.function
         self._request = request
@@ -238,7 +238,7 @@ class Waterfall(Pane):
         rendered = render_rows(shown, request.seconds, width)
         rows = zip(shown, rendered, strict=True)
         for bar, (head, drawn, seconds) in islice(rows, first, first + height - 1):
-            name, colour = ("dim", "second") if bar.is_cause else ("", "first")
+            name, colour = ("dim", "second") if bar.is_remark else ("", "first")
             if self.has_focus and bar is self._chosen:
                 name = "bold accent cursor"
             pieces = [(safe_text(head), self.style(name)), (drawn, self.style(colour))]

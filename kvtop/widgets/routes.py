@@ -188,10 +188,11 @@ class RoutesPane(LiveTable[RouteRow]):
                 labels.append(text_label(f"{unanswered:,} unanswered", "bad bold"))
             if traffic.multiplexed and traffic.routes:
                 labels.append(text_label("partly not measurable", "warn"))
-            labels.append(text_label(method_text(traffic.traced_share)))
+            labels.append(text_label(method_text(traffic)))
         if self._viewer.label is not None:
             labels.append(text_label("all processes"))
-        labels.append(key_label("P", "processes", "screen.toggle_processes"))
+        others = "nodes" if self.state.info.has_cluster else "processes"
+        labels.append(key_label("P", others, "screen.toggle_processes"))
         return [*labels, key_label("r", "slowest", "app.open('requests')")]
 
     @override

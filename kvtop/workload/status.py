@@ -85,6 +85,10 @@ class NodeReport(Struct, frozen=True):
     """The total duration of all ``fdatasyncs``."""
     leader_seconds: float | None = None
     """The time since this node became leader. None if it is not the leader."""
+    campaign_seconds: float | None = None
+    """For a leader: from its election timeout until it was elected."""
+    first_commit_seconds: float | None = None
+    """For a leader: from its election until it had committed an entry, and so could serve."""
 
     @property
     def problem(self) -> str:

@@ -1,11 +1,11 @@
-"""Records the slowest requests of a process, and the stalls that may explain them (``--trace``).
+"""Records a process's slowest requests, a few typical ones, and its stalls (``--trace``).
 
-Clients and nodes call this from their hot paths, where it costs one clock read and one comparison.
+Clients and nodes call this from their hot paths, where it costs a clock read and two comparisons.
 Code that is known to block, such as fdatasync, reports itself with `RequestTracer.record_stall`.
 Any other stall shows up as a late timer, and `RequestTracer.tick` infers its cause from the CPU
 time used meanwhile.
 
-Every two seconds the records are reported as rows and discarded. A row is a tuple of the fields of
+Every second the records are reported as rows and discarded. A row is a tuple of the fields of
 `ClientRequest`, `LeaderBatch` or `Stall` in kvtop/model/events/requests.py. Times are
 CLOCK_MONOTONIC seconds.
 """
@@ -31,12 +31,16 @@ from typing import Any
 
 from kvtop.workload.rpc.frames import FrameReader
 
-REPORT_SECONDS = 2.0
+REPORT_SECONDS = 1.0
 SLOW_SECONDS = 0.01
 """A request that takes this long is reported even if it is not among the slowest few."""
 MIN_STALL_SECONDS = 0.002
 """Shorter stalls are not reported."""
 
+_SLOT_SECONDS = 0.23
+"""See `TypicalRows`. No timer has this period, so a slot does not begin when all of them fire."""
+_SYNCS_PER_SLOT = 6
+"""Those of the leader's typical batches, and of the ones that were under way before them."""
 _ALWAYS_RECORDED_SECONDS = 0.03
 """The recording threshold restarts at or below this, however slow the last interval was."""
 _THRESHOLD_DECAY = 0.9
@@ -69,6 +73,7 @@ class StallReason(StrEnum):
     GIL = "the GIL"
     NETWORK = "the network"
     LARGE_VALUE = "a large value"
+    HEARTBEAT = "the heartbeat"
 
 
 _LARGE_VALUE_SYMPTOMS = {
@@ -107,8 +112,39 @@ class SlowestRows:
         return [row for _, row in rows[:min_rows]] + other_slow_rows
 
 
+class TypicalRows:
+    """Keeps the first rows of each slot of time, however quick they are.
+
+    All processes divide the same clock into slots. So a request that a client picks is in a batch
+    that the leader picks, and that in a sync that a follower picks, without any message about it.
+    """
+
+    def __init__(self, rows_per_slot: int) -> None:
+        self._rows_per_slot = rows_per_slot
+        self._slot_ends_at = 0.0
+        self._left = 0
+        self._rows: list[Row] = []
+
+    def picks(self, began: float) -> bool:
+        """Return whether to `add` a row for what has just begun."""
+        if began >= self._slot_ends_at:
+            self._slot_ends_at = began - began % _SLOT_SECONDS + _SLOT_SECONDS
+            self._left = self._rows_per_slot
+        self._left -= 1
+        return self._left >= 0
+
+    def add(self, row: Row) -> None:
+        """Keep a row."""
+        self._rows.append(row)
+
+    def take(self) -> list[Row]:
+        """Remove and return all rows."""
+        rows, self._rows = self._rows, []
+        return rows
+
+
 class RequestTracer:
-    """Collects the slow requests and the stalls of one process.
+    """Collects the requests and the stalls of one process.
 
     Create it in the main thread, and call `tick` from a periodic timer of the event loop.
     """
@@ -118,9 +154,16 @@ class RequestTracer:
         report: Callable[[Mapping[str, list[Row]]], None],
         max_rows: int = 10,
         min_rows: int = 3,
+        rows_per_slot: int = 1,
     ) -> None:
-        """Report each interval's ``min_rows`` slowest requests, or up to ``max_rows`` slow ones."""
+        """Report each interval's ``min_rows`` slowest requests, or up to ``max_rows`` slow ones.
+
+        ``rows_per_slot`` typical writes and as many reads come on top of those.
+        """
         self.slowest = SlowestRows(max_rows)
+        self.typical_writes = TypicalRows(rows_per_slot)
+        self.typical_reads = TypicalRows(rows_per_slot)
+        self._typical_stalls = TypicalRows(_SYNCS_PER_SLOT)
         self.stall_began = self.stall_ended = 0.0
         """The latest stall of the event loop. Overlapping stalls are merged."""
         self._report = report
@@ -164,16 +207,24 @@ class RequestTracer:
         if seconds > self._stalls.threshold:
             self._stalls.add(seconds, (cause, began, ended, loop))
 
-    def record_slow_sync(self, began: float, ended: float) -> None:
-        """Record a slow fdatasync, or blame the CPU if the thread was mostly runnable."""
+    def record_sync(self, began: float, ended: float) -> None:
+        """Record a typical or slow fdatasync. Blame the CPU if the thread was mostly runnable."""
+        seconds, is_typical = ended - began, self._typical_stalls.picks(began)
+        if seconds < MIN_STALL_SECONDS and not is_typical:
+            return
         in_loop = threading.current_thread() is threading.main_thread()
+        if is_typical:
+            self._typical_stalls.add((StallReason.FDATASYNC, began, ended, in_loop))
         delay = self._loop_delay if in_loop else self._disk_delay
         assert delay is not None
-        seconds = ended - began
         was_starved = seconds >= SLOW_SECONDS and delay.seconds_since(began) > seconds / 2
         self.record_stall(
             StallReason.NO_CPU if was_starved else StallReason.FDATASYNC, began, ended, in_loop
         )
+
+    def record_wait_for_heartbeat(self, began: float, ended: float) -> None:
+        """Record that new entries were held back. There is at most one wait for each heartbeat."""
+        self._typical_stalls.add((StallReason.HEARTBEAT, began, ended, False))
 
     def tick(self, due: float, now: float) -> None:
         """Explain why the timer that was due at ``due`` is late, if it is, and send due reports."""
@@ -222,7 +273,8 @@ class RequestTracer:
             self.record_stall(StallReason.NETWORK, self._last_report, now, loop=False)
         self._last_report = now
         rows = self.slowest.take(self._min_rows)
-        stalls = self._stalls.take(_MAX_STALLS_PER_REPORT)
+        rows += *self.typical_writes.take(), *self.typical_reads.take()
+        stalls = self._stalls.take(_MAX_STALLS_PER_REPORT) + self._typical_stalls.take()
         if rows or stalls:
             self._report({"rows": rows, "stalls": stalls})
 
@@ -292,14 +344,15 @@ _to_json = json.JSONEncoder(separators=(",", ":")).encode
 
 
 def write_trace(report: Mapping[str, list[Row]]) -> None:
-    """Write a report as one JSON line to standard output, or drop it if that would block.
+    """Write a report as JSON lines to standard output, and drop those that would block.
 
-    A writable pipe is only guaranteed to take PIPE_BUF bytes, so the fastest rows are dropped
-    until the line fits.
+    A writable pipe is only guaranteed to take PIPE_BUF bytes, so a longer report is divided.
     """
-    while len(line := _to_json({"event": "trace", **report}) + "\n") > select.PIPE_BUF:
-        report = {name: rows[: len(rows) * 3 // 4] for name, rows in report.items()}
-    _, writable, _ = select.select([], [sys.stdout], [], 0)
-    if writable:
-        sys.stdout.write(line)
-        sys.stdout.flush()
+    line = _to_json({"event": "trace", **report}) + "\n"
+    if len(line) <= select.PIPE_BUF:
+        if select.select([], [sys.stdout], [], 0)[1]:
+            sys.stdout.write(line)
+            sys.stdout.flush()
+    elif any(len(rows) > 1 for rows in report.values()):
+        write_trace({name: rows[: len(rows) // 2] for name, rows in report.items()})
+        write_trace({name: rows[len(rows) // 2 :] for name, rows in report.items()})

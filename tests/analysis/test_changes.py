@@ -9,6 +9,7 @@ import pytest
 
 from kvtop.analysis.changes import CPU_CORES, ChangeTracker, change_between
 from kvtop.model.events import (
+    CounterReading,
     MarkerKind,
     ProcessUsage,
     RouteStats,
@@ -262,9 +263,11 @@ def test_a_fault_starts_the_window_once_there_is_a_second_to_show(
     assert change is not None and change.cause == cause
 
 
-@pytest.mark.parametrize(("sampled", "cause"), [(0.1, ""), (1.6, "the hotspot")])
-def test_a_fault_starts_the_window_only_once_its_samples_have_arrived(
-    sampled: float, cause: str
+@pytest.mark.parametrize(
+    ("sampled", "count", "cause"), [(0.1, 30, ""), (1.6, 5, ""), (1.6, 30, "the hotspot")]
+)
+def test_a_fault_starts_the_window_only_once_enough_of_its_samples_have_arrived(
+    sampled: float, count: int, cause: str
 ) -> None:
     cluster = FakeCluster()
     table, sampled_at = cluster.state.table, cluster.now + sampled
@@ -272,7 +275,23 @@ def test_a_fault_starts_the_window_only_once_its_samples_have_arrived(
     cluster.run(3)
     stack = table.stack_id([table.intern(app("parse"))])
     sample = StackSample(sampled_at, PID, PID, "node0", "cpu-clock", 1, stack)
-    cluster.state.apply(SampleBatch((sample,)))
+    cluster.state.apply(SampleBatch((sample,) * count))
+
+    change = ChangeTracker(cluster.state).latest()
+
+    assert change is not None and change.cause == cause
+
+
+@pytest.mark.parametrize(("seconds", "cause"), [(1, ""), (7, "the hotspot")])
+def test_a_fault_waits_for_perf_stat_but_not_forever(seconds: float, cause: str) -> None:
+    cluster = FakeCluster()
+    cluster.state.apply(
+        CounterReading(
+            time=cluster.now, interval=1.0, label="node0", event="cs", value=3.0, unit=""
+        )
+    )
+    cluster.mark(MarkerKind.HOTSPOT, "node0", "hotspot planted")
+    cluster.run(1 + seconds)
 
     change = ChangeTracker(cluster.state).latest()
 

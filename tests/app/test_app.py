@@ -50,14 +50,12 @@ from kvtop.model.events import (
     TargetsChanged,
     ThreadInterval,
     ThreadObservations,
-    ThreadState,
 )
 from kvtop.model.events.trace import TraceView
 from kvtop.model.profile.frames import Frame, FrameKind, make_frame
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.widgets.keys import KEYS
 from kvtop.widgets.toolkit.pane import HasKeys
-from tests.analysis.test_slow_requests import FOLLOWER, Cluster
 from tests.app.python_program import python_program
 from tests.app.run import Run
 from tests.collectors.helpers import until
@@ -158,22 +156,17 @@ async def test_r_shows_what_the_slowest_requests_waited_for(run: Run) -> None:
     async with run.app.run_test(size=SIZE) as run.pilot:
         text = await run.press("r")
         assert isinstance(run.app.screen, RequestsScreen)
-        assert run.app.screen.explanation is run.session.diagnosis(run.app.shown.scope).requests
-        assert "No slow requests; the slowest took " in text and "majority node2" in text
-        assert "fdatasync" in text and "write of client0" in text
+        assert "The slowest request that was examined took " in text
+        assert "replication: fdatasync node2" in text and "Put of client0" in text
         assert "Slowest requests" not in await run.press("enter")
         assert "Slowest requests" in await run.press("escape")
 
 
 async def test_r_leads_with_the_cause_that_the_dashboard_names(run: Run) -> None:
-    cluster = Cluster()
-    for second in range(5):
-        cluster.request(float(second), majority=0.2)
-        cluster.stall(FOLLOWER, ThreadState.DISK, second + 0.001, second + 0.2, loop=False)
     healthy = run.session.diagnosis(run.app.shown.scope)
     assert healthy.summary is not None
-    cause = replace(healthy.summary, kind=FindingKind.REQUESTS, headline="p99 spike: a slow disk")
-    slow = dataclasses.replace(healthy, findings=(cause,), requests=cluster.explain())
+    cause = replace(healthy.summary, route="Put", headline="A Put takes 200 ms: a slow disk")
+    slow = dataclasses.replace(healthy, findings=(cause,))
     run.session.diagnosis = lambda scope: slow  # type: ignore[method-assign]
 
     async with run.app.run_test(size=SIZE) as run.pilot:

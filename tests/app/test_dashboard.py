@@ -183,7 +183,10 @@ async def test_the_throughput_is_that_since_the_last_fault(cluster: Run) -> None
     assert last is not None
     state.apply(Marker(now, MarkerKind.PAUSE, "node0 paused", "node0"))
     state.apply(replace(last, time=now + 1.5, interval=1, operations=0))
-    state.apply(SampleBatch((StackSample(now + 1.5, 1, 1, "node1", "cpu-clock", 1, 0),)))
+    state.apply(SampleBatch((StackSample(now + 1.5, 1, 1, "node1", "cpu-clock", 1, 0),) * 30))
+    state.apply(
+        CounterReading(time=now + 1.5, interval=1, label="node1", event="cs", value=1, unit="")
+    )
     async with cluster.app.run_test(size=SIZE) as cluster.pilot:
         text = await cluster.text()
 
@@ -426,7 +429,7 @@ async def test_a_healthy_demo_suggests_the_first_faults(
     cluster: Run, keys: tuple[str, ...], victim: str
 ) -> None:
     async with cluster.app.run_test(size=(80, 24)) as cluster.pilot:
-        assert f"Press h to plant a hotspot, or x to kill {victim}." in await cluster.press(*keys)
+        assert f"a hotspot, x to kill {victim}, or T to tune" in await cluster.press(*keys)
 
 
 @pytest.mark.parametrize(

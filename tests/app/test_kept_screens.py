@@ -72,8 +72,8 @@ async def test_r_opens_with_the_last_diagnosis_only_if_that_is_recent(
 
         screen = run.app.screen
         assert isinstance(screen, RequestsScreen)
-        assert (screen.explanation is last.requests) is is_shown
-        assert bool(screen.table.items) is is_shown
+        assert screen.table.items == (list(last.requests) if is_shown else [])
+        assert last.requests
         await run.text()
         assert screen.table.items
 

@@ -59,3 +59,11 @@ def test_a_barely_significant_metric_among_several_may_be_chance() -> None:
 
 def test_a_table_of_noise_has_no_significant_change() -> None:
     assert headline(cpu_comparison(0.5, 0.5)) == "No significant change"
+
+
+def test_settings_that_differ_lead_the_headline() -> None:
+    comparison = cpu_comparison(0.495, 0.995)
+    comparison.pair.before[0].cluster_options = {"--nodes": "3", "--clients": "8"}
+    comparison.pair.after[0].cluster_options = {"--nodes": "5", "--clients": "8"}
+
+    assert headline(comparison) == "With --nodes 5 instead of 3: cpu rose by 100%"

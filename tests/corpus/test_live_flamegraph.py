@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from pathlib import Path
 
@@ -79,10 +80,8 @@ async def test_each_leader_is_apart_from_followers_and_clients(keys: str, tmp_pa
         text = await run.press(*keys)
 
     row = next(line for line in text.splitlines() if "followers" in line and "▊" in line)
-    positions = [
-        row.index(name) for name in ("leader node1", "leader node0", "followers", "clients")
-    ]
-    assert positions == sorted(positions)
+    *leaders, followers, clients = re.findall(r"leader node\d|followers|clients", row)
+    assert (len(set(leaders)), followers, clients) == (2, "followers", "clients")
 
 
 async def test_perf_top_leads_with_the_library_function_and_its_caller(tmp_path: Path) -> None:

@@ -136,14 +136,15 @@ def check_load(replay: Replay) -> None:
 
 
 def check_routes(replay: Replay) -> None:
-    """The table has the latency that a finding quotes, and its rates add up to the chart's."""
+    """A finding quotes the table's latency or its outline's. The rates add up to the chart's."""
     table, finding = replay.dashboard.routes, replay.finding
     if not table.display:
         return
     latency = number_in(replay.headline, rf"^.*? takes (?:up to )?({DURATION})")
     if latency and finding and finding.route:
         [cells] = (table.row(row) for row in table.items if row.name == finding.route)
-        assert latency in (cells["p50"].text, cells["p99"].text, cells["max"].text)
+        mean = (row.amount for row in finding.outline if row.text.startswith("mean "))
+        assert latency in (cells["p50"].text, cells["p99"].text, cells["max"].text, *mean)
     if replay.rate:
         rates = (row.rate or 0.0 for row in table.items if not row.is_long_poll)
         assert float(replay.rate.replace(",", "")) == pytest.approx(sum(rates), abs=0.5)
@@ -239,16 +240,12 @@ async def test_a_new_hot_function_has_the_profile_to_itself_after_five_seconds()
         assert replay.headline.startswith("render")
 
 
-async def test_rows_with_nearly_the_same_share_keep_their_places() -> None:
+async def test_perf_top_is_sorted_at_every_second() -> None:
     async with replay_of(CASES["demo"]) as replay:
-        top, is_out_of_order = replay.dashboard.perf_top, False
         async for _ in replay.seconds():
-            shares = [row.self_share for row in top.shown]
-            is_out_of_order |= shares != sorted(shares, reverse=True)
+            shares = [row.self_share for row in replay.dashboard.perf_top.shown]
 
-            assert not shares or shares[0] >= max(shares) / 2
-
-    assert is_out_of_order
+            assert shares == sorted(shares, reverse=True)
 
 
 async def test_phases_move_neither_the_window_nor_the_rows_once_they_have_repeated() -> None:

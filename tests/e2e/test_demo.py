@@ -25,7 +25,10 @@ from tests.faults.helpers import started
 from tests.workload.harness import PATIENCE
 
 pytestmark = [pytest.mark.e2e, needs_perf]
-HOTSPOT = r"audit_checksum \(audit.py:1[34]\) uses \d+% of node\d's CPU time"
+HOTSPOT = (
+    r".* on node\d, mostly in audit_checksum \(audit.py:1[34]\)"
+    r"|audit_checksum \(audit.py:1[34]\) uses \d+% of CPU time, most on node\d"
+)
 
 
 def names_the_hotspot(session: Session) -> bool:

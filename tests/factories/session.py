@@ -22,6 +22,7 @@ from kvtop.session.cluster import next_load
 from kvtop.session.collectors import LiveCollectors
 from kvtop.session.recorder import Recorder
 from kvtop.workload.supervisor.protocol import Fault
+from kvtop.workload.tuning import Tuning
 from tests.collectors.helpers import running
 from tests.factories.run import filled
 
@@ -81,6 +82,7 @@ class FakeSession(Session):
         self.recorder = Recorder(self.state, config)
         self.is_example = has_cluster
         self.faults: list[str] = []
+        self._tuning = config.tuning
         self._load = 1000 if has_cluster and not config.readonly else None
 
     async def start(self) -> None:
@@ -107,6 +109,13 @@ class FakeSession(Session):
     def change_load(self, faster: bool) -> None:
         if self._load is not None:
             self._load = next_load(self._load, faster)
+
+    @property
+    def tuning(self) -> Tuning | None:
+        return None if self._load is None else self._tuning
+
+    def tune(self, tuning: Tuning) -> None:
+        self._tuning = tuning
 
     def inject(self, fault: Fault) -> None:
         self.faults.append(f"{type(fault).__name__.lower()} {fault.name}")

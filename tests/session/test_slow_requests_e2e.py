@@ -3,19 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from math import inf
 from pathlib import Path
 
 import pytest
 
-from kvtop.analysis.requests.cluster_stalls import explain
-from kvtop.model.events import (
-    Event,
-    RequestTrace,
-    ThreadState,
-)
+from kvtop.analysis.requests.routes import measure_traffic
+from kvtop.analysis.requests.stages import Phase
+from kvtop.model.events import PUT, Event, ServedRequests, ThreadState
 from kvtop.session.supervisor import SupervisorProcess
+from tests.factories.run import make_state
 from tests.factories.session import config
 
 pytestmark = pytest.mark.e2e
@@ -32,14 +29,16 @@ async def test_slow_writes_are_blamed_on_fdatasync(
 ) -> None:
     (tmp_path / "sitecustomize.py").write_text(SLOW_DISK)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
-    traces: deque[RequestTrace] = deque(maxlen=30)
-    is_diagnosed = asyncio.Event()
+    state, is_diagnosed = make_state(), asyncio.Event()
 
     def on_event(event: Event) -> None:
-        if isinstance(event, RequestTrace):
-            traces.append(event)
-            if explain(traces, -inf, inf, median_seconds=0.02).kind is ThreadState.DISK:
-                is_diagnosed.set()
+        state.apply(event)
+        traffic = measure_traffic(state, -inf, inf) if isinstance(event, ServedRequests) else None
+        put = traffic.route(PUT) if traffic else None
+        row = put.table.largest(is_tail=False) if put else None
+        reason = row.main_reason() if row and row.phase is Phase.REPLICATION else None
+        if reason is not None and reason.stall is ThreadState.DISK:
+            is_diagnosed.set()
 
     cluster = SupervisorProcess(on_event, lambda member: None)
     await cluster.spawn()

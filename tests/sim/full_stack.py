@@ -25,6 +25,7 @@ from tests.sim.runner import Failure
 from tests.sim.virtual_loop import VirtualLoop
 from tests.torture.clients import ImpatientReader, RecordingClient
 from tests.torture.linearizability import Operation, check
+from tests.torture.nemesis import random_tuning
 
 _VOTERS = (0, 1, 2)
 _CLIENTS = (RecordingClient, RecordingClient, RecordingClient, ImpatientReader)
@@ -38,11 +39,12 @@ _SEGMENT_BYTES = 4 << 20
 class _Simulation:
     """The nodes, the clients and the faults of one seed."""
 
-    def __init__(self, loop: VirtualLoop) -> None:
+    def __init__(self, loop: VirtualLoop, seed: int) -> None:
         self.addresses = {node: NodeAddress("simulated", node) for node in _VOTERS}
         self.history: list[Operation] = []
         self._loop = loop
         self._rng = loop.rng
+        self._tuning_rng = random.Random(f"tuning {seed}")
         self._nodes: list[Node] = []
 
     async def run(self, directory: Path) -> None:
@@ -81,7 +83,14 @@ class _Simulation:
         faults = (self._freeze, self._isolate_node, self._reset_connections, self._move_leadership)
         for fault in self._rng.choices(faults, k=_FAULTS):
             await asyncio.sleep(self._rng.uniform(*_FAULT_GAP_SECONDS))
+            self._tune_some_nodes()
             await fault()
+
+    def _tune_some_nodes(self) -> None:
+        """Leave the others as they are: a new tuning does not reach all nodes at once."""
+        tuning = random_tuning(self._tuning_rng)
+        for node in self._tuning_rng.sample(self._nodes, self._tuning_rng.randint(0, len(_VOTERS))):
+            node.server.tune(tuning)
 
     async def _freeze(self) -> None:
         self._loop.freeze(self._rng.uniform(0.0, 2 * ATTEMPT_SECONDS))
@@ -109,7 +118,7 @@ def simulate_full_stack(seed: int) -> list[Operation]:
     loop = VirtualLoop(rng)
     errors: list[object] = []
     loop.set_exception_handler(lambda _, context: errors.append(context))
-    simulation = _Simulation(loop)
+    simulation = _Simulation(loop, seed)
     with (
         tempfile.TemporaryDirectory(prefix="kvtop-sim-") as directory,
         patch("time.monotonic", loop.time),

@@ -18,6 +18,7 @@ from kvtop.util.async_tasks import cancel, first_completed
 from kvtop.workload.rpc.peers import NodeAddress
 from kvtop.workload.storage.wal import batch_size, encode_batch
 from kvtop.workload.supervisor.plan import free_ports
+from kvtop.workload.supervisor.protocol import Tune, to_json
 
 _SLOW_LINK_BYTES_PER_SECOND = 4 << 20
 _FREE_BYTES_ON_FULL_DISK = 1024
@@ -138,7 +139,8 @@ class TortureCluster:
         with (self._directory / f"node{node}.log").open("ab") as log:
             self._processes[node] = subprocess.Popen(
                 self._command(node),
-                stdin=subprocess.DEVNULL,
+                stdin=subprocess.PIPE,
+                bufsize=0,
                 stdout=subprocess.DEVNULL,
                 stderr=log,
                 process_group=0,
@@ -151,7 +153,7 @@ class TortureCluster:
             for peer, address in self.addresses.items()
         }
         command = [
-            *(sys.executable, "-m", "kvtop.workload.node.main", "--id", str(node)),
+            *(sys.executable, "-m", "kvtop.workload.node.main", "--id", str(node), "--control"),
             *("--peers", _format_addresses(peers), "--listen", str(self.addresses[node])),
             *("--resp", _format_addresses(dict(enumerate(self.resp_addresses)))),
             *("--dir", str(self._data_directory(node)), "--parent", str(os.getpid())),
@@ -165,8 +167,15 @@ class TortureCluster:
     def kill(self, node: int) -> None:
         process = self._processes[node]
         process.send_signal(signal.SIGKILL)
-        process.wait()
+        process.communicate()
         self.paused.discard(node)
+
+    def tune(self, tuning: Tune) -> None:
+        for node in self.running:
+            commands = self._processes[node].stdin
+            assert commands is not None
+            with suppress(BrokenPipeError):  # It has just failed.
+                commands.write(f"{to_json(tuning)}\n".encode())
 
     def pause(self, node: int) -> None:
         self._processes[node].send_signal(signal.SIGSTOP)

@@ -16,6 +16,15 @@ from kvtop.workload.resp.types import array, bulk
 from kvtop.workload.rpc.channel import RpcError
 from kvtop.workload.rpc.kv_pb2 import Change
 from kvtop.workload.status import NodeReport
+from kvtop.workload.supervisor.protocol import Tune
+from kvtop.workload.tuning import (
+    AT_ONCE,
+    ELECTION_TIMEOUT_RANGE,
+    HEARTBEAT_RANGE,
+    OFF,
+    ON,
+    WITH_HEARTBEAT,
+)
 from tests.torture.cluster import TortureCluster
 
 _LONGER_THAN_AN_ELECTION = (0.7, 2.0)
@@ -30,6 +39,16 @@ _ABUSIVE_REQUESTS = (
     b"*1\r\n$9999999999\r\n",
     array([bulk(b"ECHO"), bulk(bytes(60_000))]) * 20,
 )
+
+
+def random_tuning(rng: random.Random) -> Tune:
+    return Tune(
+        group_commit=rng.choice((ON, OFF)),
+        pipelining=rng.choice((ON, OFF)),
+        replicate=rng.choice((AT_ONCE, WITH_HEARTBEAT)),
+        heartbeat=rng.randint(*HEARTBEAT_RANGE),
+        election_timeout=rng.randint(*ELECTION_TIMEOUT_RANGE),
+    )
 
 
 class Nemesis:
@@ -58,6 +77,7 @@ class Nemesis:
             "flipped bit": self.flip_bit,
             "member change": self.change_member,
             "transfer": self.transfer_leadership,
+            "tune": self.tune,
         }
 
     async def run(self, names: list[str]) -> None:
@@ -114,6 +134,11 @@ class Nemesis:
         for node in self._cluster.running:
             self._cluster.pause(node)
         await asyncio.sleep(ATTEMPT_SECONDS)
+        return True
+
+    async def tune(self) -> bool:
+        """Change all settings. They last through the next faults, until a node is restarted."""
+        self._cluster.tune(random_tuning(self._rng))
         return True
 
     # Network

@@ -30,6 +30,7 @@ async def run_torture(*arguments: str) -> tuple[int, str]:
     [
         "kill leader,partition",
         pytest.param("pause leader,slow link", marks=pytest.mark.slow),
+        pytest.param("tune,pause leader", marks=pytest.mark.slow),
         pytest.param("pause all", marks=pytest.mark.slow),
         pytest.param("full disk,lost disk", marks=pytest.mark.slow),
         pytest.param("torn log,abusive clients", marks=pytest.mark.slow),

@@ -1,13 +1,16 @@
-"""Tracing of slow requests, and the classification of stalls."""
+"""Tracing of requests, and the classification of stalls."""
 
 from __future__ import annotations
 
 import asyncio
 import ctypes
+import json
 import os
+import select
 import socket
 import struct
 import time
+from collections.abc import Mapping
 from types import SimpleNamespace
 
 import pytest
@@ -18,7 +21,7 @@ from kvtop.workload.clerk.load import Load, Mix
 from kvtop.workload.node.batch_tracer import BatchTracer
 from kvtop.workload.node.pending import Proposal
 from kvtop.workload.rpc.frames import FrameReader, pack_frame
-from kvtop.workload.tracing import RequestTracer, SlowestRows, StallReason
+from kvtop.workload.tracing import RequestTracer, SlowestRows, StallReason, TypicalRows, write_trace
 
 SO_ATTACH_FILTER = 26
 
@@ -35,6 +38,8 @@ def test_a_batch_is_timed_from_its_start_or_from_an_earlier_stall(
     tracer.slowest.threshold = 0.045
     writes = BatchTracer(tracer).writes
 
+    while tracer.typical_writes.picks(time.monotonic() + 1):
+        pass  # Those are recorded however quick they are.
     writes.start(1, [Proposal(b"", (), True, print)])
     now = time.monotonic()
     tracer.record_stall(StallReason.GC, now + stall[0], now + stall[1])
@@ -159,8 +164,37 @@ async def test_an_operation_delayed_by_the_previous_one_records_when_it_was_sent
     sent_at: list[float] = []
     mix = Mix(clients=1, reads=1, writes=0, value_size=1, keys=1, rate=1000, operations=3)
     load = Load(mix, lambda number: Client(), lambda error: None)
-    load.slowest = SlowestRows(10)
+    load.tracer = RequestTracer(lambda report: None)
     await load.run()
-    rows = sorted(load.slowest.take(10))
-    for at, (began, *_, sent, _) in list(zip(sent_at, rows, strict=True))[1:]:
+    rows = sorted(load.tracer.slowest.take(10) + load.tracer.typical_reads.take())
+    for at, (began, _, _, _, _, sent, *_) in list(zip(sent_at, rows, strict=True))[1:]:
         assert began < sent <= at
+
+
+def test_processes_pick_their_typical_rows_at_the_same_times() -> None:
+    times = [step / 100 for step in range(100, 300)]
+    early, late = TypicalRows(1), TypicalRows(1)
+    of_early = [each for each in times if early.picks(each)]
+    _, *of_late = (each for each in times[37:] if late.picks(each))
+    assert of_late and of_late == of_early[-len(of_late) :]
+
+
+def test_a_quick_sync_is_reported_only_if_it_is_typical() -> None:
+    reports: list[Mapping[str, list[tracing.Row]]] = []
+    tracer = RequestTracer(reports.append)
+    now = time.monotonic()
+    for _ in range(100):
+        tracer.record_sync(now, now + 0.0001)
+    tracer.tick(now, now)
+    [report] = reports
+    assert 0 < len([row for row in report["stalls"] if row[0] == StallReason.FDATASYNC]) < 10
+
+
+def test_a_long_report_is_divided_into_lines_that_a_pipe_takes_whole(
+    capfd: pytest.CaptureFixture[str],
+) -> None:
+    rows = [(number, "x" * 100) for number in range(200)]
+    write_trace({"rows": rows, "stalls": []})
+    lines = capfd.readouterr().out.splitlines(keepends=True)
+    assert max(map(len, lines)) <= select.PIPE_BUF
+    assert [tuple(row) for line in lines for row in json.loads(line)["rows"]] == rows

@@ -8,11 +8,8 @@ For a server, whose requests the kernel has timed:
 4. `slow_route` finds the slow route and its largest row, which `kvtop.diagnosis` then explains.
 5. `outline` turns the rows and their stacks into the outline of a finding.
 
-For kvtop's own Raft cluster, whose nodes report their stalls:
-
-1. `traces` joins what clients, the leader and followers reported into requests.
-2. `cluster_stalls` looks for a stall that the slowest have in common, and returns `evidence`.
-3. `blocking_thread` adds what the CPU samples and /proc know about the thread that stalled.
+The clients and nodes of kvtop's own Raft store time its requests themselves. `traces` joins their
+reports into stages, in place of step 1. Its routes are Put and Get.
 
 Times are monotonic seconds. The wording is in `kvtop.diagnosis.wording`.
 """

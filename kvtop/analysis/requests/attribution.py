@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import suppress
+from heapq import nlargest
 from itertools import groupby
 from math import inf
 from weakref import WeakKeyDictionary
@@ -35,6 +36,7 @@ from kvtop.analysis.requests.stages import (
     Work,
     measured_stage,
 )
+from kvtop.analysis.requests.traces import store_requests
 from kvtop.model.events import (
     Hop,
     KernelState,
@@ -71,6 +73,7 @@ _SECONDS_TO_KEEP_UNUSED = 10.0
 _WAITS_FOR_THREAD = ThreadState.LOCK, ThreadState.IDLE
 _WAITS_FOR_TRANSACTION = KernelState.EVENTS, KernelState.FUTEX_TIMED
 """How PostgreSQL and MySQL wait for a lock. A mutex or a group commit is an untimed futex."""
+MAX_SLOWEST_REQUESTS = 200
 _SECONDS_AROUND_BLOCKED_QUERY = 5.0
 """Polls find only some of the queries that are blocked."""
 
@@ -714,11 +717,20 @@ def measured_requests(state: RunState, start: float, end: float) -> list[Request
     # An unanswered request is reported every second, and once more when it ends.
     newest = max((each.time for each in state.served.items if each.time <= end), default=end)
     names = renamed_routes(each for each in state.served.items if start <= each.time <= end)
-    return [
+    from_kernel = [
         replace(request, name=names[request.name]) if request.name in names else request
         for time, request in _explained(state, reports)
         if time >= newest or not request.is_unanswered
     ]
+    return from_kernel or store_requests(state, start, end)
+
+
+def slowest_requests(
+    state: RunState, start: float, end: float, route: str | None = None
+) -> list[Request]:
+    """Return the slowest of the `measured_requests`, of one route or of all, the slowest first."""
+    requests = (each for each in measured_requests(state, start, end) if route in (None, each.name))
+    return nlargest(MAX_SLOWEST_REQUESTS, requests, key=lambda request: request.seconds)
 
 
 def renamed_routes(intervals: Iterable[ServedRequests]) -> dict[str, str]:

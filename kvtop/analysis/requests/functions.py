@@ -373,6 +373,8 @@ class FunctionFinder:
         periods = _work_periods(reason.stages)
         if reason.state is ThreadState.ON_CPU:
             return self._named_computation(reason, periods)
+        if reason.stall is not None:
+            return reason
         if reason.state is ThreadState.IDLE and self._runs_children(periods, may_join_late=True):
             reason = replace(reason, state=ThreadState.CHILD)
         if reason.state is ThreadState.IDLE and not reason.thread_name:

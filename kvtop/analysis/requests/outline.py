@@ -104,7 +104,7 @@ def outline_of_row(table: StackTable, row: Row, min_times: Times) -> TimedPart:
     if not _has_inside(row) and row.phase is not Phase.SENDING:
         return whole
     inside = []
-    for reason in (reason for reason in row.reasons if any(reason.times)):
+    for reason in (each for each in row.reasons if any(each.times) and row.has_part_for(each)):
         times = _spread(reason.times, _places_of(reason), _places_of(reason))
         inside.append(
             _timed(table, Doing(reason.state, ReasonOfRow(row, reason)), times, min_times)

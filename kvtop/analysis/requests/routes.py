@@ -12,7 +12,7 @@ from kvtop.analysis.requests.attribution import measured_requests, renamed_route
 from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.handlers import MIN_REQUESTS_OF_HANDLER, are_alike
 from kvtop.analysis.requests.long_polls import are_long_polls, long_poll_routes
-from kvtop.analysis.requests.stages import Phase, Request
+from kvtop.analysis.requests.stages import STORE_PHASES, Phase, Request
 from kvtop.analysis.requests.table import Reason, RouteTable, Row, divide_latencies, tabulate
 from kvtop.model.events import (
     PORT_PREFIX,
@@ -41,7 +41,7 @@ MIN_SHARE_OF_HANDSHAKES = 0.1
 """Of the requests' time. With less, as when connections are reused, the latencies hold as is."""
 FOR_CPU, FOR_WORKER, FOR_TURN = "waiting for a CPU", "waiting for a worker", "waiting for its turn"
 CPU, DISK, WAITING = "CPU", "disk", "waiting"
-"""These six are the categories of `Route.time_shares`. Any other names a server."""
+"""These six are the categories of `Route.time_shares`. Any other is a server or a phase."""
 QUEUES = FOR_CPU, FOR_WORKER, FOR_TURN
 _PART_SEPARATOR = ", handler "
 _NOT_SEEN = "not seen"
@@ -94,6 +94,13 @@ class Route:
         return self.divide()
 
     @property
+    def mean(self) -> float:
+        """The total of its `table`, which is costly to make; 0 without requests."""
+        histogram = self.histogram
+        seconds = sum(histogram.clamp(each) * count for each, count in histogram.durations())
+        return seconds / max(1, histogram.count)
+
+    @property
     def error_share(self) -> float:
         """The share of the responses that are errors."""
         return self.errors / self.count if self.count else 0.0
@@ -129,6 +136,8 @@ class Traffic:
     explain: Callable[[], Sequence[Request]] = field(default=tuple, compare=False, repr=False)
     seconds: float = 0.0
     """The length of all intervals."""
+    is_from_clients: bool = False
+    """Whether kvtop's stress clients have timed the requests. Otherwise the kernel has."""
 
     @property
     def requests(self) -> Sequence[Request]:
@@ -163,12 +172,17 @@ def whole_route(name: str) -> str:
 
 def served_traffic(state: RunState, start: float = -inf) -> Traffic | None:
     """Return all requests since a time, or None if the target has served none."""
-    return measure_traffic(state, start, inf) if state.serves_requests else None
+    return measure_traffic(state, start, inf) if state.has_routes else None
 
 
 def traffic_in(state: RunState, scope: Scope) -> Traffic | None:
     """Return the requests of a scope, the newest included; None if none was traced."""
     start, end = scope.span(-inf, state.newest)
+    if state.info.has_cluster:  # Its window starts at a fault, wherever that is in an interval.
+        earlier = (
+            each for each in reversed(state.served.items) if each.time - each.interval < start
+        )
+        start = next((each.time for each in earlier), start)
     # An interval that ends where the window starts is of the time before it.
     return measure_traffic(state, nextafter(start, inf), end if scope.range else inf)
 
@@ -213,6 +227,7 @@ def measure_traffic(state: RunState, start: float, end: float) -> Traffic | None
         traced_share=min(1.0, traced_seconds / seconds) if seconds > 0 else 0.0,
         explain=explain,
         seconds=seconds,
+        is_from_clients=state.info.has_cluster,
     )
 
 
@@ -299,6 +314,8 @@ def _add_up(
 
 
 def _category(row: Row, reason: Reason) -> str:
+    if row.phase in STORE_PHASES:
+        return row.phase.value
     if row.hops and not reason.is_between_calls:
         return row.hops[-1].server
     if row.phase is Phase.QUEUED:

@@ -42,6 +42,7 @@ class Statistic(Enum):
     """Which of a route's latencies is quoted."""
 
     P50 = auto()
+    MEAN = auto()
     P99 = auto()
     MAX = auto()
     UNANSWERED = auto()
@@ -96,6 +97,12 @@ class SlowRoute:
         if seconds is None:
             return self
         return replace(self, latency=RouteLatency(self.latency.statistic, seconds))
+
+    def with_mean(self) -> SlowRoute:
+        """Return it with its table's total in place of a median, which rows do not add up to."""
+        if self.latency.statistic is not Statistic.P50:
+            return self
+        return replace(self, latency=RouteLatency(Statistic.MEAN, self.table.total.mean))
 
     @property
     def reason(self) -> Reason | None:

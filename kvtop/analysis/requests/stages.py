@@ -1,7 +1,6 @@
-"""A request as a sequence of stages, whether the kernel or our cluster timed it.
+"""A request as a sequence of stages, whether the kernel or our Raft store timed it.
 
-The kernel says for each `Stage` of a server's `Request` which `Phase` it was in, and which `Work`
-it depended on. A `ClusterStage` has the stalls that delayed it instead, each as a `Cause`.
+Each `Stage` of a `Request` says which `Phase` it was in, and which `Work` it depended on.
 """
 
 from __future__ import annotations
@@ -20,9 +19,6 @@ from kvtop.model.events import (
     StepState,
     ThreadState,
 )
-
-QUEUED = "queued"
-"""The name of the stage in which a request waits for the same client's previous request."""
 
 
 class Phase(StrEnum):
@@ -49,10 +45,37 @@ class Phase(StrEnum):
     """The client does not take the response."""
     UNKNOWN = "not attributed"
 
+    # The way of a request through our Raft store.
+    BACKLOG = "backlog"
+    """It is due, but its client is stalled or still waits for the previous one."""
+    NO_LEADER = "no leader"
+    RETRY = "failed attempts"
+    TO_LEADER = "to the leader"
+    """From its client's call until the leader passes its batch to Raft."""
+    REPLICATION = "replication"
+    """Until a majority has its entry on disk."""
+    READ_INDEX = "ReadIndex"
+    """Until a majority has confirmed that the leader still leads."""
+    APPLY = "apply and reply"
+    READ = "read and reply"
+
     @property
     def is_for_others(self) -> bool:
         """Whether the work is not the request's own."""
         return self in (Phase.QUEUED, Phase.BLOCKED, Phase.AWAITING_TURN)
+
+
+STORE_PHASES = (
+    Phase.BACKLOG,
+    Phase.NO_LEADER,
+    Phase.RETRY,
+    Phase.TO_LEADER,
+    Phase.REPLICATION,
+    Phase.READ_INDEX,
+    Phase.APPLY,
+    Phase.READ,
+)
+"""In the order in which a request passes them."""
 
 
 class Work(NamedTuple):
@@ -73,6 +96,8 @@ class Work(NamedTuple):
     """The calls of that other request which lead to the thread."""
     is_ambiguous: bool = False
     """Whether the thread computed while it also had a request of another route."""
+    stall: StallKind | None = None
+    """What a process of our Raft store has reported about this time."""
 
 
 class RequestThread(Struct, frozen=True):
@@ -98,29 +123,7 @@ class Call(NamedTuple):
     """Whether the server's own request was seen, and so the calls that it made in turn."""
 
 
-class Cause(Struct, frozen=True):
-    """A period in which one process was stalled for a known reason."""
-
-    kind: StallKind
-    process: str
-    """The label of the stalled process, such as "node2"."""
-    began: float
-    ended: float
-    reasons: tuple[Cause, ...] = ()
-    """For an election: the stalls that kept the old leader from sending heartbeats."""
-
-    @property
-    def seconds(self) -> float:
-        """The duration."""
-        return self.ended - self.began
-
-    def clip(self, began: float, ended: float) -> Cause:
-        """Return the part that lies within a time range."""
-        began, ended = max(began, self.began), min(ended, self.ended)
-        return Cause(self.kind, self.process, began, ended)
-
-
-class _BaseStage(Struct, frozen=True):
+class Stage(Struct, frozen=True):
     """One part of a request's latency. Each stage begins where the previous one ended."""
 
     name: str
@@ -128,6 +131,13 @@ class _BaseStage(Struct, frozen=True):
     """The label of the process that it waited for; empty if unknown."""
     began: float
     ended: float
+    phase: Phase
+    work: Work
+    hops: tuple[Hop, ...] = ()
+    """The request's own calls that were in progress, outermost first."""
+    pid: int = 0
+    thread: int = 0
+    """The thread that had the request, and its process. Both are 0 if none had."""
 
     @property
     def seconds(self) -> float:
@@ -135,31 +145,23 @@ class _BaseStage(Struct, frozen=True):
         return self.ended - self.began
 
 
-class Stage(_BaseStage, frozen=True):
-    """A stage that the kernel has timed."""
-
-    phase: Phase
-    work: Work
-    hops: tuple[Hop, ...]
-    """The request's own calls that were in progress, outermost first."""
-    pid: int
-    thread: int
-    """The thread that had the request, and its process. Both are 0 if none had."""
-
-
-class ClusterStage(_BaseStage, frozen=True):
-    """A stage that the clients and the nodes of our cluster have timed."""
-
-    causes: tuple[Cause, ...] = ()
-    """They are in order and do not overlap. The time between them is unexplained."""
-
-
-class _BaseRequest(Struct, frozen=True):
+class Request(Struct, frozen=True, weakref=True):
     """A request, with at least one stage."""
 
     client: str
     """The label of the process that measured it."""
-    stages: tuple[_BaseStage, ...]
+    stages: tuple[Stage, ...]
+    name: str
+    """Its route."""
+    is_unanswered: bool = False
+    calls: tuple[Call, ...] | None = None
+    """None if they were not counted."""
+    status: str = ""
+    """Such as "200"; empty if unknown."""
+    writes: int = 0
+    """How many the response took; 0 if unknown."""
+    client_seconds: float = 0.0
+    """The part of its time that is not counted as latency, because the client was slow."""
 
     @property
     def began(self) -> float:
@@ -177,58 +179,7 @@ class _BaseRequest(Struct, frozen=True):
         return self.ended - self.began
 
 
-class Request(_BaseRequest, frozen=True, weakref=True):
-    """A request to any server, which the kernel has timed."""
-
-    stages: tuple[Stage, ...]
-    name: str
-    """Its route."""
-    is_unanswered: bool
-    calls: tuple[Call, ...] | None
-    """None if they were not counted."""
-    status: str
-    """Such as "200"; empty if unknown."""
-    writes: int
-    """How many the response took; 0 if unknown."""
-    client_seconds: float
-    """The part of its time that is not counted as latency, because the client was slow."""
-
-
-class ClusterRequest(_BaseRequest, frozen=True):
-    """A read or a write of one of our cluster's clients."""
-
-    stages: tuple[ClusterStage, ...]
-    is_write: bool
-
-    @property
-    def name(self) -> str:
-        """Either "read" or "write"."""
-        return "write" if self.is_write else "read"
-
-    @property
-    def longest_stage(self) -> ClusterStage:
-        """The stage that took the most time."""
-        return max(self.stages, key=lambda stage: stage.seconds)
-
-    @property
-    def longest_stage_title(self) -> str:
-        """That stage's name, and its process unless that is the client: "majority node2"."""
-        stage = self.longest_stage
-        if stage.process in ("", self.client):
-            return stage.name
-        return f"{stage.name} {stage.process}"
-
-    @property
-    def causes(self) -> Iterable[Cause]:
-        """The causes of all stages, in order."""
-        return (cause for stage in self.stages for cause in stage.causes)
-
-
-AnyRequest = Request | ClusterRequest
-"""What the list of the slowest requests and a waterfall can show."""
-
-
-def total_duration(periods: Iterable[Cause | _BaseStage | _BaseRequest]) -> float:
+def total_duration(periods: Iterable[Stage | Request]) -> float:
     """Return the sum of some durations, in seconds."""
     return sum(period.seconds for period in periods)
 

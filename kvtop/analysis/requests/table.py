@@ -21,8 +21,16 @@ from msgspec.structs import replace
 
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.native_work import NativeWork
-from kvtop.analysis.requests.stages import Call, Phase, Request, Stage, Work, total_duration
-from kvtop.model.events import Hop, ThreadState
+from kvtop.analysis.requests.stages import (
+    STORE_PHASES,
+    Call,
+    Phase,
+    Request,
+    Stage,
+    Work,
+    total_duration,
+)
+from kvtop.model.events import Hop, StallKind, ThreadState
 from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.languages.java import SAFEPOINT_THREAD
 from kvtop.model.profile.runtime_frames import COLLECTOR_THREADS
@@ -74,6 +82,8 @@ class Reason:
     """Whether it is the caller's own time for a repeated call: on a CPU, or waiting for one."""
     thread_name: str = field(default="", compare=False)
     """Empty if the thread is the request's own."""
+    stall: StallKind | None = None
+    """In our Raft store. ``process`` is then empty, unless one has most of the time."""
     function: AppFunction | None = None
     """This and the next four come from `kvtop.analysis.requests.functions`."""
     share_of_function: float = field(default=1.0, compare=False)
@@ -89,6 +99,8 @@ class Reason:
     @property
     def key(self) -> Hashable:
         """What tells it from the other reasons of its row, whatever its times and functions are."""
+        if self.stall is not None:
+            return self.stall
         hops = _names(self.hops)
         return self.state, self.process, hops, self.is_garbage_collection, self.is_between_calls
 
@@ -97,7 +109,7 @@ class Reason:
         """Whether it says more than the name of its row does."""
         if self.is_garbage_collection or self.state is ThreadState.UNOBSERVED:
             return False
-        return bool(self.hops) or self.state is not ThreadState.UPSTREAM
+        return bool(self.hops or self.stall) or self.state is not ThreadState.UPSTREAM
 
     @property
     def is_safepoint(self) -> bool:
@@ -171,6 +183,11 @@ class Row:
     def main_reason(self, is_tail: bool = False) -> Reason | None:
         """Return the reason with the most time, in the mean or in the slowest requests."""
         return max(self.reasons, key=lambda reason: reason.times.of(is_tail), default=None)
+
+    def has_part_for(self, reason: Reason) -> bool:
+        """Return False for the plain messages of our store, except for those that replicate."""
+        is_plain = self.phase in STORE_PHASES and reason.stall is None
+        return not is_plain or self.phase is Phase.REPLICATION
 
     @property
     def is_for_others(self) -> bool:
@@ -280,6 +297,7 @@ class _ReasonKey(Struct, frozen=True):
     hops: tuple[tuple[str, str], ...]
     is_garbage_collection: bool
     is_between_calls: bool
+    stall: StallKind | None = None
 
 
 class _Part(Struct, frozen=True):
@@ -440,6 +458,9 @@ def _row_key(request: Request, stage: Stage) -> _RowKey:
 
 def _reason_key(stage: Stage) -> _ReasonKey:
     work = stage.work
+    if work.stall is not None or stage.phase in STORE_PHASES:
+        # Whichever node is first completes a majority, so a row for each would say little.
+        return _ReasonKey(work.state, "", (), False, False, work.stall)
     is_collector = _is_collector(work)
     state = ThreadState.ON_CPU if is_collector else work.state
     is_between_calls = stage.phase is Phase.BETWEEN_CALLS
@@ -573,12 +594,13 @@ def _reason(key: _ReasonKey, total: _Sum) -> Reason:
     work = max(stages, key=lambda stage: stage.seconds).work
     return Reason(
         key.state,
-        key.process,
+        key.process or _mostly(stages, lambda work: work.process),
         total.times,
         work.hops,
         key.is_garbage_collection,
         key.is_between_calls,
         work.thread_name,
+        key.stall,
         stages=stages,
     )
 

@@ -1,4 +1,4 @@
-"""Joins the traces of clients, the leader and followers into complete requests.
+"""Joins the traces of our Raft store's clients, leader and followers into requests.
 
 Each process reports only its own view. A client knows when it sent a request and got the response.
 The leader knows when it received the batch with that request, reached a quorum and answered. All
@@ -9,34 +9,41 @@ from __future__ import annotations
 
 from bisect import bisect_right, insort
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from enum import Enum, auto
+from weakref import WeakKeyDictionary
 
 from msgspec import Struct
-from msgspec.structs import replace
 
-from kvtop.analysis.requests.stages import (
-    QUEUED,
-    Cause,
-    ClusterRequest,
-    ClusterStage,
-    total_duration,
-)
+from kvtop.analysis.requests.stages import Phase, Request, Stage, Work
 from kvtop.model.events import (
+    GET,
+    PUT,
+    STALL_NAMES,
     ClientRequest,
     LeaderBatch,
     RequestTrace,
     Stall,
     StallCause,
     StallKind,
+    StepState,
     ThreadState,
 )
+from kvtop.model.state.run_state import RunState
 
-MIN_ELECTION_TIMEOUT = 0.25
-"""No follower starts an election sooner than this many seconds after the last heartbeat."""
-MAX_GAP_WITHIN_STALL = 0.01
-"""Stalls that are closer together leave the event loop no time to send a heartbeat."""
+MAX_REPORT_DELAY_SECONDS = 3.0
+"""Processes report their part of a request at most this much earlier or later than the client."""
 
+_STATES: dict[StallKind, StepState] = {
+    ThreadState.STOPPED: ThreadState.STOPPED,
+    ThreadState.RUNNABLE: ThreadState.RUNNABLE,
+    ThreadState.DISK: ThreadState.DISK,
+    ThreadState.GIL: ThreadState.LOCK,
+    StallCause.BLOCKED: ThreadState.KERNEL,
+    StallCause.NETWORK: ThreadState.UPSTREAM,
+    StallCause.HEARTBEAT: ThreadState.IDLE,
+}
+"""During any other stall, the event loop computes."""
 _PRECEDENCE = (
     # A process that cannot run also appears to wait for everything below.
     ThreadState.STOPPED,
@@ -51,6 +58,7 @@ _PRECEDENCE = (
     StallCause.CODE,
     StallCause.BLOCKED,
     StallCause.NETWORK,
+    StallCause.HEARTBEAT,
 )
 """Where the stalls of one resource overlap, the first of these is taken as the cause."""
 
@@ -59,6 +67,7 @@ class _Part(Enum):
     EVENT_LOOP = auto()
     WORKER_THREAD = auto()
     NETWORK = auto()
+    UNSENT_ENTRIES = auto()
 
 
 class _Resource(Struct, frozen=True):
@@ -77,27 +86,40 @@ class _BatchedRange(Struct, frozen=True):
     batch: LeaderBatch
 
 
+class _Delay(Struct, frozen=True):
+    """A period in which one process was stalled."""
+
+    kind: StallKind
+    process: str
+    began: float
+    ended: float
+
+    def clip(self, began: float, ended: float) -> _Delay:
+        """Return the part that lies within a time range."""
+        return _Delay(self.kind, self.process, max(began, self.began), min(ended, self.ended))
+
+
 class _Timeline:
-    """Causes that are in order and do not overlap."""
+    """Delays that are in order and do not overlap."""
 
-    def __init__(self, causes: Iterable[Cause] = ()) -> None:
-        """Add causes in order. Where they overlap, the one that is added first wins."""
-        self.causes: list[Cause] = []
-        for cause in causes:
-            self._fill_gaps(cause)
+    def __init__(self, delays: Iterable[_Delay] = ()) -> None:
+        """Add delays in order. Where they overlap, the one that is added first wins."""
+        self.delays: list[_Delay] = []
+        for delay in delays:
+            self._fill_gaps(delay)
 
-    def between(self, began: float, ended: float) -> list[Cause]:
-        """Return the parts of the causes that lie within a time range."""
+    def between(self, began: float, ended: float) -> list[_Delay]:
+        """Return the parts of the delays that lie within a time range."""
         clipped = []
-        first = bisect_right(self.causes, began, key=lambda cause: cause.ended)
-        for index in range(first, len(self.causes)):
-            cause = self.causes[index]
-            if cause.began >= ended:
+        first = bisect_right(self.delays, began, key=lambda delay: delay.ended)
+        for index in range(first, len(self.delays)):
+            delay = self.delays[index]
+            if delay.began >= ended:
                 break
-            clipped.append(cause.clip(began, ended))
+            clipped.append(delay.clip(began, ended))
         return clipped
 
-    def _fill_gaps(self, new: Cause) -> None:
+    def _fill_gaps(self, new: _Delay) -> None:
         position = new.began
         for existing in self.between(new.began, new.ended):
             if existing.began > position:
@@ -106,14 +128,44 @@ class _Timeline:
         if new.ended > position:
             self._insert(new.clip(position, new.ended))
 
-    def _insert(self, new: Cause) -> None:
-        insort(self.causes, new, key=lambda cause: cause.began)
+    def _insert(self, new: _Delay) -> None:
+        insort(self.delays, new, key=lambda delay: delay.began)
+
+
+_JOINED = WeakKeyDictionary[RunState, dict[tuple[str, float], list[Request]]]()
+"""By a client's label and the time of its report, once all other reports about it have arrived."""
+
+
+def store_requests(state: RunState, start: float, end: float) -> list[Request]:
+    """Return the traced requests to our Raft store that ended in a time range."""
+    traces = state.requests.items
+    if not traces:
+        return []
+    joined = _JOINED.setdefault(state, {})
+    for forgotten in [key for key in joined if key[1] < traces[0].time]:
+        del joined[forgotten]
+    latest = end + MAX_REPORT_DELAY_SECONDS
+    reports = [trace for trace in traces if trace.requests and start <= trace.time <= latest]
+    requests = [each for trace in reports for each in joined.get((trace.label, trace.time), ())]
+    if new := [trace for trace in reports if (trace.label, trace.time) not in joined]:
+        earliest = min(each.began for trace in new for each in trace.requests)
+        first, last = earliest - MAX_REPORT_DELAY_SECONDS, new[-1].time + MAX_REPORT_DELAY_SECONDS
+        pids = {target.label: target.pid for target in state.all_targets.values()}
+        index = TraceIndex([trace for trace in traces if first <= trace.time <= last], pids)
+        for trace in new:
+            own = list(filter(None, (index.join(trace.label, each) for each in trace.requests)))
+            requests += own
+            if trace.time + MAX_REPORT_DELAY_SECONDS < traces[-1].time:
+                joined[trace.label, trace.time] = own
+    return [request for request in requests if start <= request.ended <= end]
 
 
 class TraceIndex:
     """Looks up the leader's side of a request, and which process was stalled at what time."""
 
-    def __init__(self, traces: Sequence[RequestTrace]) -> None:
+    def __init__(self, traces: Sequence[RequestTrace], pids: Mapping[str, int]) -> None:
+        """``pids`` are those of the processes, by label."""
+        self._pids = pids
         self._batches = _index_batches(traces)
         self._stalls = _index_stalls(traces)
         self._responses = sorted(
@@ -125,31 +177,32 @@ class TraceIndex:
             for stall in trace.stalls
             if stall.kind is StallCause.NO_LEADER
         ]
-        self._reported_until = {trace.label: trace.time for trace in traces}
 
-    def leader_at(self, time: float) -> str:
+    def join(self, client: str, request: ClientRequest) -> Request | None:
+        """Return a client's request with its stages; None if it says nothing about the store."""
+        if not request.began <= request.sent_at < request.ended:
+            return None
+        if request.retry_reason and not self._leader_at(request.began):
+            return None  # It was sent before the cluster's first election.
+        batched = self._find_batch(request)
+        if batched is None and request.is_typical and not request.retry_reason:
+            return None  # Others like it have been traced in full.
+        leader = self._leader_at(request.ended) if batched is None else batched.leader
+        stages = list(self._before_last_attempt(client, leader, request))
+        if batched is None:
+            span = request.sent_at, request.ended
+            stages += self._stages(Phase.UNKNOWN, "", span, _path_between(leader, client))
+        else:
+            stages += self._through_leader(client, leader, request, batched.batch)
+        return Request(client, tuple(stages), PUT if request.write else GET)
+
+    def _leader_at(self, time: float) -> str:
         """Return the last node that answered a request before a time, or "" if none had."""
         index = bisect_right(self._responses, time, key=lambda response: response[0])
         if index == 0:
             return ""
         _, leader = self._responses[index - 1]
         return leader
-
-    def join(self, client: str, request: ClientRequest) -> ClusterRequest:
-        """Return a client's request with its stages and their causes."""
-        batched = self._find_batch(request)
-        leader = self.leader_at(request.ended) if batched is None else batched.leader
-        stages = []
-        if request.retry_reason:
-            stages.append(self._retry_stage(client, leader, request))
-        elif request.sent_at > request.began:
-            path = _path_between(leader, client)
-            stages.append(self._stage(QUEUED, "", request.began, request.sent_at, path))
-        if batched is None:
-            stages.append(self._opaque_stage(client, leader, request))
-        else:
-            stages += self._leader_stages(client, leader, request, batched.batch)
-        return ClusterRequest(client, tuple(stages), request.write)
 
     def _find_batch(self, request: ClientRequest) -> _BatchedRange | None:
         ranges = self._batches.get((request.port, request.write), [])
@@ -162,80 +215,65 @@ class TraceIndex:
         # Ports are reused, so the same number may belong to an earlier connection.
         return batched if request.sent_at <= batched.batch.answered_at <= request.ended else None
 
-    def _leader_stages(
+    def _before_last_attempt(
+        self, client: str, leader: str, request: ClientRequest
+    ) -> Iterator[Stage]:
+        began, ended = span = request.began, request.sent_at
+        if not request.retry_reason:
+            # The client's previous request is under way meanwhile.
+            path = *_path_between(leader, client), _Resource(leader, _Part.UNSENT_ENTRIES)
+            return self._stages(Phase.BACKLOG, "", span, path)
+        old_leader = self._leader_at(began)
+        has_election = any(began < each.ended and each.began < ended for each in self._elections)
+        if has_election or old_leader != leader:
+            # If nobody has stopped the old leader, these say why its heartbeats were missed.
+            lost = _Resource(old_leader, _Part.EVENT_LOOP), _Resource(old_leader, _Part.NETWORK)
+            return self._stages(Phase.NO_LEADER, "", span, lost)
+        return self._stages(Phase.RETRY, "", span, _path_between(leader, client))
+
+    def _through_leader(
         self, client: str, leader: str, request: ClientRequest, batch: LeaderBatch
-    ) -> Iterator[ClusterStage]:
+    ) -> Iterator[Stage]:
         """Yield the stages from sending to the response, for a request whose batch is known."""
         voter = batch.completed_by
         client_path = _path_between(leader, client)
         quorum_path = _path_between(voter, leader)
         if request.write:
             quorum_path.insert(0, _Resource(voter, _Part.WORKER_THREAD))  # It calls fdatasync.
-        leader_loop = [_Resource(leader, _Part.EVENT_LOOP)]
+            quorum_path.insert(0, _Resource(leader, _Part.UNSENT_ENTRIES))
+        quorum = Phase.REPLICATION if request.write else Phase.READ_INDEX
         milestones = (
-            ("to the leader", leader, batch.received_at, client_path),
-            ("majority", voter, batch.quorum_at, quorum_path),
-            ("apply" if request.write else "read", leader, batch.answered_at, leader_loop),
-            ("response", client, request.ended, client_path),
+            (Phase.TO_LEADER, leader, batch.received_at, client_path),
+            (quorum, voter, batch.quorum_at, quorum_path),
+            (Phase.APPLY if request.write else Phase.READ, leader, request.ended, client_path),
         )
         began = request.sent_at
-        for name, process, reached_at, resources in milestones:
+        for phase, process, reached_at, resources in milestones:
             ended = min(max(began, reached_at), request.ended)
-            yield self._stage(name, process, began, ended, resources)
+            yield from self._stages(phase, process, (began, ended), resources)
             began = ended
 
-    def _opaque_stage(self, client: str, leader: str, request: ClientRequest) -> ClusterStage:
-        """Return a single stage from sending to the response, if the batch was not reported."""
-        path = _path_between(leader, client)
-        stage = self._stage("cluster", leader, request.sent_at, request.ended, path)
-        if request.ended > self._reported_until.get(leader, 0.0):
-            return stage  # The leader's report may still arrive.
-        if any(cause.process == leader for cause in stage.causes):
-            return stage
-        # A leader reports its slowest batches, so this request must have been quick there.
-        return replace(stage, name="outside the leader", process=client)
+    def _stages(
+        self, phase: Phase, process: str, span: tuple[float, float], resources: Iterable[_Resource]
+    ) -> Iterator[Stage]:
+        """Divide a phase by the stalls of some resources. Earlier resources take precedence."""
+        position, ended = span
+        delays = (each for resource in resources for each in self._stalls[resource].between(*span))
+        waiting = Work(ThreadState.UPSTREAM, process)
+        for delay in _Timeline(delays).delays:
+            if delay.began > position:
+                yield Stage(phase.value, process, position, delay.began, phase, waiting)
+            name, work = f"{phase.value}: {STALL_NAMES[delay.kind]}", self._work_during(delay)
+            yield Stage(name, delay.process, delay.began, delay.ended, phase, work)
+            position = delay.ended
+        if ended > position:
+            yield Stage(phase.value, process, position, ended, phase, waiting)
 
-    def _retry_stage(self, client: str, leader: str, request: ClientRequest) -> ClusterStage:
-        """Return the stage that covers all failed attempts of a request."""
-        began, ended = request.began, request.sent_at
-        old_leader = self.leader_at(began)
-        elections = [
-            election
-            for election in self._elections
-            if began < election.ended and election.began < ended
-        ]
-        if old_leader == leader and not elections:
-            return self._stage("retry", "", began, ended, _path_between(leader, client))
-        reasons = self._why_leader_was_lost(old_leader, elections[0]) if elections else ()
-        cause = Cause(StallCause.NO_LEADER, old_leader, began, ended, reasons=reasons)
-        return ClusterStage("no leader", old_leader, began, ended, (cause,))
-
-    def _why_leader_was_lost(self, leader: str, election: Stall) -> tuple[Cause, ...]:
-        """Return the main kind of stall after a leader's last heartbeat, or else packet loss."""
-        last_heartbeat = election.began
-        deadline = last_heartbeat + MIN_ELECTION_TIMEOUT
-        by_kind = defaultdict[StallKind, list[Cause]](list)
-        for run in _group_adjacent(self._stalls[_Resource(leader, _Part.EVENT_LOOP)].causes):
-            if run[0].began < deadline and run[-1].ended > last_heartbeat:
-                for cause in run:
-                    by_kind[cause.kind].append(cause)
-        longest = max(by_kind.values(), key=total_duration, default=[])
-        if total_duration(longest) > MIN_ELECTION_TIMEOUT / 2:
-            return tuple(longest)
-        network = self._stalls[_Resource(leader, _Part.NETWORK)]
-        return tuple(network.between(last_heartbeat, election.ended))
-
-    def _stage(
-        self, name: str, process: str, began: float, ended: float, resources: Iterable[_Resource]
-    ) -> ClusterStage:
-        """Return a stage with the stalls of some resources. Earlier resources take precedence."""
-        causes = []
-        for resource in resources:
-            for cause in self._stalls[resource].between(began, ended):
-                # Both ends of a connection see its packet loss. Name the one that was waited for.
-                is_network = resource.part is _Part.NETWORK
-                causes.append(replace(cause, process=process) if is_network else cause)
-        return ClusterStage(name, process, began, ended, tuple(_Timeline(causes).causes))
+    def _work_during(self, delay: _Delay) -> Work:
+        """Name the thread only if it computes: other stacks would repeat what the stall says."""
+        state = _STATES.get(delay.kind, ThreadState.ON_CPU)
+        pid = self._pids.get(delay.process, 0) if state is ThreadState.ON_CPU else 0
+        return Work(state, delay.process, pid, thread=pid, stall=delay.kind)
 
 
 def _path_between(server: str, caller: str) -> list[_Resource]:
@@ -261,31 +299,22 @@ def _index_batches(traces: Iterable[RequestTrace]) -> dict[tuple[int, bool], lis
 
 
 def _index_stalls(traces: Iterable[RequestTrace]) -> defaultdict[_Resource, _Timeline]:
-    by_resource = defaultdict[_Resource, list[Cause]](list)
+    by_resource = defaultdict[_Resource, list[_Delay]](list)
     for trace in traces:
         for stall in trace.stalls:
             if stall.kind is not StallCause.NO_LEADER:
-                cause = Cause(stall.kind, trace.label, stall.began, stall.ended)
-                by_resource[_Resource(trace.label, _stalled_part(stall))].append(cause)
+                delay = _Delay(stall.kind, trace.label, stall.began, stall.ended)
+                by_resource[_Resource(trace.label, _stalled_part(stall))].append(delay)
     timelines = defaultdict[_Resource, _Timeline](_Timeline)
-    for resource, causes in by_resource.items():
-        causes.sort(key=lambda cause: _PRECEDENCE.index(cause.kind))
-        timelines[resource] = _Timeline(causes)
+    for resource, delays in by_resource.items():
+        delays.sort(key=lambda delay: _PRECEDENCE.index(delay.kind))
+        timelines[resource] = _Timeline(delays)
     return timelines
 
 
 def _stalled_part(stall: Stall) -> _Part:
     if stall.kind is StallCause.NETWORK:
         return _Part.NETWORK
+    if stall.kind is StallCause.HEARTBEAT:
+        return _Part.UNSENT_ENTRIES
     return _Part.EVENT_LOOP if stall.on_event_loop else _Part.WORKER_THREAD
-
-
-def _group_adjacent(causes: Iterable[Cause]) -> list[list[Cause]]:
-    """Group ordered causes into runs without a pause between them."""
-    runs: list[list[Cause]] = []
-    for cause in causes:
-        if runs and cause.began - runs[-1][-1].ended <= MAX_GAP_WITHIN_STALL:
-            runs[-1].append(cause)
-        else:
-            runs.append([cause])
-    return runs

@@ -29,10 +29,12 @@ from kvtop.widgets.processes import ProcessesPane
 from kvtop.widgets.routes import RoutesPane
 from kvtop.widgets.samples import open_label
 from kvtop.widgets.source_preview import SourcePreview
+from kvtop.widgets.time_labels import outdated_by
 from kvtop.widgets.toolkit.border import Label, key_label, text_label
 from kvtop.widgets.toolkit.pane import Pane
 from kvtop.widgets.tracks import is_live
 from kvtop.widgets.viewer import RunViewer
+from kvtop.workload.tuning import Tuning
 
 DashboardPane = Pane | LiveFlamegraph
 _HEADER_LINES = _FOOTER_LINES = 1
@@ -85,14 +87,21 @@ class DashboardScreen(ProfileScreen):
             shown=_ALL_NUMBERS,
         ),
         Key("h", "fault('h')", "Plant a CPU hotspot in the selected node, or remove it", "hotspot"),
+        Key("T", "tune", "Change a setting of the store, such as group commit", "tune"),
         Key("x", "fault('x')", "Kill the selected node, or start it again"),
         Key("p", "fault('p')", "Pause the selected node, or resume it"),
         Key("n", "fault('n')", "Cut the selected node off from its peers, or heal the partition"),
         Key("d", "fault('d')", "Slow down the selected node's disk, or restore it"),
         Key("X", "fault('X')", "Kill and restart the selected node"),
-        Key("P", "toggle_processes", "Switch between a server's requests and its processes"),
+        Key("P", "toggle_processes", "Switch between the requests by route and the processes"),
     )
-    DEFAULT_CSS = "DashboardScreen { overflow: hidden; & > .placed { position: absolute; } }"
+    DEFAULT_CSS = """
+    DashboardScreen {
+        overflow: hidden;
+        & > .placed { position: absolute; }
+        & > .old { text-opacity: 50%; }
+    }
+    """
     viewer: RunViewer
 
     def __init__(self, viewer: RunViewer) -> None:
@@ -115,8 +124,8 @@ class DashboardScreen(ProfileScreen):
         """What was selected when the user paused, and the panes that were visible."""
         self.maximized_slot: Slot | None = None
         self._regions: dict[DashboardPane, Region] = {}
-        self._prefers_processes = False
-        """Whether the user chose to see a server's processes in place of its requests."""
+        self._prefers_processes = viewer.state.info.has_cluster
+        """Whether a server's processes, or a cluster's nodes, stand in place of its requests."""
         self._target_rows = 1
         """The most rows that the targets pane has needed. It never shrinks, so nothing jumps."""
 
@@ -171,7 +180,7 @@ class DashboardScreen(ProfileScreen):
     def _targets_pane(self) -> DashboardPane:
         if self.output.lines:
             return self.output
-        if self.state.serves_requests and not self._prefers_processes:
+        if self.state.has_routes and not self._prefers_processes:
             return self.routes
         return self.targets
 
@@ -192,7 +201,10 @@ class DashboardScreen(ProfileScreen):
         if self.state.serves_requests:
             rows = max(rows, self.routes.rows_needed())
         self._target_rows = max(self._target_rows, rows)
-        return dashboard_layout(width, height, self._target_rows, self.cluster is None)
+        is_own_store = self.viewer.session.is_example or self.state.has_routes
+        return dashboard_layout(
+            width, height, self._target_rows, self.cluster is None or is_own_store
+        )
 
     def _place_panes(self) -> None:
         regions = {}
@@ -232,6 +244,9 @@ class DashboardScreen(ProfileScreen):
         if not self.header.is_mounted:
             return []
         self._place_panes()
+        is_old = bool(outdated_by(self.state, self.viewer.scope))
+        for pane in (self.perf_top, self.source, self.perf_stat, self.flamegraph):
+            pane.set_class(is_old, "old")
         panes: list[DashboardPane] = [self.header, *self._regions]
         if self.cluster is not None:
             # Even while it is hidden, it selects the node that keys and hints are about.
@@ -269,15 +284,31 @@ class DashboardScreen(ProfileScreen):
         else:
             self.viewer.inject(fault)
 
+    def action_tune(self) -> None:
+        """Ask which setting of the store to change, and change it."""
+        from kvtop.widgets.tuning import TuningScreen
+
+        session = self.viewer.session
+        if session.tuning is None:
+            self.notify("T tunes only kvtop's own store, and not with --readonly.", timeout=3)
+        else:
+            self.app.push_screen(TuningScreen(session.tuning), self._tune)
+
+    def _tune(self, tuning: Tuning | None) -> None:
+        if tuning is not None:
+            self.viewer.session.tune(tuning)
+
     @override
     def _offers(self, node: object, key: Key) -> bool:
+        if key.action == "tune":
+            return self.viewer.session.tuning is not None
         if key.action.startswith("fault("):
             return self.cluster is not None and self.cluster.offers_fault(key.key)
         return super()._offers(node, key)
 
     def action_toggle_processes(self) -> None:
         """Show a server's processes in place of its requests, or the requests again."""
-        if not self.state.serves_requests:
+        if not self.state.has_routes:
             return
         self._prefers_processes = not self._prefers_processes
         self._set_maximized(None if self.maximized_slot is None else Slot.TARGETS)

@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-from heapq import nlargest
+from collections.abc import Sequence
 from typing import ClassVar
 
+from msgspec.structs import replace
 from textual.app import ComposeResult
 from textual.widgets import Static
 from typing_extensions import override
 
-from kvtop.analysis.requests.attribution import measured_requests
-from kvtop.analysis.requests.blocking_thread import functions_during_stalls
-from kvtop.analysis.requests.cluster_stalls import MAX_REQUESTS, Explanation
-from kvtop.analysis.requests.stages import AnyRequest, Request
+from kvtop.analysis.requests.attribution import slowest_requests
+from kvtop.analysis.requests.stages import Request
 from kvtop.app.screens.base import PaneScreen
-from kvtop.diagnosis.model import Diagnosis, Kind
-from kvtop.diagnosis.wording.requests import describe_explanation, describe_slowest
+from kvtop.diagnosis.model import Diagnosis
+from kvtop.diagnosis.wording.headlines import describe_slowest
 from kvtop.model.profile.frames import Frame
 from kvtop.report.tables.routes import findings_about
 from kvtop.widgets.key_bar import KeyBar
@@ -48,8 +47,8 @@ class RequestsScreen(PaneScreen):
         """With a ``route``, only its requests are shown."""
         super().__init__(viewer)
         self._route = route
-        self._requests: list[AnyRequest] = []
-        self.explanation = Explanation()
+        self._requests: Sequence[Request] = ()
+        self._of_all_routes: Sequence[Request] = ()
         self._summary = Static(markup=False)
         self.waterfall = Waterfall(viewer)
         self.pane = self.table = RequestTable(viewer, self.waterfall)
@@ -81,7 +80,7 @@ class RequestsScreen(PaneScreen):
     @override
     def forget(self) -> None:
         super().forget()
-        self._requests, self.explanation = [], Explanation()
+        self._requests = self._of_all_routes = ()
         self.remove_class(_ZOOMED)
         self.set_focus(self.table)
 
@@ -89,26 +88,30 @@ class RequestsScreen(PaneScreen):
     def refresh_data(self) -> None:
         self.viewer.session.keep_details_fresh(self.viewer.scope)
         diagnosis = self.viewer.session.diagnosis(self.viewer.scope)
-        if self.table.awaits_items or diagnosis.requests is not self.explanation:
+        if self.table.awaits_items or diagnosis.requests is not self._of_all_routes:
             self._show(diagnosis)
 
     def _show(self, diagnosis: Diagnosis) -> None:
-        self.explanation = diagnosis.requests
+        self._of_all_routes = diagnosis.requests
         self._requests = self._slowest()
         self._summary.update(self._text(diagnosis))
-        self.table.show(self._requests, time_text(self.state, self.viewer.scope))
+        self.table.show(list(self._requests), self._time_text())
         if self.has_class(_ZOOMED) and not self._requests:
             self._toggle_zoom()  # Back to the table, because the waterfall is about to go.
         self.waterfall.display = bool(self._requests)
         self.show_hints()
 
-    def _slowest(self) -> list[AnyRequest]:
+    def _slowest(self) -> Sequence[Request]:
         if self._route is None:
-            return list(self.explanation.requests)
+            return self._of_all_routes
         # The slowest of all routes need not include any of this one.
-        measured = measured_requests(self.state, *shown_time(self.viewer))
-        own = (request for request in measured if request.name == self._route)
-        return nlargest(MAX_REQUESTS, own, key=lambda request: request.seconds)
+        return slowest_requests(self.state, *shown_time(self.viewer), self._route)
+
+    def _time_text(self) -> str:
+        """Name the window. That of a cluster includes its last fault, unlike the panes'."""
+        scope = self.viewer.scope
+        is_whole = self.state.info.has_cluster and self._route is None
+        return time_text(self.state, replace(scope, since=None) if is_whole else scope)
 
     @override
     def footer_label(self, key: Key) -> str:
@@ -122,22 +125,8 @@ class RequestsScreen(PaneScreen):
         findings = diagnosis.findings
         if not self._requests:
             return findings[0].sentences if findings and not self._route else diagnosis.pending
-        if isinstance(self._requests[0], Request):
-            about = findings_about(self._route, findings)
-            return about[0].headline if about else describe_slowest(self._requests[0])
-        start, end = self.viewer.scope.bounds(self.state.perf.last_time)
-        headline = describe_explanation(self.explanation).headline
-        if self.explanation.evidence is None or start is None or end is None:
-            return headline
-        # Prefer the dashboard's wording, which changes only when the cause does.
-        texts = (finding.headline for finding in findings if finding.kind is Kind.REQUESTS)
-        text = next(texts, headline)
-        ran = functions_during_stalls(self.state, self.explanation, start, end)
-        functions = ", ".join(
-            f"{item.function.symbol} {item.share:.0%} (usually {item.usual_share:.0%})"
-            for item in ran[:2]
-        )
-        return f"{text}\n{self.explanation.process} ran {functions}" if ran else text
+        about = findings_about(self._route, findings)
+        return about[0].headline if about else describe_slowest(self._requests[0])
 
     @override
     def open_selection(self) -> None:

@@ -72,7 +72,7 @@ class RouteScreen(PaneScreen):
         if key.key == "enter":
             function = self.table.function
             return "" if function is None else open_label(self.viewer, function.frame)
-        if key.label == "r" and not self.state.serves_requests:
+        if key.label == "r" and not self.state.has_routes:
             return ""  # Polls see no single request.
         return super().footer_label(key)
 

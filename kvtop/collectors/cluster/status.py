@@ -251,6 +251,8 @@ def from_report(name: str, report: NodeReport) -> NodeStatus:
         error=safe_text(report.failure, 200),
         fdatasync_seconds=report.fdatasync_seconds,
         leader_seconds=report.leader_seconds,
+        campaign_seconds=report.campaign_seconds,
+        first_commit_seconds=report.first_commit_seconds,
     )
 
 

@@ -13,6 +13,7 @@ from msgspec import Struct
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.command.parts import MIN_NOTABLE_SECONDS, RunAccount
 from kvtop.analysis.requests.slow_route import RouteLatency, SlowRoute, Statistic
+from kvtop.analysis.requests.stages import Request
 from kvtop.diagnosis.places import Place
 from kvtop.diagnosis.wording.outline import Locate
 from kvtop.diagnosis.wording.phrases import (
@@ -130,6 +131,12 @@ def total_text(route: SlowRoute, headline: str, is_slowest: bool) -> str:
     if name:
         return f"mean of {name}, the slowest route" if is_slowest else f"mean of {name}"
     return "mean request"
+
+
+def describe_slowest(request: Request) -> str:
+    """Return a line about the slowest measured request, which does not say whether it is slow."""
+    verb = "has waited" if request.is_unanswered else "took"
+    return f"The slowest request that was examined {verb} {duration_text(request.seconds)}"
 
 
 def titled(titles: Sequence[str], statements: Iterable[str]) -> list[str]:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import groupby, takewhile
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.command.parts import InChildren
@@ -71,7 +72,7 @@ class OutlineWriter(Struct, frozen=True):
         indent = "" if total else None
         rows += self._rows_of(parts, implied, indent, has_more=has_rest)
         if has_rest:
-            rows.append(self._row("└ " if total else "", rest, ["other"]))
+            rows.append(replace(self._row("└ " if total else "", rest, ["other"]), is_rest=True))
         return tuple(rows)
 
     def _rows_of(

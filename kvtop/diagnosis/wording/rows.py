@@ -8,7 +8,7 @@ from kvtop.analysis.requests.stages import Phase
 from kvtop.analysis.requests.table import Reason, Row
 from kvtop.diagnosis.units import percent
 from kvtop.diagnosis.wording.phrases import optional
-from kvtop.model.events import STEP_NAMES, Hop, ThreadState
+from kvtop.model.events import STEP_NAMES, Hop, StallCause, StallKind, ThreadState
 from kvtop.model.profile.request_labels import is_sql, shorten_request
 from kvtop.util.formatting import plural
 
@@ -23,6 +23,30 @@ _AWAITED = {
     ThreadState.THREAD: "another thread",
     ThreadState.TASK: "a timer or another task",
     ThreadState.CLIENT: "one client",
+}
+_STORE_ROWS = {
+    Phase.BACKLOG: "queued in its client",
+    Phase.NO_LEADER: "waiting for a new leader",
+    Phase.RETRY: "failed attempts",
+    Phase.TO_LEADER: "to the leader, and its queue",
+    Phase.REPLICATION: "replication to a majority",
+    Phase.READ_INDEX: "a majority confirms the leader (ReadIndex)",
+    Phase.APPLY: "apply and reply",
+    Phase.READ: "read and reply",
+}
+_STALLS: dict[StallKind, str] = {
+    ThreadState.DISK: "fdatasync",
+    ThreadState.RUNNABLE: "waiting for a CPU",
+    ThreadState.STOPPED: "a pause",
+    ThreadState.GIL: "waiting for the GIL",
+    StallCause.GC: "garbage collection",
+    StallCause.APPLY: "applying entries",
+    StallCause.SNAPSHOT: "a snapshot",
+    StallCause.CODE: "computing",
+    StallCause.BLOCKED: "a blocking call",
+    StallCause.LARGE: "a large value",
+    StallCause.NETWORK: "TCP retransmits",
+    StallCause.HEARTBEAT: "waiting for the next heartbeat",
 }
 _DOING: dict[ThreadState, str] = {state: name for state, name in STEP_NAMES.items()}  # noqa: C416
 
@@ -49,7 +73,7 @@ def row_title(row: Row) -> str:
             return f"queued in {server}" if server else "waiting for a worker"
         case Phase.BLOCKED | Phase.AWAITING_TURN:
             return f"waiting for {_awaited(row)}" + (f" in {server}" if server else "")
-    return Phase.UNKNOWN.value
+    return _STORE_ROWS.get(row.phase, Phase.UNKNOWN.value)
 
 
 def short_call_phrases(row: Row, with_count: bool) -> list[str]:
@@ -88,6 +112,10 @@ def row_phrase(row: Row, with_count: bool, max_length: int = MAX_REQUEST_LENGTH)
 
 def reason_phrase(row: Row, reason: Reason) -> str:
     """Return what the other side of a row does, without its function."""
+    if reason.stall is not None:
+        return stall_phrase(reason.stall, reason.process)
+    if row.phase is Phase.REPLICATION:
+        return "AppendEntries and its reply"
     doing = _reason_text(reason)
     if reason.is_between_calls:
         return f"between the calls, {doing}"
@@ -96,6 +124,12 @@ def reason_phrase(row: Row, reason: Reason) -> str:
     if row.phase is Phase.QUEUED:
         return f"the worker is {doing}"
     return f"another thread is {doing}" if row.phase is Phase.BLOCKED else doing
+
+
+def stall_phrase(kind: StallKind, process: str) -> str:
+    """Return ``fdatasync on node2``. Some stalls are the same, whichever process they hit."""
+    is_of_process = kind not in (ThreadState.RUNNABLE, StallCause.HEARTBEAT)
+    return _STALLS[kind] + (optional(" on ", process) if is_of_process else "")
 
 
 def _awaited(row: Row) -> str:

@@ -26,6 +26,7 @@ from msgspec.structs import replace
 from kvtop.formats.recording.past_threads import observations_since
 from kvtop.model.events import (
     Batch,
+    ClusterSettings,
     CollectorStatus,
     Event,
     FunctionLocation,
@@ -182,7 +183,7 @@ def _sticky_key(event: Event) -> object:
             return WaitSite, event.symbol, event.object, event.callee
         case FunctionLocation():
             return FunctionLocation, event.symbol, event.object
-        case TargetsChanged() | PipelineStats():
+        case TargetsChanged() | PipelineStats() | ClusterSettings():
             return type(event)
         case _:
             return None

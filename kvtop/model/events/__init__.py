@@ -29,13 +29,15 @@ from kvtop.model.events.activity import (
     ThreadActivity,
     UpstreamActivity,
 )
-from kvtop.model.events.cluster import NodeState, NodeStatus, StressStats
+from kvtop.model.events.cluster import ClusterSettings, NodeState, NodeStatus, StressStats
 from kvtop.model.events.exchanges import NamedThread, ObservedExchange, RequestObservations
 from kvtop.model.events.objects import ContainerGrowth, ObjectGrowth, TypeGrowth
 from kvtop.model.events.perf_names import EVENT_MODIFIERS, core_pmu_of, event_name, parse_event
 from kvtop.model.events.requests import (
+    GET,
     OTHER_ROUTES,
     PORT_PREFIX,
+    PUT,
     REQUEST_TRACER,
     STALL_NAMES,
     STEP_NAMES,
@@ -118,11 +120,13 @@ __all__ = [
     "BLOCKED",
     "ENOUGH_SAMPLES",
     "EVENT_MODIFIERS",
+    "GET",
     "MACHINE_COLLECTOR",
     "ON_CPU",
     "OTHER_ROUTES",
     "OTHER_THREADS",
     "PORT_PREFIX",
+    "PUT",
     "PYTHON_SAMPLER",
     "QUIET_THREADS",
     "REQUEST_TRACER",
@@ -137,6 +141,7 @@ __all__ = [
     "Batch",
     "ChildActivity",
     "ClientRequest",
+    "ClusterSettings",
     "CollectorStatus",
     "CommandExit",
     "ContainerGrowth",
@@ -231,6 +236,7 @@ Event = (
     | SourceExcerpt
     | TargetsChanged
     | CommandExit
+    | ClusterSettings
     | NodeStatus
     | ProcessUsage
     | ProcessActivity

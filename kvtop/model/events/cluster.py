@@ -54,6 +54,18 @@ class NodeStatus(Struct, frozen=True):
     """For how long the node has been the leader, if it is and reports that."""
     hotspot: bool = False
     """Whether kvtop has planted a hotspot in the node. The diagnosis does not read this."""
+    campaign_seconds: float | None = None
+    """For a leader: from its election timeout until it was elected."""
+    first_commit_seconds: float | None = None
+    """For a leader: from its election until it had committed an entry, and so could serve."""
+
+
+class ClusterSettings(Struct, frozen=True):
+    """The options that would start a cluster and its clients as they run from this time on."""
+
+    time: float
+    options: tuple[tuple[str, str], ...]
+    """Each flag with its value."""
 
 
 class StressStats(Struct, frozen=True):

@@ -15,6 +15,8 @@ REQUEST_TRACER = "requests"
 """The name of the collector that measures requests in the kernel."""
 OTHER_ROUTES = "other routes"
 """The name under which the least important of too many routes are counted."""
+PUT, GET = "Put", "Get"
+"""The routes of kvtop's own Raft store."""
 PORT_PREFIX, UNIX_SOCKET = "port ", "Unix socket"
 """The names of routes start with one of these if the protocol is encrypted or unknown."""
 MIN_LONG_POLL_SECONDS = 0.1
@@ -79,7 +81,8 @@ class StallCause(StrEnum):
     LARGE = "a large value"
     NETWORK = "the network"
     """Packets were lost and retransmitted."""
-    QUEUE = "other requests"
+    HEARTBEAT = "the heartbeat"
+    """The leader is tuned to send new entries only with its heartbeats."""
 
 
 StallKind = (
@@ -97,7 +100,7 @@ STALL_NAMES: dict[StallKind, str] = {
 
 
 class Stall(Struct, frozen=True):
-    """A period in which a thread could not make progress. Stalls under 2 ms are not reported."""
+    """A period in which a thread could not make progress. Under 2 ms, only some syncs are."""
 
     kind: StallKind
     began: float
@@ -105,7 +108,7 @@ class Stall(Struct, frozen=True):
     on_event_loop: bool
     """Whether the event loop's thread stalled, which delays every request.
 
-    This has no meaning for ``NO_LEADER`` and ``NETWORK``.
+    This has no meaning for ``NO_LEADER``, ``NETWORK`` and ``HEARTBEAT``.
     """
 
 
@@ -123,6 +126,8 @@ class ClientRequest(Struct, frozen=True):
     """When the last attempt was sent."""
     retry_reason: str = ""
     """Why the previous attempt failed, or "" if there was only one."""
+    is_typical: bool = False
+    """Whether it was picked by the clock. Otherwise it was among the slowest."""
 
     @property
     def seconds(self) -> float:

@@ -29,6 +29,7 @@ class MarkerKind(StrEnum):
     LOAD = "load"
     HOTSPOT = "hotspot"
     HOTSPOT_REMOVED = "hotspot removed"
+    TUNING = "tuning"
 
 
 class Marker(Struct, frozen=True):

@@ -139,6 +139,8 @@ class CounterHistory:
         self._rates: dict[tuple[str, str], Series] = defaultdict(partial(Series, points))
         self._totals: dict[tuple[str, str], Cumulative] = defaultdict(partial(Cumulative, points))
         self._multiplexed: set[tuple[str, str]] = set()
+        self.last_time: float | None = None
+        """That of the newest reading."""
 
     def add(self, reading: CounterReading) -> None:
         """Add a reading, unless it is older than the previous one of the same counter."""
@@ -155,6 +157,7 @@ class CounterHistory:
                 self._multiplexed.add(key)
         rates.append(reading.time, rate)
         self._last[key] = reading
+        self.last_time = reading.time
         self.revision += 1
 
     @property

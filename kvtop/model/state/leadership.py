@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.model.events import Marker, MarkerKind, NodeStatus
 from kvtop.util.formatting import duration_text
@@ -27,6 +28,9 @@ class Election(Struct, frozen=True):
     is_exact: bool = False
     """Whether both ends have a timestamp of their own. Otherwise a status poll stands in for one,
     and ``leaderless_seconds`` may be off by the poll interval."""
+    campaign_seconds: float | None = None
+    first_commit_seconds: float | None = None
+    """Both are as in the winner's `NodeStatus`."""
 
 
 def describe_election(election: Election) -> str:
@@ -75,6 +79,9 @@ class LeaderTracker:
             self._lost_at = None
         elif self.led_since is None:
             self.led_since = status.time
+        assert self.election is not None
+        if self.election.first_commit_seconds is None and status.first_commit_seconds is not None:
+            self.election = replace(self.election, first_commit_seconds=status.first_commit_seconds)
         self.last_seen_at = status.time
         if self._lost_at is not None and status.time > self._lost_at + _IN_FLIGHT_SECONDS:
             self._lost_at = None  # The fault was undone before anybody else was elected.
@@ -92,4 +99,5 @@ class LeaderTracker:
             previous_leader=self.election.leader,
             leaderless_seconds=max(0.0, elected_at - lost_at),
             is_exact=has_timestamps and elected_at > lost_at,
+            campaign_seconds=status.campaign_seconds,
         )

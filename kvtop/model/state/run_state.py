@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from kvtop.model.events import (
     ON_CPU,
     TASKS,
+    ClusterSettings,
     CollectorStatus,
     CommandExit,
     CounterReading,
@@ -105,7 +106,7 @@ _ProfileEvent = (
     | FunctionSource
     | SourceExcerpt
 )
-_StatusEvent = TargetsChanged | CommandExit | Marker | LogLine | CollectorStatus
+_StatusEvent = TargetsChanged | ClusterSettings | CommandExit | Marker | LogLine | CollectorStatus
 
 
 class RunInfo(Struct, frozen=True):
@@ -170,8 +171,11 @@ class RunState:
         self.counters = CounterHistory(points)
         self.throughput = ThroughputHistory(points)
         """The stress clients' load. Without a cluster, the totals of `served`."""
-        self.served = EventList[ServedRequests](points // 4)
-        """The requests that the kernel measured, for ten minutes."""
+        self.served = EventList[ServedRequests](points // (2 if info.has_cluster else 4))
+        """The requests by route, for ten minutes. The kernel or the stress clients time them."""
+        self.has_routes = False
+        self.cluster_options: dict[str, str] = {}
+        """Those of the latest `ClusterSettings`."""
         self.serves_requests = False
         """Whether the kernel has seen a request yet, even one that cannot be measured."""
         self.observed_requests = ObservedRequests(ring.seconds)
@@ -388,6 +392,8 @@ class RunState:
         match event:
             case TargetsChanged():
                 self._set_targets(event)
+            case ClusterSettings():
+                self.cluster_options = dict(event.options)
             case CommandExit():
                 self._add_command_exit(event)
             case Marker():
@@ -463,9 +469,10 @@ class RunState:
 
     def _add_served_requests(self, served: ServedRequests) -> None:
         self.served.add(served)
-        self.throughput.add_served(served)
-        if served.routes or served.multiplexed:
-            self.serves_requests = True
+        self.has_routes |= bool(served.routes or served.multiplexed)
+        if not self.info.has_cluster:  # Stress clients report their totals themselves.
+            self.throughput.add_served(served)
+            self.serves_requests = self.has_routes
 
     def _add_request_trace(self, trace: RequestTrace) -> None:
         """Keep traces for as long as the samples that explain them."""

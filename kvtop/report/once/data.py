@@ -118,7 +118,7 @@ def _percentile_range(median: float | None, worst: float | None) -> PercentileRa
 def _requests(session: Session, scope: Scope, diagnosis: Diagnosis) -> RequestSummary | None:
     """Return a server's requests, or why they are unknown; None without a server."""
     state = session.state
-    if state.serves_requests and (traffic := traffic_in(state, scope)) is not None:
+    if state.has_routes and (traffic := traffic_in(state, scope)) is not None:
         start, _ = scope.span(state.info.started, state.newest)
         functions = FunctionFinder(state, SampleFilter(start))
         findings = diagnosis.findings

@@ -18,6 +18,8 @@ from kvtop.analysis.requests.routes import QUEUES, part_of_route
 from kvtop.analysis.wall_time.rows import BreakdownRow
 from kvtop.diagnosis.model import Diagnosis, Finding
 from kvtop.model.events import (
+    GET,
+    PUT,
     CommandExit,
     MachineActivity,
     PipelineStats,
@@ -157,12 +159,15 @@ def _stress(stats: StressStats) -> dict[str, Any]:
 
 
 def _requests(requests: RequestSummary, is_full: bool) -> dict[str, Any]:
+    # Each of the store's tables has all phases of Raft, which is much for the short form.
+    is_of_store = {each.name for each in requests.tables} == {PUT, GET}
+    tables = requests.tables[:1] if is_of_store and not is_full else requests.tables
     content: dict[str, Any] = {
         "total": _route(requests.total) if requests.total else None,
         "not_measurable": requests.not_measurable,
         "traced_share": requests.traced_share,
         "not_measured": requests.not_measured,
-        "tables": [_route_table(route) for route in requests.tables],
+        "tables": [_route_table(route) for route in tables],
     }
     if is_full:
         content["routes"] = [

@@ -91,7 +91,7 @@ def report_blocks(report: RunReport, is_full: bool) -> Iterator[Block]:
         yield from section.blocks
     if report.command is not None:
         yield _command(report.command)
-    if report.stress is not None:
+    if report.stress is not None and not (report.requests and report.requests.total):
         yield _stress(report.stress)
     yield _node_table(report.nodes)
     if account is None or is_full:
@@ -178,8 +178,7 @@ def _node_table(nodes: Sequence[NodeStatus]) -> Table:
 
 
 def _stress(stress: StressStats) -> Text:
-    p50, p99, p999 = map(duration_text, (stress.p50, stress.p99, stress.p999))
-    latencies = f"p50 {p50}  p99 {p99}  p99.9 {p999}"
+    latencies = f"p50 {duration_text(stress.p50)}  p99 {duration_text(stress.p99)}"
     if stress.p50 is not None and not stress.clients:  # No client is kvtop's, so no error is known.
         return Text(f"served: {stress.rate:,.0f} ops/s  {latencies}  (timed in the nodes)")
     return Text(f"stress: {stress.rate:,.0f} ops/s  {latencies}  errors {stress.total_errors:,}")
@@ -347,8 +346,6 @@ def _outcome(outcome: RunOutcome, has_run_time: bool) -> Iterator[Text]:
         ended = "interrupted after" if outcome.interrupted else "ran for"
         yield Text(f"{ended} {outcome.seconds:.1f} s on {info.host}, Linux {info.kernel}")
     if load is not None and load.rate is not None:
-        yield Text(
-            f"load: {load.operations:,} operations, {load.rate:,.0f} ops/s, {load.errors:,} errors"
-        )
+        yield Text(f"load: {load.operations:,} operations in all, {load.errors:,} errors")
     if recording := outcome.recording:
         yield Text(f"recorded {size_text(recording.size)} in {recording.path}")

@@ -6,11 +6,11 @@ from collections.abc import Iterator, Sequence
 from math import inf
 from typing import TYPE_CHECKING
 
-from kvtop.analysis.requests.blocking_thread import explain_slow_requests
+from kvtop.analysis.requests.attribution import slowest_requests
 from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.routes import served_traffic
 from kvtop.diagnosis.model import Finding
-from kvtop.diagnosis.wording.requests import describe_explanation
+from kvtop.diagnosis.wording.headlines import describe_slowest
 from kvtop.model.profile.request_labels import shorten_request
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.report.blocks import Block, Code, Table, Text, number_columns, text_columns
@@ -20,7 +20,6 @@ from kvtop.report.tables.routes import (
     NOT_MEASURABLE,
     RouteRow,
     errors_text,
-    method_text,
     shares_text,
 )
 from kvtop.util.formatting import MISSING, duration_text, rounded_number
@@ -54,8 +53,7 @@ def endpoint_blocks(requests: RequestSummary, max_routes: int) -> Iterator[Block
         rate, p50, p99, longest = _route_numbers(total)
         errors = f"errors {errors_text(total.error_share)}" if total.errors else ""
         parts = f"{rate} req/s  p50 {p50}  p99 {p99}  max {longest}", errors, total.remark
-        method = method_text(requests.traced_share)
-        yield Text(f"requests: {'  '.join(filter(None, parts))}  ({method})")
+        yield Text(f"requests: {'  '.join(filter(None, parts))}  ({requests.method})")
     measured = {route.name for route in requests.routes}
     for port in requests.not_measurable:
         which = "some requests" if port in measured else "requests"
@@ -105,13 +103,12 @@ def _route_text(route: RouteRow) -> str:
 
 
 def slowest_request(recorded: RecordedRun) -> list[Block]:
-    """Explain the slow requests, and show the slowest one as a waterfall."""
-    explanation = explain_slow_requests(recorded.state, -inf, inf)
-    if not explanation.requests:
+    """Show the slowest request as a waterfall."""
+    requests = slowest_requests(recorded.state, -inf, inf)
+    if not requests:
         return []
-    message = describe_explanation(explanation)
     functions = FunctionFinder(recorded.state, SampleFilter())
     return [
-        Text(f"{message.headline}. {message.detail}".rstrip()),
-        Code(waterfall.lines(explanation.requests[0], functions=functions)),
+        Text(f"{describe_slowest(requests[0])}."),
+        Code(waterfall.lines(requests[0], functions=functions)),
     ]

@@ -47,6 +47,7 @@ LETTERS = {
     MarkerKind.LOAD: "L",
     MarkerKind.HOTSPOT: "B",  # burns CPU time
     MarkerKind.HOTSPOT_REMOVED: "U",  # undone
+    MarkerKind.TUNING: "T",
 }
 
 

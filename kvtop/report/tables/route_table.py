@@ -23,7 +23,7 @@ from kvtop.diagnosis.model import Finding
 from kvtop.diagnosis.wording.outline import OutlineWriter
 from kvtop.diagnosis.wording.phrases import function_name
 from kvtop.diagnosis.wording.rows import MAX_REQUEST_LENGTH
-from kvtop.report.tables.routes import RouteRow, main_routes, route_rows, total_row
+from kvtop.report.tables.routes import RouteRow, main_routes, method_text, route_rows, total_row
 from kvtop.util.formatting import plural, rounded_number
 from kvtop.util.sanitize import safe_text
 
@@ -107,6 +107,8 @@ class RequestSummary(Struct, frozen=True):
     traced_share: float | None = None
     not_measured: str | None = None
     tables: Sequence[TableOfRoute] = ()
+    method: str = ""
+    """How they were measured, in words."""
 
 
 def summarize_requests(
@@ -128,6 +130,7 @@ def summarize_requests(
         traffic.multiplexed,
         traffic.traced_share,
         tables=tables,
+        method=method_text(traffic),
     )
 
 

@@ -150,8 +150,11 @@ def errors_text(share: float | None) -> str:
     return percent_text(share, 1 if share and share < 0.01 else 0)
 
 
-def method_text(traced_share: float) -> str:
-    """Say how requests were measured, given the share (0..1) of the time that was traced."""
+def method_text(traffic: Traffic) -> str:
+    """Say how requests were measured."""
+    if traffic.is_from_clients:
+        return "timed by the clients"
+    traced_share = traffic.traced_share
     if traced_share >= _MIN_SHARE_OF_FULL_TRACING:
         return "measured in the kernel"
     places = 1 if traced_share < 0.01 else 0

@@ -1,4 +1,4 @@
-"""Draws one request as a waterfall: a bar per stage, followed by the stalls that delayed it."""
+"""Draws one request as a waterfall: a bar per stage, on a common time axis."""
 
 from __future__ import annotations
 
@@ -10,22 +10,14 @@ from msgspec.structs import replace
 
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.requests.functions import FunctionFinder
-from kvtop.analysis.requests.stages import (
-    AnyRequest,
-    ClusterRequest,
-    ClusterStage,
-    Request,
-    Stage,
-    total_duration,
-)
+from kvtop.analysis.requests.stages import Request, Stage, total_duration
 from kvtop.diagnosis.wording.phrases import function_location
-from kvtop.model.events import STALL_NAMES, ThreadState
+from kvtop.model.events import ThreadState
 from kvtop.model.profile.request_labels import shorten_request
 from kvtop.util.formatting import duration_text
 
-# Both are shares of the request's latency.
-_MIN_CAUSE_SHARE = 0.02  # A shorter bar would be about one cell wide.
-_MIN_UNEXPLAINED_SHARE = 0.2
+_MIN_SHARE_OF_BAR = 0.02
+"""Of the request's latency. A shorter bar would be about one cell wide."""
 
 _WITHOUT_FUNCTION = (
     ThreadState.RUNNABLE,
@@ -42,7 +34,7 @@ _COLUMN_GAPS = 3
 
 
 class Bar(Struct, frozen=True):
-    """One row of the waterfall: a stage, or a cause of delay within the stage above it."""
+    """One row of the waterfall: a stage, or a remark on the stages above it."""
 
     name: str
     label: str
@@ -50,44 +42,30 @@ class Bar(Struct, frozen=True):
     seconds: float
     parts: tuple[tuple[float, float], ...]
     """The (start, end) of each segment, in seconds since the start of the request."""
-    is_cause: bool = False
+    is_remark: bool = False
     is_text: bool = False
     """Whether it is only text about a neighboring row, such as the function of the stage above."""
     function: AppFunction | None = None
     """The function that the text names."""
 
 
-def bars(request: AnyRequest, functions: FunctionFinder | None = None) -> list[Bar]:
-    """Return the rows of a request's waterfall, from top to bottom."""
-    if isinstance(request, Request):
-        return _measured_bars(request, functions)
-    rows = []
-    for stage in request.stages:
-        span = stage.began - request.began, stage.ended - request.began
-        rows.append(Bar(stage.name, stage.process, stage.seconds, (span,)))
-        rows += _cause_bars(request, stage)
-    return rows
-
-
-def longest_step(request: AnyRequest) -> tuple[str, float]:
-    """Return the title and seconds of the longest bar. Recurring measured stages are one bar."""
-    if isinstance(request, ClusterRequest):
-        return request.longest_stage_title, request.longest_stage.seconds
+def longest_step(request: Request) -> tuple[str, float]:
+    """Return the title and seconds of the longest bar. Recurring stages are one bar."""
     bar = max(bars(request), key=lambda bar: bar.seconds)
     return (
         bar.name if bar.label in ("", request.client) else f"{bar.name} {bar.label}"
     ), bar.seconds
 
 
-def _measured_bars(request: Request, functions: FunctionFinder | None) -> list[Bar]:
-    """Return one row for each kind of step. The kernel reports many that are tiny or recur."""
+def bars(request: Request, functions: FunctionFinder | None = None) -> list[Bar]:
+    """Return a waterfall's rows: one for each kind of step, since many are tiny or recur."""
     by_step = defaultdict[tuple[str, str], list[Stage]](list)
     for stage in request.stages:
         by_step[stage.name, stage.process].append(stage)
     rows, short_seconds = [], 0.0
     for (name, process), stages in by_step.items():
         seconds = total_duration(stages)
-        if seconds < _MIN_CAUSE_SHARE * request.seconds:
+        if seconds < _MIN_SHARE_OF_BAR * request.seconds:
             short_seconds += seconds
             continue
         spans = tuple((each.began - request.began, each.ended - request.began) for each in stages)
@@ -95,7 +73,7 @@ def _measured_bars(request: Request, functions: FunctionFinder | None) -> list[B
         if functions is not None and (place := _place_of(stages, functions)):
             rows.append(place)
     if short_seconds:
-        rows.append(Bar("shorter steps", "", short_seconds, (), is_cause=True))
+        rows.append(Bar("shorter steps", "", short_seconds, (), is_remark=True))
     return rows
 
 
@@ -118,25 +96,7 @@ def _function_row(preposition: str, function: AppFunction | None) -> Bar | None:
     if function is None:
         return None
     text = f"{preposition} {function_location(function)}"
-    return Bar(text, "", 0.0, (), is_cause=True, is_text=True, function=function)
-
-
-def _cause_bars(request: ClusterRequest, stage: ClusterStage) -> list[Bar]:
-    spans_by_cause: defaultdict[tuple[str, str], list[tuple[float, float]]] = defaultdict(list)
-    for cause in stage.causes:
-        span = cause.began - request.began, cause.ended - request.began
-        spans_by_cause[STALL_NAMES[cause.kind], cause.process].append(span)
-    causes = [
-        Bar(name, label, sum(end - start for start, end in spans), tuple(spans), is_cause=True)
-        for (name, label), spans in spans_by_cause.items()
-    ]
-    min_seconds = _MIN_CAUSE_SHARE * request.seconds
-    rows = [bar for bar in causes if bar.seconds >= min_seconds and bar.name != stage.name]
-    rows.sort(key=lambda bar: bar.parts[0])
-    unexplained = stage.seconds - sum(bar.seconds for bar in causes)
-    if stage.process and unexplained >= _MIN_UNEXPLAINED_SHARE * request.seconds:
-        rows.append(Bar("not explained", "", unexplained, (), is_cause=True))
-    return rows
+    return Bar(text, "", 0.0, (), is_remark=True, is_text=True, function=function)
 
 
 def wrapped(rows: Sequence[Bar], width: int) -> list[Bar]:
@@ -149,7 +109,7 @@ def wrapped(rows: Sequence[Bar], width: int) -> list[Bar]:
             result.append(bar)
         else:
             caption = f"{bar.name}  {bar.label}".rstrip()
-            result.append(Bar(caption, "", 0.0, (), bar.is_cause, is_text=True))
+            result.append(Bar(caption, "", 0.0, (), bar.is_remark, is_text=True))
             result.append(replace(bar, name="", label=""))
     return result
 
@@ -159,7 +119,7 @@ def _max_caption_widths(width: int) -> tuple[int, int]:
 
 
 def _indented_name(bar: Bar) -> str:
-    return f"  {bar.name}" if bar.is_cause else bar.name
+    return f"  {bar.name}" if bar.is_remark else bar.name
 
 
 def render_rows(rows: Sequence[Bar], seconds: float, width: int) -> list[tuple[str, str, str]]:
@@ -188,7 +148,7 @@ def render_rows(rows: Sequence[Bar], seconds: float, width: int) -> list[tuple[s
 def _draw_bar(bar: Bar, seconds: float, width: int) -> str:
     """Draw a bar's segments. Each is at least one cell wide."""
     cells = [" "] * width
-    fill = "▒" if bar.is_cause else "█"
+    fill = "▒" if bar.is_remark else "█"
     for start, end in bar.parts:
         first = min(width - 1, int(start / seconds * width))
         last = max(first + 1, min(width, round(end / seconds * width)))
@@ -196,14 +156,12 @@ def _draw_bar(bar: Bar, seconds: float, width: int) -> str:
     return "".join(cells)
 
 
-def title(request: AnyRequest) -> str:
+def title(request: Request) -> str:
     """Return the heading of a request's waterfall."""
     return f"{duration_text(request.seconds)}: {request.name} of {request.client}"
 
 
-def lines(
-    request: AnyRequest, width: int = 78, functions: FunctionFinder | None = None
-) -> list[str]:
+def lines(request: Request, width: int = 78, functions: FunctionFinder | None = None) -> list[str]:
     """Return the waterfall as lines of plain text, starting with its title."""
     rows = render_rows(wrapped(bars(request, functions), width), request.seconds, width)
     return [title(request), *map("".join, rows)]

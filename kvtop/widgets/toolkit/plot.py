@@ -53,6 +53,7 @@ _SHORT_MARKER_TEXTS = {
     MarkerKind.LOAD: "load",
     MarkerKind.HOTSPOT: "hotspot",
     MarkerKind.HOTSPOT_REMOVED: "hotspot removed",
+    MarkerKind.TUNING: "tuned",
 }
 MARKER_STYLES = {
     MarkerKind.ELECTION: "kernel",
@@ -70,6 +71,7 @@ MARKER_STYLES = {
     MarkerKind.LOAD: "dim",
     MarkerKind.HOTSPOT: "warn",
     MarkerKind.HOTSPOT_REMOVED: "good",
+    MarkerKind.TUNING: "kernel",
 }
 
 

@@ -20,7 +20,7 @@ from msgspec import Struct, field
 
 from kvtop.util.histogram import Histogram
 from kvtop.workload.clerk.clerk import ClerkError
-from kvtop.workload.tracing import MIN_STALL_SECONDS, Row, SlowestRows
+from kvtop.workload.tracing import RequestTracer, Row
 
 _DIFFERENT_VALUES = 64
 _ERROR_DELAY_SECONDS = 0.05
@@ -28,6 +28,8 @@ _ERROR_DELAY_SECONDS = 0.05
 _KEY_FORMAT = b"key%010d"
 _MAX_SLEEP_SECONDS = 0.25
 """At a low rate, a waiting client still notices a new rate within this time."""
+_TIMER_ERROR_SECONDS = 0.002
+"""The event loop's timers count whole milliseconds. That error is not the store's latency."""
 ZIPF_EXPONENT = 0.99  # as YCSB's default (Cooper et al., 2010)
 
 
@@ -50,15 +52,17 @@ class Mix(Struct, frozen=True):
 class OperationCounts(Struct):
     """The results of one interval. Failed operations count only as ``errors``."""
 
-    reads: int = 0
-    writes: int = 0
     errors: int = 0
-    latency: Histogram = field(default_factory=Histogram)
+    reads: Histogram = field(default_factory=Histogram)
+    writes: Histogram = field(default_factory=Histogram)
 
     @property
-    def operations(self) -> int:
-        """The number of successful operations."""
-        return self.reads + self.writes
+    def latency(self) -> Histogram:
+        """Of all successful operations."""
+        total = Histogram()
+        total.merge(self.reads)
+        total.merge(self.writes)
+        return total
 
 
 class Client(Protocol):
@@ -111,8 +115,8 @@ class Load:
         self._rate = mix.rate
         self._max_backlog = max_backlog
         self._schedules: dict[int, Schedule] = {}
-        self.slowest: SlowestRows | None = None
-        """Set this to trace the slowest operations. It requires clients that are `Clerk`s."""
+        self.tracer: RequestTracer | None = None
+        """Set this to trace operations. It requires clients that are `Clerk`s."""
         self.counts = OperationCounts()
         self._connect = connect
         self._on_error = on_error
@@ -145,10 +149,15 @@ class Load:
             if self._rate:
                 due = await self._wait_until_due(number)
                 started = now()
+                if started - due < _TIMER_ERROR_SECONDS:
+                    due = started
             else:
                 due = started = now()
             is_read = draw() < read_share
-            key = choose_key()
+            key, tracer, typical = choose_key(), self.tracer, None
+            if tracer is not None:
+                typical = tracer.typical_reads if is_read else tracer.typical_writes
+            is_typical = typical is not None and typical.picks(started)
             try:
                 if is_read:
                     await client.get(key)
@@ -159,16 +168,13 @@ class Load:
                 self._on_error(error)
                 await asyncio.sleep(_ERROR_DELAY_SECONDS)
                 continue
-            counts = self.counts
             ended = now()
             latency = ended - due
-            counts.latency.add(latency)
-            if self.slowest is not None and latency > self.slowest.threshold:
-                self.slowest.add(latency, _trace_row(client, due, started, ended, not is_read))
-            if is_read:
-                counts.reads += 1
-            else:
-                counts.writes += 1
+            (self.counts.reads if is_read else self.counts.writes).add(latency)
+            if typical is not None and is_typical:
+                typical.add((*_trace_row(client, due, started, ended, not is_read), True))
+            elif tracer is not None and latency > tracer.slowest.threshold:
+                tracer.slowest.add(latency, _trace_row(client, due, started, ended, not is_read))
 
     async def _wait_until_due(self, number: int) -> float:
         """Wait until a client's next operation is due, and return that time."""
@@ -196,12 +202,10 @@ def split_evenly(clients: int, max_processes: int) -> list[int]:
 
 
 def _trace_row(clerk: Any, due: float, started: float, ended: float, is_write: bool) -> Row:
-    """Return the fields of a `ClientRequest` for a slow operation."""
-    sent, retry_reason = due, ""
+    """Return the fields of a `ClientRequest` for an operation."""
+    sent, retry_reason = started, ""
     if clerk.retried_at > due:  # This operation was retried, or the one that delayed it was.
         sent, retry_reason = clerk.retried_at, clerk.retry_reason
-    elif started - due > MIN_STALL_SECONDS:
-        sent = started
     return due, ended, is_write, clerk.port, clerk.request_number, sent, retry_reason
 
 

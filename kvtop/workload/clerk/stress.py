@@ -121,9 +121,8 @@ async def _run(task: dict[str, Any]) -> None:
     target.apply(SetLoad(task["total_rate"]))
     listen_for_commands(target.apply)
     if task["trace"]:
-        tracer = RequestTracer(write_trace)
-        load.slowest = tracer.slowest
-        _tick(tracer, time.monotonic())
+        load.tracer = RequestTracer(write_trace)
+        _tick(load.tracer, time.monotonic())
     clients = asyncio.create_task(load.run())
     reports = asyncio.create_task(_report(load, target, task["interval"]))
     await stopping.wait()
@@ -155,13 +154,12 @@ async def _report(load: Load, target: TargetRate, interval: float) -> None:
             "event": "interval",
             "time": ended,
             "interval": ended - began,
-            "operations": counts.operations,
             "errors": counts.errors,
-            "reads": counts.reads,
-            "writes": counts.writes,
+            "reads": counts.reads.to_json(),
+            "writes": counts.writes.to_json(),
             "clients": load.mix.clients,
             "target_rate": target.total,
-            "latency": counts.latency.to_json(),
+            "is_traced": load.tracer is not None,
         }
         sys.stdout.write(json.dumps(line, separators=(",", ":")) + "\n")
         sys.stdout.flush()

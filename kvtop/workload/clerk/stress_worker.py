@@ -138,8 +138,8 @@ async def run_on_cue(load: Load) -> None:
     result = {
         "began": began,
         "ended": ended,
-        "reads": counts.reads,
-        "writes": counts.writes,
+        "reads": counts.reads.count,
+        "writes": counts.writes.count,
         "errors": counts.errors,
         "cpu": time.process_time() - cpu_before,
         "latency": counts.latency.to_json(),

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from kvtop.workload.node.pending import PendingRead, Proposal
+from kvtop.workload.raft.types import AppendEntries, RaftMessage
 from kvtop.workload.rpc.provider import PendingCall
 from kvtop.workload.status import node_name
 from kvtop.workload.tracing import SLOW_SECONDS, RequestTracer
@@ -19,6 +20,7 @@ class _Batch(NamedTuple):
     number: int
     started_at: float
     requests: Requests
+    is_typical: bool
 
 
 class OpenBatches:
@@ -30,25 +32,32 @@ class OpenBatches:
     def __init__(self, tracer: RequestTracer, is_write: bool) -> None:
         self._tracer = tracer
         self._is_write = is_write
+        self._typical = tracer.typical_writes if is_write else tracer.typical_reads
         self._batches: deque[_Batch] = deque()
 
     def start(self, number: int, requests: Requests) -> None:
         """Record that a batch was just passed to the Raft core."""
-        self._batches.append(_Batch(number, time.monotonic(), requests))
+        now = time.monotonic()
+        # A request may have been queued for long, and its client picks it when it sends it.
+        is_typical = self._typical.picks(requests[-1].received_at or now)
+        self._batches.append(_Batch(number, now, requests, is_typical))
 
     def finish(self, number: int, quorum_at: float, now: float, last_node: int) -> None:
         """Finish the batches up to ``number``, whose quorum ``last_node`` completed."""
         tracer = self._tracer
         while self._batches and self._batches[0].number <= number:
-            _, started_at, requests = self._batches.popleft()
-            arrived_at = started_at
+            _, started_at, requests, is_typical = self._batches.popleft()
+            arrived_at = requests[0].received_at or started_at
             if started_at - tracer.stall_ended < SLOW_SECONDS:
                 # The requests may have been waiting in their sockets for the whole stall.
-                arrived_at = min(started_at, tracer.stall_began)
-            if now - arrived_at > tracer.slowest.threshold:
+                arrived_at = min(arrived_at, tracer.stall_began)
+            if is_typical or now - arrived_at > tracer.slowest.threshold:
                 calls = _call_ranges(requests)
                 row = (started_at, quorum_at, now, node_name(last_node), self._is_write, calls)
-                tracer.slowest.add(now - arrived_at, row)
+                if is_typical:
+                    self._typical.add(row)
+                else:
+                    tracer.slowest.add(now - arrived_at, row)
 
     def clear(self) -> None:
         """Discard all open batches."""
@@ -56,23 +65,35 @@ class OpenBatches:
 
 
 class BatchTracer:
-    """Reports the slowest batches of writes and reads to a `RequestTracer`."""
+    """Reports typical and slow batches of writes and reads to a `RequestTracer`."""
 
     def __init__(self, tracer: RequestTracer) -> None:
         self.tracer = tracer
         self.writes = OpenBatches(tracer, is_write=True)
         self.reads = OpenBatches(tracer, is_write=False)
+        self._held_back_since: float | None = None
+
+    def hold_back(self) -> None:
+        """Record that new entries have to wait for the next heartbeat."""
+        self._held_back_since = self._held_back_since or time.monotonic()
+
+    def note_messages(self, messages: Sequence[RaftMessage]) -> None:
+        """End that wait if entries are sent."""
+        if self._held_back_since and any(isinstance(each, AppendEntries) for each in messages):
+            self.tracer.record_wait_for_heartbeat(self._held_back_since, time.monotonic())
+            self._held_back_since = None
 
     def clear(self) -> None:
         """Discard all open batches, because this node is no longer the leader."""
         self.writes.clear()
         self.reads.clear()
+        self._held_back_since = None
 
 
 def _call_ranges(requests: Requests) -> tuple[tuple[int, int, int], ...]:
     """Return (client port, first call number, last call number) for each connection.
 
-    With these, the analysis joins a batch to the slow requests that the clients recorded.
+    With these, the analysis joins a batch to the requests that the clients recorded.
     """
     ranges: dict[int, tuple[int, int]] = {}
     for request in requests:

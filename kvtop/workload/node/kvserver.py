@@ -81,6 +81,7 @@ from kvtop.workload.storage.disk import Disk, DiskCallbacks, StorageFailed
 from kvtop.workload.storage.persister import Persister, Recovered
 from kvtop.workload.storage.wal import SEGMENT_SIZE
 from kvtop.workload.tracing import RequestTracer, StallReason
+from kvtop.workload.tuning import AT_ONCE, ON, Tuning
 
 MAX_PENDING = 50_000
 """Pending writes, and separately pending reads. Further requests get OVERLOADED."""
@@ -144,6 +145,7 @@ class KvServer:
         """Whether this node is the leader and has applied an entry of its own term."""
         self.audits_entries = False
         """Set to inject a CPU hotspot. See `audit`."""
+        self._commits_in_groups = True
         self._loop = asyncio.get_running_loop()
 
         self.machine = StateMachine()
@@ -188,7 +190,11 @@ class KvServer:
         self.leader_changes = 0
         self.elected_at: float | None = None
         """When this node became leader, or None if it is not the leader."""
-        self._leaderless_since = time.monotonic()
+        self.campaign_seconds: float | None = None
+        """From its election timeout until ``elected_at``. None if it is not the leader."""
+        self.first_commit_seconds: float | None = None
+        """From ``elected_at`` until it was ``serving``. None while it is not."""
+        self._leaderless_since = self._campaigning_since = time.monotonic()
         self._batch_tracer: BatchTracer | None = None
 
     def start(self) -> None:
@@ -208,6 +214,21 @@ class KvServer:
         """Report slow batches and stalls to ``tracer`` from now on. Call this after `start`."""
         self._batch_tracer = BatchTracer(tracer)
         self.persister.trace(tracer)
+
+    def tune(self, tuning: Tuning) -> None:
+        """Change how this node batches, replicates and times out, from now on."""
+        tick_ms = 1000 * self.options.tick
+        usual = Settings(self.raft.id)
+        self._commits_in_groups = tuning.group_commit == ON
+        settings = replace(
+            self.raft.settings,
+            election_ticks=round(tuning.election_timeout / tick_ms),
+            heartbeat_ticks=round(tuning.heartbeat / tick_ms),
+            max_inflight_messages=usual.max_inflight_messages if tuning.pipelining == ON else 1,
+            replicates_at_once=tuning.replicate == AT_ONCE,
+        )
+        self.raft.change_settings(settings)
+        self._schedule_batch()
 
     async def stop(self) -> None:
         """Fail all pending requests, finish the disk writes and disconnect."""
@@ -383,14 +404,17 @@ class KvServer:
 
     def _on_soft_state(self, state: SoftState) -> None:
         previous, self._soft_state = self._soft_state, state
+        if previous.role is RaftRole.FOLLOWER:
+            self._campaigning_since = time.monotonic()
         if state.role is RaftRole.LEADER:
             self.writes.fail_all("the leader changed", except_term=state.term)
             if self.elected_at is None:
                 self.elected_at = time.monotonic()
+                self.campaign_seconds = self.elected_at - self._campaigning_since
         else:
             self.writes.fail_all("the leader changed")
             self.reads.fail_unconfirmed(not_leader(state.leader))
-            self.elected_at = None
+            self.elected_at = self.campaign_seconds = self.first_commit_seconds = None
             self.serving = False
             if self._batch_tracer is not None:
                 self._batch_tracer.clear()
@@ -400,7 +424,7 @@ class KvServer:
             self.leader_changes += 1
         if state.leader is None and previous.leader is not None:
             # The loss is noticed at least one election timeout after the leader was last heard.
-            timeout = self.options.election_ticks * self.options.tick
+            timeout = self.raft.settings.election_ticks * self.options.tick
             self._leaderless_since = time.monotonic() - timeout
         self.on_change()
 
@@ -408,6 +432,8 @@ class KvServer:
         if self.serving:
             return
         self.serving = True
+        if self.elected_at is not None:
+            self.first_commit_seconds = time.monotonic() - self.elected_at
         self._record_stall(StallReason.NO_LEADER, self._leaderless_since, loop=False)
         self.on_change()
 
@@ -439,12 +465,17 @@ class KvServer:
 
     def _submit_requests(self) -> None:
         """Pass the queued writes and reads to the Raft core."""
-        if self._must_propose_time():
-            self._propose_time()
-        if self._proposals:
-            self._propose_queued()
+        if self._may_propose():
+            if self._must_propose_time():
+                self._propose_time()
+            if self._proposals:
+                self._propose_queued()
         if self.reads.queued:
             self._start_read_round()
+
+    def _may_propose(self) -> bool:
+        """Without group commit, each write has the log and the disks to itself."""
+        return self._commits_in_groups or not self.writes.count
 
     def _advance(self) -> None:
         """Carry out one Ready, then apply entries and serve reads until the batch's deadline."""
@@ -460,6 +491,8 @@ class KvServer:
             self._on_soft_state(ready.soft_state)
             self._schedule_batch()
         if self._entries_to_apply or self.reads.due or self.raft.has_more_committed:
+            self._schedule_batch()
+        if self._proposals and self._may_propose():
             self._schedule_batch()
 
     def _must_propose_time(self) -> bool:
@@ -484,9 +517,8 @@ class KvServer:
         )
 
     def _propose_queued(self) -> None:
-        proposals = self._proposals.take_batch()
-        if self._proposals:
-            self._schedule_batch()
+        queue = self._proposals
+        proposals = queue.take_batch() if self._commits_in_groups else queue.take_one_write()
         groups = group_into_entries(proposals)
         # Concatenated kv.Batch messages parse as one batch with all their commands.
         entries = [b"".join([proposal.data for proposal in group]) for group in groups]
@@ -501,6 +533,8 @@ class KvServer:
             self.writes.add(index, self.raft.term, group)
         if self._batch_tracer is not None:
             self._batch_tracer.writes.start(self.raft.log.last_index, proposals)
+            if not self.raft.settings.replicates_at_once:
+                self._batch_tracer.hold_back()
 
     def _start_read_round(self) -> None:
         context, reads = self.reads.start_round()
@@ -515,6 +549,8 @@ class KvServer:
     def _send_and_store(self, ready: Ready) -> None:
         """Carry out steps 1 to 4 of a `Ready`, and queue the work of steps 5 and 6."""
         self._send_all(ready.messages)
+        if self._batch_tracer is not None:
+            self._batch_tracer.note_messages(ready.messages)
         if ready.snapshot is not None:
             self._entries_to_apply.clear()
             self.machine = StateMachine.from_snapshot(ready.snapshot.data)

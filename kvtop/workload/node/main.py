@@ -73,7 +73,7 @@ def build_parser() -> argparse.ArgumentParser:
     parser.add_argument("--cluster", type=int, default=0, help="ID that all nodes share")
     parser.add_argument("--snapshot-entries", type=int, default=100_000)
     parser.add_argument("--segment-size", type=int, default=SEGMENT_SIZE, metavar="BYTES")
-    parser.add_argument("--trace", action="store_true", help="report slow requests and stalls")
+    parser.add_argument("--trace", action="store_true", help="report requests and stalls")
     parser.add_argument("--parent", type=int, default=0, help="exit when this PID does")
     parser.add_argument("--server-config", help="unused here; kvtop stress looks for it in /proc")
     parser.add_argument("--control", action="store_true", help="read faults from standard input")
@@ -168,9 +168,11 @@ class Node:
         await self.status.stop()
         await self.server.stop()
 
-    def apply_fault(self, command: protocol.Command) -> None:
-        """Inject or remove a fault at the supervisor's command."""
+    def obey(self, command: protocol.Command) -> None:
+        """Inject or remove a fault, or change the tuning, at the supervisor's command."""
         match command:
+            case protocol.Tune():
+                self.server.tune(command)
             case protocol.Partition():
                 self.server.peers.partitioned = True
             case protocol.Heal():
@@ -254,9 +256,10 @@ async def _run(arguments: argparse.Namespace) -> int:
         logger.error("%s", error)
         return 2 if isinstance(error, DirectoryInUse) else 1
     if arguments.trace:
-        node.server.trace(RequestTracer(write_trace, max_rows=20, min_rows=10))
+        # A client's typical request need not be in the first batch: other clients send theirs too.
+        node.server.trace(RequestTracer(write_trace, max_rows=50, min_rows=40, rows_per_slot=4))
     if arguments.control:
-        listen_for_commands(node.apply_fault)
+        listen_for_commands(node.obey)
     await stopping.wait()
     await node.stop()
     return 0

@@ -92,6 +92,11 @@ class ProposalQueue:
         proposals, self._proposals, self.size = self._proposals, [], 0
         return proposals
 
+    def take_one_write(self) -> list[Proposal]:
+        """Remove and return the first proposal of a client, with the node's own ones before it."""
+        of_clients = (i for i, each in enumerate(self._proposals) if each.received_at is not None)
+        return self._take(next(of_clients, len(self._proposals) - 1) + 1)
+
     def take_batch(self) -> list[Proposal]:
         """Remove and return proposals up to the first that exceeds the byte limit of a batch."""
         if self.size <= MAX_PROPOSED_BYTES_PER_BATCH:
@@ -100,8 +105,11 @@ class ProposalQueue:
         while size <= MAX_PROPOSED_BYTES_PER_BATCH:
             size += len(self._proposals[count].data)
             count += 1
+        return self._take(count)
+
+    def _take(self, count: int) -> list[Proposal]:
         batch, self._proposals = self._proposals[:count], self._proposals[count:]
-        self.size -= size
+        self.size -= sum(len(proposal.data) for proposal in batch)
         return batch
 
 

@@ -74,6 +74,8 @@ def build_report(server: KvServer, provider: Provider, started: float) -> NodeRe
         cluster=options.cluster,
         fdatasync_seconds=server.disk.sync_seconds,
         leader_seconds=None if server.elected_at is None else now - server.elected_at,
+        campaign_seconds=server.campaign_seconds,
+        first_commit_seconds=server.first_commit_seconds,
     )
 
 

@@ -45,7 +45,7 @@ from kvtop.workload.storage.wal_records import (
     restart_record,
     truncate_record,
 )
-from kvtop.workload.tracing import MIN_STALL_SECONDS, RequestTracer
+from kvtop.workload.tracing import RequestTracer
 
 _OUT_OF_SPACE_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.ENOMEM)
 _FULL_DISK_RETRY_SECONDS = 0.5
@@ -264,7 +264,7 @@ class Persister:
         self._writer_thread = start_thread("wal", self._write_log)
 
     def trace(self, tracer: RequestTracer) -> None:
-        """Report slow syncs to ``tracer`` from now on. Call this after `start`."""
+        """Report syncs to ``tracer`` from now on. Call this after `start`."""
         assert self._writer_thread is not None
         tracer.watch_disk_thread(self._writer_thread)
         self._tracer = tracer
@@ -461,8 +461,8 @@ class Persister:
         os.fdatasync(self._descriptor)
         self._failed = False
         ended = time.monotonic()
-        if ended - started >= MIN_STALL_SECONDS and self._tracer is not None:
-            self._tracer.record_slow_sync(started, ended)
+        if self._tracer is not None:
+            self._tracer.record_sync(started, ended)
         return ended - started
 
     def _begin_segment(self, batch_bytes: int) -> None:

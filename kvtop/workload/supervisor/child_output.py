@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Protocol
 
 from kvtop.util.histogram import Histogram
 from kvtop.workload.etcd.log import parse_log_line
-from kvtop.workload.supervisor.protocol import Error, Event, Log, Serving, Stress, Trace
+from kvtop.workload.supervisor.protocol import Error, Event, Latencies, Log, Serving, Stress, Trace
 
 INTERVAL = 0.5
 """Seconds between two `Stress` events."""
@@ -18,7 +18,7 @@ _MAX_LATENESS_SECONDS = 0.2 * INTERVAL
 _TIMER_SLACK_SECONDS = 0.01
 """A report can carry a time slightly before the end of its interval."""
 _LEVELS = {"DEBUG": "debug", "INFO": "info", "WARNING": "warning", "ERROR": "error"}
-_SUMMED_FIELDS = ("operations", "errors", "reads", "writes", "clients")
+_SUMMED_FIELDS = ("errors", "clients")
 
 
 class OutputParser(Protocol):
@@ -110,7 +110,7 @@ class ChildOutputParser:
             self._emit(Log(now, name, "error", text))
 
     def _add_report(self, report: Mapping[str, Any]) -> None:
-        Histogram.from_json(report["latency"])  # Validate now, while the sender is known.
+        _merged([report], "reads", "writes")  # Validate now, while the sender is known.
         interval = int((float(report["time"]) + _TIMER_SLACK_SECONDS) / INTERVAL)
         if interval <= self._last_emitted_interval:
             return
@@ -124,16 +124,22 @@ class ChildOutputParser:
         self._last_emitted_interval = self._current_interval
         if self._starting_clients:
             return
-        latency = Histogram()
-        for report in reports:
-            latency.merge(Histogram.from_json(report["latency"]))
+        reads, writes = _merged(reports, "reads"), _merged(reports, "writes")
+        latency = _merged(reports, "reads", "writes")
         sums = {name: sum(int(report[name]) for report in reports) for name in _SUMMED_FIELDS}
-        self._total_operations += sums["operations"]
+        self._total_operations += latency.count
         self._total_errors += sums["errors"]
+        ended = max(float(report["time"]) for report in reports)
+        interval = max(float(report["interval"]) for report in reports)
+        if reports[-1].get("is_traced"):
+            self._emit(Latencies(ended, interval, reads.to_json(), writes.to_json()))
         self._emit(
             Stress(
-                time=max(float(report["time"]) for report in reports),
-                interval=max(float(report["interval"]) for report in reports),
+                time=ended,
+                interval=interval,
+                operations=latency.count,
+                reads=reads.count,
+                writes=writes.count,
                 p50=latency.quantile(0.5),
                 p99=latency.quantile(0.99),
                 p999=latency.quantile(0.999),
@@ -146,3 +152,11 @@ class ChildOutputParser:
                 **sums,
             )
         )
+
+
+def _merged(reports: Iterable[Mapping[str, Any]], *names: str) -> Histogram:
+    total = Histogram()
+    for report in reports:
+        for name in names:
+            total.merge(Histogram.from_json(report[name]))
+    return total

@@ -67,6 +67,7 @@ from kvtop.workload.supervisor.protocol import (
     Started,
     Stop,
     Stopped,
+    Tune,
     command_from_json,
     event_from_json,
     to_json,
@@ -107,6 +108,7 @@ class Supervisor:
         self._first_seen: dict[int, float] = {}
         """When each child of the launcher that is not a node yet was first seen."""
         self._latest_load: SetLoad | None = None
+        self._latest_tuning: Tune | None = None
         """The latest load change, for clients that start after it."""
         self._stopping = False
 
@@ -171,6 +173,10 @@ class Supervisor:
                     raise
             case SetLoad():
                 self._set_load(command)
+            case Tune():
+                self._latest_tuning = command
+                for name in self._plan.ports:
+                    self._send_tuning(name)
             case Stop():
                 self._stopping = True
             case _:
@@ -223,6 +229,14 @@ class Supervisor:
             # A client that has just exited gets the load when it is restarted.
             with suppress(BrokenPipeError):
                 client.send(self._latest_load)
+
+    def _send_tuning(self, name: str) -> None:
+        node = self._children.get(name)
+        if name not in self._plan.controlled or self._latest_tuning is None:
+            return
+        if isinstance(node, SupervisedChild):
+            with suppress(BrokenPipeError):  # It gets the tuning when it is restarted.
+                node.send(self._latest_tuning)
 
     def _node(self, name: str) -> Child:
         child = self._children.get(name)
@@ -299,6 +313,8 @@ class Supervisor:
         self._listen(output.fileno(), lambda line: self._parser.output(child.name, line))
         self._listen(errors.fileno(), lambda line: self._parser.log(child.name, line))
         self._add_child(child)
+        if kind == "node":
+            self._send_tuning(name)
 
     def _add_child(self, child: Child) -> None:
         self._children[child.name] = child

@@ -13,6 +13,8 @@ from typing import Any, get_args
 from msgspec import Struct
 from msgspec.structs import asdict
 
+from kvtop.workload.tuning import Tuning
+
 MAX_BACKLOG_SECONDS = 0.1
 """The stress clients make up for a stall of this length, so that the target rate is met. After an
 outage, the burst adds at most a fifth to one half-second interval."""
@@ -41,7 +43,7 @@ class Start(Struct, frozen=True):
     cluster: str = "raft"
     """Either "raft" (the built-in store), "etcd", or the path of an external store's TOML file."""
     trace: bool = False
-    """Whether the children report slow requests and stalls."""
+    """Whether the children report requests and stalls."""
 
 
 class Kill(Struct, frozen=True):
@@ -114,6 +116,10 @@ class SetLoad(Struct, frozen=True):
     rate: float
 
 
+class Tune(Tuning, frozen=True):
+    """Set the tuning of all nodes, including those that are started later."""
+
+
 class Stop(Struct, frozen=True):
     """Kill all children, delete the temporary files and exit."""
 
@@ -123,7 +129,7 @@ SignalFault = Kill | Pause | Resume | Restart
 InternalFault = Partition | Heal | SlowDisk | RestoreDisk | PlantHotspot | RemoveHotspot
 """Faults that a node of kvtop's own store applies to itself. They end with its process."""
 Fault = SignalFault | InternalFault
-Command = Start | Fault | SetLoad | Stop
+Command = Start | Fault | SetLoad | Tune | Stop
 
 
 class Started(Struct, frozen=True):
@@ -239,8 +245,17 @@ class Stress(Struct, frozen=True):
     """Whether a running client process has not reported in time."""
 
 
+class Latencies(Struct, frozen=True):
+    """The operations of a `Stress` event by kind, if they are traced, each as a `Histogram`."""
+
+    time: float
+    interval: float
+    reads: dict[str, Any]
+    writes: dict[str, Any]
+
+
 class Trace(Struct, frozen=True):
-    """One child's slow requests and stalls, as the rows that `tracing` describes."""
+    """One child's requests and stalls, as the rows that `tracing` describes."""
 
     time: float
     name: str
@@ -285,6 +300,7 @@ Event = (
     | Serving
     | Status
     | Stress
+    | Latencies
     | Trace
     | Log
     | Error

@@ -1,15 +1,11 @@
-"""What is reported about a replicated store and its traced requests."""
+"""What is reported about a replicated store."""
 
 from __future__ import annotations
 
 import pytest
 
-from kvtop.analysis.requests.cluster_stalls import Explanation
-from kvtop.analysis.requests.evidence import DiskBoundWrites
-from kvtop.diagnosis.cluster import slow_cluster_requests
 from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.diagnosis.model import Severity
-from kvtop.diagnosis.table import Trace
 from kvtop.model.events import (
     Marker,
     MarkerKind,
@@ -17,7 +13,6 @@ from kvtop.model.events import (
     NodeStatus,
     Role,
     StressStats,
-    ThreadState,
 )
 from kvtop.model.profile.scope import Scope, TimeRange
 from tests.diagnosis.scenario import SCOPE, SECONDS, Scenario, cpu_bound
@@ -103,13 +98,3 @@ def test_a_hot_function_is_a_problem_only_if_the_stress_clients_suffer(
     for second in range(1, SECONDS + 1):
         scenario.event(StressStats(second, 1.0, rate, 0, 0, rate, *latencies, 8, 0, 0, 1000))
     assert scenario.rule_ids == rule_ids
-
-
-def test_slow_requests_with_a_common_cause_are_reported() -> None:
-    explanation = Explanation(DiskBoundWrites(0.8), ThreadState.DISK, "node2", 0.8)
-    finding = slow_cluster_requests(explanation, Trace())
-    assert finding is not None and finding.headline.startswith("Writes are disk-bound")
-
-
-def test_slow_requests_without_a_common_cause_are_not_reported() -> None:
-    assert slow_cluster_requests(Explanation(), Trace()) is None

@@ -10,6 +10,7 @@ import pytest
 from kvtop.analysis.changes import ChangeTracker
 from kvtop.analysis.client_load import MIN_SLOW_SECONDS, MIN_STALL_SECONDS, SPIKE_SECONDS
 from kvtop.analysis.cluster_health import RECENT_RESTART_SECONDS
+from kvtop.analysis.source_locations import SourceLocator
 from kvtop.diagnosis.cluster_state import ClientImpact, ClusterMonitor
 from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.diagnosis.model import NARROW_HEADLINE_LENGTH, Diagnosis, Severity
@@ -97,16 +98,6 @@ def test_a_restart_stays_readable_after_the_node_is_back() -> None:
     assert headline(cluster) == f"node0 restarted as a follower; {ELECTED}"
 
 
-def test_a_restart_narrows_perf_top_to_no_node() -> None:
-    cluster = FakeCluster()
-    cluster.restart("node1")
-    cluster.recover("node1")
-
-    findings = Diagnoser(cluster.state).diagnosis(WINDOW).findings
-
-    assert [finding.hot_node for finding in findings] == [None]
-
-
 def test_no_quorum_outranks_the_last_election() -> None:
     cluster = FakeCluster()
     cluster.kill("node0")
@@ -191,7 +182,7 @@ def test_the_verdict_stays_the_same_while_latency_and_rate_are_noisy() -> None:
         cluster.run(POLL_SECONDS)
         verdicts.add(first_line(diagnoser).partition(":")[0])
 
-    assert verdicts == {"Slow"}
+    assert verdicts == {"Slow, cause unknown"}
 
 
 def test_the_summary_follows_a_lasting_change_in_latency() -> None:
@@ -212,7 +203,8 @@ def test_a_slow_cluster_states_its_latency() -> None:
 
     summary = Diagnoser(cluster.state).diagnosis(WINDOW).summary
 
-    assert summary is not None and summary.headline == "Slow: 1,000 ops/s, p50 20 ms, p99 80 ms"
+    assert summary is not None
+    assert summary.headline == "Slow, cause unknown: 1,000 ops/s, p50 20 ms, p99 80 ms"
 
 
 def test_a_cluster_that_misses_its_target_rate_is_overloaded() -> None:
@@ -246,7 +238,8 @@ def test_a_cluster_with_high_latency_is_not_called_healthy() -> None:
 
 
 def client_impact(cluster: FakeCluster) -> ClientImpact:
-    return ClusterMonitor(cluster.state).client_impact(cluster.now - 30, cluster.now)
+    monitor = ClusterMonitor(cluster.state, SourceLocator(cluster.state))
+    return monitor.client_impact(cluster.now - 30, cluster.now)
 
 
 @pytest.mark.parametrize(
@@ -328,7 +321,7 @@ def with_hottest_function(share: float, target_rate: float) -> Diagnosis:
 def test_a_hot_function_at_full_load_is_in_the_headline() -> None:
     [finding] = with_hottest_function(0.35, target_rate=0).findings
 
-    assert finding.headline == "audit (shop.py:7) uses 35% of node1's CPU time"
+    assert finding.headline == "audit (shop.py:7) uses 12% of CPU time, most on node1"
     assert finding.severity is Severity.WARNING
 
 

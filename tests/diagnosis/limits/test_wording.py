@@ -22,14 +22,11 @@ from kvtop.analysis.cluster_health import (
     ProblemKind,
 )
 from kvtop.analysis.node_functions import NodeFunction
-from kvtop.analysis.requests.cluster_stalls import Explanation
-from kvtop.analysis.requests.evidence import Affected, CommonStall
 from kvtop.analysis.run_metrics import client_totals
 from kvtop.diagnosis.cluster import (
     CLUSTER_ROWS,
     cluster_findings,
     cluster_summary,
-    slow_cluster_requests,
 )
 from kvtop.diagnosis.cluster_state import ClusterState
 from kvtop.diagnosis.findings import make_finding
@@ -69,6 +66,7 @@ from tests.diagnosis.searches.test_busy_loops import EPOLL, loop
 from tests.diagnosis.searches.test_memory import LEAK, SESSIONS, counted
 from tests.diagnosis.stacks import app
 from tests.factories.cluster import FakeCluster
+from tests.factories.store import TracedCluster
 from tests.widgets import golden
 
 GOLDEN = Path(__file__).with_name("wording.txt")
@@ -155,11 +153,12 @@ def of_cluster() -> Iterator[Finding | None]:
         replace(healthy, election=election, restarted=("node0", "node1")),
     ):
         yield from cluster_findings(ClusterState(health, None), Trace())
-    hottest = NodeFunction("node2", AppFunction(app("sell", 0), "shop.py", 4, self_share=0.62))
+    hottest = NodeFunction("node2", AppFunction(app("sell", 0), "shop.py", 4, self_share=0.62), 0.4)
     overloaded = ClusterState(healthy, LoadSummary(10_000, is_overloaded=True), hottest=hottest)
     yield from cluster_findings(overloaded, Trace())
-    stall = CommonStall(ThreadState.DISK, ("node2",), Affected(12, 71, "write", 0.203, 0.205))
-    yield slow_cluster_requests(Explanation(stall, ThreadState.DISK, "node2", 0.9), Trace())
+    slow_disk = TracedCluster()
+    slow_disk.change(MarkerKind.SLOW_DISK, "disk slowed", fdatasync=0.06)
+    yield slow_disk.diagnosis().findings[0]
     yield cluster_summary(ClusterState(healthy, None))
     yield cluster_summary(ClusterState(healthy, None, is_settling=True))
     load, totals = LoadSummary(1000, is_overloaded=False), client_totals(FakeCluster().state)

@@ -65,5 +65,5 @@ async def test_a_waiting_client_follows_a_new_rate(new_rate: int) -> None:
 
     load.set_rate(new_rate)
 
-    await until(lambda: load.counts.operations > 10)
+    await until(lambda: load.counts.latency.count > 10)
     await cancel(running)

@@ -8,6 +8,7 @@ from kvtop.workload.clerk.clerk import Clerk, Cluster
 from kvtop.workload.node.kvserver import MAX_PENDING_WRITE_BYTES
 from kvtop.workload.node.limits import MAX_VALUE_BYTES
 from kvtop.workload.node.main import Node
+from kvtop.workload.node.pending import Proposal, ProposalQueue
 from kvtop.workload.rpc.kv_pb2 import OVERLOADED, SET, Command, Result
 from kvtop.workload.rpc.peers import NodeAddress
 from tests.workload.conftest import leader_of
@@ -37,3 +38,12 @@ async def test_a_leader_with_a_hung_disk_transfers_leadership(nodes: list[Node])
             writes += 1
             assert writes < 2 * MAX_PENDING_WRITE_BYTES // MAX_VALUE_BYTES
     await cluster.close()
+
+
+def test_one_write_is_taken_with_the_nodes_own_proposals_before_it() -> None:
+    own = Proposal(b"time", (), False, print)
+    first, second = (Proposal(data, (), True, print, received_at=1.0) for data in (b"a", b"bc"))
+    queue = ProposalQueue()
+    for proposal in own, first, second:
+        queue.append(proposal)
+    assert (queue.take_one_write(), queue.size) == ([own, first], 2)

@@ -14,19 +14,17 @@ from kvtop.workload.supervisor.protocol import Error, Event, Stress
 
 
 def report(time: float, latencies: list[float], errors: int = 0, **other: Any) -> bytes:
-    histogram = Histogram()
-    for latency in latencies:
-        histogram.add(latency)
+    reads, writes = Histogram(), Histogram()
+    for number, latency in enumerate(latencies):
+        (writes if number else reads).add(latency)
     data = {
         "event": "interval",
         "time": time,
         "interval": 0.5,
-        "operations": len(latencies),
         "errors": errors,
-        "reads": 1,
-        "writes": len(latencies) - 1,
+        "reads": reads.to_json(),
+        "writes": writes.to_json(),
         "clients": 4,
-        "latency": histogram.to_json(),
     }
     return json.dumps(data | other).encode()
 
@@ -90,7 +88,7 @@ def test_an_interval_without_operations_has_no_latency(
 def test_an_invalid_report_becomes_an_error_event(
     parser: ChildOutputParser, events: list[Error]
 ) -> None:
-    parser.output("client0", report(1.0, [0.1], latency={}))
+    parser.output("client0", report(1.0, [0.1], reads={}))
     assert events[0].message.startswith("client0 wrote a bad line: ")
 
 

@@ -1,0 +1,187 @@
+"""Where the time of a Put goes in kvtop's own Raft store, and what the last change did to it."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator
+from functools import cached_property
+from math import inf
+
+from msgspec import Struct
+
+from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.changes import SETTLE_SECONDS, LastChange, last_change, pending_change
+from kvtop.analysis.requests.functions import FunctionFinder
+from kvtop.analysis.requests.routes import Route, Traffic, measure_traffic
+from kvtop.analysis.requests.stages import Phase
+from kvtop.analysis.requests.table import Reason, RouteTable
+from kvtop.analysis.requests.traces import MAX_REPORT_DELAY_SECONDS
+from kvtop.analysis.source_locations import SourceLocator
+from kvtop.model.events import GET, PUT, StallKind
+from kvtop.model.profile.ring import SampleFilter
+from kvtop.model.state.leadership import Election
+from kvtop.model.state.run_state import RunState
+
+MIN_EXAMINED_REQUESTS = 5
+"""Of one route, which takes about a second. Fewer do not show how its time is divided."""
+_MIN_SLOWDOWN = 1.5
+"""The latency of a steady cluster varies by less from one window to the next."""
+
+
+class MainStall(Struct, frozen=True):
+    """The kind of stall that requests have waited for longest, in all of their phases together."""
+
+    kind: StallKind
+    share: float
+    process: str
+    """Empty unless one has most of the time."""
+    function: AppFunction | None
+    """Set if most of the stall is computing in it."""
+
+
+class SaturatedHost(Struct, frozen=True):
+    """A host whose CPUs are all busy."""
+
+    cpus: int
+    cores_of_others: float
+    """What is used by neither the cluster nor kvtop."""
+    busiest_other: str
+    """The name of a program; empty if unknown."""
+
+
+class StoreTimes:
+    """The operations of one time range. The outline is of Put, unless the clients only read."""
+
+    def __init__(self, traffic: Traffic, route: Route, functions: FunctionFinder) -> None:
+        self.traffic = traffic
+        self.route = route
+        self._functions = functions
+
+    @cached_property
+    def table(self) -> RouteTable:
+        """That of `route`, with functions."""
+        return self._functions.named(self.route.table)
+
+    @property
+    def is_explained(self) -> bool:
+        """Whether enough traces have arrived. They come up to a second after the latencies."""
+        table = self.route.table
+        unknown = sum(row.times.mean for row in table.rows if row.phase is Phase.UNKNOWN)
+        return table.observed_requests >= MIN_EXAMINED_REQUESTS and unknown < table.total.mean / 2
+
+    def main_stall(self, is_tail: bool) -> MainStall | None:
+        """Return that of the mean or of the slowest requests; None if none was reported."""
+        by_kind = defaultdict[StallKind, list[Reason]](list)
+        for reason in (reason for row in self.table.rows for reason in row.reasons):
+            if reason.stall is not None:
+                by_kind[reason.stall].append(reason)
+        seconds = {kind: sum(each.times.of(is_tail) for each in by_kind[kind]) for kind in by_kind}
+        kind = max(seconds, key=seconds.__getitem__, default=None)
+        if kind is None or not seconds[kind]:
+            return None
+        largest = max(by_kind[kind], key=lambda reason: reason.times.of(is_tail))
+        share = seconds[kind] / self.table.total.of(is_tail)
+        return MainStall(kind, share, largest.process, main_function_of(largest))
+
+
+def main_function_of(reason: Reason) -> AppFunction | None:
+    """Return the function that has most of a reason's time."""
+    return reason.function if reason.share_of_function > 1 / 2 else None
+
+
+class Comparison(Struct, frozen=True):
+    """The steady time before the last fault or new load."""
+
+    cause: str
+    """It completes "before ...", as "the hotspot" does."""
+    before: StoreTimes
+
+
+class ElectionCost(Struct, frozen=True):
+    """What the clients measured from the loss of a leader until they had settled."""
+
+    min_seconds: float
+    """Half of the time without a leader."""
+    waited: int
+    """The requests that took at least that long."""
+    longest: float
+    failed: int
+
+
+class StoreState(Struct, frozen=True):
+    """What is known about the operations now. All is None for another store."""
+
+    times: StoreTimes | None = None
+    """Those of the time window; None while too little is known since a change."""
+    comparison: Comparison | None = None
+
+    @property
+    def slowed_by(self) -> str:
+        """The last change, if the operations have become clearly slower with it; or ""."""
+        if self.times is None or self.comparison is None:
+            return ""
+        is_slower = self.times.route.mean > _MIN_SLOWDOWN * self.comparison.before.route.mean
+        return self.comparison.cause if is_slower else ""
+
+
+class StoreMonitor:
+    """Keeps the tables of one run's operations, which are too costly for every redraw."""
+
+    def __init__(self, state: RunState, locator: SourceLocator) -> None:
+        self._state = state
+        self._locator = locator
+        self._current: StoreTimes | None = None
+        self._before: tuple[object, StoreTimes | None] = None, None
+
+    def current_state(self, traffic: Traffic | None, start: float) -> StoreState:
+        """Return the state for the traffic of a window that begins at ``start``."""
+        if traffic is None:
+            return StoreState()
+        if self._current is None or self._current.traffic is not traffic:
+            self._current = self._times(traffic, start)
+        times = self._current if self._current and self._current.is_explained else None
+        change = last_change(self._state)
+        before = self._times_before(change) if change else None
+        if change is None or before is None:
+            return StoreState(times)
+        if start >= change.time:
+            return StoreState(times, Comparison(change.cause, before))
+        # A live window is about to start over. A longer one stays a mixture.
+        if pending_change(self._state, start):
+            return StoreState(None, Comparison(change.cause, before))
+        return StoreState(times)
+
+    def _times_before(self, change: LastChange) -> StoreTimes | None:
+        state, (start, end) = self._state, change.steady_before
+        is_complete = state.newest > end + MAX_REPORT_DELAY_SECONDS
+        revision = change, is_complete, state.table.generation
+        if revision != self._before[0]:
+            traffic = measure_traffic(state, start, end)
+            times = self._times(traffic, start) if traffic else None
+            self._before = revision, times if times and times.is_explained else None
+        return self._before[1]
+
+    def _times(self, traffic: Traffic, start: float) -> StoreTimes | None:
+        route = next(operations(traffic), None)
+        functions = FunctionFinder(self._state, SampleFilter(start), self._locator)
+        return StoreTimes(traffic, route, functions) if route else None
+
+
+def operations(traffic: Traffic) -> Iterator[Route]:
+    """Yield Put and Get, as far as there were any."""
+    return filter(None, map(traffic.route, (PUT, GET)))
+
+
+def election_cost(state: RunState, election: Election) -> ElectionCost | None:
+    """Return None for the first leader, and until the clients have reported."""
+    if election.leaderless_seconds is None:
+        return None
+    start, end = election.time - election.leaderless_seconds, election.time + SETTLE_SECONDS
+    traffic = measure_traffic(state, start, end)
+    min_seconds = election.leaderless_seconds / 2
+    waited = traffic.total.histogram.count_from(min_seconds) if traffic else 0
+    if traffic is None or not waited:
+        return None
+    intervals = state.throughput.intervals
+    failed = sum(each.errors for each in intervals if start <= each.time <= end)
+    return ElectionCost(min_seconds, waited, traffic.total.max or inf, failed)

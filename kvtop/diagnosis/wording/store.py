@@ -1,0 +1,224 @@
+"""The words and the outlines for the operations and the elections of kvtop's own Raft store."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterator, Sequence
+
+from msgspec import Struct
+
+from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.outline.tree import MIN_SHARE_OF_PART
+from kvtop.analysis.requests.routes import Traffic
+from kvtop.analysis.requests.stages import STORE_PHASES, Phase
+from kvtop.analysis.requests.table import Row
+from kvtop.diagnosis.model import OutlineRow
+from kvtop.diagnosis.store import (
+    ElectionCost,
+    MainStall,
+    SaturatedHost,
+    StoreState,
+    StoreTimes,
+    main_function_of,
+    operations,
+)
+from kvtop.diagnosis.units import percent
+from kvtop.diagnosis.wording.phrases import function_location
+from kvtop.diagnosis.wording.rows import reason_phrase, row_title, stall_phrase
+from kvtop.model.events import StallCause, StallKind, ThreadState
+from kvtop.model.state.leadership import Election
+from kvtop.util.formatting import duration_text, plural, rounded_number
+from kvtop.util.sanitize import safe_text
+
+_EXCEPTIONAL_PHASES = Phase.BACKLOG, Phase.NO_LEADER, Phase.RETRY, Phase.UNKNOWN
+"""Most requests skip these, so they get a row only if they are large."""
+_ADVICE: dict[StallKind, str] = {
+    ThreadState.DISK: "use a faster disk, or find out what else writes to it",
+    ThreadState.RUNNABLE: "stop other programs, or add CPUs; kvtop -a lists them",
+    StallCause.APPLY: "make commands cheaper to apply: each one delays all others",
+    StallCause.HEARTBEAT: "replicate at once, or shorten the heartbeat",
+    StallCause.NETWORK: "run ss -ti to see which connections retransmit",
+}
+
+
+def latencies_text(traffic: Traffic) -> str:
+    """Return ``A Put takes 3.4 ms, a Get 1.1 ms``. These are means, like the outline's rows."""
+    first, *others = operations(traffic)
+    rest = (f", a {route.name} {duration_text(route.mean)}" for route in others)
+    return f"A {first.name} takes {duration_text(first.mean)}{''.join(rest)}"
+
+
+def slow_headlines(
+    times: StoreTimes, is_tail: bool, cause: MainStall | SaturatedHost | None, slowed_by: str
+) -> list[str]:
+    """Say how slow an operation is, and why: a stall, a saturated host, or else the last change."""
+    table, name = times.table, times.route.name
+    title = f"A {name} takes {duration_text(times.route.mean)}"
+    if is_tail:
+        slowest = rounded_number(100 * table.slowest_share)
+        title = f"The slowest {slowest}% of {name}s take {duration_text(table.total.slowest)}"
+    if isinstance(cause, SaturatedHost):
+        used = f"{title}; other programs use {cause.cores_of_others:.1f} of {cause.cpus} CPUs"
+        return [f"{used} ({cause.busiest_other})", used] if cause.busiest_other else [used]
+    if cause is None:
+        # A client's backlog only follows from the time that its other requests take.
+        own = [row for row in table.rows if row.phase is not Phase.BACKLOG] or table.rows
+        row = max(own, key=lambda row: row.times.of(is_tail))
+        part = f"{percent(row.times.of(is_tail) / table.total.of(is_tail))} {row_title(row)}"
+        if slowed_by:
+            return [f"{title} since {slowed_by}: {part}", f"{title} since {slowed_by}", title]
+        return [f"{title}: {part}; cause unknown", f"{title}; cause unknown"]
+    start, what = f"{title}: {percent(cause.share)}", stall_phrase(cause.kind, cause.process)
+    if cause.function is None:
+        return [f"{start} {what}", title]
+    place = function_location(cause.function)
+    return [f"{start} {what}, mostly in {place}", f"{start} mostly in {place}", f"{start} {what}"]
+
+
+def stall_advice(kind: StallKind) -> str:
+    """Return what would end a stall, or ""."""
+    return _ADVICE.get(kind, "")
+
+
+class _Line(Struct, frozen=True):
+    text: str
+    seconds: float
+    function: AppFunction | None = None
+
+
+_Lines = dict[tuple[Hashable, ...], _Line]
+"""By their path: none for the total, a phase for a row, and with a stall for a part of that."""
+
+
+def operation_rows(store: StoreState, is_tail: bool = False) -> tuple[OutlineRow, ...]:
+    """Return an operation's phases in their order, each after its time before the last change."""
+    times, comparison = store.times, store.comparison
+    if times is None and comparison is None:
+        return ()
+    before = comparison.before if comparison else None
+    columns = [each for each in (before, times) if each is not None]
+    if is_tail:
+        columns = columns[-1:]  # The slowest of two periods are no fair comparison.
+    lines = [_lines_of(each, is_tail) for each in columns]
+    paths = [path for path in _in_order(lines) if any(_is_shown(path, each) for each in lines)]
+    amounts = [[duration_text(_seconds(each, path)) for path in paths] for each in lines]
+    widths = [max(map(len, column)) for column in amounts]
+    rows = []
+    for index, path in enumerate(paths):
+        line = next(each[path] for each in reversed(lines) if path in each)
+        seconds = _seconds(lines[-1], path)
+        cells = (column[index].rjust(width) for column, width in zip(amounts, widths, strict=True))
+        texts = [line.text] if path else _total_texts(store, columns, is_tail)
+        rows.append(
+            OutlineRow(
+                " → ".join(cells).lstrip(),
+                _branch(path, paths[index + 1 :]),
+                tuple(map(safe_text, texts)),
+                line.function,
+                seconds / lines[-1][()].seconds,
+                seconds,
+                _seconds(lines[0], path) if len(lines) > 1 else None,
+                is_rest=path == (Phase.REPLICATION, None),
+            )
+        )
+    return tuple(rows)
+
+
+def _lines_of(times: StoreTimes, is_tail: bool) -> _Lines:
+    table = times.table
+    lines: _Lines = {(): _Line("", table.total.slowest if is_tail else times.route.mean)}
+    for row in table.rows:
+        lines[row.phase,] = _Line(row_title(row), row.times.of(is_tail))
+        lines.update(_parts_of(row, is_tail))
+    return lines
+
+
+def _parts_of(row: Row, is_tail: bool) -> _Lines:
+    lines: _Lines = {}
+    for reason in row.reasons:
+        if row.has_part_for(reason):
+            text, function = reason_phrase(row, reason), main_function_of(reason)
+            text += f", mostly in {function_location(function)}" if function else ""
+            lines[row.phase, reason.stall] = _Line(text, reason.times.of(is_tail), function)
+    return lines
+
+
+def _seconds(lines: _Lines, path: tuple[Hashable, ...]) -> float:
+    return lines[path].seconds if path in lines else 0.0
+
+
+def _in_order(columns: Sequence[_Lines]) -> Iterator[tuple[Hashable, ...]]:
+    """Yield the phases as a request passes them, each followed by its parts."""
+    paths = dict.fromkeys(path for lines in columns for path in lines)
+    yield ()
+    for phase in (*STORE_PHASES, Phase.UNKNOWN):
+        own = (path for path in paths if path[:1] == (phase,))
+        # The order of the parts is fixed too, so that none jumps on a live screen.
+        yield from sorted(own, key=lambda path: (len(path), path[-1] is None, str(path[-1])))
+
+
+def _is_shown(path: tuple[Hashable, ...], lines: _Lines) -> bool:
+    if not path or (len(path) == 1 and path[0] not in _EXCEPTIONAL_PHASES):
+        return True
+    is_essential = path in ((Phase.REPLICATION, ThreadState.DISK), (Phase.REPLICATION, None))
+    return is_essential or _seconds(lines, path) >= MIN_SHARE_OF_PART * lines[()].seconds
+
+
+def _branch(path: tuple[Hashable, ...], later: Sequence[tuple[Hashable, ...]]) -> str:
+    has_more_phases = any(len(each) == 1 for each in later)
+    if not path:
+        return ""
+    if len(path) == 1:
+        return "├ " if has_more_phases else "└ "
+    has_more_parts = bool(later) and later[0][0] == path[0]
+    return ("│ " if has_more_phases else "  ") + ("├ " if has_more_parts else "└ ")
+
+
+def _total_texts(store: StoreState, columns: Sequence[StoreTimes], is_tail: bool) -> list[str]:
+    last = columns[-1]
+    mean = f"mean {last.route.name}"
+    if is_tail:
+        return [f"mean of the slowest {rounded_number(100 * last.table.slowest_share)}%"]
+    if store.comparison is None:
+        return [mean]
+    if store.times is None:
+        return [f"{mean} before {store.comparison.cause}"]
+    rates = " → ".join(rounded_number(each.traffic.total.rate) for each in columns)
+    titles = f"{mean} before → after {store.comparison.cause}", mean
+    return [f"{title}; {rates} ops/s" for title in titles]
+
+
+def change_sentence(store: StoreState) -> str:
+    """Say what the last change did, for a finding whose outline is of something else."""
+    if store.times is None or store.comparison is None:
+        return ""
+    route, before = store.times.route, duration_text(store.comparison.before.route.mean)
+    return f"A {route.name} took {before} before, and {duration_text(route.mean)} since."
+
+
+def election_rows(election: Election) -> tuple[OutlineRow, ...]:
+    """Return the phases of an election, if its winner has timed them."""
+    leaderless, campaign = election.leaderless_seconds, election.campaign_seconds
+    if not election.is_exact or leaderless is None or campaign is None or campaign > leaderless:
+        return ()
+    phases = [
+        (leaderless - campaign, f"until {election.leader}'s election timeout"),
+        (campaign, "pre-vote and vote"),
+    ]
+    if election.first_commit_seconds is not None:
+        phases.append((election.first_commit_seconds, "then, until its first entry was committed"))
+    total, branches = sum(seconds for seconds, _ in phases), ["├ "] * (len(phases) - 1) + ["└ "]
+    return tuple(
+        OutlineRow(
+            duration_text(seconds), branch, (safe_text(text),), None, seconds / total, seconds
+        )
+        for (seconds, text), branch in zip(phases, branches, strict=True)
+    )
+
+
+def cost_sentences(cost: ElectionCost | None) -> str:
+    """Say what an election has cost the clients."""
+    if cost is None:
+        return ""
+    waited = f"{plural(cost.waited, 'request')} took over {duration_text(cost.min_seconds)}"
+    failed = f"{cost.failed:,} failed" if cost.failed else "None failed"
+    return f"{waited}, the longest {duration_text(cost.longest)}. {failed}."

@@ -1,0 +1,69 @@
+"""Tuning the store from the dashboard and by options, and what the screen does meanwhile."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from kvtop.config.settings import UsageError
+from kvtop.model.events import Marker, MarkerKind
+from kvtop.workload.tuning import OFF, Tuning
+from tests.app.run import Run
+from tests.factories.session import config
+
+SIZE = 80, 24
+
+
+@pytest.fixture
+def run(tmp_path: Path) -> Run:
+    return Run(tmp_path)
+
+
+async def test_a_number_changes_its_setting_and_closes_the_list(run: Run) -> None:
+    async with run.app.run_test(size=SIZE) as run.pilot:
+        assert "group commit      on " in await run.press("T")
+        assert "Tune the store" not in await run.press("1")
+    assert run.session.tuning == Tuning(group_commit=OFF)
+
+
+async def test_enter_changes_the_selected_setting(run: Run) -> None:
+    async with run.app.run_test(size=SIZE) as run.pilot:
+        await run.press("T", "down", "enter")
+    assert run.session.tuning == Tuning(pipelining=OFF)
+
+
+async def test_escape_changes_nothing(run: Run) -> None:
+    async with run.app.run_test(size=SIZE) as run.pilot:
+        await run.press("T", "escape")
+    assert run.session.tuning == Tuning()
+
+
+async def test_the_value_of_an_option_is_followed_by_the_default(tmp_path: Path) -> None:
+    run = Run(tmp_path, "--heartbeat", "70")
+    async with run.app.run_test(size=SIZE) as run.pilot:
+        await run.press("T", "4")
+    assert run.session.tuning == Tuning()
+
+
+async def test_the_panes_are_marked_as_old_after_a_change(run: Run) -> None:
+    state = run.session.state
+    async with run.app.run_test(size=(120, 40)) as run.pilot:
+        state.apply(Marker(state.newest, MarkerKind.TUNING, "group commit off"))
+        assert "old: before setting group commit off" in await run.text()
+        assert run.app.shown.dashboard.perf_top.has_class("old")
+        assert run.app.shown.dashboard.perf_top.items
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        (("--heartbeat", "500"), "--heartbeat.* 10 .* 100"),
+        (("--group-commit", "maybe"), "--group-commit.*on, off"),
+        (("--pipelining", "off", "--cluster", "etcd"), "--pipelining needs kvtop's own store"),
+        (("--replicate", "at-once", "--attach", "1"), "only applies to a cluster"),
+    ],
+)
+def test_a_bad_setting_is_one_clear_error(options: tuple[str, ...], message: str) -> None:
+    with pytest.raises(UsageError, match=message):
+        config(*options)

@@ -1,0 +1,105 @@
+"""A fake cluster whose clients and nodes also report their requests, as our own store's do."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from msgspec import Struct
+from msgspec.structs import replace
+from typing_extensions import override
+
+from kvtop.analysis.changes import ChangeTracker
+from kvtop.diagnosis.diagnoser import Diagnoser
+from kvtop.diagnosis.model import Diagnosis
+from kvtop.model.events import (
+    GET,
+    PUT,
+    ClientRequest,
+    LeaderBatch,
+    MarkerKind,
+    RequestTrace,
+    RouteStats,
+    ServedRequests,
+    Stall,
+    StallKind,
+    ThreadState,
+)
+from kvtop.model.profile.scope import Scope
+from kvtop.util.histogram import Histogram
+from tests.factories.cluster import POLL_SECONDS, FakeCluster
+
+CLIENT, VOTER, PORT = "client0", "node1", 4000
+
+
+class Timing(Struct, frozen=True):
+    """The seconds that each request spends on each step. A Put takes 4 ms, and a Get 2 ms."""
+
+    to_leader: float = 0.0006
+    round_trip: float = 0.001
+    fdatasync: float = 0.002
+    reply: float = 0.0004
+    leader_stall: StallKind | None = None
+    """What the leader does for all of ``to_leader``."""
+
+
+class TracedCluster(FakeCluster):
+    """Half of the operations are Puts, and node1 completes each majority."""
+
+    def __init__(self) -> None:
+        self.timing = Timing()
+        self.held_up: list[float] = []
+        """The latencies of Puts that waited for an election, and end in the next interval."""
+        self._number = 0
+        super().__init__()
+
+    def change(self, kind: MarkerKind, verb: str, seconds: float = 8.0, **timing: Any) -> None:
+        """Mark a change of the leader, and go on with another timing."""
+        self.mark(kind, self.names[0], verb)
+        self.timing = replace(self.timing, **timing)
+        self.run(seconds)
+
+    def diagnosis(self) -> Diagnosis:
+        """Return that of the dashboard's window."""
+        return Diagnoser(self.state).diagnosis(Scope(since=ChangeTracker(self.state).latest()))
+
+    @override
+    def _report_clients(self, operations: int) -> None:
+        routes = []
+        if operations:
+            put, get = self._trace(is_write=True), self._trace(is_write=False)
+            self.p99 = put
+            routes = [
+                _stats(PUT, put, operations // 2, self.held_up),
+                _stats(GET, get, operations // 2, []),
+            ]
+            self.held_up = []
+        self.state.apply(ServedRequests(self.now, POLL_SECONDS, POLL_SECONDS, tuple(routes)))
+        super()._report_clients(operations)
+
+    def _trace(self, is_write: bool) -> float:
+        """Report one request, and return its latency."""
+        assert self.leader is not None
+        timing, self._number = self.timing, self._number + 1
+        began = self.now - POLL_SECONDS / (1 if is_write else 2)
+        received = began + timing.to_leader
+        synced = received + (timing.fdatasync if is_write else 0.0)
+        quorum = synced + timing.round_trip
+        ended = quorum + timing.reply
+        request = ClientRequest(began, ended, is_write, PORT, self._number, began, is_typical=True)
+        numbers = ((PORT, self._number, self._number),)
+        batch = LeaderBatch(received, quorum, quorum, VOTER, is_write, numbers)
+        stalls = [Stall(timing.leader_stall, began, received, True)] if timing.leader_stall else []
+        sync = Stall(ThreadState.DISK, received, synced, on_event_loop=False)
+        self.state.apply(RequestTrace(self.now, self.leader, (), (batch,), tuple(stalls)))
+        self.state.apply(RequestTrace(self.now, VOTER, stalls=(sync,) if is_write else ()))
+        self.state.apply(RequestTrace(self.now + self._number * 1e-9, CLIENT, (request,)))
+        return ended - began
+
+
+def _stats(name: str, seconds: float, count: int, others: list[float]) -> RouteStats:
+    histogram = Histogram()
+    histogram.add(seconds, count)
+    for each in others:
+        histogram.add(each)
+    buckets = tuple(histogram.buckets.items())
+    return RouteStats(name, buckets, histogram.maximum, min_seconds=histogram.minimum)
