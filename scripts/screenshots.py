@@ -57,7 +57,7 @@ class Picture(NamedTuple):
 PICTURES = {
     "cluster": Picture(Config()),
     # Kill the first node and pause the second, whichever of them leads.
-    "no-quorum": Picture(Config(), keys=("tab", "home", "x", "down", "p"), seconds_after_keys=5.0),
+    "no-quorum": Picture(Config(), keys=("tab", "home", "x", "down", "p"), seconds_after_keys=9.0),
     "flamegraph": Picture(Config(), keys=("f",), seconds_after_keys=2.0),
     "slow-program": Picture(Config(command=("python3", "examples/slow.py"))),
     "machine": Picture(Config(), case="machine-python-hog"),

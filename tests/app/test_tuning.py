@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -50,7 +51,9 @@ async def test_the_panes_are_marked_as_old_after_a_change(run: Run) -> None:
     state = run.session.state
     async with run.app.run_test(size=(120, 40)) as run.pilot:
         state.apply(Marker(state.newest, MarkerKind.TUNING, "group commit off"))
-        assert "old: before setting group commit off" in await run.text()
+        text = await run.text()
+        assert "old: before setting group commit off" in text
+        assert re.search(r"Throughput ─+ old: +[\d,]+ ops/s", text) and " live " not in text
         assert run.app.shown.dashboard.perf_top.has_class("old")
         assert run.app.shown.dashboard.perf_top.items
 

@@ -55,6 +55,8 @@ class FlamegraphPane(LiveFlamegraph):
             return []
         if self._viewer.state.has_stale_samples:
             return [text_label("stale", "warn")]
+        if outdated_by(self._viewer.state, self._viewer.scope):
+            return [text_label("old")]
         return [text_label("live", "good")]
 
     @override
