@@ -45,6 +45,14 @@ def test_each_row_has_its_time_before_and_after_a_change() -> None:
     assert all("→" in row.amount for row in outline)
 
 
+def test_an_outline_with_many_stalls_has_at_most_eight_rows() -> None:
+    cluster = TracedCluster()
+    for stall in (StallCause.GC, StallCause.APPLY, StallCause.SNAPSHOT, StallCause.CODE) * 10:
+        cluster.timing = Timing(to_leader=0.01, leader_stall=stall)
+        cluster.run(1)
+    assert len(shown(cluster).outline) == 8
+
+
 def test_a_comparison_stays_after_the_window_has_moved_on() -> None:
     cluster = TracedCluster()
     cluster.change(MarkerKind.SLOW_DISK, "disk slowed", seconds=90, fdatasync=0.008)

@@ -7,7 +7,7 @@ from collections.abc import Hashable, Iterator, Sequence
 from msgspec import Struct
 
 from kvtop.analysis.app_frames import AppFunction
-from kvtop.analysis.outline.tree import MIN_SHARE_OF_PART
+from kvtop.analysis.outline.tree import MAX_PARTS, MIN_SHARE_OF_PART
 from kvtop.analysis.requests.routes import Traffic
 from kvtop.analysis.requests.stages import STORE_PHASES, Phase
 from kvtop.analysis.requests.table import Row
@@ -99,7 +99,7 @@ def operation_rows(store: StoreState, is_tail: bool = False) -> tuple[OutlineRow
     if is_tail:
         columns = columns[-1:]  # The slowest of two periods are no fair comparison.
     lines = [_lines_of(each, is_tail) for each in columns]
-    paths = [path for path in _in_order(lines) if any(_is_shown(path, each) for each in lines)]
+    paths = _shown_paths(lines)
     amounts = [[duration_text(_seconds(each, path)) for path in paths] for each in lines]
     widths = [max(map(len, column)) for column in amounts]
     rows = []
@@ -154,6 +154,18 @@ def _in_order(columns: Sequence[_Lines]) -> Iterator[tuple[Hashable, ...]]:
         own = (path for path in paths if path[:1] == (phase,))
         # The order of the parts is fixed too, so that none jumps on a live screen.
         yield from sorted(own, key=lambda path: (len(path), path[-1] is None, str(path[-1])))
+
+
+def _shown_paths(columns: Sequence[_Lines]) -> list[tuple[Hashable, ...]]:
+    """Leave out the smallest parts if there are too many. A request has at most seven phases."""
+
+    def share(path: tuple[Hashable, ...]) -> float:
+        return max(_seconds(lines, path) / lines[()].seconds for lines in columns)
+
+    paths = [path for path in _in_order(columns) if any(_is_shown(path, each) for each in columns)]
+    parts = sorted((path for path in paths if len(path) > 1), key=share)
+    hidden = parts[: max(0, len(paths) - 1 - MAX_PARTS)]
+    return [path for path in paths if path not in hidden]
 
 
 def _is_shown(path: tuple[Hashable, ...], lines: _Lines) -> bool:
