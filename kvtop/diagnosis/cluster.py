@@ -172,7 +172,8 @@ class _Operations(Measured):
     def __init__(self, cluster: ClusterState, times: StoreTimes) -> None:
         self._cluster, self.times = cluster, times
         self.label = self.route = times.route.name
-        self.is_tail = (times.route.p50 or 0.0) < SPIKE_SECONDS
+        # If a change has slowed the mean, that is compared with the time before.
+        self.is_tail = (times.route.p50 or 0.0) < SPIKE_SECONDS and not cluster.store.slowed_by
         stall = times.main_stall(self.is_tail)
         self.stall = stall if stall and stall.share >= MIN_SHARE_OF_CAUSE else None
         # Nodes report only long waits for a CPU, and on a saturated host most are short.
