@@ -127,9 +127,10 @@ async def _run_to_end(
         start.add_done_callback(lambda _: progress.cancel())
         if config.runs_foreground_command:
             # Before the start has finished, the command may already be asking for a key.
-            shutdown.leave_keys_to_command(lambda: session.has_run_command and not session.ended)
-        await start
+            shutdown.leave_keys_to_command(lambda: session.is_measuring and not session.ended)
+        await _wait_for_start(session, start)
         main = asyncio.create_task(reporter(session, config))
+        await asyncio.sleep(0)  # A task that is cancelled before its first step cannot report.
         shutdown.cancel_on_signal(main)
         exit_code = await main
         return _command_status(session) or exit_code
@@ -150,6 +151,15 @@ async def _run_to_end(
         await session.stop()
         _print_epilogue(session)
         _log.info("ended")
+
+
+async def _wait_for_start(session: Session, start: asyncio.Task[None]) -> None:
+    """Raise what ``start`` raises, unless a signal ended it when there was something to report."""
+    try:
+        await start
+    except asyncio.CancelledError:
+        if not (session.config.once and session.is_measuring):
+            raise
 
 
 async def _export_metrics(

@@ -124,8 +124,8 @@ class Session(ABC):
     """Whether `start` is holding a new target back until perf has attached."""
     ended = False
     """Whether every target has exited, or a command that runs without the UI has."""
-    has_run_command = False
-    """Whether ``-- COMMAND`` has been told to start. It waits for perf until then."""
+    is_measuring = False
+    """Whether attached processes are being read, or ``-- COMMAND`` has been told to start."""
     command_started_at = -inf
     """When the command began to run, which is after perf began to sample; -inf without one."""
     command_exited: asyncio.Event | None = None

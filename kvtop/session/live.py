@@ -221,6 +221,7 @@ class AttachedSession(LiveSession):
         if command is None:
             # A thread's native waits are read only until a runtime's sampler takes it over.
             self.collectors.launch_process_monitors()
+            self.is_measuring = True
         await self._report_opened()
         launcher = 0 if command is None else command.pid
         self.collectors.launch_tracer(requests=True, launcher=launcher)
@@ -232,7 +233,7 @@ class AttachedSession(LiveSession):
             await self.wait_attached()
             # Launched only now: a command that still waits for perf would count as an idle process.
             self.collectors.launch_process_monitors()
-            self.has_run_command = True
+            self.is_measuring = True
             try:
                 await command.start_program()
             except AttachError as error:
