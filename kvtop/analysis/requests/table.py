@@ -12,7 +12,9 @@ from bisect import bisect_left, bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from math import ceil
+from statistics import median_low
 from typing import NamedTuple
 from weakref import finalize
 
@@ -202,6 +204,18 @@ class Row:
         telling = sum(reason.times.mean for reason in self.reasons if reason.is_telling)
         return telling > MIN_SHARE_OF_TELLING_REASONS * self.times.mean
 
+    @cached_property
+    def may_await_poller(self) -> bool:
+        """Whether the awaited thread mostly went back to sleep without ending the wait.
+
+        Such sleeps prove nothing: the thread may have looked for a result that was not there yet.
+        No wake-up tells who supplies that result. A lock's holder delays others in any case.
+        """
+        if self.phase is not Phase.BLOCKED or self.state is not ThreadState.THREAD or self.behind:
+            return False
+        sleeps = [count for count in _sleeps_per_wait(self.stages) if count]
+        return bool(sleeps) and median_low(sleeps) > 1
+
     @property
     def is_repeated(self) -> bool:
         """Whether a request makes several of its calls."""
@@ -278,6 +292,19 @@ class RouteTable:
                 rows.append(row)
         rows += map(_one_row_for, by_server.values())
         return dataclasses.replace(self, rows=tuple(sorted(rows, key=_by_size, reverse=True)))
+
+
+def _sleeps_per_wait(stages: Iterable[Stage]) -> list[int]:
+    """Count the sleeps in each run of consecutive stages."""
+    counts: list[int] = []
+    last = None
+    for stage in sorted(stages, key=lambda stage: (stage.thread, stage.began)):
+        if last is None or stage.thread != last.thread or stage.began != last.ended:
+            counts.append(0)
+        if stage.work.state is ThreadState.SLEEP:
+            counts[-1] += 1
+        last = stage
+    return counts
 
 
 def _by_size(row: Row) -> tuple[bool, Times]:

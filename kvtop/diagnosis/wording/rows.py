@@ -121,6 +121,8 @@ def reason_phrase(row: Row, reason: Reason) -> str:
         return f"between the calls, {doing}"
     if row.hops and not reason.hops and reason.state is not ThreadState.UPSTREAM:
         return f"{reason.process} is {doing}"
+    if reason.state is ThreadState.SLEEP and row.may_await_poller:
+        return "cause unknown: a thread seems to poll"
     if row.phase is Phase.QUEUED:
         return f"the worker is {doing}"
     return f"another thread is {doing}" if row.phase is Phase.BLOCKED else doing
