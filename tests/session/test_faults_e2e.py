@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
 
+import psutil
 import pytest
 
 from kvtop.analysis.cluster_health import ClusterCondition, ClusterHealth, assess_cluster
@@ -176,6 +177,23 @@ async def test_slow_disk_and_restore(cluster: Observer, role: str) -> None:
     cluster.session.inject(RestoreDisk(node))
     await cluster.wait_for_catch_up(node)
     assert "slow disk" not in cluster.headline()
+
+
+async def test_a_restart_right_after_a_kill(cluster: Observer) -> None:
+    """The supervisor finds the command and the end of the node's pipes in the same round."""
+    session, node = cluster.session, cluster.pick("follower")
+    process = psutil.Process(cluster.state.targets[node].pid)
+    supervisor = psutil.Process(process.ppid())
+    supervisor.suspend()
+    try:
+        await until(lambda: supervisor.status() == psutil.STATUS_STOPPED)
+        session.inject(Restart(node))
+        process.kill()
+        await until(lambda: process.status() == psutil.STATUS_ZOMBIE and process.num_threads() == 1)
+    finally:
+        supervisor.resume()
+
+    await cluster.wait_for_headline(f"Follower {node} restarted.*")
 
 
 async def test_restarting_a_node_removes_its_injected_faults(cluster: Observer) -> None:

@@ -135,6 +135,8 @@ class Supervisor:
     def _poll(self) -> None:
         time.sleep(_BATCHING_DELAY_SECONDS)
         for key, _ in self._selector.select(_CHECK_SECONDS):
+            if self._selector.get_map().get(key.fd) is not key:
+                continue  # A command of this round has reaped its child.
             reader: LineReader = key.data
             if not reader.read():
                 self._selector.unregister(key.fd)
