@@ -27,6 +27,7 @@ from kvtop.workload.tuning import (
     HEARTBEAT_RANGE,
     OFF,
     ON,
+    TICK_MS,
     WITH_HEARTBEAT,
     Tuning,
 )
@@ -144,11 +145,11 @@ class Config:
     )] = _TUNING.replicate
     heartbeat: Annotated[int, Option(
         Group.TUNING, "time between the leader's heartbeats (default: {default})",
-        "MS", values.integer(*HEARTBEAT_RANGE),
+        "MS", values.multiple_of(TICK_MS, *HEARTBEAT_RANGE),
     )] = _TUNING.heartbeat
     election_timeout: Annotated[int, Option(
         Group.TUNING, "a follower campaigns after one to two times this (default: {default})",
-        "MS", values.integer(*ELECTION_TIMEOUT_RANGE),
+        "MS", values.multiple_of(TICK_MS, *ELECTION_TIMEOUT_RANGE),
     )] = _TUNING.election_timeout
 
     clients: Annotated[int, Option(

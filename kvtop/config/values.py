@@ -46,6 +46,18 @@ def integer(low: int, high: int) -> Callable[[str], int]:
     return _bounded(int, low, high)
 
 
+def multiple_of(step: int, low: int, high: int) -> Callable[[str], int]:
+    """Return a parser for the multiples of an integer in the inclusive range."""
+
+    def parse(text: str) -> int:
+        value = integer(low, high)(text)
+        if value % step:
+            raise InvalidValue(f"must be a multiple of {step}")
+        return value
+
+    return parse
+
+
 def number(low: float, high: float) -> Callable[[str], float]:
     """Return a parser for floats in the inclusive range. It rejects NaN."""
     return _bounded(float, low, high)
@@ -58,7 +70,8 @@ def _bounded(
         try:
             value = convert(text)
         except ValueError:
-            raise InvalidValue("must be a number") from None
+            kind = "whole number" if convert is int and "." in text else "number"
+            raise InvalidValue(f"must be a {kind}") from None
         if not low <= value <= high:
             raise InvalidValue(f"must be from {_bound_text(low)} to {_bound_text(high)}")
         return value

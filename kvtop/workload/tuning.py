@@ -6,6 +6,8 @@ from msgspec import Struct
 
 ON, OFF = "on", "off"
 AT_ONCE, WITH_HEARTBEAT = "at-once", "with-heartbeat"
+TICK_MS = 10
+"""The resolution of a node's timers."""
 HEARTBEAT_RANGE = 10, 100
 ELECTION_TIMEOUT_RANGE = 200, 1000
 """In milliseconds. Any election timeout is at least two heartbeats."""

@@ -81,7 +81,7 @@ from kvtop.workload.storage.disk import Disk, DiskCallbacks, StorageFailed
 from kvtop.workload.storage.persister import Persister, Recovered
 from kvtop.workload.storage.wal import SEGMENT_SIZE
 from kvtop.workload.tracing import RequestTracer, StallReason
-from kvtop.workload.tuning import AT_ONCE, ON, Tuning
+from kvtop.workload.tuning import AT_ONCE, ON, TICK_MS, Tuning
 
 MAX_PENDING = 50_000
 """Pending writes, and separately pending reads. Further requests get OVERLOADED."""
@@ -105,7 +105,7 @@ class Options(Struct, frozen=True):
     """The initial voters of a new cluster. Empty for a node that joins a running one."""
     directory: Path
     cluster: int = 0
-    tick: float = 0.01
+    tick: float = TICK_MS / 1000
     """Seconds per Raft tick."""
     election_ticks: int = 25
     heartbeat_ticks: int = 4
