@@ -105,6 +105,7 @@ class BlockReader:
         self._globs = selection.targets
         self._load_intervals = _load_intervals(state)
         self.counts_requests = state.serves_requests and bool(self._load_intervals)
+        self._has_histograms = state.has_routes and bool(self._load_intervals)
         self._wait_seconds: defaultdict[tuple[str, str], float] = defaultdict(float)
         """By thread state and function name."""
 
@@ -125,11 +126,12 @@ class BlockReader:
         rates[CPU] = cpu_cores(self._state, self._counter_labels, start, end)
         if self.counts_requests:
             rates |= self._request_rates(start, end)
-            self._add_latencies(block, start, end)
         elif self._load_intervals and (clients := client_totals(self._state, start, end)):
             rates |= {OPS: clients.rate, ERRORS: clients.errors / clients.seconds}
             latencies = zip(LATENCIES, (clients.p50, clients.p99, clients.p999), strict=True)
             block.gauges = {name: (value, 1.0) for name, value in latencies if value is not None}
+        if self._has_histograms:
+            self._add_route_latencies(block, start, end)
         block.totals = {
             name: rate * block.seconds for name, rate in rates.items() if rate is not None
         }
@@ -214,13 +216,13 @@ class BlockReader:
         return {OPS: total.rate, ERRORS: total.rate * total.abandoned / total.count}
 
     def _add_latencies(self, block: Block, start: float, end: float) -> None:
-        if self.counts_requests:
-            self._add_server_latencies(block, start, end)
+        if self._has_histograms:
+            self._add_route_latencies(block, start, end)
         else:
             self._add_client_latencies(block, start, end)
 
-    def _add_server_latencies(self, block: Block, start: float, end: float) -> None:
-        """Add the percentiles of all requests. Unlike the clients, the kernel gives histograms."""
+    def _add_route_latencies(self, block: Block, start: float, end: float) -> None:
+        """Add the percentiles of all requests, which the routes' histograms give exactly."""
         traffic = measure_traffic(self._state, start, end)
         if traffic is None:
             return

@@ -6,7 +6,8 @@ from itertools import pairwise
 from math import inf, nextafter
 
 from kvtop.analysis import time_series
-from kvtop.analysis.requests.routes import Route
+from kvtop.analysis.changes import last_change
+from kvtop.analysis.requests.routes import Route, measure_traffic
 from kvtop.analysis.run_metrics import ClientLoad, client_totals
 from kvtop.model.state.run_state import RunState
 from kvtop.util.formatting import (
@@ -17,6 +18,7 @@ from kvtop.util.formatting import (
     rounded_number,
     size_text,
 )
+from kvtop.widgets.time_labels import outdated_by
 from kvtop.widgets.toolkit.plot import Track
 from kvtop.widgets.viewer import RunViewer
 
@@ -126,7 +128,11 @@ def shown_value(track: Track, viewer: RunViewer) -> float | None:
 
 def shown_load(viewer: RunViewer) -> Route | ClientLoad | None:
     """Return the rate and the latencies in the time window, as the diagnosis quotes them."""
-    if not viewer.state.serves_requests:
-        return client_totals(viewer.state, *shown_time(viewer))
-    traffic = viewer.session.traffic(viewer.scope)
+    state, (start, end) = viewer.state, shown_time(viewer)
+    change = last_change(state) if outdated_by(state, viewer.scope) else None
+    if change is not None:  # Figures that are marked as old have nothing of the time since.
+        start, end = change.steady_before
+    if not state.has_routes:
+        return client_totals(state, start, end)
+    traffic = measure_traffic(state, start, end) if change else viewer.session.traffic(viewer.scope)
     return None if traffic is None else traffic.total

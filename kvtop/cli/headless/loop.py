@@ -107,9 +107,11 @@ async def _print_once(session: Session, config: Config) -> None:
         await _print_whole_run(session, seconds, config, diagnosis=None)
         await stop_recording(session)
         raise
+    else:
+        # Nothing may be awaited in between, or the tables would have newer data than the headline.
+        await _print_whole_run(session, seconds, config, diagnosis)
     finally:
         await cancel(importing)
-    await _print_whole_run(session, seconds, config, diagnosis)
 
 
 async def _print_whole_run(

@@ -218,7 +218,11 @@ def _load(recorded: RecordedRun) -> list[Block]:
 
 def _client_table(recorded: RecordedRun, clients: ClientLoad) -> Table:
     worst_at = MISSING if clients.worst_at is None else moment(clients.worst_at - recorded.start)
-    worst_p99 = f"median; worst {duration_text(clients.worst_p99)} at {worst_at}"
+    worst_p99 = f"worst {duration_text(clients.worst_p99)} at {worst_at}"
+    p50, p99, p999, basis = clients.p50, clients.p99, clients.p999, "median of the intervals"
+    if (traffic := served_traffic(recorded.state)) is not None:
+        p50, p99, p999 = map(traffic.total.histogram.quantile, (0.5, 0.99, 0.999))
+        basis = "of all requests"
     requests = clients.operations + clients.errors
     error_rate = f"{percent_text(clients.errors / requests, 2)} of requests" if requests else ""
     rate_range = f"{integer_text(clients.min_rate)} to {integer_text(clients.max_rate)}"
@@ -227,9 +231,9 @@ def _client_table(recorded: RecordedRun, clients: ClientLoad) -> Table:
         ("Operations", f"{clients.operations:,}", reads_and_writes),
         ("Throughput", f"{integer_text(clients.rate)}/s", f"intervals range from {rate_range}"),
         ("Errors", f"{clients.errors:,}", error_rate),
-        ("p50", duration_text(clients.p50), "median of the intervals"),
-        ("p99", duration_text(clients.p99), worst_p99),
-        ("p99.9", duration_text(clients.p999), "median of the intervals"),
+        ("p50", duration_text(p50), basis),
+        ("p99", duration_text(p99), f"{basis}; {worst_p99}"),
+        ("p99.9", duration_text(p999), basis),
     ]
     return Table(text_columns("Clients") + number_columns("Value") + text_columns(""), rows)
 
