@@ -17,11 +17,12 @@ from kvtop.analysis import time_series
 from kvtop.analysis.function_trends import self_samples
 from kvtop.analysis.profiles import profile_of
 from kvtop.analysis.services import intervals_between
-from kvtop.model.events import MarkerKind, ServedRequests
+from kvtop.model.events import Marker, MarkerKind, ServedRequests
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.profile.scope import DEFAULT_WINDOW, TimeRange, WindowStart
 from kvtop.model.profile.series import Points
 from kvtop.model.state.run_state import RunState
+from kvtop.util.formatting import plural
 
 SETTLE_SECONDS = 2.0
 """After a fault or its end, clients time out (1 s), find the leader and work off their backlog.
@@ -105,7 +106,7 @@ def last_fault(state: RunState, until: float = inf) -> WindowStart | None:
     first_election = next((each for each in markers if each.kind is MarkerKind.ELECTION), None)
     for marker in reversed(markers):
         if marker is not first_election and (began_at or -inf) < marker.time <= until:
-            return WindowStart(marker.time, _CAUSES[marker.kind].format(text=marker.text))
+            return WindowStart(marker.time, _cause(marker))
     return None if began_at is None else WindowStart(began_at)
 
 
@@ -114,7 +115,7 @@ class LastChange(NamedTuple):
 
     time: float
     cause: str
-    """Of changes in quick succession, that of the first."""
+    """Of changes in quick succession, that of the first and the number of the others."""
     steady_before: tuple[float, float]
     """The last time range before it in which the effects of earlier ones were over."""
 
@@ -133,9 +134,15 @@ def last_change(state: RunState) -> LastChange | None:
     for earlier, marker in reversed(list(zip(starts, markers, strict=True))):
         start = max(earlier + SETTLE_SECONDS, marker.time - DEFAULT_WINDOW)
         if marker.time - start >= _SECONDS_TO_FILL:
-            cause = _CAUSES[marker.kind].format(text=marker.text)
-            return LastChange(last.time, cause, (start, marker.time))
+            since = (each for each in markers if each.time >= marker.time)
+            first, *others = (each for each in since if each.kind is not MarkerKind.ELECTION)
+            more = f" and {plural(len(others), 'more change')}" if others else ""
+            return LastChange(last.time, _cause(first) + more, (start, marker.time))
     return None
+
+
+def _cause(marker: Marker) -> str:
+    return _CAUSES[marker.kind].format(text=marker.text)
 
 
 def pending_change(state: RunState, start: float) -> str:

@@ -293,7 +293,7 @@ def _run_with_blocks(path: str, profile: Profile, state: RunState, selection: Se
         blocks,
         stack_blocks,
         notes=notes,
-        cluster_options=state.cluster_options,
+        cluster_options={flag: " and ".join(each) for flag, each in state.cluster_options.items()},
         top_waiters=reader.top_waiters(),
         locations=state.locations,
         sources=state.sources,

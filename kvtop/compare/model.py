@@ -190,7 +190,7 @@ class Run(Struct):
     """That command's status, as a shell reports it."""
     notes: list[str] = field(default_factory=list)
     cluster_options: Mapping[str, str] = field(default_factory=dict)
-    """The settings of a cluster that kvtop started, at the end of the run."""
+    """The settings of a cluster that kvtop started. One that was changed has all its values."""
     top_waiters: dict[str, str] = field(default_factory=dict)
     """The function that spends the most time in each thread state."""
     locations: Mapping[tuple[str, str], FunctionLocation] = field(default_factory=dict)

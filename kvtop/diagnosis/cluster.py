@@ -29,7 +29,7 @@ from kvtop.analysis.run_metrics import ClientLoad
 from kvtop.diagnosis.cluster_state import ClusterState
 from kvtop.diagnosis.findings import Limit, Measured, check_limits, make_finding
 from kvtop.diagnosis.model import Finding, Kind, LoadVerdict, Severity, View
-from kvtop.diagnosis.store import StoreTimes
+from kvtop.diagnosis.store import SaturatedHost, StoreTimes
 from kvtop.diagnosis.table import Condition, Row, Trace, at_least, at_most, holds, lacks, one_of
 from kvtop.diagnosis.units import percent
 from kvtop.diagnosis.wording import cluster as words
@@ -176,12 +176,18 @@ class _Operations(Measured):
         self.is_tail = (times.route.p50 or 0.0) < SPIKE_SECONDS and not cluster.store.slowed_by
         stall = times.main_stall(self.is_tail)
         self.stall = stall if stall and stall.share >= MIN_SHARE_OF_CAUSE else None
+
+    @cached_property
+    def host(self) -> SaturatedHost | None:
+        """The host, if its other programs explain more than the main stall does."""
+        host, stall = self._cluster.saturated_host, self.stall
+        if host is None or host.cores_of_others < _MIN_SHARE_OF_NEIGHBORS * host.cpus:
+            return None
         # Nodes report only long waits for a CPU, and on a saturated host most are short.
-        is_own = self.share_of_main_stall >= _MIN_SHARE_OF_MAIN_STALL
-        is_own = is_own and stall is not None and stall.kind is not ThreadState.RUNNABLE
-        host = cluster.saturated_host
-        has_neighbors = host and host.cores_of_others >= _MIN_SHARE_OF_NEIGHBORS * host.cpus
-        self.host = host if has_neighbors and not is_own else None
+        if stall is None or stall.kind is ThreadState.RUNNABLE:
+            return host
+        is_telling = stall.function is not None or stall.share >= _MIN_SHARE_OF_MAIN_STALL
+        return None if is_telling else host
 
     @cached_property
     def are_slow(self) -> bool:
@@ -206,8 +212,14 @@ class _Operations(Measured):
     @property
     def advice(self) -> str:
         if self.host is not None:
-            return store_words.stall_advice(ThreadState.RUNNABLE)
+            is_only_suspect = not self._cluster.store.slowed_by
+            return store_words.stall_advice(ThreadState.RUNNABLE) if is_only_suspect else ""
         return store_words.stall_advice(self.stall.kind) if self.stall else ""
+
+    @property
+    def detail(self) -> str:
+        """The outline of the slowest requests has no before and after."""
+        return store_words.change_sentence(self._cluster.store) if self.is_tail else ""
 
     def headlines(self, says: str) -> Sequence[str]:
         cause, slowed_by = self.host or self.stall, self._cluster.store.slowed_by
@@ -301,6 +313,7 @@ def _slow_operations_limit(about: str, *when: Condition) -> Limit[_Operations]:
         about,
         when,
         advice=lambda operations: operations.advice,
+        detail=lambda operations: operations.detail,
         kind=Kind.REQUESTS,
         view=View.SLOW_REQUESTS,
     )
@@ -468,9 +481,10 @@ def _slow_operations(cluster: ClusterState, trace: Trace) -> list[Finding]:
     operations = _Operations(cluster, cluster.store.times)
     if cluster.load_verdict is LoadVerdict.OVERLOADED and not operations.has_known_cause:
         return []  # The load is the cause.
-    rows = store_words.operation_rows(cluster.store, operations.is_tail)
-    found = check_limits(_SLOW_OPERATIONS, operations, trace)
-    return [replace(finding, outline=rows) for finding in found]
+    return [
+        replace(finding, outline=store_words.operation_rows(cluster.store, operations.is_tail))
+        for finding in check_limits(_SLOW_OPERATIONS, operations, trace)
+    ]
 
 
 def _cause_of_load(cluster: ClusterState) -> NodeFunction | None:
@@ -486,7 +500,7 @@ def with_outline(finding: Finding, cluster: ClusterState) -> Finding:
         return finding
     is_its_effect = finding.kind is Kind.CLUSTER and not cluster.has_changed_since_election
     election = cluster.election if is_its_effect or finding.rule_id == _NEW_LEADER.id else None
-    if election is not None and (rows := store_words.election_rows(election)):
+    if election and (rows := store_words.election_rows(election, cluster.longest_election_timeout)):
         cost = store_words.cost_sentences(cluster.election_cost)
         detail = join_sentences(cost, store_words.change_sentence(cluster.store), finding.detail)
         view = View.SLOW_REQUESTS if cost else finding.view
@@ -509,6 +523,8 @@ def cluster_summary(cluster: ClusterState) -> Finding | None:
     if store.times is not None:
         is_fine = is_healthy and cluster.load_verdict is None
         headline = _operations(store.times.traffic, cluster.load if is_fine else None)
+        if store.is_unaffected:
+            detail = "The change has no clear effect at this load."
     elif cluster.is_settling or store.comparison is not None:
         headline = "Measuring the effect on the clients"
     elif cluster.is_unused:

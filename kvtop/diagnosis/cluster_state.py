@@ -29,6 +29,7 @@ from kvtop.diagnosis.store import (
     StoreMonitor,
     StoreState,
     election_cost,
+    longest_election_timeout,
 )
 from kvtop.model.state.leadership import Election
 from kvtop.model.state.run_state import RunState
@@ -73,6 +74,7 @@ class ClusterState(Struct, frozen=True):
     """The last one that replaced a leader."""
     has_changed_since_election: bool = False
     election_cost: ElectionCost | None = None
+    longest_election_timeout: float = inf
 
     @property
     def load_verdict(self) -> LoadVerdict | None:
@@ -125,6 +127,7 @@ class ClusterMonitor:
             election=election,
             has_changed_since_election=bool(election and fault and fault.time > election.time),
             election_cost=election_cost(self._state, election) if election else None,
+            longest_election_timeout=longest_election_timeout(self._state),
         )
 
     def is_starting(self, now: float) -> bool:

@@ -10,7 +10,7 @@ from math import inf
 from msgspec import Struct
 
 from kvtop.analysis.app_frames import AppFunction
-from kvtop.analysis.changes import SETTLE_SECONDS, LastChange, last_change, pending_change
+from kvtop.analysis.changes import LastChange, last_change, pending_change
 from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.routes import Route, Traffic, measure_traffic
 from kvtop.analysis.requests.stages import Phase
@@ -26,6 +26,8 @@ MIN_EXAMINED_REQUESTS = 5
 """Of one route, which takes about a second. Fewer do not show how its time is divided."""
 _MIN_SLOWDOWN = 1.5
 """The latency of a steady cluster varies by less from one window to the next."""
+_SECONDS_FOR_RETRIES = 4.0
+"""After an election, a client may still try a leader that hangs: for 1 s, and then for 2 s."""
 
 
 class MainStall(Struct, frozen=True):
@@ -89,7 +91,7 @@ def main_function_of(reason: Reason) -> AppFunction | None:
     return reason.function if reason.share_of_function > 1 / 2 else None
 
 
-class Comparison(Struct, frozen=True):
+class BeforeChange(Struct, frozen=True):
     """The steady time before the last fault or new load."""
 
     cause: str
@@ -113,7 +115,7 @@ class StoreState(Struct, frozen=True):
 
     times: StoreTimes | None = None
     """Those of the time window; None while too little is known since a change."""
-    comparison: Comparison | None = None
+    comparison: BeforeChange | None = None
 
     @property
     def slowed_by(self) -> str:
@@ -122,6 +124,14 @@ class StoreState(Struct, frozen=True):
             return ""
         is_slower = self.times.route.mean > _MIN_SLOWDOWN * self.comparison.before.route.mean
         return self.comparison.cause if is_slower else ""
+
+    @property
+    def is_unaffected(self) -> bool:
+        """Whether the latency before and after the last change is about the same."""
+        if self.times is None or self.comparison is None:
+            return False
+        means = self.times.route.mean, self.comparison.before.route.mean
+        return max(means) <= _MIN_SLOWDOWN * min(means)
 
 
 class StoreMonitor:
@@ -145,10 +155,10 @@ class StoreMonitor:
         if change is None or before is None:
             return StoreState(times)
         if start >= change.time:
-            return StoreState(times, Comparison(change.cause, before))
+            return StoreState(times, BeforeChange(change.cause, before))
         # A live window is about to start over. A longer one stays a mixture.
         if pending_change(self._state, start):
-            return StoreState(None, Comparison(change.cause, before))
+            return StoreState(None, BeforeChange(change.cause, before))
         return StoreState(times)
 
     def _times_before(self, change: LastChange) -> StoreTimes | None:
@@ -176,12 +186,21 @@ def election_cost(state: RunState, election: Election) -> ElectionCost | None:
     """Return None for the first leader, and until the clients have reported."""
     if election.leaderless_seconds is None:
         return None
-    start, end = election.time - election.leaderless_seconds, election.time + SETTLE_SECONDS
+    start, end = election.time - election.leaderless_seconds, election.time + _SECONDS_FOR_RETRIES
     traffic = measure_traffic(state, start, end)
     min_seconds = election.leaderless_seconds / 2
     waited = traffic.total.histogram.count_from(min_seconds) if traffic else 0
-    if traffic is None or not waited:
-        return None
     intervals = state.throughput.intervals
     failed = sum(each.errors for each in intervals if start <= each.time <= end)
+    if traffic is None or not (waited or failed):
+        return None
     return ElectionCost(min_seconds, waited, traffic.total.max or inf, failed)
+
+
+def longest_election_timeout(state: RunState) -> float:
+    """Return the seconds after which any running follower has campaigned; infinite if unknown."""
+    *_, milliseconds = state.cluster_options.get("--election-timeout", ["inf"])
+    try:
+        return 2 * float(milliseconds) / 1000
+    except ValueError:
+        return inf

@@ -249,11 +249,17 @@ class DiagnosisPane(Pane):
             lines[-1].pieces.append((f"  {detail}", self.plain))
         lines += _outline_lines(finding)
         if not is_short:
-            lines += self._paragraph(_INDENT, detail, "", _DETAIL, width)
+            rank = _COMPARISON if self._has_effect_in_detail(finding) else _DETAIL
+            lines += self._paragraph(_INDENT, detail, "", rank, width)
         lines += self._source_line(finding)
         prefix = f"{_INDENT}Try: "
         lines += self._paragraph(prefix, self._recommendation(finding), "", _RECOMMENDATION, width)
         return [replace(line, finding=index) for line in lines]
+
+    def _has_effect_in_detail(self, finding: Finding) -> bool:
+        """Return whether a finding's detail says what an election or a change cost the clients."""
+        is_about_clients = self._cluster is not None and finding.view is View.SLOW_REQUESTS
+        return is_about_clients and finding.kind is not Kind.SUMMARY
 
     def _recommendation(self, finding: Finding) -> str:
         """Add the key that carries out the advice. Rules leave it out, since reports have none."""
@@ -370,17 +376,17 @@ def _outline_lines(finding: Finding) -> list[_Line]:
         ranks[by_size.pop(0)] = _REPEATED_TOTAL
     elif is_total and not is_of_requests:  # Otherwise only the total says which route it is about.
         ranks[by_size.pop(0)] = _TOTAL_ROW
-    for index in by_size[:_MAIN_ROWS]:
+    for index in by_size if ranks[0] == _COMPARISON else by_size[:_MAIN_ROWS]:
         ranks[index] = _MAIN_ROW
     return [_Line([], ranks[index], row=index, share=shares[index]) for index in range(len(rows))]
 
 
 def _importance(row: OutlineRow, total: OutlineRow) -> float:
-    """Return a row's share, before or after a change. A rest would seem to include hidden rows."""
+    """Return a row's size, before or after a change. A rest would seem to include hidden rows."""
     if row.is_rest:
         return 0.0
-    if row.seconds_before and total.seconds_before:
-        return max(row.share, row.seconds_before / total.seconds_before)
+    if row.seconds_before and total.seconds:
+        return max(row.share, row.seconds_before / total.seconds)
     return row.share
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from msgspec import Struct
+from msgspec.structs import replace
 from textual.strip import Strip
 from typing_extensions import override
 
@@ -10,7 +11,7 @@ from kvtop.analysis.cluster_health import ClusterCondition, assess_cluster
 from kvtop.diagnosis.model import Diagnosis, Kind, LoadVerdict, Severity
 from kvtop.util.formatting import moment
 from kvtop.util.sanitize import safe_text
-from kvtop.widgets.time_labels import is_whole_run, window_text
+from kvtop.widgets.time_labels import is_whole_run, short_window_text, window_text
 from kvtop.widgets.toolkit.line import Span, clip, width_of
 from kvtop.widgets.toolkit.pane import Pane
 from kvtop.widgets.viewer import RunViewer
@@ -41,6 +42,8 @@ class _Item(Struct, frozen=True):
     text: str
     style: str = "dim"
     rank: int = 0
+    short_text: str = ""
+    """Replaces the text if the title would be cut."""
 
 
 class Header(Pane, can_focus=False):
@@ -80,7 +83,9 @@ class Header(Pane, can_focus=False):
             items.append(_Item(state.pipeline.rate_text, rank=3))
         shown_time = window_text(state, viewer.scope)
         if viewer.scope.range is None or viewer.paused or is_whole_run(state, viewer.scope):
-            items.append(_Item(shown_time, "", _RANK_OF_WINDOW))
+            items.append(
+                _Item(shown_time, "", _RANK_OF_WINDOW, short_window_text(state, viewer.scope))
+            )
         else:
             items.append(_Item(f" {shown_time} (esc: now) ", "brand"))
         return items
@@ -116,6 +121,8 @@ class Header(Pane, can_focus=False):
             if min(width_of(title), title_width) + _width_of(items) <= room:
                 break
             items.remove(last)
+        if width_of(title) + _width_of(items) > room:
+            items = [replace(item, text=item.short_text or item.text) for item in items]
         title = clip(title, max(0, room - _width_of(items)))
         name, separator, details = title.partition(", ")
         spans: list[Span] = [(_BRAND, "brand"), (f" {name}", "bold"), (separator + details, "dim")]

@@ -52,3 +52,8 @@ def window_text(state: RunState, scope: Scope) -> str:
     start, _ = scope.span(state.info.started, state.newest)
     is_cut_short = scope.range is None and since is not None and since.time == start
     return f"{text}, since {since.cause}" if is_cut_short and since and since.cause else text
+
+
+def short_window_text(state: RunState, scope: Scope) -> str:
+    """Return the `window_text` without a length that its change implies: "since the kill"."""
+    return window_text(state, scope).removeprefix(f"{time_text(state, scope)}, ")

@@ -70,7 +70,7 @@ class TuningScreen(DismissesOnce, ModalScreen[Tuning | None]):
     @override
     def compose(self) -> ComposeResult:
         options = OptionList(*map(self._line, range(len(_SETTINGS))))
-        options.border_title = Content("Tune the store")
+        options.border_title = Content("Tune the store (1 and 2 matter under load: + raises it)")
         options.border_subtitle = Content(f"1-{len(_SETTINGS)} or enter change  esc close")
         yield options
 

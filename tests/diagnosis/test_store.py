@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvtop.diagnosis.model import Finding
-from kvtop.model.events import MachineActivity, MarkerKind, StallCause
+from kvtop.model.events import ClusterSettings, MachineActivity, MarkerKind, StallCause
 from tests.factories.store import Timing, TracedCluster
 
 
@@ -70,7 +70,7 @@ def test_changes_in_quick_succession_are_compared_with_the_time_before_the_first
     cluster = TracedCluster()
     cluster.change(MarkerKind.SLOW_DISK, "disk slowed", seconds=1, fdatasync=0.008)
     cluster.change(MarkerKind.LOAD, "load")
-    assert "before → after the slow disk" in shown(cluster).outline[0].text
+    assert "before → after the slow disk and 1 more change" in shown(cluster).outline[0].text
 
 
 def test_the_old_outline_stays_until_there_is_a_new_one() -> None:
@@ -102,7 +102,8 @@ def test_slow_puts_without_a_stall_name_the_change_that_slowed_them() -> None:
 
 def test_slow_puts_on_a_busy_host_name_the_other_programs() -> None:
     cluster = TracedCluster()
-    cluster.change(MarkerKind.LOAD, "load", round_trip=0.097)
+    cluster.timing = Timing(round_trip=0.097)
+    cluster.run(40)
     cluster.state.apply(MachineActivity(cluster.now, 1.0, 2.0, 2, "cc1plus", 0.9))
     assert (
         shown(cluster).headline == "A Put takes 100 ms; other programs use 2.0 of 2 CPUs (cc1plus)"
@@ -136,3 +137,31 @@ def test_the_next_change_replaces_the_phases_of_an_election() -> None:
     cluster = after_election()
     cluster.change(MarkerKind.LOAD, "load")
     assert shown(cluster).outline[0].text.startswith("mean Put before → after the new load")
+
+
+def test_a_busy_host_is_not_blamed_alone_for_what_a_change_did() -> None:
+    cluster = TracedCluster()
+    cluster.change(MarkerKind.LOAD, "load", round_trip=0.097)
+    cluster.state.apply(MachineActivity(cluster.now, 1.0, 2.0, 2, "cc1plus", 0.9))
+    finding = shown(cluster)
+    assert finding.headline.startswith("A Put takes 100 ms since the new load; other programs")
+    assert not finding.recommendation
+
+
+def test_a_small_difference_is_no_effect() -> None:
+    cluster = TracedCluster()
+    cluster.change(MarkerKind.TUNING, "group commit off", fdatasync=0.001)
+    assert shown(cluster).detail == "The change has no clear effect at this load."
+
+
+def test_a_wait_of_several_election_timeouts_is_not_called_one() -> None:
+    cluster = after_election()
+    cluster.state.apply(ClusterSettings(cluster.now, (("--election-timeout", "100"),)))
+    assert rows(shown(cluster))[0].endswith("successful campaign: more than one timeout")
+
+
+def test_an_option_that_was_changed_back_keeps_both_of_its_values() -> None:
+    cluster = TracedCluster()
+    for value in "on", "off", "on":
+        cluster.state.apply(ClusterSettings(cluster.now, (("--pipelining", value),)))
+    assert cluster.state.cluster_options == {"--pipelining": ["off", "on"]}

@@ -46,7 +46,7 @@ class Phase(StrEnum):
     UNKNOWN = "not attributed"
 
     # The way of a request through our Raft store.
-    BACKLOG = "backlog"
+    BACKLOG = "client queue"
     """It is due, but its client is stalled or still waits for the previous one."""
     NO_LEADER = "no leader"
     RETRY = "failed attempts"

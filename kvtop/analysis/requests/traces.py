@@ -7,7 +7,7 @@ of them report when they were stalled. They share a clock, because they run on t
 
 from __future__ import annotations
 
-from bisect import bisect_right, insort
+from bisect import bisect_left, bisect_right, insort
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from enum import Enum, auto
@@ -16,6 +16,7 @@ from weakref import WeakKeyDictionary
 from msgspec import Struct
 
 from kvtop.analysis.requests.stages import Phase, Request, Stage, Work
+from kvtop.analysis.requests.table import MAX_RATIO_OF_SIMILAR
 from kvtop.model.events import (
     GET,
     PUT,
@@ -157,7 +158,27 @@ def store_requests(state: RunState, start: float, end: float) -> list[Request]:
             requests += own
             if trace.time + MAX_REPORT_DELAY_SECONDS < traces[-1].time:
                 joined[trace.label, trace.time] = own
-    return [request for request in requests if start <= request.ended <= end]
+    return _without_needless_gaps([each for each in requests if start <= each.ended <= end])
+
+
+def _without_needless_gaps(requests: Sequence[Request]) -> list[Request]:
+    """Leave out those that the leader has not traced, if it has traced one that was just as slow.
+
+    Where latencies are all alike, a client and the leader take different ones for the slowest.
+    """
+    traced = defaultdict[str, list[float]](list)
+    for request in requests:
+        if all(stage.phase is not Phase.UNKNOWN for stage in request.stages):
+            insort(traced[request.name], request.seconds)
+
+    def is_needed(request: Request) -> bool:
+        phases = {stage.phase for stage in request.stages}
+        if Phase.UNKNOWN not in phases or phases & {Phase.NO_LEADER, Phase.RETRY}:
+            return True
+        latencies, limit = traced[request.name], MAX_RATIO_OF_SIMILAR * request.seconds
+        return bisect_left(latencies, request.seconds) == bisect_right(latencies, limit)
+
+    return list(filter(is_needed, requests))
 
 
 class TraceIndex:

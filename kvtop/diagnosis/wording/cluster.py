@@ -32,7 +32,7 @@ _LAG_TRENDS = {
     LagTrend.STUCK: "it commits no new entries",
     LagTrend.GROWING: "it cannot keep up",
     LagTrend.SHRINKING: "it is catching up",
-    LagTrend.UNKNOWN: "it has only just become a follower",
+    LagTrend.UNKNOWN: "too early to tell if it catches up",
 }
 _LAG_RECOMMENDATIONS = {
     LagTrend.STUCK: "check the log, disk and CPU of {node}",

@@ -22,7 +22,7 @@ from kvtop.diagnosis.store import (
     operations,
 )
 from kvtop.diagnosis.units import percent
-from kvtop.diagnosis.wording.phrases import function_location
+from kvtop.diagnosis.wording.phrases import function_location, optional
 from kvtop.diagnosis.wording.rows import reason_phrase, row_title, stall_phrase
 from kvtop.model.events import StallCause, StallKind, ThreadState
 from kvtop.model.state.leadership import Election
@@ -31,6 +31,7 @@ from kvtop.util.sanitize import safe_text
 
 _EXCEPTIONAL_PHASES = Phase.BACKLOG, Phase.NO_LEADER, Phase.RETRY, Phase.UNKNOWN
 """Most requests skip these, so they get a row only if they are large."""
+_STEPS_OF_REPLICATION = StallCause.HEARTBEAT, ThreadState.DISK, None
 _ADVICE: dict[StallKind, str] = {
     ThreadState.DISK: "use a faster disk, or find out what else writes to it",
     ThreadState.RUNNABLE: "stop other programs, or add CPUs; kvtop -a lists them",
@@ -57,13 +58,17 @@ def slow_headlines(
         slowest = rounded_number(100 * table.slowest_share)
         title = f"The slowest {slowest}% of {name}s take {duration_text(table.total.slowest)}"
     if isinstance(cause, SaturatedHost):
+        title += optional(" since ", slowed_by)
         used = f"{title}; other programs use {cause.cores_of_others:.1f} of {cause.cpus} CPUs"
         return [f"{used} ({cause.busiest_other})", used] if cause.busiest_other else [used]
     if cause is None:
         # A client's backlog only follows from the time that its other requests take.
         own = [row for row in table.rows if row.phase is not Phase.BACKLOG] or table.rows
-        row = max(own, key=lambda row: row.times.of(is_tail))
-        part = f"{percent(row.times.of(is_tail) / table.total.of(is_tail))} {row_title(row)}"
+        largest = (max(rows, key=lambda row: row.times.of(is_tail)) for rows in (table.rows, own))
+        part = ", ".join(
+            f"{percent(row.times.of(is_tail) / table.total.of(is_tail))} {row_title(row)}"
+            for row in dict.fromkeys(largest)
+        )
         if slowed_by:
             return [f"{title} since {slowed_by}: {part}", f"{title} since {slowed_by}", title]
         return [f"{title}: {part}; cause unknown", f"{title}; cause unknown"]
@@ -171,7 +176,7 @@ def _shown_paths(columns: Sequence[_Lines]) -> list[tuple[Hashable, ...]]:
 def _is_shown(path: tuple[Hashable, ...], lines: _Lines) -> bool:
     if not path or (len(path) == 1 and path[0] not in _EXCEPTIONAL_PHASES):
         return True
-    is_essential = path in ((Phase.REPLICATION, ThreadState.DISK), (Phase.REPLICATION, None))
+    is_essential = path[0] is Phase.REPLICATION and path[-1] in _STEPS_OF_REPLICATION
     return is_essential or _seconds(lines, path) >= MIN_SHARE_OF_PART * lines[()].seconds
 
 
@@ -195,7 +200,7 @@ def _total_texts(store: StoreState, columns: Sequence[StoreTimes], is_tail: bool
     if store.times is None:
         return [f"{mean} before {store.comparison.cause}"]
     rates = " → ".join(rounded_number(each.traffic.total.rate) for each in columns)
-    titles = f"{mean} before → after {store.comparison.cause}", mean
+    titles = f"{mean} before → after {store.comparison.cause}", f"{mean} before → after"
     return [f"{title}; {rates} ops/s" for title in titles]
 
 
@@ -204,18 +209,19 @@ def change_sentence(store: StoreState) -> str:
     if store.times is None or store.comparison is None:
         return ""
     route, before = store.times.route, duration_text(store.comparison.before.route.mean)
-    return f"A {route.name} took {before} before, and {duration_text(route.mean)} since."
+    cause, since = store.comparison.cause, duration_text(route.mean)
+    return f"A {route.name} took {before} before {cause}, and {since} since."
 
 
-def election_rows(election: Election) -> tuple[OutlineRow, ...]:
+def election_rows(election: Election, longest_timeout: float) -> tuple[OutlineRow, ...]:
     """Return the phases of an election, if its winner has timed them."""
     leaderless, campaign = election.leaderless_seconds, election.campaign_seconds
     if not election.is_exact or leaderless is None or campaign is None or campaign > leaderless:
         return ()
-    phases = [
-        (leaderless - campaign, f"until {election.leader}'s election timeout"),
-        (campaign, "pre-vote and vote"),
-    ]
+    waiting = f"until {election.leader}'s election timeout"
+    if leaderless - campaign > longest_timeout:  # A vote was split, or there was no quorum.
+        waiting = f"until {election.leader}'s successful campaign: more than one timeout"
+    phases = [(leaderless - campaign, waiting), (campaign, "pre-vote and vote")]
     if election.first_commit_seconds is not None:
         phases.append((election.first_commit_seconds, "then, until its first entry was committed"))
     total, branches = sum(seconds for seconds, _ in phases), ["├ "] * (len(phases) - 1) + ["└ "]
@@ -231,6 +237,8 @@ def cost_sentences(cost: ElectionCost | None) -> str:
     """Say what an election has cost the clients."""
     if cost is None:
         return ""
+    if not cost.waited:
+        return f"{plural(cost.failed, 'request')} failed."
     waited = f"{plural(cost.waited, 'request')} took over {duration_text(cost.min_seconds)}"
     failed = f"{cost.failed:,} failed" if cost.failed else "None failed"
     return f"{waited}, the longest {duration_text(cost.longest)}. {failed}."

@@ -79,6 +79,8 @@ from kvtop.model.state.sources import SourceIndex, WaitSites
 from kvtop.model.state.threads import ThreadHistory
 from kvtop.util.formatting import plural
 
+_MAX_VALUES_OF_OPTION = 10
+"""More than any key steps through. A recording may claim any number."""
 DEFAULT_POINTS = 2400
 """20 minutes at two readings per second."""
 _MAX_UPSTREAM_SAMPLES = 500_000
@@ -174,8 +176,8 @@ class RunState:
         self.served = EventList[ServedRequests](points // (2 if info.has_cluster else 4))
         """The requests by route, for ten minutes. The kernel or the stress clients time them."""
         self.has_routes = False
-        self.cluster_options: dict[str, str] = {}
-        """Those of the latest `ClusterSettings`."""
+        self.cluster_options: dict[str, list[str]] = {}
+        """The values that each of the `ClusterSettings` has had, the current one last."""
         self.serves_requests = False
         """Whether the kernel has seen a request yet, even one that cannot be measured."""
         self.observed_requests = ObservedRequests(ring.seconds)
@@ -393,7 +395,10 @@ class RunState:
             case TargetsChanged():
                 self._set_targets(event)
             case ClusterSettings():
-                self.cluster_options = dict(event.options)
+                self.cluster_options = {
+                    flag: _with_value(self.cluster_options.get(flag, []), value)
+                    for flag, value in event.options
+                }
             case CommandExit():
                 self._add_command_exit(event)
             case Marker():
@@ -566,3 +571,8 @@ class RunState:
             for pid in list(self._labels)[: _MAX_LABELS // 2]:
                 if pid not in live_pids:
                     del self._labels[pid]
+
+
+def _with_value(values: list[str], current: str) -> list[str]:
+    """Return the different values that an option has had, with the current one last."""
+    return [*(each for each in values if each != current), current][-_MAX_VALUES_OF_OPTION:]

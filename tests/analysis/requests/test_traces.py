@@ -106,7 +106,7 @@ def test_entries_that_the_leader_holds_back_wait_for_the_heartbeat() -> None:
 
 def test_a_request_that_is_sent_late_has_waited_in_its_client() -> None:
     late = ClientRequest(0.9, 1.04, True, PORT, 7, sent_at=1.0)
-    assert milliseconds(joined(late))["backlog"] == 100
+    assert milliseconds(joined(late))["client queue"] == 100
 
 
 def test_waiting_for_a_new_leader_is_a_phase() -> None:
@@ -156,3 +156,14 @@ def test_a_long_step_name_has_its_own_line_only_in_a_narrow_waterfall(
     name, work = "agreement among raft nodes before linearized reading", Work(ThreadState.DISK, "")
     request = Request(LEADER, (Stage(name, LEADER, 1.0, 1.2, Phase.WORKING, work),), "Get")
     assert lines(request, width)[1].endswith("200 ms") is is_beside
+
+
+@pytest.mark.parametrize(("seconds", "count"), [(0.039, 1), (0.05, 2)])
+def test_an_untraced_request_counts_only_without_a_traced_one_like_it(
+    seconds: float, count: int
+) -> None:
+    state = make_state()
+    untraced = ClientRequest(1.5, 1.5 + seconds, True, PORT, 9, sent_at=1.5)
+    state.apply(RequestTrace(2.0, LEADER, batches=(BATCH,)))
+    state.apply(RequestTrace(2.0, CLIENT, (PUT, untraced)))
+    assert len(store_requests(state, -inf, inf)) == count
