@@ -64,6 +64,8 @@ _MAX_CPU_SECONDS_PER_ROUND = 0.01
 """A process that takes more sits out some rounds, so that it does not slow down the others."""
 _BURST_CPU_SECONDS = 0.5
 _STEADY_DISCOVERY_INTERVAL_SECONDS = 0.05
+_MAX_SHARE_OF_RUN_MISSED = 0.02
+"""A new runtime is found within this share of the time so far. No row is that small."""
 _MAX_CPU_SHARE_OF_DISCOVERY = 0.01
 _BURST_CPU_SECONDS_OF_DISCOVERY = 0.1
 _MAX_CPU_SHARE_OF_PARSING = 0.02
@@ -214,7 +216,8 @@ class Sampler:
         self._tree.update(now)
         cost = time.thread_time() - cpu_before
         self._discovery_budget.charge(cost, now)
-        interval = interval_at(now - self._started_at, _STEADY_DISCOVERY_INTERVAL_SECONDS)
+        interval = max(MIN_INTERVAL_SECONDS, _MAX_SHARE_OF_RUN_MISSED * (now - self._started_at))
+        interval = min(interval, _STEADY_DISCOVERY_INTERVAL_SECONDS)
         self._discovery_due_at = now + max(interval, self._discovery_budget.min_interval)
         return cost
 
