@@ -166,6 +166,7 @@ class LiveCollectors(Collectors):
             first_graph=first_graph,
             starts_go=starts_go,
             may_downsample=not config.keeps_rates,
+            may_lower_frequency=not self._has_explicit_rate(),
             reports_whole_command=config.reports_whole_command,
             all_cpus=not perf.hardware and not config.stacks_only,
             short_run=ShortRun(perf.hardware) if may_sample_faster else None,
@@ -221,7 +222,7 @@ class LiveCollectors(Collectors):
     def _watch_for_staleness(self) -> None:
         for expectation in (
             expectations.perf_samples(
-                self._pids_sampled_by_perf, self._config.frequency, self._samples_kernel
+                self._pids_sampled_by_perf, self._frequency, self._samples_kernel
             ),
             expectations.counts(
                 partial(self._pids_once_working, "perf_stat"),
@@ -237,6 +238,9 @@ class LiveCollectors(Collectors):
 
     def _pids_sampled_by_perf(self) -> Collection[int]:
         return self._pids if self.record is not None and self.record.expects_samples else ()
+
+    def _frequency(self) -> int:
+        return self._config.frequency if self.record is None else self.record.options.frequency
 
     def _samples_kernel(self) -> bool:
         pipeline = self._state.pipeline

@@ -29,7 +29,9 @@ _LONGEST_QUIET_SECONDS = 3 * SECONDS_BETWEEN_READINGS
 Pids = Callable[[], Collection[int]]
 
 
-def perf_samples(pids: Pids, frequency: int, sees_kernel: Callable[[], bool]) -> Expectation:
+def perf_samples(
+    pids: Pids, frequency: Callable[[], int], sees_kernel: Callable[[], bool]
+) -> Expectation:
     """Expect samples only of processes that run where perf may sample them."""
     return Expectation(
         "perf_record",
@@ -37,7 +39,7 @@ def perf_samples(pids: Pids, frequency: int, sees_kernel: Callable[[], bool]) ->
         lambda event: isinstance(event, SampleBatch),
         pids,
         longest_silence_if_busy=_LONGEST_DELAY_SECONDS,
-        cpu_seconds=_CERTAIN_SAMPLES / frequency,
+        cpu_seconds=lambda: _CERTAIN_SAMPLES / frequency(),
         sees_kernel=sees_kernel,
     )
 

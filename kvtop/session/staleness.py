@@ -36,7 +36,7 @@ class Expectation(Struct, frozen=True):
     """In seconds, whatever those processes do."""
     longest_silence_if_busy: float = inf
     """In seconds, from the time at which they have used `cpu_seconds`."""
-    cpu_seconds: float = 0.5
+    cpu_seconds: Callable[[], float] = lambda: 0.5
     sees_kernel: Callable[[], bool] = lambda: False
     """Whether CPU time in the kernel counts too."""
     separate_labels: Callable[[], Collection[str]] = tuple
@@ -116,7 +116,7 @@ class StaleWatch:
         }
         for silence in silences.values():
             silence.seconds += _TICK_SECONDS
-            if silence.cpu_seconds >= expectation.cpu_seconds:
+            if silence.cpu_seconds >= expectation.cpu_seconds():
                 silence.busy_seconds += _TICK_SECONDS
         return [
             label

@@ -99,7 +99,10 @@ def test_client_table_has_throughput_and_latency(report: Report) -> None:
     assert row(clients, "Throughput")[1] == f"{operations / factory.SECONDS:,.0f}/s"
     assert row(clients, "Throughput")[2] == "intervals range from 0 to 1,040"
     assert row(clients, "p99")[1] == f"{1e3 * p99:.0f} ms"
-    assert row(clients, "p99")[2] == f"median of the intervals; worst 250 ms at +0:{factory.KILLED + 2}"
+    assert (
+        row(clients, "p99")[2]
+        == f"median of the intervals; worst 250 ms at +0:{factory.KILLED + 2}"
+    )
     assert row(clients, "p50")[1] == f"{1e3 * p99 / 4:.1f} ms"
     assert row(clients, "p99.9")[1] == f"{2e3 * p99:.0f} ms"
     assert row(clients, "Errors")[1:] == ["2", f"{200 / (operations + 2):.2f}% of requests"]

@@ -33,7 +33,7 @@ class SilentPerf:
     def __init__(self, pids: Collection[int] = (PID,), sees_kernel: bool = True) -> None:
         self.state = make_state(has_cluster=False)
         self.watch = StaleWatch(self.state)
-        self.watch.expect(expectations.perf_samples(lambda: pids, 99, lambda: sees_kernel))
+        self.watch.expect(expectations.perf_samples(lambda: pids, lambda: 99, lambda: sees_kernel))
 
     def run(self, seconds: int, cores: float, in_kernel: float = 0.0) -> CollectorStatus:
         for _ in range(seconds):

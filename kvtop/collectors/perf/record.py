@@ -27,6 +27,7 @@ from kvtop.collectors.perf.callchains import CallchainNames
 from kvtop.collectors.perf.command import Sampling
 from kvtop.collectors.perf.control import Control
 from kvtop.collectors.perf.errors import FailureKind, PerfFailure, permission_hint
+from kvtop.collectors.perf.frequency import FrequencyChoice
 from kvtop.collectors.perf.go_callers import GoCallers, runs_go
 from kvtop.collectors.perf.life_events import LifeEvents
 from kvtop.collectors.perf.lost_mappings import LostMappings
@@ -83,6 +84,8 @@ from kvtop.util.process import raise_open_file_limit
 _WANTED_OPEN_FILES = 65536
 """perf inherits the limit, and needs a descriptor for each thread and event."""
 _STATS_INTERVAL = 1.0
+_SECONDS_WITH_FAST_SAMPLES = MAX_SECONDS + _STATS_INTERVAL
+"""Until then, the samples of a `ShortRun` would be taken for those of more cores."""
 _BACKOFF = (0.5, 1.0, 2.0, 4.0, 8.0)
 _ALL_CPUS_NOTE = "switched to sampling all CPUs: most threads are too short-lived to be sampled"
 _MAX_FAILURES = 3
@@ -121,6 +124,7 @@ class PerfRecord(StatusReporter):
         first_graph: str = "",
         starts_go: bool = False,
         may_downsample: bool = False,
+        may_lower_frequency: bool = False,
         reports_whole_command: bool = False,
         all_cpus: bool = False,
         short_run: ShortRun | None = None,
@@ -131,6 +135,7 @@ class PerfRecord(StatusReporter):
         """Configure the collector. ``delay`` is in milliseconds.
 
         With ``may_downsample``, samples are skipped once there are enough. With
+        ``may_lower_frequency``, many busy cores get a lower ``frequency``. With
         ``all_cpus``, all CPUs are sampled from the start if that is permitted and cheap. Otherwise
         that happens only once most of the targets' CPU time turns out to have no samples.
         ``short_run`` is for a command that may exit too soon for ``frequency``. ``starts_go`` says
@@ -177,6 +182,9 @@ class PerfRecord(StatusReporter):
 
         # State of the periodic checks.
         self._may_downsample = may_downsample
+        self._may_lower_frequency = may_lower_frequency
+        self._usual_frequency = frequency
+        self._frequency_choice = FrequencyChoice(frequency, frequency)
         self._reports_whole_command = reports_whole_command
         self._may_sample_all_cpus = may_sample_machine() and has_unlimited_mlock()
         self._all_cpus = all_cpus and self._may_sample_all_cpus and not is_large_machine()
@@ -354,6 +362,7 @@ class PerfRecord(StatusReporter):
             sampling = replace(sampling, lists_old_mappings=False)
         command = sampling.command(start_disabled=delay > 0, all_cpus=all_cpus)
         self._control = control = Control(self.attached, delay, self.spawned)
+        self._frequency_choice = FrequencyChoice(self._usual_frequency, sampling.frequency)
         self.window.clear()
         tree_filter = ProcessTreeFilter(pids) if all_cpus else None
         self.callchains.begin_stream()
@@ -382,7 +391,7 @@ class PerfRecord(StatusReporter):
             if life_events is not None:
                 life_events.close()
             is_over = self._finished_at < inf or not any(map(process_exists, pids))
-            self._choose_frequency(mappings, emit, is_short=is_over)
+            self._end_short_run(mappings, emit, is_short=is_over)
             if self._sampling_since is not None:
                 self._emit_stats(emit)
                 self._sampling_since = None
@@ -415,11 +424,11 @@ class PerfRecord(StatusReporter):
             # Samples reveal child processes, so they must not be held back once there are any.
             has_children = any(self.started(pid, processes=True) for pid in self.options.pids)
             if has_children or self._short_run.has_enough_normal_samples:
-                self._choose_frequency(mappings, emit, is_short=False)
+                self._end_short_run(mappings, emit, is_short=False)
         self._emit_samples(mappings, emit, samples)
         self._check_copy_size(samples, emit)
 
-    def _choose_frequency(self, mappings: LostMappings, emit: Emit, is_short: bool) -> None:
+    def _end_short_run(self, mappings: LostMappings, emit: Emit, is_short: bool) -> None:
         if self._short_run is not None and self._short_run.is_undecided:
             assert self._control is not None
             self._control.disable(*FAST_EVENT_NAMES)
@@ -452,7 +461,7 @@ class PerfRecord(StatusReporter):
 
     def _check(self, sampled_seconds: float, mappings: LostMappings, emit: Emit) -> None:
         if sampled_seconds >= MAX_SECONDS:
-            self._choose_frequency(mappings, emit, is_short=False)
+            self._end_short_run(mappings, emit, is_short=False)
         if mappings.send_after_loss():
             # The stacks so far were truncated by the lost records, not by the program.
             self._parser.issues.archive()
@@ -463,6 +472,7 @@ class PerfRecord(StatusReporter):
         self._check_exited_threads(sampled_seconds, emit)
         self._emit_stats(emit)
         self._check_stacks(emit)
+        self._check_frequency(sampled_seconds, emit)
 
     def hurry(self) -> None:
         """Unwind all samples for a while."""
@@ -475,6 +485,22 @@ class PerfRecord(StatusReporter):
         if self._may_downsample:
             rewriter = self._stream.rewriter
             rewriter.set_downsampling(rewriter.downsampler.sufficient_step(sampled_seconds))
+
+    def _check_frequency(self, sampled_seconds: float, emit: Emit) -> None:
+        """Restart perf if the targets keep many more cores busy than before, or many fewer."""
+        assert self._stream is not None
+        if not self._may_lower_frequency or self._finished_at < inf:
+            return
+        rewriter = self._stream.rewriter
+        samples = rewriter.downsampler.seen * (1 + rewriter.lost / max(1, rewriter.records))
+        frequency = self._frequency_choice.update(sampled_seconds, samples)
+        if self._short_run is not None and sampled_seconds < _SECONDS_WITH_FAST_SAMPLES:
+            return
+        # A restart would lose the last samples of targets that have exited.
+        if frequency != self.options.frequency and any(map(process_exists, self.options.pids)):
+            note = f"switched to {frequency} Hz, which suits the number of busy cores"
+            emit(Marker(time.monotonic(), MarkerKind.NOTE, note))
+            self.reconfigure(replace(self.options, frequency=frequency))
 
     def _check_coverage(self, emit: Emit) -> None:
         """Switch to sampling all CPUs if most threads exit before their first sample."""
