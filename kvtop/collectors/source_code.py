@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import time
-from collections.abc import Iterable
+from collections.abc import Container, Iterable, Iterator, Sequence
 from functools import cache
 from io import FileIO
 from typing import NamedTuple
@@ -16,6 +16,12 @@ from kvtop.linux import gateway
 from kvtop.linux.gateway import TargetContext
 from kvtop.linux.procfs import process_exists
 from kvtop.model.events import Emit, SourceExcerpt, StackSample
+from kvtop.model.profile.code_origin import (
+    CodeOrigin,
+    code_origin,
+    is_dispatcher,
+    representative_frames,
+)
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.stacks import StackTable
 from kvtop.model.state.source_text import SourceText
@@ -94,7 +100,12 @@ class SourceCollector:
 
     name = "source"
 
-    def __init__(self, table: StackTable, index: SourceIndex) -> None:
+    def __init__(self, table: StackTable, index: SourceIndex, for_report: bool = False) -> None:
+        """``for_report`` skips the lines that only a screen or a recording's reader could ask for.
+
+        Each file costs a process of the gateway, and a program's imports pass through hundreds.
+        """
+        self._for_report = for_report
         self._table = table
         self._index = index
         self._generation = table.generation
@@ -119,20 +130,27 @@ class SourceCollector:
             self._generation = table.generation
             self._seen_stacks.clear()
         frames = []
+        wanted = set[Frame]() if self._for_report else None
         for pid, stack in dict.fromkeys((sample.pid, sample.stack) for sample in samples):
             if stack not in self._seen_stacks:
                 resolved = table.resolved(stack)
                 frames += [(pid, frame) for frame in resolved]
+                if wanted is not None:
+                    wanted.update(_frames_for_report(resolved))
                 if self._withheld.isdisjoint(resolved):
                     self._seen_stacks.add(stack)
-        self.note_frames(frames, from_own_memory)
+        self.note_frames(dict.fromkeys(frames), from_own_memory, wanted)
 
     def note_frames(
-        self, frames: Iterable[tuple[int, Frame]], from_own_memory: bool = False
+        self,
+        frames: Iterable[tuple[int, Frame]],
+        from_own_memory: bool = False,
+        wanted: Container[Frame] | None = None,
     ) -> None:
         """Queue the frames that name a file and are new. Each comes with the PID that has it.
 
         ``from_own_memory`` says that none is from BPF, whose code objects are shared by forks.
+        Frames that are not ``wanted`` only count for who has named their files.
         """
         named = [(pid, frame) for pid, frame in frames if frame.file.startswith("/")]
         is_known = cache(_is_known)
@@ -149,7 +167,8 @@ class SourceCollector:
         for pid, frame in new:
             if self._has_new_namer(frame.file):
                 self._index.remove_file(frame.file)  # Views take any line from a whole file.
-            self._queue(_Request(pid, frame.file, is_own(pid, frame)), frame)
+            if wanted is None or frame in wanted:
+                self._queue(_Request(pid, frame.file, is_own(pid, frame)), frame)
 
     def _has_new_namer(self, path: str) -> bool:
         return self._read_for.get(path) != NAMED_FILES.named_by(path)
@@ -221,6 +240,13 @@ class SourceCollector:
             return await asyncio.to_thread(_read_for_all, pid, path, known)
         except SourceError:
             return None
+
+
+def _frames_for_report(stack: Sequence[Frame]) -> Iterator[Frame]:
+    """Yield the application's frames, the one that stands for the stack, and any without a line."""
+    _, indices = representative_frames([(code_origin(each), is_dispatcher(each)) for each in stack])
+    yield from (stack[index] for index in indices[-1:])
+    yield from (each for each in stack if code_origin(each) > CodeOrigin.LIBRARY or not each.line)
 
 
 def _make_excerpt(path: str, text: SourceText, frames: list[Frame]) -> SourceExcerpt:

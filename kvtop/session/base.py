@@ -246,10 +246,15 @@ class Session(ABC):
         """Diagnose what has been measured, however little, and wait for its source lines."""
         if self.state.command_exit is not None:  # Its hot function may have run long ago.
             self.native_lines.since = self.state.command_exit.started_at
-        # The first pass only finds out which compiled functions need a line.
-        self._request_lines(self._new_diagnoser(is_final=True).diagnosis(scope))
+        await self.collectors.wait_for_sources()
+        # The first pass finds out which compiled functions need a line.
+        diagnosis = self._new_diagnoser(is_final=True).diagnosis(scope)
+        event_count = self.state.event_count
+        self._request_lines(diagnosis)
         await self.native_lines.wait_until_idle()
         await self.collectors.wait_for_sources()
+        if self.state.event_count == event_count:
+            return diagnosis
         return self._new_diagnoser(is_final=True).diagnosis(scope)
 
     def _request_lines(self, diagnosis: Diagnosis) -> None:

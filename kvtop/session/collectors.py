@@ -120,7 +120,8 @@ class LiveCollectors(Collectors):
         self._tracer_task: asyncio.Task[None] | None = None
         self._stale = StaleWatch(state)
         self._stale_task: asyncio.Task[None] | None = None
-        self._sources = SourceCollector(state.table, state.sources)
+        is_only_report = config.once and config.record is None
+        self._sources = SourceCollector(state.table, state.sources, is_only_report)
         self._tracer: BpfCollector | None = None
         self._upstreams: UpstreamProfiler | None = None
         # Runtime samplers

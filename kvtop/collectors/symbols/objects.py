@@ -104,7 +104,9 @@ class ObjectSymbols:
         name = self._go_tables.name(code) or self._mini_debug_tables.name(code)
         if name is None and not shares_mount_namespace(pid):
             name = self._container_tables.name(code)
-        name = name or self._downloaded_tables.name(code) or self._unwind_tables.name(code)
+        if name is None and os.environ.get("DEBUGINFOD_URLS"):
+            name = self._downloaded_tables.name(code)
+        name = name or self._unwind_tables.name(code)
         if name is None or is_held_by_kvtop(path):
             return name
         # Tables are shared by path, so this one may be from another user's file. A name such as
@@ -142,9 +144,7 @@ class ObjectSymbols:
         return any(changes)
 
     def _start_download(self, elf: ElfFile) -> _DownloadedTable | None:
-        if not os.environ.get("DEBUGINFOD_URLS"):
-            return None
-        # Few users have set that variable, and the others should not wait for this import.
+        # Few users have a server, and the others should not wait for this import.
         from kvtop.collectors.symbols.debuginfod import fetch_names
 
         download = fetch_names(elf)
