@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from kvtop.collectors.perf.errors import PerfSupport, probe
+from kvtop.collectors.proc.overhead import CompetitionMeter
 from kvtop.collectors.targets.attach import AttachError, children, resolve
 from kvtop.collectors.targets.rules import MAX_TARGETS, ProcessSelection, find
 from kvtop.collectors.targets.services import Strangers
@@ -179,6 +180,7 @@ class AttachedSession(LiveSession):
     def __init__(self, config: Config) -> None:
         super().__init__(config)
         self._command: Command | None = None
+        self._competition: CompetitionMeter | None = None
         self._watch: TargetWatch | None = None
         self._strangers: Container[int] = ()
         self._warnings: list[str] = []
@@ -234,6 +236,7 @@ class AttachedSession(LiveSession):
             # Launched only now: a command that still waits for perf would count as an idle process.
             self.collectors.launch_process_monitors()
             self.is_measuring = True
+            self._competition = CompetitionMeter(self.collectors.child_pids)
             try:
                 await command.start_program()
             except AttachError as error:
@@ -318,6 +321,8 @@ class AttachedSession(LiveSession):
             event = replace(event, samples=self._without_strangers(event.samples))
         if isinstance(event, CounterReading) and self._command is not None:
             event = self._command.within_run(event)
+        if isinstance(event, CommandExit) and self._competition is not None:
+            event = self._competition.added_to(event)
         if isinstance(event, SampleBatch) and self._watch is not None:
             self._watch.add_sampled(event.samples)
         super().emit(event)

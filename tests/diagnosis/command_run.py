@@ -5,6 +5,8 @@ from __future__ import annotations
 from signal import SIGKILL
 from typing import Self
 
+from msgspec.structs import replace
+
 from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.diagnosis.model import Diagnosis
 from kvtop.model.events import (
@@ -36,6 +38,8 @@ _PERIOD_SECONDS = 0.01
 
 class CommandRun:
     """Each thread is started, and then does one thing after another until its exit."""
+
+    kvtop_seconds = seconds_of_others = 0.0
 
     def __init__(self, command: str, knows_wakers: bool = True, is_traced: bool = True) -> None:
         info = RunInfo(command, "lab", "6.1", "6.1", 0.0, 0.0, False)
@@ -107,7 +111,11 @@ class CommandRun:
         end = self._clocks[ROOT, ROOT]
         exits = tuple(ThreadExit(at, *thread) for thread, at in self._clocks.items())
         self.state.apply(ThreadObservations(end, life_events=exits))
-        self.state.apply(CommandExit(end, 0.0, 0, self._cpu_seconds, 0.0, cpus=2, signal=signal))
+        ending = CommandExit(end, 0.0, 0, self._cpu_seconds, 0.0, cpus=2, signal=signal)
+        busy_seconds = self._cpu_seconds + self.kvtop_seconds + self.seconds_of_others
+        self.state.apply(
+            replace(ending, kvtop_seconds=self.kvtop_seconds, busy_seconds=busy_seconds)
+        )
         self.state.apply(TargetsChanged(end, ()))
         return Diagnoser(self.state, is_final=True).diagnosis(WHOLE_RUN)
 

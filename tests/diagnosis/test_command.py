@@ -316,3 +316,22 @@ def test_a_run_that_mostly_waited_for_a_cpu_is_not_called_spread_out() -> None:
 def test_a_single_sample_names_no_function() -> None:
     run = CommandRun("true").runs(0.01, WORK).waits(0.02, KernelState.UNOBSERVED)
     assert set(run.parts()) == {"not observed", "on CPU"}
+
+
+BY_KVTOP = "waiting for a CPU that kvtop used (an estimate)"
+
+
+def test_a_delay_by_kvtop_is_shown_as_such_and_is_no_finding() -> None:
+    run = CommandRun("app").waits(3, KernelState.RUNNABLE).runs(1, WORK)
+    run.kvtop_seconds = 6
+    assert run.parts() == {BY_KVTOP: 3, WORK_ROW: 1}
+    assert [each.headline for each in run.diagnose().findings] == [
+        f"app took 4 s: 1 s in {WORK_ROW}"
+    ]
+
+
+@pytest.mark.parametrize(("own", "others"), [(2, 4), (1, 0)], ids=["busy host", "CPU quota"])
+def test_kvtop_takes_the_blame_only_for_its_share_of_a_delay(own: float, others: float) -> None:
+    run = CommandRun("app").waits(3, KernelState.RUNNABLE).runs(1, WORK)
+    run.kvtop_seconds, run.seconds_of_others = own, others
+    assert run.parts() == {"waiting for a CPU": 2, BY_KVTOP: 1, WORK_ROW: 1}

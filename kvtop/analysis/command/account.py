@@ -10,14 +10,14 @@ from msgspec.structs import replace
 from kvtop.analysis.command.family import Family, FamilyMember
 from kvtop.analysis.command.parts import MIN_NOTABLE_SECONDS, InChildren, RunAccount
 from kvtop.analysis.command.path_slices import finished_command, path_slices, scaled_to
-from kvtop.analysis.outline.model import Doing, Portion, portions_in
+from kvtop.analysis.outline.model import DELAYED_BY_KVTOP, Doing, Portion, portions_in
 from kvtop.analysis.outline.tree import outline_of
 from kvtop.analysis.runtime_threads import OWN_THREADS
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.timeline import timeline_of
 from kvtop.analysis.wall_time.process_time import MAX_SEPARATE_SHORT_THREADS
 from kvtop.analysis.wall_time.slices import Slice, majority, seconds_by, total_seconds
-from kvtop.model.events import ThreadState
+from kvtop.model.events import CommandExit, ThreadState
 from kvtop.model.profile.code_origin import CodeOrigin
 from kvtop.model.profile.scope import shown_event_other_than_time
 from kvtop.model.profile.stacks import StackTable
@@ -43,6 +43,12 @@ def account_for_run(state: RunState, locator: SourceLocator) -> RunAccount | Non
     own_pids = _pids_of_program(state, family, slices, locator)
     slices, in_last_command = _split_off_last_command(state, family, slices, locator)
 
+    whole_path = slices + in_last_command
+    share_of_kvtop = _share_of_kvtop_in_run_queue(run, whole_path)
+    delay_by_kvtop = share_of_kvtop * _seconds_in(ThreadState.RUNNABLE, whole_path)
+    slices = _with_less_run_queue(slices, share_of_kvtop)
+    in_last_command = _with_less_run_queue(in_last_command, share_of_kvtop)
+
     own = [piece for piece in slices if piece.pid in own_pids]
     own = _without_self_contention(state, family, own, own_pids, run.cpus)
     own = _without_stray_samples(_with_stacks_of_population(state, family, own))
@@ -53,6 +59,8 @@ def account_for_run(state: RunState, locator: SourceLocator) -> RunAccount | Non
     ]
     portions = portions_in(map(_as_awaited, own))
     portions += (Portion(each.seconds, None, Doing(ThreadState.CHILD, each)) for each in children)
+    if delay_by_kvtop:
+        portions.append(Portion(delay_by_kvtop, None, DELAYED_BY_KVTOP))
     unseen_seconds = run.wall_seconds - sum(portion.weight for portion in portions)
     outline = outline_of(state.table, [*portions, Portion(unseen_seconds, None, _UNOBSERVED)])
     children.sort(key=lambda each: each.lifetime_seconds, reverse=True)
@@ -65,11 +73,37 @@ def account_for_run(state: RunState, locator: SourceLocator) -> RunAccount | Non
         outline,
         samples=max(len(state.perf), len(state.runtimes)),
         cores_used=run.cores_used,
-        run_queue_seconds=total_seconds(one for one in path if one.state is ThreadState.RUNNABLE),
+        run_queue_seconds=_seconds_in(ThreadState.RUNNABLE, path),
         children=tuple(notable[:MAX_CHILDREN]),
         is_mostly_children=sum(each.seconds for each in children) > total_seconds(working),
         child_pids=frozenset(family.members.keys() - own_pids),
     )
+
+
+def _seconds_in(state: ThreadState, path: Sequence[Slice]) -> float:
+    return total_seconds(piece for piece in path if piece.state is state)
+
+
+def _share_of_kvtop_in_run_queue(run: CommandExit, path: Sequence[Slice]) -> float:
+    """Estimate it by kvtop's share of the CPU time that the path competed with.
+
+    kvtop cannot have delayed the path for longer than it ran itself.
+    """
+    if run.kvtop_seconds <= 0:
+        return 0.0
+    competing = run.busy_seconds - _seconds_in(ThreadState.ON_CPU, path)
+    waited = _seconds_in(ThreadState.RUNNABLE, path)
+    return run.kvtop_seconds / max(run.kvtop_seconds, competing, waited)
+
+
+def _with_less_run_queue(path: Sequence[Slice], share: float) -> list[Slice]:
+    shortened = (
+        replace(piece, seconds=piece.seconds * (1 - share))
+        if piece.state is ThreadState.RUNNABLE
+        else piece
+        for piece in path
+    )
+    return [piece for piece in shortened if piece.seconds]
 
 
 def _without_stray_samples(path: list[Slice]) -> list[Slice]:

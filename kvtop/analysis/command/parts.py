@@ -42,7 +42,7 @@ class RunAccount(Struct, frozen=True, dict=True):
     samples: int = 0
     cores_used: float = 0.0
     run_queue_seconds: float = 0.0
-    """For how long the critical path waited for a CPU, in child commands too."""
+    """For how long the critical path waited for a CPU, in child commands too, but not for kvtop."""
     children: tuple[InChildren, ...] = ()
     """The child commands that ran for a notable time, whether or not the run waited for them."""
     is_mostly_children: bool = False

@@ -24,6 +24,7 @@ class Doing(NamedTuple):
 
 COMPUTING = Doing(ThreadState.ON_CPU)
 IMPORTING = Doing(ThreadState.ON_CPU, "imports")
+DELAYED_BY_KVTOP = Doing(ThreadState.RUNNABLE, "kvtop")
 COLLECTING_GARBAGE = Doing(ThreadState.ON_CPU, "garbage")
 """It has a part only for what is left over. Otherwise it counts for the function that allocates."""
 

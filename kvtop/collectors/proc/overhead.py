@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import os
+import time
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 
 from msgspec import Struct
+from msgspec.structs import replace
 
-from kvtop.linux.procfs import ProcStat, read_stat
-from kvtop.model.events import Overhead
+from kvtop.linux.procfs import ProcStat, cpu_seconds_with_children, process_exists, read_stat
+from kvtop.linux.scheduling import idle_cpu_seconds
+from kvtop.model.events import CommandExit, Overhead
 
 _SAMPLER_AVERAGING_SECONDS = 60.0
 """The runtime sampler may use less than a clock tick per reading, so it needs a long average."""
@@ -77,6 +80,30 @@ class OverheadMeter:
         all_children = reaped + sum(stat.cpu for stat in live_children)
         sampler = self._sampler_cpu()
         return _CpuTotals(now, times.user + times.system, all_children - sampler, sampler)
+
+
+class CompetitionMeter:
+    """Measures who uses the CPUs beside a command. Create it just before the command starts."""
+
+    def __init__(self, child_pids: Callable[[], Iterable[int]]) -> None:
+        self._child_pids = child_pids
+        self._started_at = time.monotonic()
+        self._idle_before = idle_cpu_seconds()
+        self._own_before = self._own_seconds()
+
+    def added_to(self, ending: CommandExit) -> CommandExit:
+        """Fill in the CPU times since then. Helpers that have exited meanwhile are missing."""
+        before = self._own_before
+        own = sum(seconds - before.get(pid, 0.0) for pid, seconds in self._own_seconds().items())
+        available = ending.cpus * (time.monotonic() - self._started_at)
+        busy = available - (idle_cpu_seconds() - self._idle_before)
+        return replace(ending, kvtop_seconds=max(0.0, own), busy_seconds=max(0.0, busy))
+
+    def _own_seconds(self) -> dict[int, float]:
+        """By PID. Our own children's times would include the command's."""
+        pids = filter(process_exists, self._child_pids())
+        helpers = {pid: cpu_seconds_with_children(pid, user_only=False) for pid in pids}
+        return helpers | {os.getpid(): time.process_time()}
 
 
 def _cpu_percent(cpu_seconds: float, elapsed: float) -> float:

@@ -13,6 +13,7 @@ from kvtop.analysis.command.parts import InChildren
 from kvtop.analysis.outline.model import (
     COLLECTING_GARBAGE,
     COMPUTING,
+    DELAYED_BY_KVTOP,
     IMPORTING,
     Doing,
     Outline,
@@ -143,6 +144,8 @@ class OutlineWriter(Struct, frozen=True):
                 return commands_text(commands, MAX_COMMAND_LENGTH), ""
         if doing == COLLECTING_GARBAGE:
             return "collecting garbage", ""
+        if doing == DELAYED_BY_KVTOP:
+            return "waiting for a CPU that kvtop used (an estimate)", ""
         if doing == IMPORTING:
             return "importing modules", ": "
         if doing.state is ThreadState.ON_CPU:

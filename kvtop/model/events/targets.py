@@ -73,6 +73,10 @@ class CommandExit(Struct, frozen=True):
     """In bytes, of the largest process. None if it is below kvtop's own, which then hides it."""
     disk_read_bytes: int | None = None
     disk_written_bytes: int | None = None
+    kvtop_seconds: float = 0.0
+    """The CPU time of kvtop and its helpers during the run; 0 if that was not measured."""
+    busy_seconds: float = 0.0
+    """The same for everything on the command's CPUs, the command and kvtop included."""
 
     @property
     def wall_seconds(self) -> float:

@@ -113,6 +113,7 @@ def _command(ending: CommandExit | None) -> dict[str, Any] | None:
         "peak_rss": ending.peak_rss,
         "cores_used": ending.cores_used,
         "cores": ending.cpus,
+        "kvtop_seconds": ending.kvtop_seconds or None,
     }
 
 
