@@ -84,8 +84,6 @@ from kvtop.util.process import raise_open_file_limit
 _WANTED_OPEN_FILES = 65536
 """perf inherits the limit, and needs a descriptor for each thread and event."""
 _STATS_INTERVAL = 1.0
-_SECONDS_WITH_FAST_SAMPLES = MAX_SECONDS + _STATS_INTERVAL
-"""Until then, the samples of a `ShortRun` would be taken for those of more cores."""
 _BACKOFF = (0.5, 1.0, 2.0, 4.0, 8.0)
 _ALL_CPUS_NOTE = "switched to sampling all CPUs: most threads are too short-lived to be sampled"
 _MAX_FAILURES = 3
@@ -369,6 +367,8 @@ class PerfRecord(StatusReporter):
         life_events = None if EVERY_PID in pids else LifeEvents(emit)
         by_process = MachineFilter(self.process_log) if EVERY_PID in pids else tree_filter
         filters = chain_filters(by_process, GoCallers() if sampling.finds_go_callers else None)
+        if self._short_run is not None and self._short_run.is_undecided:
+            filters = chain_filters(filters, self._short_run.postpone_fast_samples)
         rewriter = Rewriter(self.substitutes, self.window, filters, self.callchains, life_events)
         self._stats.begin(rewriter)
         mappings = LostMappings(self._table, rewriter)
@@ -494,8 +494,8 @@ class PerfRecord(StatusReporter):
         rewriter = self._stream.rewriter
         samples = rewriter.downsampler.seen * (1 + rewriter.lost / max(1, rewriter.records))
         frequency = self._frequency_choice.update(sampled_seconds, samples)
-        if self._short_run is not None and sampled_seconds < _SECONDS_WITH_FAST_SAMPLES:
-            return
+        if self._short_run is not None and sampled_seconds < MAX_SECONDS:
+            return  # Its fast samples would be taken for those of more cores.
         # A restart would lose the last samples of targets that have exited.
         if frequency != self.options.frequency and any(map(process_exists, self.options.pids)):
             note = f"switched to {frequency} Hz, which suits the number of busy cores"

@@ -21,7 +21,7 @@ from kvtop.collectors.symbols.gopclntab import GoTable, go_table
 from kvtop.collectors.symbols.perf_map import MAX_FUNCTIONS, PerfMap, map_pid
 from kvtop.collectors.symbols.stripped import function_starts, mini_debug_table
 from kvtop.linux import gateway
-from kvtop.linux.procfs import read_mappings, shares_mount_namespace
+from kvtop.linux.procfs import Mapping, read_mappings, shares_mount_namespace
 from kvtop.model.profile.frames import make_frame
 
 if TYPE_CHECKING:
@@ -36,6 +36,9 @@ _MAX_PERF_MAPS = 64
 _FIRST_PERF_WITH_OFFSETS = 5, 13
 _LAST_PERF_WITH_OFFSETS = 6, 3
 _CYTHON_GENERATOR = re.compile(r"__pyx_gb_(\w*_)(\d+)generator\d*")
+_MAX_REMEMBERED_FILES, _MAX_MAPPINGS_OF_FILE = 1024, 16
+_last_mappings: dict[tuple[int, str], list[Mapping]] = {}
+"""By PID and path. A process's last samples are unwound after its exit."""
 
 
 class CodeAddress(NamedTuple):
@@ -271,8 +274,13 @@ def linked_address(elf: ElfFile, code: CodeAddress) -> int | None:
 
 def offset_in_file(pid: int, path: str, address: int) -> int | None:
     """Convert a virtual address to a file offset. Return None if that file is not mapped there."""
-    for mapping in read_mappings(pid):
-        if mapping.file == path and mapping.start <= address < mapping.end:
+    mappings = [mapping for mapping in read_mappings(pid) if mapping.file == path]
+    if mappings:
+        if len(_last_mappings) >= _MAX_REMEMBERED_FILES:
+            _last_mappings.clear()
+        _last_mappings[pid, path] = mappings[:_MAX_MAPPINGS_OF_FILE]
+    for mapping in mappings or _last_mappings.get((pid, path), []):
+        if mapping.start <= address < mapping.end:
             return address - mapping.start + mapping.offset
     return None
 

@@ -38,6 +38,7 @@ class Invocation(NamedTuple):
 INVOCATIONS = [
     Invocation("diff_alarms", "simulate --pairs 1"),
     Invocation("diff_alarms", "drift --pairs 1"),
+    Invocation("command_cost", "--rounds 1", PERF),
     Invocation("dump_time", "--rounds 1 python", PERF),
     Invocation("first_data", "--rounds 1", PERF),
     Invocation("first_paint", "--stacks 100 --rounds 1"),

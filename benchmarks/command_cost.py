@@ -1,0 +1,114 @@
+"""Measures how much longer a command takes under ``kvtop --once``, perf and py-spy.
+
+    python -m benchmarks.command_cost [--rounds 5] [--python PYTHON] [--older KVTOP]
+
+The commands are a C++ build on all cores, and the corpus's pandas script if PYTHON has pandas.
+Each reports its own clock and CPU time. All other CPU time is the profiler's.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import resource
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from statistics import median
+from typing import NamedTuple
+
+from benchmarks.tables import Line, show
+from benchmarks.terminal_run import KVTOP, compile_kvtop
+
+_SCRIPT = Path(__file__).parents[1] / "corpus/cases/commands/attrs_report.py"
+_TIMED_SCRIPT = f"""
+import pathlib, runpy, time
+began = time.monotonic()
+runpy.run_path({str(_SCRIPT)!r})
+pathlib.Path("times").write_text(f"{{time.monotonic() - began}} {{time.process_time()}}")
+"""
+_TIMED_BUILD = 'TIMEFORMAT="%R %U %S"; { time make -sBj"$(nproc)"; } 2>times'
+_UNITS_PER_CORE = 4
+_UNIT = """
+#include <algorithm>
+#include <iostream>
+#include <map>
+#include <random>
+#include <string>
+int distinct(std::vector<std::string> words) {
+  std::map<std::string, int> counts;
+  std::stable_sort(words.begin(), words.end());
+  for (auto &word : words) counts[word]++;
+  return counts.size();
+}
+"""
+_MAKEFILE = "CXXFLAGS = -O2\nall: $(patsubst %.cpp,%.o,$(wildcard *.cpp))\n"
+_PERF = 'perf record -qN -F 99 --call-graph dwarf "$@" && perf report --stdio --no-inline'
+_PY_SPY = str(Path(sys.executable).with_name("py-spy")), "record", "--nonblocking", "-o", "spy.svg"
+
+
+class _Cost(NamedTuple):
+    seconds_of_command: float
+    cpu_seconds_of_profiler: float
+
+
+def _cpu_seconds_of_children() -> float:
+    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return usage.ru_utime + usage.ru_stime
+
+
+def _run(command: Sequence[str], directory: Path) -> _Cost:
+    times, before = directory / "times", _cpu_seconds_of_children()
+    subprocess.run(command, cwd=directory, stdin=subprocess.DEVNULL, capture_output=True)
+    seconds, *cpu_seconds = map(float, times.read_text().split())
+    times.unlink()
+    return _Cost(seconds, _cpu_seconds_of_children() - before - sum(cpu_seconds))
+
+
+def _compare(
+    command: Sequence[str], profilers: Mapping[str, Sequence[str]], directory: Path, rounds: int
+) -> Iterator[Line]:
+    """Take turns, because the machine's speed varies."""
+    prefixes = {"none": (), **profilers}
+    turns = [
+        {name: _run([*prefix, *command], directory) for name, prefix in prefixes.items()}
+        for _ in range(rounds)
+    ]
+    alone = median(turn["none"].seconds_of_command for turn in turns)
+    for name in prefixes:
+        seconds = median(turn[name].seconds_of_command for turn in turns)
+        yield {
+            "profiler": name,
+            "the command's clock (s)": seconds,
+            "ratio": seconds / alone,
+            "other CPU time (s)": median(turn[name].cpu_seconds_of_profiler for turn in turns),
+        }
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--python", help="an interpreter that has pandas 2.2")
+    parser.add_argument("--older", metavar="KVTOP", help="another version to compare with")
+    options = parser.parse_args()
+    compile_kvtop()
+    profilers = {"kvtop": [*KVTOP, "--once", "--"], "perf": ["sh", "-c", _PERF, "sh"]}
+    if options.older:
+        profilers["older kvtop"] = [options.older, "--once", "--"]
+    with tempfile.TemporaryDirectory() as name:
+        directory = Path(name)
+        if options.python:
+            script = [options.python, "-c", _TIMED_SCRIPT]
+            with_py_spy = profilers | {"py-spy": [*_PY_SPY, "--"]}
+            show("pandas", _compare(script, with_py_spy, directory, options.rounds), as_json=False)
+        (directory / "Makefile").write_text(_MAKEFILE)
+        for number in range(_UNITS_PER_CORE * len(os.sched_getaffinity(0))):
+            (directory / f"unit{number}.cpp").write_text(_UNIT)
+        build = ["bash", "-c", _TIMED_BUILD]
+        show("A build", _compare(build, profilers, directory, options.rounds), as_json=False)
+
+
+if __name__ == "__main__":
+    main()
