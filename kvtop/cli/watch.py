@@ -277,7 +277,7 @@ def _watch_service(config: Config, watch: Watch, exporter: Exporter | None) -> i
     """Watch the service until it exits. If a rule selects it, wait for its restart and go on."""
     # --list does not need these slow imports.
     from kvtop.cli.start import run_session
-    from kvtop.session.live import selection
+    from kvtop.session.selection import selection
 
     can_return = selection(config).is_rule or bool(config.services)
     backoff, exit_code, last_error = 0.0, None, ""
@@ -321,7 +321,7 @@ def _restore_signal_handlers() -> None:
 
 def _wait_for_targets(config: Config) -> Config:
     """Wait until the targets run, and return the settings with the PIDs of their services."""
-    from kvtop.session.live import selection
+    from kvtop.session.selection import selection
 
     last_error = ""
     while True:

@@ -44,7 +44,8 @@ def _attach(config: Config) -> LiveSession:
     from kvtop.collectors.cluster.store_processes import store_of
     from kvtop.collectors.targets.attach import AttachError
     from kvtop.collectors.targets.rules import find
-    from kvtop.session.live import AttachedSession, selection
+    from kvtop.session.live import AttachedSession
+    from kvtop.session.selection import selection
 
     criteria, store = selection(config), None
     if not criteria.is_group:

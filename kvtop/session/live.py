@@ -7,7 +7,6 @@ import platform
 import time
 from collections.abc import Container, Sequence
 from importlib import import_module
-from itertools import islice
 from math import inf
 from typing import TYPE_CHECKING
 
@@ -15,12 +14,9 @@ from msgspec.structs import replace
 
 from kvtop.collectors.perf.errors import PerfSupport, probe
 from kvtop.collectors.proc.overhead import CompetitionMeter
-from kvtop.collectors.targets.attach import AttachError, children, resolve
-from kvtop.collectors.targets.rules import MAX_TARGETS, ProcessSelection, find
-from kvtop.collectors.targets.services import Strangers
+from kvtop.collectors.targets.attach import AttachError
 from kvtop.collectors.targets.watch import TargetWatch
 from kvtop.config.settings import Config, NoTargetError, UsageError
-from kvtop.linux.procfs import descendants
 from kvtop.model.events import (
     TARGETS,
     Batch,
@@ -49,6 +45,7 @@ from kvtop.session.base import Session, Step
 from kvtop.session.head_start import needs_sampler_at_once
 from kvtop.session.jobs import check_options
 from kvtop.session.recorder import open_recorder
+from kvtop.session.selection import select_targets, selection
 from kvtop.util import redact
 from kvtop.util.async_tasks import first_completed
 from kvtop.util.formatting import plural
@@ -269,24 +266,8 @@ class AttachedSession(LiveSession):
         return title, (self._command.target,)
 
     def _find_selected_processes(self) -> tuple[str, tuple[Target, ...]]:
-        criteria = selection(self.config)
-        matches = find(criteria)
-        selected = resolve(matches.pids)
-        room = max(0, MAX_TARGETS - len(selected))
-        # A cgroup already includes the children of its processes.
-        found = []
-        if not criteria.is_group:
-            self._strangers = Strangers(matches.pids, self._warnings.append, criteria.sockets)
-            own = (child for child in children(matches.pids) if child.pid not in self._strangers)
-            found = list(islice(own, room + 1))
-
-        if matches.warning:
-            self._warnings.append(matches.warning)
-        if len(found) > room:
-            count = len(descendants(*matches.pids))
-            self._warnings.append(f"Only {room} of {count:,} child processes are profiled.")
-        prior_children = (replace(child, is_prior_child=True) for child in found[:room])
-        return _title(selected), (*selected, *prior_children)
+        targets, self._strangers = select_targets(self.config, self._warnings.append)
+        return _title([each for each in targets if not each.is_prior_child]), targets
 
     @property
     def steps(self) -> Sequence[Step]:
@@ -362,19 +343,6 @@ class AttachedSession(LiveSession):
         # perf stat counts children with their parents.
         roots = tuple(target for target in targets if target.parent is None)
         self.collectors.retarget(targets, roots)
-
-
-def selection(config: Config) -> ProcessSelection:
-    """Return the criteria by which the options select processes."""
-    return ProcessSelection(
-        config.attach,
-        config.attach_name,
-        config.cgroup,
-        container=config.container,
-        unit=config.unit,
-        sockets=config.sockets,
-        first_owners=config.first_owners,
-    )
 
 
 def _title(selected: Sequence[Target]) -> str:

@@ -1,0 +1,56 @@
+"""Finds the running processes that the options select."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container
+from itertools import islice
+
+from msgspec.structs import replace
+
+from kvtop.collectors.targets.attach import children, resolve
+from kvtop.collectors.targets.rules import MAX_TARGETS, ProcessSelection, find
+from kvtop.collectors.targets.services import Strangers
+from kvtop.config.settings import Config
+from kvtop.linux.procfs import descendants
+from kvtop.model.events import Target
+
+
+def selection(config: Config) -> ProcessSelection:
+    """Return the criteria by which the options select processes."""
+    return ProcessSelection(
+        config.attach,
+        config.attach_name,
+        config.cgroup,
+        container=config.container,
+        unit=config.unit,
+        sockets=config.sockets,
+        first_owners=config.first_owners,
+    )
+
+
+def select_targets(
+    config: Config, warn: Callable[[str], None]
+) -> tuple[tuple[Target, ...], Container[int]]:
+    """Return the processes with their children, and the PIDs of other users' children.
+
+    Raises AttachError.
+    """
+    criteria = selection(config)
+    matches = find(criteria)
+    selected = resolve(matches.pids)
+    room = max(0, MAX_TARGETS - len(selected))
+    strangers: Container[int] = ()
+    # A cgroup already includes the children of its processes.
+    found = []
+    if not criteria.is_group:
+        strangers = Strangers(matches.pids, warn, criteria.sockets)
+        own = (child for child in children(matches.pids) if child.pid not in strangers)
+        found = list(islice(own, room + 1))
+
+    if matches.warning:
+        warn(matches.warning)
+    if len(found) > room:
+        count = len(descendants(*matches.pids))
+        warn(f"Only {room} of {count:,} child processes are profiled.")
+    prior_children = (replace(child, is_prior_child=True) for child in found[:room])
+    return (*selected, *prior_children), strangers
