@@ -21,7 +21,11 @@ from kvtop.collectors.quiet import SECONDS_BETWEEN_READINGS
 from kvtop.collectors.runtimes.driver.family import FollowedFamily, descends_from
 from kvtop.collectors.runtimes.driver.frames import frame_at, frame_outside_of
 from kvtop.collectors.runtimes.driver.intervals import SampledIntervals
-from kvtop.collectors.runtimes.driver.launch import SamplerProcesses, running_sampler
+from kvtop.collectors.runtimes.driver.launch import (
+    SamplerProcesses,
+    running_sampler,
+    sampler_credentials,
+)
 from kvtop.collectors.runtimes.driver.map_queue import MapQueue
 from kvtop.collectors.runtimes.driver.protocol import (
     CPU_SHARE,
@@ -40,18 +44,9 @@ from kvtop.collectors.runtimes.pacing import STEADY_INTERVAL_SECONDS
 from kvtop.collectors.runtimes.registry import DRIVER, RUNTIMES
 from kvtop.collectors.symbols.perf_map import has_perf_map
 from kvtop.collectors.thread_names import ThreadNames
-from kvtop.linux.credentials import (
-    CAP_SETGID,
-    CAP_SETUID,
-    CAP_SYS_PTRACE,
-    NOBODY,
-    Credentials,
-    has_capabilities,
-)
 from kvtop.linux.memfd import memfd_create
 from kvtop.linux.pagemap import PageMap
-from kvtop.linux.permissions import read_permissions
-from kvtop.linux.procfs import proc_bytes, read_stat
+from kvtop.linux.procfs import read_stat
 from kvtop.linux.subprocesses import PIPE_SIZE, wait_readable
 from kvtop.model.events import (
     ON_CPU,
@@ -241,7 +236,11 @@ class RuntimeDriver:
         async with queue, running_sampler(with_helper=self._is_command) as processes:
             self._processes = processes
             to_helper = processes.to_helper.fileno()
-            self._send(SamplerCommand.START, *self._credentials(), descriptors=[to_helper])
+            self._send(
+                SamplerCommand.START,
+                *sampler_credentials(self._is_command),
+                descriptors=[to_helper],
+            )
             self._send(
                 SamplerCommand.AWAIT_EXEC if self._awaits_exec else SamplerCommand.FOLLOW,
                 *self._pids,
@@ -254,17 +253,6 @@ class RuntimeDriver:
         if not self._is_finishing:
             reason = processes.sampler.stderr.strip().rpartition("\n")[2] or f"exit code {code}"
             raise SamplerError(safe_text(reason, 120))
-
-    def _credentials(self) -> Credentials:
-        """Return who the sampler runs as. For what it may not open itself, it has to ask kvtop.
-
-        That takes milliseconds, so for a command it keeps the user, who is also the command's.
-        """
-        if self._is_command or not _may_become_nobody():
-            return Credentials(os.geteuid(), os.getegid(), tuple(os.getgroups()), CAP_SYS_PTRACE)
-        # With the mount option hidepid, even the list of a process's threads needs this capability.
-        hides_processes = b"hidepid=" in proc_bytes("self/mounts")
-        return NOBODY._replace(capabilities=CAP_SYS_PTRACE if hides_processes else 0)
 
     def _send(
         self, command: SamplerCommand, *arguments: object, descriptors: Iterable[int] = ()
@@ -406,13 +394,6 @@ def _emit_censuses(report: SamplerReport, emit: Emit) -> None:
     """Emit the result of each census. Raises ValueError if a field has the wrong type."""
     for pid, fields in report.censuses:
         emit(msgspec.convert(fields | {"time": time.monotonic(), "pid": pid}, ObjectGrowth))
-
-
-def _may_become_nobody() -> bool:
-    if read_permissions().in_user_namespace:
-        return False  # It may lack that user.
-    # An ordinary user keeps its ID anyway, but root in a locked-down container would fail.
-    return os.geteuid() != 0 or has_capabilities(CAP_SETUID | CAP_SETGID)
 
 
 def problem_message(runtime: Runtime, reason: str) -> str:

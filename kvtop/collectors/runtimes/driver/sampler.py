@@ -364,7 +364,8 @@ def _with_samples(
     return reports
 
 
-def _confine(credentials: Credentials) -> None:
+def confine(credentials: Credentials) -> None:
+    """Limit this process's memory, drop its privileges, and have it end with kvtop."""
     _, max_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))  # A thread takes four.
     _, max_locked = resource.getrlimit(resource.RLIMIT_MEMLOCK)
@@ -386,7 +387,7 @@ def main() -> None:
         message, descriptors, _, _ = socket.recv_fds(control, MAX_COMMAND_BYTES, 1)
         if message:
             _, uid, gid, groups, capabilities = json.loads(message)
-            _confine(Credentials(uid, gid, tuple(groups), capabilities))
+            confine(Credentials(uid, gid, tuple(groups), capabilities))
             request_prompt_wakeups()
             watchdog = Watchdog()
             watchdog.start()
