@@ -21,6 +21,7 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from kvtop.collectors.runtimes.interface import (
+    TRUNCATED,
     LoadedProgram,
     Location,
     Stack,
@@ -162,7 +163,9 @@ class V8Unwinder:
             self._inlined_expires_at = time.monotonic() + _INLINED_CACHE_SECONDS
         whole_words = data[: len(data) - len(data) % WORD_BYTES]
         functions = self._unwind(start, frame_pointer, whole_words, addresses)
-        return tuple(reversed(functions[:_MAX_FRAMES]))
+        if len(functions) > _MAX_FRAMES:
+            functions[_MAX_FRAMES - 1 :] = [TRUNCATED]
+        return tuple(reversed(functions))
 
     def _unwind(
         self, start: int, frame_pointer: int, data: bytes, addresses: tuple[int, ...]
@@ -205,6 +208,8 @@ class V8Unwinder:
         is_whole_stack = len(data) < STACK_BYTES
         if is_whole_stack and not is_called_from_cpp:
             del functions[confirmed:]  # Real JavaScript frames end in an entry frame.
+        elif functions and not is_called_from_cpp:
+            functions.append(TRUNCATED)
         return functions
 
     def _function_of_frame(self, words: memoryview, index: int, is_exit: bool) -> Location | None:
