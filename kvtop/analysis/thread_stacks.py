@@ -3,19 +3,24 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from kvtop.analysis.timeline import Timeline
 from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals
 from kvtop.analysis.wall_time.sightings import NOT_BLOCKED
 from kvtop.analysis.wall_time.slices import Slice, seconds_by, total_seconds
-from kvtop.analysis.wall_time.stack_traits import StackTraits
+from kvtop.analysis.wall_time.stack_traits import StackTraits, inspect_stack
 from kvtop.analysis.wall_time.task_waits import classify_task
+from kvtop.analysis.wall_time.thread_state import classify_wait
 from kvtop.model.events import Holder, KernelState, OnChild, OnSocket, ThreadState, WaitObject
+from kvtop.model.look import Look, SeenStack, SeenThread
 from kvtop.model.profile.languages.language import LOCK_WAITS
 from kvtop.model.profile.ring import SampleFilter
+
+if TYPE_CHECKING:
+    from kvtop.analysis.timeline import Timeline
 
 MIN_SHARE_OF_RANGE = 0.8
 """Collectors begin one after the other. What was seen for this much of a range stands for it."""
@@ -41,6 +46,7 @@ class ThreadStack(Struct, frozen=True, eq=False):
     """Who can end that wait. It is only known for a thread that is still."""
     count: int = 1
     is_task: bool = False
+    has_run: bool = False
 
     @property
     def pid(self) -> int:
@@ -72,9 +78,56 @@ def thread_stacks(timeline: Timeline, span: SampleFilter) -> list[ThreadStack]:
             for tid, thread in process.threads.items()
             if tid not in exited and slices[process.pid, tid]
         ]
-        tasks = _of_tasks(timeline, process, span, threads, min_seconds) if threads else ()
-        stacks += [*threads, *tasks]
+        polled = timeline.last_tasks(process.pid, span) if threads else ()
+        tasks = ((stack, still_seconds >= min_seconds) for stack, still_seconds in polled)
+        stacks += [*threads, *_of_tasks(process, threads, tasks, timeline.traits)]
     return stacks
+
+
+def stacks_in_look(look: Look) -> tuple[list[ThreadStack], list[SeenStack]]:
+    """Return the threads and tasks of one look, and the list that their ``stack`` indexes."""
+    ids: dict[SeenStack, int] = {}
+    traits: list[StackTraits] = []
+
+    def id_of(stack: SeenStack) -> int:
+        if stack not in ids:
+            ids[stack], frames = len(ids), [each.frame for each in stack]
+            traits.append(inspect_stack(frames, lambda f: look.source_lines.get((f.file, f.line))))
+        return ids[stack]
+
+    stacks: list[ThreadStack] = []
+    for seen in look.processes:
+        activity = seen.activity
+        process = ProcessTotals(activity.label, activity.pid, look.seconds, {}, [activity])
+        numbered = ((thread, id_of(thread.stack)) for thread in seen.threads)
+        threads = [_of_seen(process, thread, stack, traits[stack]) for thread, stack in numbered]
+        tasks = ((id_of(task), False) for task in seen.tasks)
+        stacks += [*threads, *_of_tasks(process, threads, tasks, traits.__getitem__)]
+    return stacks, list(ids)
+
+
+def _of_seen(
+    process: ProcessTotals, thread: SeenThread, stack: int, traits: StackTraits
+) -> ThreadStack:
+    totals = ThreadTotals(seconds=process.seconds)
+    totals.dormant_seconds = 0.0 if thread.has_run else process.seconds
+    state = classify_wait(thread.state, traits, process, totals, thread.waits_on)
+    if state is ThreadState.IDLE and not thread.stack:
+        state = ThreadState.UNOBSERVED  # Only a stack shows that a wait is for work.
+    holder = thread.holder or _child_as_holder(thread.tid, thread.waits_on)
+    return ThreadStack(
+        process,
+        thread.tid,
+        thread.name,
+        state,
+        stack,
+        traits,
+        thread.state,
+        thread.is_still,
+        thread.waits_on,
+        holder if thread.is_still else None,
+        has_run=thread.has_run,
+    )
 
 
 def _of_thread(
@@ -91,8 +144,7 @@ def _of_thread(
     is_still = is_blocked and thread.tid > 0 and thread.seconds >= min_seconds
     is_still = is_still and not _has_run(process, thread, observed, main)
     waits_on = next(filter(None, seconds_by(observed, lambda piece: piece.waits_on)), None)
-    if holder is None and isinstance(waits_on, OnChild):
-        holder = Holder(thread.tid, waits_on.pid)
+    holder = holder or _child_as_holder(thread.tid, waits_on)
     return ThreadStack(
         process,
         thread.tid,
@@ -105,7 +157,12 @@ def _of_thread(
         waits_on if is_still else main.waits_on,
         holder if is_still else None,
         count=max(1, round(main.thread_count)),
+        has_run=thread.cpu_demand_seconds > 0,
     )
+
+
+def _child_as_holder(tid: int, waits_on: WaitObject | None) -> Holder | None:
+    return Holder(tid, waits_on.pid) if isinstance(waits_on, OnChild) else None
 
 
 def _main_slice(slices: Sequence[Slice]) -> Slice:
@@ -155,20 +212,20 @@ def _is_same_wait(piece: Slice, main: Slice) -> bool:
 
 
 def _of_tasks(
-    timeline: Timeline,
     process: ProcessTotals,
-    span: SampleFilter,
     threads: Sequence[ThreadStack],
-    min_seconds: float,
+    tasks: Iterable[tuple[int, bool]],
+    traits_of: Callable[[int], StackTraits],
 ) -> Iterator[ThreadStack]:
+    """Count equal tasks. Each is given as its stack, and whether it is known not to have run."""
     loops = [thread for thread in threads if thread.channel is KernelState.EVENTS]
     is_loop_still = bool(loops) and all(loop.is_still for loop in loops)
     counts = Counter(
-        (stack, still_seconds >= min_seconds or (is_loop_still and timeline.traits(stack).has_gil))
-        for stack, still_seconds in timeline.last_tasks(process.pid, span)
+        (stack, is_still or (is_loop_still and traits_of(stack).has_gil))
+        for stack, is_still in tasks
     )
     for (stack, is_still), count in counts.items():
-        traits = timeline.traits(stack)
+        traits = traits_of(stack)
         state, channel = classify_task(traits, process), KernelState.EVENTS
         yield ThreadStack(
             process, 0, "", state, stack, traits, channel, is_still, count=count, is_task=True

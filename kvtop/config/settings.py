@@ -80,8 +80,6 @@ class Config:
     """The sockets that those ports have turned out to be."""
     keeps_rates: bool = False
     """Whether the sampling rates must stay: the user chose them, or wants a report or a file."""
-    stacks_only: bool = False
-    """Whether this is ``kvtop dump``, which has a second and needs no counters of perf."""
     first_owners: FirstOwners = field(default_factory=FirstOwners, compare=False, repr=False)
     """Whose processes the names and ports have stood for. Copies of the settings share it."""
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import groupby
 from typing import Any
 
@@ -12,12 +12,11 @@ from msgspec.structs import replace
 
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.hangs import find_hangs
-from kvtop.analysis.source_locations import SourceLocator
-from kvtop.analysis.thread_stacks import ThreadStack, thread_stacks
-from kvtop.analysis.timeline import timeline_of
+from kvtop.analysis.thread_stacks import ThreadStack, stacks_in_look, thread_stacks
 from kvtop.diagnosis.waiters import Wait, wait_of
 from kvtop.diagnosis.wording.phrases import activity, join_sentences
 from kvtop.model.events import ThreadState
+from kvtop.model.look import Look
 from kvtop.model.profile.code_origin import (
     CodeOrigin,
     code_origin,
@@ -25,7 +24,7 @@ from kvtop.model.profile.code_origin import (
     is_in_c_library,
     is_package_code,
 )
-from kvtop.model.profile.frames import FrameKind
+from kvtop.model.profile.frames import TRUNCATED_FRAME, FrameKind
 from kvtop.model.profile.labels import shorten, strip_arguments
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.state.run_state import RunState
@@ -55,20 +54,63 @@ class StackGroup(Struct, frozen=True):
         """The number of threads or tasks."""
         return sum(member.count for member in self.members)
 
+    @property
+    def is_incomplete(self) -> bool:
+        """Whether some calls of the stack could not be read."""
+        return any(map(_is_cut, self.functions))
+
 
 class Dump:
-    """Where the threads of a time range were. The group that is most worth a look comes first."""
+    """Where some threads were. The group that is most worth a look comes first."""
 
-    def __init__(self, state: RunState, span: SampleFilter) -> None:
-        """``span`` must have a start and an end."""
+    def __init__(
+        self,
+        stacks: Sequence[ThreadStack],
+        seconds: float,
+        functions_of: Callable[[int], Iterable[AppFunction]],
+        source_line: Callable[[str, int], str | None],
+    ) -> None:
+        """``functions_of`` returns those of a stack, the innermost first."""
+        self._stacks = stacks
+        self._seconds = seconds
+        self._functions_of = functions_of
+        self._source_line = source_line
+        self.groups = self._group()
+
+    @classmethod
+    def of_look(cls, look: Look) -> Dump:
+        """Return where the threads were at one moment."""
+        stacks, calls = stacks_in_look(look)
+
+        def functions_of(stack: int) -> list[AppFunction]:
+            return [AppFunction(each.frame, each.file, each.line) for each in calls[stack][::-1]]
+
+        return cls(stacks, look.seconds, functions_of, lambda *place: look.source_lines.get(place))
+
+    @classmethod
+    def of_range(cls, state: RunState, span: SampleFilter) -> Dump:
+        """Return where the threads spent most of a range, which must have a start and an end."""
+        # A look need not wait for these imports.
+        from kvtop.analysis.source_locations import SourceLocator
+        from kvtop.analysis.timeline import timeline_of
+
+        def functions_of(stack: int) -> list[AppFunction]:
+            frames = reversed(state.table.resolved(stack))
+            functions = [AppFunction(frame, frame.file, frame.line) for frame in frames]
+            return SourceLocator(state).locate(functions, {stack: 1})
+
         assert span.start is not None and span.end is not None
-        self._state = state
-        self._seconds = span.end - span.start
         timeline = timeline_of(state)
         # The timeline merges quiet and short-lived threads unless the filter names them.
         tids = frozenset(thread.tid for thread in timeline.threads(span))
-        self._stacks = thread_stacks(timeline, replace(span, tids=tids))
-        self.groups = self._group()
+        stacks = thread_stacks(timeline, replace(span, tids=tids))
+        return cls(stacks, span.end - span.start, functions_of, state.sources.line)
+
+    def _functions(self, stack: int | None) -> tuple[AppFunction, ...]:
+        """Leave out the kernel, which only root sees, and the interpreter's own calls."""
+        functions = () if stack is None else self._functions_of(stack)
+        hidden = FrameKind.KERNEL, FrameKind.INTERPRETER
+        return tuple(each for each in functions if each.frame.kind not in hidden)
 
     def _group(self) -> list[StackGroup]:
         hangs = find_hangs(self._stacks)
@@ -93,25 +135,13 @@ class Dump:
 
         return sorted(map(group_of, alike.values()), key=order)
 
-    def _functions(self, stack: int | None) -> tuple[AppFunction, ...]:
-        """Leave out the kernel, which only root sees, and the interpreter's own calls."""
-        if stack is None:
-            return ()
-        table = self._state.table
-        functions = [
-            AppFunction(frame, frame.file, frame.line)
-            for frame in map(table.frame, reversed(table.frames(stack)))
-            if frame.kind not in (FrameKind.KERNEL, FrameKind.INTERPRETER)
-        ]
-        return tuple(SourceLocator(self._state).locate(functions, {stack: 1}))
-
     @property
     def headline(self) -> str:
         """What was seen. So short a look cannot tell a hang from a long wait, but for a cycle."""
         threads = [each for each in self._stacks if not each.is_task]
         if not threads:
             return "No thread was observed."
-        running = sum(each.process.threads[each.tid].cpu_demand_seconds > 0 for each in threads)
+        running = sum(each.has_run for each in threads)
         tasks = sum(each.count for each in self._stacks if each.is_task)
         processes = len({each.pid for each in threads})
         ran = f"{running or 'None'} of {len(threads):,} threads ran"
@@ -119,7 +149,7 @@ class Dump:
             ran = "The only thread ran" if running else "The only thread did not run"
         return join_sentences(
             "Deadlock." if any(group.is_deadlocked for group in self.groups) else "",
-            f"{ran} in {round(self._seconds, 1):g} s.",
+            f"{ran} in {round(self._seconds, 1 if self._seconds >= 1 else 3):g} s.",
             f"{plural(tasks, 'waiting task')}." if tasks else "",
             f"{processes:,} processes." if processes > 1 else "",
         )
@@ -130,17 +160,21 @@ class Dump:
         for group in self.groups[:_MAX_GROUPS]:
             lines.append(safe_text(_heading(group)))
             lines += _aligned(self._rows(group))
+            if group.is_incomplete:
+                missing = "outer" if _is_cut(group.functions[-1]) else "inner"
+                lines.append(f"    (incomplete: the {missing} calls could not be read)")
         if left_out := self.groups[_MAX_GROUPS:]:
             lines.append(f"... and {plural(len(left_out), 'more stack')}; see kvtop dump --json.")
         return "\n".join(lines).rstrip()
 
     def _rows(self, group: StackGroup) -> list[tuple[str, str, str]]:
         """Return the name, place and source of each call. Only one line of source is quoted."""
-        shown = list(_without_plumbing(group.functions, group.state is ThreadState.IDLE))
+        known = [each for each in group.functions if not _is_cut(each)]
+        shown = list(_without_plumbing(known, group.state is ThreadState.IDLE))
         quoted = next((each for each in shown if _is_application(each)), None)
         rows = []
         for function in shown:
-            source = function is quoted and self._state.sources.line(function.file, function.line)
+            source = function is quoted and self._source_line(function.file, function.line)
             place = function.location or function.frame.object
             name = shorten(strip_arguments(function.symbol), _MAX_CELL_LENGTH)
             rows.append((name, place, (source or "").strip()))
@@ -158,6 +192,7 @@ class Dump:
                 "count": group.count,
                 "state": group.state.value,
                 "deadlocked": group.is_deadlocked,
+                "incomplete": group.is_incomplete,
                 "members": list(map(_member_keys, group.members)),
                 "stack": [
                     source_location(function) | {"object": function.frame.object}
@@ -195,6 +230,8 @@ def _heading(group: StackGroup) -> str:
     predicate = activity(Wait(group.state, counterparts))
     if group.state is ThreadState.UNOBSERVED:
         predicate = f"was {predicate}"
+    elif group.state is ThreadState.ON_CPU:  # /proc does not tell the two apart.
+        predicate = "runs, or waits for a CPU"
     cycle = ", in a deadlock" if group.is_deadlocked else ""
     if group.state is ThreadState.IDLE and group.count > 1:
         return f"{subject} of {processes} are idle"
@@ -206,6 +243,10 @@ def _listed(names: Iterable[str]) -> str:
     if len(distinct) <= _MAX_LISTED:
         return ", ".join(distinct)
     return f"{', '.join(distinct[: _MAX_LISTED - 1])} and {len(distinct) + 1 - _MAX_LISTED:,} more"
+
+
+def _is_cut(function: AppFunction) -> bool:
+    return function.symbol == TRUNCATED_FRAME.symbol
 
 
 def _is_application(function: AppFunction) -> bool:

@@ -65,7 +65,7 @@ from kvtop.session import expectations
 from kvtop.session.base import Collectors
 from kvtop.session.head_start import needs_sampler_at_once
 from kvtop.session.jobs import Collector, OnDemand, counted_events, keep_running
-from kvtop.session.sampling_hints import may_have_tasks, pids_with_tasks
+from kvtop.session.sampling_hints import pids_with_tasks
 from kvtop.session.staleness import StaleWatch
 from kvtop.util.async_tasks import cancel, set_within
 from kvtop.util.scheduler import STARTUP_SECONDS
@@ -73,7 +73,6 @@ from kvtop.util.scheduler import STARTUP_SECONDS
 if TYPE_CHECKING:
     from kvtop.collectors.bpf.collector import BpfCollector
     from kvtop.collectors.perf.annotate.source_lines import SampleRange
-    from kvtop.collectors.runtimes.async_tasks import TaskStacks
     from kvtop.collectors.runtimes.driver.collector import RuntimeDriver
     from kvtop.collectors.symbols.objects import CodeAddress
     from kvtop.collectors.trace.base import TraceCollector
@@ -85,7 +84,6 @@ if TYPE_CHECKING:
 _REDUCED_SAMPLER_CPU_SHARE = 0.002
 _HURRIED_SECONDS_AT_FULL_RATES = 30.0
 """A report cannot wait for later samples, as a live view does."""
-_SECONDS_TO_POLL_TASKS = 3.0
 _DRIVER_MODULE = "kvtop.collectors.runtimes.driver.collector"
 
 
@@ -126,7 +124,6 @@ class LiveCollectors(Collectors):
         self._upstreams: UpstreamProfiler | None = None
         # Runtime samplers
         self._runtime_driver: RuntimeDriver | None = None
-        self._task_stacks: TaskStacks | None = None
         self._python_stacks = _python_stacks_for(config, state)
         # Collectors that run only while their view is open
         self._trace: OnDemand[TraceCollector | MemoryAccesses] = OnDemand(self.launch)
@@ -169,7 +166,7 @@ class LiveCollectors(Collectors):
             may_downsample=not config.keeps_rates,
             may_lower_frequency=not self._has_explicit_rate(),
             reports_whole_command=config.reports_whole_command,
-            all_cpus=not perf.hardware and not config.stacks_only,
+            all_cpus=not perf.hardware,
             short_run=ShortRun(perf.hardware) if may_sample_faster else None,
             python_stacks=self._python_stacks,
             is_start_up=is_start_up,
@@ -181,9 +178,7 @@ class LiveCollectors(Collectors):
             self._python_stacks.load()
         # perf stat slows down a program that runs already, but hardly one that starts under it.
         self._stat.uses_proc = not perf.hardware and not config.command
-        self._perf_tasks = [self.launch(self.record)]
-        if not config.stacks_only:
-            self._perf_tasks.append(self.launch(self._stat))
+        self._perf_tasks = [self.launch(self.record), self.launch(self._stat)]
         self._activity.threads.read_stacks(self.record.callchains)
 
     def _may_fork_python(self, record: PerfRecord) -> bool:
@@ -367,15 +362,8 @@ class LiveCollectors(Collectors):
         if not self._config.keeps_rates:
             self.launch(SamplerBudget(self._state, self._limit_sampler))
         if not self._state.info.has_cluster and not self._state.info.is_machine:
-            self._task_stacks = TaskStacks(
-                self._state.table, self._pids_with_tasks, self._hurried_seconds
-            )
-            self.launch(self._task_stacks)
-
-    def _pids_with_tasks(self) -> list[int]:
-        if self._config.stacks_only:
-            return list(filter(may_have_tasks, self._pids))
-        return pids_with_tasks(self._state)
+            pids = partial(pids_with_tasks, self._state)
+            self.launch(TaskStacks(self._state.table, pids, self._hurried_seconds))
 
     def _limit_sampler(self, cpu_share: float) -> None:
         if self._runtime_driver is not None:
@@ -385,8 +373,6 @@ class LiveCollectors(Collectors):
         """Wait, for a few seconds at most, until the targets' runtimes are being sampled."""
         if self._runtime_driver is not None:
             await self._runtime_driver.wait_until_ready()
-        if self._task_stacks is not None and self._config.stacks_only:
-            await set_within(self._task_stacks.has_polled, _SECONDS_TO_POLL_TASKS)
         if self._python_stacks is not None:
             await self._python_stacks.wait_until_loaded()
 
@@ -402,8 +388,6 @@ class LiveCollectors(Collectors):
         """Stop perf, and wait up to ``within`` seconds for its last data."""
         if self._stale_task is not None:
             self._stale_task.cancel()
-        if self._config.stacks_only:  # Only the counters show that a thread has not run.
-            self._activity.read_now(self._emit)
         if self.record is not None:
             self.record.finish()
         self._stat.finish()

@@ -22,7 +22,7 @@ async def head_start(config: Config) -> AsyncIterator[None]:
         with suppress(OSError):  # Its first use will try again, and report it.
             gateway.start_worker()
         stack.callback(gateway.stop_worker)
-        if config.stacks_only or (config.command and needs_sampler_at_once(config)):
+        if config.command and needs_sampler_at_once(config):
             await stack.enter_async_context(sampler_started_ahead())
         yield
 

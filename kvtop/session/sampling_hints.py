@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import lru_cache
 
 from kvtop.collectors.symbols.gopclntab import is_go_program
-from kvtop.linux.procfs import MAX_DESCRIPTORS, descriptors, live_task, proc_link
+from kvtop.linux.procfs import live_task, proc_link
 from kvtop.model.events import KernelState
 from kvtop.model.state.run_state import RunState
 
@@ -21,13 +21,6 @@ def pids_with_tasks(state: RunState) -> list[int]:
         if state.threads.was_seen_in(target.pid, KernelState.EVENTS, _RECENT_SECONDS)
         or _runs_go(target.pid)
     ]
-
-
-def may_have_tasks(pid: int) -> bool:
-    """Return whether a process runs Go or has an event loop, even a blocked one, right now."""
-    task = live_task(pid)
-    files = (proc_link(f"{task}/fd/{each}") for each in descriptors(task, MAX_DESCRIPTORS) or ())
-    return "anon_inode:[eventpoll]" in files or _runs_go(pid)
 
 
 def _runs_go(pid: int) -> bool:

@@ -6,16 +6,18 @@ import os
 import shutil
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from kvtop.cli.dump import _notes
-from kvtop.model.events import Role, Target, TargetsChanged
+from kvtop.collectors.look.protocol import AskOwners
+from kvtop.collectors.look.reader_client import ReaderClient
+from kvtop.collectors.look.take import take_look
+from kvtop.model.events import Role, Target
 from kvtop.report.schemas import DUMP
 from tests.collectors.helpers import kvtop, processes, read_line
-from tests.factories.run import make_state
 from tests.machine import NOBODY, on_machine
 from tests.schemas import parse_valid
 
@@ -62,6 +64,46 @@ func refund(lock *sync.Mutex) { lock.Lock() }
 func main() { var lock sync.Mutex; lock.Lock(); go time.Sleep(time.Hour)
     fmt.Println(); refund(&lock) }
 """
+LOCKS = """import threading
+a, b, both = threading.Lock(), threading.Lock(), threading.Barrier(2, lambda: print(flush=True))
+def transfer(first, second):
+    with first:
+        both.wait()
+        with second: pass
+threading.Thread(target=transfer, args=(a, b), name="Büro API_KEY=hunter2").start()
+transfer(b, a)
+"""
+SLOW_READER = """import subprocess, sys, threading, time
+child = subprocess.Popen(["yes"], stdout=subprocess.PIPE)
+def read():
+    while child.stdout.read(65536): time.sleep(float(sys.argv[1]))
+threading.Thread(target=read).start()
+print(flush=True)
+child.wait()
+"""
+DEEP_C = """#include <unistd.h>
+void dive(int n) { if (n) dive(n - 1); else for (write(1, "\\n", 1);;) WAIT; }
+int main(void) { dive(DEPTH); }
+"""
+DEEP_GO = """package main
+import ("fmt"; "time")
+func dive(n int) { if n > 0 { dive(n - 1) } else { fmt.Println(); time.Sleep(time.Hour) } }
+func main() { dive(DEPTH) }
+"""
+DEEP_JS = """function dive(n) { if (n) dive(n - 1); else for (console.log("");;); }
+dive(DEPTH)
+"""
+DEEP_TASK = """import asyncio
+async def dive(n): await (dive(n - 1) if n else asyncio.sleep(600, print(flush=True)))
+asyncio.run(dive(min(DEPTH, 100)))
+"""
+DEEP = {
+    "blocked.c": (["gcc", "-DWAIT=pause()"], DEEP_C),
+    "running.c": (["gcc", "-DWAIT="], DEEP_C),
+    "goroutine.go": (["go", "build"], DEEP_GO),
+    "running.js": (["node"], DEEP_JS),
+    "task.py": ([sys.executable], DEEP_TASK),
+}
 
 
 def dump_of(*command: str) -> dict[str, Any]:
@@ -90,6 +132,7 @@ def test_a_running_thread_has_a_stack_and_equal_workers_are_one_group() -> None:
     running, workers = dump_of(sys.executable, "-c", WORKERS)["groups"]
 
     assert "spin" in functions(running)
+    assert running["text"].endswith("runs, or waits for a CPU")
     assert "serve" in functions(workers)
     assert len({member["pid"] for member in workers["members"]}) == 3
 
@@ -117,22 +160,91 @@ def test_goroutines_are_tasks_and_their_threads_are_elsewhere(tmp_path: Path) ->
     assert dump["notes"] == ["Only a random 2,000 of the goroutines are read."]
 
 
-def test_without_perf_a_note_says_how_to_get_native_stacks() -> None:
+def test_native_stacks_need_no_perf() -> None:
     with processes(["sleep", "600"]) as (process,):
         result = kvtop("dump", str(process.pid), env=os.environ | {"PATH": "/nonexistent"})
 
-    assert result.returncode == 1
-    assert "sleeps\n    no stack" in result.stdout
-    assert "perf is not installed" in result.stderr
+    assert result.returncode == 0
+    assert "nanosleep" in result.stdout
+    assert "incomplete" not in result.stdout
 
 
 def test_a_note_names_the_process_that_may_not_be_read() -> None:
-    state = make_state()
-    state.apply(TargetsChanged(0.0, (Target("shop", os.getpid(), Role.OTHER),)))
+    targets = [Target("shop", os.getpid(), Role.OTHER)]
 
-    (note,) = on_machine({}, lambda: _notes(state), NOBODY)
+    with closing(ReaderClient()) as reader:
+        (note,) = on_machine({}, lambda: take_look(targets, reader).notes, NOBODY)
 
     assert "may not read the memory of shop: " in note
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_a_runtime_is_read_without_privileges() -> None:
+    with closing(ReaderClient()) as reader:
+        assert not reader.ask(AskOwners(1, {}, [])).problem
+        status = Path(f"/proc/{reader.process.pid}/status").read_text()
+
+    assert "Uid:\t65534\t65534\t65534" in status
+    assert "CapPrm:\t0000000000000000" in status
+
+
+def test_without_its_reader_a_look_has_native_stacks_and_a_note() -> None:
+    with processes([sys.executable, "-c", LOCKS]) as (process,), closing(ReaderClient()) as reader:
+        assert read_line(process)
+        reader.process.kill()
+        look = take_look([Target("shop", process.pid, Role.OTHER)], reader)
+
+    assert "reader does not answer" in look.notes[0]
+    assert all(thread.stack for thread in look.processes[0].threads)
+
+
+def test_a_python_deadlock_has_holders_source_and_safe_thread_names(tmp_path: Path) -> None:
+    (tmp_path / "bank.py").write_text(LOCKS)
+    with processes([sys.executable, str(tmp_path / "bank.py")]) as (process,):
+        assert read_line(process)
+        text = kvtop("dump", str(process.pid)).stdout
+
+    assert text.startswith("Deadlock.")
+    assert f"held by thread {process.pid}" in text
+    assert "with second: pass" in text
+    assert "(Büro API_KEY=*** " in text
+
+
+@pytest.mark.parametrize(("seconds", "is_deadlock"), [("600", True), ("0.1", False)])
+def test_a_full_pipe_is_a_deadlock_only_if_nobody_reads_it(seconds: str, is_deadlock: bool) -> None:
+    dump = dump_of(sys.executable, "-c", SLOW_READER, seconds)
+
+    assert dump["headline"].startswith("Deadlock.") is is_deadlock
+
+
+@pytest.mark.parametrize(("depth", "is_incomplete"), [(3, False), (5000, True)])
+@pytest.mark.parametrize("name", DEEP)
+def test_a_stack_says_whether_it_is_incomplete(
+    name: str, depth: int, is_incomplete: bool, tmp_path: Path
+) -> None:
+    tool, source, file = DEEP[name][0], DEEP[name][1].replace("DEPTH", str(depth)), tmp_path / name
+    if tool[0] in ("gcc", "go"):
+        command = [built(file, source, *tool)]
+    elif shutil.which(tool[0]) is None:
+        pytest.skip(f"needs {tool[0]}")
+    else:
+        file.write_text(source)
+        command = [*tool, str(file)]
+
+    (group,) = (each for each in dump_of(*command)["groups"] if "dive" in "".join(functions(each)))
+
+    assert group["incomplete"] is is_incomplete
+
+
+def test_a_deleted_program_has_names(tmp_path: Path) -> None:
+    program = built(tmp_path / "bank.c", DEADLOCK, "gcc", "-g", "-pthread")
+    with processes([program]) as (process,):
+        assert read_line(process)
+        Path(program).unlink()
+        text = kvtop("dump", str(process.pid)).stdout
+
+    assert "    refund " in text
+    assert "    pthread_mutex_lock " in text
 
 
 def test_a_dump_needs_a_running_program() -> None:

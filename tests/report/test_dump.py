@@ -6,7 +6,7 @@ import json
 from collections.abc import Mapping, Sequence
 
 from kvtop.model.events import Holder, KernelState, OnFutex, WaitHolders
-from kvtop.model.profile.frames import Frame, make_frame
+from kvtop.model.profile.frames import TRUNCATED_FRAME, Frame, make_frame
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.report.dump import Dump
 from kvtop.report.schemas import DUMP
@@ -32,7 +32,7 @@ def dump_of(
         scenario.waits(1, state, *stack, tid=tid, on=on)
     known = tuple(Holder(PID + one, PID, PID + other) for one, other in (holders or {}).items())
     scenario.event(WaitHolders(1.0, known))
-    return Dump(scenario.state, SampleFilter(0.0, 2.0))
+    return Dump.of_range(scenario.state, SampleFilter(0.0, 2.0))
 
 
 def outermost(dump: Dump) -> list[tuple[str, int]]:
@@ -111,3 +111,9 @@ def test_the_text_is_printable_and_bounded() -> None:
     assert all(line.isprintable() and len(line) < 200 for line in lines)
     assert "    ... 61 more" in lines
     assert lines[-1] == "... and 51 more stacks; see kvtop dump --json."
+
+
+def test_an_incomplete_stack_says_so() -> None:
+    text = dump_of((KernelState.MUTEX, (TRUNCATED_FRAME, app("sell")))).text()
+
+    assert text.endswith("(incomplete: the outer calls could not be read)")

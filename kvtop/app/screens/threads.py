@@ -105,7 +105,7 @@ class ThreadsScreen(PaneScreen):
             self.notify("No thread has been observed yet.")
             return
         span = viewer.scope.limited_to(TimeRange(start, end)).filter(None, viewer.label)
-        stacks = Dump(viewer.state, span).text()
+        stacks = Dump.of_range(viewer.state, span).text()
         self.app.push_screen(TextScreen(stacks, "Stacks", cuts_rows=True))
 
     @override

@@ -15,6 +15,7 @@ from msgspec import Struct
 from kvtop.collectors.perf.pipe import EventAttr, Record
 from kvtop.collectors.perf.synthetic_records import make_sample
 from kvtop.collectors.proc.blocked_stacks import Callchain
+from kvtop.collectors.symbols.gopclntab import SCHEDULER_ROOT
 from kvtop.model.events import StackSample
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.stacks import StackTable
@@ -26,8 +27,6 @@ _MAX_LAG_SECONDS = 1.2
 _SECONDS_UNTIL_RETRY = 10.0
 """For a stack with a missing name, which a perf map or debuginfod may supply later."""
 _KERNEL_OBJECT = "[kernel.kallsyms]"
-_GO_SCHEDULER_ROOT = "runtime.mcall"
-"""Its frame pointer still leads into the goroutine that the thread has left."""
 
 _Key = tuple[int, tuple[int, ...]]
 """A PID and addresses."""
@@ -145,8 +144,8 @@ class CallchainNames:
             return False
         key, frames = request.key, self._table.resolved(sample.stack)
         symbols = [frame.symbol for frame in frames]
-        if _GO_SCHEDULER_ROOT in symbols:
-            del frames[: symbols.index(_GO_SCHEDULER_ROOT)]
+        if SCHEDULER_ROOT in symbols:
+            del frames[: symbols.index(SCHEDULER_ROOT)]
         if key in self._request_due_at:
             if self._frames.get(key, frames) != frames:
                 self._stacks.clear()

@@ -135,13 +135,6 @@ class ActivityCollector(StatusReporter):
                 activity_emitted_at = now
             self._report_limits(emit)
 
-    def read_now(self, emit: Emit) -> None:
-        """Emit the samples and the activity of each process since their last reading."""
-        self.threads.report(emit)
-        now = time.monotonic()
-        self._emit_usage(emit, now, interval=0.0)
-        self._emit_activity(emit, now, interval=0.0)
-
     def _report_limits(self, emit: Emit) -> None:
         reasons = []
         if self._sockets.has_too_many:

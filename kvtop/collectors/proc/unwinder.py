@@ -24,6 +24,7 @@ from msgspec import Struct
 from kvtop.collectors.symbols.call_frames import CallFrames, FrameRule
 from kvtop.linux.local_memory import remote_ranges
 from kvtop.linux.procfs import Memory, proc_bytes
+from kvtop.linux.stack_sampler import StackCopy
 
 MAX_DEPTH = 512
 MAX_STACK_BYTES = 1 << 20
@@ -75,6 +76,14 @@ class StackMemory:
         return int.from_bytes(self._data[offset : offset + _WORD], "little")
 
 
+class _CopiedStack(StackMemory):
+    """It ends with the copy, because the memory beyond that has changed since."""
+
+    def __init__(self, memory: Memory, copy: StackCopy) -> None:
+        super().__init__(memory, copy.stack_pointer, 0)
+        self._data, self.size = copy.stack, MAX_STACK_BYTES
+
+
 class _Code(Struct, frozen=True):
     start: int
     end: int
@@ -120,8 +129,23 @@ class NativeUnwinder:
 
         Raises TimeoutError if reading the tables takes beyond ``cpu_deadline`` (thread time).
         """
+        return self._unwind(stack, _Registers(program_counter, stack.start), cpu_deadline)
+
+    def unwind_copy(self, memory: Memory, copy: StackCopy, cpu_deadline: float) -> tuple[int, ...]:
+        """Like `unwind`, for the kernel's copy of a running thread's stack."""
+        # Unlike a return address, this one is at its instruction, and not after it.
+        registers = _Registers(copy.program_counter + 1, copy.stack_pointer, copy.frame_pointer)
+        return self._unwind(_CopiedStack(memory, copy), registers, cpu_deadline)
+
+    def is_outermost(self, address: int) -> bool:
+        """Return whether an address that has just been unwound is known to have no caller."""
+        rule = self._rules.get(address)
+        return rule is not None and rule.is_outermost
+
+    def _unwind(
+        self, stack: StackMemory, registers: _Registers | None, cpu_deadline: float
+    ) -> tuple[int, ...]:
         addresses: list[int] = []
-        registers: _Registers | None = _Registers(program_counter, stack.start)
         while registers is not None and len(addresses) < MAX_DEPTH:
             address = (registers.program_counter & _ADDRESS_MASK) - 1
             if address not in self._rules and not self._read_rule(stack, address, cpu_deadline):

@@ -40,7 +40,6 @@ class TaskStacks(StatusReporter):
         hurried_seconds: float = STARTUP_SECONDS,
     ) -> None:
         """``pids`` returns the processes that currently have an event loop, or run Go."""
-        self.has_polled = asyncio.Event()
         self._hurried_seconds = hurried_seconds
         self._table = table
         self._pids = pids
@@ -64,7 +63,6 @@ class TaskStacks(StatusReporter):
                     cost += cpu_seconds
                     self._emit_samples(pid, reader, stacks, emit)
             job.note_run(started_at, cost)
-            self.has_polled.set()
             await asyncio.sleep(job.interval * random.uniform(1 - _JITTER, 1 + _JITTER))
 
     def _emit_samples(

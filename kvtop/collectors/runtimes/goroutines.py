@@ -19,10 +19,11 @@ from kvtop.collectors.symbols.gopclntab import GoTable, go_frame, go_table
 from kvtop.linux.pagemap import PageMap, ResidentMemory
 from kvtop.linux.procfs import Memory, proc_link, read_mappings
 from kvtop.model.profile.code_origin import CodeOrigin, code_origin
-from kvtop.model.profile.frames import UNKNOWN_SYMBOL, Frame, make_frame
+from kvtop.model.profile.frames import TRUNCATED_FRAME, UNKNOWN_SYMBOL, Frame, make_frame
 from kvtop.util.sanitize import safe_text
 
 _WORD_BYTES = 8
+_ROOT_FUNCTION = "runtime.goexit"
 _PARK_FUNCTION = "runtime.gopark"
 """The innermost function of every blocked goroutine."""
 
@@ -109,6 +110,11 @@ class GoroutineReader:
                 waiting.append(goroutine)
         self._note_states(memory, waiting)
         return stacks
+
+    @staticmethod
+    def with_cut_marked(stack: tuple[Frame, ...]) -> tuple[Frame, ...]:
+        """Return one of `waiting_stacks`, with a mark if its outer calls are missing."""
+        return stack if stack[0].symbol == _ROOT_FUNCTION else (TRUNCATED_FRAME, *stack)
 
     def _note_states(self, memory: Memory, goroutines: list[int]) -> None:
         """Keep the state before the last one too: the collector flips a flag, and flips it back."""

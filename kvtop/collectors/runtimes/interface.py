@@ -126,6 +126,14 @@ class LockOwners(Protocol):
 
 
 @runtime_checkable
+class NamedThreads(Protocol):
+    """Optional for a `FrameListReader` whose threads have names that the kernel does not know."""
+
+    def thread_name(self, frames: RawFrames) -> str:
+        """Return the name of the thread that has these frames, or ""."""
+
+
+@runtime_checkable
 class Caveats(Protocol):
     """Optional for an `Unwinder` whose stacks can be imprecise."""
 

@@ -59,6 +59,8 @@ _MAX_SECTION_NAMES_BYTES = 1 << 16
 _MAX_BUILD_ID_NOTE_BYTES = 80
 _MAX_FILE_NAME_BYTES = 255  # NAME_MAX
 _MAX_SYMBOL_BYTES = 4096
+_MAX_ALIASES = 16
+"""glibc has up to a dozen names for one function."""
 
 _OWN_DESCRIPTOR = re.compile(r"/proc/(\d+)(?:/task/\1)?/fd/\d{1,9}")
 _Result = TypeVar("_Result")
@@ -316,6 +318,18 @@ class SymbolTable(Struct, frozen=True):
             return None
         return string_at(self.strings, self.name_offsets[index], _MAX_SYMBOL_BYTES) or None
 
+    def public_name(self, address: int) -> str | None:
+        """Like `name`, but of a function's aliases the plainest: ``read``, not ``__libc_read``."""
+        if self.name(address) is None:
+            return None
+        end = bisect_right(self.starts, address)
+        aliases = (
+            string_at(self.strings, self.name_offsets[index], _MAX_SYMBOL_BYTES).partition("@")[0]
+            for index in range(max(0, end - _MAX_ALIASES), end)
+            if self.starts[index] == self.starts[end - 1]
+        )
+        return min(aliases, key=lambda name: (name.startswith("_"), len(name)))
+
 
 def symbol_table(path: Path) -> SymbolTable | None:
     """Like `named_functions`, for one of kvtop's own files. Raises OSError or ElfError."""
@@ -323,10 +337,12 @@ def symbol_table(path: Path) -> SymbolTable | None:
         return named_functions(elf)
 
 
-def named_functions(elf: ElfFile) -> SymbolTable | None:
+def named_functions(
+    elf: ElfFile, table: str = ".symtab", strings: str = ".strtab"
+) -> SymbolTable | None:
     """Load the functions of the symbol table. Return None if it is missing or has none."""
-    functions = sorted(islice(elf.functions(".symtab"), MAX_SYMBOLS))
-    string_section = elf.section(".strtab")
+    functions = sorted(islice(elf.functions(table), MAX_SYMBOLS))
+    string_section = elf.section(strings)
     if not functions or string_section is None:
         return None
     starts, sizes, name_offsets = zip(*functions, strict=True)

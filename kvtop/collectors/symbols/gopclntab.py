@@ -72,6 +72,8 @@ _TREES_TO_VERIFY = 16
 _MAX_BUILD_INFO_BYTES = 1 << 20  # Kubernetes, with 200 modules, needs 20 kB
 _MAX_DEPENDENCIES = 4096
 _PC_VALUE = re.compile(rb"([\x80-\xff]{0,4}[\x00-\x7f])([\x80-\xff]{0,4}[\x00-\x7f])")
+SCHEDULER_ROOT = "runtime.mcall"
+"""Its frame pointer still leads into the goroutine that the thread has left."""
 _MODULE_PATH = re.compile(r"[\w-]+(\.[\w-]+)+/")
 _END_OF_MODULE = re.compile(r"[/.]")
 _DEPENDENCY = re.compile(rb"\ndep\t(\S+)\t")

@@ -14,7 +14,13 @@ from collections.abc import Iterable, Sequence
 from enum import IntEnum
 from functools import lru_cache
 
-from kvtop.model.profile.frames import Frame, FrameKind, make_frame, strip_clone_suffix
+from kvtop.model.profile.frames import (
+    TRUNCATED_FRAME,
+    Frame,
+    FrameKind,
+    make_frame,
+    strip_clone_suffix,
+)
 from kvtop.model.profile.labels import shorten, strip_arguments
 from kvtop.model.profile.languages import LANGUAGES, NO_LANGUAGE, language_of, language_run_by
 from kvtop.model.profile.languages.javascript import REGEX_PREFIX, V8_BRIDGE, V8_TRANSITION
@@ -41,7 +47,6 @@ class CodeOrigin(IntEnum):
 OriginInfo = tuple[CodeOrigin, bool]
 """The results of `code_origin` and `is_dispatcher` for one frame."""
 
-_TRUNCATED = "[truncated]"
 _RAFT_STORE_DIRECTORY = "/kvtop/workload/"
 """The Raft store is the application even when kvtop is installed in site-packages."""
 _ENTRY_POINT = re.compile(r"(.*[.:#])?(main|_M_run)")
@@ -77,7 +82,11 @@ def code_origin(frame: Frame) -> CodeOrigin:
     if frame.kind is FrameKind.INTERPRETER:
         return CodeOrigin.RUNTIME
     if frame.kind is FrameKind.MANAGED:
-        if is_runtime_frame(frame) or is_dispatcher(frame) or frame.symbol == _TRUNCATED:
+        if (
+            is_runtime_frame(frame)
+            or is_dispatcher(frame)
+            or frame.symbol == TRUNCATED_FRAME.symbol
+        ):
             return CodeOrigin.RUNTIME
     elif frame.kind is not FrameKind.NATIVE:
         return CodeOrigin.SYSTEM

@@ -116,6 +116,8 @@ def _without_line(frame: Frame) -> Frame:
 
 UNSAMPLED_KERNEL = Frame("in the kernel (sudo shows where)", KERNEL_OBJECT, FrameKind.KERNEL)
 """The whole stack of a program's system time, if perf may sample only user space."""
+TRUNCATED_FRAME = Frame("[truncated]", "", FrameKind.GROUP)
+"""Stands for the calls that could not be read. A runtime's frame for them has the same symbol."""
 
 DEMANGLED_CLONE = r" (?:\[clone [^\]\n]*\]|\(\.[\w.]+\))"
 """A regex for the suffix of a compiler-generated clone, as GCC's and LLVM's demanglers print it."""

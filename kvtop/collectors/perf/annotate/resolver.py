@@ -17,6 +17,7 @@ from pathlib import Path
 
 from kvtop.collectors.base import StatusReporter
 from kvtop.collectors.perf.annotate.source_lines import (
+    NO_ADDR2LINE,
     UNKNOWN_LOCATION,
     AnnotateError,
     SampleRange,
@@ -41,7 +42,6 @@ _SAMPLE_WINDOW_SECONDS = 10.0
 _MAX_WAIT_SECONDS = 10.0
 """For all lookups together. A target's user can stop each helper, and so use up its time limit."""
 _TOO_SLOW = f"Some source lines are missing: their lookup took over {_MAX_WAIT_SECONDS:g} s."
-_NO_ADDR2LINE = "C, C++ and Rust have no source lines without addr2line: install binutils."
 
 
 class NativeLines(StatusReporter):
@@ -127,7 +127,7 @@ class NativeLines(StatusReporter):
         if self._code_address(frame) is None:
             return
         if not has_addr2line():
-            self._report(self._emit, Health.UNAVAILABLE, _NO_ADDR2LINE)
+            self._report(self._emit, Health.UNAVAILABLE, NO_ADDR2LINE)
         if frame not in self._hottest_requested_at:
             self._unresolved.add(frame)
         self._hottest_requested_at[frame] = now

@@ -59,6 +59,7 @@ from kvtop.model.profile.labels import strip_arguments
 from kvtop.util.sanitize import safe_text
 
 TOOL_SECONDS = 20.0
+NO_ADDR2LINE = "C, C++ and Rust have no source lines without addr2line: install binutils."
 _WITHOUT_KERNEL_SYMBOLS = "--kallsyms", os.devnull
 """Loading them takes perf script ten times as long as a few hundred samples do."""
 SourceLocation = tuple[str, int]
@@ -169,6 +170,11 @@ class Inlined(Struct, frozen=True):
     file: str
     line: int
 
+    @property
+    def is_application(self) -> bool:
+        """Whether it has a line, and that is outside of the installed libraries."""
+        return bool(self.line) and not _LIBRARY_CODE.search(self.file)
+
 
 class MappedFile(NamedTuple):
     """A part of a file in the memory of a process."""
@@ -231,7 +237,7 @@ class FunctionSamples(Struct, frozen=True):
             for address, callee in calls:
                 # The function itself comes first, then the inlined ones from the outside in.
                 outer, *inlined = reversed(self.locations.get(address) or [Inlined("", "", 0)])
-                inlined = [f for f in inlined if f.line and not _LIBRARY_CODE.search(f.file)]
+                inlined = [f for f in inlined if f.is_application]
                 frames = (make_frame(f.symbol, frame.object) for f in inlined)
                 names = [strip_arguments(inner.symbol) for inner in frames]
                 for name, function in zip((frame.symbol, *names), (outer, *inlined), strict=True):

@@ -101,7 +101,7 @@ class CodeObjects:
         items = (
             names + self._layout.object_size + (8 if self._interpreter.version < (3, 14) else 16)
         )
-        return [self._string(memory, name, MAX_NAME_LENGTH) for name in memory.words(items, count)]
+        return [self.string(memory, name, MAX_NAME_LENGTH) for name in memory.words(items, count)]
 
     def _code(self, memory: Memory, address: int) -> _Code:
         layout = self._layout
@@ -113,8 +113,8 @@ class CodeObjects:
         known = self._cache.get(address)
         if known is not None and known.identity == identity and memory.pid in known.read_from:
             return known
-        name = self._string(memory, _number(header, layout.code_name), MAX_NAME_LENGTH)
-        file = self._string(memory, _number(header, layout.code_file), MAX_FILE_LENGTH)
+        name = self.string(memory, _number(header, layout.code_name), MAX_NAME_LENGTH)
+        file = self.string(memory, _number(header, layout.code_file), MAX_FILE_LENGTH)
         table = self._bytes(memory, _number(header, layout.code_line_table), _MAX_LINE_TABLE_BYTES)
         is_resumable = bool(_number(header, layout.code_flags, 4) & _RESUMABLE_FLAGS)
         code = _Code(identity, Location(name, file, first_line), is_resumable, table, {}, set())
@@ -147,7 +147,8 @@ class CodeObjects:
         length = memory.number(address + self._layout.object_size)
         return _read_exactly(memory, address + self._layout.bytes_data, min(length, max_length))
 
-    def _string(self, memory: Memory, address: int, max_length: int) -> str:
+    def string(self, memory: Memory, address: int, max_length: int) -> str:
+        """Return the start of a ``str``. Raises InconsistentReadError."""
         if self._interpreter.version < (3, 0):
             return self._bytes(memory, address, max_length).decode(errors="replace")
         layout = self._layout

@@ -32,7 +32,7 @@ from kvtop.collectors.runtimes.python.interpreter import Interpreter, find_inter
 from kvtop.collectors.runtimes.python.stack_reader import POINTER_TAG_BITS
 from kvtop.linux.pagemap import PageMap, ResidentMemory
 from kvtop.linux.procfs import Memory, proc_bytes, read_mappings
-from kvtop.model.profile.frames import Frame, managed_frame
+from kvtop.model.profile.frames import TRUNCATED_FRAME, Frame, managed_frame
 
 _MAX_CPU_SHARE_OF_HEAP_SCANS = 0.003
 _MAX_COROUTINES = 3000
@@ -117,6 +117,8 @@ class CoroutineReader:
     """Reads the coroutines of one process, which keeps running meanwhile."""
 
     def __init__(self, pid: int, interpreter: Interpreter) -> None:
+        self.caveat = ""
+        """What `waiting_stacks` has left out, as a sentence."""
         self._pid = pid
         self._layout = _LAYOUTS[interpreter.version]
         self._frame_code_index = interpreter.layout.frame_code // _WORD_BYTES
@@ -157,6 +159,8 @@ class CoroutineReader:
                 self._scan_heap(heap, pagemap)
             found = (each for block in self._blocks for each in self._candidates_in(heap, block))
             candidates = sorted(set(islice(found, _MAX_COROUTINES)))
+        if len(candidates) == _MAX_COROUTINES:
+            self.caveat = f"Only {_MAX_COROUTINES:,} of the coroutines are read."
         cpu_deadline = time.thread_time() + _MAX_CPU_SECONDS_PER_READ
         self._frames.clear()
         scanned_before = self._code_objects.line_table_bytes_scanned
@@ -181,6 +185,11 @@ class CoroutineReader:
             chains[root] = self._chain(memory, root, suspensions)
         awaited.update(suspension.awaited for suspension in suspensions.values() if suspension)
         return [stack for root, stack in chains.items() if stack and root not in awaited]
+
+    @staticmethod
+    def with_cut_marked(stack: tuple[Frame, ...]) -> tuple[Frame, ...]:
+        """Return one of `waiting_stacks`, with a mark if its inner calls were not followed."""
+        return stack if len(stack) < _MAX_DEPTH else (*stack, TRUNCATED_FRAME)
 
     def _candidates_in(self, heap: ResidentMemory, block: int) -> Iterator[int]:
         """Yield the addresses of everything that looks like a coroutine."""

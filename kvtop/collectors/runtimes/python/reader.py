@@ -20,7 +20,7 @@ from kvtop.collectors.runtimes.python.code_objects import CodeObjects
 from kvtop.collectors.runtimes.python.interpreter import Interpreter, find_interpreter
 from kvtop.collectors.runtimes.python.kernel_copies import KernelLayout, kernel_layout
 from kvtop.collectors.runtimes.python.locks import LockSearch
-from kvtop.collectors.runtimes.python.objects import VERSIONS
+from kvtop.collectors.runtimes.python.objects import VERSIONS, Objects
 from kvtop.collectors.runtimes.python.simple_queue import SIMPLE_QUEUE_GET, SimpleQueueCalls
 from kvtop.collectors.runtimes.python.stack_reader import (
     MAX_THREAD_STATES,
@@ -35,6 +35,8 @@ _MIN_SECONDS_BETWEEN_SEARCHES = 0.001
 """One search serves all threads in a round of sampling."""
 _MAX_SECONDS_BETWEEN_SEARCHES = 1.0
 _PAUSE_PER_SECOND_WITHOUT_FRAMES = 0.125
+_MAX_THREAD_NAME_LENGTH = 200
+"""More than is shown, so that redaction sees the whole of a URL."""
 _MAX_ROOT_THREADS, _MAX_ROOT_FRAMES, _MAX_ROOT_VARIABLES = 16, 32, 16
 """A census starts from the oldest threads' outer frames, where long-lived objects are."""
 
@@ -124,10 +126,30 @@ class PythonReader:
         )
         return {tid: search.owner(tid, futex) for tid, futex in futexes.items()}
 
+    def thread_name(self, frames: RawFrames) -> str:
+        """Return the name of the ``threading.Thread`` that is ``self`` in the outermost frame."""
+        frame, code, instruction = frames[-1]
+        if not frame or not self._has_readable_objects:
+            return ""
+        if self._code.location(self._memory, code, instruction).function != "Thread._bootstrap":
+            return ""
+        objects = Objects(self._memory, self._interpreter)
+        variable = self._memory.number(frame + self._interpreter.layout.frame_variables)
+        thread = objects.at(variable & ~POINTER_TAG_BITS)
+        for name, value in objects.attributes(thread) if thread else ():
+            if objects.name_at(name) == "_name":
+                with suppress(InconsistentReadError):
+                    return self._code.string(self._memory, value, _MAX_THREAD_NAME_LENGTH)
+        return ""
+
+    @property
+    def _has_readable_objects(self) -> bool:
+        return self._interpreter.version in VERSIONS and self._interpreter.layout.object_type == 8
+
     def census(self, read_maps: Callable[[], bytes], pagemap: PageMap) -> Census:
         """Count the objects twice, unless this is an old or a free-threaded build."""
         layout = self._interpreter.layout
-        if self._interpreter.version not in VERSIONS or layout.object_type != 8:
+        if not self._has_readable_objects:
             return None
         variables: list[int] = []
         for tid in list(self._threads)[:_MAX_ROOT_THREADS]:
