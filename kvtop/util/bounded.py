@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from math import inf
 from typing import Any
 
+import msgspec
 from msgspec import Struct
 
 GZIP_FORMAT = 16 + zlib.MAX_WBITS
@@ -125,7 +126,10 @@ def load_json(data: bytes, max_values: int = MAX_JSON_VALUES) -> Any:
     if len(data) > max_values and sum(map(data.count, b",[{:")) > max_values:
         raise LimitError(f"a message has more than {max_values:,} JSON values")
     try:
-        return json.loads(data)
+        try:
+            return msgspec.json.decode(data)
+        except (msgspec.DecodeError, ValueError):
+            return json.loads(data)  # It is slower, but accepts NaN and lone surrogates.
     except RecursionError:
         raise ValueError("the JSON is nested too deeply") from None
 

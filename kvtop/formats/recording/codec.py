@@ -11,6 +11,8 @@ neither of the last two, refuses our unions of enums, and needs a fixed order of
 from __future__ import annotations
 
 import json
+import marshal
+import operator
 import reprlib
 from collections.abc import Callable, Mapping
 from enum import Enum, EnumType
@@ -36,6 +38,11 @@ _MAX_BUCKET_EXPONENT = 64
 """Readers of a histogram compute ``2 ** exponent``."""
 _MAX_LATENCY_BUCKET = 1400
 """About 30 years, in a `kvtop.util.histogram.Histogram`."""
+_MAX_REMEMBERED_ROWS = 20_000
+"""Some megabytes. A thread has a few dozen causes."""
+_MAX_BYTES_OF_REMEMBERED_ROW = 512
+_MARSHAL_WITHOUT_REFERENCES = 2
+"""In this version of the format, equal values have equal bytes."""
 
 _field_types = cache(get_type_hints)
 
@@ -70,10 +77,30 @@ class Decoder:
         """Create a decoder for one file, whose header has this ``schema``."""
         self._schema = schema
         self._decoders: dict[Any, Decode] = {}
+        self._rows: dict[Any, dict[bytes, Any]] = {}
 
     def value(self, value_type: Any, raw: object) -> Any:
         """Decode ``raw`` as ``value_type``. Raises DecodeError."""
         return self._decoder_for(value_type)(raw)
+
+    def recurring_rows(self, row_type: Any, raw: object) -> list[Any]:
+        """Decode a list whose items recur in many lines, and check each of them only once."""
+        decode, known = self._decoder_for(row_type), self._rows.setdefault(row_type, {})
+        rows = []
+        for item in _decode_list(raw):
+            try:
+                # Unlike equality, these bytes tell true from 1. They are never loaded.
+                key = marshal.dumps(item, _MARSHAL_WITHOUT_REFERENCES)
+            except ValueError:
+                raise DecodeError("a value is nested too deeply") from None
+            if (row := known.get(key)) is None:
+                row = decode(item)
+                if len(known) >= _MAX_REMEMBERED_ROWS:
+                    known.clear()
+                if len(key) <= _MAX_BYTES_OF_REMEMBERED_ROW:
+                    known[key] = row
+            rows.append(row)
+        return rows
 
     def _decoder_for(self, value_type: Any) -> Decode:
         decode = self._decoders.get(value_type)
@@ -122,7 +149,7 @@ class Decoder:
             items = _decode_list(raw)
             if len(items) != len(decoders):
                 raise DecodeError(f"expected {len(decoders)} values, got {len(items)}")
-            return tuple([decode(item) for decode, item in zip(decoders, items, strict=True)])
+            return tuple(map(operator.call, decoders, items))
 
         return decode_variable_length if arguments[-1] is Ellipsis else decode_fixed_length
 
@@ -134,10 +161,15 @@ class Decoder:
         decoders = {name: self._decoder_for(hint) for name, hint in _field_types(cls).items()}
         checks = {name: _RANGE_CHECKS[name] for name in decoders if name in _RANGE_CHECKS}
         stored = self._schema.get(cls.__name__, [])
+        is_positional = stored == field_names(cls) == list(cls.__match_args__) and not checks
+        in_order = [decoders[name] for name in field_names(cls)]
 
         def decode(raw: object) -> Any:
             if not isinstance(raw, dict):
-                raw = _unpack(raw, cls.__name__, stored)
+                packed = _unpack(raw, cls.__name__, stored)
+                if is_positional:  # This is the usual case, and twice as fast.
+                    return cls(*map(operator.call, in_order, packed))
+                raw = dict(zip(stored, packed, strict=True))
             values = {name: decoders[name](raw[name]) for name in decoders if name in raw}
             for name, check in checks.items():
                 if name in values:
@@ -150,14 +182,14 @@ class Decoder:
         return decode
 
 
-def _unpack(raw: object, class_name: str, names: list[str]) -> dict[str, object]:
-    """Reverse `pack`: return the raw values by field name."""
+def _unpack(raw: object, class_name: str, names: list[str]) -> list[object]:
+    """Reverse `pack`: return the raw value of each of the named fields."""
     if _class_name_of(raw) != class_name:
         raise DecodeError(f"expected a {class_name}")
     values = _decode_list(raw)[1:]
     if len(values) != len(names):
         raise DecodeError(f"expected {len(names)} fields in {class_name}, got {len(values)}")
-    return dict(zip(names, values, strict=True))
+    return values
 
 
 def _class_name_of(raw: object) -> str | None:
@@ -200,7 +232,7 @@ def decode_int(raw: object) -> int:
 
 def decode_float(raw: object) -> float:
     """Return ``raw`` as a finite float. Raises DecodeError."""
-    if isinstance(raw, bool) or not isinstance(raw, int | float):
+    if type(raw) is not float and type(raw) is not int:
         raise DecodeError("expected a number")
     if not abs(raw) <= _MAX_FLOAT:  # Written this way round to reject NaN too.
         raise DecodeError("a number is out of range")

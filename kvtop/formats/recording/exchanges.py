@@ -89,7 +89,7 @@ def decode_requests(line: Line, decoder: Decoder) -> RequestObservations:
     _, raw_time, requests, names, raw_kinds, raw_columns = line[:_FIRST_INTERVAL_ITEM]
     time = decode_float(raw_time)
     check_observations(ThreadObservations(time, intervals))
-    kinds: tuple[_Kind, ...] = decoder.value(tuple[_Kind, ...], raw_kinds)
+    kinds: list[_Kind] = decoder.recurring_rows(_Kind, raw_kinds)
     if not isinstance(raw_columns, list):
         raise DecodeError("expected a list of columns")
     columns = decode_columns(raw_columns, _COLUMN_COUNT)
@@ -103,7 +103,7 @@ def decode_requests(line: Line, decoder: Decoder) -> RequestObservations:
         decoder.value(tuple[int, ...], requests),
         tuple(_exchange(kinds[kind], numbers, time) for kind, *numbers in rows),
         intervals,
-        tuple(map(NamedThread._make, decoder.value(tuple[tuple[int, str], ...], names))),
+        tuple(map(NamedThread._make, decoder.recurring_rows(tuple[int, str], names))),
     )
 
 

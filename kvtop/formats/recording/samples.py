@@ -249,7 +249,7 @@ def decode_columns(columns: list[Any], count: int) -> list[list[int]]:
     if len(columns) != count or not all(isinstance(column, list) for column in columns):
         raise DecodeError(f"expected {count} columns")
     for column in columns:
-        if not all(type(value) is int for value in column):
+        if not set(map(type, column)) <= {int}:
             raise DecodeError("expected a column of integers")
         if column and not -MAX_INT <= min(column) <= max(column) <= MAX_INT:
             raise DecodeError("a number is out of range")

@@ -45,7 +45,7 @@ _ITEMS_PER_LINE = 1000
 _COLUMN_COUNT = 5
 _ALL_OF_IT = -1
 _CAUSE = attrgetter("pid", "tid", "state", "precision", "waits_on", "waker")
-_Causes = tuple[tuple[int, int, KernelState, Precision, WaitObject | None, int], ...]
+_Cause = tuple[int, int, KernelState, Precision, WaitObject | None, int]
 
 
 def encode_observations(observations: ThreadObservations) -> Iterator[Line]:
@@ -91,7 +91,7 @@ def decode_intervals(line: Line, decoder: Decoder) -> tuple[ThreadInterval, ...]
     columns = decode_columns(line[1:], _COLUMN_COUNT)
     if len(set(map(len, columns))) != 1:
         raise DecodeError("the columns have different lengths")
-    causes: _Causes = decoder.value(_Causes, line[0])
+    causes: list[_Cause] = decoder.recurring_rows(_Cause, line[0])
     intervals = []
     start = end = 0
     for cause, gap, length, part, delay in zip(*columns, strict=True):
@@ -119,7 +119,7 @@ def check_observations(observations: ThreadObservations) -> None:
         length = interval.end - interval.start + _ROUNDING_SECONDS
         if not (0 <= interval.seconds <= length and 0 <= interval.longest_delay <= length):
             raise DecodeError("an interval has more time than its range")
-        if min(interval.pid, interval.tid, interval.waker) < 0:
+        if interval.pid < 0 or interval.tid < 0 or interval.waker < 0:
             raise DecodeError("a thread ID is negative")
     for event in observations.life_events:
         if not earliest <= event.time <= latest or min(event.pid, event.tid) < 0:

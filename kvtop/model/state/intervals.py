@@ -16,6 +16,8 @@ _MAX_PARTS_OF_WAIT = 10
 _NUMBERS_PER_INTERVAL = 5
 """Its start, end, seconds, waker and longest delay."""
 _END, _WAKER = 1, 3
+_ROUNDING_SECONDS = 0.5e-6
+"""Recordings have whole microseconds."""
 
 _Wait = tuple[KernelState, WaitObject | None]
 
@@ -56,9 +58,12 @@ class IntervalList(Struct):
     def insert(self, new: ThreadInterval) -> float:
         """Insert an interval, and return from when on the list has changed."""
         index = self._count_ended_by(new.end)
-        offset = _NUMBERS_PER_INTERVAL * index
-        numbers = new.start, new.end, new.seconds, new.waker, new.longest_delay
-        self._numbers[offset:offset] = array("d", numbers)
+        numbers = [new.start, new.end, new.seconds, new.waker, new.longest_delay]
+        if index == len(self._waits):
+            self._numbers.fromlist(numbers)
+        else:
+            offset = _NUMBERS_PER_INTERVAL * index
+            self._numbers[offset:offset] = array("d", numbers)
         self._waits.insert(index, _shared_wait(new.state, new.waits_on))
         self._longest_range = max(self._longest_range, new.end - new.start)
         if new.waker and _is_one_wait(new.start, new.end, new.seconds):
@@ -97,4 +102,4 @@ def _shared_wait(state: KernelState, waits_on: WaitObject | None) -> _Wait:
 
 
 def _is_one_wait(start: float, end: float, seconds: float) -> bool:
-    return round(end - start - seconds, 6) == 0
+    return abs(end - start - seconds) <= _ROUNDING_SECONDS

@@ -120,3 +120,15 @@ def test_the_past_begins_with_the_threads_that_were_alive() -> None:
 
     assert first.life_events == (ThreadStart(11.0, 7, 8, "cc"), replace(LIFE[1], time=11.0))
     assert second.intervals == (replace(RUN, start=11.0, seconds=1.0),)
+
+
+def test_a_recurring_row_is_decoded_once() -> None:
+    first, second = Decoder({}).recurring_rows(tuple[int, str], [[1, "a"], [1, "a"]])
+
+    assert first is second
+
+
+@pytest.mark.parametrize("forged", [True, 1.0])
+def test_a_row_that_only_equals_a_known_one_is_still_checked(forged: object) -> None:
+    with pytest.raises(DecodeError):
+        Decoder({}).recurring_rows(tuple[int, str], [[1, "a"], [forged, "a"]])
