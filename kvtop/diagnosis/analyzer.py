@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import cache, partial
 
 from msgspec import Struct, field
 from msgspec.structs import replace
@@ -45,7 +46,7 @@ class Analysis(Struct):
 
     verdict: Verdict = Verdict()
     breakdown: Breakdown = field(default_factory=Breakdown)
-    requests: Sequence[Request] = ()
+    requests: Callable[[], Sequence[Request]] = tuple
     traffic: Traffic | None = None
     trace: Trace = field(default_factory=Trace)
     seconds: float = 0.0
@@ -86,7 +87,7 @@ class Analyzer(Struct, frozen=True):
         until = end if scope.range else max(end, state.newest)
         if state.info.has_cluster:  # Those that a fault has held up ended before the window began.
             start, _ = self.time_range(replace(scope, since=None))
-        analysis.requests = slowest_requests(state, start, until)
+        analysis.requests = cache(partial(slowest_requests, state, start, until))
         if analysis.verdict.summary is not None:
             problems = self._as_stress_clients_see_it(analysis, scope)
             analysis.verdict = replace(analysis.verdict, problems=problems)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, IntEnum, StrEnum, auto
 
@@ -239,8 +239,8 @@ class Diagnosis:
     """None if a cluster copes with its load, or if there is none."""
     breakdown: Breakdown = field(default=Breakdown(), compare=False)
     """The wall-time breakdown."""
-    requests: Sequence[Request] = field(default=(), compare=False)
-    """The slowest that were examined, the slowest first."""
+    requests: Callable[[], Sequence[Request]] = field(default=tuple, compare=False)
+    """Returns the slowest ones, the slowest first. They are examined only for their screen."""
     rows: tuple[RowResult, ...] = field(default=(), compare=False)
     """Every row that was tried, for ``--explain``."""
 

@@ -72,8 +72,8 @@ async def test_r_opens_with_the_last_diagnosis_only_if_that_is_recent(
 
         screen = run.app.screen
         assert isinstance(screen, RequestsScreen)
-        assert screen.table.items == (list(last.requests) if is_shown else [])
-        assert last.requests
+        assert screen.table.items == (list(last.requests()) if is_shown else [])
+        assert last.requests()
         await run.text()
         assert screen.table.items
 

@@ -8,8 +8,9 @@ that thread waited for another one, the other thread is examined too (as in wPer
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import suppress
+from functools import partial
 from heapq import nlargest
 from itertools import groupby
 from math import inf
@@ -26,6 +27,7 @@ from kvtop.analysis.requests.observed import (
     most_overlapping,
     overlap,
 )
+from kvtop.analysis.requests.selection import with_slowest
 from kvtop.analysis.requests.stages import (
     NO_OWNER,
     Call,
@@ -711,15 +713,20 @@ def _with_blocked_queries(state: RunState, time: float) -> set[int]:
     return pids
 
 
-def measured_requests(state: RunState, start: float, end: float) -> list[Request]:
-    """Return the observed requests that ended in a time range."""
+def measured_requests(
+    state: RunState,
+    start: float,
+    end: float,
+    select: Callable[[Sequence[KeptReport]], Sequence[KeptReport]] = list,
+) -> list[Request]:
+    """Return the observed requests that ended in a time range, from the selected reports."""
     reports = [report for report in state.observed_requests.items if start <= report.time <= end]
     # An unanswered request is reported every second, and once more when it ends.
     newest = max((each.time for each in state.served.items if each.time <= end), default=end)
     names = renamed_routes(each for each in state.served.items if start <= each.time <= end)
     from_kernel = [
         replace(request, name=names[request.name]) if request.name in names else request
-        for time, request in _explained(state, reports)
+        for time, request in _explained(state, select(reports))
         if time >= newest or not request.is_unanswered
     ]
     return from_kernel or store_requests(state, start, end)
@@ -729,7 +736,15 @@ def slowest_requests(
     state: RunState, start: float, end: float, route: str | None = None
 ) -> list[Request]:
     """Return the slowest of the `measured_requests`, of one route or of all, the slowest first."""
-    requests = (each for each in measured_requests(state, start, end) if route in (None, each.name))
+    names = renamed_routes(each for each in state.served.items if start <= each.time <= end)
+
+    def is_wanted(name: str) -> bool:
+        return route in (None, names.get(name, name))
+
+    select = partial(with_slowest, count=MAX_SLOWEST_REQUESTS, is_wanted=is_wanted)
+    requests = (
+        each for each in measured_requests(state, start, end, select) if route in (None, each.name)
+    )
     return nlargest(MAX_SLOWEST_REQUESTS, requests, key=lambda request: request.seconds)
 
 

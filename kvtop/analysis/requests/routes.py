@@ -12,6 +12,7 @@ from kvtop.analysis.requests.attribution import measured_requests, renamed_route
 from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.handlers import MIN_REQUESTS_OF_HANDLER, are_alike
 from kvtop.analysis.requests.long_polls import are_long_polls, long_poll_routes
+from kvtop.analysis.requests.selection import representative
 from kvtop.analysis.requests.stages import STORE_PHASES, Phase, Request
 from kvtop.analysis.requests.table import Reason, RouteTable, Row, divide_latencies, tabulate
 from kvtop.model.events import (
@@ -141,7 +142,7 @@ class Traffic:
 
     @property
     def requests(self) -> Sequence[Request]:
-        """The requests that were observed in detail."""
+        """The requests that were observed in detail; of a long range, `representative` ones."""
         return self.explain()
 
     @property
@@ -200,7 +201,7 @@ def measure_traffic(state: RunState, start: float, end: float) -> Traffic | None
             grouped[names.get(stats.name, stats.name), is_long_poll].append((interval, stats))
     ordinary = [part for (_, waits), parts in grouped.items() if not waits for part in parts]
     total = _add_up(ALL_ROUTES, ordinary, intervals, is_long_poll=False)
-    explain = cache(partial(measured_requests, state, start, end))
+    explain = cache(partial(measured_requests, state, start, end, representative))
 
     def with_table(route: Route) -> Route:
         def own() -> list[Request]:

@@ -88,11 +88,11 @@ class RequestsScreen(PaneScreen):
     def refresh_data(self) -> None:
         self.viewer.session.keep_details_fresh(self.viewer.scope)
         diagnosis = self.viewer.session.diagnosis(self.viewer.scope)
-        if self.table.awaits_items or diagnosis.requests is not self._of_all_routes:
+        if self.table.awaits_items or diagnosis.requests() is not self._of_all_routes:
             self._show(diagnosis)
 
     def _show(self, diagnosis: Diagnosis) -> None:
-        self._of_all_routes = diagnosis.requests
+        self._of_all_routes = diagnosis.requests()
         self._requests = self._slowest()
         self._summary.update(self._text(diagnosis))
         self.table.show(list(self._requests), self._time_text())

@@ -71,6 +71,9 @@ class KeptReport:
         self.time = report.time
         self.size = report.size
         self.exchanges = report.exchanges
+        wanted = set(report.requests)
+        self.requests = [exchange for exchange in report.exchanges if exchange.id in wanted]
+        """The exchanges that the report is about. The others explain them."""
         self.longest = max((exchange.seconds for exchange in report.exchanges), default=0.0)
         """The seconds of the slowest exchange."""
         self.tids = frozenset(interval.tid for interval in report.intervals)
@@ -122,8 +125,9 @@ class ObservedRequests:
             dropped = min(old, key=lambda item: item.longest, default=self.items[0])
             old = [item for item in old if item is not dropped]
             self._drop(dropped)
-        for item in old:
-            item.compress()
+        if self._seconds < inf:  # A replay holds all events anyway.
+            for item in old:
+                item.compress()
 
     def _drop(self, item: KeptReport) -> None:
         self.items.remove(item)

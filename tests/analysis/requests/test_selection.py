@@ -1,0 +1,63 @@
+"""Which requests of a long range are examined."""
+
+from __future__ import annotations
+
+from math import inf
+
+import pytest
+
+from kvtop.analysis.requests.attribution import (
+    MAX_SLOWEST_REQUESTS,
+    measured_requests,
+    slowest_requests,
+)
+from kvtop.analysis.requests.selection import MIN_REPORTS, representative
+from kvtop.model.events import KernelState
+from kvtop.model.state.run_state import RunState
+from tests.factories.observed import Doing, observed
+from tests.factories.run import make_state
+
+USUAL = "GET /", 0.02, "200"
+
+
+def served(*requests: tuple[str, float, str]) -> RunState:
+    """Return a run with a report for each route, latency and status."""
+    state = make_state()
+    for second, (name, seconds, status) in enumerate(requests):
+        state.apply(observed(name, [Doing(KernelState.RUNNING, seconds)], second, status=status))
+    return state
+
+
+def examined(state: RunState) -> list[tuple[str, float, str]]:
+    requests = measured_requests(state, -inf, inf, representative)
+    return [(each.name, round(each.seconds, 3), each.status) for each in requests]
+
+
+def test_a_short_range_is_examined_whole() -> None:
+    assert len(examined(served(*[USUAL] * MIN_REPORTS))) == MIN_REPORTS
+
+
+def test_a_long_range_is_sampled_all_over() -> None:
+    requests = measured_requests(served(*[USUAL] * 500), -inf, inf, representative)
+
+    assert MIN_REPORTS <= len(requests) < 100
+    assert {each.began // 100 for each in requests} == {0, 1, 2, 3, 4}
+
+
+@pytest.mark.parametrize(
+    "rare", [("GET /x", 0.02, "200"), ("GET /", 0.5, "200"), ("GET /", 0.02, "500")]
+)
+def test_a_rare_request_is_examined_each_time(rare: tuple[str, float, str]) -> None:
+    assert examined(served(*([rare] + [USUAL] * 60) * 8)).count(rare) == 8
+
+
+def test_the_slowest_of_a_common_kind_are_examined() -> None:
+    slower = "GET /", 0.021, "200"
+
+    assert examined(served(*([slower] + [USUAL] * 160) * 3)).count(slower) == 3
+
+
+def test_the_list_of_a_routes_slowest_requests_is_no_sample() -> None:
+    state = served(*[USUAL, ("GET /x", 0.5, "200")] * 250)
+
+    assert len(slowest_requests(state, -inf, inf, "GET /")) == MAX_SLOWEST_REQUESTS
