@@ -7,6 +7,7 @@ from functools import cached_property
 from math import inf, nextafter
 from pathlib import Path
 
+from kvtop.analysis.requests.routes import Traffic, traffic_in
 from kvtop.collectors.perf.annotate.source_lines import AnnotateError
 from kvtop.collectors.runtimes.lines import line_samples, with_line_samples
 from kvtop.config.settings import Config, UsageError
@@ -110,9 +111,23 @@ class ReplaySession(Session):
             return self._verdict
         return super().diagnosis(scope)
 
+    def traffic(self, scope: Scope) -> Traffic | None:
+        """Give the requests of the `whole_run` without diagnosing it once more."""
+        if scope.range is not None and scope.range == self.whole_run:
+            return self._whole_traffic
+        return super().traffic(scope)
+
+    async def final_diagnosis(self, scope: Scope) -> Diagnosis:
+        """Diagnose in one pass, because no source line can be looked up."""
+        return self._new_diagnoser(is_final=True).diagnosis(scope)
+
     @cached_property
     def _verdict(self) -> Diagnosis:
         return self._new_diagnoser(is_final=True).diagnosis(WHOLE_RUN)
+
+    @cached_property
+    def _whole_traffic(self) -> Traffic | None:
+        return traffic_in(self.state, WHOLE_RUN)
 
     def available_view(self, view: str) -> str:
         """Return a view if its data was recorded, and otherwise the most similar flamegraph."""
