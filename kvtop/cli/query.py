@@ -5,11 +5,13 @@ from __future__ import annotations
 import argparse
 import asyncio
 import sys
+from functools import partial
 from math import inf
 
 from msgspec.structs import replace
 
 from kvtop.cli.input_limits import add_limit_argument, with_input_limits
+from kvtop.cli.loading import loading
 from kvtop.config.settings import Config, UsageError
 from kvtop.formats.recording.reader import Recording
 from kvtop.model.profile.scope import WHOLE_RUN
@@ -64,15 +66,19 @@ async def _answer(recording: Recording, arguments: argparse.Namespace) -> None:
 
     config = Config(once=True, json=arguments.json, full=arguments.full, explain=arguments.explain)
     session = ReplaySession(config, recording, start=inf)
-    await session.start()
-    for note in session.player.recording.notes:
-        print(f"kvtop: {note}.", file=sys.stderr)
-    if arguments.function is not None:
-        print_blocks(*function_blocks(session.state, arguments.function))
-    elif arguments.route is not None:
-        print_blocks(*route_blocks(session.state, arguments.route))
-    else:
-        report = make_report(session, WHOLE_RUN, await session.final_diagnosis(WHOLE_RUN))
-        seconds = session.player.end - session.player.start
-        outcome = run_outcome(session.state, seconds, interrupted=False)
-        print_report(replace(report, outcome=outcome), config)
+    try:
+        with loading(recording):
+            await session.start()
+            if arguments.function is not None:
+                show = partial(print_blocks, *function_blocks(session.state, arguments.function))
+            elif arguments.route is not None:
+                show = partial(print_blocks, *route_blocks(session.state, arguments.route))
+            else:
+                report = make_report(session, WHOLE_RUN, await session.final_diagnosis(WHOLE_RUN))
+                seconds = session.player.end - session.player.start
+                outcome = run_outcome(session.state, seconds, interrupted=False)
+                show = partial(print_report, replace(report, outcome=outcome), config)
+    finally:
+        for note in recording.notes:  # They may also be why a name is unknown.
+            print(f"kvtop: {note}.", file=sys.stderr)
+    show()

@@ -71,11 +71,13 @@ def _printing_reports(config: Config) -> Iterator[None]:
         yield
 
 
-async def show(session: Session, make_app: Callable[[Session], KvtopApp]) -> int:
-    """Run the UI on a session without collectors, such as a replay. Returns the exit code."""
+async def show(
+    session: Session, starting: Coroutine[None, None, None], make_app: Callable[[Session], KvtopApp]
+) -> int:
+    """Run the UI on a session without collectors, once it has started. Returns the exit code."""
     shutdown = Shutdown()
     try:
-        start = asyncio.create_task(session.start())
+        start = asyncio.create_task(starting)
         shutdown.cancel_on_signal(start)
         await start
         return await _run_ui(session, shutdown, make_app)

@@ -17,6 +17,7 @@ from kvtop.cli.inputs import (
     given_filters,
     load_input,
 )
+from kvtop.cli.loading import loading
 from kvtop.cli.shutdown import Shutdown, print_saved_paths
 from kvtop.cli.streams import is_dumb_terminal
 from kvtop.config.settings import Config, UsageError, add_options, load
@@ -24,15 +25,13 @@ from kvtop.config.values import time_of_day
 from kvtop.formats.detect import INPUT_FORMATS_HELP
 from kvtop.formats.model import RecordedProfile
 from kvtop.formats.read import STDIN
+from kvtop.model.profile.scope import WHOLE_RUN
 from kvtop.report.loader import locate, open_recording
-from kvtop.util.sanitize import safe_text
 
 if TYPE_CHECKING:
     from kvtop.app.view_app import ViewApp
 
 _UI_OPTIONS = ("theme", "no_mouse", "refresh", "window", "output_dir")
-_SLOW_FILE_BYTES = 1_000_000
-"""Reading a larger recording takes long enough to deserve a message."""
 _DESCRIPTION = f"""\
 Open a profile as a flamegraph in the terminal: search, zoom, group, save as SVG.
 With --replay, play a recording in the dashboard.
@@ -82,9 +81,14 @@ def _replay(arguments: argparse.Namespace, config: Config) -> int:
     config = replace(config, no_stress=True, record=None)
     start = inf if arguments.to_end and not arguments.start else arguments.start
     session = ReplaySession(config, recording, start, location.at, location.following)
-    if recording.path.stat().st_size > _SLOW_FILE_BYTES:
-        print(f"kvtop: reading {safe_text(arguments.file)} …", file=sys.stderr)
-    return asyncio.run(show(session, ReplayApp))
+
+    async def prepare() -> None:
+        with loading(recording):
+            await session.start()
+            if session.whole_run is not None:  # Later, the screen would be blank meanwhile.
+                session.diagnosis(WHOLE_RUN.limited_to(session.whole_run))
+
+    return asyncio.run(show(session, prepare(), ReplayApp))
 
 
 def _show_flamegraph(arguments: argparse.Namespace, config: Config) -> int:

@@ -7,6 +7,7 @@ A truncated or corrupt file is read as far as it is intact. `_LineReader` decomp
 from __future__ import annotations
 
 import fcntl
+import os
 from collections import deque
 from collections.abc import Iterator
 from math import inf
@@ -55,6 +56,8 @@ class Recording:
         """After a complete read: a message if the file is truncated, corrupt or still growing."""
         self.skipped = 0
         """After a complete read: the number of events that could not be decoded."""
+        self.share_read = 0.0
+        """How far the current or the last read has come, from 0 to 1."""
         self._span: tuple[float, float] | None = None
 
     @classmethod
@@ -80,7 +83,11 @@ class Recording:
                 lines = line_reader.lines()
                 decoder, self.meta = _parse_header(self.path, next(lines, b""))
                 parser = _EventParser(decoder, self.table, self.meta.run.started)
-                yield from parser.events(lines)
+                size = os.fstat(file.fileno()).st_size or inf
+                for event in parser.events(lines):
+                    self.share_read = min(1.0, line_reader.bytes_read / size)
+                    yield event
+                self.share_read = 1.0
                 is_growing = not parser.saw_end and _is_locked(file)
         except (OSError, LimitError) as error:
             raise _unreadable(self.path, error) from error
@@ -148,6 +155,7 @@ class _LineReader:
     def __init__(self, file: BinaryIO, earns_budget: bool = False) -> None:
         """With ``earns_budget``, the bytes read are credited to `kvtop.util.budget`."""
         self._file = file
+        self.bytes_read = 0
         self._earns_budget = earns_budget
         self.problem = ""
         """Why the lines ended early, if they did."""
@@ -182,6 +190,7 @@ class _LineReader:
 
     def _read(self, size: int) -> bytes:
         data = self._file.read(size)
+        self.bytes_read += len(data)
         if self._earns_budget:
             budget.credit_read(len(data), compressed=True)
         return data
