@@ -127,7 +127,9 @@ class BpfCollector(StatusReporter):
         session.quiet_tids = self.quiet_tids
         seconds = await self._call(lambda: session.begin_interval(self._pids))
         self.settled.set()
-        await asyncio.sleep(seconds)
+        while seconds:
+            await asyncio.sleep(seconds)
+            seconds = await self._call(session.continue_interval)
         observations, requests = await self._call(session.end_interval)
         if observations.intervals or observations.life_events:
             emit(observations)

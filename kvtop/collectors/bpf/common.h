@@ -12,6 +12,11 @@
 // A probability of 1.
 #define CERTAIN (1 << 20)
 #define RING_BYTES (1 << 23)
+// Reading the clock twice costs as much as a cheap hook. It is a prime, so that the hooks which a
+// request passes in a fixed order take turns.
+#define CALLS_PER_TIMED_CALL 31
+// A call that takes longer was interrupted, or the hypervisor has taken its CPU away.
+#define MAX_HOOK_NS 50000
 
 // Each thread's time is cut into slices twice: coarsely for the timeline, which is recorded, and
 // finely for the few requests that are explained.
@@ -51,10 +56,12 @@ struct settings {
 };
 
 struct counters {
-	u64 hook_calls;
+	u64 hook_ns;
 	u64 responses;  // by the processes that the user chose
 	u64 lost_records;
 	u64 skipped_life_events;
+	// These only serve to measure `hook_ns`.
+	u64 untimed_calls, timed_call_began;
 };
 
 MAP(settings, ARRAY, 1, u32, struct settings);
@@ -67,15 +74,32 @@ struct {
 	__uint(max_entries, RING_BYTES);
 } records SEC(".maps");
 
-// Every hook starts with this. User space estimates the overhead from the count.
-static __always_inline struct settings *enter_hook(void)
+// The time is not kept on the stack, where older kernels have no room for it.
+static __always_inline bool enter_hook(void)
 {
 	struct counters *counts = only_entry(&counters);
 
-	if (counts)
-		counts->hook_calls++;
-	return only_entry(&settings);
+	if (counts && ++counts->untimed_calls >= CALLS_PER_TIMED_CALL) {
+		counts->untimed_calls = 0;
+		counts->timed_call_began = bpf_ktime_get_ns();
+	}
+	return 1;
 }
+
+static __always_inline void leave_hook(bool *entered)
+{
+	struct counters *counts = only_entry(&counters);
+	u64 began = counts ? counts->timed_call_began : 0;
+
+	if (!began)
+		return;
+	u64 ns = bpf_ktime_get_ns() - began;
+	counts->timed_call_began = 0;
+	counts->hook_ns += CALLS_PER_TIMED_CALL * (ns < MAX_HOOK_NS ? ns : MAX_HOOK_NS);
+}
+
+// Charges the time until a hook returns to the budget (budget.py). All that a pause detaches do so.
+#define TIME_THIS_HOOK() bool entered __attribute__((cleanup(leave_hook), unused)) = enter_hook()
 
 static __always_inline void emit(void *record, u64 size)
 {

@@ -1,25 +1,14 @@
-"""Keeps the cost of tracing within a budget: for the machine, and for kvtop itself."""
+"""Chooses how much the kernel reports, which decides the CPU time of kvtop itself."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from math import inf
 
 from kvtop.collectors.bpf.tracer import TracerReading, TracerSettings
 from kvtop.collectors.requests.records import Exchange
 
-SECONDS_PER_HOOK_CALL = 0.3e-6
-"""The mean cost, including the tracepoint (python -m benchmarks.request_tracing)."""
-MAX_CPU_SHARE_OF_HOOKS = 0.01
-"""This applies to the busiest CPU. Every process pays for the hooks, watched or not."""
-MAX_CPU_SHARE_OF_FRAMES = 0.1
-"""Of kvtop, for HTTP/2, whose frames cannot be sampled. A pause would lose the names of routes."""
-MIN_TRACED_SHARE = 0.1
-SECONDS_TRACED_OF_NEW_LOAD = 4.0
-"""A load that has just begun is counted in full. The window then has only a second or two, and a
-part of those gives a rate that is off by a fifth."""
-MIN_TRACED_TIME_PER_LATENCY = 10
-"""A pause loses the requests in progress. Those must be a small part of the slow ones."""
+LOOK_TIME_PER_LATENCY = 10
+"""Only a request that lies within one look can be explained. Most of the slow ones should."""
 _SHARE_ABOVE_P99 = 0.01
 EXCHANGES_PER_SECOND = 600
 """The limit for each kind. Over a few seconds it gives a p50 to within 3%, and all slow ones."""
@@ -33,30 +22,8 @@ _MIN_KEEP_SECONDS, _MAX_KEEP_SECONDS = 20e-6, 2.0
 _KEEP_STEP = 1.5
 
 
-def traced_share(hook_calls_per_second: float, cpu_share_of_frames: float = 0.0) -> float:
-    """Return the share of the time (0..1) in which the hooks may be attached."""
-    times_over_budget = max(
-        hook_calls_per_second * SECONDS_PER_HOOK_CALL / MAX_CPU_SHARE_OF_HOOKS,
-        cpu_share_of_frames / MAX_CPU_SHARE_OF_FRAMES,
-    )
-    return max(MIN_TRACED_SHARE, 1 / max(1.0, times_over_budget))
-
-
-class Grace:
-    """Lets the hooks exceed their budget for the first seconds of a load that begins later."""
-
-    def __init__(self) -> None:
-        self._ends_at = -inf
-
-    def share(self, affordable_share: float, now: float) -> float:
-        """Return the share of the next second to trace. Call it after every interval."""
-        if affordable_share == 1:
-            self._ends_at = now + SECONDS_TRACED_OF_NEW_LOAD
-        return 1.0 if now < self._ends_at else affordable_share
-
-
-def min_traced_seconds(requests: Sequence[Exchange]) -> float:
-    """Return how long tracing must stay on at a time, so that requests like these are not lost."""
+def wanted_look_seconds(requests: Sequence[Exchange]) -> float:
+    """Return how long tracing should stay on at a time, to explain requests like these."""
     latency = max((request.seconds for request in requests if request.is_unanswered), default=0.0)
     slower = _SHARE_ABOVE_P99 * sum(request.weight for request in requests)
     for request in sorted(requests, key=lambda request: request.seconds, reverse=True):
@@ -64,13 +31,13 @@ def min_traced_seconds(requests: Sequence[Exchange]) -> float:
         if slower < 0:
             latency = max(latency, request.seconds)
             break
-    return MIN_TRACED_TIME_PER_LATENCY * latency
+    return LOOK_TIME_PER_LATENCY * latency
 
 
 def adjust_sampling(settings: TracerSettings, reading: TracerReading, scale: float) -> None:
     """Choose the settings for the next interval.
 
-    ``scale`` converts the counts of ``reading`` to those that are expected per second from now on.
+    ``scale`` converts the counts of ``reading`` to those that are expected in the next reading.
     """
     front = [exchange for exchange in reading.exchanges if is_front_request(exchange)]
     others = [exchange for exchange in reading.exchanges if not is_front_request(exchange)]

@@ -91,7 +91,8 @@ static __always_inline void leave_cpu(struct thread *thread, struct task_struct 
 SEC("tp_btf/sched_switch")
 int switched(u64 *context)
 {
-	struct settings *config = enter_hook();
+	TIME_THIS_HOOK();
+	struct settings *config = only_entry(&settings);
 	bool is_preempted = (u8)context[0];
 	struct task_struct *previous = (void *)context[1], *next = (void *)context[2];
 
@@ -127,7 +128,8 @@ static __always_inline void hand_over(struct thread *giver, struct thread *taker
 SEC("tp_btf/sched_waking")
 int waking(u64 *context)
 {
-	struct settings *config = enter_hook();
+	TIME_THIS_HOOK();
+	struct settings *config = only_entry(&settings);
 	struct task_struct *sleeper = (void *)context[0], *waker = bpf_get_current_task_btf();
 
 	if (!config)

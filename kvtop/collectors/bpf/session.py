@@ -6,6 +6,7 @@ import time
 from collections.abc import Sequence
 
 from kvtop.collectors.bpf import pacing
+from kvtop.collectors.bpf.budget import HookBudget
 from kvtop.collectors.bpf.tracer import Tracer
 from kvtop.collectors.privacy import Privacy
 from kvtop.collectors.requests.intervals import (
@@ -20,12 +21,21 @@ from kvtop.model.events import ThreadObservations
 INTERVAL_SECONDS = 1.0
 FIRST_INTERVAL_SECONDS = 0.05
 """Until the rates are known, the kernel reports every exchange."""
+_SHARE_DECODED_OF_FIRST_INTERVAL = 0.1
+"""Of the usual limit. That tells the rates, and the flood goes on for as long as it takes."""
+_SECONDS_BETWEEN_CHECKS = 0.25
+"""Of the budget. The hooks of a load that has just begun can use up a full one in this time."""
+_MIN_SECONDS_TO_WAIT = 0.02
+"""Less is not worth another wake-up, and is too short to measure the hooks' cost."""
 _MAX_SECONDS_LOST_BY_PAUSE = 2.5
 """A pause discards what threads have done since their last turn to be listed."""
 
 
 class TracingSession:
-    """Call `open`, then `begin_interval` and `end_interval` in turns. Methods raise OSError."""
+    """Call `open`, then `begin_interval`, `continue_interval` and `end_interval` in turns.
+
+    Methods raise OSError.
+    """
 
     def __init__(self, max_hops: int, privacy: Privacy) -> None:
         self.measures_requests = False
@@ -35,11 +45,11 @@ class TracingSession:
         self.skipped_life_events = 0
         self.threads = ThreadObserver(time.monotonic())
         self._analyzer = IntervalAnalyzer(privacy)
-        self._grace = pacing.Grace()
+        self._budget = HookBudget(time.monotonic())
         self._max_hops = max_hops
         self._tracer: Tracer | None = None
         self._watched: frozenset[int] = frozenset()
-        self._traced_share = self._share_of_rates = 1.0
+        self._share_of_rates = 1.0
         self._began = self._next_begins = self._previous_end = 0.0
 
     @property
@@ -74,7 +84,7 @@ class TracingSession:
         return max(0.0, self._next_begins - time.monotonic())
 
     def begin_interval(self, pids: Sequence[int]) -> float:
-        """Make sure that tracing is on, and return the seconds until `end_interval` is due."""
+        """Make sure that tracing is on, and return the seconds until `continue_interval`."""
         tracer = self._tracer
         assert tracer is not None
         tracer.watch(*set(pids) - self._watched)
@@ -82,11 +92,25 @@ class TracingSession:
         starts_measuring = self.measures_requests and not tracer.measures_requests
         if starts_measuring:
             self._previous_end = 0.0
-        if tracer.is_paused or starts_measuring:
+        was_paused = tracer.is_paused
+        if was_paused or starts_measuring:
             tracer.resume(self.measures_requests)
-            self._began = time.monotonic()
-        length = FIRST_INTERVAL_SECONDS if self._is_first else self._traced_share * INTERVAL_SECONDS
-        return max(0.0, self._began + length - time.monotonic())
+            self._began = tracer.since
+        if was_paused:
+            self._budget.end_pause(self._began)
+        return max(_MIN_SECONDS_TO_WAIT, self._seconds_until_check())
+
+    def continue_interval(self) -> float:
+        """Charge the hooks' cost. Return the seconds until the next call, or 0 to end it."""
+        assert self._tracer is not None
+        self._budget.charge(self._tracer.take_hook_seconds(), time.monotonic())
+        seconds = self._seconds_until_check()
+        return seconds if seconds >= _MIN_SECONDS_TO_WAIT else 0.0
+
+    def _seconds_until_check(self) -> float:
+        length = FIRST_INTERVAL_SECONDS if self._is_first else INTERVAL_SECONDS
+        rest = self._began + length - time.monotonic()
+        return min(rest, self._budget.look_seconds(), _SECONDS_BETWEEN_CHECKS)
 
     def flush(self) -> ThreadObservations:
         """Return what every thread has done until now, even if it is not its turn."""
@@ -96,32 +120,27 @@ class TracingSession:
         return self.threads.observe(tracer.take_thread_records(), time.monotonic())
 
     def end_interval(self) -> tuple[ThreadObservations, IntervalResult | None]:
-        """Return the interval's events, and pause tracing if it would cost too much otherwise."""
+        """Return the interval's events, and pause tracing if the budget is spent."""
         tracer, now = self._tracer, time.monotonic()
         assert tracer is not None
-        reading = tracer.read(is_last=self._traced_share < 1)
+        # An interval that is shorter than the first would say too little about the rates.
+        pauses = self._budget.look_seconds() < FIRST_INTERVAL_SECONDS
+        if pauses and now - tracer.since > _MAX_SECONDS_LOST_BY_PAUSE:
+            tracer.list_all_threads_next()
+        share_of_limit = _SHARE_DECODED_OF_FIRST_INTERVAL if self._is_first else 1.0
+        reading = tracer.read(is_last=pauses, pauses=pauses, share_of_limit=share_of_limit)
+        self._budget.charge_frames(reading.frames_cpu_seconds)
         began, traced_seconds = self._began, now - self._began
         exchanges = filter(pacing.is_front_request, (*reading.exchanges, *reading.unanswered))
         requests = list(filter(self._analyzer.counts, exchanges))
-        hook_calls_per_second = reading.hook_calls / traced_seconds
-        frames_share = reading.frames_cpu_seconds / traced_seconds
-        affordable_share = pacing.traced_share(hook_calls_per_second, frames_share)
-        self._traced_share = max(
-            self._grace.share(affordable_share, now),
-            min(1.0, pacing.min_traced_seconds(requests) / INTERVAL_SECONDS),
-        )
+        pause = self._budget.pause_seconds(pacing.wanted_look_seconds(requests)) if pauses else 0.0
 
-        self._began = self._next_begins = now
-        if self._traced_share < 1 and not self._is_first:
-            takes_turns = max(tracer.settings.turns, tracer.settings.quiet_turns) > 1
-            if takes_turns and now - tracer.since > _MAX_SECONDS_LOST_BY_PAUSE:
-                tracer.poll_all_threads()
-            tracer.pause()
-            self._next_begins = now + (1 - self._traced_share) * INTERVAL_SECONDS
+        self._began, self._next_begins = now, now + pause
         if reading.responses or requests:
             # A program that serves no requests has no calls that are worth following.
             tracer.settings.max_hops = self._max_hops
-        scale = self._traced_share / traced_seconds / self._share_of_rates
+        next_look = max(FIRST_INTERVAL_SECONDS, self._budget.look_seconds(after_pause=pause))
+        scale = min(INTERVAL_SECONDS, next_look) / traced_seconds / self._share_of_rates
         pacing.adjust_sampling(tracer.settings, reading, scale)
         observations = self.threads.observe(tracer.take_thread_records(), now)
         self.skipped_life_events += reading.skipped_life_events

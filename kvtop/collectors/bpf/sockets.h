@@ -150,10 +150,10 @@ static __always_inline void on_transfer(struct sock *sk, u32 bytes, bool is_read
 
 // No tracepoint reports room in a TCP socket, and this one runs before its segment is processed.
 // But room is signaled when a third of the buffer is free, so more acknowledgments follow.
-// It is one lookup, and is not counted as a hook's call: the data of the segments is.
 SEC("raw_tp/tcp_probe")
 int acknowledged(struct bpf_raw_tracepoint_args *context)
 {
+	TIME_THIS_HOOK();
 	look_for_room((void *)context->args[0], AF_INET);
 	return 0;
 }
@@ -164,8 +164,9 @@ int acknowledged(struct bpf_raw_tracepoint_args *context)
 SEC("raw_tp/sk_data_ready")
 int data_ready(struct bpf_raw_tracepoint_args *context)
 {
+	TIME_THIS_HOOK();
 	struct sock *sk = (void *)context->args[0];
-	struct settings *config = enter_hook();
+	struct settings *config = only_entry(&settings);
 	u16 family = BPF_CORE_READ(sk, __sk_common.skc_family);
 
 	if (!config || (family != AF_UNIX && family != AF_INET && family != AF_INET6))
@@ -189,7 +190,8 @@ int data_ready(struct bpf_raw_tracepoint_args *context)
 SEC("raw_tp/sock_recv_length")
 int received(struct bpf_raw_tracepoint_args *context)
 {
-	struct settings *config = enter_hook();
+	TIME_THIS_HOOK();
+	struct settings *config = only_entry(&settings);
 	int bytes = context->args[1], flags = context->args[2];
 
 	if (config && bytes > 0 && !(flags & MSG_PEEK))
@@ -200,7 +202,8 @@ int received(struct bpf_raw_tracepoint_args *context)
 SEC("raw_tp/sock_send_length")
 int sent(struct bpf_raw_tracepoint_args *context)
 {
-	struct settings *config = enter_hook();
+	TIME_THIS_HOOK();
+	struct settings *config = only_entry(&settings);
 	int bytes = context->args[1];
 
 	if (config && bytes > 0)
@@ -215,10 +218,11 @@ int sent(struct bpf_raw_tracepoint_args *context)
 SEC("raw_tp/tcp_probe")
 int tcp_segment(struct bpf_raw_tracepoint_args *context)
 {
+	TIME_THIS_HOOK();
 	struct sock *sk = (void *)context->args[0];
 	u32 seq = BPF_CORE_READ((struct tcp_sock *)sk, copied_seq);
 
-	if (!enter_hook() || seq != BPF_CORE_READ((struct tcp_sock *)sk, rcv_nxt))
+	if (seq != BPF_CORE_READ((struct tcp_sock *)sk, rcv_nxt))
 		return 0;  // Older data is still unread.
 	// The segment may be a bare ACK. Then the next one overwrites the time.
 	struct connection *connection = get_connection(sk, is_accepted(sk, AF_INET));
@@ -232,7 +236,8 @@ int tcp_segment(struct bpf_raw_tracepoint_args *context)
 SEC("raw_tp/sys_exit")
 int syscall_exit(struct bpf_raw_tracepoint_args *context)
 {
-	struct settings *config = enter_hook();
+	TIME_THIS_HOOK();
+	struct settings *config = only_entry(&settings);
 	struct pt_regs *registers = (void *)context->args[0];
 	long bytes = context->args[1];
 	bool is_read = 1;
@@ -308,8 +313,9 @@ static __always_inline void close_socket(struct sock *sk, struct settings *confi
 SEC("raw_tp/inet_sock_set_state")
 int state_changed(struct bpf_raw_tracepoint_args *context)
 {
+	TIME_THIS_HOOK();
 	struct sock *sk = (void *)context->args[0];
-	struct settings *config = enter_hook();
+	struct settings *config = only_entry(&settings);
 	int before = context->args[1], state = context->args[2];
 
 	if (!config)

@@ -33,13 +33,13 @@ MAX_SLICES_PER_READING = 20_000
 """Both are several times what `pacing` aims for. They bound kvtop's CPU and memory in a burst."""
 _MAX_RECORDS_PER_READING = 100_000  # more than the ring buffer holds
 _MAX_CPU_SECONDS_TO_LABEL = 0.1  # per reading; enough for a thousand ordinary queries
-_MAX_CPU_SECONDS_FOR_FRAMES = 0.25  # per reading; over twice what `pacing` aims for
+_MAX_CPU_SECONDS_FOR_FRAMES = 0.25  # per reading; over twice what `budget` allows
 _MAX_LISTING_BYTES = 16 << 20  # about 100,000 threads
 _NEVER = 1e10
 """A time in the future, which makes the program distrust all of its state."""
 _LAUNCHER_HOP = 255
 _SETTINGS = struct.Struct("=6Q6Ii12x")
-_COUNTERS = struct.Struct("=4Q")
+_COUNTERS = struct.Struct("=4Q16x")
 _U32 = struct.Struct("=I")
 _ONLY_KEY = _U32.pack(0)
 
@@ -89,8 +89,6 @@ class TracerReading(Struct):
     frames_cpu_seconds: float = 0.0
     """What kvtop has spent on the frames of HTTP/2."""
     lost_records: int = 0
-    hook_calls: int = 0
-    """On the CPU that had the most."""
     skipped_life_events: int = 0
     slices_in_progress: list[bytes] = field(default_factory=list)
     renamed_routes: dict[str, str] = field(default_factory=dict)
@@ -121,6 +119,7 @@ class Tracer:
         self._thread_records = ThreadRecords()
         self._pid_namespace = own_pid_namespace()
         self._previous_counters: list[tuple[int, ...]] = []
+        self._hook_seconds = 0.0
 
         self._object = bpf = load_program(without=REQUEST_PROGRAMS)
         self._request_object: BpfObject | None = None
@@ -207,13 +206,8 @@ class Tracer:
                 request_object.attach(hook)
         for hook in _SCHEDULER_HOOKS:
             self._object.attach(hook)
-        # Whatever was measured while the hooks came and went is incomplete.
-        self._consume_ring()
-        self._exchanges.clear()
-        self._frames.clear()
         self._streams = Streams(self._frames_budget)
         self._responses = Responses()
-        self._count(TracerReading())
         self.since = time.monotonic()
         self._threads_since = min(self._threads_since, self.since)
         self.apply_settings()
@@ -228,11 +222,25 @@ class Tracer:
         if self._request_object is not None:
             for hook in self._request_hooks:
                 self._request_object.detach(hook)
+        # Whatever was measured since the last reading is incomplete.
+        self._consume_ring()
+        self._exchanges, self._frames = [], []
+        self._count(TracerReading())
 
-    def poll_all_threads(self) -> None:
-        """Fetch what every thread has done, even if it is not its turn."""
+    def take_hook_seconds(self) -> float:
+        """Return the time in the hooks since the previous call, on the CPU that had the most."""
+        self._count(self._reading)
+        seconds, self._hook_seconds = self._hook_seconds, 0.0
+        return seconds
+
+    def list_all_threads_next(self) -> None:
+        """Have the next reading list every thread, even if it is not its turn."""
         self.settings.turns = self.settings.quiet_turns = 1
         self.apply_settings()
+
+    def poll_all_threads(self) -> None:
+        """Fetch what every thread has done."""
+        self.list_all_threads_next()
         self._poll()
 
     def _poll(self) -> None:
@@ -245,10 +253,14 @@ class Tracer:
                 self._thread_records.listed.append((name, data))
         self._consume_ring()
 
-    def read(self, is_last: bool = False) -> TracerReading:
+    def read(
+        self, is_last: bool = False, pauses: bool = False, share_of_limit: float = 1.0
+    ) -> TracerReading:
         """Poll, and return what concerns requests and pacing.
 
-        With ``is_last``, responses that might still grow are taken to be over.
+        With ``is_last``, responses that might still grow are taken to be over. With ``pauses``,
+        the hooks are detached before the slow part, which is to decode up to ``share_of_limit``
+        of `MAX_EXCHANGES_PER_READING`.
         """
         self._count(self._reading)
         if self.measures_requests:
@@ -257,10 +269,14 @@ class Tracer:
         self._poll()
         reading, self._reading = self._reading, TracerReading()
         raw, self._exchanges = self._exchanges, []
+        frames, self._frames = self._frames, []
+        if pauses:
+            self.pause()
+        limit = round(share_of_limit * MAX_EXCHANGES_PER_READING)
         self._connections.budget.renew(_MAX_CPU_SECONDS_TO_LABEL)
-        exchanges = records.decode_exchanges(raw, now, MAX_EXCHANGES_PER_READING, self._connections)
+        exchanges = records.decode_exchanges(raw, now, limit, self._connections)
         exchanges = self._responses.settle(exchanges, now, is_last)
-        exchanges += self._decode_streams(reading, now)
+        exchanges += self._decode_streams(frames, reading, now)
         for exchange in self._templates.apply(self._statements.apply(exchanges)):
             (reading.unanswered if exchange.is_unanswered else reading.exchanges).append(exchange)
         served = (each for each in reading.exchanges if not each.is_call and each.hop == 0)
@@ -269,9 +285,11 @@ class Tracer:
         del reading.slices[:-MAX_SLICES_PER_READING]
         return reading
 
-    def _decode_streams(self, reading: TracerReading, now: float) -> list[Exchange]:
+    def _decode_streams(
+        self, frames: list[bytes], reading: TracerReading, now: float
+    ) -> list[Exchange]:
         """Return the exchanges of HTTP/2, and add them to the counts of a reading."""
-        frames, self._frames, settings = self._frames, [], self.settings
+        settings = self.settings
         sampling = StreamSampling(
             settings.keep_requests, settings.keep_others, settings.sampled_share
         )
@@ -308,10 +326,12 @@ class Tracer:
         """Add the increase of the kernel's counters to a reading."""
         counters = list(_COUNTERS.iter_unpack(self._counters.get(_ONLY_KEY) or b""))
         before = self._previous_counters or [(0, 0, 0, 0)] * len(counters)
+        most_hook_ns = 0
         for new, old in zip(counters, before, strict=True):
-            hook_calls, responses, lost, skipped = (a - b for a, b in zip(new, old, strict=True))
-            reading.hook_calls = max(reading.hook_calls, hook_calls)
+            hook_ns, responses, lost, skipped = (a - b for a, b in zip(new, old, strict=True))
+            most_hook_ns = max(most_hook_ns, hook_ns)
             reading.responses += responses
             reading.lost_records += lost
             self._reading.skipped_life_events += skipped  # They also count during a pause.
+        self._hook_seconds += most_hook_ns * NS
         self._previous_counters = counters

@@ -1,4 +1,4 @@
-"""The traced share of the time and the sampling follow the load."""
+"""The sampling follows the load."""
 
 from __future__ import annotations
 
@@ -9,33 +9,11 @@ from kvtop.collectors.bpf.tracer import TracerReading, TracerSettings
 from kvtop.collectors.requests.records import Exchange
 from tests.collectors.requests.synthetic import call, request
 
-AFFORDABLE_CALLS = pacing.MAX_CPU_SHARE_OF_HOOKS / pacing.SECONDS_PER_HOOK_CALL
-
 
 def settings_after(*exchanges: Exchange) -> TracerSettings:
     settings = TracerSettings(keep_requests=1.0, keep_others=1.0)
     pacing.adjust_sampling(settings, TracerReading(list(exchanges)), scale=1.0)
     return settings
-
-
-@pytest.mark.parametrize(
-    ("load", "share"), [(0, 1), (0.9, 1), (1.25, 0.8), (1e6, pacing.MIN_TRACED_SHARE)]
-)
-def test_the_traced_share_keeps_the_hooks_within_their_budget(load: float, share: float) -> None:
-    assert pacing.traced_share(load * AFFORDABLE_CALLS) == pytest.approx(share)
-
-
-def test_a_load_that_begins_is_traced_in_full_at_first() -> None:
-    grace = pacing.Grace()
-    affordable = [1.0, 0.25, 0.25, 0.25, 0.25]
-
-    shares = [grace.share(share, now) for now, share in enumerate(affordable)]
-
-    assert shares == [1, 1, 1, 1, 0.25]
-
-
-def test_a_server_that_is_busy_from_the_start_is_never_traced_in_full() -> None:
-    assert pacing.Grace().share(0.25, now=0.0) == 0.25
 
 
 def test_everything_is_reported_at_a_low_rate() -> None:

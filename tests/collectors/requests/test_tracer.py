@@ -124,6 +124,17 @@ def test_reading_the_ring_stops_at_a_limit_and_loses_nothing(
     assert len(first.exchanges) + len(second.exchanges) == 30
 
 
+@pytest.mark.parametrize("use_socket_hooks", [SOCKET_HOOKS, SYSCALL_HOOKS])
+def test_the_hooks_are_timed_until_a_reading_pauses_them(use_socket_hooks: bool) -> None:
+    with serving() as server, tracing(server, use_socket_hooks) as tracer:
+        server.exchange(*[get("/")] * 100)
+
+        assert len(tracer.read(pauses=True).exchanges) == 100
+        assert tracer.take_hook_seconds() > 0
+        server.exchange(*[get("/")] * 100)
+        assert tracer.take_hook_seconds() == 0
+
+
 def test_a_sleep_in_the_handler_is_measured_and_named() -> None:
     with serving() as server, tracing(server) as tracer:
         server.exchange(get("/sleep"))

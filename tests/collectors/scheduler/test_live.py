@@ -52,7 +52,7 @@ def once_blocked(call, action):
 @pytest.fixture(autouse=True)
 def never_pause(monkeypatch: pytest.MonkeyPatch) -> None:
     """Other tests switch often enough to use up the budget of the hooks."""
-    monkeypatch.setattr("kvtop.collectors.bpf.pacing.MIN_TRACED_SHARE", 1.0)
+    monkeypatch.setattr("kvtop.collectors.bpf.budget.CPU_SHARE", 1.0)
 
 
 def threads_in(events: list[Event]) -> list[ObservedThread]:

@@ -1,0 +1,61 @@
+"""The one budget of the hooks. Every process on the machine pays for them, watched or not.
+
+It is a token bucket of CPU time. The hooks stay attached until it is empty, which is a *look*, and
+are then detached for a *pause*. A longer look is paid for in advance, by a longer pause.
+"""
+
+from __future__ import annotations
+
+from math import inf
+
+CPU_SHARE = 0.015
+"""Of the CPU on which the hooks take the most. A saturated server loses up to twice that, because
+they also run in its clients and displace its data from the caches."""
+BURST_SECONDS = 0.075
+"""The CPU time that can be saved up. It takes five seconds, which a live view can wait for."""
+MIN_PAUSE_SECONDS = 0.9
+"""With its look, that is about a second. Attaching interrupts every CPU, so it must be rare."""
+CPU_SHARE_OF_FRAMES = 0.1
+"""What kvtop may use instead for HTTP/2, whose frames cannot be sampled. It delays no request."""
+
+
+class HookBudget:
+    """Over any time, the hooks get `CPU_SHARE` of it and `BURST_SECONDS`."""
+
+    def __init__(self, now: float) -> None:
+        self._balance = BURST_SECONDS
+        self._updated_at = now
+        self._cost_per_second = 0.0
+
+    def charge(self, hook_seconds: float, now: float) -> None:
+        """Take what the hooks have used since the previous call, or since `end_pause`."""
+        seconds, self._updated_at = now - self._updated_at, now
+        self._cost_per_second = hook_seconds / seconds if seconds else 0.0
+        self._add(CPU_SHARE * seconds - hook_seconds)
+
+    def charge_frames(self, cpu_seconds: float) -> None:
+        """Take what kvtop has used to decode HTTP/2."""
+        self._add(-cpu_seconds * CPU_SHARE / CPU_SHARE_OF_FRAMES)
+
+    def end_pause(self, now: float) -> None:
+        """Add what has been saved while the hooks were detached."""
+        seconds, self._updated_at = now - self._updated_at, now
+        self._add(CPU_SHARE * seconds)
+
+    def look_seconds(self, after_pause: float = 0.0) -> float:
+        """Return how long the hooks can stay attached at their latest cost."""
+        balance = self._balance + CPU_SHARE * after_pause
+        if balance <= 0:
+            return 0.0
+        excess = self._cost_per_second - CPU_SHARE
+        return balance / excess if excess > 0 else inf
+
+    def pause_seconds(self, wanted_look_seconds: float) -> float:
+        """Return the pause that pays for a look, or for as much of it as can be saved up."""
+        price = wanted_look_seconds * (self._cost_per_second - CPU_SHARE)
+        needed = min(BURST_SECONDS, max(price, CPU_SHARE * MIN_PAUSE_SECONDS))
+        return max(MIN_PAUSE_SECONDS, (needed - self._balance) / CPU_SHARE)
+
+    def _add(self, seconds: float) -> None:
+        # Only a suspended kvtop runs up more debt. It must not be blind for hours afterward.
+        self._balance = max(-BURST_SECONDS, min(BURST_SECONDS, self._balance + seconds))

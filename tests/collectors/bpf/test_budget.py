@@ -1,0 +1,128 @@
+"""The hooks keep to their budget, whatever they cost and however slow the requests are."""
+
+from __future__ import annotations
+
+from math import inf
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+from kvtop.collectors.bpf import budget
+from kvtop.collectors.bpf.budget import BURST_SECONDS, CPU_SHARE, HookBudget
+from kvtop.collectors.bpf.session import TracingSession
+from kvtop.collectors.bpf.tracer import ThreadRecords, Tracer, TracerReading, TracerSettings
+from kvtop.collectors.privacy import Privacy
+from tests.collectors.requests.synthetic import request
+
+
+class Machine:
+    """Runs a real session against a simulated clock and kernel."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.now = 100.0
+        self.looks: list[float] = []
+        self._spent = self._taken = self._latency = 0.0
+        clock = SimpleNamespace(monotonic=lambda: self.now)
+        monkeypatch.setattr("kvtop.collectors.bpf.session.time", clock)
+        self._tracer = Mock(
+            Tracer,
+            settings=TracerSettings(),
+            is_paused=True,
+            measures_requests=False,
+            resume=self._resume,
+            read=self._read,
+            take_hook_seconds=self._take_hook_seconds,
+            take_thread_records=ThreadRecords,
+        )
+        self._session = TracingSession(0, Privacy(tuple))
+        self._session.open(self._tracer, launcher=0)
+
+    def run(self, seconds: float, cost_per_second: float, latency: float = 0.001) -> float:
+        """Return the CPU time that the hooks have used beyond their share."""
+        began, spent_before, self._latency = self.now, self._spent, latency
+        while self.now < began + seconds:
+            self.now += self._session.seconds_until_next_interval
+            step = self._session.begin_interval([])
+            while step:
+                self.now += step
+                self._spent += step * cost_per_second
+                step = self._session.continue_interval()
+            self._session.end_interval()
+        return self._spent - spent_before - CPU_SHARE * (self.now - began)
+
+    def _resume(self, requests: bool) -> None:
+        self._tracer.is_paused, self._tracer.since = False, self.now
+
+    def _read(self, pauses: bool, **_: object) -> TracerReading:
+        if pauses:
+            self._tracer.is_paused = True
+            self.looks.append(self.now - self._tracer.since)
+        return TracerReading([request(self.now - self._latency, self.now)])
+
+    def _take_hook_seconds(self) -> float:
+        seconds, self._taken = self._spent - self._taken, self._spent
+        return seconds
+
+
+@pytest.fixture
+def machine(monkeypatch: pytest.MonkeyPatch) -> Machine:
+    return Machine(monkeypatch)
+
+
+@pytest.mark.parametrize("quiet_seconds", [0, 60])
+@pytest.mark.parametrize("seconds", [1, 60])
+@pytest.mark.parametrize("latency", [0.001, 0.2, 30])
+def test_a_load_gets_the_budget_and_no_more(
+    machine: Machine, quiet_seconds: float, seconds: float, latency: float
+) -> None:
+    machine.run(quiet_seconds, cost_per_second=0.0)
+
+    excess = machine.run(seconds, cost_per_second=0.25, latency=latency)
+
+    assert 0 < round(excess, 6) <= BURST_SECONDS
+
+
+def test_cheap_hooks_never_pause(machine: Machine) -> None:
+    machine.run(600, cost_per_second=0.9 * CPU_SHARE)
+
+    assert machine.looks == []
+
+
+def test_fast_requests_get_a_look_every_second(machine: Machine) -> None:
+    machine.run(60, cost_per_second=0.15)
+
+    assert len(machine.looks) == pytest.approx(60, abs=3)
+
+
+def test_slow_requests_get_longer_looks(machine: Machine) -> None:
+    machine.run(60, cost_per_second=0.05, latency=0.15)
+
+    assert machine.looks[-1] == pytest.approx(1.5, abs=0.05)
+
+
+def test_an_overdraft_is_repaid() -> None:
+    hooks = HookBudget(now=0.0)
+
+    hooks.charge(BURST_SECONDS + 3 * CPU_SHARE, now=1.0)
+
+    assert hooks.pause_seconds(0.0) == pytest.approx(2 + budget.MIN_PAUSE_SECONDS)
+
+
+def test_tracing_resumes_soon_after_kvtop_was_suspended() -> None:
+    hooks = HookBudget(now=0.0)
+
+    hooks.charge(700.0, now=3600.0)
+
+    assert hooks.pause_seconds(0.0) < 10
+
+
+@pytest.mark.parametrize(("load", "look"), [(0.9, inf), (1.1, 0.0)])
+def test_decoding_frames_is_charged_too(load: float, look: float) -> None:
+    hooks = HookBudget(now=0.0)
+
+    for second in range(1, 100):
+        hooks.charge(0.0, second)
+        hooks.charge_frames(load * budget.CPU_SHARE_OF_FRAMES)
+
+    assert hooks.look_seconds() == look
