@@ -17,6 +17,7 @@ LIBRARY_NAMES = ("libbpf.so.1", "libbpf.so.0")
 _BPF_ANY = 0
 _ITERATOR_CHUNK_BYTES = 1 << 16
 _TEST_RUN_OPTIONS_WORDS = 10
+_TEST_RUN_RETVAL_OFFSET = 56
 _RING_CALLBACK = ctypes.CFUNCTYPE(c_int, c_void_p, c_void_p, c_size_t)
 _PROTOTYPES = {
     "libbpf_set_print": (c_void_p, c_void_p),
@@ -184,13 +185,14 @@ class BpfObject:
             os.close(fd)
         return bytes(output)
 
-    def run(self, name: str) -> None:
-        """Run a program once. It need not be attached."""
+    def run(self, name: str) -> int:
+        """Run a program once, and return its result. It need not be attached."""
         # A ``struct bpf_test_run_opts`` that starts with its size. All options have their default.
         options = (c_size_t * _TEST_RUN_OPTIONS_WORDS)()
         options[0] = ctypes.sizeof(options)
         if self._library.bpf_prog_test_run_opts(self.program_fd(name), options):
             raise _os_error(ctypes.get_errno(), f"run the BPF program {name}")
+        return c_uint32.from_buffer(options, _TEST_RUN_RETVAL_OFFSET).value
 
     def open_ring(self, name: str) -> None:
         """Map the ring buffer that `consume_ring` reads."""

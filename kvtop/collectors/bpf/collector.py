@@ -136,7 +136,8 @@ class BpfCollector(StatusReporter):
         if requests is not None:
             self._deliver(requests, emit)
         self._warn_of_skipped_events(session, emit)
-        await asyncio.sleep(session.seconds_until_next_interval)
+        while seconds := await self._call(session.continue_pause):  # noqa: ASYNC110 (it polls)
+            await asyncio.sleep(seconds)
 
     async def _call(self, function: Callable[[], _T]) -> _T:
         return await asyncio.get_running_loop().run_in_executor(self._executor, function)

@@ -44,6 +44,7 @@ struct settings {
 	u64 sampled_chance;
 	// 0 turns fine slices off.
 	u64 min_fine_slice_ns;
+	u64 jiffy_ns;
 	// The inode of kvtop's PID namespace, or 0 for the initial one.
 	u32 pid_namespace;
 	u32 max_hops;

@@ -87,6 +87,8 @@ enum exchange_flag {
 	WRITE_BLOCKED = 32768,
 	// It was read while the response before it was WRITE_BLOCKED. The next writes are not its own.
 	BEHIND_BLOCKED = 65536,
+	// It had no response when tracing paused. What was done for it meanwhile is unknown (pauses.h).
+	SPANS_PAUSE = 131072,
 };
 
 // One direction of an exchange.
@@ -148,6 +150,10 @@ struct exchange {
 	// When the socket was first seen to have room again, if that is after `ended`. It is a field
 	// of its own because another CPU sets it, and is not reported.
 	u64 room_returned;
+	// When it was last known to be up to date. Before `exchanges_since`, it may have missed data.
+	u64 confirmed;
+	// The TCP sequence number at which its response begins. Neither of the two is reported.
+	u32 response_seq;
 };
 
 struct connection {
@@ -155,6 +161,7 @@ struct connection {
 	// When the oldest unread data arrived, and for TCP its sequence number.
 	u64 arrived;
 	u32 arrived_seq;
+	u64 last_transfer;
 	// These are kept for the first call.
 	u64 connecting, connected;
 	struct errand connector;
@@ -225,16 +232,22 @@ struct transfer {
 	bool is_read, is_server;
 };
 
+// Returns how far the process has read a TCP socket, or written it.
+static __always_inline u32 sequence_number(struct sock *sk, bool of_reads)
+{
+	struct tcp_sock *tcp = (void *)sk;
+
+	return of_reads ? BPF_CORE_READ(tcp, copied_seq) : BPF_CORE_READ(tcp, write_seq);
+}
+
 // TCP sequence numbers are random, and survive network address translation.
 static __always_inline u64 message_id(struct transfer *transfer)
 {
-	struct tcp_sock *tcp = (void *)transfer->sk;
 	struct unix_sock *local = (void *)transfer->sk;
 
 	if (transfer->family == AF_UNIX)
 		return transfer->is_server ? (u64)local : (u64)BPF_CORE_READ(local, peer);
-	u32 end = transfer->is_read ? BPF_CORE_READ(tcp, copied_seq) : BPF_CORE_READ(tcp, write_seq);
-	return end - transfer->bytes;
+	return sequence_number(transfer->sk, transfer->is_read) - transfer->bytes;
 }
 
 // Finds the transferred data in user memory: in one buffer, or in a vector of them, or in neither.
@@ -722,7 +735,7 @@ static __always_inline void close_exchange(struct exchange *exchange, struct set
 	exchange->flags &= ~(OPEN | UNREAD);
 	if (exchange->flags & (FRAMED | PIPELINED))
 		end_multiplexing(exchange, CLOSED);
-	else if (exchange->responded && exchange->id >= config->exchanges_since)
+	else if (exchange->responded && exchange->confirmed >= config->exchanges_since)
 		report_exchange(exchange, config);
 }
 
@@ -740,7 +753,8 @@ static __always_inline bool begin_exchange(struct transfer *transfer, struct exc
 	exchange->type = transfer->is_server ? RECORD_REQUEST : RECORD_CALL;
 	exchange->pid = transfer->pid;
 	exchange->first_tid = exchange->last_tid = transfer->tid;
-	exchange->id = exchange->read = transfer->now;
+	exchange->id = exchange->read = exchange->confirmed = transfer->now;
+	exchange->response_seq = sequence_number(sk, !transfer->is_server);
 	exchange->message_id = message_id(transfer);
 	exchange->began = exchange->completed = transfer->arrived;
 	exchange->inode = connection->inode;

@@ -18,7 +18,8 @@ SOCKET_HOOKS = ("data_ready", "received", "sent")
 SYSCALL_HOOKS = ("tcp_segment", "syscall_exit")
 _TCP_HOOKS = ("state_changed", "acknowledged")
 EXCHANGE_LISTING = "list_exchanges"
-REQUEST_PROGRAMS = (*SOCKET_HOOKS, *SYSCALL_HOOKS, *_TCP_HOOKS, EXCHANGE_LISTING)
+UNANSWERED_CHECK = "check_unanswered"
+REQUEST_PROGRAMS = (*SOCKET_HOOKS, *SYSCALL_HOOKS, *_TCP_HOOKS, EXCHANGE_LISTING, UNANSWERED_CHECK)
 NEEDS_ROOT = "measuring needs root", "run kvtop with sudo"
 """The result of `why_unavailable` for an ordinary user."""
 

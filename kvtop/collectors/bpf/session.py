@@ -27,13 +27,16 @@ _SECONDS_BETWEEN_CHECKS = 0.25
 """Of the budget. The hooks of a load that has just begun can use up a full one in this time."""
 _MIN_SECONDS_TO_WAIT = 0.02
 """Less is not worth another wake-up, and is too short to measure the hooks' cost."""
+_LATENCY_ERROR_IN_PAUSE = 0.1
+"""A request that ends in a pause seems faster by up to this share. That takes 25 to 45 checks."""
 _MAX_SECONDS_LOST_BY_PAUSE = 2.5
 """A pause discards what threads have done since their last turn to be listed."""
 
 
 class TracingSession:
-    """Call `open`, then `begin_interval`, `continue_interval` and `end_interval` in turns.
+    """Call `open`, and then repeat the steps of an interval.
 
+    They are `begin_interval`, `continue_interval`, `end_interval` and `continue_pause`.
     Methods raise OSError.
     """
 
@@ -78,10 +81,15 @@ class TracingSession:
         if self._tracer is not None:
             self._tracer.close()
 
-    @property
-    def seconds_until_next_interval(self) -> float:
-        """The rest of the current pause."""
-        return max(0.0, self._next_begins - time.monotonic())
+    def continue_pause(self) -> float:
+        """Follow the requests in progress. Return the seconds until the next call, or 0 to end."""
+        tracer, now = self._tracer, time.monotonic()
+        assert tracer is not None
+        rest = max(0.0, self._next_begins - now)
+        if not tracer.is_paused or not tracer.check_unanswered():
+            return rest
+        step = _LATENCY_ERROR_IN_PAUSE * (now - self._previous_end)
+        return min(rest, max(_MIN_SECONDS_TO_WAIT, step))
 
     def begin_interval(self, pids: Sequence[int]) -> float:
         """Make sure that tracing is on, and return the seconds until `continue_interval`."""

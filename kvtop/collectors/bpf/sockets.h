@@ -7,6 +7,7 @@
 
 #include "common.h"
 #include "exchanges.h"
+#include "pauses.h"
 #include "pipelines.h"
 #include "threads.h"
 
@@ -32,6 +33,9 @@ static __always_inline u64 take_arrival(struct transfer *transfer, struct connec
 	u64 arrived = connection->arrived;
 
 	connection->arrived = 0;
+	if (arrived < config->exchanges_since && connection->last_transfer < config->exchanges_since &&
+	    transfer->is_server && transfer->family != AF_UNIX)
+		return latest_arrival(transfer->sk, transfer->now, config);
 	if (arrived < config->exchanges_since || arrived > transfer->now)
 		return transfer->now;
 	// A read that reaches a FIN advances the sequence number by one more than its bytes.
@@ -82,12 +86,17 @@ static __always_inline void advance_exchange(struct transfer *transfer, struct s
 		connection->connecting = connection->lost = connection->is_shared = 0;
 	}
 	transfer->now = bpf_ktime_get_ns();
+	if (transfer->now < config->exchanges_since)
+		return;  // Only some of the hooks are attached.
 	transfer->arrived = transfer->now;
 	if (transfer->is_read)
 		transfer->arrived = take_arrival(transfer, connection, config);
+	connection->last_transfer = transfer->now;
 
 	struct exchange *exchange = bpf_map_lookup_elem(&latest, &sk);
-	if (exchange && (exchange->inode != inode || exchange->id < config->exchanges_since)) {
+	if (exchange && exchange->confirmed < config->exchanges_since && exchange->inode == inode)
+		carry_over(exchange, sk, transfer->is_read == transfer->is_server ? 0 : transfer->bytes);
+	if (exchange && (exchange->inode != inode || exchange->confirmed < config->exchanges_since)) {
 		close_exchange(exchange, config);
 		bpf_map_delete_elem(&latest, &sk);
 		exchange = 0;
@@ -350,11 +359,14 @@ static long list_exchange(void *map, u64 *socket, struct exchange *exchange, str
 	// No hook sees a Unix socket being closed.
 	bool is_closed = inode_of(sk) != exchange->inode;
 	bool is_forgotten = exchange->responded && exchange->ended + MAX_QUIET_NS < listing->now;
-	if (is_closed || is_forgotten || exchange->id < config->exchanges_since) {
+	if (!is_closed && exchange->confirmed < config->exchanges_since)
+		carry_over(exchange, sk, 0);
+	if (is_closed || is_forgotten || exchange->confirmed < config->exchanges_since) {
 		close_exchange(exchange, config);
 		bpf_map_delete_elem(map, socket);
 		return 0;
 	}
+	exchange->confirmed = listing->now;
 	if (exchange->flags & FRAMED) {
 		report_framing(exchange, OPEN);
 		return 0;

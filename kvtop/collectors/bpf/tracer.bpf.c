@@ -4,7 +4,7 @@
 // It needs Linux 5.15 with BTF, on x86-64 or AArch64.
 //
 // Each header uses only those before it: architecture, kernel, helpers, common, waits, threads,
-// cursor, frames, exchanges, pipelines, and then the hooks in scheduler.h and sockets.h.
+// cursor, frames, exchanges, pauses, pipelines, and then the hooks in scheduler.h and sockets.h.
 
 #include "scheduler.h"
 #include "sockets.h"

@@ -10,6 +10,7 @@ from msgspec import Struct, field
 from kvtop.collectors.bpf.program import (
     EXCHANGE_LISTING,
     REQUEST_PROGRAMS,
+    UNANSWERED_CHECK,
     load_program,
     own_pid_namespace,
     request_hooks,
@@ -38,7 +39,9 @@ _MAX_LISTING_BYTES = 16 << 20  # about 100,000 threads
 _NEVER = 1e10
 """A time in the future, which makes the program distrust all of its state."""
 _LAUNCHER_HOP = 255
-_SETTINGS = struct.Struct("=6Q6Ii12x")
+_CLOCK_MONOTONIC_COARSE = 6
+"""Its resolution is a jiffy."""
+_SETTINGS = struct.Struct("=7Q6Ii12x")
 _COUNTERS = struct.Struct("=4Q16x")
 _U32 = struct.Struct("=I")
 _ONLY_KEY = _U32.pack(0)
@@ -148,7 +151,7 @@ class Tracer:
         """
         if self._request_object is None:
             others = {*_SCHEDULER_HOOKS, *_PERMANENT_HOOKS, *REQUEST_PROGRAMS}
-            others -= {*self._request_hooks, EXCHANGE_LISTING}
+            others -= {*self._request_hooks, EXCHANGE_LISTING, UNANSWERED_CHECK}
             self._request_object = load_program(without=others, maps_of=self._object)
         return self._request_object
 
@@ -186,6 +189,7 @@ class Tracer:
             *(round(seconds / NS) for seconds in times),
             round(settings.sampled_share * CERTAIN),
             round(settings.min_fine_slice / NS) if self.measures_requests else 0,
+            round(time.clock_getres(_CLOCK_MONOTONIC_COARSE) / NS),
         )
         limits = (
             settings.max_hops,
@@ -198,7 +202,7 @@ class Tracer:
         self._settings.set(_ONLY_KEY, _SETTINGS.pack(*sampling, self._pid_namespace, *limits))
 
     def resume(self, requests: bool = True) -> None:
-        """Start tracing threads, and perhaps requests. Those in progress are never reported."""
+        """Start tracing threads, and perhaps requests. Those read meanwhile are never reported."""
         self.measures_requests = requests
         if requests:
             request_object = self.load_request_hooks()
@@ -226,6 +230,13 @@ class Tracer:
         self._consume_ring()
         self._exchanges, self._frames = [], []
         self._count(TracerReading())
+
+    def check_unanswered(self) -> int:
+        """Return how many requests from before this pause still have no response.
+
+        The next reading has those that have got one. They end at the previous call.
+        """
+        return self.load_request_hooks().run(UNANSWERED_CHECK) if self.measures_requests else 0
 
     def take_hook_seconds(self) -> float:
         """Return the time in the hooks since the previous call, on the CPU that had the most."""

@@ -93,7 +93,9 @@ class IntervalAnalyzer:
         self._recent.update(reading.slices, reading.slices_in_progress, forget_before)
 
         requests = list(filter(is_front_request, measurable))
-        self._long_polls.observe(requests)
+        # What a request did during a pause is unknown, but not what it still waits for.
+        explicable = [each for each in requests if each.is_unanswered or not each.spans_pause]
+        self._long_polls.observe(explicable)
         stats = ServedRequests(
             time=period.traced_until,
             interval=period.seconds,
@@ -103,7 +105,7 @@ class IntervalAnalyzer:
             lost_records=reading.lost_records,
             renamed_routes=tuple(reading.renamed_routes.items()),
         )
-        observations = self._observe(list(filterfalse(self._is_long_poll, requests)), period)
+        observations = self._observe(list(filterfalse(self._is_long_poll, explicable)), period)
         return IntervalResult(stats, observations, _upstream_pids(observations))
 
     def counts(self, request: Exchange) -> bool:

@@ -20,7 +20,7 @@ RECORD_CALL = 1
 CERTAIN = 1 << 20
 """The kernel's number for a probability of 1."""
 OUT_OF_TURN, ABANDONED, STREAM, SAMPLED, OPEN, UNREAD = 1, 2, 4, 8, 16, 32
-BEHIND_BLOCKED = 65536
+BEHIND_BLOCKED, SPANS_PAUSE = 65536, 131072
 RESPONSE_HEAD_CAPACITY = 64 + 384
 EXCHANGE = struct.Struct("=4I17Q8s3I2H2I16sQ2I8sQ2I8s")
 _EXCHANGE_TIMES = struct.Struct("=72xQ32xQ")
@@ -120,6 +120,8 @@ class Exchange(NamedTuple):
     is_stream: bool = False
     """Whether the client was still sending long after the process had begun to read."""
     is_unanswered: bool = False
+    spans_pause: bool = False
+    """Whether tracing has paused since it was read or sent."""
 
     @property
     def seconds(self) -> float:
@@ -210,6 +212,7 @@ def decode_exchange(data: bytes, now: float, connections: Connections) -> Exchan
         is_abandoned=bool(raw.flags & ABANDONED),
         is_stream=bool(raw.flags & STREAM),
         is_unanswered=is_unanswered,
+        spans_pause=bool(raw.flags & SPANS_PAUSE),
     )
 
 

@@ -23,6 +23,7 @@ class Machine:
         self.now = 100.0
         self.looks: list[float] = []
         self._spent = self._taken = self._latency = 0.0
+        self.check_unanswered = Mock(return_value=0)
         clock = SimpleNamespace(monotonic=lambda: self.now)
         monkeypatch.setattr("kvtop.collectors.bpf.session.time", clock)
         self._tracer = Mock(
@@ -33,6 +34,7 @@ class Machine:
             resume=self._resume,
             read=self._read,
             take_hook_seconds=self._take_hook_seconds,
+            check_unanswered=self.check_unanswered,
             take_thread_records=ThreadRecords,
         )
         self._session = TracingSession(0, Privacy(tuple))
@@ -42,7 +44,8 @@ class Machine:
         """Return the CPU time that the hooks have used beyond their share."""
         began, spent_before, self._latency = self.now, self._spent, latency
         while self.now < began + seconds:
-            self.now += self._session.seconds_until_next_interval
+            while step := self._session.continue_pause():
+                self.now += step
             step = self._session.begin_interval([])
             while step:
                 self.now += step
@@ -99,6 +102,17 @@ def test_slow_requests_get_longer_looks(machine: Machine) -> None:
     machine.run(60, cost_per_second=0.05, latency=0.15)
 
     assert machine.looks[-1] == pytest.approx(1.5, abs=0.05)
+
+
+@pytest.mark.parametrize(("unanswered", "checks"), [(0, 2), (1, 27)])
+def test_a_pause_polls_only_while_requests_are_in_progress(
+    machine: Machine, unanswered: int, checks: int
+) -> None:
+    machine.check_unanswered.return_value = unanswered
+
+    machine.run(60, cost_per_second=0.15)
+
+    assert machine.check_unanswered.call_count / len(machine.looks) == pytest.approx(checks, abs=1)
 
 
 def test_an_overdraft_is_repaid() -> None:

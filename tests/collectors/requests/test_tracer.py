@@ -43,6 +43,9 @@ SECONDS_UNTIL_ABANDONED = 0.2
 """More than MIN_ABANDONED_NS in the BPF program."""
 SECONDS_UNTIL_STREAM = 0.6
 """More than MIN_STREAM_NS in the BPF program."""
+SECONDS_OF_LONG_PAUSE = 2.0
+"""Far more than a response takes on a busy machine (MIN_LATENCY_PER_UNCERTAINTY)."""
+SECONDS_OF_MANY_JIFFIES = 0.1
 TCP = pytest.param(socket.AF_INET, id="TCP")
 UNIX = pytest.param(socket.AF_UNIX, id="Unix")
 SOCKET_HOOKS = pytest.param(True, id="socket hooks", marks=needs_socket_hooks)
@@ -205,15 +208,81 @@ def test_a_request_that_was_listed_as_unanswered_counts_once_it_is_answered() ->
         assert counts(analyze(tracer)) == {"GET /hang": 1}
 
 
-def test_only_requests_that_began_after_a_pause_are_reported() -> None:
-    with serving() as server, tracing(server) as tracer, hang(server) as client:
+@pytest.mark.parametrize("use_socket_hooks", [SOCKET_HOOKS, SYSCALL_HOOKS])
+@pytest.mark.parametrize(
+    ("family", "expected"), [(socket.AF_INET, {"GET /hang": 1}), (socket.AF_UNIX, {})]
+)
+def test_only_a_request_over_tcp_outlasts_a_pause(
+    family: socket.AddressFamily, expected: dict[str, int], use_socket_hooks: bool
+) -> None:
+    with (
+        serving(family) as server,
+        tracing(server, use_socket_hooks) as tracer,
+        hang(server) as client,
+    ):
         tracer.pause()
         tracer.resume()
         server.proceed()
         finish(client)
         server.exchange(get("/"))
 
-        assert counts(analyze(tracer)) == {"GET /": 1}
+        assert counts(analyze(tracer)) == {"GET /": 1, **expected}
+
+
+def test_a_request_that_hangs_is_still_unanswered_after_a_pause() -> None:
+    with serving() as server, tracing(server) as tracer, hang(server):
+        tracer.pause()
+        tracer.resume()
+
+        assert unanswered(tracer) == ["GET /hang"]
+
+
+def test_a_request_that_was_answered_unseen_does_not_seem_to_hang() -> None:
+    with serving() as server, tracing(server) as tracer, hang(server) as client:
+        tracer.pause()
+        server.proceed()
+        client.recv(1)
+        tracer.resume()
+
+        assert unanswered(tracer) == []
+
+
+@pytest.mark.parametrize(("is_polled", "expected"), [(True, {"GET /hang": 1}), (False, {})])
+def test_a_request_that_ends_in_a_pause_counts_if_its_end_is_known(
+    is_polled: bool, expected: dict[str, int]
+) -> None:
+    with serving() as server, tracing(server) as tracer, hang(server) as client:
+        tracer.pause()
+        time.sleep(SECONDS_OF_LONG_PAUSE)
+        if is_polled:
+            assert tracer.check_unanswered() == 1
+        server.proceed()
+        client.recv(1)
+        assert tracer.check_unanswered() == 0
+        tracer.resume()
+        result = analyze(tracer)
+
+    assert counts(result) == expected
+    assert result.observations is None
+
+
+@pytest.mark.parametrize("use_socket_hooks", [SOCKET_HOOKS, SYSCALL_HOOKS])
+def test_time_in_the_queue_during_a_pause_counts(use_socket_hooks: bool) -> None:
+    with serving() as server, tracing(server, use_socket_hooks) as tracer:
+        tracer.pause()
+        connected_after = time.monotonic()
+        with server.connect(is_accepted=False) as client:
+            time.sleep(SECONDS_OF_MANY_JIFFIES)
+            client.sendall(get("/"))
+            time.sleep(SECONDS_OF_MANY_JIFFIES)
+            tracer.resume()
+            server.proceed()
+            client.recv(1)
+            finish(client)
+
+        [request] = tracer.read().exchanges
+
+        assert connected_after < request.began < tracer.since
 
 
 async def test_what_a_thread_did_before_a_pause_is_not_taken_for_its_state() -> None:

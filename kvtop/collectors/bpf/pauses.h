@@ -1,0 +1,98 @@
+// SPDX-License-Identifier: MIT OR GPL-2.0-only
+//
+// Recovers from the state of TCP what a request did while the hooks were detached. Otherwise none
+// could seem slower than a look is long, and a busy server gets the shortest looks.
+
+#pragma once
+
+#include "common.h"
+#include "exchanges.h"
+
+// A request that ends in a pause counts only if its latency is known to within a quarter.
+#define MIN_LATENCY_PER_UNCERTAINTY 4
+
+// Returns the latest time at which a TCP socket's newest data can have arrived.
+static __noinline u64 latest_arrival(struct sock *sk, u64 now, struct settings *config)
+{
+	u32 received = BPF_CORE_READ((struct inet_connection_sock *)sk, icsk_ack.lrcvtime);
+	int whole_jiffies = (u32)bpf_jiffies64() - received - 1;
+
+	return received && whole_jiffies > 0 ? now - whole_jiffies * config->jiffy_ns : now;
+}
+
+static __always_inline bool may_outlast_pause(struct exchange *exchange)
+{
+	return !exchange->responded && exchange->family != AF_UNIX &&
+	       !(exchange->flags & (FRAMED | PIPELINED));
+}
+
+// `bytes` have just been transferred as the response, and do not count.
+static __always_inline bool has_missed_response(struct exchange *exchange, struct sock *sk, u32 bytes)
+{
+	return sequence_number(sk, exchange->type == RECORD_CALL) - bytes != exchange->response_seq;
+}
+
+static __always_inline void mark_as_spanning(struct exchange *exchange)
+{
+	exchange->flags = (exchange->flags & ~SAMPLED) | SPANS_PAUSE;
+}
+
+// Confirms an exchange from before a pause if it has missed no data, and returns whether it did so.
+static __noinline bool carry_over(struct exchange *exchange, struct sock *sk, u32 response_bytes)
+{
+	if (!may_outlast_pause(exchange) || has_missed_response(exchange, sk, response_bytes))
+		return 0;
+	u32 request_end = exchange->message_id + exchange->request.bytes;
+	// A FIN advances the sequence number by one.
+	if (sequence_number(sk, exchange->type == RECORD_REQUEST) - request_end > 1)
+		return 0;
+	exchange->confirmed = bpf_ktime_get_ns();
+	mark_as_spanning(exchange);
+	return 1;
+}
+
+// Reports a request that was answered unseen. It ends when it was last known to have no response.
+static __always_inline void end_unseen(struct exchange *request, u64 now, struct settings *config)
+{
+	struct counters *counts = only_entry(&counters);
+	u64 uncertainty = now - request->confirmed;
+
+	if (!counts || request->type != RECORD_REQUEST || request->hop)
+		return;
+	if (request->confirmed < request->completed + MIN_LATENCY_PER_UNCERTAINTY * uncertainty)
+		return;
+	request->responded = request->ended = request->confirmed;
+	request->flags &= ~(OPEN | UNREAD);
+	mark_as_spanning(request);
+	counts->responses++;
+	report_exchange(request, config);
+}
+
+static long check_exchange(void *map, u64 *socket, struct exchange *exchange, int *unanswered)
+{
+	struct settings *config = only_entry(&settings);
+	struct sock *sk = (void *)*socket;
+
+	if (!config)
+		return 1;
+	if (!may_outlast_pause(exchange))
+		return 0;
+	if (inode_of(sk) != exchange->inode || has_missed_response(exchange, sk, 0)) {
+		end_unseen(exchange, bpf_ktime_get_ns(), config);
+	} else if (carry_over(exchange, sk, 0)) {
+		*unanswered += exchange->type == RECORD_REQUEST && !exchange->hop;
+		return 0;
+	}
+	bpf_map_delete_elem(map, socket);
+	return 0;
+}
+
+// User space runs this during a pause. It returns how many requests still have no response.
+SEC("raw_tp")
+int check_unanswered(void *context)
+{
+	int unanswered = 0;
+
+	bpf_for_each_map_elem(&latest, check_exchange, &unanswered, 0);
+	return unanswered;
+}
