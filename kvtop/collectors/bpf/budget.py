@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from math import inf
 
-CPU_SHARE = 0.015
+CPU_SHARE = 0.012
 """Of the CPU on which the hooks take the most. A saturated server loses up to twice that, because
 they also run in its clients and displace its data from the caches."""
-BURST_SECONDS = 0.075
+BURST_SECONDS = 0.06
 """The CPU time that can be saved up. It takes five seconds, which a live view can wait for."""
 MIN_PAUSE_SECONDS = 0.9
 """With its look, that is about a second. Attaching interrupts every CPU, so it must be rare."""

@@ -81,7 +81,7 @@ def test_a_load_gets_the_budget_and_no_more(
 ) -> None:
     machine.run(quiet_seconds, cost_per_second=0.0)
 
-    excess = machine.run(seconds, cost_per_second=0.25, latency=latency)
+    excess = machine.run(seconds, cost_per_second=0.2, latency=latency)
 
     assert 0 < round(excess, 6) <= BURST_SECONDS
 
@@ -93,7 +93,7 @@ def test_cheap_hooks_never_pause(machine: Machine) -> None:
 
 
 def test_fast_requests_get_a_look_every_second(machine: Machine) -> None:
-    machine.run(60, cost_per_second=0.15)
+    machine.run(60, cost_per_second=10 * CPU_SHARE)
 
     assert len(machine.looks) == pytest.approx(60, abs=3)
 
@@ -110,7 +110,7 @@ def test_a_pause_polls_only_while_requests_are_in_progress(
 ) -> None:
     machine.check_unanswered.return_value = unanswered
 
-    machine.run(60, cost_per_second=0.15)
+    machine.run(60, cost_per_second=10 * CPU_SHARE)
 
     assert machine.check_unanswered.call_count / len(machine.looks) == pytest.approx(checks, abs=1)
 
