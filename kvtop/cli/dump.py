@@ -67,7 +67,7 @@ def _look(config: Config, reader: ReaderClient) -> tuple[Dump, list[str]]:
 
     warnings: list[str] = []
     try:
-        targets, _ = select_targets(config, warnings.append)
+        targets = select_targets(config, warnings.append).targets
     except AttachError as error:
         raise NoTargetError(f"{error}.") from None
     look = take_look(targets, reader)

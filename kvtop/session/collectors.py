@@ -277,10 +277,13 @@ class LiveCollectors(Collectors):
             if self._runtime_driver is not None:
                 self._runtime_driver.set_quiet(event.tids)
 
-    def launch_tracer(self, *, requests: bool, launcher: int = 0) -> None:
+    def launch_tracer(
+        self, *, requests: bool, launcher: int = 0, unprofiled_pids: Sequence[int] = ()
+    ) -> None:
         """Start tracing the targets' threads, and those that the process ``launcher`` leads to.
 
         With ``requests``, also measure those, and profile the servers that they wait for.
+        ``unprofiled_pids`` were too many to become targets, but their requests count.
         """
         # Imported only now, so that perf starts sooner.
         from kvtop.collectors.bpf.collector import BpfCollector
@@ -300,6 +303,7 @@ class LiveCollectors(Collectors):
             max_hops,
             self._profile_upstreams,
             launcher=launcher,
+            unprofiled_pids=unprofiled_pids,
             may_lower_rates=not config.keeps_rates,
         )
         self._tracer_task = self.launch(self._tracer)

@@ -180,6 +180,7 @@ class AttachedSession(LiveSession):
         self._competition: CompetitionMeter | None = None
         self._watch: TargetWatch | None = None
         self._strangers: Container[int] = ()
+        self._unprofiled_pids: tuple[int, ...] = ()
         self._warnings: list[str] = []
         if config.runs_foreground_command:
             self.command_exited = asyncio.Event()
@@ -223,7 +224,9 @@ class AttachedSession(LiveSession):
             self.is_measuring = True
         await self._report_opened()
         launcher = 0 if command is None else command.pid
-        self.collectors.launch_tracer(requests=True, launcher=launcher)
+        self.collectors.launch_tracer(
+            requests=True, launcher=launcher, unprofiled_pids=self._unprofiled_pids
+        )
         if command is not None:
             if samples_runtimes:
                 await self.collectors.prepare_runtime_samplers(
@@ -266,7 +269,8 @@ class AttachedSession(LiveSession):
         return title, (self._command.target,)
 
     def _find_selected_processes(self) -> tuple[str, tuple[Target, ...]]:
-        targets, self._strangers = select_targets(self.config, self._warnings.append)
+        selected = select_targets(self.config, self._warnings.append)
+        targets, self._strangers, self._unprofiled_pids = selected
         return _title([each for each in targets if not each.is_prior_child]), targets
 
     @property

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container
 from itertools import islice
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -28,13 +29,18 @@ def selection(config: Config) -> ProcessSelection:
     )
 
 
-def select_targets(
-    config: Config, warn: Callable[[str], None]
-) -> tuple[tuple[Target, ...], Container[int]]:
-    """Return the processes with their children, and the PIDs of other users' children.
+class SelectedTargets(NamedTuple):
+    """The processes of a run, at its start."""
 
-    Raises AttachError.
-    """
+    targets: tuple[Target, ...]
+    strangers: Container[int]
+    """The children that belong to other users."""
+    unprofiled_pids: tuple[int, ...]
+    """Those beyond the limit of targets. Their requests are still counted."""
+
+
+def select_targets(config: Config, warn: Callable[[str], None]) -> SelectedTargets:
+    """Return the processes with their children. Raises AttachError."""
     criteria = selection(config)
     matches = find(criteria)
     selected = resolve(matches.pids)
@@ -49,8 +55,12 @@ def select_targets(
 
     if matches.warning:
         warn(matches.warning)
+    family = list(matches.beyond_limit)
     if len(found) > room:
         count = len(descendants(*matches.pids))
         warn(f"Only {room} of {count:,} child processes are profiled.")
+        all_children = descendants(*matches.pids, *matches.beyond_limit)
+        family += (pid for pid in all_children if pid not in strangers)
     prior_children = (replace(child, is_prior_child=True) for child in found[:room])
-    return (*selected, *prior_children), strangers
+    targets = *selected, *prior_children
+    return SelectedTargets(targets, strangers, tuple(set(family) - {each.pid for each in targets}))

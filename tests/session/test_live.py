@@ -36,7 +36,8 @@ from kvtop.session.live import AttachedSession
 from kvtop.session.supervisor import SupervisorProcess
 from kvtop.workload.supervisor.protocol import Kill, Pause, Restart, Resume
 from tests.collectors.helpers import needs_perf, processes, until
-from tests.environment import needs_perf_jit
+from tests.collectors.requests.live import get, serving
+from tests.environment import needs_bpf, needs_perf_jit
 from tests.factories.run import make_state
 from tests.factories.session import config
 from tests.faults.helpers import attached, started
@@ -125,6 +126,25 @@ async def test_a_warning_counts_the_processes_beyond_the_target_limit(tmp_path: 
             (text,) = (line.text for line in session.state.logs.items if line.source == "targets")
             assert text.startswith("66 processes match, of which 64 are profiled. ")
             assert text.endswith(" child processes are profiled.") and "Only 0 of " in text
+
+
+@pytest.mark.e2e
+@needs_bpf
+@pytest.mark.usefixtures("no_perf")
+async def test_the_requests_of_a_worker_beyond_the_target_limit_are_counted(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("kvtop.session.live.MAX_TARGETS", 1)
+    with serving() as worker:
+        async with started(make_session(config("--attach", str(os.getpid())))) as session:
+
+            def send_and_check() -> bool:
+                worker.exchange(get("/"))
+                return any(served.routes for served in session.state.served.items)
+
+            await until(send_and_check)
+
+            assert worker.pid not in {target.pid for target in session.state.targets.values()}
 
 
 @pytest.mark.e2e

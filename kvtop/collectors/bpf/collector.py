@@ -47,17 +47,20 @@ class BpfCollector(StatusReporter):
         load: Callable[[], Tracer] = Tracer,
         launcher: int = 0,
         may_lower_rates: bool = False,
+        unprofiled_pids: Sequence[int] = (),
     ) -> None:
         """Follow calls to local servers for ``max_hops``. With None, no request is measured.
 
         ``profile_upstreams`` is told the PIDs of the servers that slow requests wait for. The
         process ``launcher`` is not traced, but its children are, and the program that it executes.
         With ``may_lower_rates``, fewer of a busy server's requests are reported after the start.
+        ``unprofiled_pids`` are traced like the targets.
         """
         self.settled = asyncio.Event()
         """Set once tracing has begun, or has turned out to be impossible."""
         self.quiet_tids = frozenset[int]()
         self._pids: tuple[int, ...] = ()
+        self._unprofiled_pids = unprofiled_pids
         self._max_hops = max_hops
         self._profile_upstreams = profile_upstreams
         self._load = load
@@ -125,7 +128,9 @@ class BpfCollector(StatusReporter):
         if self._is_long_run:
             session.reduce_overhead()
         session.quiet_tids = self.quiet_tids
-        seconds = await self._call(lambda: session.begin_interval(self._pids))
+        # The kernel remembers them until they exit. By a restart, their PIDs may have been reused.
+        pids, self._unprofiled_pids = (*self._pids, *self._unprofiled_pids), ()
+        seconds = await self._call(lambda: session.begin_interval(pids))
         self.settled.set()
         while seconds:
             await asyncio.sleep(seconds)

@@ -82,6 +82,8 @@ class SelectedProcesses(Struct, frozen=True):
 
     pids: tuple[int, ...]
     warning: str = ""
+    beyond_limit: tuple[int, ...] = ()
+    """Those that match too, but exceed `MAX_TARGETS`."""
 
 
 def find(selection: ProcessSelection) -> SelectedProcesses:
@@ -97,11 +99,10 @@ def find(selection: ProcessSelection) -> SelectedProcesses:
             notes.append(f"{excluded:,} processes of {rule} belong to other users.")
         pids_in_order |= dict.fromkeys(permitted)
     pids = tuple(pids_in_order)
-    if len(pids) > MAX_TARGETS and len(pids) > len(selection.pids):
-        limit = max(MAX_TARGETS, len(selection.pids))
+    limit = max(MAX_TARGETS, len(selection.pids))
+    if len(pids) > limit:
         notes.append(f"{len(pids):,} processes match, of which {limit} are profiled.")
-        pids = pids[:limit]
-    return SelectedProcesses(pids, " ".join(notes))
+    return SelectedProcesses(pids[:limit], " ".join(notes), pids[limit:])
 
 
 def _other_users_message(rule: str, pids: Sequence[int]) -> str:

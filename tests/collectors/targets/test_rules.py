@@ -147,6 +147,7 @@ def test_too_many_matches_are_capped_with_a_note(tmp_path: Path) -> None:
         make_process(tmp_path, pid, 1, "worker")
     selected = on_machine({"/proc": tmp_path}, lambda: find(ProcessSelection(name="worker")))
     assert selected.pids == tuple(range(10, 10 + MAX_TARGETS))
+    assert selected.beyond_limit == tuple(range(10 + MAX_TARGETS, 13 + MAX_TARGETS))
     assert selected.warning == "67 processes match, of which 64 are profiled."
 
 
