@@ -29,11 +29,11 @@ from kvtop.collectors.perf.events import single_events
 from kvtop.collectors.perf.pipe import HARDWARE
 from kvtop.collectors.perf.stream import open_pipe
 from kvtop.collectors.proc.counters import EVENTS as PROC_EVENTS
-from kvtop.collectors.proc.counters import read_counts
+from kvtop.collectors.proc.counters import read_counts, read_totals
 from kvtop.collectors.quiet import SECONDS_BETWEEN_READINGS
 from kvtop.linux.procfs import EVERY_PID, process_exists, read_stat, started_since
 from kvtop.linux.subprocesses import Child, wait_readable
-from kvtop.model.events import CounterReading, Emit, Event, Health, Target, parse_event
+from kvtop.model.events import CounterReading, Emit, Event, Health, LogLine, Target, parse_event
 from kvtop.util.async_tasks import cancel
 from kvtop.util.sanitize import safe_text
 from kvtop.util.scheduler import Job, seconds_until_tick
@@ -52,6 +52,8 @@ _MAX_EXITED_THREADS = 10
 """/proc forgets the context switches of exited threads, so with more the counts are too low."""
 _MAX_THREADS_FOR_PROC = 200
 """With more threads, reading /proc takes more CPU time than perf stat does."""
+_MAX_THREADS_FOR_PERF = 500
+"""perf holds a descriptor for each thread and event: at this many, 2,000 to 7,500."""
 _RETRY_SECONDS = 5.0
 _LONGEST_PROC_INTERVAL = 5.0
 
@@ -327,6 +329,7 @@ class PerfStat(StatusReporter):
             await asyncio.sleep(self._delay_until - time.monotonic())
             await self._count_in_proc(counted, emit)
         while process_exists(pid):
+            await self._count_totals(counted, emit)
             pids: tuple[int, ...] = (pid,)
             if reads_proc:
                 # perf follows only new children, so list those that started while /proc was read.
@@ -368,6 +371,21 @@ class PerfStat(StatusReporter):
             exited_threads += len(before.threads.keys() - counts.threads.keys())
             counted_at, spacing, before = now, now - counted_at, counts
 
+    async def _count_totals(self, counted: _Counted, emit: Emit) -> None:
+        """Count what needs no look at each thread, for as long as perf would have too many."""
+        if not set(self.events) <= set(default_events()):
+            return  # The user has asked for an event.
+        counted_at, before = 0.0, None
+        while (stat := read_stat(counted.pid)) and stat.threads > _MAX_THREADS_FOR_PERF:
+            now, counts = time.monotonic(), read_totals(counted.pid)
+            if counts is not None and before is not None and counted_at >= self._delay_until:
+                self._emit_increments(counted.label, counts.since(before), now, counted_at, emit)
+            elif not counted_at:
+                text = f"over {_MAX_THREADS_FOR_PERF} threads: only its own CPU time and faults"
+                emit(LogLine(now, counted.label, "info", f"{text} are counted"))
+            counted_at, before = now, counts
+            await asyncio.sleep(seconds_until_tick(self.interval))
+
     async def _wait_for_turn(self, pid: int, deadline: float) -> None:
         """If not all targets can be read in each interval, take turns, so that their sum moves."""
         while True:
@@ -382,9 +400,10 @@ class PerfStat(StatusReporter):
         self, label: str, increments: Mapping[str, float], now: float, since: float, emit: Emit
     ) -> None:
         self._report(emit, Health.OK)
-        for event in self.events:
+        for event in single_events(",".join(self.events)):
             value, unit = increments.get(event), "msec" if "-clock" in event else ""
-            emit(CounterReading(now, now - since, label, event, value, unit, event in increments))
+            is_supported = event in PROC_EVENTS or not self.uses_proc
+            emit(CounterReading(now, now - since, label, event, value, unit, is_supported))
 
     async def _count(self, counted: _Counted, pids: tuple[int, ...], emit: Emit) -> str:
         """Run perf until it exits, and return why it did. Raises FileNotFoundError without perf."""

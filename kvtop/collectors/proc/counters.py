@@ -9,6 +9,7 @@ import time
 from collections.abc import Mapping
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.linux.procfs import proc_bytes, process_exists, threads_of
 
@@ -26,7 +27,7 @@ class Counts(Struct, frozen=True):
     children_faults: int
     """Page faults of the children that it has reaped."""
     threads: Mapping[int, tuple[int, int]]
-    """The CPU migrations and context switches of each live thread."""
+    """The CPU migrations and context switches of each live thread, if those were read."""
 
     def since(self, previous: Counts) -> dict[str, float]:
         """Return the increase of each counter, under perf's name for the event."""
@@ -38,16 +39,17 @@ class Counts(Struct, frozen=True):
             total_migrations += migrations - old_migrations
             total_switches += switches - old_switches
         clock = self.clock - previous.clock
-        return {
+        totals = {
             "task-clock": clock,
             "cpu-clock": clock,
-            "context-switches": total_switches,
-            "cpu-migrations": total_migrations,
             "page-faults": self.faults - previous.faults,
         }
+        if not self.threads:
+            return totals
+        return totals | {"context-switches": total_switches, "cpu-migrations": total_migrations}
 
 
-EVENTS = frozenset(Counts(0, 0, 0, {}).since(Counts(0, 0, 0, {})))
+EVENTS = frozenset(("task-clock", "cpu-clock", "page-faults", "context-switches", "cpu-migrations"))
 """The names of the perf events that this module can replace."""
 
 
@@ -60,8 +62,14 @@ def read_counts(pid: int) -> Counts | None:
         switches = _sched_value(sched, b"nr_switches")
         if migrations is not None and switches is not None:
             threads[tid] = migrations, switches
+    totals = read_totals(pid) if threads else None
+    return None if totals is None else replace(totals, threads=threads)
+
+
+def read_totals(pid: int) -> Counts | None:
+    """Return only the counters that the kernel adds up over all threads."""
     columns = proc_bytes(f"{pid}/stat").rpartition(b")")[2].split()
-    if not threads or len(columns) < _FAULT_COLUMNS.stop:
+    if len(columns) < _FAULT_COLUMNS.stop:
         return None
     if not process_exists(pid):
         return None
@@ -70,7 +78,7 @@ def read_counts(pid: int) -> Counts | None:
         clock = time.clock_gettime(cpu_clock_id(pid)) * 1000
     except OSError:
         return None
-    return Counts(clock, minor + major, children_minor + children_major, threads)
+    return Counts(clock, minor + major, children_minor + children_major, {})
 
 
 def cpu_clock_id(pid: int) -> int:

@@ -294,6 +294,24 @@ async def test_children_are_listed_beside_the_event_loop(monkeypatch: pytest.Mon
     assert threading.current_thread() not in threads
 
 
+@pytest.mark.e2e
+@pytest.mark.parametrize(("chosen", "uses_perf"), [((), False), (("minor-faults",), True)])
+async def test_perf_counts_very_many_threads_only_for_a_chosen_event(
+    chosen: tuple[str, ...], uses_perf: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvtop.collectors.perf.stat._MAX_THREADS_FOR_PERF", 0)
+    with processes((sys.executable, "-c", "while True: pass")) as (program,):
+        counted = "task-clock", "context-switches", *chosen
+        stat = PerfStat([Target("node0", program.pid, Role.OTHER)], 0.1, counted)
+        events: list[Event] = []
+        async with running(stat, events.append):
+            await until(lambda: any(each.value for each in of_kind(events, CounterReading)))
+
+            assert bool(stat.child_pids) is uses_perf
+    known = {each.event for each in of_kind(events, CounterReading) if each.value is not None}
+    assert uses_perf or known == {"task-clock"}
+
+
 LATE_PERF = """
 import os, pathlib, sys, time
 pids = sys.argv[sys.argv.index("-p") + 1].split(",") if "-p" in sys.argv else []
