@@ -51,21 +51,22 @@ static __noinline bool carry_over(struct exchange *exchange, struct sock *sk, u3
 	return 1;
 }
 
-// Reports a request that was answered unseen. It ends when it was last known to have no response.
-static __always_inline void end_unseen(struct exchange *request, u64 now, struct settings *config)
+// Reports an exchange that was answered unseen. It ends when it was last known to have no response.
+static __always_inline void end_unseen(struct exchange *exchange, u64 now, struct settings *config)
 {
 	struct counters *counts = only_entry(&counters);
-	u64 uncertainty = now - request->confirmed;
+	u64 uncertainty = now - exchange->confirmed;
 
-	if (!counts || request->type != RECORD_REQUEST || request->hop)
+	if (exchange->confirmed < exchange->completed + MIN_LATENCY_PER_UNCERTAINTY * uncertainty)
 		return;
-	if (request->confirmed < request->completed + MIN_LATENCY_PER_UNCERTAINTY * uncertainty)
-		return;
-	request->responded = request->ended = request->confirmed;
-	request->flags &= ~(OPEN | UNREAD);
-	mark_as_spanning(request);
-	counts->responses++;
-	report_exchange(request, config);
+	exchange->responded = exchange->ended = exchange->confirmed;
+	if (exchange->type == RECORD_CALL)
+		exchange->read = exchange->ended;
+	else if (counts && !exchange->hop)
+		counts->responses++;
+	exchange->flags &= ~(OPEN | UNREAD);
+	mark_as_spanning(exchange);
+	report_exchange(exchange, config);
 }
 
 static long check_exchange(void *map, u64 *socket, struct exchange *exchange, int *unanswered)

@@ -21,7 +21,7 @@ from kvtop.model.events import ThreadObservations
 INTERVAL_SECONDS = 1.0
 FIRST_INTERVAL_SECONDS = 0.05
 """Until the rates are known, the kernel reports every exchange."""
-_SHARE_DECODED_OF_FIRST_INTERVAL = 0.1
+_SHARE_DECODED_OF_FIRST_INTERVAL = 0.25
 """Of the usual limit. That tells the rates, and the flood goes on for as long as it takes."""
 _SECONDS_BETWEEN_CHECKS = 0.25
 """Of the budget. The hooks of a load that has just begun can use up a full one in this time."""

@@ -37,6 +37,8 @@ MAX_ROUTES_OBSERVED = 12
 TYPICAL_PER_ROUTE = 3
 MAX_RATIO_TO_STAND_FOR = 1.5
 """A request that is not much slower than another probably has the same causes."""
+MIN_SHARE_OF_CALL_ACROSS_PAUSE = 0.75
+"""One call that takes this much explains a request, whatever its threads did meanwhile."""
 MAX_CPU_SECONDS_TO_OBSERVE = 0.015
 """Per interval. A request with hundreds of calls takes several milliseconds."""
 SIZE_PER_SECOND = 1500
@@ -93,9 +95,10 @@ class IntervalAnalyzer:
         self._recent.update(reading.slices, reading.slices_in_progress, forget_before)
 
         requests = list(filter(is_front_request, measurable))
-        # What a request did during a pause is unknown, but not what it still waits for.
-        explicable = [each for each in requests if each.is_unanswered or not each.spans_pause]
-        self._long_polls.observe(explicable)
+        # A long poll is told by the moment at which it ends, which a pause may have hidden.
+        self._long_polls.observe(
+            [each for each in requests if each.is_unanswered or not each.spans_pause]
+        )
         stats = ServedRequests(
             time=period.traced_until,
             interval=period.seconds,
@@ -105,7 +108,8 @@ class IntervalAnalyzer:
             lost_records=reading.lost_records,
             renamed_routes=tuple(reading.renamed_routes.items()),
         )
-        observations = self._observe(list(filterfalse(self._is_long_poll, explicable)), period)
+        latencies = filterfalse(self._is_long_poll, requests)
+        observations = self._observe(list(filter(self._is_explicable, latencies)), period)
         return IntervalResult(stats, observations, _upstream_pids(observations))
 
     def counts(self, request: Exchange) -> bool:
@@ -117,6 +121,14 @@ class IntervalAnalyzer:
 
     def _is_long_poll(self, request: Exchange) -> bool:
         return request.label.is_long_poll or self._long_polls.is_long_poll(request)
+
+    def _is_explicable(self, request: Exchange) -> bool:
+        """Return False if it is unknown what a request did during a pause."""
+        if request.is_unanswered or not request.spans_pause:
+            return True
+        calls = *self._index.calls_for(request), self._index.get(request.previous)
+        min_seconds = MIN_SHARE_OF_CALL_ACROSS_PAUSE * request.seconds
+        return any(call is not None and call.seconds >= min_seconds for call in calls)
 
     def _observe(self, requests: Sequence[Exchange], period: Period) -> RequestObservations | None:
         """Take requests until the budget is spent. What they overdraw is repaid later."""

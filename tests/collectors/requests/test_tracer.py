@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
 import shutil
@@ -264,6 +265,28 @@ def test_a_request_that_ends_in_a_pause_counts_if_its_end_is_known(
 
     assert counts(result) == expected
     assert result.observations is None
+
+
+async def test_a_request_that_ends_in_a_pause_is_explained_by_its_call() -> None:
+    with (
+        serving() as upstream,
+        serving(upstream=upstream) as front,
+        tracing(front) as tracer,
+        front.connect() as client,
+    ):
+        client.sendall(get("/call"))
+        read_line(front.process)
+        await until_asleep(front)
+        tracer.pause()
+        await asyncio.sleep(SECONDS_OF_LONG_PAUSE)
+        tracer.check_unanswered()
+        upstream.proceed()
+        client.recv(1)
+        tracer.check_unanswered()
+        tracer.resume()
+        stages = stages_of(analyze(tracer))
+
+    assert {hop.request for stage in stages for hop in stage.hops} == {"GET /sleep"}
 
 
 @pytest.mark.parametrize("use_socket_hooks", [SOCKET_HOOKS, SYSCALL_HOOKS])
