@@ -73,6 +73,10 @@ MAX_MOSTLY_IDLE_SHARE = 0.15
 """Below this there are so few samples that the hottest library function changes all the time."""
 MIN_SAMPLES_OF_LIGHT_WORK = 100
 """Unless it has this many, over a longer time."""
+MIN_CORES_OF_SPREAD_WORK = 0.05
+"""The timers of a runtime or of an idle pool use less."""
+MIN_THREADS_OF_SPREAD_WORK = 5
+"""If all threads use this many times as much as the busiest, its share hides most of the work."""
 MAX_UNOBSERVED_SHARE = 0.5
 """A program is not called idle if more of one thread's time is unknown."""
 MIN_SAMPLES_OF_BRIEF_CHILDREN = 5
@@ -84,6 +88,7 @@ def summarize(snapshot: Snapshot, cause: Cause | None) -> Draft:
     # A mean would let idle threads and processes hide the one that works.
     busy_share = busiest_thread_share(snapshot.program, snapshot.breakdown.active)
     statement = _statement(snapshot, cause, busy_share) if cause else None
+    is_idle = busy_share < MAX_IDLE_SHARE and not _is_spread_thin(snapshot, busy_share)
     return (
         _of_other_event(snapshot)
         or _awaiting_result(snapshot, busy_share)
@@ -92,7 +97,7 @@ def summarize(snapshot: Snapshot, cause: Cause | None) -> Draft:
         or _serving(snapshot, statement)
         or _brief_children(snapshot)
         or _unobserved(snapshot, busy_share)
-        or (_idle(snapshot, watched_seconds(snapshot)) if busy_share < MAX_IDLE_SHARE else None)
+        or (_idle(snapshot, watched_seconds(snapshot)) if is_idle else None)
         or (None if statement else _at_rest(snapshot, busy_share))
         or _busy(snapshot, busy_share, statement)
     )
@@ -149,6 +154,18 @@ def _summary(
     return Finding(rule_id, Kind.SUMMARY, Severity.INFO, headline, detail, advice, function, view)
 
 
+def _is_spread_thin(snapshot: Snapshot, busy_share: float) -> bool:
+    """Return whether each thread is mostly idle, but together they are not."""
+    min_cores = max(MIN_CORES_OF_SPREAD_WORK, MIN_THREADS_OF_SPREAD_WORK * busy_share)
+    return busy_share < MAX_MOSTLY_IDLE_SHARE and snapshot.program.cpu_cores >= min_cores
+
+
+def _how_busy(snapshot: Snapshot, busy_share: float) -> str:
+    if _is_spread_thin(snapshot, busy_share):
+        return f"CPU {snapshot.program.cpu_cores:.0%}, spread over many threads"
+    return f"Busy {percent(busy_share)}"
+
+
 def _statement(snapshot: Snapshot, cause: Cause, busy_share: float) -> Statement | None:
     """Say where most of the work is, unless too little of it was sampled."""
     if busy_share < MAX_MOSTLY_IDLE_SHARE:
@@ -196,6 +213,8 @@ def _sleeping(snapshot: Snapshot, busy_share: float) -> Draft | None:
     """Name the application's function that sleeps between rounds of work."""
     if snapshot.program.is_server:
         return None  # A server's sleeping threads are housekeeping.
+    if _is_spread_thin(snapshot, busy_share):
+        return None
     idle = (piece for piece in snapshot.breakdown.slices if piece.state is ThreadState.IDLE)
     sleeps = [
         piece for piece in idle if piece.is_sleep and piece.traits.origin >= CodeOrigin.ENTRY_POINT
@@ -223,7 +242,7 @@ def _requests_unknown(snapshot: Snapshot, busy_share: float) -> Draft | None:
         advice = "look up their latency in the server's access log or traces"
     else:
         return None
-    headline = f"Busy {percent(busy_share)}; request latency is {latency}"
+    headline = f"{_how_busy(snapshot, busy_share)}; request latency is {latency}"
     return Draft(_summary(REQUESTS_UNKNOWN, headline, detail, advice, View.WALL_CLOCK))
 
 
@@ -375,7 +394,7 @@ def _whole_seconds(seconds: float) -> str:
 
 def _busy(snapshot: Snapshot, busy_share: float, statement: Statement | None) -> Draft:
     active = snapshot.breakdown.active
-    busy = plain = f"Busy {percent(busy_share)}"
+    busy = plain = _how_busy(snapshot, busy_share)
     computes = statement is None or statement.wait.state is ThreadState.ON_CPU
     if main_state(active) is ThreadState.RUNNABLE:
         busy += ", mostly waiting for a CPU"

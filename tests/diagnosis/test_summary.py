@@ -151,6 +151,16 @@ def test_a_program_that_sleeps_is_summarized_by_its_sleep() -> None:
     )
 
 
+@pytest.mark.parametrize(
+    ("cores", "headline"), [(0.04, "Idle 100%"), (0.19, "CPU 19%, spread over many threads")]
+)
+def test_many_threads_that_each_work_a_little_are_not_idle(cores: float, headline: str) -> None:
+    scenario = Scenario().process(*[SLEEPING] * 100, cpu=cores / 100)
+    for thread in range(100):
+        scenario.wall_samples(20, app("poll"), tid=PID + thread)
+    assert scenario.summary.headline.startswith(headline)
+
+
 def test_the_work_between_sleeps_does_not_count_as_sleep() -> None:
     assert sleeping_poller(cpu=0.2).cpu_samples(90, app("mix", 6)).headline.startswith("Idle 80%")
 
