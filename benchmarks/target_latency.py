@@ -1,11 +1,10 @@
-"""Measures what kvtop's dashboard costs the server that it watches: latency and throughput.
+"""Measures how much latency kvtop's dashboard adds to a lightly loaded server.
 
     python -m benchmarks.target_latency [--rounds 3] [--start-seconds 10] [--seconds 4]
 
-For the latency, a client sends 500 GETs per second to redis on a fixed schedule, and counts each
-from the time when it was due. For the throughput, redis-benchmark saturates redis, so that two
-cores leave none for kvtop. Each round starts a new kvtop, and measures without it before and after,
-so that a drift in the machine's speed cancels out. Run it as root on an idle machine.
+A client sends 500 GETs per second to redis on a fixed schedule, and counts each from the time when
+it was due. Each round measures without kvtop, and then starts a new one. Run it as root on an idle
+machine.
 """
 
 from __future__ import annotations
@@ -14,30 +13,26 @@ import argparse
 import socket
 import time
 from collections.abc import Callable, Iterator
-from statistics import fmean, median, quantiles
+from statistics import median, quantiles
 from typing import NamedTuple
 
 from benchmarks.tables import Line, show
-from benchmarks.targets import RedisServer, redis_server, running, saturating_load
+from benchmarks.targets import RedisServer, redis_server
 from benchmarks.terminal_run import KVTOP, TerminalRun, compile_kvtop
 
 REQUESTS_PER_SECOND = 500
 REQUEST = b"*2\r\n$3\r\nGET\r\n$6\r\nabsent\r\n"
-RAMP_SECONDS = 0.7
-"""How long redis-benchmark runs before its requests count, so that all clients have connected."""
 
 Wait = Callable[[float], None]
 """Lets some seconds pass. While kvtop runs, its output has to be read meanwhile."""
 
 
 class Turns(NamedTuple):
-    """The results of one round: latencies in milliseconds, and throughputs in requests/s."""
+    """The results of one round, in milliseconds."""
 
     p99_unwatched: float
     p99_starting: float
     p99_watched: float
-    throughput_unwatched: float
-    throughput_watched: float
 
 
 def measure_p99(server: RedisServer, seconds: float, wait: Wait) -> float:
@@ -54,36 +49,19 @@ def measure_p99(server: RedisServer, seconds: float, wait: Wait) -> float:
     return quantiles(latencies, n=100)[-1]
 
 
-def measure_throughput(server: RedisServer, seconds: float, wait: Wait) -> float:
-    """Return the requests per second of the saturated server, by its own count."""
-
-    def served() -> int:
-        return server.client.info("stats")["total_commands_processed"]
-
-    with running(saturating_load(server)):
-        wait(RAMP_SECONDS)
-        before, started_at = served(), time.monotonic()
-        wait(seconds)
-        return (served() - before) / (time.monotonic() - started_at)
-
-
 def run_round(server: RedisServer, start_seconds: float, seconds: float) -> Turns:
-    """Measure without kvtop, with it, and without it again."""
-    throughput_before = measure_throughput(server, seconds / 2, time.sleep)
+    """Measure without kvtop, and with it."""
     p99_unwatched = measure_p99(server, seconds, time.sleep)
     with TerminalRun([*KVTOP, str(server.pid)]) as kvtop:
         p99_starting = measure_p99(server, start_seconds, kvtop.read)
         p99_watched = measure_p99(server, seconds, kvtop.read)
-        throughput_watched = measure_throughput(server, seconds, kvtop.read)
         kvtop.wait_for("GET")  # It has really measured the requests.
-    throughput_after = measure_throughput(server, seconds / 2, time.sleep)
-    throughput_unwatched = fmean((throughput_before, throughput_after))
-    return Turns(p99_unwatched, p99_starting, p99_watched, throughput_unwatched, throughput_watched)
+    return Turns(p99_unwatched, p99_starting, p99_watched)
 
 
 def summarize(rounds: list[Turns], start_seconds: float) -> Iterator[Line]:
     """Yield the medians over the rounds, and the range of the changes."""
-    p99_unwatched, p99_starting, p99_watched, unwatched, watched = zip(*rounds, strict=True)
+    p99_unwatched, p99_starting, p99_watched = zip(*rounds, strict=True)
     phases = {f"in kvtop's first {start_seconds:g} s": p99_starting, "afterwards": p99_watched}
     for phase, p99 in phases.items():
         added = [ours - plain for ours, plain in zip(p99, p99_unwatched, strict=True)]
@@ -94,14 +72,6 @@ def summarize(rounds: list[Turns], start_seconds: float) -> Iterator[Line]:
             "change": f"{median(added):+.2f} ms",
             "range": f"{min(added):+.2f} to {max(added):+.2f} ms",
         }
-    kept = [ours / plain for ours, plain in zip(watched, unwatched, strict=True)]
-    yield {
-        "redis": f"throughput when saturated, after kvtop's first {start_seconds:g} s",
-        "without_kvtop": f"{median(unwatched):,.0f}/s",
-        "with_kvtop": f"{median(watched):,.0f}/s",
-        "change": f"{median(kept):.2f}×",
-        "range": f"{min(kept):.2f} to {max(kept):.2f}×",
-    }
 
 
 def main() -> None:

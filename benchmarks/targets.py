@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import resource
 import signal
 import subprocess
 import tempfile
@@ -26,6 +27,12 @@ class RedisServer(NamedTuple):
     client: redis.Redis
 
 
+def allow_many_descriptors() -> None:
+    """Raise the limit on open files, for this process and those that it starts."""
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
+
+
 @contextmanager
 def running(command: Sequence[str]) -> Iterator[int]:
     """Run a program within the block and yield its PID. Its children end with it."""
@@ -45,7 +52,7 @@ def redis_server() -> Iterator[RedisServer]:
     command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", ""]
     with (
         tempfile.TemporaryDirectory() as directory,
-        running([*command, "--dir", directory]) as pid,
+        running([*command, "--tcp-backlog", "4096", "--dir", directory]) as pid,
         redis.Redis("127.0.0.1", port) as client,
     ):
         _wait_for_answer(client)

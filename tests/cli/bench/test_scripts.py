@@ -43,6 +43,7 @@ INVOCATIONS = [
     Invocation("first_data", "--rounds 1", PERF),
     Invocation("first_paint", "--stacks 100 --rounds 1"),
     Invocation("fleet", "--hosts 3 --minutes 2 --stacks 100 --rounds 1", CLICKHOUSE),
+    Invocation("large_hosts", "--settle 3 --seconds 1", (*PERF, "cc", "nginx"), needs_root=True),
     Invocation("machine_screen", "--processes 10 --presses 1 --settle 1", PERF),
     Invocation("memory_growth", "--minutes 1", PERF),
     Invocation("micro", "--list"),
@@ -65,6 +66,13 @@ INVOCATIONS = [
     Invocation(
         "target_latency",
         "--rounds 1 --start-seconds 4 --seconds 1",
+        PERF + REDIS,
+        traces_requests=True,
+        needs_free_cpu=True,
+    ),
+    Invocation(
+        "target_throughput",
+        "--rounds 1 --start-seconds 4 --seconds 1 50",
         PERF + REDIS,
         traces_requests=True,
         needs_free_cpu=True,
