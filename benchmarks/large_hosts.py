@@ -3,7 +3,8 @@
     python -m benchmarks.large_hosts [--settle 10] [--seconds 7] [SCENARIO ...]
 
 ``workers`` is nginx with 100 workers, and ``threads`` a program whose 2,000 threads each work a
-little. perf top watches the same target at the same time. Run it as root on an idle machine.
+little. ``cores`` imitates 64 busy cores by one, on which kvtop starts at 64 times its frequency.
+perf top watches the same target at the same time. Run it as root on an idle machine.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
@@ -64,6 +65,16 @@ int main(void) {
     pause();
 }
 """
+KVTOP_ON_64_CORES = """
+import runpy
+from kvtop.collectors.perf.record import PerfRecord
+configure = PerfRecord.__init__
+def faster(self, table, pids, frequency, *others, **options):
+    configure(self, table, pids, 64 * frequency, *others, **options)
+PerfRecord.__init__ = faster
+runpy.run_module("kvtop", run_name="__main__")
+"""
+SPIN_SOURCE = "void spin(void) { for (;;); }\nint main(void) { spin(); }\n"
 
 
 class Load(NamedTuple):
@@ -71,6 +82,7 @@ class Load(NamedTuple):
 
     pid: int
     description: str
+    kvtop: Sequence[str] = KVTOP
 
 
 @contextmanager
@@ -95,7 +107,16 @@ def many_threads(directory: Path) -> Iterator[Load]:
         yield Load(pid, f"{THREADS:,} threads, 20% CPU")
 
 
-SCENARIOS = {"workers": many_workers, "threads": many_threads}
+@contextmanager
+def many_cores(directory: Path) -> Iterator[Load]:
+    """Run one busy thread, which yields as many samples as 64 would."""
+    (directory / "spin.c").write_text(SPIN_SOURCE)
+    subprocess.run(["cc", "-g", "-o", "spin", "spin.c"], cwd=directory, check=True)
+    with running([str(directory / "spin")]) as pid:
+        yield Load(pid, "the samples of 64 busy cores", [sys.executable, "-c", KVTOP_ON_64_CORES])
+
+
+SCENARIOS = {"workers": many_workers, "threads": many_threads, "cores": many_cores}
 
 
 def count_descriptors(run: TerminalRun) -> int:
@@ -108,7 +129,7 @@ def measure(scenario: str, settle: float, seconds: float) -> Line:
     with tempfile.TemporaryDirectory() as directory, SCENARIOS[scenario](Path(directory)) as load:
         pids = ",".join(map(str, (load.pid, *descendants(load.pid))))
         with (
-            TerminalRun([*KVTOP, str(load.pid)]) as kvtop,
+            TerminalRun([*load.kvtop, str(load.pid)]) as kvtop,
             TerminalRun(["perf", "top", "-p", pids]) as perf,
         ):
             read_all([kvtop, perf], settle)
