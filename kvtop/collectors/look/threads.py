@@ -175,7 +175,7 @@ class ProcessThreads:
 
     def _read(self, thread: Thread) -> None:
         """Read a thread. Raises InconsistentReadError unless that gave a stack for its state."""
-        counters, copy = thread.counters(), thread.take_copy()
+        copy = thread.take_copy()
         call = None if copy else read_blocked_call(self.pid, thread.tid)
         if call is not None and not call.stack_pointer:
             return  # It is a zombie.
@@ -184,10 +184,9 @@ class ProcessThreads:
             answer = self._ask(AskStack(self.pid, thread.inner_tid, call, copy))
         native = None if answer.stack else self._unwind(thread, call or copy)
         thread.wait = self._classifier.classify(self.pid, thread.tid, call) if call else RUNNING
-        if call is not None:
-            has_moved = thread.counters() != counters
-        else:
-            has_moved = copy is None and read_blocked_call(self.pid, thread.tid) is not None
+        # Being in the same call again is enough. Otherwise a thread whose waits are short would
+        # be retried until it happens to run.
+        has_moved = copy is None and read_blocked_call(self.pid, thread.tid) != call
         if not answer.is_inconsistent and not answer.stack and native is None:
             thread.request_copy()
             raise InconsistentReadError
