@@ -412,6 +412,8 @@ class PerfRecord(StatusReporter):
                 self._stream.finish()
 
     def _deliver(self, mappings: LostMappings, emit: Emit, samples: list[StackSample]) -> None:
+        if samples:  # A perf that cannot keep up never gets to acknowledge a command.
+            self.attached.set()
         if waits := self.callchains.take_named():
             emit(WaitBatch(waits))
         if self.options.pids == (EVERY_PID,):

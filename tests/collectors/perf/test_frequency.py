@@ -1,9 +1,11 @@
 """perf's frequency follows the busy cores."""
 
+import asyncio
 from math import inf
 
 import pytest
 
+from kvtop.collectors.perf.control import Control
 from kvtop.collectors.perf.frequency import MAX_SAMPLES_PER_SECOND, FrequencyChoice
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.model.events import PipelineStats, SampleBatch
@@ -46,11 +48,18 @@ def test_a_load_in_bursts_does_not_restart_perf() -> None:
 
 @pytest.mark.e2e
 @needs_perf
-async def test_perf_goes_on_at_the_lower_frequency() -> None:
+async def test_a_perf_that_is_too_busy_to_answer_goes_on_at_a_lower_frequency(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(Control, "run", lambda control: asyncio.Event().wait())
     as_if_64_cores, output = 64 * 99, CollectedEvents()
     with processes(SPIN) as (program,):
         record = PerfRecord(
-            output.table, [program.pid], as_if_64_cores, call_graph="fp", may_lower_frequency=True
+            output.table,
+            [program.pid],
+            as_if_64_cores,
+            call_graph="dwarf",
+            may_lower_frequency=True,
         )
 
         def has_slower_samples() -> bool:
