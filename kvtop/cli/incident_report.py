@@ -7,6 +7,7 @@ need a gigabyte. In a child, that costs the report and not the recorder.
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import os
 import pickle
 import resource
@@ -34,6 +35,8 @@ _NO_FLAMEGRAPHS = "The flamegraphs need too much memory. To get them, use kvtop 
 async def write_report(recording: Path, title: str, diagnosis: Diagnosis | None) -> Path:
     """Write the report next to its recording. Raises UsageError with the reason, or OSError."""
     report = recording.with_suffix(".html")
+    if diagnosis is not None:  # That function holds the whole run, and only a screen calls it.
+        diagnosis = dataclasses.replace(diagnosis, requests=tuple)
     with os.fdopen(memfd_create("report"), "w+b") as request:
         pickle.dump((MAX_HEAP_MB, recording, report, title, diagnosis), request)
         request.seek(0)
