@@ -246,5 +246,8 @@ class Diagnosis:
 
     @property
     def shown(self) -> tuple[Finding, ...]:
-        """The problems, or else the summary."""
+        """The problems, or else the summary. A command's outline is shown in any case."""
+        lacks_outline = not any(finding.outline for finding in self.findings)
+        if self.account is not None and self.summary and self.summary.outline and lacks_outline:
+            return *self.findings, self.summary
         return self.findings or ((self.summary,) if self.summary else ())

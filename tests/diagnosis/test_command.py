@@ -1,5 +1,7 @@
 """The account of a command's run time, and the findings that follow from it."""
 
+import dataclasses
+
 import pytest
 from msgspec.structs import replace
 
@@ -335,3 +337,9 @@ def test_kvtop_takes_the_blame_only_for_its_share_of_a_delay(own: float, others:
     run = CommandRun("app").waits(3, KernelState.RUNNABLE).runs(1, WORK)
     run.kvtop_seconds, run.seconds_of_others = own, others
     assert run.parts() == {"waiting for a CPU": 2, BY_KVTOP: 1, WORK_ROW: 1}
+
+
+def test_a_finding_about_something_else_does_not_hide_where_the_time_went() -> None:
+    diagnosis = suite().diagnose()
+    about_host = replace(diagnosis.findings[0], headline="Host CPUs are saturated", outline=())
+    assert diagnosis.summary in dataclasses.replace(diagnosis, findings=(about_host,)).shown
