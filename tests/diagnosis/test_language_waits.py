@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from kvtop.analysis.wall_time.stack_traits import inspect_stack
+from kvtop.analysis.wall_time.thread_state import waits_for_mutex
 from kvtop.model.events import KernelState, ThreadState
 from kvtop.model.profile.frames import Frame, managed_frame
 from tests.diagnosis.scenario import SERVER, Scenario
@@ -114,3 +116,8 @@ def test_a_java_lambda_that_sleeps_is_judged_by_its_real_caller(
         java("Thread.sleep", "java/lang"),
     )
     assert state_of(KernelState.FUTEX_TIMED, *stack) is state
+
+
+def test_a_lasting_wait_for_a_ruby_mutex_is_no_wait_for_work() -> None:
+    stack = inspect_stack([SHOP, ruby("Thread::Mutex#synchronize")], lambda frame: None)
+    assert waits_for_mutex(stack)

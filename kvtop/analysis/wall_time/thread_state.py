@@ -61,7 +61,8 @@ def is_dormant(thread: ThreadTotals) -> bool:
 def waits_for_mutex(stack: StackTraits) -> bool:
     """Return False for a condition or a semaphore, on which a thread may also wait for work."""
     is_bare_lock = stack.hides_builtins and not stack.blocks_in
-    return stack.blocks_in == LOCK_WAITS or is_bare_lock
+    states = tuple(each for each in stack.blocks_in if each not in _POLLS)  # Ruby may poll in one.
+    return states == LOCK_WAITS or is_bare_lock
 
 
 def _may_be_standing_by(
