@@ -1,20 +1,23 @@
 """The one budget of the hooks. Every process on the machine pays for them, watched or not.
 
 It is a token bucket of CPU time. The hooks stay attached until it is empty, which is a *look*, and
-are then detached for a *pause*. A longer look is paid for in advance, by a longer pause.
+are then detached for a *pause*. The next look spends what the pause has saved up.
 """
 
 from __future__ import annotations
 
+import random
 from math import inf
 
 CPU_SHARE = 0.012
 """Of the CPU on which the hooks take the most. A saturated server loses up to twice that, because
 they also run in its clients and displace its data from the caches."""
 BURST_SECONDS = 0.06
-"""The CPU time that can be saved up. It takes five seconds, which a live view can wait for."""
-MIN_PAUSE_SECONDS = 0.9
-"""With its look, that is about a second. Attaching interrupts every CPU, so it must be rare."""
+"""The CPU time that can be saved up. It pays for a long first look at a new load."""
+MIN_PAUSE_SECONDS = 0.5
+"""Attaching interrupts every CPU, so it must be rare."""
+MAX_PAUSE_SECONDS = 2.0
+"""A live view stands still for this long, and a load may have ended at any time in it."""
 CPU_SHARE_OF_FRAMES = 0.1
 """What kvtop may use instead for HTTP/2, whose frames cannot be sampled. It delays no request."""
 
@@ -50,11 +53,13 @@ class HookBudget:
         excess = self._cost_per_second - CPU_SHARE
         return balance / excess if excess > 0 else inf
 
-    def pause_seconds(self, wanted_look_seconds: float) -> float:
-        """Return the pause that pays for a look, or for as much of it as can be saved up."""
-        price = wanted_look_seconds * (self._cost_per_second - CPU_SHARE)
-        needed = min(BURST_SECONDS, max(price, CPU_SHARE * MIN_PAUSE_SECONDS))
-        return max(MIN_PAUSE_SECONDS, (needed - self._balance) / CPU_SHARE)
+    def draw_pause_seconds(self) -> float:
+        """Return the length of a pause, which also repays any overdraft.
+
+        It is random, because looks at a fixed period can miss every request of a periodic client.
+        """
+        overdraft = max(0.0, -self._balance)
+        return overdraft / CPU_SHARE + random.uniform(MIN_PAUSE_SECONDS, MAX_PAUSE_SECONDS)
 
     def _add(self, seconds: float) -> None:
         # Only a suspended kvtop runs up more debt. It must not be blind for hours afterward.

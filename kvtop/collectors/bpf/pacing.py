@@ -7,9 +7,6 @@ from collections.abc import Sequence
 from kvtop.collectors.bpf.tracer import TracerReading, TracerSettings
 from kvtop.collectors.requests.records import Exchange
 
-LOOK_TIME_PER_LATENCY = 10
-"""Only a request that lies within one look can be explained. Most of the slow ones should."""
-_SHARE_ABOVE_P99 = 0.01
 EXCHANGES_PER_SECOND = 600
 """The limit for each kind. Over a few seconds it gives a p50 to within 3%, and all slow ones."""
 SAMPLED_EXCHANGES_PER_SECOND = 1000
@@ -20,18 +17,6 @@ STEADY_SHARE_OF_RATES = 0.25
 MIN_SLICE_SECONDS, MAX_SLICE_SECONDS = 0.001, 0.064
 _MIN_KEEP_SECONDS, _MAX_KEEP_SECONDS = 20e-6, 2.0
 _KEEP_STEP = 1.5
-
-
-def wanted_look_seconds(requests: Sequence[Exchange]) -> float:
-    """Return how long tracing should stay on at a time, to explain requests like these."""
-    latency = max((request.seconds for request in requests if request.is_unanswered), default=0.0)
-    slower = _SHARE_ABOVE_P99 * sum(request.weight for request in requests)
-    for request in sorted(requests, key=lambda request: request.seconds, reverse=True):
-        slower -= request.weight
-        if slower < 0:
-            latency = max(latency, request.seconds)
-            break
-    return LOOK_TIME_PER_LATENCY * latency
 
 
 def adjust_sampling(settings: TracerSettings, reading: TracerReading, scale: float) -> None:

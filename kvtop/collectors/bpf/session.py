@@ -28,7 +28,7 @@ _SECONDS_BETWEEN_CHECKS = 0.25
 _MIN_SECONDS_TO_WAIT = 0.02
 """Less is not worth another wake-up, and is too short to measure the hooks' cost."""
 _LATENCY_ERROR_IN_PAUSE = 0.1
-"""A request that ends in a pause seems faster by up to this share. That takes 25 to 45 checks."""
+"""A request that ends in a pause seems faster by up to this share. That takes 20 to 35 checks."""
 _MAX_SECONDS_LOST_BY_PAUSE = 2.5
 """A pause discards what threads have done since their last turn to be listed."""
 
@@ -140,11 +140,10 @@ class TracingSession:
         self._budget.charge_frames(reading.frames_cpu_seconds)
         began, traced_seconds = self._began, now - self._began
         exchanges = filter(pacing.is_front_request, (*reading.exchanges, *reading.unanswered))
-        requests = list(filter(self._analyzer.counts, exchanges))
-        pause = self._budget.pause_seconds(pacing.wanted_look_seconds(requests)) if pauses else 0.0
+        pause = self._budget.draw_pause_seconds() if pauses else 0.0
 
         self._began, self._next_begins = now, now + pause
-        if reading.responses or requests:
+        if reading.responses or any(map(self._analyzer.counts, exchanges)):
             # A program that serves no requests has no calls that are worth following.
             tracer.settings.max_hops = self._max_hops
         next_look = max(FIRST_INTERVAL_SECONDS, self._budget.look_seconds(after_pause=pause))

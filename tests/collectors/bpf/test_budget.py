@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
 from math import inf
+from random import Random
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -21,11 +23,12 @@ class Machine:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.now = 100.0
-        self.looks: list[float] = []
+        self.looks: list[tuple[float, float]] = []
         self._spent = self._taken = self._latency = 0.0
         self.check_unanswered = Mock(return_value=0)
         clock = SimpleNamespace(monotonic=lambda: self.now)
         monkeypatch.setattr("kvtop.collectors.bpf.session.time", clock)
+        monkeypatch.setattr("kvtop.collectors.bpf.budget.random", Random(0))
         self._tracer = Mock(
             Tracer,
             settings=TracerSettings(),
@@ -60,7 +63,7 @@ class Machine:
     def _read(self, pauses: bool, **_: object) -> TracerReading:
         if pauses:
             self._tracer.is_paused = True
-            self.looks.append(self.now - self._tracer.since)
+            self.looks.append((self._tracer.since, self.now))
         return TracerReading([request(self.now - self._latency, self.now)])
 
     def _take_hook_seconds(self) -> float:
@@ -71,6 +74,12 @@ class Machine:
 @pytest.fixture
 def machine(monkeypatch: pytest.MonkeyPatch) -> Machine:
     return Machine(monkeypatch)
+
+
+@pytest.fixture
+def equal_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(budget, "MIN_PAUSE_SECONDS", 0.9)
+    monkeypatch.setattr(budget, "MAX_PAUSE_SECONDS", 0.9)
 
 
 @pytest.mark.parametrize("quiet_seconds", [0, 60])
@@ -92,18 +101,24 @@ def test_cheap_hooks_never_pause(machine: Machine) -> None:
     assert machine.looks == []
 
 
-def test_fast_requests_get_a_look_every_second(machine: Machine) -> None:
-    machine.run(60, cost_per_second=10 * CPU_SHARE)
+@pytest.mark.parametrize("latency", [0.001, 0.3, 30])
+def test_a_pause_is_short_however_slow_the_requests_are(machine: Machine, latency: float) -> None:
+    machine.run(60, cost_per_second=0.05, latency=latency)
 
-    assert len(machine.looks) == pytest.approx(60, abs=3)
-
-
-def test_slow_requests_get_longer_looks(machine: Machine) -> None:
-    machine.run(60, cost_per_second=0.05, latency=0.15)
-
-    assert machine.looks[-1] == pytest.approx(1.5, abs=0.05)
+    pauses = [began - ended for (_, ended), (began, _) in pairwise(machine.looks)]
+    assert budget.MIN_PAUSE_SECONDS <= min(pauses) <= max(pauses) <= budget.MAX_PAUSE_SECONDS
 
 
+def test_a_periodic_client_cannot_stay_between_the_looks(machine: Machine) -> None:
+    machine.run(120, cost_per_second=4 * CPU_SHARE)
+
+    looks = machine.looks[2:]
+    (first, its_end), (second, _) = looks[:2]
+    arrivals = [(its_end + second) / 2 + turn * (second - first) for turn in range(40)]
+    assert any(began < arrival < ended for arrival in arrivals for began, ended in looks)
+
+
+@pytest.mark.usefixtures("equal_pauses")
 @pytest.mark.parametrize(("unanswered", "checks"), [(0, 2), (1, 27)])
 def test_a_pause_polls_only_while_requests_are_in_progress(
     machine: Machine, unanswered: int, checks: int
@@ -115,12 +130,13 @@ def test_a_pause_polls_only_while_requests_are_in_progress(
     assert machine.check_unanswered.call_count / len(machine.looks) == pytest.approx(checks, abs=1)
 
 
+@pytest.mark.usefixtures("equal_pauses")
 def test_an_overdraft_is_repaid() -> None:
     hooks = HookBudget(now=0.0)
 
     hooks.charge(BURST_SECONDS + 3 * CPU_SHARE, now=1.0)
 
-    assert hooks.pause_seconds(0.0) == pytest.approx(2 + budget.MIN_PAUSE_SECONDS)
+    assert hooks.draw_pause_seconds() == pytest.approx(2 + budget.MIN_PAUSE_SECONDS)
 
 
 def test_tracing_resumes_soon_after_kvtop_was_suspended() -> None:
@@ -128,7 +144,7 @@ def test_tracing_resumes_soon_after_kvtop_was_suspended() -> None:
 
     hooks.charge(700.0, now=3600.0)
 
-    assert hooks.pause_seconds(0.0) < 10
+    assert hooks.draw_pause_seconds() < 10
 
 
 @pytest.mark.parametrize(("load", "look"), [(0.9, inf), (1.1, 0.0)])
