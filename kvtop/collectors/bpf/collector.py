@@ -84,11 +84,12 @@ class BpfCollector(StatusReporter):
         self._is_long_run = True
 
     async def flush(self) -> None:
-        """Emit what every thread has done until now."""
+        """Emit what every thread has done until now, and the requests of a look that is over."""
         if self._running is not None:
             session, emit = self._running
             with suppress(OSError):  # `run` reports it.
                 emit(await self._call(session.flush))
+                await self._take_requests(session, emit)
 
     async def run(self, emit: Emit) -> None:
         """Trace until cancelled."""
@@ -135,12 +136,19 @@ class BpfCollector(StatusReporter):
         while seconds:
             await asyncio.sleep(seconds)
             seconds = await self._call(session.continue_interval)
-        observations, requests = await self._call(session.end_interval)
+        observations = await self._call(session.end_interval)
         if observations.intervals or observations.life_events:
             emit(observations)
-        if requests is not None:
-            self._deliver(requests, emit)
         self._warn_of_skipped_events(session, emit)
+        await self._pause(session)
+        await self._take_requests(session, emit)
+        await self._pause(session)
+
+    async def _take_requests(self, session: TracingSession, emit: Emit) -> None:
+        if (requests := await self._call(session.take_requests)) is not None:
+            self._deliver(requests, emit)
+
+    async def _pause(self, session: TracingSession) -> None:
         while seconds := await self._call(session.continue_pause):  # noqa: ASYNC110 (it polls)
             await asyncio.sleep(seconds)
 

@@ -5,9 +5,11 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 
+from msgspec import Struct
+
 from kvtop.collectors.bpf import pacing
 from kvtop.collectors.bpf.budget import HookBudget
-from kvtop.collectors.bpf.tracer import Tracer
+from kvtop.collectors.bpf.tracer import Tracer, TracerReading
 from kvtop.collectors.privacy import Privacy
 from kvtop.collectors.requests.intervals import (
     SIZE_PER_SECOND_OF_LONG_RUN,
@@ -33,11 +35,19 @@ _MAX_SECONDS_LOST_BY_PAUSE = 2.5
 """A pause discards what threads have done since their last turn to be listed."""
 
 
+class _PendingReading(Struct, frozen=True):
+    reading: TracerReading
+    began: float
+    is_first: bool
+    due: float
+    """The middle of the next pause. A load may end in it, so each half goes to the nearer look."""
+
+
 class TracingSession:
     """Call `open`, and then repeat the steps of an interval.
 
-    They are `begin_interval`, `continue_interval`, `end_interval` and `continue_pause`.
-    Methods raise OSError.
+    They are `begin_interval`, `continue_interval`, `end_interval`, `continue_pause`,
+    `take_requests`, and `continue_pause` again. Methods raise OSError.
     """
 
     def __init__(self, max_hops: int, privacy: Privacy) -> None:
@@ -54,6 +64,8 @@ class TracingSession:
         self._watched: frozenset[int] = frozenset()
         self._share_of_rates = 1.0
         self._began = self._next_begins = self._previous_end = 0.0
+        self._counted_until = 0.0
+        self._pending: _PendingReading | None = None
 
     @property
     def _is_first(self) -> bool:
@@ -85,7 +97,8 @@ class TracingSession:
         """Follow the requests in progress. Return the seconds until the next call, or 0 to end."""
         tracer, now = self._tracer, time.monotonic()
         assert tracer is not None
-        rest = max(0.0, self._next_begins - now)
+        until = self._pending.due if self._pending else self._next_begins
+        rest = max(0.0, until - now)
         if not tracer.is_paused or not tracer.check_unanswered():
             return rest
         step = _LATENCY_ERROR_IN_PAUSE * (now - self._previous_end)
@@ -127,8 +140,8 @@ class TracingSession:
         tracer.poll_all_threads()
         return self.threads.observe(tracer.take_thread_records(), time.monotonic())
 
-    def end_interval(self) -> tuple[ThreadObservations, IntervalResult | None]:
-        """Return the interval's events, and pause tracing if the budget is spent."""
+    def end_interval(self) -> ThreadObservations:
+        """Return what the threads have done, and pause tracing if the budget is spent."""
         tracer, now = self._tracer, time.monotonic()
         assert tracer is not None
         # An interval that is shorter than the first would say too little about the rates.
@@ -155,9 +168,18 @@ class TracingSession:
         self.threads.adjust(tracer.settings, len(self.quiet_tids))
         tracer.apply_settings()
 
-        was_first = self._is_first
-        seconds, self._previous_end = now - (self._previous_end or began), now
-        if not tracer.measures_requests:
-            return observations, None
-        result = self._analyzer.analyze(reading, Period(began, now, seconds))
-        return observations, None if was_first else result
+        if tracer.measures_requests:
+            self._pending = _PendingReading(reading, began, self._is_first, due=now + pause / 2)
+        self._previous_end = now
+        return observations
+
+    def take_requests(self) -> IntervalResult | None:
+        """Return the requests of the interval that has ended, unless they have been taken."""
+        pending, self._pending = self._pending, None
+        if pending is None:
+            return None
+        start = pending.began if pending.is_first else self._counted_until
+        end = self._counted_until = min(pending.due, time.monotonic())
+        period = Period(pending.began, self._previous_end, end - start, end - self._previous_end)
+        result = self._analyzer.analyze(pending.reading, period)
+        return None if pending.is_first else result

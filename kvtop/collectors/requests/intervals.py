@@ -51,11 +51,17 @@ MIN_SECONDS_TO_PROFILE_UPSTREAM = 0.01
 
 
 class Period(Struct, frozen=True):
-    """An interval, of which only the first part may have been traced."""
+    """An interval, of which only the part from `began` to `traced_until` was traced."""
 
     began: float
     traced_until: float
     seconds: float
+    seconds_after_look: float = 0.0
+
+    @property
+    def ended(self) -> float:
+        """Where the next one begins."""
+        return self.traced_until + self.seconds_after_look
 
 
 class IntervalResult(Struct, frozen=True):
@@ -100,7 +106,7 @@ class IntervalAnalyzer:
             [each for each in requests if each.is_unanswered or not each.spans_pause]
         )
         stats = ServedRequests(
-            time=period.traced_until,
+            time=period.ended,
             interval=period.seconds,
             traced_seconds=period.traced_until - period.began,
             routes=with_handshakes(count_routes(requests, self._is_long_poll), front),

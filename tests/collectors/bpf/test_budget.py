@@ -15,6 +15,7 @@ from kvtop.collectors.bpf.budget import BURST_SECONDS, CPU_SHARE, HookBudget
 from kvtop.collectors.bpf.session import TracingSession
 from kvtop.collectors.bpf.tracer import ThreadRecords, Tracer, TracerReading, TracerSettings
 from kvtop.collectors.privacy import Privacy
+from kvtop.model.events import ServedRequests
 from tests.collectors.requests.synthetic import request
 
 
@@ -24,6 +25,7 @@ class Machine:
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.now = 100.0
         self.looks: list[tuple[float, float]] = []
+        self.served: list[ServedRequests] = []
         self._spent = self._taken = self._latency = 0.0
         self.check_unanswered = Mock(return_value=0)
         clock = SimpleNamespace(monotonic=lambda: self.now)
@@ -43,12 +45,18 @@ class Machine:
         self._session = TracingSession(0, Privacy(tuple))
         self._session.open(self._tracer, launcher=0)
 
+    def measure_requests(self) -> None:
+        self._tracer.measures_requests = True
+
     def run(self, seconds: float, cost_per_second: float, latency: float = 0.001) -> float:
         """Return the CPU time that the hooks have used beyond their share."""
         began, spent_before, self._latency = self.now, self._spent, latency
         while self.now < began + seconds:
-            while step := self._session.continue_pause():
-                self.now += step
+            self._pause()
+            if result := self._session.take_requests():
+                self.served.append(result.stats)
+            if self._tracer.measures_requests:
+                self._pause()
             step = self._session.begin_interval([])
             while step:
                 self.now += step
@@ -56,6 +64,10 @@ class Machine:
                 step = self._session.continue_interval()
             self._session.end_interval()
         return self._spent - spent_before - CPU_SHARE * (self.now - began)
+
+    def _pause(self) -> None:
+        while step := self._session.continue_pause():
+            self.now += step
 
     def _resume(self, requests: bool) -> None:
         self._tracer.is_paused, self._tracer.since = False, self.now
@@ -116,6 +128,16 @@ def test_a_periodic_client_cannot_stay_between_the_looks(machine: Machine) -> No
     (first, its_end), (second, _) = looks[:2]
     arrivals = [(its_end + second) / 2 + turn * (second - first) for turn in range(40)]
     assert any(began < arrival < ended for arrival in arrivals for began, ended in looks)
+
+
+def test_each_half_of_a_pause_is_extrapolated_from_the_nearer_look(machine: Machine) -> None:
+    machine.measure_requests()
+
+    machine.run(20, cost_per_second=0.2)
+
+    middles = [(ended + began) / 2 for (_, ended), (began, _) in pairwise(machine.looks)]
+    assert [each.time for each in machine.served] == pytest.approx(middles)
+    assert [each.time - each.interval for each in machine.served[1:]] == pytest.approx(middles[:-1])
 
 
 @pytest.mark.usefixtures("equal_pauses")
