@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import random
 import time
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Sequence
 from itertools import filterfalse, zip_longest
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.collectors.bpf.pacing import is_front_request
 from kvtop.collectors.bpf.tracer import TracerReading
@@ -24,6 +25,7 @@ from kvtop.collectors.requests.route_stats import (
     calibrate_weights,
     count_routes,
     with_handshakes,
+    with_scales,
 )
 from kvtop.collectors.scheduler.recent import RecentIntervals
 from kvtop.collectors.thread_names import ThreadNames
@@ -31,6 +33,8 @@ from kvtop.model.events import RequestObservations, ServedRequests
 
 HISTORY_SECONDS = 15.0
 """The beginning of a longer request is explained only if it was one long wait."""
+_MAX_SCALES_KEPT = 120
+"""One for each interval. Few clients wait for over two minutes."""
 MAX_SLOWEST = 10
 MAX_OLDEST_UNANSWERED = 3
 MAX_ROUTES_OBSERVED = 12
@@ -82,6 +86,7 @@ class IntervalAnalyzer:
         self._recent = RecentIntervals()
         self.size_per_second = SIZE_PER_SECOND
         self._size_left = float(_SECONDS_OF_BURST * SIZE_PER_SECOND)
+        self._scales = deque[tuple[float, float]](maxlen=_MAX_SCALES_KEPT)
         self._multiplexing = MultiplexingDetector()
         self._long_polls = LongPollDetector(self._index, self._recent)
 
@@ -114,6 +119,8 @@ class IntervalAnalyzer:
             lost_records=reading.lost_records,
             renamed_routes=tuple(reading.renamed_routes.items()),
         )
+        self._scales.appendleft((period.began, stats.scale))
+        stats = replace(stats, routes=with_scales(stats.routes, requests, self._scale_at))
         latencies = filterfalse(self._is_long_poll, requests)
         observations = self._observe(list(filter(self._is_explicable, latencies)), period)
         return IntervalResult(stats, observations, _upstream_pids(observations))
@@ -121,6 +128,9 @@ class IntervalAnalyzer:
     def counts(self, request: Exchange) -> bool:
         """Return whether a request's duration is a latency that somebody waits for."""
         return self._multiplexing.is_measurable(request) and not self._is_long_poll(request)
+
+    def _scale_at(self, moment: float) -> float:
+        return next((scale for began, scale in self._scales if began <= moment), 1.0)
 
     def _thread_name(self, pid: int, tid: int) -> str:
         return self._privacy.thread_name(pid, tid, self._thread_names.name(pid, tid))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
+from statistics import fmean
 
 from msgspec.structs import replace
 
@@ -59,6 +60,23 @@ def with_handshakes(
         if exchange.label.is_handshake and not exchange.label.name and is_answered:
             seconds[exchange.name] += exchange.weight * exchange.seconds
     return tuple(replace(route, handshake_seconds=seconds[route.name]) for route in routes)
+
+
+def with_scales(
+    routes: Iterable[RouteStats], requests: Sequence[Exchange], scale_at: Callable[[float], float]
+) -> tuple[RouteStats, ...]:
+    """Extrapolate requests that span a pause like the look that read them."""
+    answered = [request for request in requests if not request.is_unanswered and request.weight]
+    names = {request.name for request in answered if request.spans_pause}
+
+    def mean_scale(name: str) -> float:
+        own = [request for request in answered if request.name == name]
+        return fmean([scale_at(each.read) for each in own], [each.weight for each in own])
+
+    return tuple(
+        replace(route, scale=mean_scale(route.name)) if route.name in names else route
+        for route in routes
+    )
 
 
 def _route_stats(name: str, is_long_poll: bool, requests: Sequence[Exchange]) -> RouteStats:

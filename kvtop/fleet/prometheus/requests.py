@@ -101,7 +101,8 @@ class RequestCounters:
         for label in self._labels.expire(served.time):
             del self._counters[label]
         for route in _without_long_polls(served):
-            self._counters[self._labels.label(route.name, served.time)].add(route, served.scale)
+            label = self._labels.label(route.name, served.time)
+            self._counters[label].add(route, served.scale_of(route))
         self._lost_records += served.lost_records
         self._latest = served
 

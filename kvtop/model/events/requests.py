@@ -192,6 +192,8 @@ class RouteStats(Struct, frozen=True):
     """0 if unknown."""
     handshake_seconds: float = 0.0
     """For a port: the total time that TLS handshakes took in the server. No latency has it."""
+    scale: float | None = None
+    """Replaces `ServedRequests.scale` if some of the requests were read in earlier looks."""
 
     def histogram(self) -> Histogram:
         """Return a new histogram of the requests that ended."""
@@ -222,3 +224,7 @@ class ServedRequests(Struct, frozen=True):
         """The factor that converts a count to an estimate for the whole interval."""
         is_partial = _MIN_TRACED_SECONDS < self.traced_seconds < self.interval
         return self.interval / self.traced_seconds if is_partial else 1.0
+
+    def scale_of(self, route: RouteStats) -> float:
+        """Return how many requests each one that a route has counted stands for."""
+        return route.scale or self.scale

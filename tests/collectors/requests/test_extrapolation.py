@@ -1,0 +1,29 @@
+"""A request stands for those that were missed around the look that read it."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvtop.analysis.requests.routes import served_traffic
+from kvtop.collectors.bpf.tracer import TracerReading
+from kvtop.collectors.privacy import Privacy
+from kvtop.collectors.requests.intervals import IntervalAnalyzer, Period
+from tests.collectors.requests.synthetic import request
+from tests.factories.run import START, filled
+
+
+@pytest.mark.parametrize(("first_look", "second_look"), [(1.0, 0.25), (0.25, 0.5)])
+def test_a_request_that_spans_a_pause_has_the_scale_of_its_first_look(
+    first_look: float, second_look: float
+) -> None:
+    analyzer, state = IntervalAnalyzer(Privacy(tuple)), filled(2, has_cluster=False)
+    slow = request(START + 0.9, START + 1.9, "GET /slow", spans_pause=True)
+    fast = request(START + 1.9, START + 1.91, "GET /fast")
+
+    for end, look, requests in (START + 1, first_look, []), (START + 2, second_look, [slow, fast]):
+        state.apply(analyzer.analyze(TracerReading(requests), Period(end - look, end, 1.0)).stats)
+
+    traffic = served_traffic(state)
+    assert traffic is not None
+    estimates = {route.name: route.rate * traffic.seconds for route in traffic.routes}
+    assert estimates == {"GET /slow": 1 / first_look, "GET /fast": 1 / second_look}
