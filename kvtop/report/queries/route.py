@@ -14,12 +14,16 @@ from kvtop.report.queries.names import is_name_of, unknown_name
 from kvtop.report.sections.requests import route_table_block
 from kvtop.report.tables import waterfall
 from kvtop.report.tables.route_table import shown_table
-from kvtop.report.tables.routes import errors_text, route_row
+from kvtop.report.tables.routes import errors_text, method_text, pauses_text, route_row
 from kvtop.util.formatting import duration_text, plural, rounded_number
 
 _MAX_TABLE_ROWS = 8
 _MAX_REQUESTS = 3
 _MAX_LINES_OF_REQUESTS = 45
+_NOT_EXAMINED = (
+    "None of its requests was examined. kvtop examines only a few each second, "
+    "and most of those that span a pause of tracing cannot be."
+)
 
 
 def route_blocks(state: RunState, name: str) -> list[Block]:
@@ -30,10 +34,12 @@ def route_blocks(state: RunState, name: str) -> list[Block]:
     route = _find(traffic, name)
     functions = FunctionFinder(state, SampleFilter())
     blocks: list[Block] = [Text(_headline(route), is_strong=True)]
+    if pauses := pauses_text(traffic.traced_share):
+        blocks.append(Text(f"Requests were {method_text(traffic)}. {pauses}"))
     if route.is_long_poll:
         return blocks
     if not route.table.observed_requests:
-        return [*blocks, Text("None of its requests was examined: only slow routes are.")]
+        return [*blocks, Text(_NOT_EXAMINED)]
     table = shown_table(functions.named(route.table), functions, _MAX_TABLE_ROWS)
     return [
         *blocks,

@@ -34,7 +34,7 @@ from kvtop.report.blocks import (
 )
 from kvtop.report.sections.target import chart_marks
 from kvtop.report.source import RecordedRun, ReportInput
-from kvtop.report.tables.routes import total_row
+from kvtop.report.tables.routes import method_text, pauses_text, total_row
 from kvtop.util.formatting import (
     MISSING,
     amount,
@@ -112,6 +112,8 @@ def _request_tiles(state: RunState) -> list[Tile]:
     if not total.count or not total.rate:
         return []
     measured = f"{plural(total.count, 'request')} measured"
+    if pauses_text(traffic.traced_share):
+        measured += f", {method_text(traffic)}"
     latencies = f"p50 {duration_text(total.p50)}, max {duration_text(total.max)}"
     result = [
         Tile("Throughput", f"{rounded_number(total.rate)} req/s", measured),

@@ -20,6 +20,7 @@ from kvtop.report.tables.routes import (
     NOT_MEASURABLE,
     RouteRow,
     errors_text,
+    pauses_text,
     shares_text,
 )
 from kvtop.util.formatting import MISSING, duration_text, rounded_number
@@ -54,6 +55,8 @@ def endpoint_blocks(requests: RequestSummary, max_routes: int) -> Iterator[Block
         errors = f"errors {errors_text(total.error_share)}" if total.errors else ""
         parts = f"{rate} req/s  p50 {p50}  p99 {p99}  max {longest}", errors, total.remark
         yield Text(f"requests: {'  '.join(filter(None, parts))}  ({requests.method})")
+        if pauses := pauses_text(requests.traced_share):
+            yield Text(pauses)
     measured = {route.name for route in requests.routes}
     for port in requests.not_measurable:
         which = "some requests" if port in measured else "requests"

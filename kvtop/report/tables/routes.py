@@ -161,6 +161,13 @@ def method_text(traffic: Traffic) -> str:
     return f"traced {percent_text(traced_share, places)} of the time"
 
 
+def pauses_text(traced_share: float) -> str:
+    """Say what the pauses of tracing mean for the numbers; "" if there were none to speak of."""
+    if traced_share >= _MIN_SHARE_OF_FULL_TRACING:
+        return ""
+    return "Rates are estimates. Requests read while tracing paused are missing, however slow."
+
+
 def shares_text(time_shares: Sequence[tuple[str, float]]) -> str:
     """Format where the time went, such as ``91% postgres, 6% CPU``."""
     return ", ".join(
