@@ -163,7 +163,7 @@ class IntervalAnalyzer:
                 break
             excerpt.add(request)
         self._size_left -= excerpt.size
-        return excerpt.finish(period.traced_until, self._privacy, self._thread_name)
+        return excerpt.finish(period.ended, self._privacy, self._thread_name)
 
 
 def _most_telling_first(requests: Sequence[Exchange]) -> list[Exchange]:

@@ -27,3 +27,17 @@ def test_a_request_that_spans_a_pause_has_the_scale_of_its_first_look(
     assert traffic is not None
     estimates = {route.name: route.rate * traffic.seconds for route in traffic.routes}
     assert estimates == {"GET /slow": 1 / first_look, "GET /fast": 1 / second_look}
+
+
+def test_a_request_that_hangs_at_a_pause_is_examined() -> None:
+    reading = TracerReading(unanswered=[request(START, START + 1, is_unanswered=True)])
+    period = Period(START, START + 1, seconds=1.5, seconds_after_look=0.5)
+    result = IntervalAnalyzer(Privacy(tuple)).analyze(reading, period)
+    state = filled(2, has_cluster=False)
+
+    assert result.observations is not None
+    state.apply(result.stats)
+    state.apply(result.observations)
+
+    traffic = served_traffic(state)
+    assert traffic is not None and len(traffic.requests) == 1
