@@ -20,7 +20,12 @@ def test_numbers_from_a_part_of_the_time_say_so(
     tmp_path: Path, capfd: pytest.CaptureFixture[str], options: tuple[str, ...], share: float
 ) -> None:
     path = tmp_path / "server.kvtop"
-    write(path, served(traced_share=share, start=STARTED), table=StackTable(), meta=META_OF_SERVER)
+    write(
+        path,
+        list(served(traced_share=share, start=STARTED)),
+        table=StackTable(),
+        meta=META_OF_SERVER,
+    )
 
     main([str(path), *options])
 

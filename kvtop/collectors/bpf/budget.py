@@ -13,11 +13,13 @@ CPU_SHARE = 0.012
 """Of the CPU on which the hooks take the most. A saturated server loses up to twice that, because
 they also run in its clients and displace its data from the caches."""
 BURST_SECONDS = 0.06
-"""The CPU time that can be saved up. It pays for a long first look at a new load."""
+"""The CPU time that can be saved up. It pays for the longest look."""
 MIN_PAUSE_SECONDS = 0.5
 """Attaching interrupts every CPU, so it must be rare."""
-MAX_PAUSE_SECONDS = 2.0
+MAX_PAUSE_SECONDS = 1.5
 """A live view stands still for this long, and a load may have ended at any time in it."""
+SHARE_SAVED_FOR_LONG_LOOK = 2 / 3
+"""Of what a pause earns. That gives one in eight seconds, and the rest keeps the rates current."""
 CPU_SHARE_OF_FRAMES = 0.1
 """What kvtop may use instead for HTTP/2, whose frames cannot be sampled. It delays no request."""
 
@@ -27,6 +29,7 @@ class HookBudget:
 
     def __init__(self, now: float) -> None:
         self._balance = BURST_SECONDS
+        self._reserved = 0.0
         self._updated_at = now
         self._cost_per_second = 0.0
 
@@ -47,7 +50,7 @@ class HookBudget:
 
     def look_seconds(self, after_pause: float = 0.0) -> float:
         """Return how long the hooks can stay attached at their latest cost."""
-        balance = self._balance + CPU_SHARE * after_pause
+        balance = min(BURST_SECONDS, self._balance + CPU_SHARE * after_pause) - self._reserved
         if balance <= 0:
             return 0.0
         excess = self._cost_per_second - CPU_SHARE
@@ -61,6 +64,15 @@ class HookBudget:
         overdraft = max(0.0, -self._balance)
         return overdraft / CPU_SHARE + random.uniform(MIN_PAUSE_SECONDS, MAX_PAUSE_SECONDS)
 
+    def plan_next_look(self, pause: float, needs_long_look: bool) -> None:
+        """Keep the look after a pause short, if a long one is needed and not yet paid for."""
+        balance = self._balance + CPU_SHARE * pause
+        allowance = (1 - SHARE_SAVED_FOR_LONG_LOOK) * CPU_SHARE * pause
+        saves = needs_long_look and balance < BURST_SECONDS
+        self._reserved = max(0.0, balance - allowance) if saves else 0.0
+
     def _add(self, seconds: float) -> None:
         # Only a suspended kvtop runs up more debt. It must not be blind for hours afterward.
         self._balance = max(-BURST_SECONDS, min(BURST_SECONDS, self._balance + seconds))
+        if self._balance == BURST_SECONDS:
+            self._reserved = 0.0

@@ -7,6 +7,8 @@ from collections.abc import Sequence
 from kvtop.collectors.bpf.tracer import TracerReading, TracerSettings
 from kvtop.collectors.requests.records import Exchange
 
+MAX_SHARE_CUT_BY_PAUSES = 0.5
+"""Only a request that lies within one look has all of its calls. A typical one should."""
 EXCHANGES_PER_SECOND = 600
 """The limit for each kind. Over a few seconds it gives a p50 to within 3%, and all slow ones."""
 SAMPLED_EXCHANGES_PER_SECOND = 1000
@@ -17,6 +19,12 @@ STEADY_SHARE_OF_RATES = 0.25
 MIN_SLICE_SECONDS, MAX_SLICE_SECONDS = 0.001, 0.064
 _MIN_KEEP_SECONDS, _MAX_KEEP_SECONDS = 20e-6, 2.0
 _KEEP_STEP = 1.5
+
+
+def needs_long_look(requests: Sequence[Exchange]) -> bool:
+    """Return whether too few of a look's requests have begun and ended within it."""
+    cut = sum(each.weight for each in requests if each.is_unanswered or each.spans_pause)
+    return cut > MAX_SHARE_CUT_BY_PAUSES * sum(each.weight for each in requests)
 
 
 def adjust_sampling(settings: TracerSettings, reading: TracerReading, scale: float) -> None:

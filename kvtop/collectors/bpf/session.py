@@ -153,10 +153,13 @@ class TracingSession:
         self._budget.charge_frames(reading.frames_cpu_seconds)
         began, traced_seconds = self._began, now - self._began
         exchanges = filter(pacing.is_front_request, (*reading.exchanges, *reading.unanswered))
+        requests = list(filter(self._analyzer.counts, exchanges))
         pause = self._budget.draw_pause_seconds() if pauses else 0.0
+        if pauses:
+            self._budget.plan_next_look(pause, pacing.needs_long_look(requests))
 
         self._began, self._next_begins = now, now + pause
-        if reading.responses or any(map(self._analyzer.counts, exchanges)):
+        if reading.responses or requests:
             # A program that serves no requests has no calls that are worth following.
             tracer.settings.max_hops = self._max_hops
         next_look = max(FIRST_INTERVAL_SECONDS, self._budget.look_seconds(after_pause=pause))

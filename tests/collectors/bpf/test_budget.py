@@ -76,7 +76,8 @@ class Machine:
         if pauses:
             self._tracer.is_paused = True
             self.looks.append((self._tracer.since, self.now))
-        return TracerReading([request(self.now - self._latency, self.now)])
+        began = self.now - self._latency
+        return TracerReading([request(began, self.now, spans_pause=began < self._tracer.since)])
 
     def _take_hook_seconds(self) -> float:
         seconds, self._taken = self._spent - self._taken, self._spent
@@ -119,6 +120,12 @@ def test_a_pause_is_short_however_slow_the_requests_are(machine: Machine, latenc
 
     pauses = [began - ended for (_, ended), (began, _) in pairwise(machine.looks)]
     assert budget.MIN_PAUSE_SECONDS <= min(pauses) <= max(pauses) <= budget.MAX_PAUSE_SECONDS
+
+
+def test_requests_that_outlast_a_look_get_a_long_one_now_and_then(machine: Machine) -> None:
+    machine.run(60, cost_per_second=0.05, latency=1.0)
+
+    assert sum(ended - began > 1.5 for began, ended in machine.looks) >= 5
 
 
 def test_a_periodic_client_cannot_stay_between_the_looks(machine: Machine) -> None:
