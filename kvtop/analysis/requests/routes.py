@@ -285,7 +285,7 @@ def _add_up(
     responses, abandoned, errors, handshake_seconds = 0.0, 0, 0, 0.0
     for interval, stats in parts:
         histogram.merge(stats.histogram())
-        responses += stats.count * interval.scale_of(stats)
+        responses += interval.responses_of(stats)
         abandoned += stats.abandoned
         errors += stats.errors
         handshake_seconds += stats.handshake_seconds

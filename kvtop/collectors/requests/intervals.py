@@ -26,6 +26,7 @@ from kvtop.collectors.requests.route_stats import (
     count_routes,
     with_handshakes,
     with_scales,
+    with_untimed,
 )
 from kvtop.collectors.scheduler.recent import RecentIntervals
 from kvtop.collectors.thread_names import ThreadNames
@@ -87,6 +88,7 @@ class IntervalAnalyzer:
         self.size_per_second = SIZE_PER_SECOND
         self._size_left = float(_SECONDS_OF_BURST * SIZE_PER_SECOND)
         self._scales = deque[tuple[float, float]](maxlen=_MAX_SCALES_KEPT)
+        self._open_at_pause: list[Exchange] = []
         self._multiplexing = MultiplexingDetector()
         self._long_polls = LongPollDetector(self._index, self._recent)
 
@@ -119,8 +121,7 @@ class IntervalAnalyzer:
             lost_records=reading.lost_records,
             renamed_routes=tuple(reading.renamed_routes.items()),
         )
-        self._scales.appendleft((period.began, stats.scale))
-        stats = replace(stats, routes=with_scales(stats.routes, requests, self._scale_at))
+        stats = self._extrapolated(stats, requests, period)
         latencies = filterfalse(self._is_long_poll, requests)
         observations = self._observe(list(filter(self._is_explicable, latencies)), period)
         return IntervalResult(stats, observations, _upstream_pids(observations))
@@ -128,6 +129,23 @@ class IntervalAnalyzer:
     def counts(self, request: Exchange) -> bool:
         """Return whether a request's duration is a latency that somebody waits for."""
         return self._multiplexing.is_measurable(request) and not self._is_long_poll(request)
+
+    def _extrapolated(
+        self, stats: ServedRequests, requests: Sequence[Exchange], period: Period
+    ) -> ServedRequests:
+        """Account for the requests that earlier looks have read."""
+        self._scales.appendleft((period.began, stats.scale))
+        followed = {request.id for request in requests}
+        untimed = [request for request in self._open_at_pause if request.id not in followed]
+        # An older one that is lost may just as well hang.
+        self._open_at_pause = [
+            request
+            for request in (requests if period.seconds_after_look else ())
+            if request.is_unanswered and request.seconds < MIN_UNANSWERED_SECONDS
+            if not self._is_long_poll(request)
+        ]
+        routes = with_scales(stats.routes, requests, self._scale_at)
+        return replace(stats, routes=with_untimed(routes, untimed, self._scale_at))
 
     def _scale_at(self, moment: float) -> float:
         return next((scale for began, scale in self._scales if began <= moment), 1.0)

@@ -79,6 +79,20 @@ def with_scales(
     )
 
 
+def with_untimed(
+    routes: Iterable[RouteStats], untimed: Iterable[Exchange], scale_at: Callable[[float], float]
+) -> tuple[RouteStats, ...]:
+    """Add requests that were lost in a pause. A short look may see the end of hardly any."""
+    by_key = {(route.name, route.is_long_poll): route for route in routes}
+    for request in untimed:
+        has_room = (request.name, False) in by_key or len(by_key) < MAX_ROUTES
+        name = request.name if has_room else OTHER_ROUTES
+        route = by_key.get((name, False), RouteStats(name, (), 0.0))
+        estimate = request.weight * scale_at(request.read)
+        by_key[name, False] = replace(route, untimed=route.untimed + estimate)
+    return tuple(by_key.values())
+
+
 def _route_stats(name: str, is_long_poll: bool, requests: Sequence[Exchange]) -> RouteStats:
     histogram, total_weight = Histogram(), 0.0
     # Rounding the running total loses nothing, and leaves the slowest requests exact.

@@ -194,6 +194,8 @@ class RouteStats(Struct, frozen=True):
     """For a port: the total time that TLS handshakes took in the server. No latency has it."""
     scale: float | None = None
     """Replaces `ServedRequests.scale` if some of the requests were read in earlier looks."""
+    untimed: float = 0.0
+    """An estimate of the requests whose end a pause has hidden. They count only for the rate."""
 
     def histogram(self) -> Histogram:
         """Return a new histogram of the requests that ended."""
@@ -228,3 +230,7 @@ class ServedRequests(Struct, frozen=True):
     def scale_of(self, route: RouteStats) -> float:
         """Return how many requests each one that a route has counted stands for."""
         return route.scale or self.scale
+
+    def responses_of(self, route: RouteStats) -> float:
+        """Return an estimate of a route's responses in the whole interval."""
+        return route.count * self.scale_of(route) + route.untimed

@@ -257,7 +257,7 @@ class ThroughputHistory:
         histogram = Histogram()
         for route in routes:
             histogram.merge(route.histogram())
-        responses = round(sum(route.count * served.scale_of(route) for route in routes))
+        responses = round(sum(map(served.responses_of, routes)))
         abandoned = sum(route.abandoned for route in routes)
         for route in routes:
             for age in route.unanswered_seconds:

@@ -41,3 +41,18 @@ def test_a_request_that_hangs_at_a_pause_is_examined() -> None:
 
     traffic = served_traffic(state)
     assert traffic is not None and len(traffic.requests) == 1
+
+
+@pytest.mark.parametrize("is_followed", [True, False])
+def test_a_request_that_ends_in_a_pause_counts_once_for_the_rate(is_followed: bool) -> None:
+    analyzer, state = IntervalAnalyzer(Privacy(tuple)), filled(2, has_cluster=False)
+    begun = request(START + 0.4, START + 0.5, is_unanswered=True)
+    ended = begun._replace(is_unanswered=False, spans_pause=True)
+    readings = TracerReading(unanswered=[begun]), TracerReading([ended] if is_followed else [])
+
+    for second, reading in enumerate(readings):
+        period = Period(START + second + 0.25, START + second + 0.5, 1.0, seconds_after_look=0.5)
+        state.apply(analyzer.analyze(reading, period).stats)
+
+    traffic = served_traffic(state)
+    assert traffic is not None and traffic.total.rate * traffic.seconds == 4
