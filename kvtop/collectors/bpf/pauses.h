@@ -69,7 +69,13 @@ static __always_inline void end_unseen(struct exchange *exchange, u64 now, struc
 	report_exchange(exchange, config);
 }
 
-static long check_exchange(void *map, u64 *socket, struct exchange *exchange, int *unanswered)
+struct check {
+	// One time for all exchanges. Otherwise a call could seem to end after its own request.
+	u64 began;
+	int unanswered;
+};
+
+static long check_exchange(void *map, u64 *socket, struct exchange *exchange, struct check *check)
 {
 	struct settings *config = only_entry(&settings);
 	struct sock *sk = (void *)*socket;
@@ -81,7 +87,8 @@ static long check_exchange(void *map, u64 *socket, struct exchange *exchange, in
 	if (inode_of(sk) != exchange->inode || has_missed_response(exchange, sk, 0)) {
 		end_unseen(exchange, bpf_ktime_get_ns(), config);
 	} else if (carry_over(exchange, sk, 0)) {
-		*unanswered += exchange->type == RECORD_REQUEST && !exchange->hop;
+		exchange->confirmed = check->began;
+		check->unanswered += exchange->type == RECORD_REQUEST && !exchange->hop;
 		return 0;
 	}
 	bpf_map_delete_elem(map, socket);
@@ -92,8 +99,8 @@ static long check_exchange(void *map, u64 *socket, struct exchange *exchange, in
 SEC("raw_tp")
 int check_unanswered(void *context)
 {
-	int unanswered = 0;
+	struct check check = { .began = bpf_ktime_get_ns() };
 
-	bpf_for_each_map_elem(&latest, check_exchange, &unanswered, 0);
-	return unanswered;
+	bpf_for_each_map_elem(&latest, check_exchange, &check, 0);
+	return check.unanswered;
 }
