@@ -134,7 +134,7 @@ async def test_a_warning_counts_the_processes_beyond_the_target_limit(tmp_path: 
 async def test_the_requests_of_a_worker_beyond_the_target_limit_are_counted(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("kvtop.session.live.MAX_TARGETS", 1)
+    monkeypatch.setattr("kvtop.session.selection.MAX_TARGETS", 1)
     with serving() as worker:
         async with started(make_session(config("--attach", str(os.getpid())))) as session:
 
