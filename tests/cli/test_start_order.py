@@ -14,7 +14,12 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.bpf.program import EXCHANGE_LISTING, request_hooks, why_unavailable
+from kvtop.collectors.bpf.program import (
+    EXCHANGE_LISTING,
+    UNANSWERED_CHECK,
+    request_hooks,
+    why_unavailable,
+)
 from kvtop.collectors.bpf.tracer import Tracer
 from kvtop.collectors.perf.errors import probe
 from kvtop.collectors.targets.program import may_run_runtime
@@ -184,6 +189,7 @@ def test_the_hooks_for_requests_are_loaded_only_to_measure_requests() -> None:
         tracer.resume(requests=False)
         for_threads = loaded_programs()
         tracer.resume(requests=True)
-        assert loaded_programs() == for_threads + len((*request_hooks(), EXCHANGE_LISTING))
+        for_requests = *request_hooks(), EXCHANGE_LISTING, UNANSWERED_CHECK
+        assert loaded_programs() == for_threads + len(for_requests)
 
     assert loaded_programs() == before
