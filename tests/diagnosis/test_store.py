@@ -122,6 +122,7 @@ def after_election() -> TracedCluster:
 
 def test_an_election_has_its_phases() -> None:
     assert rows(shown(after_election())) == [
+        "393 ms from the loss of the leader to the next commit",
         "350 ms ├ until node2's election timeout",
         "30 ms ├ pre-vote and vote",
         "13 ms └ then, until its first entry was committed",
@@ -157,7 +158,7 @@ def test_a_small_difference_is_no_effect() -> None:
 def test_a_wait_of_several_election_timeouts_is_not_called_one() -> None:
     cluster = after_election()
     cluster.state.apply(ClusterSettings(cluster.now, (("--election-timeout", "100"),)))
-    assert rows(shown(cluster))[0].endswith("successful campaign: more than one timeout")
+    assert rows(shown(cluster))[1].endswith("successful campaign: more than one timeout")
 
 
 def test_an_option_that_was_changed_back_keeps_both_of_its_values() -> None:

@@ -225,6 +225,9 @@ def election_rows(election: Election, longest_timeout: float) -> tuple[OutlineRo
     if election.first_commit_seconds is not None:
         phases.append((election.first_commit_seconds, "then, until its first entry was committed"))
     total, branches = sum(seconds for seconds, _ in phases), ["├ "] * (len(phases) - 1) + ["└ "]
+    end = "the election" if election.first_commit_seconds is None else "the next commit"
+    phases.insert(0, (total, f"from the loss of the leader to {end}"))
+    branches.insert(0, "")
     return tuple(
         OutlineRow(
             duration_text(seconds), branch, (safe_text(text),), None, seconds / total, seconds
