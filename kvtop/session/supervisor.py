@@ -241,7 +241,7 @@ class SupervisorProcess:
                 buckets = tuple((exponent, count) for exponent, count in event.buckets)
                 self._emit(replace(StressStats(**to_builtins(event)), buckets=buckets))
                 self.loaded.set()
-            case protocol.Latencies():
+            case protocol.RouteLatencies():
                 routes = _route_stats(PUT, event.writes), _route_stats(GET, event.reads)
                 self._emit(ServedRequests(event.time, event.interval, event.interval, routes))
             case protocol.Trace():

@@ -9,7 +9,15 @@ from typing import Any, Protocol
 
 from kvtop.util.histogram import Histogram
 from kvtop.workload.etcd.log import parse_log_line
-from kvtop.workload.supervisor.protocol import Error, Event, Latencies, Log, Serving, Stress, Trace
+from kvtop.workload.supervisor.protocol import (
+    Error,
+    Event,
+    Log,
+    RouteLatencies,
+    Serving,
+    Stress,
+    Trace,
+)
 
 INTERVAL = 0.5
 """Seconds between two `Stress` events."""
@@ -132,7 +140,7 @@ class ChildOutputParser:
         ended = max(float(report["time"]) for report in reports)
         interval = max(float(report["interval"]) for report in reports)
         if reports[-1].get("is_traced"):
-            self._emit(Latencies(ended, interval, reads.to_json(), writes.to_json()))
+            self._emit(RouteLatencies(ended, interval, reads.to_json(), writes.to_json()))
         self._emit(
             Stress(
                 time=ended,

@@ -245,7 +245,7 @@ class Stress(Struct, frozen=True):
     """Whether a running client process has not reported in time."""
 
 
-class Latencies(Struct, frozen=True):
+class RouteLatencies(Struct, frozen=True):
     """The operations of a `Stress` event by kind, if they are traced, each as a `Histogram`."""
 
     time: float
@@ -300,7 +300,7 @@ Event = (
     | Serving
     | Status
     | Stress
-    | Latencies
+    | RouteLatencies
     | Trace
     | Log
     | Error
