@@ -10,7 +10,7 @@ from kvtop.analysis.command.parts import RunAccount
 from kvtop.analysis.function_tables import listed_functions, program_functions
 from kvtop.analysis.outline.causes import is_spread_out, main_function
 from kvtop.analysis.requests.outline import route_outline
-from kvtop.analysis.requests.routes import Route
+from kvtop.analysis.requests.routes import Traffic
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.thread_stacks import ThreadStack
 from kvtop.analysis.wall_time.slices import main_state, majority
@@ -44,6 +44,7 @@ from kvtop.diagnosis.wording.phrases import (
     handshakes_text,
     join_sentences,
     places,
+    traced_text,
 )
 from kvtop.model.events import ThreadState
 from kvtop.model.profile.code_origin import CodeOrigin, code_origin
@@ -252,8 +253,8 @@ def _listens(snapshot: Snapshot) -> bool:
 
 def _serving(snapshot: Snapshot, statement: Statement | None) -> Draft | None:
     """Give the outline of the slowest route, or of the program if all routes are quick."""
-    total = None if snapshot.traffic is None else snapshot.traffic.total
-    if total is None or total.p50 is None or total.p99 is None:
+    traffic = snapshot.traffic
+    if traffic is None or traffic.total.p50 is None or traffic.total.p99 is None:
         return None
     finding = _summary("serving", view=View.SLOW_REQUESTS)
     if (route := snapshot.slowest_route) is not None:
@@ -262,21 +263,24 @@ def _serving(snapshot: Snapshot, statement: Statement | None) -> Draft | None:
         outline = route_outline(snapshot.profile.table, route)
         subject = Subject(outline, route=route, is_of_requests=True)
         rows = partial(route_rows, subject, is_slowest_of_all=True)
-        return Draft(finding, partial(_latencies, total, is_spread_out(outline)), rows)
-    headlines = partial(_latencies, total, False)
+        return Draft(finding, partial(_latencies, traffic, is_spread_out(outline)), rows)
+    headlines = partial(_latencies, traffic, False)
     if statement is None:
         return Draft(finding, headlines)
     return Draft(_summary("serving"), headlines, statement.outline, statement.place)
 
 
-def _latencies(analyzed: Route, is_spread: bool, panes: Panes) -> Iterator[str]:
-    now = panes.traffic.total if panes.traffic else analyzed
-    total = analyzed if now.p50 is None or now.p99 is None else now
+def _latencies(analyzed: Traffic, is_spread: bool, panes: Panes) -> Iterator[str]:
+    now = panes.traffic or analyzed
+    traffic = analyzed if now.total.p50 is None or now.total.p99 is None else now
+    total = traffic.total
     if not total.count and total.unanswered:
         yield f"No response; {plural(total.unanswered, 'request')} unanswered"
         return
     latencies = f"p50 {duration_text(total.p50 or 0.0)}, p99 {duration_text(total.p99 or 0.0)}"
     headline = f"Serving {rounded_number(total.rate)} req/s: {latencies}"
+    if traced := traced_text(traffic.traced_share):
+        headline += f" ({traced})"  # A rare slow request may lie in the rest.
     if total.handshake_seconds:
         yield f"{headline}, {handshakes_text(total.handshake_seconds)}"
         yield f"{headline}, plus TLS handshakes"

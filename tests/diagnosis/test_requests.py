@@ -290,6 +290,14 @@ def test_a_healthy_server_is_summarized_by_its_rate_and_latency() -> None:
     assert serve(light_server(), fast=100).headline == "Serving 100 req/s: p50 2 ms, p99 2 ms"
 
 
+def test_a_summary_says_so_if_it_knows_only_a_part_of_the_requests() -> None:
+    scenario = light_server()
+    for second in range(1, scenario.seconds + 1):
+        scenario.event(ServedRequests(second, 1.0, 0.25, (route("GET /", 0.002, 100),)))
+
+    assert scenario.headline == "Serving 400 req/s: p50 2 ms, p99 2 ms (traced 25% of the time)"
+
+
 def test_an_ordinary_slow_route_is_a_summary_with_its_outline_and_no_warning() -> None:
     scenario = serve(
         light_server(), Doing(KernelState.RUNNING, 0.08), Calling(REMOTE, seconds=0.04)

@@ -38,6 +38,8 @@ MIN_TAIL_TIMES_MEDIAN = 5.0
 """Queueing in a healthy server makes the p99 a few times the median."""
 MIN_SHARE_OF_MEDIAN = 0.9
 """If the median itself is slow, requests just below it belong to the same problem."""
+MIN_SHARE_OF_FULL_TRACING = 0.95
+"""Even continuous tracing misses the moment in which it starts."""
 MIN_SHARE_OF_HANDSHAKES = 0.1
 """Of the requests' time. With less, as when connections are reused, the latencies hold as is."""
 FOR_CPU, FOR_WORKER, FOR_TURN = "waiting for a CPU", "waiting for a worker", "waiting for its turn"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.requests.routes import MIN_SHARE_OF_FULL_TRACING
 from kvtop.analysis.wall_time.library_calls import call_name
 from kvtop.diagnosis.waiters import Wait
 from kvtop.model.events import ThreadState
@@ -16,7 +17,7 @@ from kvtop.model.profile.code_origin import (
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.labels import object_name, shorten, strip_arguments
 from kvtop.model.profile.modules import module_name
-from kvtop.util.formatting import duration_text, significant
+from kvtop.util.formatting import duration_text, percent_text, significant
 from kvtop.util.sanitize import safe_text
 
 NOTHING_STANDS_OUT = "No single part stands out"
@@ -102,6 +103,14 @@ def waiting_text(state: ThreadState, peer: str = "") -> str:
 
 def _short_name(symbol: str) -> str:
     return shorten(strip_arguments(symbol), MAX_NAME_LENGTH)
+
+
+def traced_text(traced_share: float) -> str:
+    """Say for how much of the time requests were traced; "" if that was nearly all of it."""
+    if traced_share >= MIN_SHARE_OF_FULL_TRACING:
+        return ""
+    decimals = 1 if 100 * traced_share < 1 else 0
+    return f"traced {percent_text(traced_share, decimals)} of the time"
 
 
 def handshakes_text(seconds_per_request: float) -> str:

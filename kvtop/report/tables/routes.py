@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvtop.analysis.requests.routes import Route, Traffic, whole_route
+from kvtop.analysis.requests.routes import MIN_SHARE_OF_FULL_TRACING, Route, Traffic, whole_route
 from kvtop.diagnosis.model import Finding
-from kvtop.diagnosis.wording.phrases import handshakes_text
+from kvtop.diagnosis.wording.phrases import handshakes_text, traced_text
 from kvtop.model.events import PORT_PREFIX, UNIX_SOCKET
 from kvtop.util.formatting import duration_text, percent_text
 
@@ -17,8 +17,6 @@ NOT_MEASURABLE = "not measurable: multiplexed"
 _PARTLY_MEASURED = "only partly measured"
 _LONG_POLL = "long poll: waits by design"
 _UNANSWERED_WAIT = "no response: long poll or hang"
-_MIN_SHARE_OF_FULL_TRACING = 0.95
-"""Even continuous tracing misses the moment in which it starts."""
 _MIN_SHARE_TO_NAME = 0.05
 _MIN_SHARE_OF_MAIN_ROUTE = 0.1
 """Of the time of all requests. Health checks and the like have less."""
@@ -154,16 +152,12 @@ def method_text(traffic: Traffic) -> str:
     """Say how requests were measured."""
     if traffic.is_from_clients:
         return "timed by the clients"
-    traced_share = traffic.traced_share
-    if traced_share >= _MIN_SHARE_OF_FULL_TRACING:
-        return "measured in the kernel"
-    places = 1 if traced_share < 0.01 else 0
-    return f"traced {percent_text(traced_share, places)} of the time"
+    return traced_text(traffic.traced_share) or "measured in the kernel"
 
 
 def pauses_text(traced_share: float) -> str:
     """Say what the pauses of tracing mean for the numbers; "" if there were none to speak of."""
-    if traced_share >= _MIN_SHARE_OF_FULL_TRACING:
+    if traced_share >= MIN_SHARE_OF_FULL_TRACING:
         return ""
     return "Rates are estimates. Requests read while tracing paused are missing, however slow."
 
