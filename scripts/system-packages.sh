@@ -94,6 +94,8 @@ if [ "$mode" = test-all ]; then
     want zsh zsh zsh zsh
     want fish fish fish fish
     want_if_packaged puma puma
+    want podman "podman netavark iptables nftables" podman podman
+    want runc runc runc runc
     if may_install_servers; then
         want redis-server redis-server redis redis
         want_if_packaged prometheus prometheus
