@@ -19,7 +19,7 @@ from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.table import Row, Trace, at_least, holds, lacks, ratio
 from kvtop.diagnosis.units import percent
 from kvtop.diagnosis.wording.advice import SET_NODELAY
-from kvtop.diagnosis.wording.phrases import NAGLE_DETAIL, optional
+from kvtop.diagnosis.wording.phrases import NAGLE_DETAIL, cores_text, optional
 from kvtop.util.formatting import rounded_number, size_text
 
 RAISE_CPU_LIMIT = "raise the limit (docker --cpus, CPUQuota=)"
@@ -49,6 +49,16 @@ def _full_collections(process: Process) -> str:
         f"The old generation ({size_text(process.heaps[-1].max_old_bytes)}) stays that full "
         f"despite {rate} full collections per second."
     )
+
+
+def _cost_of_quota(process: Process) -> str:
+    used_up = "The cgroup uses up its CPU quota"
+    snapshot = process.snapshot
+    is_in_outline = snapshot.slow_route or snapshot.is_followed or snapshot.ran_to_exit
+    if is_in_outline or not process.run_queue_share:
+        return f"{used_up}, and its threads then wait for a CPU."
+    share = percent(process.run_queue_share)
+    return f"{used_up}, and a thread waits for a CPU {share} of the time."
 
 
 def _neighbor(host: HostOfProgram) -> str:
@@ -121,13 +131,10 @@ _OF_PROCESS: tuple[Limit[Process], ...] = (
     Limit(
         "cpu-throttled",
         "The cgroup of a process has used up its CPU quota.",
-        (at_least(Process.throttled_share, *MIN_THROTTLED),),
-        lambda process: f"CPU throttled {percent(process.throttled_share)} of the time",
+        (at_least(Process.share_of_throttled_periods, *MIN_THROTTLED),),
+        lambda process: f"CPU throttled at a limit of {cores_text(process.quota_cores)}",
         RAISE_CPU_LIMIT,
-        lambda process: (
-            "The cgroup has used up its CPU limit of "
-            f"{rounded_number(process.latest.cpu.quota_cores)} cores."
-        ),
+        _cost_of_quota,
         Kind.CPU_LIMIT,
         view=View.RUN_QUEUE,
     ),

@@ -20,7 +20,7 @@ from kvtop.diagnosis.resources import Host
 from kvtop.diagnosis.searches.memory import is_significant, is_steady
 from kvtop.diagnosis.table import Row, Trace, at_least, at_most, holds, lacks, ratio
 from kvtop.diagnosis.units import percent
-from kvtop.diagnosis.wording.phrases import join_sentences, optional, rough_span
+from kvtop.diagnosis.wording.phrases import cores_text, join_sentences, optional, rough_span
 from kvtop.diagnosis.wording.services import (
     rate_text,
     service_headlines,
@@ -95,7 +95,7 @@ class _Service(_Machine):
         return ratio(self.cores, self.machine.cpus)
 
     @cached_property
-    def throttled_share(self) -> float:
+    def share_of_throttled_periods(self) -> float:
         return self.activity.throttled_share
 
     @cached_property
@@ -234,9 +234,8 @@ def _attach_to(service: _Machine) -> str:
 def _quota(service: _Service) -> str:
     container, quota = service.activity.service.container, service.activity.quota_cores
     owner = f"Its container {container}" if container else "Its cgroup"
-    cores = f"{rounded_number(quota)} core{'' if quota == 1 else 's'}"
     return join_sentences(
-        f"{owner} has used up its CPU limit of {cores}.",
+        f"{owner} has used up its CPU limit of {cores_text(quota)}.",
         share_sentence(service.function, "its CPU time"),
     )
 
@@ -341,8 +340,8 @@ _LINK_IS_FULL = at_least(_Link.share_of_link, 0.8, "Bursts then overflow the que
 _THROTTLED: Limit[_Service] = Limit(
     "service-throttled",
     "The cgroup of a service has used up its CPU quota.",
-    (at_least(_Service.throttled_share, *MIN_THROTTLED),),
-    lambda service: f"is throttled {percent(service.throttled_share)} of the time",
+    (at_least(_Service.share_of_throttled_periods, *MIN_THROTTLED),),
+    lambda service: "is throttled at its CPU limit",
     RAISE_CPU_LIMIT,
     _quota,
     Kind.CPU_LIMIT,

@@ -45,9 +45,20 @@ class Process(Measured):
     # CPU time
 
     @cached_property
-    def throttled_share(self) -> float:
-        """The share of the time in which its cgroup had no CPU quota left."""
+    def share_of_throttled_periods(self) -> float:
+        """The periods in which its cgroup ran out of quota. It still ran for a part of each."""
         return self.totals.rate(lambda interval: interval.cpu.throttled_seconds)
+
+    @cached_property
+    def quota_cores(self) -> float:
+        """Its latest CPU quota. The cgroup may be gone by the last reading."""
+        quotas = (interval.cpu.quota_cores for interval in reversed(self.totals.intervals))
+        return next(filter(None, quotas), 0.0)
+
+    @cached_property
+    def run_queue_share(self) -> float:
+        """The largest share of a thread's time that it waited for a CPU, throttled or not."""
+        return _worst_run_queue_share(self.totals)
 
     @cached_property
     def stands_for_all_workers(self) -> bool:
@@ -234,10 +245,7 @@ class HostOfProgram(Host):
         for process in self.program.processes:
             # The kernel counts cgroup throttling as run-queue delay, but no neighbor causes that.
             throttled = process.rate(lambda interval: interval.cpu.throttled_seconds)
-            shares += [
-                process.share_of_wall_time(thread, thread.run_queue_seconds) - throttled
-                for thread in process.threads.values()
-            ]
+            shares.append(_worst_run_queue_share(process) - throttled)
         return max(shares)
 
     @cached_property
@@ -289,3 +297,9 @@ class Responses(Measured):
     @cached_property
     def _statuses(self) -> Counter[str]:
         return Counter(request.status for request in self._examined if request.name == self.label)
+
+
+def _worst_run_queue_share(process: ProcessTotals) -> float:
+    threads = process.threads.values()
+    shares = (process.share_of_wall_time(each, each.run_queue_seconds) for each in threads)
+    return max(shares, default=0.0)

@@ -168,7 +168,8 @@ class ServicesPane(LiveTable[ServiceActivity]):
         is_accused = service.pid in self._accused
         is_busy = item.cpu_cores >= _MIN_SHOWN_CORES
         name = f"{'▲' if is_accused else ' '} {safe_text(service.name)}"
-        starts, throttled = item.start_rate, item.throttled_share
+        starts = item.start_rate
+        throttled = f"at {tracks.cpu_text(item.quota_cores)}" if item.throttled_share else ""
         return {
             "name": Cell(name, "warn bold" if is_accused else "bold" if is_busy else ""),
             "pid": Cell(str(service.pid), "dim"),
@@ -180,7 +181,7 @@ class ServicesPane(LiveTable[ServiceActivity]):
             "disk": _rate_cell(item.disk_rate, item.has_io),
             "network": _rate_cell(item.tcp_rate, item.has_io),
             "starts": Cell(count(round(starts)) if starts >= 1 else ""),
-            "throttled": Cell(tracks.cpu_text(throttled) if throttled else "", "bad"),
+            "throttled": Cell(throttled, "bad"),
             "function": Cell("", draw=partial(self._function_spans, item)),
             "place": Cell(safe_text(service.container or service.unit), "dim"),
             "user": Cell(safe_text(service.user), "dim"),

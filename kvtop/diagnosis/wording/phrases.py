@@ -105,6 +105,11 @@ def _short_name(symbol: str) -> str:
     return shorten(strip_arguments(symbol), MAX_NAME_LENGTH)
 
 
+def cores_text(cores: float) -> str:
+    """Format a CPU quota, such as "0.5 cores"."""
+    return f"{round(cores, 3):g} core{'' if cores == 1 else 's'}"
+
+
 def traced_text(traced_share: float) -> str:
     """Say for how much of the time requests were traced; "" if that was nearly all of it."""
     if traced_share >= MIN_SHARE_OF_FULL_TRACING:

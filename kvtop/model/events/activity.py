@@ -52,7 +52,7 @@ class CpuActivity(Struct, frozen=True):
     quota_cores: float = 0.0
     """The number of cores that the cgroup may use, or 0 without a quota."""
     throttled_seconds: float = 0.0
-    """The time for which the cgroup had used up its quota."""
+    """The length of the periods in which the quota ran out. The cgroup ran for a part of each."""
 
 
 class MemoryLimit(StrEnum):

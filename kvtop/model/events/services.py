@@ -56,7 +56,7 @@ class ServiceActivity(Struct, frozen=True):
     start_rate: float = 0.0
     """New processes. They are seen only if perf samples the whole machine."""
     throttled_share: float = 0.0
-    """The time in which its cgroup had used up its quota, if it is the busiest service there."""
+    """The periods in which its cgroup ran out of quota, if it is the busiest service there."""
     quota_cores: float = 0.0
     brief_pids: tuple[int, ...] = ()
     """Its processes that perf has sampled, but that have exited."""

@@ -48,7 +48,8 @@ def test_its_full_heap_explains_the_route() -> None:
 
 def test_its_cpu_limit_explains_a_wait_for_a_cpu() -> None:
     scenario = front(KernelState.RUNNABLE, cpu=CpuActivity(0.3, 0.0, 0.3, 0.7))
-    assert scenario.first.headline == "back (PID 88): CPU throttled 70% of the time"
+    assert scenario.first.headline == "back (PID 88): CPU throttled at a limit of 0.3 cores"
+    assert "%" not in scenario.first.detail  # The route's outline has the wait.
 
 
 def test_its_collector_is_known_by_its_threads() -> None:

@@ -27,12 +27,12 @@ from tests.diagnosis.stacks import (
 
 def test_throttling_is_reported_instead_of_host_saturation() -> None:
     scenario = Scenario(busy_cores=2.0).process(
-        RUNNING, cpu=0.2, runnable=0.8, throttled_seconds=0.8, quota_cores=0.2
+        RUNNING, cpu=0.2, runnable=0.8, throttled_seconds=1.0, quota_cores=0.2
     )
     scenario.cpu_samples(600, app("main"), app("build_csv", 11))
     assert scenario.rule_ids == ["cpu-throttled", "cpu-hotspot"]
-    assert scenario.first.headline == "CPU throttled 80% of the time"
-    assert "limit of 0.2 cores" in scenario.first.detail
+    assert scenario.first.headline == "CPU throttled at a limit of 0.2 cores"
+    assert "waits for a CPU 80% of the time" in scenario.first.detail
     assert not matches(scenario, "host-cpu-saturated")
 
 
@@ -157,7 +157,7 @@ def test_processes_that_share_a_limit_get_one_finding_about_the_busiest() -> Non
 
     [finding] = process_limits(snapshot_of(scenario), Trace())
 
-    assert (finding.headline, finding.pid) == ("worker: CPU throttled 50% of the time", 9)
+    assert (finding.headline, finding.pid) == ("worker: CPU throttled at a limit of 1 core", 9)
 
 
 def test_a_file_leak_that_has_reached_the_limit_is_one_finding() -> None:
