@@ -105,4 +105,6 @@ def container_host(directory: Path) -> Iterator[ContainerHost]:
         try:
             yield host
         finally:
-            host.podman("rm", "--all", "--force", "--depend", "--time=0")
+            # The newest goes first, because it may share the namespaces of another.
+            for container in reversed(host.podman("ps", "--all", "--quiet").split()):
+                host.podman("rm", "--force", "--depend", "--ignore", "--time=0", container)

@@ -74,7 +74,7 @@ SHORT_HELP = f"""\
 
   kvtop                        the demo: a Raft key-value store under load
   kvtop --attach PID           a running process, or in short:
-  kvtop 4211 | nginx | :6379   a service, by PID, name or port
+  kvtop 4211 | nginx | :6379   a service or a container, by PID, name or port
   kvtop -- COMMAND ARGS        start a program (with a path: kvtop ./app ARGS)
   kvtop -a                     the machine screen: what uses this machine
   kvtop run.kvtop              open a recording, perf.data or another profile

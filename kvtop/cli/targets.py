@@ -143,14 +143,21 @@ def from_perf_command(parser: ArgumentParser, name: str, argv: Sequence[str]) ->
 
 
 def with_services_found(config: Config) -> Config:
-    """Replace names and ports by PIDs. Raises AttachError."""
+    """Replace names and ports by PIDs, containers and units. Raises AttachError."""
     if not config.services:
         return config
     from kvtop.collectors.targets.lookup import find_services  # --help must not wait for it
 
     found = find_services(config.services, config.first_owners)
     pids = dict.fromkeys((*config.attach, *found.pids))
-    return replace(config, attach=tuple(pids), services=(), sockets=found.sockets)
+    return replace(
+        config,
+        attach=tuple(pids),
+        container=",".join(filter(None, (config.container, found.container))),
+        unit=",".join(filter(None, (config.unit, found.unit))),
+        services=(),
+        sockets=found.sockets,
+    )
 
 
 def require_services(config: Config, arguments: Namespace, commands: Iterable[str] = ()) -> Config:

@@ -1,4 +1,4 @@
-"""Finds the service that a user means by a name, by :PORT or by HOST:PORT."""
+"""Finds the service, container or unit that a user means by a name, by :PORT or by HOST:PORT."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ from msgspec import Struct
 
 from kvtop.collectors.perf.errors import permission_hint
 from kvtop.collectors.targets.attach import AttachError, user_name
-from kvtop.collectors.targets.rules import ProcessSelection
+from kvtop.collectors.targets.published_ports import FORWARDERS, published_as
+from kvtop.collectors.targets.rules import CONTAINER_ID, ProcessSelection, members_of
 from kvtop.collectors.targets.services import ServiceFinder, selection_of
 from kvtop.linux.listeners import ListeningSocket, listening_sockets
 from kvtop.linux.owners import ROOT, FirstOwners, user_of
@@ -45,8 +46,10 @@ class _Port(Struct, frozen=True):
     """Empty if any will do."""
 
     def accepts(self, listening: ListeningSocket) -> bool:
-        is_any = not self.addresses or listening.address.is_unspecified
-        return listening.port == self.number and (is_any or listening.address in self.addresses)
+        return listening.port == self.number and self.has_address(listening.address)
+
+    def has_address(self, address: IPv4Address | IPv6Address) -> bool:
+        return not self.addresses or address.is_unspecified or address in self.addresses
 
 
 def find_services(words: Sequence[str], owners: FirstOwners) -> ProcessSelection:
@@ -58,14 +61,18 @@ def find_services(words: Sequence[str], owners: FirstOwners) -> ProcessSelection
     found = [_select(word, finder, services, owners) for word in words]
     return ProcessSelection(
         tuple(pid for each in found for pid in each.pids),
+        container=",".join(each.container for each in found if each.container),
+        unit=",".join(each.unit for each in found if each.unit),
         sockets=frozenset(listening for each in found for listening in each.sockets),
     )
 
 
 def services_called(name: str) -> list[Service]:
-    """Return the running services that have this name."""
+    """Return the running services that have this name, or whose container or unit has it."""
     finder = ServiceFinder()
-    return list(_called(name, finder, finder.scan()))
+    services = finder.scan()
+    members = members_of(_group_called(name, services))
+    return list(_called(name, finder, services)) or [s for s in services if s.pid in members]
 
 
 def program_names() -> dict[str, str]:
@@ -83,33 +90,103 @@ def pid_list(service: Service) -> str:
 def _select(
     word: str, finder: ServiceFinder, services: Sequence[Service], owners: FirstOwners
 ) -> ProcessSelection:
-    shown = safe_text(word, _MAX_WORD_LENGTH)
     if address := _PORT.fullmatch(word):
         port = _Port(int(address["port"]), _local_addresses(address["host"]))
-        matches = _listening_on(port, finder, services)
-        if not matches:
-            choices = [service for service in services if service.ports]
-            raise UnclearService(word, f"nothing listens on {shown}", choices)
-        several = f"services listen on {shown}"
-    else:
-        matches = {service.pid: service for service in _called(word, finder, services)}
-        if not matches:
-            choices = [service for service in services if word.lower() in service.name.lower()]
-            raise UnclearService(word, f"no running program is called {shown}", choices)
-        several = f"running programs are called {shown}"
+        return _select_by_port(word, port, finder, services, owners)
+    return _select_by_name(word, finder, services, owners)
+
+
+def _select_by_name(
+    word: str, finder: ServiceFinder, services: Sequence[Service], owners: FirstOwners
+) -> ProcessSelection:
+    shown = safe_text(word, _MAX_WORD_LENGTH)
+    matches = {service.pid: service for service in _called(word, finder, services)}
+    group = _group_called(word, services)
+    members = members_of(group)
+    if members and not matches:
+        owners.remember(word, members)  # While it restarts, anybody can give a program its name.
+        return group
+    if not matches:
+        choices = [s for s in services if word.lower() in f"{s.name} {s.container}".lower()]
+        raise UnclearService(word, f"no running program is called {shown}", choices)
+    several = f"running programs are called {shown}"
+    if group.container and members and matches.keys().isdisjoint(members):
+        matches |= {service.pid: service for service in services if service.pid in members}
+        several = f"services or their containers are called {shown}"
+    return selection_of(_only_one(word, matches, several, owners))
+
+
+def _group_called(word: str, services: Sequence[Service]) -> ProcessSelection:
+    """Prefer a container: a unit with the same name usually only starts it."""
+    if CONTAINER_ID.fullmatch(word) or any(service.container == word for service in services):
+        return ProcessSelection(container=word)
+    return ProcessSelection(unit=word)
+
+
+def _select_by_port(
+    word: str, port: _Port, finder: ServiceFinder, services: Sequence[Service], owners: FirstOwners
+) -> ProcessSelection:
+    shown = safe_text(word, _MAX_WORD_LENGTH)
+    matches = _listening_on(port, finder, services)
+    inner_ports: dict[int, _Port] = {}
+    forwarders = {pid for pid in matches if finder.invocation_of(pid).program in FORWARDERS}
+    network = proc_link("self/ns/net")
+    if all(pid in forwarders or proc_link(f"{pid}/ns/net") != network for pid in matches):
+        if inner_ports := _behind_published(port, finder, services):
+            matches = {pid: each for each in services for pid in each.pids if pid in inner_ports}
+        elif forwarders:
+            choices = [service for service in services if service.container and service.ports]
+            problem = (
+                f"{matches[min(forwarders)].name} holds {shown}, and no server was found behind it"
+            )
+            raise UnclearService(word, problem, choices)
+    if not matches:
+        choices = [service for service in services if service.ports]
+        raise UnclearService(word, f"nothing listens on {shown}", choices)
+    service = _only_one(word, matches, f"services listen on {shown}", owners)
+    port = next((inner_ports[pid] for pid in service.pids if pid in inner_ports), port)
+    return _holders_of_port(port, finder, service)
+
+
+def _behind_published(
+    port: _Port, finder: ServiceFinder, services: Sequence[Service]
+) -> dict[int, _Port]:
+    """Return the first listener of each service that a port is forwarded to, with its own port."""
+    contained = [service for service in services if service.container]
+    listeners = {}
+    for published in published_as(port.number, (service.pid for service in contained)):
+        if not port.has_address(published.address):
+            continue
+        # The containers of a pod share their network.
+        members = members_of(ProcessSelection(container=published.container_id))
+        networks = {proc_link(f"{pid}/ns/net") for pid in members}
+        inner = _Port(published.inner_port, set())
+        for service in contained:
+            holders = _listeners(inner, finder, service)
+            if holders and proc_link(f"{holders[0]}/ns/net") in networks:
+                listeners[holders[0]] = inner
+    return listeners
+
+
+def _listeners(port: _Port, finder: ServiceFinder, service: Service) -> list[int]:
+    return [pid for pid in service.pids if any(map(port.accepts, finder.sockets_of(pid)))]
+
+
+def _only_one(word: str, matches: dict[int, Service], several: str, owners: FirstOwners) -> Service:
+    """Raise AttachError unless one match is allowed. ``several`` follows their number."""
     allowed = {pid: service for pid, service in matches.items() if owners.allows(word, pid)}
     if not allowed:
-        raise AttachError(f"{shown} has another owner than before")
+        raise AttachError(f"{safe_text(word, _MAX_WORD_LENGTH)} has another owner than before")
     if len(allowed) > 1:
         raise UnclearService(
             word, f"{len(allowed)} {several}", [*allowed.values()], is_ambiguous=True
         )
     owners.remember(word, allowed)
     (service,) = allowed.values()
-    return _select_by_port(port, finder, service) if address else selection_of(service)
+    return service
 
 
-def _select_by_port(port: _Port, finder: ServiceFinder, service: Service) -> ProcessSelection:
+def _holders_of_port(port: _Port, finder: ServiceFinder, service: Service) -> ProcessSelection:
     """Leave out a user who does not listen there: root's master also holds other pools' ports."""
     held = [(pid, s) for pid in service.pids for s in finder.sockets_of(pid) if port.accepts(s)]
     users = {ROOT, *(user_of(pid) for pid, _ in held)}
@@ -145,7 +222,7 @@ def _listening_on(
     network = proc_link("self/ns/net")
     ours, in_containers = {}, {}
     for service in services:
-        holders = [pid for pid in service.pids if any(map(port.accepts, finder.sockets_of(pid)))]
+        holders = _listeners(port, finder, service)
         if any(proc_link(f"{pid}/ns/net") == network for pid in holders):
             ours[holders[0]] = service
         elif holders and not port.addresses:

@@ -42,7 +42,7 @@ _TOOLS_THAT_REFER_TO_PROGRAMS = _PROFILERS | {
     *("man", "journalctl", "systemctl", "service", "strace", "gdb"),
     *("sudo", "su", "ssh", "tmux", "screen", "timeout"),
 }
-_CONTAINER_ID = re.compile(r"[0-9a-f]{12,64}")
+CONTAINER_ID = re.compile(r"[0-9a-f]{12,64}")
 _INIT_SCOPE = "/init.scope"
 _USE_CGROUP = "for one of another user, use --cgroup with its path from systemd-cgls"
 _PODMAN = (
@@ -61,6 +61,7 @@ class ProcessSelection:
     cgroup: str = ""
     container: str = ""
     unit: str = ""
+    """Like ``container``, it may have several names with commas between them."""
     sockets: frozenset[ListeningSocket] = frozenset()
     """Those by whose ports ``pids`` were found. They tell which of a master's workers are meant."""
     first_owners: FirstOwners = field(default_factory=FirstOwners, compare=False, repr=False)
@@ -117,10 +118,18 @@ def _matches(selection: ProcessSelection) -> Iterator[tuple[str, list[int]]]:
         yield f"/{safe_text(selection.name, 60)}/", _by_name(selection.name, selection.first_owners)
     if selection.cgroup:
         yield f"cgroup {safe_text(selection.cgroup, 80)}", _by_cgroup(selection.cgroup)
-    if selection.container:
-        yield f"container {safe_text(selection.container, 80)}", _by_container(selection.container)
-    if selection.unit:
-        yield f"unit {safe_text(selection.unit, 80)}", _by_unit(selection.unit)
+    for container in filter(None, selection.container.split(",")):
+        yield f"container {safe_text(container, 80)}", _by_container(container)
+    for unit in filter(None, selection.unit.split(",")):
+        yield f"unit {safe_text(unit, 80)}", _by_unit(unit)
+
+
+def members_of(selection: ProcessSelection) -> list[int]:
+    """Return the processes of a container or unit, whoever owns them; none if it does not run."""
+    try:
+        return [pid for _, pids in _matches(selection) for pid in pids]
+    except AttachError:
+        return []
 
 
 def _by_name(pattern: str, owners: FirstOwners) -> list[int]:
@@ -287,7 +296,7 @@ def _by_container(text: str) -> list[int]:
     groups: dict[str, list[int]] = {}
     if re.fullmatch("[0-9a-f]{4,64}", text):
         groups = _trusted_members(
-            lambda path: any(i.startswith(text) for i in _CONTAINER_ID.findall(path))
+            lambda path: any(i.startswith(text) for i in CONTAINER_ID.findall(path))
         )
     if not groups:
         named_ids = [known_id for known_id, name in container_names().items() if name == text]
@@ -297,7 +306,7 @@ def _by_container(text: str) -> list[int]:
         groups = _trusted_members(lambda path: any(named.fullmatch(part) for part in _parts(path)))
     if not groups:
         raise AttachError(f"no process runs in a container {safe_text(text, 80)}; {_USE_CGROUP}")
-    ids = {i for path in groups for i in _CONTAINER_ID.findall(path) if i.startswith(text)}
+    ids = {i for path in groups for i in CONTAINER_ID.findall(path) if i.startswith(text)}
     if len(ids) > 1:
         raise AttachError(
             f"{len(ids)} containers have an ID that begins with {text}: give a longer prefix"

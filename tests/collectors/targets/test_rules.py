@@ -14,7 +14,9 @@ import pytest
 
 from kvtop.collectors.targets import rules
 from kvtop.collectors.targets.attach import AttachError, children
+from kvtop.collectors.targets.lookup import find_services
 from kvtop.collectors.targets.rules import MAX_TARGETS, ProcessSelection, find
+from kvtop.linux.owners import FirstOwners
 from kvtop.linux.procfs import descendants
 from tests.collectors.helpers import processes, read_line
 from tests.machine import NOBODY, make_process, on_machine
@@ -222,6 +224,12 @@ def test_a_unit_is_found_with_and_without_its_suffix(group: Cgroup) -> None:
     assert find(ProcessSelection(unit="kvtop.slice")).pids == (group.process.pid,)
     with pytest.raises(AttachError, match=r"unit kvtop-te\.service; see systemctl status"):
         find(ProcessSelection(unit="kvtop-te"))
+
+
+@pytest.mark.parametrize("group", ["/kvtop.slice/kvtop-test.service"], indirect=True)
+@pytest.mark.parametrize("name", ["kvtop-test", "kvtop-test.service"])
+def test_a_name_that_no_program_has_may_be_a_unit(group: Cgroup, name: str) -> None:
+    assert find(find_services([name], FirstOwners())).pids == (group.process.pid,)
 
 
 def user_unit(uid: int) -> str:
