@@ -23,6 +23,7 @@ from kvtop.diagnosis.wording.phrases import NAGLE_DETAIL, cores_text, optional
 from kvtop.util.formatting import rounded_number, size_text
 
 RAISE_CPU_LIMIT = "raise the limit (docker --cpus, CPUQuota=)"
+RAISE_MEMORY_LIMIT = "raise the limit (docker --memory, MemoryMax=)"
 MIN_THROTTLED = 0.1, "Short bursts are throttled now and then in any container."
 MIN_SWAP_INS = 100, "Idle programs that wake up read back a few pages."
 MIN_SHARE_OF_NEIGHBOR = 0.2
@@ -120,7 +121,7 @@ _OF_PROCESS: tuple[Limit[Process], ...] = (
             ),
         ),
         lambda process: f"Memory limit of {size_text(process.memory_limit)} reached",
-        "raise the limit (docker --memory, MemoryMax=)",
+        RAISE_MEMORY_LIMIT,
         lambda process: (
             f"The process rereads {rounded_number(process.major_faults_per_second_at_limit)} "
             "evicted pages per second from disk (major faults)."
@@ -347,6 +348,8 @@ def process_limits(snapshot: Snapshot, trace: Trace) -> list[Finding]:
     """
     found: dict[Kind, Finding] = {}
     for totals in sorted(snapshot.program.processes, key=lambda each: each.cpu_cores, reverse=True):
+        if totals.pid in snapshot.pids_out_of_memory:
+            continue  # Its last seconds went to reclaiming memory.
         findings = check_limits((*_OF_PROCESS, *_OF_GROWTH), Process(snapshot, totals), trace)
         if longer := snapshot.across_changes.get(totals.pid):
             findings += check_limits(_OF_GROWTH, Process(snapshot, longer), trace)

@@ -11,6 +11,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from kvtop.analysis.app_frames import AppFunction, app_functions
+from kvtop.analysis.out_of_memory import oom_victims
 from kvtop.analysis.outline.causes import main_function
 from kvtop.analysis.profiles import Measure, profile_of, upstream_profile
 from kvtop.analysis.requests.followed_server import awaited_processes
@@ -138,6 +139,8 @@ class Snapshot(Struct, frozen=True, dict=True):
     other_event: EventSamples | None = None
     """Set if the user has chosen an event that is not time. ``profile`` is empty then."""
     exited_pids: frozenset[int] = frozenset()
+    pids_out_of_memory: frozenset[int] = frozenset()
+    """Those of them that were killed for lack of memory."""
     child_labels: tuple[str, ...] = ()
     """The targets that are children of other targets."""
     main_pid: int = 0
@@ -302,6 +305,7 @@ def take_snapshot(
         has_left_out_processes=state.health(TARGETS).health is Health.DEGRADED,
         other_event=other_event,
         exited_pids=pids - {target.pid for target in state.targets.values()},
+        pids_out_of_memory=frozenset(each.pid for each in oom_victims(state, start, end)),
         child_labels=tuple(each.label for each in state.targets.values() if each.parent in pids),
         main_pid=next((each.pid for each in state.targets.values() if each.parent not in pids), 0),
         object_growth={

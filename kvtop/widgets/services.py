@@ -41,7 +41,8 @@ _SORT_VALUES: Mapping[str, Callable[[ServiceActivity], float | str]] = {
     "network": lambda activity: activity.tcp_rate,
     "starts": lambda activity: activity.start_rate,
     "throttled": lambda activity: activity.throttled_share,
-    "place": lambda activity: activity.service.container or activity.service.unit or "~",
+    "container": lambda activity: activity.service.container or "~",
+    "unit": lambda activity: activity.service.unit or "~",
     "user": lambda activity: activity.service.user,
     "command": lambda activity: activity.service.command,
 }
@@ -62,6 +63,9 @@ class ServicesPane(LiveTable[ServiceActivity]):
         ColumnLayout(
             "name", "  service", 16, align_right=False, descending=False, clip_middle=True
         ),
+        ColumnLayout(
+            "container", "container", 12, align_right=False, descending=False, clip_middle=True
+        ),
         ColumnLayout("pid", "PID", 7, rank=6, descending=False),
         ColumnLayout("processes", "procs", 5, rank=2),
         ColumnLayout("ports", "ports", 6, rank=1, align_right=False, descending=False),
@@ -73,7 +77,7 @@ class ServicesPane(LiveTable[ServiceActivity]):
         ColumnLayout("starts", "new/s", 5, rank=3),
         ColumnLayout("throttled", "throttled", 9, rank=3),
         ColumnLayout("function", "hottest function", 28, rank=5, align_right=False, grow=2),
-        ColumnLayout("place", "unit or container", 17, rank=7, align_right=False, descending=False),
+        ColumnLayout("unit", "unit", 17, rank=7, align_right=False, descending=False),
         ColumnLayout("user", "user", 8, rank=9, align_right=False, descending=False),
         ColumnLayout(
             "command", "command", 30, rank=10, align_right=False, grow=3, descending=False
@@ -132,7 +136,8 @@ class ServicesPane(LiveTable[ServiceActivity]):
             "network": any(each.tcp_rate >= _MIN_SHOWN_RATE for each in activities),
             "starts": any(each.start_rate >= 1 for each in activities),
             "throttled": any(each.throttled_share for each in activities),
-            "place": any(each.service.container or each.service.unit for each in activities),
+            "container": any(each.service.container for each in activities),
+            "unit": any(each.service.unit for each in activities),
         }
         self._seen_columns |= {key for key in has_value if has_value[key]}
 
@@ -143,7 +148,8 @@ class ServicesPane(LiveTable[ServiceActivity]):
     @override
     def columns(self) -> Sequence[ColumnLayout]:
         name, *others = self.COLUMNS
-        hidden = {"network", "starts", "throttled", "place"} - self._seen_columns - {self.sort_key}
+        optional = {"container", "network", "starts", "throttled", "unit"}
+        hidden = optional - self._seen_columns - {self.sort_key}
         name = replace(widened(name, ["x" * (self.inner_width // 5)]), grow=1)
         return [name, *(column for column in others if column.key not in hidden)]
 
@@ -183,7 +189,8 @@ class ServicesPane(LiveTable[ServiceActivity]):
             "starts": Cell(count(round(starts)) if starts >= 1 else ""),
             "throttled": Cell(throttled, "bad"),
             "function": Cell("", draw=partial(self._function_spans, item)),
-            "place": Cell(safe_text(service.container or service.unit), "dim"),
+            "container": Cell(safe_text(service.container)),
+            "unit": Cell(safe_text(service.unit), "dim"),
             "user": Cell(safe_text(service.user), "dim"),
             "command": Cell(safe_text(service.command), "dim"),
         }

@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from kvtop.collectors.proc.process_table import ProcessTable
 from kvtop.collectors.targets.attach import AttachError, comm_of, target_of
+from kvtop.collectors.targets.oom_kills import OomKills
 from kvtop.collectors.targets.rules import ProcessSelection, find
 from kvtop.linux.exit_events import FailedExits
 from kvtop.linux.process_tree import TaskCreationWatch
@@ -110,6 +111,7 @@ class TargetWatch:
         self._ancestors = {pid: set(ancestors(pid)) for pid in self._alive}
         """Of the targets that perf was attached to, which have no `Target.parent`."""
         self._failed_exits = FailedExits()
+        self._oom_kills = OomKills()
         self._observed_failures: dict[int, int] = {}
         """The wait statuses that other collectors have seen since the previous poll, by PID."""
         self._reported_failures = deque[int](maxlen=MAX_LISTED)
@@ -148,8 +150,9 @@ class TargetWatch:
 
     async def run(self, emit: Emit) -> None:
         """Poll for changes until all targets have exited."""
-        with closing(self._failed_exits):
+        with closing(self._failed_exits), closing(self._oom_kills):
             self._failed_exits.open()
+            self._oom_kills.open()
             self._find_helpers()
             await self._poll(emit)
 
@@ -197,7 +200,7 @@ class TargetWatch:
 
     def _update_known(self, before: dict[int, Target], emit: Emit) -> None:
         self._remove_exited()
-        self._report_failed_workers(before, emit)
+        self._report_failures(before, emit)
         self._find_helpers()
         self._rename()
         if self._alive != before:
@@ -207,7 +210,7 @@ class TargetWatch:
         """Report the processes that have exited, without waiting for the next poll."""
         before = dict(self._alive)
         self._remove_exited()
-        self._report_failed_workers(before, emit)
+        self._report_failures(before, emit)
         if self._alive != before:
             self._report_changes(before, emit)
 
@@ -287,19 +290,35 @@ class TargetWatch:
                 else:
                     self._helpers.discard(pid)
 
-    def _report_failed_workers(self, before: dict[int, Target], emit: Emit) -> None:
+    def _report_failures(self, before: dict[int, Target], emit: Emit) -> None:
         # The status arrives just after /proc shows the exit, so it may be one poll late.
         earlier = self._workers
         self._workers = {pid: t for pid, t in before.items() if self._is_worker(t, before)}
         workers = earlier | self._workers
         observed, self._observed_failures = self._observed_failures, {}
-        for pid, status in (self._failed_exits.read() | observed).items():
+        statuses = self._failed_exits.read() | observed
+        self._report_oom_kills(before, emit)  # It has the reason for any SIGKILL among those.
+        for pid, status in statuses.items():
             is_crash = os.WTERMSIG(status) in _CRASH_SIGNALS
             if pid in workers and (is_crash or pid not in self._helpers):
                 self._report_failure(workers[pid].label, pid, status, emit)
             elif is_crash and pid in observed and pid in self._child_names and pid not in before:
                 # It lived too briefly to be listed.
                 self._report_failure(f"{self._child_names[pid]}({pid})", pid, status, emit)
+
+    def _report_oom_kills(self, targets: dict[int, Target], emit: Emit) -> None:
+        for kill in self._oom_kills.read():
+            if kill.pid in targets:
+                label = targets[kill.pid].label
+            elif kill.pid in self._child_names:
+                label = f"{self._child_names[kill.pid]}({kill.pid})"
+            else:
+                continue
+            if kill.pid not in self._reported_failures:
+                self._reported_failures.append(kill.pid)
+                now, failure = time.monotonic(), "was killed for lack of memory"
+                emit(Marker(now, MarkerKind.EXIT, f"{label} {failure}", label, "SIGKILL", kill))
+                emit(LogLine(now, label, "warning", f"the process {failure}"))
 
     def _report_failure(self, label: str, pid: int, wait_status: int, emit: Emit) -> None:
         failure = describe_failed_exit(wait_status)
@@ -318,7 +337,7 @@ class TargetWatch:
         children = [t for t in exited if self._is_worker(t, before)]
         for target in exited:
             self._ancestors.pop(target.pid, None)
-            if target not in children:
+            if target not in children and target.pid not in self._reported_failures:
                 emit(Marker(now, MarkerKind.EXIT, f"{target.label} exited", target.label))
                 emit(LogLine(now, target.label, "warning", "the process has exited"))
         if len(started) > _MAX_CHANGES_LISTED:

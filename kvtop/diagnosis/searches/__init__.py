@@ -4,6 +4,10 @@ SEARCHES = {
     "process-crashed": (
         "A child process was ended by a signal that is no request to stop, such as SIGSEGV."
     ),
+    "out-of-memory": (
+        "The kernel's log says that the OOM killer ended a process. Without that log, a process "
+        "that ends at its cgroup's limit was probably killed."
+    ),
     "process-stopped": (
         "A signal has stopped a process, which is critical if no other one of the program runs."
     ),

@@ -7,6 +7,7 @@ the one that allocates need not be what keeps the memory.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from math import inf
 
 from msgspec import Struct
@@ -19,7 +20,7 @@ from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.table import ratio
 from kvtop.diagnosis.wording.phrases import join_sentences, optional, rough_span
 from kvtop.diagnosis.wording.services import rate_text
-from kvtop.model.events import ContainerGrowth, MemoryLimit, ObjectGrowth
+from kvtop.model.events import ContainerGrowth, MemoryLimit, ObjectGrowth, ProcessActivity
 from kvtop.model.profile.languages import LANGUAGES, NO_LANGUAGE, language_run_by
 from kvtop.util.formatting import rounded_number, significant, size_text
 from kvtop.util.sanitize import safe_text
@@ -63,7 +64,7 @@ def find_leaks(snapshot: Snapshot) -> list[Finding]:
     if any(language_run_by(name).native.fills_heap for name in profile.objects):
         return []  # A JVM grows until its heap is full, whatever it keeps.
     leaks = []
-    for process in snapshot.program.processes:
+    for process in _not_killed(snapshot):
         leak = _leak_of(snapshot, process)
         if leak is None and process.pid in snapshot.across_changes:
             leak = _leak_of(snapshot, snapshot.across_changes[process.pid])
@@ -81,20 +82,44 @@ def find_leaks(snapshot: Snapshot) -> list[Finding]:
 
 def rise_of_memory(snapshot: Snapshot) -> str:
     """Return a sentence about the process whose memory rose most; empty if none clearly did."""
-    processes = [snapshot.across_changes.get(each.pid, each) for each in snapshot.program.processes]
+    processes = [snapshot.across_changes.get(each.pid, each) for each in _not_killed(snapshot)]
     process = max(processes, key=_clear_rise, default=None)
     if process is None or not _clear_rise(process):
         return ""
-    first, last = process.intervals[0], process.intervals[-1]
-    whose = f"The memory of {process.label}" if len(processes) > 1 else "Memory"
+    whose = f"The memory of {process.label}" if len(snapshot.program.processes) > 1 else "Memory"
+    # A census covers a few seconds, so it says nothing about now if memory has leveled off.
+    still_grows = _trend(process).slowest_bytes_per_second
+    objects = snapshot.object_growth.get(process.pid) if still_grows else None
+    return _rise_sentence(whose, process.intervals, objects)
+
+
+def rise_until_exit(readings: Sequence[ProcessActivity], objects: ObjectGrowth | None) -> str:
+    """Return a sentence about the memory of a process that was killed for it."""
+    if not readings:
+        return ""
+    first, last = readings[0].memory.rss, readings[-1].memory.rss
+    if last - first < MIN_RISE:
+        return f"The process was last seen with {size_text(last)}."
+    return _rise_sentence("Memory", readings, objects)
+
+
+def _rise_sentence(
+    whose: str, readings: Sequence[ProcessActivity], objects: ObjectGrowth | None
+) -> str:
+    first, last = readings[0], readings[-1]
     sizes = f"from {size_text(first.memory.rss)} to {size_text(last.memory.rss)}"
     sentence = f"{whose} rose {sizes} in {rough_span(last.time - first.time)}"
-    objects = snapshot.object_growth.get(process.pid)
-    # A census covers a few seconds, so it says nothing about now if memory has leveled off.
-    if objects is not None and objects.containers and _trend(process).slowest_bytes_per_second:
+    if objects is not None and objects.containers:
         container = min(objects.containers, key=lambda each: each.max_length is not None)
-        sentence += f", and {_gains(container)}"
+        entries = _count(container.per_second)
+        sentence += f", and {_container_name(container)} gained {entries} entries a second"
     return safe_text(f"{sentence}.")
+
+
+def _not_killed(snapshot: Snapshot) -> list[ProcessTotals]:
+    """Leave out the processes whose growth the finding about their end describes."""
+    processes = snapshot.program.processes
+    return [each for each in processes if each.pid not in snapshot.pids_out_of_memory]
 
 
 def _clear_rise(process: ProcessTotals) -> int:

@@ -7,12 +7,16 @@ from math import inf
 from msgspec.structs import replace
 
 from kvtop.analysis.crashes import as_at_exit
+from kvtop.analysis.out_of_memory import OomVictim, oom_victims, readings_before_exit
 from kvtop.diagnosis.findings import make_finding
+from kvtop.diagnosis.limits import RAISE_MEMORY_LIMIT
 from kvtop.diagnosis.model import Finding, Kind, Severity
+from kvtop.diagnosis.searches.memory import rise_until_exit
+from kvtop.diagnosis.wording.phrases import join_sentences
 from kvtop.model.events import ProcessUsage
 from kvtop.model.profile.scope import Scope
 from kvtop.model.state.run_state import RunState
-from kvtop.util.formatting import duration_text
+from kvtop.util.formatting import duration_text, size_text
 
 
 def latest_crash(state: RunState, scope: Scope) -> Finding | None:
@@ -20,6 +24,9 @@ def latest_crash(state: RunState, scope: Scope) -> Finding | None:
     # A crash changes the load, so the window soon starts after it.
     start, _ = replace(scope, since=None).span(-inf, state.sampled_until)
     end = inf if scope.range is None else scope.range.end
+    # Other processes often end because of these, such as the rest of a container.
+    if victims := oom_victims(state, start, end):
+        return _out_of_memory(state, victims)
     crashes = [each for each in state.markers.items if each.signal and start <= each.time < end]
     if not crashes:
         return None
@@ -37,6 +44,31 @@ def latest_crash(state: RunState, scope: Scope) -> Finding | None:
         advice = "read its error output, or open its core dump (ulimit -c, coredumpctl)"
     return make_finding(
         "process-crashed", Kind.CRASH, [headline], detail, advice, severity=Severity.CRITICAL
+    )
+
+
+def _out_of_memory(state: RunState, victims: list[OomVictim]) -> Finding:
+    """Describe the latest one whose limit is known. A cgroup may have all of its others killed."""
+    with_limit = [each for each in victims if each.kill and each.kill.limit]
+    victim = (with_limit or victims)[-1]
+    label, kill = victim.label, victim.kill
+    objects = (each for each in reversed(state.object_growth.items) if each.pid == victim.pid)
+    detail = rise_until_exit(readings_before_exit(state, victim.pid), next(objects, None))
+    if kill is None:
+        detail = join_sentences(detail, "To be sure, run sudo dmesg on the host.")
+    elif len(victims) > 1:
+        detail = join_sentences(detail, f"There were {len(victims):,} such kills in all.")
+    advice = f"keep less in memory, or {RAISE_MEMORY_LIMIT}"
+    if kill is None:
+        headline = f"{label} was probably killed at its memory limit"
+    elif kill.is_of_cgroup:
+        size = f" of {size_text(kill.limit)}" if kill.limit else ""
+        headline = f"{label} was killed at its memory limit{size}"
+    else:
+        headline = f"{label} was killed: the host ran out of memory"
+        advice = "give the host more memory; kvtop -a lists the programs that use it"
+    return make_finding(
+        "out-of-memory", Kind.CRASH, [headline], detail, advice, severity=Severity.CRITICAL
     )
 
 

@@ -29,9 +29,10 @@ def service_headlines(
     if function is not None:
         name = function_name(function)
         shortest = name if " " in name else name.rpartition(".")[2]
-        forms = function_location(function), function_location(function, shortest), name, shortest
-        places[:0] = [f", in {form}" for form in forms]
-    return [f"{subject} {predicate}{place}" for place in places for subject in subjects]
+        names = function_location(function), function_location(function, shortest), name, shortest
+        places[:0] = [f", in {each}" for each in names]
+    forms = [f"{subject} {predicate}{place}" for place in places for subject in subjects]
+    return [f"{forms[0]} (container {service.container})", *forms] if service.container else forms
 
 
 def rate_text(bytes_per_second: float) -> str:

@@ -90,6 +90,7 @@ from kvtop.model.events.status import (
     LogLine,
     Marker,
     MarkerKind,
+    OomKill,
 )
 from kvtop.model.events.targets import CommandExit, Role, Target, TargetsChanged
 from kvtop.model.events.threads import (
@@ -177,6 +178,7 @@ __all__ = [
     "OnFutex",
     "OnSocket",
     "OnTimer",
+    "OomKill",
     "OutboundActivity",
     "Overhead",
     "PipelineStats",

@@ -32,6 +32,16 @@ class MarkerKind(StrEnum):
     TUNING = "tuning"
 
 
+class OomKill(Struct, frozen=True):
+    """The kernel has killed a process for lack of memory."""
+
+    pid: int
+    is_of_cgroup: bool
+    """Whether a cgroup was at its limit. Otherwise the host had no memory left."""
+    limit: int = 0
+    """That limit in bytes; 0 if unknown."""
+
+
 class Marker(Struct, frozen=True):
     """Something that happened at one moment, shown on charts and in the timeline."""
 
@@ -41,7 +51,8 @@ class Marker(Struct, frozen=True):
     label: str = ""
     """The target concerned, or "" for the whole run."""
     signal: str = ""
-    """The name of the fatal signal, if this is the unexpected exit of a child process."""
+    """The name of the fatal signal, if this is an OOM kill or the unexpected exit of a child."""
+    oom_kill: OomKill | None = None
 
 
 class LogLine(Struct, frozen=True):

@@ -28,7 +28,11 @@ def machine_blocks(machine: MachineActivity) -> Iterator[Block]:
         *number_columns("PID", "Procs", "CPU", "Memory", "Disk/s"),
         *text_columns("Ports"),
     ]
-    yield Table(columns, [_row(activity) for activity in shown])
+    if any(activity.service.container for activity in shown):
+        rows = [(*_row(activity), activity.service.container) for activity in shown]
+        yield Table([*columns, *text_columns("Container")], rows)
+    else:
+        yield Table(columns, [_row(activity) for activity in shown])
 
 
 def _resource_lines(machine: MachineActivity) -> Iterator[str]:

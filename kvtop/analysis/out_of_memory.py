@@ -1,0 +1,80 @@
+"""Finds the processes that have ended for lack of memory."""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import Sequence
+
+from msgspec import Struct
+
+from kvtop.analysis.crashes import as_at_exit
+from kvtop.model.events import MemoryLimit, OomKill, ProcessActivity
+from kvtop.model.state.run_state import RunState
+
+_MAX_HEADROOM_AT_LIMIT = 0.05
+"""Of the resident memory. Some of what counts as free cannot be evicted, such as running code."""
+
+
+class OomVictim(Struct, frozen=True):
+    """A process that the OOM killer has ended, certainly or probably."""
+
+    time: float
+    label: str
+    pid: int
+    kill: OomKill | None = None
+    """What the kernel has logged. Without it, the process was last seen at its cgroup's limit."""
+
+
+def oom_victims(state: RunState, start: float, end: float) -> list[OomVictim]:
+    """Return those of a time range, the earliest first."""
+    markers = (as_at_exit(state, marker) for marker in state.markers.items if marker.oom_kill)
+    logged = [
+        OomVictim(marker.time, marker.label, kill.pid, kill)
+        for marker in markers
+        if (kill := marker.oom_kill)
+    ]
+    # If the log has one kill, it has all of them.
+    victims = [each for each in logged or _probable_victims(state) if start <= each.time <= end]
+    return sorted(victims, key=lambda victim: victim.time)
+
+
+def readings_before_exit(state: RunState, pid: int) -> list[ProcessActivity]:
+    """Return the readings of a process, without a last one from while its memory was freed."""
+    readings = list(state.activity.processes.get(pid, ()))
+    if len(readings) > 1 and readings[-1].memory.rss < readings[-2].memory.rss:
+        readings.pop()
+    return readings
+
+
+def _probable_victims(state: RunState) -> list[OomVictim]:
+    alive = {target.pid for target in state.targets.values()}
+    last_readings = (readings[-1] for readings in state.activity.processes.values())
+    return [
+        OomVictim(last.time, last.label, last.pid)
+        for last in last_readings
+        if last.pid not in alive and (last.label, last.pid) in state.all_targets
+        if _may_have_been_killed(state, last.pid)
+        if _ends_at_limit(readings_before_exit(state, last.pid))
+    ]
+
+
+def _may_have_been_killed(state: RunState, pid: int) -> bool:
+    """Return False if a process is known to have ended in another way than by SIGKILL."""
+    _, first_pid = next(iter(state.all_targets))
+    if state.command_exit is not None and (pid == first_pid or state.command_succeeded):
+        return state.command_exit.signal == "SIGKILL"
+    main = state.threads.by_tid.get(pid)
+    if main is None or main.wait_status is None:
+        return True
+    return os.WTERMSIG(main.wait_status) == signal.SIGKILL
+
+
+def _ends_at_limit(readings: Sequence[ProcessActivity]) -> bool:
+    """Return whether the cgroup was full, or would have been by the next reading."""
+    known = next((r.memory for r in reversed(readings) if r.memory.headroom is not None), None)
+    if known is None or known.nearest_limit is not MemoryLimit.CGROUP:
+        return False
+    sizes = [each.memory.rss for each in readings[-2:]]
+    headroom = (known.headroom or 0) + known.rss - sizes[-1]
+    return headroom <= sizes[-1] - sizes[0] + _MAX_HEADROOM_AT_LIMIT * sizes[-1]

@@ -1,0 +1,68 @@
+"""Learns from the kernel's log which processes the OOM killer has ended (mm/oom_kill.c).
+
+A cgroup's counter of kills would not do: it names no process, and vanishes with its container.
+Most systems let only root read the log, and its PIDs are those of the initial namespace.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+
+from kvtop.linux.procfs import INITIAL_PID_NAMESPACE, proc_link
+from kvtop.model.events import OomKill
+
+_OF_KERNEL = rb"[0-7],[^;]*;"
+"""What a program writes to the log gets a higher number (ABI/testing/dev-kmsg)."""
+_LIMIT = re.compile(_OF_KERNEL + rb"memory: usage \d+kB, limit (\d+)kB")
+_KILL = re.compile(_OF_KERNEL + rb"(Memory cgroup out|Out) of memory[^:]*: Killed process (\d+) ")
+_MAX_RECORD_BYTES = 8192
+_MAX_RECORDS_PER_READ = 20_000
+"""More than a usual log holds. It ends a read while the kernel floods the log."""
+
+
+class OomKills:
+    """Collects the machine's kills; none where that is not permitted."""
+
+    def __init__(self) -> None:
+        self._log: int | None = None
+
+    def open(self) -> None:
+        """Start collecting."""
+        if proc_link("self/ns/pid") == f"pid:[{INITIAL_PID_NAMESPACE}]":
+            with suppress(OSError):
+                self._log = os.open("/dev/kmsg", os.O_RDONLY | os.O_NONBLOCK)
+                os.lseek(self._log, 0, os.SEEK_END)
+
+    def close(self) -> None:
+        """Stop collecting."""
+        if self._log is not None:
+            os.close(self._log)
+            self._log = None
+
+    def read(self) -> list[OomKill]:
+        """Return the new kills. Each is logged before its process has exited."""
+        return [] if self._log is None else list(parse_kills(_new_records(self._log)))
+
+
+def parse_kills(records: Iterable[bytes]) -> Iterator[OomKill]:
+    """Yield the kills among records of /dev/kmsg."""
+    limit = 0
+    for record in records:
+        if match := _LIMIT.match(record):
+            limit = 1024 * int(match[1])
+        elif match := _KILL.match(record):
+            yield OomKill(int(match[2]), is_of_cgroup=match[1] != b"Out", limit=limit)
+            limit = 0  # The kernel leaves out the details of frequent kills.
+
+
+def _new_records(log: int) -> Iterator[bytes]:
+    for _ in range(_MAX_RECORDS_PER_READ):
+        try:
+            yield os.read(log, _MAX_RECORD_BYTES)
+        except BrokenPipeError:
+            continue  # Some were overwritten.
+        except OSError:
+            return
