@@ -105,14 +105,16 @@ distros:
 
 .venv/run.stamp: pyproject.toml
 	@scripts/system-packages.sh run
-	@echo "Installing kvtop and what it needs into .venv"
+	@echo "Installing kvtop and what it needs into .venv (about a minute, only this once)"
 	@test -x $(BIN)/python || $(PYTHON) -m venv .venv
-	@$(BIN)/python -m pip install --disable-pip-version-check --editable .
+	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable .
+	@echo "Compiling its modules"
 	@$(BIN)/python -m compileall -q kvtop  # or the first start would wait for it
 	@touch $@
 
 .venv/test.stamp: pyproject.toml scripts/system-packages.sh .venv/run.stamp
 	@scripts/system-packages.sh test
+	@echo "Installing the test tools into .venv"
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[test]'
 	@touch $@
 

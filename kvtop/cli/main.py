@@ -92,7 +92,7 @@ commands:
   server, kv, stress, simple-stress, bench   for the Raft store
   doctor, schema, completion, man            for setting kvtop up
 
-More: kvtop help COMMAND, kvtop help all (every option), man kvtop.
+More: kvtop help COMMAND, or kvtop help all for every option.
 """
 """It fits on a screen of 80x24, together with the next prompt."""
 _PERF_COMMAND_HELP = {
