@@ -78,5 +78,7 @@ def test_a_kill_at_the_memory_limit_is_reported_with_what_grew(host: ContainerHo
     report = json.loads(host.run(*KVTOP, "--once", "--json", "--duration=100", "web").stdout)
 
     first = report["findings"][0]
-    assert first["headline"].endswith(" was killed at its memory limit of 262 MB")
+    assert first["headline"].endswith(
+        " was killed at its memory limit of 262 MB, as the list cache grew"
+    )
     assert "the list cache gained" in first["text"]

@@ -103,6 +103,17 @@ def rise_until_exit(readings: Sequence[ProcessActivity], objects: ObjectGrowth |
     return _rise_sentence("Memory", readings, objects)
 
 
+def what_grew(readings: Sequence[ProcessActivity], objects: ObjectGrowth | None) -> str:
+    """Name the container that has most of a process's growth; empty if none is known to."""
+    if objects is None or not objects.containers or not readings:
+        return ""
+    first, last = readings[0], readings[-1]
+    growth = ratio(last.memory.rss - first.memory.rss, last.time - first.time)
+    largest = max(objects.containers, key=lambda each: each.bytes_per_second)
+    is_explained = 0 < MIN_EXPLAINED_SHARE * growth <= largest.bytes_per_second
+    return _container_name(largest) if is_explained else ""
+
+
 def _rise_sentence(
     whose: str, readings: Sequence[ProcessActivity], objects: ObjectGrowth | None
 ) -> str:

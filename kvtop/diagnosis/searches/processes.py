@@ -11,8 +11,8 @@ from kvtop.analysis.out_of_memory import OomVictim, oom_victims, readings_before
 from kvtop.diagnosis.findings import make_finding
 from kvtop.diagnosis.limits import RAISE_MEMORY_LIMIT
 from kvtop.diagnosis.model import Finding, Kind, Severity
-from kvtop.diagnosis.searches.memory import rise_until_exit
-from kvtop.diagnosis.wording.phrases import join_sentences
+from kvtop.diagnosis.searches.memory import rise_until_exit, what_grew
+from kvtop.diagnosis.wording.phrases import join_sentences, optional
 from kvtop.model.events import ProcessUsage
 from kvtop.model.profile.scope import Scope
 from kvtop.model.state.run_state import RunState
@@ -52,8 +52,9 @@ def _out_of_memory(state: RunState, victims: list[OomVictim]) -> Finding:
     with_limit = [each for each in victims if each.kill and each.kill.limit]
     victim = (with_limit or victims)[-1]
     label, kill = victim.label, victim.kill
-    objects = (each for each in reversed(state.object_growth.items) if each.pid == victim.pid)
-    detail = rise_until_exit(readings_before_exit(state, victim.pid), next(objects, None))
+    censuses = (each for each in reversed(state.object_growth.items) if each.pid == victim.pid)
+    readings, objects = readings_before_exit(state, victim.pid), next(censuses, None)
+    detail = rise_until_exit(readings, objects)
     if kill is None:
         detail = join_sentences(detail, "To be sure, run sudo dmesg on the host.")
     elif len(victims) > 1:
@@ -67,8 +68,9 @@ def _out_of_memory(state: RunState, victims: list[OomVictim]) -> Finding:
     else:
         headline = f"{label} was killed: the host ran out of memory"
         advice = "give the host more memory; kvtop -a lists the programs that use it"
+    headlines = [headline + optional(", as ", what_grew(readings, objects), " grew"), headline]
     return make_finding(
-        "out-of-memory", Kind.CRASH, [headline], detail, advice, severity=Severity.CRITICAL
+        "out-of-memory", Kind.CRASH, headlines, detail, advice, severity=Severity.CRITICAL
     )
 
 
