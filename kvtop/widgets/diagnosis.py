@@ -410,10 +410,11 @@ def _fitted(lines: Sequence[_Line], height: int) -> list[_Line]:
 
 
 def _drop_least_important(lines: list[_Line]) -> None:
-    """Remove one line. If it continued a sentence, the line before it gets an ellipsis."""
+    """Remove one line. If it continued a text, that now ends with its last whole sentence."""
     index = max(range(len(lines)), key=lambda i: (lines[i].rank, -lines[i].share, i))
     rank = lines.pop(index).rank
     if rank in (_CONTINUATION, _REST_OF_QUALITY):
         pieces = lines[index - 1].pieces
         text, style = pieces[-1]
-        pieces[-1] = f"{text} …", style
+        sentences, period, _ = f"{text} ".rpartition(". ")
+        pieces[-1] = f"{sentences}." if period else f"{text} …", style
