@@ -64,7 +64,7 @@ class ServicesPane(LiveTable[ServiceActivity]):
             "name", "  service", 16, align_right=False, descending=False, clip_middle=True
         ),
         ColumnLayout(
-            "container", "container", 12, align_right=False, descending=False, clip_middle=True
+            "container", "container", 16, align_right=False, descending=False, clip_middle=True
         ),
         ColumnLayout("pid", "PID", 7, rank=6, descending=False),
         ColumnLayout("processes", "procs", 5, rank=2),

@@ -123,7 +123,7 @@ def _rise_sentence(
     if objects is not None and objects.containers:
         container = min(objects.containers, key=lambda each: each.max_length is not None)
         entries = _count(container.per_second)
-        sentence += f", and {_container_name(container)} gained {entries} entries a second"
+        sentence += f". Meanwhile, {_container_name(container)} gained {entries} entries a second"
     return safe_text(f"{sentence}.")
 
 

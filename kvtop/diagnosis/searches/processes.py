@@ -61,14 +61,15 @@ def _out_of_memory(state: RunState, victims: list[OomVictim]) -> Finding:
         detail = join_sentences(detail, f"There were {len(victims):,} such kills in all.")
     advice = f"keep less in memory, or {RAISE_MEMORY_LIMIT}"
     if kill is None:
-        headline = f"{label} was probably killed at its memory limit"
+        event = "was probably killed at its memory limit"
     elif kill.is_of_cgroup:
-        size = f" of {size_text(kill.limit)}" if kill.limit else ""
-        headline = f"{label} was killed at its memory limit{size}"
+        event = "was killed at its memory limit"
     else:
-        headline = f"{label} was killed: the host ran out of memory"
+        event = "was killed: the host ran out of memory"
         advice = "give the host more memory; kvtop -a lists the programs that use it"
-    headlines = [headline + optional(", as ", what_grew(readings, objects), " grew"), headline]
+    size = f" of {size_text(kill.limit)}" if kill and kill.limit else ""
+    growth = optional(", as ", what_grew(readings, objects), " grew")
+    headlines = [f"{label} {event}{rest}" for rest in (size + growth, growth or size, "")]
     return make_finding(
         "out-of-memory", Kind.CRASH, headlines, detail, advice, severity=Severity.CRITICAL
     )

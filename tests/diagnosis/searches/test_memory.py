@@ -238,7 +238,7 @@ def test_a_rise_names_the_process_and_the_container_that_grew() -> None:
     sentence = rise_of_memory(snapshot_of(scenario))
 
     assert sentence.startswith("The memory of worker rose from 11 MB to 34 MB")
-    assert sentence.endswith("and the dict SESSIONS gained 15,000 entries a second.")
+    assert sentence.endswith("Meanwhile, the dict SESSIONS gained 15,000 entries a second.")
 
 
 @pytest.mark.parametrize(
