@@ -67,7 +67,7 @@ class ProcStat(NamedTuple):
     started: float
     """The start time on CLOCK_BOOTTIME, rounded down to a clock tick."""
     rss: int
-    """The resident set size in bytes."""
+    """The resident set size in bytes. It is 0 only for a zombie or a kernel thread."""
     user: float = 0.0
     system: float = 0.0
     children: float = 0.0
@@ -177,7 +177,8 @@ def _parse_stat(pid: int, task: str) -> ProcStat | None:
         cpu=user + system,
         threads=int(fields[17]),
         started=int(fields[19]) * _SECONDS_PER_TICK,
-        rss=int(fields[21]) * _PAGE_BYTES,
+        # The kernel adds up pages in batches, so a small static program may seem to have none.
+        rss=max(int(fields[21]), 1 if int(fields[20]) else 0) * _PAGE_BYTES,
         user=user,
         system=system,
         children=(int(fields[13]) + int(fields[14])) * _SECONDS_PER_TICK,
