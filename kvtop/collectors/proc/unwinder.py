@@ -4,8 +4,9 @@ perf's unwinder is of no use here. It needs the frame pointer register, which /p
 and it does not run at all while perf samples by frame pointers. Addresses also make a repeated
 wait recognizable, so that it is named only once.
 
-Each step follows the unwind tables, or else the frame pointer. That is known once a function has
-saved it. Until then, the frame is searched for above the function's local variables.
+Each step follows the unwind tables, or else the machine code up to the function's return, or else
+the frame pointer. That is known once a function has saved it. Until then, the frame is searched for
+above the function's local variables.
 
 On AArch64, a call leaves its return address in a register, which /proc does not show either. If
 the innermost function has not saved it, its direct caller is missing from the stack.
@@ -13,7 +14,6 @@ the innermost function has not saved it, its direct caller is missing from the s
 
 from __future__ import annotations
 
-import platform
 import re
 import time
 from bisect import bisect_right
@@ -22,6 +22,7 @@ from typing import NamedTuple
 from msgspec import Struct
 
 from kvtop.collectors.symbols.call_frames import CallFrames, FrameRule
+from kvtop.collectors.symbols.machine_code import IS_X86, rule_from_code
 from kvtop.linux.local_memory import remote_ranges
 from kvtop.linux.procfs import Memory, proc_bytes
 from kvtop.linux.stack_sampler import StackCopy
@@ -34,18 +35,19 @@ _MAX_MAPS_BYTES = 2 << 20
 _MAX_CACHED_RULES = 4096
 _MAPPING = re.compile(rb"^(\w+)-(\w+) ..(.). (\w+) (\S+ (\d+))", re.MULTILINE)
 
-_IS_X86 = platform.machine() == "x86_64"
-_ADDRESS_MASK = (1 << (64 if _IS_X86 else 48)) - 1
+_ADDRESS_MASK = (1 << (64 if IS_X86 else 48)) - 1
 """AArch64 may sign a return address in its upper bits (pointer authentication)."""
 _PROLOGUE_BYTES = 64
 _SUBTRACT_FROM_RSP = re.compile(rb"\x48\x83\xec([\x00-\x7f])|\x48\x81\xec(...\x00)", re.DOTALL)
 _BYTES_TO_EPILOGUE = 512
 _GO_EPILOGUE = re.compile(rb"\x48\x8b\x6c\x24(.)\x48\x83\xc4|\x48\x83\xc4(.)\x5d\xc3", re.DOTALL)
 """Both forms have the offset of the saved frame pointer: mov N(%rsp), %rbp; or add $N and pop."""
+_GO_NOTE, _GO_NOTE_WITHIN_BYTES = b"\x04\0\0\0Go\0\0", 4096
+"""The note with Go's build ID is in the first page. Only frame pointers connect Go's stacks."""
 _MAX_CALL_BYTES = 7
 _CALL = re.compile(
     rb"(\xe8....|\xff[\x10-\x17\x50-\x57\x90-\x97\xd0-\xd7].{0,5})\Z"
-    if _IS_X86
+    if IS_X86
     else rb"([\x94-\x97]|\x3f[\xd6\xd7])\Z",  # bl; blr, also with authentication
     re.DOTALL,
 )
@@ -129,13 +131,16 @@ class NativeUnwinder:
 
         Raises TimeoutError if reading the tables takes beyond ``cpu_deadline`` (thread time).
         """
-        return self._unwind(stack, _Registers(program_counter, stack.start), cpu_deadline)
+        registers = _Registers(program_counter, stack.start)
+        return self._unwind(stack, registers, program_counter, cpu_deadline)
 
     def unwind_copy(self, memory: Memory, copy: StackCopy, cpu_deadline: float) -> tuple[int, ...]:
         """Like `unwind`, for the kernel's copy of a running thread's stack."""
         # Unlike a return address, this one is at its instruction, and not after it.
         registers = _Registers(copy.program_counter + 1, copy.stack_pointer, copy.frame_pointer)
-        return self._unwind(_CopiedStack(memory, copy), registers, cpu_deadline)
+        return self._unwind(
+            _CopiedStack(memory, copy), registers, copy.program_counter, cpu_deadline
+        )
 
     def is_outermost(self, address: int) -> bool:
         """Return whether an address that has just been unwound is known to have no caller."""
@@ -143,13 +148,18 @@ class NativeUnwinder:
         return rule is not None and rule.is_outermost
 
     def _unwind(
-        self, stack: StackMemory, registers: _Registers | None, cpu_deadline: float
+        self, stack: StackMemory, registers: _Registers | None, resumes_at: int, cpu_deadline: float
     ) -> tuple[int, ...]:
+        """``resumes_at`` is the next instruction of the innermost function."""
         addresses: list[int] = []
         while registers is not None and len(addresses) < MAX_DEPTH:
             address = (registers.program_counter & _ADDRESS_MASK) - 1
-            if address not in self._rules and not self._read_rule(stack, address, cpu_deadline):
-                break
+            if address not in self._rules:
+                if not self._read_rule(stack, address, cpu_deadline):
+                    break
+                if self._rules[address] is None and self._may_follow_code(stack.memory, address):
+                    start = address + 1 if addresses else resumes_at
+                    self._rules[address] = rule_from_code(stack.memory.at, start, bool(addresses))
             addresses.append(address)
             rule = self._rules[address]
             if rule is not None and rule.is_outermost:
@@ -160,6 +170,13 @@ class NativeUnwinder:
     def _code_at(self, address: int) -> _Code | None:
         index = bisect_right(self._starts, address) - 1
         return self._code[index] if index >= 0 and address < self._code[index].end else None
+
+    def _may_follow_code(self, memory: Memory, address: int) -> bool:
+        """Return False for the code of Go and of JIT compilers, which keeps frame pointers."""
+        code = self._code_at(address)
+        if code is None or not code.object_start:
+            return False
+        return _GO_NOTE not in memory.at(code.object_start, _GO_NOTE_WITHIN_BYTES)
 
     def _read_rule(self, stack: StackMemory, address: int, cpu_deadline: float) -> bool:
         """Cache the rule for an address. Return False if there is no code."""
@@ -173,7 +190,7 @@ class NativeUnwinder:
             if code.object_start not in self._tables:
                 self._tables[code.object_start] = CallFrames(memory, code.object_start)
             rule = self._tables[code.object_start].rule_at(memory, address)
-        elif _IS_X86:
+        elif IS_X86:
             following = memory.at(address + 1, _WORD)
             epilogue = next(filter(following.startswith, _RULE_BY_EPILOGUE), b"")
             rule = _RULE_BY_EPILOGUE.get(epilogue)
@@ -215,15 +232,15 @@ class NativeUnwinder:
             if stack_pointer == stack.start and self._follows_call(stack, top):
                 # A system call's wrapper without a frame. On AArch64, this is Go, which saves
                 # the frame pointer just below the stack pointer.
-                saved = None if _IS_X86 else stack.memory.number(stack_pointer - _WORD)
-                return _Registers(top, stack_pointer + _WORD, saved, _IS_X86)
+                saved = None if IS_X86 else stack.memory.number(stack_pointer - _WORD)
+                return _Registers(top, stack_pointer + _WORD, saved, IS_X86)
             size = _operand(_GO_EPILOGUE, stack.memory.at(program_counter, _BYTES_TO_EPILOGUE))
             frame_pointer = self._find_frame(stack, stack_pointer + size, is_chained=True)
         if frame_pointer < stack_pointer:
             return None
         return_address = stack.word(frame_pointer + _WORD)
         above = frame_pointer + 2 * _WORD
-        return _Registers(return_address, above, stack.word(frame_pointer), _IS_X86)
+        return _Registers(return_address, above, stack.word(frame_pointer), IS_X86)
 
     def _find_frame(self, stack: StackMemory, lowest: int, is_chained: bool) -> int:
         """Return the address of the next saved frame pointer and return address, or 0.
@@ -251,5 +268,5 @@ def _size_of_locals(memory: Memory, function: int, program_counter: int) -> int:
 
 def _operand(instruction: re.Pattern[bytes], code: bytes) -> int:
     """Return the number in the first such x86-64 instruction, or 0."""
-    match = instruction.search(code) if _IS_X86 else None
+    match = instruction.search(code) if IS_X86 else None
     return 0 if match is None else int.from_bytes(match[1] or match[2], "little")

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from kvtop.collectors.symbols.dynamic_symbols import DynamicSymbols
 from kvtop.linux.procfs import Memory
 
-_FRAME_POINTER, _STACK_POINTER = (29, 31) if platform.machine() == "aarch64" else (6, 7)
+FRAME_POINTER, _STACK_POINTER = (29, 31) if platform.machine() == "aarch64" else (6, 7)
 _INDEX_HEADER = struct.Struct("<4s4xI")  # version and three encodings, fde_count
 _INDEX_ENTRY = struct.Struct("<ii")  # a function and its FDE, relative to the header
 _USUAL_ENCODINGS = b"\x01\x1b\x03\x3b"
@@ -23,6 +23,10 @@ _USUAL_ENCODINGS = b"\x01\x1b\x03\x3b"
 _FDE_HEADER = struct.Struct("<IiI")  # CIE pointer, PC begin, PC range
 _MAX_RECORD_BYTES = 32 << 10
 _MAX_LEB128_BITS = 70
+_RECORD_START = struct.Struct("<IIi")  # length, CIE pointer, PC begin
+_FIRST_CIE = b"\0\0\0\0\x01zR\0"  # after the length: CIE ID, version, augmentation
+_MAX_BYTES_WITHOUT_INDEX = 512 << 10
+"""The tables of about 10,000 functions, which take some milliseconds to list."""
 
 # DW_CFA_*. The first three have their operand in the low six bits.
 _ADVANCE_LOC, _OFFSET, _RESTORE, _OPERAND_MASK = 0x40, 0x80, 0xC0, 0x3F
@@ -48,7 +52,7 @@ class FrameRule(NamedTuple):
     @property
     def needs_frame_pointer(self) -> bool:
         """Whether ``cfa_offset`` is relative to the frame pointer instead of the stack pointer."""
-        return self.cfa_register == _FRAME_POINTER
+        return self.cfa_register == FRAME_POINTER
 
 
 class CallFrames:
@@ -56,10 +60,13 @@ class CallFrames:
 
     def __init__(self, memory: Memory, start: int) -> None:
         """``start`` is the address at which the beginning of the object's file is mapped."""
-        self._index = DynamicSymbols(memory, start).eh_frame_hdr
+        loaded = DynamicSymbols(memory, start)
+        self._index = loaded.eh_frame_hdr
         header = memory.at(self._index, _INDEX_HEADER.size).ljust(_INDEX_HEADER.size)
         encodings, count = _INDEX_HEADER.unpack(header)
         self._count: int = count if encodings == _USUAL_ENCODINGS else 0
+        self._listed = [] if self._index else _list_functions(memory, loaded.constants)
+        self._count = self._count or len(self._listed)
 
     def rule_at(self, memory: Memory, address: int) -> FrameRule | None:
         """Return None if the tables do not cover an instruction, or are not understood."""
@@ -67,10 +74,12 @@ class CallFrames:
             rule = self._find_rule(memory, address)
         except (IndexError, ValueError, struct.error):
             return None
-        return rule if rule.cfa_register in (_FRAME_POINTER, _STACK_POINTER) else None
+        return rule if rule.cfa_register in (FRAME_POINTER, _STACK_POINTER) else None
 
     def _find_rule(self, memory: Memory, address: int) -> FrameRule:
         def entry(number: int) -> tuple[int, int]:
+            if self._listed:
+                return self._listed[number]
             at = self._index + _INDEX_HEADER.size + number * _INDEX_ENTRY.size
             function, fde = _INDEX_ENTRY.unpack(memory.at(at, _INDEX_ENTRY.size))
             return self._index + function, self._index + fde
@@ -86,6 +95,22 @@ class CallFrames:
         fde.take(fde.leb128())  # augmentation data
         cie = _Record(memory, fde_at + 4 - cie_distance)
         return _RuleBuilder(cie, function).run(fde, address)
+
+
+def _list_functions(memory: Memory, segment: range) -> list[tuple[int, int]]:
+    """Return each function with its FDE. musl-gcc and ``gcc -static`` link no index of them."""
+    searched = segment[-_MAX_BYTES_WITHOUT_INDEX:]
+    data = memory.at(searched.start, len(searched))
+    functions, offset = [], data.find(_FIRST_CIE) - 4
+    while 0 <= offset <= len(data) - _RECORD_START.size:
+        length, cie_distance, function = _RECORD_START.unpack_from(data, offset)
+        if length < _FDE_HEADER.size:
+            break
+        if cie_distance:
+            fde = searched.start + offset
+            functions.append((fde + 8 + function, fde))  # PC begin is relative to itself.
+        offset += 4 + length
+    return sorted(functions)
 
 
 class _Record:
@@ -166,7 +191,7 @@ class _RuleBuilder:
         if is_return_address:
             is_outermost = opcode == _UNDEFINED
             self._rule = self._rule._replace(return_address_at=offset, is_outermost=is_outermost)
-        elif register == _FRAME_POINTER:
+        elif register == FRAME_POINTER:
             self._rule = self._rule._replace(frame_pointer_at=offset)
 
     def _change_frame(self, opcode: int, record: _Record) -> None:

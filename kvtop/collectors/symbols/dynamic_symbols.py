@@ -14,11 +14,12 @@ from kvtop.linux.procfs import Memory
 
 _MAGIC = b"\x7fELF\x02\x01"  # 64 bits, little-endian
 _HEADER = struct.Struct("<6s26xQ16xH")  # magic, e_phoff, e_phnum
-_SEGMENT = struct.Struct("<I4xQQ16xQ8x")  # p_type, p_offset, p_vaddr, p_memsz
+_SEGMENT = struct.Struct("<IIQQ16xQ8x")  # p_type, p_flags, p_offset, p_vaddr, p_memsz
 _DYNAMIC_ENTRY = struct.Struct("<QQ")  # d_tag, d_ptr
 _HASH_HEADER = struct.Struct("<III4x")  # buckets, index of the first symbol, Bloom filter words
 _SYMBOL = struct.Struct("<I2xHQQ")  # st_name, st_shndx, st_value, st_size
 _PT_LOAD, _PT_DYNAMIC, _PT_GNU_EH_FRAME = 1, 2, 0x6474E550
+_PF_W = 2
 _DT_NULL, _DT_STRTAB, _DT_SYMTAB, _DT_STRSZ, _DT_GNU_HASH = 0, 5, 6, 10, 0x6FFFFEF5
 
 # Real objects stay far below these limits.
@@ -40,6 +41,8 @@ class DynamicSymbols:
         self._load_bias = 0
         self.variables = range(0)
         """The addresses of its last segment, which holds its global and static variables."""
+        self.constants = range(0)
+        """The addresses of its last read-only segment, which ends with its unwind tables."""
         self.eh_frame_hdr = 0
         """The address of the index of its unwind tables."""
         self._tables: dict[int, int] = {}
@@ -53,14 +56,18 @@ class DynamicSymbols:
         segments = self._records(
             _SEGMENT, start + segments_offset, min(segment_count, _MAX_SEGMENTS)
         )
-        linked_at = {kind: address - offset for kind, offset, address, _ in reversed(segments)}
+        linked_at = {kind: address - offset for kind, _, offset, address, _ in reversed(segments)}
         self._load_bias = start - linked_at.get(_PT_LOAD, 0)
-        for kind, _, address, size in segments:
+        for kind, flags, _, address, size in segments:
             if kind == _PT_LOAD:
                 self.variables = range(self._load_bias + address, self._load_bias + address + size)
+                if not flags & _PF_W:
+                    self.constants = self.variables
             elif kind == _PT_GNU_EH_FRAME:
                 self.eh_frame_hdr = self._load_bias + address
-        dynamic = next((address for kind, _, address, _ in segments if kind == _PT_DYNAMIC), None)
+        dynamic = next(
+            (address for kind, _, _, address, _ in segments if kind == _PT_DYNAMIC), None
+        )
         if dynamic is not None:
             self._read_dynamic_section(self._load_bias + dynamic)
 
