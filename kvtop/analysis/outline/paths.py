@@ -115,7 +115,9 @@ def _calls_below(frames: Sequence[Frame], depth: int) -> list[Frame]:
     if frames[depth].kind is FrameKind.MANAGED:
         calls += _system_calls(frames)
     named = [call for call in calls if _has_useful_name(call)]
-    return [*named, *_unnamed_library(frames, [frames[depth], *named][-1])]
+    # A wait such as pthread_mutex_lock is left out, and so are its callees without a name.
+    callers = [frames[depth], *(named or filter(_has_useful_name, _system_calls(frames)))]
+    return [*named, *_unnamed_library(frames, callers[-1])]
 
 
 def _without_function(table: StackTable, stack: int, frames: Sequence[Frame]) -> list[Frame]:

@@ -33,6 +33,8 @@ _NATIVE_WAIT_PRIMITIVE = re.compile(
     # glibc
     r"_*(GI_)?_*(syscall|lll_\w+|(clock_)?nanosleep|u?sleep|epoll_\w+|p?poll|p?select|futex\w*"
     r"|pthread_(mutex|cond|rwlock|join|clockjoin)\w*)(@.*)?"
+    # musl
+    r"|_*(pthread_timedjoin_np|syscall_cp\w*)|__(timedwait(_cp)?|wait|cp_\w+|futex\w+)|sccp"
     f"|{V8_PLUMBING}"
 )
 _DECORATOR = re.compile(

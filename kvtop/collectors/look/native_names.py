@@ -109,7 +109,10 @@ class NativeNames:
     def _name(self, code: CodeAddress, name: str | None) -> None:
         if name is None and code.path.startswith("/") and not self._is_late:
             name = self._symbols.name(code.pid, code.path, code.address)
-        frame = make_frame(name or UNKNOWN_SYMBOL, code.path.removesuffix(" (deleted)"))
+        shown = code.path.removesuffix(" (deleted)")
+        if name is not None and not code.raw and not self._is_late:
+            shown = self._symbols.static_library(code.pid, code.path, name) or shown
+        frame = make_frame(name or UNKNOWN_SYMBOL, shown)
         self._frames[code] = (FrameAtLine(frame, frame.file, frame.line),)
 
     def _add_lines(self, linked: dict[CodeAddress, int]) -> None:

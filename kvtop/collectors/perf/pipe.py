@@ -52,6 +52,7 @@ TRACEPOINT = 2
 """PERF_TYPE_TRACEPOINT, a value of `EventAttr.type`."""
 MISC_BUILD_ID = 1 << 14
 """PERF_RECORD_MISC_MMAP_BUILD_ID: the record has the file's build id in place of its inode."""
+MISC_MMAP_DATA = 1 << 13
 MISC_EXEC = 1 << 13
 """PERF_RECORD_MISC_COMM_EXEC. On a FORK that perf synthesizes, it means: inherit no mappings."""
 MISC_DATA = 1 << 13

@@ -23,6 +23,7 @@ from kvtop.collectors.perf.anonymous_code import AnonymousCode
 from kvtop.collectors.perf.callchains import CallchainNames
 from kvtop.collectors.perf.downsampling import Downsampler
 from kvtop.collectors.perf.life_events import LifeEvents
+from kvtop.collectors.perf.musl_stacks import MuslStacks
 from kvtop.collectors.perf.pipe import EventAttr, Record
 from kvtop.collectors.perf.raw_buffer import RawSampleBuffer
 from kvtop.collectors.perf.substitute_files import SubstituteFiles
@@ -81,6 +82,7 @@ class Rewriter:
         self._added_mappings: list[Record] = []
         """Those of `add_mappings` that have not been forwarded yet."""
         self._anonymous_code = AnonymousCode()
+        self._musl_stacks = MuslStacks()
         self._exec_time_ns: dict[int, int] = {}
         """When each process last called exec."""
         self._perf_has_more = self._script_holds_samples = False
@@ -214,6 +216,7 @@ class Rewriter:
             self._forget_mappings_at_exec(record, attr, now, parts)
         self._buffer(record, now)
         self._anonymous_code.update(record, attr)
+        self._musl_stacks.update(record)
         if record.type == pipe.MMAP2 and attr is not None:
             record = self._substitutes.substitute(record, attr)
         elif record.type == pipe.EVENT_UPDATE:
@@ -245,16 +248,18 @@ class Rewriter:
     def _forward_sample(self, record: Record, now: float, parts: list[bytes]) -> None:
         self._newest_sample = record
         self.copied += len(record.data)
-        self._buffer(record, now)
         if not self.downsampler.passes():
+            self._buffer(record, now)
             return
+        unwound = self._musl_stacks.unwind(record.data, self.attr, now) if self.attr else None
+        self._buffer(record._replace(data=unwound) if unwound else record, now)
         self.forwarded += 1
         if self.attr is not None and pipe.has_full_stack_copy(record.data, self.attr):
             self.full_copy_times.append(self.attr.time_of(record) / 10**9)
         if self.attr is None:
             parts.append(record.data)
         else:
-            parts.append(self._anonymous_code.keep_leaf(record.data, self.attr))
+            parts.append(unwound or self._anonymous_code.keep_leaf(record.data, self.attr))
 
     def _is_fork_before_exec(self, fork: Record) -> bool:
         """Count a new thread or process, and return whether its exec has already been seen.

@@ -159,14 +159,19 @@ class FrameParser:
         is_in_map = map_pid(path) is not None
         if is_file and not is_in_map and (go := self._resolve_go(pid, path, address, symbol)):
             return go
+        is_object = is_file and not is_in_map
+        if is_object and self._symbols.has_no_size(pid, path, symbol):
+            symbol, perf_has_name = UNKNOWN_SYMBOL, False
         if is_file and (is_in_map or not perf_has_name):
             symbol = self._symbols.name(pid, path, address) or symbol
+        library = self._symbols.static_library(pid, path, symbol) if is_object else ""
         pid = self._symbols.reader_pid(pid)
-        checks_frame_pointers = self.by_frame_pointers and is_file and not is_in_map
+        checks_frame_pointers = self.by_frame_pointers and is_object
+        library = library or dependency_module(pid, path, symbol)
         return _ResolvedLine(
             CodeAddress(pid, path, address, self._symbols.raw, symbol),
             shown_symbol=resolve_cython_generator(pid, path, symbol),
-            object_name=dependency_module(pid, path, symbol) or self._object_name(path, address),
+            object_name=library or self._object_name(path, address),
             perf_has_name=perf_has_name,
             is_in_perf_map=is_in_map,
             lacks_frame_pointers=checks_frame_pointers and not keeps_frame_pointers(pid, path),

@@ -118,8 +118,7 @@ def make_sample(
     if attr.sample_type & pipe.PERIOD:
         data += struct.pack("=Q", 1)
     data += struct.pack(f"={len(addresses) + 2}Q", len(addresses) + 1, _CONTEXT_USER, *addresses)
-    # All later fields, such as the registers and the stack copy, are empty. None takes more room.
-    data += bytes(16 * (attr.sample_type & -pipe.RAW).bit_count())
+    data += _empty_fields_after_chain(attr)
     HEAD.pack_into(data, 0, pipe.SAMPLE, _USER_MODE, len(data))
     return as_record(bytes(data))
 
@@ -128,6 +127,21 @@ def add_user_frame(sample: bytes, attr: EventAttr, address: int) -> bytes:
     """Append a user address to a sample's call chain, unless there is none or no room."""
     chain = _read_chain(sample, attr)
     return sample if chain is None else _with_chain(sample, attr, (*chain, _CONTEXT_USER, address))
+
+
+def replace_stack_copy(sample: bytes, attr: EventAttr, addresses: Sequence[int]) -> bytes | None:
+    """Return a sample with these user addresses and without a stack copy, if it has a chain."""
+    chain = _read_chain(sample, attr)
+    if chain is None or attr.sample_type & pipe.RAW:
+        return None
+    _, end = _chain_bounds(sample, attr)
+    emptied = sample[:end] + _empty_fields_after_chain(attr)
+    return _with_chain(emptied, attr, (*chain, _CONTEXT_USER, *addresses))
+
+
+def _empty_fields_after_chain(attr: EventAttr) -> bytes:
+    """Return zeros for such fields as the registers and the stack copy. None takes more room."""
+    return bytes(16 * (attr.sample_type & -pipe.RAW).bit_count())
 
 
 def user_frames(sample: bytes, attr: EventAttr) -> Sequence[int]:

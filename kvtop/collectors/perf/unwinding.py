@@ -24,6 +24,7 @@ from kvtop.collectors.perf.stack_quality import (
 )
 from kvtop.collectors.symbols.elf import ElfFile, read_object
 from kvtop.collectors.symbols.gopclntab import GO_TABLE_SECTIONS
+from kvtop.collectors.symbols.musl import uses_musl
 from kvtop.collectors.symbols.runtimes import runtime_of
 from kvtop.collectors.targets.attach import python_support
 from kvtop.linux.permissions import buffer_size
@@ -103,7 +104,9 @@ def has_unwind_tables(pid: int, program: str) -> bool:
 
     def read(elf: ElfFile) -> bool:
         # A Go binary has unwind tables only for its C parts, if at all.
-        return elf.section(".eh_frame_hdr") is not None and elf.section(*GO_TABLE_SECTIONS) is None
+        if elf.section(*GO_TABLE_SECTIONS) is not None:
+            return False
+        return elf.section(".eh_frame_hdr") is not None or uses_musl(elf)  # See `MuslStacks`.
 
     return not program or read_object(pid, program, read) is not False
 

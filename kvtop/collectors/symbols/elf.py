@@ -137,7 +137,7 @@ class ElfFile:
         return data
 
     def functions(
-        self, table: str, types: Collection[int] = (_STT_FUNC, STT_GNU_IFUNC)
+        self, table: str, types: Collection[int] = (_STT_FUNC, STT_GNU_IFUNC), min_size: int = 1
     ) -> Iterator[tuple[int, int, int]]:
         """Yield the address, size and name offset of the symbols in ``.symtab`` or ``.dynsym``."""
         section = self.section(table)
@@ -146,7 +146,7 @@ class ElfFile:
         count = min(len(data) // _SYMBOL.size, 2 * MAX_SYMBOLS)
         entries = memoryview(data)[: count * _SYMBOL.size]
         for name_offset, info, address, size in _SYMBOL.iter_unpack(entries):
-            if size and info & _SYMBOL_TYPE_MASK in types:
+            if size >= min_size and info & _SYMBOL_TYPE_MASK in types:
                 yield address, size, name_offset
 
     def variables(self, prefix: bytes) -> Iterator[tuple[str, int]]:

@@ -18,6 +18,7 @@ from msgspec import Struct
 from kvtop.collectors.named_files import NAMED_FILES
 from kvtop.collectors.symbols.elf import ElfFile, is_held_by_kvtop, named_functions, read_object
 from kvtop.collectors.symbols.gopclntab import GoTable, go_table
+from kvtop.collectors.symbols.musl import STATIC_LIBRARY, musl_functions
 from kvtop.collectors.symbols.perf_map import MAX_FUNCTIONS, PerfMap, map_pid
 from kvtop.collectors.symbols.stripped import function_starts, mini_debug_table
 from kvtop.linux import gateway
@@ -73,6 +74,7 @@ class ObjectSymbols:
         self._container_tables = _TableCache(named_functions, _MAX_LARGE_TABLES)
         self._downloaded_tables = _TableCache(self._start_download, _MAX_SMALL_TABLES)
         self._unwind_tables = _TableCache(function_starts, _MAX_SMALL_TABLES)
+        self._musl_tables = _TableCache(musl_functions, _MAX_SMALL_TABLES)
         self._pending_downloads: list[_DownloadedTable] = []
         self._perf_maps: OrderedDict[int, PerfMap] = OrderedDict()
 
@@ -109,12 +111,22 @@ class ObjectSymbols:
             name = self._container_tables.name(code)
         if name is None and os.environ.get("DEBUGINFOD_URLS"):
             name = self._downloaded_tables.name(code)
-        name = name or self._unwind_tables.name(code)
+        name = name or self._musl_tables.name(code) or self._unwind_tables.name(code)
         if name is None or is_held_by_kvtop(path):
             return name
         # Tables are shared by path, so this one may be from another user's file. A name such as
         # py::main:/etc/shadow would have that file read with this process's permissions.
         return None if make_frame(name, path).file else name
+
+    def has_no_size(self, pid: int, path: str, symbol: str) -> bool:
+        """Return whether perf gives this name to addresses beyond the function's end as well."""
+        musl = self._musl_tables.table(pid, path)
+        return musl is not None and symbol in musl.in_assembly
+
+    def static_library(self, pid: int, path: str, symbol: str) -> str:
+        """Return the library from which a function was linked into a program, if that is known."""
+        musl = self._musl_tables.table(pid, path)
+        return STATIC_LIBRARY if musl is not None and symbol in musl.in_program else ""
 
     def find_in_go_table(
         self, pid: int, path: str, address: int
@@ -210,31 +222,37 @@ class _TableCache(Generic[_T]):
 
     def find(self, code: CodeAddress) -> tuple[_T, int | None] | None:
         """Return the object's table if it has one, and the link-time address if that is known."""
-        if code.path in self._paths_without_table:
-            return None
-        cached = self._tables.get(code.path) or self._load(code)
-        if cached is None:
-            return None
-        self._tables.move_to_end(code.path)
-        return cached.table, linked_address(cached.elf, code)
+        cached = self._get(code.pid, code.path)
+        return None if cached is None else (cached.table, linked_address(cached.elf, code))
+
+    def table(self, pid: int, path: str) -> _T | None:
+        """Return an object's table if it has one."""
+        cached = self._get(pid, path)
+        return None if cached is None else cached.table
+
+    def _get(self, pid: int, path: str) -> _CachedTable[_T] | None:
+        if path in self._tables:
+            self._tables.move_to_end(path)
+            return self._tables[path]
+        return None if path in self._paths_without_table else self._load(pid, path)
 
     def cached_name(self, path: str, address: int) -> str | None:
         """Look up a link-time address, but only if the object's table is loaded."""
         cached = self._tables.get(path)
         return None if cached is None else cached.table.name(address)
 
-    def _load(self, code: CodeAddress) -> _CachedTable[_T] | None:
+    def _load(self, pid: int, path: str) -> _CachedTable[_T] | None:
         def load(elf: ElfFile) -> _CachedTable[_T] | None:
             table = self._load_table(elf)
             return None if table is None else _CachedTable(elf, table)
 
-        cached = read_object(code.pid, code.path, load)
+        cached = read_object(pid, path, load)
         if cached is None:
             if len(self._paths_without_table) >= _MAX_PATHS_WITHOUT_TABLE:
                 self._paths_without_table.clear()
-            self._paths_without_table.add(code.path)
+            self._paths_without_table.add(path)
             return None
-        self._tables[code.path] = cached
+        self._tables[path] = cached
         while len(self._tables) > self._max_tables or self._total_bytes() > _MAX_BYTES_PER_CACHE:
             self._tables.popitem(last=False)
         return cached

@@ -59,10 +59,10 @@ _OTHER_RUNTIME_OBJECT = re.compile(
 # not start with "lib". An unversioned lib*.so is taken to be part of the application.
 # Up to glibc 2.33, its files had names such as libc-2.31.so.
 _SYSTEM_OBJECT = re.compile(
-    r"lib.*(-[0-9a-f]{8}\.so|\.so\.\d|-\d+\.\d+\.so).*|lib(c|m)\.so"
+    r"lib.*(-[0-9a-f]{8}\.so|\.so\.\d|-\d+\.\d+\.so).*|lib(c|m)\.so|libc\.a"
     r"|(?!lib).*\.(so(\.\d+)*|node)|\[(vdso|vsyscall)\]"
 )
-_C_LIBRARIES = "libc.so", "libc-", "libm.so", "libm-", "libpthread", "libstdc++", "ld-", "[vdso]"
+_C_LIBRARIES = "libc.", "libc-", "libm.so", "libm-", "libpthread", "libstdc++", "ld-", "[vdso]"
 _LIBRARY_FUNCTION = re.compile(
     # The standard libraries of C++ and Rust.
     r"[<&]*(mut )?(std|core|alloc|hashbrown|__gnu_cxx|__cxxabiv1|compiler_builtins)::.*"

@@ -376,7 +376,7 @@ _CALLER_OF_MAIN = "__libc_start_call_main"
 _STD_THREAD = re.compile(r"std::thread::_State_impl<.*>::_M_run\b")
 """It calls a thread's function. Only libstdc++ and libc are above it, without frame pointers."""
 _GLIBC = re.compile(r"libc(\.so\.6|-2\.\d+\.so)")
-_MUSL_OBJECT = re.compile(r"ld-musl-.*|libc\.so|libc\.musl-.*")
+_MUSL_OBJECT = re.compile(r"ld-musl-.*|libc\.(so|a)|libc\.musl-.*")
 
 
 def _reaches_thread_entry(frames: Sequence[Frame]) -> bool:
