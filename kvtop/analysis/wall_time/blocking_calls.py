@@ -11,8 +11,8 @@ from collections.abc import Sequence
 from functools import lru_cache
 
 from kvtop.model.events import KernelState
-from kvtop.model.profile.code_origin import CodeOrigin, code_origin
-from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.code_origin import CodeOrigin, code_origin, is_in_c_library, is_in_runtime
+from kvtop.model.profile.frames import TRUNCATED_FRAME, Frame, FrameKind
 from kvtop.model.profile.languages import language_of
 from kvtop.model.profile.languages.language import (
     CONDITION_WAITS,
@@ -51,6 +51,23 @@ _BY_KERNEL_SYMBOL: dict[re.Pattern[str], KernelStates] = {
     ),
     re.compile(r"io_schedule\w*|jbd2_\w+|ext4_sync_file|\w*f(data)?sync\w*"): FILE_WAITS,
 }
+_WAITS_FOR_SIGNAL = re.compile(r"(?i)park|cond|sem(a|_)|join|event|notif")
+"""What libraries call the primitives that they build on futex(2) to wait for work."""
+
+
+def is_raw_call(frames: Sequence[Frame]) -> bool:
+    """Return whether a native stack enters the kernel through no primitive that kvtop knows.
+
+    It calls syscall(2) itself, or it is of a stripped static program.
+    """
+    user = [frame for frame in frames if frame.kind is not FrameKind.KERNEL]
+    if not user or any(map(is_in_runtime, user)):
+        return False
+    if all(frame.kind is FrameKind.UNKNOWN or frame == TRUNCATED_FRAME for frame in user):
+        return not any(map(is_in_c_library, user))
+    return user[-1].symbol == "syscall" and not any(
+        _WAITS_FOR_SIGNAL.search(frame.symbol) for frame in user
+    )
 
 
 def states_of_blocking_call(frames: Sequence[Frame]) -> KernelStates:

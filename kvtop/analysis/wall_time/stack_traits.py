@@ -17,6 +17,7 @@ from msgspec import Struct
 from kvtop.analysis.wall_time import job_waits, library_calls
 from kvtop.analysis.wall_time.blocking_calls import (
     is_in_queue_put,
+    is_raw_call,
     states_of_blocking_call,
 )
 from kvtop.model.events import KernelState
@@ -82,6 +83,8 @@ class StackTraits(Struct, frozen=True):
 
     blocks_in: KernelStates = ()
     """The states of the runtime's blocking call that the stack ends in; () if there is none."""
+    is_raw_call: bool = False
+    """Whether nothing in it says what kind of futex it may wait on."""
     enters_monitor: bool = False
     """Whether it waits to enter a monitor. That is never a wait for work, in whatever code."""
     awaits_queue_space: bool = False
@@ -150,6 +153,7 @@ def _inspect_runtime_stack(frames: Sequence[Frame], origin: CodeOrigin) -> Stack
         is_managed=is_managed,
         in_event_loop=any(map(is_event_loop, frames)),
         blocks_in=states_of_blocking_call(frames),
+        is_raw_call=is_raw_call(frames),
         enters_monitor=_enters_monitor(frames),
         awaits_work=True,
         is_without_task=_is_without_task([f for f in frames if f.kind is FrameKind.MANAGED]),
@@ -212,6 +216,7 @@ class _FunctionStack(Struct, dict=True):
             in_worker=not self.is_library and any(map(job_waits.is_worker, self.managed_frames)),
             in_handshake=any(map(_shakes_hands, self.frames[: self.innermost_index])),
             blocks_in=states_of_blocking_call(self.frames),
+            is_raw_call=is_raw_call(self.frames),
             enters_monitor=_enters_monitor(self.frames),
             awaits_queue_space=is_in_queue_put(self.frames),
             awaits_work=self._awaits_work(),

@@ -188,8 +188,9 @@ def _classify_futex(
         return ThreadState.QUEUE
     if stack.enters_monitor:
         return ThreadState.LOCK
+    without_reason = ThreadState.UNOBSERVED if stack.is_raw_call else ThreadState.IDLE
     if _is_idle_worker(stack):
-        return ThreadState.IDLE
+        return ThreadState.IDLE if stack.function else without_reason
     if stack.awaits_connection:
         return ThreadState.CONNECTION
     if stack.is_client and (process.upstream_wait_share or process.sends_requests):
@@ -202,7 +203,7 @@ def _classify_futex(
         is_lock = stack.origin >= CodeOrigin.ENTRY_POINT and not may_be_gil
     else:
         is_lock = stack.blocks_in == LOCK_WAITS or stack.in_library
-    return ThreadState.LOCK if is_lock else ThreadState.IDLE
+    return ThreadState.LOCK if is_lock else without_reason
 
 
 def _classify_poll(
