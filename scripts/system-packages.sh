@@ -96,6 +96,7 @@ if [ "$mode" = test-all ]; then
     want_if_packaged puma puma
     want podman "podman netavark iptables nftables" podman podman
     want runc runc runc runc
+    want musl-gcc musl-tools musl-gcc musl
     if may_install_servers; then
         want redis-server redis-server redis redis
         want_if_packaged prometheus prometheus

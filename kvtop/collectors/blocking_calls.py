@@ -46,6 +46,11 @@ _FUTEX_COMMAND_MASK = 0x7F
 _WAITING_FILE_LOCKS = 7, 38
 _GLIBC_MUTEX_CONTENDED = 2
 """The value of a glibc mutex that is locked and has waiters."""
+_WAITERS_BITS = 1 << 31, 1 << 30
+"""musl sets the first in a mutex, as glibc does in a robust one, and the second in a FILE."""
+_PID_MAX_LIMIT = 1 << 22
+"""Below such a bit is the owner's ID, or else a small number. A semaphore has 0 or -1 there."""
+_MUTEX_ALIGNMENT = 8
 MAX_USER_ADDRESS = (1 << 57) - 1
 """The bits above may hold a tag."""
 
@@ -78,7 +83,7 @@ def classify(call: str, arguments: Sequence[int], file: FileKind, sleep: Sleep) 
         is_disk = sleep is Sleep.IO or file is FileKind.REGULAR
         return KernelState.DISK if is_disk else KernelState.MUTEX
     if call == "futex":
-        return _classify_futex(operation=arguments[1], value=arguments[2], timeout=arguments[3])
+        return _classify_futex(*arguments[:4])
     if call == "fcntl" and arguments[1] in _WAITING_FILE_LOCKS:
         return KernelState.FILE_LOCK
     if call in _SELECTS:
@@ -91,7 +96,7 @@ def classify(call: str, arguments: Sequence[int], file: FileKind, sleep: Sleep) 
     return KernelState.PIPE if call in WRITES else KernelState.OTHER
 
 
-def _classify_futex(operation: int, value: int, timeout: int) -> KernelState:
+def _classify_futex(address: int, operation: int, value: int, timeout: int) -> KernelState:
     command = operation & _FUTEX_COMMAND_MASK
     if command in _FUTEX_LOCK_PI:
         return KernelState.MUTEX
@@ -101,8 +106,18 @@ def _classify_futex(operation: int, value: int, timeout: int) -> KernelState:
         return KernelState.FUTEX_TIMED
     if operation & _FUTEX_CLOCK_REALTIME:  # glibc sets it for condition variables and semaphores.
         return KernelState.FUTEX
-    is_mutex = value & 0xFFFFFFFF == _GLIBC_MUTEX_CONTENDED
+    is_mutex = _is_contended_mutex(address, command, value & 0xFFFFFFFF)
     return KernelState.MUTEX if is_mutex else KernelState.FUTEX
+
+
+def _is_contended_mutex(address: int, command: int, value: int) -> bool:
+    """Mirrors ``is_contended_mutex`` in the BPF program."""
+    if command != _FUTEX_WAIT:
+        return value == _GLIBC_MUTEX_CONTENDED  # as in Rust
+    if value == _GLIBC_MUTEX_CONTENDED:
+        # musl's condition variables wait for the same value, but in the second half of a word.
+        return address % _MUTEX_ALIGNMENT == 0
+    return any(0 < value - bit < _PID_MAX_LIMIT for bit in _WAITERS_BITS)
 
 
 def _classify_read(file: FileKind) -> KernelState:

@@ -21,6 +21,7 @@ struct pt_regs {
 #define ARGUMENT_3 dx
 #define ARGUMENT_4 r10
 #define GOROUTINE r14
+#define MUSL_DETACH_STATE_OFFSET 0x38
 
 struct thread_info {
 	__u32 status;
@@ -46,6 +47,7 @@ struct pt_regs {
 #define ARGUMENT_3 regs[2]
 #define ARGUMENT_4 regs[3]
 #define GOROUTINE regs[28]
+#define MUSL_DETACH_STATE_OFFSET 0x28
 
 struct thread_info {
 	unsigned long flags;

@@ -12,6 +12,9 @@
 // A poll() on more files is an event loop, not a wait for one particular thing.
 #define MAX_POLLED_FILES 2
 #define GLIBC_MUTEX_CONTENDED 2
+#define FUTEX_COMMAND_MASK 0x7f
+#define FUTEX_WAIT 0
+#define PID_MAX_LIMIT (1u << 22)
 // A duration that is computed from a deadline is rounded to this, so that equal sleeps are equal.
 #define DEADLINE_PRECISION_NS 100000
 
@@ -204,6 +207,44 @@ static __always_inline enum sleep sleep_of(struct task_struct *task)
 	return BPF_CORE_READ_BITFIELD_PROBED(task, in_iowait) ? SLEEP_IO : SLEEP_UNINTERRUPTIBLE;
 }
 
+// Mirrors _is_contended_mutex() in blocking_calls.py, which has the reasons.
+static __always_inline bool is_contended_mutex(u64 address, u32 command, u32 value)
+{
+	if (command != FUTEX_WAIT)
+		return value == GLIBC_MUTEX_CONTENDED;
+	if (value == GLIBC_MUTEX_CONTENDED)
+		return address % 8 == 0;
+	return value - (1u << 31) - 1 < PID_MAX_LIMIT - 1 || value - (1u << 30) - 1 < PID_MAX_LIMIT - 1;
+}
+
+// Mirrors joined_in_musl() in pthreads.py.
+static __always_inline bool joins_in_musl(u64 futex)
+{
+	u64 pthread = futex - MUSL_DETACH_STATE_OFFSET, words[2] = {};
+
+	bpf_probe_read_user(words, sizeof(words), (void *)pthread);
+	return words[0] == pthread && words[1] != pthread;
+}
+
+static __always_inline void describe_futex(struct wait *wait, struct pt_regs *registers,
+					   bool is_current)
+{
+	u64 address = registers->ARGUMENT_1;
+	u32 command = registers->ARGUMENT_2 & FUTEX_COMMAND_MASK, value = registers->ARGUMENT_3;
+
+	wait->second_argument = registers->ARGUMENT_2;
+	wait->has_value = is_contended_mutex(address, command, value);
+	wait->has_timeout = registers->ARGUMENT_4 != 0;
+	set_object(wait, ON_FUTEX, address);
+	// musl's pthread_join() has the same arguments as a mutex of glibc.
+	if (!wait->has_value || command != FUTEX_WAIT || value != GLIBC_MUTEX_CONTENDED)
+		return;
+	if (is_current)
+		wait->has_value = !joins_in_musl(address);
+	else
+		wait->sleep = SLEEP_UNKNOWN;  // The samplers can find out.
+}
+
 // Fills in a zeroed wait. Only the memory of the current thread can be read.
 static __always_inline void describe_wait(struct wait *wait, struct task_struct *task,
 					  bool is_current, struct settings *config)
@@ -218,10 +259,7 @@ static __always_inline void describe_wait(struct wait *wait, struct task_struct 
 	wait->syscall = IS_32_BIT(task) ? NO_SYSCALL : registers->SYSCALL_NUMBER;
 	switch (wait->syscall) {
 	case __NR_futex:
-		wait->second_argument = registers->ARGUMENT_2;
-		wait->has_value = (u32)registers->ARGUMENT_3 == GLIBC_MUTEX_CONTENDED;
-		wait->has_timeout = registers->ARGUMENT_4 != 0;
-		set_object(wait, ON_FUTEX, registers->ARGUMENT_1);
+		describe_futex(wait, registers, is_current);
 		return;
 	case __NR_nanosleep:
 	case __NR_clock_nanosleep:

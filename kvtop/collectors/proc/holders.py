@@ -1,6 +1,6 @@
 """Finds out from /proc who can end the wait of a thread that stays blocked.
 
-That is the owner of a glibc mutex or of a file lock, a joined thread, the process at the other end
+That is the owner of a mutex or of a file lock, a joined thread, the process at the other end
 of a pipe, or a local server. A runtime's sampler reads the owners of its own locks.
 """
 
@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 from kvtop.collectors.proc.sockets import Sockets
 from kvtop.collectors.proc.thread_state import PolledWait
+from kvtop.collectors.runtimes.pthreads import joined_in_musl
 from kvtop.collectors.thread_names import safe_name
 from kvtop.linux.blocked_call import read_blocked_call
 from kvtop.linux.process_tree import children_of
@@ -42,6 +43,10 @@ _MAX_LOCKS_BYTES = 512 << 10
 _GLIBC_MUTEX = struct.Struct("=IIiIi")
 """``__lock``, ``__count``, ``__owner``, ``__nusers`` and ``__kind`` of bits/struct_mutex.h."""
 _MAX_MUTEX_KIND = 1 << 10
+_MUSL_TYPES_WITH_OWNER = 1, 2
+"""Recursive and error-checking. The type precedes the futex. A plain mutex records no owner."""
+_MUSL_JOINABLE = 2
+_FUTEX_TID_MASK = (1 << 30) - 1
 _FUTEX_WAIT, _FUTEX_PRIVATE = 0, 128  # linux/futex.h
 _PIPE_PREFIX = "pipe:"
 _CHANGING_OWNERS = KernelState.MUTEX, KernelState.FILE_LOCK
@@ -137,11 +142,15 @@ class _Lookup:
         return file_lock_holders()
 
     def _mutex_owner(self, pid: int, tid: int, address: int) -> Holder | None:
-        """Other locks have such a futex too, so the call and the fields must be those of glibc."""
+        """Other locks have such a futex too, so the call and the fields must be those of libc."""
         with suppress(OSError, struct.error), Memory.of_thread(tid) as memory:
             call = read_blocked_call(pid, tid)
             if call is None or call.arguments[1:2] != (_FUTEX_WAIT | _FUTEX_PRIVATE,):
                 return None
+            if call.arguments[2] & ~_FUTEX_TID_MASK:
+                has_owner = memory.number(address - 4, 4) in _MUSL_TYPES_WITH_OWNER
+                thread = self._thread(pid, memory.number(address, 4) & _FUTEX_TID_MASK)
+                return Holder(tid, pid, thread) if has_owner and thread else None
             _, _, owner, users, kind = _GLIBC_MUTEX.unpack(memory.at(address, _GLIBC_MUTEX.size))
             if 0 < owner <= pid_max() and users == 1 and 0 <= kind < _MAX_MUTEX_KIND:
                 # Without such a thread, it has exited, or a fork has copied its parent's mutex.
@@ -150,13 +159,17 @@ class _Lookup:
         return None
 
     def _joined_thread(self, pid: int, tid: int) -> Holder | None:
-        """Recognize pthread_join(3), which waits on a word that holds the thread's ID."""
+        """Recognize pthread_join(3), which in glibc waits on a word that holds the thread's ID."""
         with suppress(OSError):
             call = read_blocked_call(pid, tid)
             # A condition's counter may equal an ID, but only the kernel's futex is not private.
             if call is not None and call.name == "futex" and not call.arguments[1] & _FUTEX_PRIVATE:
                 joined = self._thread(pid, call.arguments[2])
                 return Holder(tid, pid, joined) if joined not in (0, tid) else None
+            if call is not None and call.arguments[2:3] == (_MUSL_JOINABLE,):
+                with Memory.of_thread(tid) as memory:
+                    joined = self._thread(pid, joined_in_musl(memory, call.arguments[0]))
+                return Holder(tid, pid, joined) if joined else None
         return None
 
     def _thread(self, pid: int, inner_tid: int) -> int:

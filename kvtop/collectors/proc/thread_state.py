@@ -23,6 +23,7 @@ from kvtop.collectors.blocking_calls import (
     classify,
 )
 from kvtop.collectors.proc.sockets import Sockets
+from kvtop.collectors.runtimes.pthreads import joined_in_musl
 from kvtop.linux.blocked_call import BlockedCall
 from kvtop.linux.process_tree import children_of
 from kvtop.linux.procfs import (
@@ -128,6 +129,8 @@ class WaitClassifier:
             return PolledWait(KernelState.TRANSACTION)
         if state is KernelState.STOPPED:
             return PolledWait(state)
+        if state is KernelState.MUTEX and call.name == "futex" and _joins_in_musl(tid, call):
+            state = KernelState.FUTEX
         waits_on = file.waits_on or _object_in_arguments(pid, tid, call)
         return PolledWait(state, waits_on, file.socket, file.is_certain)
 
@@ -185,6 +188,13 @@ def futex_wait(call: BlockedCall) -> PolledWait:
     """Classify a futex(2) call whose sleep is known to be interruptible. That takes no lookup."""
     state = classify(call.name, call.arguments, FileKind.NONE, Sleep.INTERRUPTIBLE)
     return PolledWait(state, OnFutex(call.arguments[0] & MAX_USER_ADDRESS))
+
+
+def _joins_in_musl(tid: int, call: BlockedCall) -> bool:
+    """Return whether a call is musl's pthread_join(3), whose arguments are those of a mutex."""
+    with suppress(OSError), Memory.of_thread(tid) as memory:
+        return bool(joined_in_musl(memory, call.arguments[0]))
+    return False
 
 
 def _object_in_arguments(pid: int, tid: int, call: BlockedCall) -> WaitObject | None:

@@ -1,13 +1,60 @@
-"""Finds the kernel's ID of a thread of which a runtime knows the ``pthread_t``."""
+"""Reads the C library's threads, and what musl's futexes belong to (its pthread_impl.h)."""
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterator
 
-from kvtop.linux.procfs import Memory
+from kvtop.linux.procfs import Memory, pid_max
 
 _TID_OFFSETS = 0x2D0, 0xD0, 0x30, 0x20
 """Where ``struct pthread`` has the thread ID: glibc on x86-64 and arm64, then musl on both."""
+_MUSL_TID_OFFSETS = _TID_OFFSETS[2:]
+_MUSL_TID_TO_DETACH_STATE = 8
+_MUSL_FUTEX_IN_WAITER = 20
+_MUSL_FIRST_WAITER, _MUSL_LAST_WAITER = 8, 40  # in pthread_cond_t
+_WORDS_AROUND_WAITER = 32
+"""On each side. They span the frames of pthread_cond_timedwait and of the function it calls."""
+
+
+class MuslConditions:
+    """Recognizes the waits for some condition variables of musl.
+
+    Their futex is not in the variable, but in a list entry on the waiter's stack. The variable's
+    address is among the registers that are saved around that entry.
+    """
+
+    def __init__(self) -> None:
+        self._known: deque[int] = deque(maxlen=2)  # The GIL has two.
+
+    def is_within(self, memory: Memory, futex: int, addresses: range) -> bool:
+        """Return whether a futex is that of a wait for a variable at one of these addresses."""
+        waiter = futex - _MUSL_FUTEX_IN_WAITER
+        if waiter % 8:
+            return False
+        around = memory.words(waiter - 8 * _WORDS_AROUND_WAITER, 2 * _WORDS_AROUND_WAITER)
+        if any(condition in around for condition in self._known):
+            return True
+        for condition in filter(addresses.__contains__, around):
+            ends = (memory.number(condition + at) for at in (_MUSL_FIRST_WAITER, _MUSL_LAST_WAITER))
+            if waiter in ends:
+                self._known.append(condition)
+                return True
+        return False
+
+
+def joined_in_musl(memory: Memory, futex: int) -> int:
+    """Return the thread for which musl's pthread_join(3) waits on a futex, or 0 for other futexes.
+
+    It waits on a member of ``struct pthread``, which begins with a pointer to itself.
+    """
+    tid_at = futex - _MUSL_TID_TO_DETACH_STATE
+    for pthread in (tid_at - offset for offset in _MUSL_TID_OFFSETS):
+        # An empty list next to a mutex points to itself too, but twice.
+        if memory.number(pthread) == pthread != memory.number(pthread + 8):
+            tid = memory.number(tid_at, 4)
+            return tid if tid <= pid_max() else 0
+    return 0
 
 
 def possible_tids(memory: Memory, pthread: int) -> Iterator[int]:

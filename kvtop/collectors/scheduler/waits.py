@@ -43,8 +43,10 @@ def decode_wait(data: bytes) -> Wait:
         return KernelState.RUNNABLE, None, 0
     if sleep == SLEEP_UNKNOWN:
         return KernelState.UNOBSERVED, None, 0
-    arguments = has_value, second, _CONTENDED_MUTEX if has_value else 0, has_timeout
-    state = classify(_SYSCALL_NAMES.get(syscall, ""), arguments, FileKind(file), Sleep(sleep))
+    call = _SYSCALL_NAMES.get(syscall, "")
+    first = 0 if call == "futex" else has_value
+    arguments = first, second, _CONTENDED_MUTEX if has_value else 0, has_timeout
+    state = classify(call, arguments, FileKind(file), Sleep(sleep))
     return state, _wait_object(FileKind(file), *target), waker
 
 

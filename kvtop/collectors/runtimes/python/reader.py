@@ -14,6 +14,7 @@ from kvtop.collectors.runtimes.interface import (
     RawFrames,
     Stack,
 )
+from kvtop.collectors.runtimes.pthreads import MuslConditions
 from kvtop.collectors.runtimes.python.caches import Cache
 from kvtop.collectors.runtimes.python.census import take_census
 from kvtop.collectors.runtimes.python.code_objects import CodeObjects
@@ -60,6 +61,7 @@ class PythonReader:
         self._interpreter = interpreter
         self._code = code
         self._stacks = StackReader(memory, interpreter, code)
+        self._musl_conditions = MuslConditions()
         self._queue_calls = SimpleQueueCalls(memory, interpreter)
         self._threads: dict[int, _Thread] = {}
         self._states: dict[int, list[int]] = {}
@@ -105,7 +107,8 @@ class PythonReader:
 
     def is_interpreter_lock(self, address: int) -> bool:
         """Return whether a futex belongs to the GIL."""
-        return address in self._interpreter.find_gil(self._memory)
+        gil = self._interpreter.find_gil(self._memory)
+        return address in gil or self._musl_conditions.is_within(self._memory, address, gil)
 
     def builtin_in_futex(self, frames: RawFrames) -> Location | None:
         """Return ``SimpleQueue.get`` if the thread is inside of it."""
