@@ -57,8 +57,9 @@ class RawSampleBuffer:
         """The attributes of the first event, or None if nothing was recorded."""
         self.find_copy: Callable[[MmapRecord], Path | None] = lambda mapped: None
         """Returns the path of kvtop's copy of a file that is not reachable by its own path."""
-        self._with_vdso = False
-        """Whether to write the vDSO too. Otherwise perf annotate leaves its own copy in /tmp."""
+        self._is_temporary = False
+        """Whether only kvtop's own tools read the file. It then has the vDSO too, of which perf
+        annotate would leave a copy in /tmp, and names other files as the live stream does."""
         self._samples: deque[tuple[float, tuple[bytes, ...]]] = deque()
         self._recent_chunks: dict[bytes, bytes] = {}
         self._sample_bytes = 0
@@ -127,7 +128,7 @@ class RawSampleBuffer:
         cut._samples.extend(sample for sample in self._samples if wanted(sample[1][0]))
         cut._metadata = self._metadata.copy()
         cut.find_copy = self.find_copy
-        cut._with_vdso = True
+        cut._is_temporary = True
         return cut
 
     def write(self, directory: OutputDirectory, since: float) -> int:
@@ -162,9 +163,11 @@ class RawSampleBuffer:
             return record
         source = self.find_copy(mapped)
         is_vdso = mapped.filename == b"[vdso]"
-        if source is None or (is_vdso and not self._with_vdso):
+        if source is None or (is_vdso and not self._is_temporary):
             return record
-        if source not in copies:
+        if self._is_temporary and not is_vdso:
+            copies[source] = source, mapped.file
+        elif source not in copies:
             name = Path(os.fsdecode(mapped.filename).removesuffix(" (deleted)")).name
             copy_name = f"{len(copies)}/{name}"
             try:

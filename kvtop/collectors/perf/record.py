@@ -280,7 +280,9 @@ class PerfRecord(StatusReporter):
                 else:
                     await self._back_off(emit, failure.message, failures)
         finally:
-            self.substitutes.close()
+            # After `finish`, the report still needs lines. The files are then closed with `self`.
+            if self._finished_at == inf:
+                self.substitutes.close()
 
     async def _attach_and_stream(self, pids: tuple[int, ...], emit: Emit) -> PerfFailure | None:
         """Run `_stream_once`, and repeat it at once while exiting threads keep perf out."""

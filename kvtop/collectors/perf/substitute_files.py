@@ -5,6 +5,7 @@
 - Builds and upgrades delete or replace programs and libraries that are still running.
 - Two files can have the same path, in two containers or before and after a build. perf script would
   use the same symbols for both.
+- perf enters a container to open its files, which needs CAP_SYS_ADMIN.
 
 kvtop keeps these files open, and perf reads them as ``/proc/PID/task/PID/fd/N``. So no copy is left
 behind, no matter how either process ends.
@@ -14,6 +15,7 @@ from __future__ import annotations
 
 import os
 import weakref
+from contextlib import suppress
 from pathlib import Path
 
 from kvtop.collectors.perf import pipe
@@ -25,6 +27,7 @@ from kvtop.collectors.perf.synthetic_records import (
 )
 from kvtop.collectors.symbols.elf import MAGIC, MAX_FILE_BYTES
 from kvtop.linux import gateway
+from kvtop.linux.credentials import CAP_SYS_ADMIN, has_capabilities
 from kvtop.linux.memfd import memfd_create
 from kvtop.linux.procfs import proc_link, read_mappings, shares_mount_namespace
 
@@ -48,6 +51,7 @@ class SubstituteFiles:
         self._descriptors: dict[_Key, int | None] = {}
         """None stands for a file that cannot be opened, or is too large."""
         self._total_bytes = 0
+        self._perf_enters_containers = has_capabilities(CAP_SYS_ADMIN)
         self._first_file_of_path: dict[tuple[bytes, int], bytes] = {}
         """The first file ID seen for each path, separately for inodes and build IDs."""
         # A collector that is cancelled before it starts never gets to call close().
@@ -63,7 +67,7 @@ class SubstituteFiles:
             return hidden
         key = _key(mapped)
         has_room = len(self._descriptors) < _MAX_FILES and self._closer.alive
-        if key not in self._descriptors and has_room and self._is_ambiguous(record, mapped):
+        if key not in self._descriptors and has_room and self._needs_substitute(record, mapped):
             self._remember(key, _open_mapped(mapped))
         fd = self._descriptors.get(key)
         if fd is None:
@@ -84,8 +88,8 @@ class SubstituteFiles:
         """Close the files. Records that refer to them can no longer be resolved."""
         self._closer()
 
-    def _is_ambiguous(self, record: Record, mapped: MmapRecord) -> bool:
-        """Return whether the mapped file is deleted, or shares its path with another file."""
+    def _needs_substitute(self, record: Record, mapped: MmapRecord) -> bool:
+        """Return whether perf would find another file at the path of a mapped one, or none."""
         if not mapped.filename.startswith(b"/") or mapped.filename.startswith(b"//"):
             return False
         if len(self._first_file_of_path) >= _MAX_TRACKED_PATHS:
@@ -93,7 +97,9 @@ class SubstituteFiles:
         # perf 7 requests build IDs, but the kernel provides one for only some mappings of a file.
         key = mapped.filename, record.misc & pipe.MISC_BUILD_ID
         first = self._first_file_of_path.setdefault(key, mapped.file)
-        return first != mapped.file or mapped.filename.endswith(_DELETED)
+        if first != mapped.file or mapped.filename.endswith(_DELETED):
+            return True
+        return not self._perf_enters_containers and not shares_mount_namespace(mapped.pid)
 
     def _remember(self, key: _Key, fd: int | None) -> None:
         self._descriptors[key] = None
@@ -123,7 +129,7 @@ def _open_mapped(mapped: MmapRecord) -> int | None:
     """Open the ELF file behind a mapping, or return None if that is not possible.
 
     Only root may follow the links in map_files. The main executable is open to anyone who may
-    profile the process.
+    profile the process. A container's other files are then opened by their paths.
     """
     area = f"map_files/{mapped.address:x}-{mapped.address + mapped.length:x}"
     for link in (area, "exe"):
@@ -135,6 +141,13 @@ def _open_mapped(mapped: MmapRecord) -> int | None:
         same_name = os.fsencode(proc_link(f"{mapped.pid}/{link}")) == mapped.filename
         same_inode = os.fstat(descriptor).st_ino == int.from_bytes(mapped.file[8:], "little")
         if (same_name or same_inode) and os.pread(descriptor, len(MAGIC), 0) == MAGIC:
+            return descriptor
+        os.close(descriptor)
+    if mapped.filename.endswith(_DELETED) or shares_mount_namespace(mapped.pid):
+        return None
+    with suppress(OSError):
+        descriptor = gateway.open_file(mapped.pid, os.fsdecode(mapped.filename), MAX_FILE_BYTES)
+        if os.pread(descriptor, len(MAGIC), 0) == MAGIC:
             return descriptor
         os.close(descriptor)
     return None
