@@ -267,6 +267,7 @@ _OF_HOST: tuple[Limit[HostOfProgram], ...] = (
             ),
             at_least(HostOfProgram.run_queue_share_of_worst_thread, *_MIN_RUN_QUEUE_SHARE),
             at_least(HostOfProgram.run_queue_share, *_MIN_RUN_QUEUE_SHARE),
+            lacks(HostOfProgram.has_hidden_quota),
         ),
         lambda host: (
             "Host CPUs are saturated: "

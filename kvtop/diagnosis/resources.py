@@ -256,6 +256,12 @@ class HostOfProgram(Host):
         return ratio(self.run.run_queue_seconds, self.run.seconds)
 
     @cached_property
+    def has_hidden_quota(self) -> bool:
+        """Whether a CPU quota that kvtop cannot see may be what makes it wait for a CPU."""
+        intervals = (each for process in self.program.processes for each in process.intervals)
+        return any(each.cpu.is_quota_hidden for each in intervals)
+
+    @cached_property
     def program_uses_network(self) -> bool:
         """Whether any of its processes sends or receives requests."""
         return any(each.receives_requests or each.sends_requests for each in self.program.processes)

@@ -2,16 +2,24 @@
 
 from __future__ import annotations
 
+import errno
 import os
-from collections.abc import Iterator
+import weakref
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from functools import cache
+from functools import cache, lru_cache
 from pathlib import Path
 
 from msgspec import Struct
 
-from kvtop.linux.procfs import proc_lines
+from kvtop.linux import gateway
+from kvtop.linux.procfs import proc_bytes, proc_lines, proc_link
 
+_NO_FILE = -1
+_MAX_FOREIGN_DIRECTORIES = 64
+"""Each keeps about four files open."""
+_MAX_MOUNTINFO_BYTES, _MAX_MOUNTS, _MAX_DEPTH = 1 << 20, 8, 8
+"""A target can have any number. A container has one mount, and Kubernetes nests five cgroups."""
 _MEMORY_FULL_SHARE = 0.9
 """The kernel reclaims pages in batches, so a cgroup at its limit hovers slightly below it."""
 
@@ -25,7 +33,49 @@ class CpuLimit(Struct, frozen=True):
     """Total seconds of the scheduling periods in which the quota ran out."""
 
 
-def most_limited_cpu_cgroup(pid: int) -> Path | None:
+class _ForeignDirectory:
+    """A cgroup's directory in the mounts of a target, which can put anything there.
+
+    So each file is opened through the gateway, once. As with a `Path`, ``directory / name`` is the
+    path at which to read it.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.pid = 0
+        """A process that has these mounts."""
+        self._path = path
+        self._descriptors: dict[str, int] = {}
+        weakref.finalize(self, _close_all, self._descriptors)
+
+    def __truediv__(self, name: str) -> Path:
+        if name in self._descriptors and _is_removed(self._descriptors[name]):
+            os.close(self._descriptors.pop(name))  # The container has restarted.
+        if name not in self._descriptors:
+            try:
+                self._descriptors[name] = gateway.open_cgroup_file(self.pid, str(self._path / name))
+            except OSError as error:
+                if error.errno in (errno.ENOENT, errno.EINVAL, errno.EACCES):
+                    self._descriptors[name] = _NO_FILE
+        return Path(f"/proc/self/fd/{self._descriptors.get(name, _NO_FILE)}")
+
+
+def _is_removed(descriptor: int) -> bool:
+    try:
+        os.pread(descriptor, 1, 0)
+    except OSError as error:
+        return error.errno == errno.ENODEV
+    return False
+
+
+def _close_all(descriptors: dict[str, int]) -> None:
+    for descriptor in set(descriptors.values()) - {_NO_FILE}:
+        os.close(descriptor)
+
+
+CgroupDirectory = Path | _ForeignDirectory
+
+
+def most_limited_cpu_cgroup(pid: int) -> CgroupDirectory | None:
     """Return the directory of the cgroup with the lowest CPU quota over a process, or None."""
     limits = {
         directory: limit
@@ -35,49 +85,89 @@ def most_limited_cpu_cgroup(pid: int) -> Path | None:
     return min(limits, key=lambda directory: limits[directory].cpus, default=None)
 
 
-def _cgroup_directories(pid: int, controller: str) -> Iterator[Path]:
-    """Yield the directories of a process's cgroups and their ancestors for one controller."""
+def are_limits_hidden(pid: int) -> bool:
+    """Return whether a process is in a cgroup that neither kvtop's mounts nor its own show."""
+    paths = _cgroup_paths(pid)
+    if paths.get("cpu", paths.get("", "/")) == "/":
+        return False
+    return not any((each / "cgroup.procs").exists() for each in _cgroup_directories(pid, "cpu"))
+
+
+def _cgroup_paths(pid: int) -> dict[str, str]:
+    """Return a process's cgroup by controller, which is empty in version 2."""
     paths = {}
     for line in map(os.fsdecode, proc_lines(f"{pid}/cgroup")):
         _, controllers, path = line.split(":", 2)  # as in 4:cpu,cpuacct:/system.slice
         paths.update(dict.fromkeys(controllers.split(","), path))
-    for hierarchy in _hierarchies(controller):
-        # In a container, the hierarchy may be mounted at the container's own cgroup.
-        path = (
-            paths.get(hierarchy.controller, "/").removeprefix(hierarchy.root.rstrip("/")).strip("/")
-        )
-        for group in (Path(path), *Path(path).parents):
-            yield Path(hierarchy.mount_point) / group
+    return paths
+
+
+def _cgroup_directories(pid: int, controller: str) -> Iterator[CgroupDirectory]:
+    """Yield the directories of a process's cgroups and their ancestors for one controller.
+
+    A container has only its own cgroup mounted. That of another is reached through the process.
+    """
+    paths = _cgroup_paths(pid)
+    key = controller if controller in paths else ""
+    if key not in paths:
+        return
+    if directories := _mounted_directories(_own_hierarchies(key), paths[key]):
+        yield from directories
+        return
+    for directory in _mounted_directories(_hierarchies(str(pid), key), paths[key])[:_MAX_DEPTH]:
+        foreign = _foreign_directory(proc_link(f"{pid}/ns/mnt"), paths[key], directory)
+        foreign.pid = pid
+        yield foreign
+
+
+def _mounted_directories(hierarchies: Iterable[_Hierarchy], cgroup: str) -> list[Path]:
+    """Return where a cgroup and its ancestors are, in the mount that shows most of them."""
+    found: list[list[Path]] = [[]]
+    for hierarchy in hierarchies:
+        with suppress(ValueError):
+            path = Path(cgroup).relative_to(hierarchy.root)
+            if ".." not in path.parts:  # It would be outside of kvtop's cgroup namespace.
+                found.append([hierarchy.mount_point / group for group in (path, *path.parents)])
+    return max(found, key=len)
+
+
+@lru_cache(maxsize=_MAX_FOREIGN_DIRECTORIES)
+def _foreign_directory(mount_namespace: str, cgroup: str, directory: Path) -> _ForeignDirectory:
+    """Return the same object for all processes of a container, so that they share its files."""
+    return _ForeignDirectory(directory)
 
 
 class _Hierarchy(Struct, frozen=True):
-    """A mounted cgroup hierarchy. In version 2, ``controller`` is empty: it has them all."""
+    """A mounted cgroup hierarchy."""
 
-    controller: str
     root: str
     """The cgroup that appears at the mount point."""
     mount_point: str
 
 
 @cache
-def _hierarchies(controller: str) -> tuple[_Hierarchy, ...]:
-    """Return the hierarchies of a controller. Cached, as listing mounts takes milliseconds."""
+def _own_hierarchies(controller: str) -> tuple[_Hierarchy, ...]:
+    """Return kvtop's own hierarchies. Cached, as listing mounts takes milliseconds."""
+    return _hierarchies("self", controller)
+
+
+def _hierarchies(task: str, controller: str) -> tuple[_Hierarchy, ...]:
+    """Return the mounts of a controller's hierarchy, or with "" those of version 2."""
     hierarchies = []
     # 36 25 0:31 / /sys/fs/cgroup rw,nosuid shared:9 - cgroup2 cgroup rw
-    for line in map(os.fsdecode, proc_lines("self/mountinfo")):
+    mounts = os.fsdecode(proc_bytes(f"{task}/mountinfo", _MAX_MOUNTINFO_BYTES))
+    for line in mounts.split("\n")[:-1]:
         mount, _, source = line.partition(" - ")
         kind, _, options = source.split(" ", 2)
-        if kind == "cgroup2" or (kind == "cgroup" and controller in options.split(",")):
-            root, mount_point = mount.split(" ")[3:5]
-            hierarchies.append(
-                _Hierarchy(controller if kind == "cgroup" else "", root, mount_point)
-            )
-    return tuple(hierarchies)
+        is_version_1 = kind == "cgroup" and controller in options.split(",")
+        if is_version_1 or (kind == "cgroup2" and not controller):
+            hierarchies.append(_Hierarchy(*mount.split(" ")[3:5]))
+    return tuple(hierarchies[:_MAX_MOUNTS])
 
 
-def read_cpu_limit(directory: Path) -> CpuLimit | None:
+def read_cpu_limit(directory: CgroupDirectory) -> CpuLimit | None:
     """Return a cgroup's CPU limit, or None if it has none, is gone, or is not readable."""
-    with suppress(OSError, ValueError):
+    with suppress(OSError, ValueError, KeyError, ZeroDivisionError):
         if (directory / "cpu.max").exists():
             quota, period = (directory / "cpu.max").read_text().split()
         else:
@@ -97,7 +187,7 @@ def read_memory_headroom(pid: int) -> int | None:
     return min((headroom for headroom in headrooms if headroom is not None), default=None)
 
 
-def memory_headroom_of(directory: Path) -> int | None:
+def memory_headroom_of(directory: CgroupDirectory) -> int | None:
     """Return the bytes left below a cgroup's memory limit; None if it has none or is unreadable.
 
     The page cache counts as free, because the kernel evicts it before it kills a process.

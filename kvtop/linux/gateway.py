@@ -78,6 +78,11 @@ def open_proc_link(pid: int, link: str, max_bytes: int) -> int:
     return _open(pid, Operation.OPEN_PROC_LINK, link, max_bytes)
 
 
+def open_cgroup_file(pid: int, path: str) -> int:
+    """Like `open_file`, for a file of a cgroup. Each read gives its current content."""
+    return _open(pid, Operation.OPEN_CGROUP, path, 0)
+
+
 def open_mapped_file(pid: int, path: str, max_bytes: int) -> int:
     """Like `open_file`, for a program or library that the process has mapped."""
     try:

@@ -48,6 +48,7 @@ _LOCAL_FILE_SYSTEMS = {
     0xE0F5E1E2: "erofs",
 }
 _OVERLAYFS = 0x794C7630
+_CGROUP_FILE_SYSTEMS = 0x27E0EB, 0x63677270
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -61,6 +62,8 @@ class Operation(IntEnum):
     """Like OPEN, for a file in a shared directory: no other user may have put it there."""
     OPEN_PROC_LINK = 3
     """Like OPEN, for the file behind a link in /proc/PID, such as ``exe``."""
+    OPEN_CGROUP = 4
+    """Like OPEN, for a file of a cgroup. It is not copied, so that it can be read again."""
 
 
 class GatewayRequest(NamedTuple):
@@ -166,6 +169,7 @@ class _Target:
             Operation.OPEN: self._open,
             Operation.OPEN_PRIVATE: self._open_private,
             Operation.OPEN_PROC_LINK: self._open_proc_link,
+            Operation.OPEN_CGROUP: self._open_cgroup,
         }
         return handlers[self._request.operation]()
 
@@ -177,6 +181,12 @@ class _Target:
 
     def _open_proc_link(self) -> int:
         return self._open_for_reading(self._start)
+
+    def _open_cgroup(self) -> int:
+        handle = resolve_in_root(self._start, self._request.path)
+        if _file_system_type(handle) not in _CGROUP_FILE_SYSTEMS:
+            raise OSError(errno.EINVAL, "it is not a file of a cgroup")
+        return os.open(f"/proc/self/fd/{handle}", os.O_RDONLY)
 
     def _resolve_private(self, path: str) -> int:
         """Resolve a file that only the target's user or root can have put in its place."""

@@ -10,6 +10,7 @@ import pytest
 
 from kvtop.collectors.proc.process import ProcessMonitor
 from kvtop.collectors.proc.sockets import Sockets
+from kvtop.linux import gateway
 from kvtop.linux.cgroups import (
     CpuLimit,
     most_limited_cpu_cgroup,
@@ -111,3 +112,9 @@ def test_the_limit_of_a_parent_cgroup_applies() -> None:
     finally:
         (group / "inner").rmdir()
         group.rmdir()
+
+
+def test_a_file_that_only_has_the_name_of_a_limit_is_refused(tmp_path: Path) -> None:
+    (tmp_path / "cpu.max").write_text("10000 100000\n")
+    with pytest.raises(OSError, match="not a file of a cgroup"):
+        gateway.open_cgroup_file(os.getpid(), str(tmp_path / "cpu.max"))

@@ -144,6 +144,11 @@ class ActivityCollector(StatusReporter):
         if skipped := self.threads.skipped_threads:
             about = max(100, round(skipped, -2))  # A status is emitted whenever it changes.
             reasons.append(f"Too many threads: the waits of about {about:,} are left out.")
+        if any(process.has_hidden_limits for process in self._processes.values()):
+            reasons.append(
+                "The program's CPU quota and memory limit cannot be seen from this container: "
+                "start it with --cgroupns host -v /sys/fs/cgroup:/sys/fs/cgroup:ro."
+            )
         self._report(emit, Health.DEGRADED if reasons else Health.OK, " ".join(reasons))
 
     def _longest_rest(self, age: float) -> float:

@@ -11,7 +11,6 @@ from collections.abc import Callable, Container, Set
 from contextlib import suppress
 from heapq import nlargest
 from operator import sub
-from pathlib import Path
 from statistics import fmean
 
 from msgspec import Struct
@@ -32,6 +31,8 @@ from kvtop.collectors.quiet import has_news
 from kvtop.collectors.thread_names import ThreadNames, safe_name
 from kvtop.linux import procfs
 from kvtop.linux.cgroups import (
+    CgroupDirectory,
+    are_limits_hidden,
     most_limited_cpu_cgroup,
     read_cpu_limit,
     read_memory_headroom,
@@ -112,7 +113,8 @@ class ProcessMonitor:
         self._polled_tids: set[int] = set()
 
         self._max_open_files: int | None = None
-        self._cpu_cgroup: Path | None = None
+        self._cpu_cgroup: CgroupDirectory | None = None
+        self.has_hidden_limits = False
         self._limits_read_at = 0.0
 
     @property
@@ -273,7 +275,7 @@ class ProcessMonitor:
         limit = None if self._cpu_cgroup is None else read_cpu_limit(self._cpu_cgroup)
         if limit is None:
             self._throttled_seconds = None
-            return CpuActivity(user_seconds, system_seconds)
+            return CpuActivity(user_seconds, system_seconds, is_quota_hidden=self.has_hidden_limits)
         previous_total, self._throttled_seconds = self._throttled_seconds, limit.throttled_seconds
         throttled = (
             0.0 if previous_total is None else max(0.0, limit.throttled_seconds - previous_total)
@@ -318,6 +320,7 @@ class ProcessMonitor:
             return
         self._limits_read_at = now
         self._cpu_cgroup = most_limited_cpu_cgroup(self.pid)
+        self.has_hidden_limits = self._cpu_cgroup is None and are_limits_hidden(self.pid)
         with suppress(OSError):
             self._max_open_files = resource.prlimit(self.pid, resource.RLIMIT_NOFILE)[0]
 

@@ -7,7 +7,6 @@ import re
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterator, Mapping
 from math import inf
-from pathlib import Path
 from typing import TypeVar
 
 from msgspec.structs import replace
@@ -16,7 +15,7 @@ from kvtop.collectors.perf.machine_filter import ProcessLog
 from kvtop.collectors.proc.process_table import ProcessTable, ResourceUse
 from kvtop.collectors.proc.tcp_bytes import TcpBytes
 from kvtop.collectors.targets.services import ServiceFinder
-from kvtop.linux.cgroups import most_limited_cpu_cgroup, read_cpu_limit
+from kvtop.linux.cgroups import CgroupDirectory, most_limited_cpu_cgroup, read_cpu_limit
 from kvtop.linux.helpers import helper_pids
 from kvtop.linux.procfs import ThreadTimes, proc_text, schedstat
 from kvtop.model.events import MachineActivity, Service, ServiceActivity
@@ -55,8 +54,8 @@ class ServiceMeter:
         self._service_of_child: dict[int, int] = {}
         """The main process by PID, for the processes that perf saw starting."""
         self._thread_times: dict[int, dict[int, ThreadTimes]] = {}
-        self._cgroups: dict[int, Path | None] = {}
-        self._throttled_seconds: dict[Path, float] = {}
+        self._cgroups: dict[int, CgroupDirectory | None] = {}
+        self._throttled_seconds: dict[CgroupDirectory, float] = {}
         self._unwritten_bytes = 0
 
     def begin(self) -> None:

@@ -53,6 +53,8 @@ class CpuActivity(Struct, frozen=True):
     """The number of cores that the cgroup may use, or 0 without a quota."""
     throttled_seconds: float = 0.0
     """The length of the periods in which the quota ran out. The cgroup ran for a part of each."""
+    is_quota_hidden: bool = False
+    """Whether the cgroup is out of kvtop's sight, so that it may have a quota after all."""
 
 
 class MemoryLimit(StrEnum):

@@ -150,3 +150,11 @@ def test_processes_that_run_in_turn_do_not_saturate_the_host_together() -> None:
             label=f"cc1({pid})",
         )
     assert matches(scenario, "host-cpu-saturated")
+
+
+@pytest.mark.parametrize("is_hidden", [False, True])
+def test_the_host_is_not_blamed_for_what_a_hidden_quota_may_cause(is_hidden: bool) -> None:
+    scenario = Scenario(busy_cores=2.0).process(
+        RUNNING, cpu=0.3, runnable=0.7, is_quota_hidden=is_hidden
+    )
+    assert matches(scenario, "host-cpu-saturated") is not is_hidden
