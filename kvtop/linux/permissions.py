@@ -145,6 +145,11 @@ class Permissions(NamedTuple):
         return bool(self.root_capabilities & _PROFILING_CAPABILITIES)
 
     @property
+    def container_lacks_ptrace(self) -> bool:
+        """Whether root may profile, but was not given the right to inspect other processes."""
+        return self.uid == 0 and self.perfmon and "SYS_PTRACE" not in self.root_capabilities
+
+    @property
     def on_host(self) -> bool:
         """Whether root could mount file systems and set sysctls, unlike in most containers."""
         return "SYS_ADMIN" in self.root_capabilities

@@ -8,6 +8,7 @@ from enum import Enum
 from functools import cache
 from pathlib import Path
 
+from kvtop.collectors.perf.errors import ON_HOST, permission_hint
 from kvtop.linux.libbpf import BpfObject, load_library
 from kvtop.linux.permissions import may_load_bpf, read_permissions
 from kvtop.linux.procfs import INITIAL_PID_NAMESPACE
@@ -60,8 +61,9 @@ def why_unavailable() -> tuple[str, str] | None:
     if not may_load_bpf():
         if may_load_bpf(read_permissions().root_capabilities):
             return NEEDS_ROOT
-        fix = "run kvtop on the host, or add --cap-add BPF --cap-add PERFMON to the container"
-        return "measuring needs CAP_BPF and CAP_PERFMON", fix
+        if read_permissions().sudo_helps:
+            return "measuring needs CAP_BPF", f"add --cap-add BPF to the container, or {ON_HOST}"
+        return "measuring needs CAP_BPF and CAP_PERFMON", permission_hint()
     if load_library() is None:
         return "libbpf is not installed", "run sudo apt install libbpf1 (Fedora, Arch: libbpf)"
     return None

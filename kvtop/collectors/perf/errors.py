@@ -23,6 +23,7 @@ from kvtop.linux.permissions import (
     read_paranoid,
     read_permissions,
 )
+from kvtop.linux.procfs import INITIAL_PID_NAMESPACE, proc_link
 from kvtop.linux.subprocesses import output_of
 from kvtop.linux.tools import find_tool
 from kvtop.model.events import event_name
@@ -34,9 +35,15 @@ _OLDEST_PERF_WITH_SYNTH_OPTION = (5, 16)
 PROBE_SECONDS = 60.0
 """How long perf may take to answer. A failed probe disables perf for the whole run, and a
 low-priority process on a saturated machine can need many seconds just to start."""
-CONTAINER_OPTIONS = "--cap-add PERFMON --cap-add SYS_PTRACE --security-opt seccomp=unconfined"
+CONTAINER_OPTIONS = (
+    "--cap-add PERFMON --cap-add BPF --cap-add SYS_PTRACE --cap-add SYSLOG "
+    "--security-opt seccomp=unconfined"
+)
 ON_HOST = "run kvtop on the host"
 _CONTAINER_HINT = f"start the container with {CONTAINER_OPTIONS}, or {ON_HOST}"
+_PTRACE_HINT = f"add --cap-add SYS_PTRACE to the container, or {ON_HOST}"
+CONTAINER_HINTS = _CONTAINER_HINT, _PTRACE_HINT
+"""Each is the fix for several collectors."""
 _SILENT_ATTACH_FAILURE = 255
 """The exit code of a perf that could not attach and printed nothing."""
 _UNSUPPORTED_EVENT = "This machine does not support the event: see perf list."
@@ -101,6 +108,8 @@ def permission_hint(paranoid: int | None = None) -> str:
     permissions = read_permissions()
     if not permissions.sudo_helps:
         return ON_HOST if permissions.in_user_namespace else _CONTAINER_HINT
+    if permissions.container_lacks_ptrace:
+        return _PTRACE_HINT
     if paranoid is not None and permissions.on_host:
         return f"run sudo sysctl kernel.perf_event_paranoid={paranoid}, or start kvtop with sudo"
     return "start kvtop with sudo"
@@ -111,6 +120,14 @@ def ptrace_permission_hint() -> str:
     if read_permissions().on_host:
         return f"{permission_hint()}, or run sudo sysctl kernel.yama.ptrace_scope=0"
     return permission_hint()
+
+
+def other_processes_hint() -> str:
+    """Return what to add to "there is no such process" if kvtop sees only a container's."""
+    is_nested = proc_link("self/ns/pid") != f"pid:[{INITIAL_PID_NAMESPACE}]"
+    if not is_nested or (read_permissions().on_host and os.getpid() != 1):
+        return ""
+    return " in this container (to see others, start it with --pid container:NAME or --pid host)"
 
 
 def perf_missing() -> str:

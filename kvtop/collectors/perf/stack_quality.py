@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from kvtop.collectors.perf.errors import permission_hint
 from kvtop.collectors.symbols.perf_map import has_perf_map
 from kvtop.collectors.symbols.runtimes import runtime_of
+from kvtop.linux.permissions import read_permissions
 from kvtop.linux.procfs import proc_text
 from kvtop.model.events import StackIssue, StackIssueKind
 from kvtop.model.profile.frames import UNKNOWN_SYMBOL, Frame, FrameKind
@@ -178,6 +179,8 @@ def _explain(kind: StackIssueKind, culprit: str, call_graph: str) -> tuple[str, 
     frame_pointers = call_graph.startswith("fp")
     if kind is StackIssueKind.MISSING_CALLER:
         return f"{culprit} keeps no frame pointers, so its callers are skipped", TRY_DWARF
+    if not culprit.startswith("[") and read_permissions().container_lacks_ptrace:
+        return f"kvtop may be unable to open {culprit}", permission_hint()
     if kind is StackIssueKind.TRUNCATED:
         return _explain_truncated(culprit, frame_pointers)
     return _explain_unsymbolized(culprit, frame_pointers)

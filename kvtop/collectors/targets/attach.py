@@ -13,7 +13,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from kvtop.collectors.perf.errors import permission_hint
+from kvtop.collectors.perf.errors import other_processes_hint, permission_hint
 from kvtop.collectors.symbols.perf_map import has_perf_map
 from kvtop.collectors.thread_names import safe_name
 from kvtop.linux import gateway
@@ -83,7 +83,7 @@ def target_of(pid: int) -> Target:
         status = Path(f"/proc/{pid}/status").read_text(errors="replace")
         owner = Path(f"/proc/{pid}").stat().st_uid
     except OSError:
-        raise AttachError(f"there is no process {pid}; see ps -e") from None
+        raise AttachError(f"there is no process {pid}{other_processes_hint()}; see ps -e") from None
     fields = dict(re.findall(r"^(\w+):\s*([^\n]*)$", status, re.MULTILINE))
     stat, comm = read_stat(pid), comm_of(pid)
     leader = int(fields.get("Tgid", pid))

@@ -10,7 +10,7 @@ from ipaddress import IPv4Address, IPv6Address, ip_address
 
 from msgspec import Struct
 
-from kvtop.collectors.perf.errors import permission_hint
+from kvtop.collectors.perf.errors import other_processes_hint, permission_hint
 from kvtop.collectors.targets.attach import AttachError, user_name
 from kvtop.collectors.targets.published_ports import FORWARDERS, published_as
 from kvtop.collectors.targets.rules import CONTAINER_ID, ProcessSelection, members_of
@@ -108,7 +108,8 @@ def _select_by_name(
         return group
     if not matches:
         choices = [s for s in services if word.lower() in f"{s.name} {s.container}".lower()]
-        raise UnclearService(word, f"no running program is called {shown}", choices)
+        problem = f"no running program is called {shown}{other_processes_hint()}"
+        raise UnclearService(word, problem, choices)
     several = f"running programs are called {shown}"
     if group.container and members and matches.keys().isdisjoint(members):
         matches |= {service.pid: service for service in services if service.pid in members}

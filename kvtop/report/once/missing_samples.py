@@ -49,7 +49,9 @@ def report_missing_samples(session: Session) -> int:
     has_samples = state.perf.last_time is not None or state.runtimes.last_time is not None
     if has_samples or _idle_reason(state):
         return 0
-    print(f"kvtop: no samples: {_failure_reason(state)}", file=sys.stderr)
+    is_in_report = session.config.once and not session.config.json
+    reason = "the report says why." if is_in_report else _failure_reason(state)
+    print(f"kvtop: no samples: {reason}", file=sys.stderr)
     return 1
 
 

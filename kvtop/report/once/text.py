@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+
+from msgspec.structs import replace
 
 from kvtop.analysis.command.parts import RunAccount
 from kvtop.analysis.wall_time.rows import BreakdownRow
+from kvtop.collectors.perf.errors import CONTAINER_HINTS
 from kvtop.collectors.runtimes.registry import STATUS_NAMES
 from kvtop.diagnosis.model import MAX_FINDINGS_SHOWN, Finding, View
 from kvtop.diagnosis.snapshot import MIN_RELEVANT_SHARE
@@ -77,7 +80,20 @@ def format_report(
 ) -> str:
     """Return the report as printable lines."""
     counters = _counters(report) if with_counters else ()
-    return write_text([*report_blocks(report, is_full), *counters], width)
+    return write_text([*_with_each_fix_once(report_blocks(report, is_full)), *counters], width)
+
+
+def _with_each_fix_once(blocks: Iterable[Block]) -> Iterator[Block]:
+    """Shorten the repetitions of a container's options."""
+    given: set[str] = set()
+    for block in blocks:
+        fixes = (fix for fix in CONTAINER_HINTS if isinstance(block, Text) and fix in block.text)
+        fix = next(fixes, "")
+        if fix and fix in given and isinstance(block, Text):
+            yield replace(block, text=block.text.replace(fix, "see above"))
+        else:
+            given.add(fix)
+            yield block
 
 
 def report_blocks(report: RunReport, is_full: bool) -> Iterator[Block]:
