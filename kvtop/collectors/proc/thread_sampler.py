@@ -79,6 +79,8 @@ class _Thread(Struct):
     has_run_since_discovery: bool = True
     found_at: float = 0.0
     name_checked_at: float = 0.0
+    lacks_command: bool = False
+    """Whether it was seen within execve(2), which sets the name before the arguments."""
     samples: list[StateSample] = field(default_factory=list)
     reported: StateSample | None = None
     """The newest sample that has been taken from ``samples``."""
@@ -289,14 +291,17 @@ class ThreadSampler:
         if now < thread.name_checked_at + pause:
             return
         thread.name_checked_at = now
-        if (name := self._names.name(thread.pid, thread.tid)) != thread.name:
+        name = self._names.name(thread.pid, thread.tid)
+        if name != thread.name or (thread.lacks_command and read_command(thread.pid)):
             thread.name = name
             self._note_name(thread)
 
     def _note_name(self, thread: _Thread) -> None:
         pid, tid = thread.pid, thread.tid
         stat = read_stat(pid) if tid == pid and live_task(pid) == str(pid) else None
-        command = read_command(pid) if stat is not None and not stat.is_forked_copy else ""
+        has_executed = stat is not None and not stat.is_forked_copy
+        command = read_command(pid) if has_executed else ""
+        thread.lacks_command = has_executed and not command
         self._life_events.append(ThreadRename(thread.sampled_at, pid, tid, thread.name, command))
 
     def _note_exit(self, thread: _Thread, now: float, wait_status: int | None = None) -> None:

@@ -213,6 +213,19 @@ async def test_polls_find_a_new_child_and_the_wait_for_it() -> None:
             await until(lambda: OnChild(child) in [interval.waits_on for interval in run.intervals])
 
 
+async def test_a_poll_in_the_middle_of_execve_does_not_lose_the_command(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    answers = iter([""])
+    reader = "kvtop.collectors.proc.thread_sampler.read_command"
+    monkeypatch.setattr(reader, lambda pid: next(answers, "sleep 600"))
+    with processes(["sleep", "600"]) as (program,):
+        async with polling(program.pid) as run:
+            await until(
+                lambda: any(each.command for each in of_kind(run.life_events, ThreadRename))
+            )
+
+
 async def test_polls_read_the_wait_status_of_a_zombie() -> None:
     with processes(["sleep", "600"]) as (program,):
         async with polling(program.pid) as run:
