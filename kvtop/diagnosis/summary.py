@@ -14,6 +14,7 @@ from kvtop.analysis.requests.routes import Traffic
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.thread_stacks import ThreadStack
 from kvtop.analysis.wall_time.slices import main_state, majority
+from kvtop.analysis.wall_time.thread_state import is_unknown_futex_wait
 from kvtop.diagnosis.causes import Cause
 from kvtop.diagnosis.drafts import Draft, Panes
 from kvtop.diagnosis.impact import busiest_thread_share
@@ -40,6 +41,7 @@ from kvtop.diagnosis.wording.headlines import paths
 from kvtop.diagnosis.wording.phrases import (
     MIN_UNNAMED_SHARE_TO_MENTION,
     NOTHING_STANDS_OUT,
+    UNKNOWN_FUTEX_WAIT,
     function_location,
     handshakes_text,
     join_sentences,
@@ -306,12 +308,16 @@ def _brief_children(snapshot: Snapshot) -> Draft | None:
 
 
 def _unobserved(snapshot: Snapshot, busy_share: float) -> Draft | None:
-    unknown = (each for each in snapshot.breakdown.slices if each.state is ThreadState.UNOBSERVED)
+    unknown = [each for each in snapshot.breakdown.slices if each.state is ThreadState.UNOBSERVED]
     share = busiest_thread_share(snapshot.program, unknown)
     if busy_share >= MAX_MOSTLY_IDLE_SHARE or share <= MAX_UNOBSERVED_SHARE:
         return None
     headline = f"Unknown: {percent(share)} of a thread's time was not observed"
-    return Draft(_summary("unobserved", headline, view=View.WALL_CLOCK))
+    detail = ""
+    if majority(unknown, lambda each: is_unknown_futex_wait(each.state, each.channel)):
+        headline = f"{_how_busy(snapshot, busy_share)}; a thread {UNKNOWN_FUTEX_WAIT}"
+        detail = "Which of the two is unknown. kvtop dump shows the stacks."
+    return Draft(_summary("unobserved", headline, detail, view=View.WALL_CLOCK))
 
 
 def _seconds_at_rest(snapshot: Snapshot) -> float:

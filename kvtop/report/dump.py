@@ -13,8 +13,9 @@ from msgspec.structs import replace
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.hangs import find_hangs
 from kvtop.analysis.thread_stacks import ThreadStack, stacks_in_look, thread_stacks
+from kvtop.analysis.wall_time.thread_state import is_unknown_futex_wait
 from kvtop.diagnosis.waiters import Wait, wait_of
-from kvtop.diagnosis.wording.phrases import activity, join_sentences
+from kvtop.diagnosis.wording.phrases import UNKNOWN_FUTEX_WAIT, activity, join_sentences
 from kvtop.model.events import ThreadState
 from kvtop.model.look import Look
 from kvtop.model.profile.code_origin import (
@@ -119,7 +120,13 @@ class Dump:
         functions = {stack: self._functions(stack) for stack in {s.stack for s in self._stacks}}
         alike = defaultdict[object, list[ThreadStack]](list)
         for each in self._stacks:
-            key = functions[each.stack], wait_of(each).state, each.is_task, ranks.get(each)
+            wait = wait_of(each)
+            doing = (
+                wait.state,
+                bool(wait.counterpart),
+                is_unknown_futex_wait(wait.state, each.channel),
+            )
+            key = functions[each.stack], doing, each.is_task, ranks.get(each)
             alike[key].append(each)
 
         def group_of(members: list[ThreadStack]) -> StackGroup:
@@ -228,7 +235,9 @@ def _heading(group: StackGroup) -> str:
     processes = _listed(each.process.label for each in members)
     counterparts = _listed(wait_of(each).counterpart for each in members)
     predicate = activity(Wait(group.state, counterparts))
-    if group.state is ThreadState.UNOBSERVED:
+    if is_unknown_futex_wait(group.state, first.channel):
+        predicate = f"waits for {counterparts}" if counterparts else UNKNOWN_FUTEX_WAIT
+    elif group.state is ThreadState.UNOBSERVED:
         predicate = f"was {predicate}"
     elif group.state is ThreadState.ON_CPU:  # /proc does not tell the two apart.
         predicate = "runs, or waits for a CPU"

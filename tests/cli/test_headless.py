@@ -198,13 +198,13 @@ def unsampled_command(seconds: float, cpu_seconds: float) -> RunState:
 def test_the_time_in_which_perf_waits_for_a_command_does_not_count_as_sampled() -> None:
     state = unsampled_command(seconds=0.25, cpu_seconds=0.002)
 
-    assert "no perf samples in 250 ms: idle" in report_text(session(state=state))
+    assert "no perf samples in 250 ms: only 1 ms of CPU" in report_text(session(state=state))
 
 
 def test_a_busy_command_that_perf_could_not_follow_is_not_called_idle() -> None:
     state = unsampled_command(seconds=2.0, cpu_seconds=2.0)
 
-    assert "idle" not in make_report(session(state=state), Scope(10)).profile.no_samples
+    assert "was used" not in make_report(session(state=state), Scope(10)).profile.no_samples
 
 
 def test_common_stack_issues_are_explained() -> None:

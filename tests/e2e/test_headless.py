@@ -124,17 +124,17 @@ def test_a_sleeping_program_is_reported_as_idle(idle_pid: str, mode: tuple[str, 
     code, report, error = run_kvtop(*mode, "--attach", idle_pid)
 
     assert (code, error) == (0, "")
-    assert report["profile"]["no_samples"] == "idle, no CPU was used"
+    assert report["profile"]["no_samples"] == "no CPU was used"
     assert report["profile"]["seconds"] >= 1
     assert "exited" not in json.dumps(report["collectors"])
     assert report["collectors"]["perf_record"]["health"] == "starting", "no sample has arrived"
 
 
-def test_the_text_report_says_idle_instead_of_zero_samples(idle_pid: str) -> None:
+def test_the_text_report_says_no_cpu_time_instead_of_zero_samples(idle_pid: str) -> None:
     result = kvtop("--once", "--duration", "1", "--attach", idle_pid)
 
     assert (result.returncode, result.stderr) == (0, "")
-    assert "s: idle, no CPU was used" in result.stdout
+    assert "s: no CPU was used" in result.stdout
     assert "0 samples" not in result.stdout
 
 

@@ -60,7 +60,7 @@ def report_of(*command: str, seconds: int = 4) -> str:
         ("take_rwlock", 20, "waits for a lock pthread_rwlock_timedrdlock"),
         ("await_job", 21, "is idle pthread_cond_timedwait"),
         ("await_post", 22, "is idle sem_timedwait"),
-        ("await_word", 23, "was not observed syscall"),
+        ("await_word", 23, "waits on a futex, for a lock or for work syscall"),
         ("nap", 24, "sleeps sleep"),
         ("read_pipe", 25, "is idle read"),
     ],

@@ -181,6 +181,12 @@ def _classify_sleep(
     return ThreadState.SLEEP if delays_work else ThreadState.IDLE
 
 
+def is_unknown_futex_wait(state: ThreadState, channel: KernelState) -> bool:
+    """Return whether a wait was seen, but not whether it is for a lock or for work."""
+    is_futex = channel in (KernelState.FUTEX, KernelState.FUTEX_TIMED)
+    return is_futex and state is ThreadState.UNOBSERVED
+
+
 def _classify_futex(
     channel: KernelState, stack: StackTraits, process: ProcessTotals, waits_on: WaitObject | None
 ) -> ThreadState:

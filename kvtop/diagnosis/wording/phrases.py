@@ -24,6 +24,7 @@ NOTHING_STANDS_OUT = "No single part stands out"
 MIN_UNNAMED_SHARE_TO_MENTION = 0.05
 """Less is within the sampling error."""
 
+UNKNOWN_FUTEX_WAIT = "waits on a futex, for a lock or for work"
 NAGLE_DETAIL = "The kernel holds back each small segment until a delayed ACK arrives."
 
 _PREDICATES = {ThreadState.ON_CPU: "runs on the CPU", ThreadState.IDLE: "is idle"}

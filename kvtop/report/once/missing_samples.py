@@ -104,8 +104,8 @@ def _idle_reason(state: RunState) -> str:
     if cpu_seconds > _MAX_MISSED_SAMPLES * threads * seconds_per_sample:
         return ""
     if not cpu_seconds:
-        return "idle, no CPU was used"
-    return f"idle, {duration_text(cpu_seconds)} of CPU time was used"
+        return "no CPU was used"
+    return f"only {duration_text(cpu_seconds)} of CPU time was used"
 
 
 def _counted(state: RunState, counter: str, since: float) -> float:
