@@ -32,9 +32,8 @@ def oom_victims(state: RunState, start: float, end: float) -> list[OomVictim]:
     logged = [
         OomVictim(marker.time, marker.label, kill.pid, kill)
         for marker in markers
-        if (kill := marker.oom_kill)
+        if (kill := marker.oom_kill) and kill.pid
     ]
-    # If the log has one kill, it has all of them.
     victims = [each for each in logged or _probable_victims(state) if start <= each.time <= end]
     return sorted(victims, key=lambda victim: victim.time)
 
@@ -47,14 +46,22 @@ def readings_before_exit(state: RunState, pid: int) -> list[ProcessActivity]:
     return readings
 
 
+def unlogged_kill_time(state: RunState) -> float | None:
+    """Return when a target last exited after the kernel had killed some unknown process."""
+    times = (each.time for each in state.markers.items if each.oom_kill and not each.oom_kill.pid)
+    return max(times, default=None)
+
+
 def _probable_victims(state: RunState) -> list[OomVictim]:
+    if (killed_by := unlogged_kill_time(state)) is None:
+        return []
     alive = {target.pid for target in state.targets.values()}
     last_readings = (readings[-1] for readings in state.activity.processes.values())
     return [
         OomVictim(last.time, last.label, last.pid)
         for last in last_readings
         if last.pid not in alive and (last.label, last.pid) in state.all_targets
-        if _may_have_been_killed(state, last.pid)
+        if last.time <= killed_by and _may_have_been_killed(state, last.pid)
         if _ends_at_limit(readings_before_exit(state, last.pid))
     ]
 

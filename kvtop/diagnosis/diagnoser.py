@@ -37,7 +37,12 @@ from kvtop.diagnosis.drafts import Panes
 from kvtop.diagnosis.live_outline import LiveOutline
 from kvtop.diagnosis.model import Diagnosis, Finding, Kind
 from kvtop.diagnosis.rhythm import MAX_SECONDS_BETWEEN_CHECKS, SECONDS_BETWEEN_CHECKS, Rhythm
-from kvtop.diagnosis.searches.processes import latest_crash, stopped_process, stopped_targets
+from kvtop.diagnosis.searches.processes import (
+    end_of_program,
+    latest_crash,
+    stopped_process,
+    stopped_targets,
+)
 from kvtop.diagnosis.snapshot import StackQueries
 from kvtop.diagnosis.table import Trace
 from kvtop.diagnosis.verdict import Verdict
@@ -398,6 +403,7 @@ class Diagnoser:
         summary = None
         if cache.shown.summary is not None:
             summary = cache.shown.summary.finish(panes).with_note(caveat)
+            summary = summary.with_note(end_of_program(state, scope))
 
         # These are the state now, and outrank the time window.
         cluster, trace = self._cluster_state(scope), Trace()

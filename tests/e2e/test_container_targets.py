@@ -58,7 +58,7 @@ def test_a_published_port_without_a_server_is_an_error(host: ContainerHost) -> N
     result = host.run(*KVTOP, "dump", ":8080")
 
     assert result.returncode == 2
-    assert "conmon holds :8080, and no server was found behind it" in result.stderr
+    assert "conmon holds :8080, and kvtop cannot tell which server is behind it" in result.stderr
 
 
 def test_the_machine_lists_the_container_of_a_service(host: ContainerHost) -> None:

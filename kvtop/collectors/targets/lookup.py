@@ -137,9 +137,8 @@ def _select_by_port(
             matches = {pid: each for each in services for pid in each.pids if pid in inner_ports}
         elif forwarders:
             choices = [service for service in services if service.container and service.ports]
-            problem = (
-                f"{matches[min(forwarders)].name} holds {shown}, and no server was found behind it"
-            )
+            holder = matches[min(forwarders)].name
+            problem = f"{holder} holds {shown}, and kvtop cannot tell which server is behind it"
             raise UnclearService(word, problem, choices)
     if not matches:
         choices = [service for service in services if service.ports]

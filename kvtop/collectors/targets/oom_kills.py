@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 
-from kvtop.linux.procfs import INITIAL_PID_NAMESPACE, proc_link
+from kvtop.linux.procfs import INITIAL_PID_NAMESPACE, proc_link, proc_text
 from kvtop.model.events import OomKill
 
 _OF_KERNEL = rb"[0-7],[^;]*;"
@@ -28,6 +28,7 @@ class OomKills:
 
     def __init__(self) -> None:
         self._log: int | None = None
+        self._count = _count_on_host()
 
     def open(self) -> None:
         """Start collecting."""
@@ -45,6 +46,18 @@ class OomKills:
     def read(self) -> list[OomKill]:
         """Return the new kills. Each is logged before its process has exited."""
         return [] if self._log is None else list(parse_kills(_new_records(self._log)))
+
+    def has_missed_any(self) -> bool:
+        """Return whether there was a kill since the previous call, and no log to say whose."""
+        if self._log is not None:
+            return False
+        before, self._count = self._count, _count_on_host()
+        return self._count > before
+
+
+def _count_on_host() -> int:
+    match = re.search(r"^oom_kill (\d+)", proc_text("vmstat"), re.MULTILINE)
+    return int(match[1]) if match else 0
 
 
 def parse_kills(records: Iterable[bytes]) -> Iterator[OomKill]:

@@ -24,6 +24,7 @@ from kvtop.collectors.targets.invocation import SHELLS
 from kvtop.linux.command_lines import read_command_lines
 from kvtop.linux.listeners import ListeningSocket
 from kvtop.linux.owners import FirstOwners
+from kvtop.linux.permissions import read_permissions
 from kvtop.linux.procfs import (
     MAX_COMM_LENGTH,
     all_pids,
@@ -305,7 +306,9 @@ def _by_container(text: str) -> list[int]:
         named = re.compile(rf"(lxc\.payload\.|machine-|lxc/)?{re.escape(text)}(\.scope|\.service)?")
         groups = _trusted_members(lambda path: any(named.fullmatch(part) for part in _parts(path)))
     if not groups:
-        raise AttachError(f"no process runs in a container {safe_text(text, 80)}; {_USE_CGROUP}")
+        is_inside = not (container_names() or read_permissions().on_host)
+        hint = "only the host knows the names, so give a PID" if is_inside else _USE_CGROUP
+        raise AttachError(f"found no process in a container {safe_text(text, 80)}; {hint}")
     ids = {i for path in groups for i in CONTAINER_ID.findall(path) if i.startswith(text)}
     if len(ids) > 1:
         raise AttachError(

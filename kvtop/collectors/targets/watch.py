@@ -43,6 +43,7 @@ from kvtop.model.events import (
     LogLine,
     Marker,
     MarkerKind,
+    OomKill,
     StackSample,
     Target,
     TargetsChanged,
@@ -335,6 +336,9 @@ class TargetWatch:
         started = [t for pid, t in self._alive.items() if pid not in before]
         exited = [t for pid, t in before.items() if pid not in self._alive]
         children = [t for t in exited if self._is_worker(t, before)]
+        if exited and self._oom_kills.has_missed_any():
+            text = "a process of this host has been killed for lack of memory"
+            emit(Marker(now, MarkerKind.NOTE, text, oom_kill=OomKill()))
         for target in exited:
             self._ancestors.pop(target.pid, None)
             if target not in children and target.pid not in self._reported_failures:

@@ -7,7 +7,12 @@ from math import inf
 from msgspec.structs import replace
 
 from kvtop.analysis.crashes import as_at_exit
-from kvtop.analysis.out_of_memory import OomVictim, oom_victims, readings_before_exit
+from kvtop.analysis.out_of_memory import (
+    OomVictim,
+    oom_victims,
+    readings_before_exit,
+    unlogged_kill_time,
+)
 from kvtop.diagnosis.findings import make_finding
 from kvtop.diagnosis.limits import RAISE_MEMORY_LIMIT
 from kvtop.diagnosis.model import Finding, Kind, Severity
@@ -72,6 +77,19 @@ def _out_of_memory(state: RunState, victims: list[OomVictim]) -> Finding:
     headlines = [f"{label} {event}{rest}" for rest in (size + growth, growth or size, "")]
     return make_finding(
         "out-of-memory", Kind.CRASH, headlines, detail, advice, severity=Severity.CRITICAL
+    )
+
+
+def end_of_program(state: RunState, scope: Scope) -> str:
+    """Return a sentence if all attached processes have exited. A command has its exit status."""
+    if state.targets_exited_at == inf or state.command_exit or scope.range is not None:
+        return ""
+    if not state.all_targets or state.info.has_cluster or state.info.is_machine:
+        return ""
+    if unlogged_kill_time(state) is None:
+        return "The program has exited."
+    return (
+        "The program has exited, and the kernel has killed a process for lack of memory: see dmesg."
     )
 
 

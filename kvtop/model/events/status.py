@@ -35,8 +35,9 @@ class MarkerKind(StrEnum):
 class OomKill(Struct, frozen=True):
     """The kernel has killed a process for lack of memory."""
 
-    pid: int
-    is_of_cgroup: bool
+    pid: int = 0
+    """0 if only the host's count of kills has risen. The other fields then say nothing."""
+    is_of_cgroup: bool = False
     """Whether a cgroup was at its limit. Otherwise the host had no memory left."""
     limit: int = 0
     """That limit in bytes; 0 if unknown."""

@@ -208,7 +208,7 @@ def test_a_container_is_found_by_its_docker_name(group: Cgroup, tmp_path: Path) 
     (directory / "config.v2.json").write_text('{"Name": "/web"}')
     selected = on_machine({"/var/lib": tmp_path}, lambda: find(ProcessSelection(container="web")))
     assert selected.pids == (group.process.pid,)
-    with pytest.raises(AttachError, match="no process runs in a container db"):
+    with pytest.raises(AttachError, match="found no process in a container db"):
         find(ProcessSelection(container="db"))
 
 
@@ -281,7 +281,7 @@ def test_a_container_that_another_user_has_named_is_not_selected(
 
     os.chown(tmp_path / "delegated", NOBODY, NOBODY)
 
-    with pytest.raises(AttachError, match="no process runs in a container"):
+    with pytest.raises(AttachError, match="found no process in a container"):
         find(ProcessSelection(container=name))
 
 

@@ -104,7 +104,7 @@ def of_searches() -> Iterator[Finding | None]:
     for signal in "SIGABRT", "SIGKILL":
         crashing.event(Marker(12.0, MarkerKind.EXIT, "crashed", "shop(8)", signal))
         yield latest_crash(crashing.state, SCOPE)
-    for kill in OomKill(PID, True, 900 * MB), OomKill(PID, False), None:
+    for kill in OomKill(PID, True, 900 * MB), OomKill(PID, False), OomKill():
         full = sleeper(growth=LEAK, headroom=0, nearest_limit=MemoryLimit.CGROUP)
         full.event(TargetsChanged(30.0, ()))
         full.event(Marker(30.0, MarkerKind.EXIT, "killed", "shop", "SIGKILL", kill))

@@ -27,6 +27,10 @@ def ended(headroom: int = MB, wait_status: int | None = None) -> Scenario:
     return scenario.event(TargetsChanged(end, ()))
 
 
+def with_unknown_kill(scenario: Scenario) -> Scenario:
+    return scenario.event(Marker(scenario.seconds, MarkerKind.NOTE, "", oom_kill=OomKill()))
+
+
 def killed() -> Scenario:
     scenario, kill = ended(), OomKill(PID, True, 500 * MB)
     return scenario.event(Marker(scenario.seconds, MarkerKind.EXIT, "", "shop", "SIGKILL", kill))
@@ -46,11 +50,20 @@ def test_a_kill_outranks_the_exits_that_follow_it() -> None:
 
 
 def test_without_the_log_an_end_at_the_limit_is_a_probable_kill() -> None:
-    assert ended().first.headline.endswith(" was probably killed at its memory limit")
+    assert with_unknown_kill(ended()).first.headline.endswith(
+        " was probably killed at its memory limit"
+    )
 
 
 @pytest.mark.parametrize(
     ("headroom", "wait_status"), [(4000 * MB, signal.SIGKILL), (MB, 0), (MB, signal.SIGSEGV)]
 )
 def test_any_other_end_is_no_kill(headroom: int, wait_status: int) -> None:
-    assert "out-of-memory" not in ended(headroom, wait_status).rule_ids
+    assert "out-of-memory" not in with_unknown_kill(ended(headroom, wait_status)).rule_ids
+
+
+def test_an_end_at_the_limit_is_only_stated_if_the_kernel_has_killed_nobody() -> None:
+    scenario = ended(wait_status=signal.SIGKILL)
+
+    assert "out-of-memory" not in scenario.rule_ids
+    assert scenario.summary.detail.endswith("The program has exited.")
