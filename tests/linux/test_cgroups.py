@@ -64,6 +64,13 @@ def test_a_cgroup_at_its_memory_limit_is_detected(
     assert result == expected
 
 
+def test_limits_are_read_in_the_first_seconds_after_the_boot() -> None:
+    stat = ProcStat(os.getpid(), "python", "R", 1, cpu=0, threads=1, started=0, rss=0)
+    process = ProcessMonitor("python", stat.pid, stat, Sockets(), lambda pid, processes: None)
+
+    assert process.read_activity(stat, now=1.0, interval=1.0).io.max_open_files
+
+
 def test_only_refaults_are_attributed_to_the_memory_limit(tmp_path: Path) -> None:
     def reported_faults() -> Iterator[int]:
         begin = ProcStat(os.getpid(), "python", "R", 1, cpu=0, threads=1, started=0, rss=0)

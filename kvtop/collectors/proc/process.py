@@ -10,6 +10,7 @@ import resource
 from collections.abc import Callable, Container, Set
 from contextlib import suppress
 from heapq import nlargest
+from math import inf
 from operator import sub
 from statistics import fmean
 
@@ -115,7 +116,7 @@ class ProcessMonitor:
         self._max_open_files: int | None = None
         self._cpu_cgroup: CgroupDirectory | None = None
         self.has_hidden_limits = False
-        self._limits_read_at = 0.0
+        self._limits_read_at = -inf
 
     @property
     def is_postgres(self) -> bool:
