@@ -32,7 +32,7 @@ problem with its fix. Nothing is changed. The exit code is 1 if perf or that run
 _LABELS = {CheckState.DEGRADED: "Warning", CheckState.MISSING: "MISSING"}
 _ANSI_COLOURS = {CheckState.DEGRADED: "33", CheckState.MISSING: "31;1"}
 _COMMAND_PREFIXES = (
-    "sudo ", "sysctl ", "mount ", "apt-get ", "on the host: ", "export ", "ulimit ", "docker ",
+    "sudo ", "sysctl ", "mount ", "apt-get ", "on the host: ", "export ", "prlimit ", "docker ",
 )  # fmt: skip
 _MIN_WIDTH, _MAX_WIDTH = 20, 100
 

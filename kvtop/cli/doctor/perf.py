@@ -204,7 +204,7 @@ def _check_limits() -> list[Check]:
     limit = read_cpu_limit(cgroup) if cgroup is not None else None
     return [
         _check_ring_buffer(),
-        _check_open_files(),
+        check_open_files(),
         ok(Area.LIMITS, "stack depth", depth),
         check_cpu_limit(limit.cpus if limit is not None else None),
     ]
@@ -224,18 +224,18 @@ def _check_ring_buffer() -> Check:
     )
 
 
-def _check_open_files() -> Check:
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if soft == resource.RLIM_INFINITY:
+def check_open_files() -> Check:
+    """Check the hard limit, up to which kvtop raises the soft one itself."""
+    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if hard == resource.RLIM_INFINITY:
         return ok(Area.LIMITS, "open files", "no limit")
-    check = ok(Area.LIMITS, "open files", f"{soft:,}")
-    if soft >= _MIN_OPEN_FILES:
+    check = ok(Area.LIMITS, "open files", f"{hard:,}")
+    if hard >= _MIN_OPEN_FILES:
         return check
-    suggested = min(_SUGGESTED_OPEN_FILES, hard) if hard > 0 else _SUGGESTED_OPEN_FILES
     return check.degraded(
         check.detail,
         impact="perf needs a descriptor per thread and counter, so large targets fail",
-        fix=f"ulimit -n {suggested}",
+        fix=f"sudo prlimit --pid $$ --nofile={_SUGGESTED_OPEN_FILES}",
     )
 
 
@@ -256,13 +256,13 @@ def check_kernel_symbols(
 ) -> Check:
     """Check whether kernel frames can be symbolized.
 
-    ``first_symbol`` is the first line of /proc/kallsyms, whose address is 0 if it is hidden. Both
-    arguments default to this system's values.
+    ``first_symbol`` is a function's line in /proc/kallsyms, whose address is 0 if it is hidden.
+    Both arguments default to this system's values.
     """
     if kptr_restrict is None:
         kptr_restrict = proc_text("sys/kernel/kptr_restrict").strip()
     if first_symbol is None:
-        first_symbol = _first_kernel_symbol()
+        first_symbol = first_kernel_function()
     check = ok(Area.SYMBOLS, "kernel", "symbols are available")
     if first_symbol and int(first_symbol.split()[0], 16):
         return check
@@ -277,10 +277,12 @@ def check_kernel_symbols(
     )
 
 
-def _first_kernel_symbol() -> str:
+def first_kernel_function(symbols: Path = Path("/proc/kallsyms")) -> str:
+    """Return the line of the first function, or "" if the file cannot be read."""
     try:
-        with Path("/proc/kallsyms").open() as file:
-            return file.readline()
+        with symbols.open() as file:
+            # Per-CPU variables may come first. Their addresses are offsets, which start at 0.
+            return next((line for line in file if line.split()[1] in "Tt"), "")
     except OSError:
         return ""
 

@@ -18,12 +18,14 @@ _FUNCTION = "compute"
 _PROGRAM = f"""\
 import time
 def {_FUNCTION}():
-    while time.process_time() < 1:
+    end = time.process_time() + 1
+    while time.process_time() < end:
         for _ in range(100_000): pass
 {_FUNCTION}()
 """
 """Its second of CPU time is enough for dozens of samples, however busy the machine is."""
-_TIMEOUT_SECONDS = 60
+_TIMEOUT_SECONDS = 300
+"""The run itself waits a minute each for perf's answer, BPF, perf's start and the last samples."""
 _NOT_WORKING = "kvtop cannot profile programs here"
 _SEE_FOR_YOURSELF = "run kvtop --once --debug -- sleep 1, and report a bug with its output"
 

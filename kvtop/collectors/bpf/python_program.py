@@ -52,10 +52,9 @@ class KernelStack(NamedTuple):
 
 def why_not_in_kernel() -> tuple[str, str] | None:
     """Like `why_unavailable`, for this program."""
-    obstacle = why_unavailable()
-    if obstacle is None and KernelFeature.LOOPS not in kernel_features():
-        return "measuring needs the BPF features of Linux 5.17", ""
-    return obstacle
+    if KernelFeature.LOOPS not in kernel_features():
+        return "measuring needs a kernel with BTF and the BPF features of Linux 5.17", ""
+    return why_unavailable()
 
 
 class PythonProgram:

@@ -24,11 +24,13 @@ from kvtop.cli.doctor.perf import (
     check_cpu_limit,
     check_hardware,
     check_kernel_symbols,
+    check_open_files,
     check_paranoid,
     check_tracepoints,
     check_unwinding,
     check_version,
     container_kind,
+    first_kernel_function,
     perf_checks,
 )
 from kvtop.collectors.perf.errors import tracefs_access_command, tracepoints_unreadable
@@ -99,6 +101,22 @@ def test_hidden_kernel_addresses_name_the_responsible_sysctl() -> None:
     assert restricted.fix == "sudo sysctl kernel.kptr_restrict=0"
     paranoid = check_kernel_symbols("0", hidden)
     assert "perf_event_paranoid" in paranoid.fix
+
+
+def test_a_per_cpu_variable_at_zero_is_no_hidden_address(tmp_path: Path) -> None:
+    symbols = tmp_path / "kallsyms"
+    symbols.write_text("0000000000000000 A fixed_percpu_data\nffffffff81000000 T _stext\n")
+
+    assert check_kernel_symbols("0", first_kernel_function(symbols)).state is CheckState.OK
+
+
+@pytest.mark.parametrize(("hard", "state"), [(1024, CheckState.DEGRADED), (4096, CheckState.OK)])
+def test_only_the_hard_limit_of_open_files_counts(
+    hard: int, state: CheckState, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("resource.getrlimit", lambda _: (1024, hard))
+
+    assert check_open_files().state is state
 
 
 def test_only_unsupported_hardware_events_are_listed() -> None:

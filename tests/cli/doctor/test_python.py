@@ -22,6 +22,15 @@ def test_an_ordinary_user_is_told_that_stacks_are_polled() -> None:
     assert check.detail.startswith("polled")
 
 
+def test_an_old_kernel_is_told_the_version_that_reads_frames(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("kvtop.collectors.bpf.program.kernel_features", frozenset)
+    monkeypatch.setattr("kvtop.collectors.bpf.python_program.kernel_features", frozenset)
+
+    assert check_python_frames().detail.endswith("Linux 5.17")
+
+
 def test_a_kernel_that_refuses_the_program_is_reported() -> None:
     check = check_python_frames(lambda: None, refuse)
 
