@@ -4,6 +4,7 @@
 # make test-all   Run all tests of kvtop's behavior, including the slow ones, and report coverage.
 # make test-release    Test the packages, make install and the benchmark scripts; run the soak tests.
 # make test-arm   Check kvtop on an emulated AArch64 machine (ARGS="python java"); needs Debian.
+# make test-kernels    Check it on Linux 5.10, 6.1 and 6.12, emulated (ARGS="bullseye"); needs Debian.
 # make explore, make sim, make torture    Search for new bugs with random inputs; takes minutes.
 # make dist       Build the sdist and the wheel into dist/, and test the wheel.
 # make portable   Build a tarball with Python, perf and binutils into dist/; needs Debian 12, micromamba.
@@ -30,7 +31,7 @@ ALLOW_EMPTY = $(if $(ARGS),|| test $$? = 5)
 unexport PYTHONDONTWRITEBYTECODE
 TEST_ALL_PASS = $(PYTEST) $(BY_FILE) --cov --cov-append --cov-report= $(ARGS)
 
-.PHONY: run install uninstall test test-all test-release test-arm lint check explore sim torture dist portable docs bpf distros clean
+.PHONY: run install uninstall test test-all test-release test-arm test-kernels lint check explore sim torture dist portable docs bpf distros clean
 
 run: .venv/run.stamp
 	@$(BIN)/kvtop $(ARGS)
@@ -64,8 +65,10 @@ test-all: .venv/test-all.stamp lint
 test-release: .venv/test-all.stamp
 	$(PYTEST) -m release $(ARGS)
 
-test-arm: .venv/test-arm.stamp
-	$(PYTEST) tests/arm/checks.py -k '$(subst $() , or ,$(strip $(ARGS)))'
+test-arm: .venv/emulated/aarch64.stamp
+test-kernels: .venv/emulated/x86_64.stamp
+test-arm test-kernels:
+	$(PYTEST) tests/emulated/$(@:test-%=%).py -k '$(subst $() , or ,$(strip $(ARGS)))'
 
 explore: .venv/test.stamp
 	$(PYTEST) -m 'hypothesis and not slow' --hypothesis-profile explore $(PARALLEL) $(ARGS)
@@ -123,9 +126,9 @@ distros:
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[test,test-all]'
 	@touch $@
 
-.venv/test-arm.stamp: .venv/test.stamp scripts/arm-image.sh tests/arm/init.sh
-	@scripts/system-packages.sh test-arm
-	@PYTHON=$(BIN)/python scripts/arm-image.sh .venv/arm
+.venv/emulated/%.stamp: .venv/test.stamp scripts/emulated-image.sh tests/emulated/init.sh
+	@scripts/system-packages.sh $*
+	@PYTHON=$(BIN)/python scripts/emulated-image.sh .venv/emulated/$* $*
 	@touch $@
 
 clean:

@@ -5,7 +5,8 @@
 #   scripts/system-packages.sh test       also tmux and a C++ compiler
 #   scripts/system-packages.sh runtimes   also the language runtimes and ClickHouse
 #   scripts/system-packages.sh test-all   also Chromium, shells and the servers of the other tests
-#   scripts/system-packages.sh test-arm   those of runtimes, and QEMU and a compiler for AArch64
+#   scripts/system-packages.sh aarch64    those of runtimes, and QEMU and a compiler for AArch64
+#   scripts/system-packages.sh x86_64     those of test, and QEMU and a compiler for x86-64
 #   scripts/system-packages.sh skipped    installs nothing, but says which of runtimes are missing
 #
 # Without root or sudo, it prints what to install and still succeeds.
@@ -65,7 +66,7 @@ if [ "$mode" != run ]; then
     want gcc gcc gcc gcc
     want g++ g++ gcc-c++ gcc
 fi
-if [ "$mode" != run ] && [ "$mode" != test ]; then
+if [ "$mode" != run ] && [ "$mode" != test ] && [ "$mode" != x86_64 ]; then
     want go golang-go golang go
     want javac default-jdk-headless java-latest-openjdk-devel jdk-openjdk
     want node nodejs nodejs nodejs
@@ -76,10 +77,17 @@ if [ "$mode" != run ] && [ "$mode" != test ]; then
         want_if_packaged clickhouse-server clickhouse-server
     fi
 fi
-if [ "$mode" = test-arm ]; then
+if [ "$mode" = aarch64 ]; then
     want qemu-system-aarch64 qemu-system-arm qemu-system-aarch64 qemu-system-aarch64
     want aarch64-linux-gnu-gcc "gcc-aarch64-linux-gnu libc6-dev-arm64-cross" gcc-aarch64-linux-gnu aarch64-linux-gnu-gcc
+fi
+if [ "$mode" = x86_64 ]; then
+    want qemu-system-x86_64 qemu-system-x86 qemu-system-x86 qemu-system-x86
+    want x86_64-linux-gnu-gcc "gcc-x86-64-linux-gnu libc6-dev-amd64-cross" gcc gcc
+fi
+if [ "$mode" = aarch64 ] || [ "$mode" = x86_64 ]; then
     want mke2fs e2fsprogs e2fsprogs e2fsprogs
+    want depmod kmod kmod kmod
 fi
 if [ "$mode" = test-all ]; then
     want strace strace strace strace

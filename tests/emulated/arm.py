@@ -15,48 +15,26 @@ import pytest
 from kvtop.formats.recording.reader import Recording
 from kvtop.model.events import RuntimeSampleBatch, SampleBatch, WaitBatch
 from kvtop.report.schemas import REPORT
-from tests.arm.emulator import PLAIN_CPU, SIGNING_CPU, run_emulated
 from tests.e2e.reports import Report
+from tests.emulated.emulator import PROGRAMS, Machine, attach, line_with, run_emulated, start
 from tests.schemas import parse_valid
 
 pytestmark = pytest.mark.timeout(900)
-PROGRAMS = Path(__file__).with_name("programs")
+PLAIN_CPU = "cortex-a72"
+SIGNING_CPU = "max,pauth-impdef=on,sve=off"
+"""It has pointer authentication, which is slow to emulate."""
 CALLERS = Path(__file__).parents[1] / "collectors/requests/callers.py"
 SECONDS = 3
 """On the emulated clock, on which the speed of the program does not depend on the host."""
 
 
-@pytest.fixture
-def work(tmp_path: Path) -> Path:
-    """A directory with the programs."""
-    directory = shutil.copytree(PROGRAMS, tmp_path / "work")
-    shutil.copy(CALLERS, directory)
-    return directory
-
-
-def start(name: str, command: str) -> str:
-    """Return shell code that starts a program, and sets $NAME_pid and $NAME, its first line."""
-    return f"""
-        mkfifo /tmp/{name}
-        {command} >/tmp/{name} &
-        {name}_pid=$!
-        read -r {name} </tmp/{name}
-    """
-
-
 def profile(work: Path, script: str, cpu: str = PLAIN_CPU, requests: bool = False) -> Report:
     """Run a script, and profile the program that it has started as "target"."""
-    options = f"--once --json --full --duration {SECONDS} -o out/run.kvtop"
+    options = f"--json --full --duration {SECONDS}"
     if not requests:
         options += " --no-requests"  # The kernel takes long to verify that part of the program.
-    script += f"""
-        # Whatever the target did while kvtop starts would have to be emulated too.
-        kill -STOP $target_pid
-        (until [ -e out/run.kvtop ]; do sleep 0.2; done; kill -CONT $target_pid) &
-        kvtop {options} --attach $target_pid >out/report.json
-    """
-    run_emulated(work, script, cpu)
-    return parse_valid(REPORT, (work / "out/report.json").read_text())
+    output = run_emulated(Machine("aarch64", cpu), work, script + attach(options))
+    return parse_valid(REPORT, output)
 
 
 def build_go(work: Path, source: Path) -> None:
@@ -75,12 +53,6 @@ def stacks(work: Path, batch_type: type[SampleBatch | RuntimeSampleBatch | WaitB
     )
 
 
-def line_with(source: str, comment: str) -> int:
-    lines = (PROGRAMS / source).read_text().splitlines()
-    [number] = (n for n, line in enumerate(lines, 1) if line.rstrip(" */").endswith(f" {comment}"))
-    return number
-
-
 def places(rows: list[Report]) -> set[tuple[str, int]]:
     return {(row["function"], row["line"]) for row in rows}
 
@@ -89,8 +61,9 @@ def calls_by_route(report: Report) -> dict[str, float]:
     return {table["route"]: table["calls"] for table in report["requests"]["tables"]}
 
 
-def serving(server: str, *paths: str) -> str:
+def serving(work: Path, server: str, *paths: str) -> str:
     """Return shell code that starts a server of callers.py with its upstream and a client."""
+    shutil.copy(CALLERS, work)
     return (
         start("upstream", "python3 callers.py upstream")
         + start("target", f'{server} "$(echo "${{upstream##* }}" | tr -d ")")"')
@@ -108,7 +81,7 @@ def test_native_code_with_signed_return_addresses_has_stacks_and_lines(work: Pat
     assert ";main;work;rest;usleep;" in stacks(work, WaitBatch)
     assert ";contend;lock;" in stacks(work, WaitBatch)
     assert report["profile"]["stream"]["truncated"] == 0
-    assert places(report["findings"]) >= {
+    assert places(report["findings"][0]["outline"]) >= {
         ("compute", line_with("native.c", "computes")),
         ("rest", line_with("native.c", "rests")),
         ("lock", line_with("native.c", "locks")),
@@ -153,7 +126,7 @@ def test_go_has_whole_stacks(work: Path) -> None:
 
 
 def test_requests_have_their_calls_counted(work: Path) -> None:
-    report = profile(work, serving("python3 callers.py threads", "/calls/3"), requests=True)
+    report = profile(work, serving(work, "python3 callers.py threads", "/calls/3"), requests=True)
 
     assert list(calls_by_route(report).values()) == pytest.approx([3])
 
@@ -161,6 +134,8 @@ def test_requests_have_their_calls_counted(work: Path) -> None:
 def test_requests_in_go_have_the_calls_of_their_goroutines(work: Path) -> None:
     build_go(work, CALLERS.with_suffix(".go"))
 
-    report = profile(work, serving("./callers", "/calls/2/few", "/calls/5/many"), requests=True)
+    report = profile(
+        work, serving(work, "./callers", "/calls/2/few", "/calls/5/many"), requests=True
+    )
 
     assert sorted(calls_by_route(report).values()) == pytest.approx([2, 5])
