@@ -16,18 +16,21 @@ import shlex
 import signal
 import subprocess
 import sys
-from collections.abc import Mapping, Sequence
+import threading
+import time
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from io import FileIO
 from pathlib import Path
-from typing import Self
+from typing import Any, Self
 
 from msgspec import Struct
 
 from kvtop.linux import scheduling, tracefs
 from kvtop.linux.confined import MAX_ADDRESS_SPACE_BYTES, open_program
 from kvtop.linux.credentials import Credentials, drop_privileges
+from kvtop.linux.procfs import proc_bytes, threads_of
 from kvtop.linux.tools import tool_search_path
 from kvtop.util.async_tasks import result_within
 from kvtop.util.process import die_with_parent
@@ -36,6 +39,11 @@ from kvtop.util.signals import stop_ignoring
 _log = logging.getLogger("kvtop.children")
 _KILL_TIMEOUT_SECONDS = 2.0
 """A process that waits for a FUSE server's response ignores even SIGKILL, and is left behind."""
+MAX_SECONDS_TO_FINISH = 60.0
+"""For helpers that are still working. A target's files can keep them busy forever."""
+_MAX_SECONDS_WITHOUT_WORK = 5.0
+"""Helpers that need no CPU for so long are stopped or blocked."""
+_SECONDS_BETWEEN_WORK_CHECKS = 0.1
 MAX_HEAP_BYTES = 4 << 30
 """For each child. perf copies every name in a symbol table, and the names may all overlap."""
 _TRACEFS_COMMANDS = {("perf", "record"), ("perf", "stat"), ("perf", "list")}
@@ -106,6 +114,31 @@ _running_pids: set[int] = set()
 def running_children() -> frozenset[int]:
     """Return the PID of each `Child` that has not been stopped. Any thread may call this."""
     return frozenset(_running_pids)
+
+
+async def wait_while_working(results: Collection[asyncio.Future[Any]], within: float) -> None:
+    """Wait up to ``within`` seconds for results, but only briefly if nothing works on them.
+
+    A short limit alone would lose the results on a slow or saturated machine.
+    """
+    deadline, seconds_without_work = time.monotonic() + within, 0.0
+    while results and seconds_without_work < _MAX_SECONDS_WITHOUT_WORK:
+        _, results = await asyncio.wait(results, timeout=_SECONDS_BETWEEN_WORK_CHECKS)
+        if time.monotonic() >= deadline:
+            return
+        if not _is_any_helper_runnable():
+            seconds_without_work += _SECONDS_BETWEEN_WORK_CHECKS
+
+
+def _is_any_helper_runnable() -> bool:
+    """Return whether a `Child` or another thread of kvtop has a CPU, or waits for one."""
+    stats = (
+        proc_bytes(f"{pid}/task/{tid}/stat")
+        for pid in (os.getpid(), *running_children())
+        for tid in threads_of(pid)
+        if tid != threading.get_native_id()
+    )
+    return any(stat.rpartition(b") ")[2].startswith(b"R") for stat in stats)
 
 
 class Child:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from kvtop.linux.output_files import OutputDirectory
+from kvtop.linux.subprocesses import MAX_SECONDS_TO_FINISH
 from kvtop.model.events import WaitSite
 from kvtop.model.profile.scope import Scope, TimeRange, WindowStart
 from kvtop.session import debug_log
@@ -60,6 +61,9 @@ class Collectors:
     def oldest_raw_sample_time(self) -> float | None:
         """The time of the oldest sample that `save_perf_data` could write, if there is one."""
         return None
+
+    async def wait_for_tracer(self, within: float) -> None:
+        """Wait up to ``within`` seconds until the BPF programs run, or have failed to load."""
 
     async def finish(self, within: float) -> None:
         """Stop sampling and counting, and wait up to ``within`` seconds for the last data."""
@@ -164,7 +168,7 @@ class Session(ABC):
     async def stop(self) -> None:
         """End all child processes and remove all temporary files. It is safe to call twice."""
 
-    async def finish(self, within: float = 5.0) -> None:
+    async def finish(self, within: float = MAX_SECONDS_TO_FINISH) -> None:
         """Stop measuring, and wait up to ``within`` seconds for the last data."""
         self._finished_at = self.now
         await self.collectors.finish(within)
@@ -246,6 +250,8 @@ class Session(ABC):
         """Diagnose what has been measured, however little, and wait for its source lines."""
         if self.state.command_exit is not None:  # Its hot function may have run long ago.
             self.native_lines.since = self.state.command_exit.started_at
+        if self._finished_at is not None:
+            self.native_lines.sampled_until = self._finished_at
         await self.collectors.wait_for_sources()
         # The first pass finds out which compiled functions need a line.
         diagnosis = self._new_diagnoser(is_final=True).diagnosis(scope)

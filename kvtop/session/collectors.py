@@ -36,6 +36,7 @@ from kvtop.config.settings import Config
 from kvtop.linux import gateway
 from kvtop.linux.output_files import OutputDirectory
 from kvtop.linux.permissions import buffer_size
+from kvtop.linux.subprocesses import wait_while_working
 from kvtop.model.events import (
     REQUEST_TRACER,
     TASK_CLOCK,
@@ -406,8 +407,10 @@ class LiveCollectors(Collectors):
         if self._runtime_driver is not None:
             await self._runtime_driver.finish(within)
         self._activity.threads.report(self._emit, is_last=True)
-        if self._perf_tasks:
-            await asyncio.wait(self._perf_tasks, timeout=within)
+        await wait_while_working(self._perf_tasks, within)
+        if self.record is not None and self.record.child_pids:
+            reason = "The last samples are missing: perf did not deliver them in time."
+            self._emit(CollectorStatus(time.monotonic(), self.record.name, Health.DEGRADED, reason))
 
     async def stop(self) -> None:
         """Cancel all collectors, and wait until their child processes have exited."""

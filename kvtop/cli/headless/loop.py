@@ -150,12 +150,15 @@ async def _sample(
     try:
         progress.show(0.0)
         await _wait_for_first_data(session)
+        first_data_at = session.now
+        if config.once:  # Or a slow kernel would spend the whole duration in its verifier.
+            await session.collectors.wait_for_tracer(START_TIMEOUT_SECONDS)
         async for tick in _report_ticks(session, config, duration):
             ends_early = (
                 _has_recording_failed(session) if config.once else tick.number == config.count
             )
             if tick.is_last or ends_early:
-                return tick.elapsed_seconds
+                return session.now - first_data_at
             if config.once:
                 progress.show(tick.elapsed_seconds)
             else:

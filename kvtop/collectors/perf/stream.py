@@ -24,7 +24,14 @@ from kvtop.collectors.perf.pipe import PIPE_HEADER, PipeFormatError, PipeReader,
 from kvtop.collectors.perf.rewriter import BYTES_HELD_BY_PERF_SCRIPT, Rewriter
 from kvtop.collectors.perf.script import FIELDS, ScriptParser
 from kvtop.linux.output_files import OutputDirectory, invoking_user
-from kvtop.linux.subprocesses import Child, big_pipe, wait_readable, write_all
+from kvtop.linux.subprocesses import (
+    MAX_SECONDS_TO_FINISH,
+    Child,
+    big_pipe,
+    wait_readable,
+    wait_while_working,
+    write_all,
+)
 from kvtop.model.events import StackSample
 from kvtop.util.async_tasks import cancel, result_within
 
@@ -35,7 +42,6 @@ ENDED = PerfFailure("perf ended.")
 _NORMAL_EXIT_CODES = 0, None, -signal.SIGPIPE, -signal.SIGINT
 _SCRIPT_BATCH_SECONDS = 0.03
 """Once perf script starts printing, this is long enough for it to finish the batch."""
-_SCRIPT_DRAIN_SECONDS = 5.0
 
 
 class RecordStream:
@@ -169,7 +175,7 @@ class Stream(RecordStream):
             # Closing the pipes makes both perf processes exit.
             await cancel(pump)
             self._script_in.close()
-            await asyncio.wait((reading,), timeout=_SCRIPT_DRAIN_SECONDS)
+            await wait_while_working((reading,), MAX_SECONDS_TO_FINISH)
         finally:
             await cancel(pump, reading)
             # With both pipes closed, perf script cannot block while it cleans up.

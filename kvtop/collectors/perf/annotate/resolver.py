@@ -62,6 +62,8 @@ class NativeLines(StatusReporter):
         self._emit = emit
         self.since: float | None = None
         """The time from which on samples count; None for the last few seconds."""
+        self.sampled_until = inf
+        """When sampling has ended. On a slow machine, the lookups come long after that."""
         self._first_lines: dict[Frame, SourceLocation] = {}
         self._first_pending: dict[Frame, CodeAddress] = {}
         self._hottest_requested_at: dict[Frame, float] = {}
@@ -147,7 +149,8 @@ class NativeLines(StatusReporter):
     async def _resolve_hottest_lines(self, now: float) -> None:
         async with self._lookup_lock:
             wanted, self._hottest_pending = self._hottest_pending, set()
-            since = now - _SAMPLE_WINDOW_SECONDS if self.since is None else self.since
+            end = min(now, self.sampled_until)
+            since = end - _SAMPLE_WINDOW_SECONDS if self.since is None else self.since
             # If this fails, the function is reported without a line.
             with suppress(OSError):
                 for location in await self._find_hottest(wanted, SampleRange(since, now)):

@@ -47,7 +47,7 @@ from kvtop.collectors.thread_names import ThreadNames
 from kvtop.linux.memfd import memfd_create
 from kvtop.linux.pagemap import PageMap
 from kvtop.linux.procfs import read_stat
-from kvtop.linux.subprocesses import PIPE_SIZE, wait_readable
+from kvtop.linux.subprocesses import PIPE_SIZE, wait_readable, wait_while_working
 from kvtop.model.events import (
     ON_CPU,
     WALL_CLOCK,
@@ -198,7 +198,11 @@ class RuntimeDriver:
         self._is_finishing = True
         if self._processes is not None:
             self._send(SamplerCommand.FINISH)
-            await set_within(self._has_exited, within)
+            exiting = asyncio.create_task(self._has_exited.wait())
+            try:
+                await wait_while_working((exiting,), within)
+            finally:
+                exiting.cancel()
         if self._map_queue is not None:
             self._map_queue.flush()
 
