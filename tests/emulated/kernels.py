@@ -63,7 +63,7 @@ def warnings(output: str) -> dict[str, str]:
     return dict(re.findall(r"Warning \((.*?)\): (.*?) - ", unwrapped(output)))
 
 
-@pytest.mark.parametrize("machine", WITH_TRACING + SLOW)
+@pytest.mark.parametrize("machine", WITH_TRACING)
 def test_doctor_misses_nothing_in_the_kernel(machine: Machine, work: Path) -> None:
     output = run(machine, work, "kvtop doctor")
 
@@ -79,6 +79,15 @@ def test_doctor_names_the_kernel_that_each_feature_needs(machine: Machine, work:
     assert warnings(output).keys() == WARNINGS_OF_ANY_KERNEL | {"requests", "frames"}
     assert warnings(output)["requests"].endswith("Linux 5.15")
     assert warnings(output)["frames"].endswith("Linux 5.17")
+
+
+@pytest.mark.parametrize("machine", SLOW)
+def test_doctor_does_not_take_a_slow_machine_for_a_bug(machine: Machine, work: Path) -> None:
+    output = run(machine, work, "kvtop doctor")
+
+    assert output.startswith("Ready")
+    others = {name for name, text in warnings(output).items() if "could not keep up" not in text}
+    assert others == WARNINGS_OF_ANY_KERNEL
 
 
 @pytest.mark.parametrize("machine", WITH_TRACING + SLOW)
@@ -146,7 +155,7 @@ def test_the_oom_kill_of_a_process_is_the_headline(machine: Machine, work: Path)
 
 @pytest.mark.parametrize("machine", KERNELS)
 def test_the_oom_kill_of_a_command_is_the_headline(machine: Machine, work: Path) -> None:
-    script = "kvtop --once -o out/run.kvtop -- sh limited.sh python3 grow.py || test $? = 137"
+    script = "kvtop --once -o out/run.kvtop -- sh limited.sh python3 grow.py 2>&1 || test $? = 137"
 
     report = run(machine, work, limit("memory.max", "100M") + script)
 

@@ -52,7 +52,7 @@ async def check_trial_run() -> Check:
         report = json.loads(output)
     except ValueError:
         return check.missing(f"the report is not JSON: {output[:80]!r}", _NOT_WORKING)
-    return _judge_profile(check, report["profile"])
+    return judge_profile(check, report["profile"])
 
 
 def _environment_without_settings() -> dict[str, str]:
@@ -61,15 +61,22 @@ def _environment_without_settings() -> dict[str, str]:
     return kept | {"XDG_CONFIG_HOME": "/nonexistent"}
 
 
-def _judge_profile(check: Check, profile: dict[str, Any]) -> Check:
+def judge_profile(check: Check, profile: dict[str, Any]) -> Check:
+    """Return the result of the check, given the profile in the trial run's report."""
     if not profile["samples"]:
         detail = f"there are no samples: {profile['no_samples']}"
         return check.missing(detail, _NOT_WORKING, _SEE_FOR_YOURSELF)
     samples = plural(profile["samples"], "sample")
-    if all(function["symbol"] != _FUNCTION for function in profile["functions"]):
+    if any(function["symbol"] == _FUNCTION for function in profile["functions"]):
+        return replace(check, detail=f"profiled, with {samples}")
+    if profile["stream"] and profile["stream"]["lost"]:
         return check.degraded(
-            f"{samples}, but none names its Python function",
-            impact="Python programs show only the interpreter's own functions",
-            fix=_SEE_FOR_YOURSELF,
+            f"perf could not keep up, and delivered only {samples}",
+            impact="on a machine this slow or busy, short runs may lack functions",
+            fix="profile for longer, or with a lower --frequency",
         )
-    return replace(check, detail=f"profiled, with {samples}")
+    return check.degraded(
+        f"{samples}, but none names its Python function",
+        impact="Python programs show only the interpreter's own functions",
+        fix=_SEE_FOR_YOURSELF,
+    )
