@@ -319,6 +319,8 @@ class AttachedSession(LiveSession):
             super().emit(CollectorStatus(time.monotonic(), TARGETS, Health.DEGRADED, text))
         if isinstance(event, ThreadObservations) and self._watch is not None:
             self._watch.add_life_events(event.life_events)
+            if self.state.command_exit is not None:  # How its children ended comes after that.
+                self._watch.report_exits(self.emit)
         if isinstance(event, CommandExit) and self._watch is not None:
             self._watch.report_exits(self.emit)
             if self.command_exited is not None:

@@ -12,7 +12,7 @@ import pytest
 
 from tests.collectors.helpers import KVTOP
 from tests.containers import ContainerHost, container_host, needs_podman
-from tests.environment import IN_PID_NAMESPACE
+from tests.environment import IN_PID_NAMESPACE, needs_bpf
 
 pytestmark = [pytest.mark.e2e, needs_podman]
 
@@ -82,3 +82,12 @@ def test_a_kill_at_the_memory_limit_is_reported_with_what_grew(host: ContainerHo
         " was killed at its memory limit of 262 MB, as the list cache grew"
     )
     assert "the list cache gained" in first["text"]
+
+
+@needs_bpf
+def test_the_crash_of_a_last_child_is_seen_in_a_network_namespace(host: ContainerHost) -> None:
+    crash = sys.executable, "-c", "import os, time; time.sleep(0.5); os.abort()"
+
+    result = host.run(*KVTOP, "--once", "--", "sh", "-c", '"$@"; exit', "-", *crash)
+
+    assert "crashed with SIGABRT" in result.stderr
