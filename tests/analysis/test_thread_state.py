@@ -83,3 +83,13 @@ def test_a_parent_waits_only_for_children_that_work(
 ) -> None:
     state = classify(KernelState.CHILD, IN_PYTHON, child_processes_cpu_seconds=child_cores)
     assert state is expected
+
+
+@pytest.mark.parametrize(
+    ("packets", "expected"), [(0, ThreadState.IDLE), (3, ThreadState.UPSTREAM)]
+)
+def test_a_servers_select_awaits_a_response_only_if_it_has_called_another(
+    packets: int, expected: ThreadState
+) -> None:
+    select = replace(IN_PYTHON, in_library=True, blocks_in=SOCKET_WAITS)
+    assert classify(KernelState.EVENTS, select, polls=5, packets_sent=packets) is expected

@@ -113,7 +113,7 @@ def _classify(
         case KernelState.OTHER if waits_on is None and _blocks_loop_during_call(stack, process):
             return ThreadState.UPSTREAM
         case _:
-            return _classify_poll(channel, stack, waits_on)
+            return _classify_poll(channel, stack, process, waits_on)
 
 
 def spawns_frequently(process: ProcessTotals) -> bool:
@@ -131,6 +131,11 @@ def has_working_children(process: ProcessTotals) -> bool:
 def _spawns_regularly(process: ProcessTotals) -> bool:
     share = process.rate(lambda interval: min(1, interval.child_processes.started))
     return share >= MIN_SHARE_OF_SECONDS_WITH_SPAWN
+
+
+def _only_serves(process: ProcessTotals) -> bool:
+    """Return whether a server was never seen to call another one, so that it awaits no response."""
+    return process.is_server and not (process.sends_requests or process.upstream_wait_share)
 
 
 def _is_idle_worker(stack: StackTraits) -> bool:
@@ -213,10 +218,12 @@ def _classify_futex(
 
 
 def _classify_poll(
-    channel: KernelState, stack: StackTraits, waits_on: WaitObject | None
+    channel: KernelState, stack: StackTraits, process: ProcessTotals, waits_on: WaitObject | None
 ) -> ThreadState:
     """Classify epoll, poll or an unrecognized call. Sockets with a timeout read through these."""
     if _is_idle_worker(stack):
+        return ThreadState.IDLE
+    if channel is KernelState.EVENTS and waits_on is None and _only_serves(process):
         return ThreadState.IDLE
     is_poll = channel is KernelState.POLL
     is_on_socket = KernelState.PEER in stack.blocks_in or isinstance(waits_on, OnSocket)
