@@ -11,7 +11,7 @@ import socket
 import struct
 from contextlib import suppress
 
-from kvtop.linux.procfs import INITIAL_PID_NAMESPACE, proc_link
+from kvtop.linux.procfs import has_host_pids
 
 _NETLINK_CONNECTOR = 11
 _NLMSG_DONE = 3
@@ -37,7 +37,7 @@ class FailedExits:
 
     def open(self) -> None:
         """Start collecting."""
-        if proc_link("self/ns/pid") != f"pid:[{INITIAL_PID_NAMESPACE}]":
+        if not has_host_pids():
             return  # The PIDs in the events would mean other processes.
         try:
             kind = socket.SOCK_DGRAM | socket.SOCK_NONBLOCK

@@ -247,6 +247,11 @@ def cpu_seconds_with_children(pid: int, user_only: bool) -> float:
     return sum(map(int, fields[11:15:2] if user_only else fields[11:15])) * _SECONDS_PER_TICK
 
 
+def has_host_pids() -> bool:
+    """Return whether kvtop is in the initial PID namespace, whose numbers the kernel reports."""
+    return proc_link("self/ns/pid") == f"pid:[{INITIAL_PID_NAMESPACE}]"
+
+
 def proc_link(name: str) -> str:
     """Return the target of a /proc symlink such as "123/fd/4", or "" if that fails."""
     keep_to_budget()

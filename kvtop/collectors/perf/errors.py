@@ -23,7 +23,7 @@ from kvtop.linux.permissions import (
     read_paranoid,
     read_permissions,
 )
-from kvtop.linux.procfs import INITIAL_PID_NAMESPACE, proc_link
+from kvtop.linux.procfs import has_host_pids
 from kvtop.linux.subprocesses import output_of
 from kvtop.linux.tools import find_tool
 from kvtop.model.events import event_name
@@ -124,8 +124,7 @@ def ptrace_permission_hint() -> str:
 
 def other_processes_hint() -> str:
     """Return what to add to "there is no such process" if kvtop sees only a container's."""
-    is_nested = proc_link("self/ns/pid") != f"pid:[{INITIAL_PID_NAMESPACE}]"
-    if not is_nested or (read_permissions().on_host and os.getpid() != 1):
+    if has_host_pids() or (read_permissions().on_host and os.getpid() != 1):
         return ""
     return " in this container (to see others, start it with --pid container:NAME or --pid host)"
 

@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 
-from kvtop.linux.procfs import INITIAL_PID_NAMESPACE, proc_link, proc_text
+from kvtop.linux.procfs import has_host_pids, proc_text
 from kvtop.model.events import OomKill
 
 _OF_KERNEL = rb"[0-7],[^;]*;"
@@ -32,7 +32,7 @@ class OomKills:
 
     def open(self) -> None:
         """Start collecting."""
-        if proc_link("self/ns/pid") == f"pid:[{INITIAL_PID_NAMESPACE}]":
+        if has_host_pids():
             with suppress(OSError):
                 self._log = os.open("/dev/kmsg", os.O_RDONLY | os.O_NONBLOCK)
                 os.lseek(self._log, 0, os.SEEK_END)
