@@ -166,7 +166,9 @@ async def test_an_operation_delayed_by_the_previous_one_records_when_it_was_sent
     load = Load(mix, lambda number: Client(), lambda error: None)
     load.tracer = RequestTracer(lambda report: None)
     await load.run()
-    rows = sorted(load.tracer.slowest.take(10) + load.tracer.typical_reads.take())
+    rows = load.tracer.slowest.take(10) + load.tracer.typical_reads.take()
+    # By their ends: a timer's error can move the first one's beginning past that of the second.
+    rows.sort(key=lambda row: row[1])
     for at, (began, _, _, _, _, sent, *_) in list(zip(sent_at, rows, strict=True))[1:]:
         assert began < sent <= at
 
