@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from msgspec import Struct
 
 from kvtop.analysis.crashes import as_at_exit
-from kvtop.model.events import MemoryLimit, OomKill, ProcessActivity
+from kvtop.model.events import MarkerKind, MemoryLimit, OomKill, ProcessActivity
 from kvtop.model.state.run_state import RunState
 
 _MAX_HEADROOM_AT_LIMIT = 0.05
@@ -32,7 +32,7 @@ def oom_victims(state: RunState, start: float, end: float) -> list[OomVictim]:
     logged = [
         OomVictim(marker.time, marker.label, kill.pid, kill)
         for marker in markers
-        if (kill := marker.oom_kill) and kill.pid
+        if (kill := marker.oom_kill)
     ]
     victims = [each for each in logged or _probable_victims(state) if start <= each.time <= end]
     return sorted(victims, key=lambda victim: victim.time)
@@ -48,7 +48,7 @@ def readings_before_exit(state: RunState, pid: int) -> list[ProcessActivity]:
 
 def unlogged_kill_time(state: RunState) -> float | None:
     """Return when a target last exited after the kernel had killed some unknown process."""
-    times = (each.time for each in state.markers.items if each.oom_kill and not each.oom_kill.pid)
+    times = (each.time for each in state.markers.items if each.kind is MarkerKind.OOM_KILL)
     return max(times, default=None)
 
 

@@ -10,6 +10,7 @@ import os
 import re
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from math import inf
 
 from kvtop.linux.procfs import has_host_pids, proc_text
 from kvtop.model.events import OomKill
@@ -21,6 +22,8 @@ _KILL = re.compile(_OF_KERNEL + rb"(Memory cgroup out|Out) of memory[^:]*: Kille
 _MAX_RECORD_BYTES = 8192
 _MAX_RECORDS_PER_READ = 20_000
 """More than a usual log holds. It ends a read while the kernel floods the log."""
+_MAX_SECONDS_UNTIL_EXIT = 10.0
+"""A victim first frees its memory, and then a poll has to notice that it is gone."""
 
 
 class OomKills:
@@ -29,6 +32,7 @@ class OomKills:
     def __init__(self) -> None:
         self._log: int | None = None
         self._count = _count_on_host()
+        self._count_rose_at = -inf
 
     def open(self) -> None:
         """Start collecting."""
@@ -47,12 +51,18 @@ class OomKills:
         """Return the new kills. Each is logged before its process has exited."""
         return [] if self._log is None else list(parse_kills(_new_records(self._log)))
 
-    def has_missed_any(self) -> bool:
-        """Return whether there was a kill since the previous call, and no log to say whose."""
+    def poll_count(self, now: float) -> None:
+        """Look for a new kill in the host's count of them, if there is no log."""
         if self._log is not None:
-            return False
+            return
         before, self._count = self._count, _count_on_host()
-        return self._count > before
+        if self._count > before:
+            self._count_rose_at = now
+
+    def may_explain_exit(self, now: float) -> bool:
+        """Return whether there has just been a kill, and no log to say whose."""
+        self.poll_count(now)
+        return now - self._count_rose_at <= _MAX_SECONDS_UNTIL_EXIT
 
 
 def _count_on_host() -> int:

@@ -18,6 +18,7 @@ from collections import deque
 from collections.abc import Callable, Container, Iterable, Mapping
 from contextlib import closing, suppress
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from kvtop.collectors.proc.process_table import ProcessTable
@@ -70,10 +71,24 @@ _MAX_HELPER_SECONDS = 60.0
 """A program that runs for longer is part of the service, like a server under a supervisor."""
 _SIGNAL_EXIT_BASE = 128
 """Shells and the JVM exit with this plus the number of the signal that stopped them."""
-_MAX_CHILD_NAMES = 4096
+_MAX_CHILDREN = 4096
 """More processes than this rarely start between two polls."""
 MAX_LISTED = 256
 """The most processes that get a row at once. The samples of others still have their names."""
+
+
+class _Child(Struct):
+    """A process whose start was seen. It may live too briefly to become a target."""
+
+    pid: int
+    name: str
+    has_exited: bool = False
+    owns_pid: bool = True
+    """False once the kernel's log has been read after its exit. A later kill is a stranger's."""
+
+    @property
+    def label(self) -> str:
+        return f"{self.name}({self.pid})"
 
 
 class TargetWatch:
@@ -117,8 +132,8 @@ class TargetWatch:
         """The wait statuses that other collectors have seen since the previous poll, by PID."""
         self._reported_failures = deque[int](maxlen=MAX_LISTED)
         """Several sources may report one exit."""
-        self._child_names: dict[int, str] = {}
-        """Of the newest processes whose start was seen."""
+        self._children: dict[int, _Child] = {}
+        """The newest ones, by PID."""
         self._workers: dict[int, Target] = {}
         """Those that were alive at the start of the previous poll."""
         self._helpers: set[int] = set()
@@ -139,15 +154,19 @@ class TargetWatch:
             self._has_news = True
             match event:
                 case ThreadStart() if event.creator:
-                    self._child_names[event.pid] = safe_text(event.name)
-                case ThreadRename() if event.pid in self._child_names:
-                    self._child_names[event.pid] = safe_text(event.name)
-                case ThreadExit() if (
-                    event.wait_status and len(self._observed_failures) < MAX_LISTED
-                ):
-                    self._observed_failures[event.pid] = event.wait_status
-            if len(self._child_names) > _MAX_CHILD_NAMES:
-                del self._child_names[next(iter(self._child_names))]
+                    self._children[event.pid] = _Child(event.pid, safe_text(event.name))
+                case ThreadRename() if event.pid in self._children:
+                    self._children[event.pid].name = safe_text(event.name)
+                case ThreadExit():
+                    self._add_exit(event)
+            if len(self._children) > _MAX_CHILDREN:
+                del self._children[next(iter(self._children))]
+
+    def _add_exit(self, event: ThreadExit) -> None:
+        if event.pid in self._children:
+            self._children[event.pid].has_exited = True
+        if event.wait_status and len(self._observed_failures) < MAX_LISTED:
+            self._observed_failures[event.pid] = event.wait_status
 
     async def run(self, emit: Emit) -> None:
         """Poll for changes until all targets have exited."""
@@ -172,6 +191,7 @@ class TargetWatch:
             with job:
                 before = dict(self._alive)
                 self._selection.first_owners.follow_user_changes()
+                self._oom_kills.poll_count(time.monotonic())
                 if self._table_scan.is_pending or creation.should_scan(time.monotonic()):
                     may_have_new_matches = self._selection.is_rule
                     self._add_descendants(job)
@@ -303,32 +323,43 @@ class TargetWatch:
             is_crash = os.WTERMSIG(status) in _CRASH_SIGNALS
             if pid in workers and (is_crash or pid not in self._helpers):
                 self._report_failure(workers[pid].label, pid, status, emit)
-            elif is_crash and pid in observed and pid in self._child_names and pid not in before:
+            elif is_crash and pid in observed and pid in self._children and pid not in before:
                 # It lived too briefly to be listed.
-                self._report_failure(f"{self._child_names[pid]}({pid})", pid, status, emit)
+                self._report_failure(self._children[pid].label, pid, status, emit)
 
     def _report_oom_kills(self, targets: dict[int, Target], emit: Emit) -> None:
         for kill in self._oom_kills.read():
+            child = self._children.get(kill.pid)
             if kill.pid in targets:
                 label = targets[kill.pid].label
-            elif kill.pid in self._child_names:
-                label = f"{self._child_names[kill.pid]}({kill.pid})"
+            elif child is not None and child.owns_pid:
+                label = child.label
             else:
                 continue
-            if kill.pid not in self._reported_failures:
-                self._reported_failures.append(kill.pid)
-                now, failure = time.monotonic(), "was killed for lack of memory"
-                emit(Marker(now, MarkerKind.EXIT, f"{label} {failure}", label, "SIGKILL", kill))
-                emit(LogLine(now, label, "warning", f"the process {failure}"))
+            failure = "was killed for lack of memory"
+            self._report_once(label, kill.pid, failure, "SIGKILL", emit, kill)
+        for child in self._children.values():
+            child.owns_pid = not child.has_exited
 
     def _report_failure(self, label: str, pid: int, wait_status: int, emit: Emit) -> None:
-        failure = describe_failed_exit(wait_status)
-        if not failure or pid in self._reported_failures:
+        if failure := describe_failed_exit(wait_status):
+            fatal = signal_name(os.WTERMSIG(wait_status)) if os.WIFSIGNALED(wait_status) else ""
+            self._report_once(label, pid, failure, fatal, emit)
+
+    def _report_once(
+        self,
+        label: str,
+        pid: int,
+        failure: str,
+        fatal_signal: str,
+        emit: Emit,
+        oom_kill: OomKill | None = None,
+    ) -> None:
+        if pid in self._reported_failures:
             return
         self._reported_failures.append(pid)
-        fatal = signal_name(os.WTERMSIG(wait_status)) if os.WIFSIGNALED(wait_status) else ""
         now = time.monotonic()
-        emit(Marker(now, MarkerKind.EXIT, f"{label} {failure}", label, fatal))
+        emit(Marker(now, MarkerKind.EXIT, f"{label} {failure}", label, fatal_signal, oom_kill))
         emit(LogLine(now, label, "warning", f"the process {failure}"))
 
     def _report_changes(self, before: dict[int, Target], emit: Emit) -> None:
@@ -336,9 +367,9 @@ class TargetWatch:
         started = [t for pid, t in self._alive.items() if pid not in before]
         exited = [t for pid, t in before.items() if pid not in self._alive]
         children = [t for t in exited if self._is_worker(t, before)]
-        if exited and self._oom_kills.has_missed_any():
+        if exited and self._oom_kills.may_explain_exit(now):
             text = "a process of this host has been killed for lack of memory"
-            emit(Marker(now, MarkerKind.NOTE, text, oom_kill=OomKill()))
+            emit(Marker(now, MarkerKind.OOM_KILL, text))
         for target in exited:
             self._ancestors.pop(target.pid, None)
             if target not in children and target.pid not in self._reported_failures:

@@ -30,14 +30,15 @@ class MarkerKind(StrEnum):
     HOTSPOT = "hotspot"
     HOTSPOT_REMOVED = "hotspot removed"
     TUNING = "tuning"
+    OOM_KILL = "oom kill"
+    """The host's count of such kills has risen as a target exited. Whom it hit is not known."""
 
 
 class OomKill(Struct, frozen=True):
     """The kernel has killed a process for lack of memory."""
 
-    pid: int = 0
-    """0 if only the host's count of kills has risen. The other fields then say nothing."""
-    is_of_cgroup: bool = False
+    pid: int
+    is_of_cgroup: bool
     """Whether a cgroup was at its limit. Otherwise the host had no memory left."""
     limit: int = 0
     """That limit in bytes; 0 if unknown."""

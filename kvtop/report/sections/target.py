@@ -48,6 +48,7 @@ LETTERS = {
     MarkerKind.HOTSPOT: "B",  # burns CPU time
     MarkerKind.HOTSPOT_REMOVED: "U",  # undone
     MarkerKind.TUNING: "T",
+    MarkerKind.OOM_KILL: "O",
 }
 
 

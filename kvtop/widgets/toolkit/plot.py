@@ -54,6 +54,7 @@ _SHORT_MARKER_TEXTS = {
     MarkerKind.HOTSPOT: "hotspot",
     MarkerKind.HOTSPOT_REMOVED: "hotspot removed",
     MarkerKind.TUNING: "tuned",
+    MarkerKind.OOM_KILL: "",
 }
 MARKER_STYLES = {
     MarkerKind.ELECTION: "kernel",
@@ -72,6 +73,7 @@ MARKER_STYLES = {
     MarkerKind.HOTSPOT: "warn",
     MarkerKind.HOTSPOT_REMOVED: "good",
     MarkerKind.TUNING: "kernel",
+    MarkerKind.OOM_KILL: "dim",
 }
 
 

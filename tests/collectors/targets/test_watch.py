@@ -20,12 +20,14 @@ from msgspec.structs import replace
 from kvtop.collectors.proc.machine_collector import MachineCollector
 from kvtop.collectors.targets import watch
 from kvtop.collectors.targets.attach import target_of
+from kvtop.collectors.targets.oom_kills import OomKills
 from kvtop.collectors.targets.rules import ProcessSelection
 from kvtop.collectors.targets.watch import MAX_LISTED, TargetWatch
 from kvtop.model.events import (
     Event,
     LogLine,
     Marker,
+    OomKill,
     StackSample,
     Target,
     TargetsChanged,
@@ -302,3 +304,20 @@ def test_a_brief_child_gets_one_marker_if_it_crashes(wait_status: int, signals: 
         watched.watch.report_exits(watched.events.append)
 
     assert [marker.signal for marker in of_kind(watched.events, Marker)] == signals
+
+
+@pytest.mark.parametrize(("had_exited_before", "markers"), [(False, 1), (True, 0)])
+def test_an_oom_kill_is_a_childs_only_while_it_has_that_pid(
+    had_exited_before: bool, markers: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    watched = Watched([target_of(os.getpid())])
+    child = 1 << 22
+    start = ThreadStart(1.0, child, child, "convert", os.getpid())
+    watched.watch.add_life_events([start, ThreadExit(1.1, child, child)])
+    if had_exited_before:
+        watched.watch.report_exits(watched.events.append)
+
+    monkeypatch.setattr(OomKills, "read", lambda self: [OomKill(child, is_of_cgroup=True)])
+    watched.watch.report_exits(watched.events.append)
+
+    assert len(of_kind(watched.events, Marker)) == markers

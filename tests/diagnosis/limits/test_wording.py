@@ -104,10 +104,14 @@ def of_searches() -> Iterator[Finding | None]:
     for signal in "SIGABRT", "SIGKILL":
         crashing.event(Marker(12.0, MarkerKind.EXIT, "crashed", "shop(8)", signal))
         yield latest_crash(crashing.state, SCOPE)
-    for kill in OomKill(PID, True, 900 * MB), OomKill(PID, False), OomKill():
+    for kill in (
+        Marker(30.0, MarkerKind.EXIT, "killed", "shop", "SIGKILL", OomKill(PID, True, 900 * MB)),
+        Marker(30.0, MarkerKind.EXIT, "killed", "shop", "SIGKILL", OomKill(PID, False)),
+        Marker(30.0, MarkerKind.OOM_KILL, "killed"),
+    ):
         full = sleeper(growth=LEAK, headroom=0, nearest_limit=MemoryLimit.CGROUP)
         full.event(TargetsChanged(30.0, ()))
-        full.event(Marker(30.0, MarkerKind.EXIT, "killed", "shop", "SIGKILL", kill))
+        full.event(kill)
         yield latest_crash(full.state, SCOPE)
     for call in EPOLL, "usleep libc.so.6", "__sched_yield libc.so.6", "clock_gettime libc.so.6":
         yield found(loop(0.8, call), "busy-polling")

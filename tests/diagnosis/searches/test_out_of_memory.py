@@ -28,7 +28,7 @@ def ended(headroom: int = MB, wait_status: int | None = None) -> Scenario:
 
 
 def with_unknown_kill(scenario: Scenario) -> Scenario:
-    return scenario.event(Marker(scenario.seconds, MarkerKind.NOTE, "", oom_kill=OomKill()))
+    return scenario.event(Marker(scenario.seconds, MarkerKind.OOM_KILL, ""))
 
 
 def killed() -> Scenario:
