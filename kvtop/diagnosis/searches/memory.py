@@ -97,10 +97,14 @@ def rise_until_exit(readings: Sequence[ProcessActivity], objects: ObjectGrowth |
     """Return a sentence about the memory of a process that was killed for it."""
     if not readings:
         return ""
-    first, last = readings[0].memory.rss, readings[-1].memory.rss
-    if last - first < MIN_RISE:
-        return f"The process was last seen with {size_text(last)}."
+    if not has_grown(readings):
+        return f"The process was last seen with {size_text(readings[-1].memory.rss)}."
     return _rise_sentence("Memory", readings, objects)
+
+
+def has_grown(readings: Sequence[ProcessActivity]) -> bool:
+    """Return whether a process was seen to grow from its first reading to its last."""
+    return bool(readings) and readings[-1].memory.rss - readings[0].memory.rss >= MIN_RISE
 
 
 def what_grew(readings: Sequence[ProcessActivity], objects: ObjectGrowth | None) -> str:

@@ -16,7 +16,7 @@ from kvtop.analysis.out_of_memory import (
 from kvtop.diagnosis.findings import make_finding
 from kvtop.diagnosis.limits import RAISE_MEMORY_LIMIT
 from kvtop.diagnosis.model import Finding, Kind, Severity
-from kvtop.diagnosis.searches.memory import rise_until_exit, what_grew
+from kvtop.diagnosis.searches.memory import has_grown, rise_until_exit, what_grew
 from kvtop.diagnosis.wording.phrases import join_sentences, optional
 from kvtop.model.events import ProcessUsage
 from kvtop.model.profile.scope import Scope
@@ -64,7 +64,9 @@ def _out_of_memory(state: RunState, victims: list[OomVictim]) -> Finding:
         detail = join_sentences(detail, "To be sure, run sudo dmesg on the host.")
     elif len(victims) > 1:
         detail = join_sentences(detail, f"There were {len(victims):,} such kills in all.")
-    advice = f"keep less in memory, or {RAISE_MEMORY_LIMIT}"
+    advice = RAISE_MEMORY_LIMIT
+    if has_grown(readings):  # Otherwise another process may have filled the cgroup.
+        advice = f"keep less in memory, or {advice}"
     if kill is None:
         event = "was probably killed at its memory limit"
     elif kill.is_of_cgroup:

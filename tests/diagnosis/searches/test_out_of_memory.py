@@ -67,3 +67,10 @@ def test_an_end_at_the_limit_is_only_stated_if_the_kernel_has_killed_nobody() ->
 
     assert "out-of-memory" not in scenario.rule_ids
     assert scenario.summary.detail.endswith("The program has exited.")
+
+
+def test_a_victim_that_did_not_grow_is_not_told_to_keep_less() -> None:
+    scenario, kill = sleeper(), OomKill(PID, True, 500 * MB)
+    scenario.event(Marker(scenario.seconds, MarkerKind.EXIT, "", "shop", "SIGKILL", kill))
+
+    assert scenario.first.recommendation.startswith("raise the limit")
