@@ -50,7 +50,7 @@ from kvtop.config.settings import (
     log_path,
 )
 from kvtop.config.values import duration, storage_size
-from kvtop.diagnosis.model import Finding
+from kvtop.diagnosis.model import Finding, Kind
 from kvtop.formats.recording.files import RecordingFiles
 from kvtop.linux.output_files import (
     ROOT_STATE_DIRECTORY,
@@ -438,7 +438,7 @@ class Watch(Struct):
             with Safeguard("Cannot diagnose the incident", _say):
                 diagnosis = await session.final_diagnosis(scope)
                 summary = (diagnosis.summary,) if diagnosis.summary is not None else ()
-                text += _describe_cause(incident, diagnosis.findings or summary)
+                text = _describe(incident, diagnosis.findings or summary)
             text = safe_text(text, _MAX_INCIDENT_LENGTH)
             with Safeguard("Cannot save the incident", _say):
                 path = self.files.next_incident_path(unix_time)
@@ -470,10 +470,15 @@ class Watch(Struct):
             write_file(index, "".join(f"{line}\n" for line in lines).encode())
 
 
-def _describe_cause(incident: Incident, findings: Sequence[Finding]) -> str:
-    """Return a suffix with the finding that explains the incident, or else the top finding."""
+def _describe(incident: Incident, findings: Sequence[Finding]) -> str:
+    """Say what was measured, with the finding that explains it, or else the top finding."""
+    if not findings:
+        return f"{incident.text}; nothing else stands out"
     wanted = {kind for condition in incident.worst for kind in condition.causes}
-    for finding in findings:
-        if finding.kind in wanted:
-            return f": {finding.sentences}"
-    return f"; meanwhile: {findings[0].sentences}" if findings else "; nothing else stands out"
+    cause = next((finding for finding in findings if finding.kind in wanted), None)
+    finding = cause or findings[0]
+    if finding.kind is Kind.CRASH:  # It says itself which process has exited, and how.
+        incident = incident.without_exits()
+    if not incident.worst:
+        return finding.sentences
+    return f"{incident.text}{': ' if cause else '; meanwhile: '}{finding.sentences}"

@@ -245,6 +245,11 @@ class Incident(Struct):
         """A summary, such as ``p99 84 ms, node1 exited``."""
         return ", ".join(reading.text for reading in self.worst.values())
 
+    def without_exits(self) -> Incident:
+        """Return a copy that lacks the condition ``exit``."""
+        others = {each: value for each, value in self.worst.items() if each.read is not _exits}
+        return replace(self, worst=others)
+
     def add(self, condition: IncidentCondition, reading: MetricValue) -> None:
         """Keep a reading if it is the condition's worst so far."""
         previous = self.worst.get(condition)

@@ -24,6 +24,8 @@ from kvtop.formats.recording.files import RecordingFiles, recordings_in
 from kvtop.formats.recording.meta import RecordingError
 from kvtop.formats.recording.reader import Recording
 from kvtop.report.sections.environment import utc_text
+from kvtop.model.events import Marker, MarkerKind, OomKill
+from kvtop.model.state.run_state import RunState
 from kvtop.session.incidents import parse_condition
 from tests.collectors.helpers import processes, read_line
 from tests.docs.pages import ROOT
@@ -52,13 +54,17 @@ class PlayedSession(FakeSession):
 
 
 def run_watch(
-    directory: Path, *conditions: str, seconds: int = 60, recent_saves: Sequence[float] = ()
+    directory: Path,
+    *conditions: str,
+    seconds: int = 60,
+    recent_saves: Sequence[float] = (),
+    state: RunState | None = None,
 ) -> None:
     async def go() -> None:
         await watcher.run(session, session.config)
         await session.recorder.stop()
 
-    session = PlayedSession(config("--duration", str(seconds)), make_state())
+    session = PlayedSession(config("--duration", str(seconds)), state or make_state())
     parsed = [parse_condition(text) for text in conditions]
     files = RecordingFiles(directory, 1e9, 1e9)
     watcher = Watch(files, parsed, recent_saves=deque(recent_saves, 10), sleep=session.play)
@@ -89,6 +95,17 @@ def test_an_incident_is_saved_with_its_cause(
     assert main(["watch", "--list", "--output-dir", str(tmp_path)]) == 0
     assert capsys.readouterr().out.endswith("  (its file was deleted)\n")
     assert len(recordings_in(tmp_path)) == 1
+
+
+def test_an_oom_kill_is_stated_once(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    state, kill = make_state(), OomKill(7, is_of_cgroup=True)
+    state.apply(Marker(START, MarkerKind.EXIT, "shop was killed", "shop", "SIGKILL", kill))
+
+    run_watch(tmp_path, "exit", seconds=10, state=state)
+
+    (line,) = capsys.readouterr().out.splitlines()[1:]
+    assert re.match(r"[0-9:]{8} shop was killed at its memory limit", line)
+    assert line.count("killed") == 1
 
 
 def test_incidents_over_the_hourly_limit_are_logged_but_not_saved(
