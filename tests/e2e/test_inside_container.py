@@ -123,5 +123,12 @@ def test_a_missing_ptrace_capability_is_named_once(host: ContainerHost) -> None:
     assert re.findall(r"--cap-add (\w+)", report) == ["SYS_PTRACE"]
 
 
+def test_a_seccomp_filter_is_named_without_the_capabilities(host: ContainerHost) -> None:
+    option = "--security-opt seccomp=unconfined"
+    report = report_inside(host, SIDECAR.replace(option, ""), start_c(host))
+    assert report.count(option) == 1
+    assert "--cap-add" not in report
+
+
 def test_without_a_shared_pid_namespace_the_option_is_named(host: ContainerHost) -> None:
     assert "--pid host" in report_inside(host, WITH_HOST.replace("--pid host", ""), 4211)

@@ -155,7 +155,7 @@ def _container_fix(permissions: Permissions) -> str:
     """Return the fix for a container, in which even root lacks the permissions."""
     if permissions.in_user_namespace:
         return perf_errors.ON_HOST
-    return _container_run_command(perf_errors.CONTAINER_OPTIONS)
+    return _container_run_command(perf_errors.container_options(permissions))
 
 
 def _container_run_command(options: str) -> str:

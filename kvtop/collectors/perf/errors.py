@@ -35,14 +35,15 @@ _OLDEST_PERF_WITH_SYNTH_OPTION = (5, 16)
 PROBE_SECONDS = 60.0
 """How long perf may take to answer. A failed probe disables perf for the whole run, and a
 low-priority process on a saturated machine can need many seconds just to start."""
-CONTAINER_OPTIONS = (
-    "--cap-add PERFMON --cap-add BPF --cap-add SYS_PTRACE --cap-add SYSLOG "
-    "--security-opt seccomp=unconfined"
+_SECCOMP_OPTION = "--security-opt seccomp=unconfined"
+_ALL_CONTAINER_OPTIONS = (
+    f"--cap-add PERFMON --cap-add BPF --cap-add SYS_PTRACE --cap-add SYSLOG {_SECCOMP_OPTION}"
 )
 ON_HOST = "run kvtop on the host"
-_CONTAINER_HINT = f"start the container with {CONTAINER_OPTIONS}, or {ON_HOST}"
+_CONTAINER_HINT = f"start the container with {_ALL_CONTAINER_OPTIONS}, or {ON_HOST}"
 _PTRACE_HINT = f"add --cap-add SYS_PTRACE to the container, or {ON_HOST}"
-CONTAINER_HINTS = _CONTAINER_HINT, _PTRACE_HINT
+_SECCOMP_HINT = f"start the container with {_SECCOMP_OPTION}, or {ON_HOST}"
+CONTAINER_HINTS = _CONTAINER_HINT, _PTRACE_HINT, _SECCOMP_HINT
 """Each is the fix for several collectors."""
 _SILENT_ATTACH_FAILURE = 255
 """The exit code of a perf that could not attach and printed nothing."""
@@ -115,6 +116,11 @@ def permission_hint(paranoid: int | None = None) -> str:
     return "start kvtop with sudo"
 
 
+def container_options(permissions: Permissions) -> str:
+    """Return the options of ``docker run`` for a container in which perf does not work."""
+    return _SECCOMP_OPTION if permissions.perfmon else _ALL_CONTAINER_OPTIONS
+
+
 def ptrace_permission_hint() -> str:
     """Return advice on how to get permission to read another process's memory."""
     if read_permissions().on_host:
@@ -169,7 +175,8 @@ def explain_refusal(error: int, paranoid: int | None, permissions: Permissions) 
     means that only the target or the event is forbidden.
     """
     if error in (EPERM, ENOSYS) and permissions.seccomp:
-        return f"A seccomp filter forbids perf, as usual in containers: {_CONTAINER_HINT}."
+        hint = _SECCOMP_HINT if permissions.perfmon else _CONTAINER_HINT
+        return f"A seccomp filter forbids perf, as usual in containers: {hint}."
     if error == ENOSYS:
         return "This kernel has no perf events, or a sandbox hides them: run kvtop on the host."
     if not (permissions.perfmon or permissions.sudo_helps or permissions.in_user_namespace):

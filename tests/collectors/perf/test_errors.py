@@ -139,7 +139,8 @@ def test_a_seccomp_filter_is_named_as_the_cause(tmp_path: Path) -> None:
     """Docker and Podman install such a filter, and perf only says "No permission to enable"."""
     filtered = compiled(tmp_path, "no_perf.c")
     output = subprocess.check_output([filtered, sys.executable, "-c", PROBE], text=True)
-    assert "A seccomp filter forbids perf" in output and "--cap-add" in output
+    assert "A seccomp filter forbids perf" in output
+    assert "--security-opt seccomp=unconfined" in output
 
 
 @pytest.mark.e2e
