@@ -9,7 +9,7 @@ from typing import NamedTuple
 from kvtop.collectors.perf import pipe
 from kvtop.collectors.perf.pipe import Record
 from kvtop.linux.helpers import helper_pids
-from kvtop.linux.procfs import INITIAL_PID_NAMESPACE, proc_link
+from kvtop.linux.procfs import has_host_pids
 
 _MAX_LOGGED = 100_000
 """The log is emptied about once a second."""
@@ -60,7 +60,7 @@ class MachineFilter:
         self._has_begun = False
         """Whether the first round is over, which has the records that perf makes up."""
         self._starts_since_ns = self._starts = 0
-        self._is_in_container = proc_link("self/ns/pid") != f"pid:[{INITIAL_PID_NAMESPACE}]"
+        self._is_in_container = not has_host_pids()
         """There, all processes of the rest of the host have the PID 0."""
 
     def __call__(self, records: list[Record]) -> list[Record]:
