@@ -102,9 +102,11 @@ add_perf() {
     take /lib64/ld-linux-x86-64.so.2 "$bundle/perf/perf"
     cat >"$bundle/bin/kvtop-tools/perf" <<'EOF'
 #!/bin/sh
-# kvtop runs perf under the host's stdbuf, whose library may not fit our glibc. Ours replaces it.
-unset LD_PRELOAD
 perf=${0%/*}/../../perf
+# A library that the host preloads may not fit our glibc. That of stdbuf is needed, so we have our own.
+if [ -n "${LD_PRELOAD:-}" ]; then
+    "$perf/perf" --library-path '$ORIGIN' "$perf/lib/perf" --version >/dev/null 2>&1 </dev/null || unset LD_PRELOAD
+fi
 exec "$perf/perf" --library-path '$ORIGIN' --preload libstdbuf.so "$perf/lib/perf" "$@"
 EOF
     chmod +x "$bundle/bin/kvtop-tools/perf"

@@ -22,6 +22,18 @@ from tests.security.targets import BUSY_C_PROGRAM, compile_c
 SCRIPT = Path(__file__).parents[1] / "scripts" / "build-portable.sh"
 MAX_DOWNLOAD_BYTES = 60_000_000
 NOBODY = ("setpriv", "--reuid=65534", "--regid=65534", "--clear-groups")
+_AT_START_OF_PERF = """
+#include <stdio.h>
+#include <string.h>
+#include <unistd.h>
+extern char *program_invocation_short_name;
+__attribute__((constructor)) static void start(void) {
+    if (strcmp(program_invocation_short_name, "perf") == 0) %s;
+}
+"""
+ANNOUNCES_ITSELF = _AT_START_OF_PERF % 'fputs("preloaded into perf", stderr)'
+FAILS_IN_PERF = _AT_START_OF_PERF % "_exit(1)"
+"""It stands for a library that needs a newer glibc than this system has."""
 
 pytestmark = [pytest.mark.slow, pytest.mark.release, pytest.mark.e2e, pytest.mark.timeout(900)]
 
@@ -115,6 +127,32 @@ def test_the_listed_version_of_linux_is_that_of_perf(
     version = output_of(environment, bundle / "bin/kvtop-tools/perf", "version").split()[-1]
 
     assert f" linux={version}-" in (bundle / "licenses" / "SOURCES.txt").read_text()
+
+
+def preloading(source: str, directory: Path) -> dict[str, str]:
+    """Return the variable that preloads a library with this source."""
+    library = directory / "preloaded.so"
+    compiler = "cc", "-shared", "-fPIC", "-x", "c", "-o", library, "-"
+    subprocess.run(compiler, input=source, text=True, check=True)
+    return {"LD_PRELOAD": str(library)}
+
+
+def test_perf_gets_a_preloaded_library_like_the_systems_perf(
+    bundle: Path, environment: dict[str, str], tmp_path: Path
+) -> None:
+    environment |= preloading(ANNOUNCES_ITSELF, tmp_path)
+
+    output = output_of(environment, bundle / "bin/kvtop-tools/perf", "version")
+
+    assert "preloaded into perf" in output
+
+
+def test_perf_does_without_a_preloaded_library_that_does_not_fit(
+    bundle: Path, environment: dict[str, str], tmp_path: Path
+) -> None:
+    environment |= preloading(FAILS_IN_PERF, tmp_path)
+
+    assert "perf version" in output_of(environment, bundle / "bin/kvtop-tools/perf", "version")
 
 
 def test_a_command_gets_the_environment_unchanged(
