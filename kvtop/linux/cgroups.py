@@ -1,4 +1,4 @@
-"""Reads the CPU and memory limits of a process's cgroups, in versions 1 and 2 (cgroups(7))."""
+"""Reads the limits and the freezer of a process's cgroups, in versions 1 and 2 (cgroups(7))."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import weakref
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import cache, lru_cache
+from itertools import islice
 from pathlib import Path
 
 from msgspec import Struct
@@ -22,6 +23,8 @@ _MAX_MOUNTINFO_BYTES, _MAX_MOUNTS, _MAX_DEPTH = 1 << 20, 8, 8
 """A target can have any number. A container has one mount, and Kubernetes nests five cgroups."""
 _MEMORY_FULL_SHARE = 0.9
 """The kernel reclaims pages in batches, so a cgroup at its limit hovers slightly below it."""
+_FREEZER_FILES = ("freezer", "freezer.state", b"FROZEN\n"), ("", "cgroup.events", b"frozen 1\n")
+"""For versions 1 and 2: the controller, the file, and its line while the cgroup is frozen."""
 
 
 class CpuLimit(Struct, frozen=True):
@@ -91,6 +94,30 @@ def are_limits_hidden(pid: int) -> bool:
     if paths.get("cpu", paths.get("", "/")) == "/":
         return False
     return not any((each / "cgroup.procs").exists() for each in _cgroup_directories(pid, "cpu"))
+
+
+class Freezer:
+    """Tells whether a process is in a frozen cgroup, as after ``docker pause``.
+
+    /proc does not: it shows such a process as sleeping, as waiting for a disk, or even as running.
+    """
+
+    def __init__(self, pid: int) -> None:
+        # A cgroup is frozen along with its ancestors, and a host's root cgroup has no such file.
+        self._files = [
+            (directory, name, line)
+            for controller, name, line in _FREEZER_FILES
+            for directory in islice(_cgroup_directories(pid, controller), 1)
+            if (directory / name).exists()
+        ]
+
+    def is_frozen(self) -> bool:
+        """Read the state of the cgroup that the process was in at first."""
+        for directory, name, line in self._files:
+            with suppress(OSError):
+                if line in (directory / name).read_bytes():
+                    return True
+        return False
 
 
 def _cgroup_paths(pid: int) -> dict[str, str]:

@@ -10,7 +10,7 @@ from typing import ClassVar
 from typing_extensions import override
 
 from kvtop.analysis import time_series
-from kvtop.model.events import ProcessUsage
+from kvtop.model.events import FROZEN, ProcessUsage
 from kvtop.model.profile.series import Points
 from kvtop.util.formatting import integer_text, plural, size_text
 from kvtop.util.sanitize import safe_text
@@ -24,7 +24,7 @@ _MIN_TREND_TOP_CORES = 0.25
 """A minimum for the sparklines' scale, so that idle processes do not look busy."""
 _MIN_CORES_OF_RUNNING_PROCESS = 0.5
 """From this on, a process runs more often than not."""
-_ALARMING_STATES = frozenset(("stopped", "zombie", "dead", "tracing-stop", "exited"))
+_ALARMING_STATES = frozenset(("stopped", FROZEN, "zombie", "dead", "tracing-stop", "exited"))
 
 
 class TargetTable(LiveTable[str]):

@@ -23,9 +23,9 @@ from kvtop.config.settings import Config
 from kvtop.formats.recording.files import RecordingFiles, recordings_in
 from kvtop.formats.recording.meta import RecordingError
 from kvtop.formats.recording.reader import Recording
-from kvtop.report.sections.environment import utc_text
 from kvtop.model.events import Marker, MarkerKind, OomKill
 from kvtop.model.state.run_state import RunState
+from kvtop.report.sections.environment import utc_text
 from kvtop.session.incidents import parse_condition
 from tests.collectors.helpers import processes, read_line
 from tests.docs.pages import ROOT

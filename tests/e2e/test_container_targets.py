@@ -61,6 +61,25 @@ def test_a_published_port_without_a_server_is_an_error(host: ContainerHost) -> N
     assert "conmon holds :8080, and kvtop cannot tell which server is behind it" in result.stderr
 
 
+def test_a_paused_container_is_said_to_be_paused(host: ContainerHost) -> None:
+    host.start("web", "--network=none", sys.executable, "-c", GROW)
+    host.podman("pause", "web")
+
+    report = json.loads(host.run(*KVTOP, "--once", "--json", "--duration=3", "web").stdout)
+
+    assert [each["headline"].partition(" ")[2] for each in report["findings"]] == ["is paused"]
+
+
+def test_a_dump_does_not_take_a_paused_container_for_a_slow_disk(host: ContainerHost) -> None:
+    host.start("web", "--network=none", *SERVER)
+    host.podman("pause", "web")
+
+    result = host.run(*KVTOP, "dump", "web")
+
+    assert "is paused: its cgroup is frozen" in result.stderr
+    assert "disk" not in result.stdout
+
+
 def test_the_machine_lists_the_container_of_a_service(host: ContainerHost) -> None:
     spin = "sh", "-c", "echo started; while :; do :; done"
     pid = host.start("exporter", "--network=none", *spin)

@@ -13,6 +13,7 @@ from kvtop.collectors.proc.sockets import Sockets
 from kvtop.linux import gateway
 from kvtop.linux.cgroups import (
     CpuLimit,
+    Freezer,
     most_limited_cpu_cgroup,
     read_cpu_limit,
     read_memory_pressure,
@@ -118,6 +119,29 @@ def test_the_limit_of_a_parent_cgroup_applies() -> None:
             (group.parent / "cgroup.procs").write_text(str(busy.pid))
     finally:
         (group / "inner").rmdir()
+        group.rmdir()
+
+
+def test_a_frozen_cgroup_of_version_2_is_detected() -> None:
+    tops = Path("/sys/fs/cgroup"), Path("/sys/fs/cgroup/unified")
+    top = next((each for each in tops if os.access(each / "cgroup.subtree_control", os.W_OK)), None)
+    if top is None:
+        pytest.skip("cannot create a cgroup here")
+    group = top / f"kvtop-frozen-{os.getpid()}"
+    group.mkdir()
+    try:
+        with processes(SPIN) as (busy,):
+            (group / "cgroup.procs").write_text(str(busy.pid))
+            freezer = Freezer(busy.pid)
+            assert not freezer.is_frozen()
+
+            (group / "cgroup.freeze").write_text("1")
+            while "frozen 1" not in (group / "cgroup.events").read_text():
+                os.sched_yield()
+
+            assert freezer.is_frozen()
+            (top / "cgroup.procs").write_text(str(busy.pid))
+    finally:
         group.rmdir()
 
 

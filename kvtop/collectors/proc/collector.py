@@ -29,7 +29,7 @@ from kvtop.collectors.proc.threads import ThreadMonitor
 from kvtop.collectors.quiet import SECONDS_BETWEEN_READINGS
 from kvtop.linux.procfs import MachineWrites, ProcStat, read_stat
 from kvtop.linux.sock_diag import MAX_SOCKETS
-from kvtop.model.events import Emit, Health, ProcessActivity, ProcessUsage, Role, Target
+from kvtop.model.events import FROZEN, Emit, Health, ProcessActivity, ProcessUsage, Role, Target
 from kvtop.util.scheduler import STARTUP_SECONDS, Job
 
 INTERVAL = 1.0
@@ -229,9 +229,9 @@ class ActivityCollector(StatusReporter):
             if process and not is_growing and process.is_quiet(stat, self.threads.quiet_tids):
                 self.quiet_pids.add(target.pid)
             cpu = _cpu_percent(previous_stats.get(target.pid), stat, interval)
-            emit(
-                ProcessUsage(now, target.label, target.pid, cpu, stat.rss, stat.threads, stat.state)
-            )
+            is_frozen = process and not cpu and process.freezer.is_frozen()
+            status = FROZEN if is_frozen else stat.state
+            emit(ProcessUsage(now, target.label, target.pid, cpu, stat.rss, stat.threads, status))
         overhead = self._overhead_meter.read(now, self._latest_stats)
         if overhead is not None:
             emit(overhead)

@@ -9,7 +9,8 @@ SEARCHES = {
         "that ends at its cgroup's limit was probably killed."
     ),
     "process-stopped": (
-        "A signal has stopped a process, which is critical if no other one of the program runs."
+        "A signal has stopped a process, or its cgroup is frozen. That is critical if no other "
+        "process of the program runs."
     ),
     "stuck": (
         "Threads or tasks are in the middle of some work, and have not run for the whole window."

@@ -18,7 +18,7 @@ from kvtop.diagnosis.limits import RAISE_MEMORY_LIMIT
 from kvtop.diagnosis.model import Finding, Kind, Severity
 from kvtop.diagnosis.searches.memory import has_grown, rise_until_exit, what_grew
 from kvtop.diagnosis.wording.phrases import join_sentences, optional
-from kvtop.model.events import ProcessUsage
+from kvtop.model.events import FROZEN, ProcessUsage
 from kvtop.model.profile.scope import Scope
 from kvtop.model.state.run_state import RunState
 from kvtop.util.formatting import duration_text, size_text
@@ -102,18 +102,22 @@ def stopped_process(state: RunState) -> Finding | None:
         return None
     label, usage = next(iter(stopped.items()))
     others_run = len(stopped) < len(state.targets)  # They may take over its work.
+    severity = Severity.WARNING if others_run else Severity.CRITICAL
+    if usage.status == FROZEN:
+        headline = f"{label} is paused"
+        detail = "Its cgroup is frozen, as by docker pause or systemctl freeze."
+        advice = "resume it with docker unpause, podman unpause or systemctl thaw"
+    else:
+        headline = f"{label} is stopped"
+        detail = "A signal such as SIGSTOP or Ctrl-Z has suspended it."
+        advice = f"resume it with kill -CONT {usage.pid}"
     return make_finding(
-        "process-stopped",
-        Kind.STOPPED,
-        [f"{label} is stopped"],
-        "A signal such as SIGSTOP or Ctrl-Z has suspended it.",
-        f"resume it with kill -CONT {usage.pid}",
-        severity=Severity.WARNING if others_run else Severity.CRITICAL,
+        "process-stopped", Kind.STOPPED, [headline], detail, advice, severity=severity
     )
 
 
 def stopped_targets(state: RunState) -> dict[str, ProcessUsage]:
-    """Return the targets that a signal has stopped, by label."""
+    """Return the targets that a signal or the freezer has stopped, by label."""
     usages = state.processes.usage.items()
     live = ((label, usage) for label, usage in usages if label in state.targets)
-    return {label: usage for label, usage in live if usage.status == "stopped"}
+    return {label: usage for label, usage in live if usage.status in ("stopped", FROZEN)}

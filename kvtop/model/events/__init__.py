@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from kvtop.model.events.activity import (
+    FROZEN,
     ChildActivity,
     CpuActivity,
     HeapActivity,
@@ -121,6 +122,7 @@ __all__ = [
     "BLOCKED",
     "ENOUGH_SAMPLES",
     "EVENT_MODIFIERS",
+    "FROZEN",
     "GET",
     "MACHINE_COLLECTOR",
     "ON_CPU",

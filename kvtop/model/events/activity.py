@@ -11,6 +11,9 @@ from msgspec import Struct
 
 from kvtop.model.events.services import ServiceActivity
 
+FROZEN = "frozen"
+"""The status of a process in a frozen cgroup, which /proc does not tell."""
+
 
 class ProcessUsage(Struct, frozen=True):
     """The CPU and memory usage of a target, as top(1) would show it."""
