@@ -43,6 +43,14 @@ async def main():
     time.sleep(600)
 asyncio.run(main())
 """
+MANY_TASKS = """import asyncio
+async def pause(): await asyncio.sleep(600)
+async def main():
+    tasks = [asyncio.create_task(pause()) for _ in range(COUNT)]
+    await asyncio.sleep(0)
+    await asyncio.sleep(600, print(flush=True))
+asyncio.run(main())
+"""
 DEADLOCK = """#include <pthread.h>
 #include <stdio.h>
 pthread_mutex_t a = PTHREAD_MUTEX_INITIALIZER, b = PTHREAD_MUTEX_INITIALIZER;
@@ -260,3 +268,10 @@ def test_a_report_knows_the_goroutines_of_a_program_without_sockets(tmp_path: Pa
         assert read_line(process)
         result = kvtop("--once", "--duration", "7", "--attach", str(process.pid))
     assert "main.refund (held.go:3)" in result.stdout
+
+
+@pytest.mark.parametrize(("count", "is_cut"), [(1400, False), (2000, True), (20_000, True)])
+def test_a_dump_says_if_it_leaves_tasks_out(count: int, is_cut: bool) -> None:
+    notes = dump_of(sys.executable, "-c", MANY_TASKS.replace("COUNT", str(count)))["notes"]
+
+    assert any("tasks are missing" in note for note in notes) is is_cut

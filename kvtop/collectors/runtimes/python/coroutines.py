@@ -157,10 +157,7 @@ class CoroutineReader:
             heap = ResidentMemory(memory, pagemap)
             if time.monotonic() >= self._scan_due_at:
                 self._scan_heap(heap, pagemap)
-            found = (each for block in self._blocks for each in self._candidates_in(heap, block))
-            candidates = sorted(set(islice(found, _MAX_COROUTINES)))
-        if len(candidates) == _MAX_COROUTINES:
-            self.caveat = f"Only {_MAX_COROUTINES:,} of the coroutines are read."
+            candidates = sorted(self._first_candidates(heap))
         cpu_deadline = time.thread_time() + _MAX_CPU_SECONDS_PER_READ
         self._frames.clear()
         scanned_before = self._code_objects.line_table_bytes_scanned
@@ -181,6 +178,7 @@ class CoroutineReader:
         chains = {}
         for root in copies.keys() - awaited:
             if time.thread_time() > cpu_deadline:
+                self.caveat = "The coroutines are missing: reading them took too long."
                 return []
             chains[root] = self._chain(memory, root, suspensions)
         awaited.update(suspension.awaited for suspension in suspensions.values() if suspension)
@@ -190,6 +188,20 @@ class CoroutineReader:
     def with_cut_marked(stack: tuple[Frame, ...]) -> tuple[Frame, ...]:
         """Return one of `waiting_stacks`, with a mark if its inner calls were not followed."""
         return stack if len(stack) < _MAX_DEPTH else (*stack, TRUNCATED_FRAME)
+
+    def _first_candidates(self, heap: ResidentMemory) -> set[int]:
+        """Return up to `_MAX_COROUTINES`. Blocks may overlap, so some are found twice."""
+        found: set[int] = set()
+        for block in self._blocks:
+            for address in self._candidates_in(heap, block):
+                if len(found) == _MAX_COROUTINES and address not in found:
+                    self.caveat = (
+                        f"Only {_MAX_COROUTINES:,} of the coroutines are read, so tasks are "
+                        "missing, and a task's stack may lack its outer calls."
+                    )
+                    return found
+                found.add(address)
+        return found
 
     def _candidates_in(self, heap: ResidentMemory, block: int) -> Iterator[int]:
         """Yield the addresses of everything that looks like a coroutine."""
