@@ -56,7 +56,7 @@ def _cost_of_quota(process: Process) -> str:
     used_up = "The cgroup uses up its CPU quota"
     snapshot = process.snapshot
     is_in_outline = snapshot.slow_route or snapshot.is_followed or snapshot.ran_to_exit
-    if is_in_outline or not process.run_queue_share:
+    if is_in_outline:
         return f"{used_up}, and its threads then wait for a CPU."
     share = percent(process.run_queue_share)
     return f"{used_up}, and a thread waits for a CPU {share} of the time."
@@ -131,8 +131,11 @@ _OF_PROCESS: tuple[Limit[Process], ...] = (
     ),
     Limit(
         "cpu-throttled",
-        "The cgroup of a process has used up its CPU quota.",
-        (at_least(Process.share_of_throttled_periods, *MIN_THROTTLED),),
+        "The cgroup of a process has used up its CPU quota, and the process waits for a CPU.",
+        (
+            at_least(Process.share_of_throttled_periods, *MIN_THROTTLED),
+            at_least(Process.runnable_threads, 0.01, "An idle process has only a busy neighbor."),
+        ),
         lambda process: f"CPU throttled at a limit of {cores_text(process.quota_cores)}",
         RAISE_CPU_LIMIT,
         _cost_of_quota,

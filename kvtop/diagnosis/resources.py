@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from functools import cached_property
 from itertools import dropwhile
@@ -51,9 +51,16 @@ class Process(Measured):
 
     @cached_property
     def quota_cores(self) -> float:
-        """Its latest CPU quota. The cgroup may be gone by the last reading."""
-        quotas = (interval.cpu.quota_cores for interval in reversed(self.totals.intervals))
-        return next(filter(None, quotas), 0.0)
+        """The CPU quota at which it was throttled longest. That may have been raised since."""
+        throttled = defaultdict[float, float](float)
+        for interval in self.totals.intervals:
+            throttled[interval.cpu.quota_cores or 0.0] += interval.cpu.throttled_seconds
+        return max(throttled, key=throttled.__getitem__)
+
+    @cached_property
+    def runnable_threads(self) -> float:
+        """The mean number of its threads that wait for a CPU, throttled or not."""
+        return self.totals.runnable_threads
 
     @cached_property
     def run_queue_share(self) -> float:

@@ -47,7 +47,8 @@ def test_its_full_heap_explains_the_route() -> None:
 
 
 def test_its_cpu_limit_explains_a_wait_for_a_cpu() -> None:
-    scenario = front(KernelState.RUNNABLE, cpu=CpuActivity(0.3, 0.0, 0.3, 0.7))
+    throttled = (ThreadActivity(BACK.pid, "back", 0.3, 0.7, 10),)
+    scenario = front(KernelState.RUNNABLE, cpu=CpuActivity(0.3, 0.0, 0.3, 0.7), threads=throttled)
     assert scenario.first.headline == "back (PID 88): CPU throttled at a limit of 0.3 cores"
     assert "%" not in scenario.first.detail  # The route's outline has the wait.
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -38,7 +40,23 @@ def test_throttling_is_reported_instead_of_host_saturation() -> None:
 
 @pytest.mark.parametrize(("share", "expected"), [(0.11, True), (0.09, False)])
 def test_brief_throttling_is_not_reported(share: float, expected: bool) -> None:
-    assert matches(sleeper(throttled_seconds=share, quota_cores=1), "cpu-throttled") is expected
+    scenario = sleeper(runnable=0.05, throttled_seconds=share, quota_cores=1)
+    assert matches(scenario, "cpu-throttled") is expected
+
+
+@pytest.mark.parametrize(("runnable", "expected"), [(0.011, True), (0.009, False)])
+def test_a_process_is_throttled_only_if_it_waits_itself(runnable: float, expected: bool) -> None:
+    scenario = sleeper(runnable=runnable, throttled_seconds=1.0, quota_cores=0.2)
+    assert matches(scenario, "cpu-throttled") is expected
+
+
+def test_a_quota_that_has_been_raised_is_not_the_one_that_throttled() -> None:
+    scenario = Scenario(30).process(
+        RUNNING, cpu=0.2, runnable=0.8, throttled_seconds=1.0, quota_cores=0.2, until=20
+    )
+    scenario.process(RUNNING, cpu=1.0, quota_cores=1.9, since=20)
+
+    assert scenario.first.headline == "CPU throttled at a limit of 0.2 cores"
 
 
 @pytest.mark.parametrize(("delayed_polls", "expected"), [(5, True), (4, False)])
@@ -152,8 +170,8 @@ def test_compiling_php_needs_a_minimum_of_cpu_use(cpu_per_worker: float, expecte
 
 
 def test_processes_that_share_a_limit_get_one_finding_about_the_busiest() -> None:
-    scenario = sleeper(throttled_seconds=0.5, quota_cores=1)
-    scenario.process(RUNNING, cpu=0.5, pid=9, label="worker", throttled_seconds=0.5, quota_cores=1)
+    throttled: dict[str, Any] = {"runnable": 0.3, "throttled_seconds": 0.5, "quota_cores": 1}
+    scenario = sleeper(**throttled).process(RUNNING, cpu=0.5, pid=9, label="worker", **throttled)
 
     [finding] = process_limits(snapshot_of(scenario), Trace())
 

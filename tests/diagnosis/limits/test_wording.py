@@ -129,7 +129,7 @@ def of_program() -> Iterator[Finding | None]:
     yield found(sleeper(open_files=1024, max_open_files=1024), "file-limit")
     yield found(jvm(), "heap-full")
     yield found(sleeper(major_faults=6400, reached_limit=100 * MB), "memory-limit")
-    yield found(sleeper(throttled_seconds=0.8, quota_cores=0.2), "cpu-throttled")
+    yield found(sleeper(runnable=0.6, throttled_seconds=0.8, quota_cores=0.2), "cpu-throttled")
     yield found(php_server(0.85, 0.5), "php-recompiling")
     yield found(Scenario().process(IN_EPOLL, polls=10, nagle_delays=9), "nagle-responses")
     yield found(sleeper(dropped_connections=30), "listen-backlog-full")
