@@ -107,11 +107,17 @@ class Statement(Struct, frozen=True):
         titles = route_titles(route.with_mean() if self.subject.is_of_requests else route)
         if not self.subject.is_of_requests:
             return [[f"{title}. {each}" for each in self._of_work(panes) for title in titles]]
-        total = self.subject.outline.total
-        return [
-            titled(titles, (f"{percent(n / total)} {text}" for n, text in self._amounts(c, panes)))
-            for c in self.doing
-        ]
+        return [titled(titles, self._shares_of_request(each, panes)) for each in self.doing]
+
+    def _shares_of_request(self, clause: Clause, panes: Panes) -> list[str]:
+        """Put a wait for a CPU first if it has most of the time. The cause is of the rest."""
+        outline = self.subject.outline
+        amounts = self._amounts(clause, panes)
+        forms = [f"{percent(weight / outline.total)} {text}" for weight, text in amounts]
+        starved = 1 - outline.working / outline.total
+        if starved <= 1 / 2 or self.wait.state is ThreadState.RUNNABLE:
+            return forms
+        return [*(f"{percent(starved)} waiting for a CPU, {form}" for form in forms), *forms]
 
     def _amounts(self, clause: Clause, panes: Panes) -> Iterator[tuple[float, str]]:
         """Yield what the part is, each time with the weight that has all the functions named."""

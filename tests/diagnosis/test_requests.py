@@ -563,3 +563,16 @@ def test_a_busy_host_does_not_displace_a_large_cause_of_a_route(
     scenario.event(RuntimeSampleBatch(tuple(during)))
 
     assert scenario.first.kind is first
+
+
+@pytest.mark.parametrize(
+    ("computes", "shares"),
+    [(0.05, ": 83% waiting for a CPU, 17% in "), (0.5, ": 67% in ")],
+)
+def test_a_wait_for_a_cpu_comes_before_a_smaller_cause(computes: float, shares: str) -> None:
+    scenario = Scenario().process(RUNNING, cpu=0.2, runnable=0.3, **SERVER)
+    serve(scenario, Doing(KernelState.RUNNING, computes), Doing(KernelState.RUNNABLE, 0.25))
+    during = samples(scenario, ON_CPU, [0.01, 0.02], app("handle", 2), app("localize", 9))
+    scenario.event(RuntimeSampleBatch(tuple(during)))
+
+    assert shares in scenario.first.headline
