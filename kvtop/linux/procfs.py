@@ -424,6 +424,18 @@ def descriptors(task: str, limit: int) -> list[str] | None:
     return None
 
 
+def hides_links(task: str) -> bool:
+    """Return whether we may not read the links of a `live_task`, such as those of its files.
+
+    Without CAP_SYS_PTRACE, root can still list the descriptors of another user.
+    """
+    try:
+        Path(f"/proc/{task}/root").readlink()
+    except OSError as error:
+        return isinstance(error, PermissionError)
+    return False
+
+
 def socket_inodes(pid: int) -> frozenset[int]:
     """Return the sockets among the first `MAX_DESCRIPTORS` of a process, if we may look."""
     task = live_task(pid)

@@ -46,9 +46,9 @@ def start_c(host: ContainerHost, options: str = "") -> int:
     return host.start("web", options, "sh", "-c", "echo ready; exec /app clear")
 
 
-def start_server(host: ContainerHost) -> int:
+def start_server(host: ContainerHost, options: str = "") -> int:
     (host.root / "shop.py").write_text(SERVER)
-    return host.start("web", "--network none", sys.executable, "/shop.py")
+    return host.start("web", f"--network none {options}", sys.executable, "/shop.py")
 
 
 def python_inside(host: ContainerHost, options: str, *arguments: str) -> str:
@@ -121,6 +121,13 @@ def test_a_missing_ptrace_capability_is_named_once(host: ContainerHost) -> None:
     options = SIDECAR.replace("--cap-add SYS_PTRACE", "")
     report = report_inside(host, options, start_c(host, "--user 1234"))
     assert re.findall(r"--cap-add (\w+)", report) == ["SYS_PTRACE"]
+    assert "--cgroupns" not in report
+
+
+def test_requests_are_measured_without_the_ptrace_capability(host: ContainerHost) -> None:
+    options = SIDECAR.replace("--cap-add SYS_PTRACE", "")
+    pid = start_server(host, "--cap-add NET_ADMIN")  # One that kvtop lacks hides its files.
+    assert "GET /report" in report_inside(host, options, pid)
 
 
 def test_a_seccomp_filter_is_named_without_the_capabilities(host: ContainerHost) -> None:

@@ -16,7 +16,14 @@ from kvtop.collectors.bpf.session import TracingSession
 from kvtop.collectors.bpf.tracer import Tracer
 from kvtop.collectors.privacy import Privacy
 from kvtop.collectors.requests.intervals import IntervalResult
-from kvtop.linux.procfs import descriptors, live_task, proc_link, process_exists, socket_inode
+from kvtop.linux.procfs import (
+    descriptors,
+    hides_links,
+    live_task,
+    proc_link,
+    process_exists,
+    socket_inode,
+)
 from kvtop.linux.scans import Scan
 from kvtop.model.events import REQUEST_TRACER, Emit, Health, LogLine, Target
 from kvtop.util.scheduler import STARTUP_SECONDS, Job
@@ -197,5 +204,7 @@ def _may_have_socket(pid: int) -> bool:
     listed = descriptors(task, _MAX_DESCRIPTORS_CHECKED)
     if listed is None:
         return process_exists(pid)
-    own = (number for number in listed if int(number) > _LAST_STANDARD_STREAM)
+    own = [number for number in listed if int(number) > _LAST_STANDARD_STREAM]
+    if own and hides_links(task):
+        return True
     return any(socket_inode(proc_link(f"{task}/fd/{number}")) for number in own)

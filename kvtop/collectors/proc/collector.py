@@ -20,6 +20,7 @@ from collections.abc import Iterator, Sequence
 from msgspec.structs import replace
 
 from kvtop.collectors.base import StatusReporter
+from kvtop.collectors.perf.errors import permission_hint
 from kvtop.collectors.proc.growth import GrowthWatch
 from kvtop.collectors.proc.machine import MachineMonitor
 from kvtop.collectors.proc.overhead import OverheadMeter
@@ -27,6 +28,7 @@ from kvtop.collectors.proc.process import CountStarted, ProcessMonitor
 from kvtop.collectors.proc.sockets import Sockets
 from kvtop.collectors.proc.threads import ThreadMonitor
 from kvtop.collectors.quiet import SECONDS_BETWEEN_READINGS
+from kvtop.linux.permissions import read_permissions
 from kvtop.linux.procfs import MachineWrites, ProcStat, read_stat
 from kvtop.linux.sock_diag import MAX_SOCKETS
 from kvtop.model.events import FROZEN, Emit, Health, ProcessActivity, ProcessUsage, Role, Target
@@ -145,9 +147,12 @@ class ActivityCollector(StatusReporter):
             about = max(100, round(skipped, -2))  # A status is emitted whenever it changes.
             reasons.append(f"Too many threads: the waits of about {about:,} are left out.")
         if any(process.has_hidden_limits for process in self._processes.values()):
+            fix = "start it with --cgroupns host -v /sys/fs/cgroup:/sys/fs/cgroup:ro"
+            if read_permissions().container_lacks_ptrace:  # So its own mounts are out of reach.
+                fix = permission_hint()
             reasons.append(
                 "The program's CPU quota and memory limit cannot be seen from this container: "
-                "start it with --cgroupns host -v /sys/fs/cgroup:/sys/fs/cgroup:ro."
+                f"{fix}."
             )
         self._report(emit, Health.DEGRADED if reasons else Health.OK, " ".join(reasons))
 
