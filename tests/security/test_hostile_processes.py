@@ -11,12 +11,12 @@ from pathlib import Path
 import psutil
 import pytest
 
+from kvtop.cli.headless.loop import START_TIMEOUT_SECONDS
 from kvtop.collectors.perf import substitute_files
 from kvtop.collectors.perf.pipe import MmapRecord, Record, as_record
 from kvtop.collectors.perf.synthetic_records import file_id, make_mmap2
 from kvtop.linux import gateway, procfs
 from kvtop.linux.subprocesses import MAX_HEAP_BYTES, output_of
-from kvtop.report.once.missing_samples import START_TIMEOUT_SECONDS
 from tests.collectors.helpers import KVTOP, needs_perf, until
 from tests.collectors.perf.records import ATTR
 from tests.security.attacker import ATTACKER, Sandbox

@@ -25,13 +25,14 @@ from kvtop.linux.scheduling import idle_cpu_seconds
 from kvtop.model.events import Health
 from kvtop.model.profile.scope import WHOLE_RUN
 from kvtop.model.state.run_state import RunState
-from kvtop.report.once.missing_samples import START_TIMEOUT_SECONDS, report_missing_samples
+from kvtop.report.once.missing_samples import report_missing_samples
 from kvtop.session.base import Session
 from kvtop.util.async_tasks import cancel, set_within
 
 if TYPE_CHECKING:
     from kvtop.diagnosis.model import Diagnosis
 
+START_TIMEOUT_SECONDS = 60.0
 _FLUSH_SECONDS_AFTER_SIGNAL = 1.0
 _POLL_SECONDS = 0.1
 _MIN_TEXT_INTERVAL_SECONDS = 1.0

@@ -19,7 +19,6 @@ from kvtop.model.state.run_state import RunState
 from kvtop.session.base import Session
 from kvtop.util.formatting import duration_text
 
-START_TIMEOUT_SECONDS = 60.0
 _MIN_SECONDS_TO_BE_IDLE = 2.0
 """A program that exits sooner without samples was too short, rather than idle."""
 _MIN_SECONDS_TO_BE_SAMPLED = 0.5
@@ -143,7 +142,7 @@ def _failure_reason(state: RunState) -> str:
         return _reason_while_sampling(state, state.pipeline)
     if not state.targets:
         return "all targets exited before perf started sampling."
-    return f"perf did not start sampling within {START_TIMEOUT_SECONDS:g} s."
+    return "perf had not started sampling yet."
 
 
 def _reason_while_sampling(state: RunState, stats: PipelineStats) -> str:
