@@ -478,7 +478,7 @@ class Diagnoser:
             return ""
         if seconds >= SECONDS_FOR_PROBLEMS:
             return ""
-        return f"Measured for only {duration_text(seconds)} ({self._sample_count()})."
+        return f"Measured for only {duration_text(seconds)}."
 
     def _sample_count(self) -> str:
         return plural(len(self._state.perf) or len(self._state.runtimes), "sample")

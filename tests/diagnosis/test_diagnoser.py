@@ -124,7 +124,7 @@ def test_a_silent_python_sampler_is_not_awaited_forever(seconds: int, expected: 
 
 def test_a_program_that_ended_early_is_diagnosed_with_a_caveat() -> None:
     [finding] = young(3).event(TargetsChanged(3.0, ())).diagnose().findings
-    assert finding.detail == "Measured for only 3 s (300 samples)."
+    assert finding.detail == "Measured for only 3 s."
 
 
 def test_the_caveat_of_an_interrupted_command_gives_its_whole_run_time() -> None:
