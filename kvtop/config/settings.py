@@ -95,10 +95,10 @@ class Config:
         Group.TARGET, "profile the processes of a cgroup", "PATH", values.non_empty,
     )] = ""
     container: Annotated[str, Option(
-        Group.TARGET, "profile the processes of a container, by ID or name", "ID", values.non_empty,
+        Group.TARGET, "profile the processes of a container, by ID or name", "ID", values.names,
     )] = ""
     unit: Annotated[str, Option(
-        Group.TARGET, "profile the processes of a systemd unit", "NAME", values.non_empty,
+        Group.TARGET, "profile the processes of a systemd unit", "NAME", values.names,
     )] = ""
     all: Annotated[bool, Option(
         Group.TARGET, "show the whole machine by service, and attach from there", short="-a",

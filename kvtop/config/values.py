@@ -110,6 +110,12 @@ def non_empty(text: str) -> str:
     return text
 
 
+def names(text: str) -> str:
+    """Accept one name, or several with commas between them."""
+    non_empty(text.replace(",", ""))
+    return text
+
+
 def regex(text: str) -> str:
     """Check that the string is a regular expression, and return it uncompiled."""
     try:

@@ -77,7 +77,7 @@ def test_without_a_terminal_it_suggests_batch_mode() -> None:
         (["--colour"], "unrecognized arguments: --colour"),
         (["--onec"], "did you mean --once?"),
         (["watch", "--lsit"], "did you mean --list?"),
-        (["frobnicate"], "no running program is called frobnicate"),
+        (["frobnicate"], "no running program, container or unit is called frobnicate"),
         (["report", "x.kvtop", "-o", "x.pdf"], "must end in .html, .md, .svg"),
         (["diff", "a.kvtop", "b.kvtop", "-o", "x.sgv"], "must end in .json, .md, .svg, .txt"),
         (["flame", "x.kvtop", "-o", "x.sgv"], ".trace.json, or add --to"),

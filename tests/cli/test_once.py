@@ -118,9 +118,10 @@ async def test_a_recording_that_fails_is_exit_code_1(capsys: pytest.CaptureFixtu
     [
         (["--record", "taken.kvtop"], "exists and is not a recording: choose another name."),
         (["--duration", "x"], "must be a number"),
+        (["--container", ","], "must not be empty"),
         (["--"], "expected a command after --"),
         (["--nonsense"], "unrecognized arguments"),
-        (["word"], "no running program is called word"),
+        (["word"], "no running program, container or unit is called word"),
     ],
 )
 def test_bad_usage_exits_with_2(

@@ -108,7 +108,9 @@ def _select_by_name(
         return group
     if not matches:
         choices = [s for s in services if word.lower() in f"{s.name} {s.container}".lower()]
-        problem = f"no running program is called {shown}{other_processes_hint()}"
+        problem = f"no running program, container or unit is called {shown}"
+        if hint := other_processes_hint():  # Only the host knows the other names.
+            problem = f"no running program is called {shown}{hint}"
         raise UnclearService(word, problem, choices)
     several = f"running programs are called {shown}"
     if group.container and members and matches.keys().isdisjoint(members):
