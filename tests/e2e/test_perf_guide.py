@@ -141,9 +141,9 @@ def gate_a_regression(shell: Shell) -> None:
     shell.run("kvtop diff clean.kvtop planted.kvtop --fail-on 'cpu/op>5%'", expected_exit_code=1)
 
     shell.run("kvtop report planted.kvtop -o analysis.md")
-    assert "Speed up audit_checksum" in shell.read("analysis.md").replace("\\", "")
-    last_section = shell.read("analysis.md").rpartition("\n## ")[2]
+    last_section = shell.read("analysis.md").replace("\\", "").rpartition("\n## ")[2]
     assert last_section.startswith("Recommendations")
+    assert re.search(r"^1\. \*\*Make commands cheaper.*audit_checksum", last_section, re.MULTILINE)
 
 
 @pytest.mark.gate
