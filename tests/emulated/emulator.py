@@ -71,7 +71,7 @@ def run_emulated(machine: Machine, directory: Path, script: str) -> str:
     out = directory / "out"
     out.mkdir()
     disk = directory.with_suffix(".ext4")
-    _run_tool("mke2fs", "-q", "-t", "ext4", "-L", "work", "-d", directory, disk, "256M")
+    _run_tool("mke2fs", "-q", "-t", "ext4", "-d", directory, disk, "256M")
     _boot(machine, disk)
     out.rmdir()
     _run_tool("debugfs", "-R", f'rdump out "{directory}"', disk)
@@ -92,8 +92,8 @@ def _boot(machine: Machine, disk: Path) -> None:
         *("-kernel", kernel, "-append", f"{_KERNEL_OPTIONS} console={console}"),
         *("-drive", f"id=root,if=none,format=raw,snapshot=on,file={image / 'root.ext4'}"),
         *("-drive", f"id=work,if=none,format=raw,file={disk}"),
-        *("-device", "nvme,serial=kvtop"),
-        *("-device", "nvme-ns,drive=root", "-device", "nvme-ns,drive=work"),
+        # Linux 6.12 would number two NVMe disks in either order, and so could boot the wrong one.
+        *("-device", "nvme,serial=kvtop,drive=root", "-device", "virtio-blk-pci,drive=work"),
     )
 
 

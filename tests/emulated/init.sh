@@ -11,7 +11,8 @@ mount -t sysfs sysfs /sys
 mount -t cgroup2 cgroup2 /sys/fs/cgroup
 mount -t tracefs tracefs /sys/kernel/tracing
 mount -t tmpfs tmpfs /tmp
-mount -t ext4 "$(findfs LABEL=work)" /work
+modprobe -a virtio_pci virtio_blk
+mount -t ext4 /dev/vda /work
 hostname emulated
 ip link set lo up
 cd /work && PYTHONPATH=/work sh -e script >out/output 2>out/errors && touch out/succeeded
