@@ -104,4 +104,4 @@ def test_puma(tmp_path: Path) -> None:
         text = first_finding(puma, port)
 
     assert "GET /orders/{id}" in text
-    assert "sleeping in Shop#wait_for_stock (config.ru:3)" in text
+    assert "% sleeping in Shop#call → Shop#wait_for_stock (config.ru:3)" in text
