@@ -156,11 +156,17 @@ struct exchange {
 	u32 response_seq;
 };
 
+// When data reached an empty socket, and for TCP its sequence number. A time of 0 stands for none.
+struct arrival {
+	u64 time;
+	u32 seq;
+};
+
 struct connection {
 	u64 inode;
-	// When the oldest unread data arrived, and for TCP its sequence number.
-	u64 arrived;
-	u32 arrived_seq;
+	// A read empties the socket before its hook runs. So the next segment, even a FIN, may have
+	// arrived by then, and the data that was read has the previous arrival.
+	struct arrival arrival, previous_arrival;
 	u64 last_transfer;
 	// These are kept for the first call.
 	u64 connecting, connected;
@@ -908,7 +914,7 @@ static __always_inline bool take_turn(struct exchange *exchange, struct transfer
 		if (exchange)
 			continue_response(exchange, transfer);
 		else  // The client of this untraced response may have held up an unread request.
-			connection->arrived = 0;
+			connection->arrival.time = 0;
 		return 0;
 	}
 	if (exchange && !exchange->responded && !expects_no_response(exchange)) {

@@ -27,19 +27,34 @@ static __always_inline void on_refused_write(struct sock *sk, struct settings *c
 		block_on_client(sk, thread, bpf_ktime_get_ns());
 }
 
+static __always_inline void note_arrival(struct connection *connection, u32 seq)
+{
+	if (seq != connection->arrival.seq)
+		connection->previous_arrival = connection->arrival;
+	connection->arrival = (struct arrival){bpf_ktime_get_ns(), seq};
+}
+
+static __always_inline bool is_arrival_of(struct arrival *arrival, u32 seq)
+{
+	// A read that reaches a FIN advances the sequence number by one more than its bytes.
+	return seq - arrival->seq <= 1;
+}
+
 static __always_inline u64 take_arrival(struct transfer *transfer, struct connection *connection,
 					struct settings *config)
 {
-	u64 arrived = connection->arrived;
+	u32 seq = transfer->family == AF_UNIX ? 0 : message_id(transfer);
+	struct arrival *arrival = &connection->arrival;
 
-	connection->arrived = 0;
+	if (!is_arrival_of(arrival, seq) && is_arrival_of(&connection->previous_arrival, seq))
+		arrival = &connection->previous_arrival;
+	u64 arrived = arrival->time;
+
+	arrival->time = 0;
 	if (arrived < config->exchanges_since && connection->last_transfer < config->exchanges_since &&
 	    transfer->is_server && transfer->family != AF_UNIX)
 		return latest_arrival(transfer->sk, transfer->now, config);
-	if (arrived < config->exchanges_since || arrived > transfer->now)
-		return transfer->now;
-	// A read that reaches a FIN advances the sequence number by one more than its bytes.
-	if (transfer->family != AF_UNIX && (u32)message_id(transfer) - connection->arrived_seq > 1)
+	if (arrived < config->exchanges_since || arrived > transfer->now || !is_arrival_of(arrival, seq))
 		return transfer->now;
 	return arrived;
 }
@@ -185,14 +200,13 @@ int data_ready(struct bpf_raw_tracepoint_args *context)
 	struct connection *connection = get_connection(sk, is_accepted(sk, family));
 	if (!connection)
 		return 0;
+	u32 seq = 0;
 	if (family != AF_UNIX) {
-		u32 seq = BPF_CORE_READ((struct tcp_sock *)sk, copied_seq);
-
-		if (connection->arrived > config->exchanges_since && connection->arrived_seq == seq)
+		seq = BPF_CORE_READ((struct tcp_sock *)sk, copied_seq);
+		if (connection->arrival.time > config->exchanges_since && connection->arrival.seq == seq)
 			return 0;  // TCP has appended the data to an unread buffer.
-		connection->arrived_seq = seq;
 	}
-	connection->arrived = bpf_ktime_get_ns();
+	note_arrival(connection, seq);
 	return 0;
 }
 
@@ -235,10 +249,8 @@ int tcp_segment(struct bpf_raw_tracepoint_args *context)
 		return 0;  // Older data is still unread.
 	// The segment may be a bare ACK. Then the next one overwrites the time.
 	struct connection *connection = get_connection(sk, is_accepted(sk, AF_INET));
-	if (connection) {
-		connection->arrived = bpf_ktime_get_ns();
-		connection->arrived_seq = seq;
-	}
+	if (connection)
+		note_arrival(connection, seq);
 	return 0;
 }
 

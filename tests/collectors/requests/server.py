@@ -50,7 +50,8 @@ def serve(connection: socket.socket) -> None:
             continue
         if request.startswith(b"GET ") and not request.endswith(b"\r\n\r\n"):
             print("waiting", flush=True)
-            if not connection.recv(4096):
+            flags = socket.MSG_WAITALL if request.startswith(b"GET /until-closed ") else 0
+            if not connection.recv(4096, flags):
                 return
         if request.startswith(b"GET /sleep "):
             time.sleep(SLEEP_SECONDS)

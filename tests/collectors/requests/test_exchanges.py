@@ -115,6 +115,34 @@ def test_a_clients_pause_within_its_request_is_not_latency(use_socket_hooks: boo
     assert request.began > before_last_part
 
 
+@with_both_hooks
+def test_a_segment_that_arrives_during_a_read_does_not_hide_a_clients_pause(
+    use_socket_hooks: bool,
+) -> None:
+    with serving() as server, tracing(server, use_socket_hooks) as tracer:
+        with server.connect() as client:
+            client.sendall(b"GET /until-closed HTTP/1.0\r\n")
+            read_line(server.process)
+            before_last_part = time.monotonic()
+            client.sendall(b"\r\n")
+            wait_until_all_is_copied(server)
+            finish(client)
+
+        [request] = tracer.read().exchanges
+
+    assert request.began > before_last_part
+
+
+def wait_until_all_is_copied(server: Server) -> None:
+    def has_unread_data() -> bool:
+        rows = map(str.split, Path("/proc/net/tcp").read_text().splitlines())
+        port = f":{server.address[1]:04X}"
+        return any(int(row[4].split(":")[1], 16) for row in rows if row[1].endswith(port))
+
+    while has_unread_data():
+        time.sleep(0.01)
+
+
 def wait_until_write_blocks(server: Server, client: socket.socket) -> None:
     client.recv(1, socket.MSG_PEEK)
     while Path(f"/proc/{server.pid}/syscall").read_text().split()[0] != SENDTO:
