@@ -125,7 +125,7 @@ struct task_struct {
 	struct thread_info thread_info;
 	int pid, tgid, exit_code, on_cpu;
 	unsigned int __state, flags;
-	unsigned int in_iowait : 1;
+	unsigned int in_iowait : 1, frozen : 1;
 	void *stack;
 	char comm[16];
 	struct sched_entity se;
@@ -150,6 +150,7 @@ enum { SOCK_STREAM = 1, MSG_PEEK = 2, S_IFMT = 0170000, S_IFSOCK = 0140000 };
 enum { EAGAIN = 11, POLLOUT = 4, SOCK_NOSPACE_BIT = 1 << 2 };
 enum { TCP_ESTABLISHED = 1, TCP_SYN_SENT = 2, TCP_FIN_WAIT1 = 4, TCP_CLOSE = 7, TCP_LAST_ACK = 9 };
 enum { TASK_INTERRUPTIBLE = 1, TASK_UNINTERRUPTIBLE = 2, TASK_STOPPED_OR_TRACED = 4 | 8 };
+enum { TASK_FROZEN = 0x8000 };
 enum { SOCK_DGRAM = 2, SOCK_BINDADDR_LOCK = 4, SOCK_BINDPORT_LOCK = 8 };
 enum { TASK_DEAD = 0x80, PF_EXITING = 4, PF_KTHREAD = 0x200000, SIGNAL_GROUP_EXIT = 4 };
 enum { S_IFIFO = 0010000, S_IFDIR = 0040000, S_IFREG = 0100000 };

@@ -194,11 +194,18 @@ static __always_inline u64 requested_sleep_ns(struct pt_regs *registers)
 	return ns - ns % DEADLINE_PRECISION_NS;
 }
 
+// As after "docker pause". The freezer of cgroup v1 has its state since Linux 6.1; v2's has a flag.
+static __always_inline bool is_frozen(struct task_struct *task)
+{
+	return task->__state & TASK_FROZEN ||
+	       (bpf_core_field_exists(task->frozen) && BPF_CORE_READ_BITFIELD_PROBED(task, frozen));
+}
+
 static __always_inline enum sleep sleep_of(struct task_struct *task)
 {
 	u32 state = task->__state;
 
-	if (state & TASK_STOPPED_OR_TRACED)
+	if (state & TASK_STOPPED_OR_TRACED || is_frozen(task))
 		return SLEEP_STOPPED;
 	if (state & TASK_INTERRUPTIBLE)
 		return SLEEP_INTERRUPTIBLE;

@@ -59,7 +59,7 @@ STEP_NAMES: dict[StepState, str] = {
     ThreadState.INPUT: "blocked reading",
     ThreadState.OUTPUT: "blocked writing",
     ThreadState.CHILD: "waiting for a child process",
-    ThreadState.STOPPED: "stopped by a signal",
+    ThreadState.STOPPED: "stopped or paused",
     ThreadState.IDLE: "waiting for a timer or event",
     ThreadState.UPSTREAM: "waiting for a response",
     ThreadState.CONNECTION: "queued for a connection",

@@ -112,6 +112,33 @@ async def test_a_killed_child_has_its_signal() -> None:
     assert child.wait_status == signal.SIGKILL
 
 
+@pytest.mark.parametrize(
+    ("mounts", "file", "frozen", "thawed"),
+    [
+        pytest.param(["freezer"], "freezer.state", "FROZEN", "THAWED", id="version 1"),
+        pytest.param(["unified", "."], "cgroup.freeze", "1", "0", id="version 2"),
+    ],
+)
+async def test_a_thread_in_a_frozen_cgroup_is_stopped(
+    mounts: list[str], file: str, frozen: str, thawed: str
+) -> None:
+    tops = (Path("/sys/fs/cgroup", mount) for mount in mounts)
+    top = next((each for each in tops if os.access(each / "cgroup.procs", os.W_OK)), None)
+    if top is None:
+        pytest.skip("cannot create such a cgroup here")
+    group = top / f"kvtop-frozen-{os.getpid()}"
+    procs, state = group / "cgroup.procs", group / file
+    thaw = f"until grep -q $$ {procs}; do sleep .05; done; sleep .25; echo {thawed} >{state}"
+    group.mkdir()
+    try:
+        state.write_text(frozen)
+        (shell, *_), _ = await trace("sh", "-c", f"({thaw}) & echo $$ >{procs}; wait")
+    finally:
+        group.rmdir()
+
+    assert intervals(shell, KernelState.STOPPED)
+
+
 @pytest.mark.parametrize("work", ["sum(range(1000))", "time.sleep(1e-5)"])
 async def test_running_time_is_the_kernels_count(work: str) -> None:
     code = f"import time\nwhile time.process_time() < 0.3: {work}"
