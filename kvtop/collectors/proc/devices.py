@@ -100,7 +100,10 @@ def _read_disks() -> dict[str, _Disk]:
 
 
 def _read_interfaces() -> dict[str, _Interface]:
-    """Return the real interfaces; in a container, which has none, all but the loopback."""
+    """Return the real interfaces; in a container, which has none, the virtual ones.
+
+    The loopback is left out, and so are a bridge's ports, which would count its bytes again.
+    """
     try:
         counters = psutil.net_io_counters(pernic=True, nowrap=False)
     except OSError:
@@ -111,7 +114,13 @@ def _read_interfaces() -> dict[str, _Interface]:
         if name != "lo"
     }
     real = {name: each for name, each in interfaces.items() if _is_hardware("class/net", name)}
-    return real or interfaces
+    return real or {name: each for name, each in interfaces.items() if not _is_bridge_port(name)}
+
+
+def _is_bridge_port(interface: str) -> bool:
+    with suppress(OSError):
+        return Path("/sys/class/net", interface, "brport").exists()
+    return False
 
 
 @lru_cache(maxsize=4096)

@@ -79,3 +79,12 @@ def test_only_real_interfaces_count(root: Path) -> None:
     activity = measure(root, "net/dev", net_dev(1, 1), net_dev(201, 601))
 
     assert (activity.receive_rate, activity.send_rate) == (100, 300)
+
+
+def test_without_real_interfaces_the_port_of_a_bridge_does_not_count(root: Path) -> None:
+    (root / "sys/class/net/eth0/device").rmdir()
+    (root / "sys/class/net/veth0/brport").mkdir(parents=True)
+
+    activity = measure(root, "net/dev", net_dev(1, 1), net_dev(201, 601))
+
+    assert (activity.receive_rate, activity.send_rate) == (100, 300)
