@@ -52,6 +52,7 @@ from kvtop.model.events import (
     ThreadRename,
     ThreadStart,
 )
+from kvtop.model.state.run_state import default_label
 from kvtop.util.process import signal_name
 from kvtop.util.sanitize import safe_text
 from kvtop.util.scheduler import Job, seconds_until_tick
@@ -88,7 +89,7 @@ class _Child(Struct):
 
     @property
     def label(self) -> str:
-        return f"{self.name}({self.pid})"
+        return default_label(self.name, self.pid)
 
 
 class TargetWatch:
