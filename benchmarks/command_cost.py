@@ -1,6 +1,6 @@
 """Measures how much longer a command takes under ``kvtop --once``, perf and py-spy.
 
-    python -m benchmarks.command_cost [--rounds 5] [--python PYTHON] [--older KVTOP]
+    python -m benchmarks.command_cost [--rounds 5] [--units 4] [--python PYTHON] [--older KVTOP]
 
 The commands are a C++ build on all cores, and the corpus's pandas script if PYTHON has pandas.
 Each reports its own clock and CPU time. All other CPU time is the profiler's.
@@ -30,7 +30,6 @@ runpy.run_path({str(_SCRIPT)!r})
 pathlib.Path("times").write_text(f"{{time.monotonic() - began}} {{time.process_time()}}")
 """
 _TIMED_BUILD = 'TIMEFORMAT="%R %U %S"; { time make -sBj"$(nproc)"; } 2>times'
-_UNITS_PER_CORE = 4
 _UNIT = """
 #include <algorithm>
 #include <iostream>
@@ -90,6 +89,7 @@ def _compare(
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--units", type=int, default=4, help="the build's files for each core")
     parser.add_argument("--python", help="an interpreter that has pandas 2.2")
     parser.add_argument("--older", metavar="KVTOP", help="another version to compare with")
     options = parser.parse_args()
@@ -104,7 +104,7 @@ def main() -> None:
             with_py_spy = profilers | {"py-spy": [*_PY_SPY, "--"]}
             show("pandas", _compare(script, with_py_spy, directory, options.rounds), as_json=False)
         (directory / "Makefile").write_text(_MAKEFILE)
-        for number in range(_UNITS_PER_CORE * len(os.sched_getaffinity(0))):
+        for number in range(options.units * len(os.sched_getaffinity(0))):
             (directory / f"unit{number}.cpp").write_text(_UNIT)
         build = ["bash", "-c", _TIMED_BUILD]
         show("A build", _compare(build, profilers, directory, options.rounds), as_json=False)
