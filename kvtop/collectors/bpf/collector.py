@@ -148,7 +148,8 @@ class BpfCollector(StatusReporter):
             emit(observations)
         self._warn_of_skipped_events(session, emit)
         await self._pause(session)
-        await self._take_requests(session, emit)
+        if session.measures_requests:
+            await self._take_requests(session, emit)
         await self._pause(session)
 
     async def _take_requests(self, session: TracingSession, emit: Emit) -> None:
@@ -156,6 +157,8 @@ class BpfCollector(StatusReporter):
             self._deliver(requests, emit)
 
     async def _pause(self, session: TracingSession) -> None:
+        if not session.is_paused:
+            return
         while seconds := await self._call(session.continue_pause):  # noqa: ASYNC110 (it polls)
             await asyncio.sleep(seconds)
 

@@ -71,6 +71,11 @@ class TracingSession:
     def _is_first(self) -> bool:
         return not self._previous_end
 
+    @property
+    def is_paused(self) -> bool:
+        """Whether the hooks are detached. Otherwise `continue_pause` has nothing to do."""
+        return self._tracer is not None and self._tracer.is_paused
+
     def open(self, tracer: Tracer, launcher: int) -> None:
         """Take over a tracer. ``launcher`` is a PID for `Tracer.watch_launcher`, or 0."""
         self._tracer = tracer
