@@ -102,6 +102,20 @@ def test_a_sample_out_of_turn_is_not_counted_again(
     assert second.time - second.seconds == pytest.approx(first.time)
 
 
+def test_a_wait_that_is_read_late_in_a_round_has_the_time_of_its_reading(
+    sampled: tuple[PolledProcess, list[Sample]],
+) -> None:
+    process, samples = sampled
+    (idle,) = set(process.tids) - {process.pid}
+    process.sampled_at -= 60.0
+    before_reading = time.monotonic()
+
+    process.sample(Round(before_reading - 1.0, 1.0, None, is_full=True))
+
+    [sample] = (sample for sample in samples if sample.tid == idle)
+    assert sample.time >= before_reading
+
+
 def test_the_long_wait_of_a_quiet_thread_has_few_samples(
     sampled: tuple[PolledProcess, list[Sample]],
 ) -> None:

@@ -105,6 +105,8 @@ class SampledThread:
         self.is_wait_reported = False
         """Whether the wait that it is in has had a sample."""
         self.last_blocked_at = 0.0
+        self.read_at = -inf
+        """When its stack was read. At the start of that round, it may have been in another wait."""
         self.last_ran_at = self.owner_due_at = 0.0
         self.sampled_out_of_turn_at = -inf
         """Its next sample stands for no time before this."""
@@ -271,7 +273,7 @@ class SampledProcess(ABC, Generic[_Thread]):
                         self._look_at(thread, counters, this_round)
                 if thread.blocked_in is not None:
                     thread.unreported_seconds += this_round.seconds
-                    thread.last_blocked_at = this_round.time
+                    thread.last_blocked_at = max(this_round.time, thread.read_at)
                     limit = MAX_SECONDS_PER_IDLE_SAMPLE
                     if thread.is_wait_reported and thread.tid in this_round.quiet.tids:
                         limit = this_round.quiet.seconds_per_sample
