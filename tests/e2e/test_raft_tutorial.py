@@ -53,6 +53,13 @@ class Demo:
         findings = self._run.session.diagnosis(self._run.scope).shown
         return findings[0].outline if findings else ()
 
+    async def headline(self, text: str) -> str:
+        def find() -> str | None:
+            findings = self._run.session.diagnosis(self._run.scope).shown
+            return next((each.headline for each in findings[:1] if text in each.headline), None)
+
+        return await self.until(find)
+
     async def row(self, text: str) -> OutlineRow:
         return await self.until(lambda: next((row for row in self.rows if text in row.text), None))
 
@@ -111,7 +118,7 @@ async def test_only_a_second_slow_disk_slows_each_put() -> None:
 async def test_a_hotspot_in_the_leader_delays_all_puts() -> None:
     async with demo() as run:
         await run.press("h")
-        await run.row("audit_checksum")
+        await run.headline("audit_checksum")
         before, after = await run.change_of("mean Put")
     assert after > 2 * before
 
