@@ -246,7 +246,7 @@ class CoroutineReader:
         """Yield the addresses of the heap blocks that start in RAM."""
         mappings = (
             range(start, end)
-            for start, end, *_, file in read_mappings(self._pid)
+            for start, end, _, _, _, file, _ in read_mappings(self._pid)
             if file in ("", "[heap]") or file.startswith("[anon:")
             if end - start < _MAX_MAPPING_BYTES
         )
