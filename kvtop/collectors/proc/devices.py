@@ -118,15 +118,17 @@ def _read_interfaces() -> dict[str, _Interface]:
 
 
 def _is_bridge_port(interface: str) -> bool:
-    with suppress(OSError):
-        return Path("/sys/class/net", interface, "brport").exists()
-    return False
+    return _exists_in_sysfs("class/net", interface, "brport")  # It can join or leave a bridge.
 
 
 @lru_cache(maxsize=4096)
 def _is_hardware(directory: str, name: str) -> bool:
+    return _exists_in_sysfs(directory, name, "device")
+
+
+def _exists_in_sysfs(*parts: str) -> bool:
     with suppress(OSError):
-        return Path("/sys", directory, name, "device").exists()
+        return Path("/sys", *parts).exists()
     return False
 
 

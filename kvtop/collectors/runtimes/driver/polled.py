@@ -155,7 +155,8 @@ class PolledProcess(SampledProcess[_Thread]):
     def _read(
         self, thread: _Thread, counters: bytes, this_round: Round
     ) -> tuple[SchedulerState, Stack]:
-        tid, thread.read_at = thread.probe.inner_tid, monotonic()
+        thread.read_at = monotonic()
+        tid = thread.probe.inner_tid
         has_frames = thread.tid == self.pid or not self.runtime.is_single_threaded
         thread.frames = self._call(self.reader.capture, tid) if has_frames else ()
         state = thread.probe.state_since(counters, this_round.wakeup)
