@@ -18,20 +18,20 @@ from collections.abc import Callable
 from msgspec import Struct
 
 from kvtop.collectors.perf import pipe
-from kvtop.collectors.perf.held_files import HeldFiles
-from kvtop.collectors.perf.pipe import PIPE_HEADER, EventAttr, PipeReader, Record
+from kvtop.collectors.perf.held_files import MAX_FILES, HeldFiles
+from kvtop.collectors.perf.pipe import PIPE_HEADER, EventAttr, MmapRecord, PipeReader, Record
 from kvtop.collectors.perf.substitute_files import DELETED, SubstituteFiles
 from kvtop.collectors.perf.synthetic_records import current_mappings
 from kvtop.collectors.symbols.objects import remember_mapping
 from kvtop.linux import gateway
-from kvtop.linux.procfs import shares_mount_namespace
 
 MAX_BYTES = 64 << 20
+_MAX_WAITING_BYTES = 48 << 20
+"""The rest is for what arrives while these are unwound."""
 MAX_SECONDS = 30.0
 """A build on two cores reaches both limits together. They also bound the delay of the report."""
+_MAX_UNSAMPLED_PROCESSES = 1024
 _BYTES_PER_RECORD = 150  # besides its data
-_BYTES_PER_TURN = 256 << 10
-"""perf script takes about 10 ms for them. In between, perf record's pipe is read."""
 
 
 class _Entry(Struct, frozen=True):
@@ -56,12 +56,15 @@ class Backlog:
         self.is_empty.set()
         self.is_emptying = False
         self._is_closed = True
-        self._has_free_cpu: Callable[[], bool] = lambda: True
+        self._has_free_cpu: Callable[[], bool] | None = None
         self.files = HeldFiles(substitutes)
         self._entries: deque[_Entry] = deque()
         self._bytes = 0
         self._waiting_since = 0.0
         self._kept_pids: set[int] = set()
+        """The processes that have samples in the queue."""
+        self._unsampled_code: dict[int, deque[MmapRecord]] = {}
+        """The executable mappings of the others, which may have exited by their first sample."""
 
     @property
     def may_have_samples(self) -> bool:
@@ -72,65 +75,85 @@ class Backlog:
         """Let records wait unless ``has_free_cpu``, which is asked whenever some arrive."""
         self._is_closed, self._has_free_cpu = False, has_free_cpu
 
-    def feed(self, data: bytes, attr: EventAttr | None, now: float) -> bytes:
-        """Take whole records, and return the bytes to forward now. Call it again while emptying."""
-        if attr is None:
+    def feed(self, data: bytes, attr: EventAttr | None, now: float, room: int) -> bytes:
+        """Take whole records, and return the bytes to forward now. Call it again while emptying.
+
+        Of what has waited, it returns about ``room`` bytes, and more only if the queue is full.
+        """
+        if attr is None or self._has_free_cpu is None:
             return data
+        records = PipeReader().feed(PIPE_HEADER + data)
+        for mapped in filter(None, map(_mapped_code, records)):
+            self._note_code(mapped)
         may_wait = not self._is_closed and not self._has_free_cpu()
         if not self._entries:
-            if not may_wait or not data:
+            if not may_wait or not records:
                 return data
             self._waiting_since = now
             self.is_empty.clear()
-        bytes_before = self._bytes
-        for record in PipeReader().feed(PIPE_HEADER + data):
-            self._add(record, attr)
-        if now - self._waiting_since > MAX_SECONDS:
+        for record in records:
+            if record.type == pipe.SAMPLE:
+                self._keep_process(*attr.pid_and_time(record.data), attr)
+            self._append(_Entry(record))
+        if self._bytes > _MAX_WAITING_BYTES or now - self._waiting_since > MAX_SECONDS:
             self._is_closed = True
         self.is_emptying |= self._is_closed or not may_wait
         if not self.is_emptying:
             return b""
-        return self._take(self._bytes - bytes_before + _BYTES_PER_TURN, attr)
+        return self._take(max(room, self._bytes - MAX_BYTES), attr)
 
     def close(self) -> None:
         """Let nothing wait any longer."""
         self._is_closed = True
         self.is_emptying = bool(self._entries)
 
-    def discard(self) -> None:
-        """Drop what is left, because the stream has ended."""
+    def discard(self) -> int:
+        """Drop what is left, because the stream has ended. Return the number of those samples."""
+        samples = sum(entry.record.type == pipe.SAMPLE for entry in self._entries)
         self._entries.clear()
-        self.is_empty.set()
-        self.close()
-        self.files.close()
+        self._is_closed = True
+        self._end_wait()
+        return samples
 
-    def _add(self, record: Record, attr: EventAttr) -> None:
-        if record.type == pipe.SAMPLE:
-            pid, time_ns = attr.pid_and_time(record.data)
-            if pid not in self._kept_pids:
-                self._keep_process(pid, attr, time_ns)
-        self._append(_Entry(record))
+    def _note_code(self, mapped: MmapRecord) -> None:
+        """Hold a file only if its process has samples: most that a build starts have none."""
+        if not self._entries:
+            self.files.accept(mapped)
+        if mapped.pid in self._kept_pids:
+            self._hold(mapped)
+            return
+        if len(self._unsampled_code) >= _MAX_UNSAMPLED_PROCESSES:
+            del self._unsampled_code[next(iter(self._unsampled_code))]
+        self._unsampled_code.setdefault(mapped.pid, deque(maxlen=MAX_FILES)).append(mapped)
 
-    def _keep_process(self, pid: int, attr: EventAttr, time_ns: int) -> None:
-        """Its mappings may be inherited, or have reached perf script before the wait began."""
+    def _keep_process(self, pid: int, time_ns: int, attr: EventAttr) -> None:
+        if pid in self._kept_pids:
+            return
         self._kept_pids.add(pid)
         gateway.remember(pid)
-        if not shares_mount_namespace(pid):
-            self._is_closed = True  # Only a running process leads to a container's files.
-        if self._bytes > MAX_BYTES:
-            return
-        for mapping in current_mappings(pid, attr, time_ns - 1):
-            mapped = pipe.read_mmap2(mapping.data)
+        for mapped in self._unsampled_code.pop(pid, ()):
+            self._hold(mapped)
+        if self._bytes <= _MAX_WAITING_BYTES:
+            self._repeat_mappings(pid, time_ns - 1, attr)
+
+    def _repeat_mappings(self, pid: int, time_ns: int, attr: EventAttr) -> None:
+        """Add those that may be inherited, or have reached perf script before the wait began."""
+        for record in current_mappings(pid, attr, time_ns):
+            mapped = pipe.read_mmap2(record.data)
             # The earlier record of a deleted file has the better chance to lead to it.
-            if mapped is not None and not mapped.filename.endswith(DELETED):
-                self._append(_Entry(mapping, is_repeated=True))
+            if mapped is None or mapped.filename.endswith(DELETED):
+                continue
+            self._append(_Entry(record, is_repeated=True))
+            if _mapped_code(record) is not None:
+                self._hold(mapped)
+
+    def _hold(self, mapped: MmapRecord) -> None:
+        if not self.files.hold(mapped):
+            self._is_closed = True
 
     def _append(self, entry: _Entry) -> None:
         self._entries.append(entry)
         self._bytes += entry.size
-        mapped = _mapped_code(entry.record)
-        if self._bytes > MAX_BYTES or (mapped is not None and not self.files.hold(mapped)):
-            self._is_closed = True
 
     def _take(self, size: int, attr: EventAttr) -> bytes:
         """Remove about ``size`` bytes of the oldest records, and return them."""
@@ -157,8 +180,9 @@ class Backlog:
         self.is_emptying = False
         self.is_empty.set()
         self._kept_pids.clear()
+        self.files.close()
 
 
-def _mapped_code(record: Record) -> pipe.MmapRecord | None:
+def _mapped_code(record: Record) -> MmapRecord | None:
     is_code = record.type == pipe.MMAP2 and not record.misc & pipe.MISC_DATA
     return pipe.read_mmap2(record.data) if is_code else None

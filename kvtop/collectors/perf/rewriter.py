@@ -103,13 +103,15 @@ class Rewriter:
         """The number of the kernel's records that have arrived, of all kinds."""
         self.samples = 0
         """How many of these were samples."""
+        self.discarded = 0
+        """The forwarded samples that never reached perf script, because it had ended."""
         self._lost = {pipe.LOST: 0, pipe.LOST_SAMPLES: 0}
         """Lost records, as counted by the kernel during the run and by perf at its end."""
 
     @property
     def lost(self) -> int:
         """The number of lost records. The kernel does not say how many of them were samples."""
-        return max(self._lost.values())
+        return max(self._lost.values()) + self.discarded
 
     def feed(self, records: list[Record], now: float) -> bytes:
         """Take new records, and return the bytes to forward now."""

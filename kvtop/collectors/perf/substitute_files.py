@@ -82,7 +82,7 @@ class SubstituteFiles:
     def adopt(self, mapped: MmapRecord, descriptor: int) -> bool:
         """Make a copy of a descriptor the substitute of a file. Return False without room."""
         key = _key(mapped)
-        if key not in self._descriptors and self._has_room:
+        if self._descriptors.get(key) is None and self._has_room:
             self._remember(key, os.dup(descriptor))
         return self._descriptors.get(key) is not None
 

@@ -7,7 +7,9 @@ import shutil
 import struct
 from collections.abc import Iterator
 from pathlib import Path
+from tempfile import NamedTemporaryFile
 
+import psutil
 import pytest
 
 from kvtop.collectors.perf import pipe
@@ -24,6 +26,7 @@ from tests.collectors.helpers import compiled, processes, read_line, send_line
 from tests.collectors.perf.records import event
 
 ATTR = EventAttr(1, 0, pipe.TID | pipe.TIME, sample_id_all=True, exclude_kernel=False)
+ROOM = 1 << 20
 EXITED_PID = 2**22 + 1
 
 
@@ -36,7 +39,10 @@ class BusyMachine:
         self.backlog.open(lambda: self.has_free_cpu)
 
     def feed(self, data: bytes, now: float = 0.0) -> bytes:
-        return self.backlog.feed(data, ATTR, now)
+        output = self.backlog.feed(data, ATTR, now, ROOM)
+        while self.backlog.is_emptying:
+            output += self.backlog.feed(b"", ATTR, now, ROOM)
+        return output
 
     def paths_once_free(self) -> set[str]:
         """Return the paths that perf script gets to open."""
@@ -47,7 +53,8 @@ class BusyMachine:
 
 
 @pytest.fixture
-def machine() -> Iterator[BusyMachine]:
+def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[BusyMachine]:
+    monkeypatch.chdir(tmp_path)  # It may be on a mount of its own.
     substitutes = SubstituteFiles()
     machine = BusyMachine(substitutes)
     yield machine
@@ -68,6 +75,14 @@ def mapping_of(program: Path) -> bytes:
     pid, name = os.getpid(), os.fsencode(program)
     mapped = MmapRecord(pid, pid, 0x10000, 0x1000, 0, name, file_id(program.stat()))
     return make_mmap2(mapped, ATTR, 1)
+
+
+def run_of(program: Path) -> bytes:
+    return mapping_of(program) + sample(pid=os.getpid())
+
+
+def is_open(file: Path) -> bool:
+    return any(each.path == str(file) for each in psutil.Process().open_files())
 
 
 def rebuild(program: Path) -> None:
@@ -106,23 +121,21 @@ def test_no_sample_waits_beyond_the_time_limit(machine: BusyMachine) -> None:
 def test_no_more_waits_than_the_size_limit_and_nothing_is_lost(machine: BusyMachine) -> None:
     batch, waiting = 16 * sample(size=60_000), 0
     for _ in range(2 * MAX_BYTES // len(batch)):
-        waiting += len(batch) - len(machine.feed(batch))
+        waiting += len(batch) - len(machine.backlog.feed(batch, ATTR, 0.0, room=0))
         assert waiting <= MAX_BYTES
-    while machine.backlog.is_emptying:
-        waiting -= len(machine.feed(b""))
 
-    assert waiting == 0
+    assert len(machine.feed(b"")) == waiting
 
 
 def test_a_file_that_has_not_changed_keeps_its_path(machine: BusyMachine, program: Path) -> None:
-    machine.feed(mapping_of(program))
+    machine.feed(run_of(program))
 
     assert machine.paths_once_free() == {str(program)}
 
 
 def test_perf_gets_the_old_content_of_a_rebuilt_file(machine: BusyMachine, program: Path) -> None:
     content = program.read_bytes()
-    machine.feed(mapping_of(program))
+    machine.feed(run_of(program))
     rebuild(program)
 
     (path,) = machine.paths_once_free()
@@ -131,7 +144,7 @@ def test_perf_gets_the_old_content_of_a_rebuilt_file(machine: BusyMachine, progr
 
 
 def test_perf_gets_nothing_for_an_overwritten_file(machine: BusyMachine, program: Path) -> None:
-    machine.feed(mapping_of(program))
+    machine.feed(run_of(program))
     shutil.copyfile(shutil.which("sleep") or "", program)
 
     (path,) = machine.paths_once_free()
@@ -169,9 +182,47 @@ def test_a_program_without_unwind_tables_ends_the_wait(
     machine: BusyMachine, tmp_path: Path
 ) -> None:
     program = compiled(tmp_path, "spin_in_name.c", "-DNAME=work", "-Wl,--no-eh-frame-hdr")
-    machine.feed(sample())
+    machine.feed(run_of(program))
 
-    assert machine.feed(mapping_of(program)) == sample() + mapping_of(program)
+    assert not machine.backlog.may_have_samples
+
+
+def test_a_file_that_was_only_touched_keeps_its_path(machine: BusyMachine, program: Path) -> None:
+    machine.feed(run_of(program))
+    os.utime(program, (0, 0))
+
+    assert machine.paths_once_free() == {str(program)}
+
+
+def test_the_files_of_a_process_without_samples_are_not_held(
+    machine: BusyMachine, program: Path
+) -> None:
+    machine.feed(mapping_of(program) + sample())
+
+    assert not is_open(program)
+
+
+def test_files_are_held_only_while_their_samples_wait(machine: BusyMachine, program: Path) -> None:
+    machine.feed(run_of(program))
+    assert is_open(program)
+
+    machine.paths_once_free()
+
+    assert not is_open(program)
+
+
+def test_a_file_on_another_mount_ends_the_wait(machine: BusyMachine) -> None:
+    with NamedTemporaryFile(dir="/dev/shm") as file:
+        program = Path(shutil.copyfile(shutil.which("cat") or "", file.name))
+        machine.feed(run_of(program))
+
+    assert not machine.backlog.may_have_samples
+
+
+def test_samples_that_never_reach_perf_script_are_counted(machine: BusyMachine) -> None:
+    machine.feed(sample(1) + sample(2))
+
+    assert machine.backlog.discard() == 2
 
 
 def leaf_kind(machine: BusyMachine, line: str) -> FrameKind:
@@ -185,7 +236,7 @@ def leaf_kind(machine: BusyMachine, line: str) -> FrameKind:
 def test_names_are_dropped_if_a_file_changes_before_perf_has_shown_that_it_read_it(
     machine: BusyMachine, program: Path
 ) -> None:
-    machine.feed(mapping_of(program))
+    machine.feed(run_of(program))
     machine.paths_once_free()
     rebuild(program)
 
@@ -195,9 +246,20 @@ def test_names_are_dropped_if_a_file_changes_before_perf_has_shown_that_it_read_
 def test_names_are_kept_if_a_file_changes_after_perf_has_read_it(
     machine: BusyMachine, program: Path
 ) -> None:
-    machine.feed(mapping_of(program))
+    machine.feed(run_of(program))
     machine.paths_once_free()
     leaf_kind(machine, f"\t1fb2 early ({program})")
     rebuild(program)
 
     assert leaf_kind(machine, f"\t2fb2 late ({program})") is FrameKind.NATIVE
+
+
+def test_names_are_kept_if_the_changed_file_has_been_run_since(
+    machine: BusyMachine, program: Path
+) -> None:
+    machine.feed(run_of(program))
+    machine.paths_once_free()
+    rebuild(program)
+    machine.feed(run_of(program))
+
+    assert leaf_kind(machine, f"\t1fb2 newer ({program})") is FrameKind.NATIVE
