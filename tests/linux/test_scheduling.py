@@ -167,6 +167,7 @@ def test_no_cpu_is_free_while_other_programs_want_them_all() -> None:
         assert not cpus.has_free_cpu()
 
 
+@pytest.mark.e2e
 @pytest.mark.alone
 def test_a_cpu_that_only_kvtop_uses_is_free() -> None:
     with processes(*[SPIN for _ in range(len(os.sched_getaffinity(0)) - 1)]):
