@@ -123,7 +123,8 @@ class Rewriter:
         self.samples += len([record for record in records if record.type == pipe.SAMPLE])
         if self._filter is not None:
             records = self._filter(records)
-        forwarded_before, self.sampled_pids = self.forwarded, set()
+        self.sampled_pids = set()
+        forwarded_before = self.forwarded
         output = self._rewrite(records, now)
         if self._life_events is not None and self.attr is not None:
             self._life_events.feed(records, self.attr, now)

@@ -245,10 +245,10 @@ class CoroutineReader:
     def _resident_heap_blocks(self, pagemap: PageMap) -> Iterator[int]:
         """Yield the addresses of the heap blocks that start in RAM."""
         mappings = (
-            range(start, end)
-            for start, end, _, _, _, file, _ in read_mappings(self._pid)
-            if file in ("", "[heap]") or file.startswith("[anon:")
-            if end - start < _MAX_MAPPING_BYTES
+            range(mapping.start, mapping.end)
+            for mapping in read_mappings(self._pid)
+            if mapping.file in ("", "[heap]") or mapping.file.startswith("[anon:")
+            if mapping.end - mapping.start < _MAX_MAPPING_BYTES
         )
         for run in chain.from_iterable(pagemap.scan(mappings)):
             yield from run[::_BLOCK_BYTES]
