@@ -343,12 +343,12 @@ def _option_values(raw: str) -> Iterator[Span]:
 
 _NAME = re.compile(r"[\w.-]++")
 _ASSIGNMENT = re.compile(
-    r"""(?<![\w.-])(?P<name>[\w.-]++)(?P<quote>\\?["']|\])?+"""
+    r"""(?<![\w.-])(?P<name>[\w.-]++)(?>(?P<quote>\\?["']|\])?)"""
     r"(?P<separator>[ \t]{1,8}+=>?[ \t]{0,8}+|=>[ \t]{0,8}+|=|:(?!//|:)[ \t]{0,8}+)"
 )
-_QUOTED = r"""\\"(?:[^\\]|\\[^"])*+(?:\\")?|"(?:[^"\\]|\\.)*+"?|'(?:[^'\\]|\\.)*+'?"""
-_QUOTED_VALUE = re.compile(rf"(?:{_QUOTED}|\{{[^}}]*+\}}?|\\.|[^\s,;&)\]}}])++", re.DOTALL)
-_BARE_VALUE = re.compile(r"(?:\\.|\S)*+", re.DOTALL)
+_QUOTED = r"""\\"(?>[^\\]|\\[^"])*+(?:\\")?|"(?>[^"\\]|\\.)*+"?|'(?>[^'\\]|\\.)*+'?"""
+_QUOTED_VALUE = re.compile(rf"(?>{_QUOTED}|\{{[^}}]*+\}}?|\\.|[^\s,;&)\]}}])++", re.DOTALL)
+_BARE_VALUE = re.compile(r"(?>\\.|\S)*+", re.DOTALL)
 _QUERY_VALUE = re.compile(r"[^\s&]*+")
 _PARAMETER_VALUE = {"?": _QUERY_VALUE, "&": _QUERY_VALUE, ";": re.compile(r"[^;\n]*+")}
 """The value of a parameter in a URL or connection string, by the character before its name."""
@@ -477,17 +477,17 @@ _SQL_TOKEN = re.compile(
     r"""
       (?P<line_comment>--[^\n\r]*+)
     | (?P<block_comment>/\*)
-    | (?P<escape_string>[eE]'(?:[^'\\]|\\.?|'')*+'?)
-    | (?P<string>(?:[bBxXnN]|[uU]&)?'(?:[^']|'')*+'?)
-    | (?P<dollar_quote>\$(?!\d)(?:\w|[^\x00-\x7f])*+\$)
-    | (?P<quoted_name>"(?:[^"]|"")*+"?)
-    | (?P<name>(?:[A-Za-z_]|[^\x00-\x7f])(?:[\w$]|[^\x00-\x7f])*+|\$\d++)
-    | (?P<number>\.?\d(?:[eE][+-]\d|[\w.])*+)
+    | (?P<escape_string>[eE]'(?>[^'\\]|\\.?|'')*+'?)
+    | (?P<string>(?:[bBxXnN]|[uU]&)?'(?>[^']|'')*+'?)
+    | (?P<dollar_quote>\$(?!\d)(?>\w|[^\x00-\x7f])*+\$)
+    | (?P<quoted_name>"(?>[^"]|"")*+"?)
+    | (?P<name>(?:[A-Za-z_]|[^\x00-\x7f])(?>[\w$]|[^\x00-\x7f])*+|\$\d++)
+    | (?P<number>\.?\d(?>[eE][+-]\d|[\w.])*+)
     """,
     re.VERBOSE | re.DOTALL,
 )
 _COMMENT_MARK = re.compile(r"/\*|\*/")
-_ESCAPED_QUOTE = re.compile(r"(?<!\\)(?:\\\\)*+\\'")
+_ESCAPED_QUOTE = re.compile(r"(?<!\\)(?>\\\\)*+\\'")
 _SQL_STATEMENT = re.compile(
     r"""
       ^[\s(]{0,20}+(?:select\s|with\s\S{1,100}+\sas\b|call\s[\w.]{1,100}+\(|values\s?\()
@@ -498,7 +498,7 @@ _SQL_STATEMENT = re.compile(
     re.VERBOSE | re.IGNORECASE | re.DOTALL,
 )
 _MYSQL_STRING = re.compile(
-    r"""((?:[=(,]|\b(?:by|like|password))\s{0,8}+)"(?:[^"\\]|\\.?)*+"?""", re.IGNORECASE | re.DOTALL
+    r"""((?:[=(,]|\b(?:by|like|password))\s{0,8}+)"(?>[^"\\]|\\.?)*+"?""", re.IGNORECASE | re.DOTALL
 )
 
 

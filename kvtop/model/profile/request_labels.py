@@ -16,7 +16,7 @@ _STATEMENT = re.compile(
 )
 _PARENTHESIS_OR_VERB = re.compile(r"[()]|\b(?:SELECT|INSERT|UPDATE|DELETE|MERGE) ", re.IGNORECASE)
 _SELECT = (
-    r"(?:prepare )?SELECT (?:(?:DISTINCT(?:ROW)?|HIGH_PRIORITY|STRAIGHT_JOIN"
+    r"(?:prepare )?SELECT (?>(?:DISTINCT(?:ROW)?|HIGH_PRIORITY|STRAIGHT_JOIN"
     r"|SQL_(?:CALC_FOUND_ROWS|\w+_RESULT|(?:NO_)?CACHE)) )*+"
 )
 """With its modifiers, which change what a query costs."""
@@ -34,8 +34,8 @@ _DELIMITER = re.compile(r"[(),]| FROM | WHERE ", re.IGNORECASE)
 _QUOTES = re.compile(r'["`]')
 _TABLE = re.compile(
     r"(?:(?<!DISTINCT) FROM| JOIN| INTO|(?:^(?:prepare )?|\()UPDATE) "
-    r"(?:(?:ONLY|LOW_PRIORITY|IGNORE) )*+"
-    r"(?!LATERAL )([a-z_][\w.$]*+(?:(?: AS)?(?: \w++)?, [a-z_][\w.$]*+)*+)(?!\()",
+    r"(?>(?:ONLY|LOW_PRIORITY|IGNORE) )*+"
+    r"(?!LATERAL )([a-z_][\w.$]*+(?>(?: AS)?(?: \w++)?, [a-z_][\w.$]*+)*+)(?!\()",
     re.IGNORECASE,
 )
 """Its group is a table, or several with commas and aliases."""

@@ -27,7 +27,7 @@ _KEYWORD_OF_EXPRESSION = {
     "<genexpr>": re.compile(r"\bfor\b"),
 }
 _DEFINITION = re.compile(r"(?:async\s+)?(def|class)\s+(\w+)")
-_STRING_OR_COMMENT = re.compile(r'''"""|\'\'\'|"(?:[^"\\]|\\.)*+"|'(?:[^'\\]|\\.)*+'|#''')
+_STRING_OR_COMMENT = re.compile(r'''"""|\'\'\'|"(?>[^"\\]|\\.)*+"|'(?>[^'\\]|\\.)*+'|#''')
 
 
 class LineRange(NamedTuple):

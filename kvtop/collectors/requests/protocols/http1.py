@@ -23,7 +23,7 @@ _REQUEST_LINE = re.compile(
 )
 """The target has one of HTTP's four forms. Redis's inline "GET key" has none of them."""
 _STATUS_LINE = re.compile(rb"HTTP/1\.[01] ([1-5]\d\d)")
-_INTERIM_RESPONSES = re.compile(rb"(?:HTTP/1\.1 10[023](?:[^\r]*+\r\n)+?\r\n)*+")
+_INTERIM_RESPONSES = re.compile(rb"(?>HTTP/1\.1 10[023](?:[^\r]*+\r\n)+?\r\n)*+")
 _END_OF_HEADERS = re.compile(rb"\n\r?\n")
 _CONTENT_LENGTH = re.compile(rb"\ncontent-length: *(\d{1,15})\r?\n", re.IGNORECASE)
 _CHUNKED = re.compile(rb"\ntransfer-encoding:[^\n]{0,20}chunked", re.IGNORECASE)

@@ -27,7 +27,7 @@ _QUERY = re.compile(rb"...\0([\x03\x16])(?:\0\x01)?(?=[\s(]*+(?:[A-Za-z#]|/\*|--
 # A PostgreSQL message of length 0x16 starts like COM_STMT_PREPARE, but its text ends with NUL.
 _POSTGRES_LIKE_PREPARE = re.compile(rb"[A-Za-z]\0\0\0\x16.{0,17}\0", re.DOTALL)
 _EXECUTE = re.compile(rb"...\0\x17(....)[\0-\x08]\x01\0\0\0", re.DOTALL)
-_STATEMENT_CLOSES = re.compile(rb"(?:\x05\0\0\0\x19....)*+", re.DOTALL)
+_STATEMENT_CLOSES = re.compile(rb"(?>\x05\0\0\0\x19....)*+", re.DOTALL)
 _LOGIN = re.compile(rb"..\0\x01.{9}\0{19}", re.DOTALL)
 _MORE_AUTHENTICATION = re.compile(rb"..\0[\x02-\x09]", re.DOTALL)
 _QUIT = b"\x01\0\0\0\x01"
@@ -39,11 +39,11 @@ _TOKEN = re.compile(
     # Whether a backslash escapes a quote depends on the SQL mode, so all that follows is hidden.
     # So it is if the end of /*! */ or /*+ */ depends on whether the server parses what is inside.
     r"""
-      (?P<string> '(?:[^'\\]|''|\\[^'])*+(?:'|.*) | "(?:[^"\\]|""|\\[^"])*+(?:"|.*) )
+      (?P<string> '(?>[^'\\]|''|\\[^'])*+(?:'|.*) | "(?>[^"\\]|""|\\[^"])*+(?:"|.*) )
     | (?P<comment>
           (?:\#|--(?![^\0-\ ]))[^\n]*+
         | /\*(?:M?!|\+)
-          (?: '[^'\\*]*+' | "[^"\\*]*+" | `[^`*]*+` | (?!\*/|/\*|--)[^'"`\#] )*+ (?:\*/|.*)
+          (?> '[^'\\*]*+' | "[^"\\*]*+" | `[^`*]*+` | (?!\*/|/\*|--)[^'"`\#] )*+ (?:\*/|.*)
         | /\*(?:.*?\*/|.*)
       )
     | `[^`]*+`?

@@ -35,8 +35,8 @@ _NEGATIVE_VALUE = re.compile(
     r"([-=<>(,+*/] ?|\b(?:SELECT|BETWEEN|AND|THEN|ELSE) )-(?=\?)", re.IGNORECASE
 )
 _VALUE = r"(?:\?(?:::\w++)?|NULL\b|TRUE\b|FALSE\b|DEFAULT\b)"
-_VALUE_LIST = re.compile(rf"(?<!\w){_VALUE}(?: ?, ?{_VALUE})++", re.IGNORECASE)
-_ROW_LIST = re.compile(r"\(\?\)(?: ?, ?\(\?\))++")
+_VALUE_LIST = re.compile(rf"(?<!\w){_VALUE}(?> ?, ?{_VALUE})++", re.IGNORECASE)
+_ROW_LIST = re.compile(r"\(\?\)(?> ?, ?\(\?\))++")
 _GENERATED_NAME = re.compile(
     r"(\bSAVEPOINT|^DEALLOCATE|^DECLARE|^CLOSE|^FETCH .{0,20}?(?:FROM|IN)) [^ ;\d]*+\d[^ ;]*+",
     re.IGNORECASE,
