@@ -1,7 +1,8 @@
 # make run        Set up the environment and start kvtop (make run ARGS="--clients 16").
 # make install    Put kvtop on the PATH, also for sudo. make uninstall removes it.
-# make test       Set up the environment, then run the linters and the quick tests (with CI=1, more).
-# make test-all   Run all tests of kvtop's behavior, including the slow ones, and report coverage.
+# make test       Set up the environment, then run the tests that pass on any machine.
+# make lint       Run ruff, mypy and the import rules.
+# make test-all   Run the linters, and the live tests too, and report coverage.
 # make test-release    Test the packages, make install and the benchmark scripts; run the soak tests.
 # make test-arm   Check kvtop on an emulated AArch64 machine (ARGS="python java"); needs Debian.
 # make test-kernels    Check it on Linux 5.10, 6.1 and 6.12, emulated (ARGS="bullseye"); needs Debian.
@@ -19,19 +20,20 @@ SHELL := /bin/bash
 PYTHON ?= $(shell scripts/find-python.sh)
 BIN := .venv/bin
 PYTEST := $(BIN)/python -m pytest
-# The number of test processes; 0 runs all tests in one. The tests of one file never overlap.
-WORKERS ?= 3
+# The number of test processes: one for each CPU, or 0 for none. A file's tests never overlap.
+WORKERS ?= logical
 LIVE_WORKERS ?= 2
 BY_FILE := --dist loadfile --no-loadscope-reorder
-PARALLEL := -n $(WORKERS) $(BY_FILE)
-GATE := (gate or not (e2e or slow))$(if $(CI),, and not heavy)
+# Each process imports all tests, so more than a few only cost memory.
+PARALLEL := -n $(WORKERS) --maxprocesses 4 $(BY_FILE)
+UNMARKED := not (live or release)
 # pytest exits with 5 if it selected no test, which is fine for one pass over the files in ARGS.
 ALLOW_EMPTY = $(if $(ARGS),|| test $$? = 5)
 # Without bytecode files, each test process and each of its children would compile its modules again.
 unexport PYTHONDONTWRITEBYTECODE
 TEST_ALL_PASS = $(PYTEST) $(BY_FILE) --cov --cov-append --cov-report= $(ARGS)
 
-.PHONY: run install uninstall test test-all test-release test-arm test-kernels lint check explore sim torture dist portable docs bpf distros clean
+.PHONY: run install uninstall test test-all test-release test-arm test-kernels lint explore sim torture dist portable docs bpf distros clean
 
 run: .venv/run.stamp
 	@$(BIN)/kvtop $(ARGS)
@@ -42,8 +44,9 @@ install:
 uninstall:
 	@scripts/install.sh remove
 
-test: lint check
-	@scripts/system-packages.sh skipped
+test: .venv/test.stamp
+	$(PYTEST) -m '$(UNMARKED)' --hypothesis-profile quick $(PARALLEL) $(ARGS)
+	$(PYTEST) tests/e2e/test_journey.py
 
 lint: .venv/test.stamp
 	$(BIN)/ruff check .
@@ -51,14 +54,11 @@ lint: .venv/test.stamp
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 
-check: .venv/test.stamp
-	$(PYTEST) -m '$(GATE)' --hypothesis-profile gate -rfE $(PARALLEL) $(ARGS)
-
 # Live tests leave room for the programs that they watch, and those marked "alone" get all of it.
 test-all: .venv/test-all.stamp lint
 	@$(BIN)/coverage erase
-	$(TEST_ALL_PASS) -m 'not (e2e or alone or release)' -n $(WORKERS) $(ALLOW_EMPTY)
-	$(TEST_ALL_PASS) -m 'e2e and not (alone or release)' -n $(LIVE_WORKERS) $(ALLOW_EMPTY)
+	$(TEST_ALL_PASS) -m '$(UNMARKED)' $(PARALLEL) $(ALLOW_EMPTY)
+	$(TEST_ALL_PASS) -m 'live and not (alone or release)' -n $(LIVE_WORKERS) $(ALLOW_EMPTY)
 	$(TEST_ALL_PASS) -m 'alone and not release' -n 0 $(ALLOW_EMPTY)
 	$(BIN)/coverage report
 
@@ -68,10 +68,10 @@ test-release: .venv/test-all.stamp
 test-arm: .venv/emulated/aarch64.stamp
 test-kernels: .venv/emulated/x86_64.stamp
 test-arm test-kernels:
-	$(PYTEST) tests/emulated/$(@:test-%=%).py -k '$(subst $() , or ,$(strip $(ARGS)))'
+	$(PYTEST) -m release tests/emulated/$(@:test-%=%).py -k '$(subst $() , or ,$(strip $(ARGS)))'
 
 explore: .venv/test.stamp
-	$(PYTEST) -m 'hypothesis and not slow' --hypothesis-profile explore $(PARALLEL) $(ARGS)
+	$(PYTEST) -m hypothesis --hypothesis-profile explore $(PARALLEL) $(ARGS)
 
 sim: .venv/test.stamp
 	$(BIN)/python -m tests.sim --seeds 10000

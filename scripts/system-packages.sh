@@ -2,19 +2,17 @@
 # Installs the missing system packages that pip cannot provide.
 #
 #   scripts/system-packages.sh run        perf, binutils, libbpf and Python's venv module
-#   scripts/system-packages.sh test       also tmux and a C++ compiler
-#   scripts/system-packages.sh runtimes   also the language runtimes and ClickHouse
+#   scripts/system-packages.sh test       also tmux
+#   scripts/system-packages.sh runtimes   also a C++ compiler, the language runtimes and ClickHouse
 #   scripts/system-packages.sh test-all   also Chromium, shells and the servers of the other tests
 #   scripts/system-packages.sh aarch64    those of runtimes, and QEMU and a compiler for AArch64
 #   scripts/system-packages.sh x86_64     those of test, and QEMU and a compiler for x86-64
-#   scripts/system-packages.sh skipped    installs nothing, but says which of runtimes are missing
 #
 # Without root or sudo, it prints what to install and still succeeds.
 set -u
 mode=${1:-run}
 missing=""
 optional=""
-skipped_parts=""
 
 # Usage: want COMMAND APT_PACKAGE DNF_PACKAGE PACMAN_PACKAGE
 want() {
@@ -32,11 +30,6 @@ want() {
 want_if_packaged() {
     command -v "$1" >/dev/null 2>&1 && return
     [ "$manager" = apt-get ] && optional="$optional $2"
-}
-
-# Usage: tested_with COMMAND PART
-tested_with() {
-    command -v "$1" >/dev/null 2>&1 || skipped_parts="$skipped_parts, $2"
 }
 
 # Under systemd, installing a server also starts it. On somebody's own machine, its tests are
@@ -63,6 +56,8 @@ fi
 PATH="$PATH:/usr/sbin"
 if [ "$mode" != run ]; then
     want tmux tmux tmux tmux
+fi
+if [ "$mode" != run ] && [ "$mode" != test ]; then
     want gcc gcc gcc gcc
     want g++ g++ gcc-c++ gcc
 fi
@@ -73,7 +68,7 @@ if [ "$mode" != run ] && [ "$mode" != test ] && [ "$mode" != x86_64 ]; then
     want_if_packaged esbuild esbuild
     want php php-cli php-cli php
     want ruby ruby ruby ruby
-    if [ "$mode" = skipped ] || may_install_servers; then
+    if may_install_servers; then
         want_if_packaged clickhouse-server clickhouse-server
     fi
 fi
@@ -132,21 +127,6 @@ dnf) install="dnf install -y" ;;
 pacman) install="pacman -S --noconfirm" ;;
 *) install="" ;;
 esac
-
-if [ "$mode" = skipped ]; then
-    tested_with go Go
-    tested_with javac Java
-    tested_with node Node.js
-    tested_with esbuild TypeScript
-    tested_with php PHP
-    tested_with ruby Ruby
-    tested_with clickhouse-server ClickHouse
-    [ "$(id -u)" = 0 ] || skipped_parts="$skipped_parts, all that needs root"
-    [ -n "$skipped_parts" ] || exit 0
-    unpackaged=${optional:+ (no package here:$optional)}
-    echo "Not tested:${skipped_parts#,}.${missing:+ To install the programs$unpackaged: sudo ${install:-install}$missing}"
-    exit 0
-fi
 
 [ -z "$missing" ] && exit 0
 if [ "$(id -u)" = 0 ]; then

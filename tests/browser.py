@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from tests.environment import needs_tool
+
 if TYPE_CHECKING:
     from playwright.sync_api import Browser
 
@@ -21,7 +23,7 @@ FLAGS = [
     "--disable-sync",
     "--no-first-run",
 ]
-needs_chromium = pytest.mark.skipif(CHROMIUM is None, reason="needs chromium")
+needs_chromium = needs_tool(CHROMIUM or "chromium")
 
 
 @contextmanager

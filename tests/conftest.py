@@ -1,24 +1,34 @@
-"""Settings for all tests: hypothesis profiles, the environment, markers and the summary."""
+"""Settings for all tests: hypothesis profiles, the environment and the summary.
+
+There are three kinds of test: unmarked, ``live`` and ``release``. The plugin `tests.unmarked` says
+what the first may not do, and enforces it.
+"""
 
 from __future__ import annotations
 
 import gc
 import os
 import signal
-from pathlib import Path
+from contextlib import nullcontext
 
 import pytest
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
+from textual.notifications import Notification
 
 from kvtop.collectors.named_files import NAMED_FILES
-from kvtop.linux import scans
+from kvtop.collectors.perf import errors
+from kvtop.linux import gateway, scans, scheduling
+from kvtop.linux.permissions import Permissions
+from tests.unmarked import is_unmarked
 
-pytest_plugins = ["pytester", "tests.skips"]
+pytest_plugins = ["pytester", "tests.skips", "tests.unmarked"]
 
 # A busy machine must not fail a test, so there are no deadlines. Examples are the same on every
 # run, so that a failure is caused by the change under test. `make explore` tries new ones.
-settings.register_profile("kvtop", deadline=None, derandomize=True)
-settings.register_profile("gate", settings.get_profile("kvtop"), max_examples=30)
+settings.register_profile(
+    "kvtop", deadline=None, suppress_health_check=[HealthCheck.too_slow], derandomize=True
+)
+settings.register_profile("quick", settings.get_profile("kvtop"), max_examples=30)
 settings.register_profile("explore", deadline=None, max_examples=1000, print_blob=True)
 settings.load_profile("kvtop")
 
@@ -29,30 +39,6 @@ gc.set_threshold(50_000, 50, 100)
 os.environ.pop("DEBUGINFOD_URLS", None)
 # Under `sudo make test`, kvtop would give its output files to the invoking user.
 os.environ.pop("SUDO_UID", None)
-
-TESTS = Path(__file__).parent
-HEAVY_FILES = {
-    *("corpus/test_verdicts.py", "corpus/test_invariants.py"),
-    *("corpus/test_screens.py", "corpus/test_one_number.py", "corpus/test_live_flamegraph.py"),
-    *("app/test_app.py", "app/test_route_screen.py", "app/test_flamegraph_screen.py"),
-    *("app/test_kept_screens.py", "app/test_server_dashboard.py", "app/test_threads_screen.py"),
-    *("cli/test_replay.py", "cli/test_diff.py", "cli/test_diff_commands.py", "cli/test_flame.py"),
-    *("cli/test_json_schema.py", "cli/test_watch_failures.py", "cli/bench/test_command.py"),
-    *("security/test_watched_target.py", "security/test_followed_servers.py"),
-    *("security/test_foreign_profiles.py", "security/test_file_bombs.py"),
-    *("formats/recording/test_player.py", "formats/recording/test_damage.py"),
-    *("model/profile/test_statistics.py", "compare/test_routes.py", "test_enumerations.py"),
-    "report/test_consistency.py",
-}
-"""These files take half of the gate's CPU time. ``make test`` runs them only in CI."""
-
-
-@pytest.hookimpl(tryfirst=True)  # before -m selects tests
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Add the ``heavy`` marker by file."""
-    for item in items:
-        if str(item.path.relative_to(TESTS)) in HEAVY_FILES:
-            item.add_marker("heavy")
 
 
 @pytest.hookimpl(tryfirst=True)  # before fixtures start processes
@@ -99,3 +85,30 @@ def fresh_process(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(NAMED_FILES, "_contexts", {})
     monkeypatch.setattr(NAMED_FILES, "_from_unknown", set())
     monkeypatch.setattr(scans, "_budget", scans._Budget())
+
+
+@pytest.fixture(autouse=True)
+def lasting_toasts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep notifications on the screen, however long a busy machine pauses the test."""
+    monkeypatch.setattr(Notification, "time_left", 3600.0)
+
+
+@pytest.fixture
+def advice_for_host(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make kvtop word its advice for an ordinary user on a host, even in a container."""
+    user = Permissions(capabilities=frozenset(), seccomp=0, uid=1000)
+    monkeypatch.setattr(errors, "read_permissions", lambda: user)
+    monkeypatch.setattr(errors, "has_host_pids", lambda: True)
+    monkeypatch.setattr(errors, "perf_errno", lambda: 0)
+    monkeypatch.setattr(errors, "read_paranoid", lambda: 2)
+
+
+@pytest.fixture(autouse=True)
+def same_on_every_machine(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Hide from an unmarked test where it runs, and what ran before it."""
+    if not is_unmarked(request.node):
+        return
+    request.getfixturevalue("advice_for_host")
+    monkeypatch.setattr(gateway, "_history", type(gateway._history)())
+    # kvtop's main would lower the priority of all later tests, and only root can raise it again.
+    monkeypatch.setattr(scheduling, "yielding_cpu", nullcontext)

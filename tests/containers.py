@@ -6,7 +6,6 @@ or firewall rule stays behind.
 
 from __future__ import annotations
 
-import shutil
 import subprocess
 import sys
 import time
@@ -14,13 +13,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-import pytest
+from tests.environment import MOUNTS, Feature, needs, tool
 
-from tests.environment import Capability, has_capability
-
-needs_podman = pytest.mark.skipif(
-    not (shutil.which("podman") and has_capability(Capability.SYS_ADMIN)),
-    reason="needs root and podman",
+needs_podman = needs(
+    Feature("podman, and permission to mount", lambda: MOUNTS.works and tool("podman").works)
 )
 
 _TIMEOUT_SECONDS = 120

@@ -1,4 +1,8 @@
-"""What this machine has and allows, which decides the tests that are skipped.
+"""What works on this machine, which decides the live tests that are skipped.
+
+Each feature is tried once, when a test first asks for it. Being root proves nothing: in a
+container, root may neither mount nor use perf. Nor does a file on the PATH: Ubuntu's ``perf`` is a
+script that fails without the running kernel's package.
 
 kvtop has checks of its own for most of this. They are deliberately not used here: if one of them
 broke, it would skip the very tests that should catch it.
@@ -10,66 +14,195 @@ import ctypes.util
 import os
 import platform
 import re
+import struct
+import subprocess
 import sys
 import sysconfig
-from enum import IntEnum
+from collections.abc import Callable
+from functools import cache, cached_property
 from pathlib import Path
 
 import pytest
 
-
-class Capability(IntEnum):
-    """Bit numbers from <linux/capability.h>."""
-
-    IPC_LOCK = 14
-    SYS_ADMIN = 21
-    SYS_NICE = 23
-    PERFMON = 38
-    BPF = 39
+NOBODY = 65534
+_KERNEL_VERSION = tuple(int(number) for number in re.findall(r"\d+", platform.release())[:2])
+IN_NEW_PID_NAMESPACE = "unshare", "--pid", "--fork", "--kill-child", "--mount-proc"
+"""Put this before a command to make it the first process of a container."""
 
 
-def has_capability(capability: Capability) -> bool:
-    """Return whether the tests have a capability in the initial user namespace."""
-    if Path("/proc/self/uid_map").read_text().split() != ["0", "0", "4294967295"]:
+class Feature:
+    """Something that a machine may lack or forbid. ``name`` completes the words "needs ..."."""
+
+    def __init__(self, name: str, trial: Callable[[], bool]) -> None:
+        self.skip_reason = f"needs {name}"
+        self._trial = trial
+
+    @cached_property
+    def works(self) -> bool:
+        return self._trial()
+
+    def require(self) -> None:
+        """Skip the running test unless the feature works. For fixtures and helpers."""
+        if not self.works:
+            pytest.skip(self.skip_reason)
+
+
+class _IsMissing:
+    """A condition for ``skipif`` that tries its feature only if the test is about to run."""
+
+    def __init__(self, feature: Feature) -> None:
+        self._feature = feature
+
+    def __bool__(self) -> bool:
+        return not self._feature.works
+
+
+def needs(feature: Feature) -> pytest.MarkDecorator:
+    """Return a mark that skips a test unless the feature works."""
+    return pytest.mark.skipif(_IsMissing(feature), reason=feature.skip_reason)
+
+
+# A trial's result is kept, so it must not see the PATH or the preloaded library of one test.
+_ENVIRONMENT = dict(os.environ)
+
+
+def succeeds(*command: str, user: int | None = None) -> bool:
+    """Return whether a command can be started, and exits with 0."""
+    try:
+        result = subprocess.run(
+            command, stdin=subprocess.DEVNULL, capture_output=True, env=_ENVIRONMENT, user=user
+        )
+    except OSError:
         return False
-    [mask] = re.findall(r"CapEff:\s*(\w+)", Path("/proc/self/status").read_text())
-    return bool(int(mask, 16) >> capability & 1)
+    return result.returncode == 0
 
 
-def needs_capability(capability: Capability) -> pytest.MarkDecorator:
-    return pytest.mark.skipif(not has_capability(capability), reason=f"needs CAP_{capability.name}")
+_VERSION_ARGUMENTS = {
+    "go": "version",
+    "nginx": "-v",
+    "openssl": "version",
+    "tc": "-V",
+    "tmux": "-V",
+}
+"""For the programs that do not know ``--version``."""
 
 
-KERNEL_VERSION = tuple(int(number) for number in re.findall(r"\d+", platform.release())[:2])
-PERF_EVENT_PARANOID = int(Path("/proc/sys/kernel/perf_event_paranoid").read_text())
+@cache
+def tool(name: str) -> Feature:
+    """Return the feature that a program runs."""
+    argument = _VERSION_ARGUMENTS.get(Path(name).name, "--version")
+    return Feature(name, lambda: succeeds(name, argument))
 
-_PROC_PID_INIT_INO = 0xEFFFFFFC  # <linux/proc_ns.h>
-IN_PID_NAMESPACE = Path("/proc/self/ns/pid").stat().st_ino != _PROC_PID_INIT_INO
 
-_IS_ADMIN = has_capability(Capability.SYS_ADMIN)
-_MAY_MONITOR = _IS_ADMIN or has_capability(Capability.PERFMON)
-MAY_SAMPLE_KERNEL = _MAY_MONITOR or PERF_EVENT_PARANOID <= 1
-MAY_SAMPLE_ALL_CPUS = _MAY_MONITOR or PERF_EVENT_PARANOID <= 0
-MAY_LOAD_BPF = _IS_ADMIN or (_MAY_MONITOR and has_capability(Capability.BPF))
+def needs_tool(name: str) -> pytest.MarkDecorator:
+    """Return a mark that skips a test unless a program runs."""
+    return needs(tool(name))
 
-KERNEL_SUPPORTS_BPF = (
-    platform.machine() in ("x86_64", "aarch64")
-    and KERNEL_VERSION >= (5, 15)
-    and Path("/sys/kernel/btf/vmlinux").exists()
+
+def _python_runs(code: str) -> bool:
+    return succeeds(sys.executable, "-Ic", code)
+
+
+def _perf_records(*options: str, user: int | None = None) -> bool:
+    return succeeds("perf", "record", "--no-bpf-event", "-o", "-", *options, "true", user=user)
+
+
+def _loads_bpf_program() -> bool:
+    """Load the shortest program for a raw tracepoint. The layouts are those of <linux/bpf.h>."""
+    sys_bpf = {"x86_64": 321, "aarch64": 280}[platform.machine()]
+    prog_load, raw_tracepoint = 5, 17
+    set_r0_to_zero, exit_program = 0xB7, 0x95
+    code = ctypes.create_string_buffer(struct.pack("QQ", set_r0_to_zero, exit_program))
+    license_name = ctypes.create_string_buffer(b"Apache-2.0")
+    attributes = struct.pack(
+        "IIQQ", raw_tracepoint, 2, ctypes.addressof(code), ctypes.addressof(license_name)
+    )
+    descriptor = ctypes.CDLL(None).syscall(sys_bpf, prog_load, attributes, len(attributes))
+    if descriptor < 0:
+        return False
+    os.close(descriptor)
+    return True
+
+
+def _bpf_works() -> bool:
+    return BPF_KERNEL.works and _loads_bpf_program() and bool(ctypes.util.find_library("bpf"))
+
+
+def _kernel_supports_bpf() -> bool:
+    return (
+        platform.machine() in ("x86_64", "aarch64")
+        and _KERNEL_VERSION >= (5, 15)
+        and Path("/sys/kernel/btf/vmlinux").exists()
+    )
+
+
+def _reads_another_users_process() -> bool:
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE, user=NOBODY, env=_ENVIRONMENT) as other:
+        return succeeds("readlink", f"/proc/{other.pid}/exe")
+
+
+def _is_in_initial_pid_namespace() -> bool:
+    proc_pid_init_ino = 0xEFFFFFFC  # <linux/proc_ns.h>
+    return Path("/proc/self/ns/pid").stat().st_ino == proc_pid_init_ino
+
+
+def _has_perf_jit() -> bool:
+    return sys.version_info >= (3, 13) and bool(sysconfig.get_config_var("PY_HAVE_PERF_TRAMPOLINE"))
+
+
+_LOCK_MEMORY_BEYOND_LIMIT = """
+import ctypes, resource
+resource.setrlimit(resource.RLIMIT_MEMLOCK, (0, 0))
+raise SystemExit(ctypes.CDLL(None).mlock(b"x", 1))
+"""
+
+PERF = Feature("a perf that may record", lambda: _perf_records("-e", "cpu-clock:u"))
+PERF_FOR_USERS = Feature(
+    "a kernel that lets ordinary users record",
+    lambda: _perf_records("-e", "cpu-clock:u", user=NOBODY if OTHER_USER.works else None),
 )
-HAS_BPF = KERNEL_SUPPORTS_BPF and MAY_LOAD_BPF and ctypes.util.find_library("bpf") is not None
-
-_MAY_MOUNT_TRACEFS = _IS_ADMIN and "tracefs" in Path("/proc/filesystems").read_text()
-HAS_TRACEFS = _MAY_MOUNT_TRACEFS or os.access("/sys/kernel/tracing/events", os.R_OK)
-
-_HAS_PERF_TRAMPOLINE = bool(sysconfig.get_config_var("PY_HAVE_PERF_TRAMPOLINE"))
-HAS_PERF_JIT = sys.version_info >= (3, 13) and _HAS_PERF_TRAMPOLINE
-
-needs_bpf = pytest.mark.skipif(not HAS_BPF, reason="needs root, libbpf, and Linux 5.15 with BTF")
-needs_kernel_samples = pytest.mark.skipif(
-    not MAY_SAMPLE_KERNEL, reason="needs permission to sample the kernel"
+KERNEL_SAMPLES = Feature(
+    "permission to sample the kernel", lambda: _perf_records("-e", "cpu-clock:k")
 )
-needs_all_cpus = pytest.mark.skipif(
-    not MAY_SAMPLE_ALL_CPUS, reason="needs permission to sample all CPUs"
+ALL_CPUS = Feature("permission to sample all CPUs", lambda: _perf_records("-a", "-e", "cpu-clock"))
+TRACEPOINTS = Feature(
+    "permission to record tracepoints", lambda: _perf_records("-e", "sched:sched_switch")
 )
-needs_perf_jit = pytest.mark.skipif(not HAS_PERF_JIT, reason="needs Python 3.13 with -X perf_jit")
+PERF_JIT = Feature("Python 3.13 with -X perf_jit", _has_perf_jit)
+BPF_KERNEL = Feature("Linux 5.15 with BTF", _kernel_supports_bpf)
+BPF = Feature("permission to load BPF, libbpf, and Linux 5.15 with BTF", _bpf_works)
+
+OTHER_USER = Feature("permission to become another user", lambda: succeeds("true", user=NOBODY))
+OTHER_USERS_PROCESSES = Feature(
+    "permission to read another user's processes",
+    lambda: OTHER_USER.works and _reads_another_users_process(),
+)
+SYS_ADMIN = Feature("CAP_SYS_ADMIN", lambda: succeeds("cat", "/proc/self/stack"))
+"""It shows kernel stacks, physical addresses, and the BPF programs of other processes."""
+HIGHER_PRIORITY = Feature(
+    "permission to raise a priority", lambda: _python_runs("import os; os.nice(-1)")
+)
+LOCKED_MEMORY = Feature(
+    "permission to lock any amount of memory", lambda: _python_runs(_LOCK_MEMORY_BEYOND_LIMIT)
+)
+
+MOUNTS = Feature(
+    "permission to mount", lambda: succeeds("unshare", "--mount", "mount", "-ttmpfs", "x", "/tmp")
+)
+PID_NAMESPACES = Feature(
+    "permission to create a PID namespace", lambda: succeeds(*IN_NEW_PID_NAMESPACE, "true")
+)
+USER_NAMESPACES = Feature(
+    "permission to create a user namespace",
+    lambda: succeeds("unshare", "--user", "--map-root-user", "true"),
+)
+HOST_PIDS = Feature("the host's PID namespace", _is_in_initial_pid_namespace)
+
+
+def needs_linux(major: int, minor: int) -> pytest.MarkDecorator:
+    """Return a mark that skips a test on older kernels."""
+    return needs(Feature(f"Linux {major}.{minor}", lambda: (major, minor) <= _KERNEL_VERSION))
+
+
+needs_perf = needs(PERF)
+needs_bpf = needs(BPF)

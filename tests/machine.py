@@ -4,32 +4,29 @@ from __future__ import annotations
 
 import ctypes
 import os
-import warnings
 from collections.abc import Callable, Mapping
 from multiprocessing import get_context
 from pathlib import Path
 from typing import TypeVar
 
-import pytest
+from tests.environment import MOUNTS, OTHER_USER
 
 T = TypeVar("T")
 _CLONE_NEWNS = 0x20000  # <sched.h>
 _MS_BIND, _MS_REC, _MS_PRIVATE = 0x1000, 0x4000, 0x40000  # <sys/mount.h>
-NOBODY = 65534
 
 
 def on_machine(files: Mapping[str, Path | None], function: Callable[[], T], user: int = 0) -> T:
     """Call a function in a forked child with its own mounts, and return its result.
 
     ``files`` maps each mount point to the file or directory to bind there, or to None for an empty
-    tmpfs of 1 MB. A non-zero ``user`` is the child's UID and GID. Both need root; without it the
-    test is skipped.
+    tmpfs of 1 MB. A non-zero ``user`` is the child's UID and GID. The test is skipped where
+    either is forbidden.
     """
-    if (files or user) and os.geteuid() != 0:
-        pytest.skip("only root can mount files, and become another user")
-    mounts = Path("/proc/self/mountinfo").read_text().splitlines()
-    if files and all(mount.split()[4] != "/" for mount in mounts):
-        pytest.skip("in a chroot, mounts would be visible outside")
+    if files:
+        MOUNTS.require()
+    if user:
+        OTHER_USER.require()
     fork = get_context("fork")
     source, sink = fork.Pipe(duplex=False)
 
@@ -43,10 +40,7 @@ def on_machine(files: Mapping[str, Path | None], function: Callable[[], T], user
         sink.send(function())
 
     child = fork.Process(target=run)
-    with warnings.catch_warnings():
-        # Forking with threads is safe here, because pytest's other threads are idle.
-        warnings.simplefilter("ignore", DeprecationWarning)
-        child.start()
+    child.start()
     sink.close()
     try:
         result: T = source.recv()

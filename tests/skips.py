@@ -1,12 +1,13 @@
-"""A pytest plugin that fails a skipped test in CI, unless the reason is listed here.
+"""A pytest plugin that ends a run with what was skipped, and can turn skips into failures.
 
-A package that failed to install would otherwise turn its tests off, and nobody would notice. CI
-runs as root and installs every program, so neither belongs in the list.
+With ``--strict-skips``, a skipped test fails unless its reason is listed here. A package that
+failed to install would otherwise turn its tests off, and nobody would notice. The option is for a
+host on which root has installed every program, so neither belongs in the list.
 """
 
 from __future__ import annotations
 
-import os
+from collections import Counter
 from collections.abc import Generator
 from typing import TypeVar
 
@@ -19,7 +20,7 @@ ALLOWED_REASONS = {
     "this machine counts cycles",
     "this machine has no ::1",
     "this kernel lets every user record it",
-    "ordinary users may not use perf here",
+    "needs a kernel that lets ordinary users record",
     "needs autogroups",
     "needs CONFIG_SCHED_DEBUG",
     "the temporary directory is not on a block device",
@@ -35,23 +36,47 @@ ALLOWED_REASONS = {
 Report = TypeVar("Report", pytest.TestReport, pytest.CollectReport)
 
 
-@pytest.hookimpl(wrapper=True, tryfirst=True)
-def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    return _fail_unlisted_skip((yield))
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--strict-skips",
+        action="store_true",
+        help="fail a skipped test unless tests/skips.py lists its reason",
+    )
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
-def pytest_make_collect_report() -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
-    return _fail_unlisted_skip((yield))
+def pytest_runtest_makereport(
+    item: pytest.Item,
+) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    return _fail_unlisted_skip((yield), item.config)
 
 
-def _fail_unlisted_skip(report: Report) -> Report:
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_make_collect_report(
+    collector: pytest.Collector,
+) -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
+    return _fail_unlisted_skip((yield), collector.config)
+
+
+def _fail_unlisted_skip(report: Report, config: pytest.Config) -> Report:
     is_skip = report.skipped and not hasattr(report, "wasxfail")
-    if not is_skip or not os.environ.get("CI"):
+    if not is_skip or not config.getoption("strict_skips"):
         return report
-    _file, _line, message = report.longrepr
-    reason = message.removeprefix("Skipped: ")
-    if reason not in ALLOWED_REASONS:
+    if (reason := _reason(report)) not in ALLOWED_REASONS:
         report.outcome = "failed"
-        report.longrepr = f"Skipped in CI: {reason}. Provide it, or list it in tests/skips.py."
+        report.longrepr = f"Skipped: {reason}. Provide it, or list it in tests/skips.py."
     return report
+
+
+def _reason(report: Report) -> str:
+    _file, _line, message = report.longrepr
+    return message.removeprefix("Skipped: ")
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """Print one line for each reason. pytest's own ``-rs`` has one for each test."""
+    reasons = Counter(map(_reason, terminalreporter.getreports("skipped")))
+    if reasons:
+        terminalreporter.section("skipped")
+        for reason, count in reasons.most_common():
+            terminalreporter.line(f"{count:5}  {reason}")

@@ -9,8 +9,12 @@ from functools import cache
 from importlib import import_module
 from pathlib import Path
 
+import pytest
+
 import kvtop
 from kvtop.model.events import STALL_NAMES, StallCause
+
+pytestmark = pytest.mark.live
 
 INTENTIONALLY_PARTIAL = {
     "_SINGLE_EVENT_READERS",  # The other formats need options.

@@ -43,12 +43,14 @@ def test_flamegraph_search_does_not_backtrack() -> None:
     assert state.matched_weight() == 3
 
 
+@pytest.mark.live
 def test_flame_exclude_does_not_backtrack(profile: Path) -> None:
     result = run_kvtop("flame", profile, "--to", "folded", "-o", "-", "--exclude", EXPONENTIAL)
 
     assert result.stdout == f"main;{ALMOST_MATCHING} 5000\n"
 
 
+@pytest.mark.live
 def test_diff_condition_does_not_backtrack(profile: Path) -> None:
     result = run_kvtop("diff", profile, profile, "--fail-on", f"self:{EXPONENTIAL} > 5%")
 

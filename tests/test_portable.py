@@ -14,9 +14,9 @@ from pathlib import Path
 import pytest
 
 from kvtop import __version__
-from tests.collectors.helpers import needs_tracepoints, processes, read_line
+from tests.collectors.helpers import processes, read_line
 from tests.e2e.test_request_chain import CLIENT, SERVER
-from tests.environment import needs_bpf
+from tests.environment import OTHER_USERS_PROCESSES, TRACEPOINTS, needs, needs_bpf, tool
 from tests.security.targets import BUSY_C_PROGRAM, compile_c
 
 SCRIPT = Path(__file__).parents[1] / "scripts" / "build-portable.sh"
@@ -35,7 +35,7 @@ ANNOUNCES_ITSELF = _AT_START_OF_PERF % 'fputs("preloaded into perf", stderr)'
 FAILS_IN_PERF = _AT_START_OF_PERF % "_exit(1)"
 """It stands for a library that needs a newer glibc than this system has."""
 
-pytestmark = [pytest.mark.slow, pytest.mark.release, pytest.mark.e2e, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.release, pytest.mark.timeout(900)]
 
 
 @pytest.fixture(scope="module")
@@ -46,8 +46,7 @@ def tarball(tmp_path_factory: pytest.TempPathFactory) -> Path:
     system = platform.freedesktop_os_release()
     if (system["ID"], system.get("VERSION_ID")) != ("debian", "12"):
         pytest.skip("needs Debian 12")
-    if shutil.which("micromamba") is None:
-        pytest.skip("needs micromamba")
+    tool("micromamba").require()
     directory = tmp_path_factory.mktemp("dist")
     subprocess.run([SCRIPT, directory], check=True)
     return directory / f"kvtop-{__version__}-linux-x86_64.tar.gz"
@@ -206,7 +205,7 @@ def test_a_route_has_the_line_on_which_it_waits(
     assert "wait_for_stock (shop.py:6)" in report
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+@needs(OTHER_USERS_PROCESSES)
 def test_another_users_c_program_has_lines(
     bundle: Path, environment: dict[str, str], tmp_path: Path
 ) -> None:
@@ -220,7 +219,7 @@ def test_another_users_c_program_has_lines(
     assert "busy.c:4" in report
 
 
-@needs_tracepoints
+@needs(TRACEPOINTS)
 def test_perf_can_use_tracepoints(bundle: Path, environment: dict[str, str]) -> None:
     options = "-e", "raw_syscalls:sys_enter", "--", "/bin/sleep", "1"
 

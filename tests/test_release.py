@@ -23,6 +23,7 @@ def release_notes(tag: str) -> subprocess.CompletedProcess[str]:
     )
 
 
+@pytest.mark.live
 def test_the_release_notes_are_the_changelog_entry_of_the_current_version() -> None:
     result = release_notes(f"v{__version__}")
 
@@ -32,6 +33,7 @@ def test_the_release_notes_are_the_changelog_entry_of_the_current_version() -> N
     assert result.stdout.strip() == entry_without_date.strip()
 
 
+@pytest.mark.live
 def test_a_tag_that_is_not_the_version_is_refused() -> None:
     result = release_notes("v0.0.1")
 
@@ -53,18 +55,14 @@ def files_in(directory: str) -> set[str]:
     return {str(path.relative_to(ROOT)) for path in paths if path.suffix not in GENERATED_SUFFIXES}
 
 
-@pytest.mark.slow
 @pytest.mark.release
-@pytest.mark.e2e
 @pytest.mark.timeout(600)
 def test_the_wheel_has_every_file_of_the_package(dist: Path) -> None:
     with zipfile.ZipFile(dist / f"raft_kvtop-{__version__}-py3-none-any.whl") as wheel:
         assert files_in("kvtop") - set(wheel.namelist()) == set()
 
 
-@pytest.mark.slow
 @pytest.mark.release
-@pytest.mark.e2e
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("directory", ["corpus", "docs", "examples", "scripts", "tests"])
 def test_the_sdist_has_everything_that_the_tests_need(dist: Path, directory: str) -> None:

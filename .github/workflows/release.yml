@@ -27,7 +27,7 @@ jobs:
           sudo apt-get install -q -y linux-tools-common "linux-tools-$(uname -r)"
           sudo --preserve-env scripts/system-packages.sh runtimes
       # As root, because a skipped test fails here.
-      - run: sudo --preserve-env env "PATH=$PATH" make test PYTHON="$pythonLocation/bin/python"
+      - run: sudo --preserve-env env "PATH=$PATH" "PYTHON=$pythonLocation/bin/python" .ci/run
       - run: PYTHON="$pythonLocation/bin/python" scripts/build-dist.sh release/dist
       - uses: actions/upload-artifact@v4
         with:
@@ -71,11 +71,10 @@ jobs:
           name: portable
           path: dist
       - run: make .venv/test.stamp PYTHON="$pythonLocation/bin/python"
-      # With CI set, a skipped test fails.
       - name: Test the tarball that is published
         run: |
           tarball=$(realpath dist/*.tar.gz)
-          sudo env CI=true "KVTOP_TEST_TARBALL=$tarball" .venv/bin/python -m pytest -m release tests/test_portable.py
+          sudo env "KVTOP_TEST_TARBALL=$tarball" .venv/bin/python -m pytest --strict-skips -m release tests/test_portable.py
 
   # The packages and the tarball have the committed objects, which nobody can review.
   bpf:

@@ -19,7 +19,8 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     env:
-      TARGET: ${{ github.event_name == 'schedule' && 'test-all test-release' || 'test' }}
+      TESTS: ${{ github.event_name == 'schedule' && 'make test-all test-release' || '.ci/run' }}
+      PYTEST_ADDOPTS: --strict-skips
     strategy:
       fail-fast: false
       matrix:
@@ -36,4 +37,16 @@ jobs:
           sudo apt-get install -q -y linux-tools-common "linux-tools-$(uname -r)"
           sudo --preserve-env scripts/system-packages.sh runtimes
       # As root, because a skipped test fails here.
-      - run: sudo --preserve-env env "PATH=$PATH" make $TARGET PYTHON="$pythonLocation/bin/python"
+      - run: sudo --preserve-env env "PATH=$PATH" "PYTHON=$pythonLocation/bin/python" $TESTS
+
+  # The README's commands where root may neither mount nor use perf, with Python 3.11.2.
+  container:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    container: debian:12
+    steps:
+      - run: |
+          apt-get update -q
+          apt-get install -q -y make python3-venv
+      - uses: actions/checkout@v4
+      - run: make test

@@ -20,6 +20,8 @@ from kvtop.formats.recording.reader import Recording
 from kvtop.model.events import ThreadState
 from kvtop.model.profile.ring import SampleFilter
 
+pytestmark = pytest.mark.live
+
 PROGRAM = """
 import fcntl, os, queue, subprocess, tempfile, threading, time
 
@@ -94,7 +96,6 @@ def program(tmp_path_factory: pytest.TempPathFactory) -> RecordedProgram:
     return RecordedProgram(target.pid, processes, breakdown)
 
 
-@pytest.mark.e2e
 def test_slices_add_up_to_the_lifetime_of_all_threads(program: RecordedProgram) -> None:
     intervals = [interval for process in program.processes for interval in process.intervals]
     lifetime = sum(interval.thread_count * interval.interval for interval in intervals)
@@ -103,7 +104,6 @@ def test_slices_add_up_to_the_lifetime_of_all_threads(program: RecordedProgram) 
     assert total_seconds(program.breakdown.slices) == pytest.approx(lifetime, rel=TOLERANCE)
 
 
-@pytest.mark.e2e
 def test_on_cpu_slices_add_up_to_the_schedulers_cpu_time(program: RecordedProgram) -> None:
     threads = [
         thread
@@ -117,7 +117,6 @@ def test_on_cpu_slices_add_up_to_the_schedulers_cpu_time(program: RecordedProgra
     assert total_seconds(on_cpu) == pytest.approx(cpu_seconds, rel=TOLERANCE)
 
 
-@pytest.mark.e2e
 @pytest.mark.parametrize(
     ("function", "state"),
     [
@@ -135,12 +134,10 @@ def test_each_function_has_the_state_of_its_thread(
     assert program.rows[function].state is state
 
 
-@pytest.mark.e2e
 def test_a_thread_that_waits_for_work_is_idle(program: RecordedProgram) -> None:
     assert "hold" not in program.rows
 
 
-@pytest.mark.e2e
 def test_the_holder_of_a_file_lock_is_identified(program: RecordedProgram) -> None:
     holders = {
         interval.lock_holder for process in program.processes for interval in process.intervals

@@ -64,6 +64,8 @@ from tests.factories.run import START, filled, make_state
 from tests.widgets import golden
 from tests.widgets.conftest import _utc as _utc
 
+pytestmark = pytest.mark.live
+
 SIZE = (120, 40)
 SIZES = [(80, 24), (120, 40), (200, 50)]
 
@@ -262,7 +264,6 @@ async def test_s_saves_the_displayed_flamegraph_as_svg(
 # Keys
 
 
-@pytest.mark.slow
 async def test_a_key_opens_its_screen_from_any_other_screen(run: Run) -> None:
     screens = {
         "f": FlamegraphScreen,

@@ -34,6 +34,8 @@ from tests.collectors.helpers import until
 from tests.factories.session import FakeSession, config
 from tests.machine import on_machine
 
+pytestmark = pytest.mark.live
+
 TERMINAL_COLOURS = {ColorType.DEFAULT, ColorType.STANDARD}
 
 

@@ -34,6 +34,8 @@ from tests.widgets import golden
 from tests.widgets.conftest import _utc as _utc
 from tests.widgets.render import screen_text, widget_text
 
+pytestmark = pytest.mark.live
+
 SIZE = (120, 40)
 SIZES = [(80, 24), (120, 40), (200, 50)]
 PANES = [

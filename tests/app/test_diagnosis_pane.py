@@ -16,6 +16,8 @@ from tests.diagnosis.scenario import Scenario, cpu_bound
 from tests.diagnosis.stacks import app, package
 from tests.widgets.render import widget_text
 
+pytestmark = pytest.mark.live
+
 SMALL, LARGE = (80, 24), (200, 50)
 
 

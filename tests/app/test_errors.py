@@ -17,6 +17,8 @@ from tests.app.run import Run
 from tests.collectors.helpers import until
 from tests.widgets.render import screen_text, widget_text
 
+pytestmark = pytest.mark.live
+
 SHOWN = "Internal error in this pane: LookupError: planted"
 
 

@@ -24,6 +24,8 @@ from tests.factories.stacks import stack, symbols_of
 from tests.widgets.conftest import _utc as _utc
 from tests.widgets.render import widget_text
 
+pytestmark = pytest.mark.live
+
 PROFILE = {
     "_start main parse hash": 40,
     "_start main parse": 5,

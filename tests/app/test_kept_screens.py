@@ -11,6 +11,8 @@ from kvtop.app.screens.requests import RequestsScreen
 from tests.app.run import Run
 from tests.factories.run import filled, make_state
 
+pytestmark = pytest.mark.live
+
 SIZE = 120, 40
 
 

@@ -29,6 +29,8 @@ from tests.factories.run import filled
 from tests.profiles import empty_state
 from tests.widgets.render import widget_text
 
+pytestmark = pytest.mark.live
+
 
 async def test_a_refusal_of_perf_is_explained_once(tmp_path: Path) -> None:
     state = filled(has_cluster=False)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
 from rich.style import Style
 from textual import events
 from textual.command import CommandList
@@ -15,6 +16,8 @@ from kvtop.model.profile.tree import ROOT
 from kvtop.widgets.dialogs import TextScreen
 from tests.app.run import Run
 from tests.collectors.helpers import until
+
+pytestmark = pytest.mark.live
 
 
 async def test_keys_move_in_the_present_graph_while_it_has_no_room(tmp_path: Path) -> None:

@@ -35,6 +35,8 @@ from tests.factories.run import filled
 from tests.factories.session import FakeSession, config
 from tests.faults.helpers import started
 
+pytestmark = pytest.mark.live
+
 BOUND_KEYS = sorted(
     {
         name
@@ -51,7 +53,7 @@ WIDTHS, HEIGHTS = (1, 2, 7, 20, 50, 80, 80, 120, 140, 200), (1, 2, 3, 6, 12, 24,
 PAUSES = (0, 0, 0, 0.001, 0.01, 0.03)  # seconds
 STEPS = 150
 EXAMPLES = max(1, settings().max_examples // 30)
-"""One takes seconds, so the gate runs one where other tests run thirty."""
+"""One takes seconds, so the quick profile runs one where other tests run thirty."""
 few_examples = settings(max_examples=EXAMPLES, phases=[Phase.generate])
 
 
@@ -138,7 +140,6 @@ def test_runs_that_are_opened_from_another_survive_random_input(seed: int) -> No
         asyncio.run(visit_fakes(seed, Path(directory)))
 
 
-@pytest.mark.e2e
 @pytest.mark.parametrize(
     "argv", [["--all"], ["--clients", "1", "--rate", "100"]], ids=["machine", "demo"]
 )

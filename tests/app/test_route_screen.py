@@ -27,6 +27,8 @@ from tests.factories.observed import Calling, Doing, Queued
 from tests.factories.server import ITEMS, LONG_POLL, ORDERS, served, server_state
 from tests.factories.shop import QUERY, Shop
 
+pytestmark = pytest.mark.live
+
 
 @asynccontextmanager
 async def opened(

@@ -26,6 +26,8 @@ from tests.factories.server import (
 )
 from tests.widgets.render import screen_text, widget_text
 
+pytestmark = pytest.mark.live
+
 SIZE = (120, 40)
 
 

@@ -15,6 +15,8 @@ from tests.diagnosis.scenario import PID, Scenario
 from tests.diagnosis.stacks import app
 from tests.widgets.render import widget_text
 
+pytestmark = pytest.mark.live
+
 SIZE = (120, 40)
 TICKER, RPC_1, RPC_2, SPARE, TIMER, UNSEEN = range(PID + 1, PID + 7)
 NAMES = "shop", "ticker", "rpc-1", "rpc-2", "spare", "timer", "unseen"

@@ -7,7 +7,6 @@ import os
 import pty
 import select
 import shlex
-import shutil
 import subprocess
 import time
 from pathlib import Path
@@ -18,6 +17,7 @@ from kvtop.cli.completion import SHELLS, script
 from kvtop.cli.main import COMMANDS, build_parser, command_parser
 from kvtop.config.options import THEMES
 from tests.collectors.helpers import kvtop
+from tests.environment import needs_tool
 
 _ZSH = """\
 fpath=({folder} $fpath)
@@ -36,10 +36,6 @@ def every_parser() -> list[argparse.ArgumentParser]:
             if isinstance(action, argparse._SubParsersAction):
                 parsers += action.choices.values()
     return parsers
-
-
-def needs(shell: str) -> pytest.MarkDecorator:
-    return pytest.mark.skipif(shutil.which(shell) is None, reason=f"needs {shell}")
 
 
 def run(shell: str, *argv: str, cwd: Path) -> str:
@@ -100,8 +96,10 @@ def _read_until(terminal: int, text: str) -> str:
 COMPLETERS = {"bash": in_bash, "zsh": in_zsh, "fish": in_fish}
 
 
-@pytest.mark.e2e
-@pytest.mark.parametrize("shell", [pytest.param(name, marks=needs(name)) for name in COMPLETERS])
+@pytest.mark.live
+@pytest.mark.parametrize(
+    "shell", [pytest.param(name, marks=needs_tool(name)) for name in COMPLETERS]
+)
 def test_a_shell_completes_commands_options_values_and_files(shell: str, tmp_path: Path) -> None:
     complete = COMPLETERS[shell]
     for name in ("a.data", "a.svg"):
@@ -130,6 +128,7 @@ def test_every_command_and_option_is_in_the_script(shell: str) -> None:
                 assert (f"-l {long[2:]}" if shell == "fish" else long) in text
 
 
+@pytest.mark.live
 def test_the_command_prints_the_script() -> None:
     assert kvtop("completion", "fish").stdout == script("fish")
     assert kvtop("completion", "tcsh").returncode == 2

@@ -17,6 +17,8 @@ from kvtop.report.schemas import DIFF
 from tests.factories.compared import SyntheticRun, slower
 from tests.schemas import parse_valid
 
+pytestmark = pytest.mark.live
+
 BEFORE = "_start;main;serve;encode 4000\n_start;main;serve;decode 3000\n_start;main;wait 3000\n"
 AFTER = (
     "_start;main;serve;encode 4500\n_start;main;batch;encode 500\n"

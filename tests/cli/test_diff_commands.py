@@ -44,6 +44,8 @@ from tests.factories.observed import PID, Doing, WaitingFor, observed
 from tests.factories.recordings import META, STARTED, write
 from tests.schemas import parse_valid
 
+pytestmark = pytest.mark.live
+
 PERIOD = 0.01
 LINE = 7
 JOIN = "join;threading.Thread.join"

@@ -18,7 +18,10 @@ import pytest
 from kvtop.cli.main import main
 from kvtop.linux.permissions import call_graph_options
 from tests.collectors.helpers import kvtop
+from tests.environment import needs_perf
 from tests.formats.test_perf_text import FRAMES, HEADS
+
+pytestmark = pytest.mark.live
 
 FOLDED = "_start;main;work;malloc 30\n_start;main;rest 10\nkthread;idle_[k] 5\n"
 
@@ -169,7 +172,7 @@ def self_samples_by_symbol(stacks: Counter[str]) -> Counter[str]:
     return Counter(leaf for leaf in leaves if not leaf.startswith("[unknown"))
 
 
-@pytest.mark.e2e
+@needs_perf
 def test_perf_data_as_a_file_and_through_a_pipe(tmp_path: Path) -> None:
     data = tmp_path / "perf.data"
     work = "sum(n * n for n in range(2_000_000))"

@@ -81,6 +81,7 @@ def report_json(fake: FakeSession) -> Any:
     return json.loads(format_json(make_report(fake, fake.window()), is_full=True))
 
 
+@pytest.mark.live
 async def test_json_lines_are_one_object_each(capsys: pytest.CaptureFixture[str]) -> None:
     fake = session("--json", "--full", "-n", "3")
     assert await print_reports(fake, fake.config) == 0
@@ -162,6 +163,7 @@ def test_json_has_the_rule_the_source_line_and_the_whole_text_of_a_finding() -> 
     )
 
 
+@pytest.mark.live
 async def test_explain_prints_one_report_with_the_rules(capsys: pytest.CaptureFixture[str]) -> None:
     fake = FakeSession(config("--explain", "--duration", "0.1"), blocked(KernelState.SYNC).state)
     fake.ended = True
@@ -279,6 +281,7 @@ async def test_hostile_names_are_harmless_in_json(capsys: pytest.CaptureFixture[
     assert spot["symbol"] == safe_text(HOSTILE)
 
 
+@pytest.mark.live
 async def test_the_duration_starts_with_the_first_client_data() -> None:
     complete = filled()
     state = make_state(has_cluster=True)
@@ -299,12 +302,14 @@ async def test_it_ends_with_its_targets(capsys: pytest.CaptureFixture[str]) -> N
     assert len(capsys.readouterr().out.splitlines()) == 1
 
 
+@pytest.mark.live
 async def test_it_ends_after_its_duration(capsys: pytest.CaptureFixture[str]) -> None:
     fake = session("--json", "--duration", "0.1")
     await print_reports(fake, fake.config)
     assert len(capsys.readouterr().out.splitlines()) == 1
 
 
+@pytest.mark.live
 @pytest.mark.parametrize("flag", ["--json", "--batch"])
 async def test_once_is_one_report_over_the_time_measured(
     capsys: pytest.CaptureFixture[str], flag: str
@@ -320,6 +325,7 @@ async def test_once_is_one_report_over_the_time_measured(
         assert f"{len(fake.state.ring)} samples of" in out.replace(",", "")
 
 
+@pytest.mark.live
 async def test_once_does_not_wait_for_targets_that_have_exited(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
@@ -329,6 +335,7 @@ async def test_once_does_not_wait_for_targets_that_have_exited(
     assert "samples of" in capsys.readouterr().out
 
 
+@pytest.mark.live
 async def test_a_failed_recording_is_reported_with_exit_code_1(
     capsys: pytest.CaptureFixture[str],
 ) -> None:

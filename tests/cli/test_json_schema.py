@@ -31,6 +31,8 @@ from tests.factories.server import HTTP2_PORT, ITEMS, LONG_POLL, ORDERS, STUCK, 
 from tests.factories.session import FakeSession, config
 from tests.schemas import parse_valid
 
+pytestmark = pytest.mark.live
+
 Capture = pytest.CaptureFixture[str]
 MAX_SHORT_BYTES = 5000
 """A few kB, so that a coding agent can afford to read it after every run."""

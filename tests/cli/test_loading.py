@@ -24,6 +24,8 @@ from kvtop.formats.recording.reader import Recording
 from kvtop.model.profile.scope import WHOLE_RUN
 from kvtop.session.replay import ReplaySession
 
+pytestmark = pytest.mark.live
+
 
 def on_terminal(monkeypatch: pytest.MonkeyPatch, seconds_until_bar: float) -> SimpleQueue[str]:
     """Return the lines that are drawn."""

@@ -20,6 +20,7 @@ from kvtop.config.settings import OPTIONS
 from tests.collectors.helpers import KVTOP, kvtop
 
 
+@pytest.mark.live
 @pytest.mark.parametrize("argv", [["--help"], ["--version"], ["-V"], ["help", "watch"]])
 def test_help_and_version_go_to_stdout(argv: list[str]) -> None:
     result = kvtop(*argv)
@@ -28,6 +29,7 @@ def test_help_and_version_go_to_stdout(argv: list[str]) -> None:
     assert result.stderr == ""
 
 
+@pytest.mark.live
 def test_help_fits_on_one_screen_and_names_every_command() -> None:
     text = kvtop("--help").stdout
     assert len(text.splitlines()) < 24
@@ -63,6 +65,7 @@ def test_help_all_has_every_option(capfd: pytest.CaptureFixture[str]) -> None:
     assert [option.flag for option in OPTIONS if option.flag not in text] == []
 
 
+@pytest.mark.live
 def test_without_a_terminal_it_suggests_batch_mode() -> None:
     result = kvtop()
     assert result.returncode == 2
@@ -70,6 +73,7 @@ def test_without_a_terminal_it_suggests_batch_mode() -> None:
     assert result.stderr.count("\n") == 1
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(
     ("argv", "message"),
     [
@@ -94,6 +98,7 @@ def test_without_a_terminal_it_suggests_batch_mode() -> None:
         (["--batch", "--attach", "4194304,1"], "4194304"),
     ],
 )
+@pytest.mark.usefixtures("advice_for_host")
 def test_bad_input_gets_one_line_and_exit_code_2(
     argv: list[str], message: str, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -114,6 +119,7 @@ def through_shell(line: str) -> subprocess.CompletedProcess[str]:
     )
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(
     ("redirection", "reason"),
     [(">/dev/full", "No space left on device"), (">&-", "Bad file descriptor")],
@@ -127,6 +133,7 @@ def test_a_failed_write_to_stdout_is_reported(
     assert result.returncode == 1
 
 
+@pytest.mark.live
 def test_a_broken_pipe_is_silent() -> None:
     reader, writer = os.pipe()
     os.close(reader)
@@ -137,6 +144,7 @@ def test_a_broken_pipe_is_silent() -> None:
     assert result.returncode == 1
 
 
+@pytest.mark.live
 def test_closed_standard_descriptors_are_not_reused(tmp_path: Path) -> None:
     """A file opened while 0, 1 or 2 is closed would get what is meant for the terminal."""
     profile = tmp_path / "a.folded"
@@ -149,6 +157,7 @@ def test_closed_standard_descriptors_are_not_reused(tmp_path: Path) -> None:
     assert "standard input is empty" in result.stderr
 
 
+@pytest.mark.live
 def test_headless_commands_do_not_import_textual() -> None:
     code = (
         "import sys, kvtop.cli.start, kvtop.cli.headless.printing; print('textual' in sys.modules)"
@@ -159,6 +168,7 @@ def test_headless_commands_do_not_import_textual() -> None:
     assert result.stdout.strip() == "False", result.stderr
 
 
+@pytest.mark.live
 def test_an_interrupt_while_modules_load_shows_no_traceback() -> None:
     command = [sys.executable, "-X", "importtime", "-m", "kvtop"]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as loading:
@@ -178,6 +188,7 @@ def test_every_command_has_help(name: str, capfd: pytest.CaptureFixture[str]) ->
     assert f"kvtop {name}" in capfd.readouterr().out
 
 
+@pytest.mark.live
 def test_an_unwritable_stderr_does_not_change_the_exit_code() -> None:
     """Writes to a closed terminal fail in the same way."""
     with Path("/dev/full").open("wb") as full:
@@ -223,6 +234,7 @@ def test_a_crash_prints_one_line_and_writes_a_log(
     assert "in __getitem__" in log.read_text()
 
 
+@pytest.mark.live
 @pytest.mark.parametrize("module", ["kvtop.cli.start", "kvtop.cli.watch", "kvtop.app.app"])
 def test_profiling_does_not_import_the_library_of_reports(module: str) -> None:
     code = f"import sys, {module}; print({{'jinja2'}} & set(sys.modules))"

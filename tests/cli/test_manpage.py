@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import runpy
-import shutil
 import subprocess
 from pathlib import Path
 
@@ -15,6 +14,7 @@ from kvtop.cli.manpage import MAN_PAGE
 from kvtop.widgets.keys import KEYS
 from tests.cli.test_completion import every_parser
 from tests.collectors.helpers import kvtop
+from tests.environment import needs_tool
 
 
 @pytest.fixture(scope="module")
@@ -28,8 +28,8 @@ def test_the_page_is_up_to_date(source: str) -> None:
     assert generator["man_page"]() == source, "run: make docs"
 
 
-@pytest.mark.e2e
-@pytest.mark.skipif(shutil.which("groff") is None, reason="needs groff")
+@pytest.mark.live
+@needs_tool("groff")
 def test_groff_renders_every_option_command_and_key_without_warnings(source: str) -> None:
     result = subprocess.run(
         ["groff", "-man", "-ww", "-Tascii", "-P-c", "-rLL=500n"],
@@ -74,5 +74,6 @@ def test_the_page_lists_the_documented_variables_and_files(source: str) -> None:
         assert name in plain
 
 
+@pytest.mark.live
 def test_the_command_prints_the_page(source: str) -> None:
     assert kvtop("man").stdout == source

@@ -23,6 +23,7 @@ from kvtop.config.settings import Config
 from kvtop.formats.recording.reader import Recording
 from kvtop.util.formatting import size_text
 from tests.collectors.helpers import KVTOP, SPIN, kvtop
+from tests.environment import needs_perf
 from tests.factories.run import filled
 from tests.factories.session import FakeSession, config
 
@@ -44,6 +45,7 @@ def test_stat_is_once_without_a_default_time_limit(
     assert [(settings.once, settings.duration) for settings in started] == [(True, seconds)]
 
 
+@pytest.mark.live
 async def test_the_summary_adds_up(capsys: pytest.CaptureFixture[str]) -> None:
     session, settings = make_session("--json", "--full")
     session.ended = True
@@ -63,6 +65,7 @@ async def test_the_summary_adds_up(capsys: pytest.CaptureFixture[str]) -> None:
     assert totals[label, "task-clock"] == total.amount
 
 
+@pytest.mark.live
 async def test_the_text_ends_with_the_load_and_the_recording(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -78,6 +81,7 @@ async def test_the_text_ends_with_the_load_and_the_recording(
     assert "".join(text.split()).endswith(str(file))
 
 
+@pytest.mark.live
 async def test_it_ends_when_the_time_is_over(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -92,6 +96,7 @@ async def test_it_ends_when_the_time_is_over(
     assert not Recording.open(tmp_path / "a.kvtop").warning
 
 
+@pytest.mark.live
 async def test_it_ends_with_its_targets(capsys: pytest.CaptureFixture[str]) -> None:
     session, settings = make_session()
     session.ended = True
@@ -99,6 +104,7 @@ async def test_it_ends_with_its_targets(capsys: pytest.CaptureFixture[str]) -> N
     assert "ran for 0.0 s" in capsys.readouterr().out
 
 
+@pytest.mark.live
 async def test_a_recording_that_fails_is_exit_code_1(capsys: pytest.CaptureFixture[str]) -> None:
     session, settings = make_session()
     assert session.recorder is not None
@@ -113,6 +119,7 @@ async def test_a_recording_that_fails_is_exit_code_1(capsys: pytest.CaptureFixtu
     assert "No space left on device." in capsys.readouterr().err
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
@@ -124,6 +131,7 @@ async def test_a_recording_that_fails_is_exit_code_1(capsys: pytest.CaptureFixtu
         (["word"], "no running program, container or unit is called word"),
     ],
 )
+@pytest.mark.usefixtures("advice_for_host")
 def test_bad_usage_exits_with_2(
     arguments: list[str],
     message: str,
@@ -137,7 +145,8 @@ def test_bad_usage_exits_with_2(
     assert message in capsys.readouterr().err
 
 
-@pytest.mark.e2e
+@pytest.mark.live
+@needs_perf
 def test_a_command_is_recorded_from_start_to_end(tmp_path: Path) -> None:
     """The file and the summary have the same samples, and the command stops with kvtop."""
     file = tmp_path / "a.kvtop"
@@ -158,7 +167,7 @@ def test_a_command_is_recorded_from_start_to_end(tmp_path: Path) -> None:
     assert not pid or not Path(f"/proc/{pid}").exists()
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_a_signal_leaves_a_complete_recording(number: signal.Signals, tmp_path: Path) -> None:
     file = tmp_path / "a.kvtop"
@@ -177,7 +186,8 @@ def test_a_signal_leaves_a_complete_recording(number: signal.Signals, tmp_path: 
     assert not recording.warning
 
 
-@pytest.mark.e2e
+@pytest.mark.live
+@needs_perf
 def test_stat_prints_the_totals_of_its_events_even_if_one_is_not_supported() -> None:
     touch_pages = "bytearray(b'x') * 100_000_000"
 
@@ -190,6 +200,7 @@ def test_stat_prints_the_totals_of_its_events_even_if_one_is_not_supported() -> 
     assert "cycles" in totals or re.search("not supported: .*cycles", result.stderr)
 
 
-@pytest.mark.e2e
+@pytest.mark.live
+@needs_perf
 def test_stat_rejects_an_unknown_event() -> None:
     assert "did you mean page-faults?" in kvtop("stat", "-e", "page-fautls", "true").stderr

@@ -16,6 +16,8 @@ from kvtop.report.schemas import REPORT
 from tests.docs.pages import ROOT, blocks
 from tests.schemas import parse_valid
 
+pytestmark = pytest.mark.live
+
 Ask = Callable[..., str]
 MAX_LINES = 99
 

@@ -32,6 +32,8 @@ from tests.widgets import golden
 from tests.widgets.conftest import _utc as _utc
 from tests.widgets.render import screen_text
 
+pytestmark = pytest.mark.live
+
 SIZE = (140, 45)
 
 

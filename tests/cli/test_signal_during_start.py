@@ -6,7 +6,8 @@ import sys
 
 import pytest
 
-from tests.collectors.helpers import needs_perf, processes
+from tests.collectors.helpers import processes
+from tests.environment import needs_perf
 
 KVTOP_WITH_SIGNAL_AFTER_STEP = """
 import runpy, signal, sys
@@ -24,7 +25,7 @@ runpy.run_module("kvtop", run_name="__main__")
 """
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 @needs_perf
 @pytest.mark.parametrize("step", ["launch_process_monitors", "launch_tracer"])
 def test_once_reports_what_it_has_measured(step: str) -> None:

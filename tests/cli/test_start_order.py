@@ -6,7 +6,6 @@ import asyncio
 import json
 import os
 import re
-import shutil
 import subprocess
 import sys
 from contextlib import closing
@@ -18,14 +17,14 @@ from kvtop.collectors.bpf.program import (
     EXCHANGE_LISTING,
     UNANSWERED_CHECK,
     request_hooks,
-    why_unavailable,
 )
 from kvtop.collectors.bpf.tracer import Tracer
 from kvtop.collectors.perf.errors import probe
 from kvtop.collectors.targets.program import may_run_runtime
-from tests.collectors.helpers import kvtop, needs_perf
+from tests.collectors.helpers import kvtop
+from tests.environment import needs_bpf, needs_perf, needs_tool
 
-needs_cc = pytest.mark.skipif(shutil.which("cc") is None, reason="needs cc")
+needs_cc = needs_tool("cc")
 
 LISTS_MODULES_AT_START = """
 import sys
@@ -74,6 +73,7 @@ def compiled(directory: Path, source: str, *options: str) -> Path:
     return program
 
 
+@pytest.mark.live
 @needs_cc
 @pytest.mark.parametrize(
     ("call", "expected"),
@@ -93,6 +93,7 @@ def test_only_a_program_that_runs_other_code_may_lead_to_a_runtime(
     assert may_run_runtime(str(program)) is expected
 
 
+@pytest.mark.live
 @needs_cc
 def test_a_library_may_be_a_runtime(tmp_path: Path) -> None:
     library = compiled(tmp_path, "void run() {}", "-shared").rename(tmp_path / "libinterpreter.so")
@@ -110,8 +111,7 @@ def test_a_script_may_lead_to_a_runtime(tmp_path: Path) -> None:
 
 
 @needs_perf
-@pytest.mark.e2e
-@pytest.mark.gate
+@pytest.mark.live
 def test_the_command_starts_before_the_analysis_is_imported() -> None:
     command = [sys.executable, "-c", LISTS_MODULES_AT_START, "--once", "--", "true"]
 
@@ -126,7 +126,7 @@ def test_the_command_starts_before_the_analysis_is_imported() -> None:
 
 @needs_cc
 @needs_perf
-@pytest.mark.e2e
+@pytest.mark.live
 def test_a_c_program_gets_no_sampler_process(tmp_path: Path) -> None:
     log = tmp_path / "log"
 
@@ -137,7 +137,7 @@ def test_a_c_program_gets_no_sampler_process(tmp_path: Path) -> None:
 
 
 @needs_perf
-@pytest.mark.e2e
+@pytest.mark.live
 def test_only_the_first_perf_of_a_command_skips_existing_mappings(tmp_path: Path) -> None:
     if not asyncio.run(probe()).has_synth_option:
         pytest.skip("needs perf 5.16")
@@ -151,7 +151,7 @@ def test_only_the_first_perf_of_a_command_skips_existing_mappings(tmp_path: Path
 
 
 @needs_perf
-@pytest.mark.e2e
+@pytest.mark.live
 def test_python_gets_one_sampler_which_starts_before_perf(tmp_path: Path) -> None:
     log = tmp_path / "log"
 
@@ -164,7 +164,7 @@ def test_python_gets_one_sampler_which_starts_before_perf(tmp_path: Path) -> Non
 
 @needs_cc
 @needs_perf
-@pytest.mark.e2e
+@pytest.mark.live
 def test_a_runtime_that_appears_unexpectedly_is_sampled_too(tmp_path: Path) -> None:
     log, program = tmp_path / "log", compiled(tmp_path, STARTS_PYTHON_UNSEEN)
     (script := tmp_path / "script.py").write_text(RUNS_UNTIL_SAMPLED)
@@ -177,8 +177,8 @@ def test_a_runtime_that_appears_unexpectedly_is_sampled_too(tmp_path: Path) -> N
     assert "wait_for_sampler" in [function["symbol"] for function in functions]
 
 
-@pytest.mark.skipif(why_unavailable() is not None, reason="needs BPF")
-@pytest.mark.slow
+@needs_bpf
+@pytest.mark.live
 def test_the_hooks_for_requests_are_loaded_only_to_measure_requests() -> None:
     def loaded_programs() -> int:
         with os.scandir("/proc/self/fd") as descriptors:

@@ -19,7 +19,8 @@ from kvtop.collectors.targets.lookup import services_called
 from kvtop.config.settings import Config, UsageError, load
 from tests.collectors.helpers import processes, read_line
 from tests.collectors.targets.test_services import SERVER
-from tests.machine import NOBODY, on_machine
+from tests.environment import NOBODY
+from tests.machine import on_machine
 
 
 class Server(NamedTuple):
@@ -57,6 +58,7 @@ def refusal(line: str) -> str:
     return str(refused.value)
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(
     "line",
     ["{name}", "--once {name}", "{name} -F 49", "-p {name}", ":{port}", "localhost:{port} --once"],
@@ -65,6 +67,7 @@ def test_a_name_or_port_selects_the_main_process(server: Server, line: str) -> N
     assert config_of(line.format(**server._asdict())).attach == (server.pid,)
 
 
+@pytest.mark.live
 @pytest.mark.parametrize("start", ["--once", "watch"])
 def test_an_ambiguous_name_lists_a_command_for_each_service(
     server: Server, start: str, capsys: pytest.CaptureFixture[str]
@@ -77,10 +80,12 @@ def test_an_ambiguous_name_lists_a_command_for_each_service(
     assert commands == {f"kvtop {start} {pid}" for pid in (server.pid, second.pid)}
 
 
+@pytest.mark.live
 def test_a_part_of_a_name_is_only_suggested(server: Server) -> None:
     assert f"kvtop {server.pid}  # " in refusal(server.name[:20])
 
 
+@pytest.mark.live
 def test_the_port_of_another_user_needs_root(server: Server) -> None:
     Path().chmod(0o755)
     refusal(":1")  # The other user may be unable to import modules.
@@ -88,6 +93,7 @@ def test_the_port_of_another_user_needs_root(server: Server) -> None:
     assert f"which process of user root listens on port {server.port}" in message
 
 
+@pytest.mark.live
 def test_a_port_on_another_machine_is_refused() -> None:
     assert "203.0.113.9 is not this machine: run kvtop there" in refusal("203.0.113.9:80")
 
@@ -105,6 +111,7 @@ def test_a_path_starts_a_program_with_all_that_follows(line: str, command: tuple
     assert config_of(line).command == command
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(
     ("line", "command"),
     [
@@ -121,6 +128,7 @@ def test_a_guess_is_offered_as_a_command_instead_of_being_run(line: str, command
     assert command in refusal(line)
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(
     ("line", "command"),
     [
@@ -136,6 +144,7 @@ def test_a_recording_or_profile_is_opened(line: str, command: list[str] | None) 
     assert targets.as_file_command(build_parser(), line.split()) == command
 
 
+@pytest.mark.live
 def test_once_prints_the_report_of_a_file(capfd: pytest.CaptureFixture[str]) -> None:
     assert main(["--once", "a.folded"]) == 0
     assert "work" in capfd.readouterr().out
@@ -156,6 +165,7 @@ def test_the_commands_of_perf_are_translated(perf: str, kvtop: str) -> None:
     assert targets.from_perf_command(build_parser(), name, argv) == kvtop.split()
 
 
+@pytest.mark.live
 def test_a_pasted_choice_runs_nothing_of_a_process_even_without_comments() -> None:
     attack = "$(touch a) `touch b`; touch c"
     Path("x-hostile.py").write_text("print(flush=True); __import__('time').sleep(60)")
@@ -168,6 +178,7 @@ def test_a_pasted_choice_runs_nothing_of_a_process_even_without_comments() -> No
     assert not any(Path(name).exists() for name in "abc")
 
 
+@pytest.mark.live
 def test_the_url_of_a_local_server_means_its_port(server: Server) -> None:
     line = f"--once --duration 1 http://127.0.0.1:{server.port}/"
     assert targets.as_file_command(build_parser(), line.split()) is None
@@ -181,6 +192,7 @@ def test_an_option_for_live_targets_is_refused_for_a_file(
     assert "--duration does not apply to a file" in capsys.readouterr().err
 
 
+@pytest.mark.live
 def test_a_misspelled_name_suggests_the_running_program() -> None:
     Path("quokka-server").symlink_to("/bin/sleep")
     with processes(["setsid", "./quokka-server", "60"]):

@@ -30,6 +30,8 @@ from tests.formats.test_perf_text import FRAMES, HEADER
 from tests.programs import PYTHON_IN_SHELL
 from tests.widgets.render import screen_text
 
+pytestmark = pytest.mark.live
+
 FOLDED = "_start;main;work;malloc 60\n_start;main;rest 30\n_start;idle 10\n"
 
 
@@ -75,7 +77,6 @@ async def test_a_file_has_the_table_of_functions(tmp_path: Path) -> None:
         assert "Callers of rest" in screen_text(app)
 
 
-@pytest.mark.e2e
 def test_saved_files_are_listed_on_exit(tmp_path: Path) -> None:
     (tmp_path / "in.folded").write_text(FOLDED)
     with Terminal(
@@ -168,7 +169,6 @@ def test_without_a_terminal_it_suggests_kvtop_report(argv: list[str]) -> None:
     assert result.stderr.count("\n") == 1
 
 
-@pytest.mark.e2e
 @pytest.mark.parametrize("exit_method", ["q", "SIGTERM"])
 def test_a_profile_through_a_pipe_and_keys_from_the_terminal(
     tmp_path: Path, exit_method: str
@@ -192,7 +192,6 @@ def test_a_profile_through_a_pipe_and_keys_from_the_terminal(
         assert "malloc" not in terminal.text()
 
 
-@pytest.mark.e2e
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
 def test_it_exits_when_its_terminal_is_lost(tmp_path: Path, number: signal.Signals) -> None:
     """The terminal blocks or closes. It is not the controlling one, so no SIGHUP is sent."""
@@ -220,14 +219,12 @@ def test_it_exits_when_its_terminal_is_lost(tmp_path: Path, number: signal.Signa
             process.kill()
 
 
-@pytest.mark.e2e
 def test_bad_input_does_not_open_a_screen(tmp_path: Path) -> None:
     with Terminal([sys.executable, "-m", "kvtop", "view", "none"], 100, 30, tmp_path) as terminal:
         assert terminal.wait_exit() == 2
         assert "kvtop: cannot read none: No such file or directory." in terminal.text()
 
 
-@pytest.mark.e2e
 def test_a_recording_with_requests_but_no_samples_is_replayed(tmp_path: Path) -> None:
     SyntheticRun(1, costs={}, seconds_between_requests=1).write(tmp_path / "idle.kvtop")
     command = [sys.executable, "-m", "kvtop", "view", "idle.kvtop"]

@@ -6,7 +6,6 @@ import asyncio
 import fcntl
 import os
 import re
-import shutil
 import subprocess
 import sys
 import time
@@ -29,6 +28,7 @@ from kvtop.report.sections.environment import utc_text
 from kvtop.session.incidents import parse_condition
 from tests.collectors.helpers import processes, read_line
 from tests.docs.pages import ROOT
+from tests.environment import needs_perf, needs_tool
 from tests.factories.run import START, make_state, play
 from tests.factories.session import FakeSession, config
 
@@ -71,6 +71,7 @@ def run_watch(
     asyncio.run(go())
 
 
+@pytest.mark.live
 def test_an_incident_is_saved_with_its_cause(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -97,6 +98,7 @@ def test_an_incident_is_saved_with_its_cause(
     assert len(recordings_in(tmp_path)) == 1
 
 
+@pytest.mark.live
 def test_an_oom_kill_is_stated_once(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     state, kill = make_state(), OomKill(7, is_of_cgroup=True)
     state.apply(Marker(START, MarkerKind.EXIT, "shop was killed", "shop", "SIGKILL", kill))
@@ -117,6 +119,7 @@ def test_incidents_over_the_hourly_limit_are_logged_but_not_saved(
     assert not list(tmp_path.glob("incident-*"))
 
 
+@pytest.mark.live
 def test_debug_starts_a_log(tmp_path: Path) -> None:
     log = tmp_path / "debug.log"
     command = [sys.executable, "-m", "kvtop", "watch", "--attach-name", f"^absent-{os.getpid()}$"]
@@ -221,8 +224,8 @@ def test_the_systemd_unit_limits_memory_and_privileges() -> None:
     assert {"MemoryMax", "NoNewPrivileges", "CapabilityBoundingSet", "SystemCallFilter"} <= settings
 
 
-@pytest.mark.e2e
-@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd")
+@pytest.mark.live
+@needs_tool("systemd-analyze")
 def test_the_systemd_unit_is_valid(tmp_path: Path) -> None:
     instance = tmp_path / "kvtop-watch@redis-server.service"
     unit = SYSTEMD_UNIT.read_text()
@@ -233,7 +236,7 @@ def test_the_systemd_unit_is_valid(tmp_path: Path) -> None:
     assert (result.returncode, result.stderr) == (0, "")
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 def test_the_systemd_unit_accepts_the_exit_code_after_sigterm(tmp_path: Path) -> None:
     (accepted,) = re.findall(r"SuccessExitStatus=(\d+)", SYSTEMD_UNIT.read_text())
     command = [
@@ -268,7 +271,8 @@ def test_the_systemd_unit_and_its_example_have_valid_options() -> None:
     assert [parse_condition(text).text for text in arguments.on] == ["p99>50ms", "exit"]
 
 
-@pytest.mark.e2e
+@pytest.mark.live
+@needs_perf
 def test_a_real_service_is_watched_across_a_restart(tmp_path: Path) -> None:
     """The service is found by name, exits and restarts; then kvtop itself is killed."""
     name = f"service-{os.getpid()}"

@@ -24,6 +24,8 @@ from tests.cli.test_watch import run_watch, wait_until
 from tests.fleet.clickhouse.fake_server import fake_server
 from tests.fleet.prometheus.helpers import Scrape
 
+pytestmark = pytest.mark.live
+
 
 @pytest.fixture(autouse=True)
 def _own_crash_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -66,7 +68,7 @@ def test_an_incident_is_logged_although_a_step_fails(
 @pytest.mark.parametrize(
     ("limit", "value", "reason"),
     [
-        pytest.param("MAX_HEAP_MB", 1, "more than 1 MB of memory", marks=pytest.mark.slow),
+        ("MAX_HEAP_MB", 1, "more than 1 MB of memory"),
         ("MAX_SECONDS", 0, "more than 0 s"),
     ],
 )

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import shutil
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
@@ -13,23 +11,16 @@ from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
 import psutil
-import pytest
 
 from kvtop.model.events import CollectorStatus, Emit, Event, SampleBatch, StackSample
 from kvtop.model.profile.stacks import StackTable
 from kvtop.util.async_tasks import cancel
-from tests.environment import HAS_TRACEFS, MAY_SAMPLE_KERNEL
+from tests.environment import KERNEL_SAMPLES, tool
 
 T = TypeVar("T")
 FIXTURES = Path(__file__).parent.parent / "fixtures"
 SPIN = (sys.executable, "-c", "while True: pass")
 KVTOP = (sys.executable, "-m", "kvtop")
-needs_perf = pytest.mark.skipif(shutil.which("perf") is None, reason="needs perf")
-needs_tracepoints = pytest.mark.skipif(
-    shutil.which("perf") is None or os.geteuid() != 0 or not HAS_TRACEFS,
-    reason="needs perf, root and tracefs",
-)
-needs_etcd = pytest.mark.skipif(not shutil.which("etcd"), reason="needs etcd (Debian: etcd-server)")
 
 
 class Collector(Protocol):
@@ -63,7 +54,7 @@ def kvtop(*argv: str | Path, **options: Any) -> subprocess.CompletedProcess[str]
 
 def sampled_name(event: str) -> str:
     """Return the name that perf gives to an event: ``:u`` is added if the kernel is off limits."""
-    return event if MAY_SAMPLE_KERNEL else f"{event}:u"
+    return event if KERNEL_SAMPLES.works else f"{event}:u"
 
 
 def send_line(process: subprocess.Popen[bytes], line: bytes) -> None:
@@ -86,8 +77,7 @@ def compiled(directory: Path, source: str, *flags: str, name: str | None = None)
     frame pointer chain skips no caller.
     """
     compiler = "gcc" if source.endswith(".c") else "g++"
-    if shutil.which(compiler) is None:
-        pytest.skip(f"needs {compiler}")
+    tool(compiler).require()
     program = directory / (name or Path(source).stem)
     options = ["-O0", "-fno-omit-frame-pointer", *flags]
     subprocess.run([compiler, *options, FIXTURES / source, "-o", program], check=True)

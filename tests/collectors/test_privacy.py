@@ -96,12 +96,14 @@ def test_a_target_that_changes_its_user_does_not_count_as_root(first: Owner, lat
     assert privacy.is_private(DATABASE)
 
 
+@pytest.mark.live
 def test_the_owner_is_read_from_proc() -> None:
     owner = owner_of(os.getpid())
 
     assert owner is not None and owner.uids == {os.getuid()}
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(("owner", "shown"), [(BO, PRIVATE), (ANNA, "other")])
 def test_another_clients_request_is_named_only_in_an_own_server(owner: Owner, shown: str) -> None:
     ahead = request(0.5, 3.9, "other", pid=DATABASE, hop=1, message_id=8)
@@ -112,6 +114,7 @@ def test_another_clients_request_is_named_only_in_an_own_server(owner: Owner, sh
     assert {exchange.name for exchange in report.exchanges} == {"GET /", "own", shown}
 
 
+@pytest.mark.live
 def test_only_the_times_of_another_clients_request_are_recorded() -> None:
     response = {"status": "403", "response_bytes": 4711, "response_parts": 3}
     ahead = request(0.5, 3.9, "other", pid=DATABASE, hop=1, message_id=8, **response)
@@ -125,6 +128,7 @@ def test_only_the_times_of_another_clients_request_are_recorded() -> None:
     ] * 2
 
 
+@pytest.mark.live
 def test_a_request_ahead_is_named_as_the_target_sent_it() -> None:
     sent = call(0.5, 3.9, "as sent", message_id=8, first_thread=101, last_thread=101)
     ahead = request(0.5, 3.9, "as received", pid=DATABASE, hop=1, message_id=8)
@@ -135,6 +139,7 @@ def test_a_request_ahead_is_named_as_the_target_sent_it() -> None:
     assert "as received" not in repr(report)
 
 
+@pytest.mark.live
 def test_a_private_servers_call_has_no_text_and_no_remote_address() -> None:
     onward = call(1, 3.9, "GET /secret", pid=DATABASE, hop=1, endpoint="192.0.2.1:80")
 
@@ -144,6 +149,7 @@ def test_a_private_servers_call_has_no_text_and_no_remote_address() -> None:
     assert "secret" not in repr(report) and "192.0.2.1" not in repr(report)
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(("owner", "address"), [(BO, 0), (ANNA, ADDRESS)])
 def test_the_address_of_a_lock_is_recorded_only_for_an_own_server(
     owner: Owner, address: int

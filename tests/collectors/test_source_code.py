@@ -15,6 +15,7 @@ from tests.collectors.helpers import of_kind, running
 OWN, LIBRARY = "shop.py", "site-packages/tables.py"
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(
     ("for_report", "stack", "expected"),
     [

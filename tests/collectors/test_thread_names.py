@@ -7,6 +7,8 @@ import struct
 import threading
 from pathlib import Path
 
+import pytest
+
 from kvtop.collectors.perf.pipe import COMM, FORK, Record
 from kvtop.collectors.thread_names import ThreadNames
 
@@ -14,6 +16,7 @@ GONE = 0x7FFFFFFF
 """Larger than any pid_max, so no thread has this ID."""
 
 
+@pytest.mark.live
 def test_a_name_is_cached_until_it_expires() -> None:
     pid, tid = os.getpid(), threading.get_native_id()
     names, later = ThreadNames(), ThreadNames(seconds=-1)
@@ -29,6 +32,7 @@ def test_a_name_is_cached_until_it_expires() -> None:
         comm.write_text(before)
 
 
+@pytest.mark.live
 def test_an_exited_thread_keeps_its_last_name() -> None:
     names = ThreadNames(seconds=-1)
     assert names.name(GONE, GONE) == ""

@@ -18,6 +18,8 @@ from kvtop.report.schemas import DIFF
 from tests.factories.shop import QUERY, Shop
 from tests.schemas import parse_valid
 
+pytestmark = pytest.mark.live
+
 HEALTHY = Shop(queries=1, query_seconds=0.004, noise=0.1)
 N_PLUS_ONE = replace(HEALTHY, queries=150, seed=2)
 

@@ -28,6 +28,7 @@ def test_endpoints_and_processes_are_mutually_exclusive() -> None:
         config("--endpoints", "h:1", "--attach", "1")
 
 
+@pytest.mark.live
 def test_a_missing_etcd_gets_an_install_hint(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -36,6 +37,7 @@ def test_a_missing_etcd_gets_an_install_hint(
     assert "apt-get install etcd-server" in capsys.readouterr().err
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(
     ("version", "message"),
     [("etcd Version: 3.3.25", "too old"), ("nothing", "cannot determine the version")],

@@ -10,7 +10,8 @@ import pytest
 
 from kvtop.config.options import THEMES
 from kvtop.config.settings import OPTIONS, Config, UsageError, add_options, config_path, load
-from tests.machine import NOBODY, on_machine
+from tests.environment import NOBODY
+from tests.machine import on_machine
 
 
 def flags(*argv: str) -> argparse.Namespace:
@@ -60,6 +61,7 @@ def test_xdg_config_home_is_respected(tmp_path: Path) -> None:
     assert config.attach == (1, 2)
 
 
+@pytest.mark.live
 def test_a_config_file_in_an_inaccessible_home_is_ignored(tmp_path: Path) -> None:
     home = {"HOME": "/mnt"}
     write_file({"HOME": str(tmp_path)}, "clients = 2")
@@ -195,6 +197,7 @@ def test_a_data_directory_blocked_by_a_file_is_rejected(
         load(flags("--dir", str(tmp_path / name)), home)
 
 
+@pytest.mark.live
 def test_a_data_directory_that_cannot_be_created_is_rejected() -> None:
     def refused() -> None:
         with pytest.raises(UsageError, match="is not writable"):

@@ -14,6 +14,8 @@ from corpus.judge import checks_of
 from corpus.record import HOST_NAME
 from corpus.workspace import WORKSPACES
 
+pytestmark = pytest.mark.live
+
 CASES = read_cases().values()
 MAX_BYTES = 15_000_000
 """Every version of the recordings stays in the repository's history."""

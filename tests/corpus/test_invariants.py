@@ -36,11 +36,12 @@ from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.profile.scope import WHOLE_RUN
 from kvtop.model.state.run_state import RunState
 
+pytestmark = pytest.mark.live
+
 CASES = read_cases()
 IDLE_TIDS = range(4_000_000, 4_000_040)
 CLOCK_TICKS_SECONDS = 0.02
 """The kernel rounds a process's user time and its system time to 10 ms."""
-GROUPS_IN_GATE = "timeline", "reported"
 
 
 class Run(NamedTuple):
@@ -72,10 +73,7 @@ def verdict_of(findings: Iterable[Finding]) -> list[object]:
 
 @pytest.fixture(
     scope="module",
-    params=[
-        pytest.param(name, marks=[pytest.mark.slow] if case.group not in GROUPS_IN_GATE else [])
-        for name, case in CASES.items()
-    ],
+    params=[pytest.param(name, id=f"{case.group}/{name}") for name, case in CASES.items()],
 )
 def run(request: pytest.FixtureRequest) -> Run:
     recording = Recording.open(CASES[request.param].recording)

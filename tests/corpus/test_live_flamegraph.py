@@ -18,6 +18,8 @@ from tests.corpus.test_one_number import dashboard
 from tests.factories.stacks import nodes_of
 from tests.widgets.render import widget_text
 
+pytestmark = pytest.mark.live
+
 PROGRAMS = pytest.mark.parametrize(
     "case", ["demo-hotspot", "ok-portal", "ok-django", "redis-server", "stress", "ok-tomcat"]
 )

@@ -34,9 +34,10 @@ CASES = "python-package", "go-inlined", "stress"
 """The stacks of the first come from a runtime's sampler, and the others from perf."""
 ROWS = 3
 
-pytestmark = pytest.mark.parametrize(
-    "path", [RECORDINGS / f"{name}.kvtop" for name in CASES], ids=CASES
-)
+pytestmark = [
+    pytest.mark.live,
+    pytest.mark.parametrize("path", [RECORDINGS / f"{name}.kvtop" for name in CASES], ids=CASES),
+]
 
 Shares = tuple[str, str, str]
 """A function's name, and its self and total percentage."""

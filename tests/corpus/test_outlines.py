@@ -34,6 +34,8 @@ from kvtop.session.replay import ReplaySession
 from tests.diagnosis.stacks import app, package
 from tests.widgets.render import widget_text
 
+pytestmark = pytest.mark.live
+
 ROW = re.compile(r"^│? +([\d.,]+(?:%| [µm]?s))  ([│├└ ]*)(.*?) *│?$", re.MULTILINE)
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import shutil
 from pathlib import Path
 
@@ -13,12 +12,13 @@ from corpus.case import read_cases
 from corpus.record import HOST_NAME, record
 from corpus.workspace import SYSTEM_PATH, Workspace
 from kvtop.formats.recording.reader import Recording
+from tests.environment import PID_NAMESPACES, needs
 
 TOOLS = "perf", "g++", "ip", "unshare"
 
 
-@pytest.mark.e2e
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+@pytest.mark.live
+@needs(PID_NAMESPACES)
 @pytest.mark.skipif(
     not all(shutil.which(tool, path=SYSTEM_PATH) for tool in TOOLS),
     reason=f"needs {', '.join(TOOLS)}",

@@ -17,6 +17,8 @@ from kvtop.formats.recording.reader import Recording
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.report.tables.route_table import shown_table
 
+pytestmark = pytest.mark.live
+
 
 @cache
 def report_of(case: str) -> Report:

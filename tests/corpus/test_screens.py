@@ -23,6 +23,8 @@ from kvtop.widgets.services import ServicesPane
 from tests.corpus.test_one_number import RECORDINGS, dashboard
 from tests.widgets.render import screen_text
 
+pytestmark = pytest.mark.live
+
 
 async def once(case: str) -> str:
     session = ReplaySession(Config(), Recording.open(RECORDINGS / f"{case}.kvtop"), start=inf)

@@ -14,6 +14,8 @@ from corpus.transcript import transcript
 from kvtop.diagnosis.catalog import RULE_IDS
 from tests.widgets import golden
 
+pytestmark = pytest.mark.live
+
 CASES = read_cases()
 RULES_WITHOUT_RECORDING = {
     "cpu-steal": "only a hypervisor can cause it",

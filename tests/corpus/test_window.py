@@ -26,9 +26,9 @@ from kvtop.widgets.flamegraph.snapshot import FlameSnapshot
 from kvtop.widgets.perf_top import Mode
 from tests.widgets.render import widget_text
 
+pytestmark = pytest.mark.live
+
 CASES = read_cases()
-QUICK_CASES = "demo-hotspot-ends", "redis-rounds", "new-hot-function", "n-plus-one"
-"""A cluster, a busy server, a batch job and a slow route. The other cases take minutes."""
 DURATION = r"[\d.,]+ [µm]?s"
 
 
@@ -161,11 +161,7 @@ def check_cpu(replay: Replay) -> None:
 
 @pytest.mark.parametrize(
     "case",
-    [
-        pytest.param(case, id=name, marks=() if name in QUICK_CASES else pytest.mark.slow)
-        for name, case in CASES.items()
-        if not case.whole_machine
-    ],
+    [pytest.param(case, id=name) for name, case in CASES.items() if not case.whole_machine],
 )
 async def test_all_panes_give_one_number_for_one_thing_at_every_second(case: Case) -> None:
     async with replay_of(case) as replay:

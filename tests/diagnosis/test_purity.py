@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 # An audit hook cannot be removed, so it is installed in a process of its own.
 DIAGNOSE_AND_LIST_ACCESSES = """
 import sys
@@ -26,6 +28,7 @@ for scenario in scenarios:
 """
 
 
+@pytest.mark.live
 def test_a_diagnosis_opens_no_file_and_starts_no_process() -> None:
     result = subprocess.run(
         [sys.executable, "-c", DIAGNOSE_AND_LIST_ACCESSES],

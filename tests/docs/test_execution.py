@@ -8,12 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.collectors.helpers import kvtop, needs_perf
-from tests.docs.pages import ROOT, Block, blocks, english_pages, page_id
+from tests.collectors.helpers import kvtop
+from tests.docs.pages import Block, blocks, english_pages, page_id
 from tests.docs.sandbox import open_sandbox
+from tests.environment import needs_perf
 
 pytestmark = [
-    pytest.mark.e2e,
+    pytest.mark.live,
     pytest.mark.timeout(600),
     needs_perf,
 ]
@@ -47,10 +48,8 @@ def shell_blocks(page: Path) -> list[Block]:
     return [block for block in blocks(page) if block.is_shell]
 
 
-ALWAYS_TESTED = (ROOT / "README.md",)
-"""All other pages are marked as slow."""
 PAGES_WITH_COMMANDS = [
-    pytest.param(page, id=page_id(page), marks=() if page in ALWAYS_TESTED else pytest.mark.slow)
+    pytest.param(page, id=page_id(page))
     for page in english_pages()
     if any(not block.skip_reason for block in shell_blocks(page))
 ]

@@ -10,11 +10,14 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
+from tests.environment import tool
+
 
 class Terminal:
     """Runs a command in a tmux session of a given size. Leaving the ``with`` block ends both."""
 
     def __init__(self, command: Sequence[str], columns: int, rows: int, cwd: Path) -> None:
+        tool("tmux").require()
         self._socket = f"kvtop-test-{os.getpid()}-{time.monotonic_ns()}"
         self.exit_file = cwd / "exit-code"
         line = (

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -14,9 +13,9 @@ import pytest
 from tests.collectors.helpers import KVTOP, processes, read_line
 from tests.e2e.leftovers import Footprint
 from tests.e2e.terminal import Terminal
-from tests.environment import HAS_BPF
+from tests.environment import BPF, OTHER_USER, SYS_ADMIN, needs, needs_perf, tool
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.live
 
 
 CPP = """
@@ -41,7 +40,8 @@ int main(int argc, char **argv) {
 
 @pytest.fixture(scope="module")
 def cpp_program(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    compiler = shutil.which("g++") or pytest.skip("needs g++")
+    compiler = "g++"
+    tool(compiler).require()
     directory = tmp_path_factory.mktemp("cpp")
     source = directory / "store.cpp"
     source.write_text(CPP)
@@ -51,6 +51,7 @@ def cpp_program(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return program
 
 
+@needs_perf
 def test_the_profile_stays_on_screen_after_the_target_exits(
     cpp_program: Path, tmp_path: Path
 ) -> None:
@@ -70,7 +71,7 @@ def test_the_profile_stays_on_screen_after_the_target_exits(
 def test_an_idle_program_shows_no_percentages(tmp_path: Path) -> None:
     code = "import socket; socket.create_server(('127.0.0.1', 0)).accept()"
     # A server is only called idle if its requests can be measured.
-    headline = "Idle: no requests yet" if HAS_BPF else "Busy 0%"
+    headline = "Idle: no requests yet" if BPF.works else "Busy 0%"
     with (
         processes([sys.executable, "-c", code]) as (program,),
         Terminal([*KVTOP, "--attach", str(program.pid)], 80, 24, tmp_path) as terminal,
@@ -80,10 +81,11 @@ def test_an_idle_program_shows_no_percentages(tmp_path: Path) -> None:
         assert "100%" not in terminal.text().partition("4 perf top")[2]
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
+@needs(OTHER_USER)
 @pytest.mark.parametrize(
     ("user", "reason"), [(0, "belongs to user root"), (65534, "changed its user")]
 )
+@needs(SYS_ADMIN)  # In a container, the advice is not sudo.
 def test_another_users_process_is_refused_in_one_line(user: int, reason: str) -> None:
     code = f"import os, time; os.setuid({user}); print(flush=True); time.sleep(30)"
     with processes([sys.executable, "-c", code]) as (victim,):

@@ -12,9 +12,10 @@ from typing import Any
 
 import pytest
 
-from tests.collectors.helpers import KVTOP, compiled, kvtop, needs_perf
+from tests.collectors.helpers import KVTOP, compiled, kvtop
+from tests.environment import needs_perf
 
-pytestmark = [pytest.mark.e2e, needs_perf]
+pytestmark = [pytest.mark.live, needs_perf]
 REPORT = "--once", "--json", "--full", "--call-graph", "dwarf"
 PRINTS_BYTES_FROM_PERF_SCRIPT = """
 import os, sys, time, psutil

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import shutil
-import subprocess
 import sys
 from collections.abc import Iterator
 from io import FileIO
@@ -15,10 +13,11 @@ import pytest
 from kvtop.collectors.targets.attach import target_of
 from kvtop.linux import gateway
 from kvtop.linux.procfs import private_memory, proc_text, read_mappings, read_stat
-from tests.collectors.helpers import compiled, kvtop, needs_perf, processes, send_line, until
+from tests.collectors.helpers import compiled, kvtop, processes, send_line, until
 from tests.e2e.reports import Report, reports_until
+from tests.environment import USER_NAMESPACES, needs, needs_perf
 
-pytestmark = [pytest.mark.e2e, needs_perf]
+pytestmark = [pytest.mark.live, needs_perf]
 
 WORKS_IN_A_THREAD = """
 import threading, time
@@ -75,7 +74,6 @@ async def test_a_process_without_its_main_thread_can_be_attached_to(pid: int) ->
     assert reports[-1]["usage"][0]["status"] != "zombie"
 
 
-@pytest.mark.slow
 def test_a_command_runs_on_after_its_main_thread_has_exited(program: Path) -> None:
     report = json.loads(kvtop("--once", "--json", "--full", "--", program, "2").stdout)
 
@@ -83,7 +81,6 @@ def test_a_command_runs_on_after_its_main_thread_has_exited(program: Path) -> No
     assert report["command"]["user_seconds"] + report["command"]["system_seconds"] > 1.9
 
 
-@pytest.mark.slow
 def test_the_work_of_a_wrapper_script_is_that_of_its_child(program: Path) -> None:
     result = kvtop("--once", "--json", "--", "sh", "-c", '"$0" 1; exit 3', program)
 
@@ -92,7 +89,6 @@ def test_the_work_of_a_wrapper_script_is_that_of_its_child(program: Path) -> Non
     assert "fold_keys" in {row["function"] for row in (*report["findings"], report["summary"])}
 
 
-@pytest.mark.slow
 def test_a_target_has_its_new_name_everywhere_after_exec() -> None:
     with processes(["sh", "-c", "read line; exec sleep 300"]) as (process,):
         label = f"sleep({process.pid})"
@@ -110,11 +106,8 @@ def test_a_target_has_its_new_name_everywhere_after_exec() -> None:
     assert reports[0]["target"] == f"sh({process.pid})"
 
 
-@pytest.mark.slow
-@pytest.mark.skipif(shutil.which("unshare") is None, reason="needs unshare")
+@needs(USER_NAMESPACES)
 def test_python_functions_are_named_in_another_pid_namespace() -> None:
     unshare = "unshare", "--user", "--map-root-user", "--pid", "--fork", "--kill-child"
-    if subprocess.run([*unshare, "true"], capture_output=True).returncode:
-        pytest.skip("needs user namespaces")
     with processes([*unshare, sys.executable, "-c", WORKS_IN_A_THREAD]) as (process,):
         reports_until(lambda reports: hottest_function(reports[-1]) == "mix", str(process.pid))

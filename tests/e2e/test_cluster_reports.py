@@ -12,9 +12,9 @@ from kvtop.formats.recording.reader import Recording
 from kvtop.model.events import RuntimeSampleBatch, SampleBatch
 from kvtop.model.profile.frames import Frame, FrameKind
 from tests.e2e.reports import Report, reports_until
-from tests.environment import MAY_SAMPLE_KERNEL
+from tests.environment import KERNEL_SAMPLES, needs_perf
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.live, needs_perf]
 
 NODES = {"node0", "node1", "node2"}
 
@@ -49,7 +49,7 @@ def test_stacks_are_complete_and_have_python_native_and_kernel_frames(tmp_path: 
     profile = reports[-1]["profile"]
     kinds = {symbol["kind"] for symbol in profile["hot_symbols"]}
     assert {"managed", "native"} <= kinds
-    assert "kernel" in kinds or not MAY_SAMPLE_KERNEL
+    assert "kernel" in kinds or not KERNEL_SAMPLES.works
     assert sum(symbol["samples"] for symbol in profile["hot_symbols"]) <= profile["samples"]
     # A report lists only the hottest functions, whereas the recording has every stack.
     raft_functions = {

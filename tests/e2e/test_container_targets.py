@@ -12,9 +12,9 @@ import pytest
 
 from tests.collectors.helpers import KVTOP
 from tests.containers import ContainerHost, container_host, needs_podman
-from tests.environment import IN_PID_NAMESPACE, needs_bpf
+from tests.environment import HOST_PIDS, needs, needs_bpf
 
-pytestmark = [pytest.mark.e2e, needs_podman]
+pytestmark = [pytest.mark.live, needs_podman]
 
 SERVER = sys.executable, "-u", "-m", "http.server"
 GROW = """
@@ -89,7 +89,7 @@ def test_the_machine_lists_the_container_of_a_service(host: ContainerHost) -> No
     assert re.search(rf" {pid} .* exporter$", report, re.MULTILINE)
 
 
-@pytest.mark.skipif(IN_PID_NAMESPACE, reason="the kernel's log has other PIDs")
+@needs(HOST_PIDS)  # The kernel's log has those.
 def test_a_kill_at_the_memory_limit_is_reported_with_what_grew(host: ContainerHost) -> None:
     limit = "--memory=250m --memory-swap=250m"
     host.start("web", f"--network=none {limit}", sys.executable, "-c", GROW)

@@ -10,12 +10,13 @@ from pathlib import Path
 import pytest
 
 from kvtop.report.schemas import REPORT
-from tests.collectors.helpers import compiled, kvtop, needs_perf, processes, sampled_name
+from tests.collectors.helpers import compiled, kvtop, processes, sampled_name
 from tests.counters import Counters, imitate, needs_imitated_counters
 from tests.e2e.reports import Report, reports_until
+from tests.environment import needs_perf
 from tests.schemas import parse_valid
 
-pytestmark = [pytest.mark.e2e, needs_perf, needs_imitated_counters]
+pytestmark = [pytest.mark.live, needs_perf, needs_imitated_counters]
 
 HOT_LINE = "on_first_cpu (changing_cores.c:10)"
 SHARES = {"on_first_cpu": pytest.approx(80, abs=12), "on_second_cpu": pytest.approx(20, abs=12)}
@@ -78,7 +79,7 @@ def test_an_attached_program_has_its_hot_line_and_all_samples(
 
 @pytest.mark.parametrize(
     "counters",
-    [Counters.NONE, Counters.ORDINARY, pytest.param(Counters.HYBRID, marks=pytest.mark.gate)],
+    [Counters.NONE, Counters.ORDINARY, Counters.HYBRID],
     indirect=True,
 )
 def test_a_command_has_its_hot_line_and_all_samples(counters: Counters, program: Path) -> None:

@@ -18,13 +18,16 @@ from kvtop.session import make_session
 from kvtop.session.base import Session
 from kvtop.util.process import module_command
 from kvtop.workload.supervisor.protocol import RemoveHotspot
-from tests.collectors.helpers import needs_perf, until
+from tests.collectors.helpers import KVTOP, until
+from tests.e2e.terminal import Terminal
+from tests.e2e.test_journey import LEADER
 from tests.e2e.test_perf_guide import copy_test_conf
+from tests.environment import needs_perf
 from tests.factories.session import config
 from tests.faults.helpers import started
 from tests.workload.harness import PATIENCE
 
-pytestmark = [pytest.mark.e2e, needs_perf]
+pytestmark = [pytest.mark.live, needs_perf]
 HOTSPOT = (
     r".* on node\d, mostly in audit_checksum \(audit.py:1[34]\)"
     r"|audit_checksum \(audit.py:1[34]\) uses \d+% of CPU time, most on node\d"
@@ -68,7 +71,7 @@ def server(tmp_path: Path) -> Iterator[int]:
         yield nodes.pid
 
 
-@pytest.mark.parametrize("target", ["server", pytest.param("node", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("target", ["server", "node"])
 async def test_attaching_to_the_store_shows_its_nodes_and_requests(
     server: int, target: str
 ) -> None:
@@ -88,3 +91,34 @@ async def test_the_server_on_the_machine_screen_leads_to_its_cluster(server: int
 
     async with started(service_session(make_session(config("-a")), service)) as session:
         assert session.state.info.has_cluster
+
+
+def test_a_lost_quorum_is_shown_until_it_is_restored(tmp_path: Path) -> None:
+    with Terminal([*KVTOP, "--rate", "200"], 80, 24, tmp_path) as terminal:
+        terminal.wait_for(LEADER)
+        terminal.keys("Tab", "Home", "x")
+        terminal.wait_for(r"node0 +down")
+
+        terminal.keys("Down", "p")
+        terminal.wait_for("NO QUORUM: node0 killed, node1 paused")
+        terminal.wait_for(" 0 ops/s")
+
+        terminal.keys("p")
+        terminal.wait_for(r"quorum 2/3[\s\S]* [1-9][\d,]* ops/s")
+        assert "NO QUORUM" not in terminal.text()
+
+
+def test_perf_reads_the_files_that_were_saved(tmp_path: Path) -> None:
+    with Terminal([*KVTOP, "--rate", "500"], 120, 40, tmp_path) as terminal:
+        terminal.wait_for(r"\d% .*\.py")
+        terminal.keys("S")
+        terminal.wait_for(r"kvtop-\d{8}-\d{6}\b")
+    (directory,) = tmp_path.glob("kvtop-*")
+
+    # Inlined calls would ask addr2line for every address: over a minute with perf 6.12.
+    command = ["perf", "report", "-i", "perf.data", "--stdio", "--no-children", "--no-inline"]
+    report = subprocess.run(command, cwd=directory, capture_output=True, text=True, timeout=60)
+
+    saved = {path.name for path in directory.iterdir()}
+    assert {"perf.data", "perf.unfold", "perf.folded", "perf.svg"} <= saved
+    assert "Overhead" in report.stdout

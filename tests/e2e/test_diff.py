@@ -11,9 +11,10 @@ import pytest
 from kvtop.linux.permissions import call_graph_options
 from kvtop.report.schemas import DIFF
 from tests.collectors.helpers import compiled, kvtop
+from tests.environment import needs_perf
 from tests.schemas import parse_valid
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.live, needs_perf]
 ROUNDS = 15_000
 """Enough for over 1,000 samples even on a fast machine, so that chance does not decide."""
 

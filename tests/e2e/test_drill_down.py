@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -13,8 +12,9 @@ import pytest
 
 from tests.collectors.helpers import processes
 from tests.e2e.terminal import Terminal
+from tests.environment import needs_perf, tool
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.live
 
 PROGRAM = """
 #include <stdint.h>
@@ -34,7 +34,8 @@ int main(void) {
 
 @pytest.fixture
 def process(tmp_path: Path) -> Iterator[subprocess.Popen[bytes]]:
-    compiler = shutil.which("gcc") or pytest.skip("needs gcc")
+    compiler = "gcc"
+    tool(compiler).require()
     source, program = tmp_path / "divide.c", tmp_path / "divide"
     source.write_text(PROGRAM)
     flags = ["-O0", "-g"]
@@ -43,6 +44,7 @@ def process(tmp_path: Path) -> Iterator[subprocess.Popen[bytes]]:
         yield process
 
 
+@needs_perf
 def test_a_user_drills_down_from_the_flamegraph_to_the_hot_instruction(
     process: subprocess.Popen[bytes], tmp_path: Path
 ) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 import sys
 from contextlib import closing
@@ -18,10 +17,11 @@ from kvtop.collectors.look.take import take_look
 from kvtop.model.events import Role, Target
 from kvtop.report.schemas import DUMP
 from tests.collectors.helpers import kvtop, processes, read_line
-from tests.machine import NOBODY, on_machine
+from tests.environment import NOBODY, OTHER_USER, PERF, needs, tool
+from tests.machine import on_machine
 from tests.schemas import parse_valid
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.live
 
 WORKERS = """import os, sys
 def serve(): sys.stdin.read()
@@ -127,15 +127,13 @@ def functions(group: dict[str, Any]) -> list[str]:
 
 
 def built(source: Path, text: str, *compiler: str) -> str:
-    if shutil.which(compiler[0]) is None:
-        pytest.skip("needs Go" if compiler[0] == "go" else f"needs {compiler[0]}")
+    tool(compiler[0]).require()
     source.write_text(text)
     program = source.with_suffix("")
     subprocess.run([*compiler, "-o", program, source], check=True)
     return str(program)
 
 
-@pytest.mark.gate
 def test_a_running_thread_has_a_stack_and_equal_workers_are_one_group() -> None:
     running, workers = dump_of(sys.executable, "-c", WORKERS)["groups"]
 
@@ -186,7 +184,7 @@ def test_a_note_names_the_process_that_may_not_be_read() -> None:
     assert "may not read the memory of shop: " in note
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+@needs(OTHER_USER)
 def test_a_runtime_is_read_without_privileges() -> None:
     with closing(ReaderClient()) as reader:
         assert not reader.ask(AskOwners(1, {}, [])).problem
@@ -230,14 +228,16 @@ def test_a_full_pipe_is_a_deadlock_only_if_nobody_reads_it(seconds: str, is_dead
 def test_a_stack_says_whether_it_is_incomplete(
     name: str, depth: int, is_incomplete: bool, tmp_path: Path
 ) -> None:
-    tool, source, file = DEEP[name][0], DEEP[name][1].replace("DEPTH", str(depth)), tmp_path / name
-    if tool[0] in ("gcc", "go"):
-        command = [built(file, source, *tool)]
-    elif shutil.which(tool[0]) is None:
-        pytest.skip(f"needs {tool[0]}")
+    if name.startswith("running"):
+        PERF.require()
+    runner, source = DEEP[name][0], DEEP[name][1].replace("DEPTH", str(depth))
+    file = tmp_path / name
+    if runner[0] in ("gcc", "go"):
+        command = [built(file, source, *runner)]
     else:
+        tool(runner[0]).require()
         file.write_text(source)
-        command = [*tool, str(file)]
+        command = [*runner, str(file)]
 
     (group,) = (each for each in dump_of(*command)["groups"] if "dive" in "".join(functions(each)))
 

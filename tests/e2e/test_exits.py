@@ -16,8 +16,9 @@ from kvtop.linux.procfs import arguments
 from tests.collectors.helpers import KVTOP
 from tests.e2e.leftovers import Footprint
 from tests.e2e.terminal import Terminal
+from tests.environment import needs_perf
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.live
 
 
 @pytest.fixture
@@ -83,13 +84,8 @@ WAYS_TO_EXIT: dict[str, tuple[Callable[[Terminal, int], None], int | None]] = {
 """The action that ends kvtop, and the expected exit code if it can be observed."""
 
 
-@pytest.mark.parametrize(
-    "way",
-    [
-        pytest.param(way, marks=() if way in ("q", "SIGTERM", "SIGKILL") else pytest.mark.slow)
-        for way in WAYS_TO_EXIT
-    ],
-)
+@pytest.mark.parametrize("way", WAYS_TO_EXIT)
+@needs_perf
 def test_exiting_leaves_nothing_behind(terminal: Terminal, way: str) -> None:
     pid = kvtop_pid(terminal)
     footprint = wait_until_started(terminal, pid)

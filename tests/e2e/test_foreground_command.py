@@ -6,7 +6,6 @@ import json
 import os
 import re
 import shlex
-import shutil
 import signal
 import subprocess
 import sys
@@ -19,10 +18,11 @@ from kvtop.collectors.perf.short_run import FAST_FREQUENCY
 from kvtop.formats.recording.reader import Recording
 from kvtop.linux.procfs import process_exists
 from kvtop.report.source import open_input
-from tests.collectors.helpers import KVTOP, kvtop, needs_perf
+from tests.collectors.helpers import KVTOP, kvtop
 from tests.e2e.terminal import Terminal
+from tests.environment import needs_perf, needs_tool
 
-pytestmark = [pytest.mark.e2e, needs_perf]
+pytestmark = [pytest.mark.live, needs_perf]
 
 NUMBERS = "".join(f"{number}\n" for number in range(5000))
 ASKS_AND_HANDLES_CTRL_C = """
@@ -57,7 +57,6 @@ def test_json_is_alone_on_stdout_and_has_the_times_of_the_recording(tmp_path: Pa
     assert recorded.wall_seconds == command["wall_seconds"]
 
 
-@pytest.mark.slow
 def test_a_report_file_leaves_stdout_to_the_command(tmp_path: Path) -> None:
     file = tmp_path / "report.json"
     file.write_text("an earlier report")
@@ -75,7 +74,6 @@ def test_an_unwritable_report_file_is_refused_before_the_command_runs(tmp_path: 
     assert result.stderr.startswith("kvtop: --report ")
 
 
-@pytest.mark.slow
 def test_the_command_inherits_further_descriptors() -> None:
     line = f"{shlex.join(KVTOP)} --once -- cat <(echo substituted)"
 
@@ -84,7 +82,6 @@ def test_the_command_inherits_further_descriptors() -> None:
     assert output == "substituted\n"
 
 
-@pytest.mark.slow
 def test_the_command_has_the_session_and_priority_that_kvtop_was_given() -> None:
     code = "import os; print(os.getsid(0), os.nice(0), os.sched_getscheduler(0))"
 
@@ -102,7 +99,6 @@ def test_the_run_ends_with_the_command_and_leaves_its_daemon_alone() -> None:
     os.kill(daemon, signal.SIGKILL)
 
 
-@pytest.mark.slow
 def test_sigterm_stops_the_command_and_a_report_still_follows() -> None:
     command = [*KVTOP, "--once", "--json", "--", "sh", "-c", "sleep 2; echo $$; exec sleep 300"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
@@ -131,7 +127,6 @@ def test_the_command_reads_the_terminal_and_decides_what_ctrl_c_means(tmp_path: 
         terminal.wait_for(r"exit status 5[\s\S]*status=5")
 
 
-@pytest.mark.slow
 def test_a_duration_ends_the_descendants_of_a_command_on_a_terminal(tmp_path: Path) -> None:
     script = "sleep 300 & echo child=$!; wait"
     command = [*KVTOP, "--once", "--duration", "2", "--", "sh", "-c", script]
@@ -142,9 +137,8 @@ def test_a_duration_ends_the_descendants_of_a_command_on_a_terminal(tmp_path: Pa
         assert not process_exists(child)
 
 
-@pytest.mark.slow
 @pytest.mark.alone
-@pytest.mark.skipif(shutil.which("g++") is None, reason="needs g++")
+@needs_tool("g++")
 def test_a_quarter_of_a_second_is_enough_for_an_inlined_function_and_its_line(
     tmp_path: Path,
 ) -> None:
@@ -169,8 +163,7 @@ int main(int argc, char **argv) { int ms = atoi(argv[1]); stripped(ms / 3); SPIN
 """
 
 
-@pytest.mark.slow
-@pytest.mark.skipif(shutil.which("gcc") is None, reason="needs gcc")
+@needs_tool("gcc")
 @pytest.mark.parametrize("milliseconds", ["300", "2400"])
 def test_stack_issues_are_counted_in_the_samples_that_are_kept(
     tmp_path: Path, milliseconds: str
@@ -188,7 +181,6 @@ def test_stack_issues_are_counted_in_the_samples_that_are_kept(
     assert 0 < stats.unsymbolized == sum(counts[stack] for stack in filter(has_no_name, counts))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("options", "has_tables"), [((), False), (("--full",), True)])
 def test_the_tables_of_functions_are_one_option_away(
     options: tuple[str, ...], has_tables: bool

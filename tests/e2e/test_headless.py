@@ -10,12 +10,13 @@ from pathlib import Path
 import pytest
 
 from kvtop.report.schemas import REPORT
-from tests.collectors.helpers import kvtop, needs_perf, processes
+from tests.collectors.helpers import kvtop, processes
 from tests.e2e.reports import Report
+from tests.environment import needs_perf
 from tests.faults.helpers import put_before_perf
 from tests.schemas import parse_valid
 
-pytestmark = [pytest.mark.e2e, needs_perf]
+pytestmark = [pytest.mark.live, needs_perf]
 
 PERF_THAT_STARTS_LATE = """
 import os, sys, time
@@ -50,7 +51,7 @@ in_every_headless_mode = pytest.mark.parametrize(
     "mode",
     [
         pytest.param(("--once", "--duration", "1", "--json"), id="once"),
-        pytest.param(("--json", "-n", "1", "--refresh", "1"), id="batch", marks=pytest.mark.slow),
+        pytest.param(("--json", "-n", "1", "--refresh", "1"), id="batch"),
     ],
 )
 
@@ -138,7 +139,6 @@ def test_the_text_report_says_no_cpu_time_instead_of_zero_samples(idle_pid: str)
     assert "0 samples" not in result.stdout
 
 
-@pytest.mark.slow
 def test_a_user_space_event_is_blamed_if_the_program_runs_only_in_the_kernel() -> None:
     """For an unprivileged user, perf adds ``:u`` by itself."""
     kernel_work = "dd", "if=/dev/zero", "of=/dev/null", "bs=256M"
@@ -180,7 +180,6 @@ def test_a_command_that_only_sleeps_is_not_called_too_short() -> None:
     assert "ended too soon" not in error
 
 
-@pytest.mark.slow
 def test_a_program_that_exits_immediately_is_not_called_idle_by_a_late_report() -> None:
     code, _, error = run_kvtop("--json", "--refresh", "4", "--", "false")
 

@@ -12,7 +12,7 @@ import pytest
 
 from tests.containers import ContainerHost, container_host, needs_podman
 
-pytestmark = [pytest.mark.e2e, needs_podman]
+pytestmark = [pytest.mark.live, needs_podman]
 REPOSITORY = Path(__file__).parents[2]
 PAGE = (REPOSITORY / "docs/howto.md").read_text()
 SIDECAR, WITH_HOST = re.findall(r"^docker run --rm -it (.*) IMAGE kvtop --attach", PAGE, re.M)

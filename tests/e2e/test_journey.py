@@ -1,22 +1,39 @@
-"""A user's whole journey in a real terminal, against real perf and a real cluster."""
+"""What a new user does first, in a real terminal. ``make test`` runs these on any machine.
+
+They use perf where it works. Where it does not, kvtop reads the stacks of Python itself.
+"""
 
 from __future__ import annotations
 
-import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
-from tests.collectors.helpers import KVTOP
+from tests.collectors.helpers import KVTOP, processes, read_line
 from tests.e2e.terminal import Terminal
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.live
 
 
 LEADER = r"★ +(node\d) +leader"
+SVG_FILE = r"kvtop-\d{8}-\d{6}\.svg"
+BUSY_PROGRAM = """
+import ctypes
+
+# With Yama, as on Ubuntu, an ordinary user may otherwise read only their own children's memory.
+PR_SET_PTRACER, PR_SET_PTRACER_ANY = 0x59616D61, ctypes.c_ulong(-1)
+ctypes.CDLL(None).prctl(PR_SET_PTRACER, PR_SET_PTRACER_ANY)
+
+def count_stock():
+    print(flush=True)
+    while True:
+        pass
+
+count_stock()
+"""
 
 
-@pytest.mark.gate
 def test_a_new_user_kills_the_leader_opens_source_and_saves_the_svg(tmp_path: Path) -> None:
     with Terminal([*KVTOP, "--rate", "500"], 120, 40, tmp_path) as terminal:
         leader = terminal.wait_for(LEADER)[1]
@@ -34,40 +51,26 @@ def test_a_new_user_kills_the_leader_opens_source_and_saves_the_svg(tmp_path: Pa
         terminal.wait_for("4 perf top")
 
         terminal.keys("s")
-        saved = terminal.wait_for(r"kvtop-\d{8}-\d{6}\.svg")[0]
+        saved = terminal.wait_for(SVG_FILE)[0]
         terminal.keys("q")
         assert terminal.wait_exit() == 0
         terminal.wait_for("kvtop: saved /")
     assert "<svg" in (tmp_path / saved).read_text()[:2000]
 
 
-@pytest.mark.slow
-def test_a_lost_quorum_is_shown_until_it_is_restored(tmp_path: Path) -> None:
-    with Terminal([*KVTOP, "--rate", "200"], 80, 24, tmp_path) as terminal:
-        terminal.wait_for(LEADER)
-        terminal.keys("Tab", "Home", "x")
-        terminal.wait_for(r"node0 +down")
+def test_a_snapshot_of_a_running_program_is_saved_with_its_hot_function(tmp_path: Path) -> None:
+    (tmp_path / "shop.py").write_text(BUSY_PROGRAM)
+    with processes([sys.executable, "shop.py"], cwd=tmp_path) as (program,):
+        read_line(program)
+        with Terminal([*KVTOP, "--attach", str(program.pid)], 80, 24, tmp_path) as terminal:
+            terminal.wait_for(r"4 perf top[\s\S]*\d% .*count_stock")
 
-        terminal.keys("Down", "p")
-        terminal.wait_for("NO QUORUM: node0 killed, node1 paused")
-        terminal.wait_for(" 0 ops/s")
+            terminal.keys("f")
+            terminal.wait_for(r"Flamegraph .*snapshot[\s\S]*count_stock")
 
-        terminal.keys("p")
-        terminal.wait_for(r"quorum 2/3[\s\S]* [1-9][\d,]* ops/s")
-        assert "NO QUORUM" not in terminal.text()
-
-
-def test_perf_reads_the_files_that_were_saved(tmp_path: Path) -> None:
-    with Terminal([*KVTOP, "--rate", "500"], 120, 40, tmp_path) as terminal:
-        terminal.wait_for(r"\d% .*\.py")
-        terminal.keys("S")
-        terminal.wait_for(r"kvtop-\d{8}-\d{6}\b")
-    (directory,) = tmp_path.glob("kvtop-*")
-
-    # Inlined calls would ask addr2line for every address: over a minute with perf 6.12.
-    command = ["perf", "report", "-i", "perf.data", "--stdio", "--no-children", "--no-inline"]
-    report = subprocess.run(command, cwd=directory, capture_output=True, text=True, timeout=60)
-
-    saved = {path.name for path in directory.iterdir()}
-    assert {"perf.data", "perf.unfold", "perf.folded", "perf.svg"} <= saved
-    assert "Overhead" in report.stdout
+            terminal.keys("s")
+            saved = terminal.wait_for(SVG_FILE)[0]
+            terminal.keys("q")
+            assert terminal.wait_exit() == 0
+        assert program.poll() is None
+    assert "count_stock" in (tmp_path / saved).read_text()

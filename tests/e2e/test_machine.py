@@ -10,10 +10,11 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.collectors.helpers import KVTOP, needs_perf, processes
+from tests.collectors.helpers import KVTOP, processes
 from tests.e2e.terminal import Terminal
+from tests.environment import needs_perf
 
-pytestmark = [pytest.mark.e2e, needs_perf]
+pytestmark = [pytest.mark.live, needs_perf]
 
 HOG = "def crunch():\n    while True:\n        sum(range(1000))\n\ncrunch()\n"
 

@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-pytestmark = [pytest.mark.e2e, pytest.mark.slow]
+pytestmark = pytest.mark.live
 
 MEGABYTES_PER_SECOND = 20
 # It goes by the clock, so that the rate is the same on a busy machine.

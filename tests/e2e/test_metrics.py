@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shutil
 import subprocess
 import sys
 import time
@@ -18,16 +17,14 @@ from urllib.parse import quote
 import pytest
 
 from kvtop.workload.supervisor.plan import free_ports
-from tests.collectors.helpers import KVTOP, needs_perf
+from tests.collectors.helpers import KVTOP
 from tests.e2e.terminal import Terminal
 from tests.e2e.test_request_chain import CLIENT, SERVER, started
-from tests.environment import needs_bpf
+from tests.environment import needs_bpf, needs_perf, needs_tool
 from tests.fleet.prometheus.helpers import Scrape, needs_promtool, promtool
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300), needs_perf]
-needs_prometheus = pytest.mark.skipif(
-    shutil.which("prometheus") is None, reason="needs Prometheus (Debian: prometheus)"
-)
+pytestmark = [pytest.mark.live, pytest.mark.timeout(300), needs_perf]
+needs_prometheus = needs_tool("prometheus")
 T = TypeVar("T")
 WAIT_SECONDS = 90
 THREAD_SECONDS = "kvtop_thread_seconds_total"
@@ -112,7 +109,6 @@ def test_prometheus_computes_the_latency_of_a_watched_server(tmp_path: Path) -> 
     assert "hunter2" not in scrape.text
 
 
-@pytest.mark.slow
 @needs_prometheus
 @needs_promtool
 def test_prometheus_sees_the_state_of_a_cluster(tmp_path: Path) -> None:
@@ -129,7 +125,6 @@ def test_prometheus_sees_the_state_of_a_cluster(tmp_path: Path) -> None:
     promtool("check", "metrics", stdin=scrape.text)
 
 
-@pytest.mark.slow
 def test_the_dashboard_exports_a_node_that_was_killed(tmp_path: Path) -> None:
     (port,) = free_ports(1)
     command = [*KVTOP, "--rate", "100", "--metrics", str(port)]
@@ -147,7 +142,6 @@ def test_the_dashboard_exports_a_node_that_was_killed(tmp_path: Path) -> None:
         assert terminal.wait_exit() == 0
 
 
-@pytest.mark.slow
 def test_counters_of_watch_continue_after_the_service_restarts(tmp_path: Path) -> None:
     name = uuid.uuid4().hex
     service = (sys.executable, "-c", "import time; time.sleep(300)", name)

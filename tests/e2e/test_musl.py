@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import shutil
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -15,10 +14,11 @@ from kvtop.collectors.runtimes.pthreads import MuslConditions
 from kvtop.linux.blocked_call import BlockedCall, read_blocked_call
 from kvtop.linux.procfs import Memory, threads_of
 from tests.collectors.helpers import kvtop, processes, read_line
+from tests.environment import needs_perf, needs_tool
 
 pytestmark = [
-    pytest.mark.e2e,
-    pytest.mark.skipif(shutil.which("musl-gcc") is None, reason="needs musl-gcc"),
+    pytest.mark.live,
+    needs_tool("musl-gcc"),
 ]
 SOURCE = Path(__file__).parents[1] / "fixtures/libc_waits.c"
 
@@ -75,22 +75,26 @@ def test_a_join_waits_for_its_thread(program: str) -> None:
     assert re.search(r"waits for thread \d+ pthread_timedjoin_np \S+ main", dump_of(program, "nap"))
 
 
+@needs_perf
 def test_a_mutex_that_is_never_released_is_reported_with_its_line(program: str) -> None:
     report = report_of(program, "take_mutex", seconds=8)
     assert "Stuck: take_mutex (libc_waits.c:18) waits for a lock" in report
 
 
+@needs_perf
 def test_a_contended_mutex_is_reported_without_the_internals_of_musl(program: str) -> None:
     report = report_of(program, *["contend"] * 4)
     assert "contend waits for a lock libc_waits.c:29" in report
     assert "memset" not in report and "→" not in report
 
 
+@needs_perf
 def test_a_pool_that_waits_for_jobs_is_idle(program: str) -> None:
     report = report_of(program, "await_job", "await_job", "feed")
     assert "Idle" in report and "waits for a lock" not in report
 
 
+@needs_perf
 def test_cpu_time_in_musl_has_the_line_that_called_it(program: str) -> None:
     assert "clear (libc_waits.c:26) → memset uses" in report_of(program, "clear")
 

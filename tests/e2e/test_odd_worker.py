@@ -17,7 +17,7 @@ from kvtop.linux.process_tree import children_of
 from tests.collectors.helpers import KVTOP, processes, read_line, send_line
 from tests.e2e.reports import Report, reports_until
 
-pytestmark = [pytest.mark.e2e, pytest.mark.slow]
+pytestmark = pytest.mark.live
 
 # The worker that reads a byte gets into trouble.
 POOL = """\

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 import sys
 from pathlib import Path
@@ -10,13 +9,14 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.collectors.helpers import KVTOP, needs_perf, needs_tracepoints, processes
+from tests.collectors.helpers import KVTOP, processes
 from tests.e2e.terminal import Terminal
+from tests.environment import TRACEPOINTS, needs, needs_perf
 
 pytestmark = [
-    pytest.mark.e2e,
+    pytest.mark.live,
     needs_perf,
-    pytest.mark.skipif(os.geteuid() != 0, reason="kernel stacks and tracepoints need root"),
+    needs(TRACEPOINTS),
 ]
 
 SYNCS_AND_SLEEPS = """
@@ -66,7 +66,7 @@ def test_off_cpu_flamegraph_is_shown_and_saved_in_milliseconds(tmp_path: Path) -
     assert re.search(r"&lt;module&gt; \([\d,]+ ms", saved.read_text())
 
 
-@needs_tracepoints
+@needs(TRACEPOINTS)
 def test_system_call_trace_counts_the_calls_of_the_target(tmp_path: Path) -> None:
     with (
         processes([sys.executable, "-c", SYNCS_AND_SLEEPS]) as (program,),

@@ -16,10 +16,9 @@ from typing import IO
 import pytest
 
 from kvtop.workload.supervisor.plan import free_ports
-from tests.collectors.helpers import needs_perf
-from tests.environment import needs_kernel_samples
+from tests.environment import KERNEL_SAMPLES, needs, needs_perf
 
-pytestmark = [pytest.mark.e2e, needs_perf]
+pytestmark = [pytest.mark.live, needs_perf]
 
 ROOT = Path(__file__).parents[2]
 COMMANDS = {"kvtop", "raft_server", "kv_stress_test", "simple_stress_test"}
@@ -146,8 +145,7 @@ def gate_a_regression(shell: Shell) -> None:
     assert re.search(r"^1\. \*\*Make commands cheaper.*audit_checksum", last_section, re.MULTILINE)
 
 
-@pytest.mark.gate
-@needs_kernel_samples  # for the guide's perf record -g
+@needs(KERNEL_SAMPLES)  # for the guide's perf record -g
 def test_the_guide_leads_from_the_stress_tests_to_their_flamegraphs(tmp_path: Path) -> None:
     (tmp_path / "bin").mkdir()
     for command in COMMANDS:
@@ -159,10 +157,9 @@ def test_the_guide_leads_from_the_stress_tests_to_their_flamegraphs(tmp_path: Pa
     profile_the_cluster(shell, operations_per_thread=200)
 
 
-@pytest.mark.slow  # make install downloads the dependencies.
 @pytest.mark.release
 @pytest.mark.timeout(900)
-@needs_kernel_samples
+@needs(KERNEL_SAMPLES)
 def test_the_commands_of_the_guide_work_after_make_install(tmp_path: Path) -> None:
     prefix = tmp_path / "install prefix"
     make("install", prefix)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -14,9 +13,9 @@ import pytest
 
 from kvtop.workload.supervisor.plan import free_ports
 from tests.collectors.helpers import kvtop, processes, read_line
-from tests.environment import needs_bpf
+from tests.environment import needs_bpf, needs_tool
 
-pytestmark = [pytest.mark.e2e, pytest.mark.slow, needs_bpf]
+pytestmark = [pytest.mark.live, needs_bpf]
 
 PHP_FPM = min(map(str, Path("/usr/sbin").glob("php-fpm*")), default=None)
 CLIENT = """
@@ -78,7 +77,8 @@ def first_finding(pid: int, port: int) -> str:
     return str(json.loads(output)["findings"][0]["text"])
 
 
-@pytest.mark.skipif(not (PHP_FPM and shutil.which("nginx")), reason="needs php-fpm and nginx")
+@needs_tool(str(PHP_FPM or "php-fpm"))
+@needs_tool("nginx")
 def test_php_fpm_behind_nginx(tmp_path: Path) -> None:
     (port,) = free_ports(1)
     (tmp_path / "index.php").write_text(PHP_APP)
@@ -95,7 +95,7 @@ def test_php_fpm_behind_nginx(tmp_path: Path) -> None:
     assert "sleeping in wait_for_stock (index.php:3)" in text
 
 
-@pytest.mark.skipif(not shutil.which("puma"), reason="needs puma")
+@needs_tool("puma")
 def test_puma(tmp_path: Path) -> None:
     (port,) = free_ports(1)
     (tmp_path / "config.ru").write_text(RUBY_APP)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shutil
 import socket
 import sys
 import threading
@@ -17,8 +16,9 @@ from kvtop.collectors.bpf.python_program import why_not_in_kernel
 from kvtop.workload.supervisor.plan import free_ports
 from tests.collectors.helpers import kvtop
 from tests.e2e.terminal import Terminal
+from tests.environment import needs_bpf, needs_perf, needs_tool
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.live
 
 REPORTS = """\
 import json
@@ -37,6 +37,7 @@ export()
 """
 
 
+@needs_perf
 def test_time_in_memmove_is_attributed_to_the_python_caller(tmp_path: Path) -> None:
     script = tmp_path / "reports.py"
     script.write_text(REPORTS)
@@ -88,6 +89,7 @@ def buy(port: int, stop: threading.Event) -> None:
                     break
 
 
+@needs_bpf
 def test_the_function_that_blocks_the_event_loop_is_named_and_enter_opens_it(
     tmp_path: Path,
 ) -> None:
@@ -123,7 +125,8 @@ for (let order = 1; process.cpuUsage().user < 2e6; order++) priceOf(order);
 """
 
 
-@pytest.mark.skipif(shutil.which("node") is None, reason="needs Node.js")
+@needs_tool("node")
+@needs_perf
 def test_nodejs_functions_have_names_and_lines(tmp_path: Path) -> None:
     script = tmp_path / "basket.mjs"
     script.write_text(BASKET)

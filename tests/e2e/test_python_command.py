@@ -8,9 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.collectors.helpers import kvtop, needs_perf
+from tests.collectors.helpers import kvtop
+from tests.environment import needs_perf
 
-pytestmark = [pytest.mark.e2e, needs_perf]
+pytestmark = [pytest.mark.live, needs_perf]
 
 TWO_PHASES_IN_A_CHILD = """
 import os, time

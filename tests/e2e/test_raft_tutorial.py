@@ -18,7 +18,7 @@ from kvtop.session import make_session
 from kvtop.workload.supervisor.protocol import SLOW_DISK_DELAY
 from tests.factories.session import config
 
-pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.alone]
+pytestmark = [pytest.mark.live, pytest.mark.alone]
 
 _Found = TypeVar("_Found")
 PATIENCE_SECONDS = 90

@@ -15,7 +15,7 @@ from tests.collectors.helpers import kvtop
 from tests.environment import needs_bpf
 
 pytestmark = [
-    pytest.mark.e2e,
+    pytest.mark.live,
     needs_bpf,
 ]
 
@@ -89,7 +89,6 @@ def test_the_cause_is_found_in_the_server_behind_the_target(chain: tuple[int, in
     assert "hunter2" not in output
 
 
-@pytest.mark.slow
 def test_no_other_process_is_examined_with_zero_hops(chain: tuple[int, int]) -> None:
     front, _ = chain
 
@@ -101,7 +100,6 @@ def test_no_other_process_is_examined_with_zero_hops(chain: tuple[int, int]) -> 
     assert "wait_for_stock" not in output
 
 
-@pytest.mark.slow
 def test_requests_are_not_traced_on_request(chain: tuple[int, int]) -> None:
     front, _ = chain
 

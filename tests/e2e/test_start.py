@@ -17,14 +17,15 @@ from kvtop.model.state.run_state import RunState
 from kvtop.session import make_session
 from kvtop.workload.supervisor.protocol import Restart
 from tests.cli.test_start_order import compiled, needs_cc
-from tests.collectors.helpers import KVTOP, needs_perf, until
+from tests.collectors.helpers import KVTOP, until
 from tests.e2e.terminal import Terminal
+from tests.environment import needs_perf
 from tests.factories.session import config
 from tests.faults.helpers import started
 from tests.widgets.render import screen_text
 from tests.workload.harness import PATIENCE
 
-pytestmark = [pytest.mark.e2e, needs_perf]
+pytestmark = [pytest.mark.live, needs_perf]
 FIRST_LINE = "kvtop: starting"
 STOPS_AT_SLOW_IMPORTS = """
 import sys

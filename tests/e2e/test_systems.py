@@ -14,9 +14,9 @@ from kvtop.formats.recording.reader import Recording
 from kvtop.model.events import RuntimeSampleBatch, SampleBatch, StackSample
 from kvtop.model.profile.frames import Frame, FrameKind
 from tests.collectors.helpers import compiled, kvtop, of_kind
-from tests.environment import HAS_PERF_JIT
+from tests.environment import PERF_JIT, needs_perf
 
-pytestmark = [pytest.mark.e2e, pytest.mark.slow]
+pytestmark = [pytest.mark.live, needs_perf]
 
 SERVICE = """
 def hash_keys(n):
@@ -79,7 +79,7 @@ def test_the_cluster_has_complete_stacks_with_its_python_functions(
 ) -> None:
     profile = Profile(tmp_path)
 
-    if HAS_PERF_JIT:
+    if PERF_JIT.works:
         source, samples = "perf", profile.perf_samples
     else:
         source, samples = "the Python sampler", profile.runtime_samples

@@ -15,9 +15,9 @@ from kvtop.cli.main import main
 from tests.collectors.helpers import KVTOP, compiled, kvtop, processes
 from tests.e2e.leftovers import Footprint
 from tests.e2e.terminal import Terminal
-from tests.environment import needs_all_cpus
+from tests.environment import ALL_CPUS, needs, needs_perf
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.live
 
 
 @pytest.fixture(scope="module")
@@ -26,6 +26,7 @@ def spin(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return compiled(tmp_path_factory.mktemp("c"), "spin.c", "-g", "-pthread", name="spinner")
 
 
+@needs_perf
 def test_a_command_is_profiled_with_its_children_and_terminated_on_quit(
     spin: Path, tmp_path: Path
 ) -> None:
@@ -80,7 +81,7 @@ def test_a_command_does_not_inherit_the_priority_of_kvtop(tmp_path: Path) -> Non
     assert kvtop_policy == os.SCHED_BATCH
 
 
-@needs_all_cpus
+@needs(ALL_CPUS)
 def test_all_profiles_the_whole_machine(spin: Path) -> None:
     with processes([spin]) as (process,):
         result = kvtop("--json", "--full", "-a", "-n", "8", "--refresh", "1", check=True)

@@ -10,8 +10,9 @@ import pytest
 
 from tests.collectors.helpers import KVTOP, SPIN, processes, until
 from tests.e2e.terminal import Terminal
+from tests.environment import needs_perf
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.live
 DASHBOARD = "4 perf top"
 TRUE_COLOUR = "\x1b[38;2;"
 
@@ -90,6 +91,7 @@ def test_no_color_counts_only_if_it_is_not_empty(
         assert (TRUE_COLOUR in terminal.text(with_styles=True)) is has_colour
 
 
+@needs_perf
 def test_a_terminal_without_utf_8_gets_a_whole_screen(attach: list[str], tmp_path: Path) -> None:
     with Terminal(["env", "PYTHONIOENCODING=latin-1", *attach], 80, 24, tmp_path) as terminal:
         terminal.wait_for(rf"\+ {DASHBOARD} -+[\s\S]*task-clock[\s\S]*q quit")

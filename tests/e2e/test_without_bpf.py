@@ -11,7 +11,7 @@ from kvtop.model.events import Precision, ThreadObservations
 from tests.collectors.helpers import kvtop
 from tests.environment import needs_bpf
 
-pytestmark = [pytest.mark.e2e, needs_bpf]
+pytestmark = [pytest.mark.live, needs_bpf]
 
 
 def test_no_thread_is_traced(tmp_path: Path) -> None:

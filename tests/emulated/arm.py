@@ -19,7 +19,7 @@ from tests.e2e.reports import Report
 from tests.emulated.emulator import PROGRAMS, Machine, attach, line_with, run_emulated, start
 from tests.schemas import parse_valid
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [pytest.mark.release, pytest.mark.timeout(900)]
 PLAIN_CPU = "cortex-a72"
 SIGNING_CPU = "max,pauth-impdef=on,sve=off"
 """It has pointer authentication, which is slow to emulate."""

@@ -14,7 +14,7 @@ import pytest
 
 from tests.emulated.emulator import Machine, attach, line_with, run_emulated, start
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [pytest.mark.release, pytest.mark.timeout(900)]
 pc = partial(Machine, "x86_64", "Nehalem")
 WITHOUT_TRACING = [pytest.param(pc("5.10"), id="bullseye")]
 WITH_TRACING = [pytest.param(pc("6.1"), id="bookworm"), pytest.param(pc("6.12"), id="trixie")]

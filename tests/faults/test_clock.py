@@ -8,14 +8,15 @@ import pytest
 
 from kvtop.app.app import KvtopApp
 from kvtop.model.events import Health
-from tests.collectors.helpers import SPIN, needs_perf, processes, until
+from tests.collectors.helpers import SPIN, processes, until
+from tests.environment import needs_perf
 from tests.faults.helpers import attached, samples_of
 from tests.widgets.render import screen_text
 
-pytestmark = [pytest.mark.e2e, needs_perf]
+pytestmark = [pytest.mark.live, needs_perf]
 
 
-@pytest.mark.parametrize("jump", [-7200.0, pytest.param(7200.0, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("jump", [-7200.0, 7200.0])
 async def test_a_jump_of_the_wall_clock_changes_nothing(
     jump: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:

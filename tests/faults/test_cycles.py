@@ -13,10 +13,11 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.collectors.helpers import SPIN, needs_perf, processes, until
+from tests.collectors.helpers import SPIN, processes, until
+from tests.environment import needs_perf
 from tests.faults.helpers import attached, samples_of
 
-pytestmark = [pytest.mark.e2e, needs_perf]
+pytestmark = [pytest.mark.live, needs_perf]
 PROJECT = Path(__file__).parents[2]
 
 
@@ -47,7 +48,7 @@ async def cycle(pid: int, until_samples: bool) -> None:
     "cycles",
     [
         10,
-        pytest.param(200, marks=[pytest.mark.slow, pytest.mark.release, pytest.mark.timeout(900)]),
+        pytest.param(200, marks=[pytest.mark.release, pytest.mark.timeout(900)]),
     ],
 )
 def test_many_sessions_leak_nothing(cycles: int, tmp_path: Path) -> None:

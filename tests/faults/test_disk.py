@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import subprocess
 import sys
 from pathlib import Path
@@ -11,11 +10,12 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from tests.collectors.helpers import SPIN, needs_perf, processes
+from tests.collectors.helpers import SPIN, processes
+from tests.environment import MOUNTS, needs, needs_perf
 
 pytestmark = [
-    pytest.mark.e2e,
-    pytest.mark.skipif(os.geteuid() != 0, reason="mounting a tmpfs takes root"),
+    pytest.mark.live,
+    needs(MOUNTS),
 ]
 PROJECT = Path(__file__).parents[2]
 UNSHARE = ["unshare", "--mount", "--propagation", "private"]
@@ -34,8 +34,6 @@ exec "$@"
 
 def kvtop_without_space(*argv: str) -> subprocess.CompletedProcess[str]:
     """Run kvtop with no space left in /tmp."""
-    if subprocess.run([*UNSHARE, "true"], check=False, capture_output=True).returncode:
-        pytest.skip("needs permission to create a mount namespace")
     with TemporaryDirectory(dir="/var/tmp") as aside:
         command = [*UNSHARE, "sh", "-c", FULL, "sh", aside, str(PROJECT)]
         command += [sys.executable, "-m", "kvtop", *argv]

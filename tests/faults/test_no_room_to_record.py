@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 import subprocess
 from collections.abc import Iterator
@@ -13,11 +12,12 @@ import pytest
 from tests.collectors.helpers import KVTOP, kvtop
 from tests.corpus.selection import RUNS
 from tests.e2e.terminal import Terminal
+from tests.environment import MOUNTS, needs
 from tests.machine import leave_room
 
 pytestmark = [
-    pytest.mark.e2e,
-    pytest.mark.skipif(os.geteuid() != 0, reason="mounting a tmpfs takes root"),
+    pytest.mark.live,
+    needs(MOUNTS),
 ]
 COMMAND = "--", "touch", "ran"
 
@@ -43,7 +43,7 @@ def contents(directory: Path) -> dict[Path, bytes | None]:
 @pytest.mark.parametrize(
     ("room", "file", "arguments"),
     [
-        pytest.param(0, "disk/a.kvtop", ("--once", *COMMAND), id="once", marks=pytest.mark.gate),
+        pytest.param(0, "disk/a.kvtop", ("--once", *COMMAND), id="once"),
         pytest.param(0, "disk/a.kvtop", ("--batch", *COMMAND), id="batch"),
         pytest.param(0, "disk/a.kvtop", ("--once", "--dir", "data"), id="cluster"),
         pytest.param(0, "disk/a.kvtop", ("--once", "--report", "report", *COMMAND), id="report"),

@@ -10,13 +10,13 @@ import psutil
 import pytest
 
 from kvtop.collectors.perf.errors import count_once, probe
-from kvtop.linux.permissions import has_cycle_counter
 from kvtop.model.events import Health, MarkerKind, SampleBatch
-from tests.collectors.helpers import SPIN, compiled, needs_perf, of_kind, processes, running, until
+from tests.collectors.helpers import SPIN, compiled, of_kind, processes, running, until
 from tests.collectors.perf.test_record import Live
+from tests.environment import needs_perf
 from tests.faults.helpers import attached, put_before_perf, samples_of
 
-pytestmark = [pytest.mark.e2e, needs_perf]
+pytestmark = [pytest.mark.live, needs_perf]
 
 OLD_PERF = """
 import sys
@@ -110,7 +110,7 @@ async def test_an_old_perf_is_reported_as_too_old(
             assert "perf 4.19.37 is too old" in status.reason and "5.12" in status.reason
 
 
-@pytest.mark.skipif(has_cycle_counter() is None, reason="needs perf_event_open")
+@needs_perf
 async def test_the_probe_knows_of_hardware_counters_without_perf_stat(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -17,12 +17,12 @@ from kvtop.collectors.bpf.tracer import Tracer
 from kvtop.linux.libbpf import BpfObject
 from kvtop.linux.subprocesses import output_of
 from kvtop.model.profile.scope import WHOLE_RUN
-from tests.collectors.helpers import needs_perf, processes, read_line, until
+from tests.collectors.helpers import processes, read_line, until
 from tests.emulated.emulator import PROGRAMS, line_with
-from tests.environment import needs_bpf
+from tests.environment import needs_bpf, needs_perf
 from tests.faults.helpers import attached, put_before_perf, samples_of
 
-pytestmark = [pytest.mark.e2e, needs_perf]
+pytestmark = [pytest.mark.live, needs_perf]
 BUSY = "sh", "-c", "while :; do :; done"
 SLOW_PERF_SCRIPT = """
 import os, select, sys, time

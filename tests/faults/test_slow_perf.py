@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import sys
 from dataclasses import replace
 from pathlib import Path
@@ -11,15 +10,15 @@ import pytest
 
 from kvtop.analysis.cpu_profile import native_profile
 from kvtop.collectors.perf import errors
-from kvtop.linux import tracefs
 from kvtop.model.events import Health
 from kvtop.model.events.trace import TraceView
 from kvtop.session import make_session
-from tests.collectors.helpers import needs_perf, until
+from tests.collectors.helpers import until
+from tests.environment import TRACEPOINTS, needs_perf
 from tests.factories.session import config
 from tests.faults.helpers import put_before_perf, started, symbols_of
 
-pytestmark = [pytest.mark.e2e, needs_perf]
+pytestmark = [pytest.mark.live, needs_perf]
 
 SLOW_PERF = """
 import os, sys, time
@@ -72,7 +71,7 @@ async def test_a_command_waits_for_a_slow_perf(
         # perf has recorded all of the program's mappings, or these symbols would be missing.
         await until(lambda: {"getppid", "Py_RunMain"} & symbols_of(session))
         assert "[unknown]" not in symbols_of(session)
-        if os.geteuid() == 0 and tracefs.is_available():
+        if TRACEPOINTS.works:
             session.collectors.follow_tool(TraceView.SYSCALLS)
             await until(lambda: session.state.traces.reading(TraceView.SYSCALLS))
             assert session.state.health(TraceView.SYSCALLS).health is Health.OK

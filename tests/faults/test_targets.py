@@ -12,19 +12,12 @@ import pytest
 
 from kvtop.app.app import KvtopApp
 from kvtop.model.events import Health
-from tests.collectors.helpers import (
-    SPIN,
-    compiled,
-    needs_perf,
-    processes,
-    read_line,
-    send_line,
-    until,
-)
+from tests.collectors.helpers import SPIN, compiled, processes, read_line, send_line, until
+from tests.environment import needs_perf
 from tests.faults.helpers import attached, samples_of, symbols_of
 from tests.widgets.render import screen_text
 
-pytestmark = [pytest.mark.e2e, needs_perf]
+pytestmark = [pytest.mark.live, needs_perf]
 
 
 async def test_sampling_continues_across_an_exec(tmp_path: Path) -> None:

@@ -79,11 +79,13 @@ def try_open(data: bytes) -> Profile | None:
         os.close(file)
 
 
+@pytest.mark.live
 @given(damaged(*SEEDS), st.integers(0, 4))
 def test_a_damaged_profile_is_read_or_rejected(data: bytes, number: int) -> None:
     assert_read_or_rejected(data if number else gzip.compress(data, 1))
 
 
+@pytest.mark.live
 @given(damaged(recording_text()))
 def test_a_damaged_recording_is_read_or_rejected(
     tmp_path_factory: pytest.TempPathFactory, text: bytes
@@ -101,6 +103,7 @@ def test_a_damaged_recording_is_read_or_rejected(
 
 
 # Each example starts perf, so there are fewer of them.
+@pytest.mark.live
 @settings(max_examples=settings().max_examples // 10)
 @given(damaged(perf_data()))
 @example(perf_data())

@@ -93,6 +93,7 @@ def test_other_outputs_of_profilers_are_refused_with_the_way_out(head: bytes, wa
         detect(head)
 
 
+@pytest.mark.live
 def test_an_empty_default_sample_type_gives_way_with_a_note() -> None:
     types = {"alloc_space": "bytes", "inuse_space": "bytes"}
     profile = read(pprof([("a", [4096, 0])], types, default="inuse_space"))
@@ -115,6 +116,7 @@ def in_field_order(data: bytes, first: list[str]) -> bytes:
     return b"".join([*parts, rest.SerializeToString()])
 
 
+@pytest.mark.live
 @given(st.permutations(["sample_type", "sample", "location", "function", "string_table"]))
 def test_pprof_fields_may_come_in_any_order(order: list[str]) -> None:
     data = in_field_order(pprof([("a;b", [3])], SAMPLES), order)
@@ -126,6 +128,7 @@ def test_a_pprof_file_whose_strings_fill_the_head_is_detected() -> None:
     assert detect(data[:HEAD_SIZE]) is Format.PPROF
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(
     "labels",
     [{"thread name": "io", "thread id": "12"}, {"thread.name": "io", "thread.id": "12"}],
@@ -136,6 +139,7 @@ def test_thread_labels_are_read_in_any_spelling(labels: dict[str, str]) -> None:
     assert list(profile.groups(Split.THREAD)) == ["io (12)"]
 
 
+@pytest.mark.live
 def test_functions_with_only_a_system_name_stay_apart() -> None:
     message = PROFILE.FromString(pprof([("a", [1]), ("b", [2])], SAMPLES))
     for function in message.function:
@@ -144,11 +148,13 @@ def test_functions_with_only_a_system_name_stay_apart() -> None:
     assert folded(read(message.SerializeToString())) == ["a 1", "b 2"]
 
 
+@pytest.mark.live
 def test_a_numbered_profile_does_not_take_the_name_of_another() -> None:
     profiles = [sampled(([0], 1)) | {"name": name} for name in ("t", "t #2", "t")]
     assert list(read(speedscope("none", *profiles)).groups(Split.THREAD)) == ["t", "t #2", "t #3"]
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(
     "name",
     [
@@ -162,10 +168,12 @@ def test_a_semicolon_inside_a_name_does_not_split_it(name: str) -> None:
     assert folded(profile) == [f"main;{name.replace(';', ':')};leaf 3"]
 
 
+@pytest.mark.live
 def test_a_function_in_the_global_namespace_is_its_own_frame() -> None:
     assert folded(read(b"main;::parse 3\n")) == ["main;::parse 3"]
 
 
+@pytest.mark.live
 @given(damaged((FILES / "period-first.pb").read_bytes()))
 def test_a_damaged_file_is_read_or_rejected(data: bytes) -> None:
     assert_read_or_rejected(data)

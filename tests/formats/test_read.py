@@ -193,6 +193,7 @@ def test_the_advice_for_truncated_stacks_depends_on_the_call_graph_mode(
     assert "100% of the stacks are truncated" in note and advice in note
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(
     ("data", "message"),
     [
@@ -348,6 +349,7 @@ def test_even_periods_do_not_suggest_weighting(tmp_path: Path) -> None:
     assert not any("--weight" in note for note in open_profile(path).notes)
 
 
+@pytest.mark.live
 def test_lost_samples_are_reported(tmp_path: Path) -> None:
     name = write_file(tmp_path, "x", perf_data(record(2, struct.pack("=QQIIQ", 0, 97, 7, 8, 0))))
     assert "perf lost some samples" in open_profile(name).notes[-1]

@@ -16,6 +16,8 @@ from kvtop.formats.perf_process import PerfData
 from tests.collectors.helpers import compiled
 from tests.collectors.symbols.test_objects import addresses
 
+pytestmark = pytest.mark.live
+
 
 @pytest.fixture(scope="module")
 def program(tmp_path_factory: pytest.TempPathFactory) -> Path:

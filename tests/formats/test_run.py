@@ -110,6 +110,7 @@ def test_a_time_range_selects_samples(file: Path) -> None:
         open_profile(str(file), ReadOptions(start=60))
 
 
+@pytest.mark.live
 def test_a_recording_can_be_read_from_a_pipe(file: Path) -> None:
     command = [sys.executable, "-m", "kvtop", "flame", "-", "--to", "folded", "-o", "-"]
     result = subprocess.run(command, input=file.read_bytes(), capture_output=True, check=True)

@@ -6,7 +6,6 @@ The application comes from its npm package. If that cannot be fetched, the test 
 
 from __future__ import annotations
 
-import shutil
 import subprocess
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -18,22 +17,22 @@ from kvtop.model.profile.stacks import StackTable
 from kvtop.model.profile.tree import Groups
 from tests.browser import browser as browser
 from tests.browser import needs_chromium
+from tests.environment import tool
 from tests.factories.stacks import stack
 
 if TYPE_CHECKING:
     from playwright.sync_api import Browser
 
 PACKAGE = "speedscope@1.25.0"
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.live
 
 
 @pytest.fixture(scope="module")
 def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Download speedscope, and return the directory of its web page."""
-    if shutil.which("npm") is None:
-        pytest.skip("needs npm")
+    tool("npm").require()
     directory = tmp_path_factory.mktemp("speedscope")
-    pack = ["npm", "pack", "--silent", "--ignore-scripts", PACKAGE]
+    pack = ["npm", "--fetch-retries=0", "pack", "--silent", "--ignore-scripts", PACKAGE]
     try:
         subprocess.run(pack, cwd=directory, check=True, capture_output=True, timeout=60)
     except (subprocess.CalledProcessError, subprocess.TimeoutExpired):

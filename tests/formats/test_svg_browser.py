@@ -47,7 +47,7 @@ LONG_NAMES = [
     "__GI___fdatasync_of_some_length",
     "a < b and other text that is no name (",
 ]
-pytestmark = [pytest.mark.e2e, needs_chromium]
+pytestmark = [pytest.mark.live, needs_chromium]
 
 
 @pytest.fixture

@@ -5,8 +5,6 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-import pytest
-
 from kvtop.formats.svg.write import write_svg
 from kvtop.model.profile.model import ProfileMeta
 from kvtop.model.profile.stacks import StackTable
@@ -34,7 +32,6 @@ def right_edge(element: Locator) -> float:
     return bounds["x"] + bounds["width"]
 
 
-@pytest.mark.slow
 def test_a_phone_lays_it_out_at_its_own_width(browser: Browser, tmp_path: Path) -> None:
     phone = browser.new_context(
         viewport={"width": 390, "height": 800}, is_mobile=True, has_touch=True
@@ -50,7 +47,6 @@ def test_a_phone_lays_it_out_at_its_own_width(browser: Browser, tmp_path: Path) 
     phone.close()
 
 
-@pytest.mark.slow
 def test_a_printed_page_is_light_and_has_no_toolbar(browser: Browser, tmp_path: Path) -> None:
     page, table = browser.new_page(color_scheme="dark"), StackTable()
     show(page, tmp_path, {stack(table, *"abcdefghij" * 20): 1}, table)
@@ -83,7 +79,6 @@ def test_n_steps_through_the_matches(page: Page, example_shown: None) -> None:
     assert page.locator("g.box.selected.hit").count() == 1
 
 
-@pytest.mark.slow
 def test_labels_stay_in_their_boxes_in_a_wider_font(page: Page, tmp_path: Path) -> None:
     table = StackTable()
     counts = {stack(table, "main", f"{n}_a_name_of_some_length_that_is_cut"): 1 for n in range(9)}
@@ -100,7 +95,6 @@ def test_labels_stay_in_their_boxes_in_a_wider_font(page: Page, tmp_path: Path) 
     assert field is not None and right_edge(page.locator("#title")) < field["x"]
 
 
-@pytest.mark.slow
 def test_a_right_to_left_name_does_not_reorder_the_numbers(page: Page, tmp_path: Path) -> None:
     table = StackTable()
     show(page, tmp_path, {stack(table, "main", "שלום"): 30}, table)
@@ -125,7 +119,6 @@ def test_truncation_does_not_split_surrogate_pairs(page: Page, tmp_path: Path) -
     assert page.evaluate(has_lone_surrogates) is False
 
 
-@pytest.mark.slow
 def test_a_failure_to_copy_is_reported(page: Page, example_shown: None) -> None:
     page.evaluate("Object.defineProperty(navigator, 'clipboard', { value: undefined })")
     page.locator(box(page, "medium")).hover()

@@ -8,6 +8,8 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.live
+
 PROGRAM = """
 import os, time
 from kvtop.linux.allocator import returning_freed_memory

@@ -43,6 +43,7 @@ def test_the_cpu_quota_and_throttled_time_are_read(
     assert read_cpu_limit(tmp_path) == expected
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(
     ("files", "expected"),
     [
@@ -65,6 +66,7 @@ def test_a_cgroup_at_its_memory_limit_is_detected(
     assert result == expected
 
 
+@pytest.mark.live
 def test_limits_are_read_in_the_first_seconds_after_the_boot() -> None:
     stat = ProcStat(os.getpid(), "python", "R", 1, cpu=0, threads=1, started=0, rss=0)
     process = ProcessMonitor("python", stat.pid, stat, Sockets(), lambda pid, processes: None)
@@ -72,6 +74,7 @@ def test_limits_are_read_in_the_first_seconds_after_the_boot() -> None:
     assert process.read_activity(stat, now=1.0, interval=1.0).io.max_open_files
 
 
+@pytest.mark.live
 def test_only_refaults_are_attributed_to_the_memory_limit(tmp_path: Path) -> None:
     def reported_faults() -> Iterator[int]:
         begin = ProcStat(os.getpid(), "python", "R", 1, cpu=0, threads=1, started=0, rss=0)
@@ -106,6 +109,7 @@ def make_limited_group() -> Path:
     pytest.skip("cannot create a cgroup with a CPU limit here")
 
 
+@pytest.mark.live
 def test_the_limit_of_a_parent_cgroup_applies() -> None:
     group = make_limited_group()
     try:
@@ -122,6 +126,7 @@ def test_the_limit_of_a_parent_cgroup_applies() -> None:
         group.rmdir()
 
 
+@pytest.mark.live
 def test_a_frozen_cgroup_of_version_2_is_detected() -> None:
     tops = Path("/sys/fs/cgroup"), Path("/sys/fs/cgroup/unified")
     top = next((each for each in tops if os.access(each / "cgroup.subtree_control", os.W_OK)), None)
@@ -145,6 +150,7 @@ def test_a_frozen_cgroup_of_version_2_is_detected() -> None:
         group.rmdir()
 
 
+@pytest.mark.live
 def test_a_file_that_only_has_the_name_of_a_limit_is_refused(tmp_path: Path) -> None:
     (tmp_path / "cpu.max").write_text("10000 100000\n")
     with pytest.raises(OSError, match="not a file of a cgroup"):

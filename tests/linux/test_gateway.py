@@ -34,6 +34,7 @@ def resolved_text(root: int, path: str) -> str:
         os.close(handle)
 
 
+@pytest.mark.live
 @pytest.mark.parametrize("destination", ["/etc/passwd", "../../../../../etc/passwd", "./passwd"])
 def test_symlinks_stay_inside_the_root(root: int, destination: str, tmp_path: Path) -> None:
     (tmp_path / "root/etc/link").symlink_to(destination)
@@ -53,11 +54,13 @@ def test_symlink_loop_is_an_error(root: int, tmp_path: Path) -> None:
         resolved_text(root, "/loop")
 
 
+@pytest.mark.live
 def test_endless_file_of_proc_is_empty() -> None:
     with FileIO(gateway.open_file(os.getpid(), "/proc/kallsyms", max_bytes=100)) as file:
         assert file.read() == b""
 
 
+@pytest.mark.live
 def test_fifo_is_not_opened(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "fifo")
 
@@ -65,6 +68,7 @@ def test_fifo_is_not_opened(tmp_path: Path) -> None:
         gateway.open_file(os.getpid(), str(tmp_path / "fifo"), max_bytes=100)
 
 
+@pytest.mark.live
 def test_private_file_must_not_be_a_hard_link(tmp_path: Path) -> None:
     (tmp_path / "log").touch()
     (tmp_path / "map").hardlink_to(tmp_path / "log")
@@ -73,6 +77,7 @@ def test_private_file_must_not_be_a_hard_link(tmp_path: Path) -> None:
         gateway.open_private_file(os.getpid(), str(tmp_path / "map"), max_bytes=100)
 
 
+@pytest.mark.live
 def test_files_of_a_command_can_be_read_after_it_has_exited(tmp_path: Path) -> None:
     (tmp_path / "app.py").write_text("text")
     with processes(["sleep", "60"]) as (command,):
@@ -82,6 +87,7 @@ def test_files_of_a_command_can_be_read_after_it_has_exited(tmp_path: Path) -> N
         assert file.read() == b"text"
 
 
+@pytest.mark.live
 def test_worker_is_started_again_after_it_was_killed() -> None:
     os.close(gateway.open_file(os.getpid(), "/etc/passwd", max_bytes=1 << 20))
     (worker,) = map(psutil.Process, gateway.worker_pids())

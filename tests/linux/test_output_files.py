@@ -48,6 +48,7 @@ def test_a_link_stays_a_link(tmp_path: Path) -> None:
     assert (tmp_path / "file").read_bytes() == b"data"
 
 
+@pytest.mark.live
 def test_a_failed_write_leaves_the_old_file() -> None:
     def write() -> None:
         path = Path("/mnt/out")
@@ -174,6 +175,7 @@ def test_dangling_symlink_counts_as_a_used_name(tmp_path: Path) -> None:
     assert unused_path(tmp_path / "out", ".svg") == tmp_path / "out_2.svg"
 
 
+@pytest.mark.live
 def test_failed_write_leaves_no_new_file() -> None:
     def write() -> list[Path]:
         with pytest.raises(OSError, match="No space"):

@@ -6,10 +6,15 @@ import ctypes
 import mmap
 import os
 from itertools import chain
+from pathlib import Path
+
+import pytest
 
 from kvtop.linux.pagemap import MAX_SCANNED_ADDRESS_SPACE_BYTES, PageMap, ResidentMemory
 from kvtop.linux.procfs import Memory
-from tests.environment import Capability, has_capability, needs_capability
+from tests.environment import SYS_ADMIN, needs
+
+pytestmark = pytest.mark.live
 
 PAGE = mmap.PAGESIZE
 MAP_NORESERVE = 0x4000
@@ -47,7 +52,7 @@ def test_a_scan_covers_small_mappings_and_only_the_ends_of_a_huge_one() -> None:
     assert runs == [small[PAGE : 2 * PAGE], huge[:PAGE], huge[-PAGE:]]
 
 
-@needs_capability(Capability.SYS_ADMIN)
+@needs(SYS_ADMIN)
 def test_the_page_map_that_root_opens_shows_no_physical_address() -> None:
     _arena, addresses = reserve(PAGE, 0)
 
@@ -56,4 +61,4 @@ def test_the_page_map_that_root_opens_shows_no_physical_address() -> None:
 
     is_present, frame_number = entry >> 63, entry % (1 << 55)
     assert (is_present, frame_number) == (1, 0)
-    assert has_capability(Capability.SYS_ADMIN)
+    assert Path("/proc/thread-self/stack").read_text()  # CAP_SYS_ADMIN is back.

@@ -10,7 +10,8 @@ import pytest
 
 from kvtop.collectors.perf.unwinding import Unwinding
 from kvtop.linux.permissions import PREFERRED_BUFFER_BYTES, buffer_options, largest_buffer
-from tests.machine import NOBODY, on_machine
+from tests.environment import NOBODY
+from tests.machine import on_machine
 
 
 @pytest.mark.parametrize(
@@ -37,6 +38,7 @@ def settings(directory: Path, **values: int) -> dict[str, Path]:
     return {f"/proc/sys/kernel/{name}": directory / name for name in values}
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(
     ("paranoid", "buffer", "options"),
     [(2, 2 << 20, ["-m", "2048K"]), (2, 64 << 10, []), (-1, 0, ["-m", "4096K"])],
@@ -54,6 +56,7 @@ def test_an_ordinary_user_gets_what_the_limit_allows(
     assert on_machine(files, observe, user=NOBODY) == options
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(("allowed", "mode"), [(8, "fp"), (516, "dwarf")])
 def test_auto_chooses_dwarf_only_if_the_buffers_are_large_enough(
     tmp_path: Path, allowed: int, mode: str

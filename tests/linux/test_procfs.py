@@ -23,6 +23,7 @@ from tests.collectors.helpers import processes, until
 SLEEPER = "import os, time; open('/proc/self/comm', 'w').write('a) R (b'); time.sleep(60)"
 
 
+@pytest.mark.live
 async def test_a_name_with_parentheses_does_not_shift_the_fields() -> None:
     with processes([sys.executable, "-c", SLEEPER]) as (sleeper,):
         await until(lambda: (stat := read_stat(sleeper.pid)) is not None and stat.comm == "a) R (b")
@@ -36,6 +37,7 @@ async def test_a_name_with_parentheses_does_not_shift_the_fields() -> None:
         assert ancestors(sleeper.pid)[:2] == [os.getpid(), os.getppid()]
 
 
+@pytest.mark.live
 def test_an_exited_process_gives_empty_results() -> None:
     process = subprocess.Popen(["true"])
     process.wait()
@@ -44,6 +46,7 @@ def test_an_exited_process_gives_empty_results() -> None:
     assert ancestors(process.pid) == []
 
 
+@pytest.mark.live
 async def test_a_zombie_does_not_exist_and_a_live_process_does() -> None:
     with processes(["sleep", "60"]) as (process,):
         assert process_exists(process.pid)

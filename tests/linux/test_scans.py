@@ -36,6 +36,7 @@ def test_a_small_search_has_its_result_at_once_but_from_another_thread() -> None
     assert finished.result is not threading.current_thread()
 
 
+@pytest.mark.live
 async def test_a_search_beyond_the_budget_has_its_result_at_a_later_poll() -> None:
     scan, stop = Scan(read_links_until), threading.Event()
 
@@ -46,6 +47,7 @@ async def test_a_search_beyond_the_budget_has_its_result_at_a_later_poll() -> No
     assert (finished.subject, finished.result) == (stop, "found")
 
 
+@pytest.mark.live
 async def test_a_long_search_does_not_hold_up_one_of_another_kind() -> None:
     long_scan, stop = Scan(read_links_until), threading.Event()
     long_scan.poll(stop)

@@ -15,11 +15,13 @@ from kvtop.linux import scheduling
 from kvtop.linux.scheduling import FreeCpuWatch, PriorityLadder, yielding_cpu
 from kvtop.linux.subprocesses import Child
 from tests.collectors.helpers import SPIN, processes, until
-from tests.environment import Capability, needs_capability
+from tests.environment import HIGHER_PRIORITY, needs
+
+pytestmark = pytest.mark.live
 
 STARVED = [(0.05, 0.45)]
 """A thread that ran for a tenth of half a second, and waited for the rest."""
-needs_nice = needs_capability(Capability.SYS_NICE)  # to restore the priority
+needs_nice = needs(HIGHER_PRIORITY)  # to restore the priority
 needs_autogroups = pytest.mark.skipif(
     not Path("/proc/self/autogroup").exists(), reason="needs autogroups"
 )
@@ -148,7 +150,6 @@ async def test_a_change_that_the_kernel_postpones_is_repeated(
 
 
 @needs_nice
-@pytest.mark.e2e
 def test_priority_rises_on_a_saturated_machine() -> None:
     hogs = [SPIN] * (2 * len(os.sched_getaffinity(0)))
     give_up_at = time.monotonic() + 60
@@ -167,7 +168,6 @@ def test_no_cpu_is_free_while_other_programs_want_them_all() -> None:
         assert not cpus.has_free_cpu()
 
 
-@pytest.mark.e2e
 @pytest.mark.alone
 def test_a_cpu_that_only_kvtop_uses_is_free() -> None:
     with processes(*[SPIN for _ in range(len(os.sched_getaffinity(0)) - 1)]):

@@ -11,6 +11,8 @@ import pytest
 
 from kvtop.linux.sock_diag import Connection, all_connections, open_netlink, unix_path, unix_peer
 
+pytestmark = pytest.mark.live
+
 SocketPair = tuple[socket.socket, socket.socket]
 
 

@@ -22,17 +22,14 @@ from kvtop.linux.permissions import read_permissions
 from kvtop.linux.subprocesses import Child
 from kvtop.model.events import Event
 from kvtop.model.events.trace import SyscallRow, TraceReading
-from tests.collectors.helpers import collect, needs_perf, of_kind, processes
-from tests.environment import HAS_TRACEFS, Capability, needs_capability
-from tests.machine import NOBODY, on_machine
+from tests.collectors.helpers import collect, of_kind, processes
+from tests.environment import MOUNTS, NOBODY, TRACEPOINTS, needs, needs_perf
+from tests.machine import on_machine
 
 T = TypeVar("T")
 CALLS_GETPPID = "import os, time\nwhile True: os.getppid(); time.sleep(0.01)"
 
-pytestmark = [
-    needs_capability(Capability.SYS_ADMIN),
-    pytest.mark.skipif(not HAS_TRACEFS, reason="needs a kernel with tracefs"),
-]
+pytestmark = [pytest.mark.live, needs(MOUNTS), needs(TRACEPOINTS)]
 
 
 def hiding_tracefs(tmp_path: Path) -> dict[str, Path]:
@@ -75,7 +72,6 @@ def test_perf_stat_counts_a_tracepoint(tmp_path: Path) -> None:
 
 
 @needs_perf
-@pytest.mark.e2e
 def test_the_syscall_view_has_rows(tmp_path: Path) -> None:
     def calls_in(events: list[Event]) -> set[str]:
         rows = [row for reading in of_kind(events, TraceReading) for row in reading.rows]

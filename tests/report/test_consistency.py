@@ -26,6 +26,8 @@ from kvtop.session.replay import ReplaySession
 from tests.corpus.selection import RUNS
 from tests.factories.session import config
 
+pytestmark = pytest.mark.live
+
 FILLER_WORDS = {"percent", "share", "before", "mean", "of", "all", "s"}
 """Words in headings and keys that describe the format of a value, not its meaning."""
 NUMBER = re.compile(r"[-+]?[\d,]+(\.\d+)?(?:\s?(ms|µs|MB))?")

@@ -2,21 +2,20 @@
 
 from __future__ import annotations
 
-import os
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+from tests.environment import OTHER_USERS_PROCESSES
 from tests.security.attacker import Sandbox
 
 
 @pytest.fixture
 def sandbox() -> Iterator[Sandbox]:
     """Provide a scratch directory that root shares with the attacker."""
-    if os.geteuid() != 0:
-        pytest.skip("needs root, to start processes as another user")
+    OTHER_USERS_PROCESSES.require()
     # The attacker cannot enter tmp_path: its parent is private to the user who runs pytest.
     with (
         tempfile.TemporaryDirectory(prefix="kvtop-test-", dir="/tmp") as directory,

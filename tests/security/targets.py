@@ -5,7 +5,6 @@ from __future__ import annotations
 import gzip
 import json
 import os
-import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -16,6 +15,7 @@ from typing import Any
 import pytest
 
 from tests.collectors.helpers import kvtop
+from tests.environment import IN_NEW_PID_NAMESPACE, PID_NAMESPACES, tool
 
 BUSY_C_PROGRAM = """
 #include <stdio.h>
@@ -53,8 +53,7 @@ def recorded_text(recording: Path) -> str:
 
 def compile_c(source: str, output: Path, *flags: str) -> Path:
     """Compile a C program that every user may run."""
-    if shutil.which("gcc") is None:
-        pytest.skip("needs gcc")
+    tool("gcc").require()
     source_file = output.with_suffix(".c")
     source_file.write_text(source)
     subprocess.run(["gcc", "-O1", "-g", "-w", "-o", output, source_file, *flags], check=True)
@@ -65,10 +64,8 @@ def compile_c(source: str, output: Path, *flags: str) -> Path:
 
 def container_command() -> list[str]:
     """Return the start of a command line that runs a program in new PID and mount namespaces."""
-    unshare = ["unshare", "--pid", "--fork", "--mount-proc", "--kill-child"]
-    if subprocess.run([*unshare, "true"], capture_output=True).returncode:
-        pytest.skip("needs permission to create namespaces")
-    return unshare
+    PID_NAMESPACES.require()
+    return list(IN_NEW_PID_NAMESPACE)
 
 
 def wait_until_ready(process: subprocess.Popen[bytes]) -> subprocess.Popen[bytes]:

@@ -25,8 +25,8 @@ from kvtop.linux.credentials import (
     Credentials,
     without_gains_from_exec,
 )
-from tests.collectors.helpers import needs_perf
 from tests.collectors.perf.records import ATTR
+from tests.environment import needs_perf
 from tests.security.attacker import Sandbox
 from tests.security.targets import (
     BUSY_C_PROGRAM,
@@ -38,7 +38,7 @@ from tests.security.targets import (
     wait_until_ready,
 )
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.live
 
 BECOMES_ROOT = """
 #include <stdio.h>

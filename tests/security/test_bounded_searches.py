@@ -23,7 +23,8 @@ from kvtop.collectors.targets.lookup import find_services
 from kvtop.collectors.targets.rules import ProcessSelection, find
 from kvtop.linux import command_lines, owners, procfs, sock_diag
 from kvtop.model.events import CollectorStatus, Event, ProcessActivity
-from tests.collectors.helpers import kvtop, needs_perf, of_kind, processes, running, until
+from tests.collectors.helpers import kvtop, of_kind, processes, running, until
+from tests.environment import needs_perf
 from tests.security.attacker import Sandbox
 from tests.security.targets import compile_c, wait_until_ready
 
@@ -82,6 +83,7 @@ def test_a_search_ends_however_many_users_there_are(monkeypatch: pytest.MonkeyPa
     assert len(list(owners.within_budget(range(100), 0.025))) < 10
 
 
+@pytest.mark.live
 def test_only_the_first_descriptors_are_read(
     listener: socket.socket, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -91,6 +93,7 @@ def test_only_the_first_descriptors_are_read(
     assert inode not in procfs.socket_inodes(os.getpid())
 
 
+@pytest.mark.live
 def test_a_port_that_was_not_searched_for_is_not_called_free(
     listener: socket.socket, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -99,7 +102,7 @@ def test_a_port_that_was_not_searched_for_is_not_called_free(
         find_services([f":{listener.getsockname()[1]}"], owners.FirstOwners())
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 @pytest.mark.usefixtures("crowd")
 def test_a_port_is_found_beside_a_strangers_descriptors(listener: socket.socket) -> None:
     finder = services.ServiceFinder()
@@ -108,7 +111,7 @@ def test_a_port_is_found_beside_a_strangers_descriptors(listener: socket.socket)
     assert listener.getsockname()[1] in {each.port for each in finder.sockets_of(os.getpid())}
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 @needs_perf
 @pytest.mark.usefixtures("crowd")
 def test_the_machine_report_says_that_descriptors_were_left_unsearched() -> None:
@@ -116,7 +119,7 @@ def test_the_machine_report_says_that_descriptors_were_left_unsearched() -> None
     assert "Ports may be missing" in result.stdout
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 async def test_the_descriptors_of_a_pool_are_not_listed_on_the_event_loop(
     sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -138,6 +141,7 @@ async def test_the_descriptors_of_a_pool_are_not_listed_on_the_event_loop(
     assert listers
 
 
+@pytest.mark.live
 def test_blocked_command_lines_cost_a_lookup_two_waits_for_each_user(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -159,6 +163,7 @@ def test_blocked_command_lines_cost_a_lookup_two_waits_for_each_user(
         assert len(asked) == 2
 
 
+@pytest.mark.live
 @pytest.mark.usefixtures("slow_cpu")
 def test_many_peers_do_not_each_cause_a_search(monkeypatch: pytest.MonkeyPatch) -> None:
     searches: list[object] = []
@@ -180,6 +185,7 @@ async def wait_for_status(text: str) -> None:
         await until(lambda: any(text in each.reason for each in of_kind(events, CollectorStatus)))
 
 
+@pytest.mark.live
 @pytest.mark.usefixtures("listener")
 async def test_a_socket_table_that_is_too_large_is_reported(
     monkeypatch: pytest.MonkeyPatch,
@@ -188,11 +194,13 @@ async def test_a_socket_table_that_is_too_large_is_reported(
     await wait_for_status("Connections are not inspected")
 
 
+@pytest.mark.live
 async def test_threads_that_are_not_polled_are_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(thread_sampler, "MAX_THREADS", 0)
     await wait_for_status("Too many threads")
 
 
+@pytest.mark.live
 @pytest.mark.usefixtures("slow_cpu")
 def test_a_round_that_runs_out_of_time_is_continued_by_the_next() -> None:
     end = threading.Event()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import shutil
 import subprocess
 from collections.abc import Callable
 from pathlib import Path
@@ -13,16 +12,17 @@ import pytest
 
 from kvtop.linux.procfs import threads_of
 from kvtop.linux.scheduling import NICE_LEVELS
-from tests.collectors.helpers import KVTOP, needs_perf
+from tests.collectors.helpers import KVTOP
+from tests.environment import needs_perf, needs_tool, tool
 from tests.security.attacker import Sandbox
 from tests.security.targets import BUSY_C_PROGRAM, compile_c, wait_until_ready
 from tests.security.test_jvm import SPIN
 from tests.security.test_nodejs import BUSY_SCRIPT
 
 pytestmark = [
-    pytest.mark.e2e,
+    pytest.mark.live,
     needs_perf,
-    pytest.mark.skipif(shutil.which("strace") is None, reason="needs strace"),
+    needs_tool("strace"),
 ]
 
 SECURITY_POLICY = (Path(__file__).parents[2] / "SECURITY.md").read_text()
@@ -48,8 +48,7 @@ def c_command(directory: Path) -> Command:
 
 
 def go_command(directory: Path) -> Command:
-    if shutil.which("go") is None:
-        pytest.skip("needs Go")
+    tool("go").require()
     (directory / "server.go").write_text(GO_SERVER)
     subprocess.run(["go", "build", "server.go"], cwd=directory, check=True, umask=0o022)
     return [directory / "server"]
@@ -64,22 +63,19 @@ def nodejs_command(directory: Path) -> Command:
 
 
 def java_command(directory: Path) -> Command:
-    if shutil.which("javac") is None:
-        pytest.skip("needs a JDK")
+    tool("javac").require()
     (directory / "Spin.java").write_text(SPIN)
     subprocess.run(["javac", "Spin.java"], cwd=directory, check=True, umask=0o022)
     return ["java", "-XX:+PerfDisableSharedMem", "-cp", directory, "Spin"]
 
 
 def php_command(directory: Path) -> Command:
-    if shutil.which("php") is None:
-        pytest.skip("needs php")
+    tool("php").require()
     return ["php", "-n", "-r", 'echo "ready\\n"; while (true);']
 
 
 def ruby_command(directory: Path) -> Command:
-    if shutil.which("ruby") is None:
-        pytest.skip("needs ruby")
+    tool("ruby").require()
     return ["ruby", "-e", 'puts "ready"; $stdout.flush; loop { }']
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gzip
-import shutil
 import sys
 from pathlib import Path
 
@@ -15,11 +14,12 @@ from tests.e2e.terminal import Terminal
 from tests.security.hostile_files import CAUGHT_BY_BUDGET, CAUGHT_BY_READERS
 from tests.security.measured import MB, Result, run_kvtop
 
+pytestmark = pytest.mark.live
+
 MAX_BYTES = 500 * MB
 SHORT_BUDGET = "from kvtop.util import budget; budget.BASE_CPU_SECONDS = 1.0"
 """Keeps the tests quick."""
 OVER_BUDGET = "too much for its size"
-needs_tmux = pytest.mark.skipif(shutil.which("tmux") is None, reason="needs tmux")
 
 
 def hostile_file(directory: Path, name: str) -> Path:
@@ -35,7 +35,6 @@ def assert_over_budget(result: Result) -> None:
     assert result.peak_bytes < MAX_BYTES
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", CAUGHT_BY_READERS)
 def test_readers_handle_the_file_within_the_budget(name: str, tmp_path: Path) -> None:
     result = run_kvtop("report", hostile_file(tmp_path, name), "-o", "-")
@@ -47,7 +46,6 @@ def test_readers_handle_the_file_within_the_budget(name: str, tmp_path: Path) ->
     assert result.peak_bytes < MAX_BYTES
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", CAUGHT_BY_BUDGET)
 @pytest.mark.alone
 def test_report_stops_at_the_budget(name: str, tmp_path: Path) -> None:
@@ -56,7 +54,6 @@ def test_report_stops_at_the_budget(name: str, tmp_path: Path) -> None:
     assert_over_budget(run_kvtop("report", path, "-o", "-", setup=SHORT_BUDGET))
 
 
-@pytest.mark.slow
 def test_memory_is_limited_inside_one_call_into_c(tmp_path: Path) -> None:
     result = run_kvtop("flame", hostile_file(tmp_path, "objects.speedscope.json.gz"))
 
@@ -64,7 +61,6 @@ def test_memory_is_limited_inside_one_call_into_c(tmp_path: Path) -> None:
     assert "MB of memory" in result.stderr
 
 
-@pytest.mark.slow
 def test_diff_stops_at_the_budget(tmp_path: Path) -> None:
     path = hostile_file(tmp_path, "empty-samples.pb.gz")
 
@@ -81,8 +77,6 @@ def in_terminal(directory: Path, setup: str, *arguments: str) -> Terminal:
     return Terminal([sys.executable, "-P", "-c", code, *arguments], 200, 40, directory)
 
 
-@pytest.mark.e2e
-@needs_tmux
 @pytest.mark.parametrize(
     ("command", "name"), [("view", "empty-samples.pb.gz"), ("replay", "backwards.kvtop")]
 )
@@ -94,8 +88,6 @@ def test_screens_stop_loading_at_the_budget(command: str, name: str, tmp_path: P
         terminal.wait_for(OVER_BUDGET)
 
 
-@pytest.mark.e2e
-@needs_tmux
 def test_a_frozen_screen_exits_and_restores_the_terminal(tmp_path: Path) -> None:
     (tmp_path / "a.folded").write_text("main;work 1\n")
     freeze_on_help = (
@@ -112,7 +104,6 @@ def test_a_frozen_screen_exits_and_restores_the_terminal(tmp_path: Path) -> None
         assert len(terminal.text().strip().splitlines()) == 1
 
 
-@pytest.mark.slow
 def test_the_budget_grows_with_an_honest_file(tmp_path: Path) -> None:
     path = tmp_path / "large.folded"
     path.write_text("".join(f"main;function_{n:050} 1\n" for n in range(20_000)))
@@ -121,7 +112,6 @@ def test_the_budget_grows_with_an_honest_file(tmp_path: Path) -> None:
     assert run_kvtop("flame", path, setup=no_base).code == 0
 
 
-@pytest.mark.slow
 def test_no_limits_reads_a_file_that_expands_too_much() -> None:
     line = b"main;" + b"f" * 1000 + b" 1\n"
     data = gzip.compress(line * 20_000)

@@ -11,9 +11,11 @@ import pytest
 
 from kvtop.collectors.privacy import PRIVATE
 from kvtop.formats.recording.exchanges import EXCHANGES
-from tests.collectors.helpers import KVTOP, needs_perf, processes, read_line, until
-from tests.environment import needs_bpf
+from tests.collectors.helpers import KVTOP, processes, read_line, until
+from tests.environment import needs_bpf, needs_perf
 from tests.security.attacker import Sandbox
+
+pytestmark = pytest.mark.live
 
 SERVER = """
 import http.server, time, urllib.request
@@ -48,8 +50,6 @@ def text_so_far(recording: Path) -> str:
     return text.decode(errors="replace")
 
 
-@pytest.mark.gate
-@pytest.mark.e2e
 @needs_perf
 @needs_bpf
 async def test_a_recording_has_neither_its_source_nor_its_other_clients(sandbox: Sandbox) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import gzip
 import os
-import shutil
 from pathlib import Path
 
 import pytest
@@ -12,9 +11,12 @@ import pytest
 from kvtop.formats import perf_process
 from kvtop.formats.model import ProfileError
 from kvtop.formats.read import open_profile
+from tests.environment import needs_tool
 from tests.factories.perf_data import perf_data
 from tests.security.attacker import ATTACKER, Sandbox
 from tests.security.measured import run_kvtop
+
+pytestmark = pytest.mark.live
 
 # kvtop opens files in a signal handler too, and sys.stderr is not reentrant.
 PRINT_OPENED_PATHS = """
@@ -104,8 +106,7 @@ def test_root_opens_no_object_that_a_foreign_perf_data_names(
     assert str(secret) not in result.stderr
 
 
-@pytest.mark.e2e
-@pytest.mark.skipif(shutil.which("perf") is None, reason="needs perf")
+@needs_tool("perf")
 @pytest.mark.parametrize("data", [perf_data(), gzip.compress(perf_data())], ids=["plain", "gzip"])
 def test_the_real_perf_reads_a_foreign_file(data: bytes, sandbox: Sandbox) -> None:
     result = run_kvtop("flame", attackers_file(sandbox, data), "--to", "folded")

@@ -31,6 +31,7 @@ def posing_as_node(status_port: int, *sockets: socket.socket) -> Iterator[int]:
             process.kill()
 
 
+@pytest.mark.live
 @pytest.mark.parametrize("names_port", [True, False])
 @pytest.mark.parametrize("is_its_own", [True, False])
 def test_only_a_port_of_the_process_itself_is_used(is_its_own: bool, names_port: bool) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 from pathlib import Path
 
@@ -14,12 +13,13 @@ from kvtop.collectors.runtimes.async_tasks import read_task_stacks
 from kvtop.collectors.runtimes.goroutines import GoroutineReader
 from kvtop.collectors.symbols import gopclntab
 from tests.collectors.helpers import processes, until
+from tests.environment import needs_tool
 
 SLEEPS = 'package main\nimport "time"\nfunc main() { time.Sleep(time.Hour) }\n'
 
 
-@pytest.mark.e2e
-@pytest.mark.skipif(shutil.which("go") is None, reason="needs go")
+@pytest.mark.live
+@needs_tool("go")
 async def test_a_read_of_goroutines_that_runs_out_of_time_is_given_up(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -35,12 +35,13 @@ from kvtop.linux.procfs import proc_link, proc_text
 from kvtop.model.events import ON_CPU, WALL_CLOCK, CollectorStatus, Event
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.stacks import StackTable
-from tests.collectors.helpers import needs_perf, running, until
+from tests.collectors.helpers import running, until
 from tests.collectors.runtimes.samples import RuntimeSamples
+from tests.environment import needs_perf
 from tests.security.attacker import ATTACKER, Sandbox
 from tests.security.targets import BUSY_C_PROGRAM, compile_c, container_command, wait_until_ready
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.live
 
 MOSTLY_ASLEEP = """
 import time

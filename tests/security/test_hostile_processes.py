@@ -17,12 +17,13 @@ from kvtop.collectors.perf.pipe import MmapRecord, Record, as_record
 from kvtop.collectors.perf.synthetic_records import file_id, make_mmap2
 from kvtop.linux import gateway, procfs
 from kvtop.linux.subprocesses import MAX_HEAP_BYTES, output_of
-from tests.collectors.helpers import KVTOP, needs_perf, until
+from tests.collectors.helpers import KVTOP, until
 from tests.collectors.perf.records import ATTR
+from tests.environment import needs_perf
 from tests.security.attacker import ATTACKER, Sandbox
 from tests.security.targets import BUSY_C_PROGRAM, compile_c, dead_mount, wait_until_ready
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.live
 
 LONG_COMMAND_LINE = """
 #include <stdio.h>

@@ -50,16 +50,19 @@ def send_endless_body(connection: socket.socket) -> None:
         connection.sendall(bytes(MB))
 
 
+@pytest.mark.live
 def test_a_status_page_that_trickles_times_out() -> None:
     with http_server(trickle_headers) as port, pytest.raises(TimeoutError):
         fetch_json(f"http://127.0.0.1:{port}/", timeout=0.3)
 
 
+@pytest.mark.live
 def test_an_endless_status_page_is_cut_off() -> None:
     with http_server(send_endless_body) as port, pytest.raises(HTTPException, match="larger"):
         fetch_json(f"http://127.0.0.1:{port}/", timeout=60)
 
 
+@pytest.mark.live
 def test_a_status_page_cannot_redirect() -> None:
     redirect = b"HTTP/1.1 302 Found\r\nLocation: http://127.0.0.1:1/\r\n\r\n"
 
@@ -70,6 +73,7 @@ def test_a_status_page_cannot_redirect() -> None:
         fetch_json(f"http://127.0.0.1:{port}/", timeout=60)
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(
     ("body", "error"),
     [(b"[" * 40_000, "nested"), (b"[" + b"[]," * MB + b"0]", "JSON values")],
@@ -92,6 +96,7 @@ async def report(tmp_path: Path) -> AsyncIterator[dict[str, Any]]:
     await node.stop()
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(
     "change",
     [

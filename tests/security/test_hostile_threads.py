@@ -25,6 +25,8 @@ from kvtop.model.events import Event, ThreadObservations, ThreadRename, WaitObje
 from tests.collectors.helpers import of_kind, processes, read_line, until
 from tests.collectors.perf.records import ATTR
 
+pytestmark = pytest.mark.live
+
 MAPS_A_FILE = """import ctypes, mmap, os
 file = ctypes.CDLL(None).memfd_create(b"unmounted", 0)
 os.write(file, b"x" * 8192)

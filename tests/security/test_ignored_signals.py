@@ -12,7 +12,10 @@ from pathlib import Path
 import pytest
 
 from kvtop.linux.procfs import process_exists
-from tests.collectors.helpers import KVTOP, needs_perf, processes, read_line, until
+from tests.collectors.helpers import KVTOP, processes, read_line, until
+from tests.environment import needs_perf
+
+pytestmark = pytest.mark.live
 
 CALLER = ("env", "--ignore-signal=HUP,INT,QUIT,TERM,CHLD,PROF", "--block-signal=USR1")
 PRINT_SIGNALS = ("grep", "-E", "^Sig(Ign|Blk)", "/proc/self/status")
@@ -31,7 +34,6 @@ def ignores(pid: int, number: signal.Signals) -> bool:
     return bool(int(mask, 16) >> (number - 1) & 1)
 
 
-@pytest.mark.e2e
 @needs_perf
 @pytest.mark.parametrize("caller", [("env",), CALLER], ids=["default", "ignored"])
 def test_a_command_has_the_signals_that_it_would_without_kvtop(caller: tuple[str, ...]) -> None:
@@ -40,7 +42,6 @@ def test_a_command_has_the_signals_that_it_would_without_kvtop(caller: tuple[str
     assert subprocess.check_output([*caller, *KVTOP, "--once", "--", *PRINT_SIGNALS]) == alone
 
 
-@pytest.mark.e2e
 @needs_perf
 def test_a_command_under_nohup_outlives_a_hangup() -> None:
     script = "echo begun; read line; echo finished"
@@ -54,7 +55,6 @@ def test_a_command_under_nohup_outlives_a_hangup() -> None:
         assert job.returncode == 0
 
 
-@pytest.mark.e2e
 @needs_perf
 def test_watch_ignores_them_also_while_it_waits_for_a_restart(tmp_path: Path) -> None:
     name = f"shop{os.getpid()}"
@@ -69,7 +69,6 @@ def test_watch_ignores_them_also_while_it_waits_for_a_restart(tmp_path: Path) ->
         assert all(ignores(watch.pid, n) for n in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM))
 
 
-@pytest.mark.e2e
 def test_the_stores_server_ignores_a_hangup_under_nohup(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]

@@ -12,8 +12,9 @@ import pytest
 
 from kvtop.collectors.runtimes.driver.collector import RuntimeDriver
 from kvtop.model.events import ON_CPU
-from tests.collectors.helpers import needs_perf, running, until
+from tests.collectors.helpers import running, until
 from tests.collectors.runtimes.samples import RuntimeSamples
+from tests.environment import needs_perf, tool
 from tests.security.attacker import Sandbox
 from tests.security.targets import (
     BUSY_C_PROGRAM,
@@ -24,7 +25,7 @@ from tests.security.targets import (
     wait_until_ready,
 )
 
-pytestmark = [pytest.mark.e2e, needs_perf]
+pytestmark = [pytest.mark.live, needs_perf]
 
 SPIN = """
 public class Spin {
@@ -45,8 +46,7 @@ StartJvm = Callable[..., Process]
 @pytest.fixture
 def start_jvm(sandbox: Sandbox) -> StartJvm:
     """Provide a function that starts a busy JVM as an ordinary user, with extra options."""
-    if shutil.which("javac") is None:
-        pytest.skip("needs a JDK")
+    tool("javac").require()
     (sandbox.directory / "Spin.java").write_text(SPIN)
     subprocess.run(["javac", "Spin.java"], cwd=sandbox.directory, check=True, umask=0o022)
 
@@ -99,9 +99,8 @@ def test_readonly_names_methods_without_a_pause(start_jvm: StartJvm, sandbox: Sa
 
 
 def test_program_that_is_only_linked_with_libjvm_survives(sandbox: Sandbox) -> None:
+    tool("javac").require()
     javac = shutil.which("javac")
-    if javac is None:
-        pytest.skip("needs a JDK")
     library = Path(javac).resolve().parents[1] / "lib/server"
     flags = f"-L{library}", f"-Wl,--no-as-needed,-rpath,{library}", "-ljvm"
     program = compile_c(BUSY_C_PROGRAM, sandbox.directory / "linked", *flags)

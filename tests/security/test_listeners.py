@@ -15,6 +15,8 @@ from kvtop.workload.node.status_server import MAX_HEADER_BYTES, StatusServer
 from kvtop.workload.status import RequestTotals
 from tests.workload.conftest import start_node
 
+pytestmark = pytest.mark.live
+
 BROWSER_HEADERS = [
     "Host: evil.example:8000",
     "Host: 127.0.0.1\r\nOrigin: http://evil.example",

@@ -27,6 +27,7 @@ def program(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return compile_c(BUSY_C_PROGRAM, tmp_path_factory.mktemp("elf") / "busy", "-s")
 
 
+@pytest.mark.live
 @settings(max_examples=60, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(
     st.dictionaries(
@@ -46,6 +47,7 @@ def test_damaged_headers_raise_no_error(
     assert name is None or isinstance(name, str)
 
 
+@pytest.mark.live
 def test_sparse_sections_are_read_only_up_to_a_total(program: Path, tmp_path: Path) -> None:
     size = MAX_BYTES_READ // 2 + 1
     sparse = tmp_path / "sparse"
@@ -59,6 +61,7 @@ def test_sparse_sections_are_read_only_up_to_a_total(program: Path, tmp_path: Pa
             elf.read(section)
 
 
+@pytest.mark.live
 def test_only_a_bounded_number_of_variable_names_is_decoded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -69,6 +72,7 @@ def test_only_a_bounded_number_of_variable_names_is_decoded(
         assert len(list(elf.variables(b"Py"))) == 2
 
 
+@pytest.mark.live
 def test_a_symbol_is_not_taken_for_a_python_attribute(tmp_path: Path) -> None:
     source = 'void *f(void) { return 0; } void __class__(void) __attribute__((ifunc("f")));'
     library = compile_c(source, tmp_path / "library", "-shared")
@@ -77,6 +81,7 @@ def test_a_symbol_is_not_taken_for_a_python_attribute(tmp_path: Path) -> None:
         assert function_starts(elf) is not None
 
 
+@pytest.mark.live
 def test_perf_map_keeps_a_bounded_number_of_functions(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(perf_map, "MAX_FUNCTIONS", 100)
     path = Path(f"/tmp/perf-{os.getpid()}.map")

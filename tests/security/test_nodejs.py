@@ -5,20 +5,20 @@ from __future__ import annotations
 import json
 import os
 import select
-import shutil
 import signal
 import subprocess
 from pathlib import Path
 
 import pytest
 
-from tests.collectors.helpers import KVTOP, needs_perf, processes
+from tests.collectors.helpers import KVTOP, processes
+from tests.environment import needs_perf, needs_tool
 from tests.security.targets import compile_c, function_names, wait_until_ready
 
 pytestmark = [
-    pytest.mark.e2e,
+    pytest.mark.live,
     needs_perf,
-    pytest.mark.skipif(shutil.which("node") is None, reason="needs Node.js"),
+    needs_tool("node"),
 ]
 
 ECHO_SIGNALS = """

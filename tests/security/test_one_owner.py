@@ -19,17 +19,12 @@ from kvtop.collectors.targets.services import Strangers
 from kvtop.collectors.targets.watch import TargetWatch
 from kvtop.linux.owners import FirstOwners, user_of
 from kvtop.linux.process_tree import children_of
-from tests.collectors.helpers import (
-    KVTOP,
-    needs_perf,
-    processes,
-    read_line,
-    running,
-    send_line,
-    until,
-)
+from tests.collectors.helpers import KVTOP, processes, read_line, running, send_line, until
+from tests.environment import PID_NAMESPACES, needs, needs_perf
 from tests.security.attacker import ATTACKER, Sandbox
 from tests.security.test_followed_servers import text_so_far
+
+pytestmark = pytest.mark.live
 
 AS_ROOT: dict[str, Any] = {"user": 0, "group": 0}
 NAME = f"shop{os.getpid()}"
@@ -140,12 +135,12 @@ def test_a_stranger_does_not_become_the_node_of_a_cluster(sandbox: Sandbox) -> N
     assert not _matching("node", {sandbox.start("sleep", "100").pid: "node"}, owners)
 
 
+@needs(PID_NAMESPACES)
 def test_root_of_a_container_is_not_the_hosts_root(sandbox: Sandbox) -> None:
     owners = FirstOwners()
     owners.remember(NAME, [os.getpid()])
     runtime = sandbox.start("unshare", "-pf", "sh", "-c", "echo; sleep 100", **AS_ROOT)
-    if not read_line(runtime):
-        pytest.skip("needs root, to create a PID namespace")
+    assert read_line(runtime)
 
     assert not owners.allows(NAME, children_of(runtime.pid)[0])
 
@@ -209,8 +204,6 @@ def test_a_master_below_the_target_has_to_be_in_its_session(
         os.kill(worker, signal.SIGKILL)  # It is outside of the sandbox's process group.
 
 
-@pytest.mark.gate
-@pytest.mark.e2e
 @needs_perf
 async def test_a_recording_lacks_another_users_program_of_the_same_parent(sandbox: Sandbox) -> None:
     for name in "shop", "payroll":
@@ -230,7 +223,6 @@ async def test_a_recording_lacks_another_users_program_of_the_same_parent(sandbo
     assert "key of payroll" not in text_so_far(recording)
 
 
-@pytest.mark.e2e
 @needs_perf
 async def test_a_recording_of_a_port_lacks_the_other_pool(sandbox: Sandbox) -> None:
     for name in "shop", "payroll":
@@ -260,7 +252,6 @@ async def test_a_run_notes_that_its_target_has_given_up_root(sandbox: Sandbox) -
         await until(lambda: selection.first_owners.allows(NAME, first.pid))
 
 
-@pytest.mark.e2e
 @needs_perf
 def test_watch_passes_over_a_decoy_for_the_restarted_service(sandbox: Sandbox) -> None:
     first = sandbox.start_python(SHOP.format(port=0), **AS_ROOT)

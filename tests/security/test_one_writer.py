@@ -67,6 +67,7 @@ def writing_lines(source: str) -> list[int]:
     return sorted({node.lineno for node in ast.walk(ast.parse(source)) if writes(node)})
 
 
+@pytest.mark.live
 def test_no_other_module_writes_files() -> None:
     modules = {str(path.relative_to(PACKAGE)): path for path in PACKAGE.rglob("*.py")}
 

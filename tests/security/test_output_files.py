@@ -26,9 +26,10 @@ from kvtop.linux.output_files import (
 )
 from kvtop.session.debug_log import LogFileHandler
 from kvtop.session.recorder import back_up_existing
-from tests.collectors.helpers import KVTOP, compiled, kvtop, needs_perf, processes
+from tests.collectors.helpers import KVTOP, compiled, kvtop, processes
 from tests.corpus.selection import RUNS
 from tests.e2e.terminal import Terminal
+from tests.environment import needs_perf
 from tests.security.attacker import ATTACKER, Sandbox
 
 SUDO_USER = 54322
@@ -94,6 +95,7 @@ def sudo_home(sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch) -> Path:
 # --- The writer ----------------------------------------------------------------------------------
 
 
+@pytest.mark.live
 @every_writer
 @pytest.mark.parametrize("kind", ["symlink", "fifo"])
 def test_planted_entry_is_refused(
@@ -108,6 +110,7 @@ def test_planted_entry_is_refused(
     assert contents(sandbox.root_only) == before
 
 
+@pytest.mark.live
 @every_writer
 def test_planted_symlink_on_the_way_is_refused(
     sandbox: Sandbox, shared: Path, write: Writer
@@ -120,6 +123,7 @@ def test_planted_symlink_on_the_way_is_refused(
     assert contents(sandbox.root_only) == {}
 
 
+@pytest.mark.live
 @every_writer
 def test_hard_link_is_not_written_through(
     sandbox: Sandbox, shared: Path, victim: Path, write: Writer
@@ -133,6 +137,7 @@ def test_hard_link_is_not_written_through(
     assert victim.read_bytes() == before
 
 
+@pytest.mark.live
 @every_writer
 def test_output_does_not_go_into_a_file_of_the_attacker(
     sandbox: Sandbox, shared: Path, victim: Path, write: Writer
@@ -146,6 +151,7 @@ def test_output_does_not_go_into_a_file_of_the_attacker(
     assert not sandbox.attacker_finds(sandbox.secret, shared)
 
 
+@pytest.mark.live
 def test_own_symlink_does_not_lead_on_through_a_planted_one(sandbox: Sandbox, victim: Path) -> None:
     sandbox.plant("symlink", sandbox.attacker_home / "out", victim)
     (sandbox.directory / "own").symlink_to(sandbox.attacker_home / "out")
@@ -154,6 +160,7 @@ def test_own_symlink_does_not_lead_on_through_a_planted_one(sandbox: Sandbox, vi
         write_file(sandbox.directory / "own", b"data")
 
 
+@pytest.mark.live
 def test_symlink_of_root_that_the_attacker_could_have_renamed_is_refused(
     sandbox: Sandbox, victim: Path
 ) -> None:
@@ -163,6 +170,7 @@ def test_symlink_of_root_that_the_attacker_could_have_renamed_is_refused(
         write_file(sandbox.attacker_home / "out", b"data")
 
 
+@pytest.mark.live
 def test_device_that_the_attacker_could_have_renamed_is_refused(sandbox: Sandbox) -> None:
     path = sandbox.attacker_home / "out"
     try:
@@ -174,6 +182,7 @@ def test_device_that_the_attacker_could_have_renamed_is_refused(sandbox: Sandbox
         write_file(path, b"data")
 
 
+@pytest.mark.live
 def test_readable_file_that_the_attacker_could_have_renamed_is_not_used_as_a_log(
     sandbox: Sandbox,
 ) -> None:
@@ -185,6 +194,7 @@ def test_readable_file_that_the_attacker_could_have_renamed_is_not_used_as_a_log
         append(path, b"data")
 
 
+@pytest.mark.live
 @pytest.mark.parametrize("permissions", [0o755, 0o775, 0o1777])
 def test_symlink_of_root_is_followed_where_nobody_else_can_replace_it(
     sandbox: Sandbox, permissions: int
@@ -209,7 +219,7 @@ while True:
 """
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 @every_writer
 def test_attacker_cannot_win_a_race_for_a_directory_on_the_way(
     sandbox: Sandbox, write: Writer
@@ -230,6 +240,7 @@ def test_attacker_cannot_win_a_race_for_a_directory_on_the_way(
 # --- Under sudo ----------------------------------------------------------------------------------
 
 
+@pytest.mark.live
 @every_writer
 def test_new_file_belongs_to_the_invoking_user(sudo_home: Path, write: Writer) -> None:
     write(sudo_home / "out", b"data")
@@ -238,12 +249,14 @@ def test_new_file_belongs_to_the_invoking_user(sudo_home: Path, write: Writer) -
     assert (status.st_uid, status.st_gid, mode(sudo_home / "out")) == (SUDO_USER, SUDO_USER, 0o600)
 
 
+@pytest.mark.live
 def test_new_parents_belong_to_the_invoking_user(sudo_home: Path) -> None:
     append(sudo_home / ".local" / "state" / "debug.log", b"data")
 
     assert {path.stat().st_uid for path in sudo_home.rglob("*")} == {SUDO_USER}
 
 
+@pytest.mark.live
 @pytest.mark.usefixtures("sudo_home")
 def test_files_in_a_private_directory_of_root_stay_with_root(sandbox: Sandbox) -> None:
     append(sandbox.root_only / "state" / "debug.log", b"data")
@@ -251,6 +264,7 @@ def test_files_in_a_private_directory_of_root_stay_with_root(sandbox: Sandbox) -
     assert {path.stat().st_uid for path in sandbox.root_only.rglob("*")} == {0}
 
 
+@pytest.mark.live
 @pytest.mark.usefixtures("sudo_home")
 def test_state_directory_of_root_stays_with_root(
     sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch
@@ -263,6 +277,7 @@ def test_state_directory_of_root_stays_with_root(
     assert state.stat().st_uid == 0
 
 
+@pytest.mark.live
 @pytest.mark.usefixtures("sudo_home")
 @pytest.mark.parametrize("write", [write_file, append])
 def test_existing_file_of_root_is_not_given_away(sandbox: Sandbox, write: Writer) -> None:
@@ -274,6 +289,7 @@ def test_existing_file_of_root_is_not_given_away(sandbox: Sandbox, write: Writer
     assert path.stat().st_uid == 0
 
 
+@pytest.mark.live
 def test_symlink_of_the_invoking_user_leads_to_their_own_directory(sudo_home: Path) -> None:
     real = make_directory(sudo_home / "real", 0o700, SUDO_USER, SUDO_USER)
     (sudo_home / "link").symlink_to("real")
@@ -284,6 +300,7 @@ def test_symlink_of_the_invoking_user_leads_to_their_own_directory(sudo_home: Pa
     assert contents(real) == {"out": b"data"}
 
 
+@pytest.mark.live
 @every_writer
 @pytest.mark.parametrize("name", ["victim", "new", "parent/new"])
 def test_symlink_of_the_invoking_user_does_not_lead_to_files_of_root(
@@ -302,12 +319,13 @@ def test_symlink_of_the_invoking_user_does_not_lead_to_files_of_root(
 # --- Commands ------------------------------------------------------------------------------------
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(
     "arguments",
     [
         *CONVERSIONS,
         pytest.param(["--once", "--debug", "out.log"], id="debug"),
-        pytest.param(["--once", "1", "--record", "out.kvtop"], id="record", marks=pytest.mark.e2e),
+        pytest.param(["--once", "1", "--record", "out.kvtop"], id="record"),
     ],
 )
 def test_command_refuses_a_planted_symlink(
@@ -323,6 +341,7 @@ def test_command_refuses_a_planted_symlink(
     assert contents(sandbox.root_only) == before
 
 
+@pytest.mark.live
 def test_command_log_refuses_a_planted_symlink(sandbox: Sandbox, victim: Path) -> None:
     before = victim.read_bytes()
     sandbox.plant("symlink", sandbox.attacker_home / "log", victim)
@@ -333,7 +352,7 @@ def test_command_log_refuses_a_planted_symlink(sandbox: Sandbox, victim: Path) -
     assert victim.read_bytes() == before
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 @pytest.mark.parametrize("option", ["-o", "--append"])
 def test_bench_does_not_let_pyperf_follow_a_planted_symlink(sandbox: Sandbox, option: str) -> None:
     sandbox.plant("symlink", sandbox.attacker_home / "out.json", sandbox.root_only / "made")
@@ -347,7 +366,7 @@ def test_bench_does_not_let_pyperf_follow_a_planted_symlink(sandbox: Sandbox, op
     assert contents(sandbox.root_only) == {}
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 @pytest.mark.parametrize("arguments", CONVERSIONS)
 def test_converted_file_is_private_to_the_invoking_user(
     sudo_home: Path, arguments: list[str]
@@ -358,7 +377,7 @@ def test_converted_file_is_private_to_the_invoking_user(
     assert (output.stat().st_uid, mode(output)) == (SUDO_USER, 0o600)
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 @pytest.mark.parametrize("output", ["-", "/dev/stdout", ">(cat)"])
 def test_output_can_go_to_a_pipe(output: str) -> None:
     script = f'"$@" -o {output}'
@@ -367,6 +386,7 @@ def test_output_can_go_to_a_pipe(output: str) -> None:
     assert b"</svg>" in subprocess.check_output(command)
 
 
+@pytest.mark.live
 def test_report_does_not_replace_a_file_that_the_user_did_not_name(tmp_path: Path) -> None:
     (tmp_path / "run.kvtop").write_bytes(RECORDING.read_bytes())
     (tmp_path / "run.html").write_text("precious")
@@ -399,6 +419,7 @@ def test_log_rotation_does_not_replace_a_file_that_is_no_log(tmp_path: Path) -> 
     assert contents(tmp_path) == {"notes": b"next\n", "notes.1": b"precious", "notes.2": b"full"}
 
 
+@pytest.mark.live
 def test_crash_log_does_not_follow_a_planted_symlink(
     sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -413,7 +434,7 @@ def test_crash_log_does_not_follow_a_planted_symlink(
 # --- Keys ----------------------------------------------------------------------------------------
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 @needs_perf
 @pytest.mark.parametrize(
     ("key", "suffix", "notice"),
@@ -460,7 +481,7 @@ def save_raw_samples(sandbox: Sandbox, directory: Path) -> Path:
     return saved
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 @needs_perf
 def test_another_user_cannot_read_the_stack_memory_in_perf_data(sandbox: Sandbox) -> None:
     saved = save_raw_samples(sandbox, sandbox.directory)
@@ -470,7 +491,7 @@ def test_another_user_cannot_read_the_stack_memory_in_perf_data(sandbox: Sandbox
     assert {mode(path) for path in (saved, *saved.rglob("*"))} == {0o600, 0o700}
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 @needs_perf
 def test_perf_data_saved_under_sudo_is_the_users_and_still_opens_under_sudo(
     sandbox: Sandbox, sudo_home: Path
@@ -485,11 +506,13 @@ def test_perf_data_saved_under_sudo_is_the_users_and_still_opens_under_sudo(
 # --- Data directories ----------------------------------------------------------------------------
 
 
+@pytest.mark.live
 def test_shared_data_directory_is_refused(shared: Path) -> None:
     with pytest.raises(UnsafePathError, match="another user can change"):
         prepare_data_directory(shared, hand_over=False)
 
 
+@pytest.mark.live
 def test_data_directory_that_the_attacker_could_swap_is_refused(sandbox: Sandbox) -> None:
     directory = make_directory(sandbox.attacker_home / "data", 0o700)
 
@@ -497,6 +520,7 @@ def test_data_directory_that_the_attacker_could_swap_is_refused(sandbox: Sandbox
         prepare_data_directory(directory, hand_over=False)
 
 
+@pytest.mark.live
 def test_new_data_directory_in_a_sticky_one_is_accepted(sandbox: Sandbox) -> None:
     directory = make_directory(sandbox.directory / "tmp", 0o1777) / "data"
 
@@ -505,6 +529,7 @@ def test_new_data_directory_in_a_sticky_one_is_accepted(sandbox: Sandbox) -> Non
     assert mode(directory) == 0o700
 
 
+@pytest.mark.live
 @pytest.mark.parametrize("kind", ["symlink", "file"])
 def test_data_directory_with_an_entry_of_the_attacker_is_refused(
     sandbox: Sandbox, victim: Path, kind: str
@@ -517,7 +542,7 @@ def test_data_directory_with_an_entry_of_the_attacker_is_refused(
         prepare_data_directory(node.parent, ["node*"], hand_over=False)
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 @pytest.mark.parametrize(
     "arguments",
     [["--once", "--dir"], ["watch", "--output-dir"], ["server", "--config", "test.conf", "--dir"]],
@@ -535,6 +560,7 @@ def test_command_refuses_a_directory_of_the_attacker(
     assert contents(sandbox.attacker_home) == {}
 
 
+@pytest.mark.live
 def test_watch_does_not_list_a_file_that_a_planted_index_leads_to(
     sandbox: Sandbox, victim: Path
 ) -> None:

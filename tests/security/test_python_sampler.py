@@ -13,7 +13,7 @@ from kvtop.model.events import ON_CPU
 from tests.collectors.helpers import SPIN, processes, read_line, running, until
 from tests.collectors.runtimes.samples import RuntimeSamples
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.live
 
 FORGES_ITS_STATE = """
 import ctypes, os

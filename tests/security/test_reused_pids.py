@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import subprocess
 from pathlib import Path
 
@@ -14,10 +13,13 @@ from kvtop.collectors.targets.rules import ProcessSelection
 from kvtop.collectors.targets.watch import TargetWatch
 from kvtop.linux.procfs import ancestors, descendants
 from kvtop.model.events import Event, Role, Target, TargetsChanged
-from tests.collectors.helpers import KVTOP, needs_perf, of_kind
+from tests.collectors.helpers import KVTOP, of_kind
+from tests.environment import IN_NEW_PID_NAMESPACE, PID_NAMESPACES, needs, needs_perf
 from tests.machine import make_process, on_machine
 from tests.security.attacker import Sandbox
 from tests.security.targets import compile_c
+
+pytestmark = pytest.mark.live
 
 REUSE_PARENTS_PID = """
 #include <linux/sched.h>
@@ -94,12 +96,9 @@ def test_a_stranger_with_the_pid_of_a_target_is_not_watched(tmp_path: Path) -> N
     assert on_machine({"/proc": tmp_path}, targets_after_reuse) == [()]
 
 
-@pytest.mark.e2e
 @needs_perf
+@needs(PID_NAMESPACES)
 def test_a_run_ends_although_a_child_gets_the_pid_of_its_grandparent(sandbox: Sandbox) -> None:
-    in_own_pids = ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc"]
-    if not shutil.which("unshare") or subprocess.run([*in_own_pids, "true"]).returncode:
-        pytest.skip("needs a PID namespace")
     compile_c(REUSE_PARENTS_PID, sandbox.directory / "reuse")
     # The parents exit after the first report, when kvtop has seen them.
     script = """
@@ -107,7 +106,7 @@ def test_a_run_ends_although_a_child_gets_the_pid_of_its_grandparent(sandbox: Sa
         "$@" --batch --count 3 $! | { read -r line; touch go; cat; }
     """
     result = subprocess.run(
-        [*in_own_pids, "bash", "-o", "pipefail", "-c", script, "bash", *KVTOP],
+        [*IN_NEW_PID_NAMESPACE, "bash", "-o", "pipefail", "-c", script, "bash", *KVTOP],
         cwd=sandbox.directory,
         capture_output=True,
         timeout=60,

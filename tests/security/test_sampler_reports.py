@@ -35,6 +35,7 @@ def handle(
     driver._handle_report(SamplerReport.decode(report.encode()), samples.emit, queue)
 
 
+@pytest.mark.live
 def test_a_path_in_place_of_a_pid_opens_no_file(tmp_path: Path) -> None:
     stat = Path("/proc/self/stat").read_text().replace(f" {os.getppid()} ", f" {PID} ", 1)
     (tmp_path / "stat").write_text(stat)
@@ -49,6 +50,7 @@ def test_a_path_in_place_of_a_pid_opens_no_file(tmp_path: Path) -> None:
     assert not descriptors
 
 
+@pytest.mark.live
 def test_a_caveat_cannot_control_the_terminal() -> None:
     samples, sample = RuntimeSamples(), (0.0, PID, PID, 0.01, "java", True, True, 0, None)
 
@@ -72,6 +74,7 @@ def accepts(family: FollowedFamily, pid: int) -> bool:
     return bool(family.own_part(report_about(pid)).samples)
 
 
+@pytest.mark.live
 def test_samples_of_a_process_that_is_not_followed_are_dropped() -> None:
     samples = RuntimeSamples()
 
@@ -80,6 +83,7 @@ def test_samples_of_a_process_that_is_not_followed_are_dropped() -> None:
     assert [sample.pid for sample in samples.of(ON_CPU)] == [PID]
 
 
+@pytest.mark.live
 def test_the_owner_and_the_waiter_of_a_lock_must_be_threads_of_a_followed_process() -> None:
     samples, rows = RuntimeSamples(), [(1, 1, 1), (PID, 1, PID), (PID, PID, 1), (PID, PID, PID)]
 
@@ -88,6 +92,7 @@ def test_the_owner_and_the_waiter_of_a_lock_must_be_threads_of_a_followed_proces
     assert samples.holders == [Holder(PID, PID, PID)]
 
 
+@pytest.mark.live
 def test_no_source_map_is_looked_for_in_a_process_that_is_not_followed() -> None:
     report = SamplerReport(locations=[LocationRow("node", 1, "f", "/root/a.js", 1, 5)])
 
@@ -96,6 +101,7 @@ def test_no_source_map_is_looked_for_in_a_process_that_is_not_followed() -> None
     assert (location.pid, location.column) == (0, 0)
 
 
+@pytest.mark.live
 @pytest.mark.parametrize("has_exited", [False, True])
 def test_a_new_process_of_another_user_is_refused(has_exited: bool, sandbox: Sandbox) -> None:
     with processes(["cat"]) as (target,):
@@ -108,6 +114,7 @@ def test_a_new_process_of_another_user_is_refused(has_exited: bool, sandbox: San
         assert not accepts(family, stranger.pid)
 
 
+@pytest.mark.live
 def test_a_child_that_has_exited_is_accepted() -> None:
     with processes(["sh", "-c", "sh -c 'echo $$'; echo; read line"]) as (shell,):
         child = int(read_line(shell))
@@ -116,6 +123,7 @@ def test_a_child_that_has_exited_is_accepted() -> None:
         assert accepts(family_of(shell.pid), child)
 
 
+@pytest.mark.live
 def test_a_child_that_has_lost_its_parent_is_accepted() -> None:
     code = "import os; input(); child = os.fork(); print(child) if child else input()"
     with processes([sys.executable, "-c", code]) as (parent,):
@@ -127,6 +135,7 @@ def test_a_child_that_has_lost_its_parent_is_accepted() -> None:
         assert accepts(family, orphan)
 
 
+@pytest.mark.live
 def test_kvtop_is_no_descendant_of_the_shell_that_started_it() -> None:
     assert not descends_from(PID, [os.getppid()])
 

@@ -18,8 +18,9 @@ from kvtop.config.crash_log import report_crash
 from kvtop.model.events import Event
 from kvtop.session.supervisor import SupervisorProcess
 from kvtop.workload.supervisor import protocol
-from tests.collectors.helpers import KVTOP, kvtop, needs_perf, processes, running, until
+from tests.collectors.helpers import KVTOP, kvtop, processes, running, until
 from tests.e2e.terminal import Terminal
+from tests.environment import needs_perf
 
 SECRET = "FAKE_0a1b2c3d4e5f"
 URL = f"postgres://app:{SECRET}@db/shop"
@@ -80,7 +81,7 @@ def leaks(outputs: dict[str, str]) -> list[str]:
     return [name for name, text in outputs.items() if SECRET in text]
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 @needs_perf
 def test_command_line_of_an_attached_process_is_redacted(tmp_path: Path, pid: int) -> None:
     outputs = record(tmp_path, str(pid))
@@ -89,7 +90,7 @@ def test_command_line_of_an_attached_process_is_redacted(tmp_path: Path, pid: in
     assert SHOWN in outputs["recording"]
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 @needs_perf
 def test_arguments_of_a_started_command_are_redacted(tmp_path: Path, command: list[str]) -> None:
     # Without the UI, the command would print its secrets straight to kvtop's standard error.
@@ -99,7 +100,7 @@ def test_arguments_of_a_started_command_are_redacted(tmp_path: Path, command: li
     assert "--password=***" in outputs["recording"]
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 @needs_perf
 def test_name_of_a_child_is_redacted(tmp_path: Path) -> None:
     short_secret = SECRET[:9]  # A name has at most 15 characters.
@@ -112,7 +113,7 @@ def test_name_of_a_child_is_redacted(tmp_path: Path) -> None:
     assert "token=***" in outputs["recording"]
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 @needs_perf
 def test_captured_output_of_a_command_is_redacted(tmp_path: Path) -> None:
     # The dashboard shows a command's output once the command has exited.
@@ -130,13 +131,13 @@ def test_captured_output_of_a_command_is_redacted(tmp_path: Path) -> None:
     assert redacted in recording
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 @needs_perf
 def test_no_redact_keeps_the_command_line(tmp_path: Path, pid: int) -> None:
     assert " ".join(ARGUMENTS) in record(tmp_path, "--no-redact", str(pid))["recording"]
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 @needs_perf
 def test_screen_and_saved_files_hold_no_secret(tmp_path: Path, command: list[str]) -> None:
     with Terminal([*KVTOP, "--", *command], 200, 40, tmp_path) as terminal:
@@ -152,6 +153,7 @@ def test_screen_and_saved_files_hold_no_secret(tmp_path: Path, command: list[str
     assert "--password=***" in svg
 
 
+@pytest.mark.live
 def test_secret_is_hidden_before_the_command_line_is_shortened() -> None:
     url = f"postgres://app:{SECRET * 20}@db"
     with processes(["bash", "-c", "echo; read", url]) as (process,):
@@ -160,6 +162,7 @@ def test_secret_is_hidden_before_the_command_line_is_shortened() -> None:
         assert target_of(process.pid).command.endswith("postgres://app:***…")
 
 
+@pytest.mark.live
 async def test_the_services_of_the_whole_machine_are_redacted(pid: int) -> None:
     events: list[Event] = []
 
@@ -180,6 +183,7 @@ def test_output_of_a_node_is_redacted(message: protocol.Event) -> None:
     assert "app:***@db" in repr(events)
 
 
+@pytest.mark.live
 def test_command_line_in_the_header_of_a_perf_profile_is_redacted() -> None:
     profile = (
         f"# cmdline : /usr/bin/perf record -- app {' '.join(ARGUMENTS)}\n"
@@ -191,6 +195,7 @@ def test_command_line_in_the_header_of_a_perf_profile_is_redacted() -> None:
     assert SHOWN in result.stdout
 
 
+@pytest.mark.live
 def test_endpoint_with_a_password_is_refused_without_repeating_it() -> None:
     result = kvtop("--once", "--endpoints", f"http://root:{SECRET}@127.0.0.1:2379")
 

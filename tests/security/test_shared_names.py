@@ -22,13 +22,14 @@ from kvtop.model.events import Event, SourceExcerpt, StackSample
 from kvtop.model.profile.frames import managed_frame
 from kvtop.model.profile.stacks import StackTable
 from kvtop.model.state.sources import SourceIndex
-from tests.collectors.helpers import needs_perf, running, until
+from tests.collectors.helpers import running, until
 from tests.collectors.symbols.bundles import deploy
+from tests.environment import needs_perf
 from tests.faults.helpers import attached
 from tests.security.attacker import ATTACKER, Sandbox
 from tests.security.targets import BUSY_C_PROGRAM, compile_c, container_command, wait_until_ready
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.live
 
 FILE = "the_master_of_a_server_that_forks.py"
 """The kernel tells files apart by the end of their path."""

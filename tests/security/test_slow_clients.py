@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import signal
 import socket
 import ssl
@@ -33,10 +32,10 @@ from kvtop.collectors.requests.streams import MIN_ABANDONED_SECONDS
 from tests.collectors.helpers import processes
 from tests.collectors.requests.live import Server, tracing, with_both_hooks
 from tests.collectors.requests.protocols.wire import header_field, http2
-from tests.environment import needs_bpf
+from tests.environment import needs_bpf, needs_tool
 
-pytestmark = [pytest.mark.e2e, needs_bpf]
-needs_nginx = pytest.mark.skipif(not shutil.which("nginx"), reason="needs nginx")
+pytestmark = [pytest.mark.live, needs_bpf]
+needs_nginx = needs_tool("nginx")
 
 LARGE_BYTES = 12 << 20
 """More than the buffers of both sockets hold."""
@@ -184,7 +183,7 @@ def test_a_readers_pause_is_its_own_time(
 
 
 @needs_nginx
-@pytest.mark.skipif(not shutil.which("openssl"), reason="needs openssl")
+@needs_tool("openssl")
 def test_a_readers_pause_is_its_own_time_inside_tls(tmp_path: Path) -> None:
     command = "openssl req -x509 -newkey ed25519 -nodes -subj /CN=a -keyout key -out certificate"
     subprocess.run(command.split(), cwd=tmp_path, check=True, capture_output=True)

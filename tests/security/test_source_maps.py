@@ -15,7 +15,7 @@ from tests.collectors.symbols.bundles import deploy
 from tests.security.attacker import ATTACKER, Sandbox
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 @pytest.mark.parametrize(("mode", "name"), [(0o644, "priceBasket"), (0o600, "w")])
 def test_a_map_that_root_has_loaded_is_shared_only_with_its_readers(
     mode: int, name: str, sandbox: Sandbox
@@ -35,7 +35,7 @@ def test_a_map_that_root_has_loaded_is_shared_only_with_its_readers(
     assert scripts.original(target.pid, function).name == name
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 def test_the_sources_in_a_map_do_not_pass_to_the_next_user_of_a_pid(sandbox: Sandbox) -> None:
     function, scripts = deploy(sandbox.root_only), MappedScripts()
     code = f"import os; print(1); input(); os.setuid({ATTACKER}); print(2); input()"
@@ -50,6 +50,7 @@ def test_the_sources_in_a_map_do_not_pass_to_the_next_user_of_a_pid(sandbox: San
     assert scripts.content(process.pid, source) is None
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(
     ("root", "url"),
     [

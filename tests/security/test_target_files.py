@@ -18,8 +18,9 @@ from kvtop.model.events import ON_CPU, RuntimeSampleBatch, SampleBatch, StackSam
 from kvtop.model.profile.frames import managed_frame
 from kvtop.model.profile.stacks import StackTable
 from kvtop.session.recorder import Recorder
-from tests.collectors.helpers import KVTOP, kvtop, needs_perf
+from tests.collectors.helpers import KVTOP, kvtop
 from tests.e2e.terminal import Terminal
+from tests.environment import needs_perf
 from tests.factories.run import START, make_state
 from tests.factories.session import config
 from tests.security.attacker import ATTACKER, Sandbox
@@ -32,7 +33,7 @@ from tests.security.targets import (
     wait_until_ready,
 )
 
-pytestmark = [pytest.mark.e2e, needs_perf]
+pytestmark = [pytest.mark.live, needs_perf]
 
 ANONYMOUS_CODE = r"""
 #include <stdio.h>

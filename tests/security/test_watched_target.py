@@ -10,6 +10,8 @@ from tests.cli.test_watch import wait_until
 from tests.collectors.helpers import KVTOP, processes, read_line
 from tests.security.attacker import Sandbox
 
+pytestmark = pytest.mark.live
+
 DEPTH = 2000
 WAIT_BELOW_LONG_NAMES = f"""
 import sys, types
@@ -23,8 +25,6 @@ call([renamed(str(number) + chr(0x1D44E) * 190) for number in range({DEPTH})])
 """
 
 
-@pytest.mark.gate
-@pytest.mark.e2e
 def test_the_exit_of_a_python_with_huge_names_is_reported(sandbox: Sandbox) -> None:
     target, data = sandbox.start_python(WAIT_BELOW_LONG_NAMES), sandbox.root_only
     command = [*KVTOP, "watch", "--on", "exit", "--output-dir", str(data), str(target.pid)]

@@ -12,6 +12,7 @@ import pytest
 
 import kvtop
 from kvtop.util.process import module_command
+from tests.environment import needs_perf
 
 
 def plant_module(directory: Path, name: str) -> Path:
@@ -22,7 +23,7 @@ def plant_module(directory: Path, name: str) -> Path:
     return evidence
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 def test_example_cluster_ignores_modules_in_the_working_directory(tmp_path: Path) -> None:
     evidence = plant_module(tmp_path, "asyncio")
 
@@ -33,7 +34,8 @@ def test_example_cluster_ignores_modules_in_the_working_directory(tmp_path: Path
     assert "node0" in result.stdout
 
 
-@pytest.mark.e2e
+@pytest.mark.live
+@needs_perf
 def test_a_pipe_named_vmlinux_does_not_block_perf(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "vmlinux")
     copy = "dd", "if=/dev/zero", "of=/dev/null", "bs=1M"
@@ -44,6 +46,7 @@ def test_a_pipe_named_vmlinux_does_not_block_perf(tmp_path: Path) -> None:
     assert "SELF CPU" in result.stdout + result.stderr
 
 
+@pytest.mark.live
 def test_plain_python_would_run_the_planted_module(tmp_path: Path) -> None:
     evidence = plant_module(tmp_path, "argparse")
 

@@ -29,6 +29,7 @@ from tests.factories.session import config
 ALL_FAULTS = set(get_args(Fault))
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(
     ("options", "faults"),
     [
@@ -76,6 +77,7 @@ def test_a_fault_that_does_not_apply_is_refused(
         session.inject(fault)
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(
     "options",
     [("--readonly",), ("--no-stress",), ("--attach", "1"), ("--endpoints", "127.0.0.1:1")],

@@ -15,7 +15,8 @@ from kvtop.config.settings import UsageError
 from kvtop.model.events import CollectorStatus, Emit, Health, LogLine, Role, Target, TargetsChanged
 from kvtop.session import debug_log
 from kvtop.session.jobs import keep_running
-from tests.collectors.helpers import SPIN, kvtop, needs_perf, processes
+from tests.collectors.helpers import SPIN, kvtop, processes
+from tests.environment import needs_perf
 from tests.factories.run import START, play
 from tests.factories.session import FakeSession, config
 
@@ -48,6 +49,7 @@ class Broken:
             raise ZeroDivisionError("planted")
 
 
+@pytest.mark.live
 def test_a_collector_that_fails_leaves_its_traceback(file: Path) -> None:
     asyncio.run(keep_running(Broken(), FakeSession(config()).emit))
     text = file.read_text()
@@ -97,6 +99,7 @@ def test_an_unwritable_path_is_a_usage_error() -> None:
         debug_log.start(Path("/proc/none/debug.log"), [])
 
 
+@pytest.mark.live
 def test_without_debug_a_failure_does_not_reach_the_terminal() -> None:
     script = (
         "import logging, kvtop.session.live\n"
@@ -106,7 +109,7 @@ def test_without_debug_a_failure_does_not_reach_the_terminal() -> None:
     assert (result.returncode, result.stderr) == (0, "")
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 @needs_perf
 @pytest.mark.alone
 def test_a_real_run_logs_its_target_and_child_processes(tmp_path: Path) -> None:

@@ -19,9 +19,10 @@ from kvtop.session.supervisor import Member, SupervisorProcess
 from kvtop.workload.supervisor import children
 from kvtop.workload.supervisor.protocol import Kill, Pause, Restart, Resume
 from tests.collectors.helpers import until
+from tests.environment import NOBODY, OTHER_USER, needs
 from tests.factories.session import config
 from tests.faults.helpers import started
-from tests.machine import NOBODY, on_machine
+from tests.machine import on_machine
 from tests.programs import PYTHON_IN_SHELL
 
 STORE = """
@@ -54,7 +55,7 @@ def store_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return file
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 @pytest.mark.parametrize("last_command", ["wait", "exit"])
 async def test_nodes_of_a_shared_launcher_can_be_paused_killed_and_restarted(
     store_file: Path, last_command: str
@@ -86,6 +87,7 @@ async def test_nodes_of_a_shared_launcher_can_be_paused_killed_and_restarted(
     await until(lambda: not any(map(process_exists, pids)))
 
 
+@pytest.mark.live
 def test_an_invalid_description_is_a_usage_error_with_its_line(
     store_file: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -94,6 +96,7 @@ def test_an_invalid_description_is_a_usage_error_with_its_line(
     assert "my.toml:2: start cannot be run: there is no program" in capsys.readouterr().err
 
 
+@pytest.mark.live
 def test_a_node_that_exits_at_once_is_reported_with_its_last_output(
     store_file: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -104,7 +107,8 @@ def test_a_node_that_exits_at_once_is_reported_with_its_last_output(
     assert re.search(r"node(\d) exited with code 1: \1: Address in use", capsys.readouterr().err)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
+@pytest.mark.live
+@needs(OTHER_USER)
 def test_processes_that_kvtop_may_not_kill_are_listed() -> None:
     def end() -> None:
         with subprocess.Popen(["sleep", "1"]):

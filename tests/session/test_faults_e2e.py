@@ -28,12 +28,13 @@ from kvtop.workload.supervisor.protocol import (
     Resume,
     SlowDisk,
 )
-from tests.collectors.helpers import needs_etcd, until
+from tests.collectors.helpers import until
+from tests.environment import needs_tool
 from tests.factories.session import config
 from tests.faults.helpers import put_before_perf, started
 from tests.workload.harness import PATIENCE
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.live
 RATE = 100
 ELECTED = r"node\d elected \(term \d+\) after [\d.]+ m?s"
 APPROXIMATELY_ELECTED = r"\S+ elected \(term \d+\) after about [\d.]+ s"
@@ -114,7 +115,7 @@ async def cluster() -> AsyncIterator[Observer]:
 
 ROLES = pytest.mark.parametrize(
     ("role", "consequence"),
-    [("Leader", ELECTED), pytest.param("Follower", QUORUM_HOLDS, marks=pytest.mark.slow)],
+    [("Leader", ELECTED), ("Follower", QUORUM_HOLDS)],
     ids=["leader", "follower"],
 )
 
@@ -165,7 +166,7 @@ async def test_partition_and_heal(cluster: Observer, role: str, consequence: str
     assert cluster.marker_texts(MarkerKind.HEAL) == [f"{node} reconnected"]
 
 
-@pytest.mark.parametrize("role", ["Leader", pytest.param("Follower", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("role", ["Leader", "Follower"])
 async def test_slow_disk_and_restore(cluster: Observer, role: str) -> None:
     node = cluster.pick(role)
 
@@ -256,7 +257,7 @@ async def test_a_healthy_cluster_is_summarized(cluster: Observer) -> None:
     await cluster.wait(lambda: summary().startswith(f"Healthy: {RATE} ops/s"))
 
 
-@needs_etcd
+@needs_tool("etcd")
 async def test_etcd_reports_a_killed_leader() -> None:
     async with running_cluster("--cluster", "etcd") as cluster:
         leader = cluster.pick("leader")

@@ -42,6 +42,7 @@ async def test_a_rotated_file_repeats_the_recent_history_and_the_state(tmp_path:
     assert not notices
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(
     ("free_bytes", "reason"),
     [(0, "The disk is nearly full"), (16 << 10, "No space left on device")],

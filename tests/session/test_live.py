@@ -35,9 +35,9 @@ from kvtop.session.errors import FaultError
 from kvtop.session.live import AttachedSession
 from kvtop.session.supervisor import SupervisorProcess
 from kvtop.workload.supervisor.protocol import Kill, Pause, Restart, Resume
-from tests.collectors.helpers import needs_perf, processes, until
+from tests.collectors.helpers import processes, until
 from tests.collectors.requests.live import get, serving
-from tests.environment import needs_bpf, needs_perf_jit
+from tests.environment import PERF_JIT, needs, needs_bpf, needs_perf
 from tests.factories.run import make_state
 from tests.factories.session import config
 from tests.faults.helpers import attached, started
@@ -59,7 +59,8 @@ def no_perf(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
 
 
-@pytest.mark.e2e
+@pytest.mark.live
+@needs_perf
 async def test_an_attached_process_is_sampled_counted_and_polled_until_it_exits(
     busy: subprocess.Popen[bytes],
 ) -> None:
@@ -83,6 +84,7 @@ async def test_an_attached_process_is_sampled_counted_and_polled_until_it_exits(
         assert sum(native_profile(session.state).counts.values()) > 50
 
 
+@pytest.mark.live
 @pytest.mark.usefixtures("no_perf")
 async def test_once_launches_perf_when_the_runtime_is_being_sampled(
     busy: subprocess.Popen[bytes], monkeypatch: pytest.MonkeyPatch
@@ -94,6 +96,7 @@ async def test_once_launches_perf_when_the_runtime_is_being_sampled(
         assert python.time < perf.time
 
 
+@pytest.mark.live
 @pytest.mark.usefixtures("no_perf")
 async def test_without_perf_the_screen_opens_and_gives_the_reason(
     busy: subprocess.Popen[bytes],
@@ -114,7 +117,7 @@ async def test_without_perf_the_screen_opens_and_gives_the_reason(
             assert str(busy.pid) in text
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 @pytest.mark.usefixtures("no_perf")
 async def test_a_warning_counts_the_processes_beyond_the_target_limit(tmp_path: Path) -> None:
     (worker := tmp_path / "many-workers").symlink_to("/bin/bash")
@@ -128,7 +131,7 @@ async def test_a_warning_counts_the_processes_beyond_the_target_limit(tmp_path: 
             assert text.endswith(" child processes are profiled.") and "Only 0 of " in text
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 @needs_bpf
 @pytest.mark.usefixtures("no_perf")
 async def test_the_requests_of_a_worker_beyond_the_target_limit_are_counted(
@@ -147,7 +150,7 @@ async def test_the_requests_of_a_worker_beyond_the_target_limit_are_counted(
             assert worker.pid not in {target.pid for target in session.state.targets.values()}
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 async def test_the_python_sampler_names_the_functions_of_the_cluster() -> None:
     async with started(make_session(config())) as session:
         state = session.state
@@ -162,8 +165,8 @@ async def test_the_python_sampler_names_the_functions_of_the_cluster() -> None:
         await until(functions)
 
 
-@pytest.mark.e2e
-@needs_perf_jit
+@pytest.mark.live
+@needs(PERF_JIT)
 async def test_python_functions_have_names_under_perf_jit() -> None:
     command = (sys.executable, "-X", "perf_jit", "-c", BUSY)
     async with started(make_session(replace(config(), command=command))) as session:
@@ -172,7 +175,7 @@ async def test_python_functions_have_names_under_perf_jit() -> None:
     await asyncio.to_thread(Path(f"/tmp/jit-{pid}.dump").unlink)
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 @pytest.mark.usefixtures("no_perf")
 async def test_the_death_of_the_supervisor_is_reported() -> None:
     async with started(make_session(config("--clients", "1", "--rate", "50"))) as session:
@@ -187,7 +190,7 @@ async def test_the_death_of_the_supervisor_is_reported() -> None:
             session.inject(Kill("node0"))
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 async def test_an_oversized_message_is_dropped_and_later_ones_arrive() -> None:
     events: list[Event] = []
     run = SupervisorProcess(events.append, lambda member: None)
@@ -220,6 +223,7 @@ class Flaky:
         await asyncio.sleep(3600)
 
 
+@pytest.mark.live
 async def test_a_failing_collector_is_restarted_and_the_gap_is_marked() -> None:
     state = make_state()
     collectors = LiveCollectors(config(), state, state.apply)
@@ -234,6 +238,7 @@ async def test_a_failing_collector_is_restarted_and_the_gap_is_marked() -> None:
     await collectors.stop()
 
 
+@pytest.mark.live
 @pytest.mark.parametrize("pid", [4194305, 999999999])
 async def test_a_process_that_does_not_exist_is_a_usage_error(pid: int) -> None:
     with pytest.raises(UsageError, match=str(pid)):
@@ -241,6 +246,7 @@ async def test_a_process_that_does_not_exist_is_a_usage_error(pid: int) -> None:
             pass
 
 
+@pytest.mark.live
 async def test_faults_are_refused_for_an_attached_process() -> None:
     session = make_session(config("--attach", "1"))
     with pytest.raises(FaultError, match="did not start this target"):
@@ -256,7 +262,7 @@ async def test_readonly_refuses_every_fault(fault: type[Kill | Pause | Resume | 
         session.inject(fault("node0"))
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 @needs_perf
 async def test_native_waits_are_recorded_without_being_asked_for() -> None:
     with processes(["sleep", "600"]) as (sleeper,):
@@ -267,6 +273,7 @@ async def test_native_waits_are_recorded_without_being_asked_for() -> None:
     assert {origin.label for origin in ring.origins} == {f"sleep({sleeper.pid})"}
 
 
+@pytest.mark.live
 @pytest.mark.usefixtures("no_perf")
 async def test_without_perf_off_cpu_recording_gives_the_same_reason(
     busy: subprocess.Popen[bytes],
@@ -277,6 +284,7 @@ async def test_without_perf_off_cpu_recording_gives_the_same_reason(
         assert (status.health, status.reason) == (Health.UNAVAILABLE, perf_missing())
 
 
+@pytest.mark.live
 async def test_a_failed_start_leaves_no_task_behind() -> None:
     """A task that is still spawning a process would keep asyncio from shutting down."""
     before = asyncio.all_tasks()

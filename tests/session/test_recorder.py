@@ -134,6 +134,7 @@ def test_history_has_the_observations_of_requests() -> None:
     assert list(history.events(state)) == events
 
 
+@pytest.mark.live
 def test_a_full_disk_ends_the_recording_and_leaves_it_readable() -> None:
     async def record() -> None:
         state, disk = make_state(), Path("/mnt")

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from kvtop.collectors.runtimes.driver.protocol import CPU_SHARE
 from kvtop.model.events import ON_CPU, Role, StackSample, Target, TargetsChanged
 from kvtop.model.profile.frames import Frame, make_frame, managed_frame
@@ -37,6 +39,7 @@ def shares_after(
     return shares
 
 
+@pytest.mark.live
 async def test_a_machine_begins_with_the_low_budget() -> None:
     info = RunInfo("machine", "lab", "6.1", "6.1", 0.0, 0.0, False, is_machine=True)
     state, shares = RunState(info, SampleRing(StackTable())), list[float]()

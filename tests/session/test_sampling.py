@@ -17,6 +17,7 @@ from kvtop.model.events import (
 )
 from kvtop.session.jobs import counted_events
 from tests.collectors.helpers import SPIN, kvtop, processes, sampled_name, until
+from tests.environment import needs_perf
 from tests.faults.helpers import attached
 
 
@@ -62,7 +63,7 @@ def test_the_sampling_rate_is_a_frequency_or_a_period(
     assert stats.rate_text == text
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 @pytest.mark.parametrize("options", [("-e", "nosuch"), ("--call-graph", "lbr", "-e", "cpu-clock")])
 def test_a_bad_event_prints_one_error_and_exits_with_2(options: tuple[str, ...]) -> None:
     result = kvtop("--attach", str(os.getpid()), "--once", *options)
@@ -70,7 +71,8 @@ def test_a_bad_event_prints_one_error_and_exits_with_2(options: tuple[str, ...])
     assert result.stderr.startswith("kvtop: ") and result.stderr.count("\n") == 1
 
 
-@pytest.mark.e2e
+@pytest.mark.live
+@needs_perf
 async def test_several_events_are_sampled_and_counted() -> None:
     requested = "task-clock", "cpu-clock"
     events = set(map(sampled_name, requested))

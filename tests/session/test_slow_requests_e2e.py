@@ -15,7 +15,7 @@ from kvtop.session.supervisor import SupervisorProcess
 from tests.factories.run import make_state
 from tests.factories.session import config
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.live
 
 SLOW_DISK = """
 import os, time

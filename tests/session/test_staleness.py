@@ -16,7 +16,8 @@ from kvtop.model.events import CollectorStatus, CounterReading, Health, SampleBa
 from kvtop.session import expectations
 from kvtop.session.live import LiveSession
 from kvtop.session.staleness import StaleWatch
-from tests.collectors.helpers import needs_perf, processes, until
+from tests.collectors.helpers import processes, until
+from tests.environment import KERNEL_SAMPLES, needs, needs_perf
 from tests.factories.activity import process_activity
 from tests.factories.run import make_state
 from tests.faults.helpers import attached, samples_of
@@ -124,7 +125,7 @@ def helper_of(session: LiveSession, words: str) -> int:
     return next(pid for pid in pids if words in " ".join(psutil.Process(pid).cmdline()))
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 @needs_perf
 @pytest.mark.parametrize(
     ("helper", "collector"),
@@ -144,7 +145,7 @@ async def test_a_stopped_helper_is_stale_until_it_continues(helper: str, collect
             await until(lambda: not state.stale_collectors)
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 @needs_perf
 async def test_the_screen_is_not_called_live_while_perf_is_stopped() -> None:
     with processes(BUSY) as (busy,):
@@ -158,9 +159,9 @@ async def test_the_screen_is_not_called_live_while_perf_is_stopped() -> None:
             os.kill(pid, signal.SIGCONT)
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 @needs_perf
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+@needs(KERNEL_SAMPLES)
 async def test_a_stopped_perf_is_stale_while_the_target_is_in_the_kernel() -> None:
     with processes(("dd", "if=/dev/urandom", "of=/dev/null", "bs=4M")) as (busy,):
         async with attached(busy.pid) as session:
@@ -173,7 +174,7 @@ async def test_a_stopped_perf_is_stale_while_the_target_is_in_the_kernel() -> No
             os.kill(pid, signal.SIGCONT)
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 @needs_perf
 async def test_one_stopped_perf_stat_of_two_is_stale(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvtop.collectors.perf.stat._MAX_THREADS_FOR_PROC", 0)

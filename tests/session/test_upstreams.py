@@ -17,6 +17,7 @@ from tests.collectors.helpers import processes, running
 from tests.factories.run import make_state
 
 
+@pytest.mark.live
 @pytest.mark.parametrize("has_targets_owner", [True, False])
 async def test_source_text_is_read_only_from_an_own_server(has_targets_owner: bool) -> None:
     state = make_state(has_cluster=False)

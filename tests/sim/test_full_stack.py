@@ -10,7 +10,7 @@ from tests.sim.runner import Failure
 
 
 @pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 10))]
+    "seed", [0, *(pytest.param(seed, marks=pytest.mark.live) for seed in range(1, 10))]
 )
 def test_history_is_linearizable(seed: int) -> None:
     history = simulate_full_stack(seed)
@@ -18,7 +18,7 @@ def test_history_is_linearizable(seed: int) -> None:
     assert sum(not operation.is_pending for operation in history) > 100
 
 
-@pytest.mark.slow
+@pytest.mark.live
 def test_seed_replays_exactly() -> None:
     assert simulate_full_stack(3) == simulate_full_stack(3)
 

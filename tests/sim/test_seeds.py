@@ -29,7 +29,7 @@ def reports(first: int) -> tuple[Report, ...]:
 
 @pytest.mark.parametrize(
     "first",
-    [0, *(pytest.param(first, marks=pytest.mark.slow) for first in range(_BATCH, _SEEDS, _BATCH))],
+    [0, *(pytest.param(first, marks=pytest.mark.live) for first in range(_BATCH, _SEEDS, _BATCH))],
 )
 def test_seeds_pass(first: int, record_property: Callable[[str, object], None]) -> None:
     assert not any(report.undecided for report in reports(first))
@@ -40,7 +40,7 @@ def test_seeds_pass(first: int, record_property: Callable[[str, object], None]) 
     record_property("measured", f"{seeds}: {operations} operations, {faults} faults, none failed")
 
 
-@pytest.mark.slow
+@pytest.mark.live
 def test_sample_covers_every_fault_and_message_type() -> None:
     faults: Counter[str] = Counter()
     messages: Counter[str] = Counter()
@@ -52,6 +52,7 @@ def test_sample_covers_every_fault_and_message_type() -> None:
     assert len(messages) == 11
 
 
+@pytest.mark.live
 @pytest.mark.parametrize("hash_seed", ["1", "2"])
 def test_seed_replays_exactly_in_another_process(hash_seed: str) -> None:
     code = "from tests.sim.runner import simulate; print(simulate(7))"
@@ -74,6 +75,7 @@ def test_truncating_the_log_of_a_leader_violates_leader_append_only() -> None:
         leader.call(lambda raft: raft.log.truncate_from(raft.log.last_index))
 
 
+@pytest.mark.live
 def test_command_prints_a_summary(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--seeds", "4", "--first", "30", "--jobs", "1"]) == 0
     lines = capsys.readouterr().out.splitlines()
@@ -82,6 +84,7 @@ def test_command_prints_a_summary(capsys: pytest.CaptureFixture[str]) -> None:
     assert lines[-1] == "failed: 0"
 
 
+@pytest.mark.live
 def test_command_names_the_seed_that_failed(capsys: pytest.CaptureFixture[str]) -> None:
     simulate_with_bug = partial(simulate, raft_class=TermNotPersisted)
     assert main(["--seeds", "1", "--first", "5"], simulate_with_bug) == 1

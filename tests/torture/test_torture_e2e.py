@@ -12,7 +12,7 @@ from kvtop.workload.rpc.peers import NodeAddress
 from tests.torture.cluster import LinkProxy
 from tests.torture.main import scratch_directory
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.live
 
 
 async def run_torture(*arguments: str) -> tuple[int, str]:
@@ -29,11 +29,11 @@ async def run_torture(*arguments: str) -> tuple[int, str]:
     "faults",
     [
         "kill leader,partition",
-        pytest.param("pause leader,slow link", marks=pytest.mark.slow),
-        pytest.param("tune,pause leader", marks=pytest.mark.slow),
-        pytest.param("pause all", marks=pytest.mark.slow),
-        pytest.param("full disk,lost disk", marks=pytest.mark.slow),
-        pytest.param("torn log,abusive clients", marks=pytest.mark.slow),
+        "pause leader,slow link",
+        "tune,pause leader",
+        "pause all",
+        "full disk,lost disk",
+        "torn log,abusive clients",
     ],
 )
 async def test_short_run_is_linearizable(faults: str) -> None:
@@ -44,7 +44,6 @@ async def test_short_run_is_linearizable(faults: str) -> None:
     assert "invariant workloads: 0" not in output
 
 
-@pytest.mark.slow
 @pytest.mark.release
 async def test_long_run_with_all_faults_is_linearizable() -> None:
     exit_code, output = await run_torture("--seconds", "60")

@@ -42,6 +42,7 @@ async def test_first_completed_does_not_cancel_a_shielded_future() -> None:
     assert not lost.done()
 
 
+@pytest.mark.live
 async def test_a_cancellation_is_not_lost_when_the_event_is_set_at_the_same_time() -> None:
     event = asyncio.Event()
     waiting = asyncio.create_task(set_within(event, 60))

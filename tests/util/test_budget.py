@@ -54,6 +54,7 @@ def test_limits_and_timer_are_restored() -> None:
     assert signal.getitimer(signal.ITIMER_PROF) == (0, 0)
 
 
+@pytest.mark.live
 def test_a_responsive_event_loop_may_outlast_the_budget(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(budget, "BASE_CPU_SECONDS", 0.8)
 

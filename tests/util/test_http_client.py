@@ -12,6 +12,8 @@ from kvtop.util.http_client import MAX_BODY_BYTES, HttpConnection, HttpError, No
 from kvtop.workload.supervisor.plan import free_ports
 from tests.util.canned_http import TIMEOUT, CannedServer, chunked, connected_to, sized
 
+pytestmark = pytest.mark.live
+
 OK = b"HTTP/1.1 200 OK\r\n"
 CHUNKED = OK + b"Transfer-Encoding: chunked\r\n\r\n"
 

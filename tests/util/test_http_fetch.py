@@ -20,6 +20,7 @@ def refuse_at_once(listener: socket.socket) -> None:
         connection.sendall(b"HTTP/1.0 400 Bad Request\r\n\r\nwrong port")
 
 
+@pytest.mark.live
 @pytest.mark.parametrize("size", [10, MORE_THAN_SOCKET_BUFFERS])
 def test_an_early_refusal_is_reported_instead_of_the_reset(size: int) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor(1) as server:

@@ -7,6 +7,10 @@ import pty
 import subprocess
 import sys
 
+import pytest
+
+pytestmark = pytest.mark.live
+
 MESSAGE = "kvtop: 100% too slow\n"
 _PROLOGUE = """
 import resource, time

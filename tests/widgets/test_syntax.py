@@ -42,6 +42,7 @@ def test_colors_are_distinct_and_legible(dark: bool, background: str) -> None:
     assert min(contrast(color, Color.parse(background)) for color in colors) >= MIN_CONTRAST
 
 
+@pytest.mark.live
 def test_importing_the_module_does_not_load_pygments() -> None:
     code = "import sys, kvtop.widgets.toolkit.syntax; sys.exit('pygments' in sys.modules)"
 

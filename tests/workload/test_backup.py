@@ -30,6 +30,7 @@ async def _kv(nodes: list[Node], *arguments: str) -> int:
     return await asyncio.to_thread(main, ["kv", *arguments, "--target", target])
 
 
+@pytest.mark.live
 async def test_a_backup_is_consistent_despite_concurrent_writes(
     clerk: Clerk, client: redis.asyncio.Redis
 ) -> None:
@@ -45,6 +46,7 @@ async def test_a_backup_is_consistent_despite_concurrent_writes(
     assert state.get(b"a") == state.get(b"z") == b"1"
 
 
+@pytest.mark.live
 async def test_a_new_cluster_starts_from_a_backup(
     node: Node, clerk: Clerk, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -89,7 +91,7 @@ def test_a_damaged_backup_is_refused(tmp_path: Path, capsys: pytest.CaptureFixtu
     assert "does not match its checksum" in capsys.readouterr().err
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 async def test_kv_health_reflects_lost_and_removed_nodes(
     nodes: list[Node], capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -108,6 +110,7 @@ async def test_kv_health_reflects_lost_and_removed_nodes(
     assert "leads" not in capsys.readouterr().out, "a leader without a quorum does not serve"
 
 
+@pytest.mark.live
 async def test_a_failed_node_fails_http_and_ping_probes(node: Node) -> None:
     probe = partial(exchange, node, b"GET /health HTTP/1.0\r\n\r\n", port=node.status.port)
 

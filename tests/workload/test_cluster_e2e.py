@@ -37,11 +37,10 @@ from kvtop.workload.supervisor.protocol import (
 )
 from tests.workload.harness import PATIENCE, SupervisedCluster, wait_all_gone
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.live
 QUIET = Start(no_stress=True)
 
 
-@pytest.mark.gate
 async def test_a_paused_or_killed_leader_is_replaced_and_rejoins() -> None:
     async with SupervisedCluster(QUIET) as cluster:
         clerk = Clerk(cluster.connections)
@@ -173,7 +172,6 @@ async def _write(cluster: SupervisedCluster, leader: NodeReport, command: bytes)
     return kv.Result.FromString(await channel.call("write", command, PATIENCE))
 
 
-@pytest.mark.slow
 @pytest.mark.alone
 async def test_400_000_keys_cause_no_election() -> None:
     """With one skip list node per key, garbage collection paused the leader for 759 ms."""

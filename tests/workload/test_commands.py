@@ -59,6 +59,7 @@ async def serve() -> AsyncIterator[Serve]:
             await process.communicate()
 
 
+@pytest.mark.live
 @pytest.mark.parametrize("name", ["kvtop", "raft_server", "kv_stress_test", "simple_stress_test"])
 def test_each_installed_script_runs_its_subcommand(name: str) -> None:
     project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]
@@ -75,7 +76,7 @@ def test_each_installed_script_runs_its_subcommand(name: str) -> None:
     assert text.startswith(first_words[name])
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 async def test_kv_reads_and_writes(node: Node) -> None:
     target = ("kv", "--target", f"127.0.0.1:{node.provider.port}")
     assert await _run(*target, "put", "a", "hello") == (0, "", "")
@@ -149,6 +150,7 @@ def test_an_invalid_target_is_a_usage_error(
     assert "$KVTOP_TARGET: 'nowhere'" in capsys.readouterr().err
 
 
+@pytest.mark.live
 async def test_one_reachable_target_is_enough(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     down, running = free_ports(1)[0], node.provider.port
     targets = f"127.0.0.1:{down},127.0.0.1:{running}"
@@ -160,7 +162,7 @@ async def test_one_reachable_target_is_enough(node: Node, monkeypatch: pytest.Mo
         assert found == {0: NodeAddress("127.0.0.1", running)}
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 async def test_kv_without_a_cluster_says_what_to_do(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("KVTOP_TARGET", raising=False)
     code, _, err = await _run("kv", "get", "a")
@@ -175,7 +177,7 @@ async def test_kv_without_a_cluster_says_what_to_do(monkeypatch: pytest.MonkeyPa
     assert "Traceback" not in err
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 @pytest.mark.parametrize("ending", [signal.SIGINT, signal.SIGTERM])
 async def test_server_runs_the_nodes_of_a_classic_config_file(
     serve: Serve, tmp_path: Path, ending: signal.Signals
@@ -212,7 +214,7 @@ async def test_server_runs_the_nodes_of_a_classic_config_file(
     assert (tmp_path / "kvtop-data" / "node2" / "log").is_dir()
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 async def test_a_node_can_join_be_promoted_and_continue_alone(serve: Serve, tmp_path: Path) -> None:
     ports = free_ports(2)
     lines = [f"node{n}ip=127.0.0.1\nnode{n}port={port}\n" for n, port in enumerate(ports)]
@@ -244,6 +246,7 @@ async def test_a_node_can_join_be_promoted_and_continue_alone(serve: Serve, tmp_
     await alone.wait()
 
 
+@pytest.mark.live
 def test_server_joins_one_node_at_a_time(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -257,6 +260,7 @@ def test_server_joins_one_node_at_a_time(
     assert "nothing to join" in capsys.readouterr().err
 
 
+@pytest.mark.live
 async def test_stress_counts_every_operation(node: Node) -> None:
     words = "--threads 3 --operations 40 --pipeline 2 --mix 1:3 --keys 10 --distribution zipf"
     target = ("--json", "--target", f"127.0.0.1:{node.provider.port}")
@@ -271,7 +275,7 @@ async def test_stress_counts_every_operation(node: Node) -> None:
     assert node.report().keys <= 10
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 def test_stress_starts_a_temporary_cluster_if_no_server_is_running(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -294,7 +298,7 @@ async def _serve_one_node(serve: Serve, path: Path) -> asyncio.subprocess.Proces
     return server
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 async def test_stress_loads_the_running_server_and_says_so(
     serve: Serve, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -309,7 +313,7 @@ async def test_stress_loads_the_running_server_and_says_so(
     assert "key0" in (await _run("kv", "--config", str(config), "scan"))[1]
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 async def test_stress_does_not_choose_between_two_running_servers(
     serve: Serve, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -323,7 +327,7 @@ async def test_stress_does_not_choose_between_two_running_servers(
     assert "choose one with --config" in errors
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 async def test_server_prints_a_perf_command_for_its_nodes(serve: Serve, tmp_path: Path) -> None:
     server = await _serve_one_node(serve, tmp_path / "test.conf")
     [node] = psutil.Process(server.pid).children()
@@ -334,6 +338,7 @@ async def test_server_prints_a_perf_command_for_its_nodes(serve: Serve, tmp_path
     assert f"perf record -F 99 -g -p {node.pid} -- sleep 30" in output.decode()
 
 
+@pytest.mark.live
 def test_simple_stress_waits_for_all_workers(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["simple-stress", "--threads", "2", "--operations", "20", "--json"]) == 0
     result = json.loads(capsys.readouterr().out)

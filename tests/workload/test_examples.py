@@ -24,6 +24,7 @@ def test_the_core_elects_replicates_and_reads(capsys: pytest.CaptureFixture[str]
     assert "reads served: [42]" in output
 
 
+@pytest.mark.live
 async def test_rpc_replies_overtake_each_other() -> None:
     assert await _load("rpc_echo.py").main() == [
         "hello",
@@ -40,7 +41,7 @@ async def test_requests_share_disk_writes() -> None:
     assert 5 <= syncs < 50
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 def test_the_clerk_writes_and_reads() -> None:
     assert _load("clerk.py").main() == [
         (b"colour", b"green"),

@@ -64,6 +64,7 @@ def test_status_is_the_last_field_of_a_result() -> None:
     assert max(kv.Result.DESCRIPTOR.fields_by_number) == kv.Result.STATUS_FIELD_NUMBER
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(
     ("method", "message"),
     [
@@ -84,6 +85,7 @@ async def test_no_prefix_of_a_request_is_executed(
         assert raised.value.failure == BAD_REQUEST
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(
     "command",
     [kv.Command(), kv.Command(operation=kv.PUT_MANY, keys=[b"k"])],
@@ -95,6 +97,7 @@ async def test_incomplete_command_is_rejected(cluster: Cluster, command: kv.Comm
     assert parse_result(await channel.call("write", body, PATIENCE)).status == kv.INVALID
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(
     "first", [kv.Result(), kv.Result(status=kv.OVERDUE)], ids=["empty", "overdue"]
 )
@@ -107,6 +110,7 @@ async def test_clerk_retries_a_read_that_was_not_served(
     assert await Clerk(faulty_cluster).get(b"key") == b"value"
 
 
+@pytest.mark.live
 async def test_empty_result_leaves_a_membership_change_unknown(
     faulty: Provider, faulty_cluster: Cluster
 ) -> None:
@@ -116,6 +120,7 @@ async def test_empty_result_leaves_a_membership_change_unknown(
         await Clerk(faulty_cluster).change(kv.Change.REMOVE, 1)
 
 
+@pytest.mark.live
 async def test_empty_list_of_members_is_an_error(faulty: Provider) -> None:
     faulty.register("members", lambda call: call.reply(b""))
 
@@ -123,6 +128,7 @@ async def test_empty_list_of_members_is_an_error(faulty: Provider) -> None:
         await discover([NodeAddress("127.0.0.1", faulty.port)], PATIENCE)
 
 
+@pytest.mark.live
 async def test_empty_envelope_is_an_error(faulty: Provider, faulty_cluster: Cluster) -> None:
     faulty.register("get", lambda call: call.reply())
     channel = await connected(faulty_cluster)
@@ -131,6 +137,7 @@ async def test_empty_envelope_is_an_error(faulty: Provider, faulty_cluster: Clus
         await channel.call("get", b"", PATIENCE)
 
 
+@pytest.mark.live
 async def test_empty_result_is_an_error_for_a_redis_client(
     node: Node, client: redis.asyncio.Redis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -140,6 +147,7 @@ async def test_empty_result_is_an_error_for_a_redis_client(
         await client.set("key", "value")
 
 
+@pytest.mark.live
 async def test_client_of_another_protocol_version_is_refused(node: Node) -> None:
     request = Request(method="v9/get", bodies=[kv.Get(key=b"key").SerializeToString()])
     reader, writer = await asyncio.open_connection("127.0.0.1", node.provider.port)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import subprocess
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
@@ -16,11 +15,12 @@ from kvtop.workload.clerk.clerk import Clerk, Cluster, DeadlinePassed, OutcomeUn
 from kvtop.workload.rpc.kv_pb2 import Change
 from kvtop.workload.supervisor.protocol import Error, Exited, Kill, Log, Start
 from tests.collectors.helpers import until
+from tests.environment import MOUNTS, needs
 from tests.workload.harness import PATIENCE, SupervisedCluster
 
 pytestmark = [
-    pytest.mark.e2e,
-    pytest.mark.skipif(os.geteuid() != 0, reason="needs root to mount a tmpfs"),
+    pytest.mark.live,
+    needs(MOUNTS),
 ]
 SMALL, LARGE = "40m", "200m"
 """File system sizes. SMALL has room for two WAL segments, but not for a third."""
@@ -30,9 +30,7 @@ SMALL, LARGE = "40m", "200m"
 def _small_file_system(path: Path, size: str = SMALL) -> Iterator[None]:
     path.mkdir(parents=True)
     mounting = ["mount", "-t", "tmpfs", "-o", f"size={size}", "kvtop-test", str(path)]
-    result = subprocess.run(mounting, capture_output=True, text=True, check=False)
-    if result.returncode:
-        pytest.skip(f"cannot mount a tmpfs: {result.stderr.strip()}")
+    subprocess.run(mounting, check=True)
     try:
         yield
     finally:
@@ -120,7 +118,6 @@ async def test_reads_are_served_while_the_only_disk_is_full(tmp_path: Path) -> N
             assert await clerk.get(b"a") == b"3"
 
 
-@pytest.mark.slow
 async def test_reads_are_served_while_two_of_three_disks_are_full(tmp_path: Path) -> None:
     with _small_file_system(tmp_path / "node1"), _small_file_system(tmp_path / "node2"):
         async with SupervisedCluster(Start(no_stress=True, dir=str(tmp_path))) as cluster:
@@ -135,7 +132,6 @@ async def test_reads_are_served_while_two_of_three_disks_are_full(tmp_path: Path
                 await Clerk(cluster.connections, deadline=PATIENCE).put(b"after", b"all")
 
 
-@pytest.mark.slow
 async def test_nodes_with_a_full_disk_do_not_campaign(tmp_path: Path) -> None:
     with _small_file_system(tmp_path / "all", "80m"):
         start = Start(no_stress=True, dir=str(tmp_path / "all"))

@@ -16,7 +16,7 @@ from tests.collectors.helpers import until
 from tests.workload.harness import PATIENCE, SupervisedCluster
 from tests.workload.test_cluster_e2e import QUIET
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.live
 
 _FREEZES = 10
 _FREEZE_SECONDS = 0.05
@@ -25,7 +25,6 @@ _DEADLINES_SECONDS = (0.002, _FREEZE_SECONDS, PATIENCE) * 8
 """One per reader. They pass during a normal read, at the end of a freeze, and never."""
 
 
-@pytest.mark.gate
 async def test_reads_with_short_deadlines_find_the_key_around_freezes() -> None:
     values: Counter[bytes | None] = Counter()
 

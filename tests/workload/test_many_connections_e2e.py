@@ -22,6 +22,8 @@ from kvtop.workload.rpc.peers import ANNOUNCE, NodeAddress, members
 from kvtop.workload.supervisor.plan import free_ports
 from tests.workload.harness import PATIENCE
 
+pytestmark = pytest.mark.live
+
 OPEN_FILES = 512
 SEGMENT = 1 << 20
 
@@ -53,7 +55,6 @@ def _segments(directory: Path) -> int:
     return len(list(directory.rglob("*.wal")))
 
 
-@pytest.mark.e2e
 async def test_idle_connections_cannot_exhaust_the_descriptors_that_the_wal_needs(
     tmp_path: Path,
 ) -> None:
@@ -84,7 +85,6 @@ async def test_idle_connections_cannot_exhaust_the_descriptors_that_the_wal_need
         node.close()
 
 
-@pytest.mark.e2e
 async def test_a_blocked_log_pipe_does_not_stall_the_node(tmp_path: Path) -> None:
     reading, writing = os.pipe()
     os.write(writing, bytes(fcntl.fcntl(writing, fcntl.F_GETPIPE_SZ)))  # it is full now
@@ -93,7 +93,6 @@ async def test_a_blocked_log_pipe_does_not_stall_the_node(tmp_path: Path) -> Non
     os.close(writing)
 
 
-@pytest.mark.e2e
 async def test_a_node_recovers_from_running_out_of_memory(tmp_path: Path) -> None:
     async with _node(tmp_path) as (port, resp, pid):
         pages = int(Path(f"/proc/{pid}/statm").read_text().split()[0])  # noqa: ASYNC240

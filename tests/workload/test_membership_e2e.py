@@ -20,7 +20,7 @@ from kvtop.workload.rpc.peers import NodeAddress
 from kvtop.workload.status import NodeReport, fetch_status
 from kvtop.workload.supervisor.plan import free_ports
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.live
 
 CLUSTER_ID = 77
 KEY_COUNT = 600

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import shutil
 import subprocess
 
 import pytest
@@ -12,6 +10,7 @@ import pytest
 from kvtop.workload.clerk.clerk import Clerk
 from kvtop.workload.node.limits import MAX_VALUE_BYTES
 from kvtop.workload.supervisor.protocol import Start
+from tests.environment import Feature, needs, succeeds
 from tests.programs import PYTHON_IN_SHELL
 from tests.workload.harness import SupervisedCluster
 
@@ -20,7 +19,7 @@ SLOW_LINK = (
     "ip link set lo mtu 1500 && ip link set lo up"
     " && tc qdisc add dev lo root tbf rate 40mbit burst 64k latency 400ms"
 )
-NO_NAMESPACE = 77
+IN_OWN_NETWORK = "unshare", "--net", "sh", "-c"
 
 
 async def _write_large_value() -> None:
@@ -28,14 +27,12 @@ async def _write_large_value() -> None:
         await Clerk(cluster.connections, deadline=40).put(b"large", bytes(MAX_VALUE_BYTES))
 
 
-@pytest.mark.e2e
-@pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("tc"), reason="needs root and tc")
+@pytest.mark.live
+@needs(Feature("permission to slow a link with tc", lambda: succeeds(*IN_OWN_NETWORK, SLOW_LINK)))
 def test_a_large_value_does_not_depose_the_leader() -> None:
     """If heartbeats queued behind the 8 MiB value, no leader would live to commit it."""
-    command = f"{{ {SLOW_LINK}; }} || exit {NO_NAMESPACE}; exec {PYTHON_IN_SHELL} -m {__name__}"
-    result = subprocess.run(["unshare", "-n", "sh", "-c", command], capture_output=True, text=True)
-    if result.returncode == NO_NAMESPACE:
-        pytest.skip(f"cannot set up a slow link: {result.stderr.strip()}")
+    command = f"{SLOW_LINK} && exec {PYTHON_IN_SHELL} -m {__name__}"
+    result = subprocess.run([*IN_OWN_NETWORK, command], capture_output=True, text=True)
     assert result.returncode == 0, result.stderr
 
 

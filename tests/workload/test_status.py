@@ -17,6 +17,7 @@ from kvtop.workload.status import NodeReport, fetch_status
 from tests.workload.node.exchange import exchange
 
 
+@pytest.mark.live
 async def test_the_status_reflects_recent_writes(node: Node, clerk: Clerk) -> None:
     before = await fetch_status("127.0.0.1", node.status.port)
     for number in range(5):
@@ -37,6 +38,7 @@ async def test_the_status_reflects_recent_writes(node: Node, clerk: Clerk) -> No
     assert report.failure == ""
 
 
+@pytest.mark.live
 async def test_a_report_round_trips_through_json(node: Node) -> None:
     report = node.report()
     assert NodeReport.from_json(json.loads(json.dumps(report.to_json()))) == report
@@ -48,6 +50,7 @@ def test_json_that_is_not_a_report_is_rejected(data: object) -> None:
         NodeReport.from_json(data)
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(
     ("request_bytes", "status"),
     [
@@ -61,6 +64,7 @@ async def test_bad_requests_are_refused(node: Node, request_bytes: bytes, status
     assert status in (await exchange(node, request_bytes, port=node.status.port)).split(b"\r\n")[0]
 
 
+@pytest.mark.live
 async def test_idle_connections_do_not_pile_up(node: Node) -> None:
     writers = []
     for _ in range(MAX_CONNECTIONS + 5):
@@ -88,6 +92,7 @@ async def scripted_server() -> AsyncIterator[tuple[asyncio.Server, list[bytes]]]
     server.close()
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(
     "response",
     [
@@ -108,6 +113,7 @@ async def test_an_invalid_response_raises_http_error(
         await fetch_status("127.0.0.1", server.sockets[0].getsockname()[1], 5.0)
 
 
+@pytest.mark.live
 async def test_a_server_that_never_responds_raises_http_error(
     scripted_server: tuple[asyncio.Server, list[bytes]],
 ) -> None:

@@ -30,6 +30,7 @@ def test_every_cause_is_known_to_the_analysis() -> None:
     assert set(StallReason) <= set(STALL_NAMES.values())
 
 
+@pytest.mark.live
 @pytest.mark.parametrize("stall", [(-0.05, 0.0), (0.03, 0.04)], ids=["before", "during"])
 def test_a_batch_is_timed_from_its_start_or_from_an_earlier_stall(
     stall: tuple[float, float],
@@ -48,6 +49,7 @@ def test_a_batch_is_timed_from_its_start_or_from_an_earlier_stall(
     assert tracer.slowest.take(1)
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(
     ("loop_cpu", "run_queue", "other_cpu", "cause"),
     [
@@ -88,6 +90,7 @@ def test_a_late_timer_is_classified_by_cpu_time_and_run_queue_delay(
     assert [reported for reported, began, *_ in stalls if began < start + 4] == [cause]
 
 
+@pytest.mark.live
 def test_a_stall_right_after_a_large_value_is_blamed_on_that_value() -> None:
     time.sleep(0.3)  # an earlier test may have received a large value
     causes: list[str] = []
@@ -103,6 +106,7 @@ def test_a_stall_right_after_a_large_value_is_blamed_on_that_value() -> None:
     assert causes == ["a large value", "other code"]
 
 
+@pytest.mark.live
 def test_tcp_retransmits_are_reported_as_a_network_stall() -> None:
     drop_all = ctypes.create_string_buffer(struct.pack("HBBI", 6, 0, 0, 0))
     program = struct.pack("HL", 1, ctypes.addressof(drop_all))
@@ -150,6 +154,7 @@ def test_the_threshold_drops_back_after_an_interval_of_very_slow_requests() -> N
     assert slowest.threshold < 0.04
 
 
+@pytest.mark.live
 async def test_an_operation_delayed_by_the_previous_one_records_when_it_was_sent() -> None:
     class Client:
         port, request_number, retried_at, retry_reason = 1, 2, 0.0, ""
@@ -181,6 +186,7 @@ def test_processes_pick_their_typical_rows_at_the_same_times() -> None:
     assert of_late and of_late == of_early[-len(of_late) :]
 
 
+@pytest.mark.live
 def test_a_quick_sync_is_reported_only_if_it_is_typical() -> None:
     reports: list[Mapping[str, list[tracing.Row]]] = []
     tracer = RequestTracer(reports.append)

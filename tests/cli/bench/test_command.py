@@ -13,7 +13,9 @@ from benchmarks.micro.__main__ import BENCHMARKS
 from kvtop.cli.main import main
 from kvtop.cli.store.bench.__main__ import BENCHMARKS as CLUSTER_BENCHMARKS
 from kvtop.cli.store.bench.command import compare, select_benchmarks
-from tests.collectors.helpers import needs_perf
+from tests.environment import needs_perf
+
+pytestmark = pytest.mark.live
 
 QUICK = ["--", "-q", "--processes", "2", "--values", "2", "--warmups", "0", "--loops", "16"]
 Capture = pytest.CaptureFixture[str]
@@ -46,7 +48,6 @@ def fake_results(path: Path, means: dict[str, float], host: str = "here") -> Pat
     return path
 
 
-@pytest.mark.e2e
 def test_a_real_run_writes_a_result_that_serves_as_a_baseline(tmp_path: Path) -> None:
     first = tmp_path / "first.json"
     result = bench("codec.frame", *QUICK, "-o", first)
@@ -73,7 +74,6 @@ def test_slower_than_allowed_fails(tmp_path: Path, capfd: Capture) -> None:
     assert "hostname there, now here" in capfd.readouterr().err
 
 
-@pytest.mark.e2e
 @needs_perf
 def test_profile_saves_a_recording_and_a_flamegraph(tmp_path: Path) -> None:
     result = bench("skiplist.get", "--profile", tmp_path, *QUICK)

@@ -23,6 +23,8 @@ from kvtop.collectors.perf.script import ScriptParser
 from kvtop.model.profile.stacks import StackTable
 from tests.docs.pages import ROOT
 
+pytestmark = pytest.mark.live
+
 
 @pytest.mark.parametrize("benchmark", STORE, ids=lambda benchmark: benchmark.name)
 def test_store_benchmarks_run(benchmark: Benchmark) -> None:
@@ -45,7 +47,6 @@ def test_generated_perf_script_text_is_valid_and_deterministic() -> None:
     assert make_text(50, 10) == make_text(50, 10)
 
 
-@pytest.mark.e2e
 @pytest.mark.parametrize("name", ["cluster.write.8", "cluster.read.64"])
 def test_cluster_benchmarks_leave_no_process_behind(name: str) -> None:
     command = [sys.executable, "-c", RUN_ONE, name]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import signal
 import subprocess
 import sys
@@ -13,7 +12,7 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.environment import HAS_BPF
+from tests.environment import BPF, TRACEPOINTS, tool
 from tests.fleet.clickhouse.servers import PROGRAM as CLICKHOUSE_SERVER
 
 ROOT = Path(__file__).parents[3]
@@ -82,13 +81,12 @@ INVOCATIONS = [
 
 def run(invocation: Invocation, *extra_arguments: str) -> str:
     """Run a script and return its output. Whatever it leaves in its process group is killed."""
-    missing = [program for program in invocation.needs if not shutil.which(program)]
-    if missing:
-        pytest.skip(f"not installed: {', '.join(missing)}")
-    if invocation.needs_root and os.geteuid() != 0:
-        pytest.skip("needs root")
-    if invocation.traces_requests and not HAS_BPF:
-        pytest.skip("needs BPF")
+    for program in invocation.needs:
+        tool(program).require()
+    if invocation.needs_root:
+        TRACEPOINTS.require()
+    if invocation.traces_requests:
+        BPF.require()
     module = f"benchmarks.{invocation.script}"
     command = [sys.executable, "-m", module, *invocation.arguments.split(), *extra_arguments]
     pipe = subprocess.PIPE
@@ -114,7 +112,6 @@ def test_every_script_has_an_invocation() -> None:
     assert (modules | packages) - LIBRARY_MODULES == tested
 
 
-@pytest.mark.slow
 @pytest.mark.release
 @pytest.mark.timeout(TIMEOUT_SECONDS + 10)
 @pytest.mark.parametrize(
@@ -129,7 +126,6 @@ def test_script_runs_and_prints_a_result(invocation: Invocation) -> None:
     assert run(invocation).strip()
 
 
-@pytest.mark.slow
 @pytest.mark.release
 @pytest.mark.timeout(TIMEOUT_SECONDS + 10)
 def test_diff_alarms_evaluates_its_own_recordings(tmp_path: Path) -> None:

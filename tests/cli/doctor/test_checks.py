@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 import sys
 import tempfile
@@ -35,7 +34,8 @@ from kvtop.cli.doctor.perf import (
 )
 from kvtop.collectors.perf.errors import tracefs_access_command, tracepoints_unreadable
 from kvtop.linux.permissions import Permissions, read_permissions
-from tests.machine import NOBODY, on_machine
+from tests.environment import NOBODY, needs_tool
+from tests.machine import on_machine
 
 ROOT = Permissions(frozenset({"PERFMON", "SYS_ADMIN", "SYS_PTRACE", "IPC_LOCK"}), 0, 0)
 USER = Permissions(frozenset(), 0, 1000)
@@ -45,6 +45,7 @@ def has_impact_and_fix(check: Check) -> bool:
     return check.state is not CheckState.OK and bool(check.impact) and bool(check.fix)
 
 
+@pytest.mark.live
 def test_capabilities_and_seccomp_are_read_from_proc_status(tmp_path: Path) -> None:
     status = tmp_path / "status"
 
@@ -125,6 +126,7 @@ def test_only_unsupported_hardware_events_are_listed() -> None:
     assert "cycles" not in check.detail
 
 
+@pytest.mark.live
 def test_tracefs_must_be_mounted_and_readable(tmp_path: Path) -> None:
     assert "mount -t tracefs" in check_tracepoints(ROOT, tmp_path / "no").fix
     (tmp_path / "events" / "sched").mkdir(parents=True)
@@ -168,8 +170,8 @@ def test_debug_symbols_are_found_by_build_id(tmp_path: Path) -> None:
     assert check_debug_information("/lib/libc.so.6", "abcdef", tmp_path).state is CheckState.OK
 
 
-@pytest.mark.e2e
-@pytest.mark.skipif(shutil.which("debuginfod-find") is None, reason="needs debuginfod-find")
+@pytest.mark.live
+@needs_tool("debuginfod-find")
 async def test_debug_symbols_are_fetched_from_debuginfod(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -188,11 +190,13 @@ def test_a_missing_tool_names_its_package() -> None:
     assert "binutils" in tools["objdump"].fix and tools["stdbuf"].state is CheckState.OK
 
 
+@pytest.mark.live
 def test_a_full_temporary_directory_is_reported() -> None:
     full = {tempfile.gettempdir(): Path("/proc")}
     assert has_impact_and_fix(on_machine(full, check_temporary_files))
 
 
+@pytest.mark.live
 def test_the_lack_of_any_temporary_directory_is_reported() -> None:
     script = "from kvtop.cli.doctor import environment as e; print(e.check_temporary_files())"
     command = ["prlimit", "--fsize=0", sys.executable, "-c", script]

@@ -14,7 +14,8 @@ from kvtop.cli.doctor.check import Area, Check, CheckState
 from kvtop.cli.doctor.environment import all_checks
 from kvtop.cli.doctor.perf import sudo_kvtop
 from kvtop.cli.main import main
-from tests.machine import NOBODY, on_machine
+from tests.environment import NOBODY, needs_perf
+from tests.machine import on_machine
 
 OK = Check(Area.PERF, "perf", CheckState.OK, "version 6.1", required=True)
 DEGRADED = Check(
@@ -59,8 +60,8 @@ def test_details_cannot_inject_terminal_sequences() -> None:
     assert "\x1b" not in "".join(doctor.report_lines([FATAL], 80))
 
 
-@pytest.mark.e2e
-@pytest.mark.gate
+@pytest.mark.live
+@needs_perf
 def test_json_output_agrees_with_the_exit_code(capsys: pytest.CaptureFixture[str]) -> None:
     code = main(["doctor", "--json"])
     report = json.loads(capsys.readouterr().out)
@@ -74,7 +75,8 @@ def test_json_output_agrees_with_the_exit_code(capsys: pytest.CaptureFixture[str
     assert (report["checks"][-1]["area"], report["checks"][-1]["state"]) == ("trial run", "ok")
 
 
-@pytest.mark.e2e
+@pytest.mark.live
+@needs_perf
 def test_a_python_on_which_kvtop_crashes_is_not_ready(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -90,7 +92,8 @@ def test_a_python_on_which_kvtop_crashes_is_not_ready(
     assert output.startswith("Not ready: the trial run failed.")
 
 
-@pytest.mark.e2e
+@pytest.mark.live
+@needs_perf
 def test_the_trial_run_ignores_the_users_settings(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -112,6 +115,7 @@ def test_a_setting_that_would_end_every_run_is_an_error(
     assert "KVTOP_FREQUENCY" in capsys.readouterr().err
 
 
+@pytest.mark.live
 def test_without_perf_it_says_what_to_install_and_fails(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -121,7 +125,8 @@ def test_without_perf_it_says_what_to_install_and_fails(
     assert "perf is not installed" in out and "MISSING" in out
 
 
-@pytest.mark.e2e
+@pytest.mark.live
+@needs_perf
 def test_an_ordinary_user_sees_the_limits_that_apply_to_them() -> None:
     results = on_machine({}, lambda: asyncio.run(all_checks()), user=NOBODY)
 

@@ -8,7 +8,8 @@ import pytest
 
 from kvtop.cli.doctor.check import CheckState
 from kvtop.cli.doctor.python import check_python_frames
-from kvtop.collectors.bpf.python_program import PythonProgram, why_not_in_kernel
+from kvtop.collectors.bpf.python_program import PythonProgram
+from tests.environment import needs_bpf, needs_linux
 
 
 def refuse() -> PythonProgram:
@@ -38,7 +39,9 @@ def test_a_kernel_that_refuses_the_program_is_reported() -> None:
     assert check.detail == "polled, without BPF: kvtop cannot load the BPF program"
 
 
-@pytest.mark.skipif(why_not_in_kernel() is not None, reason="needs root and Linux 5.17")
+@pytest.mark.live
+@needs_bpf
+@needs_linux(5, 17)
 def test_root_is_told_that_bpf_reads_them() -> None:
     check = check_python_frames()
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import errno
 from pathlib import Path
 
+import pytest
+
 from kvtop.cli.doctor.check import CheckState
 from kvtop.cli.doctor.requests import check_request_tracer
 from kvtop.collectors.bpf.tracer import Tracer
@@ -36,6 +38,7 @@ def test_a_program_that_the_kernel_refuses_is_reported() -> None:
     assert (check.state, check.detail) == (CheckState.DEGRADED, "kvtop cannot load the BPF program")
 
 
+@pytest.mark.live
 @needs_bpf
 def test_the_real_program_loads_and_is_unloaded_again() -> None:
     before = bpf_descriptors()

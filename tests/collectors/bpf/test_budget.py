@@ -137,6 +137,7 @@ def test_a_periodic_client_cannot_stay_between_the_looks(machine: Machine) -> No
     assert any(began < arrival < ended for arrival in arrivals for began, ended in looks)
 
 
+@pytest.mark.live
 def test_each_half_of_a_pause_is_extrapolated_from_the_nearer_look(machine: Machine) -> None:
     machine.measure_requests()
 

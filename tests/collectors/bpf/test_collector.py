@@ -23,16 +23,16 @@ from kvtop.model.events import (
 )
 from tests.collectors.helpers import collect, of_kind, running, until
 from tests.collectors.requests.live import get, serving
-from tests.environment import KERNEL_SUPPORTS_BPF, MAY_LOAD_BPF, needs_bpf
-from tests.machine import NOBODY, on_machine
+from tests.environment import BPF, BPF_KERNEL, NOBODY, OTHER_USER, needs, needs_bpf
+from tests.machine import on_machine
+
+pytestmark = pytest.mark.live
 
 
 def targets(pid: int) -> list[Target]:
     return [Target("server", pid, Role.OTHER)]
 
 
-@pytest.mark.gate
-@pytest.mark.e2e
 @needs_bpf
 async def test_requests_are_emitted_with_their_traces() -> None:
     events: list[Event] = []
@@ -62,11 +62,10 @@ async def test_a_program_that_the_kernel_rejects_is_reported() -> None:
     assert status.text.endswith("kvtop cannot load the BPF program; run kvtop doctor.")
 
 
-@pytest.mark.skipif(not KERNEL_SUPPORTS_BPF, reason="needs Linux 5.15 with BTF")
-@pytest.mark.skipif(MAY_LOAD_BPF and os.geteuid() != 0, reason="this user may load BPF programs")
+@needs(BPF_KERNEL)
 def test_an_ordinary_user_is_told_how_to_enable_measuring() -> None:
     """Under root, the target is a process whose descriptors that user may not see."""
-    user = NOBODY if os.geteuid() == 0 else 0
+    user = NOBODY if BPF.works or OTHER_USER.works else 0
     collector = BpfCollector(targets(os.getpid()), max_hops=0)
 
     with socket.socket():

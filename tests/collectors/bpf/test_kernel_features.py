@@ -9,9 +9,10 @@ import pytest
 
 from kvtop.collectors.bpf import program
 from kvtop.collectors.bpf.program import KernelFeature, kernel_features
-from tests.environment import KERNEL_VERSION, needs_bpf
+from tests.environment import needs_bpf, needs_linux
 
 
+@pytest.mark.live
 @needs_bpf
 def test_a_kernel_with_backported_features_is_accepted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(platform, "release", lambda: "5.14.0-503.el9.x86_64")
@@ -19,8 +20,9 @@ def test_a_kernel_with_backported_features_is_accepted(monkeypatch: pytest.Monke
     assert program.why_unavailable() is None
 
 
+@pytest.mark.live
 @needs_bpf
-@pytest.mark.skipif(KERNEL_VERSION < (6, 3), reason="needs Linux 6.3")
+@needs_linux(6, 3)
 def test_a_recent_kernel_has_every_feature() -> None:
     assert kernel_features() == set(KernelFeature)
 

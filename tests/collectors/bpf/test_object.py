@@ -43,7 +43,7 @@ def installed_clang() -> str | None:
     return subprocess.check_output(["clang", "--version"], text=True).splitlines()[0]
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 def test_the_same_compiler_reproduces_the_objects(tmp_path: Path) -> None:
     _, compiler = origin(OBJECTS[0])
     if installed_clang() != compiler:

@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 
-from kvtop.collectors.bpf.python_program import why_not_in_kernel
 from kvtop.collectors.bpf.python_stacks import PythonStacks
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.runtimes.driver.collector import RuntimeDriver
@@ -29,10 +28,12 @@ from tests.collectors.runtimes.python.interpreters import (
     is_free_threaded,
     version_of,
 )
+from tests.environment import needs_bpf, needs_linux
 
 pytestmark = [
-    pytest.mark.e2e,
-    pytest.mark.skipif(why_not_in_kernel() is not None, reason="needs root and Linux 5.17"),
+    pytest.mark.live,
+    needs_bpf,
+    needs_linux(5, 17),
 ]
 
 Stack = list[Frame]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import socket
 
 import pytest
 
@@ -12,8 +13,11 @@ from kvtop.collectors.cluster.status import EtcdCollector
 from kvtop.model.events import Event, NodeState, NodeStatus, Role, TargetsChanged
 from kvtop.workload.supervisor.plan import free_ports
 from kvtop.workload.supervisor.protocol import Start, Stress
-from tests.collectors.helpers import collect, needs_etcd
+from tests.collectors.helpers import collect
+from tests.environment import needs_tool
 from tests.workload.harness import SupervisedCluster
+
+pytestmark = pytest.mark.live
 
 
 def last(events: list[Event]) -> dict[str, NodeStatus]:
@@ -21,7 +25,14 @@ def last(events: list[Event]) -> dict[str, NodeStatus]:
     return {event.name: event for event in events if isinstance(event, NodeStatus)}
 
 
-async def test_a_listener_is_found_by_its_address() -> None:
+async def test_a_listener_is_found_by_its_address(monkeypatch: pytest.MonkeyPatch) -> None:
+    resolve = socket.getaddrinfo
+
+    def resolve_without_dns(host: str, port: int | None, **options: int) -> object:
+        address = "127.0.0.1" if host == "localhost" else host
+        return resolve(address, port, **options | {"flags": socket.AI_NUMERICHOST})
+
+    monkeypatch.setattr(socket, "getaddrinfo", resolve_without_dns)
     server = await asyncio.start_server(lambda r, w: None, "127.0.0.1", 0)
     port = server.sockets[0].getsockname()[1]
     (other,) = free_ports(1)
@@ -52,7 +63,6 @@ async def test_a_closed_port_and_an_unknown_server_have_different_errors() -> No
     server.close()
 
 
-@pytest.mark.e2e
 async def test_kvtop_nodes_are_detected_and_profiled() -> None:
     async with SupervisedCluster(Start(no_stress=True)) as cluster:
         nodes = {cluster.started(f"node{n}").status_port: n for n in range(3)}
@@ -67,8 +77,7 @@ async def test_kvtop_nodes_are_detected_and_profiled() -> None:
         assert collector.title == "3 endpoints: kvtop"
 
 
-@pytest.mark.e2e
-@needs_etcd
+@needs_tool("etcd")
 async def test_etcd_members_report_their_metrics() -> None:
     async with SupervisedCluster(Start(cluster="etcd", clients=2)) as cluster:
         await cluster.wait_for(Stress, lambda event: event.operations > 0)

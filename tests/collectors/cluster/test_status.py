@@ -15,6 +15,8 @@ from kvtop.model.events import CollectorStatus, Health, NodeState, NodeStatus, R
 from kvtop.workload.status import NodeReport
 from tests.collectors.helpers import collect, of_kind
 
+pytestmark = pytest.mark.live
+
 
 def report(name: str, role: str, commit: int, term: int = 3) -> NodeReport:
     """Return a report in which all other fields are 0."""

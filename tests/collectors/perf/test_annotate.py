@@ -40,6 +40,7 @@ from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.listing import Instruction, Listing
 from kvtop.model.profile.stacks import StackTable
 from tests.collectors.helpers import FIXTURES, processes, running, until
+from tests.environment import PERF, tool
 from tests.machine import on_machine
 
 ANNOTATE_OUTPUT = """\
@@ -122,8 +123,8 @@ def test_unknown_or_malformed_source_locations_are_empty() -> None:
 
 
 def build(directory: Path, *flags: str) -> Path:
-    if shutil.which("perf") is None or shutil.which("gcc") is None:
-        pytest.skip("needs perf and gcc")
+    PERF.require()
+    tool("gcc").require()
     source = directory / "hot_line.c"
     shutil.copy(FIXTURES / "hot_line.c", source)
     flags = "-O1", "-g", "-fno-omit-frame-pointer", *flags
@@ -147,7 +148,7 @@ HOT_LINE = 1 + next(
 )
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 async def test_the_hot_line_of_a_real_program_is_found(program: Path) -> None:
     before_all = temporary_recordings()
     spin = Frame("spin", "hot_line", FrameKind.NATIVE)
@@ -200,7 +201,7 @@ async def annotated(program: Path, symbol: str, call_graph: str) -> Listing:
             return await record.annotate(frame, SampleRange(0, time.monotonic()))
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 async def test_samples_in_callees_count_for_the_calling_line(program: Path) -> None:
     # A leaf function may have no frame pointer, whatever gcc is told.
     listing = await annotated(program, "main", "dwarf,4096")
@@ -210,7 +211,7 @@ async def test_samples_in_callees_count_for_the_calling_line(program: Path) -> N
     assert listing.samples < 0.1 * listing.total
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 async def test_a_function_is_annotated_by_its_raw_symbol_not_its_display_name(
     tmp_path: Path,
 ) -> None:
@@ -220,12 +221,14 @@ async def test_a_function_is_annotated_by_its_raw_symbol_not_its_display_name(
     assert max(samples, key=samples.__getitem__) == HOT_LINE
 
 
+@pytest.mark.live
 async def test_a_tool_that_times_out_is_killed(tmp_path: Path) -> None:
     with pytest.raises(AnnotateError, match=r"sleep took longer than 0\.1 s"):
         await run_tool(["sleep", "60"], timeout=0.1)
     assert "sleep" not in [child.name() for child in psutil.Process().children()]
 
 
+@pytest.mark.live
 @pytest.mark.parametrize("turns", range(1, 4))
 def test_cancelling_an_annotation_leaves_no_temporary_file(turns: int, tmp_path: Path) -> None:
     """The task is cancelled twice: by the screen, and again when the event loop closes."""

@@ -13,7 +13,10 @@ from kvtop.collectors.perf.pipe import EventAttr, MmapRecord, Record, as_record
 from kvtop.collectors.perf.synthetic_records import make_mmap2
 from tests.collectors.perf.records import event
 
-pytestmark = pytest.mark.skipif(platform.machine() != "x86_64", reason="uses x86-64 registers")
+pytestmark = [
+    pytest.mark.live,
+    pytest.mark.skipif(platform.machine() != "x86_64", reason="uses x86-64 registers"),
+]
 
 FIELDS = pipe.TID | pipe.TIME | pipe.PERIOD | pipe.CALLCHAIN | pipe.REGS_USER | pipe.STACK_USER
 ATTR = EventAttr(1, 0, FIELDS, True, False, stack_size=64, user_regs=1 << 8)

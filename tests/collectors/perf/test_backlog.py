@@ -25,6 +25,8 @@ from kvtop.model.profile.stacks import StackTable
 from tests.collectors.helpers import compiled, processes, read_line, send_line
 from tests.collectors.perf.records import event
 
+pytestmark = pytest.mark.live
+
 ATTR = EventAttr(1, 0, pipe.TID | pipe.TIME, sample_id_all=True, exclude_kernel=False)
 ROOM = 1 << 20
 EXITED_PID = 2**22 + 1

@@ -51,6 +51,7 @@ def test_thread_name_cache_is_bounded() -> None:
     assert 0 < max(container_sizes(names).values()) <= _MAX_THREADS
 
 
+@pytest.mark.live
 def test_the_names_of_threads_that_nobody_asks_for_expire(monkeypatch: pytest.MonkeyPatch) -> None:
     names = ThreadNames()
 
@@ -63,6 +64,7 @@ def test_the_names_of_threads_that_nobody_asks_for_expire(monkeypatch: pytest.Mo
     assert max(container_sizes(names).values()) < 100
 
 
+@pytest.mark.live
 def test_rewriter_remembers_only_the_most_recent_execs() -> None:
     attr = EventAttr(1, 0, PERF_SAMPLE_TID_AND_TIME, sample_id_all=True, exclude_kernel=False)
     pids = range(100, 100 + _MAX_TRACKED_EXECS + 1000)

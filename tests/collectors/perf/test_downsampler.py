@@ -10,15 +10,8 @@ import pytest
 from kvtop.collectors.perf.downsampling import Downsampler
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.model.events import PipelineStats, StackSample
-from tests.collectors.helpers import (
-    SPIN,
-    CollectedEvents,
-    needs_perf,
-    of_kind,
-    processes,
-    running,
-    until,
-)
+from tests.collectors.helpers import SPIN, CollectedEvents, of_kind, processes, running, until
+from tests.environment import needs_perf
 
 
 def sample(time_ns: int) -> StackSample:
@@ -83,7 +76,7 @@ def test_the_rate_rises_again_when_the_load_falls() -> None:
     assert steps_for(99, 99, 10) == [1, 3, 1]
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 @needs_perf
 async def test_downsampled_samples_add_up_to_the_cpu_time() -> None:
     rate, output = 1999, CollectedEvents()

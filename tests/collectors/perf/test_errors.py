@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
 import sys
 from errno import EACCES, ENOSYS, EPERM
@@ -15,6 +14,7 @@ from hypothesis import strategies as st
 from kvtop.collectors.perf.errors import FailureKind, explain, explain_refusal, perf_missing, probe
 from kvtop.linux.permissions import Permissions
 from tests.collectors.helpers import compiled
+from tests.environment import OTHER_USER, needs, needs_perf
 from tests.machine import on_machine
 
 
@@ -41,6 +41,7 @@ def test_perf_errors_become_one_printable_line(stderr: str, expected: str) -> No
     assert "\n" not in message and message.isprintable() and message.endswith(".")
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(
     ("system", "package"),
     [
@@ -64,6 +65,7 @@ def test_missing_perf_names_the_package_of_the_distribution(
 UNKNOWN_TRACEPOINT = "event syntax error: 'sched:sched_switch'\n \\___ unknown tracepoint"
 
 
+@pytest.mark.live
 def test_an_unknown_tracepoint_without_tracefs_is_blamed_on_tracefs(tmp_path: Path) -> None:
     message = on_machine({"/sys/kernel": tmp_path}, lambda: explain(UNKNOWN_TRACEPOINT).message)
 
@@ -71,6 +73,7 @@ def test_an_unknown_tracepoint_without_tracefs_is_blamed_on_tracefs(tmp_path: Pa
     assert "does not know" not in message
 
 
+@pytest.mark.live
 def test_an_unknown_tracepoint_with_tracefs_is_blamed_on_its_name(tmp_path: Path) -> None:
     (tmp_path / "tracing" / "events").mkdir(parents=True)
 
@@ -134,7 +137,7 @@ PROBE = (
 )
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 def test_a_seccomp_filter_is_named_as_the_cause(tmp_path: Path) -> None:
     """Docker and Podman install such a filter, and perf only says "No permission to enable"."""
     filtered = compiled(tmp_path, "no_perf.c")
@@ -143,8 +146,8 @@ def test_a_seccomp_filter_is_named_as_the_cause(tmp_path: Path) -> None:
     assert "--security-opt seccomp=unconfined" in output
 
 
-@pytest.mark.e2e
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root has capabilities to give up")
+@pytest.mark.live
+@needs(OTHER_USER)
 @pytest.mark.parametrize(
     ("container", "hint"),
     [
@@ -166,13 +169,14 @@ def test_arbitrary_error_output_gives_a_printable_message(text: str) -> None:
     assert explain(text).message.isprintable()
 
 
-@pytest.mark.e2e
+@pytest.mark.live
+@needs_perf
 async def test_probe_finds_the_real_perf() -> None:
     support = await probe()
     assert support.works and support.version[0].isdigit()
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 async def test_probe_reports_a_missing_perf(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", "/nonexistent")
     support = await probe()

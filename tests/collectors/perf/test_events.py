@@ -11,7 +11,8 @@ from hypothesis import strategies as st
 from kvtop.collectors.perf.errors import count_once
 from kvtop.collectors.perf.events import check_sampling, split_events
 from kvtop.linux.subprocesses import output_of
-from tests.collectors.helpers import needs_perf, sampled_name
+from tests.collectors.helpers import sampled_name
+from tests.environment import needs_perf
 from tests.faults.helpers import put_before_perf
 
 
@@ -20,7 +21,7 @@ def test_event_lists_are_split_outside_of_groups_and_terms(parts: list[str]) -> 
     assert split_events(",".join(parts)) == parts
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 @pytest.mark.parametrize(
     ("event", "expected"),
     [
@@ -33,6 +34,7 @@ def test_event_lists_are_split_outside_of_groups_and_terms(parts: list[str]) -> 
         ("", "name is empty"),
     ],
 )
+@needs_perf
 async def test_events_are_validated_by_running_perf(event: str, expected: str) -> None:
     message = await check_sampling(event)
     assert expected in message and bool(message) == bool(expected)
@@ -47,6 +49,7 @@ print("<not supported>;;cpu_core/node-loads:u/;0;100.00;;")
 """
 
 
+@pytest.mark.live
 @needs_perf
 async def test_an_event_is_unsupported_only_if_no_kind_of_core_has_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -55,7 +58,7 @@ async def test_an_event_is_unsupported_only_if_no_kind_of_core_has_it(
     assert await count_once("LLC-loads:u,node-loads:u") == ("", ["node-loads:u"])
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 async def test_an_event_that_perf_would_replace_silently_is_refused() -> None:
     """Without a cycles counter, perf record -e cycles silently samples cpu-clock."""
     counting = "perf", "stat", "--log-fd", "1", "-e", "cycles:u", "true"

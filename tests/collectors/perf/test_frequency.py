@@ -9,15 +9,8 @@ from kvtop.collectors.perf.control import Control
 from kvtop.collectors.perf.frequency import MAX_SAMPLES_PER_SECOND, FrequencyChoice
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.model.events import PipelineStats, SampleBatch
-from tests.collectors.helpers import (
-    SPIN,
-    CollectedEvents,
-    needs_perf,
-    of_kind,
-    processes,
-    running,
-    until,
-)
+from tests.collectors.helpers import SPIN, CollectedEvents, of_kind, processes, running, until
+from tests.environment import needs_perf
 
 
 def chosen(current: int, busy_cores: list[float]) -> set[int]:
@@ -46,7 +39,7 @@ def test_a_load_in_bursts_does_not_restart_perf() -> None:
     assert chosen(9, [64, 1, 1, 1, 1] * 6) == {9}
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 @needs_perf
 async def test_a_perf_that_is_too_busy_to_answer_goes_on_at_a_lower_frequency(
     monkeypatch: pytest.MonkeyPatch,

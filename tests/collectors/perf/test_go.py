@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import struct
 import subprocess
 import time
@@ -25,18 +24,11 @@ from kvtop.collectors.symbols.elf import ElfFile
 from kvtop.collectors.symbols.gopclntab import GoTable, go_table
 from kvtop.model.events import FunctionLocation
 from kvtop.model.profile.frames import Frame, FrameKind
-from tests.collectors.helpers import (
-    FIXTURES,
-    CollectedEvents,
-    needs_perf,
-    of_kind,
-    processes,
-    running,
-    until,
-)
+from tests.collectors.helpers import FIXTURES, CollectedEvents, of_kind, processes, running, until
+from tests.environment import needs_perf, needs_tool
 
 GO = os.environ.get("KVTOP_TEST_GO", "go")
-pytestmark = [pytest.mark.e2e, pytest.mark.skipif(shutil.which(GO) is None, reason="needs Go")]
+pytestmark = [pytest.mark.live, needs_tool(GO)]
 
 STRIPPED = "-ldflags=-s -w"
 SOURCE = FIXTURES / "skipped_callers.go"
@@ -77,7 +69,7 @@ def true_share(stacks: Counter[str]) -> float:
 @needs_perf
 @pytest.mark.parametrize(
     "options",
-    [pytest.param((STRIPPED,), marks=pytest.mark.gate), (), ("-buildmode=pie", STRIPPED)],
+    [(STRIPPED,), (), ("-buildmode=pie", STRIPPED)],
     ids=["stripped", "default", "stripped PIE"],
 )
 async def test_stacks_have_skipped_callers_inlined_functions_and_lines(

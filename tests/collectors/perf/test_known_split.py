@@ -11,9 +11,10 @@ from kvtop.model.events import Event, PipelineStats, Role, SampleBatch
 from kvtop.model.profile.hotspots import hotspots
 from kvtop.model.profile.ring import SampleRing
 from kvtop.model.profile.stacks import StackTable
-from tests.collectors.helpers import collect, compiled, needs_perf, processes
+from tests.collectors.helpers import collect, compiled, processes
+from tests.environment import needs_perf
 
-pytestmark = [pytest.mark.e2e, needs_perf]
+pytestmark = [pytest.mark.live, needs_perf]
 SPLIT = {"work::heavy": 70, "work::medium": 20, "work::light": 10}
 SAMPLES = 2000
 

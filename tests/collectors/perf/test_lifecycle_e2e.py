@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import shlex
-import shutil
-import subprocess
 import sys
 import time
 from pathlib import Path
@@ -25,15 +23,15 @@ from tests.collectors.helpers import (
     CollectedEvents,
     collect,
     compiled,
-    needs_perf,
     of_kind,
     processes,
     read_line,
     running,
     until,
 )
+from tests.environment import MOUNTS, needs, needs_perf
 
-pytestmark = [pytest.mark.e2e, needs_perf]
+pytestmark = [pytest.mark.live, needs_perf]
 
 PRINT_PERF_PIDS = """
 import asyncio, sys
@@ -116,10 +114,9 @@ async def test_deleted_program_has_symbols(tmp_path: Path) -> None:
         assert await share_of_samples_in("leaf", process.pid) > 0.9
 
 
+@needs(MOUNTS)
 async def test_program_that_exists_only_in_its_mount_namespace_has_symbols(tmp_path: Path) -> None:
     unshare = ["unshare", "--mount"]
-    if not shutil.which("unshare") or subprocess.run([*unshare, "true"]).returncode:  # noqa: ASYNC221
-        pytest.skip("needs permission to create a mount namespace")
     mount_point = tmp_path / "private"
     mount_point.mkdir()
     hidden = str(mount_point / "spin")

@@ -50,6 +50,7 @@ def test_a_watched_process_gets_its_mappings_without_a_sample() -> None:
     assert machine_filter([END]) == [OLD_MAPPING, END]
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(
     ("requested", "per_second", "mode"),
     [("auto", 500, "fp"), ("auto", 20, "dwarf"), ("dwarf", 500, "dwarf")],

@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 import base64
 import json
-import shutil
-import subprocess
 import sys
 import urllib.request
 from collections.abc import Callable
@@ -19,17 +17,10 @@ from kvtop.collectors.perf.record import PerfRecord
 from kvtop.model.events import Event, PipelineStats
 from kvtop.util.async_tasks import cancel
 from kvtop.workload.supervisor.plan import free_ports
-from tests.collectors.helpers import (
-    CollectedEvents,
-    collect,
-    compiled,
-    needs_perf,
-    processes,
-    read_line,
-    until,
-)
+from tests.collectors.helpers import CollectedEvents, collect, compiled, processes, read_line, until
+from tests.environment import MOUNTS, needs_perf, needs_tool
 
-pytestmark = [pytest.mark.e2e, needs_perf]
+pytestmark = [pytest.mark.live, needs_perf]
 NODE_SOURCE = """
 function hotNumbers(n) {
     let sum = 0;
@@ -118,7 +109,7 @@ async def test_a_stripped_c_program_is_reported_with_a_fix(tmp_path: Path) -> No
     assert 50 < profile.stats.copied_bytes / profile.stats.samples < 2000
 
 
-@pytest.mark.skipif(shutil.which("node") is None, reason="needs Node.js")
+@needs_tool("node")
 @pytest.mark.parametrize("named", [True, False])
 async def test_jit_functions_need_a_perf_map_and_kvtop_says_so(named: bool, tmp_path: Path) -> None:
     options = ["--perf-basic-prof"] if named else []
@@ -156,10 +147,8 @@ async def test_a_program_that_is_rebuilt_while_it_runs_keeps_its_symbols(
 
 def container(*options: str) -> list[str]:
     """Return a command prefix for a new mount namespace, or skip the test if it is forbidden."""
-    unshare = ["unshare", "--mount", "--propagation", "private", *options]
-    if subprocess.run([*unshare, "true"], check=False, capture_output=True).returncode:
-        pytest.skip("needs permission to create namespaces")
-    return unshare
+    MOUNTS.require()
+    return ["unshare", "--mount", "--propagation", "private", *options]
 
 
 def is_running(pid: int, program: Path) -> bool:

@@ -53,6 +53,7 @@ def strip(program: Path, stripped: Path, option: str) -> None:
     subprocess.run(["strip", option, "-o", stripped, program], check=True)
 
 
+@pytest.mark.live
 async def test_the_first_lines_match_the_source(program: Path) -> None:
     twice, main = (
         CodeAddress(os.getpid(), str(program), address_in(program, name), False)
@@ -64,6 +65,7 @@ async def test_the_first_lines_match_the_source(program: Path) -> None:
     assert await first_lines([twice, outside, main]) == {twice: (source, 3), main: (source, 7)}
 
 
+@pytest.mark.live
 @pytest.mark.parametrize("option", ["-g", "-s"])
 async def test_no_tool_looks_for_the_lines_of_a_stripped_program(
     program: Path, tmp_path: Path, option: str, caplog: pytest.LogCaptureFixture
@@ -78,6 +80,7 @@ async def test_no_tool_looks_for_the_lines_of_a_stripped_program(
     assert "started: addr2line" not in caplog.text
 
 
+@pytest.mark.live
 @pytest.mark.parametrize("path", ["/none", "twice.cc", "/dev/zero"])
 async def test_a_path_that_is_not_an_elf_file_has_no_lines(program: Path, path: str) -> None:
     code = CodeAddress(os.getpid(), str(program.parent / path), address_in(program, " main"), False)
@@ -89,6 +92,7 @@ async def no_samples(frame: Frame, span: SampleRange) -> None:
     """Stand in for the lookup of hottest lines, which these tests do not use."""
 
 
+@pytest.mark.live
 async def test_a_location_is_emitted_and_cached_once_it_is_resolved(program: Path) -> None:
     main = Frame("main", program.name, FrameKind.NATIVE)
     code = CodeAddress(os.getpid(), str(program), address_in(program, " main"), False)
@@ -104,6 +108,7 @@ async def test_a_location_is_emitted_and_cached_once_it_is_resolved(program: Pat
     assert lines.location(Frame("other", "x", FrameKind.NATIVE)) == ("", 0)
 
 
+@pytest.mark.live
 async def test_functions_of_one_object_are_looked_up_together(
     program: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import shutil
 import subprocess
 import sys
 from collections import Counter, defaultdict
@@ -19,13 +18,9 @@ from kvtop.model.profile.hotspots import hotspots
 from kvtop.model.profile.ring import SampleRing
 from kvtop.model.profile.stacks import StackTable
 from tests.collectors.helpers import compiled
+from tests.environment import needs_perf, needs_tool
 
-pytestmark = [
-    pytest.mark.e2e,
-    pytest.mark.skipif(
-        not (shutil.which("perf") and shutil.which("g++")), reason="needs perf and g++"
-    ),
-]
+pytestmark = [pytest.mark.live, needs_perf, needs_tool("g++")]
 Name = tuple[str, str]
 # "70.09%  split  [.] heavy" of perf report -F overhead,dso,sym
 LINE = re.compile(r"^\s*(?P<share>[\d.]+)%\s+(?P<dso>\S.*?)\s+\[[.k]\]\s(?P<symbol>.*?)\s*$")
@@ -61,9 +56,9 @@ def read_report(data: Path, *options: str) -> dict[Name, list[float]]:
     [
         ("recursive with frame pointers", "fp"),
         ("recursive without frame pointers", "dwarf,32768"),
-        pytest.param("recursive without frame pointers", "fp", marks=pytest.mark.slow),
-        pytest.param("python", "fp", marks=pytest.mark.slow),
-        pytest.param("python", "dwarf,32768", marks=pytest.mark.slow),
+        ("recursive without frame pointers", "fp"),
+        ("python", "fp"),
+        ("python", "dwarf,32768"),
     ],
 )
 def test_self_and_total_times_match_perf_report(tmp_path: Path, workload: str, graph: str) -> None:

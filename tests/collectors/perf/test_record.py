@@ -27,18 +27,17 @@ from kvtop.model.events import Health, Marker, StackSample
 from tests.collectors.helpers import (
     CollectedEvents,
     compiled,
-    needs_perf,
     processes,
     read_line,
     running,
     send_line,
     until,
 )
-from tests.environment import PERF_EVENT_PARANOID
+from tests.environment import NOBODY, PERF_FOR_USERS, needs, needs_perf
 from tests.faults.helpers import put_before_perf
-from tests.machine import NOBODY, on_machine
+from tests.machine import on_machine
 
-pytestmark = [pytest.mark.e2e, needs_perf]
+pytestmark = [pytest.mark.live, needs_perf]
 
 
 class Live(CollectedEvents):
@@ -237,12 +236,11 @@ def idle(pid: int) -> bool:
 
 
 @pytest.mark.parametrize("mode", ["fp", "dwarf"])
+@needs(PERF_FOR_USERS)
 def test_an_ordinary_user_may_record_stacks(mode: str) -> None:
     def record() -> str:
         command = ["perf", "record", *call_graph_options(mode), "-o", "/dev/null", "--", "true"]
         done = subprocess.run(command, capture_output=True, text=True, cwd="/", check=False)
         return done.stderr if done.returncode else ""
 
-    if PERF_EVENT_PARANOID > 2:
-        pytest.skip("ordinary users may not use perf here")
     assert not on_machine({}, record, user=NOBODY)

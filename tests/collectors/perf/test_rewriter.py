@@ -37,6 +37,8 @@ from kvtop.collectors.proc.blocked_stacks import Callchain
 from kvtop.model.profile.stacks import StackTable
 from tests.collectors.perf.records import ATTR, event
 
+pytestmark = pytest.mark.live
+
 
 @pytest.fixture
 def rewriter() -> Iterator[Rewriter]:

@@ -14,17 +14,9 @@ from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.perf.short_threads import ProcessTreeFilter, SampleCoverage
 from kvtop.collectors.perf.synthetic_records import ROUND
 from kvtop.model.events import Health
-from tests.collectors.helpers import (
-    SPIN,
-    CollectedEvents,
-    compiled,
-    needs_perf,
-    processes,
-    running,
-    until,
-)
+from tests.collectors.helpers import SPIN, CollectedEvents, compiled, processes, running, until
 from tests.collectors.perf.records import ATTR, event
-from tests.environment import Capability, needs_all_cpus, needs_capability
+from tests.environment import ALL_CPUS, LOCKED_MEMORY, needs, needs_perf
 from tests.faults.helpers import put_before_perf
 
 
@@ -81,10 +73,10 @@ def test_records_of_other_processes_are_dropped() -> None:
     assert not ProcessTreeFilter([1 << 30]).forget_ended()
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 @needs_perf
-@needs_all_cpus
-@needs_capability(Capability.IPC_LOCK)
+@needs(ALL_CPUS)
+@needs(LOCKED_MEMORY)
 async def test_short_lived_threads_switch_perf_to_all_cpus(tmp_path: Path) -> None:
     """Each thread runs for less than one sampling period, in two functions in turn."""
     output = CollectedEvents()
@@ -114,10 +106,10 @@ os.execv(REAL, ["perf", *sys.argv[1:]])
 """
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 @needs_perf
-@needs_all_cpus
-@needs_capability(Capability.IPC_LOCK)
+@needs(ALL_CPUS)
+@needs(LOCKED_MEMORY)
 async def test_a_refusal_to_sample_all_cpus_falls_back_to_threads(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -141,7 +133,7 @@ os.execv(REAL, ["perf", *sys.argv[1:]])
 """
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 @needs_perf
 async def test_threads_that_exit_while_perf_attaches_do_not_end_the_sampling(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

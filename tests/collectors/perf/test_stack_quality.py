@@ -10,7 +10,8 @@ from kvtop.collectors.perf.script import ScriptParser
 from kvtop.collectors.perf.stack_quality import StackIssueCounts
 from kvtop.model.events import StackIssue, StackIssueKind
 from kvtop.model.profile.stacks import StackTable
-from tests.machine import NOBODY, on_machine
+from tests.environment import NOBODY
+from tests.machine import on_machine
 
 FULL_TMP = {"/tmp": Path("/proc")}
 """Mounts a file system without any free space on /tmp."""
@@ -34,6 +35,7 @@ def test_a_complete_symbolized_stack_has_no_issues() -> None:
     assert issues_of(["1 f (/bin/x)", "2 _start (/bin/x)"]) == []
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(
     ("leaf", "culprit", "cause", "hint"),
     [
@@ -57,6 +59,7 @@ def test_an_unsymbolized_leaf_is_explained(leaf: str, culprit: str, cause: str, 
     assert cause in issue.cause and hint in issue.hint
 
 
+@pytest.mark.live
 def test_unsymbolized_jit_callers_are_reported() -> None:
     """In JavaScript, the leaf is often a builtin that the application's functions call."""
     whole = ["1 sort (/bin/x)", "7f2a [unknown] (/tmp/perf-77.map)", "2 _start (/bin/x)"]
@@ -120,6 +123,8 @@ def test_a_library_in_which_unwinding_stops_is_not_said_to_lack_unwind_tables() 
     assert issue.cause == "unwinding stopped in libdeep.so"
 
 
+@pytest.mark.live
+@pytest.mark.usefixtures("advice_for_host")
 def test_an_empty_stack_suggests_sudo_only_to_ordinary_users() -> None:
     truncated, unsymbolized = on_machine({}, lambda: issues_of([]), user=NOBODY)
     assert truncated.cause == unsymbolized.cause == "perf recorded no stack"
@@ -127,6 +132,7 @@ def test_an_empty_stack_suggests_sudo_only_to_ordinary_users() -> None:
     assert "sudo" not in issues_of([])[0].hint
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(
     ("frames", "call_graph"),
     [
@@ -155,12 +161,14 @@ def test_symbols_are_not_recommended_for_an_interpreter() -> None:
     assert "rbspy" in issue.hint
 
 
+@pytest.mark.live
 def test_a_full_disk_is_not_blamed_for_code_that_is_in_a_file() -> None:
     frames = ["1 write (/lib/libc.so.6)", "2 work (/bin/x)"]
     (issue,) = on_machine(FULL_TMP, lambda: issues_of(frames))
     assert issue.cause == "x keeps no frame pointers"
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(
     ("value", "user", "cause", "hint"),
     [

@@ -26,6 +26,7 @@ from tests.collectors.helpers import (
     send_line,
     until,
 )
+from tests.environment import needs_perf
 from tests.faults.helpers import put_before_perf
 
 
@@ -145,8 +146,8 @@ def test_garbage_gives_no_impossible_readings(pieces: list[str]) -> None:
         assert reading.event.isprintable() and reading.unit.isprintable()
 
 
-@pytest.mark.gate
-@pytest.mark.e2e
+@pytest.mark.live
+@needs_perf
 async def test_counts_real_processes_and_follows_a_new_pid() -> None:
     with processes(SPIN, SPIN) as (first, second):
         stat = PerfStat([Target("node0", first.pid, Role.OTHER)], interval=0.2)
@@ -224,8 +225,9 @@ for line in sys.stdin:
 """
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 @pytest.mark.parametrize("short_lived", [b"child", b"threads"])
+@needs_perf
 async def test_perf_stat_starts_only_when_proc_is_no_longer_accurate(short_lived: bytes) -> None:
     """An attached perf event slows down every context switch of the target."""
     with processes((sys.executable, "-c", FAMILY)) as (program,):
@@ -254,7 +256,8 @@ async def test_perf_stat_starts_only_when_proc_is_no_longer_accurate(short_lived
                 await asyncio.sleep(0.1)
 
 
-@pytest.mark.e2e
+@pytest.mark.live
+@needs_perf
 async def test_a_child_that_has_just_exited_does_not_stop_the_counting(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -276,7 +279,7 @@ async def test_a_child_that_has_just_exited_does_not_stop_the_counting(
     assert [status.health for status in statuses] == [Health.OK]
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 async def test_children_are_listed_beside_the_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     threads: list[threading.Thread] = []
 
@@ -294,8 +297,9 @@ async def test_children_are_listed_beside_the_event_loop(monkeypatch: pytest.Mon
     assert threading.current_thread() not in threads
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 @pytest.mark.parametrize(("chosen", "uses_perf"), [((), False), (("minor-faults",), True)])
+@needs_perf
 async def test_perf_counts_very_many_threads_only_for_a_chosen_event(
     chosen: tuple[str, ...], uses_perf: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:

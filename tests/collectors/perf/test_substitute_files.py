@@ -17,6 +17,8 @@ from kvtop.collectors.perf.substitute_files import VDSO, SubstituteFiles
 from kvtop.collectors.perf.synthetic_records import make_mmap2
 from tests.collectors.helpers import processes, until
 
+pytestmark = pytest.mark.live
+
 ATTR = EventAttr(1, 0, 1 << 1 | 1 << 2 | 1 << 7, sample_id_all=True, exclude_kernel=False)
 
 

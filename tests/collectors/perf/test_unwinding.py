@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 import time
 from pathlib import Path
@@ -23,15 +22,8 @@ from kvtop.collectors.perf.unwinding import COPIES_MORE_NOTE, Unwinding
 from kvtop.collectors.targets.attach import comm_of
 from kvtop.linux.procfs import EVERY_PID, started_since
 from kvtop.model.events import Marker, PipelineStats, StackIssue, StackIssueKind
-from tests.collectors.helpers import (
-    CollectedEvents,
-    compiled,
-    needs_perf,
-    of_kind,
-    processes,
-    running,
-    until,
-)
+from tests.collectors.helpers import CollectedEvents, compiled, of_kind, processes, running, until
+from tests.environment import needs_perf, tool
 
 SLEEP = "sleep", "60"
 
@@ -42,6 +34,7 @@ def started(requested: str, first: str = "", pid: int | None = None) -> Unwindin
     return unwinding
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(
     ("first", "other", "hint"), [("fp", "dwarf", TRY_DWARF), ("dwarf", "fp", COPY_MORE)]
 )
@@ -63,6 +56,7 @@ def test_auto_switches_when_most_stacks_are_truncated_and_back_if_that_is_no_bet
         assert not unwinding.should_change(1.0, 99, hint)
 
 
+@pytest.mark.live
 def test_auto_switches_early_when_a_child_has_no_unwind_tables(
     tmp_path: Path,
 ) -> None:
@@ -80,6 +74,7 @@ def test_auto_switches_early_when_a_child_has_no_unwind_tables(
         assert not unwinding.should_change(0.3, 99, ""), "DWARF would have got worse meanwhile"
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(("share", "mode"), [(0.1, "dwarf"), (0.11, LARGEST_COPY)])
 def test_auto_copies_more_if_many_stacks_are_cut_off(share: float, mode: str) -> None:
     with processes(SLEEP) as (sleeper,):
@@ -90,6 +85,7 @@ def test_auto_copies_more_if_many_stacks_are_cut_off(share: float, mode: str) ->
         assert unwinding.begin([sleeper.pid]) == mode
 
 
+@pytest.mark.live
 def test_the_largest_copy_is_kept_if_frame_pointers_are_no_better() -> None:
     with processes(SLEEP) as (sleeper,):
         unwinding = started("auto", "dwarf", sleeper.pid)
@@ -102,11 +98,13 @@ def test_the_largest_copy_is_kept_if_frame_pointers_are_no_better() -> None:
         assert unwinding.begin([sleeper.pid]) == LARGEST_COPY
 
 
+@pytest.mark.live
 def test_an_explicit_copy_size_is_kept() -> None:
     with processes(SLEEP) as (sleeper,):
         assert not started("dwarf", pid=sleeper.pid).should_copy_more(1.0, 99)
 
 
+@pytest.mark.live
 def test_no_more_is_copied_at_a_high_sample_rate() -> None:
     with processes(SLEEP) as (sleeper,):
         assert not started("auto", "dwarf", sleeper.pid).should_copy_more(1.0, 20_000)
@@ -122,7 +120,7 @@ async def notes_until_main_is_seen(program: Path) -> list[str]:
     return [marker.text for marker in of_kind(output.events, Marker)]
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 @needs_perf
 @pytest.mark.parametrize(("kib", "notes"), [(48, [COPIES_MORE_NOTE]), (24, [])])
 async def test_more_is_copied_for_a_frame_that_is_larger_than_the_copy(
@@ -133,7 +131,7 @@ async def test_more_is_copied_for_a_frame_that_is_larger_than_the_copy(
     assert await notes_until_main_is_seen(compiled(tmp_path, "large_frame.c", *flags)) == notes
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 @needs_perf
 async def test_no_more_is_copied_if_stacks_are_truncated_for_another_reason(tmp_path: Path) -> None:
     flags = "-DFRAME_BYTES=1024", "-O1", "-fomit-frame-pointer", "-fno-asynchronous-unwind-tables"
@@ -150,6 +148,7 @@ def test_an_explicit_mode_is_kept() -> None:
     assert not started("fp").should_change(1.0, 99, TRY_DWARF)
 
 
+@pytest.mark.live
 def test_the_mode_is_kept_for_the_whole_machine() -> None:
     assert not started("auto", "fp", EVERY_PID).should_change(1.0, 99, TRY_DWARF)
 
@@ -162,8 +161,7 @@ def test_the_mode_is_kept_if_another_fix_applies() -> None:
     assert not started("auto", "fp").should_change(1.0, 99, "use java -XX:+Preserve")
 
 
-@pytest.mark.gate
-@pytest.mark.e2e
+@pytest.mark.live
 @needs_perf
 async def test_a_program_without_frame_pointers_gets_complete_stacks(tmp_path: Path) -> None:
     program = compiled(tmp_path, "recursive.cc", "-O1", "-fomit-frame-pointer", "-DFOREVER")
@@ -181,7 +179,7 @@ async def test_a_program_without_frame_pointers_gets_complete_stacks(tmp_path: P
     ]
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 @needs_perf
 async def test_callers_of_libc_are_in_the_stacks(tmp_path: Path) -> None:
     program = compiled(tmp_path, "library_calls.c", "-O2")
@@ -196,7 +194,7 @@ async def test_callers_of_libc_are_in_the_stacks(tmp_path: Path) -> None:
     assert callers > 0.98 * len(stacks)
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 @needs_perf
 async def test_the_kernel_depth_limit_is_reported_for_deep_stacks(tmp_path: Path) -> None:
     program = compiled(tmp_path, "deep.c")
@@ -215,7 +213,7 @@ async def test_the_kernel_depth_limit_is_reported_for_deep_stacks(tmp_path: Path
     assert "sudo sysctl kernel.perf_event_max_stack=" in reasons()[0]
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 @needs_perf
 async def test_callers_skipped_by_frame_pointers_are_reported(tmp_path: Path) -> None:
     library, program = tmp_path / "libplain.so", tmp_path / "calls"
@@ -240,8 +238,7 @@ async def test_callers_skipped_by_frame_pointers_are_reported(tmp_path: Path) ->
 
 def build(*flags: str, text: str, to: Path) -> None:
     """Compile C source text, or skip the test if there is no compiler."""
-    if shutil.which("gcc") is None:
-        pytest.skip("needs gcc")
+    tool("gcc").require()
     command = ["gcc", "-O2", "-w", "-x", "c", "-", "-x", "none", *flags, "-o", str(to)]
     subprocess.run(command, input=text.encode(), check=True)
 

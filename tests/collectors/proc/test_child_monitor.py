@@ -7,8 +7,12 @@ import subprocess
 import threading
 import time
 
+import pytest
+
 from kvtop.collectors.proc.process import ChildMonitor
 from tests.collectors.helpers import processes
+
+pytestmark = pytest.mark.live
 
 
 def test_a_start_that_perf_reports_an_interval_late_counts_once() -> None:

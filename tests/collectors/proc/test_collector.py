@@ -28,7 +28,7 @@ from kvtop.util.async_tasks import cancel
 from tests.collectors.helpers import SPIN, collect, processes, read_line, send_line, until
 from tests.machine import on_machine
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.live
 
 
 def python(source: str, *arguments: object) -> list[str]:
@@ -97,7 +97,6 @@ def main_channel(readings: Readings) -> KernelState:
 # Threads
 
 
-@pytest.mark.gate
 async def test_a_running_process_is_distinguished_from_a_sleeping_one() -> None:
     with processes(SPIN, ["sleep", "60"]) as (spinner, sleeper):
         intervals = await watch(spinner.pid, sleeper.pid)
@@ -356,7 +355,6 @@ client.recv(1)
 """
 
 
-@pytest.mark.gate
 @pytest.mark.parametrize("mode", ["blocking", "with timeout"])
 async def test_a_waiting_client_reports_the_address_of_its_server(mode: str) -> None:
     with processes(python(WAITING_CLIENT, mode)) as (client,):

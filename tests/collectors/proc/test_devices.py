@@ -11,6 +11,8 @@ from kvtop.collectors.proc.devices import DeviceMonitor
 from kvtop.model.events import MachineActivity
 from tests.machine import on_machine
 
+pytestmark = pytest.mark.live
+
 TWO_SECONDS = MachineActivity(time=10.0, interval=2.0, busy_cores=0.0, cpus=1)
 MEMORY_KIB = {
     "MemTotal": 1000,

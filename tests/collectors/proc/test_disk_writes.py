@@ -24,6 +24,7 @@ def test_writes_to_a_mapped_file_count_if_the_disk_has_them() -> None:
     assert disk_writes({1: BULK, 2: ResourceUse(written_bytes=20e6)}, 80e6) == {1: 50e6, 2: 20e6}
 
 
+@pytest.mark.live
 def test_a_file_that_is_deleted_at_once_is_not_written(tmp_path: Path) -> None:
     table, size = ProcessTable(), 8 << 20
     table.scan()

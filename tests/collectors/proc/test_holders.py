@@ -16,6 +16,8 @@ from kvtop.linux.blocked_call import read_blocked_call
 from kvtop.model.events import Holder, KernelState
 from tests.collectors.helpers import compiled, processes, read_line, until
 
+pytestmark = pytest.mark.live
+
 
 @pytest.fixture(scope="module")
 def program(tmp_path_factory: pytest.TempPathFactory) -> str:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import mmap
 import os
-import shutil
 import struct
 import subprocess
 from collections.abc import Iterator
@@ -16,6 +15,7 @@ from hypothesis import strategies as st
 
 from kvtop.collectors.proc.java_heap import HeapMonitor, value_offsets
 from kvtop.model.events import HeapActivity, ThreadActivity
+from tests.environment import needs_tool
 
 THREADS = [ThreadActivity(8, "VM Thread", 0.0, 0.0, 0)]
 MAGIC = b"\xca\xfe\xc0\xc0"
@@ -63,6 +63,7 @@ def started_monitor(pid: int = 0) -> HeapMonitor:
     return monitor
 
 
+@pytest.mark.live
 def test_a_reading_has_the_collections_since_the_previous_one(file: Path) -> None:
     monitor = started_monitor()
     file.write_bytes(counters(used=99, full=8, ticks=1_050_000_000))
@@ -72,6 +73,7 @@ def test_a_reading_has_the_collections_since_the_previous_one(file: Path) -> Non
     )
 
 
+@pytest.mark.live
 def test_a_reading_has_the_emptiest_heap_that_a_poll_saw(file: Path) -> None:
     monitor = started_monitor()
     monitor.poll()
@@ -80,6 +82,7 @@ def test_a_reading_has_the_emptiest_heap_that_a_poll_saw(file: Path) -> None:
     assert monitor.read(THREADS, 1.0) == HeapActivity(10, 100, 0, 0.0)
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(
     "content",
     [
@@ -108,6 +111,7 @@ def test_impossible_counters_are_not_reported(file: Path, content: bytes) -> Non
     assert monitor.read(THREADS, 1.0) is None
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(
     ("cause", "young_start", "expected"),
     [("Allocation Failure", 1, True), ("System.gc()", 1, False), ("Allocation Failure", 3, False)],
@@ -124,12 +128,14 @@ def test_the_cause_tells_a_lack_of_space(
     assert heap is not None and heap.lacks_space is expected
 
 
+@pytest.mark.live
 def test_a_concurrent_collector_is_left_out(file: Path) -> None:
     file.write_bytes(counters(policy="Shenandoah"))
 
     assert started_monitor().read(THREADS, 1.0) is None
 
 
+@pytest.mark.live
 def test_nothing_is_known_without_the_file() -> None:
     assert started_monitor().read(THREADS, 1.0) is None
 
@@ -144,8 +150,8 @@ def test_every_value_of_a_damaged_file_lies_within_it(
     assert all(0 < offset < size for offset in value_offsets(bytes(data[:size])).values())
 
 
-@pytest.mark.e2e
-@pytest.mark.skipif(not shutil.which("javac"), reason="needs a JDK")
+@pytest.mark.live
+@needs_tool("javac")
 @pytest.mark.parametrize("collector", ["G1", "Serial", "Parallel"])
 def test_the_full_collections_of_a_real_jvm_are_counted(collector: str, tmp_path: Path) -> None:
     source = tmp_path / "Collect.java"

@@ -15,6 +15,8 @@ from kvtop.model.events import MachineActivity
 from tests.collectors.helpers import SPIN, processes
 from tests.machine import on_machine
 
+pytestmark = pytest.mark.live
+
 NETWORK_PID = 7
 
 

@@ -38,6 +38,7 @@ def test_the_page_cache_of_a_cgroup_counts_as_headroom(
     assert memory_headroom_of(tmp_path) == expected
 
 
+@pytest.mark.live
 def test_a_limit_on_the_address_space_leaves_what_is_not_mapped_yet() -> None:
     limit = 1 << 30
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:

@@ -6,11 +6,15 @@ import sys
 from subprocess import Popen
 from typing import Any
 
+import pytest
+
 from kvtop.collectors.proc.process import ProcessMonitor
 from kvtop.collectors.proc.sockets import Sockets
 from kvtop.linux.procfs import read_stat
 from kvtop.model.events import MemoryActivity
 from tests.collectors.helpers import processes, read_line, send_line
+
+pytestmark = pytest.mark.live
 
 MB = 1_000_000
 EXECUTE_INPUT = sys.executable, "-c", "while True: exec(input()); print('done', flush=True)"

@@ -13,6 +13,7 @@ from kvtop.collectors.proc.network import NetworkMonitor
 from kvtop.collectors.proc.sockets import Sockets
 
 
+@pytest.mark.live
 @pytest.mark.parametrize("listens", [True, False])
 def test_a_unix_socket_is_a_listener_only_if_it_listens(tmp_path: Path, listens: bool) -> None:
     with socket.socket(socket.AF_UNIX) as bound:

@@ -6,11 +6,15 @@ import os
 import signal
 from collections.abc import Callable
 
+import pytest
+
 from kvtop.collectors.proc.collector import ActivityCollector
 from kvtop.collectors.proc.overhead import OverheadMeter
 from kvtop.linux.procfs import read_stat
 from kvtop.model.events import Event, Overhead, ProcessUsage, Role, Target
 from tests.collectors.helpers import SPIN, collect, of_kind, processes
+
+pytestmark = pytest.mark.live
 
 INTERVAL = 0.2
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import socket
 import subprocess
 from collections.abc import Iterator, Sequence
@@ -24,6 +23,9 @@ from kvtop.collectors.proc.sockets import _Namespace
 from kvtop.linux.procfs import proc_bytes
 from kvtop.linux.sock_diag import Connection, open_netlink
 from tests.collectors.helpers import processes, until
+from tests.environment import tool
+
+pytestmark = pytest.mark.live
 
 UNKNOWN_PID = 2**22 + 1  # above the highest pid_max
 BACKEND_SOURCE = """
@@ -44,7 +46,8 @@ def backend(
     activity: str = "SELECT",
 ) -> Iterator[int]:
     """Run a program that holds a query (in C syntax) as PostgreSQL does, and yield its PID."""
-    compiler = shutil.which("cc") or pytest.skip("needs a C compiler")
+    compiler = "cc"
+    tool(compiler).require()
     program = str(directory / "postgres")
     subprocess.check_output(
         [compiler, "-rdynamic", link_option, "-x", "c", "-", "-o", program],

@@ -13,6 +13,7 @@ from kvtop.collectors.proc.process_table import ProcessTable
 BURN = "import time\nwhile time.process_time() < 0.3: pass\nprint(flush=True); input()"
 
 
+@pytest.mark.live
 @pytest.mark.parametrize("is_seen_alive", [False, True])
 def test_the_cpu_time_of_an_exited_child_counts_once(is_seen_alive: bool) -> None:
     table, pipe = ProcessTable(), subprocess.PIPE

@@ -18,6 +18,8 @@ import pytest
 from kvtop.collectors.proc.sockets import SlowClient, Sockets
 from kvtop.linux.sock_diag import Connection
 
+pytestmark = pytest.mark.live
+
 PID = os.getpid()
 NO_PORTS: frozenset[int] = frozenset()
 HTTP_REQUEST = b"GET / HTTP/1.1\r\nHost: 127.0.0.1:8080\r\n\r\n"

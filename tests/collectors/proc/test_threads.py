@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import shutil
 import signal
 import subprocess
 import sys
@@ -35,7 +34,6 @@ from tests.collectors.helpers import (
     FIXTURES,
     CollectedEvents,
     compiled,
-    needs_perf,
     of_kind,
     processes,
     read_line,
@@ -43,9 +41,9 @@ from tests.collectors.helpers import (
     send_line,
     until,
 )
-from tests.environment import Capability, needs_capability
+from tests.environment import SYS_ADMIN, needs, needs_perf, needs_tool
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.live
 
 
 class Observed(CollectedEvents):
@@ -96,7 +94,7 @@ async def with_stacks(pid: int, call_graph: str = "auto") -> AsyncIterator[Obser
 @pytest.mark.parametrize(
     ("flags", "call_graph"),
     [
-        pytest.param("-O0", "dwarf", marks=pytest.mark.gate),
+        ("-O0", "dwarf"),
         ("-O0", "fp"),
         ("-O2", "dwarf"),
         ("-O2 -fomit-frame-pointer", "dwarf"),
@@ -135,7 +133,7 @@ async def test_waits_match_the_programs_own_log(tmp_path: Path) -> None:
 
 
 @needs_perf
-@pytest.mark.skipif(shutil.which("go") is None, reason="needs Go")
+@needs_tool("go")
 async def test_go_is_unwound_without_tables(tmp_path: Path) -> None:
     binary = tmp_path / "program"
     await asyncio.to_thread(
@@ -150,7 +148,7 @@ async def test_go_is_unwound_without_tables(tmp_path: Path) -> None:
 
 
 @needs_perf
-@needs_capability(Capability.SYS_ADMIN)
+@needs(SYS_ADMIN)
 async def test_root_gets_the_kernels_part_of_the_stack() -> None:
     with processes(["sleep", "600"]) as (program,):
         async with with_stacks(program.pid) as run:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import os
 
+import pytest
+
 from kvtop.collectors.privacy import PRIVATE, Privacy
 from kvtop.collectors.proc.upstreams import UpstreamCounters
 from kvtop.model.events import (
@@ -15,6 +17,8 @@ from kvtop.model.events import (
     UpstreamActivity,
 )
 from tests.collectors.helpers import running
+
+pytestmark = pytest.mark.live
 
 
 async def test_an_awaited_process_gets_readings() -> None:

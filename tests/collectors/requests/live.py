@@ -21,9 +21,9 @@ from kvtop.collectors.privacy import Privacy
 from kvtop.collectors.requests.intervals import IntervalAnalyzer, IntervalResult, Period
 from tests.collectors.helpers import processes, read_line, send_line
 from tests.collectors.requests.server import RESPONSE
-from tests.environment import KERNEL_VERSION
+from tests.environment import needs_linux
 
-needs_socket_hooks = pytest.mark.skipif(KERNEL_VERSION < (6, 3), reason="needs Linux 6.3")
+needs_socket_hooks = needs_linux(6, 3)
 
 with_both_hooks = pytest.mark.parametrize(
     "use_socket_hooks",

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+import pytest
+
 from kvtop.collectors.bpf.tracer import TracerReading
 from kvtop.collectors.privacy import Privacy
 from kvtop.collectors.requests.excerpts import MAX_SIZE
@@ -21,6 +23,8 @@ from tests.collectors.requests.synthetic import (
     request,
 )
 from tests.collectors.scheduler.synthetic import raw_slice, running, waiting
+
+pytestmark = pytest.mark.live
 
 
 def test_other_threads_and_times_are_left_out() -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import platform
-import shutil
 import signal
 import socket
 import subprocess
@@ -37,9 +36,9 @@ from tests.collectors.requests.live import (
 from tests.collectors.requests.protocols.wire import mysql, mysql_query, postgres_query
 from tests.collectors.requests.server import RESPONSE
 from tests.diagnosis.scenario import Scenario
-from tests.environment import needs_bpf
+from tests.environment import needs_bpf, needs_tool
 
-pytestmark = [pytest.mark.e2e, needs_bpf]
+pytestmark = [pytest.mark.live, needs_bpf]
 CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
 CHUNK = b"3e8\r\n" + b"a" * 1000 + b"\r\n"
 FUTEX, SENDTO = ("98", "206") if platform.machine() == "aarch64" else ("202", "44")
@@ -299,7 +298,7 @@ def test_each_call_of_a_pools_thread_belongs_to_the_request_that_it_was_woken_fo
     assert calls_of_sampled_requests(exchanges)[FIVE_CALLS] == 3
 
 
-@pytest.mark.skipif(not shutil.which("go"), reason="needs Go")
+@needs_tool("go")
 def test_each_call_of_a_goroutine_belongs_to_its_request(tmp_path: Path) -> None:
     subprocess.run(["go", "build", "-o", tmp_path / "callers", HERE / "callers.go"], check=True)
 
@@ -347,7 +346,6 @@ def test_only_the_first_call_on_a_connection_has_connected(use_socket_hooks: boo
     assert (first.previous, second.previous, request.previous) == (0, first.id, second.id)
 
 
-@pytest.mark.gate
 def test_repeated_calls_are_counted_exactly_beside_a_fast_route() -> None:
     with calling(*CALLERS, "threads") as server, tracing(server) as tracer:
         with ThreadPoolExecutor() as pool:

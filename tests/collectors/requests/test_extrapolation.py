@@ -12,6 +12,7 @@ from tests.collectors.requests.synthetic import request
 from tests.factories.run import START, filled
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(("first_look", "second_look"), [(1.0, 0.25), (0.25, 0.5)])
 def test_a_request_that_spans_a_pause_has_the_scale_of_its_first_look(
     first_look: float, second_look: float
@@ -29,6 +30,7 @@ def test_a_request_that_spans_a_pause_has_the_scale_of_its_first_look(
     assert estimates == {"GET /slow": 1 / first_look, "GET /fast": 1 / second_look}
 
 
+@pytest.mark.live
 def test_a_request_that_hangs_at_a_pause_is_examined() -> None:
     reading = TracerReading(unanswered=[request(START, START + 1, is_unanswered=True)])
     period = Period(START, START + 1, seconds=1.5, seconds_after_look=0.5)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import socket
 import subprocess
 import time
@@ -17,10 +16,10 @@ from kvtop.collectors.requests.records import Exchange
 from tests.collectors.helpers import processes, read_line, send_line
 from tests.collectors.requests.live import Server, analyze, serving, tracing, with_both_hooks
 from tests.collectors.requests.protocols.wire import http2
-from tests.environment import needs_bpf
+from tests.environment import needs_bpf, needs_tool
 
-pytestmark = [pytest.mark.e2e, needs_bpf]
-needs_node = pytest.mark.skipif(not shutil.which("node"), reason="needs Node.js")
+pytestmark = [pytest.mark.live, needs_bpf]
+needs_node = needs_tool("node")
 PEER = "node", str(Path(__file__).with_name("http2_peers.js"))
 
 

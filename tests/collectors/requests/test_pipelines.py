@@ -19,7 +19,7 @@ from tests.collectors.requests.protocols.wire import redis
 from tests.collectors.requests.shared_redis import REPLY_END, RESPONSE
 from tests.environment import needs_bpf
 
-pytestmark = [pytest.mark.e2e, needs_bpf]
+pytestmark = [pytest.mark.live, needs_bpf]
 LOOP = sys.executable, "-IS", str(Path(__file__).with_name("shared_redis.py"))
 NESTED = b"*3\r\n$-1\r\n%1\r\n:1\r\n$4\r\n*\r\n$\r\n+" + REPLY_END
 LARGE = b"$5003\r\n" + b"\n" * 5000 + REPLY_END

@@ -16,6 +16,8 @@ from kvtop.collectors.requests.records import Exchange
 from tests.collectors.proc.test_postgres import backend
 from tests.collectors.requests.synthetic import request
 
+pytestmark = pytest.mark.live
+
 NAME, TEXT = "prepared statement _pg3_0", "SELECT id FROM orders WHERE email = ?"
 
 

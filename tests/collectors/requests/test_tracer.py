@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import re
-import shutil
 import socket
 import subprocess
 import sys
@@ -36,10 +35,9 @@ from tests.collectors.requests.live import (
     tracing,
 )
 from tests.collectors.requests.server import ONE_WAY_MESSAGE, SLEEP_SECONDS
-from tests.environment import Capability, needs_bpf, needs_capability
+from tests.environment import IN_NEW_PID_NAMESPACE, PID_NAMESPACES, SYS_ADMIN, needs, needs_bpf
 
-pytestmark = [pytest.mark.e2e, needs_bpf]
-needs_sys_admin = needs_capability(Capability.SYS_ADMIN)
+pytestmark = [pytest.mark.live, needs_bpf]
 SECONDS_UNTIL_ABANDONED = 0.2
 """More than MIN_ABANDONED_NS in the BPF program."""
 SECONDS_UNTIL_STREAM = 0.6
@@ -397,16 +395,12 @@ def test_plain_http2_is_reported_as_multiplexed() -> None:
     assert stats.routes == ()
 
 
-@needs_sys_admin
-@pytest.mark.skipif(not shutil.which("unshare"), reason="needs unshare")
+@needs(PID_NAMESPACES)
 def test_a_target_is_seen_from_inside_a_pid_namespace() -> None:
-    unshare = "unshare", "--pid", "--fork", "--kill-child", "--mount-proc"
-    if subprocess.run([*unshare, "true"], capture_output=True).returncode:
-        pytest.skip("cannot create a PID namespace")
     code = "from tests.collectors.requests import live; print(live.count_requests_to_new_server(5))"
 
     output = subprocess.check_output(
-        [*unshare, sys.executable, "-c", code],
+        [*IN_NEW_PID_NAMESPACE, sys.executable, "-c", code],
         cwd=Path(__file__).parents[3],
         text=True,
         timeout=100,
@@ -430,7 +424,7 @@ def is_loaded(program_id: int) -> bool:
     return True
 
 
-@needs_sys_admin
+@needs(SYS_ADMIN)
 async def test_nothing_stays_loaded_after_sigkill() -> None:
     code = (
         "from kvtop.collectors.bpf.tracer import Tracer\n"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
@@ -25,11 +24,12 @@ from kvtop.linux.procfs import Memory, proc_bytes, threads_of
 from tests.collectors.helpers import processes, running
 from tests.collectors.runtimes.forged_memory import ForgedMemory
 from tests.collectors.runtimes.samples import RuntimeSamples
+from tests.environment import needs_tool
 
 
 def installed(program: str, variable: str) -> list[Any]:
     """Return as parameters the program on the PATH, and those in an environment variable."""
-    is_missing = pytest.mark.skipif(not shutil.which(program), reason=f"needs {program}")
+    is_missing = needs_tool(program)
     others = filter(None, os.environ.get(variable, "").split(os.pathsep))
     return [pytest.param(program, marks=is_missing), *others]
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -25,6 +24,9 @@ from tests.collectors.runtimes.python.interpreters import (
     version_of,
 )
 from tests.collectors.runtimes.reservations import RESERVE, page_table_kb
+from tests.environment import needs_tool
+
+pytestmark = pytest.mark.live
 
 PYTHON_PROGRAM = """import asyncio, contextlib, sys
 @contextlib.asynccontextmanager
@@ -122,7 +124,6 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.e2e
 @pytest.mark.parametrize("python", list(filter(has_readable_tasks, installed_pythons())))
 def test_coroutines_that_end_during_a_read_give_no_false_tasks(python: str) -> None:
     with started(python, "-c", BUSY_PROGRAM) as pid:
@@ -144,11 +145,10 @@ def test_an_exited_process_has_no_tasks() -> None:
     assert read_task_stacks(pid, reader) == []
 
 
-@pytest.mark.e2e
-@pytest.mark.skipif(shutil.which("go") is None, reason="needs Go")
+@needs_tool("go")
 @pytest.mark.parametrize(
     "options",
-    [pytest.param((), marks=pytest.mark.gate), ("-buildmode=pie", "-ldflags=-s -w")],
+    [(), ("-buildmode=pie", "-ldflags=-s -w")],
     ids=["default", "stripped PIE"],
 )
 async def test_a_goroutine_has_its_own_line_where_a_lock_is_inlined(
@@ -260,7 +260,6 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.e2e
 async def test_only_a_blocking_redis_command_gets_a_frame(tmp_path: Path) -> None:
     (tmp_path / "worker.py").write_text(REDIS_CLIENT)
     with started(sys.executable, str(tmp_path / "worker.py")) as pid:

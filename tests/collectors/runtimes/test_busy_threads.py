@@ -11,6 +11,7 @@ from contextlib import closing
 
 import pytest
 
+from kvtop.collectors.runtimes.driver import polled
 from kvtop.collectors.runtimes.driver.helper import serve
 from kvtop.collectors.runtimes.driver.helper_client import HelperClient
 from kvtop.collectors.runtimes.driver.polled import PolledProcess
@@ -28,6 +29,8 @@ from kvtop.collectors.runtimes.registry import PYTHON
 from kvtop.linux.procfs import Memory, threads_of
 from tests.collectors.helpers import processes, read_line, until
 from tests.collectors.runtimes.interpreters import reader_of
+
+pytestmark = pytest.mark.live
 
 PROGRAM = """
 import threading, time
@@ -89,17 +92,19 @@ async def test_an_idle_thread_is_skipped_and_keeps_its_time(
 
 
 def test_a_sample_out_of_turn_is_not_counted_again(
-    sampled: tuple[PolledProcess, list[Sample]],
+    sampled: tuple[PolledProcess, list[Sample]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    now = time.monotonic()
+    monkeypatch.setattr(polled, "monotonic", lambda: now)
     process, samples = sampled
     (idle,) = set(process.tids) - {process.pid}
     process.sampled_at -= 60.0
 
     process.sample_out_of_turn({idle})
-    process.sample(Round(time.monotonic() + 1.0, 60.0, None, is_full=True))
+    process.sample(Round(now + 1.0, 60.0, None, is_full=True))
 
     first, second = (sample for sample in samples if sample.tid == idle)
-    assert second.time - second.seconds == pytest.approx(first.time)
+    assert second.time - second.seconds == pytest.approx(first.time, abs=1e-6)
 
 
 def test_a_wait_that_is_read_late_in_a_round_has_the_time_of_its_reading(

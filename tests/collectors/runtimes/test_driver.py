@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import shutil
 import subprocess
 import sys
@@ -20,6 +19,9 @@ from kvtop.linux.procfs import Memory, proc_bytes, proc_text, threads_of
 from kvtop.model.events import ON_CPU, Health
 from tests.collectors.helpers import SPIN, processes, read_line, running, until
 from tests.collectors.runtimes.samples import RuntimeSamples
+from tests.environment import KERNEL_SAMPLES, needs
+
+pytestmark = pytest.mark.live
 
 WAITS = "print(flush=True); input()"
 
@@ -72,7 +74,6 @@ PythonReader.capture = broken_capture
 """
 
 
-@pytest.mark.e2e
 @pytest.mark.parametrize(
     ("fault", "reason"), [("[][0]", "failed with IndexError"), ("pass", "took too long")]
 )
@@ -119,7 +120,6 @@ print(flush=True)
 """
 
 
-@pytest.mark.e2e
 async def test_many_slow_stacks_do_not_hold_up_other_processes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -173,8 +173,7 @@ print(most < len(threads))
 """
 
 
-@pytest.mark.e2e
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+@needs(KERNEL_SAMPLES)
 async def test_threads_take_turns_if_locked_memory_is_not_enough_for_all() -> None:
     command = [sys.executable, "-c", MORE_THREADS_THAN_BUFFERS]
 

@@ -13,6 +13,9 @@ from kvtop.collectors.runtimes.driver.helper import serve
 from kvtop.linux.process_tree import children_of
 from kvtop.linux.procfs import proc_text
 from tests.collectors.helpers import processes, read_line, send_line, until
+from tests.environment import KERNEL_SAMPLES, needs
+
+pytestmark = pytest.mark.live
 
 
 @pytest.mark.parametrize(
@@ -40,7 +43,7 @@ async def test_a_descriptor_from_before_an_exec_is_refused() -> None:
         assert not answers(program.pid, descriptor)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+@needs(KERNEL_SAMPLES)
 def test_a_perf_event_is_opened_for_a_process_that_may_be_read() -> None:
     with processes(["sh", "-c", "echo; read line"]) as (program,):
         read_line(program)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+import pytest
+
 from kvtop.collectors.runtimes.driver.frames import frame_at
 from kvtop.collectors.runtimes.driver.map_queue import MapQueue
 from kvtop.collectors.runtimes.driver.protocol import LocationRow, SamplerReport
@@ -31,6 +33,7 @@ async def test_a_report_without_source_maps_does_not_wait() -> None:
         assert names == ["plain"]
 
 
+@pytest.mark.live
 async def test_the_first_sample_has_the_original_name_and_stays_first(tmp_path: Path) -> None:
     names: list[str] = []
     async with queue_into(names) as queue:
@@ -41,6 +44,7 @@ async def test_the_first_sample_has_the_original_name_and_stays_first(tmp_path: 
     assert names == ["priceBasket", "plain"]
 
 
+@pytest.mark.live
 async def test_a_function_that_could_not_wait_keeps_its_minified_name(tmp_path: Path) -> None:
     names: list[str] = []
     report = report_of_minified_function(tmp_path)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import shutil
 import subprocess
 from pathlib import Path
 
@@ -13,6 +12,9 @@ from kvtop.collectors.runtimes.driver.collector import RuntimeDriver
 from kvtop.model.events import ON_CPU, WALL_CLOCK, KernelState
 from tests.collectors.helpers import processes, running, until
 from tests.collectors.runtimes.samples import RuntimeSamples
+from tests.environment import needs_perf, needs_tool
+
+pytestmark = pytest.mark.live
 
 PROGRAM = """
 const { execSync } = require('child_process');
@@ -27,9 +29,7 @@ LAST_NODE_WITH_NAMED_BINDINGS = 20
 BINDING = "spawn"
 
 
-@pytest.mark.gate
-@pytest.mark.e2e
-@pytest.mark.skipif(shutil.which("node") is None, reason="needs Node.js")
+@needs_tool("node")
 @pytest.mark.parametrize(
     ("activity", "event", "innermost"),
     [
@@ -38,6 +38,7 @@ BINDING = "spawn"
         ("idle", WALL_CLOCK, ["uv_run"]),
     ],
 )
+@needs_perf
 async def test_stacks_have_javascript_functions_and_lines(
     activity: str, event: str, innermost: list[str], tmp_path: Path
 ) -> None:
@@ -60,8 +61,7 @@ async def test_stacks_have_javascript_functions_and_lines(
     assert 1 not in {frame.line for frame in frames if frame.symbol == "execSync"}
 
 
-@pytest.mark.e2e
-@pytest.mark.skipif(shutil.which("node") is None, reason="needs Node.js")
+@needs_tool("node")
 async def test_a_blocked_stack_comes_with_its_system_call() -> None:
     samples = RuntimeSamples()
     with processes(["node", "-e", "setTimeout(() => 0, 6e5)"]) as (node,):
@@ -90,9 +90,9 @@ ways[process.argv[2]]();
 """
 
 
-@pytest.mark.e2e
-@pytest.mark.skipif(shutil.which("node") is None, reason="needs Node.js")
+@needs_tool("node")
 @pytest.mark.parametrize("way", ["main", "worker", "child"])
+@needs_perf
 async def test_half_a_second_of_work_before_the_exit_is_named(way: str, tmp_path: Path) -> None:
     (tmp_path / "app.js").write_text(SHORT_PROGRAM)
     samples = RuntimeSamples()

@@ -28,7 +28,7 @@ from tests.collectors.runtimes.interpreters import (
     stack_of,
 )
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.live
 
 PAUSE = r'function pause() { echo "\n"; fgets(STDIN); }'
 
@@ -66,7 +66,6 @@ while (true) {
 """
 
 
-@pytest.mark.gate
 async def test_running_and_waiting_code_has_functions_and_lines(php: str, tmp_path: Path) -> None:
     script = tmp_path / "work.php"
     script.write_text(WORK_AND_REST)

@@ -32,7 +32,7 @@ from tests.collectors.runtimes.interpreters import (
     stack_of,
 )
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.live
 
 PAUSE = r"""def pause(id = Thread.current.native_thread_id)
 $stdout.syswrite("#{id}\n"); $stdin.sysread(1) end; """.replace("\n", ";")
@@ -75,7 +75,6 @@ compute
 """
 
 
-@pytest.mark.gate
 async def test_threads_run_wait_for_the_gvl_or_wait_for_something_else(ruby: str) -> None:
     def states_in(function: str) -> set[KernelState]:
         return {interval.state for interval in samples.intervals_in(function)}

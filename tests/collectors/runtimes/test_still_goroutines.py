@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 from pathlib import Path
 
@@ -12,6 +11,7 @@ import pytest
 from kvtop.collectors.runtimes.async_tasks import read_task_stacks
 from kvtop.collectors.runtimes.goroutines import GoroutineReader
 from tests.collectors.helpers import processes, read_line, send_line, until
+from tests.environment import needs_tool
 
 SOURCE = """package main
 import ("bufio"; "fmt"; "os")
@@ -26,8 +26,8 @@ func main() {
 """
 
 
-@pytest.mark.e2e
-@pytest.mark.skipif(shutil.which("go") is None, reason="needs go")
+@pytest.mark.live
+@needs_tool("go")
 async def test_only_a_goroutine_that_has_not_run_stays_still(tmp_path: Path) -> None:
     (tmp_path / "main.go").write_text(SOURCE)
     subprocess.run(["go", "build", "-o", "jobs", "main.go"], cwd=tmp_path, check=True)  # noqa: ASYNC221

@@ -13,8 +13,9 @@ from kvtop.model.profile.code_origin import is_package_code
 from tests.collectors.helpers import processes, running, until
 from tests.collectors.runtimes.samples import RuntimeSamples
 from tests.collectors.symbols.bundles import bundle, needs_esbuild
+from tests.environment import needs_perf
 
-pytestmark = [pytest.mark.e2e, needs_esbuild]
+pytestmark = [pytest.mark.live, needs_esbuild]
 
 SHOP = """\
 import { addTax } from "tax";
@@ -39,6 +40,7 @@ export function addTax(items) {
         pytest.param(["--sourcemap", "--sources-content=false"], 5_000_000 * "x", id="large"),
     ],
 )
+@needs_perf
 async def test_every_sample_has_the_original_functions(
     options: list[str], text: str, tmp_path: Path
 ) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import random
-import shutil
 import struct
 from collections.abc import Iterator
 
@@ -19,6 +18,9 @@ from kvtop.linux.memfd import memfd_create
 from kvtop.linux.procfs import Memory, proc_bytes
 from tests.collectors.helpers import processes, read_line, until
 from tests.collectors.runtimes.forged_memory import corrupted
+from tests.environment import needs_tool
+
+pytestmark = pytest.mark.live
 
 WORDS = 64
 
@@ -31,7 +33,7 @@ def constants() -> Iterator[dict[str, int]]:
             yield debugger_constants(LoadedProgram(memory, proc_bytes(f"{node.pid}/maps")))
 
 
-@pytest.mark.skipif(shutil.which("node") is None, reason="needs Node.js")
+@needs_tool("node")
 @given(data=st.data())
 def test_forged_objects_raise_no_error(constants: dict[str, int], data: st.DataObject) -> None:
     pointers = st.integers(0, WORDS).map(lambda index: 8 * index)
@@ -50,8 +52,7 @@ def test_forged_objects_raise_no_error(constants: dict[str, int], data: st.DataO
         assert len(V8Unwinder(memory, constants).blocked_stack(1, call)) <= WORDS
 
 
-@pytest.mark.e2e
-@pytest.mark.skipif(shutil.which("node") is None, reason="needs Node.js")
+@needs_tool("node")
 async def test_a_real_heap_with_corrupted_reads_raises_no_error(
     constants: dict[str, int], monkeypatch: pytest.MonkeyPatch
 ) -> None:

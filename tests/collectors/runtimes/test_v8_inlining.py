@@ -19,9 +19,10 @@ from tests.collectors.helpers import processes, read_line, running, until
 from tests.collectors.runtimes.forged_memory import corrupted
 from tests.collectors.runtimes.interpreters import installed, loaded
 from tests.collectors.runtimes.samples import RuntimeSamples
+from tests.environment import needs_perf
 
 pytestmark = [
-    pytest.mark.e2e,
+    pytest.mark.live,
     pytest.mark.parametrize("node", installed("node", "KVTOP_TEST_NODES")),
 ]
 
@@ -78,6 +79,7 @@ async def test_without_a_symbol_they_count_as_their_caller(node: str) -> None:
     assert own_functions(stack) == [("outer", 6), ("block", 1)]
 
 
+@needs_perf
 async def test_a_running_inlined_function_is_the_innermost(node: str) -> None:
     samples = RuntimeSamples()
     with processes(command(node, "spin")) as (process,):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import shutil
 import signal
 import subprocess
 import sys
@@ -33,9 +32,9 @@ from kvtop.model.events import (
 from kvtop.model.state.threads import ObservedThread, ThreadHistory
 from tests.collectors.helpers import of_kind, processes, read_line, running, send_line, until
 from tests.collectors.requests.live import get, serving, tracing
-from tests.environment import Capability, needs_bpf, needs_capability
+from tests.environment import IN_NEW_PID_NAMESPACE, PID_NAMESPACES, needs, needs_bpf
 
-pytestmark = [pytest.mark.e2e, needs_bpf]
+pytestmark = [pytest.mark.live, needs_bpf]
 PRELUDE = """
 import os, socket, subprocess, sys, threading, time
 def once_blocked(call, action):
@@ -91,7 +90,6 @@ def seconds(thread: ObservedThread, *states: KernelState) -> float:
     return sum(interval.seconds for interval in intervals(thread, *states))
 
 
-@pytest.mark.gate
 async def test_a_script_is_traced_from_its_exec_to_its_exit() -> None:
     (shell, sleep, short), _ = await trace("sh", "-c", "sleep .25; /bin/true --password=x1; exit 3")
 
@@ -283,13 +281,9 @@ def test_a_followed_server_is_not_on_the_timeline() -> None:
     assert [thread.pid for thread in threads_in([seen])] == [front.pid]
 
 
-@needs_capability(Capability.SYS_ADMIN)
-@pytest.mark.skipif(not shutil.which("unshare"), reason="needs unshare")
+@needs(PID_NAMESPACES)
 def test_ids_are_those_of_kvtops_pid_namespace() -> None:
-    unshare = "unshare", "--pid", "--fork", "--kill-child", "--mount-proc"
-    if subprocess.run([*unshare, "true"], capture_output=True).returncode:
-        pytest.skip("cannot create a PID namespace")
     test = f"{__file__}::{test_a_script_is_traced_from_its_exec_to_its_exit.__name__}"
 
-    command = [*unshare, sys.executable, "-m", "pytest", "-q", test]
+    command = [*IN_NEW_PID_NAMESPACE, sys.executable, "-m", "pytest", "-q", test]
     subprocess.run(command, cwd=Path(__file__).parents[3], check=True, timeout=100)

@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import json
-import shutil
 import subprocess
 from pathlib import Path
 
-import pytest
-
 from kvtop.collectors.symbols.source_maps import ScriptFunction
+from tests.environment import Feature, needs, tool
 
-needs_esbuild = pytest.mark.skipif(
-    not (shutil.which("esbuild") and shutil.which("node")), reason="needs esbuild and Node.js"
+needs_esbuild = needs(
+    Feature("esbuild and node", lambda: tool("esbuild").works and tool("node").works)
 )
 
 SCRIPT = "function w(){}\n"

@@ -33,6 +33,7 @@ def rule_at(offset: int, instructions: bytes) -> FrameRule | None:
         return CallFrames(memory, 0).rule_at(memory, FUNCTION + offset)
 
 
+@pytest.mark.live
 @pytest.mark.skipif(platform.machine() != "x86_64", reason="needs x86-64")
 @pytest.mark.parametrize(
     ("offset", "expected"),

@@ -12,6 +12,8 @@ from kvtop.collectors.symbols.objects import ObjectSymbols, resolve_cython_gener
 from kvtop.model.profile.stacks import StackTable
 from tests.collectors.perf.test_unwinding import build
 
+pytestmark = pytest.mark.live
+
 SOURCE = """\
 static void __pyx_pw_3pkg_3mod_10gen_it(void) {}
 static void __pyx_gb_3pkg_3mod_11generator1(void) {}

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import shutil
 import subprocess
 import threading
 import time
@@ -29,14 +28,9 @@ from kvtop.model.profile.stacks import StackTable
 from tests.collectors.helpers import compiled, processes, running, until
 from tests.collectors.perf.test_annotate import HOT_LINE, build
 from tests.collectors.symbols.test_objects import addresses, strip
+from tests.environment import needs_perf, needs_tool
 
-pytestmark = [
-    pytest.mark.e2e,
-    pytest.mark.skipif(
-        not all(map(shutil.which, ("nm", "objcopy", "debuginfod-find"))),
-        reason="needs binutils and debuginfod-find",
-    ),
-]
+pytestmark = [pytest.mark.live, needs_tool("objcopy"), needs_tool("debuginfod-find")]
 
 
 class Server(ThreadingHTTPServer):
@@ -170,6 +164,7 @@ def test_late_symbols_also_apply_to_earlier_samples(server: Server, stripped: Sp
     assert symbol(sampled("by_one", 4)) == "by_one"
 
 
+@needs_perf
 def test_a_perf_data_is_symbolized_with_downloaded_symbols(
     server: Server, stripped: Spin, tmp_path: Path
 ) -> None:

@@ -2,11 +2,14 @@
 
 import sys
 
+import pytest
+
 from kvtop.collectors.symbols.objects import offset_in_file
 from kvtop.linux.procfs import read_mappings
 from tests.collectors.helpers import processes
 
 
+@pytest.mark.live
 def test_an_address_is_still_found_in_a_file_that_was_looked_up_before() -> None:
     with processes([sys.executable, "-uc", "print(); input()"]) as (program,):
         assert program.stdout is not None and program.stdout.readline()

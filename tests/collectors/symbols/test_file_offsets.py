@@ -10,6 +10,8 @@ import pytest
 
 from kvtop.collectors.symbols.objects import offset_in_file
 
+pytestmark = pytest.mark.live
+
 UNUSED_PID = 1 << 30
 
 

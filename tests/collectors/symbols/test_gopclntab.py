@@ -99,6 +99,7 @@ def elf(table: bytes, base: int, layout: str) -> bytes:
     return data.ljust(RELA_OFFSET, b"\0") + rela + names + headers
 
 
+@pytest.mark.live
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_functions_are_found_in_every_layout(tmp_path: Path, layout: str) -> None:
     base = 0x401000
@@ -159,6 +160,7 @@ def test_arbitrary_bytes_raise_elf_error_or_have_no_table(
     file.close()
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(
     ("symbol", "origin"),
     [("gopkg.in/yaml%2ev3.F", CodeOrigin.LIBRARY), ("acme.org/a.F", CodeOrigin.APPLICATION)],
@@ -176,13 +178,14 @@ def test_only_functions_of_dependencies_are_library_code(
     assert code_origin(make_frame(symbol, module or "shop")) is origin
 
 
+@pytest.mark.live
 @pytest.mark.parametrize("name", ["pipe", "missing", ".", "//anon"])
 def test_an_object_that_is_not_a_regular_file_has_no_symbols(tmp_path: Path, name: str) -> None:
     os.mkfifo(tmp_path / "pipe")
     assert ObjectSymbols().name(os.getpid(), str(tmp_path / name), 0x1000) is None
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 @pytest.mark.skipif(not Path("/usr/bin/etcd").exists(), reason="needs Debian's etcd-server")
 def test_debians_stripped_etcd_is_symbolized() -> None:
     path = shutil.which("etcd")

@@ -10,7 +10,10 @@ from hypothesis import strategies as st
 
 from kvtop.collectors.symbols.machine_code import Read, function_size, rule_from_code
 
-pytestmark = pytest.mark.skipif(platform.machine() != "x86_64", reason="needs x86-64")
+pytestmark = [
+    pytest.mark.live,
+    pytest.mark.skipif(platform.machine() != "x86_64", reason="needs x86-64"),
+]
 START = 4096
 
 

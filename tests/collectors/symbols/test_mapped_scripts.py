@@ -15,6 +15,8 @@ from kvtop.collectors.symbols.mapped_scripts import MAPPED_SCRIPTS, MappedScript
 from kvtop.collectors.symbols.source_maps import ScriptFunction
 from tests.collectors.symbols.bundles import MAP, deploy
 
+pytestmark = pytest.mark.live
+
 PID = os.getpid()
 
 

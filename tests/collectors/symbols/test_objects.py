@@ -6,7 +6,6 @@ import ctypes
 import lzma
 import os
 import re
-import shutil
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -22,12 +21,11 @@ from kvtop.linux.procfs import shares_mount_namespace
 from kvtop.model.profile.frames import FrameKind, make_frame
 from kvtop.model.profile.stacks import StackTable
 from tests.collectors.helpers import compiled, processes, until
+from tests.environment import MOUNTS, needs, needs_tool, tool
 
 FUNCTIONS = "leaf", "by_three", "by_one", "main"
 
-pytestmark = pytest.mark.skipif(
-    not (shutil.which("nm") and shutil.which("objcopy")), reason="needs binutils"
-)
+pytestmark = [pytest.mark.live, needs_tool("objcopy")]
 
 
 @pytest.fixture(scope="module")
@@ -57,7 +55,7 @@ def test_unsymbolized_functions_are_told_apart_by_their_start(
     assert symbols.name(os.getpid(), path, 1 << 40) is None
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs a mount namespace")
+@needs(MOUNTS)
 async def test_a_program_in_another_mount_namespace_is_symbolized(program: Path) -> None:
     """perf prints [unknown] if it is not allowed to enter the namespace."""
     start = addresses(program)["leaf"]
@@ -90,7 +88,8 @@ int main(void) { return 0; }
 
 
 def test_a_function_without_a_return_address_is_a_thread_entry(tmp_path: Path) -> None:
-    compiler = shutil.which("gcc") or pytest.skip("needs gcc")
+    compiler = "gcc"
+    tool(compiler).require()
     program = tmp_path / "program"
     subprocess.run([compiler, "-xc", "-o", program, "-"], input=THREAD, text=True, check=True)
     path, symbols = strip(program, tmp_path / "stripped"), ObjectSymbols()

@@ -17,15 +17,8 @@ from kvtop.collectors.symbols.objects import ObjectSymbols
 from kvtop.collectors.symbols.perf_map import PerfMap, has_perf_map, map_pid
 from kvtop.model.events import SampleBatch
 from kvtop.model.profile.stacks import StackTable
-from tests.collectors.helpers import (
-    FIXTURES,
-    CollectedEvents,
-    needs_perf,
-    processes,
-    read_line,
-    running,
-    until,
-)
+from tests.collectors.helpers import FIXTURES, CollectedEvents, processes, read_line, running, until
+from tests.environment import OTHER_USER, needs_perf
 
 OWN_PID = os.getpid()
 
@@ -39,6 +32,7 @@ def own_map() -> Iterator[Path]:
     path.unlink(missing_ok=True)
 
 
+@pytest.mark.live
 def test_appended_lines_are_read_once_they_are_complete(own_map: Path) -> None:
     own_map.write_text("1000 20 JS:*first /app.js:3:1\n")
     perf_map = PerfMap(OWN_PID)
@@ -53,6 +47,7 @@ def test_appended_lines_are_read_once_they_are_complete(own_map: Path) -> None:
     assert perf_map.name(0x1040) == "cut off"
 
 
+@pytest.mark.live
 def test_the_newest_entry_wins_where_ranges_overlap(own_map: Path) -> None:
     own_map.write_text("1000 100 old\n1000 40 new\n1040 40 other\n")
     perf_map = PerfMap(OWN_PID)
@@ -62,6 +57,7 @@ def test_the_newest_entry_wins_where_ranges_overlap(own_map: Path) -> None:
     assert perf_map.name(0x1050) == "larger"
 
 
+@pytest.mark.live
 def test_a_rewritten_or_replaced_map_is_read_again(own_map: Path) -> None:
     own_map.write_text("1000 20 f\n")
     perf_map = PerfMap(OWN_PID)
@@ -75,12 +71,14 @@ def test_a_rewritten_or_replaced_map_is_read_again(own_map: Path) -> None:
     assert perf_map.name(0x1000) == "h"
 
 
+@pytest.mark.live
 def test_many_functions_are_found_whatever_their_order(own_map: Path) -> None:
     own_map.write_text("".join(f"{n * 16:x} 10 f{n}\n" for n in reversed(range(1, 5000))))
     perf_map = PerfMap(OWN_PID)
     assert all(perf_map.name(n * 16 + 15) == f"f{n}" for n in range(1, 5000))
 
 
+@pytest.mark.live
 def test_only_changes_to_earlier_lookups_count_as_new_names(own_map: Path) -> None:
     own_map.write_text("1000 20 f\n")
     symbols = ObjectSymbols()
@@ -102,6 +100,7 @@ def test_only_changes_to_earlier_lookups_count_as_new_names(own_map: Path) -> No
     assert symbols.has_new_names()
 
 
+@pytest.mark.live
 def test_the_current_map_overrides_the_stale_names_from_perf(own_map: Path) -> None:
     own_map.write_text("1000 100 at_first\n1000 40 later\n")
     parser = ScriptParser(StackTable(), symbols=ObjectSymbols())
@@ -117,6 +116,7 @@ def test_the_current_map_overrides_the_stale_names_from_perf(own_map: Path) -> N
     ]
 
 
+@pytest.mark.live
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(st.binary(max_size=200))
 def test_garbage_lines_are_skipped(own_map: Path, content: bytes) -> None:
@@ -131,6 +131,7 @@ def test_only_perf_map_paths_have_a_pid() -> None:
     assert map_pid("/tmp/perf-x.map") is None and map_pid("/usr/bin/node") is None
 
 
+@pytest.mark.live
 def test_only_a_regular_file_with_the_right_owner_counts_as_its_map(
     own_map: Path, tmp_path: Path
 ) -> None:
@@ -144,7 +145,7 @@ def test_only_a_regular_file_with_the_right_owner_counts_as_its_map(
     own_map.unlink()
     own_map.write_text("1000 20 f\n")
     assert has_perf_map(os.getpid())
-    if os.geteuid() == 0:
+    if OTHER_USER.works:
         # Any user can create a file with this name in /tmp.
         os.chown(own_map, 65534, 65534)
         assert not has_perf_map(os.getpid())
@@ -154,7 +155,7 @@ def write_map(pid: int, line: str) -> None:
     Path(f"/tmp/perf-{pid}.map").write_text(line)
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 @needs_perf
 async def test_code_is_symbolized_once_its_map_entry_appears() -> None:
     collected = CollectedEvents()

@@ -13,6 +13,8 @@ from tests.collectors.helpers import compiled, processes, until
 from tests.collectors.perf.test_stack_quality import issues_of
 from tests.collectors.symbols.test_perf_map import write_map
 
+pytestmark = pytest.mark.live
+
 THREAD_ENTRY = "2 _start (/bin/x)"
 
 

@@ -65,6 +65,7 @@ for (globalThis.f of Object.values(require(process.argv[1])).filter(each => each
 """
 
 
+@pytest.mark.live
 @needs_esbuild
 def test_every_kind_of_function_that_esbuild_minified_is_restored(tmp_path: Path) -> None:
     script = bundle(tmp_path, {"shop.ts": EVERY_KIND}, "--sourcemap", "--charset=utf8")

@@ -15,6 +15,9 @@ from kvtop.collectors.targets.attach import AttachError, python_support, resolve
 from kvtop.linux.procfs import arguments
 from kvtop.model.events import Role
 from tests.collectors.helpers import processes, until
+from tests.environment import HOST_PIDS, needs
+
+pytestmark = pytest.mark.live
 
 
 async def test_an_ordinary_process_becomes_a_target() -> None:
@@ -66,9 +69,8 @@ def test_a_thread_is_refused_in_favor_of_its_process() -> None:
     thread.join()
 
 
+@needs(HOST_PIDS)
 def test_a_kernel_thread_is_refused() -> None:
-    if Path("/proc/2/comm").read_text() != "kthreadd\n":
-        pytest.skip("this PID namespace has no kernel threads")
     with pytest.raises(AttachError, match="kernel thread"):
         resolve([2])
 

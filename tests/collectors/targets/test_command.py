@@ -45,6 +45,7 @@ def texts(events: list[Event]) -> list[str]:
     return [event.text for event in events if isinstance(event, LogLine)]
 
 
+@pytest.mark.live
 async def test_the_launcher_waits_until_the_program_is_started() -> None:
     command = Command(["true"])
     await command.prepare()
@@ -58,6 +59,7 @@ async def test_the_launcher_waits_until_the_program_is_started() -> None:
     assert command.describe_exit() == f"true({command.pid}) exited with code 0"
 
 
+@pytest.mark.live
 async def test_output_becomes_log_lines_and_the_exit_code_is_reported() -> None:
     script = "echo one; echo 'two\x1b[31m' >&2; printf three; exit 7"
     command, events = await run("sh", "-c", script)
@@ -80,6 +82,7 @@ async def exit_of(*argv: str) -> tuple[CommandExit, float]:
     return ending, released_at
 
 
+@pytest.mark.live
 async def test_the_run_time_begins_when_the_program_is_executed() -> None:
     ending, released_at = await exit_of("sleep", "0.2")
 
@@ -87,6 +90,7 @@ async def test_the_run_time_begins_when_the_program_is_executed() -> None:
     assert ending.wall_seconds >= 0.2
 
 
+@pytest.mark.live
 async def test_the_cpu_time_includes_children() -> None:
     burn = "import time\nwhile time.process_time() < 0.3: pass"
 
@@ -96,6 +100,7 @@ async def test_the_cpu_time_includes_children() -> None:
     assert (ending.exit_status, ending.signal) == (3, "")
 
 
+@pytest.mark.live
 async def test_the_disk_writes_include_children() -> None:
     # Not in tmp_path, which may be in memory.
     with tempfile.NamedTemporaryFile(dir=Path(__file__).parent) as file:
@@ -106,6 +111,7 @@ async def test_the_disk_writes_include_children() -> None:
     assert ending.disk_written_bytes == pytest.approx(1_000_000, rel=0.2)
 
 
+@pytest.mark.live
 async def test_a_counter_covers_only_the_run_time() -> None:
     command = Command(["true"])
     events: list[Event] = []
@@ -122,6 +128,7 @@ async def test_a_counter_covers_only_the_run_time() -> None:
     assert (reading.time, reading.interval) == (ending.time, ending.wall_seconds)
 
 
+@pytest.mark.live
 async def test_the_peak_rss_is_that_of_the_program() -> None:
     # The program inherits the peak of this process, so it must use more.
     size = 1024 * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss + 20_000_000
@@ -132,12 +139,14 @@ async def test_the_peak_rss_is_that_of_the_program() -> None:
     assert size < ending.peak_rss < 2 * size
 
 
+@pytest.mark.live
 async def test_the_memory_of_kvtop_is_not_reported_as_the_programs() -> None:
     ending, _ = await exit_of("true")
 
     assert ending.peak_rss is None
 
 
+@pytest.mark.live
 async def test_samples_from_before_the_exec_are_the_launchers() -> None:
     command = Command([sys.executable, "-c", "import time; time.sleep(60)"])
 
@@ -156,6 +165,7 @@ async def test_samples_from_before_the_exec_are_the_launchers() -> None:
     assert (command.is_of_launcher(before), command.is_of_launcher(after)) == (True, False)
 
 
+@pytest.mark.live
 async def test_a_flood_of_output_does_not_block_the_program() -> None:
     command, events = await run("seq", "-f", "line %.0f", "0", "299999")
     assert command.returncode == 0
@@ -165,6 +175,7 @@ async def test_a_flood_of_output_does_not_block_the_program() -> None:
     assert any("more lines omitted" in line for line in lines)
 
 
+@pytest.mark.live
 async def test_output_is_appended_to_the_log_file(tmp_path: Path) -> None:
     log = tmp_path / "out"
     log.write_text("before\n")
@@ -178,6 +189,7 @@ def test_an_unwritable_log_file_is_refused(tmp_path: Path) -> None:
         Command(["true"], tmp_path / "nowhere" / "out")
 
 
+@pytest.mark.live
 async def test_stopping_kills_the_whole_process_group() -> None:
     command = Command(["sh", "-c", "sleep 60 & p=$!; trap '' TERM; echo $p; wait; sleep 60"])
     await command.prepare()
@@ -194,6 +206,7 @@ async def test_stopping_kills_the_whole_process_group() -> None:
     assert not psutil.pid_exists(child) or psutil.Process(child).status() == "zombie"
 
 
+@pytest.mark.live
 async def test_stopping_before_the_start_leaves_nothing_behind(tmp_path: Path) -> None:
     before = descriptors()
     marker_file = tmp_path / "made"
@@ -223,6 +236,7 @@ def test_a_program_that_cannot_be_found_is_refused(tmp_path: Path, name: str, re
         Command([name.format(directory=tmp_path)])
 
 
+@pytest.mark.live
 async def test_an_executable_file_that_is_not_a_program_is_refused(tmp_path: Path) -> None:
     plain = tmp_path / "plain"
     plain.write_text("hello")
@@ -234,6 +248,7 @@ async def test_an_executable_file_that_is_not_a_program_is_refused(tmp_path: Pat
     await command.stop()
 
 
+@pytest.mark.live
 async def test_a_missing_interpreter_is_not_reported_as_a_missing_script(tmp_path: Path) -> None:
     script = tmp_path / "script"
     script.write_text("#!/no/such/interpreter\n")
@@ -263,6 +278,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.live
 @pytest.mark.parametrize("locale", [{}, {"LC_CTYPE": "C"}, {"LC_CTYPE": "C.UTF-8"}], ids=str)
 def test_the_program_gets_the_locale_that_kvtop_was_given(locale: dict[str, str]) -> None:
     others = {name: value for name, value in os.environ.items() if not name.startswith("LC_")}
@@ -293,6 +309,7 @@ async def choices_for(*argv: str | Path) -> Choices:
         await command.stop()
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(
     ("argv", "expected"),
     [
@@ -306,6 +323,7 @@ async def test_the_call_graph_suits_the_command(argv: list[str], expected: Choic
     assert await choices_for(*argv) == expected
 
 
+@pytest.mark.live
 async def test_a_python_script_is_recognized_by_its_shebang(tmp_path: Path) -> None:
     script = tmp_path / "tool"
     script.write_text("#!/usr/bin/env -S python3 -u\n")
@@ -314,6 +332,7 @@ async def test_a_python_script_is_recognized_by_its_shebang(tmp_path: Path) -> N
     assert await choices_for(script) == Choices("dwarf", is_plain_python=True)
 
 
+@pytest.mark.live
 async def test_a_program_without_unwind_tables_uses_frame_pointers(tmp_path: Path) -> None:
     program = compiled(tmp_path, "spin.c", "-Wl,--no-eh-frame-hdr")
 

@@ -19,7 +19,8 @@ from kvtop.collectors.targets.rules import MAX_TARGETS, ProcessSelection, find
 from kvtop.linux.owners import FirstOwners
 from kvtop.linux.procfs import descendants
 from tests.collectors.helpers import processes, read_line
-from tests.machine import NOBODY, make_process, on_machine
+from tests.environment import NOBODY, OTHER_USER, SYS_ADMIN, needs
+from tests.machine import make_process, on_machine
 
 MOUNTS = ("/sys/fs/cgroup", "/sys/fs/cgroup/unified", "/sys/fs/cgroup/systemd")
 CONTAINER = uuid.uuid4().hex * 2
@@ -90,6 +91,7 @@ def group(request: pytest.FixtureRequest) -> Iterator[Cgroup]:
     cgroup.close()
 
 
+@pytest.mark.live
 def test_a_name_selects_all_matching_processes(
     mark: str, sleepers: list[subprocess.Popen[bytes]]
 ) -> None:
@@ -100,6 +102,7 @@ def test_a_name_selects_all_matching_processes(
         find(ProcessSelection(name=f"^{mark}"))
 
 
+@pytest.mark.live
 def test_kvtop_and_its_ancestors_are_not_selected(mark: str) -> None:
     # The pattern is in its own command line, and in that of its parent.
     code = (
@@ -114,6 +117,7 @@ def test_kvtop_and_its_ancestors_are_not_selected(mark: str) -> None:
     assert b"no process has a name" in subprocess.check_output([sys.executable, "-c", script, mark])
 
 
+@pytest.mark.live
 def test_a_name_skips_kvtop_and_tools_that_only_mention_the_program(tmp_path: Path) -> None:
     def named(pattern: str) -> tuple[int, ...]:
         return on_machine({"/proc": tmp_path}, lambda: find(ProcessSelection(name=pattern)).pids)
@@ -137,6 +141,7 @@ def test_a_name_skips_kvtop_and_tools_that_only_mention_the_program(tmp_path: Pa
     assert named("redis-server") == (30,)
 
 
+@pytest.mark.live
 def test_a_pattern_does_not_backtrack(tmp_path: Path) -> None:
     make_process(tmp_path, 10, 1, f"worker {'a' * 80}!")
     make_process(tmp_path, 11, 1, f"worker {'a' * 80}")
@@ -144,6 +149,7 @@ def test_a_pattern_does_not_backtrack(tmp_path: Path) -> None:
     assert selected.pids == (11,)
 
 
+@pytest.mark.live
 def test_too_many_matches_are_capped_with_a_note(tmp_path: Path) -> None:
     for pid in range(10, 13 + MAX_TARGETS):
         make_process(tmp_path, pid, 1, "worker")
@@ -153,6 +159,7 @@ def test_too_many_matches_are_capped_with_a_note(tmp_path: Path) -> None:
     assert selected.warning == "67 processes match, of which 64 are profiled."
 
 
+@pytest.mark.live
 def test_running_children_are_found() -> None:
     code = (
         "import subprocess; p = subprocess.Popen(['sleep', '60'])\n"
@@ -171,6 +178,7 @@ def test_running_children_are_found() -> None:
         parent.communicate()
 
 
+@pytest.mark.live
 @pytest.mark.parametrize("group", [f"/kvtop-test-{os.getpid()}/inner"], ids=["own"], indirect=True)
 def test_a_cgroup_includes_its_subgroups(group: Cgroup) -> None:
     top = group.inner.rpartition("/")[0]
@@ -193,12 +201,14 @@ def test_the_root_cgroup_is_refused() -> None:
         find(ProcessSelection(cgroup="/"))
 
 
+@pytest.mark.live
 @pytest.mark.parametrize("group", [f"/docker/{CONTAINER}"], ids=["docker"], indirect=True)
 def test_a_container_is_found_by_an_id_prefix(group: Cgroup) -> None:
     for text in (CONTAINER[:12], CONTAINER):
         assert find(ProcessSelection(container=text)).pids == (group.process.pid,)
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(
     "group", [f"/kvtop.slice/docker-{CONTAINER}.scope"], ids=["docker scope"], indirect=True
 )
@@ -212,11 +222,13 @@ def test_a_container_is_found_by_its_docker_name(group: Cgroup, tmp_path: Path) 
         find(ProcessSelection(container="db"))
 
 
+@pytest.mark.live
 @pytest.mark.parametrize("group", ["/lxc.payload.kvtop-test"], indirect=True)
 def test_an_lxc_container_is_found_by_its_cgroup(group: Cgroup) -> None:
     assert find(ProcessSelection(container="kvtop-test")).pids == (group.process.pid,)
 
 
+@pytest.mark.live
 @pytest.mark.parametrize("group", ["/kvtop.slice/kvtop-test.service"], indirect=True)
 def test_a_unit_is_found_with_and_without_its_suffix(group: Cgroup) -> None:
     assert find(ProcessSelection(unit="kvtop-test")).pids == (group.process.pid,)
@@ -226,6 +238,7 @@ def test_a_unit_is_found_with_and_without_its_suffix(group: Cgroup) -> None:
         find(ProcessSelection(unit="kvtop-te"))
 
 
+@pytest.mark.live
 @pytest.mark.parametrize("group", ["/kvtop.slice/kvtop-test.service"], indirect=True)
 @pytest.mark.parametrize("name", ["kvtop-test", "kvtop-test.service"])
 def test_a_name_that_no_program_has_may_be_a_unit(group: Cgroup, name: str) -> None:
@@ -259,6 +272,7 @@ def test_a_unit_of_somebody_else_is_not_selected(
         find(ProcessSelection(unit="web"))
 
 
+@pytest.mark.live
 @pytest.mark.parametrize("root", ["", "/docker/abc"])
 @pytest.mark.parametrize("path", ["/system.slice/web.service/workers", user_unit(os.geteuid())])
 def test_a_unit_of_the_system_or_of_our_own_is_selected(
@@ -269,7 +283,8 @@ def test_a_unit_of_the_system_or_of_our_own_is_selected(
     assert find(ProcessSelection(unit="web")).pids == (os.getpid(),)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a directory away")
+@pytest.mark.live
+@needs(OTHER_USER)
 @pytest.mark.parametrize("name", ["web", CONTAINER], ids=["name", "ID"])
 def test_a_container_that_another_user_has_named_is_not_selected(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, name: str
@@ -285,7 +300,9 @@ def test_a_container_that_another_user_has_named_is_not_selected(
         find(ProcessSelection(container=name))
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
+@pytest.mark.live
+@needs(OTHER_USER)
+@needs(SYS_ADMIN)  # In a container, the advice is not sudo.
 def test_processes_of_other_users_are_refused(
     mark: str, sleepers: list[subprocess.Popen[bytes]]
 ) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from kvtop.collectors.targets.attach import target_of
 from kvtop.collectors.targets.rules import ProcessSelection
 from kvtop.collectors.targets.watch import TargetWatch
@@ -9,6 +11,7 @@ from kvtop.model.events import Event, TargetsChanged
 from tests.collectors.helpers import of_kind, processes, running, until
 
 
+@pytest.mark.live
 async def test_daemonized_process_becomes_a_target_once_it_is_sampled() -> None:
     events: list[Event] = []
 

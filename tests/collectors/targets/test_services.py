@@ -81,12 +81,14 @@ def machine(tmp_path: Path) -> Machine:
     return machine
 
 
+@pytest.mark.live
 def test_forked_workers_join_their_daemon_even_in_sessions_of_their_own(machine: Machine) -> None:
     machine.add(10, 1, "postgres -D data", session=10, flags=FORKED)
     machine.add(11, 10, "postgres", session=11, flags=FORKED)
     assert machine.groups() == [{10, 11}]
 
 
+@pytest.mark.live
 def test_make_keeps_its_compilers(machine: Machine) -> None:
     machine.add(10, 1, "make -j2", session=10)
     machine.add(11, 10, "sh -c 'cd src && g++ a.cc'", session=10)
@@ -95,6 +97,7 @@ def test_make_keeps_its_compilers(machine: Machine) -> None:
     assert machine.groups() == [{10, 11, 12, 13}]
 
 
+@pytest.mark.live
 @pytest.mark.parametrize("script", ["bash start.sh", "python3 start.py"])
 def test_a_script_keeps_only_its_short_lived_children(machine: Machine, script: str) -> None:
     machine.add(10, 1, script, session=10)
@@ -104,6 +107,7 @@ def test_a_script_keeps_only_its_short_lived_children(machine: Machine, script: 
     assert machine.groups() == [{10, 13}, {11}, {12}]
 
 
+@pytest.mark.live
 def test_sshd_a_login_shell_and_sudo_do_not_swallow_what_they_start(machine: Machine) -> None:
     unit = "/system.slice/ssh.service"
     machine.add(10, 1, "sshd -D", session=10, cgroup=unit)
@@ -113,6 +117,7 @@ def test_sshd_a_login_shell_and_sudo_do_not_swallow_what_they_start(machine: Mac
     assert machine.groups() == [{10}, {11}, {12}, {13}]
 
 
+@pytest.mark.live
 def test_the_programs_of_a_systemd_service_are_one(machine: Machine) -> None:
     unit = "/system.slice/mail.service"
     machine.add(10, 1, "master", session=10, age=900, cgroup=unit)
@@ -123,6 +128,7 @@ def test_the_programs_of_a_systemd_service_are_one(machine: Machine) -> None:
     assert on_machine({"/proc": machine.proc}, lambda: selection_of(service)).pids == (10, 12)
 
 
+@pytest.mark.live
 def test_the_daemons_of_a_unit_are_one_service_for_each_user(machine: Machine) -> None:
     machine.add(10, 1, "cron", session=10, cgroup=CRON)
     machine.add(11, 1, "shop", session=11, cgroup=CRON, uids=ANNA)
@@ -132,6 +138,7 @@ def test_the_daemons_of_a_unit_are_one_service_for_each_user(machine: Machine) -
     assert machine.groups() == [{10}, {11}, {12, 13, 14}]
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(("job", "session"), [("backup", 10), ("cron", 11)])
 def test_a_users_job_is_not_part_of_roots_cron(machine: Machine, job: str, session: int) -> None:
     machine.add(10, 1, "cron", session=10, cgroup=CRON)
@@ -139,6 +146,7 @@ def test_a_users_job_is_not_part_of_roots_cron(machine: Machine, job: str, sessi
     assert machine.groups() == [{10}, {11}]
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(
     ("second_pool", "groups"), [(ANNA, [{10, 11, 12, 13}]), (BO, [{10}, {11, 13}, {12}])]
 )
@@ -151,24 +159,28 @@ def test_a_master_has_the_workers_of_only_one_user(
     assert machine.groups() == groups
 
 
+@pytest.mark.live
 def test_a_setuid_program_is_its_callers(machine: Machine) -> None:
     machine.add(10, 1, "cron", session=10, cgroup=CRON)
     machine.add(11, 1, "su", session=11, cgroup=CRON, uids="54321 0 0 0")
     assert [service.user for service in machine.services()] == ["root", "54321"]
 
 
+@pytest.mark.live
 def test_a_container_is_apart_from_its_shim(machine: Machine) -> None:
     machine.add(10, 1, "shim", session=10)
     machine.add(11, 10, "app", session=10, cgroup=f"/system.slice/docker-{'ab' * 32}.scope")
     assert [service.container for service in machine.services()] == ["", "ab" * 6]
 
 
+@pytest.mark.live
 def test_kernel_threads_are_one_service(machine: Machine) -> None:
     machine.add(2, 0, "kthreadd", flags=KERNEL_THREAD)
     machine.add(3, 2, "kworker", flags=KERNEL_THREAD)
     assert [(service.name, service.pids) for service in machine.services()] == [("kernel", (2, 3))]
 
 
+@pytest.mark.live
 def test_a_later_scan_notices_exec(machine: Machine) -> None:
     machine.add(10, 1, "sh start.sh", session=10)
 
@@ -183,6 +195,7 @@ def test_a_later_scan_notices_exec(machine: Machine) -> None:
     assert [service.name for service in machine.run(scan_twice)] == ["node server.js"]
 
 
+@pytest.mark.live
 def test_texts_are_redacted_and_sanitized(machine: Machine) -> None:
     machine.add(10, 1, "python3 \x1b.py --password root:hunter22", session=10)
     [service] = machine.services()
@@ -192,6 +205,7 @@ def test_texts_are_redacted_and_sanitized(machine: Machine) -> None:
     )
 
 
+@pytest.mark.live
 def test_two_real_servers_have_their_own_workers_and_ports() -> None:
     with processes(*[[sys.executable, "-c", SERVER]] * 2) as servers:
         ports = [int(read_line(server)) for server in servers]
@@ -222,11 +236,13 @@ def test_a_name_tells_scripts_apart(comm: str, command: str, name: str) -> None:
     assert parse_invocation(comm, shlex.split(command)).name == name
 
 
+@pytest.mark.live
 def test_an_orphan_cannot_hide_in_init_by_taking_its_name(machine: Machine) -> None:
     machine.add(10, 1, "/sbin/init", session=10)
     assert machine.groups() == [{10}]
 
 
+@pytest.mark.live
 def test_a_command_line_that_never_comes_does_not_stop_the_scan(machine: Machine) -> None:
     for pid in (10, 11, 12):
         machine.add(pid, 1, f"python3 job{pid}.py", session=pid)
@@ -238,6 +254,7 @@ def test_a_command_line_that_never_comes_does_not_stop_the_scan(machine: Machine
     assert names == ["python3 job10.py", "python3", "python3 job12.py"]
 
 
+@pytest.mark.live
 def test_a_service_has_exited_if_another_process_has_its_pid(machine: Machine) -> None:
     machine.add(10, 1, "nginx", session=10, age=20)
     (listed,) = machine.services()
@@ -246,6 +263,7 @@ def test_a_service_has_exited_if_another_process_has_its_pid(machine: Machine) -
     assert on_machine({"/proc": machine.proc}, lambda: as_it_is_now(listed)) is None
 
 
+@pytest.mark.live
 def test_a_stranger_with_the_pid_of_a_former_worker_is_left_out(machine: Machine) -> None:
     machine.add(10, 1, "nginx", session=10)
     machine.add(11, 10, "nginx", session=10, flags=FORKED)
@@ -257,6 +275,7 @@ def test_a_stranger_with_the_pid_of_a_former_worker_is_left_out(machine: Machine
     assert running is not None and running.pids == (10,)
 
 
+@pytest.mark.live
 def test_a_name_comes_from_the_start_of_a_huge_command_line(machine: Machine) -> None:
     machine.add(10, 1, f"java -cp {'lib.jar:' * 4000} Shop {('x' * 500 + ' ') * 99} late:app")
     assert [service.name for service in machine.services()] == ["java Shop"]

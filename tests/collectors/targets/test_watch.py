@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import resource
 import signal
+import socket
 import subprocess
 import sys
 import threading
@@ -34,7 +35,7 @@ from kvtop.model.events import (
     ThreadStart,
 )
 from tests.collectors.helpers import SPIN, of_kind, processes, read_line, running, send_line, until
-from tests.environment import IN_PID_NAMESPACE
+from tests.environment import HOST_PIDS, Feature, needs
 
 Process = subprocess.Popen[bytes]
 PARENT = """
@@ -91,6 +92,7 @@ def newest_targets(events: list[Event]) -> tuple[Target, ...]:
     return changes[-1].targets if changes else ()
 
 
+@pytest.mark.live
 async def test_children_are_added_and_removed_under_their_parent(parent: Process) -> None:
     pid = parent.pid
     watched = Watched([target_of(pid)])
@@ -107,6 +109,7 @@ async def test_children_are_added_and_removed_under_their_parent(parent: Process
         assert not of_kind(watched.events, Marker)
 
 
+@pytest.mark.live
 @pytest.mark.parametrize("is_selected_by_pid", [False, True])
 def test_a_recycled_worker_gets_a_marker_only_if_it_was_selected_by_its_pid(
     is_selected_by_pid: bool,
@@ -125,12 +128,21 @@ def test_a_recycled_worker_gets_a_marker_only_if_it_was_selected_by_its_pid(
     assert bool(of_kind(watched.events, Marker)) is is_selected_by_pid
 
 
-needs_process_events = pytest.mark.skipif(
-    os.geteuid() != 0 or not Path("/proc/net/connector").exists() or IN_PID_NAMESPACE,
-    reason="needs root outside of a container, for the kernel's process events",
-)
+def may_listen_to_process_events() -> bool:
+    netlink_connector, cn_idx_proc = 11, 1  # <linux/netlink.h>, <linux/connector.h>
+    try:
+        with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, netlink_connector) as listener:
+            listener.bind((0, cn_idx_proc))
+    except OSError:
+        return False
+    # A listener in another namespace gets no error, and no events.
+    return HOST_PIDS.works and Path("/proc/net/connector").exists()
 
 
+needs_process_events = needs(Feature("the kernel's process events", may_listen_to_process_events))
+
+
+@pytest.mark.live
 @needs_process_events
 async def test_of_a_helper_only_a_crash_gets_a_marker() -> None:
     grep, sleep = ["grep", "word"], ["sleep", "60"]
@@ -157,6 +169,7 @@ async def test_of_a_helper_only_a_crash_gets_a_marker() -> None:
     }
 
 
+@pytest.mark.live
 @needs_process_events
 async def test_a_worker_that_crashes_gets_a_marker(
     parent: Process, monkeypatch: pytest.MonkeyPatch
@@ -185,6 +198,7 @@ def test_being_told_to_stop_is_no_failure(wait_status: int, text: str) -> None:
     assert watch.describe_failed_exit(wait_status) == text
 
 
+@pytest.mark.live
 async def test_a_selected_process_gets_its_new_name_after_exec() -> None:
     with processes(["sh", "-c", "echo; read line; exec sleep 60"]) as (process,):
         read_line(process)
@@ -196,6 +210,7 @@ async def test_a_selected_process_gets_its_new_name_after_exec() -> None:
     assert (target.label, target.parent) == (f"sleep({process.pid})", None)
 
 
+@pytest.mark.live
 def test_a_script_keeps_its_name_when_env_executes_its_interpreter(tmp_path: Path) -> None:
     script = tmp_path / "a-tool-with-a-long-name"
     script.write_text("#!/usr/bin/env sh\necho; read line\n")
@@ -207,6 +222,7 @@ def test_a_script_keeps_its_name_when_env_executes_its_interpreter(tmp_path: Pat
         assert not watch._has_new_name(target)
 
 
+@pytest.mark.live
 async def test_children_that_predate_perf_are_not_targets(parent: Process) -> None:
     start_child(parent)
     watched = Watched([target_of(parent.pid)])
@@ -216,6 +232,7 @@ async def test_children_that_predate_perf_are_not_targets(parent: Process) -> No
         assert {t.pid for t in watched.targets} == {parent.pid, new}
 
 
+@pytest.mark.live
 async def test_a_full_list_is_reported_once(parent: Process) -> None:
     """Threads fill the list in place of processes, because they have /proc directories too."""
     end = threading.Event()
@@ -236,6 +253,7 @@ async def test_a_full_list_is_reported_once(parent: Process) -> None:
         end.set()
 
 
+@pytest.mark.live
 async def test_a_child_is_renamed_after_exec(parent: Process) -> None:
     code = "import os, sys; sys.stdin.readline(); os.execvp('sleep', ['sleep', '60'])"
     watched = Watched([target_of(parent.pid)])
@@ -247,6 +265,7 @@ async def test_a_child_is_renamed_after_exec(parent: Process) -> None:
             await until(lambda: f"sleep({child.pid})" in {t.label for t in watched.targets})
 
 
+@pytest.mark.live
 async def test_an_orphaned_child_becomes_a_top_level_target(parent: Process) -> None:
     watched = Watched([target_of(parent.pid)])
     async with watched.running():
@@ -260,6 +279,7 @@ async def test_an_orphaned_child_becomes_a_top_level_target(parent: Process) -> 
         assert [marker.text for marker in markers] == [f"{markers[0].label} exited"]
 
 
+@pytest.mark.live
 async def test_a_later_match_of_the_selection_is_attached_to() -> None:
     mark = f"kvtop-{uuid.uuid4().hex}"
     argv = [sys.executable, "-c", "import time; time.sleep(60)", mark]
@@ -273,6 +293,7 @@ async def test_a_later_match_of_the_selection_is_attached_to() -> None:
                 assert {t.pid for t in watched.targets} == {first.pid, second.pid}
 
 
+@pytest.mark.live
 async def test_a_system_wide_run_lists_the_busiest_processes() -> None:
     events: list[Event] = []
     with processes(SPIN) as (busy,):
@@ -283,6 +304,7 @@ async def test_a_system_wide_run_lists_the_busiest_processes() -> None:
             await until(lambda: busy.pid not in {target.pid for target in newest_targets(events)})
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(
     ("wait_status", "signals"),
     [
@@ -305,6 +327,7 @@ def test_a_brief_child_gets_one_marker_if_it_crashes(wait_status: int, signals: 
     assert [marker.signal for marker in of_kind(watched.events, Marker)] == signals
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(("had_exited_before", "markers"), [(False, 1), (True, 0)])
 def test_an_oom_kill_is_a_childs_only_while_it_has_that_pid(
     had_exited_before: bool, markers: int, monkeypatch: pytest.MonkeyPatch

@@ -16,8 +16,9 @@ from kvtop.collectors.trace.block_io import BlockIo, operation
 from kvtop.collectors.trace.tracepoints import parse_format
 from kvtop.model.events import Event
 from kvtop.model.events.trace import BlockRow, TraceReading
-from tests.collectors.helpers import SPIN, needs_tracepoints, processes, running, until
+from tests.collectors.helpers import SPIN, processes, running, until
 from tests.collectors.trace.test_tracepoints import RECORDED
+from tests.environment import TRACEPOINTS, needs
 
 ISSUE, COMPLETE = 2104, 2107
 # The fields of events/block/block_rq_issue/format, Linux 6.18.
@@ -137,8 +138,8 @@ def disk(tmp_path: Path) -> None:
         pytest.skip("the temporary directory is not on a block device")
 
 
-@pytest.mark.e2e
-@needs_tracepoints
+@pytest.mark.live
+@needs(TRACEPOINTS)
 async def test_writes_to_a_disk_are_seen_with_their_writer(tmp_path: Path, disk: None) -> None:
     events: list[Event] = []
 

@@ -18,7 +18,8 @@ from kvtop.model.events import Event
 from kvtop.model.events.trace import LockRow, TraceReading
 from kvtop.model.profile.frames import Frame, make_frame
 from kvtop.model.profile.stacks import StackTable
-from tests.collectors.helpers import needs_tracepoints, processes, running, until
+from tests.collectors.helpers import processes, running, until
+from tests.environment import TRACEPOINTS, needs
 
 BEGIN, END, ENTER, EXIT = 408, 407, 522, 521
 FIELDS = 1 << 16 | 1 | 2 | 4 | 1 << 7 | 1 << 8 | 1 << 10
@@ -148,8 +149,8 @@ for _ in range(2): threading.Thread(target=hold).start()
 """
 
 
-@pytest.mark.e2e
-@needs_tracepoints
+@pytest.mark.live
+@needs(TRACEPOINTS)
 async def test_a_contended_lock_shows_long_waits() -> None:
     events: list[Event] = []
 

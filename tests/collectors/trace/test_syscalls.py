@@ -20,7 +20,8 @@ from kvtop.collectors.trace.tracepoints import Field, TracepointFormat
 from kvtop.linux.syscall_names import names
 from kvtop.model.events import Event
 from kvtop.model.events.trace import SyscallRow, TraceReading
-from tests.collectors.helpers import needs_tracepoints, processes, running, send_line, until
+from tests.collectors.helpers import processes, running, send_line, until
+from tests.environment import TRACEPOINTS, needs
 
 ENTER, EXIT = 443, 442
 MS = 1_000_000
@@ -57,6 +58,7 @@ def rows(collector: Syscalls) -> dict[tuple[int, str], SyscallRow]:
     return {(row.tid, row.call): row for row in collector.rows()}
 
 
+@pytest.mark.live
 def test_a_call_lasts_from_its_entry_to_its_return_in_the_same_thread() -> None:
     collector = make_collector()
     futex = next(number for number, name in names().items() if name == "futex")
@@ -79,6 +81,7 @@ def test_a_call_lasts_from_its_entry_to_its_return_in_the_same_thread() -> None:
     assert late.errors == (("ERESTART_RESTARTBLOCK", 1),)
 
 
+@pytest.mark.live
 def test_nothing_is_timed_across_a_gap() -> None:
     collector = make_collector()
     collector.take([enter(0, 10, 202), TraceEvent(5, GAP, 0, 0, b""), leave(MS, 10, 202)])
@@ -86,6 +89,7 @@ def test_nothing_is_timed_across_a_gap() -> None:
     assert row.calls.count == 1 and row.calls.timed == 0
 
 
+@pytest.mark.live
 @given(
     st.lists(
         st.tuples(
@@ -123,6 +127,7 @@ def test_errors_are_named_or_else_shown_as_numbers() -> None:
     assert error_name(4000) == "4000"
 
 
+@pytest.mark.live
 def test_descriptors_have_the_names_of_files_and_sockets(tmp_path: Path) -> None:
     files = OpenFiles()
     with (tmp_path / "data\x1b[31m").open("w") as file, socket.create_server(("127.0.0.1", 0)) as s:
@@ -147,8 +152,8 @@ sys.stdin.readline()
 """
 
 
-@pytest.mark.e2e
-@needs_tracepoints
+@pytest.mark.live
+@needs(TRACEPOINTS)
 async def test_every_call_of_a_known_program_is_counted(tmp_path: Path) -> None:
     path = tmp_path / "written"
     events: list[Event] = []

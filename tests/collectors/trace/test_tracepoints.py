@@ -11,7 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvtop.collectors.trace.tracepoints import TracepointError, parse_format, read_formats
-from tests.machine import NOBODY, on_machine
+from tests.environment import NOBODY
+from tests.machine import on_machine
 
 # Linux 6.18, x86-64, events/block/block_rq_complete/format.
 RECORDED = """name: block_rq_complete
@@ -62,6 +63,7 @@ def error_message() -> str:
     return str(raised.value)
 
 
+@pytest.mark.live
 def test_without_tracefs_the_error_says_how_to_mount_it(tmp_path: Path) -> None:
     # Without a mount point, not even root can mount it privately.
     message = on_machine({"/sys/kernel": tmp_path}, error_message)
@@ -69,6 +71,7 @@ def test_without_tracefs_the_error_says_how_to_mount_it(tmp_path: Path) -> None:
     assert re.search(r"run (sudo )?mount -t tracefs", message)
 
 
+@pytest.mark.live
 def test_a_missing_tracepoint_is_named(tmp_path: Path) -> None:
     (tmp_path / "tracing" / "events").mkdir(parents=True)
 
@@ -77,5 +80,7 @@ def test_a_missing_tracepoint_is_named(tmp_path: Path) -> None:
     )
 
 
+@pytest.mark.live
+@pytest.mark.usefixtures("advice_for_host")
 def test_an_ordinary_user_is_told_to_use_sudo() -> None:
     assert "start kvtop with sudo" in on_machine({}, error_message, user=NOBODY)

@@ -191,7 +191,7 @@ def of_machine() -> Iterator[Finding | None]:
         ({}, {"memory_used": 2000 * MB, "memory_total": 8000 * MB, "swap_in_rate": 300}),
         ({"tcp_rate": 110e6}, {"link_rate": 125e6, "send_rate": 119e6}),
         ({}, {"link_rate": 125e6, "send_rate": 119e6}),
-        ({"cpu_cores": 0.4}, {"busy_cores": 3.9, "own_cores": 0.3}),
+        ({"cpu_cores": 0.4}, {"busy_cores": 3.92, "own_cores": 0.3}),
         ({"cpu_cores": 0.08}, {}),
     ]
     service = Service("python3 export.py", 4211, (4211,), container="reports")

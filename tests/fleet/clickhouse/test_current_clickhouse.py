@@ -35,7 +35,7 @@ from tests.fleet.clickhouse.test_read import (
     push_two_hosts,
 )
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.live
 
 CONFIG = """\
 <clickhouse><tcp_port>9000</tcp_port><remote_servers><fleet><shard><replica>

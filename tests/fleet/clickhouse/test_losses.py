@@ -15,6 +15,8 @@ from tests.fleet.clickhouse.hosts import batches_of, busy_host
 from tests.fleet.clickhouse.servers import wait_until
 from tests.fleet.clickhouse.test_push import PLENTY, running_pusher
 
+pytestmark = pytest.mark.live
+
 
 @pytest.fixture(scope="module")
 def wrong_url() -> Iterator[str]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 import sys
 import threading
@@ -19,6 +18,7 @@ from kvtop.fleet.clickhouse.pusher import Pusher
 from kvtop.fleet.clickhouse.read import open_fleet
 from kvtop.fleet.clickhouse.schema import INCIDENTS, create_tables, drop_expired
 from kvtop.fleet.clickhouse.spool import Spool
+from tests.environment import needs_tool
 from tests.fleet.clickhouse.fake_server import Request, Response, fake_server
 from tests.fleet.clickhouse.hosts import (
     SECONDS,
@@ -40,6 +40,8 @@ from tests.fleet.clickhouse.servers import (
     running_shards,
     wait_until,
 )
+
+pytestmark = pytest.mark.live
 
 DAY = 86_400
 PLENTY = 1e9
@@ -64,10 +66,7 @@ def first_error(url: str, directory: Path) -> str:
     return line
 
 
-@pytest.mark.e2e
-@pytest.mark.parametrize(
-    "victim", [0, pytest.param(1, marks=pytest.mark.slow)], ids=["first server", "other shard"]
-)
+@pytest.mark.parametrize("victim", [0, 1], ids=["first server", "other shard"])
 def test_a_killed_server_loses_and_doubles_nothing(
     url: str, shards: list[Server], victim: int, tmp_path: Path
 ) -> None:
@@ -88,7 +87,6 @@ def test_a_killed_server_loses_and_doubles_nothing(
     assert not list(tmp_path.iterdir())
 
 
-@pytest.mark.e2e
 def test_an_insert_whose_reply_was_lost_counts_once(
     url: str, shards: list[Server], database: str, tmp_path: Path
 ) -> None:
@@ -121,7 +119,6 @@ def test_an_insert_whose_reply_was_lost_counts_once(
     assert reader.details().routes[0].count == 10 * SECONDS
 
 
-@pytest.mark.slow
 def test_the_next_process_delivers_what_could_not_be_sent(url: str, tmp_path: Path) -> None:
     state, lines = busy_host(["parse"]), list[str]()
     nowhere = f"clickhouse://127.0.0.1:{free_ports(1)[0]}?service=shop"
@@ -136,7 +133,6 @@ def test_the_next_process_delivers_what_could_not_be_sent(url: str, tmp_path: Pa
     assert total_samples(open_fleet(url).profile()) == len(state.ring)
 
 
-@pytest.mark.slow
 def test_batches_reach_the_disk_while_the_server_hangs(
     url: str, shards: list[Server], database: str, tmp_path: Path
 ) -> None:
@@ -161,7 +157,6 @@ def test_batches_reach_the_disk_while_the_server_hangs(
             may_respond.set()
 
 
-@pytest.mark.slow
 def test_a_damaged_file_does_not_hold_up_the_others(url: str, tmp_path: Path) -> None:
     spool, lines = Spool(tmp_path, PLENTY), list[str]()
     batches = batches_of(busy_host(["parse"]))
@@ -176,7 +171,6 @@ def test_a_damaged_file_does_not_hold_up_the_others(url: str, tmp_path: Path) ->
     assert open_fleet(url).coverage.batches == len(batches) - 1
 
 
-@pytest.mark.slow
 def test_a_batch_that_the_server_cannot_parse_does_not_hold_up_the_others(
     url: str, tmp_path: Path
 ) -> None:
@@ -193,7 +187,6 @@ def test_a_batch_that_the_server_cannot_parse_does_not_hold_up_the_others(
     assert open_fleet(url).coverage.batches == len(batches) - 1
 
 
-@pytest.mark.slow
 def test_an_insert_that_is_too_large_for_a_proxy_is_split(
     url: str, shards: list[Server], database: str, tmp_path: Path
 ) -> None:
@@ -221,7 +214,6 @@ def test_a_pusher_does_not_parse_a_huge_response(tmp_path: Path) -> None:
         assert "larger than" in first_error(f"clickhouse://{server}?service=shop", tmp_path)
 
 
-@pytest.mark.slow
 def test_a_stack_is_stored_once_for_all_hosts(
     url: str, shards: list[Server], database: str
 ) -> None:
@@ -235,7 +227,6 @@ def test_a_stack_is_stored_once_for_all_hosts(
     assert len(shards[0].client.select(f"SELECT hash FROM {database}.stacks")) == 2
 
 
-@pytest.mark.slow
 def test_data_is_dropped_after_its_own_retention_time(url: str) -> None:
     push(f"{url}&retention=2d", busy_host(["expired"], 19, age=5 * DAY))
     push(f"{url}&retention=9d", busy_host(["kept longer"], 19, age=5 * DAY))
@@ -246,7 +237,6 @@ def test_data_is_dropped_after_its_own_retention_time(url: str) -> None:
     assert set(leaf_shares(open_fleet(f"{url}&from=9d").profile())) == {"kept longer", "recent"}
 
 
-@pytest.mark.slow
 def test_a_wrong_password_is_an_error_that_does_not_show_it(
     url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -259,7 +249,6 @@ def test_a_wrong_password_is_an_error_that_does_not_show_it(
     assert "hunter22" not in error
 
 
-@pytest.mark.slow
 def test_a_user_who_may_not_create_tables_is_told_so(
     url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -268,7 +257,6 @@ def test_a_user_who_may_not_create_tables_is_told_so(
     assert "denied access" in first_error(url, tmp_path)
 
 
-@pytest.mark.slow
 def test_a_foreign_table_is_an_error(
     url: str, shards: list[Server], database: str, tmp_path: Path
 ) -> None:
@@ -278,7 +266,6 @@ def test_a_foreign_table_is_an_error(
     assert "lacks the column service String" in first_error(url, tmp_path)
 
 
-@pytest.mark.slow
 def test_a_table_that_would_merge_the_rows_of_different_hosts_is_an_error(
     shards: list[Server], database: str, tmp_path: Path
 ) -> None:
@@ -293,32 +280,27 @@ def test_a_table_that_would_merge_the_rows_of_different_hosts_is_an_error(
     assert "would lose rows" in first_error(url, tmp_path)
 
 
-@pytest.mark.slow
 def test_an_unknown_cluster_is_an_error(url: str, tmp_path: Path) -> None:
     assert "has no cluster flet" in first_error(url.replace("=fleet", "=flet"), tmp_path)
 
 
-@pytest.mark.slow
 def test_a_shard_that_the_url_omits_is_an_error(
     url: str, shards: list[Server], tmp_path: Path
 ) -> None:
     assert "list all servers" in first_error(url.replace(f",{shards[1].name}", ""), tmp_path)
 
 
-@pytest.mark.slow
 def test_the_native_port_is_an_error(shards: list[Server], tmp_path: Path) -> None:
     url = f"clickhouse://127.0.0.1:{shards[0].tcp_port}?service=shop"
 
     assert "does not respond like ClickHouse over HTTP" in first_error(url, tmp_path)
 
 
-@pytest.mark.slow
 def test_tls_to_a_plain_port_is_an_error(url: str, tmp_path: Path) -> None:
     assert "only for TLS" in first_error(url.replace("clickhouse:", "clickhouses:"), tmp_path)
 
 
-@pytest.mark.slow
-@pytest.mark.skipif(not shutil.which("openssl"), reason="openssl is not installed")
+@needs_tool("openssl")
 @pytest.mark.usefixtures("cluster")
 def test_a_single_server_with_tls_needs_a_trusted_certificate(tmp_path: Path) -> None:
     with running_shards(tmp_path, count=1, with_tls=True) as [server]:

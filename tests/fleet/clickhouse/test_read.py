@@ -48,6 +48,8 @@ from tests.fleet.clickhouse.hosts import (
 )
 from tests.fleet.clickhouse.servers import Server
 
+pytestmark = pytest.mark.live
+
 DAY = 86_400
 MOSTLY_PARSE = ["parse", "parse", "parse", "render"]
 MOSTLY_RENDER = ["parse", "render", "render", "render"]
@@ -61,8 +63,6 @@ MISTAKES = [
 ]
 
 
-@pytest.mark.e2e
-@pytest.mark.gate
 def test_hosts_at_99_and_19_hz_merge_by_time(url: str, tmp_path: Path) -> None:
     push(f"{url}&host=web1", busy_host(["parse"], hertz=99))
     push(f"{url}&host=web2", busy_host(["render"], hertz=19))
@@ -74,7 +74,6 @@ def test_hosts_at_99_and_19_hz_merge_by_time(url: str, tmp_path: Path) -> None:
     assert total_samples(open_fleet(url).profile()) == SECONDS * (99 + 19)
 
 
-@pytest.mark.slow
 def test_queries_may_not_fall_back_to_a_stale_replica(url: str) -> None:
     name = "fallback_to_stale_replicas_for_distributed_queries"
 
@@ -83,7 +82,6 @@ def test_queries_may_not_fall_back_to_a_stale_replica(url: str) -> None:
     assert rows == [{"value": "0"}]
 
 
-@pytest.mark.e2e
 def test_rows_are_spread_over_both_shards(url: str, shards: list[Server], database: str) -> None:
     batches = batches_of(busy_host(["parse"]))
     for number, batch in enumerate(batches):
@@ -95,7 +93,6 @@ def test_rows_are_spread_over_both_shards(url: str, shards: list[Server], databa
     assert [int(shard.client.select(sql)[0]["found"]) for shard in shards] == [len(batches) / 2] * 2
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("selection", "functions"),
     [
@@ -120,7 +117,6 @@ def test_labels_and_times_select_the_data(url: str, selection: str, functions: s
     assert set(leaf_shares(open_fleet(f"{url}&{selection}").profile())) == functions
 
 
-@pytest.mark.e2e
 def test_names_and_labels_are_not_interpreted_as_sql(url: str) -> None:
     encoded = quote(HOSTILE, safe="")
     hostile_url = f"{url.replace('=shop', '=' + encoded)}&host={encoded}&team={encoded}"
@@ -133,7 +129,6 @@ def test_names_and_labels_are_not_interpreted_as_sql(url: str) -> None:
     assert [route.name for route in reader.details().routes] == [HOSTILE]
 
 
-@pytest.mark.slow
 def test_waits_are_stored_with_their_time_on_the_timeline(url: str) -> None:
     state, end = busy_host(["parse"]), START + 2
     wait = ThreadInterval(PID, PID, end - 1, end, 1.0, KernelState.SYNC, Precision.TRACED)
@@ -148,7 +143,6 @@ def test_waits_are_stored_with_their_time_on_the_timeline(url: str) -> None:
     assert profile.total == pytest.approx(NS_PER_SECOND)
 
 
-@pytest.mark.slow
 def test_wall_clock_samples_are_stored_as_counts_and_time(url: str) -> None:
     state, period, ends = busy_host(["parse"]), NS_PER_SECOND // 4, (2, 3, 11)
     stack = stack_of(state, "fsync")
@@ -163,7 +157,6 @@ def test_wall_clock_samples_are_stored_as_counts_and_time(url: str) -> None:
     assert sum(profile.groups(Split.NONE)[""].values()) == len(ends) * period
 
 
-@pytest.mark.slow
 def test_percentiles_weigh_a_partly_traced_host_by_its_real_requests(url: str) -> None:
     slow, fast = 0.050, 0.001
     push(f"{url}&host=web1", serve(busy_host(["a"]), {"GET /": slow}, 300, traced_share=0.1))
@@ -175,7 +168,6 @@ def test_percentiles_weigh_a_partly_traced_host_by_its_real_requests(url: str) -
     assert route.p50 == pytest.approx(slow, rel=0.02)
 
 
-@pytest.mark.e2e
 def test_a_report_has_the_diagnosis_endpoints_and_incidents(url: str, tmp_path: Path) -> None:
     batches = batches_of(serve(busy_host(MOSTLY_PARSE), {"GET /cart": 0.02}, 10), url)
     incident = RowBatch.empty(parse_destination(url), "web7", batches[0].time)
@@ -191,7 +183,6 @@ def test_a_report_has_the_diagnosis_endpoints_and_incidents(url: str, tmp_path: 
     assert "p99 &lt;b&gt;84 ms" in report
 
 
-@pytest.mark.e2e
 def test_a_report_calls_nanoseconds_cpu_time(url: str, tmp_path: Path) -> None:
     push(url, busy_host(MOSTLY_PARSE, hertz=10))
 
@@ -206,7 +197,6 @@ def diff(before: str, after: str, *options: str) -> int:
     return main(["diff", before, after, *options])
 
 
-@pytest.mark.e2e
 def test_diff_finds_the_function_in_which_one_host_differs(url: str) -> None:
     push(f"{url}&host=web1", busy_host(MOSTLY_RENDER, hertz=19))
     push(f"{url}&host=web2", busy_host(MOSTLY_PARSE))
@@ -215,7 +205,6 @@ def test_diff_finds_the_function_in_which_one_host_differs(url: str) -> None:
     assert diff(f"{url}&host!=web1", f"{url}&host=web1", "--fail-on", "self:render>20pp") == 1
 
 
-@pytest.mark.slow
 def test_diff_finds_no_change_between_sampling_rates_or_fleet_sizes(url: str) -> None:
     push(f"{url}&host=web1", busy_host(MOSTLY_PARSE, hertz=19))
     push(f"{url}&host=web2", busy_host(MOSTLY_PARSE))
@@ -225,7 +214,6 @@ def test_diff_finds_no_change_between_sampling_rates_or_fleet_sizes(url: str) ->
     assert diff(f"{url}&host!=web1", f"{url}&host=web1", *limits) == 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("condition", ["p99>50%", "cpu/req>50%"])
 def test_diff_compares_the_requests_of_today_and_yesterday(
     url: str, condition: str, capsys: pytest.CaptureFixture[str]
@@ -239,7 +227,6 @@ def test_diff_compares_the_requests_of_today_and_yesterday(
     assert json.loads(capsys.readouterr().out)
 
 
-@pytest.mark.slow
 def test_light_stacks_beyond_the_limit_keep_their_time(
     url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -252,7 +239,6 @@ def test_light_stacks_beyond_the_limit_keep_their_time(
     assert RARE_STACKS.symbol in profile.notes[0]
 
 
-@pytest.mark.slow
 def test_a_deleted_stack_keeps_its_time(url: str) -> None:
     batches = batches_of(busy_host(["parse"]))
     for batch in batches:
@@ -262,7 +248,6 @@ def test_a_deleted_stack_keeps_its_time(url: str) -> None:
     assert leaf_shares(open_fleet(url).profile()) == {MISSING_STACK.symbol: 1.0}
 
 
-@pytest.mark.slow
 def test_a_read_only_user_can_read_through_any_server(
     url: str, shards: list[Server], database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -275,7 +260,6 @@ def test_a_read_only_user_can_read_through_any_server(
     assert total_samples(profile) == len(state.ring)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("old", "new", "message"),
     [
@@ -293,10 +277,9 @@ def test_a_query_without_data_is_an_error(
     assert message in capsys.readouterr().err
 
 
-@pytest.mark.e2e
 @pytest.mark.parametrize(
     "command",
-    ["flame", *(pytest.param(name, marks=pytest.mark.slow) for name in ("report", "diff"))],
+    ["flame", "report", "diff"],
 )
 def test_a_missing_shard_is_an_error(
     url: str, shards: list[Server], command: str, capsys: pytest.CaptureFixture[str]
@@ -330,7 +313,6 @@ def push_with_twice_the_cpu_on_web3(url: str) -> None:
     send(url, batches)
 
 
-@pytest.mark.e2e
 def test_diff_warns_of_an_exclusion_that_matches_nothing(
     url: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -344,7 +326,6 @@ def test_diff_warns_of_an_exclusion_that_matches_nothing(
     assert "after shop host=web2 (1 host, " in out
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("selection", "warnings"),
     [
@@ -363,7 +344,6 @@ def test_only_values_without_effect_get_a_warning(
     assert [note.partition(" in this time range")[0] for note in notes] == warnings
 
 
-@pytest.mark.e2e
 def test_a_report_lists_the_busiest_hosts(
     url: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -378,7 +358,6 @@ def test_a_report_lists_the_busiest_hosts(
     assert "The busiest 2 of 3" in report
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("selection", "advice"), MISTAKES)
 def test_each_mistake_gets_its_own_advice(url: str, selection: str, advice: str) -> None:
     push_two_hosts(url)
@@ -387,7 +366,6 @@ def test_each_mistake_gets_its_own_advice(url: str, selection: str, advice: str)
         open_fleet(f"{url}&{selection}")
 
 
-@pytest.mark.slow
 def test_an_empty_range_is_answered_with_the_times_that_have_data(url: str) -> None:
     batches = batches_of(busy_host(["parse"], 19, age=1.5 * DAY))
     send(url, batches)
@@ -397,7 +375,6 @@ def test_an_empty_range_is_answered_with_the_times_that_have_data(url: str) -> N
         open_fleet(url)
 
 
-@pytest.mark.slow
 def test_asking_python_for_off_cpu_stacks_suggests_the_wall_clock(url: str) -> None:
     state = busy_host(["parse"], 19)
     sample = StackSample(START + 1, PID, PID, "shop", WALL_CLOCK, 1000, stack_of(state, "sleep"))

@@ -20,6 +20,8 @@ from kvtop.fleet.clickhouse.schema import TABLES
 from tests.fleet.clickhouse.fake_server import Request, Response, fake_server
 from tests.fleet.clickhouse.hosts import client_for
 
+pytestmark = pytest.mark.live
+
 COVERAGE = {
     "batches": 1, "hosts": 1, "first_time": 0, "last_time": 0, "end_time": 60,
     "all_seconds": 60, "all_request_seconds": 0, "any_multiplexed": 0,

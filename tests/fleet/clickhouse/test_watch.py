@@ -25,10 +25,13 @@ from kvtop.formats.recording.reader import Recording
 from kvtop.model.profile.model import Split
 from kvtop.session.incidents import parse_condition
 from tests.cli.test_watch import PlayedSession
+from tests.environment import needs_perf
 from tests.factories.run import make_state
 from tests.factories.session import config
 from tests.fleet.clickhouse.hosts import NS_PER_SECOND, total_samples
 from tests.fleet.clickhouse.servers import PASSWORD, TIMEOUT_SECONDS, USER, Server, wait_until
+
+pytestmark = pytest.mark.live
 
 SPIN_UNTIL_FILE_EXISTS = 'while [ ! -e "$0" ]; do :; done'
 SPIN_FOR_CPU_SECONDS = "import sys, time\nwhile time.process_time() < int(sys.argv[1]): 9**9999"
@@ -63,7 +66,6 @@ def has_data(url: str) -> bool:
         return False
 
 
-@pytest.mark.e2e
 def test_a_session_is_pushed_with_its_incident(url: str, tmp_path: Path) -> None:
     """The synthetic run has a p99 of 27 ms every 18 seconds."""
     session = PlayedSession(config("--duration", "20"), make_state())
@@ -87,9 +89,8 @@ def test_a_session_is_pushed_with_its_incident(url: str, tmp_path: Path) -> None
     assert incident.text.startswith("p99 27 ms")
 
 
-@pytest.mark.slow
-@pytest.mark.e2e
 @pytest.mark.alone
+@needs_perf
 def test_every_recorded_sample_arrives_once_although_the_server_is_killed(
     url: str, shards: list[Server], tmp_path: Path
 ) -> None:
@@ -113,9 +114,8 @@ def test_every_recorded_sample_arrives_once_although_the_server_is_killed(
     assert total_samples(open_fleet(url).profile()) == len(recorded)
 
 
-@pytest.mark.e2e
-@pytest.mark.slow
 @pytest.mark.alone
+@needs_perf
 def test_real_hosts_at_99_and_19_hz_count_by_their_cpu_time(url: str, tmp_path: Path) -> None:
     cpu_seconds = 6
     command = ["--", sys.executable, "-c", SPIN_FOR_CPU_SECONDS, str(cpu_seconds)]
@@ -135,8 +135,6 @@ def test_real_hosts_at_99_and_19_hz_count_by_their_cpu_time(url: str, tmp_path: 
     assert seconds == pytest.approx([cpu_seconds, cpu_seconds, 2 * cpu_seconds], rel=0.25)
 
 
-@pytest.mark.e2e
-@pytest.mark.slow
 def test_the_password_reaches_neither_the_command_nor_any_file(url: str, tmp_path: Path) -> None:
     environment, directory = tmp_path / "environment", tmp_path / "watch"
 

@@ -12,19 +12,19 @@ from tests.fleet.prometheus.helpers import needs_promtool, promtool
 EXAMPLES = ROOT / "examples/prometheus"
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 @needs_promtool
 def test_the_configuration_is_valid() -> None:
     promtool("check", "config", EXAMPLES / "prometheus.yml")
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 @needs_promtool
 def test_the_alert_rules_are_valid() -> None:
     promtool("check", "rules", EXAMPLES / "alerts.yml")
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 @needs_promtool
 def test_the_alerts_pass_their_unit_tests() -> None:
     promtool("test", "rules", EXAMPLES / "alerts_test.yml")

@@ -373,7 +373,7 @@ def test_all_measurements_disappear_when_the_collectors_fall_silent(full_run: Ru
     assert full_run.scrape(at=full_run.session.now + MAX_AGE_SECONDS + 1).names == ALWAYS_PRESENT
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 @needs_promtool
 def test_promtool_accepts_all_metrics(full_run: Run) -> None:
     promtool("check", "metrics", stdin=full_run.scrape(push=PUSH).text)
@@ -400,6 +400,7 @@ def test_example_queries_use_only_metrics_that_exist(full_run: Run, path: str) -
     assert set(used) <= full_run.scrape(push=PUSH).names
 
 
+@pytest.mark.live
 async def test_the_metrics_of_a_finished_session_are_withdrawn(full_run: Run) -> None:
     exporter = Exporter()
     following = asyncio.create_task(exporter.follow(full_run.session))
@@ -411,6 +412,7 @@ async def test_the_metrics_of_a_finished_session_are_withdrawn(full_run: Run) ->
     assert exporter.snapshot == MetricsSnapshot()
 
 
+@pytest.mark.live
 async def test_an_internal_error_fails_scrapes_but_not_the_run(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

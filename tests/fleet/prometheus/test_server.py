@@ -48,6 +48,7 @@ def exchange(server: MetricsServer, request: bytes) -> bytes:
         return read_to_end(connection)
 
 
+@pytest.mark.live
 def test_a_scrape_gets_the_latest_snapshot() -> None:
     snapshots = [MetricsSnapshot(targets=1)]
     with closing(MetricsServer(ANY_PORT, lambda: snapshots[-1])) as server:
@@ -60,12 +61,14 @@ def test_a_scrape_gets_the_latest_snapshot() -> None:
     assert b"\nkvtop_targets 2.0\n" in response
 
 
+@pytest.mark.live
 def test_outdated_values_are_not_served() -> None:
     snapshot = MetricsSnapshot(expires_at=time.monotonic())
     with closing(MetricsServer(ANY_PORT, lambda: snapshot)) as server:
         assert exchange(server, SCRAPE).startswith(b"HTTP/1.1 503 ")
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(
     ("request_head", "status"),
     [
@@ -82,6 +85,7 @@ def test_other_requests_are_refused(
     assert exchange(server, request_head + b"\r\n\r\n").startswith(b"HTTP/1.1 %d " % status)
 
 
+@pytest.mark.live
 def test_an_endless_request_is_cut_off(server: MetricsServer) -> None:
     with connect(server) as connection, pytest.raises(ConnectionError):
         connection.sendall(b"GET /metrics HTTP/1.1\r\nCookie: ")
@@ -89,6 +93,7 @@ def test_an_endless_request_is_cut_off(server: MetricsServer) -> None:
             connection.sendall(b"a" * 4096)
 
 
+@pytest.mark.live
 def test_idle_connections_cannot_lock_a_scraper_out(server: MetricsServer) -> None:
     with ExitStack() as stack:
         idle = [stack.enter_context(connect(server)) for _ in range(MAX_CONNECTIONS)]
@@ -97,6 +102,7 @@ def test_idle_connections_cannot_lock_a_scraper_out(server: MetricsServer) -> No
         assert read_to_end(idle[0]) == b""
 
 
+@pytest.mark.live
 def test_a_client_that_does_not_read_blocks_nobody(
     server: MetricsServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -109,6 +115,7 @@ def test_a_client_that_does_not_read_blocks_nobody(
         assert exchange(server, b"GET / HTTP/1.0\r\n\r\n").startswith(b"HTTP/1.1 404 ")
 
 
+@pytest.mark.live
 def test_an_idle_connection_times_out(
     server: MetricsServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -117,6 +124,7 @@ def test_an_idle_connection_times_out(
     assert exchange(server, b"GET /metr") == b""
 
 
+@pytest.mark.live
 def test_closing_does_not_wait_for_clients() -> None:
     server = MetricsServer(ANY_PORT, MetricsSnapshot)
     with connect(server) as idle:
@@ -140,6 +148,7 @@ def test_a_bad_address_is_rejected(text: str) -> None:
         listen_address(text)
 
 
+@pytest.mark.live
 def test_a_port_in_use_is_one_error(server: MetricsServer) -> None:
     result = kvtop("--once", "--metrics", str(server.port))
 

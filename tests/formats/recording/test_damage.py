@@ -16,6 +16,8 @@ from kvtop.formats.recording.writer import RecordingWriter
 from kvtop.model.events import LogLine, SampleBatch, StackSample
 from tests.factories.recordings import META, STARTED, stacks_of, table_of
 
+pytestmark = pytest.mark.live
+
 SECONDS = 12
 EVENT_COUNT = 2 * SECONDS
 

@@ -16,6 +16,8 @@ from tests.factories.recordings import write
 from tests.factories.run import START, make_state, play, targets
 from tests.profiles import grouped
 
+pytestmark = pytest.mark.live
+
 END = START + 40
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import shutil
 import subprocess
 from ctypes.util import find_library
 
@@ -13,6 +12,7 @@ from hypothesis import strategies as st
 
 from kvtop.model.profile.demangle import MANGLED_PREFIXES, demangle
 from kvtop.model.profile.rust_v0 import _BASE62_DIGITS
+from tests.environment import needs_tool
 
 RUST_NAMES = {
     "_ZN3std2rt10lang_start28_$u7b$$u7b$closure$u7d$$u7d$17ha86af84d9cc65291E": (
@@ -44,6 +44,7 @@ def test_rust_symbol_is_demangled(mangled: str) -> None:
     assert demangle(mangled) == RUST_NAMES[mangled]
 
 
+@pytest.mark.live
 @needs_cxx_runtime
 @pytest.mark.parametrize(
     ("mangled", "name"),
@@ -58,7 +59,8 @@ def test_cxx_symbol_is_demangled(mangled: str, name: str) -> None:
     assert demangle(mangled) == name
 
 
-@pytest.mark.skipif(shutil.which("c++filt") is None, reason="needs binutils")
+@pytest.mark.live
+@needs_tool("c++filt")
 @pytest.mark.parametrize(
     "mangled", [n for n in RUST_NAMES if n.startswith("_R") and "u8g" not in n]
 )
@@ -91,6 +93,7 @@ def test_a_long_chain_of_rust_backreferences_does_not_overflow_the_stack() -> No
     assert demangle(f"_RIC1aKj01_{''.join(constants)}")
 
 
+@pytest.mark.live
 @needs_cxx_runtime
 def test_cxx_substitutions_cannot_expand_exponentially() -> None:
     parts = [f"S0_IS{n}_S{n}_E" for n in "123456789ABCDEFGHIJ"]

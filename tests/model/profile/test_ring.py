@@ -142,6 +142,7 @@ def test_a_sample_with_an_unknown_stack_is_dropped_and_counted() -> None:
     assert (len(ring), ring.dropped) == (0, 1)
 
 
+@pytest.mark.live
 def test_memory_stays_bounded_over_a_long_run() -> None:
     table = StackTable()
     ring = SampleRing(table, seconds=1.0, max_samples=1000)

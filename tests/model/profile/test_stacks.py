@@ -70,6 +70,7 @@ def test_interning_again_in_a_new_generation_keeps_the_id() -> None:
         assert stack(table, "_start", "main") == stack_id
 
 
+@pytest.mark.live
 def test_the_table_stays_bounded_over_a_long_run() -> None:
     table = StackTable()
     largest = 0

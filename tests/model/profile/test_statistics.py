@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import random
-import shutil
 import subprocess
 from importlib.resources import files
 from itertools import product
@@ -26,6 +25,9 @@ from kvtop.model.profile.statistics import (
     two_sided_p,
     variance_inflation,
 )
+from tests.environment import needs_tool
+
+pytestmark = pytest.mark.live
 
 
 @pytest.mark.parametrize(
@@ -217,7 +219,7 @@ def test_counts_that_are_rare_on_one_side_get_the_exact_test() -> None:
     assert p == pytest.approx(2 * (6 * 0.1**5 * 0.9 + 0.1**6))
 
 
-@pytest.mark.skipif(shutil.which("node") is None, reason="needs Node.js")
+@needs_tool("node")
 def test_the_script_of_an_svg_computes_the_same_p_values() -> None:
     script = files("kvtop.formats.svg").joinpath("flamegraph.js").read_text("utf-8")
     functions = script[script.index("// ---- Statistics") : script.index("// ---- Differences")]

@@ -101,6 +101,7 @@ def test_any_text_can_be_searched(text: str, name: str) -> None:
     assert 0 <= first <= last
 
 
+@pytest.mark.live
 def test_lines_are_safe_to_print(tmp_path: Path) -> None:
     file = tmp_path / "x.c"
     file.write_bytes(b"int\tx;\r\n\x1b[31m red \xff\n" + b"y" * 1000)
@@ -111,6 +112,7 @@ def test_lines_are_safe_to_print(tmp_path: Path) -> None:
     assert len(third) == 400
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(
     ("name", "reason"),
     [

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from kvtop.analysis.requests.routes import served_traffic
 from kvtop.collectors.bpf.tracer import TracerReading
 from kvtop.collectors.privacy import Privacy
@@ -11,6 +13,8 @@ from kvtop.report.tables.routes import traffic_rows
 from tests.collectors.requests.synthetic import NAMES, request
 from tests.diagnosis.scenario import Scenario
 from tests.diagnosis.served import light_server
+
+pytestmark = pytest.mark.live
 
 HANDSHAKE = RequestLabel(MessageKind.HANDSHAKE, suffix=" (TLS)")
 ENCRYPTED = RequestLabel(MessageKind.OPAQUE, suffix=" (TLS)")

@@ -15,7 +15,7 @@ from tests.widgets.render import widget_text
 DEPTH = 2000
 
 
-@pytest.mark.slow
+@pytest.mark.live
 async def test_a_hundred_thousand_stacks_can_be_zoomed_and_searched() -> None:
     table = StackTable()
     main = table.frame_id("main", "/bin/x")

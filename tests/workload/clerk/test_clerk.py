@@ -27,6 +27,8 @@ from kvtop.workload.rpc.peers import NodeAddress
 from kvtop.workload.rpc.provider import PendingCall, Provider
 from tests.workload.conftest import start_node
 
+pytestmark = pytest.mark.live
+
 
 async def test_each_operation_returns_the_expected_result(clerk: Clerk) -> None:
     assert await clerk.get(b"a") is None

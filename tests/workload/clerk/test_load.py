@@ -56,6 +56,7 @@ class InstantClient:
         await asyncio.sleep(0)
 
 
+@pytest.mark.live
 @pytest.mark.parametrize("new_rate", [1000, 0])
 async def test_a_waiting_client_follows_a_new_rate(new_rate: int) -> None:
     once_an_hour = Mix(clients=1, reads=1, writes=0, value_size=1, keys=1, rate=1 / 3600)

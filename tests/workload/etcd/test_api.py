@@ -19,6 +19,7 @@ STATUS = (
 )
 
 
+@pytest.mark.live
 async def test_member_status_is_parsed() -> None:
     async with connected_to(CannedServer(sized(STATUS))) as connection:
         status = await fetch_status(connection, TIMEOUT)
@@ -35,6 +36,7 @@ async def test_member_status_is_parsed() -> None:
     )
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(
     "body", [b"[]", b'{"header":{}}', pytest.param(b"[" * 100_000, id="deeply nested")]
 )
@@ -44,6 +46,7 @@ async def test_malformed_status_raises_http_error(body: bytes) -> None:
             await fetch_status(connection, TIMEOUT)
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(
     ("status", "body", "error_type", "message"),
     [
@@ -62,6 +65,7 @@ async def test_error_response_raises_with_the_message_from_etcd(
     assert caught.type is error_type
 
 
+@pytest.mark.live
 async def test_put_encodes_key_and_value_as_base64() -> None:
     server = CannedServer(sized(b"{}"))
 

@@ -26,12 +26,12 @@ from kvtop.workload.supervisor.protocol import (
     Started,
     Stress,
 )
-from tests.collectors.helpers import needs_etcd
+from tests.environment import needs_tool
 from tests.workload.harness import SupervisedCluster, wait_all_gone
 
 
-@pytest.mark.e2e
-@needs_etcd
+@pytest.mark.live
+@needs_tool("etcd")
 async def test_cluster_recovers_from_a_killed_and_from_a_paused_leader(tmp_path: Path) -> None:
     start = Start(cluster="etcd", clients=4, dir=str(tmp_path))
     async with SupervisedCluster(start) as cluster:
@@ -57,8 +57,8 @@ async def test_cluster_recovers_from_a_killed_and_from_a_paused_leader(tmp_path:
     assert (tmp_path / PORTS_FILE).exists()
 
 
-@pytest.mark.e2e
-@needs_etcd
+@pytest.mark.live
+@needs_tool("etcd")
 async def test_cluster_resumes_from_its_data_directory(tmp_path: Path) -> None:
     start = Start(cluster="etcd", no_stress=True, dir=str(tmp_path))
     terms = []
@@ -73,8 +73,8 @@ async def test_cluster_resumes_from_its_data_directory(tmp_path: Path) -> None:
     assert terms[1] > terms[0]
 
 
-@pytest.mark.e2e
-@needs_etcd
+@pytest.mark.live
+@needs_tool("etcd")
 async def test_members_exit_when_the_supervisor_is_killed() -> None:
     async with SupervisedCluster(Start(cluster="etcd", clients=1)) as cluster:
         await cluster.wait_for(Stress)
@@ -86,6 +86,7 @@ async def test_members_exit_when_the_supervisor_is_killed() -> None:
     await asyncio.to_thread(shutil.rmtree, directory)  # normally done by the supervisor's parent
 
 
+@pytest.mark.live
 def test_chosen_ports_are_distinct_and_reused(tmp_path: Path) -> None:
     ports = load_ports(tmp_path, Start(cluster="etcd"))
 
@@ -93,6 +94,7 @@ def test_chosen_ports_are_distinct_and_reused(tmp_path: Path) -> None:
     assert load_ports(tmp_path, Start(cluster="etcd")) == ports
 
 
+@pytest.mark.live
 def test_saved_cluster_cannot_be_resized(tmp_path: Path) -> None:
     load_ports(tmp_path, Start(cluster="etcd", nodes=3))
 

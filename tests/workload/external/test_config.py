@@ -8,7 +8,8 @@ import pytest
 
 from kvtop.workload.external.config import load_store
 from kvtop.workload.supervisor.cluster_config import ConfigError
-from tests.machine import NOBODY, on_machine
+from tests.environment import NOBODY
+from tests.machine import on_machine
 from tests.workload.external.store_files import STARTED_NODES, load, write_store_file
 
 FOUND_NODES = "nodes = 2\nfind = 'x'\n"
@@ -55,6 +56,7 @@ def test_invalid_file_is_rejected_with_a_reason(text: str, message: str, tmp_pat
     assert message in str(caught.value)
 
 
+@pytest.mark.live
 def test_sudo_is_rejected_for_an_unprivileged_user(tmp_path: Path) -> None:
     file = write_store_file(tmp_path, "nodes = 3\nstart = 'sudo sleep {n}'\n" + LEADER_PATTERN)
     tmp_path.chmod(0o755)

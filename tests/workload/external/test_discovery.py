@@ -15,6 +15,8 @@ from kvtop.model.events import Event, NodeStatus, Role
 from tests.collectors.helpers import processes, read_line, send_line, until
 from tests.workload.external.store_files import load
 
+pytestmark = pytest.mark.live
+
 TIMEOUT = 30
 UNREACHABLE_STATUS_PAGE = "[status]\nrole = 'x'\nurl = 'http://[::1]:1/{n}'"
 FORK_ON_REQUEST = """

@@ -145,6 +145,7 @@ def test_truncated_log_is_read_from_its_start(tmp_path: Path) -> None:
     assert [line for _, line in files.read()] == ["new", "newer"]
 
 
+@pytest.mark.live
 def test_role_and_metrics_are_read_from_a_status_page(tmp_path: Path) -> None:
     def status_page(path: str) -> Iterator[bytes]:
         yield json.dumps({"raft": {"state": f"StateLeader{path}", "term": "7"}}).encode()
@@ -164,6 +165,7 @@ def test_role_and_metrics_are_read_from_a_status_page(tmp_path: Path) -> None:
     assert observation == NodeObservation("node0", "leader", {"term": "7", "commit": None})
 
 
+@pytest.mark.live
 def test_endless_status_page_times_out() -> None:
     def endless_page(path: str) -> Iterator[bytes]:
         while True:
@@ -174,6 +176,7 @@ def test_endless_status_page_times_out() -> None:
         fetch_json(f"{url}/", 0.2)
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(
     ("text", "hint"),
     [

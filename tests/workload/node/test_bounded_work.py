@@ -55,6 +55,7 @@ def test_clear_frees_expiry_times_in_batches() -> None:
     assert remaining == {KEYS_FREED_PER_TICK + 1, 1, 0}
 
 
+@pytest.mark.live
 async def test_event_loop_runs_between_slow_requests_that_arrive_together(node: Node) -> None:
     events: list[str] = []
 
@@ -72,12 +73,14 @@ async def test_event_loop_runs_between_slow_requests_that_arrive_together(node: 
     assert events == ["request", "loop"] * 3
 
 
+@pytest.mark.live
 async def test_request_with_several_large_calls_closes_the_connection(node: Node) -> None:
     body = kv.Get(key=bytes(MAX_BATCH_BYTES // 2)).SerializeToString()
 
     assert await exchange(node, request_frame("get", body, body), port=node.provider.port) == b""
 
 
+@pytest.mark.live
 async def test_transaction_with_too_many_keys_is_not_even_built(
     node: Node, client: redis.asyncio.Redis
 ) -> None:
@@ -89,21 +92,25 @@ async def test_transaction_with_too_many_keys_is_not_even_built(
     assert node.server.requests == 0
 
 
+@pytest.mark.live
 async def test_config_get_with_many_patterns_is_rejected(client: redis.asyncio.Redis) -> None:
     with pytest.raises(redis.ResponseError, match="the patterns may total"):
         await client.config_get(*["a*"] * 1000)
 
 
+@pytest.mark.live
 async def test_long_script_is_rejected_unread(client: redis.asyncio.Redis) -> None:
     with pytest.raises(redis.ResponseError, match="Lua is not supported"):
         await client.script_load(next(iter(_KNOWN_SCRIPTS)) + " " * MAX_SCRIPT_BYTES)
 
 
+@pytest.mark.live
 async def test_overlong_hello_is_rejected_unread(client: redis.asyncio.Redis) -> None:
     with pytest.raises(redis.ResponseError, match="at most 40000 arguments"):
         await client.execute_command("HELLO", *["AUTH"] * 40_001)  # type: ignore[no-untyped-call]
 
 
+@pytest.mark.live
 async def test_one_request_fetches_only_one_chunk_of_a_backup(
     cluster: Cluster, clerk: Clerk
 ) -> None:
@@ -116,6 +123,7 @@ async def test_one_request_fetches_only_one_chunk_of_a_backup(
     assert [parse_result(await call).status for call in calls] == [kv.OK, kv.INVALID]
 
 
+@pytest.mark.live
 async def test_client_that_leaves_the_results_of_writes_unread_is_disconnected(node: Node) -> None:
     node.server.machine.map.set(b"key", bytes(MAX_VALUE_BYTES))
     read = kv.Batch(commands=[kv.Command(operation=kv.READ_MANY, keys=[b"key"])])

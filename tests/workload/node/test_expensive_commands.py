@@ -25,6 +25,8 @@ from kvtop.workload.supervisor.plan import free_ports
 from tests.collectors.helpers import until
 from tests.workload.conftest import leader_of, restarted, started
 
+pytestmark = pytest.mark.live
+
 
 async def test_an_overflowing_expiry_time_is_rejected_and_snapshots_still_work(
     node: Node, client: redis.asyncio.Redis, clerk: Clerk
@@ -185,7 +187,6 @@ async def test_a_lock_extended_by_zero_or_less_still_expires(client: redis.async
         await lock.release()
 
 
-@pytest.mark.slow
 async def test_large_responses_to_clients_that_do_not_read_are_limited(
     node: Node, client: redis.asyncio.Redis
 ) -> None:
@@ -206,7 +207,6 @@ async def test_large_responses_to_clients_that_do_not_read_are_limited(
         writer.close()
 
 
-@pytest.mark.slow
 async def test_the_oldest_incomplete_requests_are_dropped_when_memory_runs_short(
     node: Node, client: redis.asyncio.Redis
 ) -> None:
@@ -222,7 +222,6 @@ async def test_the_oldest_incomplete_requests_are_dropped_when_memory_runs_short
         writer.close()
 
 
-@pytest.mark.slow
 async def test_a_transaction_with_too_large_a_response_is_rejected(
     client: redis.asyncio.Redis,
 ) -> None:

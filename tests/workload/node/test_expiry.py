@@ -15,6 +15,7 @@ from kvtop.workload.rpc import kv_pb2 as kv
 from tests.workload.conftest import restarted
 
 
+@pytest.mark.live
 async def test_expiry_times_survive_a_restart(node: Node, client: redis.asyncio.Redis) -> None:
     await client.set("later", "1", ex=1000)
     await client.set("soon", "1", px=300)
@@ -52,6 +53,7 @@ def test_only_the_latest_expiry_time_of_a_key_counts() -> None:
     assert expiries.advance(99_999) == [b"a"]
 
 
+@pytest.mark.live
 async def test_redis_py_locks_work(node: Node) -> None:
     await asyncio.to_thread(_use_locks, node.resp_server.port)
 

@@ -19,6 +19,7 @@ from tests.collectors.helpers import until
 from tests.workload.conftest import leader_of, started
 
 
+@pytest.mark.live
 async def test_nodes_with_different_cluster_ids_warn_until_one_is_corrected(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -37,6 +38,7 @@ async def test_nodes_with_different_cluster_ids_warn_until_one_is_corrected(
         await node.stop()
 
 
+@pytest.mark.live
 async def test_a_joining_node_tolerates_late_messages_for_its_predecessor_only_briefly(
     tmp_path: Path,
 ) -> None:
@@ -51,7 +53,7 @@ async def test_a_joining_node_tolerates_late_messages_for_its_predecessor_only_b
     await node.stop()
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 async def test_old_members_cannot_interfere_with_a_forced_new_cluster(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

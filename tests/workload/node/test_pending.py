@@ -14,6 +14,7 @@ from kvtop.workload.rpc.peers import NodeAddress
 from tests.workload.conftest import leader_of
 
 
+@pytest.mark.live
 async def test_pending_writes_are_limited_in_bytes(node: Node) -> None:
     command = Command(operation=SET, key=b"a", value=bytes(MAX_VALUE_BYTES))
     data = command.SerializeToString()
@@ -25,7 +26,7 @@ async def test_pending_writes_are_limited_in_bytes(node: Node) -> None:
     assert [Result.FromString(result).status for result in results] == [OVERLOADED]
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 async def test_a_leader_with_a_hung_disk_transfers_leadership(nodes: list[Node]) -> None:
     leader = await leader_of(nodes)
     addresses = {n.server.options.id: NodeAddress("127.0.0.1", n.provider.port) for n in nodes}

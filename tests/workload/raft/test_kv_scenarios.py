@@ -65,7 +65,7 @@ _SCENARIOS = {
 
 
 @pytest.mark.parametrize(
-    "name", [*(pytest.param(name, marks=pytest.mark.slow) for name in _EASIER), _HARDEST]
+    "name", [*(pytest.param(name, marks=pytest.mark.live) for name in _EASIER), _HARDEST]
 )
 def test_the_history_is_linearizable(name: str) -> None:
     """Raft paper, section 8."""

@@ -19,7 +19,7 @@ def test_hash_slots_match_redis_cluster() -> None:
     assert hash_slot(b"foo{}{bar}") != hash_slot(b"bar")
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 async def test_cluster_client_continues_after_a_failover(nodes: list[Node]) -> None:
     async with RedisCluster(host="127.0.0.1", port=nodes[0].resp_server.port, protocol=2) as client:
         assert await client.incr("counter") == 1
@@ -33,6 +33,7 @@ async def test_cluster_client_continues_after_a_failover(nodes: list[Node]) -> N
             assert await client.exists("lock") == 1
 
 
+@pytest.mark.live
 async def test_every_node_assigns_all_slots_to_the_leader(nodes: list[Node]) -> None:
     leader = await leader_of(nodes)
     for node in nodes:

@@ -109,6 +109,7 @@ def test_small_arguments_count_towards_the_request_limit() -> None:
         parse(b"*5000\r\n", *args)
 
 
+@pytest.mark.live
 async def test_auth_lifts_the_limits_for_the_rest_of_its_pipeline(node: Node) -> None:
     node.resp_server.password = b"secret"
     pipeline = encode([b"AUTH", b"secret"], [b"SET", b"a", LONG_ARG], [b"STRLEN", b"a"], [b"QUIT"])
@@ -116,6 +117,7 @@ async def test_auth_lifts_the_limits_for_the_rest_of_its_pipeline(node: Node) ->
     assert await exchange(node, pipeline) == b"+OK\r\n+OK\r\n:%d\r\n+OK\r\n" % len(LONG_ARG)
 
 
+@pytest.mark.live
 async def test_long_argument_before_auth_closes_the_connection(node: Node) -> None:
     node.resp_server.password = b"secret"
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-import shutil
 from collections.abc import AsyncIterator, Iterator
 from itertools import islice
 from pathlib import Path
@@ -15,9 +14,10 @@ from kvtop.workload.clerk.clerk import Clerk
 from kvtop.workload.node.main import Node
 from kvtop.workload.resp.types import array, bulk
 from kvtop.workload.supervisor.plan import free_ports
+from tests.environment import tool
 from tests.workload.conftest import restarted
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.live
 
 PIPELINES = 150
 PIPELINE_LENGTH = 50
@@ -114,9 +114,8 @@ class RawClient:
 
 @pytest.fixture
 async def redis_port(tmp_path: Path) -> AsyncIterator[int]:
-    program = shutil.which("redis-server")
-    if program is None:
-        pytest.skip("redis-server is not installed")
+    program = "redis-server"
+    tool(program).require()
     (port,) = free_ports(1)
     options = ("--port", str(port), "--bind", "127.0.0.1", "--save", "", "--dir", str(tmp_path))
     server = await asyncio.create_subprocess_exec(

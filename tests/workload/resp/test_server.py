@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import shutil
 from contextlib import suppress
 
 import pytest
@@ -17,12 +16,13 @@ from kvtop.workload.node.main import Node
 from kvtop.workload.resp.commands import MAX_CURSORS
 from kvtop.workload.resp.types import OK, bulk
 from tests.collectors.helpers import until
+from tests.environment import needs_tool
 from tests.workload.node.exchange import exchange
 
+pytestmark = pytest.mark.live
+
 PING = b"*1\r\n$4\r\nPING\r\n"
-needs_redis_tools = pytest.mark.skipif(
-    not shutil.which("redis-benchmark"), reason="redis-tools are not installed"
-)
+needs_redis_tools = needs_tool("redis-benchmark")
 
 
 async def test_keys_and_scan_return_the_matching_keys(client: Redis) -> None:
@@ -182,13 +182,11 @@ async def run_redis_tool(program: str, node: Node, *arguments: str) -> str:
     return output.decode()
 
 
-@pytest.mark.e2e
 @needs_redis_tools
 async def test_redis_cli_can_write(node: Node) -> None:
     assert await run_redis_tool("redis-cli", node, "SET", "k", "v") == "OK\n"
 
 
-@pytest.mark.e2e
 @needs_redis_tools
 async def test_redis_benchmark_completes_its_string_tests(node: Node) -> None:
     options = ("-n", "500", "-P", "4", "--csv", "-t", "ping,set,get,incr,mset")

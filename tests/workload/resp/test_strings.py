@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
 from redis.asyncio import Redis
+
+pytestmark = pytest.mark.live
 
 
 async def test_set_value_can_be_read_back(client: Redis) -> None:

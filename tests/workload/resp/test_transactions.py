@@ -10,6 +10,8 @@ from kvtop.workload.node.main import Node
 from kvtop.workload.resp.server import MAX_TRANSACTION_BYTES
 from tests.workload.node.exchange import exchange
 
+pytestmark = pytest.mark.live
+
 
 async def test_transaction_is_one_log_entry(node: Node, client: redis.asyncio.Redis) -> None:
     await client.set("text", "x")

@@ -23,6 +23,8 @@ from kvtop.workload.rpc.kv_pb2 import Get
 from kvtop.workload.rpc.parsing import parse
 from kvtop.workload.rpc.provider import PendingCall, Provider
 
+pytestmark = pytest.mark.live
+
 TIMEOUT = 5
 MAX_FRAME = 1 << 20
 

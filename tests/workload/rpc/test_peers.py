@@ -59,6 +59,7 @@ async def test_voters_cannot_change_their_addresses(peers: Peers) -> None:
     assert peers.addresses == {0: OWN, 1: CONFIGURED, 2: ANNOUNCED}
 
 
+@pytest.mark.live
 async def test_removed_node_can_rejoin_at_a_new_address(peers: Peers) -> None:
     peers.start()
 
@@ -80,6 +81,7 @@ async def test_number_of_known_nodes_is_bounded(peers: Peers) -> None:
     assert len(peers.addresses) == MAX_NODES
 
 
+@pytest.mark.live
 async def test_connections_to_an_old_address_are_closed_immediately() -> None:
     accepted: list[object] = []  # Keeps the streams from being garbage-collected and closed.
     server = await asyncio.start_server(lambda *streams: accepted.append(streams), "127.0.0.1", 0)
@@ -95,6 +97,7 @@ async def test_connections_to_an_old_address_are_closed_immediately() -> None:
     server.close()
 
 
+@pytest.mark.live
 async def test_large_message_is_sent_once_and_heartbeats_overtake_it() -> None:
     codec = MessageCodec(CLUSTER, EntryCodec())
     received: asyncio.Queue[RaftMessage] = asyncio.Queue()

@@ -20,6 +20,8 @@ from kvtop.workload.rpc.provider import PendingCall, Provider
 from kvtop.workload.rpc.secret import HELLO, NONCE_SIZE, PROVE
 from tests.collectors.helpers import until
 
+pytestmark = pytest.mark.live
+
 TIMEOUT = 5
 SECRET = b"open sesame"
 LOOPBACK = NodeAddress("127.0.0.1", 0)

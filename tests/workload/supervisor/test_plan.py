@@ -9,6 +9,8 @@ import pytest
 
 from kvtop.workload.supervisor.plan import free_ports
 
+pytestmark = pytest.mark.live
+
 
 def test_a_port_is_not_chosen_again_before_its_server_listens(
     monkeypatch: pytest.MonkeyPatch,

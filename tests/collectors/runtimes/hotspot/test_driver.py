@@ -14,10 +14,12 @@ from kvtop.model.events import ON_CPU, WALL_CLOCK
 from tests.collectors.helpers import processes, running, until
 from tests.collectors.runtimes.hotspot.jvms import JDKS, command, started
 from tests.collectors.runtimes.samples import RuntimeSamples
+from tests.environment import needs_perf
+
+pytestmark = pytest.mark.live
 
 
-@pytest.mark.gate
-@pytest.mark.e2e
+@needs_perf
 async def test_running_and_waiting_threads_have_their_own_stacks(classes: Path) -> None:
     samples = RuntimeSamples()
     waiting = "Reference.waitForReferencePendingList"
@@ -45,7 +47,6 @@ def owners_by_jstack(jdk: Path, pid: int) -> set[tuple[str, str]]:
     }
 
 
-@pytest.mark.e2e
 @pytest.mark.parametrize("version", JDKS)
 async def test_the_owners_of_monitors_are_those_that_jstack_shows(
     classes: Path, version: int

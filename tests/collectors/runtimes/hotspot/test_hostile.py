@@ -23,11 +23,12 @@ from kvtop.collectors.runtimes.interface import (
 from kvtop.linux.blocked_call import BlockedCall
 from kvtop.linux.procfs import Memory, proc_bytes
 from kvtop.linux.stack_sampler import StackCopy
-from tests.collectors.helpers import needs_perf, processes
+from tests.collectors.helpers import processes
 from tests.collectors.runtimes.forged_memory import ForgedMemory, corrupted
 from tests.collectors.runtimes.hotspot.jvms import JDKS, command, started
+from tests.environment import needs_perf
 
-pytestmark = [pytest.mark.e2e, needs_perf]
+pytestmark = [pytest.mark.live, needs_perf]
 
 
 class Sampled(NamedTuple):

@@ -11,7 +11,7 @@ import pytest
 
 from kvtop.collectors.runtimes.hotspot.unwinder import MONITOR_WAIT
 from kvtop.collectors.runtimes.interface import TRUNCATED, Location, Stack
-from tests.collectors.helpers import needs_perf, read_line, send_line
+from tests.collectors.helpers import read_line, send_line
 from tests.collectors.runtimes.hotspot.jvms import (
     JDKS,
     Jvm,
@@ -21,8 +21,9 @@ from tests.collectors.runtimes.hotspot.jvms import (
     source_lines,
     started,
 )
+from tests.environment import needs_perf
 
-pytestmark = [pytest.mark.e2e, needs_perf]
+pytestmark = [pytest.mark.live, needs_perf]
 
 Start = Callable[..., Jvm]
 EXACT = "-XX:+UnlockDiagnosticVMOptions", "-XX:+DebugNonSafepoints"

@@ -28,7 +28,7 @@ from tests.collectors.runtimes.python.interpreters import (
 )
 from tests.collectors.runtimes.reservations import RESERVE, page_table_kb
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.live
 
 PROGRAM = """
 import collections, functools, sys, weakref
@@ -147,7 +147,7 @@ def test_data_that_only_the_newest_entries_have_is_no_growth() -> None:
 @pytest.mark.parametrize(
     "setup",
     [
-        pytest.param("ARENA = reserve(256 << 30)", id="untouched", marks=pytest.mark.gate),
+        pytest.param("ARENA = reserve(256 << 30)", id="untouched"),
         pytest.param("ARENA = reserve(256 << 30); ARENA[: 1 << 20] = bytes(1 << 20)", id="start"),
         pytest.param("ARENA = reserve(64 << 30, touch_every=100 << 20)", id="sparse"),
         pytest.param("ARENA = reserve(16 << 40)", id="terabytes"),

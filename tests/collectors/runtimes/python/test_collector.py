@@ -32,7 +32,7 @@ from tests.collectors.runtimes.python.interpreters import (
 from tests.collectors.runtimes.samples import RuntimeSamples
 from tests.programs import PYTHON_IN_SHELL
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.live
 
 BURN = """
 import time
@@ -86,7 +86,6 @@ rest()
 """
 
 
-@pytest.mark.gate
 @with_every_python
 async def test_running_and_blocked_threads_have_functions_and_lines(python: str) -> None:
     async with sampling([python, "-c", TWO_THREADS]) as samples:
@@ -119,7 +118,7 @@ compute()
 @pytest.mark.parametrize(
     "python",
     [
-        pytest.param(sys.executable, marks=pytest.mark.gate, id="own"),
+        pytest.param(sys.executable, id="own"),
         *filterfalse(is_free_threaded, installed_pythons()),
     ],
 )

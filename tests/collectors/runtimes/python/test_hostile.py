@@ -26,7 +26,7 @@ from tests.collectors.helpers import processes, read_line
 from tests.collectors.runtimes.forged_memory import ForgedMemory
 from tests.collectors.runtimes.interpreters import forged_stacks, loaded, reader_of, stack_of
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.live
 
 THREADS_AND_TASKS = """
 import asyncio, queue, threading

@@ -23,6 +23,7 @@ print(json.dumps([describe(method.__code__) for method in methods if hasattr(met
 """
 
 
+@pytest.mark.live
 @with_every_python
 def test_lines_match_those_of_the_dis_module(python: str) -> None:
     functions = json.loads(subprocess.check_output([python, "-c", PRINT_LINE_TABLES]))

@@ -142,6 +142,7 @@ async def source_of(function: str, file: Path) -> Listing:
     return await function_source(managed_frame(function, str(file)), [os.getpid()], "No lines.")
 
 
+@pytest.mark.live
 async def test_the_source_begins_at_the_function(service: Path) -> None:
     listing = await source_of("Raft.step", service)
 
@@ -150,12 +151,14 @@ async def test_the_source_begins_at_the_function(service: Path) -> None:
     assert source.lines[3] == "    def step(self):"
 
 
+@pytest.mark.live
 async def test_a_removed_function_is_reported(service: Path) -> None:
     listing = await source_of("Raft.gone", service)
 
     assert listing.remark == "Raft.gone is not in the file as it is now. No lines."
 
 
+@pytest.mark.live
 async def test_an_edited_file_is_read_again(service: Path) -> None:
     await source_of("Raft.step", service)
     await asyncio.to_thread(service.write_text, "\n\n\nclass Raft:\n    def step(self): pass\n")
@@ -163,12 +166,14 @@ async def test_an_edited_file_is_read_again(service: Path) -> None:
     assert (await source_of("Raft.step", service)).files[0].first == 5
 
 
+@pytest.mark.live
 async def test_a_javascript_function_begins_at_its_frames_line(service: Path) -> None:
     listing = await function_source(make_frame(f"JS:*step {service}:3:1", ""), [os.getpid()])
 
     assert listing.files[0].first == 3
 
 
+@pytest.mark.live
 async def test_a_missing_file_is_an_error(tmp_path: Path) -> None:
     with pytest.raises(AnnotateError, match="cannot be read: No such file"):
         await source_of("f", tmp_path / "missing.py")
@@ -179,6 +184,7 @@ def past_span(seconds_ago: float, pid: int) -> SampleRange:
     return SampleRange(middle - 5, middle + 5, frozenset([pid]))
 
 
+@pytest.mark.live
 async def test_a_past_range_with_samples_expects_no_more(run: Run, service: Path) -> None:
     at = time.monotonic() - 100
     run.add(7, [("Raft.step", 4), ("other", 9)], str(service), at)
@@ -192,6 +198,7 @@ async def test_a_past_range_with_samples_expects_no_more(run: Run, service: Path
     assert (listing.files[0].totals, listing.files[0].samples) == ({4: 7, 5: 3}, {5: 3})
 
 
+@pytest.mark.live
 async def test_a_past_range_without_samples_shows_later_ones(run: Run, service: Path) -> None:
     run.add(3, [("Raft.step", 5)], str(service), time.monotonic())
 
@@ -201,6 +208,7 @@ async def test_a_past_range_without_samples_shows_later_ones(run: Run, service: 
     assert (listing.total, listing.remark) == (3, lines.LATER_SAMPLES)
 
 
+@pytest.mark.live
 async def test_an_exited_process_does_not_get_anothers_samples(run: Run, service: Path) -> None:
     run.add(3, [("Raft.step", 5)], str(service), time.monotonic() - 100)
     with processes(["true"]) as (exited,):
@@ -242,7 +250,7 @@ def program(tmp_path: Path) -> Iterator[tuple[Frame, int]]:
         yield managed_frame("serve", str(file)), process.pid
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 async def test_lines_get_their_shares_once_the_sampler_runs(
     run: Run, program: tuple[Frame, int]
 ) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dis
 import json
-import os
 import sys
 import threading
 from collections.abc import Iterator
@@ -26,6 +25,7 @@ from tests.collectors.helpers import processes, read_line, until
 from tests.collectors.runtimes.forged_memory import ForgedMemory
 from tests.collectors.runtimes.interpreters import loaded, reader_of, sampling
 from tests.collectors.runtimes.python.interpreters import installed_pythons, version_of
+from tests.environment import PID_NAMESPACES, needs
 
 PRELUDE = """
 import json, sys, threading, time
@@ -159,21 +159,21 @@ async def owner_of_waiter(python: str, scene: str) -> str | None:
         return {0: None, pid: "main", **{tid: name for name, tid in tids.items()}}[owner]
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 @with_lock_owners
 @pytest.mark.parametrize("scene", OWNED.values(), ids=OWNED)
 async def test_the_owner_is_found(python: str, scene: str) -> None:
     assert await owner_of_waiter(python, scene) == "owner"
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 @with_lock_owners
 @pytest.mark.parametrize("scene", UNKNOWN.values(), ids=UNKNOWN)
 async def test_no_owner_is_guessed(python: str, scene: str) -> None:
     assert await owner_of_waiter(python, scene) is None
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 @with_lock_owners
 async def test_a_thread_that_enters_its_own_lock_again_is_its_owner(python: str) -> None:
     scene = "def waiter():\n    with a, a: pass\nstart(waiter)"
@@ -181,7 +181,7 @@ async def test_a_thread_that_enters_its_own_lock_again_is_its_owner(python: str)
     assert await owner_of_waiter(python, scene) == "waiter"
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 @with_lock_owners
 async def test_the_driver_reports_a_deadlock_again_and_again(python: str) -> None:
     async with sampling([python, "-c", PRELUDE + DEADLOCK + EPILOGUE]) as (process, samples):
@@ -192,8 +192,8 @@ async def test_the_driver_reports_a_deadlock_again_and_again(python: str) -> Non
     assert set(samples.holders) == {Holder(left, pid, right), Holder(right, pid, left)}
 
 
-@pytest.mark.e2e
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs a PID namespace")
+@pytest.mark.live
+@needs(PID_NAMESPACES)
 async def test_owners_in_a_container_have_the_ids_of_the_host() -> None:
     container = "unshare", "--pid", "--mount-proc", "--kill-child"
     command = [*container, sys.executable, "-c", PRELUDE + DEADLOCK + EPILOGUE]
@@ -204,7 +204,7 @@ async def test_owners_in_a_container_have_the_ids_of_the_host() -> None:
         assert {holder.waiter, holder.tid} == set(threads_of(holder.pid)) - {holder.pid}
 
 
-@pytest.mark.e2e
+@pytest.mark.live
 async def test_forged_memory_raises_only_the_expected_error() -> None:
     with started(sys.executable, OWNED["while it waits for an event"]) as (pid, tids):
         call = await until(lambda: read_blocked_call(pid, tids["waiter"]))
