@@ -11,6 +11,7 @@ from statistics import median
 import pytest
 from msgspec.structs import replace
 
+from kvtop.analysis.requests.routes import served_traffic
 from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.model.events import (
     TASK_CLOCK,
@@ -29,7 +30,10 @@ from kvtop.model.profile.scope import Scope, TimeRange
 from kvtop.model.profile.stacks import StackTable
 from kvtop.report.blocks import Block, Chart, EmbeddedSvg, Report, Table, Text
 from kvtop.report.compose import compose
+from kvtop.report.sections import metrics
 from kvtop.report.source import open_input
+from kvtop.util.formatting import duration_text
+from tests.corpus.selection import RUNS
 from tests.factories import report as factory
 from tests.factories.recordings import META, write
 from tests.factories.run import START, make_state, play
@@ -108,6 +112,15 @@ def test_client_table_has_throughput_and_latency(report: Report) -> None:
     assert row(clients, "Errors")[1:] == ["2", f"{200 / (operations + 2):.2f}% of requests"]
     reads = sum(factory.rate(s) // 2 for s in SECONDS)
     assert row(clients, "Operations")[2] == f"{reads:,} reads, {operations - reads:,} writes"
+
+
+def test_the_p99_at_the_top_is_that_of_all_requests() -> None:
+    source = open_input(str(RUNS["cluster"]))
+    assert source.recorded is not None
+    traffic = served_traffic(source.recorded.state)
+    assert traffic is not None
+    [p99] = (tile for tile in metrics.tiles(source) if tile.name == "p99")
+    assert p99.value == duration_text(traffic.total.p99)
 
 
 def test_cpu_and_memory_come_from_proc(report: Report) -> None:

@@ -84,11 +84,16 @@ def _describe_sampling(source: ReportInput, state: RunState) -> Iterator[str]:
     if intervals and not state.serves_requests:
         clients = max(interval.clients for interval in intervals)
         length = median_of_known(interval.interval for interval in intervals)
-        yield (
+        text = (
             f"Throughput and latency were measured by {plural(clients, 'client')}, in intervals of "
-            f"{number(length)} s. Percentiles cannot be merged, so the p99 of the run is the "
-            "median of the intervals' p99."
+            f"{number(length)} s."
         )
+        if not state.has_routes:
+            text += (
+                " Percentiles cannot be merged, so the p99 of the run is the median of the "
+                "intervals' p99."
+            )
+        yield text
 
 
 def _describe_request_tracing(traffic: Traffic) -> str:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from math import inf
 
+from msgspec.structs import replace
+
 from kvtop.analysis.requests.routes import served_traffic
 from kvtop.analysis.run_metrics import (
     ClientLoad,
@@ -90,14 +92,23 @@ def _per_operation(state: RunState, per_second: float | None) -> float | None:
     return per_second / rate if per_second is not None and rate else None
 
 
+def _client_load(state: RunState) -> ClientLoad | None:
+    """Return the run's totals, with the percentiles of all requests if those were recorded."""
+    clients, traffic = client_totals(state), served_traffic(state)
+    if clients is None or traffic is None:
+        return clients
+    p50, p99, p999 = map(traffic.total.histogram.quantile, (0.5, 0.99, 0.999))
+    return replace(clients, p50=p50, p99=p99, p999=p999)
+
+
 def _client_tiles(state: RunState) -> list[Tile]:
-    clients = client_totals(state)
+    clients = _client_load(state)
     if clients is None:
         return []
     throughput = f"{integer_text(clients.rate)}/s"
     result = [Tile("Throughput", throughput, f"{clients.operations:,} operations")]
     if clients.p99 is not None:
-        worst = f"worst {duration_text(clients.worst_p99)}"
+        worst = f"worst interval {duration_text(clients.worst_p99)}"
         result.append(Tile("p99", duration_text(clients.p99), worst))
     if (cost := _per_operation(state, cpu_cores(state, _server_labels(state)))) is not None:
         result.append(Tile("CPU per operation", duration_text(cost), "all nodes together"))
@@ -210,7 +221,7 @@ def _load(recorded: RecordedRun) -> list[Block]:
             *_chart(recorded, "Throughput", "requests/s", number, [throughput]),
             *_chart(recorded, "Latency", axis_label, duration_text, percentiles, log_scale),
         ]
-    clients = client_totals(recorded.state)
+    clients = _client_load(recorded.state)
     return [
         *([_client_table(recorded, clients)] if clients is not None else []),
         *_chart(recorded, "Throughput", "operations/s", number, [throughput]),
@@ -221,10 +232,7 @@ def _load(recorded: RecordedRun) -> list[Block]:
 def _client_table(recorded: RecordedRun, clients: ClientLoad) -> Table:
     worst_at = MISSING if clients.worst_at is None else moment(clients.worst_at - recorded.start)
     worst_p99 = f"worst {duration_text(clients.worst_p99)} at {worst_at}"
-    p50, p99, p999, basis = clients.p50, clients.p99, clients.p999, "median of the intervals"
-    if (traffic := served_traffic(recorded.state)) is not None:
-        p50, p99, p999 = map(traffic.total.histogram.quantile, (0.5, 0.99, 0.999))
-        basis = "of all requests"
+    basis = "of all requests" if recorded.state.has_routes else "median of the intervals"
     requests = clients.operations + clients.errors
     error_rate = f"{percent_text(clients.errors / requests, 2)} of requests" if requests else ""
     rate_range = f"{integer_text(clients.min_rate)} to {integer_text(clients.max_rate)}"
@@ -233,9 +241,9 @@ def _client_table(recorded: RecordedRun, clients: ClientLoad) -> Table:
         ("Operations", f"{clients.operations:,}", reads_and_writes),
         ("Throughput", f"{integer_text(clients.rate)}/s", f"intervals range from {rate_range}"),
         ("Errors", f"{clients.errors:,}", error_rate),
-        ("p50", duration_text(p50), basis),
-        ("p99", duration_text(p99), f"{basis}; {worst_p99}"),
-        ("p99.9", duration_text(p999), basis),
+        ("p50", duration_text(clients.p50), basis),
+        ("p99", duration_text(clients.p99), f"{basis}; {worst_p99}"),
+        ("p99.9", duration_text(clients.p999), basis),
     ]
     return Table(text_columns("Clients") + number_columns("Value") + text_columns(""), rows)
 
