@@ -36,13 +36,15 @@ class _Glyph(NamedTuple):
 
 
 _CPU = _Glyph("█", "third", "CPU")
+_LITTLE_CPU = _CPU._replace(character="▂")
 _RUN_QUEUE = _Glyph("▓", "bad", "run queue")
 _LOCK = _Glyph("▒", "second", "lock")
 _BLOCKED = _Glyph("░", "first", "I/O or sleep")
 _IDLE = _Glyph("·", "dim", "idle")
 _UNOBSERVED = _Glyph("?", "dim", "unobserved")
 _ABSENT = _Glyph(" ", "", "")
-_LEGEND = _CPU, _RUN_QUEUE, _LOCK, _BLOCKED, _IDLE, _UNOBSERVED
+_ANY_CPU = _CPU._replace(character=_LITTLE_CPU.character + _CPU.character)
+_LEGEND = _ANY_CPU, _RUN_QUEUE, _LOCK, _BLOCKED, _IDLE, _UNOBSERVED
 _GLYPHS = {
     ThreadState.ON_CPU: _CPU,
     ThreadState.RUNNABLE: _RUN_QUEUE,
@@ -60,6 +62,8 @@ _GLYPHS = {
 _SHORT_VERBS = {_CPU: "CPU", _RUN_QUEUE: "run queue", _IDLE: "idle"}
 _MIN_THREADS_TO_SHOW_WORK = 0.25
 """A cell shows work if that fills this much of it, however many threads of a pool are idle."""
+_MAX_CORES_OF_IDLE = 0.005
+"""The CPU column rounds this to 0%. A cell with more is not drawn as idle."""
 _RANGES_PER_AXIS = 6
 _MIN_AXIS_SECONDS = 0.001
 _NARROW_WIDTH = 100
@@ -359,7 +363,8 @@ def _glyph_for(cell: Mapping[ThreadState, float]) -> _Glyph:
         threads[_GLYPHS.get(state, _BLOCKED)] += count
     work = {glyph: count for glyph, count in threads.items() if glyph not in (_IDLE, _UNOBSERVED)}
     shown = work if sum(work.values()) >= _MIN_THREADS_TO_SHOW_WORK else threads
-    return max(shown, key=shown.__getitem__, default=_ABSENT)
+    glyph = max(shown, key=shown.__getitem__, default=_ABSENT)
+    return _LITTLE_CPU if glyph is _IDLE and threads[_CPU] > _MAX_CORES_OF_IDLE else glyph
 
 
 def _activity_spans(activity: MainActivity, width: int) -> list[Span]:

@@ -60,6 +60,19 @@ async def test_each_row_has_its_states_and_what_it_mostly_does(
     assert re.search(r"▸ idle \(2\) +0% +·+ ", text)
 
 
+async def test_a_thread_that_works_a_little_is_not_drawn_as_idle(tmp_path: Path) -> None:
+    scenario = Scenario().cpu_samples(90, app("parse", 5))
+    for turn in range(200):
+        scenario.traced(turn / 200, (turn + 0.09) / 200, KernelState.RUNNING)
+        scenario.traced((turn + 0.09) / 200, (turn + 1) / 200, KernelState.EVENTS)
+    scenario.event(Overhead(float(scenario.seconds), 0.0, 0.0, 0))
+    run = Run(tmp_path, "--attach", "1", state=scenario.state)
+    async with run.app.run_test(size=(80, 24)) as run.pilot:
+        text = await run.press("H")
+
+    assert re.search(r" 9% +▂+ ", text)
+
+
 async def test_d_shows_the_stacks_of_all_threads(run: Run) -> None:
     async with run.app.run_test(size=SIZE) as run.pilot:
         assert "d stacks" in await run.press("H")
