@@ -502,7 +502,12 @@ def with_outline(finding: Finding, cluster: ClusterState) -> Finding:
     election = cluster.election if is_its_effect or finding.rule_id == _NEW_LEADER.id else None
     if election and (rows := store_words.election_rows(election, cluster.longest_election_timeout)):
         cost = store_words.cost_sentences(cluster.election_cost)
-        detail = join_sentences(cost, store_words.change_sentence(cluster.store), finding.detail)
+        detail = join_sentences(
+            cost,
+            store_words.change_sentence(cluster.store),
+            store_words.first_commit_sentence(election),
+            finding.detail,
+        )
         view = View.SLOW_REQUESTS if cost else finding.view
         return replace(finding, outline=rows, detail=detail, view=view)
     return replace(finding, outline=store_words.operation_rows(cluster.store))

@@ -122,11 +122,19 @@ def after_election() -> TracedCluster:
 
 def test_an_election_has_its_phases() -> None:
     assert rows(shown(after_election())) == [
-        "393 ms from the loss of the leader to the next commit",
+        "380 ms from the loss of the leader to the election",
         "350 ms ├ until node2's election timeout",
-        "30 ms ├ pre-vote and vote",
-        "13 ms └ then, until its first entry was committed",
+        "30 ms └ pre-vote and vote",
     ]
+
+
+def test_an_election_takes_as_long_in_the_headline_as_in_the_outline() -> None:
+    finding = shown(after_election())
+    assert finding.headline.endswith(f" after {finding.outline[0].amount}")
+
+
+def test_the_first_commit_is_timed_apart_from_the_election() -> None:
+    assert "node2's first commit took another 13 ms." in shown(after_election()).detail
 
 
 def test_an_election_has_its_cost_to_the_clients() -> None:

@@ -221,19 +221,25 @@ def election_rows(election: Election, longest_timeout: float) -> tuple[OutlineRo
     waiting = f"until {election.leader}'s election timeout"
     if leaderless - campaign > longest_timeout:  # A vote was split, or there was no quorum.
         waiting = f"until {election.leader}'s successful campaign: more than one timeout"
-    phases = [(leaderless - campaign, waiting), (campaign, "pre-vote and vote")]
-    if election.first_commit_seconds is not None:
-        phases.append((election.first_commit_seconds, "then, until its first entry was committed"))
-    total, branches = sum(seconds for seconds, _ in phases), ["├ "] * (len(phases) - 1) + ["└ "]
-    end = "the election" if election.first_commit_seconds is None else "the next commit"
-    phases.insert(0, (total, f"from the loss of the leader to {end}"))
-    branches.insert(0, "")
+    rows = (
+        (leaderless, "", "from the loss of the leader to the election"),
+        (leaderless - campaign, "├ ", waiting),
+        (campaign, "└ ", "pre-vote and vote"),
+    )
     return tuple(
         OutlineRow(
-            duration_text(seconds), branch, (safe_text(text),), None, seconds / total, seconds
+            duration_text(seconds), branch, (safe_text(text),), None, seconds / leaderless, seconds
         )
-        for (seconds, text), branch in zip(phases, branches, strict=True)
+        for seconds, branch, text in rows
     )
+
+
+def first_commit_sentence(election: Election) -> str:
+    """Say how long after its election the winner could serve, if it has timed that."""
+    if election.first_commit_seconds is None:
+        return ""
+    duration = duration_text(election.first_commit_seconds)
+    return f"{safe_text(election.leader)}'s first commit took another {duration}."
 
 
 def cost_sentences(cost: ElectionCost | None) -> str:
