@@ -118,6 +118,19 @@ class _TroubledNode(_Cluster):
         return self.condition is ClusterCondition.ELECTING and self.problem.kind.loses_vote
 
 
+class _SlowDisks(_Cluster):
+    """The nodes whose worst problem is a slow disk. Only together do they delay a majority."""
+
+    def __init__(self, health: ClusterHealth) -> None:
+        super().__init__(health)
+        slow = (each for each in health.problems if each.kind is ProblemKind.SLOW_DISK)
+        self.node_problems = tuple(slow)
+
+    @cached_property
+    def has_slow_disks(self) -> bool:
+        return bool(self.node_problems)
+
+
 class _RestartedNode(_Cluster):
     """A node that was restarted just now."""
 
@@ -365,9 +378,15 @@ _NODES = (
     _node_limit(
         "node-restarting", ProblemKind.RESTARTING, "A node has been restarted and is not ready yet."
     ),
-    _node_limit(
-        "node-slow-disk", ProblemKind.SLOW_DISK, "A node's fdatasync calls are persistently slow."
-    ),
+)
+_SLOW_DISKS: Limit[_SlowDisks] = Limit(
+    "node-slow-disk",
+    "A node's fdatasync calls are persistently slow.",
+    (holds(_SlowDisks.has_slow_disks), holds(_Cluster.has_quorum)),
+    lambda disks: words.slow_disks_headline(disks.node_problems, disks.health),
+    lambda disks: words.node_advice(*disks.node_problems),
+    lambda disks: words.slow_disks_detail(disks.node_problems, disks.health),
+    Kind.CLUSTER,
 )
 _HOTSPOT = (
     _hotspot_limit(
@@ -448,6 +467,7 @@ _SLOW_OPERATIONS = (
 CLUSTER_ROWS: tuple[Row[Any], ...] = (
     *_QUORUM,
     *_NODES,
+    _SLOW_DISKS,
     *_SLOW_OPERATIONS,
     *_HOTSPOT,
     _LAGGING,
@@ -465,6 +485,7 @@ def cluster_findings(cluster: ClusterState, trace: Trace) -> list[Finding]:
     findings = check_limits(_QUORUM, _Quorum(health), trace)
     for limit in _NODES:
         findings += [each for node in nodes for each in check_limits([limit], node, trace)]
+    findings += check_limits([_SLOW_DISKS], _SlowDisks(health), trace)
     findings += _slow_operations(cluster, trace)
     # A hot function comes before the lag that it causes.
     findings += check_limits(_HOTSPOT, _Load(cluster, cluster.hottest), trace)

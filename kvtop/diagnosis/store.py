@@ -36,7 +36,7 @@ class MainStall(Struct, frozen=True):
     kind: StallKind
     share: float
     process: str
-    """Empty unless one has most of the time."""
+    """Empty unless one has nearly all the time."""
     function: AppFunction | None
     """Set if most of the stall is computing in it."""
 

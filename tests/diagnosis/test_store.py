@@ -33,6 +33,13 @@ def test_the_outline_follows_a_put_through_the_cluster() -> None:
     ]
 
 
+def test_syncs_that_two_nodes_share_are_not_charged_to_one() -> None:
+    cluster = TracedCluster()
+    cluster.voter = "node2"
+    cluster.run(6)
+    assert shown(cluster).outline[3].texts[-1] == "fdatasync"
+
+
 def test_each_row_has_its_time_before_and_after_a_change() -> None:
     cluster = TracedCluster()
     cluster.rate = 950

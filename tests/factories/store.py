@@ -43,10 +43,11 @@ class Timing(Struct, frozen=True):
 
 
 class TracedCluster(FakeCluster):
-    """Half of the operations are Puts, and node1 completes each majority."""
+    """Half of the operations are Puts, and ``voter`` completes each majority."""
 
     def __init__(self) -> None:
         self.timing = Timing()
+        self.voter = VOTER
         self.held_up: list[float] = []
         """The latencies of Puts that waited for an election, and end in the next interval."""
         self._number = 0
@@ -87,11 +88,11 @@ class TracedCluster(FakeCluster):
         ended = quorum + timing.reply
         request = ClientRequest(began, ended, is_write, PORT, self._number, began, is_typical=True)
         numbers = ((PORT, self._number, self._number),)
-        batch = LeaderBatch(received, quorum, quorum, VOTER, is_write, numbers)
+        batch = LeaderBatch(received, quorum, quorum, self.voter, is_write, numbers)
         stalls = [Stall(timing.leader_stall, began, received, True)] if timing.leader_stall else []
         sync = Stall(ThreadState.DISK, received, synced, on_event_loop=False)
         self.state.apply(RequestTrace(self.now, self.leader, (), (batch,), tuple(stalls)))
-        self.state.apply(RequestTrace(self.now, VOTER, stalls=(sync,) if is_write else ()))
+        self.state.apply(RequestTrace(self.now, self.voter, stalls=(sync,) if is_write else ()))
         self.state.apply(RequestTrace(self.now + self._number * 1e-9, CLIENT, (request,)))
         return ended - began
 

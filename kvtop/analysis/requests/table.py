@@ -51,6 +51,8 @@ MIN_WRITES_OF_STREAM = 10
 """With fewer writes, what a thread does between them is ordinary work."""
 MIN_SHARE_OF_TELLING_REASONS = 0.1
 """Of a row. With less, the other side was seen too rarely to say what it does."""
+_MIN_SHARE_OF_STALLED_PROCESS = 0.85
+"""Of a stall's time, to be named alone. Of two equally slow disks, one always has half."""
 
 
 class Times(NamedTuple):
@@ -85,7 +87,7 @@ class Reason:
     thread_name: str = field(default="", compare=False)
     """Empty if the thread is the request's own."""
     stall: StallKind | None = None
-    """In our Raft store. ``process`` is then empty, unless one has most of the time."""
+    """In our Raft store. ``process`` is then empty, unless one has nearly all the time."""
     function: AppFunction | None = None
     """This and the next four come from `kvtop.analysis.requests.functions`."""
     share_of_function: float = field(default=1.0, compare=False)
@@ -619,9 +621,10 @@ def _one_row_for(calls: Sequence[Row]) -> Row:
 def _reason(key: _ReasonKey, total: _Sum) -> Reason:
     stages = total.slowest_stages if _is_of_tail(total.times) else total.stages
     work = max(stages, key=lambda stage: stage.seconds).work
+    share = 1 / 2 if key.stall is None else _MIN_SHARE_OF_STALLED_PROCESS
     return Reason(
         key.state,
-        key.process or _mostly(stages, lambda work: work.process),
+        key.process or _mostly(stages, lambda work: work.process, share),
         total.times,
         work.hops,
         key.is_garbage_collection,
@@ -632,13 +635,13 @@ def _reason(key: _ReasonKey, total: _Sum) -> Reason:
     )
 
 
-def _mostly(stages: Sequence[Stage], name: Callable[[Work], str]) -> str:
-    """Return the name that some stages have for at least half of their time, or ""."""
+def _mostly(stages: Sequence[Stage], name: Callable[[Work], str], share: float = 1 / 2) -> str:
+    """Return the name that some stages have for at least a share of their time, or ""."""
     seconds = defaultdict[str, float](float)
     for stage in stages:
         seconds[name(stage.work)] += stage.seconds
-    half = total_duration(stages) / 2
-    return next((value for value in seconds if value and seconds[value] >= half), "")
+    enough = share * total_duration(stages)
+    return next((value for value in seconds if value and seconds[value] >= enough), "")
 
 
 def _mean(weighted: _Weighted, value: Callable[[Request], float | None]) -> float | None:

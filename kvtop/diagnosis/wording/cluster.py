@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import assert_never
 
 from kvtop.analysis.cluster_health import (
@@ -15,7 +16,7 @@ from kvtop.analysis.cluster_health import (
 from kvtop.diagnosis.wording.base import narrow_headline
 from kvtop.diagnosis.wording.phrases import join_sentences
 from kvtop.model.state.leadership import describe_election
-from kvtop.util.formatting import duration_text, significant
+from kvtop.util.formatting import duration_text, listing, significant
 
 REQUESTS_WAIT = "Requests wait until a majority of the nodes agrees on a leader."
 _STATES = {
@@ -108,8 +109,6 @@ def _reason(problem: NodeProblem) -> str:
 
 def _consequence(problem: NodeProblem, health: ClusterHealth) -> str:
     """Return the second half of a headline, with its punctuation."""
-    if problem.fdatasync_seconds is not None:
-        return f": fdatasync takes about {duration_text(significant(problem.fdatasync_seconds, 1))}"
     if problem.lag is not None:
         return f": {_LAG_TRENDS[problem.lag.trend]}"
     if not problem.kind.loses_vote:
@@ -126,8 +125,6 @@ def _consequence(problem: NodeProblem, health: ClusterHealth) -> str:
 def _impact(problem: NodeProblem, health: ClusterHealth) -> str:
     if problem.lag is not None:
         return _lag(problem.lag)
-    if problem.kind is ProblemKind.SLOW_DISK:
-        return _slow_disk_impact(health)
     if health.condition is ClusterCondition.ELECTING:
         return REQUESTS_WAIT
     if health.available < health.majority:
@@ -141,9 +138,24 @@ def _lag(lag: Lag) -> str:
     return f"The leader is {lag.entries:,} entries and at least {lag.seconds:.0f} s ahead."
 
 
-def _slow_disk_impact(health: ClusterHealth) -> str:
+def slow_disks_headline(problems: Sequence[NodeProblem], health: ClusterHealth) -> str:
+    """Name all nodes with a slow disk, and say how slow once each has been measured."""
+    who = f"{listing([problem.node for problem in problems])} have slow disks"
+    if len(problems) == 1:
+        who = f"{_role(problems[0].is_leader, health)} {_state(problems[0])}"
+    seconds = [each.fdatasync_seconds for each in problems if each.fdatasync_seconds is not None]
+    if len(seconds) < len(problems):
+        return narrow_headline(who)
+    least, most = (duration_text(significant(each, 1)) for each in (min(seconds), max(seconds)))
+    takes = f"about {most}" if least == most else f"{least} to {most}"
+    return narrow_headline(f"{who}: fdatasync takes {takes}", who)
+
+
+def slow_disks_detail(problems: Sequence[NodeProblem], health: ClusterHealth) -> str:
+    """Say whether writes wait for a slow disk."""
     if health.total - len(health.problems) >= health.majority:
-        return "The other nodes form a majority, so writes can commit without this disk."
+        disks = "this disk" if len(problems) == 1 else "these disks"
+        return f"The other nodes form a majority, so writes can commit without {disks}."
     return "Every majority includes a slow node, so every write waits."
 
 
@@ -158,9 +170,10 @@ def _margin(health: ClusterHealth) -> str:
     return "The cluster cannot lose another node."
 
 
-def node_advice(problem: NodeProblem) -> str:
-    """Return what would end a node's problem."""
-    node = problem.node
+def node_advice(problem: NodeProblem, *alike: NodeProblem) -> str:
+    """Return what would end a node's problem, and that of others where the same would help."""
+    cured = (each for each in (problem, *alike) if each.injected == problem.injected)
+    node = listing([each.node for each in cured])
     match problem.kind:
         case ProblemKind.DOWN:
             return f"restart {node}"

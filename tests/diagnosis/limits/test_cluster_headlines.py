@@ -88,6 +88,17 @@ def test_a_slow_disk_is_named_with_its_measured_latency(node: str, role: str) ->
     assert headline(cluster) == f"{role} {node} has a slow disk: fdatasync takes about 50 ms"
 
 
+@pytest.mark.parametrize(("second", "takes"), [(0.052, "about 50 ms"), (0.1, "50 ms to 100 ms")])
+def test_two_slow_disks_are_named_together(second: float, takes: str) -> None:
+    cluster = FakeCluster()
+
+    cluster.slow_disk("node0", 0.051)
+    cluster.slow_disk("node1", second)
+    cluster.run(2)
+
+    assert headline(cluster) == f"node0 and node1 have slow disks: fdatasync takes {takes}"
+
+
 def test_a_restart_stays_readable_after_the_node_is_back() -> None:
     cluster = FakeCluster()
     cluster.restart("node0")
