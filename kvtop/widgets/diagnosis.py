@@ -44,7 +44,6 @@ _SYMBOL_AND_STYLE = {
     _QUALITY,
     _RECOMMENDATION,  # No other pane has it, and the headline has said where the time goes.
     _MAIN_ROW,
-    _INVITATION,
     _SOURCE,
     _DETAIL,
     _REST_OF_QUALITY,
@@ -54,7 +53,9 @@ _SYMBOL_AND_STYLE = {
     _CONTINUATION,
     _SOURCE_WITHOUT_OUTLINE,
     _OTHER_FINDING,
-) = range(15)
+) = range(14)
+_LATER_LINES = _CONTINUATION, _REST_OF_QUALITY
+"""The ranks of a wrapped text's lines after the first."""
 
 
 class _Line(Struct, frozen=True):
@@ -137,6 +138,8 @@ class DiagnosisPane(Pane):
 
     @override
     def status_labels(self) -> Sequence[Label]:
+        if invitation := self._invitation():
+            return [text_label(invitation, style="bold")]
         if len(self.findings) < 2:
             return [key_label("↑↓", "rows")] if self.has_focus and len(self._stops) > 1 else []
         position = f"finding {self._cursor + 1} of {len(self.findings)}"
@@ -218,7 +221,6 @@ class DiagnosisPane(Pane):
             lines.append(self._steps_line())
         elif not self.findings:
             lines += self._paragraph("○ ", self._pending, "dim", _HEADLINE, width)
-        lines += self._paragraph(_INDENT, self._invitation(), "", _INVITATION, width)
         return lines + self._paragraph("! ", self._quality_problem, "warn", _QUALITY, width)
 
     def _steps_line(self) -> _Line:
@@ -412,9 +414,20 @@ def _fitted(lines: Sequence[_Line], height: int) -> list[_Line]:
 def _drop_least_important(lines: list[_Line]) -> None:
     """Remove one line. If it continued a text, that now ends with its last whole sentence."""
     index = max(range(len(lines)), key=lambda i: (lines[i].rank, -lines[i].share, i))
-    rank = lines.pop(index).rank
-    if rank in (_CONTINUATION, _REST_OF_QUALITY):
-        pieces = lines[index - 1].pieces
-        text, style = pieces[-1]
+    if lines.pop(index).rank in _LATER_LINES:
+        _end_text(lines, index - 1)
+
+
+def _end_text(lines: list[_Line], last: int) -> None:
+    """Cut the text that breaks off in a line back to a whole sentence, or else add an ellipsis."""
+    for index in range(last, -1, -1):
+        text, style = lines[index].pieces[-1]
         sentences, period, _ = f"{text} ".rpartition(". ")
-        pieces[-1] = f"{sentences}." if period else f"{text} …", style
+        if period:
+            lines[index].pieces[-1] = f"{sentences}.", style
+            del lines[index + 1 : last + 1]
+            return
+        if lines[index].rank not in _LATER_LINES:
+            break
+    text, style = lines[last].pieces[-1]
+    lines[last].pieces[-1] = f"{text} …", style

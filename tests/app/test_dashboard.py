@@ -30,6 +30,7 @@ from tests.analysis.profiles import python
 from tests.app.run import Run
 from tests.diagnosis.scenario import Scenario, cpu_bound
 from tests.factories.run import START, filled, make_state
+from tests.factories.store import TracedCluster
 from tests.widgets import golden
 from tests.widgets.conftest import _utc as _utc
 from tests.widgets.render import screen_text, widget_text
@@ -432,6 +433,15 @@ async def test_a_healthy_demo_suggests_the_first_faults(
 ) -> None:
     async with cluster.app.run_test(size=(80, 24)) as cluster.pilot:
         assert f"a hotspot, x to kill {victim}, or T to tune" in await cluster.press(*keys)
+
+
+async def test_the_suggestion_takes_no_row_from_the_outline(tmp_path: Path) -> None:
+    run = Run(tmp_path, state=TracedCluster().state)
+    async with run.app.run_test(size=SIZE) as run.pilot:
+        text = await run.text()
+
+    assert "or T to tune" in text
+    assert "└ AppendEntries and its reply" in text
 
 
 @pytest.mark.parametrize(
