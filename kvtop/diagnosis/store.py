@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from functools import cached_property
 from math import inf
+from statistics import median
 
 from msgspec import Struct
 
@@ -16,6 +17,7 @@ from kvtop.analysis.requests.routes import Route, Traffic, measure_traffic
 from kvtop.analysis.requests.stages import Phase
 from kvtop.analysis.requests.table import Reason, RouteTable
 from kvtop.analysis.requests.traces import MAX_REPORT_DELAY_SECONDS
+from kvtop.analysis.run_metrics import combined_rate, load_intervals
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.model.events import GET, PUT, StallKind
 from kvtop.model.profile.ring import SampleFilter
@@ -54,9 +56,16 @@ class SaturatedHost(Struct, frozen=True):
 class StoreTimes:
     """The operations of one time range. The outline is of Put, unless the clients only read."""
 
-    def __init__(self, traffic: Traffic, route: Route, functions: FunctionFinder) -> None:
+    def __init__(
+        self,
+        traffic: Traffic,
+        route: Route,
+        functions: FunctionFinder,
+        writes_per_sync: float | None,
+    ) -> None:
         self.traffic = traffic
         self.route = route
+        self.writes_per_sync = writes_per_sync
         self._functions = functions
 
     @cached_property
@@ -148,7 +157,7 @@ class StoreMonitor:
         if traffic is None:
             return StoreState()
         if self._current is None or self._current.traffic is not traffic:
-            self._current = self._times(traffic, start)
+            self._current = self._times(traffic, start, inf)
         times = self._current if self._current and self._current.is_explained else None
         change = last_change(self._state)
         before = self._times_before(change) if change else None
@@ -167,14 +176,28 @@ class StoreMonitor:
         revision = change, is_complete, state.table.generation
         if revision != self._before[0]:
             traffic = measure_traffic(state, start, end)
-            times = self._times(traffic, start) if traffic else None
+            times = self._times(traffic, start, end) if traffic else None
             self._before = revision, times if times and times.is_explained else None
         return self._before[1]
 
-    def _times(self, traffic: Traffic, start: float) -> StoreTimes | None:
+    def _times(self, traffic: Traffic, start: float, end: float) -> StoreTimes | None:
         route = next(operations(traffic), None)
         functions = FunctionFinder(self._state, SampleFilter(start), self._locator)
-        return StoreTimes(traffic, route, functions) if route else None
+        if route is None:
+            return None
+        return StoreTimes(traffic, route, functions, _writes_per_sync(self._state, start, end))
+
+
+def _writes_per_sync(state: RunState, start: float, end: float) -> float | None:
+    """Return how many Puts share an fdatasync on the median node, which completes a majority."""
+    intervals = load_intervals(state, start, end)
+    if not intervals:
+        return None
+    start, end = intervals[0].time - intervals[0].interval, intervals[-1].time
+    write_rate = sum(each.writes for each in intervals) / sum(each.interval for each in intervals)
+    rates = (combined_rate([calls], start, end) for calls in state.cluster.fdatasyncs.values())
+    sync_rates = [rate for rate in rates if rate]
+    return write_rate / median(sync_rates) if sync_rates else None
 
 
 def operations(traffic: Traffic) -> Iterator[Route]:

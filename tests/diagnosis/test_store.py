@@ -27,7 +27,7 @@ def test_the_outline_follows_a_put_through_the_cluster() -> None:
         "4 ms mean Put",
         "600 µs ├ to the leader, and its queue",
         "3 ms ├ replication to a majority",
-        "2 ms │ ├ fdatasync on node1",
+        "2 ms │ ├ fdatasync on node1; 2.5 writes per sync",
         "1 ms │ └ AppendEntries and its reply",
         "400 µs └ apply and reply",
     ]
@@ -38,6 +38,22 @@ def test_syncs_that_two_nodes_share_are_not_charged_to_one() -> None:
     cluster.voter = "node2"
     cluster.run(6)
     assert shown(cluster).outline[3].texts[-1] == "fdatasync"
+
+
+def test_a_sync_that_was_not_traced_takes_as_long_as_the_others_of_its_node() -> None:
+    cluster = TracedCluster()
+    cluster.traces_syncs = False
+    cluster.fdatasync["node1"] = 0.0006
+    cluster.change(MarkerKind.TUNING, "group commit off", fdatasync=0.0006)
+    [sync] = (row for row in shown(cluster).outline if "fdatasync" in row.text)
+    assert sync.seconds == pytest.approx(0.0006, rel=0.03)
+
+
+def test_the_writes_per_sync_are_given_before_and_after_a_change() -> None:
+    cluster = TracedCluster()
+    cluster.rate = 400
+    cluster.change(MarkerKind.TUNING, "group commit off")
+    assert shown(cluster).outline[3].text == "fdatasync on node1; 2.5 → 1 writes per sync"
 
 
 def test_each_row_has_its_time_before_and_after_a_change() -> None:

@@ -48,6 +48,7 @@ class TracedCluster(FakeCluster):
     def __init__(self) -> None:
         self.timing = Timing()
         self.voter = VOTER
+        self.traces_syncs = True
         self.held_up: list[float] = []
         """The latencies of Puts that waited for an election, and end in the next interval."""
         self._number = 0
@@ -92,7 +93,8 @@ class TracedCluster(FakeCluster):
         stalls = [Stall(timing.leader_stall, began, received, True)] if timing.leader_stall else []
         sync = Stall(ThreadState.DISK, received, synced, on_event_loop=False)
         self.state.apply(RequestTrace(self.now, self.leader, (), (batch,), tuple(stalls)))
-        self.state.apply(RequestTrace(self.now, self.voter, stalls=(sync,) if is_write else ()))
+        syncs = (sync,) if is_write and self.traces_syncs else ()
+        self.state.apply(RequestTrace(self.now, self.voter, stalls=syncs))
         self.state.apply(RequestTrace(self.now + self._number * 1e-9, CLIENT, (request,)))
         return ended - began
 

@@ -30,10 +30,13 @@ from kvtop.model.events import (
     StepState,
     ThreadState,
 )
+from kvtop.model.state.history import ClusterHistory
 from kvtop.model.state.run_state import RunState
 
 MAX_REPORT_DELAY_SECONDS = 3.0
 """Processes report their part of a request at most this much earlier or later than the client."""
+_RECENT_SYNC_SECONDS = 1.0
+"""A node's counters are polled more often, so they cover some of this time before any request."""
 
 _STATES: dict[StallKind, StepState] = {
     ThreadState.STOPPED: ThreadState.STOPPED,
@@ -152,7 +155,8 @@ def store_requests(state: RunState, start: float, end: float) -> list[Request]:
         earliest = min(each.began for trace in new for each in trace.requests)
         first, last = earliest - MAX_REPORT_DELAY_SECONDS, new[-1].time + MAX_REPORT_DELAY_SECONDS
         pids = {target.label: target.pid for target in state.all_targets.values()}
-        index = TraceIndex([trace for trace in traces if first <= trace.time <= last], pids)
+        nearby = [trace for trace in traces if first <= trace.time <= last]
+        index = TraceIndex(nearby, pids, state.cluster)
         for trace in new:
             own = list(filter(None, (index.join(trace.label, each) for each in trace.requests)))
             requests += own
@@ -184,9 +188,12 @@ def _without_needless_gaps(requests: Sequence[Request]) -> list[Request]:
 class TraceIndex:
     """Looks up the leader's side of a request, and which process was stalled at what time."""
 
-    def __init__(self, traces: Sequence[RequestTrace], pids: Mapping[str, int]) -> None:
+    def __init__(
+        self, traces: Sequence[RequestTrace], pids: Mapping[str, int], cluster: ClusterHistory
+    ) -> None:
         """``pids`` are those of the processes, by label."""
         self._pids = pids
+        self._cluster = cluster
         self._batches = _index_batches(traces)
         self._stalls = _index_stalls(traces)
         self._responses = sorted(
@@ -271,8 +278,34 @@ class TraceIndex:
         began = request.sent_at
         for phase, process, reached_at, resources in milestones:
             ended = min(max(began, reached_at), request.ended)
-            yield from self._stages(phase, process, (began, ended), resources)
+            stages = list(self._stages(phase, process, (began, ended), resources))
+            yield from self._with_sync(stages, voter) if phase is Phase.REPLICATION else stages
             began = ended
+
+    def _with_sync(self, stages: list[Stage], voter: str) -> list[Stage]:
+        """Return the stages of a replication, with an estimated fdatasync if none was traced.
+
+        Every write waits for a sync, but a node traces only its slowest and a few typical ones.
+        It counts all of them. So their mean is put into the middle of the longest unexplained
+        stage, as far as it fits.
+        """
+        unexplained = [stage for stage in stages if stage.work.stall is None]
+        if not unexplained or any(stage.work.stall is ThreadState.DISK for stage in stages):
+            return stages
+        gap = max(unexplained, key=lambda stage: stage.seconds)
+        seconds = self._cluster.mean_fdatasync(voter, gap.began - _RECENT_SYNC_SECONDS, gap.ended)
+        if not seconds:
+            return stages
+        margin = max(0.0, gap.seconds - seconds) / 2
+        sync = _Delay(ThreadState.DISK, voter, gap.began + margin, gap.ended - margin)
+        name = f"{gap.name}: est. {STALL_NAMES[sync.kind]}"
+        parts = (
+            Stage(gap.name, voter, gap.began, sync.began, gap.phase, gap.work),
+            Stage(name, voter, sync.began, sync.ended, gap.phase, self._work_during(sync)),
+            Stage(gap.name, voter, sync.ended, gap.ended, gap.phase, gap.work),
+        )
+        index = stages.index(gap)
+        return [*stages[:index], *(part for part in parts if part.seconds), *stages[index + 1 :]]
 
     def _stages(
         self, phase: Phase, process: str, span: tuple[float, float], resources: Iterable[_Resource]

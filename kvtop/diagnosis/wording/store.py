@@ -113,6 +113,8 @@ def operation_rows(store: StoreState, is_tail: bool = False) -> tuple[OutlineRow
         seconds = _seconds(lines[-1], path)
         cells = (column[index].rjust(width) for column, width in zip(amounts, widths, strict=True))
         texts = [line.text] if path else _total_texts(store, columns, is_tail)
+        if path == (Phase.REPLICATION, ThreadState.DISK) and (sharing := _sharing_text(columns)):
+            texts.insert(0, f"{line.text}; {sharing}")
         rows.append(
             OutlineRow(
                 " → ".join(cells).lstrip(),
@@ -126,6 +128,15 @@ def operation_rows(store: StoreState, is_tail: bool = False) -> tuple[OutlineRow
             )
         )
     return tuple(rows)
+
+
+def _sharing_text(columns: Sequence[StoreTimes]) -> str:
+    """Return what group commit achieves, as in ``12 → 1 writes per sync``; "" if unknown."""
+    counts = [each.writes_per_sync for each in columns if each.writes_per_sync]
+    if len(counts) < len(columns):
+        return ""
+    text = " → ".join(rounded_number(round(count, 1)) for count in counts)
+    return f"{text} {'write' if text == '1' else 'writes'} per sync"
 
 
 def _lines_of(times: StoreTimes, is_tail: bool) -> _Lines:

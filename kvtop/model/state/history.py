@@ -434,6 +434,8 @@ class ClusterHistory(Struct):
     """The latest status."""
     fdatasyncs: dict[str, Cumulative] = field(default_factory=dict)
     """The number of calls over time."""
+    fdatasync_seconds: dict[str, Cumulative] = field(default_factory=dict)
+    """Their duration over time."""
     commits: dict[str, Series] = field(default_factory=dict)
     """The commit index over time, since the node last started."""
     fdatasync_p99: dict[str, Series] = field(default_factory=dict)
@@ -453,6 +455,14 @@ class ClusterHistory(Struct):
         up = [node for node in self.nodes.values() if node.state is NodeState.UP]
         leaders = [node for node in up if node.role is Role.LEADER and not node.partitioned]
         return max(leaders, key=lambda node: node.term or 0).name if leaders else None
+
+    def mean_fdatasync(self, node: str, start: float, end: float) -> float | None:
+        """Return the mean seconds of a node's calls in a time range; None if none was counted."""
+        if node not in self.fdatasyncs or node not in self.fdatasync_seconds:
+            return None
+        calls, _ = self.fdatasyncs[node].known(start, end)
+        seconds, _ = self.fdatasync_seconds[node].known(start, end)
+        return seconds / calls if calls else None
 
     def add_status(self, status: NodeStatus) -> None:
         """Add a node's status, and update everything that is derived from it."""
@@ -494,6 +504,9 @@ class ClusterHistory(Struct):
         if status.fdatasyncs is not None:
             calls = self.fdatasyncs.setdefault(status.name, Cumulative(self.points))
             calls.add_total(status.time, status.fdatasyncs)
+        if status.fdatasync_seconds is not None:
+            seconds = self.fdatasync_seconds.setdefault(status.name, Cumulative(self.points))
+            seconds.add_total(status.time, status.fdatasync_seconds)
         totals = self.fdatasync_totals.setdefault(status.name, deque(maxlen=_MAX_FDATASYNC_TOTALS))
         if status.fdatasyncs is None or status.fdatasync_seconds is None:
             totals.clear()  # The next totals may be another process's, or include a pause.

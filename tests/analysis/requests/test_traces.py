@@ -38,7 +38,8 @@ def stalled(
 
 def joined(request: ClientRequest, *traces: RequestTrace) -> Request | None:
     of_leader = RequestTrace(2.0, LEADER, batches=(BATCH,))
-    return TraceIndex([of_leader, *traces], {LEADER: LEADER_PID}).join(CLIENT, request)
+    index = TraceIndex([of_leader, *traces], {LEADER: LEADER_PID}, make_state().cluster)
+    return index.join(CLIENT, request)
 
 
 def milliseconds(request: Request | None) -> dict[str, int]:
