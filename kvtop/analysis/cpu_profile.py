@@ -17,6 +17,7 @@ from kvtop.model.profile.inlined import with_inlined
 from kvtop.model.profile.model import CountsByThread, Profile, ProfileMeta, RuntimeNaming
 from kvtop.model.profile.ring import ALL_SAMPLES, SampleFilter, Weight
 from kvtop.model.profile.scope import is_clock_event, shown_event
+from kvtop.model.profile.stacks import StackTable
 from kvtop.model.profile.units import apportion
 from kvtop.model.state.run_state import RunState
 
@@ -62,6 +63,28 @@ def native_profile(
     return selection.profile(selection.stacks, RuntimeNaming())
 
 
+def with_count_of_stacks(profile: Profile) -> Profile:
+    """Scale a profile in samples down to the number of stacks behind its names.
+
+    If 70 stacks of a runtime have named 900 of perf's samples, it is a profile of 70 samples.
+    """
+    with_own_stack = round(profile.total * (1 - profile.runtime.share))
+    count = with_own_stack + profile.runtime.samples
+    if not 0 < count < profile.total:
+        return profile
+    threads = _as_samples(profile.table, profile.counts_by_thread, count)
+    return replace(profile, counts_by_thread=threads, period=profile.period * profile.total / count)
+
+
+def _as_samples(table: StackTable, weights: CountsByThread, count: int) -> CountsByThread:
+    # In this order, the rounding errors of a function's stacks cancel out.
+    ordered = {
+        origin: {stack: counts[stack] for stack in sorted(counts, key=table.packed)}
+        for origin, counts in sorted(weights.items())
+    }
+    return {origin: counts for origin, counts in apportion(ordered, count).items() if counts}
+
+
 class _Selection:
     """The samples that match a filter. Their ``stacks`` are counted by ``weight``."""
 
@@ -88,7 +111,9 @@ class _Selection:
     def profile(self, threads: CountsByThread, naming: RuntimeNaming) -> Profile:
         """Return ``stacks``, or the same weights on other stacks, in the wanted unit."""
         is_clock = is_clock_event(self.event) or self.event in (ON_CPU, WALL_CLOCK)
-        samples = threads if self.weight == "samples" else self._as_samples(threads)
+        samples = (
+            threads if self.weight == "samples" else _as_samples(self._table, threads, self.count)
+        )
         meta = ProfileMeta(event=self.event)
         profile = Profile(self._table, meta, samples, period=self._mean_period, runtime=naming)
         if self._wanted == "period":
@@ -98,16 +123,6 @@ class _Selection:
             periods = threads if self.weight == "period" else self._as_periods(threads)
             return replace(profile, nanoseconds_by_thread=periods)
         return profile
-
-    def _as_samples(self, periods: CountsByThread) -> CountsByThread:
-        # In this order, the rounding errors of a function's stacks cancel out.
-        ordered = {
-            origin: {stack: counts[stack] for stack in sorted(counts, key=self._table.packed)}
-            for origin, counts in sorted(periods.items())
-        }
-        return {
-            origin: counts for origin, counts in apportion(ordered, self.count).items() if counts
-        }
 
     def _as_periods(self, samples: CountsByThread) -> CountsByThread:
         period = round(self._mean_period)

@@ -78,7 +78,7 @@ def test_a_window_within_the_sampled_time_is_named_up_to_its_edges() -> None:
     run.perf_samples(BYTECODE_LOOP, 0, 10)
     run.running(RENDER, 0, 10, rate=1)
 
-    assert run.counts(SampleFilter(2.45, 5.45)) == {"render": 30}
+    assert run.counts(SampleFilter(2.45, 5.45)) == {"render": 3}
 
 
 def test_a_higher_sampling_rate_does_not_raise_a_functions_share() -> None:
