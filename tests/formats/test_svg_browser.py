@@ -140,6 +140,27 @@ def test_click_zooms_in_and_escape_reset_and_the_root_zoom_out(
     assert names(page) == all_names
 
 
+@pytest.mark.parametrize("name", ["operator[]", "raft.(*node).run", "operator|"])
+def test_search_finds_a_pasted_name(page: Page, tmp_path: Path, name: str) -> None:
+    table = StackTable()
+    show(page, tmp_path, {stack(table, name): 30, stack(table, "operator+"): 70}, table)
+
+    page.locator("#search").fill(name)
+
+    assert page.locator("#matched").text_content() == "matched 30.00%"
+
+
+def test_search_in_a_zoom_gives_both_shares(page: Page, tmp_path: Path) -> None:
+    table = StackTable()
+    weights = {("parse", "hash"): 15, ("parse",): 45, ("render", "hash"): 40}
+    show(page, tmp_path, {stack(table, *names): weights[names] for names in weights}, table)
+
+    page.locator("#search").fill("hash")
+    page.locator(box(page, "parse")).click()
+
+    assert page.locator("#matched").text_content() == "matched 55.00% of all, 25.00% of the zoom"
+
+
 def test_search_marks_boxes_and_counts_nested_matches_once(page: Page, example_shown: None) -> None:
     page.keyboard.press("/")
     page.keyboard.type("^heavy$|read")

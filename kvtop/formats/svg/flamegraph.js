@@ -60,7 +60,7 @@
     ...initialOptions, theme: "", pattern: "", zoomed: 0, selected: NO_NODE, hovered: NO_NODE,
   };
   let nodes = [];
-  let search = { matches: null, weight: 0, isInvalid: false };
+  let search = { matches: null, isInvalid: false };
 
   // Converts the depth-first columns of model/profile/tree.py back into stacks.
   function readStacks({ depth, frame, self, before = [] }) {
@@ -155,30 +155,42 @@
     return node;
   }
 
+  // The same as `compile_pattern` in widgets/dialogs.py. Throws if the pattern is invalid.
+  function matchFrames(pattern) {
+    const ignoresCase = !/[A-Z]/.test(pattern);
+    const literal = frames.map(({ symbol }) => (ignoresCase ? symbol.toLowerCase() : symbol).includes(pattern));
+    if (literal.includes(true)) return literal;
+    const regex = new RegExp(pattern, ignoresCase ? "i" : "");
+    return frames.map((frame) => regex.test(frame.symbol));
+  }
+
   function runSearch() {
-    search = { matches: null, weight: 0, isInvalid: false };
+    search = { matches: null, isInvalid: false };
     if (!state.pattern) return;
-    let regex;
     try {
-      // The search ignores case unless the pattern contains a capital letter.
-      regex = new RegExp(state.pattern, /[A-Z]/.test(state.pattern) ? "" : "i");
+      const frameMatches = matchFrames(state.pattern);
+      frameMatches[ROOT_FRAME] = false;
+      search.matches = Uint8Array.from(nodes, (node) => frameMatches[node.frame]);
     } catch {
       search.isInvalid = true;
-      return;
     }
-    const frameMatches = frames.map((frame) => regex.test(frame.symbol));
-    frameMatches[ROOT_FRAME] = false;
-    search.matches = new Uint8Array(nodes.length);
-    // A match inside another match must not add its weight a second time.
-    const isCounted = new Uint8Array(nodes.length);
-    for (const node of nodes) {
-      if (node.parent) isCounted[node.id] = isCounted[node.parent.id];
-      if (frameMatches[node.frame]) {
-        search.matches[node.id] = 1;
-        if (!isCounted[node.id]) search.weight += drawnWeight(node);
-        isCounted[node.id] = 1;
-      }
+  }
+
+  // The share of a node that is in matches. A match inside another match counts only once.
+  function matchedPercent(top) {
+    let weight = 0;
+    const pending = [top];
+    while (pending.length) {
+      const node = pending.pop();
+      if (search.matches[node.id]) weight += drawnWeight(node);
+      else for (const child of node.children) pending.push(child);
     }
+    return formatPercent(weight, drawnWeight(top));
+  }
+
+  function matchedText() {
+    const text = `matched ${matchedPercent(nodes[0])}`;
+    return state.zoomed ? `${text} of all, ${matchedPercent(nodes[state.zoomed])} of the zoom` : text;
   }
 
   // ---- Formatting ----
@@ -690,13 +702,13 @@
   }
 
   function showSearchResult() {
-    const { matches, weight, isInvalid } = search;
+    const { matches, isInvalid } = search;
     for (const [id, box] of boxByNodeId) {
       box.classList.toggle("hit", matches !== null && matches[id] === 1);
       box.classList.toggle("miss", matches !== null && matches[id] === 0);
     }
     if (isInvalid) searchResult.textContent = "invalid regular expression";
-    else if (matches) searchResult.textContent = `matched ${formatPercent(weight, drawnWeight(nodes[0]))}`;
+    else if (matches) searchResult.textContent = matchedText();
     else searchResult.textContent = "";
     searchResult.classList.toggle("invalid", isInvalid);
     searchInput.classList.toggle("invalid", isInvalid);
