@@ -9,7 +9,6 @@ from functools import cache
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvtop.analysis.compact_stacks import named_functions, with_only
 from kvtop.analysis.function_tables import shown_stacks
 from kvtop.analysis.profiles import Measure, profile_of, upstream_counts, upstream_profile
 from kvtop.analysis.source_locations import SourceLocator
@@ -18,12 +17,12 @@ from kvtop.analysis.trim_stacks import trimmer_for
 from kvtop.analysis.wall_profile import WaitOptions
 from kvtop.analysis.wall_time.slices import seconds_by, slices_within
 from kvtop.model.events import ThreadState, WaitSite
-from kvtop.model.profile.code_origin import CodeOrigin, code_origin
+from kvtop.model.profile.code_origin import CodeOrigin, code_origin, is_placeholder
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.model import Profile
 from kvtop.model.profile.neighbors import neighbors
 from kvtop.model.profile.ring import SampleFilter
-from kvtop.model.profile.stacks import StackTable
+from kvtop.model.profile.stacks import StackTable, pack
 from kvtop.model.state.run_state import RunState
 
 _MIN_SECONDS_IN_STATE = 1e-6
@@ -129,8 +128,17 @@ def callees_of(
     """Return the weights of the named functions that a function calls, by frame ID."""
     trimmed = trimmer_for(table).trim(counts, all_frames)
     function = table.intern(frame.function)
-    named = with_only(table, trimmed, named_functions(table, trimmed) | {function})
+    named = Counter[int]()
+    for stack, weight in trimmed.items():
+        frames = dict.fromkeys(table.frames(stack))  # A recursion is one frame.
+        if function in frames:
+            kept = [each for each in frames if each == function or _is_named(table, each)]
+            named[table.packed_id(pack(kept))] += weight
     return neighbors(table, named, function).callees
+
+
+def _is_named(table: StackTable, frame_id: int) -> bool:
+    return frame_id not in table.interpreter_frames and not is_placeholder(table.frame(frame_id))
 
 
 def function_in(table: StackTable, counts: Mapping[int, int], function: Frame) -> FunctionWeights:

@@ -130,8 +130,6 @@ def grouped(state: RunState, profile: Profile, split: Split) -> Groups:
 
 def default_split(state: RunState) -> Split:
     """Return how flamegraphs are grouped until the user chooses otherwise."""
-    if state.info.has_cluster:
-        return Split.ROLE
     return Split.COMMAND if state.info.is_machine else Split.NONE
 
 

@@ -156,10 +156,10 @@ def _trim(frames: Sequence[_FrameInfo]) -> list[_FrameInfo]:
     dispatchers = [index for index, frame in enumerate(frames) if frame.is_dispatcher]
     if dispatchers:
         frames = frames[dispatchers[-1] :]  # What started an event loop did not cause its work.
-    for min_owner in (CodeOrigin.ENTRY_POINT, CodeOrigin.LIBRARY):
-        for index, frame in enumerate(frames):
-            if frame.owner >= min_owner:
-                return _without_plumbing(frames[index:])
+    # A framework that calls the application stays, or its box would lack most of its total time.
+    for index, frame in enumerate(frames):
+        if frame.owner >= CodeOrigin.LIBRARY:
+            return _without_plumbing(frames[index:])
     return _trim_runtime_stack(frames)
 
 

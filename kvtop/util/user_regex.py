@@ -30,13 +30,17 @@ class Match(Protocol):
 
 
 class UserPattern:
-    """A regular expression compiled by RE2. Raises PatternError if it is invalid."""
+    """A regular expression compiled by RE2. Raises PatternError if it is invalid.
 
-    def __init__(self, pattern: str, ignore_case: bool = False) -> None:
+    With ``is_literal``, no character has a special meaning.
+    """
+
+    def __init__(self, pattern: str, ignore_case: bool = False, is_literal: bool = False) -> None:
         import re2  # Most runs have no pattern, and the import would delay their start by 7 ms.
 
         options = re2.Options()
         options.case_sensitive = not ignore_case
+        options.literal = is_literal
         options.log_errors = False
         options.max_mem = _MAX_MEMORY_BYTES
         self.pattern = pattern

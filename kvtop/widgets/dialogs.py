@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from rich.console import Group
@@ -18,7 +18,7 @@ from textual.widgets import Button, Input, Label, Static
 from typing_extensions import override
 
 from kvtop.util.sanitize import safe_text
-from kvtop.util.user_regex import Pattern, PatternError, smart_case_pattern
+from kvtop.util.user_regex import Pattern, PatternError, UserPattern, smart_case_pattern
 
 
 # A plain class at run time, because Textual takes the CSS of the first base that is a widget.
@@ -30,13 +30,22 @@ class DismissesOnce(Screen[Any] if TYPE_CHECKING else object):  # type: ignore[m
         return super().dismiss(result) if self.is_active else AwaitComplete()
 
 
-def compile_pattern(text: str) -> Pattern | None:
-    """Compile a search pattern, or return None if it is empty. Raises PatternError."""
-    return smart_case_pattern(text) if text else None
+def compile_pattern(text: str, names: Iterable[str] = ()) -> Pattern | None:
+    """Compile a search pattern, or return None if it is empty. Raises PatternError.
+
+    Text that is part of one of the ``names`` stands for itself. As a regular expression,
+    ``operator[]`` would be invalid, and ``[libc]`` would match almost every name.
+    """
+    if not text:
+        return None
+    ignore_case = text == text.lower()
+    if any(text in (name.lower() if ignore_case else name) for name in names):
+        return UserPattern(text, ignore_case, is_literal=True)
+    return smart_case_pattern(text)
 
 
 class PromptScreen(DismissesOnce, ModalScreen[str | None]):
-    """Asks for a regular expression; returns its text, or None if the user cancels.
+    """Asks for one of the ``names`` or a regular expression; returns None if the user cancels.
 
     ``on_change`` is called with every valid pattern during typing, and with the initial
     pattern on cancelling.
@@ -62,8 +71,10 @@ class PromptScreen(DismissesOnce, ModalScreen[str | None]):
         title: str,
         initial: Pattern | None,
         on_change: Callable[[Pattern | None], None],
+        names: Collection[str] = (),
     ) -> None:
         super().__init__()
+        self._names = names
         self._title = title
         self._initial = initial
         self._on_change = on_change
@@ -87,7 +98,7 @@ class PromptScreen(DismissesOnce, ModalScreen[str | None]):
     def _apply(self, text: str) -> bool:
         error = self.query_one("#error", Label)
         try:
-            pattern = compile_pattern(text)
+            pattern = compile_pattern(text, self._names)
         except PatternError as problem:
             error.update(Content(safe_text(f"Invalid pattern: {problem}")))
             return False

@@ -17,7 +17,6 @@ from kvtop.analysis.function_trends import FunctionTrends
 from kvtop.analysis.profiles import Measure
 from kvtop.analysis.wall_time.rows import BreakdownRow
 from kvtop.model.events import Health, ThreadState, is_cpu_time
-from kvtop.model.profile.categories import Category, category
 from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.labels import object_name, strip_arguments
 from kvtop.model.profile.scope import shown_event
@@ -29,6 +28,7 @@ from kvtop.widgets.samples import (
     function_name,
     has_too_few_samples,
     location,
+    name_style,
     open_label,
     shown_profile,
 )
@@ -87,11 +87,6 @@ _MAX_UNEXPLAINED_SHARE = 0.5
 """With more samples that lack their runtime's names, the first rows are an interpreter's."""
 _MAX_SHARE_WITH_DECIMAL = 0.0995
 _MIN_HEIGHT_FOR_TITLES = 5
-_STYLE_OF_CATEGORY = {
-    Category.APPLICATION: "app",
-    Category.LIBRARY: "native",
-    Category.KERNEL: "kernel",
-}
 _WAIT_NAMES = {
     ThreadState.RUNNABLE: "a CPU",
     ThreadState.LOCK: "lock",
@@ -136,6 +131,8 @@ class PerfTopPane(LiveTable[TopRow]):
         self._mode_chosen_for: object = None
         self._label: str | None = None
         """The target whose samples the functions are of; None for all."""
+        self._highlighted: Frame | None = None
+        """The function that is selected in the flamegraph."""
         self._samples = 0
         self._unnamed_share = 0.0
         self._unobserved_note = ""
@@ -230,6 +227,28 @@ class PerfTopPane(LiveTable[TopRow]):
         self.pattern = pattern
         self.update_data()
         self.redraw()
+
+    @property
+    def selected_function(self) -> Frame | None:
+        """The function under the cursor, if the rows are about CPU time."""
+        if self.mode is Mode.WAITS or self.chosen is None or self.chosen.frame is None:
+            return None
+        return self.chosen.frame.function
+
+    def highlight(self, function: Frame | None) -> None:
+        """Show the cursor on a function even without the focus, if it has a row."""
+        self._highlighted = function
+        identities = list(map(self.identity, self.shown))
+        if (function, None) in identities:
+            self.move_cursor_to(identities.index((function, None)))
+        self.redraw()
+
+    @property
+    @override
+    def shows_cursor(self) -> bool:
+        if self._highlighted is not None and self._highlighted == self.selected_function:
+            return True
+        return super().shows_cursor
 
     # The frame
 
@@ -352,7 +371,7 @@ class PerfTopPane(LiveTable[TopRow]):
 
     @override
     def row(self, item: TopRow) -> Row:
-        style = "dim" if item.frame is None else _STYLE_OF_CATEGORY.get(category(item.frame), "dim")
+        style = "dim" if item.frame is None else name_style(item.frame)
         largest = max(row.self_share for row in self.items) or 1.0
         place = self._location(item)
         row = {

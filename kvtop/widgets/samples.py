@@ -14,6 +14,11 @@ from kvtop.widgets.viewer import Viewer
 
 MIN_SAMPLES_FOR_PERCENTAGES = 10
 """With fewer samples, a single one is worth more than ten percentage points."""
+_STYLE_OF_CATEGORY = {
+    Category.APPLICATION: "app",
+    Category.LIBRARY: "native",
+    Category.KERNEL: "kernel",
+}
 
 
 def has_too_few_samples(total: int, unit: str = "samples") -> bool:
@@ -39,6 +44,11 @@ def function_name(table: StackTable, frame: Frame) -> str:
     """Return a function's name in a table. Module-level code is named after its file."""
     frame = table.display_frame(frame)
     return object_name(frame.object) if frame.symbol == "<module>" else frame.symbol
+
+
+def name_style(frame: Frame) -> str:
+    """Return the style of text about a function, which has the color of its boxes."""
+    return _STYLE_OF_CATEGORY.get(category(frame), "dim")
 
 
 def place(sources: SourceIndex, frame: Frame, full: bool = False) -> str:

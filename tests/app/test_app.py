@@ -524,8 +524,8 @@ async def test_waits_are_recorded_only_while_a_flamegraph_shows_them(run: Run) -
 
 async def test_the_flamegraph_can_be_grouped_by_process(run: Run) -> None:
     async with run.app.run_test(size=(200, 50)) as run.pilot:
-        assert "by role" in await run.press("f")
-        assert "ext4_sync_file" in await run.press("g")
+        assert "ext4_sync_file" in await run.press("f")
+        assert "by role" in await run.press("g")
         text = await run.press("g")
         assert "by process" in text and all(f"node{n}" in text for n in range(3))
 

@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
+from textual.widgets import Input
 
 from kvtop.app.screens.flamegraph import FlamegraphScreen
 from kvtop.app.screens.function import FunctionScreen
@@ -17,6 +18,7 @@ from kvtop.model.profile.frames import Frame, make_frame, managed_frame
 from kvtop.model.profile.stacks import StackTable
 from kvtop.model.profile.tree import ROOT
 from kvtop.model.state.run_state import RunState
+from kvtop.widgets.flamegraph.live import LiveFlamegraph
 from kvtop.widgets.perf_top import PerfTopPane
 from tests.app.run import Run
 from tests.factories.run import START, make_state
@@ -125,23 +127,23 @@ async def test_a_snapshot_outlives_the_samples_in_the_ring(tmp_path: Path) -> No
         assert "all · 100 samples" in text and "_start" in text
 
 
-async def test_l_follows_new_samples(tmp_path: Path) -> None:
+async def test_capital_l_follows_new_samples(tmp_path: Path) -> None:
     async with flamegraph(tmp_path, c_program()) as (run, _):
-        await run.press("l")
+        await run.press("L")
         add_samples(run.session.state, {"main later": 500}, seconds=10)
 
         text = await run.text()
 
         assert "all · 600 samples" in text and "live" in text.splitlines()[0]
-        assert "l snapshot" in footer(text)
+        assert "L snapshot" in footer(text)
 
 
-async def test_l_again_holds_a_snapshot(tmp_path: Path) -> None:
+@pytest.mark.parametrize("keys", ["LL", "vvv", "vLvvL", "hjkl"])
+async def test_a_snapshot_is_still_there_after_other_views(tmp_path: Path, keys: str) -> None:
     async with flamegraph(tmp_path, c_program()) as (run, _):
-        await run.press("l", "l")
         add_samples(run.session.state, {"main later": 500}, seconds=10)
 
-        assert "all · 100 samples" in await run.text()
+        assert "all · 100 samples" in await run.press(*keys)
 
 
 async def test_a_snapshot_before_the_first_sample_goes_live(tmp_path: Path) -> None:
@@ -259,6 +261,44 @@ async def test_a_stray_sample_is_not_shown_as_a_percentage(tmp_path: Path) -> No
         assert "total 1 of 1" in source_text and "%" not in source_text
 
 
+async def test_tables_that_do_not_fit_are_one_key_away(tmp_path: Path) -> None:
+    deep = c_program({" ".join(f"level{depth}" for depth in range(30)): 100})
+    async with flamegraph(tmp_path, deep, (80, 24)) as (run, _):
+        assert "Top functions" not in await run.text()
+        assert re.search("Top functions.*Callers of level29", await run.press("tab"))
+
+
+@pytest.mark.parametrize("name", ["operator[]", "raft.(*node).run", "operator|"])
+async def test_a_search_finds_a_pasted_name(tmp_path: Path, name: str) -> None:
+    state = c_program({f"main {name}": 30, "main operator+": 70})
+    async with flamegraph(tmp_path, state) as (run, _):
+        await run.press("slash")
+        run.app.screen.query_one(Input).value = name
+
+        assert "matched 30.0%" in await run.press("enter")
+
+
+# The dashboard's pane
+
+
+async def test_a_row_of_perf_top_highlights_its_boxes(tmp_path: Path) -> None:
+    async with dashboard(tmp_path, c_program()) as run:
+        run.app.screen.query_one(PerfTopPane).focus()
+        await run.press("down")
+
+        graph = run.app.screen.query_one(LiveFlamegraph)
+        assert graph.is_linked and graph.selected_function.symbol == "render"
+
+
+async def test_a_box_highlights_its_row_of_perf_top(tmp_path: Path) -> None:
+    async with dashboard(tmp_path, c_program()) as run:
+        run.app.screen.query_one(LiveFlamegraph).focus()
+        await run.press("j", "j", "h")
+
+        perf_top = run.app.screen.query_one(PerfTopPane)
+        assert perf_top.shows_cursor and perf_top.selected_function.symbol == "parse"
+
+
 # Python frames from the Python sampler
 
 
@@ -272,6 +312,12 @@ async def test_python_and_perf_frames_are_shown_but_not_joined(
         python, native = widget_text(screen.flamegraph), widget_text(screen.native)
         assert "build_csv" in python and "memmove" not in python
         assert "memmove" in native and "build_csv" not in native
+
+
+@pytest.mark.parametrize("keys", ["", "6"])
+async def test_the_count_is_that_of_the_stacks_behind_the_names(tmp_path: Path, keys: str) -> None:
+    async with dashboard(tmp_path, python_without_perf_support()) as run:
+        assert set(re.findall(r"(\d+) samples", await run.press(*keys))) == {"20"}
 
 
 async def test_a_function_of_the_native_graph_has_samples_on_its_screen(tmp_path: Path) -> None:

@@ -3,19 +3,16 @@
 from __future__ import annotations
 
 import re
-from collections import Counter
 from pathlib import Path
 
 import pytest
 
 from corpus.case import RECORDINGS
 from kvtop.analysis.function_stacks import function_stacks
-from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.tree import ROOT
 from kvtop.widgets.flamegraph.live import LiveFlamegraph
 from kvtop.widgets.samples import shown_profile
 from tests.corpus.test_one_number import dashboard
-from tests.factories.stacks import nodes_of
 from tests.widgets.render import widget_text
 
 pytestmark = pytest.mark.live
@@ -28,10 +25,9 @@ PROGRAMS = pytest.mark.parametrize(
 @PROGRAMS
 async def test_a_function_has_its_total_share_of_perf_top(case: str, tmp_path: Path) -> None:
     async with dashboard(RECORDINGS / f"{case}.kvtop", tmp_path) as run:
+        await run.press("6")
         tree = run.app.screen.query_one(LiveFlamegraph).state.tree
-        shares = Counter[Frame]()
-        for node in nodes_of(tree):
-            shares[tree.frame_at(node)] += tree.total[node]
+        shares = {frame: tree.weight_below(ROOT, {each}) for frame, each in tree.frame_ids.items()}
         # A row of system code has only the samples that have no function of the program.
         profile = shown_profile(run.app.shown)
         own = {row.frame for row in function_stacks(profile.table).functions(profile.counts)}
@@ -43,29 +39,44 @@ async def test_a_function_has_its_total_share_of_perf_top(case: str, tmp_path: P
 
 
 @PROGRAMS
-async def test_no_function_is_beside_one_that_always_calls_it(case: str, tmp_path: Path) -> None:
+async def test_the_pane_leaves_out_only_the_outer_frames(case: str, tmp_path: Path) -> None:
     async with dashboard(RECORDINGS / f"{case}.kvtop", tmp_path) as run:
         state = run.app.screen.query_one(LiveFlamegraph).state
-        table, tree = state.table, state.tree
-        counts = shown_profile(run.app.shown).counts
-        stacks = [table.frames(table.without_lines(stack)) for stack in counts]
-        drawn = [box.node for row in state.layout.rows for box in row]
+        shown = {state.table.frames(stack): weight for stack, weight in state.groups[""].items()}
+        await run.press("6")
+        whole = {state.table.frames(stack): weight for stack, weight in state.groups[""].items()}
 
-    functions = {tree.frame[node] for node in drawn}
-    for node in drawn:
-        callee = tree.frame[node]
-        callers = [set(stack[: stack.index(callee)]) for stack in stacks if callee in stack]
-        above = {tree.frame[each] for each in tree.path(node)}
-        assert not callers or functions.intersection(*callers) <= above
+    tails = {frames[start:] for frames in whole for start in range(len(frames))}
+    others = {state.table.frame(frames[0]).symbol for frames in shown.keys() - tails}
+    assert others <= {"[outer frames]"}
+    assert sum(shown.values()) == sum(whole.values())
+
+
+@pytest.mark.parametrize(
+    ("case", "wrapper"),
+    [("etcd-range", "serveStreams"), ("ok-tomcat", "runWorker"), ("ok-django", "Arbiter.run")],
+)
+async def test_the_pane_begins_below_the_wrappers(case: str, wrapper: str, tmp_path: Path) -> None:
+    def cells_of_wrapper() -> int:
+        boxes = (box for row in state.layout.rows for box in row if not box.merged)
+        return sum(box.x1 - box.x0 for box in boxes if wrapper in state.label(box.node, 200))
+
+    async with dashboard(RECORDINGS / f"{case}.kvtop", tmp_path) as run:
+        state = run.app.screen.query_one(LiveFlamegraph).state
+        assert not cells_of_wrapper()
+
+        await run.press("6")
+
+        assert cells_of_wrapper()
 
 
 @PROGRAMS
-async def test_every_frame_has_a_name_that_can_be_read(case: str, tmp_path: Path) -> None:
+async def test_every_label_can_be_read(case: str, tmp_path: Path) -> None:
     async with dashboard(RECORDINGS / f"{case}.kvtop", tmp_path) as run:
         lines = widget_text(run.app.screen.query_one(LiveFlamegraph)).splitlines()[1:-1]
 
-    labels = [label.strip("│ ") for line in lines for label in line.split("▊")[:-1]]
-    assert labels and all(labels)
+    labels = [label.strip("│ ") for line in lines for label in re.split("[▊▾]", line)[:-1]]
+    assert any(labels)
     assert not [label for label in labels if "…" in label and len(label) < 6]
     assert not [label for label in labels if "unknown 0x" in label or label.startswith("near ")]
 
@@ -75,14 +86,16 @@ async def test_time_without_any_named_function_is_drawn(tmp_path: Path) -> None:
         assert "[JIT compiler]" in widget_text(run.app.screen.query_one(LiveFlamegraph))
 
 
-@pytest.mark.parametrize("keys", ["", "f"])
-async def test_each_leader_is_apart_from_followers_and_clients(keys: str, tmp_path: Path) -> None:
+async def test_each_leader_is_apart_from_followers_and_clients(tmp_path: Path) -> None:
     async with dashboard(RECORDINGS / "demo-kill.kvtop", tmp_path) as run:
         run.app.shown.set_scope(run.app.shown.scope.longer())  # It reaches across the election.
-        text = await run.press(*keys)
+        await run.pilot.resize_terminal(200, 50)
+        text = await run.press("f", "g")
 
     row = next(line for line in text.splitlines() if "followers" in line and "▊" in line)
-    *leaders, followers, clients = re.findall(r"leader node\d|followers|clients", row)
+    *leaders, followers, clients = re.findall(
+        r"leader node\d|followers|clients", row.rpartition("▊")[0]
+    )
     assert (len(set(leaders)), followers, clients) == (2, "followers", "clients")
 
 

@@ -51,7 +51,7 @@ def test_a_user_drills_down_from_the_flamegraph_to_the_hot_instruction(
     kvtop = [sys.executable, "-m", "kvtop", "--attach", str(process.pid)]
     with Terminal(kvtop, 120, 40, tmp_path) as terminal:
         terminal.wait_for(r"\d% .*divide")
-        terminal.keys("f", "l")
+        terminal.keys("f", "L")
         terminal.wait_for(r"\A[^\n]*Flamegraph · CPU[\s\S]*left +\S* ?right")
         # With only a few samples, frames move under the pointer, and shares are shown as counts.
         terminal.wait_for(r"all · ([3-9]\d\d|\d,\d{3}) samples")

@@ -46,7 +46,9 @@ class FlamegraphPane(LiveFlamegraph):
 
     @override
     def check_action(self, action: str, parameters: tuple[object, ...]) -> bool:
-        """Leave ``n`` to the dashboard, unless there is a search whose next match it can select."""
+        """Leave the keys of faults to the dashboard: ``h``, and ``n`` unless there is a search."""
+        if action == "left":
+            return not self._viewer.state.info.has_cluster
         return action != "match" or self.offers(action)
 
     @override
@@ -240,6 +242,7 @@ class DashboardScreen(ProfileScreen):
                 self._table_job.run_if_due(pane.refresh_data)
             else:
                 pane.refresh_data()
+        self._highlight_boxes()  # Another function may have moved under the cursor.
 
     def _panes_to_refresh(self) -> list[DashboardPane]:
         """Lay the panes out, and return the header and those that are visible and not frozen."""
@@ -357,9 +360,24 @@ class DashboardScreen(ProfileScreen):
             self.focused.open_selection()
 
     def on_live_table_cursor_moved(self) -> None:
-        """Keep the source preview on the selected function."""
+        """Keep the source preview and the flamegraph on the selected function."""
         if self.source.display:
             self.source.refresh_data()
+        self._highlight_boxes()
+
+    def on_flamegraph_selection_changed(self) -> None:
+        """Highlight the selected function's row in perf top."""
+        is_focused = self.focused is self.flamegraph
+        self.perf_top.highlight(self.flamegraph.selected_function if is_focused else None)
+
+    @override
+    def on_descendant_focus(self) -> None:
+        self._highlight_boxes()
+        self.on_flamegraph_selection_changed()
+
+    def _highlight_boxes(self) -> None:
+        is_leading = self.focused is self.perf_top and self.flamegraph.display
+        self.flamegraph.highlight(self.perf_top.selected_function if is_leading else None)
 
     @override
     def back(self) -> None:
@@ -388,12 +406,22 @@ class DashboardScreen(ProfileScreen):
     def search(self) -> None:
         """Search the flamegraph, processes or requests if they have the focus, else perf top."""
         if self.focused is self.flamegraph:
-            prompt = PromptScreen("Search", self.flamegraph.state.pattern, self.flamegraph.search)
+            prompt = PromptScreen(
+                "Search",
+                self.flamegraph.state.pattern,
+                self.flamegraph.search,
+                self.state.table.symbols(),
+            )
         elif isinstance(self.focused, ProcessesPane | RoutesPane):
             prompt = PromptScreen("Search", self.focused.pattern, self.focused.set_filter)
         else:
             if self.maximized_slot is not None:
                 self._set_maximized(Slot.PERF_TOP)
             self.perf_top.focus()
-            prompt = PromptScreen("Search", self.perf_top.pattern, self.perf_top.set_filter)
+            prompt = PromptScreen(
+                "Search",
+                self.perf_top.pattern,
+                self.perf_top.set_filter,
+                self.state.table.symbols(),
+            )
         self.app.push_screen(prompt)

@@ -61,9 +61,9 @@ class Clock(StrEnum):
 _CLOCK_OF_SCREEN_NAME = {"waits": Clock.OFF_CPU, "all_time": Clock.WALL}
 _GROUPING_NAMES = {
     Split.NONE: "",
+    Split.ROLE: "by role",
     Split.COMMAND: "by process",
     Split.THREAD: "by thread",
-    Split.ROLE: "by role",
 }
 _MIN_NEW_SHARE_OF_WINDOW = 1 / 200
 """Less new data would not move a frame by one cell, and ten minutes of waits take 0.1 s to sum."""
@@ -90,7 +90,7 @@ class FlamegraphScreen(GraphScreen):
     """The flamegraph of a run. Waits are sampled faster while they are shown."""
 
     KEYS: ClassVar[tuple[Key, ...]] = (
-        Key("l", "toggle_live", "Follow new samples, or hold a snapshot", "live", rank=1),
+        Key("L", "toggle_live", "Follow new samples, or go back to the snapshot", "live", rank=1),
         Key("v", "next_clock", "Switch between CPU, wall-clock and off-CPU time", "clock", rank=3),
         *GraphScreen.KEYS,
         Key("d", "compare", "Compare with the baseline, an earlier time or another process",
@@ -106,6 +106,9 @@ class FlamegraphScreen(GraphScreen):
         self.clock = Clock.CPU
         self.is_live = False
         self.snapshot = FlameSnapshot(viewer)
+        """What is shown. A live view replaces it with each refresh."""
+        self._set_aside: FlameSnapshot | None = None
+        """The user's snapshot, while the view is live."""
         self.grouping = default_split(self.state)
         self.native = NativeGraph(self.state.table, id="native")
         self.diff = DiffGraph(self.state.table, id="difference")
@@ -137,6 +140,7 @@ class FlamegraphScreen(GraphScreen):
         self.grouping = default_split(self.state)
         self._includes_idle = self._shows_wakers = False
         self._seen_revision = None
+        self._drop_set_aside()
         self._take_snapshot()  # A new one holds no stacks until it is read.
         self.viewer.follow_waits(False)
 
@@ -150,15 +154,20 @@ class FlamegraphScreen(GraphScreen):
     def has_tables(self) -> bool:
         return self.comparison is None and super().has_tables
 
-    def set_clock(self, clock: Clock) -> None:
-        """Show another clock: CPU time as a new snapshot, the others live."""
-        self.clock = clock
+    def show_newest(self, clock: Clock) -> None:
+        """Show the newest samples: CPU time as a new snapshot, the other clocks live."""
         self.is_live = clock is not Clock.CPU
+        self._drop_set_aside()
+        self._take_snapshot()
+        self._set_clock(clock)
+
+    def _set_clock(self, clock: Clock) -> None:
+        self.clock = clock
         self.viewer.follow_waits(clock is not Clock.CPU)
         if self.is_mounted:
             self._end_comparison()
             self._set_default_order()
-            self.on_scope_changed()
+            self.rebuild()
 
     @override
     def open_function(self, function: Frame) -> None:
@@ -169,8 +178,14 @@ class FlamegraphScreen(GraphScreen):
 
     @override
     def on_scope_changed(self) -> None:
+        self._drop_set_aside()
         self._take_snapshot()
         self.rebuild()
+
+    def _drop_set_aside(self) -> None:
+        if self._set_aside is not None:
+            self._set_aside.release()
+            self._set_aside = None
 
     def _take_snapshot(self) -> None:
         self.snapshot.release()
@@ -216,7 +231,7 @@ class FlamegraphScreen(GraphScreen):
             self.show_hints()
             return
         groups, native_groups = self._groups()
-        if not any(groups.values()):
+        if self.clock is Clock.CPU and not any(groups.values()):
             self.is_live = True  # An empty snapshot would stay empty.
         self.set_visible(self.native, any(native_groups.values()))
         if self.graph is self.native and not self.native.display:
@@ -323,7 +338,7 @@ class FlamegraphScreen(GraphScreen):
     @override
     def footer_overrides(self) -> dict[str, str]:
         words = super().footer_overrides()
-        words |= {"l": "snapshot" if self.is_live else "live", "v": self.clock.next.value}
+        words |= {"L": "snapshot" if self.is_live else "live", "v": self.clock.next.value}
         words |= {"f": "new snapshot" if self.clock is Clock.CPU else "CPU snapshot", "w": ""}
         if not self.is_live:
             words["space"] = ""
@@ -362,13 +377,20 @@ class FlamegraphScreen(GraphScreen):
 
     def action_toggle_live(self) -> None:
         """Switch between following live data and a still snapshot."""
-        if self._is_applicable("toggle_live"):
-            self.is_live = not self.is_live
-            self.on_scope_changed()
+        if not self._is_applicable("toggle_live"):
+            return
+        self.is_live = not self.is_live
+        if self.is_live:
+            self._set_aside, self.snapshot = self.snapshot, FlameSnapshot(self.viewer)
+        elif self._set_aside is not None:
+            self.snapshot.release()
+            self.snapshot = self._set_aside
+            self._set_aside = None
+        self.rebuild()
 
     def action_next_clock(self) -> None:
-        """Switch between CPU time, wall-clock time and off-CPU time."""
-        self.set_clock(self.clock.next)
+        """Switch between CPU time, wall-clock time and off-CPU time, of the same time window."""
+        self._set_clock(self.clock.next)
 
     def action_group(self) -> None:
         """Switch to the next way of grouping the stacks."""
@@ -464,4 +486,4 @@ def _has_named_code(native: Profile) -> bool:
 
 def show(viewer: RunViewer, name: str) -> None:
     """Open the flamegraph screen, or return to the open one and set its clock."""
-    viewer.open_kept(FlamegraphScreen).set_clock(_CLOCK_OF_SCREEN_NAME.get(name, Clock.CPU))
+    viewer.open_kept(FlamegraphScreen).show_newest(_CLOCK_OF_SCREEN_NAME.get(name, Clock.CPU))

@@ -35,11 +35,12 @@ from kvtop.widgets.samples import location, open_label
 from kvtop.widgets.viewer import Viewer
 
 _MIN_HEIGHT_FOR_TABLES = 18
-_MIN_SIZE_FOR_NEIGHBORS = 100, 30
+_MIN_SIZE_FOR_NEIGHBORS = 80, 24
 _MIN_WIDTH_FOR_THREE_TABLES = 170
-_MAX_SHARE_OF_GRAPHS = {1: 0.63, 2: 0.7}
-"""By the number of graphs. The rest of the height shows six or four functions at 80x24."""
+_MIN_HEIGHT_OF_TABLES = 12
+"""That shows nine functions, and three callers above three callees."""
 _BORDER_LINES = 2
+_FOOTER_LINES = 1
 _BORDER_AND_SCROLLBAR_CELLS = 3
 _MIN_GRAPH_HEIGHT = 7
 _RARELY_NEEDED_KEYS = ("f", "H", "t", "r", "w", "space", "[ ]", "+/-")
@@ -143,7 +144,10 @@ class GraphScreen(ProfileScreen):
         self.arrange_panes()
 
     def arrange_panes(self, may_shrink: bool = True) -> None:
-        """Give each graph the height of its stacks, up to a limit, and the rest to the tables."""
+        """Give each graph the height of its stacks, and the rest to the tables.
+
+        If too little is left, the tables have no height until tab gives them the focus.
+        """
         width, height = self.app.size
         min_width, min_height = _MIN_SIZE_FOR_NEIGHBORS
         self._tables.display = self.has_tables
@@ -157,15 +161,20 @@ class GraphScreen(ProfileScreen):
             for graph in graphs:
                 graph.styles.height = "1fr"
             return
-        free_lines = int((height - 1) * _MAX_SHARE_OF_GRAPHS[len(graphs)])
+        wanted = []
         for graph in graphs:
-            wanted = graph.preferred_height(width - _BORDER_AND_SCROLLBAR_CELLS) + _BORDER_LINES
-            if not may_shrink:
-                wanted = max(wanted, graph.outer_size.height)
-            reserved = 0 if graph is graphs[-1] else max(_MIN_GRAPH_HEIGHT, free_lines // 3)
-            lines = max(_MIN_GRAPH_HEIGHT, min(wanted, free_lines - reserved))
+            lines = graph.preferred_height(width - _BORDER_AND_SCROLLBAR_CELLS) + _BORDER_LINES
+            wanted.append(
+                max(lines, _MIN_GRAPH_HEIGHT, 0 if may_shrink else graph.outer_size.height)
+            )
+        free_lines = height - _FOOTER_LINES
+        table_lines = free_lines - sum(wanted)
+        if table_lines < _MIN_HEIGHT_OF_TABLES:
+            is_needed = isinstance(self.focused, FunctionTable)
+            table_lines = max(_MIN_HEIGHT_OF_TABLES, free_lines // 3) if is_needed else 0
+        self._tables.styles.height = table_lines
+        for graph, lines in zip(graphs, _divide(free_lines - table_lines, wanted), strict=True):
             graph.styles.height = lines
-            free_lines -= lines
 
     # Data
 
@@ -230,6 +239,7 @@ class GraphScreen(ProfileScreen):
         self.graph.is_linked = isinstance(focused, FunctionTable)
         if focused is self.functions:
             self._follow_table()
+        self.arrange_panes()
         self.graph.redraw()
 
     def _update_tables(self) -> None:
@@ -308,7 +318,9 @@ class GraphScreen(ProfileScreen):
             if text:
                 self.graph.action_match(1)
 
-        prompt = PromptScreen("Search", self.graph.state.pattern, self._set_pattern)
+        prompt = PromptScreen(
+            "Search", self.graph.state.pattern, self._set_pattern, self.state.table.symbols()
+        )
         self.app.push_screen(prompt, go_to_first_match)
 
     def _set_pattern(self, pattern: Pattern | None) -> None:
@@ -367,3 +379,12 @@ class GraphScreen(ProfileScreen):
             if text:
                 hints.append(replace(hint, text=text, rank=rank))
         return hints
+
+
+def _divide(lines: int, wanted: list[int]) -> list[int]:
+    """Divide lines between one or two graphs. If they are too few, the second gets a third."""
+    if len(wanted) == 1:
+        return [lines]
+    first, second = wanted
+    second = min(second, max(lines // 3, lines - first))
+    return [lines - second, second]

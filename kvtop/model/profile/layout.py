@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import NamedTuple
 
 from msgspec import Struct
@@ -10,64 +9,87 @@ from msgspec import Struct
 from kvtop.model.profile.lazy_tree import LazyTree
 from kvtop.model.profile.tree import ROOT
 
+_MIN_CELLS = 0.5
+"""A narrower frame would be exaggerated more than twofold if it were rounded up to a cell."""
+
 
 class Box(NamedTuple):
-    """The position of a tree node. The root is in row 0; ``x0`` and ``x1`` are in cells."""
+    """A tree node's cells, from ``x0`` up to but not including ``x1``. The root is in row 0."""
 
     node: int
     row: int
-    x0: float
-    x1: float
+    x0: int
+    x1: int
+    merged: tuple[int, ...] = ()
+    """The siblings that share this box, if each is too narrow for one. ``node`` is the heaviest."""
+
+    @property
+    def nodes(self) -> tuple[int, ...]:
+        """All nodes that the box stands for."""
+        return self.merged or (self.node,)
 
 
 class FlameLayout(Struct, frozen=True):
     """The boxes of a flamegraph by row, each row from left to right."""
 
     rows: tuple[tuple[Box, ...], ...]
-    pruned: int
-    """The number of subtrees that were too narrow to draw."""
 
-    def at(self, row: int, x: float) -> Box | None:
+    def boxes_in(self, row: int) -> tuple[Box, ...]:
+        """Return the boxes of a row, which may be outside of the graph."""
+        return self.rows[row] if 0 <= row < len(self.rows) else ()
+
+    def at(self, row: int, x: int) -> Box | None:
         """Return the box at a position, or None if there is none."""
-        if not 0 <= row < len(self.rows):
-            return None
-        return next((box for box in self.rows[row] if box.x0 <= x < box.x1), None)
+        return next((box for box in self.boxes_in(row) if box.x0 <= x < box.x1), None)
 
 
-def layout(
-    tree: LazyTree,
-    width: float,
-    zoom: int = ROOT,
-    min_width: float = 0.125,
-    is_drawn: Callable[[Box, Box], bool] = lambda parent, child: True,
-) -> FlameLayout:
+def layout(tree: LazyTree, width: int, zoom: int = ROOT) -> FlameLayout:
     """Lay out a tree across ``width`` cells, with ``zoom`` and its ancestors at full width.
 
-    Siblings are in name order, so a box keeps its position between refreshes. A node narrower than
-    ``min_width`` is left out, and so is one that ``is_drawn`` refuses; like self time, their weight
-    is the space at the right of their siblings. Only the children of drawn nodes are visited.
+    Siblings are in name order, so a box keeps its position between refreshes. Those that are too
+    narrow follow in one merged box, so the gap that remains is their caller's self time. Each edge
+    is at the cell boundary nearest to its exact place. Only drawn nodes' children are visited.
     """
-    rows = [[Box(node, row, 0.0, float(width))] for row, node in enumerate(tree.path(zoom))]
-    totals = tree.total
-    if totals[zoom] <= 0 or width <= 0:
-        return FlameLayout(tuple(map(tuple, rows)), pruned=0)
-    cells_per_weight = width / totals[zoom]
-    min_weight = max(min_width / cells_per_weight, 1)
-    pruned = 0
+    rows: list[tuple[Box, ...]] = [
+        (Box(node, row, 0, width),) for row, node in enumerate(tree.path(zoom))
+    ]
+    if tree.total[zoom] <= 0 or width <= 0:
+        return FlameLayout(tuple(rows))
+    placer = _Placer(tree, zoom, width / tree.total[zoom])
     while True:
-        row = len(rows)
-        boxes: list[Box] = []
-        for parent in rows[-1]:
-            weight_on_left = 0
-            for child in tree.children(parent.node):
-                weight = totals[child]
-                left = parent.x0 + weight_on_left * cells_per_weight
-                box = Box(child, row, left, left + weight * cells_per_weight)
-                if weight >= min_weight and is_drawn(parent, box):
-                    boxes.append(box)
-                    weight_on_left += weight
-                elif weight:
-                    pruned += 1
+        callers = [box.node for box in rows[-1] if not box.merged]
+        boxes = tuple(box for caller in callers for box in placer.place_callees(caller))
         if not boxes:
-            return FlameLayout(tuple(map(tuple, rows)), pruned)
+            return FlameLayout(tuple(rows))
         rows.append(boxes)
+
+
+class _Placer:
+    """Keeps positions as weights, so that the errors of rounding them to cells do not add up."""
+
+    def __init__(self, tree: LazyTree, zoom: int, cells_per_weight: float) -> None:
+        self._tree = tree
+        self._cells_per_weight = cells_per_weight
+        self._weight_on_left = {zoom: 0}
+
+    def place_callees(self, caller: int) -> list[Box]:
+        """Return the boxes below a node that has been placed."""
+        totals, row = self._tree.total, self._tree.depth[caller] + 1
+        left = self._weight_on_left[caller]
+        boxes, narrow = [], []
+        for callee in self._tree.children(caller):
+            weight = totals[callee]
+            x0, x1 = self._edges(left, weight)
+            if x1 > x0 and weight * self._cells_per_weight >= _MIN_CELLS:
+                boxes.append(Box(callee, row, x0, x1))
+                self._weight_on_left[callee] = left
+                left += weight
+            elif weight:
+                narrow.append(callee)
+        x0, x1 = self._edges(left, sum(totals[callee] for callee in narrow))
+        if x1 > x0:
+            boxes.append(Box(max(narrow, key=totals.__getitem__), row, x0, x1, tuple(narrow)))
+        return boxes
+
+    def _edges(self, left: int, weight: int) -> tuple[int, int]:
+        return round(left * self._cells_per_weight), round((left + weight) * self._cells_per_weight)

@@ -12,7 +12,7 @@ from __future__ import annotations
 import sys
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Set
+from collections.abc import Iterable, Iterator, Set
 from functools import cached_property
 from heapq import heappop, heappush
 from itertools import accumulate, filterfalse
@@ -104,6 +104,18 @@ class LazyTree:
                 left += self.total[-1]
             self._children[node] = range(first, len(self.frame))
         return self._children[node]
+
+    def heaviest_callees(self, node: int) -> Iterator[int]:
+        """Yield a node's heaviest child, then the heaviest child of that, and so on."""
+        while children := self.children(node):
+            node = max(children, key=self.total.__getitem__)
+            yield node
+
+    def tails(self, node: int) -> Iterator[tuple[bytes, int]]:
+        """Yield the packed frames from a node on, and the weight, for each of its stacks."""
+        offset = max(0, self.depth[node] - 1) * _BYTES_PER_FRAME
+        for each in self.stacks[node]:
+            yield self._paths[each][offset:], self.weight_of(range(each, each + 1))
 
     def _position(self, frame_id: int) -> tuple[object, ...]:
         """Put groups in the order given, and functions in name order."""

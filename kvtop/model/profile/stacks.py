@@ -155,6 +155,10 @@ class StackTable:
         symbol = f"[{alias}]" if frame.symbol == f"[{frame.object}]" else frame.symbol
         return replace(frame, symbol=symbol, object=alias)
 
+    def symbols(self) -> set[str]:
+        """Return the names under which the frames are shown."""
+        return {self.display_frame(frame).symbol for frame in self._frame_ids}
+
     def is_thread_entry(self, frame_id: int) -> bool:
         """Return whether a frame is a function in which threads start."""
         return _is_thread_entry(self._frames[frame_id].symbol)

@@ -71,7 +71,10 @@ class DiffGraph(Flamegraph):
     def _unselected_style(self, node: int, emphasis: Emphasis) -> FrameStyle:
         if emphasis is Emphasis.HOVERED:
             return self._component_style("flame--selected")
-        return self._step_style(color_level(self.state.change(node)), emphasis is Emphasis.FADED)
+        style = self._step_style(color_level(self.state.change(node)), emphasis is Emphasis.FADED)
+        if emphasis is Emphasis.ON_SELECTED_STACK:  # Another color would mean another change.
+            return FrameStyle(style.text + Style(underline=True), style.fill)
+        return style
 
     def _step_style(self, step: int, faded: bool) -> FrameStyle:
         if (step, faded) not in self._step_styles:

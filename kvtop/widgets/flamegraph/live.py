@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Set
 from functools import partial
 
 from textual import events
 from typing_extensions import override
 
-from kvtop.analysis.compact_stacks import drawable_functions, fit_to_rows, handicapped, with_only
+from kvtop.analysis.outer_frames import without_outer_frames
 from kvtop.analysis.services import default_split, grouped
+from kvtop.analysis.trim_stacks import trimmer_for
 from kvtop.model.profile.frames import Frame
-from kvtop.model.profile.layout import Box
-from kvtop.model.profile.stacks import merge_counts
-from kvtop.model.profile.tree import ROOT, TreeOptions
+from kvtop.model.profile.tree import ROOT
 from kvtop.util.user_regex import Pattern
-from kvtop.widgets.flamegraph.state import READABLE_CELLS, FlameState
 from kvtop.widgets.flamegraph.widget import Flamegraph
 from kvtop.widgets.samples import has_too_few_samples, location, shown_profile
 from kvtop.widgets.toolkit.errors import report_survived
@@ -26,37 +23,22 @@ _MIN_NEW_SHARE_OF_WINDOW = 1 / 6
 _MIN_HEIGHT_FOR_DETAILS = 14
 
 
-class _ReadableState(FlameState):
-    """Leaves out the frames that have no room for their names."""
-
-    drawn: Set[tuple[Frame, ...]] = frozenset()
-    """The paths of the frames that were drawn of the previous tree."""
-
-    @override
-    def _is_drawn(self, selected_path: Set[int], parent: Box, child: Box) -> bool:
-        if self.pattern is not None or child.node in selected_path:
-            return True
-        cells = handicapped(child.x1 - child.x0, self.tree.names(child.node) in self.drawn)
-        return self._is_readable(child.node, int(cells))
-
-
 class LiveFlamegraph(Flamegraph):
     """Follows the viewer's time window and target. Call ``refresh_data`` on every tick.
 
-    It draws the functions that fit its rows, and whose names can be read. Zooming or searching
-    brings the others back.
+    In a few rows, it begins below the frames that only pass their time on. Zooming, searching or
+    maximizing brings those back.
     """
 
     DEFAULT_CSS = "LiveFlamegraph { scrollbar-size-vertical: 0; }"
-    state: _ReadableState
 
     def __init__(self, viewer: RunViewer, *, id: str | None = None) -> None:
         super().__init__(viewer.state.table, id=id)
-        self.state = _ReadableState(viewer.state.table, TreeOptions())
         self._viewer = viewer
         self.locate = partial(location, viewer)
-        self._functions: set[int] = set()
-        """The frame IDs of the functions that were last chosen for the overview."""
+        self._cut_frames: set[Frame] = set()
+        """The outer frames that were last left out."""
+        self._highlighted: Frame | None = None
         self._built_for: object = None
         self._built_revision: object = None
         self._built_until = 0.0
@@ -87,10 +69,8 @@ class LiveFlamegraph(Flamegraph):
                 return
             if self._has_too_little_new_data():
                 return
-        shown = self.state
-        shown.drawn = {shown.tree.names(box.node) for row in shown.layout.rows for box in row}
         if state.newest < self._built_until:  # A replay went back, and must show what it did then.
-            self._functions, shown.drawn = set(), set()
+            self._cut_frames = set()
         self._built_for, self._built_revision = view, revision
         self._built_until = state.newest
         try:
@@ -111,25 +91,35 @@ class LiveFlamegraph(Flamegraph):
 
     @property
     def _is_overview(self) -> bool:
+        is_small = 0 < self.size.height < _MIN_HEIGHT_FOR_DETAILS
+        if not is_small or self._highlighted in self._cut_frames:
+            return False
         return self.state.zoom == ROOT and self.state.pattern is None
 
     def _rebuild(self) -> None:
         state, all_frames = self._viewer.state, self._viewer.scope.all_frames
-        table, profile = state.table, shown_profile(self._viewer)
-        groups = grouped(state, profile, default_split(state))
+        raw = grouped(state, shown_profile(self._viewer), default_split(state))
+        groups = {name: trimmer_for(state.table).trim(raw[name], all_frames) for name in raw}
         if self._is_overview:
-            rows = self.visible_rows - (1 if any(groups) else 0)
-            min_weight = profile.total * READABLE_CELLS / max(1, self.inner_width)
-            # A short name needs less room.
-            wide = drawable_functions(table, profile.counts, all_frames, min_weight / 2)
-            # Many stacks become one, which makes the next steps cheap.
-            groups = {name: with_only(table, groups[name], wide) for name in groups}
-            counts = merge_counts(groups.values())
-            functions = fit_to_rows(table, counts, wide, rows, min_weight, self._functions)
-            self._functions = functions
-        else:
-            functions = drawable_functions(table, profile.counts, all_frames, min_weight=0)
-        self.set_groups({name: with_only(table, groups[name], functions) for name in groups})
+            rows = max(1, self.visible_rows - (1 if any(groups) else 0))
+            cut_before, self._cut_frames = self._cut_frames, set()
+            for name, counts in groups.items():
+                groups[name], cut = without_outer_frames(state.table, counts, rows, cut_before)
+                self._cut_frames |= cut
+        self.set_groups(groups)
+
+    def highlight(self, function: Frame | None) -> None:
+        """Select a function for another pane. With None, go back to the heaviest stack."""
+        if function != self._highlighted:
+            self._highlighted = function
+            self.refresh_data()
+        if function is not None and function in self.state.tree.frame_ids:
+            self.is_linked = True
+            self.select_function(function)
+        elif self.is_linked:
+            self.is_linked = False
+            self.state.select(self.state.zoom)
+            self._reveal_selection()
 
     @override
     def _zoom_changed(self) -> None:
@@ -144,14 +134,16 @@ class LiveFlamegraph(Flamegraph):
     @property
     @override
     def first_row(self) -> int:
-        """The root takes a row only to say that there is little to show."""
+        """In a small pane, the root takes a row only to say that there is little to show."""
+        if self.footer_height:
+            return 0
         is_sparse = has_too_few_samples(self.state.tree.total[ROOT])
-        return 0 if is_sparse or not self.state.boxes_in(1) else 1
+        return 0 if is_sparse or not self.state.layout.boxes_in(1) else 1
 
     @property
     @override
     def footer_height(self) -> int:
-        return 1 if self.size.height >= _MIN_HEIGHT_FOR_DETAILS else 0
+        return super().footer_height if self.size.height >= _MIN_HEIGHT_FOR_DETAILS else 0
 
     @override
     def update_border(self) -> None:

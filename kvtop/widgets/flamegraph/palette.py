@@ -9,7 +9,7 @@ from zlib import crc32
 from msgspec import Struct
 from rich.color import Color as RichColor
 from rich.style import Style
-from textual.color import Color
+from textual.color import WHITE, Color
 
 from kvtop.model.profile.categories import Category, category
 from kvtop.model.profile.frames import Frame
@@ -42,6 +42,9 @@ _MIN_LIGHTNESS_TO_DARKEN = 0.605
 """Darker shades of a dark color would need white labels among the black ones."""
 FADED_OPACITY = 0.4
 _HOVER_LIGHTENING = 0.1
+_WHITE_ON_SELECTED_STACK = 0.5
+_DARKENING_ON_SELECTED_STACK = 0.18
+"""For a light background, on which a lighter color would recede."""
 
 
 class FrameStyle(Struct, frozen=True):
@@ -57,6 +60,7 @@ class Emphasis(Enum):
     NORMAL = auto()
     FADED = auto()
     HOVERED = auto()
+    ON_SELECTED_STACK = auto()
 
 
 class Palette:
@@ -90,14 +94,15 @@ class Palette:
         return self._frame_styles[key]
 
     def _make_style(self, frame_category: Category, shade: int, emphasis: Emphasis) -> FrameStyle:
+        is_on_stack = emphasis is Emphasis.ON_SELECTED_STACK
         if self.mono:
-            style = Style(underline=True, dim=emphasis is Emphasis.FADED)
+            style = Style(underline=True, dim=emphasis is Emphasis.FADED, reverse=is_on_stack)
             return FrameStyle(style + _MONO_STYLES.get(frame_category), None)
         color = self._colors[frame_category]
         if color.ansi is not None:
             fill = color.rich_color
             style = Style(color="black", bgcolor=fill, bold=emphasis is Emphasis.HOVERED)
-            return FrameStyle(style, fill)
+            return FrameStyle(style + Style(underline=is_on_stack), fill)
         return self._emphasized(_shaded(color, shade), emphasis)
 
     def _emphasized(self, color: Color, emphasis: Emphasis) -> FrameStyle:
@@ -105,6 +110,10 @@ class Palette:
             return filled(self._background.blend(color, FADED_OPACITY))
         if emphasis is Emphasis.HOVERED:
             return filled(color.lighten(_HOVER_LIGHTENING))
+        if emphasis is Emphasis.ON_SELECTED_STACK:
+            if self._background.brightness > color.brightness:
+                return filled(color.darken(_DARKENING_ON_SELECTED_STACK))
+            return filled(color.blend(WHITE, _WHITE_ON_SELECTED_STACK))
         return filled(color)
 
 

@@ -6,7 +6,7 @@ holds a partial block, which leaves a thin gap in the background color: ``main  
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
 
 from rich.color import Color
@@ -21,40 +21,62 @@ from kvtop.widgets.toolkit.line import fit, width_of
 RIGHT_EDGE = "▊"
 LEFT_EDGE = "▏"
 """Marks the start of a frame that has no fill color."""
+GRAY_WITHOUT_COLOR = "░"
 _MIN_LABEL_CELLS = 3
+_MIN_CELLS_OF_CUT_LABEL = 6
+"""Five letters and an ellipsis are about a name's first word. Fewer only clutter the graph."""
 
 
 def draw_row(
     boxes: Sequence[Box],
     width: int,
-    style_of: Callable[[int], FrameStyle],
+    style_of: Callable[[Box], FrameStyle],
     label_of: Callable[[int, int], str],
     background: Style,
+    marks: Mapping[int, str],
 ) -> Strip:
-    """Draw frames whose edges are on cell boundaries, in order from left to right.
+    """Draw boxes that are in order from left to right.
 
-    ``label_of(node, cells)`` returns a label that is at most ``cells`` wide.
+    ``label_of(node, cells)`` returns a label that is at most ``cells`` wide. ``marks`` has, by
+    node, a character that takes the place of the box's edge.
     """
     segments: list[Segment] = []
     cursor = 0
     for box in boxes:
-        start, end = int(box.x0), int(box.x1)
-        if start > cursor:
-            segments.append(Segment(" " * (start - cursor), background))
-        style = style_of(box.node)
-        cells = end - start - 1
-        label = label_of(box.node, cells) if cells >= _MIN_LABEL_CELLS else ""
-        if style.fill is None:
-            segments.append(Segment(LEFT_EDGE + fit(label, cells), background + style.text))
-        else:
-            if cells:
-                padding = " " if width_of(label) < cells else ""
-                segments.append(Segment(fit(padding + label, cells), style.text))
-            segments.append(Segment(RIGHT_EDGE, _edge_style(style.fill, background.bgcolor)))
-        cursor = end
+        if box.x0 > cursor:
+            segments.append(Segment(" " * (box.x0 - cursor), background))
+        label, mark = _label(box, label_of), marks.get(box.node, "")
+        segments += _draw_box(box, style_of(box), label, mark, background)
+        cursor = box.x1
     if cursor < width:
         segments.append(Segment(" " * (width - cursor), background))
     return Strip(segments, width)
+
+
+def _label(box: Box, label_of: Callable[[int, int], str]) -> str:
+    cells = box.x1 - box.x0 - 1
+    if box.merged or cells < _MIN_LABEL_CELLS:
+        return ""
+    label = label_of(box.node, cells)
+    return "" if "…" in label and cells < _MIN_CELLS_OF_CUT_LABEL else label
+
+
+def _draw_box(
+    box: Box, style: FrameStyle, label: str, mark: str, background: Style
+) -> list[Segment]:
+    cells = box.x1 - box.x0 - 1
+    if style.fill is None:
+        if box.merged:
+            return [Segment(GRAY_WITHOUT_COLOR * (cells + 1), background + style.text)]
+        return [Segment((mark or LEFT_EDGE) + fit(label, cells), background + style.text)]
+    if mark:
+        edge = Segment(mark, style.text)
+    else:
+        edge = Segment(RIGHT_EDGE, _edge_style(style.fill, background.bgcolor))
+    if not cells:
+        return [edge]
+    padding = " " if width_of(label) < cells else ""
+    return [Segment(fit(padding + label, cells), style.text), edge]
 
 
 @lru_cache(maxsize=1024)

@@ -5,8 +5,7 @@ Zoom and selection are stored as paths of frames, so they survive when the tree 
 
 from __future__ import annotations
 
-from collections.abc import Set
-from functools import partial
+from itertools import chain, takewhile
 
 from typing_extensions import override
 
@@ -18,26 +17,7 @@ from kvtop.model.profile.stacks import PinnedStacks, StackTable
 from kvtop.model.profile.tree import ROOT, Groups, TreeOptions
 from kvtop.util.user_regex import Pattern
 from kvtop.widgets.samples import function_name
-from kvtop.widgets.toolkit.line import MIN_LABEL_WIDTH, clip, shorten
-
-_MIN_FRAME_CELLS = 0.5
-"""A narrower frame would be exaggerated more than twofold if it were rounded up to a cell."""
-READABLE_CELLS = 7
-"""Besides its edge and an ellipsis, such a frame has five letters: about a name's first word."""
-
-
-def snap_to_cells(exact: FlameLayout) -> FlameLayout:
-    """Round the edges of all frames to cell boundaries, and drop the frames that vanish."""
-    rows = []
-    pruned = exact.pruned
-    for exact_row in exact.rows:
-        rounded = [Box(node, row, round(x0), round(x1)) for node, row, x0, x1 in exact_row]
-        visible = tuple(box for box in rounded if box.x1 > box.x0)
-        pruned += len(rounded) - len(visible)
-        if not visible:
-            break
-        rows.append(visible)
-    return FlameLayout(tuple(rows), pruned)
+from kvtop.widgets.toolkit.line import clip, shorten
 
 
 class FlameState:
@@ -57,11 +37,11 @@ class FlameState:
         self._zoom_history: list[tuple[Frame, ...]] = []
         self._selected_path: tuple[Frame, ...] = ()
         self._width = 0
-        self._layout = FlameLayout((), 0)
+        self._layout = FlameLayout(())
         self._layout_key: object = None
         self._renamed = table.rename_count
         self._match_cache: dict[Frame, bool] = {}
-        self._matched_weight: int | None = None
+        self._matched_weights: dict[int, int] = {}
         self._held = PinnedStacks(table)  # The ring may drop stacks that are still on the screen.
 
     # Data
@@ -93,7 +73,7 @@ class FlameState:
 
     def _on_tree_built(self) -> None:
         self.revision += 1
-        self._matched_weight = None
+        self._matched_weights.clear()
         self.zoom = self.tree.find(self._zoom_path)
         self.selected = self.tree.find(self._selected_path)
 
@@ -104,24 +84,20 @@ class FlameState:
     @property
     def layout(self) -> FlameLayout:
         """The boxes of the present tree and zoom, also for a key that arrives before the paint."""
-        key = self.revision, self.zoom, self._width, self.selected, self.pattern
+        key = self.revision, self.zoom, self._width
         if key != self._layout_key:
-            is_drawn = partial(self._is_drawn, set(self.tree.path(self.selected)))
-            exact = layout(self.tree, self._width, self.zoom, _MIN_FRAME_CELLS, is_drawn)
-            self._layout, self._layout_key = snap_to_cells(exact), key
+            self._layout, self._layout_key = layout(self.tree, self._width, self.zoom), key
         return self._layout
 
-    def _is_drawn(self, selected_path: Set[int], parent: Box, child: Box) -> bool:
-        """Cut thin towers short, unless the selection or a search leads into them."""
-        if self.pattern is not None or parent.node in selected_path:
-            return True
-        return self._is_readable(parent.node, round(parent.x1) - round(parent.x0))
+    def box_of(self, node: int) -> Box | None:
+        """Return a node's own box, or the one that it shares with its narrow siblings."""
+        boxes = self.layout.boxes_in(self.tree.depth[node])
+        return next((box for box in boxes if node in box.nodes), None)
 
-    def _is_readable(self, node: int, cells: int) -> bool:
-        """Return whether a frame of this width has a label that identifies its function."""
-        if cells >= READABLE_CELLS:
-            return True
-        return cells > MIN_LABEL_WIDTH and "…" not in self.label(node, cells - 1)
+    def has_own_box(self, node: int) -> bool:
+        """Return whether a node is wide enough to be drawn by itself."""
+        box = self.box_of(node)
+        return box is not None and not box.merged
 
     def label(self, node: int, width: int) -> str:
         """Return a node's name in at most ``width`` cells."""
@@ -130,17 +106,13 @@ class FlameState:
         # shorten() would leave only "py" of a module's file name.
         return clip(name, width) if frame.symbol == "<module>" else shorten(name, width)
 
-    def boxes_in(self, row: int) -> tuple[Box, ...]:
-        """Return the frames that are drawn in a row; row 0 is the root."""
-        return self.layout.rows[row] if 0 <= row < len(self.layout.rows) else ()
-
     # Search
 
     def search(self, pattern: Pattern | None) -> None:
         """Highlight the frames that match a pattern, or none."""
         self.pattern = pattern
         self._match_cache.clear()
-        self._matched_weight = None
+        self._matched_weights.clear()
 
     def matches(self, node: int) -> bool:
         """Return whether the search matches a node. The root and group names never match."""
@@ -155,28 +127,32 @@ class FlameState:
         if self.pattern is None:
             return False
         if frame not in self._match_cache:
-            self._match_cache[frame] = self.pattern.search(frame.symbol) is not None
+            names = {frame.symbol, function_name(self.table, frame)}
+            self._match_cache[frame] = any(map(self.pattern.search, names))
         return self._match_cache[frame]
 
     def _matching_frames(self) -> set[int]:
         return {each for frame, each in self.tree.frame_ids.items() if self._matches_name(frame)}
 
-    def matched_weight(self) -> int:
-        """Return the total weight of all matches. Nested matches count once."""
-        if self._matched_weight is None:
+    def matched_weight(self, node: int = ROOT) -> int:
+        """Return the weight of the matches at or below a node. Nested matches count once."""
+        if self.matches(node):
+            return self.tree.total[node]
+        if node not in self._matched_weights:
             tree, frames = self.tree, self._matching_frames()
-            self._matched_weight = sum(
-                tree.total[node] if self.matches(node) else tree.weight_below(node, frames)
-                for node in tree.children(ROOT)
+            self._matched_weights[node] = sum(
+                tree.total[child] if self.matches(child) else tree.weight_below(child, frames)
+                for child in tree.children(node)
             )
-        return self._matched_weight
+        return self._matched_weights[node]
 
     def select_next_match(self, step: int) -> bool:
         """Select the widest visible match, or step from the selected match to another one.
 
         Return False if no match is visible.
         """
-        nodes = [box.node for row in self.layout.rows for box in row if self.matches(box.node)]
+        drawn = (node for row in self.layout.rows for box in row for node in box.nodes)
+        nodes = list(filter(self.matches, drawn))
         if not nodes:
             return False
         if self.selected in nodes:
@@ -215,10 +191,15 @@ class FlameState:
         """The depth of the selected node."""
         return self.tree.depth[self.selected]
 
-    @property
-    def is_selection_drawn(self) -> bool:
-        """Whether the selected node is wide enough to be drawn."""
-        return any(box.node == self.selected for box in self.boxes_in(self.selected_row))
+    def selected_stack(self) -> list[int]:
+        """Return a node for each row: the selection's callers, itself, and its heaviest callees."""
+        tree = self.tree
+        is_above_zoom = self.selected in tree.path(self.zoom)
+        stack = tree.path(self.zoom if is_above_zoom else self.selected)
+        callees = tree.heaviest_callees(stack[-1])
+        if self.has_own_box(stack[-1]):  # Then the stack ends with its tower.
+            callees = takewhile(self.has_own_box, callees)
+        return [*stack, *callees]
 
     def is_selected_function(self, node: int) -> bool:
         """Return whether a node is a call of the same function as the selected node."""
@@ -242,24 +223,23 @@ class FlameState:
             self.select(self.tree.parent[self.selected])
 
     def select_child(self) -> None:
-        """Select the widest visible callee."""
-        below = self.boxes_in(self.selected_row + 1)
-        children = [box.node for box in below if self.tree.parent[box.node] == self.selected]
-        if children:
-            self.select(self._heaviest(children))
+        """Move the selection one level down its stack, or beyond it to the heaviest callee."""
+        below = self.selected_stack()[self.selected_row + 1 :]
+        callees = chain(below, self.tree.heaviest_callees(self.selected))
+        self.select(next(callees, self.selected))
 
     def select_neighbor(self, step: int) -> None:
-        """Select the next visible frame in the same row, to the left (-1) or right (1)."""
-
-        def position(node: int) -> tuple[int, int]:
-            return self.tree.left[node], self.tree.total[node]  # In a diff, a width can be 0.
-
-        nodes = [box.node for box in self.boxes_in(self.selected_row)]
-        here = position(self.selected)
+        """Select the next box in the same row, to the left (-1) or right (1)."""
+        # A frame that is too narrow to draw is at the end of its nearest drawn caller.
+        here = next(filter(None, map(self.box_of, reversed(self.tree.path(self.selected)))))
+        start = here.x0 if here.row == self.selected_row else here.x1
+        boxes = self.layout.boxes_in(self.selected_row)
         if step > 0:
-            self.select(next((n for n in nodes if position(n) > here), self.selected))
+            neighbors = [box for box in boxes if box.x0 >= here.x1]
         else:
-            self.select(next((n for n in reversed(nodes) if position(n) < here), self.selected))
+            neighbors = [box for box in reversed(boxes) if box.x1 <= start]
+        if neighbors:
+            self.select(neighbors[0].node)
 
     # Zoom
 

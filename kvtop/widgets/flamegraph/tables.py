@@ -11,21 +11,17 @@ from textual.message import Message
 from typing_extensions import override
 
 from kvtop.analysis.app_frames import AppFunction
-from kvtop.model.profile.categories import Category, category
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.hotspots import Hotspot
 from kvtop.util.formatting import plural
 from kvtop.widgets.keys import Key
-from kvtop.widgets.samples import function_name, location, share_text
+from kvtop.widgets.samples import function_name, location, name_style, share_text
+from kvtop.widgets.toolkit.line import shorten
 from kvtop.widgets.toolkit.table import Cell, ColumnLayout, LiveTable, Row
 from kvtop.widgets.viewer import Viewer
 
 _BAR_CELLS = 8
-_STYLE_OF_CATEGORY = {
-    Category.APPLICATION: "app",
-    Category.LIBRARY: "native",
-    Category.KERNEL: "kernel",
-}
+_TITLE_MARGIN_CELLS = 4
 
 
 class FunctionTable(LiveTable[Hotspot]):
@@ -73,7 +69,7 @@ class FunctionTable(LiveTable[Hotspot]):
 
     @override
     def row(self, item: Hotspot) -> Row:
-        style = _STYLE_OF_CATEGORY.get(category(item.frame), "dim")
+        style = name_style(item.frame)
         return {
             "self": Cell(share_text(item.self_weight, self._total, self._unit)),
             "total": Cell(share_text(item.total, self._total, self._unit)),
@@ -209,11 +205,13 @@ class NeighborTable(FunctionTable):
         """``relation`` is "Callers" or "Callees"."""
         super().__init__(viewer, id=relation.lower())
         self._relation = relation
+        self._function = ""
 
     @override
     def forget(self) -> None:
         super().forget()
-        self.set_title(self._relation)
+        self._function = ""
+        self.update_border()
 
     def show_calls(self, function: str, weights: Mapping[int, int], total: int, unit: str) -> None:
         """List the neighbors (frame ID -> weight) of a function as shares of ``total``."""
@@ -222,8 +220,15 @@ class NeighborTable(FunctionTable):
         rows = [Hotspot(frame_id, frame(frame_id), 0, n) for frame_id, n in weights.items()]
         self.update_items(sorted(rows, key=lambda row: (-row.total, row.frame.symbol)))
         self.can_focus = bool(rows) or self.has_focus
-        self.set_title(f"{self._relation} of {function}" if function else self._relation)
+        self._function = function
+        self.update_border()
         self.redraw()
+
+    @override
+    def update_border(self) -> None:
+        prefix = f"{self._relation} of "
+        name = shorten(self._function, self.size.width - len(prefix) - _TITLE_MARGIN_CELLS)
+        self.set_title(prefix + name if name else self._relation)
 
     @override
     def empty_text(self, width: int) -> list[str]:

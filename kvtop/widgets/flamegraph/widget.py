@@ -1,4 +1,4 @@
-"""The flamegraph widget: rows of frames, and a footer that describes the selected frame.
+"""The flamegraph widget: rows of frames, the selected stack beside them, and a footer.
 
 Each frame on the screen is a node of the call tree in `FlameState`, which also holds the selection,
 the zoom and the search. A node's depth is its row. The screen line of a row depends on the scroll
@@ -21,21 +21,30 @@ from typing_extensions import override
 from kvtop.model.profile.categories import LEGEND, category
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.labels import object_name
+from kvtop.model.profile.layout import Box
 from kvtop.model.profile.stacks import StackTable
 from kvtop.model.profile.tree import ROOT, Groups, TreeOptions
-from kvtop.util.formatting import amount, duration_text, plural
+from kvtop.util.formatting import amount, duration_text
 from kvtop.util.user_regex import Pattern
 from kvtop.widgets.flamegraph.palette import COMPONENT_OF_CATEGORY, Emphasis, FrameStyle, Palette
-from kvtop.widgets.flamegraph.rows import draw_row
+from kvtop.widgets.flamegraph.rows import GRAY_WITHOUT_COLOR, draw_row
 from kvtop.widgets.flamegraph.state import FlameState
 from kvtop.widgets.keys import NEXT_MATCH_HELP, Key
-from kvtop.widgets.samples import has_too_few_samples, share_text
-from kvtop.widgets.toolkit.line import Piece, clip, clip_middle, width_of, wrap
+from kvtop.widgets.samples import has_too_few_samples, name_style, share_text
+from kvtop.widgets.toolkit.line import Piece, clip, clip_middle, fit, strip_of, width_of, wrap
 from kvtop.widgets.toolkit.pane import LineWidget
 
-_CALLERS_ABOVE_ZOOM = 2
+_CALLERS_IN_VIEW = 2
 _MIN_TERMINAL_HEIGHT_FOR_LEGEND = 30
 _RIGHT_MOUSE_BUTTON = 3
+_MIN_WIDTH_FOR_STACK = 60
+"""In a narrower pane, the selected stack would take more than half of the width from the graph."""
+_SHARE_CELLS = len(" 100.0%")
+_STACK_CELLS_BESIDES_QUARTER = 14
+"""With a quarter of the width, names get 25 cells in a terminal of 80, and 35 in one of 120."""
+_MIN_SHARE_OF_TRUNK = 0.8
+"""With less, the towers beside a frame are too wide to scroll past them unseen."""
+_UP_AND_DOWN = "▴", "▾"
 
 
 class Flamegraph(LineWidget):
@@ -43,8 +52,8 @@ class Flamegraph(LineWidget):
 
     NAME = "Flamegraph"
     KEYS: ClassVar[tuple[Key, ...]] = (
-        Key("up,k down,j", "climb(True) climb(False)", footer="select", rank=2, shown="↑↓"),
-        Key("left right", "sibling(-1) sibling(1)"),
+        Key("up,k down,j", "climb(True) climb(False)", footer="select", rank=2, shown="←↑↓→"),
+        Key("left h right,l", "sibling(-1) left sibling(1)"),
         Key("pageup pagedown", "page(-1) page(1)"),
         Key("home end", "edge(0) edge(1)"),
         Key("N n", "match(-1) match(1)", NEXT_MATCH_HELP, "next match", rank=1, shown="n N"),
@@ -68,6 +77,7 @@ class Flamegraph(LineWidget):
         "flame--selected",
         "flame--same-function",
         "flame--match",
+        "flame--merged",
     }
     # The purple is darker and warmer than the blue, so that colorblind users can tell them apart.
     DEFAULT_CSS = """
@@ -78,6 +88,7 @@ class Flamegraph(LineWidget):
         & > .flame--kernel { background: #ae6ec4; }
         & > .flame--unsymbolized { background: #7f8698; }
         & > .flame--group { background: #aab1c5; }
+        & > .flame--merged { color: #ffffff; background: #4a4e5a; }
         & > .flame--selected { color: #000000; background: #ffffff; text-style: bold; }
         & > .flame--same-function { color: #000000; background: #dfe3ee; }
         & > .flame--match { color: #000000; background: #7fd88f; text-style: bold; }
@@ -87,6 +98,7 @@ class Flamegraph(LineWidget):
             & > .flame--kernel { background: #b686c4; }
             & > .flame--unsymbolized { background: #b4b8c2; }
             & > .flame--group { background: #d3d6df; }
+            & > .flame--merged { color: #000000; background: #8f94a1; }
             & > .flame--selected { color: #ffffff; background: #22242c; }
             & > .flame--same-function { color: #ffffff; background: #565b6b; }
         }
@@ -96,6 +108,7 @@ class Flamegraph(LineWidget):
             & > .flame--kernel { background: ansi_magenta; }
             & > .flame--unsymbolized { background: ansi_white; }
             & > .flame--group { background: ansi_white; }
+            & > .flame--merged { color: ansi_bright_white; background: ansi_bright_black; }
             & > .flame--selected { color: ansi_bright_white; background: ansi_blue; }
             & > .flame--same-function { color: ansi_white; background: ansi_blue; }
             & > .flame--match {
@@ -120,6 +133,8 @@ class Flamegraph(LineWidget):
         self._mouse: Offset | None = None
         """The cell under the pointer; None if it is elsewhere or a key was pressed since."""
         self._hovered: int | None = None
+        self._stack = [ROOT]
+        """The selected stack as it was last drawn: a node for each row."""
         self._palette: Palette | None = None
         self._row_cache: dict[int, tuple[object, Strip]] = {}
         self.locate: Callable[[Frame], str] = lambda frame: object_name(
@@ -132,10 +147,13 @@ class Flamegraph(LineWidget):
     def set_groups(self, groups: Groups, caption: str = "") -> None:
         """Show stack counts by group name. ``caption`` goes into the bottom border."""
         self._set_caption(caption)
+        was_empty = not self.state.tree.total[ROOT]
         if self.state.set_groups(groups):
             self._lay_out()
         else:
             self.redraw()
+        if was_empty:
+            self._skip_trunk()
 
     def on_unmount(self) -> None:
         """Release the stacks."""
@@ -147,7 +165,7 @@ class Flamegraph(LineWidget):
         self.state.release_stacks()
         self.state = type(self.state)(self.state.table, TreeOptions())
         self.root_at_bottom = self.is_linked = False
-        self._mouse = None
+        self._mouse, self._stack = None, [ROOT]
         self._row_cache.clear()
 
     def _set_caption(self, caption: str) -> None:
@@ -160,7 +178,8 @@ class Flamegraph(LineWidget):
 
     def _lay_out(self) -> None:
         if self.inner_width:
-            self.state.lay_out(self.inner_width)
+            self.state.lay_out(_graph_width(self.inner_width))
+            self._stack = self.state.selected_stack()
             self.set_content_size(Size(self.size.width, self._row_count + self.footer_height))
         self.redraw()
 
@@ -169,6 +188,19 @@ class Flamegraph(LineWidget):
         self._lay_out()
         if self.root_at_bottom:
             self._scroll_to_root()
+        if self.state.selected != ROOT:
+            self._reveal_selection()
+        self._skip_trunk()
+
+    def _skip_trunk(self) -> None:
+        """Begin at the end of the frames that nearly all stacks share, if they fill the pane."""
+        if self.state.selected != ROOT or self.first_row or not self.size.height:
+            return
+        totals = self.state.tree.total
+        trunk = [node for node in self._stack if totals[node] >= _MIN_SHARE_OF_TRUNK * totals[ROOT]]
+        if len(trunk) > self.visible_rows / 2 and len(self._stack) > self.visible_rows:
+            self.state.select(trunk[-1])
+            self._scroll_to_row(self.state.selected_row)
 
     @override
     def restyle(self) -> None:
@@ -185,7 +217,7 @@ class Flamegraph(LineWidget):
 
     def preferred_height(self, width: int) -> int:
         """Return the number of lines that shows all frames at a width, without the border."""
-        self.state.lay_out(self.inner_width or width)
+        self.state.lay_out(_graph_width(self.inner_width or width))
         return len(self.state.layout.rows) + self.footer_height
 
     @property
@@ -201,7 +233,8 @@ class Flamegraph(LineWidget):
     @property
     def _row_count(self) -> int:
         """The number of rows to scroll through, including blank ones."""
-        return max(len(self.state.layout.rows) - self.first_row, self.visible_rows)
+        depth = max(len(self.state.layout.rows), len(self._stack))
+        return max(depth - self.first_row, self.visible_rows)
 
     def _line_of(self, row: int) -> int:
         return self._flipped(row - self.first_row)
@@ -217,38 +250,78 @@ class Flamegraph(LineWidget):
             return None
         if not 0 <= cell.y < self.visible_rows:
             return None
-        box = self.state.layout.at(self._row_at(cell.y), cell.x)
+        row = self._row_at(cell.y)
+        if cell.x >= _graph_width(self.inner_width):
+            return self._stack_node(row)
+        box = self.state.layout.at(row, cell.x)
         return None if box is None else box.node
+
+    def _stack_node(self, row: int) -> int | None:
+        return self._stack[row] if 0 <= row < len(self._stack) else None
 
     # Frames
 
     @override
     def draw(self, width: int, height: int) -> list[Strip]:
-        self.state.lay_out(width)
+        graph_width = _graph_width(width)
+        self.state.lay_out(graph_width)
+        self._stack = self.state.selected_stack()
         if not self.state.tree.total[ROOT]:
             message = self.empty_message or "No samples in this time window"
             return [self.line([(text, self.style("dim"))]) for text in wrap(message, width)]
         self._hovered = self._node_at(self._mouse)
-        lines = [self._row_strip(self._row_at(y), width) for y in range(self.visible_rows)]
+        rows = [self._row_at(y) for y in range(self.visible_rows)]
+        marks = self._marks_of_cut_towers(min(rows), max(rows))
+        lines = []
+        for row in rows:
+            boxes = self._row_strip(row, graph_width, marks.get(row, {}))
+            lines.append(Strip.join([boxes, self._stack_strip(row, width - graph_width)]))
         if self.footer_height:
             lines += self._footer_lines(width)[: self.footer_height]
         return lines
 
-    def _row_strip(self, row: int, width: int) -> Strip:
-        """Draw a row, or reuse it. Moving the selection changes only a few rows."""
+    def _row_strip(self, row: int, width: int, marks: dict[int, str]) -> Strip:
+        """Draw a row's boxes, or reuse them. Moving the selection changes only a few rows."""
         state = self.state
-        boxes = state.boxes_in(row)
-        marked = [
-            (box.node, self._frame_style(box.node))
+        boxes = state.layout.boxes_in(row)
+        special = {self._hovered, self._stack_node(row)}
+        highlighted = [
+            (box.node, self._box_style(box))
             for box in boxes
-            if box.node == self._hovered or state.is_selected_function(box.node)
+            if not special.isdisjoint(box.nodes) or state.is_selected_function(box.node)
         ]
-        key = state.revision, state.zoom, width, state.pattern, self.unit, boxes, marked
+        key = state.revision, state.zoom, width, state.pattern, self.unit, highlighted, marks
         cached = self._row_cache.get(row)
         if cached is None or cached[0] != key:
-            strip = draw_row(boxes, width, self._frame_style, self._label, self.plain)
+            strip = draw_row(boxes, width, self._box_style, self._label, self.plain, marks)
             cached = self._row_cache[row] = key, strip
         return cached[1]
+
+    def _marks_of_cut_towers(self, outermost: int, innermost: int) -> dict[int, dict[int, str]]:
+        """Return arrows by row and node, where towers continue beyond the visible rows."""
+        layout, parents = self.state.layout, self.state.tree.parent
+        to_callers, to_callees = reversed(_UP_AND_DOWN) if self.root_at_bottom else _UP_AND_DOWN
+        marks = {}
+        if outermost > self.first_row:
+            marks[outermost] = {box.node: to_callers for box in layout.boxes_in(outermost)}
+        marks[innermost] = {parents[box.node]: to_callees for box in layout.boxes_in(innermost + 1)}
+        return marks
+
+    def _stack_strip(self, row: int, width: int) -> Strip:
+        """Draw the share and the name of the selected stack's frame in a row."""
+        state, node = self.state, self._stack_node(row)
+        if node is None or not width:
+            return Strip.blank(width, self.plain)
+        if node == ROOT:
+            title = f"{fit('total', _SHARE_CELLS, align_right=True)} selected stack"
+            return strip_of([(title, self.style("dim"))], width, self.plain)
+        share = fit(self._share(state.tree.total[node]), _SHARE_CELLS, align_right=True)
+        name = state.label(node, width - _SHARE_CELLS - 1)
+        if node == state.selected and self._shows_selection:
+            style = self._component_style("flame--selected").text
+        else:
+            style = self.style(name_style(state.tree.frame_at(node)))
+        return strip_of([(f"{share} ", self.style("")), (name, style)], width, self.plain)
 
     @property
     def palette(self) -> Palette:
@@ -262,16 +335,28 @@ class Flamegraph(LineWidget):
             self._palette = Palette(colors, self.background_colors[1], mono)
         return self._palette
 
-    def _frame_style(self, node: int) -> FrameStyle:
+    @property
+    def _shows_selection(self) -> bool:
+        return self.state.selected != ROOT and (self.has_focus or self.is_linked)
+
+    def _box_style(self, box: Box) -> FrameStyle:
         state = self.state
-        if node != ROOT and (self.has_focus or self.is_linked):
-            if node == state.selected:
+        if self._shows_selection:
+            if state.selected in box.nodes:
                 return self._component_style("flame--selected")
-            if state.is_selected_function(node):
+            if not box.merged and state.is_selected_function(box.node):
                 return self._component_style("flame--same-function")
-        if state.matches(node):
+        if box.merged:  # Even with a match in it, which its width would exaggerate.
+            return self._merged_style
+        if state.matches(box.node):
             return self._component_style("flame--match")
-        return self._unselected_style(node, self._emphasis(node))
+        return self._unselected_style(box.node, self._emphasis(box.node))
+
+    @property
+    def _merged_style(self) -> FrameStyle:
+        if self.palette.mono:
+            return FrameStyle(Style(), None)
+        return self._component_style("flame--merged")
 
     def _emphasis(self, node: int) -> Emphasis:
         state = self.state
@@ -281,6 +366,8 @@ class Flamegraph(LineWidget):
             return Emphasis.FADED
         if state.tree.depth[node] < state.tree.depth[state.zoom]:
             return Emphasis.FADED
+        if node != ROOT and node == self._stack_node(state.tree.depth[node]):
+            return Emphasis.ON_SELECTED_STACK
         return Emphasis.NORMAL
 
     def _unselected_style(self, node: int, emphasis: Emphasis) -> FrameStyle:
@@ -315,8 +402,7 @@ class Flamegraph(LineWidget):
         frame = self.state.tree.frame_at(node)
         weights = self._weight_pieces(node)
         if self.state.pattern is not None:
-            matched = self._share(self.state.matched_weight())
-            weights.append((f"  matched {matched}", self.style("accent")))
+            weights.append((f"  {self._matched_text()}", self.style("accent")))
         free_cells = width - sum(width_of(text) for text, _ in weights) - 2
         name = clip_middle(
             self.state.table.display_frame(frame).symbol, max(width // 3, free_cells)
@@ -326,6 +412,14 @@ class Flamegraph(LineWidget):
         return self.line(
             [(f"{name}  ", self.style("bold")), *weights, (f"  {location}", self.style("dim"))]
         )
+
+    def _matched_text(self) -> str:
+        state = self.state
+        text = f"matched {self._share(state.matched_weight())}"
+        if state.zoom == ROOT:
+            return text
+        zoomed = state.matched_weight(state.zoom), state.tree.total[state.zoom]
+        return f"{text} of all, {share_text(*zoomed, self.unit)} of the zoom"
 
     def _weight_pieces(self, node: int) -> list[Piece]:
         tree = self.state.tree
@@ -357,25 +451,26 @@ class Flamegraph(LineWidget):
         notes = []
         if self.state.options.inverted:
             notes.append("leaf functions first")
-        if not self.state.is_selection_drawn:
+        if not self.state.has_own_box(self.state.selected):
             notes.append("the selected frame is too narrow to draw")
         if self.state.zoom != ROOT:
             notes.append("zoomed")
-        if self.state.layout.pruned:
-            notes.append(f"{plural(self.state.layout.pruned, 'narrow frame')} hidden")
         free_cells = width - sum(width_of(text) for text, _ in pieces) - 1
         while notes and width_of(" · ".join(notes)) > free_cells:
             notes.pop()
         return self.line([*pieces, (" " + " · ".join(notes), self.style("dim"))])
 
     def _legend_pieces(self) -> list[Piece]:
-        tree, rows = self.state.tree, self.state.layout.rows
-        present = {category(tree.frame_at(box.node)) for row in rows for box in row}
+        boxes = [box for row in self.state.layout.rows for box in row]
+        present = {category(self.state.tree.frame_at(box.node)) for box in boxes if not box.merged}
         pieces: list[Piece] = []
         for frame_category in LEGEND:
             if frame_category in present:
                 style = self.palette.category_style(frame_category).text
                 pieces += [(f" {frame_category.name.lower()} ", style), (" ", self.style(""))]
+        if any(box.merged for box in boxes):
+            sample = GRAY_WITHOUT_COLOR if self.palette.mono else ""
+            pieces.append((f"{sample} too narrow to draw ", self._merged_style.text))
         return pieces
 
     # Selection, zoom and search
@@ -397,8 +492,13 @@ class Flamegraph(LineWidget):
     def _reveal_selection(self) -> None:
         self._mouse = None
         self._lay_out()
-        if self.state.is_selection_drawn:
-            self.scroll_into_view(self._line_of(self.state.selected_row), self.visible_rows)
+        # Its callees are where the user is heading, so some of them are shown too.
+        row = self.state.selected_row
+        ahead = min(row + self.visible_rows // 3, len(self._stack) - 1)
+        top = self.scroll_offset.y
+        for line in self._line_of(ahead), self._line_of(row):
+            top = min(max(top, line - self.visible_rows + 1), line)
+        self.scroll_to(y=top, animate=False, immediate=True)
 
     def _selection_changed(self) -> None:
         self._reveal_selection()
@@ -424,15 +524,19 @@ class Flamegraph(LineWidget):
         return True
 
     def _zoom_changed(self) -> None:
-        """Scroll to the zoomed frame, leaving room for a few of its callers."""
         self._lay_out()
-        line = self._line_of(self.state.tree.depth[self.state.zoom])
-        if self.root_at_bottom:
-            top = line + _CALLERS_ABOVE_ZOOM + 1 - self.visible_rows
-        else:
-            top = line - _CALLERS_ABOVE_ZOOM
-        self.scroll_to(y=max(0, top), animate=False, immediate=True)
+        self._scroll_to_row(self.state.tree.depth[self.state.zoom])
         self._selection_changed()
+
+    def _scroll_to_row(self, row: int) -> None:
+        """Scroll to a row, leaving room for a few of its callers."""
+        line = self._line_of(row)
+        if self.root_at_bottom:
+            top = line + _CALLERS_IN_VIEW + 1 - self.visible_rows
+        else:
+            top = line - _CALLERS_IN_VIEW
+        self.scroll_to(y=max(0, top), animate=False, immediate=True)
+        self.redraw()
 
     def search(self, pattern: Pattern | None) -> None:
         """Highlight the frames whose name matches. None ends the search."""
@@ -467,13 +571,23 @@ class Flamegraph(LineWidget):
         self.state.select_neighbor(step)
         self._selection_changed()
 
+    def action_left(self) -> None:
+        """Move the selection left. Unlike the arrow's action, a dashboard can switch this off."""
+        self.action_sibling(-1)
+
     def action_page(self, step: int) -> None:
-        """Scroll by a page."""
-        self.scroll_to(y=self.scroll_offset.y + step * (self.visible_rows - 1), animate=False)
+        """Move the selection up (-1) or down (1) its stack by a page."""
+        self._move_along_stack(step * max(1, self.visible_rows - 1))
 
     def action_edge(self, last: int) -> None:
-        """Scroll to the bottom if ``last`` is 1, or to the top."""
-        self.scroll_to(y=self.max_scroll_y if last else 0, animate=False)
+        """Select the lowest frame of the selected stack if ``last`` is 1, or the highest."""
+        self._move_along_stack(self._row_count if last else -self._row_count)
+
+    def _move_along_stack(self, lines_down: int) -> None:
+        stack = self.state.selected_stack()
+        row = self.state.selected_row + (-lines_down if self.root_at_bottom else lines_down)
+        self.state.select(stack[max(0, min(row, len(stack) - 1))])
+        self._selection_changed()
 
     def action_match(self, step: int) -> None:
         """Select the next match. If all matches are too narrow to draw, zoom to the widest."""
@@ -536,3 +650,10 @@ class Flamegraph(LineWidget):
         else:
             self.state.zoom_to(node)
         self._zoom_changed()
+
+
+def _graph_width(width: int) -> int:
+    """Return the cells that the selected stack leaves. They never depend on what is selected."""
+    if width < _MIN_WIDTH_FOR_STACK:
+        return width
+    return width - width // 4 - _STACK_CELLS_BESIDES_QUARTER

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from itertools import pairwise
+from itertools import chain, pairwise
 
-import pytest
 from hypothesis import given
+from hypothesis import strategies as st
 
 from kvtop.model.profile.layout import layout
 from kvtop.model.profile.lazy_tree import LazyTree
@@ -13,28 +13,65 @@ from kvtop.model.profile.stacks import StackTable
 from kvtop.model.profile.tree import ROOT
 from tests.factories.stacks import STACKS, Stacks, nodes_of, stack_counts
 
+FOLDED = st.dictionaries(
+    st.lists(st.sampled_from("abcdef"), min_size=1, max_size=5).map(tuple),
+    st.integers(1, 5) | st.integers(1, 500),
+    min_size=1,
+    max_size=40,
+)
+WIDTHS = st.integers(1, 200)
+
 
 def build_tree(stacks: Stacks) -> LazyTree:
     table = StackTable()
     return LazyTree({"": stack_counts(table, stacks)}, table)
 
 
-@given(STACKS)
-def test_boxes_are_as_wide_as_their_share_and_inside_their_parents(stacks: Stacks) -> None:
+def weight_through(stacks: Stacks, tree: LazyTree, node: int) -> int:
+    """Add a node's weight up from the folded stacks, without the tree's own totals."""
+    path = tuple(frame.symbol for frame in tree.names(node))
+    return sum(weight for names, weight in stacks.items() if names[: len(path)] == path)
+
+
+@given(FOLDED, WIDTHS)
+def test_a_box_is_within_one_cell_of_its_share(stacks: Stacks, width: int) -> None:
+    tree, total = build_tree(stacks), sum(stacks.values())
+
+    for box in chain(*layout(tree, width).rows):
+        weight = sum(weight_through(stacks, tree, node) for node in box.nodes)
+        assert abs((box.x1 - box.x0) * total - width * weight) <= total
+
+
+@given(FOLDED, WIDTHS)
+def test_the_gap_below_a_box_is_its_self_time(stacks: Stacks, width: int) -> None:
+    tree, total = build_tree(stacks), sum(stacks.values())
+    flamegraph = layout(tree, width)
+
+    for box in (box for box in chain(*flamegraph.rows) if not box.merged):
+        gap = sum(flamegraph.at(box.row + 1, x) is None for x in range(box.x0, box.x1))
+        self_weight = stacks.get(tuple(frame.symbol for frame in tree.names(box.node)), 0)
+        assert abs(gap * total - width * self_weight) <= (total if self_weight else 0)
+
+
+@given(FOLDED, WIDTHS)
+def test_every_frame_wider_than_a_cell_has_its_own_box(stacks: Stacks, width: int) -> None:
+    tree, total = build_tree(stacks), sum(stacks.values())
+    drawn = {box.node for box in chain(*layout(tree, width).rows) if not box.merged}
+
+    assert drawn >= {n for n in nodes_of(tree) if width * weight_through(stacks, tree, n) > total}
+
+
+@given(STACKS, WIDTHS)
+def test_boxes_are_inside_their_parents_and_apart(stacks: Stacks, width: int) -> None:
     tree = build_tree(stacks)
-    flamegraph = layout(tree, 100, min_width=0)
-    boxes = {box.node: box for row in flamegraph.rows for box in row}
-    nonempty = {node for node in nodes_of(tree) if tree.total[node]}
-    assert set(boxes) == nonempty | {ROOT}
-    for node, box in boxes.items():
+    flamegraph = layout(tree, width)
+    boxes = {box.node: box for box in chain(*flamegraph.rows)}
+
+    for node in boxes.keys() - {ROOT}:
+        box, parent = boxes[node], boxes[tree.parent[node]]
         assert box.row == tree.depth[node]
-        if node != ROOT:
-            assert box.x1 - box.x0 == pytest.approx(100 * tree.total[node] / tree.total[ROOT])
-            parent = boxes[tree.parent[node]]
-            assert parent.x0 - 1e-6 <= box.x0 and box.x1 <= parent.x1 + 1e-6
-    for row in flamegraph.rows:
-        for left, right in pairwise(row):
-            assert left.x1 <= right.x0 + 1e-6
+        assert parent.x0 <= box.x0 < box.x1 <= parent.x1
+    assert all(left.x1 <= right.x0 for row in flamegraph.rows for left, right in pairwise(row))
 
 
 @given(STACKS)
@@ -43,7 +80,7 @@ def test_a_box_under_the_pointer_is_found(stacks: Stacks) -> None:
     for row in flamegraph.rows:
         for box in row:
             if box.x1 > box.x0:
-                assert flamegraph.at(box.row, (box.x0 + box.x1) / 2) == box
+                assert flamegraph.at(box.row, (box.x0 + box.x1) // 2) == box
     assert flamegraph.at(len(flamegraph.rows), 1) is None
     assert flamegraph.at(0, 80) is None
 
@@ -62,8 +99,10 @@ def test_zoom_shows_the_node_and_its_ancestors_at_full_width() -> None:
     assert rows == [[("all", 0, 40)], [("a", 0, 40)], [("c", 0, 40)], [("c", 0, 40)]]
 
 
-def test_narrow_boxes_leave_a_gap_at_the_right_and_are_counted() -> None:
-    tree = build_tree({("a",): 1, ("b",): 999})
-    flamegraph = layout(tree, 100)
-    assert [(tree.frame_at(box.node).symbol, box.x0) for box in flamegraph.rows[1]] == [("b", 0)]
-    assert flamegraph.pruned == 1
+def test_narrow_siblings_share_one_box_after_the_others() -> None:
+    tree = build_tree({("z",): 970, **{(f"a{number}",): 1 for number in range(30)}})
+
+    wide, narrow = layout(tree, 100).rows[1]
+
+    assert (wide.x0, wide.x1, wide.merged) == (0, 97, ())
+    assert (narrow.x0, narrow.x1, len(narrow.merged)) == (97, 100, 30)

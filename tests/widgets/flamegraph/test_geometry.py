@@ -14,8 +14,8 @@ from kvtop.widgets.flamegraph.widget import Flamegraph
 from tests.widgets.app import WidgetApp
 from tests.widgets.render import widget_text
 
-GRAPH_WIDTH = 100
-BORDER_WIDTH = 2
+TERMINAL_WIDTH = 155
+"""That leaves 100 cells for the boxes."""
 
 
 @asynccontextmanager
@@ -28,7 +28,7 @@ async def showing(
         for names, weight in stacks.items()
     }
     graph = Flamegraph(table)
-    async with WidgetApp(graph).run_test(size=(GRAPH_WIDTH + BORDER_WIDTH, 24)) as pilot:
+    async with WidgetApp(graph).run_test(size=(TERMINAL_WIDTH, 24)) as pilot:
         graph.set_groups({"": counts}, "test")
         graph.focus()
         await pilot.pause()
@@ -53,7 +53,7 @@ async def test_view_scrolls_to_follow_the_selection_down_a_deep_stack() -> None:
     deep_stack = tuple(f"level{depth}" for depth in range(200))
 
     async with showing({deep_stack: 7}) as (graph, pilot):
-        await pilot.press(*["down"] * 40)
+        await pilot.press("home", *["down"] * 40)
         text = widget_text(graph)
 
     assert "level39 " in text
@@ -63,9 +63,9 @@ async def test_view_scrolls_to_follow_the_selection_down_a_deep_stack() -> None:
 THIN_TOWER: dict[tuple[str, ...], int] = {("wide",): 96, ("thin_tower", "second", "third"): 4}
 
 
-async def test_a_thin_tower_is_cut_short() -> None:
+async def test_a_thin_tower_is_drawn_whole() -> None:
     async with showing(THIN_TOWER) as (graph, _):
-        assert len(graph.state.layout.rows) == 2
+        assert len(graph.state.layout.rows) == 4
 
 
 async def test_a_zoom_shows_all_of_a_thin_tower() -> None:
@@ -88,3 +88,54 @@ async def test_the_selection_can_climb_a_thin_tower() -> None:
         await pilot.press("down", "left", "down", "down")
 
         assert graph.selected_function is not None and graph.selected_function.symbol == "third"
+
+
+def stack_beside(graph: Flamegraph) -> list[str]:
+    return re.findall(r"[\d.]+% \w+", widget_text(graph))
+
+
+async def test_the_heaviest_stack_stands_beside_the_graph() -> None:
+    stacks = {("main", "alpha"): 30, ("main", "beta", "hash"): 50, ("main", "beta"): 20}
+
+    async with showing(stacks) as (graph, _):
+        assert stack_beside(graph) == ["100.0% main", "70.0% beta", "50.0% hash"]
+
+
+async def test_a_thin_tower_can_be_read_without_a_zoom() -> None:
+    async with showing(THIN_TOWER) as (graph, pilot):
+        await pilot.press("j", "h")
+
+        assert stack_beside(graph) == ["4.0% thin_tower", "4.0% second", "4.0% third"]
+
+
+async def test_the_gray_box_leads_to_the_heaviest_of_its_frames() -> None:
+    narrow = {(f"tiny{number}",): 1 for number in range(26)}
+
+    async with showing({("wide",): 970, ("small", "hash"): 4, **narrow}) as (graph, pilot):
+        await pilot.press("j", "l")
+
+        assert stack_beside(graph) == ["0.4% small", "0.4% hash"]
+
+
+@pytest.mark.parametrize(("depth", "marks"), [(20, 0), (21, 1)])
+async def test_a_tower_is_marked_if_it_continues_beyond_the_pane(depth: int, marks: int) -> None:
+    async with showing({tuple(f"level{n}" for n in range(depth)): 70}) as (graph, pilot):
+        await pilot.press("home")
+
+        assert widget_text(graph).count("▾") == marks
+
+
+async def test_a_search_in_a_zoom_gives_both_shares() -> None:
+    async with showing({("a", "hash"): 15, ("a",): 45, ("b", "hash"): 40}) as (graph, pilot):
+        await pilot.press("down")
+        graph.open_selection()
+        graph.search(re.compile("hash"))
+
+        assert "matched 55.0% of all, 25.0% of the zoom" in widget_text(graph)
+
+
+async def test_the_view_begins_where_a_long_trunk_divides() -> None:
+    trunk = ("middleware",) * 50
+
+    async with showing({(*trunk, "parse"): 60, (*trunk, "render"): 40}) as (graph, _):
+        assert re.search(r"middleware +▴[\s\S]*render", widget_text(graph))

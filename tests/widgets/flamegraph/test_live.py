@@ -82,7 +82,7 @@ async def test_frames_use_the_full_width_even_if_they_overflow(tmp_path: Path) -
         await pilot.pause()
 
         assert len(graph.state.layout.rows) > graph.size.height
-        assert graph.state.boxes_in(0)[0].x1 == graph.size.width
+        assert graph.inner_width == graph.size.width
 
 
 async def test_the_selection_is_highlighted_only_with_the_focus(tmp_path: Path) -> None:
@@ -141,17 +141,14 @@ async def test_a_young_window_is_followed_on_each_tick(tmp_path: Path) -> None:
         assert graph.state.revision > revision
 
 
-async def test_a_frame_stays_when_it_becomes_slightly_narrower(tmp_path: Path) -> None:
-    state = make_state(has_cluster=False)
-    run = Run(tmp_path, state=state)
-    add_samples(state, START, {"serve parse": 93, "serve render_the_rows": 7})
-    async with shown(run, height=8) as (graph, _):
-        add_samples(state, START + 5, {"serve parse": 95, "serve render_the_rows": 5})
-        assert "render" in widget_text(graph)
+async def test_highlighting_brings_back_a_function_that_was_left_out(tmp_path: Path) -> None:
+    state = state_with_long_trunk()
+    (function,) = state.table.resolved(stack(state.table, "trunk2"))
+    async with shown(Run(tmp_path, state=state), height=4) as (graph, _):
+        graph.highlight(function)
 
-        graph.refresh_data()
-
-        assert graph.state.tree.total[ROOT] == 200 and "rende" in widget_text(graph)
+        assert graph.state.tree.total[graph.state.selected] == 20
+        assert graph.selected_function == function
 
 
 async def test_the_graph_follows_the_selected_target(tmp_path: Path) -> None:

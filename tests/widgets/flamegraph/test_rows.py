@@ -8,10 +8,9 @@ from rich.color import Color
 from rich.style import Style
 from textual.strip import Strip
 
-from kvtop.model.profile.layout import Box, FlameLayout
+from kvtop.model.profile.layout import Box
 from kvtop.widgets.flamegraph.palette import FrameStyle
 from kvtop.widgets.flamegraph.rows import RIGHT_EDGE, draw_row
-from kvtop.widgets.flamegraph.state import snap_to_cells
 from kvtop.widgets.toolkit.line import shorten
 
 BACKGROUND = Style(bgcolor="#000000")
@@ -20,15 +19,14 @@ FILLED = FrameStyle(Style(color="#ffffff", bgcolor=RED), RED)
 UNFILLED = FrameStyle(Style(underline=True), None)
 
 
-def row(*edges: tuple[float, float], width: int = 12, style: FrameStyle = FILLED) -> Strip:
-    boxes = tuple(Box(node, 0, x0, x1) for node, (x0, x1) in enumerate(edges))
-    snapped = [box for boxes in snap_to_cells(FlameLayout((boxes,), 0)).rows for box in boxes]
+def row(*edges: tuple[int, int], width: int = 12, style: FrameStyle = FILLED) -> Strip:
     return draw_row(
-        snapped,
+        [Box(node, 0, x0, x1) for node, (x0, x1) in enumerate(edges) if x1 > x0],
         width,
         lambda _: style,
         lambda node, cells: shorten(f"name{node}", cells),
         BACKGROUND,
+        marks={},
     )
 
 
@@ -37,11 +35,15 @@ def test_a_wide_frame_has_a_padded_label() -> None:
 
 
 def test_a_narrow_frame_uses_all_its_cells_for_the_label() -> None:
-    assert row((0, 6), (6, 11), (11, 12)).text == "name0▊nam…▊▊"
+    assert row((0, 6), (6, 12)).text == "name0▊name1▊"
+
+
+def test_a_frame_has_no_label_rather_than_three_letters_of_it() -> None:
+    assert row((0, 5), (5, 6), width=6).text == "    ▊▊"
 
 
 def test_neighbors_of_the_same_color_are_separated_by_the_background() -> None:
-    edges = [segment.style for segment in row((0, 5.3), (5.3, 12)) if segment.text == RIGHT_EDGE]
+    edges = [segment.style for segment in row((0, 5), (5, 12)) if segment.text == RIGHT_EDGE]
 
     assert edges == [Style(color=RED, bgcolor=BACKGROUND.bgcolor)] * 2
 
@@ -52,6 +54,7 @@ def test_frames_without_color_start_with_a_bar() -> None:
 
 @given(st.lists(st.floats(0, 1), min_size=2, max_size=30).map(sorted), st.integers(1, 30))
 def test_every_row_has_exactly_the_requested_width(edges: list[float], width: int) -> None:
-    frames = [(x0 * width, x1 * width) for x0, x1 in zip(edges[::2], edges[1::2], strict=False)]
+    cells = [round(edge * width) for edge in edges]
+    frames = zip(cells[::2], cells[1::2], strict=False)
 
     assert sum(segment.cell_length for segment in row(*frames, width=width)) == width

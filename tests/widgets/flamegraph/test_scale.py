@@ -30,7 +30,7 @@ async def test_a_hundred_thousand_stacks_can_be_zoomed_and_searched() -> None:
         text = widget_text(graph)
         assert "all · 100,000 samples" in text
         assert all(f"f0_{n}" in text for n in range(10))
-        assert "narrow frames hidden" in text
+        assert "too narrow to draw" in text
         await pilot.press("down", "down", "right")
         for _ in range(5):
             graph.open_selection()

@@ -58,7 +58,7 @@ class Harness:
 @asynccontextmanager
 async def showing_small_profile() -> AsyncIterator[tuple[Harness, Pilot[object]]]:
     harness = Harness()
-    async with harness.app.run_test(size=(102, 30)) as pilot:
+    async with harness.app.run_test(size=(155, 30)) as pilot:
         harness.load()
         harness.graph.focus()
         await pilot.pause()

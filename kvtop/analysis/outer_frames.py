@@ -1,0 +1,87 @@
+"""Cuts the outer frames off stacks, so that a flamegraph of a few rows begins where they differ.
+
+A server's stacks begin with a thread's entry point, a framework and its middleware. These frames
+are known by their shape, in any language: they only pass their time on. With two rows, ::
+
+    serve, middleware, checkout, price
+    serve, middleware, checkout, render
+
+become ``checkout, price`` and ``checkout, render``. Below its new beginning, a stack is whole.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Set
+from itertools import pairwise
+from typing import NamedTuple
+
+from kvtop.model.profile.categories import category
+from kvtop.model.profile.frames import Frame
+from kvtop.model.profile.lazy_tree import LazyTree
+from kvtop.model.profile.stacks import StackTable
+from kvtop.model.profile.tree import ROOT, group_frame
+
+_MIN_SHARE_PASSED_ON = 0.8
+"""A frame whose heaviest callee has this much of its time looks like that callee's second row."""
+_MAX_SELF_SHARE = 0.1
+"""Of a frame's own total. With more, it does work of its own."""
+_MARGIN_FOR_NOISE = 0.1
+"""A frame that was cut stays so within this margin, or a live view would flip between layouts."""
+_MIN_SHARE_OF_TOWER = 0.005
+"""Of all time. A lighter tower has at most one cell, wherever it begins."""
+_CUT_FRAMES = group_frame("[outer frames]")
+"""Has their self time. Under their own names, they would stand beside the functions they call."""
+
+
+class InnerStacks(NamedTuple):
+    """The weight of each shortened stack, and the frames that were cut off some of them."""
+
+    counts: dict[int, int]
+    cut: set[Frame]
+
+
+def without_outer_frames(
+    table: StackTable, counts: Mapping[int, int], rows: int, cut_before: Set[Frame] = frozenset()
+) -> InnerStacks:
+    """Shorten the towers that are higher than ``rows``. The total weight stays the same.
+
+    ``cut_before`` is from the last result of a live view.
+    """
+    tree = LazyTree({"": counts}, table)
+    inner, cut = Counter[int](), set[Frame]()
+    pending = [ROOT]
+    while pending:
+        node = pending.pop()
+        frame = tree.frame_at(node)
+        if node == ROOT or _is_outer(tree, node, rows, frame in cut_before):
+            cut.add(frame)
+            pending += tree.children(node)
+            if self_weight := tree.weight_of(tree.self_stacks(node)):
+                inner[table.stack_id([table.intern(_CUT_FRAMES)])] += self_weight
+        else:
+            for packed, weight in tree.tails(node):
+                inner[table.packed_id(packed)] += weight
+    return InnerStacks(dict(inner), cut)
+
+
+def _is_outer(tree: LazyTree, node: int, rows: int, was_cut: bool) -> bool:
+    total = tree.total[node]
+    if total < _MIN_SHARE_OF_TOWER * tree.total[ROOT]:
+        return False
+    callees = list(tree.heaviest_callees(node))
+    if len(callees) < rows:
+        return False
+    margin = _MARGIN_FOR_NOISE if was_cut else 0.0
+    if tree.weight_of(tree.self_stacks(node)) > (_MAX_SELF_SHARE + margin) * total:
+        return False
+    own_category = category(tree.frame_at(node))
+    best_below = min(category(tree.frame_at(callee)) for callee in callees)
+    if best_below != own_category:
+        # A framework that leads to the application goes. The application's last function stays.
+        return best_below < own_category
+    min_share = _MIN_SHARE_PASSED_ON - margin
+    totals = [total, *(tree.total[callee] for callee in callees[:rows])]
+    passes_on, *callees_pass_on = (below >= min_share * above for above, below in pairwise(totals))
+    # The second is true of Java's Thread.run, which divides into the wrappers of several pools.
+    return passes_on or all(callees_pass_on)
