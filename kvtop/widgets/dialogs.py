@@ -39,8 +39,9 @@ def compile_pattern(text: str, names: Iterable[str] = ()) -> Pattern | None:
     if not text:
         return None
     ignore_case = text == text.lower()
-    if any(text in (name.lower() if ignore_case else name) for name in names):
-        return UserPattern(text, ignore_case, is_literal=True)
+    part = text.strip("…") or text  # It may have been copied from a shortened label.
+    if any(part in (name.lower() if ignore_case else name) for name in names):
+        return UserPattern(part, ignore_case, is_literal=True)
     return smart_case_pattern(text)
 
 

@@ -278,6 +278,23 @@ async def test_a_search_finds_a_pasted_name(tmp_path: Path, name: str) -> None:
         assert "matched 30.0%" in await run.press("enter")
 
 
+async def test_a_look_at_the_tables_keeps_the_zoom(tmp_path: Path) -> None:
+    async with flamegraph(tmp_path, c_program()) as (run, screen):
+        await run.press("end", "enter", "tab", "shift+tab")
+
+        state = screen.flamegraph.state
+        assert state.tree.frame_at(state.zoom).symbol == "vfs_write"
+
+
+async def test_the_graph_gets_the_focus_of_a_table_that_disappears(tmp_path: Path) -> None:
+    async with flamegraph(tmp_path, c_program()) as (run, screen):
+        await run.press("tab")
+        await run.pilot.resize_terminal(90, 14)
+        await run.text()
+
+        assert screen.flamegraph.has_focus
+
+
 # The dashboard's pane
 
 

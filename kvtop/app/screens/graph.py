@@ -160,6 +160,8 @@ class GraphScreen(ProfileScreen):
         if not self.has_tables or not graphs:  # None is displayed while the screen is removed.
             for graph in graphs:
                 graph.styles.height = "1fr"
+            if graphs and isinstance(self.focused, FunctionTable):
+                self.set_focus(self.graph)
             return
         wanted = []
         for graph in graphs:
@@ -237,7 +239,7 @@ class GraphScreen(ProfileScreen):
         if isinstance(focused, Flamegraph) and focused is not self.graph:
             self.activate(focused)
         self.graph.is_linked = isinstance(focused, FunctionTable)
-        if focused is self.functions:
+        if focused is self.functions and self.graph.selected_function is None:
             self._follow_table()
         self.arrange_panes()
         self.graph.redraw()

@@ -158,7 +158,8 @@
   // The same as `compile_pattern` in widgets/dialogs.py. Throws if the pattern is invalid.
   function matchFrames(pattern) {
     const ignoresCase = !/[A-Z]/.test(pattern);
-    const literal = frames.map(({ symbol }) => (ignoresCase ? symbol.toLowerCase() : symbol).includes(pattern));
+    const part = pattern.replace(/^…|…$/g, "");
+    const literal = frames.map(({ symbol }) => (ignoresCase ? symbol.toLowerCase() : symbol).includes(part));
     if (literal.includes(true)) return literal;
     const regex = new RegExp(pattern, ignoresCase ? "i" : "");
     return frames.map((frame) => regex.test(frame.symbol));
@@ -178,6 +179,7 @@
 
   // The share of a node that is in matches. A match inside another match counts only once.
   function matchedPercent(top) {
+    if (pathTo(top).some((node) => search.matches[node.id])) return formatPercent(1, 1);
     let weight = 0;
     const pending = [top];
     while (pending.length) {

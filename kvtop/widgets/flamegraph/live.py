@@ -110,6 +110,8 @@ class LiveFlamegraph(Flamegraph):
 
     def highlight(self, function: Frame | None) -> None:
         """Select a function for another pane. With None, go back to the heaviest stack."""
+        if self.state.zoom != ROOT:  # The user's zoom outlasts a look at that pane.
+            function = None
         if function != self._highlighted:
             self._highlighted = function
             self.refresh_data()

@@ -135,8 +135,8 @@ class FlameState:
         return {each for frame, each in self.tree.frame_ids.items() if self._matches_name(frame)}
 
     def matched_weight(self, node: int = ROOT) -> int:
-        """Return the weight of the matches at or below a node. Nested matches count once."""
-        if self.matches(node):
+        """Return the weight of the stacks through a node that have a match anywhere."""
+        if any(map(self.matches, self.tree.path(node))):
             return self.tree.total[node]
         if node not in self._matched_weights:
             tree, frames = self.tree, self._matching_frames()
@@ -261,6 +261,9 @@ class FlameState:
     def _set_zoom(self, path: tuple[Frame, ...]) -> None:
         self._zoom_path = path
         self.zoom = self.tree.find(path)
+        is_caller = self.selected in self.tree.path(self.zoom)
+        if not is_caller and self.zoom not in self.tree.path(self.selected):
+            self.select(self.zoom)
 
 
 class DiffState(FlameState):

@@ -196,9 +196,9 @@ class Flamegraph(LineWidget):
         """Begin at the end of the frames that nearly all stacks share, if they fill the pane."""
         if self.state.selected != ROOT or self.first_row or not self.size.height:
             return
-        totals = self.state.tree.total
-        trunk = [node for node in self._stack if totals[node] >= _MIN_SHARE_OF_TRUNK * totals[ROOT]]
-        if len(trunk) > self.visible_rows / 2 and len(self._stack) > self.visible_rows:
+        totals, stack = self.state.tree.total, self.state.selected_stack()
+        trunk = [node for node in stack if totals[node] >= _MIN_SHARE_OF_TRUNK * totals[ROOT]]
+        if len(trunk) > self.visible_rows / 2 and len(stack) > self.visible_rows:
             self.state.select(trunk[-1])
             self._scroll_to_row(self.state.selected_row)
 
@@ -313,7 +313,8 @@ class Flamegraph(LineWidget):
         if node is None or not width:
             return Strip.blank(width, self.plain)
         if node == ROOT:
-            title = f"{fit('total', _SHARE_CELLS, align_right=True)} selected stack"
+            which = "heaviest" if state.selected == ROOT else "selected"
+            title = f"{'':{_SHARE_CELLS}} {which} stack"
             return strip_of([(title, self.style("dim"))], width, self.plain)
         share = fit(self._share(state.tree.total[node]), _SHARE_CELLS, align_right=True)
         name = state.label(node, width - _SHARE_CELLS - 1)
@@ -436,7 +437,7 @@ class Flamegraph(LineWidget):
             pieces.append((f" ({self._amount(tree.total[node])})", dim))
         call_paths = tree.call_count(tree.frame[node])
         if call_paths > 1:  # The table of functions shows the sum of all of them.
-            pieces.append((f" on 1 of {call_paths:,} paths", dim))
+            pieces.append((f" on one of {call_paths:,} paths", dim))
         return pieces
 
     def _share(self, weight: int) -> str:
@@ -603,8 +604,10 @@ class Flamegraph(LineWidget):
     def action_invert(self) -> None:
         """Switch between a flamegraph and an icicle graph."""
         self.root_at_bottom = not self.root_at_bottom
+        self.state.select(self.state.zoom)
         self._lay_out()
         self._scroll_to_root()
+        self._selection_changed()
 
     def action_reverse(self) -> None:
         """Merge the stacks from the leaves instead of the root, or back."""

@@ -10,6 +10,7 @@ import pytest
 from textual.pilot import Pilot
 
 from kvtop.model.profile.stacks import StackTable
+from kvtop.widgets.dialogs import compile_pattern
 from kvtop.widgets.flamegraph.widget import Flamegraph
 from tests.widgets.app import WidgetApp
 from tests.widgets.render import widget_text
@@ -139,3 +140,32 @@ async def test_the_view_begins_where_a_long_trunk_divides() -> None:
 
     async with showing({(*trunk, "parse"): 60, (*trunk, "render"): 40}) as (graph, _):
         assert re.search(r"middleware +▴[\s\S]*render", widget_text(graph))
+
+
+async def test_a_caller_that_matches_has_all_of_the_zoom() -> None:
+    async with showing({("main", "a"): 60, ("main", "b"): 40}) as (graph, pilot):
+        await pilot.press("down", "down")
+        graph.open_selection()
+        graph.search(re.compile("main"))
+
+        assert "100.0% of the zoom" in widget_text(graph)
+
+
+async def test_the_selection_returns_with_the_zoom() -> None:
+    async with showing({("alpha",): 60, ("beta", "hash"): 40}) as (graph, pilot):
+        await pilot.press("down")
+        graph.open_selection()
+        graph.search(re.compile("hash"))
+        await pilot.press("n")
+        graph.search(None)
+
+        graph.zoom_out()
+
+        assert stack_beside(graph) == ["60.0% alpha"]
+
+
+async def test_a_name_can_be_searched_as_its_label_shows_it() -> None:
+    async with showing({("etcd/mvcc.(*store).Put",): 60, ("other",): 40}) as (graph, _):
+        graph.search(compile_pattern("…/mvcc.(*store).Put", graph.state.table.symbols()))
+
+        assert graph.state.matched_weight() == 60
