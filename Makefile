@@ -45,8 +45,10 @@ uninstall:
 	@scripts/install.sh remove
 
 test: .venv/test.stamp
-	$(PYTEST) -m '$(UNMARKED)' --hypothesis-profile quick $(PARALLEL) $(ARGS)
-	$(PYTEST) tests/e2e/test_journey.py
+	@echo "1 of 2: the tests that need nothing of this machine"
+	@$(PYTEST) -m '$(UNMARKED)' --hypothesis-profile quick $(PARALLEL) $(ARGS)
+	@echo "2 of 2: kvtop in a real terminal"
+	@$(PYTEST) tests/e2e/test_journey.py
 
 lint: .venv/test.stamp
 	$(BIN)/ruff check .

@@ -79,6 +79,17 @@ def _natural_order(line: str) -> list[tuple[int, str]]:
     return [(int(word), "") if word.isdigit() else (-1, word) for word in words]
 
 
+@pytest.fixture(autouse=True, scope="session")
+def without_users_settings(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """Keep kvtop from reading the user's own settings, and from writing to their directories."""
+    os.environ["XDG_CONFIG_HOME"] = str(tmp_path_factory.mktemp("config"))
+    os.environ["XDG_STATE_HOME"] = str(tmp_path_factory.mktemp("state"))
+    for name in list(os.environ):
+        is_for_tests = name.startswith(("KVTOP_TEST_", "KVTOP_UPDATE_GOLDENS"))
+        if name.startswith("KVTOP_") and not is_for_tests:
+            del os.environ[name]
+
+
 @pytest.fixture(autouse=True)
 def fresh_process(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let each test start as kvtop does, whatever earlier ones have searched and named."""

@@ -6,6 +6,7 @@ import asyncio
 import fcntl
 import os
 import re
+import shlex
 import subprocess
 import sys
 import time
@@ -196,9 +197,8 @@ def test_an_empty_list_points_to_the_incidents_of_systemd_units(
     assert main(["watch", "--list", "--output-dir", str(tmp_path)]) == 0
 
     hints = [line for line in capsys.readouterr().out.splitlines() if "--output-dir" in line]
-    assert hints == [
-        f"For those in a subdirectory: kvtop watch --list --output-dir {tmp_path}/redis-server"
-    ]
+    directory = shlex.quote(f"{tmp_path}/redis-server")
+    assert hints == [f"For those in a subdirectory: kvtop watch --list --output-dir {directory}"]
 
 
 @pytest.mark.parametrize(

@@ -30,6 +30,10 @@ class Terminal:
             "COLORTERM=truecolor", "TEXTUAL_ANIMATIONS=none", f"XDG_STATE_HOME={cwd}/state",
             "sh", "-c", line,
         )  # fmt: skip
+        # tmux is a daemon, and would keep the program running if the tests were killed.
+        self._tmux(
+            "run-shell", "-b", f"while kill -0 {os.getpid()}; do sleep 2; done; kill #{{pid}}"
+        )
 
     def __enter__(self) -> Terminal:
         return self

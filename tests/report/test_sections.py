@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 from collections.abc import Iterator
 from math import sqrt
 from pathlib import Path
@@ -266,7 +267,7 @@ def test_environment_and_reproduction_steps_are_listed(report: Report, path: Pat
     assert row(environment, "Kernel")[1] == "Linux 6.1.0"
     assert row(environment, "Command")[1] == "kvtop --once --duration 40"
     commands = next(blocks(report, "reproduce"))
-    assert f"kvtop report {path} -o report.html" in getattr(commands, "lines", ())
+    assert f"kvtop report {shlex.quote(str(path))} -o report.html" in getattr(commands, "lines", ())
 
 
 def test_the_mean_cpu_of_a_process_leaves_out_its_children_as_its_peak_does(tmp_path: Path) -> None:

@@ -37,7 +37,7 @@ def test_seeds_pass(first: int, record_property: Callable[[str, object], None]) 
     faults = sum(report.faults.total() for report in reports(first))
     seeds = f"simulated seeds {first}..{first + _BATCH - 1}"
     # This appears in the summary of the test run.
-    record_property("measured", f"{seeds}: {operations} operations, {faults} faults, none failed")
+    record_property("measured", f"{seeds}: {operations} operations, {faults} injected faults")
 
 
 @pytest.mark.live

@@ -116,6 +116,7 @@ def test_log_patterns_do_not_backtrack(tmp_path: Path) -> None:
     assert tracker.read("node0", "a" * 80) == "node0"
 
 
+@pytest.mark.live
 def test_example_file_matches_the_log_of_its_store(tmp_path: Path) -> None:
     for program in ("raftCoreRun", "callerMain"):
         (tmp_path / program).write_text("#!/bin/sh")
