@@ -47,7 +47,9 @@ def read_report(data: Path, *options: str) -> dict[Name, list[float]]:
     for line in run(*report, "-g", "none", *options).splitlines():
         match = LINE.match(line)
         if match is not None and not re.fullmatch(r"(0x)?[0-9a-f]{16}", match["symbol"]):
-            shares[match["dso"], match["symbol"]].append(float(match["share"]))
+            # A stack that was unwound wrongly may end in a variable, which perf gives an offset.
+            symbol = re.sub(r"\+0x[0-9a-f]+$", "", match["symbol"])
+            shares[match["dso"], symbol].append(float(match["share"]))
     return shares
 
 
