@@ -24,6 +24,7 @@ from typing import NamedTuple
 _SCHEDSTAT_BYTES = 128
 _STATUS_BYTES = 16 << 10
 _SCHED_HEADER_BYTES = 512
+_RUNNABLE = b"\nState:\tR"
 _EXEC_START = re.compile(rb"^se\.exec_start +: +(\d+\.\d+)$", re.MULTILINE)
 _MAX_MS_OF_CONTEXT_SWITCH = 0.02
 _MAX_NS_OF_PROMPT_WAKEUP = 20_000
@@ -104,6 +105,10 @@ class ThreadProbe:
         """Return a value that changes whenever the thread gets or leaves a CPU. This is cheap."""
         return os.pread(self._schedstat.fileno(), _SCHEDSTAT_BYTES, 0)
 
+    def is_runnable(self) -> bool:
+        """Return whether the thread is on a CPU or waits for one."""
+        return _RUNNABLE in self._read_status()
+
     def state_since(self, counters: bytes, wakeup: Wakeup | None) -> SchedulerState | None:
         """Return the thread's state since `counters` returned this value, or None if it changed.
 
@@ -115,7 +120,7 @@ class ThreadProbe:
         switched_in = int(counters.split()[2])
         if int(counters_now.split()[2]) != switched_in:
             return None
-        is_blocked = b"\nState:\tR" not in status
+        is_blocked = _RUNNABLE not in status
         if is_blocked and counters_now != counters:
             return None
         voluntary = _last_number(status, b"\nvoluntary_ctxt_switches:")

@@ -1,4 +1,4 @@
-"""The runtime sampler's budget follows the number of samples that it finds on a CPU."""
+"""The runtime sampler's budget is low only while others name the CPU time."""
 
 from __future__ import annotations
 
@@ -50,20 +50,20 @@ async def test_a_machine_begins_with_the_low_budget() -> None:
     assert shares == [LOW_CPU_SHARE]
 
 
-def test_the_budget_is_lowered_once_for_a_busy_program() -> None:
-    assert shares_after(40, 15, 15) == [LOW_CPU_SHARE]
-
-
-def test_a_lightly_loaded_server_keeps_the_full_budget() -> None:
-    assert shares_after(5, 5) == []
+def test_a_program_that_only_the_sampler_names_keeps_the_full_budget() -> None:
+    assert shares_after(40, 5) == []
 
 
 def test_a_server_that_names_its_functions_to_perf_gets_the_low_budget() -> None:
     assert shares_after(5, 5, python_frames=True) == [LOW_CPU_SHARE]
 
 
-def test_an_idle_program_gets_the_full_budget_back_with_its_first_load() -> None:
-    assert shares_after(0, 2) == [LOW_CPU_SHARE, CPU_SHARE]
+def test_without_perfs_samples_the_budget_stays_full() -> None:
+    assert shares_after(0, 0, python_frames=True) == []
+
+
+def test_the_full_budget_returns_when_perfs_samples_end() -> None:
+    assert shares_after(5, 0, python_frames=True) == [LOW_CPU_SHARE, CPU_SHARE]
 
 
 def test_only_waits_are_paid_for_if_perfs_samples_have_pythons_frames() -> None:

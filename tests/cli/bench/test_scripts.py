@@ -60,6 +60,7 @@ INVOCATIONS = [
     Invocation("request_tracing", "accuracy --seconds 3", traces_requests=True),
     Invocation("request_tracing", "cost --rounds 2", REDIS, traces_requests=True),
     Invocation("runtime_sampling", "--warm-up 1 --seconds 1 python"),
+    Invocation("profile_without_root", "--seconds 4", PERF),
     Invocation("screen_latency", "--presses 1 --settle 1", PERF),
     Invocation("store_failover", "--kills 1"),
     Invocation(

@@ -1,4 +1,4 @@
-"""Rounds that sample only the busy threads of a real process."""
+"""Rounds that sample only some threads of a real process."""
 
 from __future__ import annotations
 
@@ -16,7 +16,6 @@ from kvtop.collectors.runtimes.driver.helper import serve
 from kvtop.collectors.runtimes.driver.helper_client import HelperClient
 from kvtop.collectors.runtimes.driver.polled import PolledProcess
 from kvtop.collectors.runtimes.driver.process import (
-    MAX_SECONDS_PER_IDLE_SAMPLE,
     Quiet,
     Round,
     Sample,
@@ -63,32 +62,52 @@ def sampled() -> Iterator[tuple[PolledProcess, list[Sample]]]:
     theirs.close()
 
 
-async def test_an_idle_thread_is_skipped_and_keeps_its_time(
+@pytest.fixture
+async def with_busy_thread(
     sampled: tuple[PolledProcess, list[Sample]],
-) -> None:
+) -> tuple[PolledProcess, list[Sample]]:
     process, samples = sampled
 
     def has_found_busy_thread() -> bool:
-        process.sample(Round(time.monotonic(), 0.01, None, is_full=True))
-        return process.busy_tids == {process.pid}
+        process.sample(Round(time.monotonic(), 0.01, None))
+        return process.busy_tids == [process.pid]
 
     await until(has_found_busy_thread)
     samples.clear()
-    start = process.sampled_at
+    return sampled
 
-    def has_sampled_busy_thread() -> bool:
-        process.sample(Round(process.sampled_at + 1, 1.0, None, is_full=False))
+
+async def test_a_cpu_round_samples_only_the_cpu_time_of_the_running_thread(
+    with_busy_thread: tuple[PolledProcess, list[Sample]],
+) -> None:
+    process, samples = with_busy_thread
+
+    def has_sample() -> bool:
+        process.sample_running(Round(time.monotonic(), 1.0, None))
         return bool(samples)
 
-    await until(has_sampled_busy_thread)
-    tids_in_busy_rounds = {sample.tid for sample in samples}
-    process.sample(Round(process.sampled_at + 1, 1.0, None, is_full=True))
+    await until(has_sample)
 
-    assert tids_in_busy_rounds == {process.pid}
-    idle_seconds = sum(sample.seconds for sample in samples if sample.tid != process.pid)
-    assert idle_seconds == pytest.approx(
-        process.sampled_at - start, abs=MAX_SECONDS_PER_IDLE_SAMPLE
-    )
+    [sample] = samples
+    assert (sample.tid, sample.is_on_cpu, sample.is_wall_clock) == (process.pid, True, False)
+
+
+async def test_the_time_of_a_cpu_round_is_not_counted_again(
+    with_busy_thread: tuple[PolledProcess, list[Sample]],
+) -> None:
+    process, samples = with_busy_thread
+
+    def has_sampled_twice() -> bool:
+        samples.clear()
+        process.sample_running(Round(process.sampled_at + 0.1, 1.0, None))
+        process.sample(Round(process.sampled_at + 0.3, 1.0, None))
+        return sum(sample.is_on_cpu for sample in samples) == 2
+
+    await until(has_sampled_twice)
+
+    of_busy = [sample for sample in samples if sample.tid == process.pid]
+    assert [each.seconds for each in of_busy if each.is_on_cpu] == pytest.approx([0.1, 0.2])
+    assert [each.seconds for each in of_busy if each.is_wall_clock] == pytest.approx([0.3])
 
 
 def test_a_sample_out_of_turn_is_not_counted_again(
@@ -101,7 +120,7 @@ def test_a_sample_out_of_turn_is_not_counted_again(
     process.sampled_at -= 60.0
 
     process.sample_out_of_turn({idle})
-    process.sample(Round(now + 1.0, 60.0, None, is_full=True))
+    process.sample(Round(now + 1.0, 60.0, None))
 
     first, second = (sample for sample in samples if sample.tid == idle)
     assert second.time - second.seconds == pytest.approx(first.time, abs=1e-6)
@@ -115,7 +134,7 @@ def test_a_wait_that_is_read_late_in_a_round_has_the_time_of_its_reading(
     process.sampled_at -= 60.0
     before_reading = time.monotonic()
 
-    process.sample(Round(before_reading - 1.0, 1.0, None, is_full=True))
+    process.sample(Round(before_reading - 1.0, 1.0, None))
 
     [sample] = (sample for sample in samples if sample.tid == idle)
     assert sample.time >= before_reading
@@ -129,6 +148,6 @@ def test_the_long_wait_of_a_quiet_thread_has_few_samples(
     quiet = Quiet(frozenset([idle]), seconds_per_sample=5.0)
 
     for _ in range(11):
-        process.sample(Round(process.sampled_at + 1.5, 1.0, None, is_full=True, quiet=quiet))
+        process.sample(Round(process.sampled_at + 1.5, 1.0, None, quiet=quiet))
 
     assert [sample.seconds for sample in samples if sample.tid == idle] == [1.0, 5.0, 5.0]

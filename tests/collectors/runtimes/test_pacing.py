@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.collectors.runtimes.pacing import CpuBudget, FullRounds, interval_at
+from kvtop.collectors.runtimes.pacing import CpuBudget, CpuRoundsBudget, interval_at
 
 STEADY_INTERVAL = 0.01
 SHARE, BURST_SECONDS = 0.04, 0.5
@@ -50,25 +50,6 @@ def test_a_refill_allows_another_burst() -> None:
     assert budget.min_interval < exhausted_interval
 
 
-@pytest.mark.parametrize(
-    ("busy_cores", "quiet_cores", "quiet_part"), [(1.0, 0.0, 0.25), (0.4, 0.6, 0.6), (0, 0, 1.0)]
-)
-def test_quiet_threads_get_their_part_of_the_budget(
-    busy_cores: float, quiet_cores: float, quiet_part: float
-) -> None:
-    busy_cost, quiet_cost = 0.0001, 0.01
-    rounds, quiet_seconds, count = FullRounds(), 0.0, 100_000
-
-    for _ in range(count):
-        cost = quiet_cost if rounds.is_due else 0.0
-        if cost:
-            rounds.start(cost, busy_cores, quiet_cores)
-        rounds.charge(busy_cost + cost)
-        quiet_seconds += cost
-
-    assert quiet_seconds / (quiet_seconds + count * busy_cost) == pytest.approx(quiet_part, 0.02)
-
-
 def test_the_budget_holds_soon_after_rare_rounds_have_become_expensive() -> None:
     budget = CpuBudget(SHARE, burst_seconds=0.0, now=0.0)
     now, cost = 0.0, 0.1
@@ -78,3 +59,24 @@ def test_the_budget_holds_soon_after_rare_rounds_have_become_expensive() -> None
         now += budget.min_interval
 
     assert cost / budget.min_interval == pytest.approx(SHARE, rel=0.05)
+
+
+def shares_of_cpu_rounds(idle_cores: float) -> tuple[float, float]:
+    """Return how much of a core they use in a minute, and how much of it is borrowed."""
+    now, cost, rounds = 0.0, 0.001, 0
+    budget = CpuRoundsBudget(CpuBudget(SHARE, 0.0, now), lambda: idle_cores * now, now)
+    while now < 60:
+        budget.charge(cost, now)
+        now, rounds = now + budget.min_interval, rounds + 1
+    return rounds * cost / now, budget.take_borrowed_seconds() / now
+
+
+def test_cpu_rounds_get_more_time_while_a_cpu_is_idle() -> None:
+    assert shares_of_cpu_rounds(idle_cores=0.5) == pytest.approx((3 * SHARE, 0), abs=0.002)
+
+
+def test_cpu_rounds_add_no_load_to_a_saturated_machine() -> None:
+    used, borrowed = shares_of_cpu_rounds(idle_cores=0.0)
+
+    assert used == pytest.approx(borrowed)
+    assert used < SHARE

@@ -383,9 +383,7 @@ class RuntimeDriver:
         if report.skipped_processes:
             caveats.append(f"Only {MAX_SAMPLED_PROCESSES} processes are sampled at a time.")
         if report.interval > _NOTABLY_SLOW_INTERVAL_SECONDS:
-            caveats.append(
-                f"The sampling rate is reduced to stay within {100 * self._cpu_share:g}% of a core."
-            )
+            caveats.append("The sampling rate is reduced to limit kvtop's CPU time.")
         if self._discarded > _MAX_DISCARDED_SHARE * max(self._reads, _MIN_READS_TO_JUDGE):
             caveats.append(
                 f"More than {100 * _MAX_DISCARDED_SHARE:g}% of the stacks changed while they were "

@@ -166,7 +166,6 @@ class ProcessTree:
                 self._check(self._processes[child], now, forks_only=True)
                 if (fork := self.sampled.get(child)) is not None:
                     fork.sampled_at = parent.sampled_at
-                    fork.seconds_since_full_round = parent.seconds_since_full_round
 
     def _scan(self) -> None:
         pids = list(self._processes)

@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Set
 from contextlib import suppress
 from math import inf
-from time import monotonic
+from time import monotonic, thread_time
+from typing import NamedTuple
 
 from kvtop.collectors.runtimes.driver.helper_client import MAX_THREADS_PER_REQUEST
 from kvtop.collectors.runtimes.driver.process import (
+    MAX_CPU_SECONDS_PER_PROCESS,
     MAX_SECONDS_PER_IDLE_SAMPLE,
     RUNNING,
     Round,
@@ -29,24 +31,42 @@ from kvtop.collectors.runtimes.interface import (
     Stack,
 )
 from kvtop.linux.procfs import Memory
-from kvtop.linux.thread_probe import SchedulerState
+from kvtop.linux.thread_probe import SchedulerState, cpu_seconds_in
 
 _MAX_ATTEMPTS = 3
 _MAX_REMEMBERED_STACKS = 1024
 _MAX_INTERPRETER_LOCKS = 64
 _GIL = "gil"  # a value of KernelState
 _MAY_BE_IN_BUILTIN = None, "futex", "futex with timeout", "mutex"
+_MIN_CPU_SHARE_OF_BUSY_THREAD = 0.01
+"""Of one core. That includes the workers of a lightly loaded pool, but none that only ticks."""
+_MIN_SECONDS_TO_JUDGE_BUSY = 0.25
+"""Many ticks of the scheduler, which adds up a running thread's CPU time only at those."""
+_SECONDS_TO_STAY_BUSY = 5.0
+"""A worker counts as busy between two of its requests."""
+_RUNNING_STATES = SchedulerState.ON_CPU, SchedulerState.DISPLACED
+
+
+class _Reading(NamedTuple):
+    """A thread's stack, and what the scheduler did with the thread while that was read."""
+
+    counters: bytes
+    state: SchedulerState
+    stack: Stack
 
 
 class _Thread(SampledThread):
     frames: RawFrames = ()
     has_unread_wait = False
+    cpu_seconds = inf
+    """What it had used when the busy threads were last chosen."""
+    busy_until = -inf
+    cpu_sampled_at = -inf
+    """When a CPU round last looked at it. Its next on-CPU sample stands for no earlier time."""
 
 
 class PolledProcess(SampledProcess[_Thread]):
     """Reads the frames of each thread that has run, in every round."""
-
-    _has_polled_cpu_samples = True
 
     def __init__(
         self, pid: int, runtime: Runtime, memory: Memory, tools: Tools, reader: FrameListReader
@@ -60,6 +80,33 @@ class PolledProcess(SampledProcess[_Thread]):
         self._has_readable_waits = False
         self._state_by_stack: dict[Stack, str] = {}
         """The kind of wait that was last seen in each stack."""
+        self.busy_tids: list[int] = []
+        """The threads that have used a CPU lately."""
+        self.used_cores = 0.0
+        self._busy_chosen_at = 0.0
+
+    def sample(self, this_round: Round) -> None:
+        """Sample all threads, and note which of them are busy."""
+        super().sample(this_round)
+        if this_round.time - self._busy_chosen_at >= _MIN_SECONDS_TO_JUDGE_BUSY:
+            self._choose_busy_threads(this_round.time)
+
+    def sample_running(self, this_round: Round) -> None:
+        """Take an on-CPU sample of each busy thread that is running now.
+
+        This costs a fraction of `sample`, most of which goes to the stacks and causes of waits.
+        """
+        cpu_deadline = thread_time() + MAX_CPU_SECONDS_PER_PROCESS
+        for thread in filter(None, map(self._threads.get, self.busy_tids)):
+            unsampled = this_round.time - max(self.sampled_at, thread.cpu_sampled_at)
+            thread.cpu_sampled_at = this_round.time
+            with suppress(OSError):  # It has exited, and `sample` removes it.
+                stack = self._stack_if_running(thread, this_round)
+                if stack is not None:
+                    seconds = min(this_round.seconds, unsampled)
+                    self._add_cpu_sample(this_round.time, thread, seconds, stack)
+            if thread_time() > cpu_deadline:
+                return
 
     def ask_helper(self) -> None:
         """Find out what the newly blocked threads wait for."""
@@ -80,11 +127,32 @@ class PolledProcess(SampledProcess[_Thread]):
         if not threads or now - self.sampled_at < MAX_SECONDS_PER_IDLE_SAMPLE:
             return
         # So short a sample is held back until the helper has named its wait.
-        self._sample_threads(threads, Round(now, MAX_SECONDS_PER_IDLE_SAMPLE / 2, None, False), inf)
+        self._sample_threads(threads, Round(now, MAX_SECONDS_PER_IDLE_SAMPLE / 2, None), inf)
         self.ask_helper()
         for thread in threads:
             self._report_blocked_time(thread)
             thread.sampled_out_of_turn_at = now
+
+    def _choose_busy_threads(self, now: float) -> None:
+        elapsed, self._busy_chosen_at = now - self._busy_chosen_at, now
+        self.used_cores = 0.0
+        for thread in self._threads.values():
+            before, thread.cpu_seconds = thread.cpu_seconds, cpu_seconds_in(thread.counters)
+            cores = max(0.0, thread.cpu_seconds - before) / elapsed
+            self.used_cores += cores
+            if cores >= _MIN_CPU_SHARE_OF_BUSY_THREAD:
+                thread.busy_until = now + _SECONDS_TO_STAY_BUSY
+        self.busy_tids = [tid for tid, thread in self._threads.items() if now < thread.busy_until]
+
+    def _stack_if_running(self, thread: _Thread, this_round: Round) -> Stack | None:
+        counters = thread.probe.counters()
+        if counters == thread.counters_off_cpu or not thread.probe.is_runnable():
+            return None
+        reading = self._read_with_retries(thread, counters, this_round)
+        return reading.stack if reading and reading.state in _RUNNING_STATES else None
+
+    def _add_cpu_sample(self, time: float, thread: _Thread, seconds: float, stack: Stack) -> None:
+        self._add_sample(time, thread, seconds, stack, None, is_wall_clock=False, is_on_cpu=True)
 
     def _new_thread(self, tid: int) -> _Thread:
         return _Thread(self.pid, tid)
@@ -131,30 +199,34 @@ class PolledProcess(SampledProcess[_Thread]):
 
     def _look_at(self, thread: _Thread, counters: bytes, this_round: Round) -> None:
         thread.has_unread_wait = False
-        self.reads += 1
-        for attempt in range(_MAX_ATTEMPTS):
-            if attempt:
-                counters = thread.probe.counters()
-            with suppress(InconsistentReadError):
-                state, stack = self._read(thread, counters, this_round)
-                break
-        else:
-            self.discarded += 1
+        reading = self._read_with_retries(thread, counters, this_round)
+        if reading is None:
             return
+        counters, state, stack = reading
         if state is not SchedulerState.ON_CPU:
             thread.counters_off_cpu = counters
         if state is SchedulerState.BLOCKED:
             thread.blocked_in, thread.has_unread_wait = stack or None, bool(stack)
-        elif state is not SchedulerState.QUEUED:
+        elif state in _RUNNING_STATES:
             # Unless its waits are reported too, the thread is left to the /proc poller.
             wait = RUNNING if stack and self._has_readable_waits else None
-            self._add_sample(
-                this_round.time, thread, this_round.seconds, stack, wait, is_on_cpu=True
-            )
+            self._add_sample(this_round.time, thread, this_round.seconds, stack, wait)
+            cpu_seconds = min(this_round.seconds, this_round.time - thread.cpu_sampled_at)
+            self._add_cpu_sample(this_round.time, thread, cpu_seconds, stack)
 
-    def _read(
+    def _read_with_retries(
         self, thread: _Thread, counters: bytes, this_round: Round
-    ) -> tuple[SchedulerState, Stack]:
+    ) -> _Reading | None:
+        self.reads += 1
+        for _ in range(_MAX_ATTEMPTS):
+            with suppress(InconsistentReadError):
+                return self._read(thread, counters, this_round)
+            counters = thread.probe.counters()
+        self.discarded += 1
+        return None
+
+    def _read(self, thread: _Thread, counters: bytes, this_round: Round) -> _Reading:
+        """Read the state last, or a thread that has just blocked is charged for its wait."""
         thread.read_at = monotonic()
         tid = thread.probe.inner_tid
         has_frames = thread.tid == self.pid or not self.runtime.is_single_threaded
@@ -163,9 +235,9 @@ class PolledProcess(SampledProcess[_Thread]):
         if state is None:
             raise InconsistentReadError
         if state is SchedulerState.QUEUED:
-            return state, ()
+            return _Reading(counters, state, ())
         stack = self._call(self.reader.symbolize, tid, thread.frames)
         is_blocked = state is SchedulerState.BLOCKED
         if is_blocked and stack and self._state_by_stack.get(stack) in _MAY_BE_IN_BUILTIN:
             stack = self._with_builtin(thread, stack)
-        return state, stack
+        return _Reading(counters, state, stack)

@@ -17,7 +17,7 @@ from kvtop.collectors.runtimes.driver.watchdog import Watchdog
 from kvtop.collectors.runtimes.interface import InconsistentReadError, LockOwners, Runtime, Stack
 from kvtop.collectors.runtimes.pacing import CpuBudget
 from kvtop.linux.procfs import Memory
-from kvtop.linux.thread_probe import ThreadProbe, Wakeup, cpu_seconds_in
+from kvtop.linux.thread_probe import ThreadProbe, Wakeup
 
 if TYPE_CHECKING:
     from kvtop.collectors.runtimes.driver.stack_copies import StackCopies
@@ -25,13 +25,9 @@ if TYPE_CHECKING:
 MAX_THREADS = 2000
 MAX_SECONDS_PER_IDLE_SAMPLE = 0.5
 """A thread that stays blocked is not read again, and gets one sample for this much time."""
-_MAX_CPU_SECONDS_PER_PROCESS = 1.0
+MAX_CPU_SECONDS_PER_PROCESS = 1.0
 """In one round; its other threads then have no sample. A forged stack can take as long by itself,
 and no other process is sampled meanwhile."""
-_MIN_CPU_SHARE_OF_BUSY_THREAD = 0.1
-"""Of one core. So few threads can be busy, but several that share an interpreter lock are."""
-_MIN_SECONDS_TO_JUDGE_BUSY = 0.25
-"""Many ticks of the scheduler, which adds up a running thread's CPU time only at those."""
 _MIN_SECONDS_OF_LASTING_WAIT = 0.1
 """Only then is the owner of a lock read, so that ordinary contention costs nothing."""
 _SECONDS_BETWEEN_READS_OF_OWNER = 1.0
@@ -73,8 +69,6 @@ class Round(NamedTuple):
     seconds: float
     """How much time its samples stand for, at most."""
     wakeup: Wakeup | None
-    is_full: bool
-    """Otherwise only busy threads are sampled."""
     quiet: Quiet = Quiet()
 
 
@@ -112,8 +106,6 @@ class SampledThread:
         """Its next sample stands for no time before this."""
         self.counters = b""
         """The scheduler's counters when it was last sampled."""
-        self.cpu_seconds = inf
-        """What it had used when the busy threads were last chosen."""
 
     def close(self) -> None:
         """Close the thread's files."""
@@ -125,9 +117,6 @@ _Thread = TypeVar("_Thread", bound=SampledThread)
 
 class SampledProcess(ABC, Generic[_Thread]):
     """One process with a runtime. Always `close` it. What calls its reader raises ReaderError."""
-
-    _has_polled_cpu_samples = False
-    """Otherwise more rounds would give no more ``on-cpu`` samples, so no thread counts as busy."""
 
     def __init__(self, pid: int, runtime: Runtime, memory: Memory, tools: Tools) -> None:
         """Take over ``memory``."""
@@ -148,14 +137,6 @@ class SampledProcess(ABC, Generic[_Thread]):
         self._threads: dict[int, _Thread] = {}
         self.sampled_at = monotonic()
         """Its next samples stand for no time before this."""
-        self.seconds_since_full_round = 0.0
-        """What the next samples of the threads that are not busy stand for."""
-        self.cpu_seconds_of_quiet_threads = 0.0
-        """What those threads cost in the last call of `sample`."""
-        self.busy_tids: set[int] = set()
-        self.busy_cores = self.quiet_cores = 0.0
-        """What the busy threads and the others have used lately."""
-        self._busy_chosen_at = 0.0
         self._lock_owners: LockOwners | None = None
         self._owners_budget = CpuBudget(
             _MAX_CPU_SHARE_OF_OWNERS, _BURST_CPU_SECONDS_OF_OWNERS, monotonic()
@@ -187,24 +168,15 @@ class SampledProcess(ABC, Generic[_Thread]):
                     self._threads[tid] = self._new_thread(tid)
 
     def sample(self, this_round: Round) -> None:
-        """Take a sample of each thread that is running or blocked, or only of the busy ones.
+        """Take a sample of each thread that is running or blocked.
 
         That of a blocked thread is held back until it has run again, or for half a second.
         """
         seconds = min(this_round.seconds, this_round.time - self.sampled_at)
         self.sampled_at = this_round.time
-        self.seconds_since_full_round += seconds
-        cpu_deadline = thread_time() + _MAX_CPU_SECONDS_PER_PROCESS
-        busy = [self._threads[tid] for tid in self.busy_tids]
-        self._sample_threads(busy, this_round._replace(seconds=seconds), cpu_deadline)
-        self.cpu_seconds_of_quiet_threads = 0.0
-        if this_round.is_full:
-            cpu_before = thread_time()
-            seconds, self.seconds_since_full_round = self.seconds_since_full_round, 0.0
-            quiet = [each for tid, each in self._threads.items() if tid not in self.busy_tids]
-            self._sample_threads(quiet, this_round._replace(seconds=seconds), cpu_deadline)
-            self._choose_busy_threads(this_round.time)
-            self.cpu_seconds_of_quiet_threads = thread_time() - cpu_before
+        cpu_deadline = thread_time() + MAX_CPU_SECONDS_PER_PROCESS
+        threads = list(self._threads.values())
+        self._sample_threads(threads, this_round._replace(seconds=seconds), cpu_deadline)
 
     def read_lock_owners(self, rows: list[tuple[int, int, int]]) -> None:
         """Append the PID, the waiter and the owner for the lasting waits whose turn it is."""
@@ -284,28 +256,11 @@ class SampledProcess(ABC, Generic[_Thread]):
             except OSError:
                 self._remove(thread)
 
-    def _choose_busy_threads(self, now: float) -> None:
-        """Call this only after a full round, or a thread's time is lost or counted twice."""
-        elapsed = now - self._busy_chosen_at
-        if not self._has_polled_cpu_samples or elapsed < _MIN_SECONDS_TO_JUDGE_BUSY:
-            return
-        self._busy_chosen_at, self.busy_tids = now, set()
-        self.busy_cores = self.quiet_cores = 0.0
-        for tid, thread in self._threads.items():
-            before, thread.cpu_seconds = thread.cpu_seconds, cpu_seconds_in(thread.counters)
-            cores = max(0.0, thread.cpu_seconds - before) / elapsed
-            if cores >= _MIN_CPU_SHARE_OF_BUSY_THREAD:
-                self.busy_tids.add(tid)
-                self.busy_cores += cores
-            else:
-                self.quiet_cores += cores
-
     def _wait_of(self, thread: _Thread) -> WaitRow | None:
         return thread.wait
 
     def _remove(self, thread: _Thread) -> None:
         self._report_blocked_time(thread)
-        self.busy_tids.discard(thread.tid)
         self._threads.pop(thread.tid).close()
 
     def _report_blocked_time(self, thread: _Thread) -> None:

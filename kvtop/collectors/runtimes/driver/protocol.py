@@ -13,7 +13,7 @@ from itertools import chain
 from typing import Any, NamedTuple
 
 CPU_SHARE = 0.035
-"""Of one core, for the sampler and its helper. With the searches for processes, it makes 5%."""
+"""Of one core, for the sampler and its helper. Searches and CPU rounds have their own budgets."""
 MAX_SAMPLED_PROCESSES = 128
 MAX_COMMAND_BYTES = 1 << 16
 MAX_REPORT_BYTES = 64 << 20

@@ -371,6 +371,22 @@ input()
             await until(lambda: threads_with_long_samples() == set(threads_of(process.pid)))
 
 
+async def test_threads_that_tick_do_not_take_the_samples_of_a_busy_one() -> None:
+    ticking = """
+import threading, time
+def tick():
+    while True: time.sleep(0.05)
+for _ in range(50): threading.Thread(target=tick).start()
+"""
+    async with sampling(python_program(ticking), python_program(TWO_THREADS)) as samples:
+
+        def has_more_cpu_samples_than_rounds() -> bool:
+            rounds = len(samples.in_function(WALL_CLOCK, "compute"))
+            return len(samples.in_function(ON_CPU, "compute")) > 2 * rounds > 0
+
+        await until(has_more_cpu_samples_than_rounds)
+
+
 async def test_the_exit_of_a_target_is_no_error() -> None:
     samples = RuntimeSamples()
     with processes(SPIN) as (process,):
