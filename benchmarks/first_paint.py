@@ -69,12 +69,11 @@ async def measure(stacks: int, rounds: int) -> dict[str, list[float]]:
             times["first paint"] += timed(graph.draw, WIDTH, HEIGHT)
             state = graph.state
             times["callers first"] = timed(state.set_options, TreeOptions(inverted=True))
-            times["callers first"] += timed(state.lay_out, WIDTH)
+            times["callers first"] += timed(graph.draw, WIDTH, HEIGHT)
             state.set_options(TreeOptions())
-            state.lay_out(WIDTH)
             new = {table.stack_id(path): 1 for path in paths[stacks:]}
             times["merging"] = timed(state.set_groups, {"": counts | new})
-            times["re-layout"] = timed(state.lay_out, WIDTH)
+            times["repaint"] = timed(graph.draw, WIDTH, HEIGHT)
             assert state.tree.total[0] == sum(weights[:stacks]) + len(new)
         for step, milliseconds in times.items():
             results.setdefault(step, []).append(milliseconds)

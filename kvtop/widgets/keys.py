@@ -83,4 +83,4 @@ SECONDARY_KEYS = (
 )  # fmt: skip
 """Further commands of every screen."""
 ALL_FRAMES_HELP = "Show or hide raw symbols: the runtime, system libraries and the kernel"
-NEXT_MATCH_HELP = "Go to the next or previous match, or hot line"
+NEXT_MATCH_HELP = "Go to the next or previous match, heavy stack or hot line"

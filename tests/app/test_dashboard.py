@@ -258,7 +258,7 @@ async def test_the_function_screen_shows_the_self_time_of_perf_top(cluster: Run)
         assert f"self {flush.self_share:.1%}" in await cluster.text()
 
 
-async def test_one_stray_sample_is_not_shown_as_100_percent(tmp_path: Path) -> None:
+async def test_one_stray_sample_is_not_ranked(tmp_path: Path) -> None:
     state = make_state(has_cluster=False)
     stack = state.table.stack_id([state.table.intern(managed_frame("tick", "/srv/app.py"))])
     state.apply(TargetsChanged(START, (Target("app", 7, Role.OTHER),)))
@@ -268,7 +268,8 @@ async def test_one_stray_sample_is_not_shown_as_100_percent(tmp_path: Path) -> N
     async with run.app.run_test(size=SIZE) as run.pilot:
         text = await run.press("4")
 
-    assert re.search(r"1 of 1.*tick", text) and "100%" not in text
+    assert "Too few samples to rank" in text and "1 sample" in text
+    assert "tick" not in text
 
 
 # The Raft pane

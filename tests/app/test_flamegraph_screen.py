@@ -319,12 +319,14 @@ async def test_a_box_highlights_its_row_of_perf_top(tmp_path: Path) -> None:
 # Python frames from the Python sampler
 
 
-@pytest.mark.parametrize("keys", [(), ("a",)], ids=["default", "all frames"])
-async def test_python_and_perf_frames_are_shown_but_not_joined(
-    tmp_path: Path, keys: tuple[str, ...]
-) -> None:
+async def test_without_root_there_is_one_graph_as_with_root(tmp_path: Path) -> None:
+    async with flamegraph(tmp_path, python_without_perf_support()) as (_, screen):
+        assert not screen.native.display
+
+
+async def test_python_and_perf_frames_are_shown_but_not_joined(tmp_path: Path) -> None:
     async with flamegraph(tmp_path, python_without_perf_support()) as (run, screen):
-        await run.press(*keys)
+        await run.press("a")
 
         python, native = widget_text(screen.flamegraph), widget_text(screen.native)
         assert "build_csv" in python and "memmove" not in python
@@ -339,7 +341,7 @@ async def test_the_count_is_that_of_the_stacks_behind_the_names(tmp_path: Path, 
 
 async def test_a_function_of_the_native_graph_has_samples_on_its_screen(tmp_path: Path) -> None:
     async with flamegraph(tmp_path, python_without_perf_support()) as (run, _):
-        text = await run.press("tab", "tab", "enter")
+        text = await run.press("a", "tab", "enter")
 
         assert "memmove" in text and "50 samples" in text
 

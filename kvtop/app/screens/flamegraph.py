@@ -21,9 +21,8 @@ from kvtop.analysis.wall_profile import WaitOptions, with_pools_merged
 from kvtop.app.screens.function import FunctionScreen
 from kvtop.app.screens.graph import GraphScreen
 from kvtop.model.events import Health
-from kvtop.model.profile.code_origin import is_placeholder
 from kvtop.model.profile.frames import Frame
-from kvtop.model.profile.model import Profile, Split
+from kvtop.model.profile.model import Split
 from kvtop.model.profile.scope import to_milliseconds
 from kvtop.model.profile.stacks import merge_counts
 from kvtop.model.profile.tree import ROOT, Groups
@@ -67,8 +66,6 @@ _GROUPING_NAMES = {
 }
 _MIN_NEW_SHARE_OF_WINDOW = 1 / 200
 """Less new data would not move a frame by one cell, and ten minutes of waits take 0.1 s to sum."""
-_MIN_NAMED_SHARE_OF_NATIVE_GRAPH = 0.2
-"""With less, its named frames are too narrow to read. It is then shown only with all frames."""
 
 
 class NativeGraph(Flamegraph):
@@ -255,10 +252,11 @@ class FlamegraphScreen(GraphScreen):
     def _groups(self) -> tuple[Groups, Groups]:
         """Return the raw stacks of the main graph and of the native graph."""
         if self.clock is Clock.CPU:
-            cpu, native = self.snapshot.cpu, self.snapshot.profile(Measure.NATIVE)
+            cpu = self.snapshot.cpu
             groups = grouped(self.state, cpu, self.grouping)
             native_groups: Groups = {}
-            if cpu.runtime.share and (self.viewer.scope.all_frames or _has_named_code(native)):
+            if cpu.runtime.share and self.viewer.scope.all_frames:
+                native = self.snapshot.profile(Measure.NATIVE)
                 native_groups = grouped(self.state, native, self.grouping)
         else:
             groups = self._wait_groups(self.grouping, native=False)
@@ -373,7 +371,7 @@ class FlamegraphScreen(GraphScreen):
         super().action_toggle_all_frames()
         if self.native.display and self.clock is Clock.CPU:
             # The selection can be shared only with the graph that has the table's rows.
-            self.set_focus(self.native if self.viewer.scope.all_frames else self.flamegraph)
+            self.set_focus(self.native)
 
     def action_toggle_live(self) -> None:
         """Switch between following live data and a still snapshot."""
@@ -470,18 +468,6 @@ class FlamegraphScreen(GraphScreen):
         else:
             self._end_comparison()
             self.rebuild()
-
-
-def _has_named_code(native: Profile) -> bool:
-    """Return whether perf saw enough besides an interpreter's or a JIT compiler's unnamed code."""
-    table = native.table
-    named = sum(
-        weight
-        for stack, weight in native.counts.items()
-        for leaf in table.frames(stack)[-1:]
-        if not is_placeholder(table.frame(leaf))
-    )
-    return named >= _MIN_NAMED_SHARE_OF_NATIVE_GRAPH * native.total
 
 
 def show(viewer: RunViewer, name: str) -> None:

@@ -342,7 +342,7 @@ class GraphScreen(ProfileScreen):
         state = self.graph.state
         words = {"enter": self._enter_word(), "tab": self._tab_word()}
         if state.pattern is not None:
-            words["esc"] = "end search"
+            words |= {"esc": "end search", "n N": "next match"}
         elif state.zoom != ROOT:
             words["esc"] = "zoom out"
         if self.viewer.scope.all_frames:

@@ -24,7 +24,7 @@ _TOKEN = re.compile(
     r"(?:\s(?=<))?|."
 )
 # Prefixes added by the kernel, glibc and Cython, and leading underscores.
-_PREFIX = re.compile(r"^(__(x64|ia32|arm64)_(?=sys_)|__GI_+|__Pyx_(?=Py)|_+)")
+_PREFIX = re.compile(r"^(__(x64|ia32|arm64)_(?=sys_)|__GI_+|__Pyx_(?=Py)|_+(?!.*__$))")
 # `{closure#0}`, Go's `func1`, `abi0` and `v3`, or `run` mean nothing without the name before them.
 _ANONYMOUS_PART = re.compile(r"[<{.:]|(func|abi|v)?\d+(\W|$)|(run|call|apply|invoke|execute)$")
 _METHOD = re.compile(r"(?P<class>[A-Z][\w$]*)(?P<rest>(?:\.|::|#)[\w$?!=]+)")

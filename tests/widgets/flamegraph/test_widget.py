@@ -77,6 +77,17 @@ async def test_arrows_walk_parents_children_and_siblings() -> None:
         ]  # fmt: skip
 
 
+async def test_n_visits_the_towers_from_the_heaviest_to_the_lightest() -> None:
+    async with showing_small_profile() as (harness, pilot):
+        harness.load(dict(zip(harness.counts, (40, 20, 10, 30), strict=True)))
+        visited = []
+        for key in "nnnN":
+            await pilot.press(key)
+            visited.append(harness.selected)
+
+        assert visited == ["gamma", "beta", "all", "beta"]
+
+
 async def test_zooming_out_undoes_one_zoom_at_a_time() -> None:
     async with showing_small_profile() as (harness, pilot):
         await pilot.press("down", "down", "right")
