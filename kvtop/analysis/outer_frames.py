@@ -30,6 +30,8 @@ _MARGIN_FOR_NOISE = 0.1
 """A frame that was cut stays so within this margin, or a live view would flip between layouts."""
 _MIN_SHARE_OF_TOWER = 0.005
 """Of all time. A lighter tower has at most one cell, wherever it begins."""
+_CHAIN_OF_WRAPPERS = 5
+"""A frame above this many that pass their time on is a thread's entry, also in a higher pane."""
 _CUT_FRAMES = group_frame("[outer frames]")
 """Has their self time. Under their own names, they would stand beside the functions they call."""
 
@@ -81,7 +83,8 @@ def _is_outer(tree: LazyTree, node: int, rows: int, was_cut: bool) -> bool:
         # A framework that leads to the application goes. The application's last function stays.
         return best_below < own_category
     min_share = _MIN_SHARE_PASSED_ON - margin
-    totals = [total, *(tree.total[callee] for callee in callees[:rows])]
+    chain = callees[: min(rows, _CHAIN_OF_WRAPPERS)]
+    totals = [total, *(tree.total[callee] for callee in chain)]
     passes_on, *callees_pass_on = (below >= min_share * above for above, below in pairwise(totals))
     # The second is true of Java's Thread.run, which divides into the wrappers of several pools.
     return passes_on or all(callees_pass_on)
