@@ -12,7 +12,7 @@ from unittest.mock import DEFAULT, Mock
 import pytest
 
 from kvtop.linux import scheduling
-from kvtop.linux.scheduling import FreeCpuWatch, PriorityLadder, yielding_cpu
+from kvtop.linux.scheduling import PriorityLadder, yielding_cpu
 from kvtop.linux.subprocesses import Child
 from tests.collectors.helpers import SPIN, processes, until
 from tests.environment import HIGHER_PRIORITY, needs
@@ -158,21 +158,3 @@ def test_priority_rises_on_a_saturated_machine() -> None:
         while own_nice() == 10 and time.monotonic() < give_up_at:
             pass
         assert own_nice() < 10
-
-
-def test_no_cpu_is_free_while_other_programs_want_them_all() -> None:
-    with processes(*[SPIN for _ in os.sched_getaffinity(0)]):
-        cpus = FreeCpuWatch()
-        time.sleep(1)
-
-        assert not cpus.has_free_cpu()
-
-
-@pytest.mark.alone
-def test_a_cpu_that_only_kvtop_uses_is_free() -> None:
-    with processes(*[SPIN for _ in range(len(os.sched_getaffinity(0)) - 1)]):
-        cpus, end = FreeCpuWatch(), time.process_time() + 2
-        while time.process_time() < end:
-            pass
-
-        assert cpus.has_free_cpu()

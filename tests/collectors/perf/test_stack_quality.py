@@ -43,7 +43,7 @@ def test_a_complete_symbolized_stack_has_no_issues() -> None:
         ("7f2a [unknown] (/tmp/perf-77.map)", "perf-77.map", "compiled by a JIT", "no known fix"),
         ("7f2a [unknown] (//anon)", "anon", "compiled by a JIT", "no known fix"),
         ("7f2a [unknown] ([heap])", "[heap]", "compiled by a JIT", "no known fix"),
-        ("7f2a [unknown] (/bin/x (deleted))", "x (deleted)", "x was deleted or", "restart"),
+        ("7f2a [unknown] (/bin/x (deleted))", "x (deleted)", "x was replaced", "restart"),
         ("7f2a [unknown] ([unknown])", "[unknown]", "outside of every mapped file", "dwarf"),
         ("ffffffff81000000 [unknown] ([unknown])", "[kernel]", "kernel", ""),
         ("ffffffff81000000 [unknown] ([kernel.kallsyms])", "[kernel.kallsyms]", "kernel", ""),

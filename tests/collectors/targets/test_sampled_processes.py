@@ -7,7 +7,7 @@ import pytest
 from kvtop.collectors.targets.attach import target_of
 from kvtop.collectors.targets.rules import ProcessSelection
 from kvtop.collectors.targets.watch import TargetWatch
-from kvtop.model.events import Event, TargetsChanged
+from kvtop.model.events import Event, StackSample, TargetsChanged
 from tests.collectors.helpers import of_kind, processes, running, until
 
 
@@ -22,6 +22,6 @@ async def test_daemonized_process_becomes_a_target_once_it_is_sampled() -> None:
     with processes(["sleep", "60"], ["sleep", "60"]) as (original, daemon):
         watch = TargetWatch([target_of(original.pid)], ProcessSelection(), lambda pids: None)
         async with running(watch, events.append):
-            watch.add_sampled([daemon.pid])
+            watch.add_sampled([StackSample(1.0, daemon.pid, daemon.pid, "sleep", "cycles", 1, 0)])
 
             await until(lambda: daemon.pid in target_pids())

@@ -29,6 +29,7 @@ from kvtop.model.events import (
     LogLine,
     Marker,
     OomKill,
+    StackSample,
     Target,
     TargetsChanged,
     ThreadExit,
@@ -259,7 +260,7 @@ async def test_a_child_is_renamed_after_exec(parent: Process) -> None:
     watched = Watched([target_of(parent.pid)])
     async with watched.running():
         with processes([sys.executable, "-c", code]) as (child,):
-            watched.watch.add_sampled([child.pid])
+            watched.watch.add_sampled([StackSample(1.0, child.pid, child.pid, "x", "e", 1, 0)])
             await until(lambda: child.pid in {t.pid for t in watched.targets})
             send_line(child, b"")
             await until(lambda: f"sleep({child.pid})" in {t.label for t in watched.targets})
