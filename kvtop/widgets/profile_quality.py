@@ -162,6 +162,4 @@ class ProfileQuality:
             lines.append(f"The kernel copies {size_text(rate)}/s of stacks and registers")
             if times := self._increase_of("throttled"):
                 lines.append(f"The kernel throttled sampling {count(times)} times")
-            if (step := self._recent[-1].unwind_every) > 1:
-                lines.append(f"kvtop uses 1 in {step} of perf's samples; with -F, all of them")
         return lines

@@ -159,8 +159,6 @@ class PipelineStats(Struct, frozen=True):
     """Events (nanoseconds for a clock) between two samples, or 0 if ``frequency`` applies."""
     sampled_seconds: float = 0.0
     """For how long the current stream has been sampling."""
-    unwind_every: int = 1
-    """Only one in this many of perf's samples is used. ``frequency`` is the rate of those."""
     records: int = 0
     """Those of any kind that have arrived. It is 0 in older recordings."""
 

@@ -69,13 +69,6 @@ def forward(rewriter: Rewriter, *records: Record, now: float) -> list[str | int]
     return forwarded
 
 
-def test_lost_records_are_not_scaled_like_samples(rewriter: Rewriter) -> None:
-    forward(rewriter, sample(1), now=100)
-    rewriter.set_downsampling(2)
-    forward(rewriter, lost(10), now=101)
-    assert rewriter.lost == 10
-
-
 @pytest.mark.parametrize(("exits", "is_advised"), [(0, True), (50, False)])
 def test_a_lower_frequency_is_advised_only_if_samples_fill_the_buffers(
     rewriter: Rewriter, exits: int, is_advised: bool
