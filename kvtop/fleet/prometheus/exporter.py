@@ -17,7 +17,7 @@ from msgspec import Struct, field
 
 from kvtop.config.safeguard import Safeguard
 from kvtop.diagnosis.model import Severity
-from kvtop.diagnosis.rhythm import SECONDS_BETWEEN_CHECKS
+from kvtop.diagnosis.schedule import SECONDS_BETWEEN_ANALYSES
 from kvtop.fleet.prometheus.raft import RaftCounters
 from kvtop.fleet.prometheus.requests import RequestCounters
 from kvtop.fleet.prometheus.snapshot import MAX_AGE_SECONDS, MetricsSnapshot
@@ -111,7 +111,7 @@ class SessionReader:
             counters.stress.add(stats)
         for marker in self._markers.unread(state.markers.revision):
             counters.raft.add_marker(marker)
-        if now - self._analyzed_at >= SECONDS_BETWEEN_CHECKS:
+        if now - self._analyzed_at >= SECONDS_BETWEEN_ANALYSES:
             self._analyzed_at = now
             self._count_thread_time(now - STACK_DELAY_SECONDS)
             self._findings = self._diagnose()

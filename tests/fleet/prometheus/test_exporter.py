@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from kvtop.config.settings import Config
-from kvtop.diagnosis.rhythm import SECONDS_BETWEEN_CHECKS
+from kvtop.diagnosis.schedule import SECONDS_BETWEEN_ANALYSES
 from kvtop.fleet.prometheus.exporter import STACK_DELAY_SECONDS, Counters, Exporter, SessionReader
 from kvtop.fleet.prometheus.exposition import render
 from kvtop.fleet.prometheus.raft import MAX_NODES
@@ -233,7 +233,7 @@ def test_each_second_of_a_thread_is_counted_once() -> None:
     scenario = Scenario(seconds=0)
     run = Run(scenario.state)
     for _ in range(4):
-        scenario.extend(round(SECONDS_BETWEEN_CHECKS), RUNNING, IN_EPOLL, cpu=0.5)
+        scenario.extend(round(SECONDS_BETWEEN_ANALYSES), RUNNING, IN_EPOLL, cpu=0.5)
         scrape = run.scrape(at=scenario.seconds)
 
     two_threads = 2 * (scenario.seconds - STACK_DELAY_SECONDS)
