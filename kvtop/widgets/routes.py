@@ -19,10 +19,8 @@ from kvtop.analysis.requests.routes import (
     QUEUES,
     WAITING,
     Traffic,
-    part_of_route,
 )
 from kvtop.model.events import REQUEST_TRACER
-from kvtop.report.tables.route_table import PART_MARK
 from kvtop.report.tables.routes import RouteRow, errors_text, method_text, shares_text, traffic_rows
 from kvtop.util.formatting import MISSING, duration_text, rounded_number
 from kvtop.util.sanitize import safe_text
@@ -145,7 +143,7 @@ class RoutesPane(LiveTable[RouteRow]):
         is_slowest = len(self.items) > 1 and item.p99 == self._highest_p99
         return {
             "name": Cell(
-                self._shown_name(item), "bold" if _is_measured(item) else "dim", is_request=True
+                safe_text(item.name), "bold" if _is_measured(item) else "dim", is_request=True
             ),
             "rate": Cell(rate, value=item.rate),
             "p50": value_cell(duration_text, item.p50),
@@ -154,12 +152,6 @@ class RoutesPane(LiveTable[RouteRow]):
             "errors": value_cell(errors_text, item.error_share, "bad" if item.errors else "dim"),
             "time": Cell("", value=item.p99, draw=partial(self._time_spans, item)),
         }
-
-    def _shown_name(self, row: RouteRow) -> str:
-        """Leave out the port of a handler while its row is under that of the port."""
-        part = part_of_route(row.name)
-        is_under_port = part and self.sort_key is None and self.pattern is None
-        return safe_text(PART_MARK + part if is_under_port else row.name)
 
     def _time_spans(self, row: RouteRow, width: int) -> list[Span]:
         """Draw a route's bar and name its largest part. A remark takes the place of that name."""

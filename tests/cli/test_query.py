@@ -124,12 +124,6 @@ def test_the_table_of_a_port_is_about_all_of_its_handlers(ask: Ask) -> None:
     assert re.findall(r"^ *(\d+ ms) .*  total$", text, re.MULTILINE) == ["40 ms"]
 
 
-def test_a_part_of_a_port_does_not_get_the_requests_of_all(ask: Ask) -> None:
-    text = ask("login-server", "--route", "port 8000, handler not seen")
-
-    assert text.endswith("For single requests, ask for the route 'port 8000'.\n")
-
-
 def test_an_anonymous_function_is_found_as_the_headline_names_it(ask: Ask) -> None:
     text = ask("group-by-day", "--function", "(anonymous) in groupByDay (timeline.mjs:11)")
 

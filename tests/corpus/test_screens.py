@@ -103,10 +103,6 @@ async def test_java_that_is_named_needs_no_perf_map(tmp_path: Path) -> None:
     assert "Compiler.perfmap" not in await screen("ok-tomcat", tmp_path)
 
 
-async def test_handlers_are_listed_under_their_port(tmp_path: Path) -> None:
-    assert "└ handler check_token" in await screen("login-server", tmp_path)
-
-
 async def test_a_replay_shows_the_sampled_lines_of_typescript(tmp_path: Path) -> None:
     assert "6 function priceBasket()" in await screen("node-source-map", tmp_path, "enter")
 

@@ -10,8 +10,7 @@ from msgspec.structs import replace
 
 from kvtop.analysis.outline.model import Doing, Outline, Part, Portion, shown, spread_over
 from kvtop.analysis.outline.tree import as_one_part, outline_by_doing
-from kvtop.analysis.requests.functions import MAX_MINOR_SHARE, MIN_SAMPLES
-from kvtop.analysis.requests.handlers import application_path
+from kvtop.analysis.requests.functions import MAX_MINOR_SHARE, MIN_SAMPLES, application_path
 from kvtop.analysis.requests.routes import Route, Traffic
 from kvtop.analysis.requests.slow_route import SlowRoute
 from kvtop.analysis.requests.stages import Phase

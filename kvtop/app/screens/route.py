@@ -9,7 +9,6 @@ from msgspec.structs import replace
 from textual.app import ComposeResult
 from typing_extensions import override
 
-from kvtop.analysis.requests.routes import whole_route
 from kvtop.analysis.requests.table import RouteTable
 from kvtop.app.screens.base import PaneScreen, ProfileScreen
 from kvtop.app.screens.graph import GraphScreen
@@ -97,8 +96,7 @@ class RouteScreen(PaneScreen):
     def narrowed(self, name: str) -> ProfileScreen | None:
         if name == "flamegraph":
             return RouteGraphScreen(self.viewer, self.table.route, self.table.table)
-        route = whole_route(self.table.route)
-        return RequestsScreen(self.viewer, route) if name == "requests" else None
+        return RequestsScreen(self.viewer, self.table.route) if name == "requests" else None
 
 
 class RouteGraphScreen(GraphScreen):

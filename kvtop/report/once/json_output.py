@@ -14,7 +14,7 @@ from msgspec import Struct, to_builtins
 from msgspec.structs import replace
 
 from kvtop import __version__
-from kvtop.analysis.requests.routes import QUEUES, part_of_route
+from kvtop.analysis.requests.routes import QUEUES
 from kvtop.analysis.wall_time.rows import BreakdownRow
 from kvtop.diagnosis.model import Diagnosis, Finding
 from kvtop.model.events import (
@@ -171,9 +171,7 @@ def _requests(requests: RequestSummary, is_full: bool) -> dict[str, Any]:
         "tables": [_route_table(route) for route in tables],
     }
     if is_full:
-        content["routes"] = [
-            _route(route) for route in requests.routes if not part_of_route(route.name)
-        ]
+        content["routes"] = [_route(route) for route in requests.routes]
     return content
 
 

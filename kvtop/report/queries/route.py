@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from heapq import nlargest
 
 from kvtop.analysis.requests.functions import FunctionFinder
-from kvtop.analysis.requests.routes import Route, Traffic, served_traffic, whole_route
+from kvtop.analysis.requests.routes import Route, Traffic, served_traffic
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.state.run_state import RunState
 from kvtop.report.blocks import Block, Code, Text
@@ -50,7 +50,7 @@ def route_blocks(state: RunState, name: str) -> list[Block]:
 
 def _find(traffic: Traffic, name: str) -> Route:
     """Accept a shortened name, or a path without its method, if only one route has it."""
-    routes = [each for route in traffic.routes for each in (route, *route.parts)]
+    routes = traffic.routes
     if exact := [route for route in routes if route.name == name]:
         return exact[0]
     fitting = [
@@ -75,9 +75,6 @@ def _headline(route: Route) -> str:
 
 
 def _slowest_requests(traffic: Traffic, route: Route, functions: FunctionFinder) -> Iterator[Block]:
-    if route.is_part:
-        yield Text(f"For single requests, ask for the route {whole_route(route.name)!r}.")
-        return
     own = [request for request in traffic.requests if request.name == route.name]
     if own:
         yield Text(f"The slowest of {plural(len(own), 'examined request')}:")
