@@ -19,6 +19,7 @@ from kvtop.collectors.named_files import NAMED_FILES
 from kvtop.collectors.perf import errors
 from kvtop.linux import gateway, scans, scheduling
 from kvtop.linux.permissions import Permissions
+from kvtop.util.token_bucket import TokenBucket
 from tests.unmarked import is_unmarked
 
 pytest_plugins = ["pytester", "tests.skips", "tests.unmarked"]
@@ -95,7 +96,7 @@ def fresh_process(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let each test start as kvtop does, whatever earlier ones have searched and named."""
     monkeypatch.setattr(NAMED_FILES, "_contexts", {})
     monkeypatch.setattr(NAMED_FILES, "_from_unknown", set())
-    monkeypatch.setattr(scans, "_budget", scans._Budget())
+    monkeypatch.setattr(scans, "_budget", TokenBucket(scans._CPU_SHARE, scans._BURST_CPU_SECONDS))
 
 
 @pytest.fixture(autouse=True)

@@ -17,6 +17,8 @@ from functools import partial
 from queue import SimpleQueue
 from typing import Generic, NamedTuple, TypeVar
 
+from kvtop.util.token_bucket import TokenBucket
+
 _CPU_SHARE = 0.05
 """Of one core: about 10,000 descriptors a second."""
 _BURST_CPU_SECONDS = 0.3
@@ -85,20 +87,6 @@ def keep_to_budget() -> None:
         lane.rest_if_in_debt()
 
 
-class _Budget:
-    def __init__(self) -> None:
-        self._repaid_at = 0.0
-        """When the CPU time that has been used so far will be within `_CPU_SHARE`."""
-        self._lock = threading.Lock()
-
-    def charge(self, cpu_seconds: float) -> float:
-        """Return for how many seconds the scans now have to rest."""
-        with self._lock:
-            now = time.monotonic()
-            self._repaid_at = max(self._repaid_at, now) + cpu_seconds / _CPU_SHARE
-            return self._repaid_at - now - _BURST_CPU_SECONDS / _CPU_SHARE
-
-
 class _Lane:
     """A thread that runs scans in turn. As a daemon, it never keeps kvtop from exiting."""
 
@@ -126,7 +114,9 @@ class _Lane:
 
     def _charge(self) -> float:
         before, self._cpu_seconds_charged = self._cpu_seconds_charged, time.thread_time()
-        return _budget.charge(self._cpu_seconds_charged - before)
+        with _budget_lock:
+            _budget.charge(self._cpu_seconds_charged - before, time.monotonic())
+            return _budget.seconds_to_repay
 
     def _serve(self) -> None:
         _this_thread.lane = self
@@ -148,7 +138,8 @@ def _lane_of(function: str) -> _Lane:
     return _lanes[function]
 
 
-_budget = _Budget()
+_budget = TokenBucket(_CPU_SHARE, _BURST_CPU_SECONDS)
+_budget_lock = threading.Lock()
 _lanes: dict[str, _Lane] = {}
 _this_thread = _ThisThread()
 os.register_at_fork(after_in_child=_lanes.clear)

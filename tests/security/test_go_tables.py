@@ -12,6 +12,7 @@ from kvtop.collectors.runtimes import goroutines
 from kvtop.collectors.runtimes.async_tasks import read_task_stacks
 from kvtop.collectors.runtimes.goroutines import GoroutineReader
 from kvtop.collectors.symbols import gopclntab
+from kvtop.util.token_bucket import TokenBucket
 from tests.collectors.helpers import processes, until
 from tests.environment import needs_tool
 
@@ -39,8 +40,7 @@ async def test_a_read_of_goroutines_that_runs_out_of_time_is_given_up(
 def test_only_the_start_of_a_table_is_decoded_once_the_budget_is_used_up(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    budget = gopclntab._DecodingBudget()
-    budget.BURST_SECONDS = budget.SHARE = 1e-9
+    budget = TokenBucket(rate=1e-9, burst=1e-9)
     monkeypatch.setattr(gopclntab, "_decoding_budget", budget)
     one_line_per_instruction = bytes([2, 1]) * 40_000
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import sys
+from collections import defaultdict
 from contextlib import suppress
 from pathlib import Path
 
@@ -17,6 +18,7 @@ from kvtop.collectors.perf.pipe import MmapRecord, Record, as_record
 from kvtop.collectors.perf.synthetic_records import file_id, make_mmap2
 from kvtop.linux import gateway, procfs
 from kvtop.linux.subprocesses import MAX_HEAP_BYTES, output_of
+from kvtop.util.token_bucket import TokenBucket
 from tests.collectors.helpers import KVTOP, until
 from tests.collectors.perf.records import ATTR
 from tests.environment import needs_perf
@@ -107,8 +109,8 @@ def test_a_huge_deleted_program_is_not_held(sandbox: Sandbox) -> None:
 async def test_quick_requests_cannot_occupy_the_event_loop(
     sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(gateway, "_event_loop_budget", gateway._EventLoopBudget())
-    monkeypatch.setattr(gateway._EventLoopBudget, "BURST_SECONDS", 0.05)
+    budgets = defaultdict[int, TokenBucket](lambda: TokenBucket(rate=0.1, burst=0.05))
+    monkeypatch.setattr(gateway, "_event_loop_budgets", budgets)
     target = sandbox.start("sleep", "60", user=ATTACKER + 2)
 
     def open_many_files() -> None:

@@ -9,6 +9,8 @@ from __future__ import annotations
 import random
 from math import inf
 
+from kvtop.util.token_bucket import TokenBucket
+
 CPU_SHARE = 0.012
 """Of the CPU on which the hooks take the most. A saturated server loses up to twice that, because
 they also run in its clients and displace its data from the caches."""
@@ -28,7 +30,8 @@ class HookBudget:
     """Over any time, the hooks get `CPU_SHARE` of it and `BURST_SECONDS`."""
 
     def __init__(self, now: float) -> None:
-        self._balance = BURST_SECONDS
+        # Only a suspended kvtop runs up more debt. It must not be blind for hours afterward.
+        self._bucket = TokenBucket(CPU_SHARE, BURST_SECONDS, max_debt=BURST_SECONDS)
         self._reserved = 0.0
         self._updated_at = now
         self._cost_per_second = 0.0
@@ -50,7 +53,9 @@ class HookBudget:
 
     def look_seconds(self, after_pause: float = 0.0) -> float:
         """Return how long the hooks can stay attached at their latest cost."""
-        balance = min(BURST_SECONDS, self._balance + CPU_SHARE * after_pause) - self._reserved
+        balance = (
+            min(BURST_SECONDS, self._bucket.balance + CPU_SHARE * after_pause) - self._reserved
+        )
         if balance <= 0:
             return 0.0
         excess = self._cost_per_second - CPU_SHARE
@@ -61,18 +66,16 @@ class HookBudget:
 
         It is random, because looks at a fixed period can miss every request of a periodic client.
         """
-        overdraft = max(0.0, -self._balance)
-        return overdraft / CPU_SHARE + random.uniform(MIN_PAUSE_SECONDS, MAX_PAUSE_SECONDS)
+        return self._bucket.seconds_to_repay + random.uniform(MIN_PAUSE_SECONDS, MAX_PAUSE_SECONDS)
 
     def plan_next_look(self, pause: float, needs_long_look: bool) -> None:
         """Keep the look after a pause short, if a long one is needed and not yet paid for."""
-        balance = self._balance + CPU_SHARE * pause
+        balance = self._bucket.balance + CPU_SHARE * pause
         allowance = (1 - SHARE_SAVED_FOR_LONG_LOOK) * CPU_SHARE * pause
         saves = needs_long_look and balance < BURST_SECONDS
         self._reserved = max(0.0, balance - allowance) if saves else 0.0
 
     def _add(self, seconds: float) -> None:
-        # Only a suspended kvtop runs up more debt. It must not be blind for hours afterward.
-        self._balance = max(-BURST_SECONDS, min(BURST_SECONDS, self._balance + seconds))
-        if self._balance == BURST_SECONDS:
+        self._bucket.add(seconds)
+        if self._bucket.balance == BURST_SECONDS:
             self._reserved = 0.0

@@ -34,6 +34,7 @@ from kvtop.collectors.symbols.elf import ElfError, ElfFile, ElfSection, read_obj
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.languages.go import GO
 from kvtop.util.sanitize import safe_text
+from kvtop.util.token_bucket import TokenBucket
 
 GO_TABLE_SECTIONS = ".gopclntab", ".data.rel.ro.gopclntab"
 """Every Go program has one of these sections."""
@@ -62,7 +63,7 @@ _PCDATA_INL_TREE_INDEX, _FUNCDATA_INL_TREE = 2, 3
 _MAX_FUNCTIONS = 10_000_000
 _MAX_PC_VALUE_TABLE_BYTES = 1 << 16
 _SHORT_PC_VALUE_TABLE_BYTES = 512
-"""How much is decoded of a table while `_DecodingBudget` is used up. Most tables are shorter."""
+"""How much is decoded of a table while `_decoding_budget` is used up. Most tables are shorter."""
 _MAX_DECODED_PC_VALUES = 1 << 19  # 8 MB for each program
 _MAX_INLINING_DEPTH = 32
 _MAX_LINE = 1 << 30
@@ -113,26 +114,9 @@ class _Function(NamedTuple):
     """An offset in `GoTable.funcdata`."""
 
 
-class _DecodingBudget:
-    """Limits the time for decoding, which every sample can ask for if its tables are forged."""
-
-    BURST_SECONDS = 2.0  # of CPU time
-    SHARE = 0.05  # of one core
-
-    def __init__(self) -> None:
-        self._repaid_at = 0.0
-        """When the time that was spent so far will be within `SHARE`."""
-
-    @property
-    def is_used_up(self) -> bool:
-        return (self._repaid_at - time.monotonic()) * self.SHARE >= self.BURST_SECONDS
-
-    def charge(self, cpu_seconds: float) -> None:
-        self._repaid_at = max(self._repaid_at, time.monotonic()) + cpu_seconds / self.SHARE
-
-
-_decoding_budget = _DecodingBudget()
-"""One for all programs, because a target can run any number of them."""
+_decoding_budget = TokenBucket(rate=0.05, burst=2.0)
+"""CPU seconds for decoding, which every sample can ask for if its tables are forged. There is one
+for all programs, because a target can run any number of them."""
 
 
 class _PcValues:
@@ -157,7 +141,8 @@ class _PcValues:
         end, value = 0, -1
         instruction_size = data[_MIN_INSTRUCTION_SIZE_OFFSET]
         start = min(table, len(data))
-        cpu_before, may_be_long = time.thread_time(), not _decoding_budget.is_used_up
+        may_be_long = _decoding_budget.has_tokens(time.monotonic())
+        cpu_before = time.thread_time()
         size = _MAX_PC_VALUE_TABLE_BYTES if may_be_long else _SHORT_PC_VALUE_TABLE_BYTES
         for pair in _PC_VALUE.finditer(data, start, start + size):
             change = _decode_varint(pair[1])
@@ -168,7 +153,7 @@ class _PcValues:
             ends.append(end)
             values.append(value)
         if may_be_long:
-            _decoding_budget.charge(time.thread_time() - cpu_before)
+            _decoding_budget.charge(time.thread_time() - cpu_before, time.monotonic())
         if self._size > _MAX_DECODED_PC_VALUES:
             self._tables, self._size = {}, 0
         self._size += len(values) + 1

@@ -23,6 +23,7 @@ from kvtop.collectors.symbols.script_lines import URL_COMMENT
 from kvtop.collectors.symbols.source_maps import ScriptFunction, SourceMap, SourceMapError
 from kvtop.linux import gateway
 from kvtop.linux.procfs import process_exists
+from kvtop.util.token_bucket import TokenBucket
 
 MAX_FILE_BYTES = 64 << 20
 """Of a script or a map. One string of this size stops all other threads for half a second."""
@@ -59,8 +60,7 @@ class MappedScripts:
         """The workers of a server share one map, although each of them must be able to read it."""
         self._readers: dict[Script, gateway.TargetContext] = {}
         """Who each process was when its map was read. Its PID may be another user's later."""
-        self._repaid_at = 0.0
-        """When the time that was spent on loading will be within `_SHARE_OF_TIME`."""
+        self._loading_budget = TokenBucket(_SHARE_OF_TIME, _BURST_SECONDS)
         self._loading = threading.Lock()
 
     def is_decided(self, script: Script) -> bool:
@@ -107,8 +107,7 @@ class MappedScripts:
 
     def _load_if_affordable(self, script: Script) -> SourceMap | None:
         started_at = time.monotonic()
-        repaid_at = max(self._repaid_at, started_at)
-        if (repaid_at - started_at) * _SHARE_OF_TIME >= _BURST_SECONDS:
+        if not self._loading_budget.has_tokens(started_at):
             return None
         try:
             if self._is_full():
@@ -121,7 +120,7 @@ class MappedScripts:
         except (OSError, ValueError, SourceMapError):
             return None
         finally:
-            self._repaid_at = repaid_at + (time.monotonic() - started_at) / _SHARE_OF_TIME
+            self._loading_budget.charge(time.monotonic() - started_at, started_at)
 
     def _is_full(self) -> bool:
         used_bytes = sum(source_map.size for source_map in self._by_content.values())

@@ -94,7 +94,7 @@ def with_calls(began: float, calls: int) -> list[Exchange]:
 
 def test_large_requests_are_recorded_whole_but_less_often() -> None:
     analyzer = IntervalAnalyzer(Privacy(NAMES.keys))
-    analyzer.size_per_second = 100
+    analyzer.limit_size(100)
 
     reports = observed_per_second(analyzer, [with_calls(second, 499) for second in range(50)])
 
@@ -103,7 +103,7 @@ def test_large_requests_are_recorded_whole_but_less_often() -> None:
 
 def test_the_slowest_request_is_recorded_even_if_there_is_room_for_only_one() -> None:
     analyzer = IntervalAnalyzer(Privacy(NAMES.keys))
-    analyzer.size_per_second = 1
+    analyzer.limit_size(1)
     fast = [request(index / 1000, (index + 0.1) / 1000) for index in range(500)]
 
     [report] = observed_per_second(analyzer, [[*fast, request(0.6, 0.65, "GET /slow")]])
@@ -114,7 +114,7 @@ def test_the_slowest_request_is_recorded_even_if_there_is_room_for_only_one() ->
 
 def test_a_fast_route_is_recorded_beside_one_that_uses_up_the_budget() -> None:
     analyzer = IntervalAnalyzer(Privacy(NAMES.keys))
-    analyzer.size_per_second = 10
+    analyzer.limit_size(10)
 
     [report] = observed_per_second(analyzer, [[*with_calls(0, 499), request(0.5, 0.501, "GET /a")]])
 

@@ -84,7 +84,7 @@ def test_a_map_that_is_deleted_later_is_still_used(tmp_path: Path) -> None:
     assert restore(scripts, function).name == "priceBasket"
 
 
-@pytest.mark.parametrize("limit", ["_MAX_TOTAL_BYTES", "_MAX_SCRIPTS", "_BURST_SECONDS"])
+@pytest.mark.parametrize("limit", ["_MAX_TOTAL_BYTES", "_MAX_SCRIPTS"])
 def test_beyond_a_limit_no_more_maps_are_loaded(
     limit: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -94,6 +94,17 @@ def test_beyond_a_limit_no_more_maps_are_loaded(
 
     assert restore(scripts, second) == second
     assert restore(scripts, first).name == "priceBasket"
+
+
+def test_no_map_is_loaded_once_the_time_for_that_is_used_up(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(mapped_scripts, "_BURST_SECONDS", 1e-9)
+    monkeypatch.setattr(mapped_scripts, "_SHARE_OF_TIME", 1e-9)
+    scripts, first, second = MappedScripts(), deploy(tmp_path / "a"), deploy(tmp_path / "b")
+
+    assert restore(scripts, first).name == "priceBasket"
+    assert restore(scripts, second) == second
 
 
 def test_a_source_that_was_not_deployed_is_read_from_the_map(tmp_path: Path) -> None:

@@ -12,8 +12,8 @@ from kvtop.collectors.runtimes.driver.discovery import AnyProcess, read_maps
 from kvtop.collectors.runtimes.driver.polled import PolledProcess
 from kvtop.collectors.runtimes.driver.watchdog import ReaderError, Watchdog
 from kvtop.collectors.runtimes.interface import Census, Countable, InconsistentReadError
-from kvtop.collectors.runtimes.pacing import CpuBudget
 from kvtop.linux.pagemap import PageMap
+from kvtop.util.token_bucket import TokenBucket
 
 _CPU_SHARE_WHILE_COUNTING = 0.25
 _MAX_CPU_SECONDS_PER_STEP = 0.02
@@ -45,7 +45,7 @@ class Censuses:
         self._started_at: dict[int, float] = {}
         self._stepped_at = monotonic()
         self._allowed_cpu_seconds = 0.0
-        self._budget = CpuBudget(_CPU_SHARE, _BURST_CPU_SECONDS, monotonic())
+        self._budget = TokenBucket(_CPU_SHARE, _BURST_CPU_SECONDS)
 
     def start(self, pid: int, maps: FileIO, pagemap: PageMap) -> None:
         """Begin a census, if that is possible and due. Take over the process's two open files."""

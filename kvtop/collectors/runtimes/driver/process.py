@@ -15,9 +15,9 @@ from kvtop.collectors.runtimes.driver.helper_client import HelperClient
 from kvtop.collectors.runtimes.driver.protocol import WaitRow
 from kvtop.collectors.runtimes.driver.watchdog import Watchdog
 from kvtop.collectors.runtimes.interface import InconsistentReadError, LockOwners, Runtime, Stack
-from kvtop.collectors.runtimes.pacing import CpuBudget
 from kvtop.linux.procfs import Memory
 from kvtop.linux.thread_probe import ThreadProbe, Wakeup
+from kvtop.util.token_bucket import TokenBucket
 
 if TYPE_CHECKING:
     from kvtop.collectors.runtimes.driver.stack_copies import StackCopies
@@ -138,9 +138,7 @@ class SampledProcess(ABC, Generic[_Thread]):
         self.sampled_at = monotonic()
         """Its next samples stand for no time before this."""
         self._lock_owners: LockOwners | None = None
-        self._owners_budget = CpuBudget(
-            _MAX_CPU_SHARE_OF_OWNERS, _BURST_CPU_SECONDS_OF_OWNERS, monotonic()
-        )
+        self._owners_budget = TokenBucket(_MAX_CPU_SHARE_OF_OWNERS, _BURST_CPU_SECONDS_OF_OWNERS)
 
     @property
     def is_gone(self) -> bool:
@@ -181,8 +179,7 @@ class SampledProcess(ABC, Generic[_Thread]):
     def read_lock_owners(self, rows: list[tuple[int, int, int]]) -> None:
         """Append the PID, the waiter and the owner for the lasting waits whose turn it is."""
         now, cpu_before = monotonic(), thread_time()
-        self._owners_budget.charge(0.0, now)
-        if self._lock_owners is None or self._owners_budget.balance < 0:
+        if self._lock_owners is None or not self._owners_budget.has_tokens(now):
             return
         threads = {thread.probe.inner_tid: thread for thread in self._threads.values()}
         by_turn = sorted(threads.items(), key=lambda item: item[1].owner_due_at)
