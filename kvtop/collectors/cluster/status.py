@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from kvtop.collectors.base import StatusReporter
 from kvtop.model.events import Emit, Health, NodeState, NodeStatus, Role, Target, TargetsChanged
 from kvtop.util.async_tasks import set_within
+from kvtop.util.bounded_dict import BoundedDict
 from kvtop.util.http_client import HttpConnection, HttpError
 from kvtop.util.sanitize import safe_text
 from kvtop.util.scheduler import seconds_until_tick
@@ -294,8 +295,6 @@ class EtcdMember:
         """
         status = await fetch_member(self._connection, TIMEOUT)
         self.version = status.version
-        if len(names) >= _MAX_MEMBER_IDS:
-            names.clear()
         names[status.member] = name
         role = Role.LEADER if status.leader == status.member else Role.FOLLOWER
         if not status.leader:
@@ -337,7 +336,7 @@ class EtcdCollector(ClusterCollector):
     def __init__(self) -> None:
         super().__init__()
         self._members: dict[tuple[str, int], EtcdMember] = {}
-        self._names: dict[int, str] = {}
+        self._names = BoundedDict[int, str](_MAX_MEMBER_IDS)
 
     async def fetch_node_status(
         self, name: str, pid: int | None, host: str, port: int

@@ -27,6 +27,7 @@ from kvtop.collectors.perf.synthetic_records import insert_caller, user_frames
 from kvtop.collectors.symbols.elf import MAX_BYTES_READ, ElfFile, read_object
 from kvtop.collectors.symbols.gopclntab import GoTable, go_table, is_go_program
 from kvtop.linux.procfs import live_task, proc_link, process_exists, started_since
+from kvtop.util.bounded_dict import BoundedDict
 
 _COPY_BYTES = 4096
 """The copy has to span the caller's frame. Few frames are larger, because buffers escape."""
@@ -89,7 +90,7 @@ class GoCallers:
         self._programs: dict[tuple[bytes, bytes], _Program] = {}
         """By path and file ID."""
         self._unreadable: set[int] = set()
-        self._latest_callers: dict[_Place, int] = {}
+        self._latest_callers = BoundedDict[_Place, int](_MAX_PLACES)
 
     def __call__(self, records: list[Record]) -> list[Record]:
         """Return the records to forward. The samples of a batch are in no particular order."""
@@ -99,8 +100,6 @@ class GoCallers:
         """Pairs of a time and a return address."""
         for copy in filter(self._is_copy, records):
             self._read_copy(copy.data, callers)
-        if len(self._latest_callers) >= _MAX_PLACES:
-            self._latest_callers.clear()
         for place, timed in callers.items():
             timed.sort()
             self._latest_callers[place] = timed[-1][1]

@@ -20,6 +20,7 @@ from kvtop.collectors.symbols.musl import uses_musl
 from kvtop.linux.local_memory import LocalMemory
 from kvtop.linux.procfs import Memory, proc_link
 from kvtop.linux.stack_sampler import StackCopy
+from kvtop.util.bounded_dict import BoundedDict
 
 _MAX_KNOWN = 4096
 _MAX_UNWOUND_PROCESSES = 64
@@ -34,7 +35,7 @@ class _CodeMemory(Memory):
     def __init__(self, pid: int) -> None:
         self.unwinder = NativeUnwinder(pid)
         self._pid = pid
-        self._pages: dict[int, bytes] = {}
+        self._pages = BoundedDict[int, bytes](_MAX_PAGES_PER_PROCESS)
 
     def at(self, address: int, size: int) -> bytes:
         """Return up to ``size`` bytes. Raises OSError if the process cannot be read."""
@@ -44,8 +45,6 @@ class _CodeMemory(Memory):
 
     def _page(self, address: int) -> bytes:
         if address not in self._pages:
-            if len(self._pages) >= _MAX_PAGES_PER_PROCESS:
-                del self._pages[next(iter(self._pages))]
             with LocalMemory(self._pid, self.unwinder.remote_ranges) as memory:
                 self._pages[address] = memory.at(address, mmap.PAGESIZE)
         return self._pages[address]
@@ -58,7 +57,7 @@ class MuslStacks:
         self._uses_musl: dict[int, bool] = {}
         self._by_program: dict[tuple[str, str], bool] = {}
         """By mount namespace and path."""
-        self._code: dict[int, _CodeMemory] = {}
+        self._code = BoundedDict[int, _CodeMemory](_MAX_UNWOUND_PROCESSES)
         self._second, self._cpu_seconds_left = 0, _MAX_CPU_SECONDS_PER_SECOND
 
     def update(self, record: Record) -> None:
@@ -103,7 +102,5 @@ class MuslStacks:
 
     def _code_of(self, pid: int) -> _CodeMemory:
         if pid not in self._code:
-            if len(self._code) >= _MAX_UNWOUND_PROCESSES:
-                del self._code[next(iter(self._code))]
             self._code[pid] = _CodeMemory(pid)
         return self._code[pid]

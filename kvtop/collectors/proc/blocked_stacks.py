@@ -12,6 +12,7 @@ from kvtop.collectors.proc.unwinder import NativeUnwinder, StackMemory
 from kvtop.linux.blocked_call import BlockedCall, read_blocked_call
 from kvtop.linux.local_memory import LocalMemory
 from kvtop.linux.procfs import Memory, proc_bytes
+from kvtop.util.bounded_dict import BoundedDict
 
 _FIRST_COPY_BYTES = 4096
 _MAX_PROCESSES = 256
@@ -43,7 +44,7 @@ class BlockedStacks:
     """Keeps what is needed to unwind each process."""
 
     def __init__(self) -> None:
-        self._processes: dict[int, _Process] = {}
+        self._processes = BoundedDict[int, _Process](_MAX_PROCESSES)
 
     def read(self, pid: int, tid: int, call: BlockedCall, cpu_deadline: float) -> Callchain | None:
         """Return the stack of a call that has just been read, or None if that fails for now."""
@@ -67,8 +68,6 @@ class BlockedStacks:
             is_stale = process.unwinder.has_met_unknown_code and now > process.may_reread_at
             if not is_stale and process.unwinder.is_code(call.program_counter):
                 return process
-        elif len(self._processes) >= _MAX_PROCESSES:
-            del self._processes[next(iter(self._processes))]
         cpu_before = time.thread_time()
         unwinder = NativeUnwinder(tid)
         pause = (time.thread_time() - cpu_before) / _MAX_CPU_SHARE_OF_REREADING_MAPS

@@ -37,6 +37,7 @@ from kvtop.linux.procfs import (
 )
 from kvtop.linux.scans import Scan
 from kvtop.linux.sock_diag import CONTROL_FRAME_SECONDS, SLOW_SECONDS, Connection
+from kvtop.util.bounded_dict import BoundedDict
 
 MAX_PROGRAM_NAME_LENGTH = 40
 
@@ -118,8 +119,8 @@ class Sockets:
         self.budget = budget
         """The share of one core that refreshing a socket table may take."""
         self._namespaces_by_inode: dict[int, _Namespace] = {}
-        self._namespaces_by_pid: dict[int, _Namespace] = {}
-        self._programs_by_address: dict[str, _Program] = {}
+        self._namespaces_by_pid = BoundedDict[int, _Namespace](_MAX_CACHE_ENTRIES)
+        self._programs_by_address = BoundedDict[str, _Program](_MAX_CACHE_ENTRIES)
         self._owner_scan = Scan(_find_owner)
         self._searches_paid_at = 0.0
         """When the budget will have covered the searches for servers so far."""
@@ -369,8 +370,6 @@ class Sockets:
         found = self._owner_scan.poll(_Server(address, self._server_inodes(pid, address)))
         if found is None:
             return
-        if len(self._programs_by_address) >= _MAX_CACHE_ENTRIES:
-            self._programs_by_address.clear()
         self._programs_by_address[found.subject.address] = found.result
         cost = found.cpu_seconds / _HIGH_CPU_BUDGET
         self._searches_paid_at = max(now, self._searches_paid_at) + cost
@@ -414,8 +413,6 @@ class Sockets:
                 inode = Path(f"/proc/{live_task(pid)}/ns/net").stat().st_ino
             if inode not in self._namespaces_by_inode:
                 self._namespaces_by_inode[inode] = _Namespace(sock_diag.open_netlink(pid))
-            if len(self._namespaces_by_pid) >= _MAX_CACHE_ENTRIES:
-                self._namespaces_by_pid.clear()
             namespace = self._namespaces_by_pid[pid] = self._namespaces_by_inode[inode]
         return namespace
 

@@ -26,6 +26,7 @@ from kvtop.collectors.symbols.machine_code import IS_X86, rule_from_code
 from kvtop.linux.local_memory import remote_ranges
 from kvtop.linux.procfs import Memory, proc_bytes
 from kvtop.linux.stack_sampler import StackCopy
+from kvtop.util.bounded_dict import BoundedDict
 
 MAX_DEPTH = 512
 MAX_STACK_BYTES = 1 << 20
@@ -108,7 +109,7 @@ class NativeUnwinder:
         self.has_met_unknown_code = False
         self._code: list[_Code] = []
         self._tables: dict[int, CallFrames] = {}
-        self._rules: dict[int, FrameRule | None] = {}
+        self._rules = BoundedDict[int, FrameRule | None](_MAX_CACHED_RULES)
         object_starts: dict[bytes, int] = {}
         maps = proc_bytes(f"{tid}/maps", _MAX_MAPS_BYTES)
         for start, end, execute, offset, file, inode in _MAPPING.findall(maps):
@@ -194,8 +195,6 @@ class NativeUnwinder:
             following = memory.at(address + 1, _WORD)
             epilogue = next(filter(following.startswith, _RULE_BY_EPILOGUE), b"")
             rule = _RULE_BY_EPILOGUE.get(epilogue)
-        if len(self._rules) >= _MAX_CACHED_RULES:
-            self._rules.clear()
         self._rules[address] = rule
         return True
 

@@ -16,6 +16,7 @@ from msgspec import Struct, field
 from kvtop.collectors.requests.protocols.base import shortened
 from kvtop.collectors.requests.protocols.paths import ID
 from kvtop.collectors.requests.records import Exchange
+from kvtop.util.bounded_dict import BoundedDict
 
 MIN_MEMBERS_OF_COLLECTION = 8
 """This many words after a plural, such as /users, are its members. Few have as many actions."""
@@ -83,7 +84,7 @@ class PathTemplates:
     """Keeps what it has learned about the paths of each endpoint."""
 
     def __init__(self) -> None:
-        self._positions: dict[tuple[str, ...], _Position] = {}
+        self._positions = BoundedDict[tuple[str, ...], _Position](MAX_POSITIONS)
         """By endpoint and preceding segments, the least recently used first."""
         self._named: dict[tuple[str, str], None] = {}
         """The endpoints and names of the routes that `renamed_routes` has been given."""
@@ -161,6 +162,4 @@ class PathTemplates:
                 return None
             position = _Position(_COLLECTION.fullmatch(key[-1]) is not None)
         self._positions[key] = position
-        if len(self._positions) > MAX_POSITIONS:
-            del self._positions[next(iter(self._positions))]
         return position

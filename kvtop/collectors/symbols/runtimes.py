@@ -8,6 +8,7 @@ from pathlib import Path
 from msgspec import Struct
 
 from kvtop.linux.procfs import live_task, proc_text
+from kvtop.util.bounded_dict import BoundedDict
 
 
 class JitRuntime(Struct, frozen=True):
@@ -41,7 +42,7 @@ _RUNTIME_MAPPING = re.compile(
 )
 _MAX_REMEMBERED_PROCESSES = 1000
 
-_last_seen: dict[int, JitRuntime] = {}
+_last_seen = BoundedDict[int, JitRuntime](_MAX_REMEMBERED_PROCESSES)
 """By PID. A hint is often needed only after the process has exited."""
 
 
@@ -59,7 +60,5 @@ def runtime_of(pid: int) -> JitRuntime | None:
     if mapping is None:
         _last_seen.pop(pid, None)
         return None
-    if len(_last_seen) >= _MAX_REMEMBERED_PROCESSES:
-        _last_seen.clear()
     runtime = _last_seen[pid] = JIT_RUNTIMES[mapping[1]]
     return runtime

@@ -22,6 +22,7 @@ from kvtop.collectors.thread_names import safe_name
 from kvtop.collectors.trace.base import RollingTotals, TracepointCollector
 from kvtop.collectors.trace.tracepoints import TracepointFormat
 from kvtop.model.events.trace import BlockRow, TraceView
+from kvtop.util.bounded_dict import BoundedDict
 from kvtop.util.sanitize import safe_text
 
 _ISSUE, _COMPLETE = "block:block_rq_issue", "block:block_rq_complete"
@@ -55,7 +56,7 @@ class BlockIo(TracepointCollector):
 
     def __init__(self, pids: Sequence[int] = ()) -> None:
         super().__init__(pids)
-        self._pending: dict[tuple[int, int], _Pending] = {}
+        self._pending = BoundedDict[tuple[int, int], _Pending](_MAX_PENDING_REQUESTS)
 
     def prepare(self, formats: dict[str, TracepointFormat]) -> None:
         """Look up the fields of the issue and completion tracepoints."""
@@ -69,8 +70,6 @@ class BlockIo(TracepointCollector):
         for time_ns, kind, _, _, raw in events:
             if kind == self._issue_id and len(raw) >= self._issue.size:
                 device, sector, size, rwbs, comm = self._issue.unpack_from(raw)
-                if len(self._pending) >= _MAX_PENDING_REQUESTS:
-                    self._pending.clear()
                 key = _Key(device, operation(_c_string(rwbs)), safe_name(_c_string(comm)))
                 if len(self._totals) >= _MAX_ROWS:
                     key = replace(key, comm="(others)")

@@ -25,6 +25,7 @@ from kvtop.linux import gateway
 from kvtop.linux.procfs import live_task, proc_link
 from kvtop.linux.syscall_names import names
 from kvtop.model.events.trace import SyscallRow, TraceView
+from kvtop.util.bounded_dict import BoundedDict
 from kvtop.util.sanitize import safe_text
 
 _FILE_NAME_SECONDS = 3.0
@@ -40,7 +41,7 @@ class OpenFiles:
     """Caches the names of the files behind descriptors for a few seconds."""
 
     def __init__(self) -> None:
-        self._known: dict[tuple[int, int], tuple[str, float]] = {}
+        self._known = BoundedDict[tuple[int, int], tuple[str, float]](_MAX_CACHED_FILES)
         self._sockets = Sockets()
         self._lookups, self._counted_since = 0, 0.0
 
@@ -55,8 +56,6 @@ class OpenFiles:
         self._lookups += 1
         if self._lookups > _MAX_LOOKUPS_PER_SECOND:
             return known_name
-        if len(self._known) >= _MAX_CACHED_FILES:
-            self._known.clear()
         name = self._read_name(pid, fd)
         self._known[pid, fd] = name, now
         return name

@@ -31,6 +31,7 @@ from kvtop.collectors.symbols.gopclntab import go_table
 from kvtop.collectors.symbols.objects import CodeAddress, debug_file, linked_address
 from kvtop.model.events import SOURCE_LINES, Emit, FunctionLocation, Health, WaitSite
 from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.util.bounded_dict import BoundedDict
 from kvtop.util.sanitize import safe_text
 
 _MAX_CACHED_FUNCTIONS = 5000
@@ -64,7 +65,7 @@ class NativeLines(StatusReporter):
         """The time from which on samples count; None for the last few seconds."""
         self.sampled_until = inf
         """When sampling has ended. On a slow machine, the lookups come long after that."""
-        self._first_lines: dict[Frame, SourceLocation] = {}
+        self._first_lines = BoundedDict[Frame, SourceLocation](_MAX_CACHED_FUNCTIONS)
         self._first_pending: dict[Frame, CodeAddress] = {}
         self._hottest_requested_at: dict[Frame, float] = {}
         self._hottest_pending: set[Frame] = set()
@@ -84,8 +85,6 @@ class NativeLines(StatusReporter):
             code = self._code_address(frame)
             if code is None:
                 return UNKNOWN_LOCATION  # not cached, because it may still be sampled
-            if len(self._first_lines) >= _MAX_CACHED_FUNCTIONS:
-                self._first_lines.clear()
             known = self._first_lines[frame] = UNKNOWN_LOCATION
             self._first_pending[frame] = code
             if len(self._first_pending) == 1:  # Otherwise a task is already waiting for this batch.

@@ -14,6 +14,7 @@ from msgspec import Struct
 
 from kvtop.model.events.exchanges import DATABASE_ERROR
 from kvtop.model.profile.request_labels import shorten_request
+from kvtop.util.bounded_dict import BoundedDict
 
 MAX_LABEL_LENGTH = 120
 _MAX_REMEMBERED_LABELS = 1024
@@ -127,7 +128,7 @@ class DecodingBudget:
 
     def __init__(self) -> None:
         self._deadline = math.inf
-        self._labels: dict[Hashable, RequestLabel | None] = {}
+        self._labels = BoundedDict[Hashable, RequestLabel | None](_MAX_REMEMBERED_LABELS)
 
     def renew(self, seconds: float) -> None:
         """Allow the current thread this much more CPU time."""
@@ -145,8 +146,6 @@ class DecodingBudget:
         if key not in self._labels:
             if self.is_spent:
                 return when_spent
-            if len(self._labels) >= _MAX_REMEMBERED_LABELS:
-                self._labels.clear()
             self._labels[key] = compute()
         return self._labels[key]
 

@@ -6,10 +6,6 @@ listener are those of its responses.
 
 from __future__ import annotations
 
-from collections import OrderedDict
-from collections.abc import Callable
-from typing import TypeVar
-
 from msgspec import Struct
 
 from kvtop.collectors.requests.protocols.base import (
@@ -31,6 +27,7 @@ from kvtop.collectors.requests.protocols.mysql import MySql
 from kvtop.collectors.requests.protocols.postgres import Postgres
 from kvtop.collectors.requests.protocols.redis import Redis
 from kvtop.collectors.requests.protocols.tls import Tls
+from kvtop.util.bounded_dict import BoundedDict
 
 PROTOCOLS: tuple[type[ProtocolDecoder], ...] = (
     Http1,
@@ -46,9 +43,6 @@ PROTOCOLS: tuple[type[ProtocolDecoder], ...] = (
 MAX_CONNECTIONS = 4096
 """The least recently used are forgotten. That loses only the texts of prepared statements."""
 MAX_LISTENERS = 1024
-
-_K = TypeVar("_K")
-_V = TypeVar("_V")
 
 
 class ServerEnd(Struct, frozen=True):
@@ -100,14 +94,12 @@ class Connections:
 
     def __init__(self) -> None:
         self.budget = DecodingBudget()
-        self._connections = OrderedDict[int, _Connection]()
-        self._listeners = OrderedDict[ServerEnd, set[type[ProtocolDecoder]]]()
+        self._connections = BoundedDict[int, _Connection](MAX_CONNECTIONS)
+        self._listeners = BoundedDict[ServerEnd, set[type[ProtocolDecoder]]](MAX_LISTENERS)
 
     def decode(self, turn: Turn) -> DecodedTurn:
         """Return the label and the outcome of an exchange."""
-        connection = _recently_used(
-            self._connections, turn.connection, _Connection, MAX_CONNECTIONS
-        )
+        connection = self._connections.use(turn.connection, _Connection)
         if (turn.id, turn.request.size) != (connection.last_id, connection.last_size):
             connection.last_request = self._decode_request(connection, turn)
             connection.last_id, connection.last_size = turn.id, turn.request.size
@@ -154,7 +146,7 @@ class Connections:
         is_answered: bool,
     ) -> DecodedRequest:
         """Return a request without its name, unless the listener may speak its protocol."""
-        spoken = _recently_used(self._listeners, listener, set, MAX_LISTENERS)
+        spoken = self._listeners.use(listener, set)
         if protocol and outcome:
             spoken.add(protocol)
         if protocol in spoken or request.label.kind in (
@@ -177,14 +169,3 @@ def _may_await_client(turn: Turn, request: DecodedRequest, decoder: ProtocolDeco
     if request.is_complete is None and decoder and decoder.needs_whole_request:
         return turn.listener is not None and not turn.has_calls
     return request.is_complete is False
-
-
-def _recently_used(entries: OrderedDict[_K, _V], key: _K, new: Callable[[], _V], limit: int) -> _V:
-    """Return an entry. Adding it may drop the one that has been unused for longest."""
-    if key in entries:
-        entries.move_to_end(key)
-    else:
-        entries[key] = new()
-        if len(entries) > limit:
-            entries.popitem(last=False)
-    return entries[key]

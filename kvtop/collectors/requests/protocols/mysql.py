@@ -16,6 +16,7 @@ from kvtop.collectors.requests.protocols.base import (
     database_outcome,
 )
 from kvtop.util import redact
+from kvtop.util.bounded_dict import BoundedDict
 
 MAX_STATEMENTS = 256
 """Per connection. The server never gives a statement's ID to another one."""
@@ -61,7 +62,7 @@ class MySql(ProtocolDecoder):
 
     def __init__(self, budget: DecodingBudget) -> None:
         super().__init__(budget)
-        self._statements: dict[bytes, RequestLabel] = {}
+        self._statements = BoundedDict[bytes, RequestLabel](MAX_STATEMENTS)
         self._preparing: RequestLabel | None = None
         self._is_logging_in = False
 
@@ -102,8 +103,6 @@ class MySql(ProtocolDecoder):
         if not _RESPONSE.match(head):
             return None
         if self._preparing is not None and (prepared := _PREPARE_OK.match(head)):
-            if len(self._statements) >= MAX_STATEMENTS:
-                del self._statements[next(iter(self._statements))]
             self._statements[prepared[1]] = self._preparing
         kind = head[_HEADER_BYTES : _HEADER_BYTES + 1]
         is_one_packet = kind in (_OK, _ERR) and message.size == _packet_bytes(head)

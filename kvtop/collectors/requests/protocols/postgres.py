@@ -19,6 +19,7 @@ from kvtop.collectors.requests.protocols.base import (
     RequestLabel,
     database_outcome,
 )
+from kvtop.util.bounded_dict import BoundedDict
 
 MAX_STATEMENTS = 256
 """Per connection. It is the size of the JDBC driver's cache."""
@@ -60,7 +61,7 @@ class Postgres(ProtocolDecoder):
 
     def __init__(self, budget: DecodingBudget) -> None:
         super().__init__(budget)
-        self._statements: dict[bytes, RequestLabel] = {}
+        self._statements = BoundedDict[bytes, RequestLabel](MAX_STATEMENTS)
         self._reusable_names: set[bytes] = set()
         self._awaits_ready_for_query = False
 
@@ -117,8 +118,6 @@ class Postgres(ProtocolDecoder):
             return label._replace(is_unknown_statement=bool(_NEVER_REUSED.fullmatch(name)))
         if part.type == b"P":
             self._statements.pop(name, None)
-            if len(self._statements) >= MAX_STATEMENTS:
-                del self._statements[next(iter(self._statements))]
             if len(self._reusable_names) >= MAX_STATEMENTS:
                 self.skip()
             self._statements[name] = self._query(rest)

@@ -24,6 +24,7 @@ from kvtop.collectors.runtimes.interface import (
 from kvtop.collectors.runtimes.readers import ATTACH_BY_RUNTIME
 from kvtop.linux.process_tree import TaskCreationWatch, children_of
 from kvtop.linux.procfs import Memory, proc_bytes, threads_of
+from kvtop.util.bounded_dict import BoundedDict
 
 _MAX_PROCESSES = 1024
 _MAX_MAPS_BYTES = 8 << 20
@@ -100,7 +101,7 @@ class ProcessTree:
         self._roots: set[int] = set()
         self._creation = TaskCreationWatch()
         self._must_scan = False
-        self._last_forks: dict[int, float] = {}
+        self._last_forks = BoundedDict[int, float](_MAX_FORKING_PARENTS)
         """When each parent's latest forked copy was found, the most recent last."""
 
     @property
@@ -238,8 +239,6 @@ class ProcessTree:
         )
         self._last_forks.pop(parent.pid, None)
         self._last_forks[parent.pid] = now
-        if len(self._last_forks) > _MAX_FORKING_PARENTS:
-            del self._last_forks[next(iter(self._last_forks))]
         return True
 
     def _inspect_within_budget(self, process: _Process, size: bytes, now: float) -> None:

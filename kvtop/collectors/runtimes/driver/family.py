@@ -21,6 +21,7 @@ from kvtop.linux.procfs import (
     read_stat,
     threads_of,
 )
+from kvtop.util.bounded_dict import BoundedDict
 
 _MAX_MEMBERS = 8192  # The sampler follows 1,024 processes at a time.
 
@@ -40,7 +41,7 @@ class FollowedFamily:
 
     def __init__(self) -> None:
         self._since = earliest_new_start()
-        self._members: dict[int, float | None] = {}
+        self._members = BoundedDict[int, float | None](_MAX_MEMBERS)
         """When each one started, unless it had exited. The most recently reported is the last."""
         self._views: set[tuple[gateway.TargetContext, str]] = set()
         """The permissions and mount namespaces that members have."""
@@ -54,8 +55,6 @@ class FollowedFamily:
             context, namespace = _view_of(pid)
             if namespace and len(self._views) < _MAX_MEMBERS:
                 self._views.add((context, namespace))
-            if len(self._members) > _MAX_MEMBERS:
-                del self._members[next(iter(self._members))]
 
     def own_part(self, report: SamplerReport) -> SamplerReport:
         """Return a report without what it says about other processes."""

@@ -32,6 +32,7 @@ from kvtop.collectors.runtimes.interface import (
 )
 from kvtop.linux.procfs import Memory
 from kvtop.linux.thread_probe import SchedulerState, cpu_seconds_in
+from kvtop.util.bounded_dict import BoundedDict
 
 _MAX_ATTEMPTS = 3
 _MAX_REMEMBERED_STACKS = 1024
@@ -78,7 +79,7 @@ class PolledProcess(SampledProcess[_Thread]):
         self._builtin_waits = reader if isinstance(reader, BuiltinWaits) else None
         self._lock_owners = reader if isinstance(reader, LockOwners) else None
         self._has_readable_waits = False
-        self._state_by_stack: dict[Stack, str] = {}
+        self._state_by_stack = BoundedDict[Stack, str](_MAX_REMEMBERED_STACKS)
         """The kind of wait that was last seen in each stack."""
         self.busy_tids: list[int] = []
         """The threads that have used a CPU lately."""
@@ -175,8 +176,6 @@ class PolledProcess(SampledProcess[_Thread]):
             thread.blocked_in = self._with_builtin(thread, thread.blocked_in)
         thread.wait, self._has_readable_waits = wait, True
         if wait.is_certain:
-            if len(self._state_by_stack) >= _MAX_REMEMBERED_STACKS:
-                self._state_by_stack.clear()
             self._state_by_stack[thread.blocked_in] = wait.state
 
     def _with_builtin(self, thread: _Thread, stack: Stack) -> Stack:

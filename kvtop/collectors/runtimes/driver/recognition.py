@@ -10,6 +10,7 @@ from kvtop.collectors.runtimes.interface import Runtime
 from kvtop.collectors.runtimes.registry import RUNTIMES
 from kvtop.collectors.symbols.dynamic_symbols import DynamicSymbols
 from kvtop.linux.procfs import Memory
+from kvtop.util.bounded_dict import BoundedDict
 
 _START_OF_FILE = re.compile(rb"^([0-9a-f]+)-\S+ \S+ 0+ (\S+ \d+ +/.*)", re.MULTILINE)
 _CODE_OF_FILE = re.compile(rb" r-xp \S+ (\S+ \d+ +/.*)")
@@ -22,7 +23,7 @@ class Recognizer:
     """Remembers the verdict on each file, so the memory of most processes is never opened."""
 
     def __init__(self) -> None:
-        self._verdicts: dict[tuple[int, bytes], Runtime | None] = {}
+        self._verdicts = BoundedDict[tuple[int, bytes], Runtime | None](_MAX_REMEMBERED_FILES)
         """By user too, because a process can forge its own image of a file."""
 
     def runtimes_in(self, pid: int, maps: bytes, memory: Callable[[], Memory]) -> list[Runtime]:
@@ -33,8 +34,6 @@ class Recognizer:
         user = os.stat(f"/proc/{pid}").st_uid  # noqa: PTH116
         code = set(_CODE_OF_FILE.findall(maps))
         objects = [(start, file) for start, file in _START_OF_FILE.findall(maps) if file in code]
-        if len(self._verdicts) > _MAX_REMEMBERED_FILES:
-            self._verdicts.clear()
         for start, file in objects[:_MAX_OBJECTS]:
             if (user, file) not in self._verdicts:
                 symbols = DynamicSymbols(memory(), int(start, 16))

@@ -14,6 +14,7 @@ from kvtop.collectors.runtimes.hotspot.vm import WORD, Vm
 from kvtop.collectors.runtimes.interface import InconsistentReadError
 from kvtop.collectors.symbols.call_frames import CallFrames, FrameRule
 from kvtop.collectors.symbols.dynamic_symbols import DynamicSymbols
+from kvtop.util.bounded_dict import BoundedDict
 
 _MAX_DEPTH = 128
 _MAX_CACHED_RULES = 20_000
@@ -32,7 +33,7 @@ class NativeFrames:
         self._machine = machine
         self._libraries = [range(each.start, each.variables.stop) for each in libraries]
         self._tables: dict[int, CallFrames] = {}
-        self._rules: dict[int, FrameRule | None] = {}
+        self._rules = BoundedDict[int, FrameRule | None](_MAX_CACHED_RULES)
 
     def skip(
         self, registers: Registers, link_register: int, stack: StackWords, goal: Container[int]
@@ -62,8 +63,6 @@ class NativeFrames:
     def _rule_at(self, address: int) -> FrameRule | None:
         if address not in self._rules:
             self._vm.spend(_READS_PER_RULE)
-            if len(self._rules) >= _MAX_CACHED_RULES:
-                self._rules.clear()
             start = self._library_start(address)
             if start not in self._tables:
                 self._tables[start] = CallFrames(self._vm.memory, start)

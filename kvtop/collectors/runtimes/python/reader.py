@@ -31,6 +31,7 @@ from kvtop.collectors.runtimes.python.stack_reader import (
 )
 from kvtop.linux.pagemap import PageMap
 from kvtop.linux.procfs import Memory
+from kvtop.util.bounded_dict import BoundedDict
 
 _MIN_SECONDS_BETWEEN_SEARCHES = 0.001
 """One search serves all threads in a round of sampling."""
@@ -63,7 +64,7 @@ class PythonReader:
         self._stacks = StackReader(memory, interpreter, code)
         self._musl_conditions = MuslConditions()
         self._queue_calls = SimpleQueueCalls(memory, interpreter)
-        self._threads: dict[int, _Thread] = {}
+        self._threads = BoundedDict[int, _Thread](MAX_THREAD_STATES)
         self._states: dict[int, list[int]] = {}
         """The addresses of each thread's PyThreadState structs."""
         self._searched_at = 0.0
@@ -80,8 +81,6 @@ class PythonReader:
         """Copy a thread's frames."""
         now = monotonic()
         if tid not in self._threads:
-            if len(self._threads) >= MAX_THREAD_STATES:  # Most of them have exited.
-                self._threads.clear()
             self._threads[tid] = _Thread(now)
         thread = self._threads[tid]
         try:

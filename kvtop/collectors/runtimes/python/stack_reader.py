@@ -25,6 +25,7 @@ from kvtop.collectors.runtimes.python.code_objects import CodeObjects
 from kvtop.collectors.runtimes.python.interpreter import Interpreter
 from kvtop.collectors.runtimes.structs import Members
 from kvtop.linux.procfs import Memory
+from kvtop.util.bounded_dict import BoundedDict
 
 RawFrame = tuple[int, ...]
 """A frame's address, the address of its code object, and its instruction member."""
@@ -68,7 +69,7 @@ class StackReader:
         self._interpreter = interpreter
         self._layout = layout = interpreter.layout
         self._code_objects = code
-        self._deep_pages: dict[int, list[int]] = {}
+        self._deep_pages = BoundedDict[int, list[int]](_MAX_DEEP_STACKS)
         """The pages of each thread state's last deep stack, the innermost first."""
         instruction_format = "i" if layout.code_bytecode is None else "Q"
         self._frame = Members(
@@ -116,8 +117,6 @@ class StackReader:
         copied = len(pages)
         frames = self._follow_frames(address, pages)
         if len(pages) >= _MIN_PAGES_OF_DEEP_STACK and len(pages) > copied:
-            if len(self._deep_pages) >= _MAX_DEEP_STACKS:
-                self._deep_pages.clear()
             used = dict.fromkeys(at - at % PAGE_BYTES for at, _, _ in frames if at)
             self._deep_pages[state] = list(used)[:_MAX_PAGES_TO_READ_AHEAD]
         return frames

@@ -23,6 +23,7 @@ from kvtop.collectors.runtimes.ruby.interpreter import Interpreter, find_interpr
 from kvtop.collectors.runtimes.ruby.threads import Threads
 from kvtop.collectors.runtimes.structs import Members, read_exactly
 from kvtop.linux.procfs import Memory
+from kvtop.util.bounded_dict import BoundedDict
 
 MAX_DEPTH = 2048
 _MAX_BYTES_OF_VALUES = 64 << 10  # those of about 700 frames; the others are read one by one
@@ -50,7 +51,9 @@ class StackReader:
             (layout.frame_sp, "Q"),
             size=layout.frame_size,
         )
-        self._previous: dict[int, dict[tuple[int, ...], Location | None]] = {}
+        self._previous = BoundedDict[int, dict[tuple[int, ...], Location | None]](
+            _MAX_REMEMBERED_STACKS
+        )
         """The frames of each thread's last stack. Those that are still there need no reads."""
 
     def capture(self, tid: int) -> RawFrames:
@@ -94,8 +97,6 @@ class StackReader:
                 locations[frame] = previous[frame] if frame in previous else self._location(*frame)
             except ReturnedError:
                 break
-        if len(self._previous) >= _MAX_REMEMBERED_STACKS:
-            del self._previous[next(iter(self._previous))]
         self._previous[tid] = locations
         return tuple(filter(None, map(locations.get, reversed(frames))))
 

@@ -18,6 +18,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from kvtop.collectors.runtimes.v8.heap import HEAP_OBJECT_TAG, SMI_SHIFT, WORD_BYTES, Heap
+from kvtop.util.bounded_dict import BoundedDict
 
 INLINING_CONSTANTS = frozenset(
     (
@@ -94,7 +95,7 @@ class Inlining:
     def __init__(self, heap: Heap, constants: dict[str, int]) -> None:
         self._heap = heap
         self._constants = constants
-        self._header_maps: dict[int, bytes] = {}
+        self._header_maps = BoundedDict[int, bytes](_MAX_CACHED_PAGES)
         """By the map of a SharedFunctionInfo: a worker thread may have maps of its own."""
         self._pages_without_code: set[int] = set()
         self._ranges: dict[bytes, _Ranges] = {}
@@ -124,8 +125,6 @@ class Inlining:
         """Return the first word of every InstructionStream."""
         known_map = self._heap.map_of(shared_info)
         if known_map not in self._header_maps:
-            if len(self._header_maps) >= _MAX_CACHED_PAGES:
-                self._header_maps.clear()
             self._header_maps[known_map] = self._find_header_map(known_map)
         if not self._header_maps[known_map]:
             raise _UnknownLayoutError

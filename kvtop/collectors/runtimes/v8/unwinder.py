@@ -33,6 +33,7 @@ from kvtop.collectors.symbols.script_lines import MAX_LINES, URL_COMMENT, Script
 from kvtop.linux.blocked_call import BlockedCall
 from kvtop.linux.procfs import Memory
 from kvtop.linux.stack_sampler import STACK_BYTES, StackCopy
+from kvtop.util.bounded_dict import BoundedDict
 
 _STRONG_POINTER_MASK = 3  # A weak reference has both of these bits set.
 
@@ -115,9 +116,11 @@ class V8Unwinder:
         """They mark calls from C++ to JavaScript."""
         self._functions: dict[int, Location | None] = {}
         """By the address of their SharedFunctionInfo."""
-        self._closures: dict[int, Location | None] = {}
+        self._closures = BoundedDict[int, Location | None](_MAX_CACHED_CLOSURES)
         """By the address of their JSFunction. They name the samples that are read after an exit."""
-        self._inlined: dict[tuple[int, Location], tuple[Location, ...] | None] = {}
+        self._inlined = BoundedDict[tuple[int, Location], tuple[Location, ...] | None](
+            _MAX_CACHED_ADDRESSES
+        )
         """The functions at an address, innermost first. None if it is not in this one's code."""
         self._sources: dict[int, _Source | None] = {}
         """By the address of their text."""
@@ -228,8 +231,6 @@ class V8Unwinder:
             return self._closures.get(pointer)
         except (OSError, OverflowError):
             return None
-        if len(self._closures) >= _MAX_CACHED_CLOSURES:
-            self._closures.clear()
         self._closures[pointer] = function
         return function
 
@@ -239,8 +240,6 @@ class V8Unwinder:
         """Return what is inlined at the first of the addresses that is in the function's code."""
         for address in addresses:
             if (address, function) not in self._inlined:
-                if len(self._inlined) >= _MAX_CACHED_ADDRESSES:
-                    self._inlined.clear()
                 self._inlined[address, function] = self._read_inlined(address, closure)
             if (inlined := self._inlined[address, function]) is not None:
                 return inlined
