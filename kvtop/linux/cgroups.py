@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import time
 import weakref
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
@@ -23,6 +24,8 @@ _MAX_MOUNTINFO_BYTES, _MAX_MOUNTS, _MAX_DEPTH = 1 << 20, 8, 8
 """A target can have any number. A container has one mount, and Kubernetes nests five cgroups."""
 _MEMORY_FULL_SHARE = 0.9
 """The kernel reclaims pages in batches, so a cgroup at its limit hovers slightly below it."""
+_SECONDS_TO_CACHE_CGROUP = 30.0
+"""Every idle process is checked at each poll, and finding its cgroup costs the most."""
 _FREEZER_FILES = ("freezer", "freezer.state", b"FROZEN\n"), ("", "cgroup.events", b"frozen 1\n")
 """For versions 1 and 2: the controller, the file, and its line while the cgroup is frozen."""
 
@@ -96,28 +99,28 @@ def are_limits_hidden(pid: int) -> bool:
     return not any((each / "cgroup.procs").exists() for each in _cgroup_directories(pid, "cpu"))
 
 
-class Freezer:
-    """Tells whether a process is in a frozen cgroup, as after ``docker pause``.
+def is_frozen(pid: int) -> bool:
+    """Return whether a process is in a frozen cgroup, as after ``docker pause``.
 
-    /proc does not: it shows such a process as sleeping, as waiting for a disk, or even as running.
+    /proc does not tell: it shows such a process as sleeping, as waiting for a disk, or as running.
     """
+    for directory, name, line in _freezer_files(pid, time.monotonic() // _SECONDS_TO_CACHE_CGROUP):
+        with suppress(OSError):
+            if line in (directory / name).read_bytes():
+                return True
+    return False
 
-    def __init__(self, pid: int) -> None:
-        # A cgroup is frozen along with its ancestors, and a host's root cgroup has no such file.
-        self._files = [
-            (directory, name, line)
-            for controller, name, line in _FREEZER_FILES
-            for directory in islice(_cgroup_directories(pid, controller), 1)
-            if (directory / name).exists()
-        ]
 
-    def is_frozen(self) -> bool:
-        """Read the state of the cgroup that the process was in at first."""
-        for directory, name, line in self._files:
-            with suppress(OSError):
-                if line in (directory / name).read_bytes():
-                    return True
-        return False
+@lru_cache(maxsize=4096)
+def _freezer_files(pid: int, period: float) -> list[tuple[CgroupDirectory, str, bytes]]:
+    """Look the files up once in each ``period``: the PID may be reused, or its process moved."""
+    # A cgroup is frozen along with its ancestors, and a host's root cgroup has no such file.
+    return [
+        (directory, name, line)
+        for controller, name, line in _FREEZER_FILES
+        for directory in islice(_cgroup_directories(pid, controller), 1)
+        if (directory / name).exists()
+    ]
 
 
 def _cgroup_paths(pid: int) -> dict[str, str]:

@@ -13,7 +13,7 @@ from kvtop.collectors.proc.sockets import Sockets
 from kvtop.linux import gateway
 from kvtop.linux.cgroups import (
     CpuLimit,
-    Freezer,
+    is_frozen,
     most_limited_cpu_cgroup,
     read_cpu_limit,
     read_memory_pressure,
@@ -137,14 +137,13 @@ def test_a_frozen_cgroup_of_version_2_is_detected() -> None:
     try:
         with processes(SPIN) as (busy,):
             (group / "cgroup.procs").write_text(str(busy.pid))
-            freezer = Freezer(busy.pid)
-            assert not freezer.is_frozen()
+            assert not is_frozen(busy.pid)
 
             (group / "cgroup.freeze").write_text("1")
             while "frozen 1" not in (group / "cgroup.events").read_text():
                 os.sched_yield()
 
-            assert freezer.is_frozen()
+            assert is_frozen(busy.pid)
             (top / "cgroup.procs").write_text(str(busy.pid))
     finally:
         group.rmdir()

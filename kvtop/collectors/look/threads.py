@@ -22,7 +22,7 @@ from kvtop.collectors.runtimes.interface import InconsistentReadError, Runtime, 
 from kvtop.collectors.runtimes.registry import RUNTIMES
 from kvtop.collectors.thread_names import ThreadNames, safe_name
 from kvtop.linux.blocked_call import BlockedCall, read_blocked_call
-from kvtop.linux.cgroups import Freezer
+from kvtop.linux.cgroups import is_frozen
 from kvtop.linux.local_memory import LocalMemory
 from kvtop.linux.procfs import Memory, live_task, namespace_pid, proc_bytes, threads_of
 from kvtop.linux.stack_sampler import MIN_BUFFER_BYTES, StackBuffer, StackCopy, open_event
@@ -102,7 +102,7 @@ class ProcessThreads:
 
     def read_stacks(self, deadline: float) -> None:
         """Read every thread, but none after a monotonic time."""
-        if Freezer(self.pid).is_frozen():
+        if is_frozen(self.pid):
             self.notes.append(f"{self._label} is paused: its cgroup is frozen.")
         try:
             self._attach()

@@ -28,6 +28,7 @@ from kvtop.collectors.proc.process import CountStarted, ProcessMonitor
 from kvtop.collectors.proc.sockets import Sockets
 from kvtop.collectors.proc.threads import ThreadMonitor
 from kvtop.collectors.quiet import SECONDS_BETWEEN_READINGS
+from kvtop.linux.cgroups import is_frozen
 from kvtop.linux.permissions import read_permissions
 from kvtop.linux.procfs import MachineWrites, ProcStat, read_stat
 from kvtop.linux.sock_diag import MAX_SOCKETS
@@ -234,8 +235,7 @@ class ActivityCollector(StatusReporter):
             if process and not is_growing and process.is_quiet(stat, self.threads.quiet_tids):
                 self.quiet_pids.add(target.pid)
             cpu = _cpu_percent(previous_stats.get(target.pid), stat, interval)
-            is_frozen = process and not cpu and process.freezer.is_frozen()
-            status = FROZEN if is_frozen else stat.state
+            status = FROZEN if process and not cpu and is_frozen(target.pid) else stat.state
             emit(ProcessUsage(now, target.label, target.pid, cpu, stat.rss, stat.threads, status))
         overhead = self._overhead_meter.read(now, self._latest_stats)
         if overhead is not None:

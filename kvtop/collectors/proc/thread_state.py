@@ -25,7 +25,7 @@ from kvtop.collectors.blocking_calls import (
 from kvtop.collectors.proc.sockets import Sockets
 from kvtop.collectors.runtimes.pthreads import joined_in_musl
 from kvtop.linux.blocked_call import BlockedCall
-from kvtop.linux.cgroups import Freezer
+from kvtop.linux.cgroups import is_frozen
 from kvtop.linux.process_tree import children_of
 from kvtop.linux.procfs import (
     Memory,
@@ -112,7 +112,6 @@ class WaitClassifier:
         self._ports_by_pid: dict[int, frozenset[int]] = {}
         self._sockets_scan = Scan(socket_inodes)
         self._is_postgres_by_pid: dict[int, bool] = {}
-        self._freezers: dict[int, Freezer] = {}
         self._caches_expire_at = 0.0
 
     def classify(self, pid: int, tid: int, call: BlockedCall) -> PolledWait:
@@ -120,10 +119,9 @@ class WaitClassifier:
         if (now := time.monotonic()) > self._caches_expire_at:
             self._ports_by_pid.clear()
             self._is_postgres_by_pid.clear()
-            self._freezers.clear()
             self._caches_expire_at = now + _SECONDS_TO_CACHE
         sleep = _read_sleep(pid, tid)
-        if sleep is Sleep.IO and self._is_frozen(pid):
+        if sleep is Sleep.IO and is_frozen(pid):
             return PolledWait(KernelState.STOPPED)
         file = self._awaited_file(pid, tid, call)
         if sleep is None:  # It has been woken just now.
@@ -181,11 +179,6 @@ class WaitClassifier:
         may_be_server = self._ports_by_pid.get(pid) != frozenset()
         kind = FileKind.NONE if may_be_server else FileKind.UNIX_CONNECTION
         return _File(kind, is_certain=False)
-
-    def _is_frozen(self, pid: int) -> bool:
-        if pid not in self._freezers:
-            self._freezers[pid] = Freezer(pid)
-        return self._freezers[pid].is_frozen()
 
     def _waits_for_transaction(self, pid: int) -> bool:
         """Return whether a process is a PostgreSQL backend whose title says that it is blocked."""
