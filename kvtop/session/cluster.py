@@ -60,6 +60,7 @@ if TYPE_CHECKING:
     from kvtop.collectors.cluster.external import ExternalClusterCollector
     from kvtop.collectors.cluster.store_processes import Store
     from kvtop.workload.external.monitor import ExternalStore
+from kvtop.collectors.perf.record import Launch
 from kvtop.workload.tuning import Tuning, describe_change
 
 MAX_SECONDS_TO_SERVE = 20.0
@@ -122,7 +123,7 @@ class ClusterSession(LiveSession):
         self._create_state(title, perf, has_cluster=True)
         if reason := _why_no_stress(config, external):
             self.emit(CollectorStatus(time.monotonic(), "stress", Health.UNAVAILABLE, reason))
-        self.collectors.launch_perf(perf, (supervisor,), is_start_up=self._is_start_up)
+        self.collectors.launch_perf(perf, (supervisor,), Launch(is_start_up=self._is_start_up))
         await self._report_opened()
         self.collectors.launch_tracer(requests=False, launcher=supervisor)
         self.collectors.launch(self._status)

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Sequence
 from msgspec.structs import replace
 
 from kvtop.collectors.bpf.python_stacks import PythonStacks
+from kvtop.collectors.perf.command import Sampling
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.privacy import Privacy
 from kvtop.collectors.proc.upstreams import UpstreamCounters
@@ -96,13 +97,15 @@ class UpstreamProfiler:
 
     def _sample(self) -> None:
         if self._record is not None:
-            self._record.reconfigure(replace(self._record.options, pids=self._pids))
+            self._record.retarget(self._pids)
             if self._runtimes is not None:
                 self._runtimes.follow(self._pids)
             return
         table = self._state.table
         self._record = PerfRecord(
-            table, self._pids, self._config.frequency, python_stacks=self._python_stacks
+            table,
+            Sampling(self._pids, self._config.frequency, "auto"),
+            python_stacks=self._python_stacks,
         )
         self._record.window.seconds = 0.0  # Nothing annotates these samples.
         self._launch(self._record, self._forward)

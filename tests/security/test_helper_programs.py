@@ -23,6 +23,7 @@ from kvtop.collectors.perf.annotate.source_lines import (
     addr2line,
     run_tool,
 )
+from kvtop.collectors.perf.command import Sampling
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.perf.script import ScriptParser
 from kvtop.collectors.runtimes.driver.collector import RuntimeDriver
@@ -127,7 +128,7 @@ async def test_binutils_run_without_privileges(
     log = log_user_of(tool)
     program = compile_c(BUSY_C_PROGRAM, sandbox.directory / "busy")
     target = wait_until_ready(sandbox.start(program))
-    record = PerfRecord(StackTable(), (target.pid,), frequency=499)
+    record = PerfRecord(StackTable(), Sampling((target.pid,), 499, "auto"))
     work = Frame("work", "busy", FrameKind.NATIVE)
 
     async with running(record, lambda event: None):

@@ -15,6 +15,7 @@ from kvtop.collectors.bpf.budget import BURST_SECONDS, CPU_SHARE, HookBudget
 from kvtop.collectors.bpf.session import TracingSession
 from kvtop.collectors.bpf.tracer import ThreadRecords, Tracer, TracerReading, TracerSettings
 from kvtop.collectors.privacy import Privacy
+from kvtop.collectors.requests.intervals import IntervalResult
 from kvtop.model.events import ServedRequests
 from tests.collectors.requests.synthetic import request
 
@@ -42,8 +43,7 @@ class Machine:
             check_unanswered=self.check_unanswered,
             take_thread_records=ThreadRecords,
         )
-        self._session = TracingSession(0, Privacy(tuple))
-        self._session.open(self._tracer, launcher=0)
+        self._session = TracingSession(self._tracer, 0, Privacy(tuple))
 
     def measure_requests(self) -> None:
         self._tracer.measures_requests = True
@@ -51,23 +51,17 @@ class Machine:
     def run(self, seconds: float, cost_per_second: float, latency: float = 0.001) -> float:
         """Return the CPU time that the hooks have used beyond their share."""
         began, spent_before, self._latency = self.now, self._spent, latency
+        traced_until = began
         while self.now < began + seconds:
-            self._pause()
-            if result := self._session.take_requests():
-                self.served.append(result.stats)
-            if self._tracer.measures_requests:
-                self._pause()
-            step = self._session.begin_interval([])
-            while step:
-                self.now += step
-                self._spent += step * cost_per_second
-                step = self._session.continue_interval()
-            self._session.end_interval()
-        return self._spent - spent_before - CPU_SHARE * (self.now - began)
-
-    def _pause(self) -> None:
-        while step := self._session.continue_pause():
-            self.now += step
+            for step in self._session.trace_interval([]):
+                if isinstance(step, IntervalResult):
+                    self.served.append(step.stats)
+                elif isinstance(step, float):
+                    self.now += step
+                    if not self._tracer.is_paused:
+                        self._spent += step * cost_per_second
+                        traced_until = self.now
+        return self._spent - spent_before - CPU_SHARE * (traced_until - began)
 
     def _resume(self, requests: bool) -> None:
         self._tracer.is_paused, self._tracer.since = False, self.now
@@ -144,8 +138,9 @@ def test_each_half_of_a_pause_is_extrapolated_from_the_nearer_look(machine: Mach
     machine.run(20, cost_per_second=0.2)
 
     middles = [(ended + began) / 2 for (_, ended), (began, _) in pairwise(machine.looks)]
-    assert [each.time for each in machine.served] == pytest.approx(middles)
-    assert [each.time - each.interval for each in machine.served[1:]] == pytest.approx(middles[:-1])
+    served = machine.served[:-1]  # No look follows the last pause.
+    assert [each.time for each in served] == pytest.approx(middles)
+    assert [each.time - each.interval for each in served[1:]] == pytest.approx(middles[:-1])
 
 
 @pytest.mark.usefixtures("equal_pauses")

@@ -11,6 +11,8 @@ from typing import Any
 import pytest
 
 from kvtop.collectors.bpf.python_stacks import PythonStacks
+from kvtop.collectors.perf.command import Sampling
+from kvtop.collectors.perf.errors import PerfSupport
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.runtimes.driver.collector import RuntimeDriver
 from kvtop.collectors.runtimes.driver.protocol import SamplerReport
@@ -54,7 +56,10 @@ class Profiler:
         self.stacks: list[Stack] = []
         self.python = PythonStacks(table)
         self.record = PerfRecord(
-            table, pids, frequency, all_cpus=all_cpus, python_stacks=self.python
+            table,
+            Sampling(tuple(pids), frequency, "auto"),
+            perf=PerfSupport("", hardware=not all_cpus),
+            python_stacks=self.python,
         )
         self.driver = RuntimeDriver(table, pids, python_stacks=self.python)
 
@@ -281,7 +286,7 @@ async def test_frames_are_read_again_after_perf_has_restarted() -> None:
     async with profiling(SQUEEZE) as profiler:
         await profiler.stacks_with(is_in("squeeze"))
         first_perf = profiler.record.child_pids
-        profiler.record.reconfigure(profiler.record.options)
+        profiler.record.retarget(profiler.record.options.pids)
         await until(lambda: profiler.record.child_pids not in (first_perf, ()))
         profiler.stacks.clear()
 

@@ -31,6 +31,7 @@ from kvtop.collectors.perf.annotate.source_lines import (
     run_tool,
     split_mappings,
 )
+from kvtop.collectors.perf.command import Sampling
 from kvtop.collectors.perf.pipe import EventAttr
 from kvtop.collectors.perf.raw_buffer import RawSampleBuffer
 from kvtop.collectors.perf.record import PerfRecord
@@ -153,7 +154,7 @@ async def test_the_hot_line_of_a_real_program_is_found(program: Path) -> None:
     before_all = temporary_recordings()
     spin = Frame("spin", "hot_line", FrameKind.NATIVE)
     with processes([program, "30"], [program, "30"]) as (process, other):
-        record = PerfRecord(StackTable(), [process.pid, other.pid], 199, "fp")
+        record = PerfRecord(StackTable(), Sampling((process.pid, other.pid), 199, "fp"))
         async with running(record, lambda event: None):
             await until(lambda: record.forwarded >= 200)
             now = time.monotonic()
@@ -193,7 +194,7 @@ async def test_the_hot_line_of_a_real_program_is_found(program: Path) -> None:
 async def annotated(program: Path, symbol: str, call_graph: str) -> Listing:
     """Profile the program for 100 samples, and annotate one of its functions."""
     with processes([program, "30"]) as (process,):
-        record = PerfRecord(StackTable(), [process.pid], 199, call_graph)
+        record = PerfRecord(StackTable(), Sampling((process.pid,), 199, call_graph))
         async with running(record, lambda event: None):
             await until(lambda: record.forwarded >= 100)
             frame = Frame(symbol, "hot_line", FrameKind.NATIVE)

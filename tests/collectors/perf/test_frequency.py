@@ -5,6 +5,7 @@ from math import inf
 
 import pytest
 
+from kvtop.collectors.perf.command import Sampling
 from kvtop.collectors.perf.control import Control
 from kvtop.collectors.perf.frequency import MAX_SAMPLES_PER_SECOND, FrequencyChoice
 from kvtop.collectors.perf.record import PerfRecord
@@ -49,10 +50,7 @@ async def test_a_perf_that_is_too_busy_to_answer_goes_on_at_a_lower_frequency(
     with processes(SPIN) as (program,):
         record = PerfRecord(
             output.table,
-            [program.pid],
-            as_if_64_cores,
-            call_graph="dwarf",
-            may_lower_frequency=True,
+            Sampling((program.pid,), as_if_64_cores, "dwarf", may_lower_frequency=True),
         )
 
         def has_slower_samples() -> bool:

@@ -18,6 +18,7 @@ from hypothesis import strategies as st
 
 from kvtop.collectors.perf import command, pipe
 from kvtop.collectors.perf.annotate.source_lines import SampleRange
+from kvtop.collectors.perf.command import Sampling
 from kvtop.collectors.perf.go_callers import COPY_EVENT, skipped_caller
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.symbols.elf import ElfFile
@@ -77,7 +78,7 @@ async def test_stacks_have_skipped_callers_inlined_functions_and_lines(
 ) -> None:
     output = CollectedEvents()
     with processes([str(build(tmp_path, *options))]) as (process,):
-        record = PerfRecord(output.table, [process.pid], frequency=499)
+        record = PerfRecord(output.table, Sampling((process.pid,), 499, "auto"))
         async with running(record, output.events.append):
             await until(lambda: hot_stacks(output).total() >= 200)
             frames = {frame for stack in user_frames(output) for frame in stack}
@@ -107,7 +108,7 @@ async def test_callers_are_restored_if_copies_are_taken_at_other_times(
     monkeypatch.setattr(command, "COPY_EVENT", COPY_EVENT.replace("name=", "freq=313,name="))
     output = CollectedEvents()
     with processes([str(build(tmp_path, STRIPPED))]) as (process,):
-        record = PerfRecord(output.table, [process.pid], frequency=499)
+        record = PerfRecord(output.table, Sampling((process.pid,), 499, "auto"))
         async with running(record, output.events.append):
             await until(lambda: hot_stacks(output).total() >= 500)
 

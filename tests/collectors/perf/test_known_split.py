@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from kvtop.collectors.perf.command import Sampling
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.model.events import Event, PipelineStats, Role, SampleBatch
 from kvtop.model.profile.hotspots import hotspots
@@ -32,7 +33,7 @@ async def test_shares_are_within_two_points_at_two_thousand_samples(
     table = StackTable()
     ring = SampleRing(table)
     with processes([str(program)]) as (process,):
-        record = PerfRecord(table, [process.pid], frequency=997, call_graph=graph)
+        record = PerfRecord(table, Sampling((process.pid,), 997, graph))
         events = await collect(
             record, lambda e: samples_in(e) >= SAMPLES and isinstance(e[-1], PipelineStats)
         )

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from kvtop.collectors.perf.command import Sampling
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.model.events import Event, PipelineStats
 from kvtop.util.async_tasks import cancel
@@ -41,7 +42,7 @@ class Profile(CollectedEvents):
 
     def __init__(self, pid: int, call_graph: str = "fp") -> None:
         super().__init__()
-        self.record = PerfRecord(self.table, [pid], frequency=499, call_graph=call_graph)
+        self.record = PerfRecord(self.table, Sampling((pid,), 499, call_graph))
 
     async def run(self, count: int) -> None:
         """Collect until ``count`` samples and then a PipelineStats have arrived."""

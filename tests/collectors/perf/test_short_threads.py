@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from kvtop.collectors.perf.command import Sampling
+from kvtop.collectors.perf.errors import PerfSupport
 from kvtop.collectors.perf.pipe import FORK, SAMPLE, Record, as_record
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.perf.short_threads import ProcessTreeFilter, SampleCoverage
@@ -82,7 +84,7 @@ async def test_short_lived_threads_switch_perf_to_all_cpus(tmp_path: Path) -> No
     output = CollectedEvents()
 
     with processes([str(compiled(tmp_path, "short_threads.c", "-pthread"))]) as (program,):
-        record = PerfRecord(output.table, [program.pid], 299, call_graph="fp")
+        record = PerfRecord(output.table, Sampling((program.pid,), 299, "fp"))
         record._may_sample_all_cpus = False
         async with running(record, output.events.append):
             await until(
@@ -116,7 +118,9 @@ async def test_a_refusal_to_sample_all_cpus_falls_back_to_threads(
     put_before_perf(tmp_path, PERF_THAT_REFUSES_ALL_CPUS, monkeypatch)
     output = CollectedEvents()
     with processes(SPIN) as (program,):
-        record = PerfRecord(output.table, [program.pid], 99, call_graph="fp", all_cpus=True)
+        record = PerfRecord(
+            output.table, Sampling((program.pid,), 99, "fp"), perf=PerfSupport("", hardware=False)
+        )
         async with running(record, output.events.append):
             await until(lambda: output.statuses)
     assert output.statuses[0].health is Health.OK, output.statuses
@@ -141,7 +145,7 @@ async def test_threads_that_exit_while_perf_attaches_do_not_end_the_sampling(
     put_before_perf(tmp_path, PERF_THAT_LOSES_FIVE_RACES, monkeypatch)
     output = CollectedEvents()
     with processes(SPIN) as (program,):
-        record = PerfRecord(output.table, [program.pid], 99, call_graph="fp")
+        record = PerfRecord(output.table, Sampling((program.pid,), 99, "fp"))
         async with running(record, output.events.append):
             await until(lambda: output.samples or record.given_up.is_set())
     assert output.samples, output.statuses

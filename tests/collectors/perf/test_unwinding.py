@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.perf.record import PerfRecord
+from kvtop.collectors.perf.command import Sampling
+from kvtop.collectors.perf.record import Launch, PerfRecord
 from kvtop.collectors.perf.stack_quality import (
     COPY_MORE,
     LARGEST_COPY,
@@ -114,7 +115,9 @@ async def notes_until_main_is_seen(program: Path) -> list[str]:
     """Sample a program from DWARF on, and return the switches that it took to get its callers."""
     output = CollectedEvents()
     with processes([str(program)]) as (process,):
-        record = PerfRecord(output.table, [process.pid], frequency=199, first_graph="dwarf")
+        record = PerfRecord(
+            output.table, Sampling((process.pid,), 199, "auto"), launch=Launch(call_graph="dwarf")
+        )
         async with running(record, output.events.append):
             await until(lambda: sum("main" in output.symbols(s) for s in output.samples) >= 200)
     return [marker.text for marker in of_kind(output.events, Marker)]
@@ -137,7 +140,9 @@ async def test_no_more_is_copied_if_stacks_are_truncated_for_another_reason(tmp_
     flags = "-DFRAME_BYTES=1024", "-O1", "-fomit-frame-pointer", "-fno-asynchronous-unwind-tables"
     output = CollectedEvents()
     with processes([str(compiled(tmp_path, "large_frame.c", *flags))]) as (process,):
-        record = PerfRecord(output.table, [process.pid], frequency=499, first_graph="dwarf")
+        record = PerfRecord(
+            output.table, Sampling((process.pid,), 499, "auto"), launch=Launch(call_graph="dwarf")
+        )
         async with running(record, output.events.append):
             first, *_ = await until(lambda: of_kind(output.events, Marker))
 
@@ -167,7 +172,9 @@ async def test_a_program_without_frame_pointers_gets_complete_stacks(tmp_path: P
     program = compiled(tmp_path, "recursive.cc", "-O1", "-fomit-frame-pointer", "-DFOREVER")
     output = CollectedEvents()
     with processes([str(program)]) as (process,):
-        record = PerfRecord(output.table, [process.pid], frequency=499, first_graph="fp")
+        record = PerfRecord(
+            output.table, Sampling((process.pid,), 499, "auto"), launch=Launch(call_graph="fp")
+        )
 
         def callers() -> int:
             return sum("main" in output.symbols(s)[1:-1] for s in output.samples)
@@ -185,7 +192,7 @@ async def test_callers_of_libc_are_in_the_stacks(tmp_path: Path) -> None:
     program = compiled(tmp_path, "library_calls.c", "-O2")
     output = CollectedEvents()
     with processes([str(program)]) as (process,):
-        record = PerfRecord(output.table, [process.pid], frequency=499)
+        record = PerfRecord(output.table, Sampling((process.pid,), 499, "auto"))
 
         async with running(record, output.events.append):
             await until(lambda: len(output.samples) >= 300)
@@ -200,7 +207,7 @@ async def test_the_kernel_depth_limit_is_reported_for_deep_stacks(tmp_path: Path
     program = compiled(tmp_path, "deep.c")
     output = CollectedEvents()
     with processes([str(program)]) as (process,):
-        record = PerfRecord(output.table, [process.pid], frequency=499)
+        record = PerfRecord(output.table, Sampling((process.pid,), 499, "auto"))
 
         def reasons() -> list[str]:
             stats = [e for e in output.events if isinstance(e, PipelineStats)]
@@ -223,7 +230,7 @@ async def test_callers_skipped_by_frame_pointers_are_reported(tmp_path: Path) ->
     build("-fno-omit-frame-pointer", str(library), text=source, to=program)
     output = CollectedEvents()
     with processes([str(program)]) as (process,):
-        record = PerfRecord(output.table, [process.pid], frequency=499, call_graph="fp")
+        record = PerfRecord(output.table, Sampling((process.pid,), 499, "fp"))
 
         def skipped() -> list[StackIssue]:
             stats = [e for e in output.events if isinstance(e, PipelineStats)]

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from kvtop.collectors.perf.command import Sampling
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.proc.collector import ActivityCollector
 from kvtop.model.events import (
@@ -79,7 +80,7 @@ async def polling(pid: int) -> AsyncIterator[Observed]:
 @asynccontextmanager
 async def with_stacks(pid: int, call_graph: str = "auto") -> AsyncIterator[Observed]:
     run = Observed()
-    perf = PerfRecord(run.table, [pid], 99, call_graph)
+    perf = PerfRecord(run.table, Sampling((pid,), 99, call_graph))
     poller = ActivityCollector([Target("program", pid, Role.OTHER)])
     poller.threads.read_stacks(perf.callchains)
     poller.threads.set_watched(True)
@@ -238,7 +239,7 @@ async def test_polls_read_the_wait_status_of_a_zombie() -> None:
 async def test_perf_reports_the_life_of_a_short_child() -> None:
     run = Observed()
     with processes(["sh", "-c", "read line; /bin/true; read line"]) as (shell,):
-        perf = PerfRecord(run.table, [shell.pid], 99)
+        perf = PerfRecord(run.table, Sampling((shell.pid,), 99, "auto"))
         async with running(perf, run.events.append):
             await perf.attached.wait()
             send_line(shell, b"go")

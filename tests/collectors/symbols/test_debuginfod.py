@@ -15,6 +15,7 @@ import pytest
 
 from kvtop.collectors.perf.annotate.resolver import first_lines
 from kvtop.collectors.perf.annotate.source_lines import SampleRange
+from kvtop.collectors.perf.command import Sampling
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.perf.script import ScriptParser
 from kvtop.collectors.symbols import debuginfod
@@ -190,7 +191,7 @@ async def test_a_function_with_downloaded_symbols_can_be_annotated(
     server.files[program.request] = program.debug
     assert debuginfod.fetch(program.build_id).result(60) is not None
     with processes([program.path, "30"]) as (process,):
-        record = PerfRecord(StackTable(), [process.pid], 199, "fp")
+        record = PerfRecord(StackTable(), Sampling((process.pid,), 199, "fp"))
         async with running(record, lambda event: None):
             spin = Frame("spin", "hot_line", FrameKind.NATIVE)
             await until(lambda: record.forwarded >= 100 and record.code_address(spin))

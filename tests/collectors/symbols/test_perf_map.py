@@ -11,6 +11,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from kvtop.collectors.perf.command import Sampling
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.perf.script import ScriptParser
 from kvtop.collectors.symbols.objects import ObjectSymbols
@@ -167,7 +168,7 @@ async def test_code_is_symbolized_once_its_map_entry_appears() -> None:
             batches = [e for e in collected.events if isinstance(e, SampleBatch)]
             return {collected.symbols(s)[-1] for s in batches[-1].samples} if batches else set()
 
-        record = PerfRecord(collected.table, [program.pid], frequency=199, call_graph="fp")
+        record = PerfRecord(collected.table, Sampling((program.pid,), 199, "fp"))
         async with running(record, collected.events.append):
             await until(lambda: "[unknown]" in leaves())
             write_map(program.pid, f"{address:x} 10 named_late\n")
