@@ -70,6 +70,18 @@ def test_a_runtime_sampler_tells_which_functions_are_in_the_kernel() -> None:
     assert shares(scenario) == {"read": 60, "parse": 40}
 
 
+def test_threads_too_brief_for_a_users_perf_are_profiled_by_the_runtimes_sampler() -> None:
+    scenario = mostly_in_kernel().user_samples(2, "accept shop")
+    table = scenario.state.table
+    stack = table.stack_id([table.intern(python("handle"))])
+    samples = (
+        StackSample(n / 10, PID, PID + n, "shop", ON_CPU, 10**8, stack) for n in range(1, 99)
+    )
+    scenario.event(RuntimeSampleBatch(tuple(samples)))
+
+    assert shares(scenario) == {"handle": 100}
+
+
 def test_the_diagnosis_quotes_the_share_of_the_kernel() -> None:
     diagnosis = mostly_in_kernel().user_samples(1200, "parse shop").diagnose()
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Set
+from collections.abc import Collection, Set
 from contextlib import suppress
 from math import inf
 from time import monotonic, thread_time
@@ -30,7 +30,7 @@ from kvtop.collectors.runtimes.interface import (
     Runtime,
     Stack,
 )
-from kvtop.linux.procfs import Memory
+from kvtop.linux.procfs import Memory, threads_of
 from kvtop.linux.thread_probe import SchedulerState, cpu_seconds_in
 from kvtop.util.bounded_dict import BoundedDict
 
@@ -84,30 +84,40 @@ class PolledProcess(SampledProcess[_Thread]):
         self.busy_tids: list[int] = []
         """The threads that have used a CPU lately."""
         self.used_cores = 0.0
-        self._busy_chosen_at = 0.0
+        self._busy_chosen_at = self._starts_threads_until = 0.0
+        self._cpu_sampled_at = self.sampled_at
+        """The time of the last round of either kind."""
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether `sample_running` is likely to find a thread."""
+        return bool(self.busy_tids) or self.sampled_at < self._starts_threads_until
+
+    def add_threads(self, tids: Collection[int]) -> None:
+        """Sample these threads too. Those that the process has just started count as busy."""
+        new = [tid for tid in tids if tid not in self._threads]
+        has_started_them = bool(new and self._threads)
+        super().add_threads(new)
+        if has_started_them:
+            self._starts_threads_until = monotonic() + _SECONDS_TO_STAY_BUSY
+            self.busy_tids += new
 
     def sample(self, this_round: Round) -> None:
         """Sample all threads, and note which of them are busy."""
         super().sample(this_round)
         if this_round.time - self._busy_chosen_at >= _MIN_SECONDS_TO_JUDGE_BUSY:
             self._choose_busy_threads(this_round.time)
+        self._sample_if_running(self._find_new_threads(), this_round)
+        self._cpu_sampled_at = this_round.time
 
     def sample_running(self, this_round: Round) -> None:
         """Take an on-CPU sample of each busy thread that is running now.
 
         This costs a fraction of `sample`, most of which goes to the stacks and causes of waits.
         """
-        cpu_deadline = thread_time() + MAX_CPU_SECONDS_PER_PROCESS
-        for thread in filter(None, map(self._threads.get, self.busy_tids)):
-            unsampled = this_round.time - max(self.sampled_at, thread.cpu_sampled_at)
-            thread.cpu_sampled_at = this_round.time
-            with suppress(OSError):  # It has exited, and `sample` removes it.
-                stack = self._stack_if_running(thread, this_round)
-                if stack is not None:
-                    seconds = min(this_round.seconds, unsampled)
-                    self._add_cpu_sample(this_round.time, thread, seconds, stack)
-            if thread_time() > cpu_deadline:
-                return
+        self._find_new_threads()
+        self._sample_if_running(self.busy_tids, this_round)
+        self._cpu_sampled_at = this_round.time
 
     def ask_helper(self) -> None:
         """Find out what the newly blocked threads wait for."""
@@ -133,6 +143,27 @@ class PolledProcess(SampledProcess[_Thread]):
         for thread in threads:
             self._report_blocked_time(thread)
             thread.sampled_out_of_turn_at = now
+
+    def _find_new_threads(self) -> Set[int]:
+        """List the threads of a server that starts one for each request: they live too briefly."""
+        if self.sampled_at >= self._starts_threads_until:
+            return frozenset()
+        new = set(threads_of(self.pid)) - self._threads.keys()
+        self.add_threads(new)
+        return new
+
+    def _sample_if_running(self, tids: Collection[int], this_round: Round) -> None:
+        seconds = min(this_round.seconds, this_round.time - self._cpu_sampled_at)
+        cpu_deadline = thread_time() + MAX_CPU_SECONDS_PER_PROCESS
+        for thread in filter(None, map(self._threads.get, tids)):
+            thread.cpu_sampled_at = this_round.time
+            try:
+                if (stack := self._stack_if_running(thread, this_round)) is not None:
+                    self._add_cpu_sample(this_round.time, thread, seconds, stack)
+            except OSError:
+                self._remove(thread)
+            if thread_time() > cpu_deadline:
+                return
 
     def _choose_busy_threads(self, now: float) -> None:
         elapsed, self._busy_chosen_at = now - self._busy_chosen_at, now

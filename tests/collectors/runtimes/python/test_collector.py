@@ -387,6 +387,24 @@ for _ in range(50): threading.Thread(target=tick).start()
         await until(has_more_cpu_samples_than_rounds)
 
 
+@pytest.mark.alone
+async def test_threads_that_live_for_less_than_a_round_get_their_share() -> None:
+    code = """
+import threading
+def accept(): burn(0.004)
+def handle(): burn(0.004)
+while True:
+    accept()
+    thread = threading.Thread(target=handle)
+    thread.start()
+    thread.join()
+"""
+    async with sampling(python_program(BURN + code)) as samples:
+        await until(lambda: len(samples.in_function(ON_CPU, "accept")) >= 200)
+
+    assert len(samples.in_function(ON_CPU, "handle")) > 100
+
+
 async def test_the_exit_of_a_target_is_no_error() -> None:
     samples = RuntimeSamples()
     with processes(SPIN) as (process,):
