@@ -15,6 +15,7 @@ from kvtop.app.screens.function import FunctionScreen
 from kvtop.formats.svg.write import read_svg
 from kvtop.model.events import ON_CPU, ProcessUsage, RuntimeSampleBatch, SampleBatch, StackSample
 from kvtop.model.profile.frames import Frame, make_frame, managed_frame
+from kvtop.model.profile.scope import WindowStart
 from kvtop.model.profile.stacks import StackTable
 from kvtop.model.profile.tree import ROOT
 from kvtop.model.state.run_state import RunState
@@ -113,6 +114,24 @@ async def test_a_snapshot_ignores_new_samples(tmp_path: Path) -> None:
 
         assert await run.text() == before
         assert re.search(r"snapshot at \d\d:\d\d:\d\d", before.splitlines()[0])
+
+
+async def test_a_snapshot_stays_when_the_load_changes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with flamegraph(tmp_path, c_program()) as (run, _):
+        add_samples(run.session.state, {"main later": 500}, seconds=10)
+        change = WindowStart(run.session.state.newest - 2, "CPU use rose")
+        monkeypatch.setattr(run.session, "latest_change", lambda: change)
+
+        assert "all · 100 samples" in await run.text()
+        assert run.app.shown.scope.since == change
+
+
+async def test_perf_top_ranks_a_flat_profile_with_many_samples(tmp_path: Path) -> None:
+    flat = {f"main step{number}": 2 for number in range(100)}
+    async with dashboard(tmp_path, c_program(flat)) as run:
+        assert re.search(r"1\.0%.*step", await run.press("4"))
 
 
 async def test_a_snapshot_outlives_the_samples_in_the_ring(tmp_path: Path) -> None:
