@@ -20,10 +20,10 @@ import time
 from collections import Counter
 from pathlib import Path
 
-from kvtop.collectors.runtimes.driver.collector import RuntimeDriver
-from kvtop.collectors.runtimes.registry import RUNTIMES
+from kvtop.collectors.runtime_sampler.collector import RuntimeDriver
 from kvtop.model.events import ON_CPU, WALL_CLOCK, Event, RuntimeSampleBatch
 from kvtop.model.profile.stacks import StackTable
+from kvtop.model.runtimes import RUNTIMES
 
 PYTHON = """
 import threading, time

@@ -15,10 +15,10 @@ import pytest
 from hypothesis import HealthCheck, settings
 from textual.notifications import Notification
 
-from kvtop.collectors.named_files import NAMED_FILES
 from kvtop.collectors.perf import errors
-from kvtop.linux import gateway, scans, scheduling
+from kvtop.linux import gateway, permission_hints, scans, scheduling
 from kvtop.linux.permissions import Permissions
+from kvtop.symbols.named_files import NAMED_FILES
 from kvtop.util.token_bucket import TokenBucket
 from tests.unmarked import is_unmarked
 
@@ -110,7 +110,8 @@ def advice_for_host(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make kvtop word its advice for an ordinary user on a host, even in a container."""
     user = Permissions(capabilities=frozenset(), seccomp=0, uid=1000)
     monkeypatch.setattr(errors, "read_permissions", lambda: user)
-    monkeypatch.setattr(errors, "has_host_pids", lambda: True)
+    monkeypatch.setattr(permission_hints, "read_permissions", lambda: user)
+    monkeypatch.setattr(permission_hints, "has_host_pids", lambda: True)
     monkeypatch.setattr(errors, "perf_errno", lambda: 0)
     monkeypatch.setattr(errors, "read_paranoid", lambda: 2)
 

@@ -15,9 +15,9 @@ from kvtop.analysis.wall_time.stack_traits import StackTraits, inspect_stack
 from kvtop.analysis.wall_time.task_waits import classify_task
 from kvtop.analysis.wall_time.thread_state import classify_wait
 from kvtop.model.events import Holder, KernelState, OnChild, OnSocket, ThreadState, WaitObject
-from kvtop.model.look import Look, SeenStack, SeenThread
 from kvtop.model.profile.languages.language import LOCK_WAITS
 from kvtop.model.profile.ring import SampleFilter
+from kvtop.model.thread_dump import Look, SeenStack, SeenThread
 
 if TYPE_CHECKING:
     from kvtop.analysis.timeline import Timeline

@@ -9,11 +9,11 @@ from __future__ import annotations
 from dataclasses import replace
 from importlib import import_module
 
-from kvtop.collectors.targets.services import as_it_is_now, selection_of
 from kvtop.config.settings import Config, NoTargetError
 from kvtop.model.events import Service
 from kvtop.session import make_session
 from kvtop.session.base import Session
+from kvtop.targets.services import as_it_is_now, selection_of
 from kvtop.util.sanitize import safe_text
 
 _INHERITED_OPTIONS = (
@@ -24,8 +24,8 @@ _INHERITED_OPTIONS = (
 _NEEDED_AT_START = (
     "kvtop.app.screens.machine",
     "kvtop.collectors.bpf.collector",
-    "kvtop.collectors.runtimes.async_tasks",
-    "kvtop.collectors.runtimes.driver.collector",
+    "kvtop.collectors.async_tasks",
+    "kvtop.collectors.runtime_sampler.collector",
 )
 """A starting session would import these on the event loop, and so freeze the screen."""
 

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING
 
 from kvtop.cli.global_options import apply_global_options
 from kvtop.cli.targets import require_services
-from kvtop.collectors.look.reader_client import ReaderClient
 from kvtop.config.settings import Config, NoTargetError, UsageError, add_options, load
 from kvtop.linux import gateway
+from kvtop.thread_dump.reader_client import ReaderClient
 
 if TYPE_CHECKING:
     from kvtop.report.dump import Dump
@@ -60,10 +60,10 @@ def run(arguments: argparse.Namespace) -> int:
 def _look(config: Config, reader: ReaderClient) -> tuple[Dump, list[str]]:
     """Return the dump, and notes on what it lacks."""
     # Imported only now, while the helper processes start.
-    from kvtop.collectors.look.take import take_look
-    from kvtop.collectors.targets.attach import AttachError
     from kvtop.report.dump import Dump
     from kvtop.session.selection import select_targets
+    from kvtop.targets.attach import AttachError
+    from kvtop.thread_dump.take import take_look
 
     warnings: list[str] = []
     try:

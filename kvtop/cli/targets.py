@@ -23,8 +23,8 @@ from kvtop.util import redact
 from kvtop.util.sanitize import safe_text
 
 if TYPE_CHECKING:
-    from kvtop.collectors.targets.lookup import UnclearService
     from kvtop.model.events import Service
+    from kvtop.targets.lookup import UnclearService
 
 PERF_COMMANDS = ("record", "stat", "top")
 DEFAULT_RECORDING = "perf.kvtop"
@@ -146,7 +146,7 @@ def with_services_found(config: Config) -> Config:
     """Replace names and ports by PIDs, containers and units. Raises AttachError."""
     if not config.services:
         return config
-    from kvtop.collectors.targets.lookup import find_services  # --help must not wait for it
+    from kvtop.targets.lookup import find_services  # --help must not wait for it
 
     found = find_services(config.services, config.first_owners)
     pids = dict.fromkeys((*config.attach, *found.pids))
@@ -164,8 +164,8 @@ def require_services(config: Config, arguments: Namespace, commands: Iterable[st
     """Like `with_services_found`, but raises UsageError, which may suggest one of ``commands``."""
     if not config.services:
         return config
-    from kvtop.collectors.targets.attach import AttachError
-    from kvtop.collectors.targets.lookup import UnclearService
+    from kvtop.targets.attach import AttachError
+    from kvtop.targets.lookup import UnclearService
 
     try:
         return with_services_found(config)
@@ -179,7 +179,7 @@ def choices_error(
     error: UnclearService, arguments: Namespace, commands: Iterable[str] = ()
 ) -> UsageError:
     """Return the error that lists what the user may have meant by a name or port."""
-    from kvtop.collectors.targets.lookup import pid_list, program_names
+    from kvtop.targets.lookup import pid_list, program_names
 
     prog, options, word = arguments.prog.split(), arguments.options, error.word
     choices = [
@@ -233,7 +233,7 @@ def _is_profile(word: str) -> bool:
 
 
 def _running(name: str) -> list[Service]:
-    from kvtop.collectors.targets.lookup import services_called
+    from kvtop.targets.lookup import services_called
 
     return services_called(name)
 

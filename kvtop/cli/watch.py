@@ -33,12 +33,8 @@ from kvtop.cli.metrics import serving_metrics
 from kvtop.cli.push import add_push_arguments, pushing
 from kvtop.cli.streams import lossy_output
 from kvtop.cli.targets import choices_error, with_services_found
-from kvtop.collectors.base import ALL_EXITED
 from kvtop.collectors.bpf.program import why_unavailable
 from kvtop.collectors.perf.record import PerfRecord
-from kvtop.collectors.targets.attach import AttachError
-from kvtop.collectors.targets.lookup import UnclearService
-from kvtop.collectors.targets.rules import find
 from kvtop.config.safeguard import Safeguard, describe_failure
 from kvtop.config.settings import (
     DEFAULT_WATCH_FREQUENCY,
@@ -59,7 +55,7 @@ from kvtop.linux.output_files import (
     write_file,
 )
 from kvtop.linux.procfs import process_exists
-from kvtop.model.events import REQUEST_TRACER, Health
+from kvtop.model.events import ALL_EXITED, REQUEST_TRACER, Health
 from kvtop.model.profile.scope import Scope, TimeRange
 from kvtop.session.base import Session
 from kvtop.session.flight_recorder import FlightRecorder
@@ -72,6 +68,9 @@ from kvtop.session.incidents import (
     IncidentTracker,
     parse_condition,
 )
+from kvtop.targets.attach import AttachError
+from kvtop.targets.lookup import UnclearService
+from kvtop.targets.rules import find
 from kvtop.util.formatting import clock, span_text
 from kvtop.util.sanitize import safe_text
 from kvtop.util.signals import not_ignored

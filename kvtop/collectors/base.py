@@ -8,10 +8,9 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from kvtop.collectors.perf.errors import PerfFailure
 from kvtop.linux.procfs import process_exists
-from kvtop.model.events import CollectorStatus, Emit, Health
+from kvtop.model.events import ALL_EXITED, CollectorStatus, Emit, Health
 
 MAX_FAILURES_IN_A_ROW = 3
-ALL_EXITED = "Every profiled process has exited."
 
 
 class StatusReporter:

@@ -4,32 +4,22 @@ from __future__ import annotations
 
 import struct
 import time
-from functools import lru_cache
 from math import inf
 
 from kvtop.collectors.perf.pipe import COMM, FORK, Record
 from kvtop.linux.procfs import arguments, proc_text
 from kvtop.util import redact
+from kvtop.util.process_names import safe_name
 from kvtop.util.sanitize import safe_text
 
 _NAME_OFFSET_IN_COMM = 16
 _MAX_THREADS = 20_000
 _SECONDS_TO_KEEP_NAME = 30.0
 """By then, all that perf and the kernel have recorded of an exited thread has been read."""
-_MAX_NAME_LENGTH = 40
 _MAX_COMMAND_LENGTH = 1000
 """A compiler's command line names its source file only after many options."""
 _FORK_RECORD = struct.Struct("=8xIIII")
 """PID, parent's PID, TID, parent's TID."""
-
-
-@lru_cache(maxsize=1024)
-def safe_name(comm: str, limit: int = _MAX_NAME_LENGTH) -> str:
-    """Return the name of a thread or process, redacted and sanitized.
-
-    A program that sets its title, as with Perl's ``$0``, also puts the start of it into its name.
-    """
-    return safe_text(redact.text(comm), limit)
 
 
 def read_command(pid: int) -> str:

@@ -24,13 +24,10 @@ from threading import Thread
 from typing import NamedTuple
 
 from kvtop.linux.procfs import live_task, proc_text
+from kvtop.util.connections import DNS_PORT_SUFFIX, SLOW_SECONDS
 
-SLOW_SECONDS = 0.05
-"""A request that has waited for less than this is not considered slow."""
 CONTROL_FRAME_SECONDS = 0.01
 """Data that a client sends this soon after a response is a control frame, as in HTTP/2."""
-DNS_PORT_SUFFIX = ":53"
-"""The end of a DNS server's address."""
 _MAX_CONTROL_FRAME_BYTES = 39
 """An HTTP/2 PING acknowledgement under TLS 1.3. The shortest HTTP/1.1 requests are longer."""
 _MAX_RESPONSE_SECONDS = 30.0

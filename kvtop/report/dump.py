@@ -17,7 +17,6 @@ from kvtop.analysis.wall_time.thread_state import is_unknown_futex_wait
 from kvtop.diagnosis.waiters import Wait, wait_of
 from kvtop.diagnosis.wording.phrases import UNKNOWN_FUTEX_WAIT, activity, join_sentences
 from kvtop.model.events import ThreadState
-from kvtop.model.look import Look
 from kvtop.model.profile.code_origin import (
     CodeOrigin,
     code_origin,
@@ -29,6 +28,7 @@ from kvtop.model.profile.frames import TRUNCATED_FRAME, FrameKind
 from kvtop.model.profile.labels import shorten, strip_arguments
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.state.run_state import RunState
+from kvtop.model.thread_dump import Look
 from kvtop.report.schemas import DUMP, source_location
 from kvtop.util.formatting import plural
 from kvtop.util.sanitize import safe_text

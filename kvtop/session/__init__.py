@@ -42,10 +42,10 @@ def make_session(config: Config) -> LiveSession:
 def _attach(config: Config) -> LiveSession:
     """Return the session for the user's processes, which may be those of kvtop's own store."""
     from kvtop.collectors.cluster.store_processes import store_of
-    from kvtop.collectors.targets.attach import AttachError
-    from kvtop.collectors.targets.rules import find
     from kvtop.session.live import AttachedSession
     from kvtop.session.selection import selection
+    from kvtop.targets.attach import AttachError
+    from kvtop.targets.rules import find
 
     criteria, store = selection(config), None
     if not criteria.is_group:

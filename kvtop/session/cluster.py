@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, get_args
 from msgspec.structs import asdict, replace
 
 from kvtop.collectors.cluster.status import ClusterCollector, LogStatusCollector
-from kvtop.collectors.perf.errors import PerfSupport, permission_hint, probe
-from kvtop.collectors.targets.attach import AttachError
+from kvtop.collectors.perf.errors import PerfSupport, probe
 from kvtop.config.settings import Config, NoTargetError, UsageError, prepare_store_directory
+from kvtop.linux.permission_hints import permission_hint
 from kvtop.linux.procfs import process_exists
 from kvtop.model.events import (
     Batch,
@@ -38,6 +38,7 @@ from kvtop.session.errors import FaultError, StartError
 from kvtop.session.jobs import check_options
 from kvtop.session.live import LiveSession
 from kvtop.session.supervisor import Member, SupervisorProcess
+from kvtop.targets.attach import AttachError
 from kvtop.util.async_tasks import first_completed
 from kvtop.util.formatting import plural
 from kvtop.workload.supervisor.protocol import (

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 
 from kvtop.collectors.quiet import SECONDS_BETWEEN_READINGS
-from kvtop.collectors.runtimes.registry import DRIVER
 from kvtop.model.events import (
     REQUEST_TRACER,
     TASKS,
@@ -17,6 +16,7 @@ from kvtop.model.events import (
     StressStats,
 )
 from kvtop.model.events.trace import TraceReading, TraceView
+from kvtop.model.runtimes import DRIVER
 from kvtop.session.staleness import Expectation
 
 _CERTAIN_SAMPLES = 20

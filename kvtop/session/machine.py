@@ -7,13 +7,14 @@ import time
 
 from msgspec.structs import replace
 
-from kvtop.collectors.base import ALL_EXITED
-from kvtop.collectors.perf.errors import permission_hint, probe
+from kvtop.collectors.perf.errors import probe
 from kvtop.collectors.proc.machine_collector import MachineCollector
+from kvtop.linux.permission_hints import permission_hint
 from kvtop.linux.permissions import may_sample_machine
 from kvtop.linux.process_tree import children_of
 from kvtop.linux.procfs import EVERY_PID
 from kvtop.model.events import (
+    ALL_EXITED,
     CollectorStatus,
     Event,
     Health,

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from functools import lru_cache
 
-from kvtop.collectors.symbols.gopclntab import is_go_program
 from kvtop.linux.procfs import live_task, proc_link
 from kvtop.model.events import KernelState
 from kvtop.model.state.run_state import RunState
+from kvtop.symbols.gopclntab import is_go_program
 
 _RECENT_SECONDS = 3.0
 _is_go_program = lru_cache(maxsize=4096)(is_go_program)

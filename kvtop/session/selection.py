@@ -8,12 +8,12 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from kvtop.collectors.targets.attach import children, resolve
-from kvtop.collectors.targets.rules import MAX_TARGETS, ProcessSelection, find
-from kvtop.collectors.targets.services import Strangers
 from kvtop.config.settings import Config
 from kvtop.linux.procfs import descendants
 from kvtop.model.events import Target
+from kvtop.targets.attach import children, resolve
+from kvtop.targets.rules import MAX_TARGETS, ProcessSelection, find
+from kvtop.targets.services import Strangers
 
 
 def selection(config: Config) -> ProcessSelection:

@@ -17,8 +17,7 @@ from kvtop.collectors.perf.command import Sampling
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.privacy import Privacy
 from kvtop.collectors.proc.upstreams import UpstreamCounters
-from kvtop.collectors.runtimes.driver.collector import RuntimeDriver
-from kvtop.collectors.targets.attach import attachable, comm_of
+from kvtop.collectors.runtime_sampler.collector import RuntimeDriver
 from kvtop.config.settings import Config
 from kvtop.linux.procfs import ancestors, descendants, live_task, proc_link, process_exists
 from kvtop.model.events import (
@@ -32,6 +31,7 @@ from kvtop.model.events import (
 )
 from kvtop.model.state.run_state import RunState
 from kvtop.session.jobs import Collector
+from kvtop.targets.attach import attachable, comm_of
 
 MAX_SERVERS = 4
 MAX_PROCESSES_PER_SERVER = 64

@@ -6,7 +6,6 @@ import os
 from collections import deque
 
 from kvtop.analysis.profiles import has_runtime_stacks
-from kvtop.collectors.runtimes.registry import STATUS_NAMES
 from kvtop.model.events import (
     ENOUGH_SAMPLES,
     SOURCE_LINES,
@@ -18,6 +17,7 @@ from kvtop.model.events import (
 )
 from kvtop.model.profile.interpreters import is_about_runtime_code
 from kvtop.model.profile.scope import Scope
+from kvtop.model.runtimes import STATUS_NAMES
 from kvtop.model.state.run_state import RunState
 from kvtop.util.formatting import count, percent_text, size_text
 from kvtop.util.sanitize import safe_text

@@ -20,7 +20,7 @@ from kvtop.collectors.bpf.program import (
 )
 from kvtop.collectors.bpf.tracer import Tracer
 from kvtop.collectors.perf.errors import probe
-from kvtop.collectors.targets.program import may_run_runtime
+from kvtop.targets.program import may_run_runtime
 from tests.collectors.helpers import kvtop
 from tests.environment import needs_bpf, needs_perf, needs_tool
 
@@ -29,7 +29,7 @@ needs_cc = needs_tool("cc")
 LISTS_MODULES_AT_START = """
 import sys
 from kvtop.__main__ import main
-from kvtop.collectors.targets.command import Command
+from kvtop.collectors.command import Command
 
 async def start_program(self, original=Command.start_program):
     print(*sys.modules, file=sys.__stdout__, flush=True)

@@ -15,12 +15,12 @@ import pytest
 
 from kvtop.cli import targets
 from kvtop.cli.main import build_parser, main
-from kvtop.collectors.targets.lookup import services_called
 from kvtop.config.settings import Config, UsageError, load
+from kvtop.targets.lookup import services_called
 from tests.collectors.helpers import processes, read_line
-from tests.collectors.targets.test_services import SERVER
 from tests.environment import NOBODY
 from tests.machine import on_machine
+from tests.targets.test_services import SERVER
 
 
 class Server(NamedTuple):

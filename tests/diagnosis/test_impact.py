@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from kvtop.collectors.runtimes.python.simple_queue import SIMPLE_QUEUE_GET
 from kvtop.diagnosis.impact import AWAITED
 from kvtop.diagnosis.model import Kind, Severity
 from kvtop.model.events import (
@@ -16,6 +15,7 @@ from kvtop.model.events import (
     ThreadState,
 )
 from kvtop.model.profile.frames import Frame, managed_frame
+from kvtop.runtimes.python.simple_queue import SIMPLE_QUEUE_GET
 from tests.diagnosis.scenario import (
     CALLS_UPSTREAM,
     IN_EPOLL,

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.targets.attach import target_of
 from kvtop.linux import gateway
 from kvtop.linux.procfs import private_memory, proc_text, read_mappings, read_stat
+from kvtop.targets.attach import target_of
 from tests.collectors.helpers import compiled, kvtop, processes, send_line, until
 from tests.e2e.reports import Report, reports_until
 from tests.environment import USER_NAMESPACES, needs, needs_perf

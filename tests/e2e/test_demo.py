@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 
 from kvtop.app.visits import service_session
-from kvtop.collectors.targets.services import ServiceFinder
 from kvtop.linux.procfs import descendants
 from kvtop.model.profile.scope import Scope
 from kvtop.session import make_session
 from kvtop.session.base import Session
+from kvtop.targets.services import ServiceFinder
 from kvtop.util.process import module_command
 from kvtop.workload.supervisor.protocol import RemoveHotspot
 from tests.collectors.helpers import KVTOP, until

@@ -11,11 +11,11 @@ from typing import Any
 
 import pytest
 
-from kvtop.collectors.look.protocol import AskOwners
-from kvtop.collectors.look.reader_client import ReaderClient
-from kvtop.collectors.look.take import take_look
 from kvtop.model.events import Role, Target
 from kvtop.report.schemas import DUMP
+from kvtop.thread_dump.protocol import AskOwners
+from kvtop.thread_dump.reader_client import ReaderClient
+from kvtop.thread_dump.take import take_look
 from tests.collectors.helpers import kvtop, processes, read_line
 from tests.environment import NOBODY, OTHER_USER, PERF, needs, tool
 from tests.machine import on_machine

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.runtimes.pthreads import MuslConditions
 from kvtop.linux.blocked_call import BlockedCall, read_blocked_call
 from kvtop.linux.procfs import Memory, threads_of
+from kvtop.runtimes.pthreads import MuslConditions
 from tests.collectors.helpers import kvtop, processes, read_line
 from tests.environment import needs_perf, needs_tool
 

@@ -14,7 +14,7 @@ from kvtop.formats.model import ReadOptions
 from kvtop.formats.perf import read as perf
 from kvtop.formats.perf_process import PerfData
 from tests.collectors.helpers import compiled
-from tests.collectors.symbols.test_objects import addresses
+from tests.symbols.test_objects import addresses
 
 pytestmark = pytest.mark.live
 

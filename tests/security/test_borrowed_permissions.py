@@ -16,8 +16,6 @@ from kvtop.collectors.perf.rewriter import Rewriter
 from kvtop.collectors.perf.substitute_files import SubstituteFiles
 from kvtop.collectors.perf.synthetic_records import make_mmap2
 from kvtop.collectors.source_code import SourceError, read_source
-from kvtop.collectors.symbols.elf import symbol_table
-from kvtop.collectors.symbols.objects import ObjectSymbols
 from kvtop.linux import gateway
 from kvtop.linux.credentials import (
     CAP_DAC_READ_SEARCH,
@@ -25,6 +23,8 @@ from kvtop.linux.credentials import (
     Credentials,
     without_gains_from_exec,
 )
+from kvtop.symbols.elf import symbol_table
+from kvtop.symbols.objects import ObjectSymbols
 from tests.collectors.perf.records import ATTR
 from tests.environment import needs_perf
 from tests.security.attacker import Sandbox

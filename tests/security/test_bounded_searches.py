@@ -17,12 +17,12 @@ from kvtop.collectors.proc.collector import ActivityCollector
 from kvtop.collectors.proc.sockets import Sockets
 from kvtop.collectors.proc.thread_sampler import ThreadSampler
 from kvtop.collectors.proc.thread_state import WaitClassifier
-from kvtop.collectors.targets import services
-from kvtop.collectors.targets.attach import AttachError, target_of
-from kvtop.collectors.targets.lookup import find_services
-from kvtop.collectors.targets.rules import ProcessSelection, find
 from kvtop.linux import command_lines, owners, procfs, sock_diag
 from kvtop.model.events import CollectorStatus, Event, ProcessActivity
+from kvtop.targets import services
+from kvtop.targets.attach import AttachError, target_of
+from kvtop.targets.lookup import find_services
+from kvtop.targets.rules import ProcessSelection, find
 from tests.collectors.helpers import kvtop, of_kind, processes, running, until
 from tests.environment import needs_perf
 from tests.security.attacker import Sandbox

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.runtimes import goroutines
-from kvtop.collectors.runtimes.async_tasks import read_task_stacks
-from kvtop.collectors.runtimes.goroutines import GoroutineReader
-from kvtop.collectors.symbols import gopclntab
+from kvtop.collectors.async_tasks import read_task_stacks
+from kvtop.runtimes import goroutines
+from kvtop.runtimes.goroutines import GoroutineReader
+from kvtop.symbols import gopclntab
 from kvtop.util.token_bucket import TokenBucket
 from tests.collectors.helpers import processes, until
 from tests.environment import needs_tool

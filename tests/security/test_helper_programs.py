@@ -26,19 +26,19 @@ from kvtop.collectors.perf.annotate.source_lines import (
 from kvtop.collectors.perf.command import Sampling
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.perf.script import ScriptParser
-from kvtop.collectors.runtimes.driver.collector import RuntimeDriver
-from kvtop.collectors.symbols import debuginfod
-from kvtop.collectors.symbols.elf import symbol_table
-from kvtop.collectors.symbols.objects import CodeAddress, ObjectSymbols
+from kvtop.collectors.runtime_sampler.collector import RuntimeDriver
 from kvtop.linux import subprocesses
 from kvtop.linux.credentials import CAP_SYS_PTRACE, NOBODY
 from kvtop.linux.procfs import proc_link, proc_text
 from kvtop.model.events import ON_CPU, WALL_CLOCK, CollectorStatus, Event
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.stacks import StackTable
+from kvtop.symbols import debuginfod
+from kvtop.symbols.elf import symbol_table
+from kvtop.symbols.objects import CodeAddress, ObjectSymbols
 from tests.collectors.helpers import running, until
-from tests.collectors.runtimes.samples import RuntimeSamples
 from tests.environment import needs_perf
+from tests.runtimes.samples import RuntimeSamples
 from tests.security.attacker import ATTACKER, Sandbox
 from tests.security.targets import BUSY_C_PROGRAM, compile_c, container_command, wait_until_ready
 

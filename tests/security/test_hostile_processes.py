@@ -131,7 +131,7 @@ async def test_a_helper_cannot_take_memory_without_bound() -> None:
 
 RUNS_PYTHON_SAMPLER = """
 import asyncio, sys
-from kvtop.collectors.runtimes.driver.collector import RuntimeDriver
+from kvtop.collectors.runtime_sampler.collector import RuntimeDriver
 from kvtop.model.profile.stacks import StackTable
 asyncio.run(RuntimeDriver(StackTable(), [int(sys.argv[1])]).run(lambda event: None))
 """

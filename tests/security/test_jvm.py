@@ -10,11 +10,11 @@ from pathlib import Path
 import psutil
 import pytest
 
-from kvtop.collectors.runtimes.driver.collector import RuntimeDriver
+from kvtop.collectors.runtime_sampler.collector import RuntimeDriver
 from kvtop.model.events import ON_CPU
 from tests.collectors.helpers import running, until
-from tests.collectors.runtimes.samples import RuntimeSamples
 from tests.environment import needs_perf, tool
+from tests.runtimes.samples import RuntimeSamples
 from tests.security.attacker import Sandbox
 from tests.security.targets import (
     BUSY_C_PROGRAM,

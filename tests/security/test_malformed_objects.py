@@ -10,12 +10,12 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from kvtop.collectors.symbols import perf_map
-from kvtop.collectors.symbols.elf import MAX_BYTES_READ, ElfError, ElfFile, ElfSection
-from kvtop.collectors.symbols.objects import ObjectSymbols
-from kvtop.collectors.symbols.stripped import function_starts
 from kvtop.model.profile.frames import managed_frame
 from kvtop.model.profile.stacks import OVERFLOW_FRAME, StackTable
+from kvtop.symbols import perf_map
+from kvtop.symbols.elf import MAX_BYTES_READ, ElfError, ElfFile, ElfSection
+from kvtop.symbols.objects import ObjectSymbols
+from kvtop.symbols.stripped import function_starts
 from tests.security.targets import BUSY_C_PROGRAM, compile_c
 
 ELF_HEADER_BYTES = 64
@@ -65,7 +65,7 @@ def test_sparse_sections_are_read_only_up_to_a_total(program: Path, tmp_path: Pa
 def test_only_a_bounded_number_of_variable_names_is_decoded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvtop.collectors.symbols.elf.MAX_DECODED_NAMES", 2)
+    monkeypatch.setattr("kvtop.symbols.elf.MAX_DECODED_NAMES", 2)
     library = compile_c("int Py_a, Py_b, Py_c;", tmp_path / "library", "-shared")
 
     with closing(ElfFile(library)) as elf:

@@ -12,13 +12,13 @@ from typing import Any
 import pytest
 
 from kvtop.collectors.cluster.external import _matching
-from kvtop.collectors.targets.attach import AttachError, comm_of, resolve
-from kvtop.collectors.targets.lookup import find_services
-from kvtop.collectors.targets.rules import ProcessSelection, find
-from kvtop.collectors.targets.services import Strangers
-from kvtop.collectors.targets.watch import TargetWatch
+from kvtop.collectors.target_watch import TargetWatch
 from kvtop.linux.owners import FirstOwners, user_of
 from kvtop.linux.process_tree import children_of
+from kvtop.targets.attach import AttachError, comm_of, resolve
+from kvtop.targets.lookup import find_services
+from kvtop.targets.rules import ProcessSelection, find
+from kvtop.targets.services import Strangers
 from tests.collectors.helpers import KVTOP, processes, read_line, running, send_line, until
 from tests.environment import PID_NAMESPACES, needs, needs_perf
 from tests.security.attacker import ATTACKER, Sandbox

@@ -8,17 +8,17 @@ import sys
 
 import pytest
 
-from kvtop.collectors.runtimes.driver.collector import RuntimeDriver
+from kvtop.collectors.runtime_sampler.collector import RuntimeDriver
 from kvtop.model.events import ON_CPU
 from tests.collectors.helpers import SPIN, processes, read_line, running, until
-from tests.collectors.runtimes.samples import RuntimeSamples
+from tests.runtimes.samples import RuntimeSamples
 
 pytestmark = pytest.mark.live
 
 FORGES_ITS_STATE = """
 import ctypes, os
-from kvtop.collectors.runtimes.interface import LoadedProgram
-from kvtop.collectors.runtimes.python.interpreter import find_interpreter
+from kvtop.runtimes.interface import LoadedProgram
+from kvtop.runtimes.python.interpreter import find_interpreter
 from kvtop.linux.procfs import Memory, proc_bytes
 
 memory = Memory(os.getpid())
@@ -67,7 +67,7 @@ async def test_a_process_that_may_not_be_read_is_reported_with_the_fix() -> None
     not_dumpable = "import ctypes; ctypes.CDLL(None).prctl(4, 0); print(flush=True); input()"
     without_capabilities = f"""
 import asyncio, sys
-from kvtop.collectors.runtimes.driver.collector import RuntimeDriver
+from kvtop.collectors.runtime_sampler.collector import RuntimeDriver
 from kvtop.linux.credentials import Credentials, drop_privileges
 from kvtop.model.profile.stacks import StackTable
 drop_privileges(Credentials({os.geteuid()}, {os.getegid()}, {tuple(os.getgroups())}))

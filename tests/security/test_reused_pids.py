@@ -9,10 +9,10 @@ import pytest
 
 from kvtop.collectors.proc import process_table
 from kvtop.collectors.proc.process_table import ProcessTable
-from kvtop.collectors.targets.rules import ProcessSelection
-from kvtop.collectors.targets.watch import TargetWatch
+from kvtop.collectors.target_watch import TargetWatch
 from kvtop.linux.procfs import ancestors, descendants
 from kvtop.model.events import Event, Role, Target, TargetsChanged
+from kvtop.targets.rules import ProcessSelection
 from tests.collectors.helpers import KVTOP, of_kind
 from tests.environment import IN_NEW_PID_NAMESPACE, PID_NAMESPACES, needs, needs_perf
 from tests.machine import make_process, on_machine

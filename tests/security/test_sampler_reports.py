@@ -10,15 +10,15 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.runtimes.driver.collector import RuntimeDriver
-from kvtop.collectors.runtimes.driver.family import FollowedFamily, descends_from
-from kvtop.collectors.runtimes.driver.launch import SamplerProcesses
-from kvtop.collectors.runtimes.driver.map_queue import MapQueue
-from kvtop.collectors.runtimes.driver.protocol import LocationRow, SamplerReport
+from kvtop.collectors.runtime_sampler.collector import RuntimeDriver
+from kvtop.collectors.runtime_sampler.family import FollowedFamily, descends_from
+from kvtop.collectors.runtime_sampler.launch import SamplerProcesses
+from kvtop.collectors.runtime_sampler.map_queue import MapQueue
+from kvtop.collectors.runtime_sampler.protocol import LocationRow, SamplerReport
 from kvtop.linux import gateway
 from kvtop.model.events import ON_CPU, Holder
 from tests.collectors.helpers import processes, read_line, send_line
-from tests.collectors.runtimes.samples import RuntimeSamples
+from tests.runtimes.samples import RuntimeSamples
 from tests.security.attacker import Sandbox
 
 PID = os.getpid()

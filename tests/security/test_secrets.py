@@ -13,10 +13,10 @@ from pathlib import Path
 import pytest
 
 from kvtop.collectors.proc.machine_collector import MachineCollector
-from kvtop.collectors.targets.attach import target_of
 from kvtop.config.crash_log import report_crash
 from kvtop.model.events import Event
 from kvtop.session.supervisor import SupervisorProcess
+from kvtop.targets.attach import target_of
 from kvtop.workload.supervisor import protocol
 from tests.collectors.helpers import KVTOP, kvtop, processes, running, until
 from tests.e2e.terminal import Terminal

@@ -11,23 +11,23 @@ from pathlib import Path
 import pytest
 
 from kvtop.collectors.bpf.python_stacks import PythonStacks
-from kvtop.collectors.named_files import NAMED_FILES
 from kvtop.collectors.perf.annotate.source_lines import functions_at
-from kvtop.collectors.runtimes.driver.protocol import ParsedCode
 from kvtop.collectors.source_code import SourceCollector, SourceError, read_source
-from kvtop.collectors.symbols.elf import symbol_table
-from kvtop.collectors.symbols.mapped_scripts import MAPPED_SCRIPTS
-from kvtop.collectors.symbols.objects import CodeAddress
 from kvtop.model.events import Event, SourceExcerpt, StackSample
 from kvtop.model.profile.frames import managed_frame
 from kvtop.model.profile.stacks import StackTable
 from kvtop.model.state.sources import SourceIndex
+from kvtop.runtimes.interface import ParsedCode
+from kvtop.symbols.elf import symbol_table
+from kvtop.symbols.mapped_scripts import MAPPED_SCRIPTS
+from kvtop.symbols.named_files import NAMED_FILES
+from kvtop.symbols.objects import CodeAddress
 from tests.collectors.helpers import running, until
-from tests.collectors.symbols.bundles import deploy
 from tests.environment import needs_perf
 from tests.faults.helpers import attached
 from tests.security.attacker import ATTACKER, Sandbox
 from tests.security.targets import BUSY_C_PROGRAM, compile_c, container_command, wait_until_ready
+from tests.symbols.bundles import deploy
 
 pytestmark = pytest.mark.live
 

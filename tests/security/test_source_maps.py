@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.symbols.mapped_scripts import MappedScripts
 from kvtop.model.profile.frames import Frame, javascript_frame, make_frame
 from kvtop.model.state.source_text import SourceText
+from kvtop.symbols.mapped_scripts import MappedScripts
 from tests.collectors.helpers import read_line, send_line
-from tests.collectors.symbols.bundles import deploy
 from tests.security.attacker import ATTACKER, Sandbox
+from tests.symbols.bundles import deploy
 
 
 @pytest.mark.live

@@ -12,12 +12,12 @@ from pathlib import Path
 import pytest
 
 from kvtop.collectors.perf.script import ScriptParser
-from kvtop.collectors.symbols.objects import ObjectSymbols
 from kvtop.linux import gateway
 from kvtop.model.events import ON_CPU, RuntimeSampleBatch, SampleBatch, StackSample
 from kvtop.model.profile.frames import managed_frame
 from kvtop.model.profile.stacks import StackTable
 from kvtop.session.recorder import Recorder
+from kvtop.symbols.objects import ObjectSymbols
 from tests.collectors.helpers import KVTOP, kvtop
 from tests.e2e.terminal import Terminal
 from tests.environment import needs_perf

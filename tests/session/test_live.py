@@ -16,7 +16,6 @@ import pytest
 from kvtop.analysis.cpu_profile import native_profile
 from kvtop.app.app import KvtopApp
 from kvtop.collectors.perf.errors import perf_missing
-from kvtop.collectors.targets.attach import children
 from kvtop.config.settings import Config, UsageError
 from kvtop.model.events import (
     PYTHON_SAMPLER,
@@ -34,6 +33,7 @@ from kvtop.session.collectors import LiveCollectors
 from kvtop.session.errors import FaultError
 from kvtop.session.live import AttachedSession
 from kvtop.session.supervisor import SupervisorProcess
+from kvtop.targets.attach import children
 from kvtop.workload.supervisor.protocol import Kill, Pause, Restart, Resume
 from tests.collectors.helpers import processes, until
 from tests.collectors.requests.live import get, serving
@@ -89,7 +89,7 @@ async def test_an_attached_process_is_sampled_counted_and_polled_until_it_exits(
 async def test_once_launches_perf_when_the_runtime_is_being_sampled(
     busy: subprocess.Popen[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvtop.collectors.runtimes.driver.collector._SECONDS_TO_ATTACH", 60)
+    monkeypatch.setattr("kvtop.collectors.runtime_sampler.collector._SECONDS_TO_ATTACH", 60)
     async with attached(busy.pid, options=["--once"]) as session:
         python, perf = map(session.state.health, (PYTHON_SAMPLER, "perf_record"))
         assert python.health is Health.OK

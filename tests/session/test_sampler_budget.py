@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from kvtop.collectors.runtimes.driver.protocol import CPU_SHARE
+from kvtop.collectors.runtime_sampler.protocol import CPU_SHARE
 from kvtop.model.events import ON_CPU, Role, StackSample, Target, TargetsChanged
 from kvtop.model.profile.frames import Frame, make_frame, managed_frame
 from kvtop.model.profile.ring import SampleRing

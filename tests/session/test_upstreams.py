@@ -7,12 +7,12 @@ import os
 import pytest
 
 from kvtop.collectors.source_code import SourceCollector
-from kvtop.collectors.targets.attach import target_of
 from kvtop.config.settings import Config
 from kvtop.model.events import Event, RuntimeSampleBatch, StackSample, TargetsChanged
 from kvtop.model.profile.frames import managed_frame
 from kvtop.session.collectors import LiveCollectors
 from kvtop.session.upstreams import UpstreamProfiler
+from kvtop.targets.attach import target_of
 from tests.collectors.helpers import processes, running
 from tests.factories.run import make_state
 

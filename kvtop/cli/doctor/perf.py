@@ -21,6 +21,7 @@ from kvtop.collectors.perf import errors as perf_errors
 from kvtop.collectors.perf.stack_quality import max_stack_depth
 from kvtop.linux import tracefs
 from kvtop.linux.cgroups import most_limited_cpu_cgroup, read_cpu_limit
+from kvtop.linux.permission_hints import ON_HOST, container_options
 from kvtop.linux.permissions import (
     PREFERRED_BUFFER_BYTES,
     Permissions,
@@ -154,8 +155,8 @@ def check_capabilities(permissions: Permissions) -> Check:
 def _container_fix(permissions: Permissions) -> str:
     """Return the fix for a container, in which even root lacks the permissions."""
     if permissions.in_user_namespace:
-        return perf_errors.ON_HOST
-    return _container_run_command(perf_errors.container_options(permissions))
+        return ON_HOST
+    return _container_run_command(container_options(permissions))
 
 
 def _container_run_command(options: str) -> str:

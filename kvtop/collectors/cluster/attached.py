@@ -11,7 +11,6 @@ from msgspec.structs import replace
 
 from kvtop.collectors.cluster.status import TIMEOUT, ClusterCollector, TargetsCallback, follow
 from kvtop.collectors.cluster.store_processes import NodeProcess, Store, nodes_of, status_host
-from kvtop.collectors.targets.attach import AttachError, target_of
 from kvtop.linux.procfs import process_exists
 from kvtop.model.events import (
     CollectorStatus,
@@ -23,6 +22,7 @@ from kvtop.model.events import (
     StressStats,
     Target,
 )
+from kvtop.targets.attach import AttachError, target_of
 from kvtop.util.histogram import Histogram
 from kvtop.util.http_client import HttpError
 from kvtop.util.scheduler import seconds_until_tick

@@ -17,11 +17,11 @@ from msgspec.structs import replace
 
 from kvtop.collectors.cluster import status as cluster
 from kvtop.collectors.cluster.status import ClusterCollector, EtcdMember
-from kvtop.collectors.targets.attach import AttachError, resolve
 from kvtop.linux.listeners import listening_sockets
 from kvtop.linux.owners import FirstOwners, within_budget
 from kvtop.linux.procfs import all_pids, socket_inodes
 from kvtop.model.events import Emit, LogLine, NodeState, NodeStatus, Role, Target
+from kvtop.targets.attach import AttachError, resolve
 from kvtop.util.http_client import HttpError, NoResponseError
 from kvtop.util.sanitize import safe_text
 from kvtop.workload.status import fetch_status

@@ -12,11 +12,11 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from kvtop.collectors.cluster.status import LogStatusCollector, TargetsCallback, follow
-from kvtop.collectors.targets.attach import AttachError, resolve
 from kvtop.linux.command_lines import read_command_lines
 from kvtop.linux.owners import FirstOwners
 from kvtop.linux.procfs import all_pids, read_stat
 from kvtop.model.events import Emit, NodeState, Role, Target
+from kvtop.targets.attach import AttachError, resolve
 from kvtop.util.sanitize import safe_text
 from kvtop.util.user_regex import UserPattern
 from kvtop.workload.external.monitor import ExternalStore, RoleTracker, why_no_leader

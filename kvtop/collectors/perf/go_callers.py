@@ -24,9 +24,9 @@ from msgspec import Struct
 from kvtop.collectors.perf import pipe
 from kvtop.collectors.perf.pipe import EventAttr, MmapRecord, Record, UserState
 from kvtop.collectors.perf.synthetic_records import insert_caller, user_frames
-from kvtop.collectors.symbols.elf import MAX_BYTES_READ, ElfFile, read_object
-from kvtop.collectors.symbols.gopclntab import GoTable, go_table, is_go_program
 from kvtop.linux.procfs import live_task, proc_link, process_exists, started_since
+from kvtop.symbols.elf import MAX_BYTES_READ, ElfFile, read_object
+from kvtop.symbols.gopclntab import GoTable, go_table, is_go_program
 from kvtop.util.bounded_dict import BoundedDict
 
 _COPY_BYTES = 4096

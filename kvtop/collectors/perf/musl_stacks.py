@@ -14,12 +14,12 @@ from kvtop.collectors.perf import pipe
 from kvtop.collectors.perf.pipe import EventAttr, Record
 from kvtop.collectors.perf.synthetic_records import replace_stack_copy
 from kvtop.collectors.proc.unwinder import NativeUnwinder
-from kvtop.collectors.symbols.elf import read_object
-from kvtop.collectors.symbols.machine_code import IS_X86
-from kvtop.collectors.symbols.musl import uses_musl
 from kvtop.linux.local_memory import LocalMemory
 from kvtop.linux.procfs import Memory, proc_link
 from kvtop.linux.stack_sampler import StackCopy
+from kvtop.symbols.elf import read_object
+from kvtop.symbols.machine_code import IS_X86
+from kvtop.symbols.musl import uses_musl
 from kvtop.util.bounded_dict import BoundedDict
 
 _MAX_KNOWN = 4096

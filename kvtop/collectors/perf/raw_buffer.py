@@ -22,8 +22,8 @@ from kvtop.collectors.perf.synthetic_records import (
     make_mmap2,
     map_into_own_process,
 )
-from kvtop.collectors.symbols.perf_map import has_perf_map
 from kvtop.linux.output_files import OutputDirectory
+from kvtop.symbols.perf_map import has_perf_map
 
 _HEADER = struct.Struct("=8s8Q32s")
 _SECTION = struct.Struct("=QQ")

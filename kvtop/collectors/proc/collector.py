@@ -20,7 +20,6 @@ from collections.abc import Iterator, Sequence
 from msgspec.structs import replace
 
 from kvtop.collectors.base import StatusReporter
-from kvtop.collectors.perf.errors import permission_hint
 from kvtop.collectors.proc.growth import GrowthWatch
 from kvtop.collectors.proc.machine import MachineMonitor
 from kvtop.collectors.proc.overhead import OverheadMeter
@@ -29,6 +28,7 @@ from kvtop.collectors.proc.sockets import Sockets
 from kvtop.collectors.proc.threads import ThreadMonitor
 from kvtop.collectors.quiet import SECONDS_BETWEEN_READINGS
 from kvtop.linux.cgroups import is_frozen
+from kvtop.linux.permission_hints import permission_hint
 from kvtop.linux.permissions import read_permissions
 from kvtop.linux.procfs import MachineWrites, ProcStat, read_stat
 from kvtop.linux.sock_diag import MAX_SOCKETS

@@ -17,8 +17,6 @@ from typing import NamedTuple
 
 from kvtop.collectors.proc.sockets import Sockets
 from kvtop.collectors.proc.thread_state import PolledWait
-from kvtop.collectors.runtimes.pthreads import joined_in_musl
-from kvtop.collectors.thread_names import safe_name
 from kvtop.linux.blocked_call import read_blocked_call
 from kvtop.linux.process_tree import children_of
 from kvtop.linux.procfs import (
@@ -36,6 +34,8 @@ from kvtop.linux.procfs import (
 )
 from kvtop.linux.scans import Scan
 from kvtop.model.events import Holder, KernelState, OnFile, OnFutex, OnSocket
+from kvtop.runtimes.pthreads import joined_in_musl
+from kvtop.util.process_names import safe_name
 
 _MAX_RELATIVES = 64
 _MAX_LOCKS_BYTES = 512 << 10

@@ -9,9 +9,9 @@ from typing import NamedTuple
 from msgspec import Struct
 
 from kvtop.collectors.proc.process_table import ProcessTable
-from kvtop.collectors.thread_names import safe_name
 from kvtop.linux.procfs import live_task, proc_bytes
 from kvtop.model.events import MachineActivity
+from kvtop.util.process_names import safe_name
 
 _SATURATED_SHARE = 0.9
 """Below this CPU utilization, other programs do not slow the targets down."""

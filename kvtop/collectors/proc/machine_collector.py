@@ -14,7 +14,6 @@ from kvtop.collectors.base import StatusReporter
 from kvtop.collectors.proc.devices import DeviceMonitor
 from kvtop.collectors.proc.machine import MachineMonitor
 from kvtop.collectors.proc.services import ServiceMeter
-from kvtop.collectors.targets.attach import AttachError, target_of
 from kvtop.linux.command_lines import is_stuck
 from kvtop.linux.procfs import EVERY_PID
 from kvtop.model.events import (
@@ -25,6 +24,7 @@ from kvtop.model.events import (
     Target,
     TargetsChanged,
 )
+from kvtop.targets.attach import AttachError, target_of
 from kvtop.util.scheduler import HURRIED_SHARE, Job
 
 INTERVAL = 1.0

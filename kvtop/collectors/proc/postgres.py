@@ -190,7 +190,7 @@ def _active_backends(server_pid: int) -> list[_Backend]:
 def _find_query_variable(pid: int, executable: str) -> int | None:
     """Return the address of ``debug_query_string`` in PostgreSQL's executable."""
     # Imported only now, so that the runtime sampler's helper starts sooner.
-    from kvtop.collectors.symbols.elf import read_object
+    from kvtop.symbols.elf import read_object
 
     variables = read_object(pid, executable, lambda elf: dict(elf.variables(b"debug_query_string")))
     return (variables or {}).get("debug_query_string")

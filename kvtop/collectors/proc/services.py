@@ -14,11 +14,11 @@ from msgspec.structs import replace
 from kvtop.collectors.perf.machine_filter import ProcessLog
 from kvtop.collectors.proc.process_table import ProcessTable, ResourceUse
 from kvtop.collectors.proc.tcp_bytes import TcpBytes
-from kvtop.collectors.targets.services import ServiceFinder
 from kvtop.linux.cgroups import CgroupDirectory, most_limited_cpu_cgroup, read_cpu_limit
 from kvtop.linux.helpers import helper_pids
 from kvtop.linux.procfs import ThreadTimes, proc_text, schedstat
 from kvtop.model.events import MachineActivity, Service, ServiceActivity
+from kvtop.targets.services import ServiceFinder
 
 _SCANS_PER_FULL_LIST = 30
 """A recording that starts in the middle of a run lacks the idle services for this long."""

@@ -25,7 +25,6 @@ from typing import NamedTuple
 from msgspec import Struct
 
 from kvtop.collectors.proc.postgres import PendingQuery
-from kvtop.collectors.thread_names import safe_name
 from kvtop.linux import sock_diag
 from kvtop.linux.owners import within_budget
 from kvtop.linux.procfs import (
@@ -36,8 +35,10 @@ from kvtop.linux.procfs import (
     socket_inodes,
 )
 from kvtop.linux.scans import Scan
-from kvtop.linux.sock_diag import CONTROL_FRAME_SECONDS, SLOW_SECONDS, Connection
+from kvtop.linux.sock_diag import CONTROL_FRAME_SECONDS, Connection
 from kvtop.util.bounded_dict import BoundedDict
+from kvtop.util.connections import SLOW_SECONDS
+from kvtop.util.process_names import safe_name
 
 MAX_PROGRAM_NAME_LENGTH = 40
 

@@ -23,7 +23,6 @@ from kvtop.collectors.blocking_calls import (
     classify,
 )
 from kvtop.collectors.proc.sockets import Sockets
-from kvtop.collectors.runtimes.pthreads import joined_in_musl
 from kvtop.linux.blocked_call import BlockedCall
 from kvtop.linux.cgroups import is_frozen
 from kvtop.linux.process_tree import children_of
@@ -47,6 +46,7 @@ from kvtop.model.events import (
     ThreadInterval,
     WaitObject,
 )
+from kvtop.runtimes.pthreads import joined_in_musl
 from kvtop.util import redact
 from kvtop.util.sanitize import safe_text
 

@@ -15,7 +15,7 @@ from kvtop.collectors.proc.holders import HolderSearch
 from kvtop.collectors.proc.sockets import Sockets
 from kvtop.collectors.proc.thread_sampler import StateSample, ThreadSampler
 from kvtop.collectors.proc.thread_state import PolledWait, WaitClassifier
-from kvtop.collectors.runtimes.pacing import JITTER
+from kvtop.collectors.runtime_sampler.pacing import JITTER
 from kvtop.linux.process_tree import TaskCreationWatch
 from kvtop.model.events import (
     BLOCKED,

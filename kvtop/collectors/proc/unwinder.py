@@ -21,11 +21,11 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from kvtop.collectors.symbols.call_frames import CallFrames, FrameRule
-from kvtop.collectors.symbols.machine_code import IS_X86, rule_from_code
 from kvtop.linux.local_memory import remote_ranges
 from kvtop.linux.procfs import Memory, proc_bytes
 from kvtop.linux.stack_sampler import StackCopy
+from kvtop.symbols.call_frames import CallFrames, FrameRule
+from kvtop.symbols.machine_code import IS_X86, rule_from_code
 from kvtop.util.bounded_dict import BoundedDict
 
 MAX_DEPTH = 512

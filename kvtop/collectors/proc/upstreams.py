@@ -12,9 +12,9 @@ from collections.abc import Iterable, Iterator
 from kvtop.collectors.proc.collector import INTERVAL
 from kvtop.collectors.proc.process import ProcessMonitor
 from kvtop.collectors.proc.sockets import Sockets
-from kvtop.collectors.targets.attach import comm_of
 from kvtop.linux.procfs import read_stat
 from kvtop.model.events import Emit, ProcessActivity, UpstreamActivity
+from kvtop.targets.attach import comm_of
 from kvtop.util.scheduler import Job, seconds_until_tick
 
 MAX_PROCESSES = 16

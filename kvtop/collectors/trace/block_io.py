@@ -18,11 +18,11 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from kvtop.collectors.perf.trace import GAP, TraceEvent
-from kvtop.collectors.thread_names import safe_name
 from kvtop.collectors.trace.base import RollingTotals, TracepointCollector
 from kvtop.collectors.trace.tracepoints import TracepointFormat
 from kvtop.model.events.trace import BlockRow, TraceView
 from kvtop.util.bounded_dict import BoundedDict
+from kvtop.util.process_names import safe_name
 from kvtop.util.sanitize import safe_text
 
 _ISSUE, _COMPLETE = "block:block_rq_issue", "block:block_rq_complete"

@@ -20,7 +20,6 @@ from kvtop.collectors.perf.script import ScriptParser
 from kvtop.collectors.perf.stream import Stream
 from kvtop.collectors.perf.substitute_files import SubstituteFiles
 from kvtop.collectors.perf.unwinding import choose_call_graph
-from kvtop.collectors.symbols.objects import ObjectSymbols
 from kvtop.collectors.trace.base import RollingTotals, TraceCollector
 from kvtop.collectors.trace.lock_waits import FUTEX, LockPoint, LockWaits, split_period
 from kvtop.collectors.trace.tracepoints import TracepointError, TracepointFormat, read_formats
@@ -28,6 +27,7 @@ from kvtop.model.events import StackSample
 from kvtop.model.events.trace import LockRow, TraceView
 from kvtop.model.profile.frames import UNKNOWN_SYMBOL, Frame, FrameKind
 from kvtop.model.profile.stacks import StackTable
+from kvtop.symbols.objects import ObjectSymbols
 
 _BEGIN, _END = "lock:contention_begin", "lock:contention_end"
 _ENTER, _EXIT = "syscalls:sys_enter_futex", "syscalls:sys_exit_futex"

@@ -14,11 +14,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import ClassVar
 
-from kvtop.collectors.base import ALL_EXITED, RestartingCollector
+from kvtop.collectors.base import RestartingCollector
 from kvtop.collectors.perf.errors import explain, perf_missing
 from kvtop.linux.procfs import process_exists
 from kvtop.linux.subprocesses import Child, output_of
-from kvtop.model.events import CollectorStatus, Emit, Health
+from kvtop.model.events import ALL_EXITED, CollectorStatus, Emit, Health
 from kvtop.model.events.trace import MemoryRow, TraceCoverage, TraceReading, TraceView
 from kvtop.util.sanitize import safe_text
 

@@ -18,13 +18,13 @@ from msgspec import Struct
 
 from kvtop.collectors.perf.trace import GAP, TraceEvent
 from kvtop.collectors.proc.sockets import Sockets
-from kvtop.collectors.symbols.elf import MAX_FILE_BYTES
 from kvtop.collectors.trace.base import RollingTotals, TracepointCollector
 from kvtop.collectors.trace.tracepoints import TracepointError, TracepointFormat, read_formats
 from kvtop.linux import gateway
 from kvtop.linux.procfs import live_task, proc_link
 from kvtop.linux.syscall_names import names
 from kvtop.model.events.trace import SyscallRow, TraceView
+from kvtop.symbols.elf import MAX_FILE_BYTES
 from kvtop.util.bounded_dict import BoundedDict
 from kvtop.util.sanitize import safe_text
 

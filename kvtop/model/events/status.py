@@ -6,6 +6,8 @@ from enum import StrEnum
 
 from msgspec import Struct
 
+ALL_EXITED = "Every profiled process has exited."
+
 TARGETS = "targets"
 """The name of the collector that follows the targets. It is degraded if some are left out."""
 

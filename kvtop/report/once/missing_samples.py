@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 import sys
 
-from kvtop.collectors.base import ALL_EXITED
 from kvtop.model.events import (
+    ALL_EXITED,
     TASK_CLOCK,
     Health,
     PipelineStats,

@@ -14,9 +14,9 @@ from kvtop.collectors.bpf.python_stacks import PythonStacks
 from kvtop.collectors.perf.command import Sampling
 from kvtop.collectors.perf.errors import PerfSupport
 from kvtop.collectors.perf.record import PerfRecord
-from kvtop.collectors.runtimes.driver.collector import RuntimeDriver
-from kvtop.collectors.runtimes.driver.protocol import SamplerReport
-from kvtop.collectors.runtimes.driver.sampler import (
+from kvtop.collectors.runtime_sampler.collector import RuntimeDriver
+from kvtop.collectors.runtime_sampler.protocol import SamplerReport
+from kvtop.collectors.runtime_sampler.sampler import (
     _MIN_WALL_CLOCK_INTERVAL_SECONDS,
     _STEADY_WALL_CLOCK_INTERVAL_SECONDS,
 )
@@ -25,12 +25,12 @@ from kvtop.model.events import Event, SampleBatch
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.stacks import StackTable
 from tests.collectors.helpers import processes, read_line, running, send_line, until
-from tests.collectors.runtimes.python.interpreters import (
+from tests.environment import needs_bpf, needs_linux
+from tests.runtimes.python.interpreters import (
     installed_pythons,
     is_free_threaded,
     version_of,
 )
-from tests.environment import needs_bpf, needs_linux
 
 pytestmark = [
     pytest.mark.live,
@@ -313,7 +313,7 @@ async def test_a_process_in_a_pid_namespace_of_its_own_is_read() -> None:
 
 async def test_a_cycle_of_frames_ends_and_leaves_the_program_running() -> None:
     code = """import ctypes
-from kvtop.collectors.runtimes.python.layout_table import LAYOUT_TABLE
+from kvtop.runtimes.python.layout_table import LAYOUT_TABLE
 def forge():
     # PyFrameObject has a pointer to the interpreter's frame after that to its caller.
     frame = ctypes.c_uint64.from_address(id(sys._getframe()) + object.__basicsize__ + 8).value

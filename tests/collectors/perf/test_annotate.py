@@ -35,11 +35,11 @@ from kvtop.collectors.perf.command import Sampling
 from kvtop.collectors.perf.pipe import EventAttr
 from kvtop.collectors.perf.raw_buffer import RawSampleBuffer
 from kvtop.collectors.perf.record import PerfRecord
-from kvtop.collectors.symbols.objects import CodeAddress
 from kvtop.model.events import FunctionLocation, InlinedPath
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.listing import Instruction, Listing
 from kvtop.model.profile.stacks import StackTable
+from kvtop.symbols.objects import CodeAddress
 from tests.collectors.helpers import FIXTURES, processes, running, until
 from tests.environment import PERF, tool
 from tests.machine import on_machine

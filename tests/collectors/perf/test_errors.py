@@ -159,7 +159,7 @@ def test_a_seccomp_filter_is_named_as_the_cause(tmp_path: Path) -> None:
 def test_root_in_a_container_is_not_told_to_use_sudo(container: list[str], hint: str) -> None:
     if subprocess.run([*container, "true"], capture_output=True, check=False).returncode:
         pytest.skip("no user namespaces here, as below chroot")
-    script = "from kvtop.collectors.perf import errors; print(errors.permission_hint(1))"
+    script = "from kvtop.linux.permission_hints import permission_hint; print(permission_hint(1))"
     output = subprocess.check_output([*container, sys.executable, "-c", script], text=True)
     assert hint in output and "sudo" not in output
 

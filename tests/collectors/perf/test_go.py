@@ -21,10 +21,10 @@ from kvtop.collectors.perf.annotate.source_lines import SampleRange
 from kvtop.collectors.perf.command import Sampling
 from kvtop.collectors.perf.go_callers import COPY_EVENT, skipped_caller
 from kvtop.collectors.perf.record import PerfRecord
-from kvtop.collectors.symbols.elf import ElfFile
-from kvtop.collectors.symbols.gopclntab import GoTable, go_table
 from kvtop.model.events import FunctionLocation
 from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.symbols.elf import ElfFile
+from kvtop.symbols.gopclntab import GoTable, go_table
 from tests.collectors.helpers import FIXTURES, CollectedEvents, of_kind, processes, running, until
 from tests.environment import needs_perf, needs_tool
 

@@ -13,10 +13,10 @@ import pytest
 from kvtop.collectors.perf.annotate.resolver import NativeLines, first_lines
 from kvtop.collectors.perf.annotate.source_lines import SampleRange
 from kvtop.collectors.perf.script import ScriptParser
-from kvtop.collectors.symbols.objects import CodeAddress
 from kvtop.model.events import FunctionLocation, Health
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.stacks import StackTable
+from kvtop.symbols.objects import CodeAddress
 
 SOURCE = """\
 #include <string>

@@ -20,9 +20,9 @@ from kvtop.collectors.perf.stack_quality import (
     max_stack_depth,
 )
 from kvtop.collectors.perf.unwinding import COPIES_MORE_NOTE, Unwinding
-from kvtop.collectors.targets.attach import comm_of
 from kvtop.linux.procfs import EVERY_PID, started_since
 from kvtop.model.events import Marker, PipelineStats, StackIssue, StackIssueKind
+from kvtop.targets.attach import comm_of
 from tests.collectors.helpers import CollectedEvents, compiled, of_kind, processes, running, until
 from tests.environment import needs_perf, tool
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.collectors.symbols.runtimes import JIT_RUNTIMES
 from kvtop.model.events import (
     PipelineStats,
     StackIssue,
@@ -12,6 +11,7 @@ from kvtop.model.events import (
 )
 from kvtop.model.profile.frames import javascript_frame, managed_frame
 from kvtop.model.profile.interpreters import interpreters_in
+from kvtop.model.profile.jit import JIT_RUNTIMES
 from tests.diagnosis.scenario import (
     IN_EPOLL,
     PID,

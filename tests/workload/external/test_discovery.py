@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from kvtop.collectors.cluster.external import ExternalClusterCollector
-from kvtop.collectors.targets.attach import AttachError
 from kvtop.linux.procfs import arguments
 from kvtop.model.events import Event, NodeStatus, Role
+from kvtop.targets.attach import AttachError
 from tests.collectors.helpers import processes, read_line, send_line, until
 from tests.workload.external.store_files import load
 

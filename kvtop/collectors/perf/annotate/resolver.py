@@ -26,11 +26,11 @@ from kvtop.collectors.perf.annotate.source_lines import (
     has_addr2line,
     parse_inlined,
 )
-from kvtop.collectors.symbols.elf import ElfFile, read_object
-from kvtop.collectors.symbols.gopclntab import go_table
-from kvtop.collectors.symbols.objects import CodeAddress, debug_file, linked_address
 from kvtop.model.events import SOURCE_LINES, Emit, FunctionLocation, Health, WaitSite
 from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.symbols.elf import ElfFile, read_object
+from kvtop.symbols.gopclntab import go_table
+from kvtop.symbols.objects import CodeAddress, debug_file, linked_address
 from kvtop.util.bounded_dict import BoundedDict
 from kvtop.util.sanitize import safe_text
 

@@ -18,13 +18,13 @@ from typing import NamedTuple
 from msgspec import Struct
 
 from kvtop.collectors.perf.annotate.source_lines import AnnotateError, Inlined, functions_at
-from kvtop.collectors.symbols.elf import ElfFile, read_object
-from kvtop.collectors.symbols.objects import CodeAddress, debug_file, linked_address
 from kvtop.model.events import WaitSite
 from kvtop.model.profile.code_origin import CodeOrigin, code_origin
 from kvtop.model.profile.frames import Frame, make_frame
 from kvtop.model.profile.labels import strip_arguments
 from kvtop.model.profile.languages.go import GO
+from kvtop.symbols.elf import ElfFile, read_object
+from kvtop.symbols.objects import CodeAddress, debug_file, linked_address
 from kvtop.util.sanitize import safe_text
 
 _MAX_CALLS = 2000

@@ -1,0 +1,504 @@
+"""Runs ``kvtop -- COMMAND``: starts a program, profiles it from the beginning, and stops it.
+
+A launcher process is created first, and execs the program once perf has attached to it. The
+launcher is a separate interpreter, because a fork of kvtop would keep kvtop's pipes open.
+
+Under the UI, the program's output is captured. Without the UI it runs in the foreground, as under
+time(1): it inherits kvtop's descriptors, and is part of the same job of the terminal.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections import deque
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from math import inf
+from pathlib import Path
+from resource import struct_rusage
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from kvtop.collectors.perf.unwinding import has_unwind_tables
+from kvtop.linux import gateway
+from kvtop.linux.output_files import open_for_append
+from kvtop.linux.procfs import MachineWrites, ProcStat, descendants, read_stat
+from kvtop.linux.scheduling import request_prompt_wakeups, restore_priority
+from kvtop.linux.subprocesses import big_pipe, read_to_end, wait_readable
+from kvtop.linux.terminal import has_controlling_terminal
+from kvtop.model.events import CommandExit, CounterReading, Emit, LogLine, Role, StackSample, Target
+from kvtop.symbols.gopclntab import is_go_program
+from kvtop.symbols.jit_detection import is_runtime
+from kvtop.targets.attach import AttachError, program_names
+from kvtop.util import redact
+from kvtop.util.async_tasks import set_within
+from kvtop.util.process import die_with_parent, signal_name
+from kvtop.util.sanitize import DEFAULT_LIMIT, safe_text
+from kvtop.util.signals import IGNORED_AT_START
+
+_GRACE_SECONDS = 3.0
+_STDERR = 2
+_MAX_LINES_PER_READ = 50
+_BLOCK_BYTES = 512
+"""The unit of disk I/O in getrusage(2)."""
+_LINES_KEPT = 1000
+_CHUNK_BYTES = 1 << 16
+_MAX_CHUNKS_PER_READ = 16
+_PYTHON = re.compile(r"(^|/)(python|pypy)[\d.]*[a-z]*$")
+_PERF_OPTION = re.compile(r" -X ?perf( |$)")
+_LAUNCHER_COMM = "kvtop-launcher"
+_LAUNCHER = f"""
+import os, resource, signal, sys, time
+try:
+    with open("/proc/self/comm", "wb") as comm:
+        comm.write(b"{_LAUNCHER_COMM}")
+except OSError:
+    pass
+ready, gate, status = map(int, sys.argv[1:4])
+for number in signal.SIGPIPE, signal.SIGXFSZ:
+    signal.signal(number, signal.SIG_DFL)
+if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
+    signal.signal(signal.SIGINT, signal.SIG_DFL)
+os.environ.pop("LC_CTYPE", None)
+if sys.argv[4]:
+    os.environ["LC_CTYPE"] = sys.argv[4]
+os.write(ready, b"r")
+os.close(ready)
+if os.read(gate, 1) != b"g":
+    os._exit(127)
+for fd in gate, status:
+    os.set_inheritable(fd, False)
+used = resource.getrusage(resource.RUSAGE_SELF)
+os.write(status, b"%f %f %f %d;" % (time.monotonic(), *used[:3]))
+try:
+    os.execv(sys.argv[5], sys.argv[6:])
+except OSError as error:
+    os.write(status, str(error.errno).encode())
+    os._exit(127)
+"""
+"""The launcher reports that it is ready, waits for a byte, reports its `_Times`, and execs.
+
+Python ignores SIGPIPE and SIGXFSZ, which the program must not inherit, and would print a traceback
+on Ctrl-C. It also sets LC_CTYPE if the locale is C (PEP 538), so the launcher restores that.
+"""
+
+
+class _Times(Struct, frozen=True):
+    """The monotonic clock, and the CPU seconds and memory that the process had used by then."""
+
+    clock: float
+    user: float
+    system: float
+    max_rss_kib: float
+    """The peak so far. It survives fork and exec, so it starts at the size of kvtop itself."""
+
+
+class Command:
+    """Runs a program. Call `prepare`, then `start_program`, and finally always `stop`."""
+
+    def __init__(
+        self,
+        argv: Sequence[str],
+        log: Path | None = None,
+        *,
+        foreground: bool = False,
+        stdout_to_stderr: bool = False,
+    ) -> None:
+        """Find the program and open its log. Raises AttachError if either fails.
+
+        A ``foreground`` program inherits kvtop's descriptors, except that a ``log`` takes its
+        output. ``stdout_to_stderr`` keeps it away from kvtop's standard output.
+        """
+        self.argv = tuple(argv)
+        self.name = safe_text(argv[0].rpartition("/")[2], 40)
+        self.ended = asyncio.Event()
+        self.returncode: int | None = None
+        self.pid = 0
+        self._program = _find_program(argv[0])
+        self._stopped = False
+        self._has_exec_failed = False
+        self._foreground = foreground
+        self._stdout_to_stderr = stdout_to_stderr
+        self._process: subprocess.Popen[bytes] | None = None
+        self._times_at_exec: _Times | None = None
+        self._times_at_exit: _Times | None = None
+        self._machine_writes = MachineWrites.read()
+        self._disk_read_bytes = self._disk_written_bytes = 0
+        self._exec_seen_at = inf
+        self._output = self._writer = -1
+        self._partial_line = b""
+        self._secrets = redact.secret_values(argv)
+        self._redacted_lines: deque[str] = deque(maxlen=_LINES_KEPT)
+        self._new_lines: deque[str] = deque(maxlen=_LINES_KEPT)
+        """Not redacted yet: most lines of a chatty program are dropped before anyone reads them."""
+        self._log = log
+        try:
+            if log is not None:
+                self._writer = open_for_append(log)
+            elif not foreground:
+                self._output, self._writer = big_pipe()
+                os.set_blocking(self._output, False)
+        except OSError as error:
+            raise AttachError(f"cannot write {log}: {error.strerror}") from error
+        self._ready = self._start_pipe = self._status = -1
+
+    @property
+    def label(self) -> str:
+        """The program's name and PID, as in "python3(123)"."""
+        return f"{self.name}({self.pid})"
+
+    @property
+    def output(self) -> Sequence[str]:
+        """The last lines of standard output and error, without secrets."""
+        self._redacted_lines.extend(map(self._redact, self._new_lines))
+        self._new_lines.clear()
+        return self._redacted_lines
+
+    def _redact(self, line: str) -> str:
+        return redact.text(line, DEFAULT_LIMIT, self._secrets)
+
+    @property
+    def target(self) -> Target:
+        """The program as a target, with its command line redacted."""
+        program = Path(self._program)
+        executable, started_as = program_names(program.resolve().name, program.name)
+        return Target(
+            self.label,
+            self.pid,
+            Role.OTHER,
+            safe_text(redact.command_line(self.argv, 200), 200),
+            python_frames=self._has_perf_option and _is_python(self._program),
+            executable=executable,
+            started_as=started_as,
+        )
+
+    @property
+    def is_plain_python(self) -> bool:
+        """Whether the program is Python, without an option that names its functions to perf."""
+        return _is_python(self._program) and not self._has_perf_option
+
+    @property
+    def _has_perf_option(self) -> bool:
+        return _PERF_OPTION.search(" ".join(self.argv)) is not None
+
+    @property
+    def is_go(self) -> bool:
+        """Whether the program is written in Go."""
+        return is_go_program(os.getpid(), str(Path(self._program).absolute()))
+
+    @property
+    def call_graph(self) -> str:
+        """The value of --call-graph that suits the program."""
+        # The trampolines of -X perf have no unwind tables.
+        is_under_perf = _is_python(self._program) and self._has_perf_option
+        program = Path(self._program)
+        if is_under_perf or is_runtime(program):
+            return "fp"
+        return "dwarf" if has_unwind_tables(os.getpid(), str(program.absolute())) else "fp"
+
+    async def prepare(self) -> None:
+        """Start the launcher, which waits for `start_program`. Raises AttachError."""
+        self._ready, ready = os.pipe()
+        gate, self._start_pipe = os.pipe()
+        self._status, status = os.pipe()
+        child_fds = ready, gate, status
+        try:
+            self._process = self._spawn_launcher(child_fds)
+        except OSError as error:
+            raise AttachError(f"cannot start {self.name}: {error.strerror}") from error
+        finally:
+            _close(*child_fds, self._writer)
+            self._writer = -1
+        self.pid = self._process.pid
+        loop = asyncio.get_running_loop()
+        threading.Thread(target=self._reap, args=(loop,), name="command", daemon=True).start()
+        # Once the launcher is ready it only waits, so none of its own work gets sampled.
+        await wait_readable(self._ready)
+        # Capture its credentials now: a short command may be gone when its files are read.
+        gateway.context_of(self.pid)
+
+    def _spawn_launcher(self, child_fds: tuple[int, ...]) -> subprocess.Popen[bytes]:
+        launcher = [sys.executable, "-I", "-S", "-c", _LAUNCHER, *map(str, child_fds)]
+        stdout = stderr = self._writer if self._writer >= 0 else None
+        if stdout is None and self._stdout_to_stderr:
+            stdout = _STDERR
+        # Only the terminal's foreground process group may read from it, and gets Ctrl-C and Ctrl-Z.
+        shares_job = self._foreground and has_controlling_terminal()
+        return subprocess.Popen(
+            [*launcher, _original_lc_ctype(), self._program, *self.argv],
+            stdin=None if self._foreground else subprocess.DEVNULL,
+            stdout=stdout,
+            stderr=stderr,
+            pass_fds=(*child_fds, *_inherited_descriptors()) if self._foreground else child_fds,
+            # With autogroups, kvtop's low priority favors only programs in its own session.
+            start_new_session=not self._foreground,
+            process_group=0 if self._foreground and not shares_job else None,
+            preexec_fn=partial(_prepare_launcher, os.getpid()),
+        )
+
+    def _reap(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Wait for the exit in a thread, so that a busy event loop does not add to the run time."""
+        restore_priority()
+        request_prompt_wakeups()
+        _, status, usage = os.wait4(self.pid, 0)
+        exited_at = time.monotonic()
+        with suppress(RuntimeError):  # The event loop has been closed.
+            loop.call_soon_threadsafe(self._note_exit, exited_at, status, usage)
+
+    def _note_exit(self, exited_at: float, status: int, usage: struct_rusage) -> None:
+        assert self._process is not None
+        self.returncode = self._process.returncode = os.waitstatus_to_exitcode(status)
+        self._times_at_exit = _Times(exited_at, usage.ru_utime, usage.ru_stime, usage.ru_maxrss)
+        self._disk_read_bytes = _BLOCK_BYTES * usage.ru_inblock
+        written = _BLOCK_BYTES * usage.ru_oublock
+        self._disk_written_bytes = MachineWrites.read().limit(written, self._machine_writes)
+        self.ended.set()
+
+    async def start_program(self) -> None:
+        """Let the launcher exec the program. Raises AttachError if that fails."""
+        with suppress(BrokenPipeError):
+            os.write(self._start_pipe, b"g")
+        # The pipe is close-on-exec, so end of file without an error number means success.
+        times, _, failure = (await read_to_end(self._status)).partition(b";")
+        self._exec_seen_at = time.monotonic()
+        if not times:
+            raise AttachError(f"cannot start {self.name}: its process was killed before it began")
+        self._times_at_exec = _Times(*map(float, times.split()))
+        if not failure:
+            return
+        self._has_exec_failed = True
+        number = int(failure)
+        reason = os.strerror(number)
+        if number == errno.ENOEXEC:
+            reason = "it is neither a program nor a script with a #! line"
+        elif number == errno.ENOENT:  # The file itself has been found.
+            reason = "its interpreter does not exist; check its #! line, or its dynamic loader"
+        raise AttachError(f"cannot start {safe_text(self.argv[0], 80)}: {reason}")
+
+    def within_run(self, reading: CounterReading) -> CounterReading:
+        """Cut off the time before the exec and after the exit, which would lower a rate."""
+        start, end = reading.time - reading.interval, reading.time
+        if self._times_at_exec is not None and start < self._times_at_exec.clock < end:
+            start = self._times_at_exec.clock
+        if self._times_at_exit is not None and start < self._times_at_exit.clock < end:
+            end = self._times_at_exit.clock
+        return replace(reading, time=end, interval=end - start)
+
+    def is_of_launcher(self, sample: StackSample) -> bool:
+        """Return whether a sample is from before the exec, which also replaces the thread name."""
+        if sample.pid != self.pid or sample.time > self._exec_seen_at:
+            return False
+        return sample.comm == _LAUNCHER_COMM
+
+    async def run(self, emit: Emit) -> None:
+        """Emit the program's output as log lines, and its exit."""
+        await asyncio.gather(self.follow(emit), self._report_exit(emit))
+
+    async def _report_exit(self, emit: Emit) -> None:
+        await self.ended.wait()
+        level = "warning" if self.returncode else "info"
+        emit(LogLine(time.monotonic(), self.label, level, self.describe_exit()))
+        if not self._stopped:
+            emit(self._exit_event())
+
+    def _exit_event(self) -> CommandExit:
+        start, end, code = self._times_at_exec, self._times_at_exit, self.returncode
+        assert start is not None and end is not None and code is not None
+        has_own_peak = end.max_rss_kib > start.max_rss_kib
+        return CommandExit(
+            end.clock,
+            started_at=start.clock,
+            exit_status=code if code >= 0 else 128 - code,
+            # The launcher's own CPU time is not the program's.
+            user_seconds=max(0.0, end.user - start.user),
+            system_seconds=max(0.0, end.system - start.system),
+            signal="" if code >= 0 else signal_name(-code),
+            peak_rss=round(end.max_rss_kib) * 1024 if has_own_peak else None,
+            disk_read_bytes=self._disk_read_bytes,
+            disk_written_bytes=self._disk_written_bytes,
+            cpus=len(os.sched_getaffinity(0)),
+        )
+
+    async def follow(self, emit: Emit) -> None:
+        """Emit the program's output as log lines, fast enough that it never blocks on the pipe."""
+        if self._output < 0:
+            text = f"its output goes to {self._log or 'the standard streams of kvtop'}"
+            emit(LogLine(time.monotonic(), self.name, "info", safe_text(text)))
+            return
+        while await wait_readable(self._output):
+            data = _drain(self._output)
+            texts = self._lines(data)
+            now = time.monotonic()
+            for text in texts[-_MAX_LINES_PER_READ:]:
+                emit(LogLine(now, self.name, "info", safe_text(self._redact(text))))
+            if len(texts) > _MAX_LINES_PER_READ:
+                text = f"{len(texts) - _MAX_LINES_PER_READ:,} more lines omitted"
+                emit(LogLine(now, self.name, "debug", text))
+            if not data:
+                return
+            await asyncio.sleep(0.1)
+
+    def _lines(self, data: bytes) -> list[str]:
+        """Return the new complete lines.
+
+        Empty ``data`` means end of file, which ends a line too.
+        """
+        *lines, rest = (self._partial_line + data).split(b"\n")
+        if not data and rest:
+            lines, rest = [rest], b""
+        self._partial_line = rest[-_CHUNK_BYTES:]
+        texts = [line.decode(errors="replace") for line in lines]
+        self._new_lines.extend(texts)
+        return texts
+
+    def describe_exit(self) -> str:
+        """Say how the program exited, or return "" if it is running or could not be started."""
+        code = self.returncode
+        if code is None or self._has_exec_failed:
+            return ""
+        if self._stopped and code < 0:
+            return f"{self.label} was stopped when kvtop exited"
+        if code >= 0:
+            return f"{self.label} exited with code {code}"
+        return f"{self.label} was killed by {signal_name(-code)}"
+
+    async def stop(self) -> None:
+        """Terminate the program and its descendants, kill them if necessary, and close the pipes.
+
+        As under time(1), whatever a foreground program has left running at its exit is left alone.
+        """
+        has_exited = self.ended.is_set()
+        self._stopped = self._stopped or not has_exited
+        if self.pid and not (has_exited and self._foreground):
+            await self._terminate()
+        if self._output >= 0:
+            # Keep what the program wrote while it was shutting down.
+            self._lines(_drain(self._output))
+            self._lines(b"")
+        # A launcher that is still waiting exits when these are closed.
+        _close(self._start_pipe, self._ready, self._status, self._writer, self._output)
+        self._start_pipe = self._ready = self._status = self._writer = self._output = -1
+
+    async def _terminate(self) -> None:
+        family = _Family(self.pid, is_reaped=self.ended.is_set())
+        family.send(signal.SIGTERM)
+        deadline = time.monotonic() + _GRACE_SECONDS
+        # Poll, because descendants can outlive the program, and nothing signals their end.
+        while family.send(0) and time.monotonic() < deadline:  # noqa: ASYNC110
+            await asyncio.sleep(0.02)
+        family.send(signal.SIGKILL)
+        await set_within(self.ended, _GRACE_SECONDS)
+
+
+class _Family:
+    """A program, its descendants, and the members of its process group if it leads one."""
+
+    def __init__(self, pid: int, is_reaped: bool) -> None:
+        self._group = pid
+        # Listed once: they can no longer be found when their parents have exited.
+        pids = () if is_reaped else (pid, *descendants(pid))
+        self._processes = [stat for stat in map(read_stat, pids) if stat is not None]
+
+    def send(self, number: int) -> bool:
+        """Send a signal to each process once, and return whether there was any."""
+        has_members = False
+        with suppress(ProcessLookupError, PermissionError):
+            os.killpg(self._group, number)
+            has_members = True
+        for process in filter(_is_still_running, self._processes):
+            has_members = True
+            with suppress(ProcessLookupError, PermissionError):
+                if os.getpgid(process.pid) != self._group:
+                    os.kill(process.pid, number)
+        return has_members
+
+
+def _is_still_running(process: ProcStat) -> bool:
+    """Return whether a process has neither exited nor passed its PID on to another."""
+    now = read_stat(process.pid)
+    if now is None or now.ended:
+        return False
+    return now.started == process.started
+
+
+def _original_lc_ctype() -> str:
+    """Return LC_CTYPE as kvtop was given it, or "". It changes what tools such as wc -m print."""
+    try:
+        entries = Path("/proc/self/environ").read_bytes().split(b"\0")
+    except OSError:
+        return os.environ.get("LC_CTYPE", "")
+    for entry in entries:
+        name, _, value = entry.partition(b"=")
+        if name == b"LC_CTYPE":
+            return os.fsdecode(value)
+    return ""
+
+
+def _inherited_descriptors() -> list[int]:
+    """Return the descriptors above 2 that kvtop was given, as by ``<(...)`` or make's jobserver."""
+    inherited = []
+    for entry in Path("/proc/self/fd").iterdir():
+        fd = int(entry.name)
+        with suppress(OSError):  # The listing's own descriptor has been closed.
+            if fd > _STDERR and os.get_inheritable(fd):
+                inherited.append(fd)
+    return inherited
+
+
+def _close(*fds: int) -> None:
+    for fd in fds:
+        if fd >= 0:
+            os.close(fd)
+
+
+def _prepare_launcher(parent: int) -> None:
+    restore_priority()
+    for number in IGNORED_AT_START:  # kvtop or Textual may have needed some, such as SIGCHLD.
+        signal.signal(number, signal.SIG_IGN)
+    die_with_parent(parent)
+
+
+def _drain(fd: int) -> bytes:
+    """Read up to 1 MiB of the available data. The result is empty at end of file."""
+    parts: list[bytes] = []
+    with suppress(BlockingIOError):
+        while len(parts) < _MAX_CHUNKS_PER_READ and (part := os.read(fd, _CHUNK_BYTES)):
+            parts.append(part)
+    return b"".join(parts)
+
+
+def _find_program(name: str) -> str:
+    path = shutil.which(name)
+    if path is not None:
+        return path
+    shown = safe_text(name, 80) or "''"
+    file = Path(name)
+    if "/" not in name:
+        raise AttachError(f"cannot start {shown}: there is no such command in PATH")
+    if not file.exists():
+        raise AttachError(f"cannot start {shown}: there is no such file")
+    if file.is_dir():
+        raise AttachError(f"cannot start {shown}: it is a directory")
+    raise AttachError(f"cannot start {shown}: it is not executable; see chmod +x")
+
+
+def _is_python(program: str) -> bool:
+    if _PYTHON.search(os.path.realpath(program)) or _PYTHON.search(program):
+        return True
+    try:
+        with Path(program).open("rb") as file:
+            first = file.readline(256)
+    except OSError:
+        return False
+    return first.startswith(b"#!") and any(map(_PYTHON.search, os.fsdecode(first[2:]).split()))

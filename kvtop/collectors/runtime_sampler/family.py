@@ -1,0 +1,110 @@
+"""Decides about which processes the sampler may report. A target may have taken it over.
+
+kvtop later opens the files that a sample names, with the permissions of the sample's process. The
+sampler finds descendants before kvtop does, and by the time of its report one may have exited, or
+lost its parent. Its descent cannot be checked then, so it is accepted if that gains nothing.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Container, Iterable
+
+from kvtop.collectors.runtime_sampler.protocol import SamplerReport
+from kvtop.linux import gateway
+from kvtop.linux.credentials import NOBODY
+from kvtop.linux.procfs import (
+    ancestors,
+    earliest_new_start,
+    live_task,
+    proc_link,
+    read_stat,
+    threads_of,
+)
+from kvtop.util.bounded_dict import BoundedDict
+
+_MAX_MEMBERS = 8192  # The sampler follows 1,024 processes at a time.
+
+
+def descends_from(pid: int, roots: Container[int]) -> bool:
+    """Return whether a process is one of ``roots``, or below one without kvtop in between."""
+    for each in (pid, *ancestors(pid)):
+        if each in roots:
+            return True
+        if each == os.getpid():  # A shell that kvtop is attached to may have started kvtop.
+            break
+    return False
+
+
+class FollowedFamily:
+    """The processes that one sampler was told to follow, and their descendants."""
+
+    def __init__(self) -> None:
+        self._since = earliest_new_start()
+        self._members = BoundedDict[int, float | None](_MAX_MEMBERS)
+        """When each one started, unless it had exited. The most recently reported is the last."""
+        self._views: set[tuple[gateway.TargetContext, str]] = set()
+        """The permissions and mount namespaces that members have."""
+
+    def add(self, pids: Iterable[int]) -> None:
+        """Accept these processes from now on."""
+        for pid in pids:
+            stat = read_stat(pid)
+            self._members[pid] = None if stat is None else stat.started
+            # This also has the gateway remember it, so a later user of the PID gains nothing.
+            context, namespace = _view_of(pid)
+            if namespace and len(self._views) < _MAX_MEMBERS:
+                self._views.add((context, namespace))
+
+    def own_part(self, report: SamplerReport) -> SamplerReport:
+        """Return a report without what it says about other processes."""
+        pids = {pid for pid, _ in (*report.processes, *report.interpreter_locks)}
+        pids.update(pid for pid, _ in report.kernel_layouts)
+        pids.update(pid for pid, _, _ in report.lock_owners)
+        pids.update(sample[1] for sample in report.samples)
+        pids.update(problem.pid for problem in report.problems)
+        pids.update(at.pid for at in report.locations if at.column)
+        # In the order of their PIDs, a parent usually precedes its children.
+        own = set(filter(self._accepts, sorted(pids)))
+        tids = {pid: set(threads_of(pid)) for pid in own & {row[0] for row in report.lock_owners}}
+        return report._replace(
+            locations=[
+                at._replace(pid=0, column=0) if at.column and at.pid not in own else at
+                for at in report.locations
+            ],
+            samples=[sample for sample in report.samples if sample[1] in own],
+            processes=[row for row in report.processes if row[0] in own],
+            censuses=[row for row in report.censuses if row[0] in self._members],
+            kernel_layouts=[row for row in report.kernel_layouts if row[0] in own],
+            problems=[problem for problem in report.problems if problem.pid in own],
+            interpreter_locks=[row for row in report.interpreter_locks if row[0] in own],
+            lock_owners=[
+                row for row in report.lock_owners if {*row[1:]} <= tids.get(row[0], set())
+            ],
+        )
+
+    def __contains__(self, pid: object) -> bool:
+        """Return whether a running process is known to be a member."""
+        stat = read_stat(pid) if isinstance(pid, int) and pid in self._members else None
+        return stat is not None and stat.started == self._members[stat.pid]
+
+    def _accepts(self, pid: int) -> bool:
+        if pid in self._members:
+            self._members[pid] = self._members.pop(pid)
+        elif descends_from(pid, self) or self._gains_nothing(pid):
+            self.add([pid])
+        return pid in self._members
+
+    def _gains_nothing(self, pid: int) -> bool:
+        """Return whether a process may have been a descendant, and has a member's permissions."""
+        context, namespace = _view_of(pid)
+        stat = read_stat(pid)
+        if stat is not None and stat.started < self._since:
+            return False
+        if not namespace:  # It has exited, or kvtop may not inspect it.
+            return context.credentials == NOBODY or any(context == own for own, _ in self._views)
+        return (context, namespace) in self._views
+
+
+def _view_of(pid: int) -> tuple[gateway.TargetContext, str]:
+    return gateway.context_of(pid), proc_link(f"{live_task(pid)}/ns/mnt")

@@ -1,0 +1,43 @@
+"""Turns the sampler's locations into frames."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+
+from kvtop.collectors.runtime_sampler.protocol import LocationRow
+from kvtop.model.profile.frames import (
+    Frame,
+    FrameKind,
+    frame_without_language,
+    javascript_frame,
+    managed_frame,
+    v8_builtin_frame,
+)
+from kvtop.model.runtimes import Runtime
+from kvtop.symbols.mapped_scripts import MAPPED_SCRIPTS
+from kvtop.symbols.source_maps import ScriptFunction
+
+
+@lru_cache(maxsize=20_000)
+def frame_at(runtime: Runtime, location: LocationRow) -> Frame:
+    """Return the frame of a location, whose names are raw text from the target."""
+    if runtime.language == "javascript":
+        return _javascript_frame(location)
+    return managed_frame(location.function, location.file, location.line, runtime.language)
+
+
+def frame_outside_of(runtime: Runtime) -> Frame:
+    """Return the whole stack of a thread that runs no code of the language."""
+    if runtime.event_loop:
+        return Frame(runtime.event_loop, runtime.name, FrameKind.NATIVE)
+    return frame_without_language(runtime.title, runtime.name)
+
+
+def _javascript_frame(location: LocationRow) -> Frame:
+    """Return a frame without samples per line: its line is where the function starts."""
+    if not location.file and not location.line:
+        return v8_builtin_frame(location.function)
+    function = ScriptFunction(location.function, location.file, location.line, location.column)
+    if location.column:
+        function = MAPPED_SCRIPTS.original(location.pid, function)
+    return javascript_frame(function.name, function.file, function.line)

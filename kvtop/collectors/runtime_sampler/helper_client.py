@@ -1,0 +1,97 @@
+"""Asks the privileged `helper` about threads. The sampler uses this."""
+
+from __future__ import annotations
+
+import json
+import os
+import select
+import socket
+from collections.abc import Sequence
+from typing import Any
+
+from kvtop.collectors.runtime_sampler.protocol import Question, WaitRow
+from kvtop.linux.blocked_call import BlockedCall
+from kvtop.linux.procfs import Memory
+
+MAX_THREADS_PER_REQUEST = 16
+"""Few enough to be answered in time on a slow machine."""
+MAX_MESSAGE_BYTES = 256 << 10
+_MAX_SECONDS_TO_ANSWER = 0.01
+"""No samples are taken meanwhile. A socket table, the slowest part, takes a few milliseconds."""
+_MAX_SECONDS_TO_OPEN_EVENTS = 0.2
+"""A thread needs that only once, and the kernel waits for every CPU when it opens the first."""
+
+
+class HelperClient:
+    """A list has one answer for each thread, or none at all if the helper is late."""
+
+    def __init__(self, connection: socket.socket) -> None:
+        self.cpu_seconds = 0.0
+        """What the helper's answers have cost so far."""
+        self._is_answer_overdue = False
+        self._has_answered = False
+        self._socket = connection
+
+    def waits(
+        self, pid: int, memory: Memory, threads: Sequence[tuple[int, bool]]
+    ) -> list[WaitRow | None]:
+        """Return the waits of threads, given as their ID and whether they sleep interruptibly.
+
+        None is for a thread that runs or cannot be read.
+        """
+        rows, _ = self._ask(Question.WAIT, pid, memory, threads)
+        return [row and WaitRow(*row) for row in rows]
+
+    def calls(
+        self, pid: int, memory: Memory, tids: Sequence[int]
+    ) -> list[tuple[WaitRow, BlockedCall | None] | None]:
+        """Return each thread's wait and its call, unless it runs. None if it cannot be read."""
+        rows, _ = self._ask(Question.CALL, pid, memory, [(tid, 0) for tid in tids])
+        return [row and (WaitRow(*row[0]), row[1] and _blocked_call(*row[1])) for row in rows]
+
+    def events(self, pid: int, memory: Memory, threads: Sequence[tuple[int, float]]) -> list[int]:
+        """Open perf events, given thread IDs and periods. Return descriptors, or minus errno."""
+        errors, descriptors = self._ask(Question.EVENT, pid, memory, threads)
+        if len(descriptors) != errors.count(0):  # This process has too many open files.
+            _close_all(descriptors)
+            return []
+        return [-error if error else descriptors.pop(0) for error in errors]
+
+    def memory_of_fork(self, pid: int, memory: Memory, child: int) -> Memory | None:
+        """Open the memory of a process's child, if that has not called execve(2)."""
+        _, descriptors = self._ask(Question.FORK, pid, memory, [(child, 0)])
+        return Memory(child, descriptors[0]) if descriptors else None
+
+    def _ask(
+        self, question: Question, pid: int, memory: Memory, threads: Sequence[tuple[int, float]]
+    ) -> tuple[list[Any], list[int]]:
+        if threads and self._is_answer_overdue:
+            _close_all(self._receive(within=0.0)[1])
+        if not threads or self._is_answer_overdue:
+            return [], []
+        request = json.dumps([question, pid, threads]).encode()
+        socket.send_fds(self._socket, [request], [memory.fileno()])
+        is_slow = question is Question.EVENT and self._has_answered
+        return self._receive(_MAX_SECONDS_TO_OPEN_EVENTS if is_slow else _MAX_SECONDS_TO_ANSWER)
+
+    def _receive(self, within: float) -> tuple[list[Any], list[int]]:
+        self._is_answer_overdue = not select.select([self._socket], [], [], within)[0]
+        if self._is_answer_overdue:
+            return [], []
+        message, descriptors, _, _ = socket.recv_fds(
+            self._socket, MAX_MESSAGE_BYTES, MAX_THREADS_PER_REQUEST
+        )
+        if not message:
+            raise ConnectionResetError
+        self._has_answered = True
+        self.cpu_seconds, rows = json.loads(message)
+        return rows, descriptors
+
+
+def _blocked_call(name: str, arguments: list[int], *registers: int) -> BlockedCall:
+    return BlockedCall(name, tuple(arguments), *registers)
+
+
+def _close_all(descriptors: list[int]) -> None:
+    for descriptor in descriptors:
+        os.close(descriptor)

@@ -1,0 +1,284 @@
+"""What the two ways to sample a process (`polled` and `unwound`) have in common."""
+
+from __future__ import annotations
+
+import os
+from abc import ABC, abstractmethod
+from collections.abc import Collection
+from contextlib import suppress
+from itertools import islice
+from math import inf
+from time import monotonic, thread_time
+from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
+
+from kvtop.collectors.runtime_sampler.helper_client import HelperClient
+from kvtop.collectors.runtime_sampler.protocol import WaitRow
+from kvtop.collectors.runtime_sampler.watchdog import Watchdog
+from kvtop.linux.procfs import Memory
+from kvtop.linux.thread_probe import ThreadProbe, Wakeup
+from kvtop.model.runtimes import Runtime
+from kvtop.runtimes.interface import InconsistentReadError, LockOwners, Stack
+from kvtop.util.token_bucket import TokenBucket
+
+if TYPE_CHECKING:
+    from kvtop.collectors.runtime_sampler.stack_copies import StackCopies
+
+MAX_THREADS = 2000
+MAX_SECONDS_PER_IDLE_SAMPLE = 0.5
+"""A thread that stays blocked is not read again, and gets one sample for this much time."""
+MAX_CPU_SECONDS_PER_PROCESS = 1.0
+"""In one round; its other threads then have no sample. A forged stack can take as long by itself,
+and no other process is sampled meanwhile."""
+_MIN_SECONDS_OF_LASTING_WAIT = 0.1
+"""Only then is the owner of a lock read, so that ordinary contention costs nothing."""
+_SECONDS_BETWEEN_READS_OF_OWNER = 1.0
+_MAX_CPU_SHARE_OF_OWNERS, _BURST_CPU_SECONDS_OF_OWNERS = 0.01, 0.1
+_MAX_WAITERS_PER_READ = 256
+RUNNING = WaitRow("running")
+
+
+class Sample(NamedTuple):
+    """The stack of a thread at one moment. It is empty while it runs no code of the language."""
+
+    time: float
+    """Seconds on CLOCK_MONOTONIC."""
+    pid: int
+    tid: int
+    seconds: float
+    """How much of the thread's time, up to ``time``, the sample stands for."""
+    runtime: str
+    """A `Runtime.name`."""
+    is_wall_clock: bool
+    is_on_cpu: bool
+    stack: Stack
+    wait: WaitRow | None
+    """None if the thread's system call could not be read."""
+
+
+class Quiet(NamedTuple):
+    """The quiet threads (`kvtop.collectors.quiet`)."""
+
+    tids: frozenset[int] = frozenset()
+    seconds_per_sample: float = MAX_SECONDS_PER_IDLE_SAMPLE
+    """Of a wait that has had its first sample."""
+
+
+class Round(NamedTuple):
+    """One round of sampling."""
+
+    time: float
+    seconds: float
+    """How much time its samples stand for, at most."""
+    wakeup: Wakeup | None
+    quiet: Quiet = Quiet()
+
+
+class Tools(NamedTuple):
+    """What all sampled processes share."""
+
+    samples: list[Sample]
+    """Where they append their samples."""
+    watchdog: Watchdog
+    helper: HelperClient
+    copies: StackCopies
+
+
+class SampledThread:
+    """What is remembered of a thread from one sample to the next."""
+
+    def __init__(self, pid: int, tid: int) -> None:
+        """Open the thread's files. Raises OSError if it has exited."""
+        self.tid = tid
+        self.probe = ThreadProbe(pid, tid)
+        self.counters_off_cpu = b""
+        """The scheduler's counters when it was last read, if it was not on a CPU then."""
+        self.blocked_in: Stack | None = None
+        """None unless it is blocked, and its time is to be reported."""
+        self.wait: WaitRow | None = None
+        """The wait that it is in, while it is blocked."""
+        self.unreported_seconds = 0.0
+        self.is_wait_reported = False
+        """Whether the wait that it is in has had a sample."""
+        self.last_blocked_at = 0.0
+        self.read_at = -inf
+        """When its stack was read. At the start of that round, it may have been in another wait."""
+        self.last_ran_at = self.owner_due_at = 0.0
+        self.sampled_out_of_turn_at = -inf
+        """Its next sample stands for no time before this."""
+        self.counters = b""
+        """The scheduler's counters when it was last sampled."""
+
+    def close(self) -> None:
+        """Close the thread's files."""
+        self.probe.close()
+
+
+_Thread = TypeVar("_Thread", bound=SampledThread)
+
+
+class SampledProcess(ABC, Generic[_Thread]):
+    """One process with a runtime. Always `close` it. What calls its reader raises ReaderError."""
+
+    def __init__(self, pid: int, runtime: Runtime, memory: Memory, tools: Tools) -> None:
+        """Take over ``memory``."""
+        self.pid = pid
+        self.runtime = runtime
+        self.reads = 0
+        self.discarded = 0
+        """How many of the ``reads`` of a stack gave no consistent result."""
+        self.problem = ""
+        """Why some of its samples are missing."""
+        self.interpreter_locks: set[int] = set()
+        """The futexes of its interpreter lock that threads have been seen to wait for."""
+        self.excess_cpu_seconds = 0.0
+        """What it has cost beyond its part of each round."""
+        self.memory = memory
+        self._tools = tools
+        self._call = tools.watchdog.call
+        self._threads: dict[int, _Thread] = {}
+        self.sampled_at = monotonic()
+        """Its next samples stand for no time before this."""
+        self._lock_owners: LockOwners | None = None
+        self._owners_budget = TokenBucket(_MAX_CPU_SHARE_OF_OWNERS, _BURST_CPU_SECONDS_OF_OWNERS)
+
+    @property
+    def is_gone(self) -> bool:
+        """Whether the process has exited, or has replaced its program with execve(2)."""
+        try:
+            return not os.pread(self.memory.fileno(), 1, 0)
+        except OSError:
+            return False  # There still is an address space, in which address 0 is not mapped.
+
+    @property
+    def caveat(self) -> str:
+        """What its reader says with `Caveats`."""
+        return ""
+
+    @property
+    def tids(self) -> list[int]:
+        """The threads that are sampled, the oldest first."""
+        return list(self._threads)
+
+    def add_threads(self, tids: Collection[int]) -> None:
+        """Sample these threads too. Threads that exit are removed by `sample`."""
+        for tid in tids:
+            if tid not in self._threads and len(self._threads) < MAX_THREADS:
+                with suppress(OSError):
+                    self._threads[tid] = self._new_thread(tid)
+
+    def sample(self, this_round: Round) -> None:
+        """Take a sample of each thread that is running or blocked.
+
+        That of a blocked thread is held back until it has run again, or for half a second.
+        """
+        seconds = min(this_round.seconds, this_round.time - self.sampled_at)
+        self.sampled_at = this_round.time
+        cpu_deadline = thread_time() + MAX_CPU_SECONDS_PER_PROCESS
+        threads = list(self._threads.values())
+        self._sample_threads(threads, this_round._replace(seconds=seconds), cpu_deadline)
+
+    def read_lock_owners(self, rows: list[tuple[int, int, int]]) -> None:
+        """Append the PID, the waiter and the owner for the lasting waits whose turn it is."""
+        now, cpu_before = monotonic(), thread_time()
+        if self._lock_owners is None or not self._owners_budget.has_tokens(now):
+            return
+        threads = {thread.probe.inner_tid: thread for thread in self._threads.values()}
+        by_turn = sorted(threads.items(), key=lambda item: item[1].owner_due_at)
+        due = (
+            (tid, int(thread.wait.value))
+            for tid, thread in by_turn
+            if thread.wait and thread.wait.kind == "OnFutex" and now >= thread.owner_due_at
+        )
+        futexes = dict(islice(due, _MAX_WAITERS_PER_READ))
+        owners: dict[int, int] = {}
+        with suppress(InconsistentReadError):
+            owners = self._call(self._lock_owners.lock_owners, futexes, threads) if futexes else {}
+        for tid in futexes:
+            waiter, owner = threads[tid], threads.get(owners.get(tid, 0))
+            # Most waits have no owner, and are examined less and less often.
+            pause = _SECONDS_BETWEEN_READS_OF_OWNER if owner else now - waiter.last_ran_at
+            waiter.owner_due_at = now + pause
+            with suppress(OSError):
+                if owner and waiter.probe.counters() == waiter.counters_off_cpu:
+                    rows.append((self.pid, waiter.tid, owner.tid))
+        self._owners_budget.charge(thread_time() - cpu_before, now)
+
+    def close(self) -> None:
+        """Report the samples that are being held back, and close all files."""
+        for thread in list(self._threads.values()):
+            self._remove(thread)
+        self.memory.close()
+
+    @abstractmethod
+    def ask_helper(self) -> None:
+        """Complete the samples that `sample` has begun.
+
+        This follows all polled stacks, because the helper's wake-up displaces a running thread.
+        """
+
+    @abstractmethod
+    def _new_thread(self, tid: int) -> _Thread:
+        """Open a thread. Raises OSError if it has exited."""
+
+    @abstractmethod
+    def _look_at(self, thread: _Thread, counters: bytes, this_round: Round) -> None:
+        """Sample a thread that may have run since the last round. Raises OSError."""
+
+    @abstractmethod
+    def _reconsider_wait(self, thread: _Thread) -> None:
+        """Have the wait of an idle thread read again, if it is not certain."""
+
+    def _sample_threads(
+        self, threads: list[_Thread], this_round: Round, cpu_deadline: float
+    ) -> None:
+        for thread in threads:
+            try:
+                counters = thread.counters = thread.probe.counters()
+                if counters != thread.counters_off_cpu:
+                    self._report_blocked_time(thread)
+                    thread.counters_off_cpu, thread.blocked_in, thread.wait = b"", None, None
+                    thread.is_wait_reported, thread.last_ran_at = False, this_round.time
+                    thread.owner_due_at = this_round.time + _MIN_SECONDS_OF_LASTING_WAIT
+                    if thread_time() < cpu_deadline:
+                        self._look_at(thread, counters, this_round)
+                if thread.blocked_in is not None:
+                    thread.unreported_seconds += this_round.seconds
+                    thread.last_blocked_at = max(this_round.time, thread.read_at)
+                    limit = MAX_SECONDS_PER_IDLE_SAMPLE
+                    if thread.is_wait_reported and thread.tid in this_round.quiet.tids:
+                        limit = this_round.quiet.seconds_per_sample
+                    if thread.unreported_seconds >= limit:
+                        self._report_blocked_time(thread)
+                        thread.is_wait_reported = True
+                        self._reconsider_wait(thread)
+            except OSError:
+                self._remove(thread)
+
+    def _wait_of(self, thread: _Thread) -> WaitRow | None:
+        return thread.wait
+
+    def _remove(self, thread: _Thread) -> None:
+        self._report_blocked_time(thread)
+        self._threads.pop(thread.tid).close()
+
+    def _report_blocked_time(self, thread: _Thread) -> None:
+        seconds, thread.unreported_seconds = thread.unreported_seconds, 0.0
+        if seconds and thread.blocked_in is not None:
+            time, wait = thread.last_blocked_at, self._wait_of(thread)
+            self._add_sample(time, thread, seconds, thread.blocked_in, wait)
+
+    def _add_sample(
+        self,
+        time: float,
+        thread: _Thread,
+        seconds: float,
+        stack: Stack,
+        wait: WaitRow | None,
+        *,
+        is_wall_clock: bool = True,
+        is_on_cpu: bool = False,
+    ) -> None:
+        kinds = is_wall_clock, is_on_cpu
+        seconds = min(seconds, time - thread.sampled_out_of_turn_at)
+        sample = Sample(time, self.pid, thread.tid, seconds, self.runtime.name, *kinds, stack, wait)
+        self._tools.samples.append(sample)

@@ -1,0 +1,54 @@
+"""Recognizes runtimes by the symbols that the objects in a process's memory export."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Callable
+
+from kvtop.linux.procfs import Memory
+from kvtop.model.runtimes import RUNTIMES, Runtime
+from kvtop.symbols.dynamic_symbols import DynamicSymbols
+from kvtop.util.bounded_dict import BoundedDict
+
+_START_OF_FILE = re.compile(rb"^([0-9a-f]+)-\S+ \S+ 0+ (\S+ \d+ +/.*)", re.MULTILINE)
+_CODE_OF_FILE = re.compile(rb" r-xp \S+ (\S+ \d+ +/.*)")
+"""Both capture a file as its device, inode and path."""
+_MAX_OBJECTS = 512
+_MAX_REMEMBERED_FILES = 4096
+
+
+class Recognizer:
+    """Remembers the verdict on each file, so the memory of most processes is never opened."""
+
+    def __init__(self) -> None:
+        self._verdicts = BoundedDict[tuple[int, bytes], Runtime | None](_MAX_REMEMBERED_FILES)
+        """By user too, because a process can forge its own image of a file."""
+
+    def runtimes_in(self, pid: int, maps: bytes, memory: Callable[[], Memory]) -> list[Runtime]:
+        """Return the runtimes in a process, that of the executable first. Raises OSError.
+
+        ``maps`` is the content of /proc/PID/maps. ``memory`` is called for each unknown file.
+        """
+        user = os.stat(f"/proc/{pid}").st_uid  # noqa: PTH116
+        code = set(_CODE_OF_FILE.findall(maps))
+        objects = [(start, file) for start, file in _START_OF_FILE.findall(maps) if file in code]
+        for start, file in objects[:_MAX_OBJECTS]:
+            if (user, file) not in self._verdicts:
+                symbols = DynamicSymbols(memory(), int(start, 16))
+                exported = (runtime for runtime in RUNTIMES if symbols.address_of(runtime.symbol))
+                runtime = next(exported, None)
+                # A process that has just exited seems to export nothing.
+                if symbols.has_tables and memory().at(int(start, 16), 1):
+                    self._verdicts[user, file] = runtime
+        verdicts = (self._verdicts.get((user, file)) for _, file in objects)
+        return list(dict.fromkeys(filter(None, verdicts)))
+
+
+def suspected_runtime(comm: bytes, maps: bytes) -> Runtime | None:
+    """Guess from its names whether a process that may not be read is worth a message."""
+    for runtime in RUNTIMES:
+        name = re.escape(runtime.name.encode()) + rb"(?![a-z_])"
+        if re.match(name, comm) or re.search(rb"(?m)/(lib)?" + name + rb"[^/\n]*$", maps):
+            return runtime
+    return None

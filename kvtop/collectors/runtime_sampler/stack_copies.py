@@ -1,0 +1,156 @@
+"""Receives the kernel's copies of running threads' stacks, within a CPU budget and locked memory.
+
+Each sampled thread has a perf event. An event costs little, but its buffer takes locked memory,
+and the usual limit of 8 MiB is enough for about 50. So a thread gets a buffer when it has run, if
+need be that of the thread whose last copy is the oldest.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+import select
+import time
+from collections.abc import Callable
+from contextlib import suppress
+
+from kvtop.collectors.runtime_sampler.pacing import CpuBudget
+from kvtop.linux.stack_sampler import MIN_BUFFER_BYTES, StackBuffer, StackCopy, set_period
+
+MAX_LOCKED_BYTES = 64 << 20
+"""The limit if kvtop may choose it."""
+_LARGE_BUFFER_BYTES = 4 * MIN_BUFFER_BYTES
+_MAX_LARGE_BUFFERS = 4
+"""Most programs have few busy threads. These then lose no copies while new functions are named."""
+_MIN_SECONDS_TO_KEEP_BUFFER = 2.0
+_BURST_CPU_SECONDS = 0.25
+_MIN_PERIOD_CHANGE = 0.25
+"""Each change restarts the kernel's timer, so small ones are not made."""
+_MIN_FIRST_PERIOD_SECONDS = 0.0005
+_MAX_PERIOD_SECONDS = 1.0
+"""A thread learns of a shorter period only with its next copy."""
+_SECONDS_PER_LOAD_ESTIMATE = 0.25
+_WEIGHT_OF_NEW_LOAD = 0.5
+
+
+def first_period(period: float) -> float:
+    """Return the period to open an event with: a thread that runs for less then has its chance."""
+    return random.uniform(_MIN_FIRST_PERIOD_SECONDS, period)
+
+
+class ThreadEvent:
+    """The perf event of one thread. `StackCopies.close` ends it."""
+
+    def __init__(
+        self, descriptor: int, period: float, on_copy: Callable[[StackCopy, float], None]
+    ) -> None:
+        """``on_copy`` gets each copy with the CPU seconds that it stands for, and may not raise."""
+        self.descriptor = descriptor
+        self.period = period
+        self.wanted_period = period
+        """What the period becomes with the next copy, if the budget allows."""
+        self.has_first_period = True
+        self.on_copy = on_copy
+        self.buffer: StackBuffer | None = None
+        self.used_at = 0.0
+
+
+class StackCopies:
+    """The events that have a buffer."""
+
+    def __init__(self, cpu_share: float, control: int) -> None:
+        """``control`` is a descriptor that ends the wait for copies when it becomes readable."""
+        now = time.monotonic()
+        self.budget = CpuBudget(cpu_share, _BURST_CPU_SECONDS, now)
+        self._epoll = select.epoll()
+        # It cannot be the other way around: polling this epoll would use up the events' wake-ups.
+        self._epoll.register(control, select.EPOLLIN)
+        self._control = control
+        self._buffered: dict[int, ThreadEvent] = {}
+        """By descriptor, the least recently used first."""
+        self._retry_at = 0.0
+        self._busy_cores = 1.0
+        self._load_since, self._sampled_seconds = now, 0.0
+
+    def affordable_period(self, wanted: float) -> float:
+        """Return ``wanted``, or the longer period that the budget requires."""
+        return min(max(wanted, self.budget.min_interval * self._busy_cores), _MAX_PERIOD_SECONDS)
+
+    def provide_buffer(self, event: ThreadEvent, now: float) -> bool:
+        """Return whether an event has a buffer now."""
+        if event.buffer is None and now >= self._retry_at and not self._map(event, now):
+            oldest = next(iter(self._buffered.values()), None)
+            if oldest is not None and now - oldest.used_at >= _MIN_SECONDS_TO_KEEP_BUFFER:
+                self._unmap(oldest)
+                self._map(event, now)
+            else:
+                self._retry_at = (oldest.used_at if oldest else now) + _MIN_SECONDS_TO_KEEP_BUFFER
+        return event.buffer is not None
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether no event has a buffer."""
+        return not self._buffered
+
+    def close(self, event: ThreadEvent) -> None:
+        """Deliver an event's last copies, and end it."""
+        if event.buffer is not None:
+            self._unmap(event)
+            self._retry_at = 0.0
+        os.close(event.descriptor)
+
+    def read_next(self, timeout: float) -> bool:
+        """Wait for copies and deliver them. Return whether the control descriptor is readable."""
+        ready = dict(self._epoll.poll(timeout))
+        has_command = ready.pop(self._control, None) is not None
+        for descriptor, flags in ready.items():
+            event = self._buffered[descriptor]
+            if flags & select.EPOLLHUP:  # The thread has exited.
+                self._unmap(event)
+                continue
+            cpu_before, count = time.thread_time(), self._deliver(event)
+            now = event.used_at = time.monotonic()
+            self._buffered[descriptor] = self._buffered.pop(descriptor)
+            self._charge(time.thread_time() - cpu_before, count, event.period, now)
+            period = self.affordable_period(event.wanted_period)
+            if event.has_first_period or abs(period / event.period - 1) > _MIN_PERIOD_CHANGE:
+                set_period(descriptor, period)
+                event.period, event.has_first_period = period, False
+        return has_command
+
+    def _deliver(self, event: ThreadEvent) -> int:
+        copies = [] if event.buffer is None else event.buffer.read()
+        if event.has_first_period:
+            del copies[1:]  # They came too soon.
+        for copy in copies:
+            event.on_copy(copy, event.period)
+        return len(copies)
+
+    def _charge(self, cpu_seconds: float, count: int, period: float, now: float) -> None:
+        for _ in range(count):
+            self.budget.charge(cpu_seconds / count, now)
+        self._sampled_seconds += count * period
+        if (elapsed := now - self._load_since) >= _SECONDS_PER_LOAD_ESTIMATE:
+            load = self._sampled_seconds / elapsed
+            self._busy_cores += _WEIGHT_OF_NEW_LOAD * (load - self._busy_cores)
+            self._load_since, self._sampled_seconds = now, 0.0
+
+    def _map(self, event: ThreadEvent, now: float) -> bool:
+        if len(self._buffered) >= MAX_LOCKED_BYTES // MIN_BUFFER_BYTES:
+            return False
+        may_be_large = len(self._buffered) < _MAX_LARGE_BUFFERS
+        for size in (_LARGE_BUFFER_BYTES, MIN_BUFFER_BYTES)[0 if may_be_large else 1 :]:
+            with suppress(OSError):
+                event.buffer, event.used_at = StackBuffer(event.descriptor, size), now
+                self._buffered[event.descriptor] = event
+                self._epoll.register(event.descriptor, select.EPOLLIN)
+                return True
+        return False
+
+    def _unmap(self, event: ThreadEvent) -> None:
+        assert event.buffer is not None
+        self._deliver(event)
+        self._epoll.unregister(event.descriptor)
+        del self._buffered[event.descriptor]
+        event.buffer.close()
+        event.buffer = None

@@ -1,5 +1,0 @@
-"""Samples every runtime in the `registry`: finds processes, paces, and reports the status.
-
-kvtop runs `collector`, which starts two processes: the confined `sampler`, and its privileged
-`helper`. docs/internals/runtimes.md describes them.
-"""

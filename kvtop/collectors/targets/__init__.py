@@ -1,1 +1,0 @@
-"""Finds, starts and tracks the processes that kvtop profiles."""

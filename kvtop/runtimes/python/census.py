@@ -1,0 +1,334 @@
+"""Measures which objects a Python process accumulates, by counting them twice while it runs.
+
+Small objects are counted by type in pymalloc's pools. Containers are found by their names, from
+the modules and the running functions, so that a key which is data is never taken for a name.
+
+Only pages in RAM are read. That also holds for pointers, because many are mere guesses.
+"""
+
+from __future__ import annotations
+
+import re
+import struct
+from collections import Counter, deque
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from itertools import chain
+from time import monotonic
+from typing import Any, NamedTuple
+
+from kvtop.linux.pagemap import PageMap, ResidentMemory
+from kvtop.linux.procfs import Memory
+from kvtop.runtimes.interface import Census
+from kvtop.runtimes.python.interpreter import Interpreter
+from kvtop.runtimes.python.objects import (
+    CONTAINERS,
+    DICT,
+    MAX_NAMESPACE_ENTRIES,
+    TUPLE,
+    WEAK_REFERENCE,
+    WITH_DATA_AS_ATTRIBUTES,
+    WRAPPERS,
+    Objects,
+    PyObject,
+)
+
+SECONDS_BETWEEN_COUNTS = 4.0
+"""Growth is noticed after 3 to 4 s, and a default report ends after 12 s."""
+_MIN_SHARE_OF_TYPE = 0.05
+"""Of the bytes gained. Less is within the error of the estimate."""
+_MAX_REPORTED_CONTAINERS = 3
+
+_POOL_BYTES = 16 << 10
+_POOL = struct.Struct("<I32xIII")  # pool_header: ref.count, szidx, nextoffset, maxnextoffset
+_POOL_SAMPLE_BYTES, _MAX_BLOCKS_PER_POOL = 2048, 12
+_MAX_POOLS = 8192
+"""They take 0.1 to 0.2 s. Of a heap above 128 MB, every second pool is read, or fewer."""
+_MAX_RESIDENT_RUNS = 100_000
+"""This bounds the sampler's memory. A heap has few gaps, unless much of it is swapped out."""
+_MAX_REFERENCES = 1 << 32
+"""A free block, or the garbage collector's header, has a pointer in the place of this count."""
+_ANONYMOUS = re.compile(rb"^([0-9a-f]+)-([0-9a-f]+) rw-p \S+ \S+ 0 *(?:\[anon:.*)?$", re.MULTILINE)
+_FILE = re.compile(rb"^([0-9a-f]+)-([0-9a-f]+) ..(.)p \S+ (\S+ [1-9]\d*)", re.MULTILINE)
+
+_MAX_VISITS = 80_000  # up to a second
+_MAX_REFERENCES_SEEN = 200_000
+_WORDS_OF_INTERPRETER = 1200  # They include the pointer to sys.modules.
+_MAX_FOLLOWED_ENTRIES = 16
+"""A short container, such as a list of handlers, is structure. A longer one is data."""
+_MIN_LENGTH = 4
+_MAX_MEASURED_CONTAINERS = 32
+_RECENT_ENTRIES, _MEASURED_ENTRIES = 64, 24
+"""The older ones are measured: the newest may be incomplete, or have data that they drop later."""
+_MAX_OBJECTS_PER_ENTRY, _MAX_OBJECTS_PER_CONTAINER = 200, 600
+_MAX_REFERENCES_TO_OWN = 8
+"""An object that all entries share has more references, and does not grow with them."""
+
+
+class _Pools(NamedTuple):
+    """The places in RAM where a pool may be."""
+
+    time: float
+    numbers: list[range]
+    """A number is an address / the size of a pool."""
+
+
+class _Count(NamedTuple):
+    time: float
+    objects: Counter[str]
+    """By the name of their type."""
+    bytes: Counter[str]
+    """The same. The name is empty for blocks that are no objects, such as the table of a dict."""
+
+
+class _Reference(NamedTuple):
+    """An address, and the last attribute on the way there."""
+
+    address: int
+    owner: PyObject | None = None
+    """None for the variable of a function."""
+    name_at: int = 0
+    is_inside: bool = False
+    """Whether it is an entry of that attribute's value."""
+
+
+class _Container(NamedTuple):
+    reference: _Reference
+    length: int
+    time: float
+
+
+def take_census(
+    memory: Memory,
+    interpreter: Interpreter,
+    variables: list[int],
+    read_maps: Callable[[], bytes],
+    pagemap: PageMap,
+) -> Census:
+    """Count twice. ``variables`` has the addresses in the variables of the running functions."""
+    maps = read_maps()
+    objects = Objects(ResidentMemory(memory, pagemap, exempt=_program_files(maps)), interpreter)
+    pools = yield from _find_pools(maps, pagemap)
+    stride = 1 + sum(map(len, pools.numbers)) // _MAX_POOLS
+    first = yield from _count_objects(objects, pools, stride)
+    containers = yield from _find_containers(objects, variables)
+    yield first.time + SECONDS_BETWEEN_COUNTS
+    pools = yield from _find_pools(read_maps(), pagemap)
+    second = yield from _count_objects(objects, pools, stride)
+    growing = yield from _growing_containers(objects, containers)
+    seconds = second.time - first.time
+    gained = second.bytes - first.bytes
+    least = _MIN_SHARE_OF_TYPE * gained.total()
+    largest = [name for name, size in gained.most_common() if name and size >= least]
+    return {
+        "bytes_per_second": (second.bytes.total() - first.bytes.total()) / seconds,
+        "types": [
+            {"name": name, "per_second": (second.objects[name] - first.objects[name]) / seconds}
+            for name in largest
+        ],
+        "containers": growing[:_MAX_REPORTED_CONTAINERS],
+    }
+
+
+def _program_files(maps: bytes) -> list[range]:
+    """Return the addresses of the program and its libraries.
+
+    They have the names of built-in types, on pages that the process itself may never touch.
+    """
+    mappings = _FILE.findall(maps)
+    with_code = {file for _, _, execute, file in mappings if execute == b"x"}
+    return [
+        range(int(start, 16), int(end, 16)) for start, end, _, file in mappings if file in with_code
+    ]
+
+
+def _find_pools(maps: bytes, pagemap: PageMap) -> Generator[float, None, _Pools]:
+    pools = _Pools(monotonic(), [])
+    mappings = (range(int(start, 16), int(end, 16)) for start, end in _ANONYMOUS.findall(maps))
+    for runs in pagemap.scan(mappings):
+        places = (range(-(-run.start // _POOL_BYTES), -(-run.stop // _POOL_BYTES)) for run in runs)
+        pools.numbers.extend(filter(None, places))
+        if len(pools.numbers) >= _MAX_RESIDENT_RUNS:
+            break
+        yield 0.0
+    return pools
+
+
+def _count_objects(objects: Objects, pools: _Pools, stride: int) -> Generator[float, None, _Count]:
+    """Estimate from the first blocks of each pool. Pools that stay as they are cancel out."""
+    count = _Count(pools.time, Counter(), Counter())
+    samples = (each[-each.start % stride :: stride] for each in pools.numbers)
+    for number in chain.from_iterable(samples):
+        yield 0.0
+        data = objects.memory.at(number * _POOL_BYTES, _POOL_SAMPLE_BYTES)
+        if len(data) < _POOL_SAMPLE_BYTES:
+            continue
+        used, size_class, next_offset, max_offset = _POOL.unpack_from(data)
+        size = 16 * (size_class + 1)
+        is_pool = max_offset == _POOL_BYTES - size and max(used * size, next_offset) <= _POOL_BYTES
+        if not used or not is_pool:
+            continue
+        blocks = range(_POOL.size, min(next_offset, len(data) - size), size)
+        # Objects of one size come in a repeating order, so the sample starts at varying places.
+        first = number // stride % max(1, len(blocks) - _MAX_BLOCKS_PER_POOL)
+        blocks = blocks[first : first + _MAX_BLOCKS_PER_POOL]
+        words = memoryview(data).cast("Q")
+        names = Counter(_type_in(objects, words[at // 8 : (at + size) // 8]) for at in blocks)
+        del names[""]
+        count.bytes[""] += stride * used * size
+        for name, found in names.items():
+            weight = min(next_offset // size / len(blocks), used / names.total())
+            estimate = round(stride * found * weight)
+            count.objects[name] += estimate
+            count.bytes[name] += estimate * size
+            count.bytes[""] -= estimate * size
+    return count
+
+
+def _type_in(objects: Objects, block: memoryview) -> str:
+    """Return the name of the type of the live object in a block of words, if it has one."""
+    for index in range(0, min(len(block), 6), 2):
+        if 0 < block[index] < _MAX_REFERENCES:
+            its_type = objects.type_at(block[index + 1])
+            if its_type is not None and its_type.prefix_bytes == 8 * index:
+                return its_type.name
+    return ""
+
+
+def _find_containers(
+    objects: Objects, variables: list[int]
+) -> Generator[float, None, list[_Container]]:
+    """Follow globals and attributes, the nearest first. Classes and functions come last."""
+    containers = []
+    queue, code, seen = deque[_Reference](), deque[_Reference](), set[int]()
+
+    def add(references: Iterable[_Reference]) -> None:
+        for reference in references:
+            if reference.address not in seen and len(seen) < _MAX_REFERENCES_SEEN:
+                seen.add(reference.address)
+                queue.append(reference)
+
+    add(map(_Reference, _modules(objects)))
+    # Only instances of classes, because a container would get no name.
+    local = filter(None, map(objects.at, variables))
+    add(_Reference(each.address) for each in local if not each.type.builtin)
+    for _ in range(_MAX_VISITS):
+        if not (queue or code):
+            break
+        yield 0.0
+        is_turn_of_code = not queue
+        reference = (queue or code).popleft()
+        if (found := objects.at(reference.address)) is None:
+            continue
+        if found.type.builtin in (*WRAPPERS, "type") and not is_turn_of_code:
+            code.append(reference)
+            continue
+        add(_attributes(objects, found, reference))
+        if found.type.builtin in CONTAINERS:
+            length = objects.length(found)
+            if length >= _MIN_LENGTH and found.type.builtin != TUPLE:
+                containers.append(_Container(reference, length, monotonic()))
+            if length <= _MAX_FOLLOWED_ENTRIES:
+                entries = objects.last_entries(found, _MAX_FOLLOWED_ENTRIES)
+                add(reference._replace(address=entry[-1], is_inside=True) for entry in entries)
+    return containers
+
+
+def _attributes(objects: Objects, owner: PyObject, way: _Reference) -> Iterator[_Reference]:
+    for name_at, value in objects.attributes(owner):
+        if owner.type.builtin in WRAPPERS:
+            yield way._replace(address=value)
+        elif owner.type.builtin in WITH_DATA_AS_ATTRIBUTES:
+            yield way._replace(address=value, is_inside=True)
+        else:
+            yield _Reference(value, owner, name_at)
+
+
+def _modules(objects: Objects) -> list[int]:
+    """Return the values of ``sys.modules``, the application's first."""
+    state = objects.memory.number(objects.interpreter.first_interpreter_pointer)
+    for address in objects.memory.words(state, _WORDS_OF_INTERPRETER):
+        if (found := objects.at(address)) and found.type.name == DICT:
+            values = [value for _, value in objects.dict_entries(address, MAX_NAMESPACE_ENTRIES)]
+            if (first := values and objects.at(values[0])) and first.type.builtin == "module":
+                return values[::-1]
+    return []
+
+
+def _growing_containers(
+    objects: Objects, containers: list[_Container]
+) -> Generator[float, None, list[dict[str, Any]]]:
+    """Return the fields of each `ContainerGrowth`, the one that gains most bytes first."""
+    grown = []
+    for reference, length, time in containers:
+        yield 0.0
+        found = objects.at(reference.address)
+        if found and found.type.builtin in CONTAINERS and objects.length(found) > length:
+            grown.append(
+                ((objects.length(found) - length) / (monotonic() - time), reference, found)
+            )
+    grown.sort(key=lambda each: each[0], reverse=True)
+    rows: list[dict[str, Any]] = []
+    for per_second, reference, found in grown[:_MAX_MEASURED_CONTAINERS]:
+        entries = objects.last_entries(found, _RECENT_ENTRIES)[:_MEASURED_ENTRIES]
+        direct = list(filter(None, map(objects.at, chain(*entries[:1]))))
+        if any(each.type.builtin == WEAK_REFERENCE for each in direct):
+            continue  # It keeps nothing.
+        # A limit frees only what nothing else keeps.
+        is_shared = any(1 < each.references <= _MAX_REFERENCES_TO_OWN for each in direct[-1:])
+        item_type, entry_bytes = yield from _measure_entries(objects, entries)
+        rows.append(
+            {
+                "name": _name(objects, reference),
+                "is_inside": reference.is_inside,
+                "type": found.type.name,
+                "length": objects.length(found),
+                "max_length": None if is_shared else objects.max_length(found),
+                "per_second": per_second,
+                "item_type": item_type,
+                "bytes_per_second": per_second * entry_bytes,
+            }
+        )
+    return sorted(rows, key=lambda row: row["bytes_per_second"], reverse=True)
+
+
+def _measure_entries(
+    objects: Objects, entries: Sequence[tuple[int, ...]]
+) -> Generator[float, None, tuple[str, float]]:
+    """Return what the first of some entries is, and the mean bytes of an entry."""
+    item_type, sizes, visited = "", [], 0
+    for entry in entries:
+        own = yield from _objects_of(objects, entry)
+        # A tuple, such as the key of a cache, only wraps what is of interest.
+        items = [each for each in own if each.type.name != TUPLE] or own
+        item_type = item_type or (items[0].type.name if items else "")
+        sizes.append(sum(map(objects.bytes_of, own)))
+        visited += len(own)
+        if visited >= _MAX_OBJECTS_PER_CONTAINER:
+            break
+    return item_type, sum(sizes) / max(1, len(sizes))
+
+
+def _objects_of(objects: Objects, entry: tuple[int, ...]) -> Generator[float, None, list[PyObject]]:
+    """Return the objects that belong to an entry, its value first."""
+    addresses, own = list(reversed(entry)), []
+    for address in addresses:
+        yield 0.0
+        found = objects.at(address)
+        if found is not None and found.references <= _MAX_REFERENCES_TO_OWN:
+            own.append(found)
+            inner = chain(*objects.last_entries(found, _MAX_OBJECTS_PER_ENTRY))
+            for other in chain(inner, (value for _, value in objects.attributes(found))):
+                if len(addresses) < _MAX_OBJECTS_PER_ENTRY and other not in addresses:
+                    addresses.append(other)
+    return own
+
+
+def _name(objects: Objects, reference: _Reference) -> str:
+    """Return "SESSIONS" for a global, "Store.by_id" for an attribute, or "" if it is unreadable."""
+    owner, name = reference.owner, objects.name_at(reference.name_at)
+    if owner is None or not name:
+        return ""
+    if owner.type.builtin != "module":
+        its_class = objects.type_at(owner.address) or owner.type
+        name = f"{its_class.name}.{name}"
+    return name

@@ -1,0 +1,19 @@
+"""The reader of each runtime in the `registry`. Only the sampler process has to import them."""
+
+from __future__ import annotations
+
+from kvtop.model.runtimes import JAVA, NODE, PHP, PYTHON, RUBY, Runtime
+from kvtop.runtimes.hotspot import unwinder as hotspot
+from kvtop.runtimes.interface import Attach
+from kvtop.runtimes.php import stack_reader as php
+from kvtop.runtimes.python import reader as python
+from kvtop.runtimes.ruby import stack_reader as ruby
+from kvtop.runtimes.v8 import unwinder as v8
+
+ATTACH_BY_RUNTIME: dict[Runtime, Attach] = {
+    PYTHON: python.attach,
+    NODE: v8.attach,
+    JAVA: hotspot.attach,
+    PHP: php.attach,
+    RUBY: ruby.attach,
+}

@@ -1,0 +1,212 @@
+"""Reads from a loaded ELF object's unwind tables where a function keeps its return address.
+
+Only what compilers emit for ordinary calls is understood: a canonical frame address (CFA) at an
+offset from the stack pointer or the frame pointer. Sources: DWARF 5, section 6.4, and the Linux
+Standard Base Core Specification, section 10.6 (.eh_frame and .eh_frame_hdr).
+"""
+
+from __future__ import annotations
+
+import platform
+import struct
+from bisect import bisect_right
+from typing import NamedTuple
+
+from kvtop.linux.procfs import Memory
+from kvtop.symbols.dynamic_symbols import DynamicSymbols
+
+FRAME_POINTER, _STACK_POINTER = (29, 31) if platform.machine() == "aarch64" else (6, 7)
+_INDEX_HEADER = struct.Struct("<4s4xI")  # version and three encodings, fde_count
+_INDEX_ENTRY = struct.Struct("<ii")  # a function and its FDE, relative to the header
+_USUAL_ENCODINGS = b"\x01\x1b\x03\x3b"
+"""All linkers use these: 32-bit numbers and offsets."""
+_FDE_HEADER = struct.Struct("<IiI")  # CIE pointer, PC begin, PC range
+_MAX_RECORD_BYTES = 32 << 10
+_MAX_LEB128_BITS = 70
+_RECORD_START = struct.Struct("<IIi")  # length, CIE pointer, PC begin
+_FIRST_CIE = b"\0\0\0\0\x01zR\0"  # after the length: CIE ID, version, augmentation
+_MAX_BYTES_WITHOUT_INDEX = 512 << 10
+"""The tables of about 10,000 functions, which take some milliseconds to list."""
+
+# DW_CFA_*. The first three have their operand in the low six bits.
+_ADVANCE_LOC, _OFFSET, _RESTORE, _OPERAND_MASK = 0x40, 0x80, 0xC0, 0x3F
+_ADVANCE_LOC_BYTES = {0x02: 1, 0x03: 2, 0x04: 4}
+_OFFSET_EXTENDED, _RESTORE_EXTENDED, _UNDEFINED, _SAME_VALUE, _REGISTER = range(0x05, 0x0A)
+_REMEMBER_STATE, _RESTORE_STATE, _DEF_CFA, _DEF_CFA_REGISTER, _DEF_CFA_OFFSET = range(0x0A, 0x0F)
+_NOP, _AARCH64_NEGATE_RA_STATE, _GNU_ARGS_SIZE = 0x00, 0x2D, 0x2E
+
+
+class FrameRule(NamedTuple):
+    """The layout of a stack frame at one instruction. The CFA is the caller's stack pointer."""
+
+    function: int = 0
+    """The address of the function's first instruction."""
+    cfa_register: int = _STACK_POINTER
+    cfa_offset: int = 0
+    return_address_at: int | None = None
+    """Relative to the CFA; None while it is in a register."""
+    frame_pointer_at: int | None = None
+    """The same for the caller's frame pointer."""
+    is_outermost: bool = False
+
+    @property
+    def needs_frame_pointer(self) -> bool:
+        """Whether ``cfa_offset`` is relative to the frame pointer instead of the stack pointer."""
+        return self.cfa_register == FRAME_POINTER
+
+
+class CallFrames:
+    """The unwind tables of one object. Anything that is not such an object has none."""
+
+    def __init__(self, memory: Memory, start: int) -> None:
+        """``start`` is the address at which the beginning of the object's file is mapped."""
+        loaded = DynamicSymbols(memory, start)
+        self._index = loaded.eh_frame_hdr
+        header = memory.at(self._index, _INDEX_HEADER.size).ljust(_INDEX_HEADER.size)
+        encodings, count = _INDEX_HEADER.unpack(header)
+        self._count: int = count if encodings == _USUAL_ENCODINGS else 0
+        self._listed = [] if self._index else _list_functions(memory, loaded.constants)
+        self._count = self._count or len(self._listed)
+
+    def rule_at(self, memory: Memory, address: int) -> FrameRule | None:
+        """Return None if the tables do not cover an instruction, or are not understood."""
+        try:
+            rule = self._find_rule(memory, address)
+        except (IndexError, ValueError, struct.error):
+            return None
+        return rule if rule.cfa_register in (FRAME_POINTER, _STACK_POINTER) else None
+
+    def _find_rule(self, memory: Memory, address: int) -> FrameRule:
+        def entry(number: int) -> tuple[int, int]:
+            if self._listed:
+                return self._listed[number]
+            at = self._index + _INDEX_HEADER.size + number * _INDEX_ENTRY.size
+            function, fde = _INDEX_ENTRY.unpack(memory.at(at, _INDEX_ENTRY.size))
+            return self._index + function, self._index + fde
+
+        following = bisect_right(range(self._count), address, key=lambda number: entry(number)[0])
+        if not following:
+            raise ValueError("before the first function")
+        function, fde_at = entry(following - 1)
+        fde = _Record(memory, fde_at)
+        cie_distance, _, size = _FDE_HEADER.unpack(fde.take(_FDE_HEADER.size))
+        if address >= function + size:
+            raise ValueError("between two functions")
+        fde.take(fde.leb128())  # augmentation data
+        cie = _Record(memory, fde_at + 4 - cie_distance)
+        return _RuleBuilder(cie, function).run(fde, address)
+
+
+def _list_functions(memory: Memory, segment: range) -> list[tuple[int, int]]:
+    """Return each function with its FDE. musl-gcc and ``gcc -static`` link no index of them."""
+    searched = segment[-_MAX_BYTES_WITHOUT_INDEX:]
+    data = memory.at(searched.start, len(searched))
+    functions, offset = [], data.find(_FIRST_CIE) - 4
+    while 0 <= offset <= len(data) - _RECORD_START.size:
+        length, cie_distance, function = _RECORD_START.unpack_from(data, offset)
+        if length < _FDE_HEADER.size:
+            break
+        if cie_distance:
+            fde = searched.start + offset
+            functions.append((fde + 8 + function, fde))  # PC begin is relative to itself.
+        offset += 4 + length
+    return sorted(functions)
+
+
+class _Record:
+    """A cursor in a common information entry (CIE) or a frame description entry (FDE)."""
+
+    def __init__(self, memory: Memory, address: int) -> None:
+        size = memory.number(address, 4)
+        if size > _MAX_RECORD_BYTES:
+            raise ValueError("too long")
+        self._data = memory.at(address + 4, size)
+        self._position = 0
+
+    @property
+    def has_more(self) -> bool:
+        return self._position < len(self._data)
+
+    def byte(self) -> int:
+        self._position += 1
+        return self._data[self._position - 1]
+
+    def take(self, size: int) -> bytes:
+        self._position += size
+        return self._data[self._position - size : self._position]
+
+    def leb128(self, is_signed: bool = False) -> int:
+        value = 0
+        for shift in range(0, _MAX_LEB128_BITS, 7):
+            byte = self.byte()
+            value |= (byte & 0x7F) << shift
+            if not byte & 0x80:
+                return value - (0x80 << shift) if is_signed and byte & 0x40 else value
+        raise ValueError("too long")
+
+
+class _RuleBuilder:
+    """Executes call frame instructions, starting with those of a CIE."""
+
+    def __init__(self, cie: _Record, function: int) -> None:
+        cie.take(5)  # CIE ID and version
+        if not bytes(iter(cie.byte, 0)).startswith(b"z"):
+            raise ValueError("unknown augmentation")
+        self._code_alignment = cie.leb128()
+        self._data_alignment = cie.leb128(is_signed=True)
+        self._return_register = cie.byte()
+        cie.take(cie.leb128())  # augmentation data
+        self._remembered: list[FrameRule] = []
+        self._rule = self._initial = FrameRule(function)
+        self._initial = self.run(cie, function)
+
+    def run(self, record: _Record, address: int) -> FrameRule:
+        """Return the rule that is in effect at an address."""
+        location = self._rule.function
+        while record.has_more and location <= address:
+            opcode = record.byte()
+            kind, operand = opcode & ~_OPERAND_MASK, opcode & _OPERAND_MASK
+            if kind == _ADVANCE_LOC:
+                location += operand * self._code_alignment
+            elif opcode in _ADVANCE_LOC_BYTES:
+                delta = int.from_bytes(record.take(_ADVANCE_LOC_BYTES[opcode]), "little")
+                location += delta * self._code_alignment
+            elif kind:
+                self._change_register(kind, operand, record)
+            elif _OFFSET_EXTENDED <= opcode <= _REGISTER:
+                self._change_register(opcode, record.leb128(), record)
+            elif opcode not in (_NOP, _AARCH64_NEGATE_RA_STATE):
+                self._change_frame(opcode, record)
+        return self._rule
+
+    def _change_register(self, opcode: int, register: int, record: _Record) -> None:
+        is_return_address = register == self._return_register
+        offset = None
+        if opcode in (_OFFSET, _OFFSET_EXTENDED):
+            offset = record.leb128() * self._data_alignment
+        elif opcode in (_RESTORE, _RESTORE_EXTENDED) and is_return_address:
+            offset = self._initial.return_address_at
+        elif opcode == _REGISTER:
+            record.leb128()
+        if is_return_address:
+            is_outermost = opcode == _UNDEFINED
+            self._rule = self._rule._replace(return_address_at=offset, is_outermost=is_outermost)
+        elif register == FRAME_POINTER:
+            self._rule = self._rule._replace(frame_pointer_at=offset)
+
+    def _change_frame(self, opcode: int, record: _Record) -> None:
+        rule = self._rule
+        if opcode == _DEF_CFA_OFFSET:
+            self._rule = rule._replace(cfa_offset=record.leb128())
+        elif opcode == _DEF_CFA_REGISTER:
+            self._rule = rule._replace(cfa_register=record.leb128())
+        elif opcode == _DEF_CFA:
+            self._rule = rule._replace(cfa_register=record.leb128(), cfa_offset=record.leb128())
+        elif opcode == _REMEMBER_STATE:
+            self._remembered.append(rule)
+        elif opcode == _RESTORE_STATE:
+            self._rule = self._remembered.pop()
+        elif opcode == _GNU_ARGS_SIZE:
+            record.leb128()
+        else:
+            raise ValueError("a DWARF expression, or a rare instruction")

@@ -1,0 +1,50 @@
+"""Tells from a command's executable whether a runtime has to be sampled from its very start."""
+
+from __future__ import annotations
+
+import shutil
+from contextlib import closing
+from functools import cache
+from pathlib import Path
+
+from kvtop.symbols.elf import ElfError, ElfFile
+
+_C_LIBRARY = b"libc."
+_STANDARD_LIBRARIES = (
+    *(_C_LIBRARY, b"ld-", b"libm.", b"libpthread.", b"librt."),
+    *(b"libgcc_s.", b"libstdc++.", b"libc++.", b"libc++abi."),
+)
+"""How the names of the libraries of C and C++ begin. They run other code only when asked to."""
+_FUNCTIONS_THAT_RUN_OTHER_CODE = (
+    *(b"execl", b"execle", b"execlp", b"execv", b"execve", b"execveat", b"execvp", b"execvpe"),
+    *(b"posix_spawn", b"posix_spawnp", b"system", b"popen", b"dlopen", b"dlmopen"),
+)
+
+
+@cache
+def may_run_runtime(command: str) -> bool:
+    """Return False for a compiled program that starts no other, and uses only standard libraries.
+
+    A shell, a script or make may start an interpreter that exits before a new sampler is ready.
+    """
+    path = shutil.which(command)
+    if path is None:
+        return False
+    names = _dynamic_names(Path(path))
+    # The linker stores a name only once if it is the end of another.
+    if any(function + b"\0" in names for function in _FUNCTIONS_THAT_RUN_OTHER_CODE):
+        return True
+    libraries = [name for name in names.split(b"\0") if b".so" in name]
+    if not any(library.startswith(_C_LIBRARY) for library in libraries):
+        return True  # It is a script, or linked statically.
+    return not all(library.startswith(_STANDARD_LIBRARIES) for library in libraries)
+
+
+def _dynamic_names(program: Path) -> bytes:
+    """Return the string table of the libraries and symbols that a program imports or exports."""
+    try:
+        with closing(ElfFile(program)) as elf:
+            section = elf.section(".dynstr")
+            return b"" if section is None else elf.read(section)
+    except (OSError, ElfError):
+        return b""
