@@ -9,15 +9,15 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals
-from kvtop.analysis.wall_time.sightings import NOT_BLOCKED
 from kvtop.analysis.wall_time.slices import Slice, seconds_by, total_seconds
 from kvtop.analysis.wall_time.stack_traits import StackTraits, inspect_stack
 from kvtop.analysis.wall_time.task_waits import classify_task
 from kvtop.analysis.wall_time.thread_state import classify_wait
+from kvtop.analysis.wall_time.wait_samples import NOT_BLOCKED
 from kvtop.model.events import Holder, KernelState, OnChild, OnSocket, ThreadState, WaitObject
 from kvtop.model.profile.languages.language import LOCK_WAITS
 from kvtop.model.profile.ring import SampleFilter
-from kvtop.model.thread_dump import Look, SeenStack, SeenThread
+from kvtop.model.thread_dump import SeenStack, SeenThread, ThreadDump
 
 if TYPE_CHECKING:
     from kvtop.analysis.timeline import Timeline
@@ -84,21 +84,23 @@ def thread_stacks(timeline: Timeline, span: SampleFilter) -> list[ThreadStack]:
     return stacks
 
 
-def stacks_in_look(look: Look) -> tuple[list[ThreadStack], list[SeenStack]]:
-    """Return the threads and tasks of one look, and the list that their ``stack`` indexes."""
+def stacks_in_dump(thread_dump: ThreadDump) -> tuple[list[ThreadStack], list[SeenStack]]:
+    """Return the threads and tasks of a thread dump, and the list that their ``stack`` indexes."""
     ids: dict[SeenStack, int] = {}
     traits: list[StackTraits] = []
 
     def id_of(stack: SeenStack) -> int:
         if stack not in ids:
             ids[stack], frames = len(ids), [each.frame for each in stack]
-            traits.append(inspect_stack(frames, lambda f: look.source_lines.get((f.file, f.line))))
+            traits.append(
+                inspect_stack(frames, lambda f: thread_dump.source_lines.get((f.file, f.line)))
+            )
         return ids[stack]
 
     stacks: list[ThreadStack] = []
-    for seen in look.processes:
+    for seen in thread_dump.processes:
         activity = seen.activity
-        process = ProcessTotals(activity.label, activity.pid, look.seconds, {}, [activity])
+        process = ProcessTotals(activity.label, activity.pid, thread_dump.seconds, {}, [activity])
         numbered = ((thread, id_of(thread.stack)) for thread in seen.threads)
         threads = [_of_seen(process, thread, stack, traits[stack]) for thread, stack in numbered]
         tasks = ((id_of(task), False) for task in seen.tasks)

@@ -50,30 +50,30 @@ def run(arguments: argparse.Namespace) -> int:
     apply_global_options(config)
     with closing(ReaderClient()) as reader:
         gateway.start_worker()
-        dump, notes = _look(require_services(config, arguments), reader)
+        dump, notes = _dump_of(require_services(config, arguments), reader)
     print(json.dumps(dump.document(notes)) if config.json else dump.text(), flush=True)
     for note in notes:
         print(f"kvtop: {note}", file=sys.stderr)
     return 0 if any(group.functions for group in dump.groups) else 1
 
 
-def _look(config: Config, reader: ReaderClient) -> tuple[Dump, list[str]]:
+def _dump_of(config: Config, reader: ReaderClient) -> tuple[Dump, list[str]]:
     """Return the dump, and notes on what it lacks."""
     # Imported only now, while the helper processes start.
     from kvtop.report.dump import Dump
     from kvtop.session.selection import select_targets
     from kvtop.targets.attach import AttachError
-    from kvtop.thread_dump.take import take_look
+    from kvtop.thread_dump.take import take_thread_dump
 
     warnings: list[str] = []
     try:
         targets = select_targets(config, warnings.append).targets
     except AttachError as error:
         raise NoTargetError(f"{error}.") from None
-    look = take_look(targets, reader)
-    dump = Dump.of_look(look)
+    thread_dump = take_thread_dump(targets, reader)
+    dump = Dump.of_thread_dump(thread_dump)
     in_cycles = (each for group in dump.groups if group.is_deadlocked for each in group.members)
     if any(each.holder and not each.holder.tid for each in in_cycles):
-        look = take_look(targets, reader, _SECONDS_TO_CONFIRM_CYCLE)
-        dump = Dump.of_look(look)
-    return dump, [*warnings, *look.notes]
+        thread_dump = take_thread_dump(targets, reader, _SECONDS_TO_CONFIRM_CYCLE)
+        dump = Dump.of_thread_dump(thread_dump)
+    return dump, [*warnings, *thread_dump.notes]

@@ -7,17 +7,17 @@ from typing import Any
 
 from kvtop.diagnosis.cluster import CLUSTER_ROWS
 from kvtop.diagnosis.impact import AWAITED, ORDINARY, SLOW
+from kvtop.diagnosis.label_rules import FLAT_PROFILE, LABEL_RULES, SLOW_ENDPOINT, UNLABELED
 from kvtop.diagnosis.limits import LIMITS
 from kvtop.diagnosis.machine import MACHINE_ROWS
 from kvtop.diagnosis.searches import SEARCHES
-from kvtop.diagnosis.signs import FLAT_PROFILE, SIGNS, SLOW_ENDPOINT, UNSIGNED
 from kvtop.diagnosis.summary import SUMMARIES
 from kvtop.diagnosis.table import Row
 from kvtop.diagnosis.waiters import Wait
 from kvtop.diagnosis.wording.phrases import activity
 
 _OF_FINDINGS: Mapping[str, Sequence[Row[Any]]] = {
-    "Signs": SIGNS,
+    "Labels": LABEL_RULES,
     "Limits": LIMITS,
     "Limits of a machine and its services": MACHINE_ROWS,
     "Limits of a cluster": CLUSTER_ROWS,
@@ -29,8 +29,8 @@ TABLES: Mapping[str, Sequence[Row[Any]]] = {
 }
 """By title."""
 LISTS: Mapping[str, Mapping[str, str]] = {
-    "Causes without a sign": {
-        **{id_: f"The cause {activity(Wait(state))}." for state, (id_, _) in UNSIGNED.items()},
+    "Causes without a label": {
+        **{id_: f"The cause {activity(Wait(state))}." for state, (id_, _) in UNLABELED.items()},
         SLOW_ENDPOINT[0]: "Requests queue, or wait for another server or a CPU.",
         FLAT_PROFILE[0]: "No part of the CPU time stands out.",
     },

@@ -81,7 +81,7 @@ def _inside_of_row(cause: Cause) -> Clause | None:
     if cause.phase is Phase.QUEUED and cause.work is not cause.part and cause.place is not None:
         return None  # It is the cause itself.
     if reason.native is not None and (cause.known_work or not is_all_the_work(reason.native)):
-        reason = replace(reason, native=None)  # A sign says that, or it is only a part.
+        reason = replace(reason, native=None)  # A label says that, or it is only a part.
     is_named = largest.function is not None and not (reason.hops or reason.is_garbage_collection)
     blamed = largest.function.frame if largest.function and is_named else None
     is_wait = reason.state is not ThreadState.ON_CPU

@@ -6,10 +6,10 @@ from kvtop.analysis.function_tables import CpuFunctions, listed_functions
 from kvtop.analysis.outline.causes import causes
 from kvtop.analysis.outline.model import portions_of
 from kvtop.analysis.outline.tree import outline_of
-from kvtop.diagnosis.drafts import Draft, Panes
+from kvtop.diagnosis.finding_templates import FindingTemplate, Panes
+from kvtop.diagnosis.label_rules import FLAT_PROFILE, UNLABELED
 from kvtop.diagnosis.model import Diagnosis, Finding, Severity
 from kvtop.diagnosis.places import place_of
-from kvtop.diagnosis.signs import FLAT_PROFILE, UNSIGNED
 from kvtop.diagnosis.statements import Statement
 from kvtop.diagnosis.subjects import Subject
 from kvtop.diagnosis.summary import event_hotspot
@@ -34,11 +34,11 @@ def diagnose_profile(profile: Profile, samples: int | None, is_cpu_time: bool) -
     if cause is not None and cause.function is not None:
         place = place_of(profile.table, cause.stacks, cause.function.frame)
     statement = Statement(Subject(outline), cause if place else None, place=place)
-    rule_id, kind = UNSIGNED[ThreadState.ON_CPU] if place else FLAT_PROFILE
+    rule_id, kind = UNLABELED[ThreadState.ON_CPU] if place else FLAT_PROFILE
     unworded = Finding(rule_id, kind, Severity.WARNING, "")
     cpu = CpuFunctions(tuple(listed_functions(profile.table, profile.counts)), profile)
     panes = Panes(lambda: cpu, lambda: outline, quantity="CPU time" if is_cpu_time else "the time")
-    finding = Draft(unworded, statement.headlines, statement.outline, place).finish(panes)
+    finding = FindingTemplate(unworded, statement.headlines, statement.outline, place).finish(panes)
     return Diagnosis((finding,)) if place else Diagnosis(summary=finding)
 
 

@@ -31,21 +31,21 @@ class SeenThread(Struct):
     waits_on: WaitObject | None = None
     stack: SeenStack = ()
     has_run: bool = False
-    """At any time during the look."""
+    """At any time during the dump."""
     is_still: bool = False
     """Whether it stayed in its wait while the holders of all threads were read."""
     holder: Holder | None = None
 
 
 class SeenProcess(Struct, frozen=True):
-    """A process, with its counters and connections during the look."""
+    """A process, with its counters and connections during the dump."""
 
     activity: ProcessActivity
     threads: Sequence[SeenThread]
     tasks: Sequence[SeenStack]
 
 
-class Look(Struct, frozen=True):
+class ThreadDump(Struct, frozen=True):
     """All processes."""
 
     processes: Sequence[SeenProcess]

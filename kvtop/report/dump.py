@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.hangs import find_hangs
-from kvtop.analysis.thread_stacks import ThreadStack, stacks_in_look, thread_stacks
+from kvtop.analysis.thread_stacks import ThreadStack, stacks_in_dump, thread_stacks
 from kvtop.analysis.wall_time.thread_state import is_unknown_futex_wait
 from kvtop.diagnosis.waiters import Wait, wait_of
 from kvtop.diagnosis.wording.phrases import UNKNOWN_FUTEX_WAIT, activity, join_sentences
@@ -28,7 +28,7 @@ from kvtop.model.profile.frames import TRUNCATED_FRAME, FrameKind
 from kvtop.model.profile.labels import shorten, strip_arguments
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.state.run_state import RunState
-from kvtop.model.thread_dump import Look
+from kvtop.model.thread_dump import ThreadDump
 from kvtop.report.schemas import DUMP, source_location
 from kvtop.util.formatting import plural
 from kvtop.util.sanitize import safe_text
@@ -79,19 +79,24 @@ class Dump:
         self.groups = self._group()
 
     @classmethod
-    def of_look(cls, look: Look) -> Dump:
+    def of_thread_dump(cls, thread_dump: ThreadDump) -> Dump:
         """Return where the threads were at one moment."""
-        stacks, calls = stacks_in_look(look)
+        stacks, calls = stacks_in_dump(thread_dump)
 
         def functions_of(stack: int) -> list[AppFunction]:
             return [AppFunction(each.frame, each.file, each.line) for each in calls[stack][::-1]]
 
-        return cls(stacks, look.seconds, functions_of, lambda *place: look.source_lines.get(place))
+        return cls(
+            stacks,
+            thread_dump.seconds,
+            functions_of,
+            lambda *place: thread_dump.source_lines.get(place),
+        )
 
     @classmethod
     def of_range(cls, state: RunState, span: SampleFilter) -> Dump:
         """Return where the threads spent most of a range, which must have a start and an end."""
-        # A look need not wait for these imports.
+        # A live dump need not wait for these imports.
         from kvtop.analysis.source_locations import SourceLocator
         from kvtop.analysis.timeline import timeline_of
 

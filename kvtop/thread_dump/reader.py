@@ -1,4 +1,4 @@
-"""The process that reads runtimes for one look. It is confined as the runtime sampler is."""
+"""The process that reads runtimes for a thread dump. It is confined as the runtime sampler is."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Runs the steps of a look."""
+"""Runs the steps of a thread dump."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from kvtop.model.events import ALL_EXITED, Target
 from kvtop.model.profile.code_origin import CodeOrigin, code_origin
 from kvtop.model.profile.frames import Frame
 from kvtop.model.runtimes import PYTHON, Runtime
-from kvtop.model.thread_dump import FrameAtLine, Look, SeenProcess, SeenStack
+from kvtop.model.thread_dump import FrameAtLine, SeenProcess, SeenStack, ThreadDump
 from kvtop.runtimes.interface import Location
 from kvtop.symbols.gopclntab import is_go_program
 from kvtop.symbols.mapped_scripts import MAPPED_SCRIPTS
@@ -35,7 +35,9 @@ _ATTEMPTS_FOR_HOLDERS = 3
 """A JVM's thread wakes up now and then to try a monitor again, even in a deadlock."""
 
 
-def take_look(targets: Sequence[Target], reader: ReaderClient, still_seconds: float = 0.0) -> Look:
+def take_thread_dump(
+    targets: Sequence[Target], reader: ReaderClient, still_seconds: float = 0.0
+) -> ThreadDump:
     """Look at the targets. A thread is still only if it stays in its wait for ``still_seconds``."""
     sockets, deadline = Sockets(), time.monotonic() + _MAX_SECONDS_PER_STEP
     monitors, classifier = _start_monitors(targets, sockets), WaitClassifier(sockets)
@@ -68,7 +70,7 @@ def take_look(targets: Sequence[Target], reader: ReaderClient, still_seconds: fl
     lines = _read_source_lines(seen, deadline)
     if is_late or time.monotonic() > deadline:
         notes.append(_OUT_OF_TIME)
-    return Look(seen, seconds, lines, list(dict.fromkeys(notes)) if seen else [ALL_EXITED])
+    return ThreadDump(seen, seconds, lines, list(dict.fromkeys(notes)) if seen else [ALL_EXITED])
 
 
 def _start_monitors(targets: Iterable[Target], sockets: Sockets) -> dict[int, ProcessMonitor]:

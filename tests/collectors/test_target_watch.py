@@ -18,7 +18,7 @@ from subprocess import PIPE
 import pytest
 from msgspec.structs import replace
 
-from kvtop.collectors import target_watch as watch
+from kvtop.collectors import target_watch
 from kvtop.collectors.oom_kills import OomKills
 from kvtop.collectors.proc.machine_collector import MachineCollector
 from kvtop.collectors.target_watch import MAX_LISTED, TargetWatch
@@ -175,7 +175,7 @@ async def test_of_a_helper_only_a_crash_gets_a_marker() -> None:
 async def test_a_worker_that_crashes_gets_a_marker(
     parent: Process, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(watch, "_MAX_HELPER_SECONDS", 0)
+    monkeypatch.setattr(target_watch, "_MAX_HELPER_SECONDS", 0)
     watched = Watched([target_of(parent.pid)])
     async with watched.running():
         worker = start_child(parent)
@@ -196,7 +196,7 @@ async def test_a_worker_that_crashes_gets_a_marker(
     ],
 )
 def test_being_told_to_stop_is_no_failure(wait_status: int, text: str) -> None:
-    assert watch.describe_failed_exit(wait_status) == text
+    assert target_watch.describe_failed_exit(wait_status) == text
 
 
 @pytest.mark.live
@@ -220,7 +220,7 @@ def test_a_script_keeps_its_name_when_env_executes_its_interpreter(tmp_path: Pat
         read_line(process)
         target = replace(target_of(process.pid), label=f"{script.name}({process.pid})")
 
-        assert not watch._has_new_name(target)
+        assert not target_watch._has_new_name(target)
 
 
 @pytest.mark.live

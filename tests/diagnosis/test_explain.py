@@ -6,7 +6,7 @@ import pytest
 
 from kvtop.diagnosis.catalog import TABLES
 from kvtop.diagnosis.explain import explain
-from kvtop.diagnosis.signs import UNSIGNED
+from kvtop.diagnosis.label_rules import UNLABELED
 from kvtop.model.events import KernelState, ThreadState
 from tests.diagnosis.scenario import Scenario, blocked, with_share
 
@@ -46,4 +46,4 @@ ONLY_IN_REQUESTS = ThreadState.RUNNABLE, ThreadState.KERNEL, ThreadState.INPUT
 
 @pytest.mark.parametrize("state", [state for state in ThreadState if state.is_active])
 def test_a_cause_in_any_state_has_an_id_without_a_sign(state: ThreadState) -> None:
-    assert (state in UNSIGNED) is (state not in ONLY_IN_REQUESTS)
+    assert (state in UNLABELED) is (state not in ONLY_IN_REQUESTS)

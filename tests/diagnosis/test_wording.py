@@ -83,8 +83,15 @@ def test_numbers_have_one_format(text: str, expected: str) -> None:
 
 
 def test_a_sign_that_a_short_headline_lacks_opens_the_detail() -> None:
-    sign = "the event loop is blocked"
-    finding = Finding("x", Kind.EVENT_LOOP, Severity.WARNING, f"Slow; {sign}", "Fact.", sign=sign)
+    work_label = "the event loop is blocked"
+    finding = Finding(
+        "x",
+        Kind.EVENT_LOOP,
+        Severity.WARNING,
+        f"Slow; {work_label}",
+        "Fact.",
+        work_label=work_label,
+    )
 
     assert finding.detail_below(finding.headline) == "Fact."
     assert finding.detail_below("Slow") == "Also: the event loop is blocked. Fact."

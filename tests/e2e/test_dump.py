@@ -15,7 +15,7 @@ from kvtop.model.events import Role, Target
 from kvtop.report.schemas import DUMP
 from kvtop.thread_dump.protocol import AskOwners
 from kvtop.thread_dump.reader_client import ReaderClient
-from kvtop.thread_dump.take import take_look
+from kvtop.thread_dump.take import take_thread_dump
 from tests.collectors.helpers import kvtop, processes, read_line
 from tests.environment import NOBODY, OTHER_USER, PERF, needs, tool
 from tests.machine import on_machine
@@ -179,7 +179,7 @@ def test_a_note_names_the_process_that_may_not_be_read() -> None:
     targets = [Target("shop", os.getpid(), Role.OTHER)]
 
     with closing(ReaderClient()) as reader:
-        (note,) = on_machine({}, lambda: take_look(targets, reader).notes, NOBODY)
+        (note,) = on_machine({}, lambda: take_thread_dump(targets, reader).notes, NOBODY)
 
     assert "may not read the memory of shop: " in note
 
@@ -198,10 +198,10 @@ def test_without_its_reader_a_look_has_native_stacks_and_a_note() -> None:
     with processes([sys.executable, "-c", LOCKS]) as (process,), closing(ReaderClient()) as reader:
         assert read_line(process)
         reader.process.kill()
-        look = take_look([Target("shop", process.pid, Role.OTHER)], reader)
+        thread_dump = take_thread_dump([Target("shop", process.pid, Role.OTHER)], reader)
 
-    assert "reader does not answer" in look.notes[0]
-    assert all(thread.stack for thread in look.processes[0].threads)
+    assert "reader does not answer" in thread_dump.notes[0]
+    assert all(thread.stack for thread in thread_dump.processes[0].threads)
 
 
 def test_a_python_deadlock_has_holders_source_and_safe_thread_names(tmp_path: Path) -> None:

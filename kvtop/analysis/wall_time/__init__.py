@@ -3,8 +3,8 @@
 Once for each second of a process:
 
 1. `measured_time` takes each thread's time by kernel state from the best source.
-2. `sightings` joins stack samples with the waits in which they were taken.
-3. `accounts` puts the two together, and `ledger` keeps running sums of the results.
+2. `wait_samples` joins stack samples with the waits in which they were taken.
+3. `accounts` puts the two together, and `running_totals` keeps running sums of the results.
 
 For each query:
 

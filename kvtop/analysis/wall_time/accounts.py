@@ -10,13 +10,13 @@ from typing import NamedTuple, TypeVar
 from msgspec import Struct, field
 
 from kvtop.analysis.wall_time.measured_time import RESOLUTION_SECONDS, MeasuredTime, Span, measure
-from kvtop.analysis.wall_time.sightings import (
+from kvtop.analysis.wall_time.wait_samples import (
     NOT_BLOCKED,
-    Sighting,
-    SightingIndex,
-    Sightings,
     ThreadSamples,
     TraitsOf,
+    WaitSample,
+    WaitSampleIndex,
+    WaitSamples,
     join_with_trace,
     read_samples,
     sampled_waits,
@@ -73,9 +73,9 @@ class ThreadAccount(Struct, eq=False):
 
     seconds: dict[AccountEntry, float] = field(default_factory=dict)
     """They add up to the thread's lifetime."""
-    sightings: Sightings = field(default_factory=dict)
+    wait_samples: WaitSamples = field(default_factory=dict)
     """From polls of /proc and from a runtime's sampler."""
-    native_sightings: Sightings = field(default_factory=dict)
+    native_wait_samples: WaitSamples = field(default_factory=dict)
     """The same with native stacks."""
     dormant_seconds: float = 0.0
     """The length of the spans in which it did not run at all."""
@@ -83,10 +83,10 @@ class ThreadAccount(Struct, eq=False):
     def add(self, other: ThreadAccount, factor: float = 1.0) -> None:
         """Add a multiple of another account. A negative ``factor`` subtracts it."""
         _add_weights(self.seconds, other.seconds, factor)
-        if other.sightings:
-            _add_weights(self.sightings, other.sightings, factor)
-        if other.native_sightings:
-            _add_weights(self.native_sightings, other.native_sightings, factor)
+        if other.wait_samples:
+            _add_weights(self.wait_samples, other.wait_samples, factor)
+        if other.native_wait_samples:
+            _add_weights(self.native_wait_samples, other.native_wait_samples, factor)
         self.dormant_seconds += factor * other.dormant_seconds
 
 
@@ -157,25 +157,25 @@ def _account_for_thread(
     measured: MeasuredTime, samples: ThreadSamples, traits: TraitsOf
 ) -> tuple[ThreadAccount, dict[AccountEntry, float]]:
     account = ThreadAccount()
-    sampled = _add_sightings(account, measured, samples, traits)
+    sampled = _add_wait_samples(account, measured, samples, traits)
     untraced = _untraced_entries(measured, sampled)
     account.seconds = _traced_entries(_traced_seconds(measured), sampled)
     _add_weights(account.seconds, untraced)
     return account, untraced
 
 
-def _add_sightings(
+def _add_wait_samples(
     account: ThreadAccount, measured: MeasuredTime, samples: ThreadSamples, traits: TraitsOf
-) -> Sightings:
+) -> WaitSamples:
     """Add what was seen of a thread to an account, and return its sampled waits."""
     sampled, unpaired = sampled_waits(measured, samples.runtime)
-    _add_weights(account.sightings, sampled)
+    _add_weights(account.wait_samples, sampled)
     if unpaired:
-        _add_weights(account.sightings, join_with_trace(measured, unpaired, traits))
+        _add_weights(account.wait_samples, join_with_trace(measured, unpaired, traits))
     if samples.blocked:
         native, unpaired = sampled_waits(measured, samples.blocked)
-        _add_weights(account.native_sightings, native)
-        _add_weights(account.native_sightings, join_with_trace(measured, unpaired, traits))
+        _add_weights(account.native_wait_samples, native)
+        _add_weights(account.native_wait_samples, join_with_trace(measured, unpaired, traits))
     return sampled
 
 
@@ -192,10 +192,10 @@ def _account_for_quiet_threads(
         together.cpu_seconds += measured.cpu_seconds
         together.run_queue_seconds += measured.run_queue_seconds
         if measured.sampled or samples is not None:
-            _add_sightings(account, measured, samples or ThreadSamples(), traits)
-    account.sightings = _without_own_objects(account.sightings)
-    account.native_sightings = _without_own_objects(account.native_sightings)
-    sampled = {key: value for key, value in account.sightings.items() if key.state is not None}
+            _add_wait_samples(account, measured, samples or ThreadSamples(), traits)
+    account.wait_samples = _without_own_objects(account.wait_samples)
+    account.native_wait_samples = _without_own_objects(account.native_wait_samples)
+    sampled = {key: value for key, value in account.wait_samples.items() if key.state is not None}
     account.seconds = _traced_entries(traced, sampled)
     untraced = _untraced_entries(together, sampled)
     untraced[AccountEntry(None)] = untraced.get(AccountEntry(None), 0.0) + untraced.pop(
@@ -205,12 +205,12 @@ def _account_for_quiet_threads(
     return account
 
 
-def _without_own_objects(sightings: Sightings) -> Sightings:
+def _without_own_objects(wait_samples: WaitSamples) -> WaitSamples:
     """Each thread of a pool may have its own futex, and sleep for another time."""
-    merged: defaultdict[Sighting, float] = defaultdict(float)
-    for (state, waits_on, stack), seconds in sightings.items():
+    merged: defaultdict[WaitSample, float] = defaultdict(float)
+    for (state, waits_on, stack), seconds in wait_samples.items():
         shared = None if isinstance(waits_on, OnFutex | OnTimer) else waits_on
-        merged[Sighting(state, shared, stack)] += seconds
+        merged[WaitSample(state, shared, stack)] += seconds
     return dict(merged)
 
 
@@ -242,11 +242,11 @@ def _are_parts_of(wait: ThreadInterval, intervals: Iterable[ThreadInterval]) -> 
 
 @lru_cache(maxsize=4096)
 def _account_for_one_second(wait: _SingleWait) -> ThreadAccount:
-    sighting = Sighting(wait.state, wait.sampled_object, wait.stack)
-    entries = _traced_entries({(wait.state, wait.traced_object, 0): 1.0}, {sighting: 1.0})
-    account = ThreadAccount(entries, {sighting: 1.0}, dormant_seconds=1.0)
+    wait_sample = WaitSample(wait.state, wait.sampled_object, wait.stack)
+    entries = _traced_entries({(wait.state, wait.traced_object, 0): 1.0}, {wait_sample: 1.0})
+    account = ThreadAccount(entries, {wait_sample: 1.0}, dormant_seconds=1.0)
     if wait.native_stack is not None:
-        account.native_sightings[sighting._replace(stack=wait.native_stack)] = 1.0
+        account.native_wait_samples[wait_sample._replace(stack=wait.native_stack)] = 1.0
     return account
 
 
@@ -259,7 +259,7 @@ def _traced_seconds(measured: MeasuredTime) -> dict[_Cause, float]:
 
 
 def _traced_entries(
-    traced: Mapping[_Cause, float], sampled: Sightings
+    traced: Mapping[_Cause, float], sampled: WaitSamples
 ) -> dict[AccountEntry, float]:
     """Divide each traced wait among the samples that hit it."""
     if not traced:
@@ -269,30 +269,30 @@ def _traced_entries(
     if all(seen.stack is None and seen[:2] in waits for seen in sampled):  # They add nothing.
         return {AccountEntry(*key): seconds for key, seconds in traced.items() if seconds > 0}
 
-    index, entries = SightingIndex(sampled), defaultdict[AccountEntry, float](float)
+    index, entries = WaitSampleIndex(sampled), defaultdict[AccountEntry, float](float)
     traced_states = {state for state, _, _ in traced}
     traced_objects = {waits_on for _, waits_on, _ in traced} - {None}
     for (state, waits_on, waker), seconds in traced.items():
         if state in NOT_BLOCKED:
             entries[AccountEntry(state)] += seconds
             continue
-        sightings = index.of_wait(state, waits_on)
+        wait_samples = index.of_wait(state, waits_on)
         if waits_on is None:
-            # Leave out the sightings of waits that have traced intervals of their own.
-            sightings = {
-                sighting: weight
-                for sighting, weight in sightings.items()
-                if sighting.waits_on not in traced_objects
-                if sighting.state is state or sighting.state not in traced_states
+            # Leave out the samples of waits that have traced intervals of their own.
+            wait_samples = {
+                wait_sample: weight
+                for wait_sample, weight in wait_samples.items()
+                if wait_sample.waits_on not in traced_objects
+                if wait_sample.state is state or wait_sample.state not in traced_states
             }
-        elif not sightings:
-            sightings = index.without_object(state)
-        for seen, part in divide(seconds, sightings or {Sighting(state, waits_on, None): 1.0}):
+        elif not wait_samples:
+            wait_samples = index.without_object(state)
+        for seen, part in divide(seconds, wait_samples or {WaitSample(state, waits_on, None): 1.0}):
             entries[AccountEntry(seen.state, waits_on or seen.waits_on, waker, seen.stack)] += part
     return dict(entries)
 
 
-def _untraced_entries(measured: MeasuredTime, sampled: Sightings) -> dict[AccountEntry, float]:
+def _untraced_entries(measured: MeasuredTime, sampled: WaitSamples) -> dict[AccountEntry, float]:
     if not measured.untraced_seconds:
         return {}
     entries = {

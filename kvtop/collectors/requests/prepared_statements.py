@@ -19,12 +19,12 @@ from kvtop.collectors.requests.protocols.base import DecodingBudget, RequestLabe
 from kvtop.collectors.requests.records import Exchange
 
 MAX_BACKENDS_PER_READING = 8
-"""The first look at a backend parses its executable."""
+"""The first poll of a backend parses its executable."""
 MAX_STATEMENTS = 4096
 """Later ones keep the names that their clients gave them."""
 
 
-class _Look(Struct, frozen=True):
+class _Poll(Struct, frozen=True):
     """The query that a backend was executing at some moment between two monotonic times."""
 
     start: float
@@ -39,7 +39,7 @@ class PreparedStatements:
         self._budget = budget
         self._labels: dict[tuple[str, int], RequestLabel | None] = {}
         """By name and connection; None while the text is unknown."""
-        self._looks: dict[int, _Look] = {}
+        self._polls: dict[int, _Poll] = {}
         """By PID."""
         self._renamed: set[str] = set()
 
@@ -54,7 +54,7 @@ class PreparedStatements:
         busiest = heapq.nlargest(
             MAX_BACKENDS_PER_READING, unknown_seconds, unknown_seconds.__getitem__
         )
-        self._looks = {pid: self._look_at(pid) for pid in busiest}
+        self._polls = {pid: self._look_at(pid) for pid in busiest}
         return list(map(self._named, exchanges))
 
     def renamed_routes(self) -> dict[str, str]:
@@ -74,15 +74,15 @@ class PreparedStatements:
         return exchange
 
     def _label_seen_during(self, request: Exchange) -> RequestLabel | None:
-        look = self._looks.get(request.pid)
-        if look is None or request.messages > 1:
+        poll = self._polls.get(request.pid)
+        if poll is None or request.messages > 1:
             return None
-        return look.label if request.read <= look.start and look.end <= request.ended else None
+        return poll.label if request.read <= poll.start and poll.end <= request.ended else None
 
-    def _look_at(self, pid: int) -> _Look:
+    def _look_at(self, pid: int) -> _Poll:
         start, text, end = time.monotonic(), raw_query_of(pid), time.monotonic()
         label = sql.query_label(text, len(text.encode()) >= MAX_RAW_QUERY_BYTES, self._budget)
-        return _Look(start, None if label == sql.UNNAMED_QUERY else label, end)
+        return _Poll(start, None if label == sql.UNNAMED_QUERY else label, end)
 
 
 def _is_nameable(exchange: Exchange) -> bool:

@@ -65,7 +65,7 @@ def with_handshakes(
 def with_scales(
     routes: Iterable[RouteStats], requests: Sequence[Exchange], scale_at: Callable[[float], float]
 ) -> tuple[RouteStats, ...]:
-    """Extrapolate requests that span a pause like the look that read them."""
+    """Extrapolate requests that span a pause like the capture that read them."""
     answered = [request for request in requests if not request.is_unanswered and request.weight]
     names = {request.name for request in answered if request.spans_pause}
 
@@ -82,7 +82,7 @@ def with_scales(
 def with_untimed(
     routes: Iterable[RouteStats], untimed: Iterable[Exchange], scale_at: Callable[[float], float]
 ) -> tuple[RouteStats, ...]:
-    """Add requests that were lost in a pause. A short look may see the end of hardly any."""
+    """Add requests that were lost in a pause. A short capture may see the end of hardly any."""
     by_key = {(route.name, route.is_long_poll): route for route in routes}
     for request in untimed:
         has_room = (request.name, False) in by_key or len(by_key) < MAX_ROUTES

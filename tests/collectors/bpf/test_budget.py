@@ -25,7 +25,7 @@ class Machine:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.now = 100.0
-        self.looks: list[tuple[float, float]] = []
+        self.captures: list[tuple[float, float]] = []
         self.served: list[ServedRequests] = []
         self._spent = self._taken = self._latency = 0.0
         self.check_unanswered = Mock(return_value=0)
@@ -69,7 +69,7 @@ class Machine:
     def _read(self, pauses: bool, **_: object) -> TracerReading:
         if pauses:
             self._tracer.is_paused = True
-            self.looks.append((self._tracer.since, self.now))
+            self.captures.append((self._tracer.since, self.now))
         began = self.now - self._latency
         return TracerReading([request(began, self.now, spans_pause=began < self._tracer.since)])
 
@@ -105,40 +105,40 @@ def test_a_load_gets_the_budget_and_no_more(
 def test_cheap_hooks_never_pause(machine: Machine) -> None:
     machine.run(600, cost_per_second=0.9 * CPU_SHARE)
 
-    assert machine.looks == []
+    assert machine.captures == []
 
 
 @pytest.mark.parametrize("latency", [0.001, 0.3, 30])
 def test_a_pause_is_short_however_slow_the_requests_are(machine: Machine, latency: float) -> None:
     machine.run(60, cost_per_second=0.05, latency=latency)
 
-    pauses = [began - ended for (_, ended), (began, _) in pairwise(machine.looks)]
+    pauses = [began - ended for (_, ended), (began, _) in pairwise(machine.captures)]
     assert budget.MIN_PAUSE_SECONDS <= min(pauses) <= max(pauses) <= budget.MAX_PAUSE_SECONDS
 
 
-def test_requests_that_outlast_a_look_get_a_long_one_now_and_then(machine: Machine) -> None:
+def test_requests_that_outlast_a_capture_get_a_long_one_now_and_then(machine: Machine) -> None:
     machine.run(60, cost_per_second=0.05, latency=1.0)
 
-    assert sum(ended - began > 1.5 for began, ended in machine.looks) >= 5
+    assert sum(ended - began > 1.5 for began, ended in machine.captures) >= 5
 
 
-def test_a_periodic_client_cannot_stay_between_the_looks(machine: Machine) -> None:
+def test_a_periodic_client_cannot_stay_between_the_captures(machine: Machine) -> None:
     machine.run(120, cost_per_second=4 * CPU_SHARE)
 
-    looks = machine.looks[2:]
-    (first, its_end), (second, _) = looks[:2]
+    captures = machine.captures[2:]
+    (first, its_end), (second, _) = captures[:2]
     arrivals = [(its_end + second) / 2 + turn * (second - first) for turn in range(40)]
-    assert any(began < arrival < ended for arrival in arrivals for began, ended in looks)
+    assert any(began < arrival < ended for arrival in arrivals for began, ended in captures)
 
 
 @pytest.mark.live
-def test_each_half_of_a_pause_is_extrapolated_from_the_nearer_look(machine: Machine) -> None:
+def test_each_half_of_a_pause_is_extrapolated_from_the_nearer_capture(machine: Machine) -> None:
     machine.measure_requests()
 
     machine.run(20, cost_per_second=0.2)
 
-    middles = [(ended + began) / 2 for (_, ended), (began, _) in pairwise(machine.looks)]
-    served = machine.served[:-1]  # No look follows the last pause.
+    middles = [(ended + began) / 2 for (_, ended), (began, _) in pairwise(machine.captures)]
+    served = machine.served[:-1]  # No capture follows the last pause.
     assert [each.time for each in served] == pytest.approx(middles)
     assert [each.time - each.interval for each in served[1:]] == pytest.approx(middles[:-1])
 
@@ -152,7 +152,9 @@ def test_a_pause_polls_only_while_requests_are_in_progress(
 
     machine.run(60, cost_per_second=10 * CPU_SHARE)
 
-    assert machine.check_unanswered.call_count / len(machine.looks) == pytest.approx(checks, abs=1)
+    assert machine.check_unanswered.call_count / len(machine.captures) == pytest.approx(
+        checks, abs=1
+    )
 
 
 @pytest.mark.usefixtures("equal_pauses")
@@ -172,12 +174,12 @@ def test_tracing_resumes_soon_after_kvtop_was_suspended() -> None:
     assert hooks.draw_pause_seconds() < 10
 
 
-@pytest.mark.parametrize(("load", "look"), [(0.9, inf), (1.1, 0.0)])
-def test_decoding_frames_is_charged_too(load: float, look: float) -> None:
+@pytest.mark.parametrize(("load", "capture"), [(0.9, inf), (1.1, 0.0)])
+def test_decoding_frames_is_charged_too(load: float, capture: float) -> None:
     hooks = HookBudget(now=0.0)
 
     for second in range(1, 100):
         hooks.charge(0.0, second)
         hooks.charge_frames(load * budget.CPU_SHARE_OF_FRAMES)
 
-    assert hooks.look_seconds() == look
+    assert hooks.capture_seconds() == capture

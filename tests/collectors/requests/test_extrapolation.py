@@ -1,4 +1,4 @@
-"""A request stands for those that were missed around the look that read it."""
+"""A request stands for those that were missed around the capture that read it."""
 
 from __future__ import annotations
 
@@ -13,27 +13,32 @@ from tests.factories.run import START, filled
 
 
 @pytest.mark.live
-@pytest.mark.parametrize(("first_look", "second_look"), [(1.0, 0.25), (0.25, 0.5)])
-def test_a_request_that_spans_a_pause_has_the_scale_of_its_first_look(
-    first_look: float, second_look: float
+@pytest.mark.parametrize(("first_capture", "second_capture"), [(1.0, 0.25), (0.25, 0.5)])
+def test_a_request_that_spans_a_pause_has_the_scale_of_its_first_capture(
+    first_capture: float, second_capture: float
 ) -> None:
     analyzer, state = IntervalAnalyzer(Privacy(tuple)), filled(2, has_cluster=False)
     slow = request(START + 0.9, START + 1.9, "GET /slow", spans_pause=True)
     fast = request(START + 1.9, START + 1.91, "GET /fast")
 
-    for end, look, requests in (START + 1, first_look, []), (START + 2, second_look, [slow, fast]):
-        state.apply(analyzer.analyze(TracerReading(requests), Period(end - look, end, 1.0)).stats)
+    for end, capture, requests in (
+        (START + 1, first_capture, []),
+        (START + 2, second_capture, [slow, fast]),
+    ):
+        state.apply(
+            analyzer.analyze(TracerReading(requests), Period(end - capture, end, 1.0)).stats
+        )
 
     traffic = served_traffic(state)
     assert traffic is not None
     estimates = {route.name: route.rate * traffic.seconds for route in traffic.routes}
-    assert estimates == {"GET /slow": 1 / first_look, "GET /fast": 1 / second_look}
+    assert estimates == {"GET /slow": 1 / first_capture, "GET /fast": 1 / second_capture}
 
 
 @pytest.mark.live
 def test_a_request_that_hangs_at_a_pause_is_examined() -> None:
     reading = TracerReading(unanswered=[request(START, START + 1, is_unanswered=True)])
-    period = Period(START, START + 1, seconds=1.5, seconds_after_look=0.5)
+    period = Period(START, START + 1, seconds=1.5, seconds_after_capture=0.5)
     result = IntervalAnalyzer(Privacy(tuple)).analyze(reading, period)
     state = filled(2, has_cluster=False)
 
@@ -53,7 +58,7 @@ def test_a_request_that_ends_in_a_pause_counts_once_for_the_rate(is_followed: bo
     readings = TracerReading(unanswered=[begun]), TracerReading([ended] if is_followed else [])
 
     for second, reading in enumerate(readings):
-        period = Period(START + second + 0.25, START + second + 0.5, 1.0, seconds_after_look=0.5)
+        period = Period(START + second + 0.25, START + second + 0.5, 1.0, seconds_after_capture=0.5)
         state.apply(analyzer.analyze(reading, period).stats)
 
     traffic = served_traffic(state)

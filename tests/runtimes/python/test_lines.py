@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.collectors.perf.annotate import runtime_lines as lines
+from kvtop.collectors.perf.annotate import runtime_lines
 from kvtop.collectors.perf.annotate.runtime_lines import LineSamples, function_source, line_samples
 from kvtop.collectors.perf.annotate.source_lines import AnnotateError, SampleRange
 from kvtop.collectors.runtime_sampler.collector import RuntimeDriver
@@ -63,7 +63,7 @@ class Run:
 
     async def listing(self, frame: Frame, span: SampleRange) -> Listing:
         source = await function_source(frame, [os.getpid()])
-        return lines.with_samples_of(self.state, frame, span, source)
+        return runtime_lines.with_samples_of(self.state, frame, span, source)
 
     async def live_listing(self, frame: Frame, pid: int) -> Listing:
         return await self.listing(frame, SampleRange(0.0, time.monotonic(), frozenset([pid])))
@@ -194,7 +194,7 @@ async def test_a_past_range_with_samples_expects_no_more(run: Run, service: Path
     listing = await run.listing(frame, past_span(100, os.getpid()))
 
     assert (listing.total, listing.samples, listing.seconds) == (10, 3, pytest.approx(2.0))
-    assert (listing.sampler, listing.more, listing.remark) == (lines.SAMPLER, False, "")
+    assert (listing.sampler, listing.more, listing.remark) == (runtime_lines.SAMPLER, False, "")
     assert (listing.files[0].totals, listing.files[0].samples) == ({4: 7, 5: 3}, {5: 3})
 
 
@@ -205,7 +205,7 @@ async def test_a_past_range_without_samples_shows_later_ones(run: Run, service: 
     frame = managed_frame("Raft.step", str(service))
     listing = await run.listing(frame, past_span(100, os.getpid()))
 
-    assert (listing.total, listing.remark) == (3, lines.LATER_SAMPLES)
+    assert (listing.total, listing.remark) == (3, runtime_lines.LATER_SAMPLES)
 
 
 @pytest.mark.live
@@ -217,7 +217,7 @@ async def test_an_exited_process_does_not_get_anothers_samples(run: Run, service
     frame = managed_frame("Raft.step", str(service))
     listing = await run.listing(frame, past_span(100, exited.pid))
 
-    assert (listing.total, listing.more, listing.remark) == (0, False, lines.NO_PROCESS)
+    assert (listing.total, listing.more, listing.remark) == (0, False, runtime_lines.NO_PROCESS)
 
 
 # It measures its own CPU time, so that a busy machine does not change the shares.
@@ -261,8 +261,8 @@ async def test_lines_get_their_shares_once_the_sampler_runs(
             await asyncio.sleep(0.2)
             listing = await run.live_listing(*program)
 
-    assert (first.more, first.total, first.remark) == (True, 0, lines.COLLECTING)
-    assert (listing.sampler, listing.remark) == (lines.SAMPLER, "")
+    assert (first.more, first.total, first.remark) == (True, 0, runtime_lines.COLLECTING)
+    assert (listing.sampler, listing.remark) == (runtime_lines.SAMPLER, "")
     (source,) = listing.files
     assert source.first == 9
     assert source.totals[LINE_WITH_70_PERCENT] / listing.total == pytest.approx(0.7, abs=0.09)

@@ -19,7 +19,7 @@ from kvtop.model.profile.stacks import StackTable
 _LOCKS = ThreadState.LOCK, ThreadState.FILE_LOCK
 
 
-def with_followers_idle(
+def with_accept_lock_waiters_idle(
     table: StackTable,
     slices: list[Slice],
     processes: Mapping[int, ProcessTotals],
@@ -39,13 +39,13 @@ def with_followers_idle(
     idle = list(filter(never_ran, idle))
     functions = {each.traits.function.function for each in waits if each.traits.function}
     leaders = {function: slices_within(table, function, idle) for function in functions}
-    followers = {
+    in_line = {
         piece
         for piece in waits
         if (frame := piece.traits.function) is not None
         if _has_leader(leaders[frame.function], by_waiter.get(piece.tid))
     }
-    return [replace(each, state=ThreadState.IDLE) if each in followers else each for each in slices]
+    return [replace(each, state=ThreadState.IDLE) if each in in_line else each for each in slices]
 
 
 def _awaits_work(piece: Slice) -> bool:

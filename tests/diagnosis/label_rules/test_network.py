@@ -1,4 +1,4 @@
-"""The signs of programs that talk to other servers."""
+"""The labels of programs that talk to other servers."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 
 from kvtop.diagnosis.causes import cause_of
+from kvtop.diagnosis.label_rules import LABEL_RULES
 from kvtop.diagnosis.model import Kind
-from kvtop.diagnosis.signs import SIGNS
 from kvtop.diagnosis.subjects import requests_of, work_of
 from kvtop.diagnosis.table import Trace
 from kvtop.model.events import (
@@ -96,14 +96,14 @@ def test_sequential_calls_need_four_per_request(calls: int, expected: bool) -> N
 
 @pytest.mark.parametrize(("call_seconds", "expected"), [(1.29, True), (1.31, False)])
 def test_calls_that_overlap_are_not_sequential(call_seconds: float, expected: bool) -> None:
-    [sign] = (each for each in SIGNS if each.id == "sequential-calls")
+    [rule] = (each for each in LABEL_RULES if each.id == "sequential-calls")
     snapshot = snapshot_of(calling_server(5))
     assert snapshot.slow_route is not None
     cause = cause_of(snapshot, requests_of(snapshot, snapshot.slow_route, work_of(snapshot)))
     assert cause is not None and cause.row is not None
     cause.row = replace(cause.row, call_seconds=call_seconds * cause.row.times.mean)
 
-    assert Trace().applies(sign, cause) is expected
+    assert Trace().applies(rule, cause) is expected
 
 
 def test_packets_are_not_counted_as_calls() -> None:

@@ -1,4 +1,4 @@
-"""The signs of garbage collection."""
+"""The labels of garbage collection."""
 
 from __future__ import annotations
 

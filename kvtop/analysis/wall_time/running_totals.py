@@ -51,7 +51,7 @@ class _RunningSum(Struct, eq=False):
             del self.threads[tid]
 
 
-class Ledger:
+class RunningTotals:
     """The accounts of one process."""
 
     def __init__(self, account_for: Callable[[Span], SpanAccount]) -> None:

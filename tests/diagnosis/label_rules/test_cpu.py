@@ -1,4 +1,4 @@
-"""The signs that explain time on the CPU."""
+"""The labels that explain time on the CPU."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The signs of storage and output."""
+"""The labels of storage and output."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The signs of PostgreSQL's backends and their clients."""
+"""The labels of PostgreSQL's backends and their clients."""
 
 from __future__ import annotations
 

@@ -42,7 +42,7 @@ _END = attrgetter("end")
 TraitsOf = Callable[[int | None], StackTraits]
 
 
-class Sighting(NamedTuple):
+class WaitSample(NamedTuple):
     """What was seen of a thread at one moment."""
 
     state: KernelState | None
@@ -51,8 +51,8 @@ class Sighting(NamedTuple):
     stack: int | None
 
 
-Sightings = dict[Sighting, float]
-"""The seconds that each sighting stands for."""
+WaitSamples = dict[WaitSample, float]
+"""The seconds that each sample stands for."""
 
 
 class _Sample(Struct, frozen=True):
@@ -112,7 +112,7 @@ def read_samples(state: RunState, pid: int, span: Span) -> defaultdict[int, Thre
 
 def sampled_waits(
     measured: MeasuredTime, samples: Iterable[_Sample]
-) -> tuple[Sightings, list[_Sample]]:
+) -> tuple[WaitSamples, list[_Sample]]:
     """Return a thread's sampled waits, and the samples that belong to none of them."""
     stacks, unpaired = {}, []
     for sample in samples:
@@ -122,11 +122,13 @@ def sampled_waits(
         else:
             stacks[index] = sample.stack
 
-    sightings: defaultdict[Sighting, float] = defaultdict(float)
+    wait_samples: defaultdict[WaitSample, float] = defaultdict(float)
     for index, interval in enumerate(measured.sampled):
         if interval.state not in NOT_BLOCKED and (seconds := measured.seconds_of(interval)):
-            sightings[Sighting(interval.state, interval.waits_on, stacks.get(index))] += seconds
-    return sightings, unpaired
+            wait_samples[WaitSample(interval.state, interval.waits_on, stacks.get(index))] += (
+                seconds
+            )
+    return wait_samples, unpaired
 
 
 def _index_of_twin(intervals: Sequence[ThreadInterval], sample: _Sample) -> int | None:
@@ -142,9 +144,9 @@ def _index_of_twin(intervals: Sequence[ThreadInterval], sample: _Sample) -> int 
 
 def join_with_trace(
     measured: MeasuredTime, samples: Iterable[_Sample], traits: TraitsOf
-) -> Sightings:
+) -> WaitSamples:
     """Give each stack the traced wait that contains its time, if there is just one kind of it."""
-    sightings: defaultdict[Sighting, float] = defaultdict(float)
+    wait_samples: defaultdict[WaitSample, float] = defaultdict(float)
     for sample in samples:
         seconds = sample.seconds_within(measured)
         if seconds <= 0:
@@ -153,12 +155,12 @@ def join_with_trace(
         if states := traits(sample.stack).blocks_in:
             around = [interval for interval in around if interval.state in states]
         if len({interval.state for interval in around}) != 1:
-            sightings[Sighting(None, None, sample.stack)] += seconds
+            wait_samples[WaitSample(None, None, sample.stack)] += seconds
         elif around[0].state not in NOT_BLOCKED:
             objects = {interval.waits_on for interval in around}
             waits_on = objects.pop() if len(objects) == 1 else None
-            sightings[Sighting(around[0].state, waits_on, sample.stack)] += seconds
-    return sightings
+            wait_samples[WaitSample(around[0].state, waits_on, sample.stack)] += seconds
+    return wait_samples
 
 
 def _intervals_around(intervals: Sequence[ThreadInterval], time: float) -> Sequence[ThreadInterval]:
@@ -168,18 +170,18 @@ def _intervals_around(intervals: Sequence[ThreadInterval], time: float) -> Seque
     return intervals[first:last]
 
 
-class SightingIndex:
-    """Finds the sightings of a wait among those of its thread."""
+class WaitSampleIndex:
+    """Finds the samples of a wait among those of its thread."""
 
-    def __init__(self, sightings: Mapping[Sighting, float]) -> None:
-        self._by_state: defaultdict[KernelState | None, Sightings] = defaultdict(dict)
-        self._by_object: defaultdict[WaitObject | None, Sightings] = defaultdict(dict)
-        for sighting, seconds in sightings.items():
-            self._by_state[sighting.state][sighting] = seconds
-            self._by_object[sighting.waits_on][sighting] = seconds
+    def __init__(self, wait_samples: Mapping[WaitSample, float]) -> None:
+        self._by_state: defaultdict[KernelState | None, WaitSamples] = defaultdict(dict)
+        self._by_object: defaultdict[WaitObject | None, WaitSamples] = defaultdict(dict)
+        for wait_sample, seconds in wait_samples.items():
+            self._by_state[wait_sample.state][wait_sample] = seconds
+            self._by_object[wait_sample.waits_on][wait_sample] = seconds
 
-    def of_wait(self, state: KernelState, waits_on: WaitObject | None) -> Sightings:
-        """Return the sightings with the same object and state, or a refinement of that state."""
+    def of_wait(self, state: KernelState, waits_on: WaitObject | None) -> WaitSamples:
+        """Return the samples with the same object and state, or a refinement of that state."""
         states = state, *_REFINEMENTS.get(state, ())
         if waits_on is None:
             return {key: value for each in states for key, value in self._by_state[each].items()}
@@ -187,16 +189,18 @@ class SightingIndex:
             key: value for key, value in self._by_object[waits_on].items() if key.state in states
         }
 
-    def without_object(self, state: KernelState) -> Sightings:
-        """Return the sightings of a state in which the sampler could not tell the object."""
+    def without_object(self, state: KernelState) -> WaitSamples:
+        """Return the samples of a state in which the sampler could not tell the object."""
         return {key: value for key, value in self._by_object[None].items() if key.state is state}
 
-    def of_state(self, state: KernelState | None, waits_on: WaitObject | None) -> Sightings:
-        """Return the sightings with the same state.
+    def of_state(self, state: KernelState | None, waits_on: WaitObject | None) -> WaitSamples:
+        """Return the samples with the same state.
 
         One line may wait on a new futex, timer or child each time, but hardly on a new peer.
         """
-        sightings = self._by_state[state]
+        wait_samples = self._by_state[state]
         if not isinstance(waits_on, OnSocket):
-            return sightings
-        return {key: value for key, value in sightings.items() if key.waits_on in (None, waits_on)}
+            return wait_samples
+        return {
+            key: value for key, value in wait_samples.items() if key.waits_on in (None, waits_on)
+        }

@@ -1,4 +1,4 @@
-"""The signs of event loops, worker pools and timers."""
+"""The labels of event loops, worker pools and timers."""
 
 from __future__ import annotations
 

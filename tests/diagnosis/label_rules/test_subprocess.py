@@ -1,4 +1,4 @@
-"""The signs of threads and child processes."""
+"""The labels of threads and child processes."""
 
 from __future__ import annotations
 
