@@ -77,7 +77,6 @@ class TortureRun:
             self.nemesis.recover()
             await self._wait_until_available()
             await self._read_all_keys()
-            await self.invariant_clients[0].check_all_expired()
         finally:
             for client in (*self.clients, *self.invariant_clients):
                 await client.close()
@@ -211,7 +210,9 @@ def build_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m tests.torture.main", description=__doc__)
     parser.add_argument("--seconds", type=float, default=60.0)
     parser.add_argument("--nodes", type=int, default=3)
-    parser.add_argument("--clients", type=int, default=10, help="as many Redis clients are added")
+    parser.add_argument(
+        "--clients", type=int, default=10, help="half as many Redis clients are added"
+    )
     parser.add_argument("--seed", type=int, default=random.SystemRandom().getrandbits(32))
     parser.add_argument("--faults", default="", help="comma-separated names (default: all)")
     parser.add_argument("--history", metavar="FILE", help="save all operations as JSON lines")

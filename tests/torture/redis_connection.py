@@ -18,7 +18,7 @@ from kvtop.workload.rpc.peers import NodeAddress, parse_address
 _TIMEOUT_SECONDS = 3.0
 _RETRY_SECONDS = 0.02
 
-Reply = bytes | int | None | list["Reply"]
+Reply = bytes | int | None
 
 
 class _ErrorReply(bytes):
@@ -33,8 +33,8 @@ class RedisConnection:
         """The current node comes first."""
         self._streams: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
 
-    async def execute(self, *commands: list[str]) -> Reply:
-        """Pipeline the commands and return the reply to the last one.
+    async def execute(self, command: list[str]) -> Reply:
+        """Send a command and return its reply.
 
         Raises Refused if it did not run, OutcomeUnknown if it may have run, and ValueError for an
         error that no injected fault explains.
@@ -42,7 +42,7 @@ class RedisConnection:
         deadline = time.monotonic() + _TIMEOUT_SECONDS
         while True:
             try:
-                return await self._execute_once(commands)
+                return await self._execute_once(command)
             except Refused:
                 if time.monotonic() > deadline:
                     raise
@@ -54,22 +54,21 @@ class RedisConnection:
             writer.transport.abort()
             self._streams = None
 
-    async def _execute_once(self, commands: Sequence[list[str]]) -> Reply:
+    async def _execute_once(self, command: list[str]) -> Reply:
         reader, writer = await self._connect()
         try:
             async with asyncio.timeout(_TIMEOUT_SECONDS):
-                for command in commands:
-                    writer.write(array([bulk(arg.encode()) for arg in command]))
-                replies = [await _read_reply(reader) for _ in commands]
+                writer.write(array([bulk(arg.encode()) for arg in command]))
+                reply = await _read_reply(reader)
         except (OSError, asyncio.IncompleteReadError) as error:
             self._switch_node()
             raise OutcomeUnknown(str(error)) from None
         except asyncio.CancelledError:
             self._switch_node()
             raise
-        if isinstance(replies[-1], _ErrorReply):
-            self._handle_error(replies[-1].decode())
-        return replies[-1]
+        if isinstance(reply, _ErrorReply):
+            self._handle_error(reply.decode())
+        return reply
 
     async def _connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         if self._streams is None:
@@ -110,8 +109,6 @@ async def _read_reply(reader: asyncio.StreamReader) -> Reply:
         return text
     if marker == b":":
         return int(text)
-    if marker == b"*":
-        return [await _read_reply(reader) for _ in range(int(text))]
     if text == b"-1":
         return None
     return (await reader.readexactly(int(text) + 2)).removesuffix(b"\r\n")

@@ -36,11 +36,13 @@ async def test_a_backup_is_consistent_despite_concurrent_writes(
 ) -> None:
     for number in range(50):
         await client.set(f"key{number}", "x" * (CHUNK_BYTES // 20))
-    await client.mset({"a": 1, "z": 1})
+    await client.set("a", 1)
+    await client.set("z", 1)
     data = b""
     async for chunk in clerk.stream_backup():
         data += chunk
-        await client.mset({"a": len(data), "z": len(data)})
+        await client.set("a", len(data))
+        await client.set("z", len(data))
     state = StateMachine.from_snapshot(data).map
     assert len(state) == 52
     assert state.get(b"a") == state.get(b"z") == b"1"

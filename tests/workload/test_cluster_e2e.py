@@ -175,17 +175,18 @@ async def _write(cluster: SupervisedCluster, leader: NodeReport, command: bytes)
 @pytest.mark.alone
 async def test_400_000_keys_cause_no_election() -> None:
     """With one skip list node per key, garbage collection paused the leader for 759 ms."""
-    key_count, keys_per_write = 400_000, 1000
+    key_count, concurrent_writes = 400_000, 1000
     keys = [b"key%013d" % number for number in range(key_count)]
     random.Random(1).shuffle(keys)
     async with SupervisedCluster(QUIET) as cluster:
         leader = await cluster.leader()
 
-        for start in range(0, key_count, keys_per_write):
-            chunk = keys[start : start + keys_per_write]
-            batch = kv.Batch(commands=[kv.Command(operation=kv.PUT_MANY, keys=chunk, values=chunk)])
-            result = await _write(cluster, leader, batch.SerializeToString())
-            assert result.status == kv.OK
+        for start in range(0, key_count, concurrent_writes):
+            chunk = keys[start : start + concurrent_writes]
+            puts = (kv.Command(operation=kv.PUT, key=key, value=key) for key in chunk)
+            bodies = (kv.Batch(commands=[put]).SerializeToString() for put in puts)
+            results = await asyncio.gather(*(_write(cluster, leader, body) for body in bodies))
+            assert {result.status for result in results} == {kv.OK}
 
         reports = [
             await cluster.wait_report(f"node{node}", lambda report: report.keys == key_count)
@@ -195,9 +196,8 @@ async def test_400_000_keys_cause_no_election() -> None:
 
 
 @pytest.mark.alone
-async def test_a_transaction_of_two_million_empty_transactions_causes_no_election() -> None:
-    empty = kv.Command(operation=kv.TRANSACTION)
-    batch = kv.Batch(commands=[kv.Command(operation=kv.TRANSACTION, steps=[empty] * 2_000_000)])
+async def test_a_batch_of_two_million_empty_commands_causes_no_election() -> None:
+    batch = kv.Batch(commands=[kv.Command()] * 2_000_000)
     async with SupervisedCluster(QUIET) as cluster:
         leader = await cluster.leader()
 

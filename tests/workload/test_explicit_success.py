@@ -49,7 +49,7 @@ def test_no_prefix_of_a_result_is_a_result(operation: str) -> None:
     machine = StateMachine()
     put = kv.Command(operation=kv.PUT, key=b"k", value=b"1")
     machine.apply_command(put)
-    command = kv.Command(operation=operation, key=b"k", keys=[b"k"], steps=[put], return_old=True)
+    command = kv.Command(operation=operation, key=b"k", legacy_keys=[b"k"])
 
     result = machine.apply_command(command)
 
@@ -86,12 +86,8 @@ async def test_no_prefix_of_a_request_is_executed(
 
 
 @pytest.mark.live
-@pytest.mark.parametrize(
-    "command",
-    [kv.Command(), kv.Command(operation=kv.PUT_MANY, keys=[b"k"])],
-    ids=["no operation", "no value"],
-)
-async def test_incomplete_command_is_rejected(cluster: Cluster, command: kv.Command) -> None:
+async def test_command_without_an_operation_is_rejected(cluster: Cluster) -> None:
+    command = kv.Command()
     channel, body = await connected(cluster), kv.Batch(commands=[command]).SerializeToString()
 
     assert parse_result(await channel.call("write", body, PATIENCE)).status == kv.INVALID
@@ -104,7 +100,7 @@ async def test_incomplete_command_is_rejected(cluster: Cluster, command: kv.Comm
 async def test_clerk_retries_a_read_that_was_not_served(
     faulty: Provider, faulty_cluster: Cluster, first: kv.Result
 ) -> None:
-    results = [first, kv.Result(status=kv.OK, value=b"value", present=True)]
+    results = [first, kv.Result(status=kv.OK, value=b"value")]
     faulty.register("get", lambda call: call.reply(results.pop(0).SerializeToString()))
 
     assert await Clerk(faulty_cluster).get(b"key") == b"value"

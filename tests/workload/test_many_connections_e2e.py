@@ -101,7 +101,10 @@ async def test_a_node_recovers_from_running_out_of_memory(tmp_path: Path) -> Non
         async with redis.asyncio.Redis(port=resp, protocol=2) as client:
             with pytest.raises(redis.RedisError):
                 for number in range(10_000):
-                    await client.mset({f"{number}-{key}": "" for key in range(1000)})
+                    pipeline = client.pipeline(transaction=False)
+                    for key in range(1000):
+                        pipeline.set(f"{number}-{key}", "")
+                    await pipeline.execute()
         resource.prlimit(pid, resource.RLIMIT_AS, (-1, -1))
         cluster = Cluster({0: NodeAddress("127.0.0.1", port)})
         await Clerk(cluster, deadline=PATIENCE).put(b"a", b"1")

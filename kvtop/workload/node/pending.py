@@ -11,7 +11,7 @@ from functools import partial
 from msgspec import Struct
 
 from kvtop.util.histogram import Histogram
-from kvtop.workload.node.limits import MAX_KEYS, MAX_READ_BYTES
+from kvtop.workload.node.limits import MAX_READ_BYTES
 from kvtop.workload.raft.types import ReadState
 from kvtop.workload.rpc import kv_pb2 as kv
 from kvtop.workload.rpc.flow import FlowControlled
@@ -19,7 +19,7 @@ from kvtop.workload.rpc.flow import FlowControlled
 MAX_PROPOSED_BYTES_PER_BATCH = 1 << 20
 """Proposing twenty large values at once would block the loop for a whole election timeout."""
 MAX_READ_BYTES_PER_BATCH = 1 << 20
-MAX_COMMANDS_PER_ENTRY = MAX_KEYS
+MAX_COMMANDS_PER_ENTRY = 2_000
 """An entry is applied without yielding to the event loop."""
 
 OK = kv.Result(status=kv.OK).SerializeToString()
@@ -59,7 +59,7 @@ class Proposal(Struct, frozen=True):
     respond: Callable[..., None]
     """Takes one serialized ``kv.Result`` per command."""
     received_at: float | None = None
-    """None for what the node proposes by itself."""
+    """None for a membership change."""
 
     def respond_to_all(self, result: bytes) -> None:
         """Respond with the same result for every command."""
@@ -82,20 +82,14 @@ class ProposalQueue:
         self._proposals.append(proposal)
         self.size += len(proposal.data)
 
-    def prepend(self, proposal: Proposal) -> None:
-        """Queue a proposal ahead of all others."""
-        self._proposals.insert(0, proposal)
-        self.size += len(proposal.data)
-
     def take_all(self) -> list[Proposal]:
         """Remove and return all proposals."""
         proposals, self._proposals, self.size = self._proposals, [], 0
         return proposals
 
     def take_one_write(self) -> list[Proposal]:
-        """Remove and return the first proposal of a client, with the node's own ones before it."""
-        of_clients = (i for i, each in enumerate(self._proposals) if each.received_at is not None)
-        return self._take(next(of_clients, len(self._proposals) - 1) + 1)
+        """Remove and return the first proposal."""
+        return self._take(1)
 
     def take_batch(self) -> list[Proposal]:
         """Remove and return proposals up to the first that exceeds the byte limit of a batch."""

@@ -13,21 +13,15 @@ import asyncio
 import hmac
 import time
 from collections import deque
-from collections.abc import Callable
 
-from kvtop.workload.node.limits import MAX_KEYS, TOO_MANY_KEYS
 from kvtop.workload.resp.parser import RequestParser, RespError
 from kvtop.workload.resp.types import (
-    OK,
     CommandError,
     CommandKind,
     CommandSpec,
     Reply,
-    TransactionStep,
-    array,
     error,
 )
-from kvtop.workload.resp.writes import returns_old_value
 from kvtop.workload.rpc.flow import FlowControlled
 from kvtop.workload.rpc.provider import Listener
 
@@ -35,11 +29,8 @@ from kvtop.workload.rpc.provider import Listener
 MAX_PENDING_COMMANDS = 4096
 MAX_PENDING_BYTES = 32 << 20
 
-MAX_TRANSACTION_BYTES = 8 << 20
-"""Counts the arguments, the replies that are already known, and an overhead per command."""
-_COMMAND_OVERHEAD_BYTES = 64
 _MAX_COMMAND_ARGS = 40_000
-"""Bounds reads such as MGET, at about 1 us per key. Writes have the lower limit `MAX_KEYS`."""
+"""Bounds the time that SET and HELLO spend on their options."""
 _PARSE_CHUNK_BYTES = 16 << 10
 """Input is parsed in chunks of this size, which bounds the queue of parsed commands."""
 _TIME_SLICE_SECONDS = 0.02
@@ -47,25 +38,14 @@ _TIME_SLICE_SECONDS = 0.02
 _MAX_QUOTED_ARGS = 8
 _MAX_QUOTED_ARG_BYTES = 128
 
-ExecuteTransaction = Callable[[list[TransactionStep], Reply], None]
-
-
-class _WrongArgumentCount(CommandError):
-    def __init__(self, name: bytes) -> None:
-        self.reason = f"wrong number of arguments for '{_display_name(name)}' command"
-        super().__init__(f"ERR {self.reason}")
-
 
 class RespServer(Listener):
     """Accepts Redis clients, and shares the event loop fairly among them and the Raft node."""
 
-    def __init__(
-        self, commands: dict[bytes, CommandSpec], execute: ExecuteTransaction, password: bytes = b""
-    ) -> None:
+    def __init__(self, commands: dict[bytes, CommandSpec], password: bytes = b"") -> None:
         """Serve ``commands``, keyed by upper-case name. An empty ``password`` disables AUTH."""
         super().__init__(lambda: _Connection(self))
         self.commands = commands
-        self.execute = execute
         self.password = password
         self.deferred: dict[_Connection, None] = {}
         """Connections that ran out of time and continue in the next time slice, in order."""
@@ -114,7 +94,6 @@ class _Connection(FlowControlled):
         """Sent after the replies to all earlier commands. It ends the connection."""
         self._pending_bytes = 0
         """Bytes received since all three queues were last empty."""
-        self._transaction: Transaction | None = None
         self._is_reading_paused = False
         self._is_closing = False
         self._is_flush_scheduled = False
@@ -146,9 +125,8 @@ class _Connection(FlowControlled):
             starts = range(0, len(data), _PARSE_CHUNK_BYTES)
             self._unparsed.extend(data[start : start + _PARSE_CHUNK_BYTES] for start in starts)
         self.advance()
-        # An open transaction holds memory until EXEC, just like an incomplete request. Input that
-        # has not been parsed yet may turn out to be either.
-        if self._transaction is not None or self._unparsed or self._parser.is_mid_request:
+        # Input that has not been parsed yet may turn out to be an incomplete request.
+        if self._unparsed or self._parser.is_mid_request:
             self.add_partial_bytes(len(data))
         elif self._partial_bytes:
             self.clear_partial_bytes()
@@ -191,79 +169,32 @@ class _Connection(FlowControlled):
             request = requests[0]
             name = request[0].upper()
             spec = commands.get(name)
-            kind = self._effective_kind(name, request, spec)
+            kind = CommandKind.LOCAL if spec is None else spec.kind
             if kind is not CommandKind.LOCAL:
-                may_overlap = kind is self._running_kind and kind is not CommandKind.EXCLUSIVE_WRITE
-                if self._replies and not may_overlap:
+                if self._replies and kind is not self._running_kind:
                     break
                 self._running_kind = kind
             requests.popleft()
             self._run(name, request, spec)
-            if self._partial_bytes and self._transaction is None:
+            if self._partial_bytes:
                 self.clear_partial_bytes()
         return False
-
-    def _effective_kind(
-        self, name: bytes, request: list[bytes], spec: CommandSpec | None
-    ) -> CommandKind:
-        if spec is None or len(request) - 1 > _MAX_COMMAND_ARGS:
-            return CommandKind.LOCAL  # It only produces an error.
-        if self._transaction is not None and spec.run is not None:
-            return CommandKind.LOCAL  # It is only queued until EXEC.
-        if spec.kind is CommandKind.WRITE and returns_old_value(name, request):
-            return CommandKind.EXCLUSIVE_WRITE
-        return spec.kind
 
     def _run(self, name: bytes, request: list[bytes], spec: CommandSpec | None) -> None:
         reply = Reply(self, self._schedule_flush)
         self._replies.append(reply)
         try:
             spec = self._validate(name, request, spec)
-            if spec.run is None:
-                self._control_transaction(name, reply)
-            elif self._transaction is None or name == b"QUIT":
-                spec.run(request[1:], reply)
-            else:
-                self._transaction.add(spec, request, reply)
-                reply(b"+QUEUED\r\n")
+            spec.run(request[1:], reply)
         except CommandError as rejection:
-            self._reject(name, rejection, reply)
+            reply(error(str(rejection)))
         except Exception as bug:
             reply(error(f"ERR internal error: {type(bug).__name__}: {bug}"))
             context = {"message": "a command failed", "exception": bug}
             asyncio.get_running_loop().call_exception_handler(context)
-        if name == b"QUIT":
+        # Clients send a whole transaction at once. Its commands must not run one by one.
+        if name in (b"QUIT", b"MULTI"):
             self._is_closing = True
-
-    def _reject(self, name: bytes, rejection: CommandError, reply: Reply) -> None:
-        """Reply with an error. As in Redis, this also aborts an open transaction."""
-        if name == b"EXEC" and isinstance(rejection, _WrongArgumentCount):
-            self._transaction = None
-            reply(error(f"EXECABORT Transaction discarded because of: {rejection.reason}"))
-            return
-        if self._transaction is not None:
-            self._transaction.aborted = True
-        reply(error(str(rejection)))
-
-    def _control_transaction(self, name: bytes, reply: Reply) -> None:
-        """Handle MULTI, EXEC or DISCARD."""
-        if name == b"MULTI":
-            if self._transaction is not None:
-                # Not a CommandError, because this one does not abort the transaction.
-                reply(error("ERR MULTI calls can not be nested"))
-                return
-            self._transaction = Transaction()
-            reply(OK)
-            return
-        if self._transaction is None:
-            raise CommandError(f"ERR {name.decode()} without MULTI")
-        transaction, self._transaction = self._transaction, None
-        if name == b"DISCARD":
-            reply(OK)
-        elif steps := transaction.finish():
-            self._server.execute(steps, reply)
-        else:
-            reply(array([]))
 
     def _validate(self, name: bytes, request: list[bytes], spec: CommandSpec | None) -> CommandSpec:
         """Check the authentication, the name and the number of arguments. Raises CommandError."""
@@ -278,10 +209,10 @@ class _Connection(FlowControlled):
             raise CommandError("NOAUTH Authentication required.")
         if spec is None:
             raise _unknown_command(request)
-        if arg_count < spec.min_args:
-            raise _WrongArgumentCount(name)
-        if spec.max_args is not None and arg_count > spec.max_args:
-            raise _WrongArgumentCount(name)
+        if arg_count < spec.min_args or (spec.max_args is not None and arg_count > spec.max_args):
+            raise CommandError(
+                f"ERR wrong number of arguments for '{name.decode().lower()}' command"
+            )
         return spec
 
     def _authenticate_hello(self, args: list[bytes]) -> None:
@@ -314,7 +245,6 @@ class _Connection(FlowControlled):
             ready.append(encoded)
         if ready and self.transport is not None:
             self.transport.write(b"".join(ready))
-            self.release_memory()
         if not (replies or self._requests or self._unparsed):
             self._pending_bytes = 0
         if self._is_closing and not replies:
@@ -338,59 +268,6 @@ class _Connection(FlowControlled):
             self.transport.pause_reading()
         else:
             self.transport.resume_reading()
-
-
-class Transaction:
-    """The commands between MULTI and EXEC. They become a single log entry."""
-
-    def __init__(self) -> None:
-        self.aborted = False
-        """Whether a command was rejected, in which case EXEC executes none of them."""
-        self._steps: list[TransactionStep] = []
-        self._size = 0
-        self._key_count = 0
-
-    def add(self, spec: CommandSpec, request: list[bytes], reply: Reply) -> None:
-        """Queue a command. Raises CommandError if it cannot be part of this transaction.
-
-        A command that does not access keys runs immediately, and its reply is kept for EXEC. So is
-        the error for an invalid argument, which does not abort the transaction in Redis either.
-        """
-        if spec.plan is None and spec.kind is not CommandKind.LOCAL:
-            name = _display_name(request[0])
-            raise CommandError(f"ERR '{name}' is not supported in a transaction")
-        if self.aborted:
-            return
-        self._size += _COMMAND_OVERHEAD_BYTES + sum(map(len, request))
-        if self._size > MAX_TRANSACTION_BYTES or len(self._steps) == MAX_KEYS:
-            self._steps.clear()
-            limits = f"{MAX_KEYS} commands and {MAX_TRANSACTION_BYTES >> 20} MiB"
-            raise CommandError(f"ERR a transaction may have {limits} at most: split it up")
-        try:
-            if spec.plan is not None:
-                step = spec.plan(request[1:])
-                self._steps.append(step)
-                self._key_count += len(step.command.keys) or 1
-            elif spec.run is not None:
-                spec.run(request[1:], reply)
-                encoded = reply.encoded or b""
-                self._steps.append(encoded)
-                self._size += len(encoded)
-        except CommandError as rejection:
-            self._steps.append(error(str(rejection)))
-
-    def finish(self) -> list[TransactionStep]:
-        """Return the steps for EXEC. Raises CommandError if the transaction was aborted."""
-        if self.aborted:
-            raise CommandError("EXECABORT Transaction discarded because of previous errors.")
-        if self._key_count > MAX_KEYS:
-            # The node would reject it too, but only after all keys had been copied and looked up.
-            raise CommandError(f"ERR {TOO_MANY_KEYS}")
-        return self._steps
-
-
-def _display_name(name: bytes) -> str:
-    return name.decode("ascii", "replace").lower()
 
 
 def _unknown_command(request: list[bytes]) -> CommandError:

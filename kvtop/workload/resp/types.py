@@ -41,8 +41,6 @@ class CommandKind(Enum):
     """Does not access the data, so it can run alongside any other command."""
     READ = "read"
     WRITE = "write"
-    EXCLUSIVE_WRITE = "exclusive write"
-    """Runs alone, because its reply contains old values that may be large and cannot wait."""
 
 
 class CommandError(Exception):
@@ -53,7 +51,7 @@ class CommandStep(Struct, frozen=True):
     """A Redis command, translated into a command for the Raft log."""
 
     key: bytes
-    """The first key, whose hash slot is reported in a MOVED redirection."""
+    """Its hash slot is reported in a MOVED redirection."""
     command: Command
     encode: Callable[[Result], bytes]
     """Builds the RESP reply from the state machine's result."""
@@ -63,8 +61,6 @@ Handler = Callable[[list[bytes], Reply], None]
 """Executes a command, given its arguments without the command name."""
 Planner = Callable[[list[bytes]], CommandStep]
 """Translates a command's arguments into a step, without executing it."""
-TransactionStep = CommandStep | bytes
-"""A queued command: a step to execute, or a reply that is already known."""
 
 
 class CommandSpec(Struct, frozen=True):
@@ -74,10 +70,7 @@ class CommandSpec(Struct, frozen=True):
     min_args: int
     max_args: int | None
     """None means any number."""
-    run: Handler | None
-    """None for MULTI, EXEC and DISCARD, which the connection handles itself."""
-    plan: Planner | None = None
-    """Used instead of ``run`` in a transaction. Only LOCAL commands can be queued without it."""
+    run: Handler
 
 
 def bulk(value: bytes | None) -> bytes:

@@ -30,7 +30,7 @@ class FlowControlled(asyncio.Protocol):
     """
 
     _memory_users: ClassVar[set[FlowControlled]] = set()
-    """Connections that are congested or have reserved memory for a large response."""
+    """Connections that are congested, and so hold memory for their responses."""
     _memory_waiters: ClassVar[list[Callable[[], None]]] = []
     """Callbacks to run when any connection leaves ``_memory_users``."""
     _partial_bytes: ClassVar[dict[FlowControlled, int]] = {}
@@ -97,23 +97,6 @@ class FlowControlled(asyncio.Protocol):
                 # Deferred, so that clients that disconnected together are all gone by then.
                 asyncio.get_running_loop().call_soon(callback)
             waiters.clear()
-
-    def reserve_memory(self, size: int) -> bool:
-        """Return whether a response of ``size`` bytes may be built now.
-
-        Call `release_memory` once it has been written. If the result is False, retry through
-        `call_when_writable`.
-        """
-        if size <= SMALL_RESPONSE_BYTES:
-            return True
-        if len(self._memory_users) < MAX_LARGE_RESPONSES:
-            self._memory_users.add(self)
-        return self in self._memory_users
-
-    def release_memory(self) -> None:
-        """End a reservation. A congested connection keeps it until its buffer has drained."""
-        if not self.congested and self in self._memory_users:
-            FlowControlled.resume_writing(self)  # without the extra work of a subclass
 
     def call_when_writable(self, callback: Callable[[], None]) -> None:
         """Run ``callback`` once it is worth trying a deferred response again.

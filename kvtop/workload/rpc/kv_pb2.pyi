@@ -15,13 +15,8 @@ class Operation(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     DELETE: _ClassVar[Operation]
     PUT: _ClassVar[Operation]
     INCREMENT: _ClassVar[Operation]
-    PUT_MANY: _ClassVar[Operation]
-    DELETE_MANY: _ClassVar[Operation]
-    READ_MANY: _ClassVar[Operation]
-    TRANSACTION: _ClassVar[Operation]
-    EXPIRE: _ClassVar[Operation]
-    REMOVE_EXPIRED: _ClassVar[Operation]
-    CLEAR: _ClassVar[Operation]
+    LEGACY_DELETE: _ClassVar[Operation]
+    LEGACY_CLOCK: _ClassVar[Operation]
 
 class Condition(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -48,13 +43,8 @@ APPEND: Operation
 DELETE: Operation
 PUT: Operation
 INCREMENT: Operation
-PUT_MANY: Operation
-DELETE_MANY: Operation
-READ_MANY: Operation
-TRANSACTION: Operation
-EXPIRE: Operation
-REMOVE_EXPIRED: Operation
-CLEAR: Operation
+LEGACY_DELETE: Operation
+LEGACY_CLOCK: Operation
 ALWAYS: Condition
 IF_ABSENT: Condition
 IF_PRESENT: Condition
@@ -71,7 +61,7 @@ OK: Status
 OVERDUE: Status
 
 class Command(_message.Message):
-    __slots__ = ("operation", "key", "value", "expected", "client", "sequence", "delta", "keys", "steps", "expires", "condition", "keep_expiry", "values", "return_old")
+    __slots__ = ("operation", "key", "value", "expected", "client", "sequence", "delta", "legacy_keys", "condition")
     OPERATION_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
@@ -79,13 +69,8 @@ class Command(_message.Message):
     CLIENT_FIELD_NUMBER: _ClassVar[int]
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     DELTA_FIELD_NUMBER: _ClassVar[int]
-    KEYS_FIELD_NUMBER: _ClassVar[int]
-    STEPS_FIELD_NUMBER: _ClassVar[int]
-    EXPIRES_FIELD_NUMBER: _ClassVar[int]
+    LEGACY_KEYS_FIELD_NUMBER: _ClassVar[int]
     CONDITION_FIELD_NUMBER: _ClassVar[int]
-    KEEP_EXPIRY_FIELD_NUMBER: _ClassVar[int]
-    VALUES_FIELD_NUMBER: _ClassVar[int]
-    RETURN_OLD_FIELD_NUMBER: _ClassVar[int]
     operation: Operation
     key: bytes
     value: bytes
@@ -93,14 +78,9 @@ class Command(_message.Message):
     client: int
     sequence: int
     delta: int
-    keys: _containers.RepeatedScalarFieldContainer[bytes]
-    steps: _containers.RepeatedCompositeFieldContainer[Command]
-    expires: int
+    legacy_keys: _containers.RepeatedScalarFieldContainer[bytes]
     condition: Condition
-    keep_expiry: bool
-    values: _containers.RepeatedScalarFieldContainer[bytes]
-    return_old: bool
-    def __init__(self, operation: _Optional[_Union[Operation, str]] = ..., key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., expected: _Optional[bytes] = ..., client: _Optional[int] = ..., sequence: _Optional[int] = ..., delta: _Optional[int] = ..., keys: _Optional[_Iterable[bytes]] = ..., steps: _Optional[_Iterable[_Union[Command, _Mapping]]] = ..., expires: _Optional[int] = ..., condition: _Optional[_Union[Condition, str]] = ..., keep_expiry: bool = ..., values: _Optional[_Iterable[bytes]] = ..., return_old: bool = ...) -> None: ...
+    def __init__(self, operation: _Optional[_Union[Operation, str]] = ..., key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., expected: _Optional[bytes] = ..., client: _Optional[int] = ..., sequence: _Optional[int] = ..., delta: _Optional[int] = ..., legacy_keys: _Optional[_Iterable[bytes]] = ..., condition: _Optional[_Union[Condition, str]] = ...) -> None: ...
 
 class Batch(_message.Message):
     __slots__ = ("commands",)
@@ -109,28 +89,24 @@ class Batch(_message.Message):
     def __init__(self, commands: _Optional[_Iterable[_Union[Command, _Mapping]]] = ...) -> None: ...
 
 class Result(_message.Message):
-    __slots__ = ("value", "leader", "message", "present", "number", "pairs", "more", "results", "client", "status")
+    __slots__ = ("value", "leader", "message", "number", "pairs", "more", "client", "status")
     VALUE_FIELD_NUMBER: _ClassVar[int]
     LEADER_FIELD_NUMBER: _ClassVar[int]
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
-    PRESENT_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     PAIRS_FIELD_NUMBER: _ClassVar[int]
     MORE_FIELD_NUMBER: _ClassVar[int]
-    RESULTS_FIELD_NUMBER: _ClassVar[int]
     CLIENT_FIELD_NUMBER: _ClassVar[int]
     STATUS_FIELD_NUMBER: _ClassVar[int]
     value: bytes
     leader: int
     message: str
-    present: bool
     number: int
     pairs: _containers.RepeatedCompositeFieldContainer[Pair]
     more: bool
-    results: _containers.RepeatedScalarFieldContainer[bytes]
     client: int
     status: Status
-    def __init__(self, value: _Optional[bytes] = ..., leader: _Optional[int] = ..., message: _Optional[str] = ..., present: bool = ..., number: _Optional[int] = ..., pairs: _Optional[_Iterable[_Union[Pair, _Mapping]]] = ..., more: bool = ..., results: _Optional[_Iterable[bytes]] = ..., client: _Optional[int] = ..., status: _Optional[_Union[Status, str]] = ...) -> None: ...
+    def __init__(self, value: _Optional[bytes] = ..., leader: _Optional[int] = ..., message: _Optional[str] = ..., number: _Optional[int] = ..., pairs: _Optional[_Iterable[_Union[Pair, _Mapping]]] = ..., more: bool = ..., client: _Optional[int] = ..., status: _Optional[_Union[Status, str]] = ...) -> None: ...
 
 class Pair(_message.Message):
     __slots__ = ("key", "value")

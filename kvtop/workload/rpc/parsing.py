@@ -16,9 +16,9 @@ from google.protobuf.descriptor import Descriptor
 from google.protobuf.message import DecodeError, Message
 
 MAX_FIELDS = 20_000
-"""Fields per message, nested ones included: ten per step of the largest allowed transaction."""
+"""Fields per message, nested ones included. Counting them takes a few milliseconds."""
 MAX_NESTED_MESSAGES = 2_500
-"""More than the steps of the largest allowed transaction, which has its own error message."""
+"""Sub-messages cost more to count and to parse than other fields."""
 MAX_UNCOUNTED_BYTES = 72 << 10
 """Any shorter message parses in a few milliseconds. This covers every batch of small calls."""
 _CONTINUATION_BIT = 0x80
@@ -92,8 +92,8 @@ def _check_field_count(descriptor: Descriptor, data: bytes) -> None:
         elif wire_type == _LENGTH_DELIMITED:
             position += value
     raise BadRequest(
-        f"a request may have at most {MAX_FIELDS} fields and {MAX_NESTED_MESSAGES} commands or "
-        "steps: split it up"
+        f"a request may have at most {MAX_FIELDS} fields and {MAX_NESTED_MESSAGES} commands: "
+        "split it up"
     )
 
 

@@ -97,16 +97,6 @@ class SkipList:
         node = self._first_node()
         return None if node is None else node.keys[0]
 
-    def delete_first(self, count: int) -> None:
-        """Remove the ``count`` smallest keys, or all keys if there are fewer."""
-        while count and (node := self._first_node()) is not None:
-            keys = node.keys[:count]
-            del node.keys[:count]
-            for key in keys:
-                del self._values[key]
-            count -= len(keys)
-            self._unlink_if_empty(node)
-
     def scan(self, start: bytes = b"", end: bytes | None = None) -> Iterator[tuple[bytes, bytes]]:
         """Yield the pairs with ``start`` <= key < ``end`` in ascending order.
 

@@ -180,14 +180,15 @@ def _write_and_sync(path: Path, position: int, data: bytes) -> None:
 # --- recovery ----------------------------------------------------------------------------------
 
 
-def read_batches(directory: Path, scan: Scan) -> Iterator[Batch]:
+def read_batches(directory: Path, scan: Scan, read_only: bool = False) -> Iterator[Batch]:
     """Yield all complete batches in order, and fill in ``scan``. Raises DamagedLog, OSError.
 
     The last batch may exist only in the page cache, if its writer was killed or its sync failed.
     A failed sync marks the pages as clean, so syncing again is not enough. The batch is rewritten,
-    which makes everything that was yielded durable.
+    which makes everything that was yielded durable, unless ``read_only`` is set.
     """
-    sync_directory(directory)
+    if not read_only:
+        sync_directory(directory)
     paths = sorted(directory.glob("*.wal"))
     for path in paths:
         data = path.read_bytes()
@@ -209,7 +210,7 @@ def read_batches(directory: Path, scan: Scan) -> Iterator[Batch]:
 
         is_last_segment = path == paths[-1]
         torn_bytes = _torn_batch_size(data, position, segment, is_last_segment)
-        if is_last_segment:
+        if is_last_segment and not read_only:
             scan.torn_bytes = torn_bytes
             # Erase the torn batch too. Its remains could look like corruption at the next start.
             _write_and_sync(path, last_batch_at, data[last_batch_at:position] + bytes(torn_bytes))

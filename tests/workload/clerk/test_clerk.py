@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import ClassVar
 
 import pytest
-import redis.asyncio
 
 from kvtop.workload.clerk.clerk import (
     Clerk,
@@ -18,7 +17,7 @@ from kvtop.workload.clerk.clerk import (
     SessionExpired,
     SyncClerk,
 )
-from kvtop.workload.node.limits import MAX_KEY_BYTES, MAX_KEYS, MAX_VALUE_BYTES
+from kvtop.workload.node.limits import MAX_KEY_BYTES, MAX_VALUE_BYTES
 from kvtop.workload.node.main import Node
 from kvtop.workload.node.service import MAX_SCAN_PAIRS
 from kvtop.workload.node.state_machine import MAX_SESSIONS
@@ -48,13 +47,12 @@ async def test_each_operation_returns_the_expected_result(clerk: Clerk) -> None:
 
 
 async def test_a_scan_longer_than_one_response_returns_all_pairs_in_order(
-    clerk: Clerk, client: redis.asyncio.Redis
+    clerk: Clerk, node: Node
 ) -> None:
     count = MAX_SCAN_PAIRS + 30
     expected = [(b"%05d" % number, b"v") for number in range(count)]
-    descending = expected[::-1]
-    for start in range(0, len(descending), MAX_KEYS):
-        await client.mset(dict(descending[start : start + MAX_KEYS]))
+    for key, value in reversed(expected):
+        node.server.machine.map.set(key, value)
     assert await clerk.scan() == expected
     assert await clerk.scan(b"00005", b"00020") == expected[5:20]
     assert await clerk.scan(b"00005", limit=count - 10) == expected[5:-5]

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
 import re
-import sys
 from pathlib import Path
 from typing import cast
 
@@ -15,57 +13,17 @@ import redis.asyncio
 from kvtop.workload.clerk.clerk import Clerk, Cluster, Refused
 from kvtop.workload.node.backups import MAX_OPEN_BACKUPS
 from kvtop.workload.node.kvserver import Options
-from kvtop.workload.node.limits import MAX_KEYS, MAX_VALUE_BYTES
+from kvtop.workload.node.limits import MAX_VALUE_BYTES
 from kvtop.workload.node.main import Node
-from kvtop.workload.node.service import MAX_SCAN_PAIRS
+from kvtop.workload.node.state_machine import StateMachine
 from kvtop.workload.rpc import kv_pb2 as kv
 from kvtop.workload.rpc.flow import MAX_LARGE_RESPONSES, MAX_PARTIAL_REQUEST_BYTES, FlowControlled
 from kvtop.workload.rpc.peers import NodeAddress
 from kvtop.workload.supervisor.plan import free_ports
 from tests.collectors.helpers import until
-from tests.workload.conftest import leader_of, restarted, started
+from tests.workload.conftest import leader_of, started
 
 pytestmark = pytest.mark.live
-
-
-async def test_an_overflowing_expiry_time_is_rejected_and_snapshots_still_work(
-    node: Node, client: redis.asyncio.Redis, clerk: Clerk
-) -> None:
-    lock = client.lock("lock", timeout=10)
-    assert await lock.acquire()
-    assert await lock.extend(9e15)
-    for _ in range(3):
-        with pytest.raises(redis.ResponseError, match="invalid expire time"):
-            await lock.extend(9e15)
-    assert [chunk async for chunk in clerk.stream_backup()]
-    restarted_node = await restarted(node)
-    assert restarted_node.server.machine.get(b"lock") is not None
-    await restarted_node.stop()
-
-
-async def test_a_transaction_that_returns_a_large_value_many_times_is_aborted(
-    node: Node, client: redis.asyncio.Redis
-) -> None:
-    await client.set("big", b"x" * (MAX_VALUE_BYTES - 1000))
-    pipe = client.pipeline()
-    for _ in range(300):
-        pipe.set("big", "x", nx=True, get=True)
-    with pytest.raises(redis.ResponseError, match=r"transaction aborted.*use fewer keys"):
-        await pipe.incr("n").execute()
-    assert await client.get("n") is None
-
-
-async def test_a_command_with_too_many_keys_is_rejected(
-    node: Node, client: redis.asyncio.Redis
-) -> None:
-    assert await client.mset({f"{number}": "" for number in range(MAX_KEYS)})
-    for command in (
-        client.mset({f"{number:09}": "" for number in range(MAX_KEYS + 1)}),
-        client.delete(*(f"{number:09}" for number in range(MAX_KEYS + 1))),
-    ):
-        with pytest.raises(redis.ResponseError, match=f"at most {MAX_KEYS} keys"):
-            await command
-    assert await client.dbsize() == MAX_KEYS
 
 
 async def test_responses_to_many_readers_of_a_large_value_are_not_all_buffered(
@@ -80,32 +38,6 @@ async def test_responses_to_many_readers_of_a_large_value_are_not_all_buffered(
     assert {len(task.result() or b"") for task in reading} == {1 << 20}
 
 
-async def test_expired_keys_are_invisible_before_they_are_freed(
-    client: redis.asyncio.Redis,
-) -> None:
-    pipe = client.pipeline(transaction=False)
-    for number in range(3000):
-        pipe.set(f"k{number:04}", 5, px=1500)
-    await pipe.execute()
-    await asyncio.sleep(1.5)
-    assert await client.get("k2999") is None
-    assert await client.incr("k2998") == 1
-    assert [key async for key in client.scan_iter()] == [b"k2998"]
-
-
-async def test_a_scan_over_many_expired_keys_is_paginated(
-    node: Node, clerk: Clerk, client: redis.asyncio.Redis
-) -> None:
-    await client.set("z", 1)
-    for number in range(5 * MAX_SCAN_PAIRS):
-        command = kv.Command(operation=kv.SET, key=b"%05d" % number, expires=2)
-        node.server.machine.apply_command(command)
-    cursor, keys = await client.scan()
-    assert cursor
-    assert not keys
-    assert await clerk.scan() == [(b"z", b"1")]
-
-
 async def test_internal_and_malformed_commands_are_rejected(node: Node, clerk: Clerk) -> None:
     results: list[kv.Result] = []
 
@@ -115,50 +47,44 @@ async def test_internal_and_malformed_commands_are_rejected(node: Node, clerk: C
         node.server.write(data, batch.commands, lambda a: results.append(kv.Result.FromString(a)))
 
     await clerk.put(b"a", b"1")
-    write(operation=kv.REMOVE_EXPIRED, expires=2**64 - 1)
+    write(operation=kv.LEGACY_CLOCK)
     write(operation=99)
     write(operation=kv.SET, client=clerk.client_id, sequence=0)
-    write(operation=kv.READ_MANY, client=clerk.client_id, sequence=9)
+    write(operation=kv.LEGACY_DELETE, legacy_keys=[b"a"], client=clerk.client_id, sequence=9)
     write(operation=kv.OPEN_SESSION, client=7)
     assert [result.status for result in results] == [kv.INVALID] * 5
 
 
-async def test_an_entry_that_cannot_be_applied_is_named_and_can_be_skipped(tmp_path: Path) -> None:
-    """The poison entry nests transactions, which no client can do, until the stack overflows."""
+async def test_an_entry_that_cannot_be_applied_is_named_and_can_be_skipped(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     address = NodeAddress("127.0.0.1", free_ports(1)[0])
 
     async def start(skipped: int = 0) -> Node:
         options = Options(0, {0: address}, (0,), tmp_path, election_ticks=5, skip_entry=skipped)
         return await started(options)
 
-    deep = kv.Command(operation=kv.SET)
-    for _ in range(97):
-        deep = kv.Command(operation=kv.TRANSACTION, steps=[deep])
-    poison = kv.Batch(commands=[deep, deep])
+    poison = kv.Batch(commands=[kv.Command(operation=kv.INCREMENT)])
     node = await leader_of([await start()])
     connections = Cluster({0: address})
     clerk = Clerk(connections, deadline=20)
     await clerk.put(b"a", b"1")
-    recursion_limit = sys.getrecursionlimit()
-    sys.setrecursionlimit(len(inspect.stack(0)) + 90)
-    try:
-        node.server.write(poison.SerializeToString(), poison.commands, lambda *results: None)
-        for _ in range(2):
-            assert "RecursionError" in await until(lambda: node.server.failure)  # noqa: B023
-            match = re.match(r"log entry (\d+)", node.server.failure)
-            index = int(match[1]) if match else 0
-            assert f"--skip-entry {index}" in node.server.failure
-            await node.stop()
-            node = await start()
+    monkeypatch.delitem(StateMachine._HANDLERS, kv.INCREMENT)
+    node.server.write(poison.SerializeToString(), poison.commands, lambda *results: None)
+    for _ in range(2):
+        assert "KeyError" in await until(lambda: node.server.failure)  # noqa: B023
+        match = re.match(r"log entry (\d+)", node.server.failure)
+        index = int(match[1]) if match else 0
+        assert f"--skip-entry {index}" in node.server.failure
         await node.stop()
-        node = await leader_of([await start(skipped=index)])
-        assert await clerk.append(b"a", b"2") == 2
-        await until(lambda: node.server.persister.snapshot)
-        await node.stop()
-        node = await leader_of([await start()])
-        assert await clerk.get(b"a") == b"12"
-    finally:
-        sys.setrecursionlimit(recursion_limit)
+        node = await start()
+    await node.stop()
+    node = await leader_of([await start(skipped=index)])
+    assert await clerk.append(b"a", b"2") == 2
+    await until(lambda: node.server.persister.snapshot)
+    await node.stop()
+    node = await leader_of([await start()])
+    assert await clerk.get(b"a") == b"12"
     await connections.close()
     await node.stop()
 
@@ -173,18 +99,9 @@ async def test_a_failing_read_or_response_does_not_stop_the_node(
     with pytest.raises(redis.ResponseError, match="TypeError"):
         await client.get("broken")
     assert await client.get("a") is None
-    node.server.write(b"", (kv.Command(operation=kv.CLEAR),), fail)
+    node.server.write(b"", (kv.Command(operation=kv.DELETE),), fail)
     assert await client.set("a", 1)
     assert not node.server.failure
-
-
-async def test_a_lock_extended_by_zero_or_less_still_expires(client: redis.asyncio.Redis) -> None:
-    for arguments in ((0,), (0, True), (-5, True)):
-        lock = client.lock("lock", timeout=1000)
-        assert await lock.acquire()
-        assert await lock.extend(*arguments)
-        assert 0 < await client.pttl("lock") < 1_001_000
-        await lock.release()
 
 
 async def test_large_responses_to_clients_that_do_not_read_are_limited(
@@ -192,13 +109,12 @@ async def test_large_responses_to_clients_that_do_not_read_are_limited(
 ) -> None:
     size = MAX_VALUE_BYTES - 1000
     await client.set("big", b"x" * size)
-    assert await client.exists("big", "big") == 2
     port = node.resp_server.port
     stalled = [await asyncio.open_connection("127.0.0.1", port, limit=1 << 10) for _ in range(20)]
     for _, writer in stalled:
-        writer.write(b"MULTI\r\nSET big x NX GET\r\nEXEC\r\n")
+        writer.write(b"GET big\r\n")
     await until(lambda: len(FlowControlled._memory_users) == MAX_LARGE_RESPONSES)
-    assert await client.getset("small", b"x" * 100_000) is None
+    assert await client.set("small", b"x" * 100_000)
     assert len(await client.get("small")) == 100_000
     assert len(FlowControlled._memory_users) == MAX_LARGE_RESPONSES
     for reader, writer in stalled:
@@ -222,16 +138,6 @@ async def test_the_oldest_incomplete_requests_are_dropped_when_memory_runs_short
         writer.close()
 
 
-async def test_a_transaction_with_too_large_a_response_is_rejected(
-    client: redis.asyncio.Redis,
-) -> None:
-    pipe = client.pipeline()
-    for _ in range(5000):
-        pipe.execute_command("COMMAND")
-    with pytest.raises(redis.ResponseError, match="a transaction may have"):
-        await pipe.execute()
-
-
 async def test_the_oldest_open_backup_is_dropped_when_there_are_too_many(clerk: Clerk) -> None:
     for number in range(3):
         await clerk.put(b"%d" % number, bytes(MAX_VALUE_BYTES // 2))
@@ -242,26 +148,3 @@ async def test_the_oldest_open_backup_is_dropped_when_there_are_too_many(clerk: 
         await anext(first)
     for backup in others:
         assert sum([len(chunk) async for chunk in backup]) > MAX_VALUE_BYTES
-
-
-async def test_a_scan_cursor_from_before_a_restart_is_rejected(
-    node: Node, client: redis.asyncio.Redis
-) -> None:
-    await client.mset({f"{number}": "" for number in range(20)})
-    old, _ = await client.scan()
-    restarted_node = await restarted(node)
-    async with redis.asyncio.Redis(port=restarted_node.resp_server.port, protocol=2) as other:
-        await other.scan()
-        with pytest.raises(redis.ResponseError, match="invalid cursor"):
-            await other.scan(old)
-    await restarted_node.stop()
-
-
-async def test_patterns_that_would_take_seconds_to_match_are_rejected(
-    client: redis.asyncio.Redis,
-) -> None:
-    await client.mset({"a" * 60_000 + f"{number}": "" for number in range(10)})
-    for pattern in ("*" + "?" * 1000 + "b", "a" * 2000):
-        with pytest.raises(redis.ResponseError, match=r"use SCAN|1024 bytes"):
-            await client.keys(pattern)
-    assert len((await client.scan(match="*" + "?" * 1000 + "b", count=100))[1]) == 0

@@ -41,10 +41,9 @@ async def test_a_leader_with_a_hung_disk_transfers_leadership(nodes: list[Node])
     await cluster.close()
 
 
-def test_one_write_is_taken_with_the_nodes_own_proposals_before_it() -> None:
-    own = Proposal(b"time", (), False, print)
+def test_one_write_is_taken_at_a_time() -> None:
     first, second = (Proposal(data, (), True, print, received_at=1.0) for data in (b"a", b"bc"))
     queue = ProposalQueue()
-    for proposal in own, first, second:
+    for proposal in first, second:
         queue.append(proposal)
-    assert (queue.take_one_write(), queue.size) == ([own, first], 2)
+    assert (queue.take_one_write(), queue.size) == ([first], 2)

@@ -23,14 +23,12 @@ def test_hash_slots_match_redis_cluster() -> None:
 async def test_cluster_client_continues_after_a_failover(nodes: list[Node]) -> None:
     async with RedisCluster(host="127.0.0.1", port=nodes[0].resp_server.port, protocol=2) as client:
         assert await client.incr("counter") == 1
-        assert await client.mset({"{a}1": "x", "{a}2": "y"})
+        assert await client.set("a", "x")
         leader = await leader_of(nodes)
         await leader.stop()
         assert await client.incr("counter") == 2
-        assert await client.mget("{a}1", "{a}2") == [b"x", b"y"]
-        assert await client.delete("{a}1", "{a}2") == 2
-        async with client.lock("lock", timeout=5):
-            assert await client.exists("lock") == 1
+        assert await client.get("a") == b"x"
+        assert await client.delete("a") == 1
 
 
 @pytest.mark.live
@@ -38,8 +36,6 @@ async def test_every_node_assigns_all_slots_to_the_leader(nodes: list[Node]) -> 
     leader = await leader_of(nodes)
     for node in nodes:
         async with redis.asyncio.Redis(port=node.resp_server.port, protocol=2) as client:
-            topology = await client.cluster("NODES")
-            assert len(topology) == 3
-            (master,) = [address for address, fields in topology.items() if fields["slots"]]
-            assert master == f"127.0.0.1:{leader.resp_server.port}"
-            assert (await client.cluster("INFO"))["cluster_state"] == "ok"
+            ((first, last, master, *replicas),) = await client.cluster("SLOTS")
+            assert (first, last, len(replicas)) == (0, 16383, 2)
+            assert master[:2] == [b"127.0.0.1", leader.resp_server.port]

@@ -112,9 +112,9 @@ def test_small_arguments_count_towards_the_request_limit() -> None:
 @pytest.mark.live
 async def test_auth_lifts_the_limits_for_the_rest_of_its_pipeline(node: Node) -> None:
     node.resp_server.password = b"secret"
-    pipeline = encode([b"AUTH", b"secret"], [b"SET", b"a", LONG_ARG], [b"STRLEN", b"a"], [b"QUIT"])
+    pipeline = encode([b"AUTH", b"secret"], [b"SET", b"a", LONG_ARG], [b"GET", b"a"], [b"QUIT"])
 
-    assert await exchange(node, pipeline) == b"+OK\r\n+OK\r\n:%d\r\n+OK\r\n" % len(LONG_ARG)
+    assert await exchange(node, pipeline) == b"+OK\r\n+OK\r\n%b+OK\r\n" % bulk(LONG_ARG)
 
 
 @pytest.mark.live

@@ -21,58 +21,23 @@ pytestmark = pytest.mark.live
 
 PIPELINES = 150
 PIPELINE_LENGTH = 50
-TTL_TOLERANCE = 2000
-"""The two servers execute a command at different times."""
 
 KEYS = (b"a", b"b", b"c", b"A", b"")
 NUMBERS = (
     *(b"0", b"1", b"-1", b"5", b"-7", b"100", b"007", b"+5", b" 5", b"1_0", b"1.5", b"x", b""),
     *(b"%d" % number for number in (2**63 - 1, 2**63, -(2**63), -(2**63) - 1, 2**70, 10**15)),
 )
-TIMES = (b"10000000000000", *sorted({*NUMBERS} - {b"1", b"5", b"100"}))
-"""SET never creates an expired key, because Redis's DBSIZE briefly counts such keys."""
 VALUES = (*NUMBERS, b"hello", b"\r\n\x00", b"x" * 300)
-OPTIONS = tuple(b"NX XX get KEEPTTL EX PX EXAT PXAT GT LT nonsense".split())
-PATTERNS = (b"*", b"a", b"[a-b]", b"?", b"A*", b"\\a", b"[^a]", b"", b"h*o")
-DATABASES = (b"0", b"x", b"99")
+OPTIONS = (b"NX", b"XX", b"nx", b"nonsense")
 SIGNATURES = {
     b"GET": [KEYS],
-    b"SET": [KEYS, VALUES, OPTIONS, OPTIONS, TIMES],
-    b"SETNX": [KEYS, VALUES],
-    b"SETEX": [KEYS, TIMES, VALUES],
-    b"PSETEX": [KEYS, TIMES, VALUES],
-    b"GETSET": [KEYS, VALUES],
-    b"GETDEL": [KEYS],
-    b"MGET": [KEYS, KEYS, KEYS],
-    b"MSET": [KEYS, VALUES, KEYS, VALUES],
-    b"DEL": [KEYS, KEYS],
-    b"UNLINK": [KEYS, KEYS],
-    b"EXISTS": [KEYS, KEYS, KEYS],
-    b"STRLEN": [KEYS],
-    b"TYPE": [KEYS],
+    b"SET": [KEYS, VALUES, OPTIONS, OPTIONS],
+    b"DEL": [KEYS],
     b"APPEND": [KEYS, VALUES],
     b"INCR": [KEYS],
-    b"DECR": [KEYS],
     b"INCRBY": [KEYS, NUMBERS],
-    b"DECRBY": [KEYS, NUMBERS],
-    b"EXPIRE": [KEYS, TIMES],
-    b"PEXPIRE": [KEYS, TIMES],
-    b"EXPIREAT": [KEYS, TIMES],
-    b"PEXPIREAT": [KEYS, TIMES],
-    b"PERSIST": [KEYS],
-    b"TTL": [KEYS],
-    b"PTTL": [KEYS],
-    b"DBSIZE": [],
-    b"KEYS": [PATTERNS],
-    b"FLUSHDB": [],
-    b"FLUSHALL": [],
     b"ECHO": [VALUES],
     b"PING": [VALUES],
-    b"SELECT": [DATABASES],
-    b"MULTI": [],
-    b"EXEC": [],
-    b"DISCARD": [],
-    b"UNWATCH": [],
 }
 """For each command, the choices for each of its arguments."""
 
@@ -105,8 +70,6 @@ class RawClient:
     async def _read_reply(self) -> object:
         line = (await self._reader.readuntil(b"\r\n")).removesuffix(b"\r\n")
         marker, text = line[:1], line[1:]
-        if marker == b"*":
-            return [await self._read_reply() for _ in range(int(text))]
         if marker == b"$":
             return None if text == b"-1" else (await self._reader.readexactly(int(text) + 2))[:-2]
         return int(text) if marker == b":" else line.decode()
@@ -127,36 +90,18 @@ async def redis_port(tmp_path: Path) -> AsyncIterator[int]:
 
 
 def random_requests(rng: random.Random) -> Iterator[list[bytes]]:
-    in_transaction = False
     while True:
         name = rng.choice(list(SIGNATURES))
-        if in_transaction and name in (b"KEYS", b"DBSIZE"):
-            continue  # a documented difference: the store rejects them in a transaction
         slots = [slot for slot in SIGNATURES[name] if slot is not OPTIONS or rng.random() < 0.5]
         request = [name if rng.random() < 0.9 else name.lower()]
         request += [rng.choice(choices) for choices in slots]
-        if name in (b"MULTI", b"EXEC", b"DISCARD"):
-            in_transaction = name == b"MULTI"
-            yield request
-            continue
         if name == b"SET" and rng.random() < 0.5:
             request = request[:3]  # without options
         if rng.random() < 0.04:
             request = request[:-1] or [b"nonsense"]
-        if rng.random() < 0.03:
+        if rng.random() < 0.03 and name != b"DEL":  # Redis would take it for a second key.
             request.append(b"more")
         yield request
-
-
-def replies_match(name: bytes, ours: object, theirs: object) -> bool:
-    if isinstance(ours, list) and isinstance(theirs, list) and len(ours) == len(theirs):
-        if name == b"KEYS":
-            return sorted(ours) == sorted(theirs)
-        # Any element of the reply to EXEC may be a TTL.
-        return all(replies_match(b"TTL", *pair) for pair in zip(ours, theirs, strict=True))
-    if name in (b"TTL", b"PTTL") and isinstance(ours, int) and isinstance(theirs, int):
-        return abs(ours - theirs) < TTL_TOLERANCE and (ours < 0) == (theirs < 0)
-    return ours == theirs
 
 
 async def test_random_commands_get_the_same_replies_as_from_redis(
@@ -171,14 +116,13 @@ async def test_random_commands_get_the_same_replies_as_from_redis(
         our_replies = await our_client.pipeline(requests)
         redis_replies = await redis_client.pipeline(requests)
         for request, ours, theirs in zip(requests, our_replies, redis_replies, strict=True):
-            assert replies_match(request[0].upper(), ours, theirs), (request, ours, theirs)
+            assert ours == theirs, request
 
     # Whatever state the commands produced must survive a backup and a snapshot.
-    await our_client.pipeline([[b"DISCARD"]])
     assert [chunk async for chunk in clerk.stream_backup()]
-    values = [node.server.machine.get(key) for key in KEYS]
+    values = [node.server.machine.map.get(key) for key in KEYS]
     restarted_node = await restarted(node)
-    assert [restarted_node.server.machine.get(key) for key in KEYS] == values
+    assert [restarted_node.server.machine.map.get(key) for key in KEYS] == values
     await restarted_node.stop()
     our_client.close()
     redis_client.close()

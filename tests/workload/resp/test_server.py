@@ -6,14 +6,11 @@ import asyncio
 from contextlib import suppress
 
 import pytest
-import redis.asyncio
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from redis.asyncio import Redis
 
-from kvtop.workload.node.limits import MAX_READ_BYTES
 from kvtop.workload.node.main import Node
-from kvtop.workload.resp.commands import MAX_CURSORS
 from kvtop.workload.resp.types import OK, bulk
 from tests.collectors.helpers import until
 from tests.environment import needs_tool
@@ -25,75 +22,26 @@ PING = b"*1\r\n$4\r\nPING\r\n"
 needs_redis_tools = needs_tool("redis-benchmark")
 
 
-async def test_keys_and_scan_return_the_matching_keys(client: Redis) -> None:
-    numbered_keys = [b"key%03d" % number for number in range(57)]
-    await client.mset(dict.fromkeys([*numbered_keys, b"other"], "v"))
-
-    assert await client.keys("oth*") == [b"other"]
-    assert sorted([key async for key in client.scan_iter("key*", count=10)]) == numbered_keys
-
-
-async def test_scan_rejects_an_unknown_cursor(client: Redis) -> None:
-    with pytest.raises(redis.ResponseError, match="invalid cursor"):
-        await client.scan(cursor=987654)
-
-
-async def test_used_cursors_are_evicted_before_the_cursor_of_a_paused_scan(client: Redis) -> None:
-    await client.mset({f"{number:03}": "" for number in range(200)})
-    cursor, keys = await client.scan(count=10)
-    abandoned_scans = client.pipeline(transaction=False)
-    for _ in range(MAX_CURSORS - 2):
-        abandoned_scans.scan(count=1)
-    await abandoned_scans.execute()
-
-    assert len([key async for key in client.scan_iter(count=10)]) == 200
-
-    while cursor:
-        cursor, page = await client.scan(cursor, count=10)
-        keys += page
-    assert len(keys) == 200
-
-
-async def test_mget_limits_the_size_of_its_reply(client: Redis) -> None:
-    await client.set("big", b"x" * (MAX_READ_BYTES // 2))
-
-    assert len(await client.mget("big", "missing")) == 2
-    with pytest.raises(redis.ResponseError, match="use fewer keys"):
-        await client.mget("big", "big", "big")
-
-
-async def test_info_reports_the_raft_state(client: Redis) -> None:
-    info = await client.info()
-
-    assert info["raft_role"] == "leader"
-    assert info["role"] == "master"
-    assert info["raft_term"] >= 1
-
-
 @pytest.mark.parametrize(
-    ("pattern", "settings"),
+    ("name", "settings"),
     [
-        ("append*", {"appendonly": "yes", "appendfsync": "always"}),
+        ("appendonly", {"appendonly": "yes"}),
         ("save", {"save": ""}),
         ("maxmemory", {}),
     ],
 )
 async def test_config_get_describes_durability(
-    client: Redis, pattern: str, settings: dict[str, str]
+    client: Redis, name: str, settings: dict[str, str]
 ) -> None:
-    assert await client.config_get(pattern) == settings
-
-
-async def test_single_node_reports_a_healthy_cluster(node: Node) -> None:
-    assert b"cluster_state:ok" in await exchange(node, b"CLUSTER INFO\r\nQUIT\r\n")
+    assert await client.config_get(name) == settings
 
 
 async def test_command_lists_every_command(node: Node) -> None:
     count = len(node.resp_server.commands)
 
-    response = await exchange(node, b"COMMAND COUNT\r\nCOMMAND\r\nQUIT\r\n")
+    response = await exchange(node, b"COMMAND\r\nQUIT\r\n")
 
-    assert response.startswith(b":%d\r\n*%d\r\n" % (count, count))
+    assert response.startswith(b"*%d\r\n" % count)
 
 
 async def test_commands_require_the_password(node: Node) -> None:
@@ -189,9 +137,9 @@ async def test_redis_cli_can_write(node: Node) -> None:
 
 @needs_redis_tools
 async def test_redis_benchmark_completes_its_string_tests(node: Node) -> None:
-    options = ("-n", "500", "-P", "4", "--csv", "-t", "ping,set,get,incr,mset")
+    options = ("-n", "500", "-P", "4", "--csv", "-t", "ping,set,get,incr")
 
     _header, *rows = (await run_redis_tool("redis-benchmark", node, *options)).splitlines()
 
     completed = {row.split('"')[1] for row in rows}
-    assert completed == {"PING_INLINE", "PING_MBULK", "SET", "GET", "INCR", "MSET (10 keys)"}
+    assert completed == {"PING_INLINE", "PING_MBULK", "SET", "GET", "INCR"}

@@ -7,7 +7,6 @@ from google.protobuf.message import Message
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.workload.node.limits import MAX_KEYS
 from kvtop.workload.rpc import kv_pb2 as kv
 from kvtop.workload.rpc.envelope_pb2 import Request
 from kvtop.workload.rpc.parsing import MAX_FIELDS, MAX_UNCOUNTED_BYTES, BadRequest, parse
@@ -22,33 +21,18 @@ TOO_MANY = MAX_UNCOUNTED_BYTES // 2 + 1
     "message",
     [
         kv.Batch(commands=[kv.Command()] * TOO_MANY),
-        kv.Batch(commands=[kv.Command(steps=[kv.Command()] * TOO_MANY)]),
-        kv.Batch(commands=[kv.Command(steps=[kv.Command(keys=[b""] * TOO_MANY)])]),
+        kv.Batch(commands=[kv.Command(legacy_keys=[b""] * TOO_MANY)]),
         Request(bodies=[b""] * TOO_MANY),
     ],
-    ids=["commands", "steps", "keys of a step", "bodies"],
+    ids=["commands", "fields of a command", "bodies"],
 )
 def test_a_message_with_too_many_fields_is_rejected(message: Message) -> None:
     with pytest.raises(BadRequest, match="at most"):
         parse(type(message), message.SerializeToString())
 
 
-def test_the_largest_allowed_transaction_is_accepted() -> None:
-    step = kv.Command(
-        operation=kv.SET,
-        key=b"key",
-        value=b"value",
-        expires=1,
-        condition=kv.IF_ABSENT,
-        return_old=True,
-    )
-    batch = kv.Batch(commands=[kv.Command(operation=kv.TRANSACTION, steps=[step] * MAX_KEYS)])
-
-    assert parse(kv.Batch, batch.SerializeToString()) == batch
-
-
 def test_a_value_that_looks_like_many_fields_counts_as_one() -> None:
-    lookalike = kv.Command(steps=[kv.Command()] * 2 * MAX_FIELDS).SerializeToString()
+    lookalike = kv.Batch(commands=[kv.Command()] * 2 * MAX_FIELDS).SerializeToString()
     command = kv.Command(value=lookalike, client=7, delta=-1)
 
     assert parse(kv.Command, command.SerializeToString()) == command

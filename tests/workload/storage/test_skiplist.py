@@ -36,12 +36,6 @@ class SkipListAgainstDict(RuleBasedStateMachine):
         assert self.skip_list.delete(key) is (key in self.model)
         self.model.pop(key, None)
 
-    @rule(count=st.integers(0, 6))
-    def delete_first(self, count: int) -> None:
-        """Delete the smallest keys."""
-        self.skip_list.delete_first(count)
-        self.model = dict(sorted(self.model.items())[count:])
-
     @rule(key=keys)
     def get(self, key: bytes) -> None:
         """Look up a key, which may be absent."""
