@@ -27,7 +27,7 @@ from kvtop.formats.write import (
 from kvtop.linux.output_files import unused_path
 from kvtop.model.profile.model import Profile, Split
 from kvtop.model.profile.units import SAMPLES_UNIT, parse_unit, split_unit
-from kvtop.report.loader import is_directory, locate, open_recording
+from kvtop.report.loader import is_directory, locate
 from kvtop.util.sanitize import safe_text
 
 _DESCRIPTION = f"""\
@@ -37,7 +37,6 @@ Write a report (a self-contained HTML page, or Markdown), a flamegraph, or anoth
   kvtop report out.kvtop                         writes out.html, or out_2.html if that exists
   kvtop report out.kvtop -o out.md -o out.svg
   kvtop report out.kvtop --start 0:20 --end 0:40 -o out.svg     part of a recording
-  kvtop report out.kvtop -o out.trace.json       a timeline for ui.perfetto.dev
   kvtop report out.svg --only 'malloc|free' -o malloc.speedscope.json
   kvtop report 'clickhouse://db1/kvtop?service=shop&from=22:00&to=06:00' -o night.html
 """
@@ -130,11 +129,7 @@ def _format_of(path: str, arguments: argparse.Namespace) -> OutputFormat:
 
 def _render(arguments: argparse.Namespace, formats: set[OutputFormat]) -> dict[OutputFormat, bytes]:
     contents = {}
-    if OutputFormat.TRACE in formats:
-        contents[OutputFormat.TRACE] = _render_trace(arguments)
-    documents, profiles = formats & _DOCUMENTS, formats - _DOCUMENTS - {OutputFormat.TRACE}
-    if not documents and not profiles:
-        return contents
+    documents, profiles = formats & _DOCUMENTS, formats - _DOCUMENTS
     profile, options = _load(arguments, profiles)
     _print_notes(profile, profiles)
     for output_format in profiles:
@@ -142,15 +137,6 @@ def _render(arguments: argparse.Namespace, formats: set[OutputFormat]) -> dict[O
     for output_format in documents:
         contents[output_format] = _render_document(output_format, profile, arguments)
     return contents
-
-
-def _render_trace(arguments: argparse.Namespace) -> bytes:
-    from kvtop.formats.chrome_trace import write_chrome_trace  # slow to import, and rarely used
-
-    if filters := [flag for flag in given_filters(arguments) if flag not in ("--start", "--end")]:
-        raise UsageError(f"a trace can only be limited in time; remove {filters[0]}.")
-    recording = open_recording(locate(arguments.file), "a trace")
-    return write_chrome_trace(recording, arguments.start, arguments.end).encode()
 
 
 def _render_document(

@@ -84,7 +84,7 @@ def test_without_a_terminal_it_suggests_batch_mode() -> None:
         (["frobnicate"], "no running program, container or unit is called frobnicate"),
         (["report", "x.kvtop", "-o", "x.pdf"], "must end in .html, .md, .svg"),
         (["diff", "a.kvtop", "b.kvtop", "-o", "x.sgv"], "must end in .json, .md, .svg, .txt"),
-        (["flame", "x.kvtop", "-o", "x.sgv"], ".trace.json, or add --to"),
+        (["flame", "x.kvtop", "-o", "x.sgv"], ".pb.gz, or add --to"),
         (["reprot", "x.kvtop"], "did you mean report?"),
         (["python3", "a b.py"], "kvtop -- python3 'a b.py'"),
         (["stress", "--threads", "0"], "--threads: must be from 1 to"),

@@ -14,7 +14,6 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from kvtop.formats.chrome_trace import write_chrome_trace
 from kvtop.formats.model import ProfileError, ReadOptions
 from kvtop.formats.read import open_profile
 from kvtop.formats.recording.meta import RecordingError
@@ -24,10 +23,10 @@ from kvtop.linux.memfd import memfd_create
 from kvtop.model.events import SampleBatch, StackSample
 from kvtop.model.profile.model import Profile, Split
 from kvtop.model.profile.stacks import StackTable
+from tests.factories.mixed_events import mixed_events
 from tests.factories.perf_data import perf_data
 from tests.factories.recordings import STARTED, write
 from tests.factories.stacks import stack
-from tests.formats.test_chrome_trace import events
 from tests.formats.test_foreign_profiles import CASES, evented, speedscope
 from tests.profiles import profile_from
 
@@ -44,7 +43,7 @@ def recording_text() -> bytes:
         StackSample(STARTED + n, 7, 8, "app", "cycles", 9, stack(table, "a")) for n in range(3)
     ]
     with TemporaryDirectory() as folder:
-        path = write(Path(folder) / "a", [SampleBatch(tuple(samples)), *events(table)], table)
+        path = write(Path(folder) / "a", [SampleBatch(tuple(samples)), *mixed_events(table)], table)
         return gzip.decompress(path.read_bytes())
 
 
@@ -99,7 +98,6 @@ def test_a_damaged_recording_is_read_or_rejected(
     except RecordingError:
         return
     recording.load_state()
-    write_chrome_trace(recording)
 
 
 # Each example starts perf, so there are fewer of them.

@@ -1,6 +1,5 @@
 """A time range selects the same samples, in whatever order a file has them."""
 
-import json
 from collections.abc import Callable
 from math import inf
 from pathlib import Path
@@ -10,18 +9,15 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from kvtop.formats.chrome_trace import write_chrome_trace
 from kvtop.formats.model import ReadOptions
 from kvtop.formats.perf.samples import PerfSamples
 from kvtop.formats.read import open_profile
-from kvtop.formats.recording.reader import Recording
 from kvtop.model.events import (
     ON_CPU,
     Batch,
     RuntimeSampleBatch,
     SampleBatch,
     StackSample,
-    WaitBatch,
 )
 from kvtop.model.profile.stacks import StackTable
 from tests.factories.recordings import STARTED, write
@@ -87,14 +83,3 @@ def test_the_earliest_sample_of_perf_can_be_in_any_chunk(case: Case) -> None:
     samples.finish()
 
     assert sorted(sample.time for sample in received) == sorted(selected(*case))
-
-
-@given(cases())
-def test_a_trace_has_every_wait_in_the_range(case: Case) -> None:
-    seconds, options = case
-    with TemporaryDirectory() as directory:
-        file = Recording.open(recording(Path(directory, "input"), seconds, WaitBatch, "blocked"))
-        trace = json.loads(write_chrome_trace(file, options.start, options.end))
-
-    stacks = {event["args"]["stack"] for event in trace["traceEvents"] if event["ph"] == "i"}
-    assert stacks == {f"at{second}" for second in selected(*case)}

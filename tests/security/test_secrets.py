@@ -67,8 +67,8 @@ def record(directory: Path, *arguments: str) -> dict[str, str]:
     run = kvtop(*options, *arguments, cwd=directory, check=True)
     for name in ("report.html", "report.md"):
         kvtop("report", "run.kvtop", "-o", name, cwd=directory, check=True)
-    kvtop("flame", "run.kvtop", "-o", "out.svg", "-o", "out.trace.json", cwd=directory, check=True)
-    names = "report.html", "report.md", "out.svg", "out.trace.json", "debug.log"
+    kvtop("flame", "run.kvtop", "-o", "out.svg", cwd=directory, check=True)
+    names = "report.html", "report.md", "out.svg", "debug.log"
     return {
         "stdout": run.stdout,
         "stderr": run.stderr,
