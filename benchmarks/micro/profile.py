@@ -10,7 +10,7 @@ from benchmarks.micro.timer import repeat
 from kvtop.cli.store.bench.benchmark import Benchmark, Timer
 from kvtop.collectors.perf.script import ScriptParser
 from kvtop.formats.folded import read_folded, write_folded
-from kvtop.formats.svg.write import read_svg, write_svg
+from kvtop.formats.svg.write import write_svg
 from kvtop.model.events import Role, StackSample
 from kvtop.model.profile.hotspots import hotspots
 from kvtop.model.profile.layout import FlameLayout, layout
@@ -157,10 +157,6 @@ def profile_benchmarks(scale: float = 1.0) -> tuple[Benchmark, ...]:
     def layout_of(times: int) -> Callable[[], Timer]:
         return _with_data(lambda: _profile(times * stacks), lambda p: _lay_out(*p))
 
-    def svg() -> str:
-        table, counts = profile()
-        return write_svg({"": counts}, table, _META)
-
     def folded() -> list[str]:
         table, counts = profile()
         return write_folded(counts, table).splitlines()
@@ -199,11 +195,6 @@ def profile_benchmarks(scale: float = 1.0) -> tuple[Benchmark, ...]:
             "svg.write",
             "SVG of 20,000 stacks",
             _with_data(profile, lambda p: write_svg({"": p[1]}, p[0], _META)),
-        ),
-        Benchmark(
-            "svg.read",
-            "open that SVG again",
-            _with_data(svg, lambda text: read_svg(text, StackTable())),
         ),
         Benchmark(
             "folded.write",

@@ -37,7 +37,7 @@ Write a report (a self-contained HTML page, or Markdown), a flamegraph, or anoth
   kvtop report out.kvtop                         writes out.html, or out_2.html if that exists
   kvtop report out.kvtop -o out.md -o out.svg
   kvtop report out.kvtop --start 0:20 --end 0:40 -o out.svg     part of a recording
-  kvtop report out.svg --only 'malloc|free' -o malloc.speedscope.json
+  kvtop report out.kvtop --only 'malloc|free' -o malloc.speedscope.json
   kvtop report 'clickhouse://db1/kvtop?service=shop&from=22:00&to=06:00' -o night.html
 """
 _DOCUMENTS = frozenset((OutputFormat.HTML, OutputFormat.MARKDOWN))

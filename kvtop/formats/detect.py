@@ -21,7 +21,7 @@ MALFORMED_DATA_ERRORS = (
 """What a reader can raise while it walks through JSON that does not have the expected shape."""
 
 _SUPPORTED_FORMATS = (
-    "kvtop recordings and SVGs, folded stacks (including py-spy's and austin's), perf.data, "
+    "kvtop recordings, folded stacks (including py-spy's and austin's), perf.data, "
     "perf script output, speedscope and pprof"
 )
 INPUT_FORMATS_HELP = fill(
@@ -51,8 +51,6 @@ class Format(StrEnum):
     FOLDED = "folded"
     PERF_DATA = "perf.data"
     PERF_SCRIPT = "perf-script"
-    SVG = "svg"
-    """kvtop's own flamegraph, which embeds the whole profile."""
     SPEEDSCOPE = "speedscope"
     PPROF = "pprof"
     RECORDING = "recording"
@@ -142,7 +140,7 @@ def detect(head: bytes, was_gzipped: bool = False) -> Format:
             raise UnknownFormatError(advice)
     text = head.lstrip()
     if _MARKUP_START.match(text):
-        return _detect_markup(text)
+        raise UnknownFormatError(_describe_markup(text))
     if _JSON_START.match(text):
         return _detect_json(text)
     if _PPROF_START.match(head) or _has_only_pprof_fields(head):
@@ -186,22 +184,18 @@ def _is_binary(data: bytes) -> bool:
     return len(_CONTROL_CHARACTER.findall(data)) > _MAX_CONTROL_CHARACTER_SHARE * len(data)
 
 
-def _detect_markup(text: bytes) -> Format:
-    if b'class="kvtop"' in text or b"kvtop-profile" in text:
-        return Format.SVG
+def _describe_markup(text: bytes) -> str:
     if _PPROF_INDEX_TITLE in text:
-        raise UnknownFormatError("it is the index of /debug/pprof/: add profile or heap to the URL")
+        return "it is the index of /debug/pprof/: add profile or heap to the URL"
     # This page has icons, which are SVGs.
     if b"<canvas" in text and _ASYNC_PROFILER_HTML.search(text):
-        raise UnknownFormatError(
-            "it is async-profiler's HTML: convert it with jfrconv -o collapsed first"
-        )
+        return "it is async-profiler's HTML: convert it with jfrconv -o collapsed first"
     if b"<svg" in text:
-        raise UnknownFormatError(
-            "it is an SVG from another program: open it in a browser, or give kvtop the folded "
+        return (
+            "it is an SVG image: open it in a browser, or give kvtop the recording or the folded "
             "stacks that it was drawn from"
         )
-    raise UnknownFormatError("it is a report from another program: open the profile it was made of")
+    return "it is a report from another program: open the profile it was made of"
 
 
 def _detect_json(text: bytes) -> Format:

@@ -12,7 +12,6 @@ from textual.widgets import Input
 
 from kvtop.app.screens.flamegraph import FlamegraphScreen
 from kvtop.app.screens.function import FunctionScreen
-from kvtop.formats.svg.write import read_svg
 from kvtop.model.events import ON_CPU, ProcessUsage, RuntimeSampleBatch, SampleBatch, StackSample
 from kvtop.model.profile.frames import Frame, make_frame, managed_frame
 from kvtop.model.profile.scope import WindowStart
@@ -24,6 +23,7 @@ from kvtop.widgets.perf_top import PerfTopPane
 from tests.app.run import Run
 from tests.factories.run import START, make_state
 from tests.factories.stacks import stack, symbols_of
+from tests.formats.svg_reader import read_svg
 from tests.widgets.conftest import _utc as _utc
 from tests.widgets.render import widget_text
 

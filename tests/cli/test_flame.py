@@ -16,9 +16,11 @@ from subprocess import PIPE
 import pytest
 
 from kvtop.cli.main import main
+from kvtop.formats.write import OutputFormat, render
 from kvtop.linux.permissions import call_graph_options
 from tests.collectors.helpers import kvtop
 from tests.environment import needs_perf
+from tests.formats.svg_reader import open_written
 from tests.formats.test_perf_text import FRAMES, HEADS
 
 pytestmark = pytest.mark.live
@@ -74,7 +76,9 @@ def test_one_input_gives_several_outputs(tmp_path: Path) -> None:
     result = flame(write_input(tmp_path), *outputs)
     assert (result.returncode, result.stdout, result.stderr) == (0, b"", b"")
     assert {p.name for p in tmp_path.iterdir()} == {*names, "in.folded"}
-    for name in ("a.svg", "a.speedscope.json", "a.pb.gz"):
+    svg = open_written(str(tmp_path / "a.svg"))
+    assert render(OutputFormat.FOLDED, svg).decode().splitlines() == sorted(FOLDED.splitlines())
+    for name in ("a.speedscope.json", "a.pb.gz"):
         round_trip = flame(tmp_path / name, "--to", "folded")
         assert round_trip.stdout.decode().splitlines() == sorted(FOLDED.splitlines()), name
 

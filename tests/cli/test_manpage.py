@@ -59,7 +59,7 @@ def test_groff_renders_every_option_command_and_key_without_warnings(source: str
         ), key.label
         assert key.text in rendered
     # Quotes and tildes must survive copy and paste.
-    assert "kvtop report out.svg --only 'malloc|free'" in rendered
+    assert "kvtop report out.kvtop --only 'malloc|free'" in rendered
     assert "~/.config/kvtop/config.toml" in rendered
 
 

@@ -17,7 +17,6 @@ import pytest
 from kvtop.app.view_app import ViewApp
 from kvtop.formats.model import ReadOptions
 from kvtop.formats.read import open_profile
-from kvtop.formats.svg.write import read_svg
 from kvtop.model.profile.frames import make_frame
 from kvtop.model.profile.model import Split
 from kvtop.model.profile.stacks import StackTable
@@ -26,6 +25,7 @@ from tests.collectors.helpers import kvtop
 from tests.e2e.terminal import Terminal
 from tests.factories.compared import SyntheticRun
 from tests.factories.report import record
+from tests.formats.svg_reader import read_svg
 from tests.formats.test_perf_text import FRAMES, HEADER
 from tests.programs import PYTHON_IN_SHELL
 from tests.widgets.render import screen_text

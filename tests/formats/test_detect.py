@@ -9,7 +9,6 @@ from kvtop.formats.detect import Format, UnknownFormatError, detect
 from kvtop.formats.folded import write_folded
 from kvtop.formats.pprof import write_pprof
 from kvtop.formats.speedscope import write_speedscope
-from kvtop.formats.svg.write import write_svg
 from kvtop.model.profile.model import ProfileMeta
 from kvtop.model.profile.stacks import StackTable
 from tests.factories.stacks import STACKS, Stacks, stack_counts
@@ -20,7 +19,6 @@ from tests.profiles import profile_from
 def test_every_format_that_kvtop_writes_is_detected(stacks: Stacks) -> None:
     table = StackTable()
     counts = stack_counts(table, stacks)
-    assert detect(write_svg({"": counts}, table, ProfileMeta("t")).encode()) is Format.SVG
     assert detect(write_speedscope({"": counts}, table, "t").encode()) is Format.SPEEDSCOPE
     assert detect(write_pprof(profile_from({"": counts}, table, ProfileMeta("")))) is Format.PPROF
     if folded := write_folded(counts, table):

@@ -12,6 +12,7 @@ from kvtop.formats.read import open_profile
 from kvtop.formats.write import OutputFormat, render
 from kvtop.model.profile.model import Profile, Split
 from kvtop.model.profile.units import NANOSECONDS_PER_UNIT
+from tests.formats.svg_reader import open_written
 from tests.formats.test_pprof import PROFILE
 from tests.formats.test_svg_diff import boxes
 from tests.profiles import profile_from
@@ -258,6 +259,12 @@ def open_bytes(data: bytes, tmp_path: Path) -> Profile:
     return open_profile(str(path))
 
 
+def round_trip(profile: Profile, output_format: OutputFormat, directory: Path) -> Profile:
+    path = directory / "written"
+    path.write_bytes(export(profile, output_format))
+    return open_written(str(path))
+
+
 def export(profile: Profile, output_format: OutputFormat) -> bytes:
     return render(
         output_format, profile_from(profile.groups(Split.COMMAND), profile.table, profile.meta)
@@ -288,7 +295,7 @@ def test_every_output_format_keeps_the_total_weight(
     data, stacks, unit = CASES[case]
     total = sum(weight for _, weight in stacks)
 
-    read_back = open_bytes(export(open_bytes(data, tmp_path), output_format), tmp_path)
+    read_back = round_trip(open_bytes(data, tmp_path), output_format, tmp_path)
 
     if unit in NANOSECONDS_PER_UNIT:
         total *= NANOSECONDS_PER_UNIT[unit] / NANOSECONDS_PER_UNIT[read_back.meta.unit]
@@ -302,7 +309,7 @@ def test_svg_and_pprof_keep_the_unit(
     case: str, output_format: OutputFormat, tmp_path: Path
 ) -> None:
     data, _, unit = CASES[case]
-    assert open_bytes(export(open_bytes(data, tmp_path), output_format), tmp_path).meta.unit == unit
+    assert round_trip(open_bytes(data, tmp_path), output_format, tmp_path).meta.unit == unit
 
 
 DIFFERENCES = {
@@ -325,7 +332,7 @@ def test_negative_weights_make_a_delta_profile(case: str, tmp_path: Path) -> Non
     assert drawn["a"][1] == drawn["all"][1] == net
     assert drawn["b"][0].startswith("less") and drawn["c"][0].startswith("more")
     for output_format in (OutputFormat.SVG, OutputFormat.PPROF):
-        read_back = open_bytes(export(profile, output_format), tmp_path)
+        read_back = round_trip(profile, output_format, tmp_path)
         assert sorted(read_back.groups(Split.NONE)[""].values()) == [decrease, increase], (
             output_format
         )

@@ -12,13 +12,11 @@ from hypothesis import strategies as st
 from kvtop.formats.detect import UnknownFormatError, detect
 from kvtop.formats.pprof import InvalidPprofError, read_pprof, write_pprof
 from kvtop.formats.speedscope import read_speedscope
-from kvtop.formats.svg.write import InvalidSvgError, read_svg
 from kvtop.model.profile.model import ProfileMeta
 from kvtop.model.profile.stacks import StackTable
 from tests.profiles import profile_from
 
 SPEEDSCOPE = '{"shared":{"frames":%s},"profiles":[%s]}'
-SVG_METADATA = '<metadata id="kvtop-profile">%s</metadata>'
 
 
 @given(st.binary(max_size=300))
@@ -51,21 +49,6 @@ def test_arbitrary_bytes_are_detected_or_rejected_with_a_message(head: bytes) ->
 def test_invalid_speedscope_file_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="speedscope"):
         read_speedscope(text, StackTable())
-
-
-@pytest.mark.parametrize(
-    "text",
-    [
-        "",
-        "<svg/>",
-        SVG_METADATA % '{"version":1',
-        SVG_METADATA % "[]",
-        pytest.param(SVG_METADATA % ("[" * 100_000), id="deeply nested"),
-    ],
-)
-def test_svg_without_a_valid_embedded_profile_is_rejected(text: str) -> None:
-    with pytest.raises(InvalidSvgError):
-        read_svg(text, StackTable())
 
 
 @pytest.mark.parametrize("prefix", [b"", b"\x1f\x8b"], ids=["plain", "gzip magic"])

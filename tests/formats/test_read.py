@@ -207,7 +207,7 @@ def test_the_advice_for_truncated_stacks_depends_on_the_call_graph_mode(
         (b"PERFILE2 and then nothing of use", "perf"),
         (b'{"shared": {"frames": []}, "profiles": [3]}', "speedscope"),
         (b'{"meta": {"preprocessedProfileVersion": 47}}', "Firefox Profiler"),
-        (b'<svg class="kvtop"></svg>', "no embedded profile"),
+        (b'<svg class="kvtop"></svg>', "SVG image: open it in a browser"),
         (b"<svg><circle/></svg>", "in a browser"),
         (b"\x1f\x8b\x08 broken", "damaged"),
         (b"\xfd7zXZ\0\0\4", "xzcat"),

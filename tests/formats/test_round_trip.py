@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.formats.read import open_profile
 from kvtop.formats.write import OutputFormat, render
 from kvtop.model.profile.model import Profile, ProfileMeta, Split
 from kvtop.model.profile.stacks import StackTable
+from tests.formats.svg_reader import open_written
 from tests.profiles import profile_from
 
 STACKS = {("_start", "main", "work"): 3, ("_start", "main", "rest"): 1}
@@ -27,7 +27,7 @@ def write_and_open(directory: Path, output_format: OutputFormat, *groups: str) -
     path.write_bytes(
         render(output_format, profile_from(dict.fromkeys(groups, counts), table, meta))
     )
-    return open_profile(str(path))
+    return open_written(str(path))
 
 
 def by_symbols(table: StackTable, counts: dict[int, int]) -> dict[tuple[str, ...], int]:

@@ -8,11 +8,12 @@ import xml.etree.ElementTree as ET
 import pytest
 from hypothesis import given
 
-from kvtop.formats.svg.write import InvalidSvgError, read_svg, write_svg
+from kvtop.formats.svg.write import write_svg
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.model import ProfileMeta
 from kvtop.model.profile.stacks import StackTable
 from tests.factories.stacks import STACKS, Stacks, stack, stack_counts
+from tests.formats.svg_reader import read_svg
 
 META = ProfileMeta(
     title="node0, on-CPU",
@@ -112,15 +113,3 @@ def test_an_empty_profile_gives_an_empty_graph() -> None:
     text = write_svg({"": {}}, StackTable(), META)
     assert boxes(text) == {}
     assert read_svg(text, StackTable())[0] == {}
-
-
-@pytest.mark.parametrize(
-    "change",
-    ['"version":99', '"frame":[0,99,1]', '"depth":[0,5,1]', '"frames":null', "[" * 100_000],
-)
-def test_damaged_and_newer_files_are_rejected(change: str) -> None:
-    table = StackTable()
-    text = write_svg({"": {stack(table, "a", "b"): 1}}, table, META)
-    # If a JSON key is repeated, the last value wins.
-    with pytest.raises(InvalidSvgError):
-        read_svg(text.replace("}</metadata>", f",{change}}}</metadata>"), StackTable())

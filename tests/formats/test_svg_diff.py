@@ -5,17 +5,16 @@ from __future__ import annotations
 import json
 import xml.etree.ElementTree as ET
 
-import pytest
 from hypothesis import given, settings
 
 from kvtop.formats.svg.diff import DiffMeta, write_svg_diff
-from kvtop.formats.svg.write import InvalidSvgError, read_svg
 from kvtop.model.profile.diff import Side, color_level
 from kvtop.model.profile.model import ProfileMeta
 from kvtop.model.profile.stacks import StackTable
 from kvtop.model.profile.tree import TreeOptions
 from kvtop.widgets.flamegraph.state import DiffState
 from tests.factories.stacks import STACKS, Stacks, nodes_of, stack, stack_counts
+from tests.formats.svg_reader import read_svg
 from tests.formats.test_svg import META, SVG, frames_of
 
 TIMED = DiffMeta("calm", "busy", (10.0, 20.0))
@@ -123,10 +122,6 @@ def test_weights_and_colors_match_the_terminal_and_read_back_as_deltas(
             assert expected[f"{name} {tooltip.partition(', ')[0]}"] == levels[css_class]
     data = embedded_profile(text)
     assert sum(data["before"]) == sum(before.values())  # type: ignore[call-overload]
-    if before == after and sum(after.values()):
-        with pytest.raises(InvalidSvgError, match="nothing differs"):
-            read_svg(text, table)
-        return
     read_back, _ = read_svg(text, table)
     deltas = {
         stack_id: after.get(stack_id, 0) - before.get(stack_id, 0) for stack_id in after | before

@@ -10,10 +10,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvtop.formats.svg.diff import DiffMeta, write_svg_diff
-from kvtop.formats.svg.write import read_svg, write_svg
+from kvtop.formats.svg.write import write_svg
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.model import ProfileMeta
 from kvtop.model.profile.stacks import StackTable
+from tests.formats.svg_reader import read_svg
 
 SVG = "{http://www.w3.org/2000/svg}"
 META = ProfileMeta("title")

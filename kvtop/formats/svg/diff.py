@@ -180,7 +180,6 @@ def _diff_settings(diff: DiffMeta, normalise: Normalise, noise: Noise) -> dict[s
     return {
         "names": diff.safe_names,
         "seconds": diff.effective_seconds if diff.has_durations else None,
-        "scale": 1 / diff.sampling,
         "rates": normalise == "time",
         "rateSuffix": diff.rate_suffix,
         "samplesPerWeight": noise.samples_per_weight,

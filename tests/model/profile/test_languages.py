@@ -9,7 +9,6 @@ import pytest
 from kvtop.fleet.clickhouse.batch import frame_text, parse_frame
 from kvtop.formats.folded import read_folded, write_folded
 from kvtop.formats.recording.samples import SampleDecoder, SampleEncoder
-from kvtop.formats.svg.write import read_svg, write_svg
 from kvtop.model.events import StackSample
 from kvtop.model.profile.code_origin import CodeOrigin, code_origin, is_package_code
 from kvtop.model.profile.frames import (
@@ -22,7 +21,6 @@ from kvtop.model.profile.frames import (
 )
 from kvtop.model.profile.modules import installed_package
 from kvtop.model.profile.stacks import StackTable
-from tests.formats.test_svg import META
 
 GEMS = "/var/lib/gems/3.1.0/gems"
 USLEEP = managed_frame("usleep", "", language="php")
@@ -121,13 +119,6 @@ def test_a_language_that_cannot_be_inferred_survives_a_recording(frame: Frame) -
 
 def test_a_language_that_cannot_be_inferred_survives_clickhouse() -> None:
     assert parse_frame(frame_text(USLEEP)) == USLEEP
-
-
-def test_a_language_that_cannot_be_inferred_survives_an_svg_file() -> None:
-    written, read = StackTable(), StackTable()
-    counts = {written.stack_id([written.intern(USLEEP)]): 1}
-    [stack], _ = read_svg(write_svg({"": counts}, written, META), read)
-    assert list(map(read.frame, read.frames(stack))) == [USLEEP]
 
 
 @pytest.mark.parametrize("line", [0, 7])
