@@ -146,6 +146,8 @@ class Chart(Struct, frozen=True):
     marks: Sequence[Mark] = ()
     log_scale: bool = False
     note: str = ""
+    has_table: bool = False
+    """Whether its section has a table of the same data, which `summary` would repeat."""
 
     @property
     def summary(self) -> Table:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from msgspec.structs import replace
+
 from kvtop import __version__
 from kvtop.analysis.services import machine_means
 from kvtop.diagnosis.diagnoser import Diagnoser
@@ -12,7 +14,7 @@ from kvtop.diagnosis.profile_only import diagnose_event, diagnose_profile
 from kvtop.formats.model import measures_cpu_time
 from kvtop.model.profile.scope import WHOLE_RUN
 from kvtop.model.profile.units import SAMPLES_UNIT
-from kvtop.report.blocks import Report, Section
+from kvtop.report.blocks import Block, Report, Section, Table
 from kvtop.report.sections import (
     environment,
     flamegraphs,
@@ -26,7 +28,7 @@ from kvtop.report.sections import (
 )
 from kvtop.report.sections.run import run_sections
 from kvtop.report.source import ReportInput
-from kvtop.util.formatting import span_text
+from kvtop.util.formatting import MISSING, span_text
 
 _MAX_ROUTES = 40
 
@@ -40,7 +42,11 @@ def compose(
     """Build the report of a file. Without a ``diagnosis``, the whole file is diagnosed."""
     file_title = source.recorded.meta.run.title if source.recorded else source.profile.meta.title
     diagnosis = diagnosis or _diagnose(source)
-    sections = [each for each in _sections(source, with_flamegraphs, diagnosis) if each.blocks]
+    sections = [
+        replace(section, blocks=[_without_columns_of_dashes(block) for block in section.blocks])
+        for section in _sections(source, with_flamegraphs, diagnosis)
+        if section.blocks
+    ]
     return Report(
         title=title or file_title or source.name,
         subtitle=_subtitle(source),
@@ -51,6 +57,17 @@ def compose(
         caveats=_caveats(source),
         hotspot=_hotspot(source) if diagnosis.summary and not diagnosis.findings else "",
     )
+
+
+def _without_columns_of_dashes(block: Block) -> Block:
+    if not isinstance(block, Table) or not block.rows:
+        return block
+    by_column = enumerate(zip(*block.rows, strict=True))
+    kept = [index for index, cells in by_column if set(cells) - {""} != {MISSING}]
+    if len(kept) == len(block.columns):
+        return block
+    rows = [tuple(row[index] for index in kept) for row in block.rows]
+    return replace(block, columns=[block.columns[index] for index in kept], rows=rows)
 
 
 def _sections(

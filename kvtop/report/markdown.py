@@ -105,10 +105,10 @@ def _block(block: Block) -> Iterator[str]:
             if block.caption:
                 yield f"**{_text(block.caption)}**"
             yield _table(block)
-        case Chart():
+        case Chart(has_table=False):
             yield f"**{_text(block.title)}** ({_text(block.axis_label)})"
             yield _table(block.summary)
-        case EmbeddedSvg():
+        case Chart() | EmbeddedSvg():
             return
 
 

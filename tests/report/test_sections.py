@@ -12,6 +12,7 @@ from statistics import median
 import pytest
 from msgspec.structs import replace
 
+from corpus.case import RECORDINGS
 from kvtop.analysis.requests.routes import served_traffic
 from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.model.events import (
@@ -31,6 +32,7 @@ from kvtop.model.profile.scope import Scope, TimeRange
 from kvtop.model.profile.stacks import StackTable
 from kvtop.report.blocks import Block, Chart, EmbeddedSvg, Report, Table, Text
 from kvtop.report.compose import compose
+from kvtop.report.markdown import write_markdown
 from kvtop.report.sections import metrics
 from kvtop.report.source import open_input
 from kvtop.util.formatting import duration_text
@@ -302,3 +304,30 @@ def test_a_rounding_error_in_the_overhead_is_shown_as_zero(tmp_path: Path) -> No
 
     sentence = "The median overhead was 19.2% of one core, including 0.0% for perf."
     assert Text(sentence) in methodology
+
+
+def corpus_report(name: str) -> Report:
+    return compose(open_input(str(RECORDINGS / f"{name}.kvtop")), with_flamegraphs=False)
+
+
+def test_a_program_that_never_ran_gets_no_charts_or_tables_of_zeros() -> None:
+    chart, usage = blocks(corpus_report("silent-peer"), "metrics")
+
+    assert isinstance(chart, Chart) and chart.title == "Memory"
+    assert isinstance(usage, Table) and "Peak RSS" in headings(usage)
+
+
+def test_a_column_of_dashes_is_left_out() -> None:
+    assert "Downtime" not in headings(table(corpus_report("demo"), "target", "Nodes"))
+
+
+def test_the_same_functions_are_not_listed_twice() -> None:
+    listed = blocks(corpus_report("suspended"), "functions")
+
+    assert [block.caption for block in listed if isinstance(block, Table)] == ["all: 1 sample"]
+
+
+def test_markdown_does_not_summarize_a_chart_beside_its_table(report: Report) -> None:
+    text = write_markdown(report)
+
+    assert "Peak RSS" in text and "**Memory**" not in text

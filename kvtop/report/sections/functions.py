@@ -42,18 +42,20 @@ def hot_functions(source: ReportInput) -> list[Block]:
     )
     if source.samples_per_weight:
         note += " ± is the sampling error of self time, at 95% confidence."
-    blocks: list[Block] = [Text(note, muted=True)]
+    tables = []
     for name, counts in _groups_to_show(source).items():
         functions = listed_functions(source.table, counts)
         if source.recorded is not None:
             functions = SourceLocator(source.recorded.state).locate(functions, counts)
         total, independent = sum(counts.values()), _independent_share(source.profile)
-        blocks.append(_function_table(source, name, functions, total, independent))
+        tables.append(_function_table(source, name, functions, total, independent))
     counts = merge_counts(source.native.positive_groups(Split.NONE).values())
     name = "everything: libraries, kernel and runtime included"
     symbols = listed_symbols(source.table, counts)
-    blocks.append(_function_table(source, name, symbols, sum(counts.values())))
-    return blocks
+    everything = _function_table(source, name, symbols, sum(counts.values()))
+    if everything.rows and everything.rows != tables[0].rows:
+        tables.append(everything)
+    return [Text(note, muted=True), *tables]
 
 
 def _independent_share(profile: Profile) -> float:

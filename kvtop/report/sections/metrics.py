@@ -14,7 +14,6 @@ from kvtop.analysis.run_metrics import (
     cpu_cores,
     event_rate,
     fdatasync_p99,
-    median_of_known,
     own_cpu_cores,
 )
 from kvtop.analysis.services import machine_means
@@ -180,10 +179,11 @@ def _chart(
     format_value: Callable[[float], str],
     lines: Iterable[Line],
     log_scale: bool = False,
+    has_table: bool = False,
 ) -> list[Block]:
-    """Return a chart of the lines that have values, or nothing if none has."""
+    """Return a chart of the lines that have values, or nothing if all of them are zero."""
     drawable = [line for line in lines if line.values]
-    if not drawable:
+    if not any(any(line.values) for line in drawable):
         return []
     omitted = len(drawable) - _MAX_SERIES
     chart = Chart(
@@ -195,6 +195,7 @@ def _chart(
         end=max(recorded.seconds, _MIN_CHART_SECONDS),
         marks=chart_marks(recorded),
         log_scale=log_scale,
+        has_table=has_table,
         note=f"Further series not shown: {omitted}." if omitted > 0 else "",
     )
     return [chart]
@@ -224,8 +225,16 @@ def _load(recorded: RecordedRun) -> list[Block]:
     clients = _client_load(recorded.state)
     return [
         *([_client_table(recorded, clients)] if clients is not None else []),
-        *_chart(recorded, "Throughput", "operations/s", number, [throughput]),
-        *_chart(recorded, "Client latency", axis_label, duration_text, percentiles, log_scale),
+        *_chart(recorded, "Throughput", "operations/s", number, [throughput], has_table=True),
+        *_chart(
+            recorded,
+            "Client latency",
+            axis_label,
+            duration_text,
+            percentiles,
+            log_scale,
+            has_table=True,
+        ),
     ]
 
 
@@ -271,8 +280,8 @@ def _cpu_and_memory(recorded: RecordedRun) -> list[Block]:
     columns = text_columns("Process")
     columns += number_columns("Mean CPU", "Peak CPU", "Peak RSS", "Peak threads")
     return [
-        *_chart(recorded, "CPU", "share of one core", percent_text, cpu_lines),
-        *_chart(recorded, "Memory", "RSS", size_text, memory_lines),
+        *_chart(recorded, "CPU", "share of one core", percent_text, cpu_lines, has_table=True),
+        *_chart(recorded, "Memory", "RSS", size_text, memory_lines, has_table=True),
         Table(columns, rows, "CPU (100% is one core) and memory, without child processes"),
     ]
 
@@ -283,19 +292,8 @@ def _to_cores(cpu_percent: float | None) -> float | None:
 
 def _disk(recorded: RecordedRun) -> list[Block]:
     nodes = sorted(recorded.state.cluster.fdatasync_p99.items())
-    if not nodes:
-        return []
-    lines, rows = [], []
-    for name, series in nodes:
-        line = _line(recorded, name, series.since(-inf))
-        lines.append(line)
-        rows.append(
-            (name, duration_text(median_of_known(line.values)), duration_text(series.highest))
-        )
-    return [
-        *_chart(recorded, "fdatasync latency", "p99", duration_text, lines),
-        Table(text_columns("Node") + number_columns("Median p99", "Worst p99"), rows, "fdatasync"),
-    ]
+    lines = [_line(recorded, name, series.since(-inf)) for name, series in nodes]
+    return _chart(recorded, "fdatasync latency", "p99", duration_text, lines)
 
 
 def _counters(recorded: RecordedRun) -> list[Block]:
@@ -304,7 +302,7 @@ def _counters(recorded: RecordedRun) -> list[Block]:
     counted = [
         label
         for label in counters.labels
-        if any(event_rate(state, [label], event) is not None for event in events)
+        if any(event_rate(state, [label], event) for event in events)
     ]
     if not counted:
         return []
@@ -319,7 +317,7 @@ def _counters(recorded: RecordedRun) -> list[Block]:
                 for label in labels
                 if (series := counters.series(label, event)) is not None
             ]
-            blocks += _chart(recorded, event, "per second", number, lines)
+            blocks += _chart(recorded, event, "per second", number, lines, has_table=True)
     return [*blocks, *_counter_table(state, events, labels)]
 
 

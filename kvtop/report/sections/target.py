@@ -107,19 +107,17 @@ def _node_row(state: RunState, name: str) -> list[str]:
 
 
 def _processes(state: RunState) -> list[Block]:
+    """Return the processes, except for nodes whose row would only repeat their PID."""
+    nodes = state.cluster.nodes
     targets = sorted(
-        state.all_targets.values(),
+        (each for each in state.all_targets.values() if each.command or each.label not in nodes),
         key=lambda target: (target.role is Role.CLIENT, target.label, target.pid),
     )
     if not targets:
         return []
     shown = targets[:_MAX_PROCESSES]
-    columns = text_columns("Process") + number_columns("PID")
-    rows = [[target.label, str(target.pid)] for target in shown]
-    if any(target.command for target in shown):  # The built-in cluster records none.
-        columns += code_columns("Command")
-        for row, target in zip(rows, shown, strict=True):
-            row.append(target.command or MISSING)
+    columns = text_columns("Process") + number_columns("PID") + code_columns("Command")
+    rows = [[target.label, str(target.pid), target.command or MISSING] for target in shown]
     return [Table(columns, rows, "Processes"), *_omitted(len(targets) - len(shown), "processes")]
 
 
