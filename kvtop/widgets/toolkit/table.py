@@ -19,6 +19,7 @@ from typing_extensions import override
 
 from kvtop.model.profile.request_labels import shorten_request
 from kvtop.model.state.run_state import RunState
+from kvtop.util.formatting import MISSING
 from kvtop.util.user_regex import Pattern
 from kvtop.widgets.keys import Key
 from kvtop.widgets.toolkit.line import (
@@ -35,6 +36,8 @@ from kvtop.widgets.toolkit.pane import Pane
 
 COLUMN_GAP = 2
 _MAX_NAME_WIDTH = 24
+_MAX_ROWS_TO_INSPECT = 30
+"""A longer table keeps its columns of dashes: formatting all rows for each frame costs too much."""
 
 
 class ColumnLayout(Struct, frozen=True):
@@ -79,6 +82,11 @@ class Cell(Struct, frozen=True):
     value: float | str | None = ""
     draw: Callable[[int], Sequence[Span]] | None = None
     is_request: bool = False
+
+    @property
+    def has_value(self) -> bool:
+        """Whether it shows more than a blank or a dash."""
+        return self.text not in ("", MISSING) or bool(self.function or self.draw)
 
 
 def value_cell(show: Callable[[Any], str], value: float | None, style: str = "") -> Cell:
@@ -250,7 +258,22 @@ class LiveTable(Pane, Generic[Item]):
 
     def fitting_columns(self) -> list[tuple[ColumnLayout, int]]:
         """Return the columns that fit into the pane, each with its width."""
-        return fit_columns(self.columns(), self.inner_width)
+        hidden = self._columns_of_dashes()
+        columns = [column for column in self.columns() if column.key not in hidden]
+        return fit_columns(columns, self.inner_width)
+
+    def _columns_of_dashes(self) -> set[str]:
+        """Return the keys of the columns in which the value of every item is missing."""
+        if len(self.items) > _MAX_ROWS_TO_INSPECT:
+            return set()
+        missing: set[str] = set()
+        known: set[str] = set()
+        for row in map(self.row, self.items):
+            missing |= {key for key, cell in row.items() if cell.text == MISSING}
+            known |= {key for key, cell in row.items() if cell.has_value}
+            if not missing and known >= row.keys():
+                break
+        return missing - known
 
     def cells_of(self, key: str) -> range:
         """Return where a column was drawn in each line; empty if it was not."""

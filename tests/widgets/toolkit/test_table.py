@@ -8,6 +8,7 @@ from collections.abc import Hashable
 import pytest
 
 from kvtop.model.state.run_state import RunState
+from kvtop.util.formatting import integer_text
 from kvtop.widgets.toolkit.table import Cell, ColumnLayout, LiveTable, Row, fit_columns, value_cell
 from tests.factories.run import make_state
 from tests.widgets.app import WidgetApp
@@ -102,3 +103,16 @@ async def test_the_table_scrolls_only_if_its_rows_do_not_fit(row_count: int) -> 
         await pilot.press("end")
         assert f"row{row_count - 1}" in widget_text(table)
         assert ("row0 " in widget_text(table)) is (row_count == 3)
+
+
+@pytest.mark.parametrize(("last", "keys"), [(0, ["name"]), (5, ["name", "n"])])
+async def test_a_column_is_hidden_while_it_has_only_dashes(last: int, keys: list[str]) -> None:
+    class WithDashes(Table):
+        def row(self, item: tuple[str, float]) -> Row:
+            return {"name": Cell(item[0]), "n": value_cell(integer_text, item[1] or None)}
+
+    table = WithDashes(make_state())
+    async with WidgetApp(table).run_test(size=(40, 12)):
+        table.update_items([("a", 0), ("b", last)])
+
+        assert [column.key for column, _ in table.fitting_columns()] == keys
