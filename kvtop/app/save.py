@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Awaitable, Coroutine
 from math import inf
 from pathlib import Path
@@ -17,7 +16,6 @@ from kvtop.app.saved_files import (
     save_all_files,
     save_diff_file,
     save_svg_file,
-    save_text,
     timestamped_path,
 )
 from kvtop.app.screens.flamegraph import FlamegraphScreen
@@ -40,17 +38,6 @@ def save_flamegraph(run: ShownRun) -> None:
         )
     elif (request := _request_or_warn(run)) is not None:
         _run_in_background(run, report_saved(run.app, save_svg_file(run.session, request)))
-
-
-def save_screenshot(run: ShownRun) -> None:
-    """Save the terminal's contents as SVG."""
-    _run_in_background(run, report_saved(run.app, _write_screenshot(run)))
-
-
-async def _write_screenshot(run: ShownRun) -> Path:
-    svg = run.app.export_screenshot(title=run.state.title)
-    offline_svg = re.sub(r"@font-face\s*{[^}]*}", "", svg)  # Textual links to web fonts.
-    return save_text(run.session.config.output_dir, ".screenshot.svg", offline_svg)
 
 
 def save_all(run: ShownRun) -> None:

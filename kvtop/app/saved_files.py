@@ -65,7 +65,7 @@ async def save_view(
     view = SvgView(callers=shown.options.inverted)
     write = write_svg_delta if is_difference(shown.groups) else write_svg
     svg = await asyncio.to_thread(write, shown.groups, table, meta, view)
-    return save_text(directory, ".svg", svg)
+    return _save_text(directory, ".svg", svg)
 
 
 async def save_all_files(session: Session, request: SaveRequest) -> Path:
@@ -130,7 +130,7 @@ async def save_diff_file(session: Session, shown: FlameDifference) -> Path:
     view = SvgView(callers=shown.options.inverted)
     folds = {"": before.counts}, {"": after.counts}
     text = await asyncio.to_thread(write_svg_diff, *folds, state.table, meta, diff, view)
-    return save_text(session.config.output_dir, ".diff.svg", text)
+    return _save_text(session.config.output_dir, ".diff.svg", text)
 
 
 def timestamped_path(directory: Path, suffix: str) -> Path:
@@ -138,7 +138,7 @@ def timestamped_path(directory: Path, suffix: str) -> Path:
     return unused_path(directory / f"kvtop-{datetime.now():%Y%m%d-%H%M%S}", suffix)
 
 
-def save_text(directory: Path, suffix: str, text: str) -> Path:
+def _save_text(directory: Path, suffix: str, text: str) -> Path:
     """Write text to a new file in ``directory`` and return its path. Raises SaveError."""
     path = timestamped_path(directory, suffix)
     try:

@@ -26,7 +26,6 @@ from kvtop.widgets.charts import shown_seconds
 from kvtop.widgets.cluster_detail import detail_lines
 from kvtop.widgets.processes import TargetTable
 from kvtop.widgets.toolkit.border import Label, key_label, text_label, value_label
-from kvtop.widgets.toolkit.glyphs import bar
 from kvtop.widgets.toolkit.line import Span
 from kvtop.widgets.toolkit.plot import axis_length_text, time_span
 from kvtop.widgets.toolkit.table import Cell, ColumnLayout, Row, value_cell, widened
@@ -229,7 +228,7 @@ class ClusterPane(TargetTable):
             return []
         labels = [
             key_label(key, _fault_key(key, node).description, f"screen.fault({key!r})")
-            for key in ("x" if node.state is NodeState.DOWN else "xpndX")
+            for key in ("x" if node.state is NodeState.DOWN else "xpnd")
             if self.offers_fault(key)
         ]
         if labels:
@@ -280,7 +279,6 @@ class ClusterPane(TargetTable):
             ColumnLayout("symbol", "", 1, align_right=False),
             widened(name, map(safe_text, self.items)),
             ColumnLayout("role", "role", 9, align_right=False),
-            ColumnLayout("log", "log", 10, rank=6, align_right=False, grow=1),
             ColumnLayout("lag", "lag", 6, rank=1),
             ColumnLayout("commit", "commit", 9, rank=8),
             ColumnLayout("term", "term", 4, rank=9),
@@ -317,36 +315,23 @@ class ClusterPane(TargetTable):
         color = appearance.style.split()[0]
         changes = list(self.state.cluster.role_history.get(item, ()))
         history = partial(role_history, changes, self.state.newest, self._history_seconds)
-        return (
-            self.usage_cells(item, color)
-            | self._log_cells(node, color)
-            | {
-                "symbol": Cell(appearance.symbol, color),
-                "role": Cell(appearance.name, appearance.style),
-                "term": value_cell(integer_text, node.term, "dim"),
-                "commit": value_cell(integer_text, node.commit, "dim"),
-                "fsync": value_cell(
-                    duration_text, node.fdatasync_p99, "warn bold" if node.disk_delay else ""
-                ),
-                "keys": value_cell(integer_text, node.keys, "dim"),
-                "pid": Cell(MISSING if node.pid is None else str(node.pid), "dim"),
-                "history": Cell("", draw=history),
-            }
-        )
-
-    def _log_cells(self, node: NodeStatus, color: str) -> Row:
-        """Return the lag, and a bar of how much of the committed log the node has."""
-        commit = None if self._health is None else self._health.commit
-        is_behind = node.lag is not None and node.lag >= _MIN_LAG_TO_WARN
-        lag = (
-            Cell("")
-            if _appearance_of(node) is _LEADER
-            else value_cell(integer_text, node.lag, "warn" if is_behind else "dim")
-        )
-        if node.lag is None or not commit:
-            return {"lag": lag, "log": Cell("", draw=partial(bar, 0.0, style=color))}
-        share = max(0.0, 1 - node.lag / commit)
-        return {
-            "lag": lag,
-            "log": Cell("", draw=partial(bar, share, style="warn" if is_behind else color)),
+        return self.usage_cells(item, color) | {
+            "symbol": Cell(appearance.symbol, color),
+            "role": Cell(appearance.name, appearance.style),
+            "lag": _lag_cell(node),
+            "term": value_cell(integer_text, node.term, "dim"),
+            "commit": value_cell(integer_text, node.commit, "dim"),
+            "fsync": value_cell(
+                duration_text, node.fdatasync_p99, "warn bold" if node.disk_delay else ""
+            ),
+            "keys": value_cell(integer_text, node.keys, "dim"),
+            "pid": Cell(MISSING if node.pid is None else str(node.pid), "dim"),
+            "history": Cell("", draw=history),
         }
+
+
+def _lag_cell(node: NodeStatus) -> Cell:
+    if _appearance_of(node) is _LEADER:
+        return Cell("")
+    is_behind = node.lag is not None and node.lag >= _MIN_LAG_TO_WARN
+    return value_cell(integer_text, node.lag, "warn" if is_behind else "dim")

@@ -71,7 +71,6 @@ SECONDARY_KEYS = (
     Key("R", "toggle_recording",
         "Start or stop a recording, which includes the last 10 minutes"),
     Key("S", "save_all", "Save perf.data, perf.unfold, perf.folded and perf.svg"),
-    Key("", "save_screenshot", "Save a screenshot of the terminal as SVG"),
     Key("", "show_quality", "Profile quality: missing symbols and stacks, and how to fix them"),
     Key("", "trace('syscalls')", "Trace system calls: count, errors and time"),
     Key("", "trace('locks')", "Trace lock contention"),

@@ -295,7 +295,6 @@ async def test_a_lost_quorum_is_shown_without_waiting_for_the_next_refresh(tmp_p
         ("n", "partition"),
         ("d", "slowdisk"),
         ("h", "planthotspot"),
-        ("X", "restart"),
     ],
 )
 async def test_one_key_injects_a_fault_into_the_leader(cluster: Run, key: str, fault: str) -> None:
@@ -386,9 +385,9 @@ async def test_the_cursor_stays_on_a_node_that_the_user_selected(cluster: Run) -
 @pytest.mark.parametrize("pane", [key for key, _ in PANES])
 async def test_the_fault_keys_work_in_every_pane(cluster: Run, pane: str) -> None:
     async with cluster.app.run_test(size=(80, 24)) as cluster.pilot:
-        await cluster.press(pane, *"hxpndX")
+        await cluster.press(pane, *"hxpnd")
 
-    faults = "planthotspot", "kill", "pause", "partition", "slowdisk", "restart"
+    faults = "planthotspot", "kill", "pause", "partition", "slowdisk"
     assert cluster.session.faults == [f"{fault} node1" for fault in faults]
 
 

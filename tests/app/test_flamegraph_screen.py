@@ -411,13 +411,3 @@ async def test_capital_s_includes_python_names(tmp_path: Path, name: str) -> Non
         await run.press("S")
 
         assert "build_csv" in (run.session.saved_paths[0] / name).read_text()
-
-
-async def test_a_screenshot_is_a_command_and_loads_no_web_fonts(tmp_path: Path) -> None:
-    async with flamegraph(tmp_path, c_program()) as (run, screen):
-        (save,) = (command for _, text, command in screen.commands() if "screenshot" in text)
-        await save()  # type: ignore[misc]
-        await run.text()
-
-        svg = run.session.saved_paths[0].read_text()
-        assert "functions" in svg and "@font-face" not in svg
