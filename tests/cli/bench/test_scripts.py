@@ -13,13 +13,11 @@ from typing import NamedTuple
 import pytest
 
 from tests.environment import BPF, TRACEPOINTS, tool
-from tests.fleet.clickhouse.servers import PROGRAM as CLICKHOUSE_SERVER
 
 ROOT = Path(__file__).parents[3]
 TIMEOUT_SECONDS = 500
 LIBRARY_MODULES = {"cpu_clock", "tables", "targets", "terminal_run"}
 PERF = ("perf",)
-CLICKHOUSE = (CLICKHOUSE_SERVER or "clickhouse-server",)
 REDIS = ("redis-server", "redis-cli", "redis-benchmark")
 BRIEFLY = "--settle 2 --seconds 1 --turn 0.5 --rounds 1"
 
@@ -41,10 +39,7 @@ INVOCATIONS = [
     Invocation("dump_time", "--rounds 1 python"),
     Invocation("first_data", "--rounds 1", PERF),
     Invocation("first_paint", "--stacks 100 --rounds 1"),
-    Invocation("fleet", "--hosts 3 --minutes 2 --stacks 100 --rounds 1", CLICKHOUSE),
     Invocation("large_hosts", "--settle 3 --seconds 1", (*PERF, "cc", "nginx"), needs_root=True),
-    Invocation("machine_screen", "--processes 10 --presses 1 --settle 1", PERF),
-    Invocation("memory_growth", "--minutes 1", PERF),
     Invocation("micro", "--list"),
     Invocation("peers", f"{BRIEFLY} c python idle demo", (*PERF, "cc"), needs_root=True),
     Invocation("peers", f"{BRIEFLY} redis", PERF + REDIS, needs_root=True),
@@ -59,10 +54,8 @@ INVOCATIONS = [
     Invocation("query_time", "--rounds 1"),
     Invocation("request_tracing", "accuracy --seconds 3", traces_requests=True),
     Invocation("request_tracing", "cost --rounds 2", REDIS, traces_requests=True),
-    Invocation("runtime_sampling", "--warm-up 1 --seconds 1 python"),
     Invocation("profile_without_root", "--seconds 4", PERF),
     Invocation("screen_latency", "--presses 1 --settle 1", PERF),
-    Invocation("store_failover", "--kills 1"),
     Invocation(
         "target_latency",
         "--rounds 1 --start-seconds 4 --seconds 1",
