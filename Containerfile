@@ -1,4 +1,4 @@
-# An image of the portable build. Run make portable first; see docs/install.md.
+# An image of the portable build. Run scripts/build-portable.sh first; see docs/install.md.
 FROM debian:13-slim
 ADD dist/kvtop-*-linux-x86_64.tar.gz /opt/
 RUN ln -s /opt/kvtop-portable/kvtop /usr/local/bin/kvtop

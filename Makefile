@@ -3,18 +3,11 @@
 # make test       Set up the environment, then run the tests that pass on any machine.
 # make lint       Run ruff, mypy and the import rules.
 # make test-all   Run the linters, and the live tests too, and report coverage.
-# make test-release    Test the packages, make install and the benchmark scripts; run the soak tests.
-# make test-arm   Check kvtop on an emulated AArch64 machine (ARGS="python java"); needs Debian.
-# make test-kernels    Check it on Linux 5.10, 6.1 and 6.12, emulated (ARGS="bullseye"); needs Debian.
-# make explore, make sim, make torture    Search for new bugs with random inputs; takes minutes.
 # make dist       Build the sdist and the wheel into dist/, and test the wheel.
-# make portable   Build a tarball with Python, perf and binutils into dist/; needs Debian 12, micromamba.
-# make score      Print how often the diagnosis is right on the recordings in corpus/.
-# make corpus     Record them again (make corpus ARGS="ledger apps"); needs root and Debian.
 # make bench      Compare kvtop with perf, py-spy and etcd (ARGS="python store"); needs root.
 # make docs       Update the man page and the generated parts of the documentation.
-# make bpf        Compile the BPF program after a change to its C source; needs clang.
-# make distros    Follow the README on fresh Debian releases; needs root and debootstrap.
+# make clean      Remove the environment and the caches.
+# CONTRIBUTING.md has the commands for rarer jobs.
 .DEFAULT_GOAL := run
 SHELL := /bin/bash
 PYTHON ?= $(shell scripts/find-python.sh)
@@ -33,7 +26,7 @@ ALLOW_EMPTY = $(if $(ARGS),|| test $$? = 5)
 unexport PYTHONDONTWRITEBYTECODE
 TEST_ALL_PASS = $(PYTEST) $(BY_FILE) --cov --cov-append --cov-report= $(ARGS)
 
-.PHONY: run install uninstall test test-all test-release test-arm test-kernels lint explore sim torture dist portable docs bpf distros clean
+.PHONY: run install uninstall test lint test-all dist bench docs clean
 
 run: .venv/run.stamp
 	@$(BIN)/kvtop $(ARGS)
@@ -64,36 +57,8 @@ test-all: .venv/test-all.stamp lint
 	$(TEST_ALL_PASS) -m 'alone and not release' -n 0 $(ALLOW_EMPTY)
 	$(BIN)/coverage report
 
-test-release: .venv/test-all.stamp
-	$(PYTEST) -m release $(ARGS)
-
-test-arm: .venv/emulated/aarch64.stamp
-test-kernels: .venv/emulated/x86_64.stamp
-test-arm test-kernels:
-	$(PYTEST) -m release tests/emulated/$(@:test-%=%).py -k '$(subst $() , or ,$(strip $(ARGS)))'
-
-explore: .venv/test.stamp
-	$(PYTEST) -m hypothesis --hypothesis-profile explore $(PARALLEL) $(ARGS)
-
-sim: .venv/test.stamp
-	$(BIN)/python -m tests.sim --seeds 10000
-	$(BIN)/python -m tests.sim.full_stack --seeds 200
-
-torture: .venv/run.stamp
-	$(BIN)/python -m tests.torture.main --seconds 600
-
 dist:
 	@scripts/build-dist.sh
-
-portable:
-	@scripts/build-portable.sh
-
-.PHONY: score corpus bench
-score: .venv/run.stamp
-	@$(BIN)/python -m corpus score $(ARGS)
-
-corpus: .venv/run.stamp
-	@$(BIN)/python -m corpus record $(ARGS)
 
 bench: .venv/test-all.stamp
 	@$(BIN)/python -m benchmarks.peers $(ARGS)
@@ -101,12 +66,6 @@ bench: .venv/test-all.stamp
 docs: .venv/test.stamp
 	@$(BIN)/python scripts/reference_docs.py
 	@$(BIN)/python scripts/manpage.py
-
-bpf:
-	@scripts/build-bpf.sh
-
-distros:
-	@scripts/distros.sh
 
 .venv/run.stamp: pyproject.toml
 	@scripts/system-packages.sh run
@@ -126,11 +85,6 @@ distros:
 .venv/test-all.stamp: .venv/test.stamp
 	@scripts/system-packages.sh test-all
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[test,test-all]'
-	@touch $@
-
-.venv/emulated/%.stamp: .venv/test.stamp scripts/emulated-image.sh tests/emulated/init.sh
-	@scripts/system-packages.sh $*
-	@PYTHON=$(BIN)/python scripts/emulated-image.sh .venv/emulated/$* $*
 	@touch $@
 
 clean:

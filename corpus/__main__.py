@@ -61,7 +61,7 @@ def _results(case: Case, verdict: Verdict) -> dict[str, bool]:
 def record_cases(cases: list[Case]) -> None:
     """Record each case, and print what its replay says. Raises RecordError."""
     if os.geteuid() != 0:
-        raise RecordError("recording needs root; use sudo make corpus")
+        raise RecordError("recording needs root; use sudo .venv/bin/python -m corpus record")
     if subprocess.run([CORPUS / "install-packages.sh"]).returncode:
         raise RecordError("cannot install the packages; recording needs Debian")
     os.umask(0o022)  # The servers run as other users.
@@ -101,7 +101,7 @@ def main() -> None:
         if options.action == "record":
             record_cases(cases)
         elif missing := " ".join(case.name for case in cases if not case.recording.exists()):
-            raise RecordError(f"not recorded yet; run make corpus ARGS='{missing}'")
+            raise RecordError(f"not recorded yet; run python -m corpus record {missing}")
         else:
             print_score(cases, options.verbose)
     except RecordError as error:

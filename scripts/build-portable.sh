@@ -26,11 +26,11 @@ fail() {
 }
 
 command -v micromamba >/dev/null ||
-    fail "make portable needs micromamba to get Python and binutils from conda-forge. Install it and put it in PATH."
-command -v cc >/dev/null || fail "make portable needs a C compiler for the launcher. Run: sudo apt install gcc"
-[ "$(uname -m)" = x86_64 ] || fail "make portable supports only x86-64."
+    fail "The build needs micromamba to get Python and binutils from conda-forge. Install it and put it in PATH."
+command -v cc >/dev/null || fail "The build needs a C compiler for the launcher. Run: sudo apt install gcc"
+[ "$(uname -m)" = x86_64 ] || fail "The build supports only x86-64."
 dpkg-query --listfiles linux-perf libbpf1 2>/dev/null | grep -c 'libbpf\.so\.1$' >/dev/null ||
-    fail "make portable takes perf and libbpf from Debian 12. There, run: sudo apt install linux-perf libbpf1"
+    fail "The build takes perf and libbpf from Debian 12. There, run: sudo apt install linux-perf libbpf1"
 
 dist=$(realpath -m "${1:-dist}")
 scratch=$(realpath "$(mktemp -d)")

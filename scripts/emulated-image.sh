@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Builds a system for QEMU: DIRECTORY/root.ext4, and DIRECTORY/vmlinuz-VERSION for each kernel.
 #
-#   scripts/emulated-image.sh DIRECTORY aarch64    for `make test-arm`: with Java and Node.js
-#   scripts/emulated-image.sh DIRECTORY x86_64     for `make test-kernels`: with three kernels
+#   scripts/emulated-image.sh DIRECTORY aarch64    for `tests/emulated/arm.py`: with Java and Node.js
+#   scripts/emulated-image.sh DIRECTORY x86_64     for `tests/emulated/kernels.py`: with three kernels
 #
 # It needs Debian, and a Python with pip in $PYTHON. The programs are those of this machine's
 # release, from its own apt sources. They are only unpacked, so nothing is emulated and nothing

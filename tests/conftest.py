@@ -25,7 +25,7 @@ from tests.unmarked import is_unmarked
 pytest_plugins = ["pytester", "tests.skips", "tests.unmarked"]
 
 # A busy machine must not fail a test, so there are no deadlines. Examples are the same on every
-# run, so that a failure is caused by the change under test. `make explore` tries new ones.
+# run, so that a failure is caused by the change under test. The profile "explore" tries new ones.
 settings.register_profile(
     "kvtop", deadline=None, suppress_health_check=[HealthCheck.too_slow], derandomize=True
 )

@@ -44,12 +44,12 @@ jobs:
       - run: |
           apt-get update -q
           apt-get upgrade -q -y
-          apt-get install -q -y --no-install-recommends ca-certificates gcc libbpf1 linux-perf make
+          apt-get install -q -y --no-install-recommends ca-certificates gcc libbpf1 linux-perf
       - uses: actions/checkout@v4
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
-      - run: make portable
+      - run: scripts/build-portable.sh
       - uses: actions/upload-artifact@v4
         with:
           name: portable

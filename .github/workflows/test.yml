@@ -19,7 +19,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     env:
-      TESTS: ${{ github.event_name == 'schedule' && 'make test-all test-release' || '.ci/run' }}
+      TESTS: ${{ github.event_name == 'schedule' && 'make test-all' || '.ci/run' }}
       PYTEST_ADDOPTS: --strict-skips
     strategy:
       fail-fast: false
@@ -38,6 +38,8 @@ jobs:
           sudo --preserve-env scripts/system-packages.sh runtimes
       # As root, because a skipped test fails here.
       - run: sudo --preserve-env env "PATH=$PATH" "PYTHON=$pythonLocation/bin/python" $TESTS
+      - if: github.event_name == 'schedule'
+        run: sudo --preserve-env env "PATH=$PATH" "PYTHON=$pythonLocation/bin/python" .venv/bin/python -m pytest -m release
 
   # The README's commands where root may neither mount nor use perf, with Python 3.11.2.
   container:

@@ -1,6 +1,7 @@
 """No sequence of keys, clicks and resizes raises an error, however quickly they arrive.
 
-`make explore` tries new seeds and recordings. A seed fixes the input but not its timing, so a
+`--hypothesis-profile explore` tries new seeds and recordings.
+A seed fixes the input but not its timing, so a
 failure may need several runs to recur.
 """
 

@@ -1,4 +1,4 @@
-"""Stacks are complete and have Python frames with any Python and perf (``make distros``)."""
+"""Stacks are complete and have Python frames with any Python and perf (``scripts/distros.sh``)."""
 
 from __future__ import annotations
 

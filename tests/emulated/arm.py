@@ -1,4 +1,4 @@
-"""kvtop on an emulated AArch64 machine. ``make test-arm`` builds the machine and runs these.
+"""kvtop on an emulated AArch64 machine. CONTRIBUTING.md says how to build it and run these.
 
 They check names, lines and counts. Emulation distorts shares and durations.
 """

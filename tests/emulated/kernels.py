@@ -1,4 +1,4 @@
-"""kvtop on Debian's kernels, with cgroup v2. ``make test-kernels`` builds a system, and runs these.
+"""kvtop on Debian's kernels, with cgroup v2. CONTRIBUTING.md says how to run these.
 
 They check the text that a user reads. Emulation distorts shares and durations.
 """

@@ -1,4 +1,4 @@
-"""A sample of the seeds that ``make sim`` runs, determinism, and the command line."""
+"""A sample of the simulator's seeds, determinism, and the command line."""
 
 from __future__ import annotations
 

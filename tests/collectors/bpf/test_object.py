@@ -34,7 +34,7 @@ def test_the_object_was_built_from_the_current_source(name: str) -> None:
     paths = DIRECTORY / f"{name.partition('.')[0]}.bpf.c", *sorted(DIRECTORY.glob("*.h"))
     source = b"".join(map(Path.read_bytes, paths))
 
-    assert digest == hashlib.sha256(source).hexdigest(), "run make bpf"
+    assert digest == hashlib.sha256(source).hexdigest(), "run scripts/build-bpf.sh"
 
 
 def installed_clang() -> str | None:
