@@ -24,7 +24,7 @@ mkdir "$scratch/empty"
     cd "$scratch/empty"
     PATH="$scratch/use/bin:$PATH"
     kvtop --version
-    kvtop man >/dev/null
+    ls "$scratch/use/share/man/man1/kvtop.1" "$scratch"/use/share/kvtop/schemas/*.json >/dev/null
     kvtop --once --duration 3 --record cluster.kvtop >/dev/null
     kvtop report cluster.kvtop -o report.html
     printf 'main;work 3\n' | kvtop flame -o flamegraph.svg

@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # Builds the portable tarball into dist/, or into the directory given as the argument.
 #
-#   kvtop              the launcher
+#   kvtop              the launcher; raft_server, kv_stress_test and simple_stress_test are beside it
+#   share/             the man page and the JSON schemas
 #   bin/, lib/         Python and its libraries from conda-forge, kvtop's packages, and libbpf
 #   bin/kvtop-tools/   addr2line and objdump from conda-forge, and a script that starts perf
 #   perf/              this system's perf, with all its libraries and its own dynamic linker
@@ -62,15 +63,27 @@ add_python() {
     "$conda/bin/python" -I -m pip install --quiet --disable-pip-version-check --no-compile \
         --root-user-action ignore --only-binary :all: --target "$stdlib/site-packages" .
     rm -r "$stdlib"/site-packages/{bin,*.dist-info/direct_url.json}
+    mv "$stdlib/site-packages/share" "$bundle/share"
     # With this file, Python ignores PYTHONPATH and the current directory, also in kvtop's children.
     printf "../lib/python$PYTHON_VERSION/%s\n" . lib-dynload site-packages >"$python._pth"
 }
 
+# Usage: add_launcher NAME [COMPILER OPTION]...
 # It is linked against the old glibc that comes with conda-forge's binutils.
 add_launcher() {
     local old_glibc=$conda/x86_64-conda-linux-gnu/sysroot
     cc --sysroot "$old_glibc" -B "$old_glibc/usr/lib64" -L "$old_glibc/usr/lib64" -Os -s -Wall -Werror \
-        -D "PYTHON=\"bin/python$PYTHON_VERSION\"" -o "$bundle/kvtop" scripts/portable-launcher.c
+        -D "PYTHON=\"bin/python$PYTHON_VERSION\"" "${@:2}" -o "$bundle/$1" scripts/portable-launcher.c
+}
+
+# Each runs a script of its own name, by which kvtop finds the process: kvtop raft_server.
+add_store_programs() {
+    local name
+    for name in raft_server kv_stress_test simple_stress_test; do
+        printf 'from kvtop.__main__ import %s\n\nif __name__ == "__main__":\n    raise SystemExit(%s())\n' \
+            "$name" "$name" >"$bundle/lib/$name"
+        add_launcher "$name" -D "SCRIPT=\"lib/$name\""
+    done
 }
 
 # Python finds them through its RPATH. Only glibc is left to the host.
@@ -190,7 +203,8 @@ micromamba create --quiet --yes --prefix "$conda" --relocate-prefix /nonexistent
     "python=$PYTHON_VERSION" pip "binutils_impl_linux-64=$BINUTILS_VERSION" \
     "sysroot_linux-64=$OLDEST_GLIBC" elfutils libstdcxx
 add_python
-add_launcher
+add_launcher kvtop
+add_store_programs
 add_libraries
 add_binutils
 add_perf

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Installs kvtop, its man page, its shell completions and the commands of the Raft store.
+# Installs kvtop, its man page, JSON schemas and shell completions, and the programs of the Raft store.
 #
 # The prefix is $PREFIX if that is set. Otherwise it is /usr/local, so that sudo finds kvtop too, or
 # ~/.local for a user who cannot become root. With the argument "remove", it uninstalls everything.
@@ -31,7 +31,7 @@ if [ "${1:-}" = remove ]; then
     for name in $store_commands; do
         [ "$(readlink "$bin/$name")" != "$venv/bin/$name" ] || rm "$bin/$name"
     done
-    rm -rf "$venv" "$bin/kvtop" "$man" "$bash" "$zsh" "$fish"
+    rm -rf "$venv" "$bin/kvtop" "$share/kvtop" "$man" "$bash" "$zsh" "$fish"
     echo "Removed kvtop from $prefix."
     exit
 fi
@@ -58,7 +58,8 @@ if [ -z "${PREFIX:-}" ] && [ "$(id -u)" = 0 ] && command -v sudo >/dev/null &&
     # On Debian sid and some other systems, sudo's secure_path lacks /usr/local/bin.
     ln -sf "$venv/bin/kvtop" /usr/bin/kvtop
 fi
-"$bin/kvtop" man >"$man"
+install -m 644 docs/kvtop.1 "$man"
+install -D -m 644 -t "$share/kvtop/schemas" docs/schemas/*
 "$bin/kvtop" completion bash >"$bash"
 "$bin/kvtop" completion zsh >"$zsh"
 "$bin/kvtop" completion fish >"$fish"

@@ -1,4 +1,4 @@
-"""Generate the man page from the parsers, and write it to the package.
+"""Generate the man page from the parsers, and write it to docs/kvtop.1.
 
 Run ``make docs`` after changing an option or a key; a test fails while the page is
 out of date. It is not generated where kvtop is installed, because argparse-manpage has no wheel.
@@ -8,15 +8,22 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable
+from pathlib import Path
 from unittest.mock import patch
 
 from argparse_manpage.manpage import Manpage
 
 from kvtop import __version__
-from kvtop.cli.main import SUMMARY, TARGETS_HELP, build_parser_with_commands
-from kvtop.cli.manpage import MAN_PAGE
+from kvtop.cli.main import (
+    PROGRAMS,
+    SUMMARY,
+    TARGETS_HELP,
+    build_parser_with_commands,
+    command_parser,
+)
 from kvtop.widgets.keys import KEYS
 
+MAN_PAGE = Path(__file__).parents[1] / "docs" / "kvtop.1"
 _OVERVIEW = f"""\
 kvtop samples a program with perf(1) and shows live where its time goes, with Python, C and kernel
 frames in one stack, and diagnoses why it is slow. Give it the PID, name or port of a running
@@ -36,9 +43,9 @@ _SYNOPSIS = r""".B kvtop
 \fICOMMAND\fR [\fIOPTION\fR]..."""
 _ENVIRONMENT = (
     ("KVTOP_OPTION", "Sets any option: KVTOP_CLIENTS=16 is --clients 16. The command line wins."),
-    ("KVTOP_TARGET", "The nodes that kvtop kv and kvtop stress connect to, as HOST:PORT,..."),
+    ("KVTOP_TARGET", "The nodes that kvtop kv and kv_stress_test connect to, as HOST:PORT,..."),
     ("KVTOP_SECRET", "The shared secret of a cluster. It is required across several hosts."),
-    ("KVTOP_RESP_PASSWORD", "The password for the RESP port of kvtop server."),
+    ("KVTOP_RESP_PASSWORD", "The password for the RESP port of raft_server."),
     ("KVTOP_CLICKHOUSE_USER", "The user for clickhouse:// URLs."),
     ("KVTOP_CLICKHOUSE_PASSWORD", "That user's password."),
     ("KVTOP_CLICKHOUSE_PASSWORD_FILE", "A file whose first line is that password."),
@@ -76,6 +83,7 @@ def man_page() -> str:
     page.date = ""  # Otherwise the page would change every day.
     sections = {
         "synopsis": _SYNOPSIS,
+        "programs of the store": "\n".join(map(_program_section, PROGRAMS)),
         "keys": _definition_list((key.label, key.text) for key in KEYS),
         "environment": _definition_list(_ENVIRONMENT),
         "files": _definition_list(_FILES),
@@ -85,6 +93,19 @@ def man_page() -> str:
     for heading, content in sections.items():
         page.add_section(heading, "=", content)
     return str(page).translate(_LITERAL_CHARACTERS)
+
+
+def _program_section(name: str) -> str:
+    parser = command_parser(name)
+    options = [
+        (
+            f"{', '.join(action.option_strings)} {action.metavar or ''}".rstrip(),
+            (action.help or "") % vars(action),
+        )
+        for action in parser._actions
+        if action.dest != "help"
+    ]
+    return f".SS {name}\n{parser.description}\n{_definition_list(options)}"
 
 
 def _definition_list(entries: Iterable[tuple[str, str]]) -> str:

@@ -2,6 +2,7 @@
  *
  * A shell script would drop variables whose names have dots or dashes, which a command that kvtop
  * starts must get, and would run readlink from the caller's PATH. The build defines PYTHON.
+ * For a program of the store, it also defines SCRIPT, which is then run instead of kvtop.
  */
 #include <limits.h>
 #include <stdio.h>
@@ -22,13 +23,23 @@ int main(int argc, char **argv)
         fputs("kvtop: the path of its directory has a colon; move or rename it.\n", stderr);
         return BAD_INPUT;
     }
+#ifdef SCRIPT
+    char script[sizeof python + sizeof SCRIPT];
+    strcpy(script, python);
+    strcpy(strrchr(script, '/') + 1, SCRIPT);
+#endif
     strcpy(strrchr(python, '/') + 1, PYTHON);
 
     char *arguments[argc + ADDED_ARGUMENTS + 1];
     arguments[0] = python;
     arguments[1] = "-I";
+#ifdef SCRIPT
+    arguments[2] = "--";
+    arguments[3] = script;
+#else
     arguments[2] = "-m";
     arguments[3] = "kvtop";
+#endif
     memcpy(arguments + ADDED_ARGUMENTS + 1, argv + 1, argc * sizeof *argv); /* with the NULL */
     execv(python, arguments);
     perror("kvtop: cannot run " PYTHON " in its directory");

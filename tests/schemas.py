@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from functools import cache
+from pathlib import Path
 from typing import Any, NoReturn
 
 from jsonschema import Draft202012Validator
@@ -14,7 +15,7 @@ from kvtop.report.schemas import Schema
 @cache
 def strict_validator(schema: Schema) -> Draft202012Validator:
     """Return a validator that also rejects undocumented keys, which the published schema allows."""
-    content = json.loads(schema.text())
+    content = json.loads(schema_text(schema))
     for definition in (content, *content["$defs"].values()):
         definition["additionalProperties"] = False
     return Draft202012Validator(content)
@@ -29,3 +30,9 @@ def parse_valid(schema: Schema, text: str) -> dict[str, Any]:
 
 def _reject_constant(name: str) -> NoReturn:
     raise ValueError(f"{name} is not JSON")
+
+
+def schema_text(schema: Schema) -> str:
+    """Return the content of the schema's file."""
+    directory = Path(__file__).parents[1] / "docs" / "schemas"
+    return (directory / f"{schema.name}-{schema.version}.schema.json").read_text(encoding="utf-8")

@@ -45,7 +45,7 @@ def test_flamegraph_search_does_not_backtrack() -> None:
 
 @pytest.mark.live
 def test_flame_exclude_does_not_backtrack(profile: Path) -> None:
-    result = run_kvtop("flame", profile, "--to", "folded", "-o", "-", "--exclude", EXPONENTIAL)
+    result = run_kvtop("flame", profile, "--format", "folded", "-o", "-", "--exclude", EXPONENTIAL)
 
     assert result.stdout == f"main;{ALMOST_MATCHING} 5000\n"
 

@@ -97,6 +97,18 @@ def test_the_download_is_small(tarball: Path) -> None:
     assert tarball.stat().st_size < MAX_DOWNLOAD_BYTES
 
 
+@pytest.mark.parametrize("name", ["raft_server", "kv_stress_test", "simple_stress_test"])
+def test_it_has_the_programs_of_the_store(
+    bundle: Path, environment: dict[str, str], name: str
+) -> None:
+    assert output_of(environment, bundle / name, "--help").startswith(f"usage: {name} ")
+
+
+def test_it_has_the_man_page_and_the_schemas(bundle: Path) -> None:
+    assert (bundle / "share/man/man1/kvtop.1").is_file()
+    assert len(list(bundle.glob("share/kvtop/schemas/*.json"))) == 3
+
+
 def test_only_root_may_change_what_root_has_unpacked(tarball: Path) -> None:
     with tarfile.open(tarball) as archive:
         assert [file.name for file in archive if file.uid != 0 or file.mode & 0o022] == []

@@ -142,6 +142,6 @@ def _start_recording(run: ShownRun, recorder: Recorder) -> None:
 async def _stop_recording(run: ShownRun, recorder: Recorder) -> None:
     recorded = await recorder.stop()
     if recorded is not None and not recorder.problem:
-        text = f"{recorded.path.name}, {recorded.size_text}\nOpen it with kvtop replay."
+        text = f"{recorded.path.name}, {recorded.size_text}\nOpen it with kvtop FILE."
         run.app.notify(text, title="Recorded", timeout=5, markup=False)
     run.tick()

@@ -1,4 +1,4 @@
-"""The application of ``kvtop view``: the flamegraph of a profile that was read from a file."""
+"""The application of ``kvtop FILE``: the flamegraph of a profile that was read from a file."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from kvtop.widgets.keys import KEYS, Key
 from kvtop.widgets.samples import location
 
 _FILE_ACTIONS = ("open_selection", "back", "search", "focus_next", "save", "help", "quit")
-_REPLAY_HINT = "For the waits and the diagnosis of this recording, use kvtop view --replay."
+_REPLAY_HINT = "For this recording's waits and diagnosis, run kvtop FILE without filters."
 
 
 class FileScreen(GraphScreen):

@@ -1,26 +1,83 @@
-"""``kvtop flame``: an alias of ``kvtop report`` that writes SVG to standard output by default."""
+"""``kvtop flame``: writes a profile as a flamegraph, or in the format of another tool."""
 
 from __future__ import annotations
 
 import argparse
+import sys
 
-from kvtop.cli import report
+from kvtop.cli.input_limits import with_input_limits
+from kvtop.cli.inputs import add_input_arguments, load_input
+from kvtop.cli.outputs import add_output_arguments, formats_by_path, write_files
 from kvtop.cli.streams import STDOUT
 from kvtop.formats.detect import INPUT_FORMATS_HELP
-from kvtop.formats.write import OutputFormat
+from kvtop.formats.model import WriteOptions
+from kvtop.formats.svg.write import SvgView
+from kvtop.formats.write import (
+    OutputFormat,
+    render,
+)
+from kvtop.model.profile.model import Profile, Split
+from kvtop.model.profile.units import SAMPLES_UNIT, split_unit
 
 _DESCRIPTION = f"""\
-The same as kvtop report, but it writes an SVG flamegraph to standard output by default.
+Write a profile as an SVG flamegraph, as folded stacks, or for speedscope or pprof.
 {INPUT_FORMATS_HELP}
 
   perf script | kvtop flame > out.svg            replaces stackcollapse-perf.pl | flamegraph.pl
   kvtop flame perf.data -o out.svg -o out.folded
+  kvtop flame out.kvtop --start 0:20 --end 0:40 -o out.svg     part of a recording
+  kvtop flame perf.data --only 'malloc|free' -o malloc.speedscope.json
 """
-
-run = report.run
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the command's arguments."""
-    report.add_arguments(parser, "--to", OutputFormat.SVG, STDOUT)
     parser.description = _DESCRIPTION
+    add_input_arguments(parser)
+    add_output_arguments(parser, "flame", default_file=STDOUT)
+    add = parser.add_argument
+    add(
+        "--split",
+        type=Split,
+        default=Split.COMMAND,
+        metavar="BY",
+        help=f"root frames: {', '.join(Split)} (default: %(default)s; in a recording, the target)",
+    )
+    add("--inverted", action="store_true", help="SVG: draw the root at the top (icicle graph)")
+    add("--reverse", action="store_true", help="SVG: merge stacks from the leaf, to show callers")
+    add("--all-frames", action="store_true", help="SVG: show start-up and interpreter frames")
+
+
+@with_input_limits
+def run(arguments: argparse.Namespace) -> int:
+    """Write the files and return the exit code. Raises UsageError for bad input."""
+    formats = formats_by_path("flame", arguments.output or [STDOUT], arguments.format)
+    contents = _render(arguments, set(formats.values()))
+    return write_files({path: contents[formats[path]] for path in formats}, are_named_by_user=True)
+
+
+def _render(arguments: argparse.Namespace, formats: set[OutputFormat]) -> dict[OutputFormat, bytes]:
+    profile = load_input(arguments)
+    _print_notes(profile, formats)
+    view = SvgView(
+        inverted=arguments.inverted,
+        callers=arguments.reverse,
+        show_interpreter=arguments.all_frames,
+        show_runtime=arguments.all_frames,
+    )
+    options = WriteOptions(arguments.split, view)
+    return {output_format: render(output_format, profile, options) for output_format in formats}
+
+
+def _print_notes(profile: Profile, formats: set[OutputFormat]) -> None:
+    notes = list(profile.notes)
+    if profile.is_difference and OutputFormat.SPEEDSCOPE in formats:
+        notes.append(
+            "speedscope does not support negative weights, so its file has one profile of the "
+            "decreases and one of the increases"
+        )
+    unit, _ = split_unit(profile.meta.unit)
+    if unit != SAMPLES_UNIT and OutputFormat.FOLDED in formats:
+        notes.append(f"the folded stacks count {unit}")  # Other tools assume samples.
+    for note in notes:
+        print(f"kvtop: {note}.", file=sys.stderr)

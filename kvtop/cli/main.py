@@ -24,7 +24,7 @@ from typing import NoReturn
 from msgspec import Struct
 
 from kvtop import __version__
-from kvtop.cli import streams, targets
+from kvtop.cli import removed, streams, targets
 from kvtop.cli.global_options import apply_global_options
 from kvtop.cli.streams import OutputError
 from kvtop.config.settings import UsageError, add_options, load
@@ -36,7 +36,8 @@ class Subcommand(Struct, frozen=True):
 
     Its module defines ``add_arguments(parser)`` and ``run(arguments) -> exit code``. If it also
     defines ``TAKES_COMMAND``, everything after ``--`` is passed as ``arguments.command``. With
-    ``TAKES_TARGET``, it takes the same targets as ``kvtop`` itself.
+    ``TAKES_TARGET``, it takes the same targets as ``kvtop`` itself. perf's three commands have no
+    ``run``: `targets.from_perf_command` translates them into options of ``kvtop``.
     """
 
     module: str
@@ -50,91 +51,54 @@ class Subcommand(Struct, frozen=True):
 
 
 COMMANDS = {
-    "view": Subcommand("view", "show a profile in the terminal, or replay a recording"),
-    "report": Subcommand("report", "write HTML, Markdown, SVG, folded, speedscope, pprof ..."),
-    "query": Subcommand("query", "print a recording's diagnosis, or one function or route"),
-    "diff": Subcommand("diff", "compare two runs, optionally as a CI gate"),
-    "watch": Subcommand("watch", "record continuously and save incidents", profiles=True),
-    "dump": Subcommand("dump", "print the stack of every thread and waiting task, as for a hang"),
-    "replay": Subcommand("replay", "same as view --replay"),
-    "flame": Subcommand("flame", "same as report, with SVG on standard output by default"),
-    "server": Subcommand("store.server", "run nodes of the Raft store"),
-    "stress": Subcommand("store.stress", "load the store with a fixed number of operations"),
-    "simple-stress": Subcommand("store.simple_stress", "load the CPU only"),
-    "kv": Subcommand("store.kv", "query the store: get, put, append, delete, scan, status"),
-    "bench": Subcommand("store.bench.command", "benchmark the store and compare with a baseline"),
-    "doctor": Subcommand("doctor.command", "check this system's setup and suggest fixes"),
-    "schema": Subcommand("schema", "print the JSON Schema of a report, a diff or a dump"),
+    "record": Subcommand("record", "save a run to a file"),
+    "stat": Subcommand("stat", "count a command's events, like perf stat"),
+    "top": Subcommand("top", "show the machine or a process live, like perf top"),
+    "dump": Subcommand("dump", "print every thread's stack"),
+    "watch": Subcommand("watch", "record continuously, and save incidents", profiles=True),
+    "flame": Subcommand("flame", "write a profile as SVG, folded stacks, speedscope or pprof"),
+    "report": Subcommand("report", "write a report as HTML or Markdown"),
+    "diff": Subcommand("diff", "compare two runs"),
+    "doctor": Subcommand("doctor.command", "check that this machine can profile"),
+    "kv": Subcommand("store.kv", "read and write the demo store"),
+    "bench": Subcommand("store.bench.command", "benchmark the demo store"),
     "completion": Subcommand("completion", "print a completion script for bash, zsh or fish"),
-    "man": Subcommand("manpage", "print the man page"),
 }
-SUMMARY = "Show why a program is slow: a live perf profile of any Linux process."
+PROGRAMS = {
+    "raft_server": Subcommand("store.server", "run nodes of the Raft store"),
+    "kv_stress_test": Subcommand("store.stress", "put load on the store"),
+    "simple_stress_test": Subcommand("store.simple_stress", "put load on the CPU only"),
+}
+"""These are installed beside kvtop. As its first word, such a name means the running process."""
+FILE = "FILE"
+"""Stands for ``kvtop FILE`` where a command's name is expected, as in ``kvtop help FILE``."""
+_ENTRY_POINTS = {**COMMANDS, **PROGRAMS, FILE: Subcommand("open_file", "open a file")}
+_COMMAND_LINES = "\n".join(f"  {name:<12}{entry.summary}" for name, entry in COMMANDS.items())
+SUMMARY = "Find out why a Linux program is slow."
 SHORT_HELP = f"""\
 {SUMMARY}
-
-  kvtop                        the demo: a Raft key-value store under load
-  kvtop --attach PID           a running process, or in short:
-  kvtop 4211 | nginx | :6379   a service or a container, by PID, name or port
-  kvtop -- COMMAND ARGS        start a program (with a path: kvtop ./app ARGS)
-  kvtop -a                     the machine screen: what uses this machine
-  kvtop run.kvtop              open a recording, perf.data or another profile
-
-options (before a program to start; otherwise anywhere):
-  --once, --json               print a report instead of starting the UI
-  --duration SECONDS           quit after this time
-  -o FILE.kvtop                record the run
-  -F HZ                        sampling frequency (default: 99)
-  --unit NAME, --container ID  profile a systemd unit or a container
+usage: kvtop                   run the demo: a Raft store under load
+       kvtop --attach TARGET   profile a running PID, name or :PORT
+       kvtop -- COMMAND        start a command and profile it
+       kvtop -a                profile the whole machine
+       kvtop FILE              open a recording or perf.data
+  --once, --json               print a report instead of opening the dashboard
+  --duration SECONDS           stop after this time
 
 commands:
-  record, stat, top, watch, dump             as in perf; for days; all stacks
-  view, replay, query, report, flame, diff   for recordings and profiles
-  server, kv, stress, simple-stress, bench   for the Raft store
-  doctor, schema, completion, man            for setting kvtop up
-
-More: kvtop help COMMAND, or kvtop help all for every option.
+{_COMMAND_LINES}
+More: kvtop help COMMAND, kvtop help FILE, or kvtop help all for every option.
 """
 """It fits on a screen of 80x24, together with the next prompt."""
-_PERF_COMMAND_HELP = {
-    "record": f"""\
-usage: kvtop record [options] [COMMAND [ARG ...]]
-
-Record a command until it ends, and print a report. The file is {targets.DEFAULT_RECORDING}, or
-that of -o FILE. Without a target, record the whole machine until Ctrl-C.
-
-  kvtop record -F 99 -g ./app
-  kvtop record -p 4211 -- sleep 30     a running process, for 30 seconds
-""",
-    "stat": """\
-usage: kvtop stat [options] [COMMAND [ARG ...]]
-
-Run a command to its end, and print its counters and where its time went.
-Without a target, measure the whole machine until Ctrl-C.
-
-  kvtop stat ./app
-  kvtop stat -e cycles,cache-misses ./app
-  kvtop stat -p 4211 -- sleep 30       a running process, for 30 seconds
-""",
-    "top": """\
-usage: kvtop top [options] [PID | NAME | [HOST]:PORT]
-
-Show the dashboard of a running program. Without one, show the whole machine.
-
-  kvtop top
-  kvtop top -p 4211
-""",
-}
 _USAGE = """\
 kvtop [options] [PID | NAME | [HOST]:PORT | FILE]
        kvtop [options] (./PROGRAM | -- PROGRAM) [ARG ...]
        kvtop COMMAND ..."""
-TARGETS_HELP = f"""\
+TARGETS_HELP = """\
 A name or port means the whole service, with its workers. Only a path or -- starts a program, and
 everything after the program is passed to it. A FILE is a recording or a profile.
 The first word is a command if there is one of that name; then it is a running program; then a
-file. Write -p server for a process called server, and ./report for a file called report.
-As in perf, kvtop record PROGRAM writes {targets.DEFAULT_RECORDING}, kvtop stat PROGRAM prints
-a report with its counters, and kvtop top shows the machine.
+file. Write -p watch for a process called watch, and ./report for a file called report.
 """
 _DESCRIPTION = """\
 {summary}
@@ -144,7 +108,7 @@ commands (see kvtop help COMMAND):
 {commands}
 """
 _EPILOG = """\
-Every option can also be set in the environment (KVTOP_CLIENTS=16) or in
+Other options can also be set in the environment (KVTOP_CLIENTS=16) or in
 ~/.config/kvtop/config.toml (clients = 16). The command line takes precedence.
 Exit codes: 0 success, 1 failure at run time, 2 bad usage or target, 128+N signal N.
 Without the UI, a command's exit status is passed on unless it is 0.
@@ -165,6 +129,7 @@ class _Parser(argparse.ArgumentParser):
             flags = invalid["flags"]
             message = f"argument {flags}: {invalid['value']} {self._requirement(flags)}"
         elif unknown := _UNKNOWN_FLAG.match(message):
+            removed.reject_option(self.prog, unknown["flag"])
             hint = _did_you_mean(unknown["flag"], self._option_string_actions)
             if hint:
                 raise UsageError(f"{message}{hint}")
@@ -182,10 +147,8 @@ class _Parser(argparse.ArgumentParser):
 class _MainParser(_Parser):
     """Answers ``--help`` with one screen. ``kvtop help all`` prints `format_help`."""
 
-    short_help = SHORT_HELP
-
     def print_help(self, file: object = None) -> None:
-        sys.stdout.write(self.short_help)
+        sys.stdout.write(SHORT_HELP)
 
 
 def _did_you_mean(word: str, candidates: Iterable[str]) -> str:
@@ -198,11 +161,12 @@ def _did_you_mean(word: str, candidates: Iterable[str]) -> str:
 
 def build_parser() -> _MainParser:
     """Return the parser for ``kvtop`` without a subcommand."""
-    listing = "\n".join(f"  kvtop {name:<15}{entry.summary}" for name, entry in COMMANDS.items())
     parser = _MainParser(
         prog="kvtop",
         usage=_USAGE,
-        description=_DESCRIPTION.format(summary=SUMMARY, targets=TARGETS_HELP, commands=listing),
+        description=_DESCRIPTION.format(
+            summary=SUMMARY, targets=TARGETS_HELP, commands=_COMMAND_LINES
+        ),
         epilog=_EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
@@ -213,14 +177,24 @@ def build_parser() -> _MainParser:
 
 
 def command_parser(name: str) -> argparse.ArgumentParser:
-    """Return the parser for one subcommand."""
+    """Return the parser for one of `COMMANDS` or `PROGRAMS`, or for `FILE`."""
     parser = _Parser(
-        prog=f"kvtop {name}",
-        description=COMMANDS[name].summary,
+        prog=name if name in PROGRAMS else f"kvtop {name}",
+        description=_ENTRY_POINTS[name].summary,
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
     )
-    COMMANDS[name].load().add_arguments(parser)
+    _ENTRY_POINTS[name].load().add_arguments(parser)
+    return parser
+
+
+def _parser_with_file_options() -> argparse.ArgumentParser:
+    """Return a parser that lists the options of live targets and of files, for documentation."""
+    parser = build_parser()
+    group = parser.add_argument_group("file", "These exist only on the command line of kvtop FILE.")
+    for action in command_parser(FILE)._actions:
+        if action.option_strings and action.option_strings[0] not in parser._option_string_actions:
+            group._add_action(action)
     return parser
 
 
@@ -229,7 +203,7 @@ def build_parser_with_commands() -> argparse.ArgumentParser:
 
     It is not used for parsing: it imports all commands, and cannot take PIDs in their place.
     """
-    parser = build_parser()
+    parser = _parser_with_file_options()
     for action in parser._get_positional_actions():
         parser._remove_action(action)
         action.help = argparse.SUPPRESS  # Its argument group still lists it.
@@ -242,13 +216,13 @@ def build_parser_with_commands() -> argparse.ArgumentParser:
     return parser
 
 
-def main(argv: Sequence[str] | None = None) -> int:
+def main(argv: Sequence[str] | None = None, program: str = "kvtop") -> int:
     """Run kvtop and return its exit code. Errors become one line on stderr, never a traceback."""
     gc.set_threshold(*_GC_THRESHOLDS)
     streams.prepare()
     try:
         try:
-            return _dispatch(sys.argv[1:] if argv is None else argv)
+            return _dispatch(sys.argv[1:] if argv is None else argv, program)
         finally:
             sys.stdout.flush()
     except UsageError as error:
@@ -277,29 +251,34 @@ def _report_unexpected(error: Exception) -> int:
     return 1
 
 
-def _dispatch(argv: Sequence[str]) -> int:
+def _dispatch(argv: Sequence[str], program: str) -> int:
     if not sys.platform.startswith("linux"):
         raise UsageError("kvtop runs on Linux only, because it depends on Linux perf.")
+    if program in PROGRAMS:
+        return _run_command(program, argv)
     if argv[:2] == ["help", "all"]:
-        sys.stdout.write(build_parser().format_help())
+        sys.stdout.write(_parser_with_file_options().format_help())
         return 0
     if argv[:1] == ["help"]:
         argv = [*argv[1:], "--help"]
-    perf_command = argv[0] if argv and argv[0] in targets.PERF_COMMANDS else None
-    if perf_command:
-        parser = build_parser()
-        parser.short_help = f"{_PERF_COMMAND_HELP[argv[0]]}\nkvtop help all lists the options.\n"
-        argv = targets.from_perf_command(parser, perf_command, argv[1:])
-    if not argv or argv[0] not in COMMANDS:
-        parser = build_parser()
-        file_command = targets.as_file_command(parser, argv)
-        if file_command is None:
-            arguments = targets.parse_with_target(parser, argv)
-            with _beside_a_target():
-                return _profile(arguments, perf_command)
-        argv = file_command
-        targets.reject_live_options(parser, command_parser(argv[0]), argv[1:])
-    return _run_command(argv[0], argv[1:])
+    name = argv[0] if argv else ""
+    if name in targets.PERF_COMMANDS:
+        return _run_on_target(targets.from_perf_command(command_parser(name), name, argv[1:]), name)
+    if name in COMMANDS or (name in _ENTRY_POINTS and argv[1:] == ["--help"]):
+        return _run_command(name, argv[1:])
+    return _run_on_target(argv)
+
+
+def _run_on_target(argv: Sequence[str], perf_command: str | None = None) -> int:
+    parser = build_parser()
+    if perf_command is None:
+        removed.reject_command(parser, argv)
+    if targets.names_file(parser, argv):
+        targets.reject_live_options(parser, command_parser(FILE), argv)
+        return _run_command(FILE, argv)
+    arguments = targets.parse_with_target(parser, argv)
+    with _beside_a_target():
+        return _profile(arguments, perf_command)
 
 
 def _profile(arguments: argparse.Namespace, perf_command: str | None) -> int:
@@ -309,7 +288,7 @@ def _profile(arguments: argparse.Namespace, perf_command: str | None) -> int:
     if perf_command == "stat":
         config = replace(config, event=None, counted=config.event or "")
     apply_global_options(config)
-    config = targets.require_services(config, arguments, (*COMMANDS, *targets.PERF_COMMANDS))
+    config = targets.require_services(config, arguments, COMMANDS)
     with nullcontext() if config.headless else _opening_dashboard():
         from kvtop.cli import start
 
@@ -317,8 +296,8 @@ def _profile(arguments: argparse.Namespace, perf_command: str | None) -> int:
 
 
 def _run_command(name: str, argv: Sequence[str]) -> int:
-    with _beside_a_target() if COMMANDS[name].profiles else nullcontext():
-        module = COMMANDS[name].load()
+    with _beside_a_target() if _ENTRY_POINTS[name].profiles else nullcontext():
+        module = _ENTRY_POINTS[name].load()
         if hasattr(module, "TAKES_TARGET"):
             arguments = targets.parse_with_target(command_parser(name), argv)
         elif hasattr(module, "TAKES_COMMAND"):

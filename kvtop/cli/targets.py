@@ -29,8 +29,11 @@ if TYPE_CHECKING:
 PERF_COMMANDS = ("record", "stat", "top")
 DEFAULT_RECORDING = "perf.kvtop"
 _NAMING_OPTIONS = "--function", "--route"
-_QUESTIONS = ("--json", "--explain", *_NAMING_OPTIONS)
-"""With these, ``kvtop FILE`` means ``kvtop query FILE``."""
+_FILE_OPTIONS_WITH_VALUE = (
+    *_NAMING_OPTIONS, "--at", "--start", "--end", "--only", "--exclude", "--weight", "--title",
+    "--input-format", "--count-name", "--countname",
+)  # fmt: skip
+"""Asking the parser of ``kvtop FILE`` would import every reader before a live run can start."""
 _RUNNERS = {
     ".py": ("python3",),
     ".js": ("node",),
@@ -50,7 +53,7 @@ _MAX_CHOICES = 12
 """They fit on a small screen."""
 _MAX_DESCRIPTION_LENGTH = 100
 _MIN_TYPO_SIMILARITY = 0.8
-"""Two swapped letters in six are a typo, but "redis-server" is none of "server"."""
+"""Two swapped letters in six are a typo, but "redis-bench" is none of "bench"."""
 
 
 class _Choice(Struct, frozen=True):
@@ -95,19 +98,17 @@ def parse_with_target(parser: ArgumentParser, argv: Sequence[str]) -> Namespace:
     return arguments
 
 
-def as_file_command(parser: ArgumentParser, argv: Sequence[str]) -> list[str] | None:
-    """Return the subcommand that opens the target, if that is a recording or a profile."""
+def names_file(parser: ArgumentParser, argv: Sequence[str]) -> bool:
+    """Return whether the target is a recording or a profile, which may also be a URL."""
     index = next(_operands(parser, argv), None)
-    if index is None or not _is_profile(argv[index]):
-        return None
-    is_recording = argv[index].endswith(".kvtop") or Path(argv[index]).is_dir()
-    others = [word for word in argv if word != "--once"]
-    is_question = any(word.partition("=")[0] in _QUESTIONS for word in argv)
-    if is_question or (is_recording and "--once" in argv):
-        return ["query", *others]
-    if "--once" in argv:
-        return ["report", "--format", "markdown", "-o", "-", *others]
-    return ["replay", "--to-end", *argv] if is_recording else ["view", *argv]
+    return index is not None and _is_profile(argv[index])
+
+
+def starts_with_only_target(parser: ArgumentParser, argv: Sequence[str]) -> bool:
+    """Return whether the first word is a file or a running program, and only options follow."""
+    return list(_operands(parser, argv)) == [0] and (
+        _is_profile(argv[0]) or bool(_running(argv[0]))
+    )
 
 
 def reject_live_options(live: ArgumentParser, of_file: ArgumentParser, argv: Sequence[str]) -> None:
@@ -116,20 +117,20 @@ def reject_live_options(live: ArgumentParser, of_file: ArgumentParser, argv: Seq
     for flag in (word.partition("=")[0] for word in argv):
         if flag in live_only:
             raise UsageError(
-                f"{flag} does not apply to a file or URL; remove it, or see {of_file.prog} --help."
+                f"{flag} does not apply to a file or URL; remove it, or see kvtop help FILE."
             )
 
 
 def from_perf_command(parser: ArgumentParser, name: str, argv: Sequence[str]) -> list[str]:
-    """Return kvtop's command line for one of `PERF_COMMANDS`.
+    """Return kvtop's command line for one of `PERF_COMMANDS`, whose own parser is given.
 
     As in perf, the first operand of record and stat is a program, and no target is the machine.
     """
     index = next(_operands(parser, argv), None)
     options, command = split_command(argv)
-    if index is not None and name != "top":
+    if index is not None and (name != "top" or _is_program_path(argv[index])):
         options, command = argv[:index], argv[index:]
-    given, _ = parser.parse_known_args(options)
+    given = parser.parse_args(options)
     selects = any((given.attach, given.attach_name, given.cgroup, given.container, given.unit))
     if (selects or given.all) and len(command) == 2 and command[0] == "sleep":
         options, command = [*options, "--duration", command[1]], ()
@@ -204,7 +205,7 @@ def _operands(parser: ArgumentParser, argv: Sequence[str]) -> Iterator[int]:
             return
         if word.startswith("-") and word != "-":
             continue
-        if index and argv[index - 1] in _NAMING_OPTIONS:
+        if index and argv[index - 1] in _FILE_OPTIONS_WITH_VALUE:
             continue
         option = parser._option_string_actions.get(argv[index - 1]) if index else None
         # An optional value is never a program: --debug ./app must not write its log into ./app.
@@ -226,7 +227,8 @@ def _is_profile(word: str) -> bool:
     if not word or _PIDS_OR_PORTS.fullmatch(word) or not os.access(path, os.F_OK):
         return False
     if path.is_dir():
-        is_readable_as_profile = any(path.glob("*.kvtop"))
+        # Opening root's directory of kvtop watch explains why it cannot be read.
+        is_readable_as_profile = not os.access(path, os.R_OK) or any(path.glob("*.kvtop"))
     else:
         is_readable_as_profile = path.suffix not in _RUNNERS and not os.access(path, os.X_OK)
     return is_readable_as_profile and ("/" in word or not _running(word))
@@ -259,7 +261,7 @@ def _check_program(start: Sequence[str], path: str, after: Sequence[str]) -> Non
         raise UsageError(f"there is no file {path}.")
     if Path(path).is_dir():
         raise UsageError(f"{path} is a directory; name a program or a recording in it.")
-    raise UsageError(f"{path} is not executable; if it is a profile, run: kvtop view {path}")
+    raise UsageError(f"{path} is not executable; if it is a profile, run: kvtop {path}")
 
 
 def _reject_program_arguments(

@@ -38,6 +38,8 @@ from kvtop.collectors.perf.record import PerfRecord
 from kvtop.config.safeguard import Safeguard, describe_failure
 from kvtop.config.settings import (
     DEFAULT_WATCH_FREQUENCY,
+    DEMO_OPTIONS,
+    LIVE_VIEW_OPTIONS,
     Config,
     NoTargetError,
     UsageError,
@@ -81,8 +83,7 @@ if TYPE_CHECKING:
 
 TAKES_TARGET = True
 _UNSUPPORTED_OPTIONS = (
-    "theme", "no_mouse", "output_dir", "window", "refresh",
-    "batch", "json", "full", "once", "explain", "count", "record", "report",
+    *DEMO_OPTIONS, *LIVE_VIEW_OPTIONS, "json", "full", "once", "explain", "record", "report",
 )  # fmt: skip
 DEFAULT_CONDITIONS = ("election", "exit", "errors>1", "cpu-wait>50%")
 _DESCRIPTION = f"""\
@@ -94,7 +95,7 @@ condition is met, save the minute around it with a report, and print its cause o
   kvtop watch nginx --metrics 9464
   kvtop watch nginx --push 'clickhouse://db1/kvtop?service=shop&env=prod'
   kvtop watch --list                             list the incidents so far
-  kvtop replay DIR --at 03:12                    replay any time in the UI
+  kvtop DIR --at 03:12                           replay any time in the UI
 
 Metrics: {", ".join(METRICS)}. Events: {", ".join(EVENTS)}.
 A service selected by name, port, cgroup, container or unit is watched again after a restart.
@@ -201,7 +202,7 @@ def _reject_unmeasurable(conditions: Iterable[IncidentCondition], config: Config
         if condition.name in TRAFFIC_METRICS and (reason := _why_traffic_is_unknown(config)):
             raise UsageError(f"--on {condition.text!r}: {reason}.")
         if condition.text == "election" and config.attaches:
-            raise UsageError("--on 'election' needs --endpoints or --cluster.")
+            raise UsageError("--on 'election' needs a cluster; use --endpoints.")
         if condition.text == "exit" and config.all:
             raise UsageError("--on 'exit' needs a service in place of -a: kvtop watch NAME.")
 
@@ -258,7 +259,8 @@ def _list_incidents(directory: Path) -> int:
         raise UsageError(f"cannot read {name}/{INDEX}: {error.strerror}.") from None
     else:
         if sys.stdout.isatty():
-            print(f"\nThe files are in {name}. For other times:\n  kvtop replay {name} --at 03:12")
+            path = name if "/" in name else f"./{name}"  # A bare name could mean a process.
+            print(f"\nThe files are in {name}. For other times:\n  kvtop {path} --at 03:12")
     return 0
 
 

@@ -14,7 +14,7 @@ from kvtop.diagnosis.profile_only import diagnose_event, diagnose_profile
 from kvtop.formats.model import measures_cpu_time
 from kvtop.model.profile.scope import WHOLE_RUN
 from kvtop.model.profile.units import SAMPLES_UNIT
-from kvtop.report.blocks import Block, Report, Section, Table
+from kvtop.report.blocks import Block, Report, Section, Table, Text
 from kvtop.report.sections import (
     environment,
     flamegraphs,
@@ -26,6 +26,7 @@ from kvtop.report.sections import (
     target,
     traces,
 )
+from kvtop.report.sections.findings import finding_blocks
 from kvtop.report.sections.run import run_sections
 from kvtop.report.source import ReportInput
 from kvtop.util.formatting import MISSING, span_text
@@ -57,6 +58,20 @@ def compose(
         caveats=_caveats(source),
         hotspot=_hotspot(source) if diagnosis.summary and not diagnosis.findings else "",
     )
+
+
+def summary_blocks(report: Report) -> Iterator[Block]:
+    """Yield what ``--once`` prints of a report: the diagnosis, and the main tables."""
+    yield Text(f"{report.title}: {report.subtitle}")
+    yield from finding_blocks(report.diagnosis.shown, with_advice=True)
+    if not report.diagnosis.shown:
+        yield Text(report.no_findings_text)
+    for section in report.sections:
+        if not section.collapsed or section.id == "functions":
+            yield Text("")
+            yield Text(f"{section.title}:")
+            yield from section.blocks
+    yield from map(Text, report.caveats)
 
 
 def _without_columns_of_dashes(block: Block) -> Block:

@@ -1,4 +1,4 @@
-"""Opens what ``view``, ``report`` and ``diff`` are given.
+"""Opens what ``kvtop FILE``, ``flame``, ``report`` and ``diff`` are given.
 
 That is a file in any format, standard input, a directory of ``kvtop watch``, or a ClickHouse URL.
 """
@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from kvtop.config.values import TimeOfDay
+from kvtop.formats.detect import HEAD_SIZE, is_recording
 from kvtop.formats.model import ProfileError, ReadOptions, SampleSink
 from kvtop.formats.read import STDIN, open_profile
 from kvtop.formats.recording.files import recordings_in
@@ -43,9 +44,7 @@ def load_profile(
 
         return open_fleet(name, options).profile()
     if is_url(name):
-        raise ProfileError(
-            "kvtop does not download profiles; pipe one in: curl -fsS URL | kvtop view -"
-        )
+        raise ProfileError("kvtop does not download profiles; pipe one in: curl -fsS URL | kvtop -")
     return open_profile(locate(name).name, options, sink, needs_samples)
 
 
@@ -54,6 +53,18 @@ def open_recording(location: LocatedInput, purpose: str) -> Recording:
     if location.name == STDIN or is_url(location.name):
         raise ProfileError(f"{purpose} needs a kvtop recording; pass its FILE.")
     return Recording.open(location.name)
+
+
+def is_recording_input(name: str) -> bool:
+    """Return whether an input is for `open_recording`, by its name or else by its header."""
+    if name == STDIN or is_url(name):
+        return False
+    if name.endswith(".kvtop") or is_directory(name):
+        return True
+    if not Path(name).is_file():  # A pipe can be read only once.
+        return False
+    with Path(name).open("rb") as file:
+        return is_recording(file.read(HEAD_SIZE))
 
 
 def is_directory(name: str) -> bool:

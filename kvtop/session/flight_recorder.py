@@ -13,7 +13,7 @@ from kvtop.model.state.run_state import RunState
 from kvtop.session.recorder import Recorder, SavedRecording
 
 MAX_FILE_SECONDS = 1800.0
-"""``kvtop replay`` reads a whole file, so a longer one would be slow to open."""
+"""``kvtop FILE`` reads a whole file, so a longer one would be slow to open."""
 OVERLAP_SECONDS = 60.0
 """Each file repeats the end of the previous one, so that every moment has some history."""
 _FIRST_RETRY_SECONDS, _MAX_RETRY_SECONDS = 2.0, 60.0

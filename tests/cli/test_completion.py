@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from kvtop.cli.completion import SHELLS, script
-from kvtop.cli.main import COMMANDS, build_parser, command_parser
+from kvtop.cli.main import COMMANDS, FILE, build_parser, command_parser
 from kvtop.config.options import THEMES
 from tests.collectors.helpers import kvtop
 from tests.environment import needs_tool
@@ -30,7 +30,7 @@ PS1='ready> '
 
 def every_parser() -> list[argparse.ArgumentParser]:
     """Return the main parser and those of all commands and nested commands."""
-    parsers = [build_parser(), *map(command_parser, COMMANDS)]
+    parsers = [build_parser(), command_parser(FILE), *map(command_parser, COMMANDS)]
     for parser in parsers:
         for action in parser._actions:
             if isinstance(action, argparse._SubParsersAction):
@@ -104,7 +104,7 @@ def test_a_shell_completes_commands_options_values_and_files(shell: str, tmp_pat
     complete = COMPLETERS[shell]
     for name in ("a.data", "a.svg"):
         (tmp_path / name).touch()
-    assert {"flame", "view", "kv", "man"} <= set(complete("kvtop ", tmp_path))
+    assert {"flame", "record", "kv", "top"} <= set(complete("kvtop ", tmp_path))
     assert {"--nodes", "--no-mouse", "--no-stress"} <= set(complete("kvtop --no", tmp_path))
     assert set(THEMES) <= set(complete("kvtop --readonly --theme ", tmp_path))
     assert {"samples", "period"} <= set(complete("kvtop flame --weight ", tmp_path))
@@ -121,7 +121,7 @@ def test_a_shell_completes_commands_options_values_and_files(shell: str, tmp_pat
 def test_every_command_and_option_is_in_the_script(shell: str) -> None:
     text = script(shell)
     for parser in every_parser():
-        assert parser.prog.split()[-1] in text
+        assert parser.prog.removesuffix(FILE).split()[-1] in text
         for option in parser._actions:
             if option.option_strings:
                 long = option.option_strings[-1]

@@ -66,7 +66,7 @@ def test_perf_script_through_a_pipe_becomes_an_svg() -> None:
     assert result.returncode == 0, result.stderr
     assert any(title.startswith("leaf (1 sample, 100.00%)") for title in titles(result.stdout))
     # The command is at the root, as stackcollapse-perf.pl puts it.
-    folded = flame("--to", "folded", stdin=HEADS["default"] + FRAMES)
+    folded = flame("--format", "folded", stdin=HEADS["default"] + FRAMES)
     assert folded.stdout == b"my prog;main;leaf 1\n"
 
 
@@ -79,15 +79,17 @@ def test_one_input_gives_several_outputs(tmp_path: Path) -> None:
     svg = open_written(str(tmp_path / "a.svg"))
     assert render(OutputFormat.FOLDED, svg).decode().splitlines() == sorted(FOLDED.splitlines())
     for name in ("a.speedscope.json", "a.pb.gz"):
-        round_trip = flame(tmp_path / name, "--to", "folded")
+        round_trip = flame(tmp_path / name, "--format", "folded")
         assert round_trip.stdout.decode().splitlines() == sorted(FOLDED.splitlines()), name
 
 
 def test_only_and_exclude_choose_stacks(tmp_path: Path) -> None:
     path = write_input(tmp_path)
-    assert flame(path, "--to", "folded", "--only", "MALLOC|idle").stdout == b"kthread;idle_[k] 5\n"
-    assert flame(path, "--to", "folded", "--only", "malloc").stdout.endswith(b"malloc 30\n")
-    kept = flame(path, "--to", "folded", "--exclude", "main").stdout
+    assert (
+        flame(path, "--format", "folded", "--only", "MALLOC|idle").stdout == b"kthread;idle_[k] 5\n"
+    )
+    assert flame(path, "--format", "folded", "--only", "malloc").stdout.endswith(b"malloc 30\n")
+    kept = flame(path, "--format", "folded", "--exclude", "main").stdout
     assert kept == b"kthread;idle_[k] 5\n"
 
 
@@ -197,13 +199,13 @@ def test_perf_data_as_a_file_and_through_a_pipe(tmp_path: Path) -> None:
     samples = script.stdout.count(b"\n\n")
     assert samples > 10
     for conversion in (
-        flame(data, "--to", "folded"),
-        flame("--to", "folded", stdin=data.read_bytes()),
+        flame(data, "--format", "folded"),
+        flame("--format", "folded", stdin=data.read_bytes()),
     ):
         assert conversion.returncode == 0, conversion.stderr
         assert weights(conversion).total() == samples
         assert all(stack.startswith("python") for stack in weights(conversion))
-    from_text = weights(flame("--to", "folded", stdin=script.stdout))
+    from_text = weights(flame("--format", "folded", stdin=script.stdout))
     assert from_text.total() == samples
     # Only in perf.data does kvtop name the functions of a stripped libc, which perf leaves unknown.
     assert (

@@ -38,13 +38,12 @@ def test_help_fits_on_one_screen_and_names_every_command() -> None:
 
 
 def test_help_shows_how_to_attach_and_how_to_start_a_command() -> None:
-    assert "kvtop --attach PID" in SHORT_HELP and "kvtop -- COMMAND" in SHORT_HELP
+    assert "kvtop --attach TARGET" in SHORT_HELP and "kvtop -- COMMAND" in SHORT_HELP
 
 
 def test_each_line_of_commands_in_the_help_begins_with_a_command() -> None:
     lines = SHORT_HELP.partition("commands:\n")[2].splitlines()
-    listed = {name for line in lines if line[:1] == " " for name in line.split("  ")[1].split(", ")}
-    assert listed == {*COMMANDS, *PERF_COMMANDS}
+    assert [line.split()[0] for line in lines if line[:1] == " "] == list(COMMANDS)
 
 
 @pytest.mark.parametrize("name", PERF_COMMANDS)
@@ -82,18 +81,15 @@ def test_without_a_terminal_it_suggests_batch_mode() -> None:
         (["--onec"], "did you mean --once?"),
         (["watch", "--lsit"], "did you mean --list?"),
         (["frobnicate"], "no running program, container or unit is called frobnicate"),
-        (["report", "x.kvtop", "-o", "x.pdf"], "must end in .html, .md, .svg"),
+        (["report", "x.kvtop", "-o", "x.pdf"], "must end in .html, .md, or add"),
         (["diff", "a.kvtop", "b.kvtop", "-o", "x.sgv"], "must end in .json, .md, .svg, .txt"),
-        (["flame", "x.kvtop", "-o", "x.sgv"], ".pb.gz, or add --to"),
+        (["flame", "x.kvtop", "-o", "x.sgv"], ".pb.gz, or add --format"),
         (["reprot", "x.kvtop"], "did you mean report?"),
         (["python3", "a b.py"], "kvtop -- python3 'a b.py'"),
-        (["stress", "--threads", "0"], "--threads: must be from 1 to"),
-        (["stress", "--keys", "none"], "--keys: must be a number"),
         (
             ["flame", "--split", "x"],
             "'x' must be one of command, process, thread, role, none",
         ),
-        (["server", "--config", "/nonexistent.conf"], "/nonexistent.conf"),
         (["--batch", "--attach", "999999999"], "999999999"),
         (["--batch", "--attach", "4194304,1"], "4194304"),
     ],
@@ -107,6 +103,33 @@ def test_bad_input_gets_one_line_and_exit_code_2(
     assert message in error
     assert error.count("\n") == 1
     assert "Traceback" not in error
+
+
+@pytest.mark.parametrize(
+    ("line", "message"),
+    [
+        ("kv_stress_test --threads 0", "--threads: must be from 1 to"),
+        ("kv_stress_test --keys none", "--keys: must be a number"),
+        ("raft_server --config /nonexistent.conf", "/nonexistent.conf"),
+    ],
+)
+def test_a_program_of_the_store_reports_bad_input_in_one_line(
+    line: str, message: str, capfd: pytest.CaptureFixture[str]
+) -> None:
+    program, *argv = line.split()
+    assert main(argv, program) == 2
+    (error,) = capfd.readouterr().err.splitlines()
+    assert message in error
+
+
+@pytest.mark.parametrize(
+    "line", ["record --no-mouse", "stat --batch", "top --hotspot", "watch --hotspot"]
+)
+def test_a_command_refuses_an_option_that_is_not_for_it(
+    line: str, capfd: pytest.CaptureFixture[str]
+) -> None:
+    assert main(line.split()) == 2
+    assert "unrecognized arguments" in capfd.readouterr().err
 
 
 def through_shell(line: str) -> subprocess.CompletedProcess[str]:
@@ -180,7 +203,7 @@ def test_an_interrupt_while_modules_load_shows_no_traceback() -> None:
     assert loading.returncode in (-signal.SIGINT, 128 + signal.SIGINT)
 
 
-@pytest.mark.parametrize("name", COMMANDS)
+@pytest.mark.parametrize("name", [*COMMANDS, "FILE"])
 def test_every_command_has_help(name: str, capfd: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as end:
         main([name, "--help"])
@@ -197,12 +220,17 @@ def test_an_unwritable_stderr_does_not_change_the_exit_code() -> None:
 
 
 @pytest.mark.parametrize(
-    "argv", [["--output-dir", "\x1b[2J"], ["--\x1b[2J"], ["server", "--config", "\x1b[2J"]]
+    "argv",
+    [
+        ["kvtop", "--output-dir", "\x1b[2J"],
+        ["kvtop", "--\x1b[2J"],
+        ["raft_server", "--config", "\x1b[2J"],
+    ],
 )
 def test_error_messages_escape_terminal_sequences(
     argv: list[str], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert main(argv) == 2
+    assert main(argv[1:], argv[0]) == 2
     assert "\\x1b[2J" in (error := capsys.readouterr().err) and "\x1b" not in error
 
 

@@ -10,16 +10,14 @@ from pathlib import Path
 import pytest
 
 from kvtop.cli.main import COMMANDS, build_parser
-from kvtop.cli.manpage import MAN_PAGE
 from kvtop.widgets.keys import KEYS
 from tests.cli.test_completion import every_parser
-from tests.collectors.helpers import kvtop
 from tests.environment import needs_tool
 
 
 @pytest.fixture(scope="module")
 def source() -> str:
-    return MAN_PAGE.read_text(encoding="utf-8")
+    return (Path(__file__).parents[2] / "docs" / "kvtop.1").read_text(encoding="utf-8")
 
 
 def test_the_page_is_up_to_date(source: str) -> None:
@@ -59,7 +57,7 @@ def test_groff_renders_every_option_command_and_key_without_warnings(source: str
         ), key.label
         assert key.text in rendered
     # Quotes and tildes must survive copy and paste.
-    assert "kvtop report out.kvtop --only 'malloc|free'" in rendered
+    assert "kvtop flame perf.data --only 'malloc|free'" in rendered
     assert "~/.config/kvtop/config.toml" in rendered
 
 
@@ -72,8 +70,3 @@ def test_the_page_lists_the_documented_variables_and_files(source: str) -> None:
     plain = source.replace("\\(ti", "~").replace("\\-", "-")
     for name in (*variables, *files):
         assert name in plain
-
-
-@pytest.mark.live
-def test_the_command_prints_the_page(source: str) -> None:
-    assert kvtop("man").stdout == source

@@ -1,4 +1,4 @@
-"""``kvtop query``: a recording answers without the UI."""
+"""``kvtop FILE --once``: a recording answers without the UI."""
 
 from __future__ import annotations
 

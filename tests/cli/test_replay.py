@@ -1,11 +1,13 @@
-"""``kvtop replay``: seeking, every view, and the features that need a live target."""
+"""``kvtop FILE``: seeking, every view, and the features that need a live target."""
 
 from __future__ import annotations
 
 import os
 import re
+from collections.abc import Awaitable
 from math import inf
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
@@ -298,14 +300,18 @@ async def test_the_screen_matches_its_snapshot(
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (["replay", "nothing.kvtop"], "cannot read nothing.kvtop: No such file or directory."),
-        (["replay", __file__], "is not a recording of kvtop."),
-        (["replay", __file__, "--start", "x"], "must be seconds, M:SS or H:MM:SS"),
-        (["replay", __file__, "--at", "noon"], "must be HH:MM, or YYYY-MM-DD HH:MM"),
-        (["replay", str(Path(__file__).parent)], "contains no recordings from kvtop watch"),
-        (["replay"], "FILE"),
-        (["view", __file__, "--replay"], "is not a recording of kvtop."),
-        (["view", __file__, "--to-end", "--only", "x"], "--only does not apply to a replay"),
+        (["nothing.kvtop"], "cannot read nothing.kvtop: No such file or directory."),
+        (
+            [str(Path(__file__).parents[2] / "LICENSE"), "--at", "03:12"],
+            "is not a recording of kvtop.",
+        ),
+        (["a.kvtop", "--start", "x"], "must be seconds, M:SS or H:MM:SS"),
+        (["a.kvtop", "--at", "noon"], "must be HH:MM, or YYYY-MM-DD HH:MM"),
+        ([str(Path(__file__).parent)], "name a program or a recording in it"),
+        (["-", "--at", "03:12"], "FILE"),
+        (["a.kvtop", "--at", "03:12", "--only", "x"], "--only does not apply to a replay"),
+        (["a.kvtop", "--once", "--end", "5"], "--end does not apply to the report"),
+        (["a.kvtop", "--once", "--no-mouse"], "--no-mouse does not apply to a printed report"),
     ],
 )
 def test_bad_usage_exits_with_2(
@@ -320,5 +326,25 @@ def test_bad_usage_exits_with_2(
 def test_it_refuses_to_run_without_a_terminal(
     file: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert main(["replay", str(file)]) == 2
+    assert main([str(file)]) == 2
     assert "needs a terminal" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("options", "is_playing"), [([], False), (["--start", "0"], True)])
+def test_a_recording_plays_only_if_a_start_is_given(
+    options: list[str], is_playing: bool, file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    playing = []
+
+    async def show(session: ReplaySession, starting: Awaitable[None], app: object) -> int:
+        await starting
+        playing.append(session.playing)
+        return 0
+
+    terminal = SimpleNamespace(isatty=lambda: True)
+    monkeypatch.setattr("kvtop.cli.view.sys", SimpleNamespace(stdin=terminal, stderr=terminal))
+    monkeypatch.setenv("TERM", "xterm")
+    monkeypatch.setattr("kvtop.cli.start.show", show)
+
+    assert main([str(file), *options]) == 0
+    assert playing == [is_playing]

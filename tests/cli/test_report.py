@@ -192,20 +192,26 @@ def test_an_interpreter_without_python_frames_shows_native_functions(tmp_path: P
     assert [row[4] for row in functions.rows][:2] == ["_PyEval_EvalFrameDefault", "main"]
 
 
-def test_one_command_writes_a_report_and_what_flame_writes(recording: Path, tmp_path: Path) -> None:
-    markdown, folded, of_alias = (tmp_path / name for name in ("a.md", "a.folded", "b.folded"))
-
-    assert main(["report", str(recording), "-o", str(markdown), "-o", str(folded)]) == 0
-    assert main(["flame", str(recording), "-o", str(of_alias)]) == 0
-
-    assert "## Diagnosis" in markdown.read_text()
-    assert folded.read_text() == of_alias.read_text() != ""
+@pytest.mark.parametrize(
+    ("line", "other"),
+    [
+        ("report a.kvtop -o a.md -o a.svg", "flame"),
+        ("report a.kvtop --format pprof", "flame"),
+        ("flame a.kvtop -o a.html", "report"),
+        ("flame a.kvtop --format markdown", "report"),
+    ],
+)
+def test_a_wrong_format_names_the_other_command(
+    line: str, other: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main(line.split()) == 2
+    assert capsys.readouterr().err.endswith(f"; use kvtop {other}.\n")
 
 
 def test_format_is_that_of_the_output(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (file := tmp_path / "input").write_text("main;work 5\n")
 
-    assert main(["report", str(file), "--format", "folded", "-o", "-"]) == 0
+    assert main(["flame", str(file), "--format", "folded", "-o", "-"]) == 0
     assert capsys.readouterr().out.startswith("main;work 5")
 
 

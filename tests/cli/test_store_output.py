@@ -29,6 +29,6 @@ def test_server_names_the_invalid_line_of_its_configuration(
     path = tmp_path / "bad.conf"
     path.write_text("node0ip=127.0.0.1\nnode0port=x\n")
 
-    assert main(["server", "--config", str(path)]) == 2
+    assert main(["--config", str(path)], "raft_server") == 2
 
     assert f"{path}:2:" in capsys.readouterr().err

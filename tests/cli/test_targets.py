@@ -14,7 +14,7 @@ from typing import NamedTuple
 import pytest
 
 from kvtop.cli import targets
-from kvtop.cli.main import build_parser, main
+from kvtop.cli.main import FILE, build_parser, command_parser, main
 from kvtop.config.settings import Config, UsageError, load
 from kvtop.targets.lookup import services_called
 from tests.collectors.helpers import processes, read_line
@@ -130,18 +130,32 @@ def test_a_guess_is_offered_as_a_command_instead_of_being_run(line: str, command
 
 @pytest.mark.live
 @pytest.mark.parametrize(
-    ("line", "command"),
+    ("line", "is_file"),
     [
-        ("run.kvtop --start 5", ["replay", "--to-end", "run.kvtop", "--start", "5"]),
-        ("--once run.kvtop", ["query", "run.kvtop"]),
-        ("--function main run.kvtop", ["query", "--function", "main", "run.kvtop"]),
-        ("--theme light a.folded", ["view", "--theme", "light", "a.folded"]),
-        ("-o run.kvtop ./prog a.folded", None),
-        ("idle.py", None),
+        ("run.kvtop --start 5", True),
+        ("--once run.kvtop", True),
+        ("--theme light a.folded", True),
+        ("--once clickhouse://db1/kvtop?service=shop", True),
+        ("-o run.kvtop ./prog a.folded", False),
+        ("idle.py", False),
     ],
 )
-def test_a_recording_or_profile_is_opened(line: str, command: list[str] | None) -> None:
-    assert targets.as_file_command(build_parser(), line.split()) == command
+def test_a_recording_or_profile_is_opened(line: str, is_file: bool) -> None:
+    assert targets.names_file(build_parser(), line.split()) is is_file
+
+
+@pytest.mark.parametrize("flag", command_parser(FILE)._option_string_actions)
+def test_every_option_of_a_file_may_precede_it(flag: str) -> None:
+    has_value = command_parser(FILE)._option_string_actions[flag].nargs != 0
+    option = [flag, "5"] if has_value else [flag]
+
+    assert targets.names_file(build_parser(), [*option, "run.kvtop"])
+
+
+def test_once_prints_a_profile_as_plain_text(capfd: pytest.CaptureFixture[str]) -> None:
+    assert main(["--once", "./a.folded"]) == 0
+    text = capfd.readouterr().out
+    assert "Hot functions:" in text and "##" not in text and "| " not in text
 
 
 @pytest.mark.live
@@ -162,7 +176,7 @@ def test_once_prints_the_report_of_a_file(capfd: pytest.CaptureFixture[str]) -> 
 )
 def test_the_commands_of_perf_are_translated(perf: str, kvtop: str) -> None:
     name, *argv = perf.split()
-    assert targets.from_perf_command(build_parser(), name, argv) == kvtop.split()
+    assert targets.from_perf_command(command_parser(name), name, argv) == kvtop.split()
 
 
 @pytest.mark.live
@@ -181,7 +195,7 @@ def test_a_pasted_choice_runs_nothing_of_a_process_even_without_comments() -> No
 @pytest.mark.live
 def test_the_url_of_a_local_server_means_its_port(server: Server) -> None:
     line = f"--once --duration 1 http://127.0.0.1:{server.port}/"
-    assert targets.as_file_command(build_parser(), line.split()) is None
+    assert not targets.names_file(build_parser(), line.split())
     assert config_of(line).attach == (server.pid,)
 
 

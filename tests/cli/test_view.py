@@ -1,4 +1,4 @@
-"""``kvtop view``: the flamegraph UI on a file, in a simulated and a real terminal."""
+"""``kvtop FILE``: the flamegraph UI on a file, in a simulated and a real terminal."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ import psutil
 import pytest
 
 from kvtop.app.view_app import ViewApp
+from kvtop.cli.main import main
 from kvtop.formats.model import ReadOptions
 from kvtop.formats.read import open_profile
 from kvtop.model.profile.frames import make_frame
@@ -79,9 +80,7 @@ async def test_a_file_has_the_table_of_functions(tmp_path: Path) -> None:
 
 def test_saved_files_are_listed_on_exit(tmp_path: Path) -> None:
     (tmp_path / "in.folded").write_text(FOLDED)
-    with Terminal(
-        [sys.executable, "-m", "kvtop", "view", "in.folded"], 250, 30, tmp_path
-    ) as terminal:
+    with Terminal([sys.executable, "-m", "kvtop", "in.folded"], 250, 30, tmp_path) as terminal:
         terminal.wait_for("all · 100 samples")
         terminal.keys("s")
         terminal.wait_for("Saved")
@@ -161,11 +160,11 @@ async def test_warnings_about_the_file_become_notifications(tmp_path: Path) -> N
         assert any("--call-graph" in note.message for note in app._notifications)
 
 
-@pytest.mark.parametrize("argv", [[], ["/nonexistent"]])
-def test_without_a_terminal_it_suggests_kvtop_report(argv: list[str]) -> None:
-    result = kvtop("view", *argv)
+@pytest.mark.parametrize("argv", [["-"], ["/dev/null"]])
+def test_without_a_terminal_it_suggests_kvtop_flame(argv: list[str]) -> None:
+    result = kvtop(*argv)
     assert result.returncode == 2
-    assert "needs a terminal" in result.stderr and "kvtop report" in result.stderr
+    assert "needs a terminal" in result.stderr and "kvtop flame" in result.stderr
     assert result.stderr.count("\n") == 1
 
 
@@ -174,7 +173,7 @@ def test_a_profile_through_a_pipe_and_keys_from_the_terminal(
     tmp_path: Path, exit_method: str
 ) -> None:
     (tmp_path / "in.folded").write_text(FOLDED)
-    line = f"cat in.folded | {PYTHON_IN_SHELL} -m kvtop view -"
+    line = f"cat in.folded | {PYTHON_IN_SHELL} -m kvtop -"
     with Terminal(["sh", "-c", line], 100, 30, tmp_path) as terminal:
         terminal.wait_for("all · 100 samples")
         terminal.keys("/")
@@ -186,7 +185,7 @@ def test_a_profile_through_a_pipe_and_keys_from_the_terminal(
             assert terminal.wait_exit() == 0
         else:
             shells = psutil.Process(terminal.shell_pid).children(recursive=True)
-            pid = next(p.pid for p in shells if p.cmdline()[1:4] == ["-m", "kvtop", "view"])
+            pid = next(p.pid for p in shells if p.cmdline()[1:4] == ["-m", "kvtop", "-"])
             os.kill(pid, signal.SIGTERM)
             assert terminal.wait_exit() == 128 + signal.SIGTERM
         assert "malloc" not in terminal.text()
@@ -198,7 +197,7 @@ def test_it_exits_when_its_terminal_is_lost(tmp_path: Path, number: signal.Signa
     (tmp_path / "in.folded").write_text(FOLDED)
     master, slave = pty.openpty()
     termios.tcsetwinsize(slave, (40, 120))
-    argv = [sys.executable, "-m", "kvtop", "view", str(tmp_path / "in.folded")]
+    argv = [sys.executable, "-m", "kvtop", str(tmp_path / "in.folded")]
     with subprocess.Popen(argv, stdin=slave, stdout=slave, stderr=slave, cwd=tmp_path) as process:
         os.close(slave)
         shown = b""
@@ -220,14 +219,14 @@ def test_it_exits_when_its_terminal_is_lost(tmp_path: Path, number: signal.Signa
 
 
 def test_bad_input_does_not_open_a_screen(tmp_path: Path) -> None:
-    with Terminal([sys.executable, "-m", "kvtop", "view", "none"], 100, 30, tmp_path) as terminal:
+    with Terminal([sys.executable, "-m", "kvtop", "none.kvtop"], 100, 30, tmp_path) as terminal:
         assert terminal.wait_exit() == 2
-        assert "kvtop: cannot read none: No such file or directory." in terminal.text()
+        assert "kvtop: cannot read none.kvtop: No such file or directory." in terminal.text()
 
 
 def test_a_recording_with_requests_but_no_samples_is_replayed(tmp_path: Path) -> None:
     SyntheticRun(1, costs={}, seconds_between_requests=1).write(tmp_path / "idle.kvtop")
-    command = [sys.executable, "-m", "kvtop", "view", "idle.kvtop"]
+    command = [sys.executable, "-m", "kvtop", "idle.kvtop"]
     with Terminal(command, 160, 50, tmp_path) as terminal:
         terminal.wait_for("GET /slow")
 
@@ -236,9 +235,22 @@ async def test_a_recording_says_how_to_see_its_waits(tmp_path: Path) -> None:
     app = ViewApp(load_profile(str(record(tmp_path / "run.kvtop")), ReadOptions()), tmp_path)
     async with app.run_test(size=(120, 40), notifications=True) as pilot:
         await pilot.pause()
-        assert "--replay" in screen_text(app)
+        assert "filters" in screen_text(app)
         app.clear_notifications()
         await pilot.press("w")
         await pilot.pause()
 
-        assert "--replay" in screen_text(app)
+        assert "filters" in screen_text(app)
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [([], "replay"), (["--start", "0"], "replay"), (["--end", "5"], "show_flamegraph")],
+)
+def test_a_recording_of_any_name_is_replayed_unless_it_is_filtered(
+    options: list[str], expected: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path = record(tmp_path / "run.kvtop").rename(tmp_path / "renamed")
+    monkeypatch.setattr(f"kvtop.cli.view.{expected}", lambda arguments, config: 0)
+
+    assert main([*options, str(path)]) == 0

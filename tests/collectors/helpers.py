@@ -52,6 +52,11 @@ def kvtop(*argv: str | Path, **options: Any) -> subprocess.CompletedProcess[str]
     return subprocess.run([*KVTOP, *argv], text=True, **defaults | options)
 
 
+def installed(program: str) -> str:
+    """Return the path of one of kvtop's programs, such as raft_server."""
+    return str(Path(sys.executable).with_name(program))
+
+
 def sampled_name(event: str) -> str:
     """Return the name that perf gives to an event: ``:u`` is added if the kernel is off limits."""
     return event if KERNEL_SAMPLES.works else f"{event}:u"

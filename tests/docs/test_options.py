@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.cli.main import COMMANDS, build_parser, command_parser
-from kvtop.cli.targets import PERF_COMMANDS, as_file_command, split_command
+from kvtop.cli.main import COMMANDS, FILE, PROGRAMS, build_parser, command_parser
+from kvtop.cli.targets import split_command
 from kvtop.config.settings import OPTIONS, load
 from tests.cli.test_completion import every_parser
 from tests.docs.pages import (
@@ -28,13 +28,9 @@ from tests.docs.pages import (
 BLOCKS = [block for page in english_pages() for block in blocks(page)]
 SHELL_BLOCKS = [block for block in BLOCKS if block.is_shell]
 TOML_BLOCKS = [block for block in BLOCKS if block.language == "toml"]
+EXAMPLE_FILE = re.compile(r"-|.*\.kvtop|perf\.data|/var/lib/kvtop.*|clickhouse://.*")
 EXAMPLE_TARGETS = ("nginx", "redis-server", "gunicorn", "postgres", ":6379")
 """Any other first word must be a subcommand, so that a misspelled one is noticed."""
-SUBCOMMAND_BY_PROGRAM = {
-    "raft_server": "server",
-    "kv_stress_test": "stress",
-    "simple_stress_test": "simple-stress",
-}
 
 
 def block_id(block: Block) -> str:
@@ -48,22 +44,20 @@ def before_double_dash(words: list[str]) -> list[str]:
 def parse_command_line(words: list[str]) -> None:
     """Parse a command line as kvtop would, and raise if it is invalid. Ignore other programs."""
     program, arguments = Path(words[0]).name, words[1:]
-    if program in SUBCOMMAND_BY_PROGRAM:
-        parse_subcommand(SUBCOMMAND_BY_PROGRAM[program], arguments)
+    if program in PROGRAMS:
+        parse_subcommand(program, arguments)
     elif program != "kvtop":
         return
+    elif arguments and EXAMPLE_FILE.fullmatch(arguments[0]):
+        parse_subcommand(FILE, arguments)
     elif not arguments or re.match("-|[0-9]+$", arguments[0]) or arguments[0] in EXAMPLE_TARGETS:
         parse_dashboard_options(arguments)
-    elif arguments[0].endswith(".kvtop") and (
-        command := as_file_command(build_parser(), arguments)
-    ):
-        parse_subcommand(command[0], command[1:])
     else:
         parse_subcommand(arguments[0], arguments[1:])
 
 
 def parse_subcommand(name: str, arguments: list[str]) -> None:
-    assert name in COMMANDS, f"there is no command {name}"
+    assert name in (*COMMANDS, *PROGRAMS, FILE), f"there is no command {name}"
     try:
         command_parser(name).parse_args(arguments)
     except SystemExit as exit_request:
@@ -116,7 +110,7 @@ def test_inline_commands_use_existing_subcommands_and_options(page: Path) -> Non
     for command in inline_commands(page):
         arguments = before_double_dash(shlex.split(command.replace("…", ""), comments=True))[1:]
         if arguments and re.fullmatch("[a-z][a-z-]*", arguments[0]):
-            assert arguments[0] in (*COMMANDS, *PERF_COMMANDS, *EXAMPLE_TARGETS, "help"), command
+            assert arguments[0] in (*COMMANDS, *EXAMPLE_TARGETS, "help"), command
         flags = {word.partition("=")[0] for word in arguments if re.match("-.", word)}
         assert flags <= known_flags, command
 

@@ -18,7 +18,7 @@ from kvtop.session.base import Session
 from kvtop.targets.services import ServiceFinder
 from kvtop.util.process import module_command
 from kvtop.workload.supervisor.protocol import RemoveHotspot
-from tests.collectors.helpers import KVTOP, until
+from tests.collectors.helpers import KVTOP, installed, until
 from tests.e2e.terminal import Terminal
 from tests.e2e.test_journey import LEADER
 from tests.e2e.test_perf_guide import copy_test_conf
@@ -56,18 +56,18 @@ def server(tmp_path: Path) -> Iterator[int]:
     kvtop, conf = module_command("kvtop"), f"--config={tmp_path / 'test.conf'}"
     with ExitStack() as stack:
 
-        def start(*arguments: str) -> subprocess.Popen[bytes]:
+        def start(program: str, *arguments: str) -> subprocess.Popen[bytes]:
             process = stack.enter_context(
                 subprocess.Popen(
-                    [*kvtop, *arguments], stdout=subprocess.PIPE, start_new_session=True
+                    [installed(program), *arguments], stdout=subprocess.PIPE, start_new_session=True
                 )
             )
             stack.callback(process.terminate)
             return process
 
-        nodes = start("server", conf)
+        nodes = start("raft_server", conf)
         subprocess.run([*kvtop, "kv", conf, "put", "ready", "1"], check=True)
-        start("stress", conf, "--threads=1", "--operations=1000000")
+        start("kv_stress_test", conf, "--threads=1", "--operations=1000000")
         yield nodes.pid
 
 

@@ -118,7 +118,7 @@ def profile_the_cluster(shell: Shell, operations_per_thread: int) -> None:
             shell.run(f"kvtop --once -F 99 -g -p {server.pid} --duration 5 --record nodes.kvtop")
             shell.run(f"kvtop --batch -n 1 -p {server.pid}")
     assert shell.run("perf script -i perf.data -F pid").strip()
-    assert "kvserver.py" in shell.run("kvtop flame nodes.kvtop --to speedscope")
+    assert "kvserver.py" in shell.run("kvtop flame nodes.kvtop --format speedscope")
 
 
 def diagnose_the_stress_test(shell: Shell) -> None:
@@ -164,6 +164,8 @@ def test_the_commands_of_the_guide_work_after_make_install(tmp_path: Path) -> No
     prefix = tmp_path / "install prefix"
     make("install", prefix)
     assert {path.name for path in (prefix / "bin").iterdir()} == COMMANDS
+    assert (prefix / "share/man/man1/kvtop.1").is_file()
+    assert len(list(prefix.glob("share/kvtop/schemas/*.json"))) == 3
     copy_test_conf(prefix)
     shell = Shell(prefix)
 

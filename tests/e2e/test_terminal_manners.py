@@ -39,7 +39,7 @@ def test_the_viewer_takes_the_mouse_unless_told_not_to(
     tmp_path: Path, options: list[str], uses_mouse: bool
 ) -> None:
     (tmp_path / "x.folded").write_text("main;work 3\n")
-    with Terminal([*KVTOP, "view", "x.folded", *options], 100, 30, tmp_path) as terminal:
+    with Terminal([*KVTOP, "x.folded", *options], 100, 30, tmp_path) as terminal:
         terminal.wait_for("work")
 
         assert terminal.reports_mouse is uses_mouse

@@ -112,7 +112,7 @@ def test_a_time_range_selects_samples(file: Path) -> None:
 
 @pytest.mark.live
 def test_a_recording_can_be_read_from_a_pipe(file: Path) -> None:
-    command = [sys.executable, "-m", "kvtop", "flame", "-", "--to", "folded", "-o", "-"]
+    command = [sys.executable, "-m", "kvtop", "flame", "-", "--format", "folded", "-o", "-"]
     result = subprocess.run(command, input=file.read_bytes(), capture_output=True, check=True)
     assert sorted(result.stdout.decode().splitlines()) == [
         "node0;main;apply 4",

@@ -77,13 +77,11 @@ def in_terminal(directory: Path, setup: str, *arguments: str) -> Terminal:
     return Terminal([sys.executable, "-P", "-c", code, *arguments], 200, 40, directory)
 
 
-@pytest.mark.parametrize(
-    ("command", "name"), [("view", "empty-samples.pb.gz"), ("replay", "backwards.kvtop")]
-)
-def test_screens_stop_loading_at_the_budget(command: str, name: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("name", ["empty-samples.pb.gz", "backwards.kvtop"])
+def test_screens_stop_loading_at_the_budget(name: str, tmp_path: Path) -> None:
     hostile_file(tmp_path, name)
 
-    with in_terminal(tmp_path, SHORT_BUDGET, command, name) as terminal:
+    with in_terminal(tmp_path, SHORT_BUDGET, name) as terminal:
         assert terminal.wait_exit() == 2
         terminal.wait_for(OVER_BUDGET)
 
@@ -95,7 +93,7 @@ def test_a_frozen_screen_exits_and_restores_the_terminal(tmp_path: Path) -> None
         "ScreenApp.action_help = lambda self: [0 for _ in itertools.count() if False]"
     )
 
-    with in_terminal(tmp_path, freeze_on_help, "view", "a.folded") as terminal:
+    with in_terminal(tmp_path, freeze_on_help, "a.folded") as terminal:
         terminal.wait_for("work")
         terminal.keys("?")
 
@@ -116,8 +114,8 @@ def test_no_limits_reads_a_file_that_expands_too_much() -> None:
     line = b"main;" + b"f" * 1000 + b" 1\n"
     data = gzip.compress(line * 20_000)
 
-    refused = run_kvtop("flame", "--to", "folded", stdin=data)
-    trusted = run_kvtop("flame", "--to", "folded", "--no-limits", stdin=data)
+    refused = run_kvtop("flame", "--format", "folded", stdin=data)
+    trusted = run_kvtop("flame", "--format", "folded", "--no-limits", stdin=data)
 
     assert "--no-limits" in refused.stderr
     assert trusted.stdout.endswith(" 20000\n")
@@ -131,7 +129,7 @@ def test_an_absurd_line_number_never_reaches_the_source_view(tmp_path: Path) -> 
 
 
 def test_an_unexpected_error_while_reading_exits_with_2() -> None:
-    broken_reader = "from kvtop.cli import report; report.load_input = lambda *_, **__: 1 / 0"
+    broken_reader = "from kvtop.cli import flame; flame.load_input = lambda *_, **__: 1 / 0"
 
     result = run_kvtop("flame", setup=broken_reader)
 

@@ -89,7 +89,7 @@ def test_root_runs_perf_as_the_owner_and_without_its_environment(
     script = r'printf "app 7/7 1.0: 1 cycles: \n\t1 uid$(id -u)$SECRET (/app)\n\n"'
     install_fake_perf(sandbox.directory, script, monkeypatch)
 
-    result = run_kvtop("flame", attackers_file(sandbox, data), "--to", "folded")
+    result = run_kvtop("flame", attackers_file(sandbox, data), "--format", "folded")
 
     assert result.stdout == f"app;uid{ATTACKER} 1\n"
 
@@ -109,7 +109,7 @@ def test_root_opens_no_object_that_a_foreign_perf_data_names(
 @needs_tool("perf")
 @pytest.mark.parametrize("data", [perf_data(), gzip.compress(perf_data())], ids=["plain", "gzip"])
 def test_the_real_perf_reads_a_foreign_file(data: bytes, sandbox: Sandbox) -> None:
-    result = run_kvtop("flame", attackers_file(sandbox, data), "--to", "folded")
+    result = run_kvtop("flame", attackers_file(sandbox, data), "--format", "folded")
 
     assert result.stdout.endswith(" 3\n")
     assert f"UID {ATTACKER}" in result.stderr

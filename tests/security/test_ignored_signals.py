@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from kvtop.linux.procfs import process_exists
-from tests.collectors.helpers import KVTOP, processes, read_line, until
+from tests.collectors.helpers import KVTOP, installed, processes, read_line, until
 from tests.environment import needs_perf
 
 pytestmark = pytest.mark.live
@@ -74,7 +74,7 @@ def test_the_stores_server_ignores_a_hangup_under_nohup(tmp_path: Path) -> None:
         port = probe.getsockname()[1]
     config = tmp_path / "test.conf"
     config.write_text(f"node0ip=127.0.0.1\nnode0port={port}\n")
-    with processes(["nohup", *KVTOP, "server", "-f", str(config)]) as (server,):
+    with processes(["nohup", installed("raft_server"), "-f", str(config)]) as (server,):
         assert server.stdout is not None
         assert any(line.startswith(b"Started") for line in server.stdout)
 

@@ -26,7 +26,7 @@ from kvtop.linux.output_files import (
 )
 from kvtop.session.debug_log import LogFileHandler
 from kvtop.session.recorder import back_up_existing
-from tests.collectors.helpers import KVTOP, compiled, kvtop, processes
+from tests.collectors.helpers import KVTOP, compiled, installed, kvtop, processes
 from tests.corpus.selection import RUNS
 from tests.e2e.terminal import Terminal
 from tests.environment import needs_perf
@@ -381,7 +381,7 @@ def test_converted_file_is_private_to_the_invoking_user(
 @pytest.mark.parametrize("output", ["-", "/dev/stdout", ">(cat)"])
 def test_output_can_go_to_a_pipe(output: str) -> None:
     script = f'"$@" -o {output}'
-    command = ["bash", "-c", script, "bash", *KVTOP, "flame", str(RECORDING), "--to", "svg"]
+    command = ["bash", "-c", script, "bash", *KVTOP, "flame", str(RECORDING), "--format", "svg"]
 
     assert b"</svg>" in subprocess.check_output(command)
 
@@ -500,7 +500,7 @@ def test_perf_data_saved_under_sudo_is_the_users_and_still_opens_under_sudo(
 
     assert {path.stat().st_uid for path in (saved, *saved.rglob("*"))} == {SUDO_USER}
     assert "by_three" in (saved / "perf.unfold").read_text()
-    assert "by_three" in kvtop("flame", saved / "perf.data", "--to", "folded").stdout
+    assert "by_three" in kvtop("flame", saved / "perf.data", "--format", "folded").stdout
 
 
 # --- Data directories ----------------------------------------------------------------------------
@@ -545,7 +545,11 @@ def test_data_directory_with_an_entry_of_the_attacker_is_refused(
 @pytest.mark.live
 @pytest.mark.parametrize(
     "arguments",
-    [["--once", "--dir"], ["watch", "--output-dir"], ["server", "--config", "test.conf", "--dir"]],
+    [
+        [*KVTOP, "--once", "--dir"],
+        [*KVTOP, "watch", "--output-dir"],
+        [installed("raft_server"), "--config", "test.conf", "--dir"],
+    ],
     ids=["cluster", "watch", "server"],
 )
 def test_command_refuses_a_directory_of_the_attacker(
@@ -553,7 +557,13 @@ def test_command_refuses_a_directory_of_the_attacker(
 ) -> None:
     (sandbox.directory / "test.conf").write_text("node0ip=127.0.0.1\nnode0port=19999\n")
 
-    result = kvtop(*arguments, sandbox.attacker_home, cwd=sandbox.directory, timeout=30)
+    result = subprocess.run(
+        [*arguments, sandbox.attacker_home],
+        capture_output=True,
+        text=True,
+        cwd=sandbox.directory,
+        timeout=30,
+    )
 
     assert result.returncode == 2
     assert "another user can change" in result.stderr

@@ -197,7 +197,7 @@ def test_anonymous_code_is_the_leaf_exactly_once_with_dwarf(
     recording = tmp_path / "run.kvtop"
     profile(process.pid, "--call-graph", "dwarf", "--record", recording, seconds=2)
 
-    folded = kvtop("flame", "--to", "folded", str(recording)).stdout
+    folded = kvtop("flame", "--format", "folded", str(recording)).stdout
 
     assert max(line.count("compiled") for line in folded.splitlines()) == 1
 

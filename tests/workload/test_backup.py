@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import sys
 from functools import partial
 from pathlib import Path
 
@@ -21,6 +20,7 @@ from kvtop.workload.storage.backup import restore, write_backup
 from kvtop.workload.storage.directory import Identity
 from kvtop.workload.storage.snapshots import open_snapshot
 from kvtop.workload.supervisor.plan import free_ports
+from tests.collectors.helpers import installed
 from tests.workload.conftest import leader_of
 from tests.workload.node.exchange import exchange
 
@@ -68,7 +68,7 @@ async def test_a_new_cluster_starts_from_a_backup(
     assert data.stat().st_mode & 0o77 == 0
     arguments = ["--config", str(config), "--restore", str(backup)]
     process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "kvtop", "server", *arguments),
+        *(installed("raft_server"), *arguments),
         stderr=asyncio.subprocess.DEVNULL,
         process_group=0,
     )
@@ -77,7 +77,7 @@ async def test_a_new_cluster_starts_from_a_backup(
     await cluster.close()
     process.terminate()
     await process.wait()
-    assert main(["server", *arguments]) == 1
+    assert main([*arguments], "raft_server") == 1
     assert "Start without --restore" in capsys.readouterr().err
 
 
@@ -89,7 +89,7 @@ def test_a_damaged_backup_is_refused(tmp_path: Path, capsys: pytest.CaptureFixtu
     data = bytearray(backup.read_bytes())
     data[-50] ^= 1
     backup.write_bytes(data)
-    assert main(["server", "--config", str(config), "--restore", str(backup)]) == 1
+    assert main(["--config", str(config), "--restore", str(backup)], "raft_server") == 1
     assert "does not match its checksum" in capsys.readouterr().err
 
 

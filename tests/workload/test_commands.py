@@ -20,12 +20,13 @@ from kvtop.cli.store.endpoints import find_cluster
 from kvtop.workload.node.main import Node
 from kvtop.workload.rpc.peers import NodeAddress
 from kvtop.workload.supervisor.plan import free_ports
+from tests.collectors.helpers import installed
 from tests.workload.harness import PATIENCE, wait_all_gone
 
 
-async def _run(*words: str) -> tuple[int, str, str]:
+async def _run(*words: str, program: str = "kvtop") -> tuple[int, str, str]:
     process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "kvtop", *words),
+        *(installed(program), *words),
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,
     )
@@ -39,12 +40,12 @@ Serve = Callable[..., Awaitable[asyncio.subprocess.Process]]
 
 @pytest.fixture
 async def serve() -> AsyncIterator[Serve]:
-    """A function that starts ``kvtop server``. Servers that are left running are killed."""
+    """A function that starts ``raft_server``. Servers that are left running are killed."""
     started = []
 
     async def start(*words: str) -> asyncio.subprocess.Process:
         process = await asyncio.create_subprocess_exec(
-            *(sys.executable, "-m", "kvtop", "server", "--config", *words),
+            *(installed("raft_server"), "--config", *words),
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.PIPE,
             process_group=0,
@@ -68,10 +69,10 @@ def test_each_installed_script_runs_its_subcommand(name: str) -> None:
     command = [sys.executable, "-c", installed, "--help"]
     text = subprocess.run(command, capture_output=True, check=True, text=True).stdout
     first_words = {
-        "kvtop": "Show why a program is slow",
-        "raft_server": "usage: kvtop server",
-        "kv_stress_test": "usage: kvtop stress",
-        "simple_stress_test": "usage: kvtop simple-stress",
+        "kvtop": "Find out why a Linux program is slow",
+        "raft_server": "usage: raft_server",
+        "kv_stress_test": "usage: kv_stress_test",
+        "simple_stress_test": "usage: simple_stress_test",
     }
     assert text.startswith(first_words[name])
 
@@ -117,25 +118,26 @@ def test_kv_refuses_two_clusters(capsys: pytest.CaptureFixture[str]) -> None:
 @pytest.mark.parametrize(
     "words",
     [
-        "kv get a --deadline nan",
-        "kv get a --deadline -1",
-        "kv scan --limit -1",
-        "kv member add -1",
-        "stress --threads 0",
-        "stress --threads 99999999999",
-        "stress --value-size 99999999999",
-        "stress --keys nan",
-        "stress --mix 1e3:1",
-        f"stress --mix {'9' * 5000}:1",
-        "simple-stress --threads 0",
-        "simple-stress --operations -4",
-        "server --config test.conf --resp-port 99999",
+        "kvtop kv get a --deadline nan",
+        "kvtop kv get a --deadline -1",
+        "kvtop kv scan --limit -1",
+        "kvtop kv member add -1",
+        "kv_stress_test --threads 0",
+        "kv_stress_test --threads 99999999999",
+        "kv_stress_test --value-size 99999999999",
+        "kv_stress_test --keys nan",
+        "kv_stress_test --mix 1e3:1",
+        f"kv_stress_test --mix {'9' * 5000}:1",
+        "simple_stress_test --threads 0",
+        "simple_stress_test --operations -4",
+        "raft_server --config test.conf --resp-port 99999",
     ],
 )
 def test_out_of_range_numbers_are_usage_errors(
     words: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert main(words.split()) == 2
+    program, *argv = words.split()
+    assert main(argv, program) == 2
     assert "must be" in capsys.readouterr().err
 
 
@@ -195,7 +197,7 @@ async def test_server_runs_the_nodes_of_a_classic_config_file(
             assert code == 0
             if out.count("follower") == 2 and out.count("leader") == 1:
                 break
-    code, _, err = await _run("server", "--config", str(path))
+    code, _, err = await _run("--config", str(path), program="raft_server")
     assert code == 2
     assert "node0 is in use: this node is already running" in err
     assert err.count("\n") == 1
@@ -253,10 +255,10 @@ def test_server_joins_one_node_at_a_time(
     path = tmp_path / "test.conf"
     (port,) = free_ports(1)
     path.write_text(f"node0ip=127.0.0.1\nnode0port={port}\n")
-    join = ["server", "--config", str(path), "--join"]
-    assert main(join) == 2
+    join = ["--config", str(path), "--join"]
+    assert main(join, "raft_server") == 2
     assert "--node" in capsys.readouterr().err
-    assert main([*join, "--node", "0"]) == 1
+    assert main([*join, "--node", "0"], "raft_server") == 1
     assert "nothing to join" in capsys.readouterr().err
 
 
@@ -264,7 +266,7 @@ def test_server_joins_one_node_at_a_time(
 async def test_stress_counts_every_operation(node: Node) -> None:
     words = "--threads 3 --operations 40 --pipeline 2 --mix 1:3 --keys 10 --distribution zipf"
     target = ("--json", "--target", f"127.0.0.1:{node.provider.port}")
-    result = json.loads((await _run("stress", *words.split(), *target))[1])
+    result = json.loads((await _run(*words.split(), *target, program="kv_stress_test"))[1])
     assert result["operations"] == 120
     assert result["reads"] + result["writes"] == 120
     assert result["writes"] > result["reads"] > 0
@@ -282,7 +284,7 @@ def test_stress_starts_a_temporary_cluster_if_no_server_is_running(
     # Tests that run in parallel may have servers.
     monkeypatch.setattr("kvtop.cli.store.stress.running_configs", list)
 
-    assert main(["stress", "--threads", "2", "--operations", "50", "--json"]) == 0
+    assert main(["--threads", "2", "--operations", "50", "--json"], "kv_stress_test") == 0
 
     output = capsys.readouterr()
     assert "temporary cluster" in output.err
@@ -306,7 +308,9 @@ async def test_stress_loads_the_running_server_and_says_so(
     await _serve_one_node(serve, config)
     monkeypatch.chdir(tmp_path)
 
-    code, _, errors = await _run("stress", "--threads", "1", "--operations", "5", "--mix", "0:1")
+    code, _, errors = await _run(
+        "--threads", "1", "--operations", "5", "--mix", "0:1", program="kv_stress_test"
+    )
 
     assert code == 0
     assert f"Using the running cluster of {config}" in errors
@@ -321,7 +325,7 @@ async def test_stress_does_not_choose_between_two_running_servers(
     await _serve_one_node(serve, tmp_path / "second.conf")
     monkeypatch.chdir(tmp_path)
 
-    code, _, errors = await _run("stress")
+    code, _, errors = await _run(program="kv_stress_test")
 
     assert code == 2
     assert "choose one with --config" in errors
@@ -340,7 +344,7 @@ async def test_server_prints_a_perf_command_for_its_nodes(serve: Serve, tmp_path
 
 @pytest.mark.live
 def test_simple_stress_waits_for_all_workers(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["simple-stress", "--threads", "2", "--operations", "20", "--json"]) == 0
+    assert main(["--threads", "2", "--operations", "20", "--json"], "simple_stress_test") == 0
     result = json.loads(capsys.readouterr().out)
     assert result["operations"] == 40
     assert result["seconds"] >= result["slowest_worker_seconds"] * 0.9

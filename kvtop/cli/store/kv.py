@@ -84,7 +84,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     status = add_verb("status", _status, "print the status of every node")
     status.add_argument("--json", action="store_true", default=False, help="print JSON lines")
     add_verb("health", _health, "exit with 0 if the cluster serves and every member responds")
-    backup = add_verb("backup", _back_up, "save a snapshot of all data, for kvtop server --restore")
+    backup = add_verb("backup", _back_up, "save a snapshot of all data, for raft_server --restore")
     backup.add_argument("file", type=Path)
 
 

@@ -1,4 +1,4 @@
-"""Finds the clusters that ``kvtop server`` is running for the current user."""
+"""Finds the clusters that ``raft_server`` is running for the current user."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from kvtop.linux.procfs import all_pids, arguments
 from kvtop.util.process import NODE_MODULE
 
 CONFIG_OPTION = "--server-config"
-"""``kvtop server`` passes the path of its config file to each node with this option."""
+"""``raft_server`` passes the path of its config file to each node with this option."""
 
 
 def running_configs() -> list[Path]:

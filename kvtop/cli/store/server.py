@@ -1,4 +1,4 @@
-"""``kvtop server``: runs all nodes of a configuration file, or one of them."""
+"""``raft_server``: runs all nodes of a configuration file, or one of them."""
 
 from __future__ import annotations
 

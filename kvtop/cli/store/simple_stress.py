@@ -1,4 +1,4 @@
-"""``kvtop simple-stress``: a CPU and memory load that needs no cluster.
+"""``simple_stress_test``: a CPU and memory load that needs no cluster.
 
 One operation is 1,000 products of random numbers, a list of 1,000 random integers, two strings
 joined and searched, and a sleep of 10 us. Each worker is a process, so that they run in parallel.

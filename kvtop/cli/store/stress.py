@@ -1,4 +1,4 @@
-"""``kvtop stress``: runs a fixed number of operations against a cluster and times them."""
+"""``kv_stress_test``: runs a fixed number of operations against a cluster and times them."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the command's arguments."""
     parser.description = (
         "Run a fixed number of reads and writes and print throughput and latencies.\n"
-        "Without a target, use the cluster that kvtop server is running for this user.\n"
+        "Without a target, use the cluster that raft_server is running for this user.\n"
         "If there is none, start a temporary cluster of three nodes."
     )
     add_target_arguments(parser)

@@ -28,10 +28,10 @@ def reproduction_blocks(source: ReportInput) -> list[Block]:
     path = shlex.quote(source.path)
     report_command = f"kvtop report {path} -o report.html"
     if source.recorded is None:
-        commands = source.profile.meta.command, f"kvtop view {path}", report_command
+        commands = source.profile.meta.command, f"kvtop {path}", report_command
         return [Code([command for command in commands if command])]
     meta = source.recorded.meta
-    blocks: list[Block] = [Code([shlex.join(meta.command), f"kvtop replay {path}", report_command])]
+    blocks: list[Block] = [Code([shlex.join(meta.command), f"kvtop {path}", report_command])]
     if meta.targets and not meta.run.has_cluster:
         blocks += [Text("The profiled commands:"), Code(meta.targets)]
     return blocks

@@ -1,4 +1,4 @@
-"""The sections that follow the diagnosis in ``--once``, in ``kvtop query`` and in reports."""
+"""The sections that follow the diagnosis in ``--once`` and in reports."""
 
 from __future__ import annotations
 

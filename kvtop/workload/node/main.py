@@ -59,7 +59,7 @@ logger = logging.getLogger("node")
 
 
 def build_parser() -> argparse.ArgumentParser:
-    """Return the parser of the command line, which the supervisor and ``kvtop server`` build."""
+    """Return the parser of the command line, which the supervisor and ``raft_server`` build."""
     parser = argparse.ArgumentParser(prog="kvtop.workload.node.main", description=__doc__)
     parser.add_argument("--id", type=int, required=True)
     parser.add_argument("--peers", type=parse_peers, required=True, metavar="ID=HOST:PORT,...")
@@ -76,7 +76,7 @@ def build_parser() -> argparse.ArgumentParser:
     parser.add_argument("--segment-size", type=int, default=SEGMENT_SIZE, metavar="BYTES")
     parser.add_argument("--trace", action="store_true", help="report requests and stalls")
     parser.add_argument("--parent", type=int, default=0, help="exit when this PID does")
-    parser.add_argument("--server-config", help="unused here; kvtop stress looks for it in /proc")
+    parser.add_argument("--server-config", help="unused here; kv_stress_test looks for it in /proc")
     parser.add_argument("--control", action="store_true", help="read faults from standard input")
     return parser
 

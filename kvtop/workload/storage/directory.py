@@ -12,7 +12,7 @@ from msgspec import Struct, to_builtins
 
 REPLACE_NODE_HINT = (
     "Remove this node from the cluster (kvtop kv member remove), then let it join again with an "
-    "empty data directory (kvtop server --join): a node that forgot its vote could vote twice."
+    "empty data directory (raft_server --join): a node that forgot its vote could vote twice."
 )
 """Ends every error message about data that cannot be trusted."""
 _IDENTITY_FILE = "identity.json"

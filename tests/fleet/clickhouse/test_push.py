@@ -306,7 +306,7 @@ def test_a_single_server_with_tls_needs_a_trusted_certificate(tmp_path: Path) ->
     with running_shards(tmp_path, count=1, with_tls=True) as [server]:
         push(f"clickhouse://{server.name}?service=shop", busy_host(["parse"]))
         url = f"clickhouses://127.0.0.1:{server.tls_port}?service=shop"
-        command = [sys.executable, "-m", "kvtop", "flame", url, "--to", "folded"]
+        command = [sys.executable, "-m", "kvtop", "flame", url, "--format", "folded"]
         environment = {**os.environ, USER_VARIABLE: USER, PASSWORD_VARIABLE: PASSWORD}
         untrusted = subprocess.run(command, env=environment, capture_output=True, text=True)
         environment["SSL_CERT_FILE"] = str(server.certificate)

@@ -168,6 +168,16 @@ def test_percentiles_weigh_a_partly_traced_host_by_its_real_requests(url: str) -
     assert route.p50 == pytest.approx(slow, rel=0.02)
 
 
+def test_once_prints_plain_text(url: str, capsys: pytest.CaptureFixture[str]) -> None:
+    send(url, batches_of(serve(busy_host(MOSTLY_PARSE), {"GET /cart": 0.02}, 10), url))
+
+    assert main([url, "--once"]) == 0
+
+    text = capsys.readouterr().out
+    assert "parse (shop.py:7) uses 75%" in text and "GET /cart" in text
+    assert "##" not in text and "| " not in text
+
+
 def test_a_report_has_the_diagnosis_endpoints_and_incidents(url: str, tmp_path: Path) -> None:
     batches = batches_of(serve(busy_host(MOSTLY_PARSE), {"GET /cart": 0.02}, 10), url)
     incident = RowBatch.empty(parse_destination(url), "web7", batches[0].time)
@@ -273,7 +283,7 @@ def test_a_query_without_data_is_an_error(
 ) -> None:
     push(url, busy_host(["parse"], 19))
 
-    assert main(["flame", url.replace(old, new), "--to", "folded"]) == 2
+    assert main(["flame", url.replace(old, new), "--format", "folded"]) == 2
     assert message in capsys.readouterr().err
 
 

@@ -56,7 +56,7 @@ def answering(**changes: object) -> Callable[[Request], Response]:
 def flame(capfd: pytest.CaptureFixture[str]) -> Flame:
     def run(respond: Callable[[Request], Response]) -> tuple[int, str, str]:
         with fake_server(respond) as server:
-            code = main(["flame", f"clickhouse://{server}?service=shop", "--to", "folded"])
+            code = main(["flame", f"clickhouse://{server}?service=shop", "--format", "folded"])
         return code, *capfd.readouterr()
 
     return run

@@ -1,13 +1,12 @@
 """The JSON Schemas of kvtop's output for scripts.
 
-The schema files in this package are written by hand and are the contract. The tests validate real
-output against them, and ``kvtop schema`` prints them as the documentation of every key.
+The schema files in docs/schemas are written by hand and are the contract. The tests validate real
+output against them, and they are installed as the documentation of every key.
 """
 
 from __future__ import annotations
 
 from math import isfinite
-from pathlib import Path
 from typing import Any
 
 from msgspec import Struct
@@ -29,11 +28,6 @@ class Schema(Struct, frozen=True):
         """The value of the key ``schema`` in a document."""
         return f"kvtop-{self.name}/{self.version}"
 
-    def text(self) -> str:
-        """Return the content of the schema file."""
-        path = Path(__file__).with_name(f"{self.name}-{self.version}.schema.json")
-        return path.read_text(encoding="utf-8")
-
     def document(self, content: dict[str, Any], is_full: bool) -> dict[str, Any]:
         """Return the content with the keys that identify it, and with only finite numbers."""
         header = {"schema": self.id, "kvtop": __version__, "full": is_full}
@@ -46,7 +40,6 @@ DIFF = Schema("diff", 5)
 """The output of ``kvtop diff --format json``."""
 DUMP = Schema("dump", 1)
 """The output of ``kvtop dump --json``."""
-SCHEMAS = {schema.name: schema for schema in (REPORT, DIFF, DUMP)}
 
 
 def finding_keys(finding: Finding) -> dict[str, Any]:
