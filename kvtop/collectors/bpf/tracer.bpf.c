@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT OR GPL-2.0-only
 //
-// kvtop's BPF program. docs/internals/bpf.md explains the design; `make bpf` compiles this file.
+// kvtop's BPF program. docs/internals/bpf.md has the design; scripts/build-bpf.sh compiles this file.
 // It needs Linux 5.15 with BTF, on x86-64 or AArch64.
 //
 // Each header uses only those before it: architecture, kernel, helpers, common, waits, threads,
