@@ -29,7 +29,7 @@ from itertools import chain, islice
 from pathlib import Path
 
 from kvtop.compare.comparison import Comparison, compare
-from kvtop.compare.conditions import parse_condition
+from kvtop.compare.fail_on import parse_condition
 from kvtop.compare.gate import GateStatus
 from kvtop.compare.headline import headline, main_culprit
 from kvtop.compare.inputs import open_pair

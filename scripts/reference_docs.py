@@ -13,7 +13,7 @@ from typing import Any
 
 from kvtop.config.settings import GROUPS
 from kvtop.diagnosis import catalog
-from kvtop.diagnosis.table import Condition, Row
+from kvtop.diagnosis.decision_table import Condition, Row
 from kvtop.widgets.keys import KEYS, SECONDARY_KEYS
 
 DOCS = Path(__file__).parents[1] / "docs"

@@ -18,7 +18,7 @@ from textual.notifications import Notification
 from kvtop.collectors.perf import errors
 from kvtop.linux import gateway, permission_hints, scans, scheduling
 from kvtop.linux.permissions import Permissions
-from kvtop.symbols.named_files import NAMED_FILES
+from kvtop.symbols.source_permissions import NAMED_FILES
 from kvtop.util.token_bucket import TokenBucket
 from tests.unmarked import is_unmarked
 

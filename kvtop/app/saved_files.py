@@ -17,7 +17,7 @@ from kvtop.formats.folded import write_folded
 from kvtop.formats.svg.diff import DiffMeta, write_svg_delta, write_svg_diff
 from kvtop.formats.svg.write import SvgView, write_svg
 from kvtop.linux.output_files import OutputDirectory, new_directory, unused_path, write_new_file
-from kvtop.model.profile.differences import is_difference
+from kvtop.model.profile.delta_profiles import is_difference
 from kvtop.model.profile.model import ProfileMeta
 from kvtop.model.profile.scope import shown_event
 from kvtop.model.profile.stacks import StackTable

@@ -11,7 +11,7 @@ from typing_extensions import override
 
 from kvtop.analysis.function_details import function_in, self_stacks
 from kvtop.app.base import ScreenApp
-from kvtop.app.screens.graph import GraphScreen
+from kvtop.app.screens.flamegraph_base import GraphScreen
 from kvtop.formats.model import RecordedProfile
 from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.model import Profile, Split

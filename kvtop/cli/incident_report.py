@@ -17,7 +17,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from kvtop.config.safeguard import describe_failure
+from kvtop.config.fault_isolation import describe_failure
 from kvtop.config.settings import UsageError
 from kvtop.diagnosis.model import Diagnosis
 from kvtop.linux.memfd import memfd_create
@@ -57,7 +57,7 @@ def _main() -> str | None:
     # These take several MB, so only the child imports them.
     from kvtop.report.compose import compose
     from kvtop.report.html import write_html
-    from kvtop.report.source import open_input
+    from kvtop.report.inputs import open_input
 
     heap_mb, recording, report, title, diagnosis = pickle.load(sys.stdin.buffer)
     out_of_memory = f"it needs more than {heap_mb} MB of memory; use kvtop report."

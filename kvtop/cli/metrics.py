@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from kvtop.config.safeguard import Safeguard
+from kvtop.config.fault_isolation import Safeguard
 from kvtop.config.settings import Config, UsageError
 
 if TYPE_CHECKING:

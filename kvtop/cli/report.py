@@ -79,8 +79,8 @@ def _render(output_format: OutputFormat, profile: Profile, arguments: argparse.N
     # Bad input is reported before these slow imports.
     from kvtop.report.compose import compose
     from kvtop.report.html import write_html
+    from kvtop.report.inputs import report_input
     from kvtop.report.markdown import write_markdown
-    from kvtop.report.source import report_input
 
     is_html = output_format is OutputFormat.HTML
     source = report_input(arguments.file, profile)

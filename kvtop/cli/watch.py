@@ -35,7 +35,7 @@ from kvtop.cli.streams import lossy_output
 from kvtop.cli.targets import choices_error, with_services_found
 from kvtop.collectors.bpf.program import why_unavailable
 from kvtop.collectors.perf.record import PerfRecord
-from kvtop.config.safeguard import Safeguard, describe_failure
+from kvtop.config.fault_isolation import Safeguard, describe_failure
 from kvtop.config.settings import (
     DEFAULT_WATCH_FREQUENCY,
     DEMO_OPTIONS,

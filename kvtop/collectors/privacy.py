@@ -19,7 +19,7 @@ from operator import attrgetter
 from msgspec.structs import replace
 
 from kvtop.collectors.requests.records import Exchange
-from kvtop.linux.owners import Owner, owner_of
+from kvtop.linux.process_owner import Owner, owner_of
 from kvtop.model.events import (
     UNIX_SOCKET,
     OnFile,
@@ -74,7 +74,7 @@ class Privacy:
         if self._clock() - self._checked_at >= RECHECK_SECONDS:
             self._check_targets()
         if pid not in self._is_private_by_pid:
-            # Root counts only if there is nobody else: see `kvtop.linux.owners`.
+            # Root counts only if there is nobody else: see `kvtop.linux.process_owner`.
             unprivileged = {owner for owner in self._target_owners if not owner.is_root}
             owners = unprivileged or self._target_owners
             self._is_private_by_pid[pid] = owners != {self._read_owner(pid)}

@@ -9,7 +9,7 @@ from math import ceil, floor, inf
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvtop.compare.conditions import GateCondition
+from kvtop.compare.fail_on import GateCondition
 from kvtop.compare.functions import (
     Basis,
     FunctionChange,

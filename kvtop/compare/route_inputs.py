@@ -13,8 +13,8 @@ from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.routes import Route, Traffic, measure_traffic
 from kvtop.analysis.requests.stages import Phase
 from kvtop.analysis.requests.table import RouteTable, Row
-from kvtop.compare.blocks import MAX_BLOCKS
 from kvtop.compare.model import MAX_UNATTRIBUTED_SHARE, RouteBlock, RouteCost, RouteRun
+from kvtop.compare.time_blocks import MAX_BLOCKS
 from kvtop.diagnosis.wording.phrases import function_name
 from kvtop.diagnosis.wording.rows import is_query, row_phrase
 from kvtop.model.profile.ring import SampleFilter

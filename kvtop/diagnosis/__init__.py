@@ -8,7 +8,7 @@ A diagnosis is these steps, and nothing goes back:
    what a lock's holder, a server or a child did meanwhile.
 4. The first of the `label_rules` that applies names its work, and may give advice.
 5. `limits` are checked for each process and the host, and `searches` look for hangs and leaks.
-6. `verdict` puts all that in a fixed order, and `statements` and `summary` choose the words.
+6. `verdict` puts all that in a fixed order, and `subject_findings` and `summary` choose the words.
 
 `analyzer` does this every few seconds. `diagnoser` is the entry point: it finishes the
 `finding_templates` on each call, so that their numbers are those of the panes.

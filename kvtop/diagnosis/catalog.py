@@ -6,13 +6,13 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from kvtop.diagnosis.cluster import CLUSTER_ROWS
+from kvtop.diagnosis.decision_table import Row
 from kvtop.diagnosis.impact import AWAITED, ORDINARY, SLOW
 from kvtop.diagnosis.label_rules import FLAT_PROFILE, LABEL_RULES, SLOW_ENDPOINT, UNLABELED
 from kvtop.diagnosis.limits import LIMITS
 from kvtop.diagnosis.machine import MACHINE_ROWS
 from kvtop.diagnosis.searches import SEARCHES
 from kvtop.diagnosis.summary import SUMMARIES
-from kvtop.diagnosis.table import Row
 from kvtop.diagnosis.waiters import Wait
 from kvtop.diagnosis.wording.phrases import activity
 

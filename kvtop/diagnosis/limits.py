@@ -6,17 +6,17 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from kvtop.analysis.command.parts import RunAccount
+from kvtop.analysis.command.time_breakdown import RunAccount
 from kvtop.analysis.native_work import COMPILING_PHP
 from kvtop.analysis.requests.slow_route import SlowRoute
 from kvtop.analysis.wall_time.thread_state import MIN_BUSY_SHARE
+from kvtop.diagnosis.decision_table import Row, Trace, at_least, holds, lacks, ratio
 from kvtop.diagnosis.findings import Limit, check_limits
 from kvtop.diagnosis.model import Finding, Kind, Severity, View
 from kvtop.diagnosis.resources import Host, HostOfProgram, Process, Responses
 from kvtop.diagnosis.searches.busy_loops import find_busy_loops
 from kvtop.diagnosis.searches.memory import find_leaks
 from kvtop.diagnosis.snapshot import Snapshot
-from kvtop.diagnosis.table import Row, Trace, at_least, holds, lacks, ratio
 from kvtop.diagnosis.units import percent
 from kvtop.diagnosis.wording.advice import SET_NODELAY
 from kvtop.diagnosis.wording.phrases import NAGLE_DETAIL, cores_text, optional

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.memory_trend import memory_trend
 from kvtop.analysis.services import private_memory_over_time
+from kvtop.diagnosis.decision_table import Row, Trace, at_least, at_most, holds, lacks, ratio
 from kvtop.diagnosis.findings import Limit, Measured, check_limits, make_finding
 from kvtop.diagnosis.limits import CPU_STEAL, MIN_SWAP_INS, MIN_THROTTLED, RAISE_CPU_LIMIT
 from kvtop.diagnosis.machine_snapshot import MachineSnapshot, ServiceName
@@ -18,7 +19,6 @@ from kvtop.diagnosis.metrics import cores_without_kvtop
 from kvtop.diagnosis.model import Finding, Kind, Severity, View
 from kvtop.diagnosis.resources import Host
 from kvtop.diagnosis.searches.memory import is_significant, is_steady
-from kvtop.diagnosis.table import Row, Trace, at_least, at_most, holds, lacks, ratio
 from kvtop.diagnosis.units import percent
 from kvtop.diagnosis.wording.phrases import cores_text, join_sentences, optional, rough_span
 from kvtop.diagnosis.wording.services import (

@@ -14,7 +14,7 @@ from msgspec import Struct
 
 from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals, most_common_name
 from kvtop.analysis.wall_time.slices import Slice, concurrent_threads, total_seconds
-from kvtop.diagnosis.table import ratio
+from kvtop.diagnosis.decision_table import ratio
 from kvtop.model.events import KernelState, MachineActivity, ProcessActivity
 
 MIN_INTERVALS_WITH_UPSTREAM_CALLS = 5

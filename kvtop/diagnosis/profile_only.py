@@ -10,7 +10,7 @@ from kvtop.diagnosis.finding_templates import FindingTemplate, Panes
 from kvtop.diagnosis.label_rules import FLAT_PROFILE, UNLABELED
 from kvtop.diagnosis.model import Diagnosis, Finding, Severity
 from kvtop.diagnosis.places import place_of
-from kvtop.diagnosis.statements import Statement
+from kvtop.diagnosis.subject_findings import Statement
 from kvtop.diagnosis.subjects import Subject
 from kvtop.diagnosis.summary import event_hotspot
 from kvtop.model.events import ThreadState

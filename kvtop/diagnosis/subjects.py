@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from kvtop.analysis.command.parts import RunAccount
+from kvtop.analysis.command.time_breakdown import RunAccount
 from kvtop.analysis.outline.model import Doing, Outline, portions_in
 from kvtop.analysis.outline.tree import outline_of
 from kvtop.analysis.requests.outline import TaskWaits, by_statement, route_outline

@@ -13,7 +13,7 @@ from functools import partial
 from typing import IO, cast
 
 from kvtop.util import budget
-from kvtop.util.bounded import LimitError, gunzip
+from kvtop.util.bounded_decoders import LimitError, gunzip
 
 _CHUNK_BYTES = 1 << 20
 # Without a byte order mark, UTF-16 is recognized by the zero high bytes of its first characters.

@@ -12,7 +12,7 @@ from threading import Thread
 
 from msgspec import Struct
 
-from kvtop.linux.owners import user_of
+from kvtop.linux.process_owner import user_of
 from kvtop.linux.procfs import arguments
 
 _PATIENCE_SECONDS = 1.0

@@ -15,6 +15,7 @@ from kvtop.formats.model import measures_cpu_time
 from kvtop.model.profile.scope import WHOLE_RUN
 from kvtop.model.profile.units import SAMPLES_UNIT
 from kvtop.report.blocks import Block, Report, Section, Table, Text
+from kvtop.report.inputs import ReportInput
 from kvtop.report.sections import (
     environment,
     flamegraphs,
@@ -28,7 +29,6 @@ from kvtop.report.sections import (
 )
 from kvtop.report.sections.findings import finding_blocks
 from kvtop.report.sections.run import run_sections
-from kvtop.report.source import ReportInput
 from kvtop.util.formatting import MISSING, span_text
 
 _MAX_ROUTES = 40

@@ -11,8 +11,8 @@ from ipaddress import IPv4Address, IPv6Address, ip_address
 from msgspec import Struct
 
 from kvtop.linux.listeners import ListeningSocket, listening_sockets
-from kvtop.linux.owners import ROOT, FirstOwners, user_of
 from kvtop.linux.permission_hints import other_processes_hint, permission_hint
+from kvtop.linux.process_owner import ROOT, FirstOwners, user_of
 from kvtop.linux.procfs import proc_link, read_stat
 from kvtop.model.events import Service
 from kvtop.targets.attach import AttachError, user_name

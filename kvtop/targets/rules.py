@@ -20,9 +20,9 @@ from msgspec import Struct
 
 from kvtop.linux.command_lines import read_command_lines
 from kvtop.linux.listeners import ListeningSocket
-from kvtop.linux.owners import FirstOwners
 from kvtop.linux.permission_hints import permission_hint
 from kvtop.linux.permissions import read_permissions
+from kvtop.linux.process_owner import FirstOwners
 from kvtop.linux.procfs import (
     MAX_COMM_LENGTH,
     all_pids,

@@ -9,8 +9,8 @@ Any other process is the main process of a service. That is the case in another 
 session, which is how init, sshd, tmux and most supervisors start programs; for a shell's job; for a
 program with a port of its own; and for one that has run for too long to be a step.
 
-A service has one owner (see `kvtop.linux.owners`). So a process of another user than its parent's
-joins only as the worker of a master that runs as root, and has workers of no second user.
+A service has one owner (see `kvtop.linux.process_owner`). So a process of another user than its
+parent's joins only as the worker of a master that runs as root, and has workers of no second user.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from msgspec import Struct
 
 from kvtop.linux.command_lines import read_command_lines
 from kvtop.linux.listeners import MAX_LISTENERS, ListeningSocket, listening_sockets
-from kvtop.linux.owners import ROOT, user_of, within_budget
+from kvtop.linux.process_owner import ROOT, user_of, within_budget
 from kvtop.linux.procfs import (
     ProcStat,
     all_pids,

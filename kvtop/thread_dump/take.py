@@ -23,7 +23,7 @@ from kvtop.model.thread_dump import FrameAtLine, SeenProcess, SeenStack, ThreadD
 from kvtop.runtimes.interface import Location
 from kvtop.symbols.gopclntab import is_go_program
 from kvtop.symbols.mapped_scripts import MAPPED_SCRIPTS
-from kvtop.symbols.named_files import NAMED_FILES
+from kvtop.symbols.source_permissions import NAMED_FILES
 from kvtop.thread_dump.native_names import NativeNames
 from kvtop.thread_dump.reader_client import ReaderClient
 from kvtop.thread_dump.threads import ProcessThreads

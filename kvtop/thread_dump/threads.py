@@ -17,8 +17,8 @@ from kvtop.collectors.proc.unwinder import NativeUnwinder, StackMemory
 from kvtop.collectors.thread_names import ThreadNames
 from kvtop.linux.blocked_call import BlockedCall, read_blocked_call
 from kvtop.linux.cgroups import is_frozen
-from kvtop.linux.local_memory import LocalMemory
 from kvtop.linux.permission_hints import permission_hint, ptrace_permission_hint
+from kvtop.linux.process_memory import LocalMemory
 from kvtop.linux.procfs import Memory, live_task, namespace_pid, proc_bytes, threads_of
 from kvtop.linux.stack_sampler import MIN_BUFFER_BYTES, StackBuffer, StackCopy, open_event
 from kvtop.model.events import Holder, KernelState, OnFutex, Target

@@ -8,7 +8,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from kvtop.util.bounded import load_json
+from kvtop.util.bounded_decoders import load_json
 from kvtop.util.http_stream import ClientStream
 
 MAX_BODY_BYTES = 8 << 20

@@ -17,7 +17,7 @@ from http.client import HTTPConnection, HTTPException, HTTPResponse, HTTPSConnec
 from typing import TYPE_CHECKING, Any, cast
 from urllib.parse import urlsplit, urlunsplit
 
-from kvtop.util.bounded import load_json
+from kvtop.util.bounded_decoders import load_json
 
 if TYPE_CHECKING:
     from _typeshed import WriteableBuffer

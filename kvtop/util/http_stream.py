@@ -11,7 +11,7 @@ from http import HTTPStatus
 
 import h11
 
-from kvtop.util.bounded import LimitError
+from kvtop.util.bounded_decoders import LimitError
 
 _MAX_HEADER_BYTES = 64 << 10
 _READ_BYTES = 64 << 10

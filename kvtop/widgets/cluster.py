@@ -24,12 +24,12 @@ from kvtop.util.formatting import MISSING, duration_text, integer_text
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.charts import shown_seconds
 from kvtop.widgets.cluster_detail import detail_lines
+from kvtop.widgets.interfaces import RunViewer
 from kvtop.widgets.processes import TargetTable
 from kvtop.widgets.toolkit.border import Label, key_label, text_label, value_label
 from kvtop.widgets.toolkit.line import Span
 from kvtop.widgets.toolkit.plot import axis_length_text, time_span
 from kvtop.widgets.toolkit.table import Cell, ColumnLayout, Row, value_cell, widened
-from kvtop.widgets.viewer import RunViewer
 from kvtop.workload.supervisor.protocol import (
     Fault,
     Heal,

@@ -11,10 +11,10 @@ from kvtop.analysis.cluster_health import ClusterCondition, assess_cluster
 from kvtop.diagnosis.model import Diagnosis, Kind, LoadVerdict, Severity
 from kvtop.util.formatting import moment
 from kvtop.util.sanitize import safe_text
+from kvtop.widgets.interfaces import RunViewer
 from kvtop.widgets.time_labels import is_whole_run, short_window_text, window_text
 from kvtop.widgets.toolkit.line import Span, clip, width_of
 from kvtop.widgets.toolkit.pane import Pane
-from kvtop.widgets.viewer import RunViewer
 
 _BRAND = " kvtop "
 _GAP = 3

@@ -9,8 +9,8 @@ from textual.strip import Strip
 from typing_extensions import override
 
 from kvtop.util.sanitize import safe_text
+from kvtop.widgets.interfaces import RunViewer
 from kvtop.widgets.toolkit.pane import Pane
-from kvtop.widgets.viewer import RunViewer
 
 
 class OutputPane(Pane):

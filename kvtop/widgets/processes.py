@@ -15,10 +15,10 @@ from kvtop.model.profile.series import Points
 from kvtop.util.formatting import integer_text, plural, size_text
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets import tracks
+from kvtop.widgets.interfaces import RunViewer
 from kvtop.widgets.toolkit.border import Label, key_label, text_label
 from kvtop.widgets.toolkit.plot import Track, trend
 from kvtop.widgets.toolkit.table import Cell, ColumnLayout, LiveTable, Row, value_cell, widened
-from kvtop.widgets.viewer import RunViewer
 
 _MIN_TREND_TOP_CORES = 0.25
 """A minimum for the sparklines' scale, so that idle processes do not look busy."""

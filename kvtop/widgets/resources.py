@@ -13,12 +13,12 @@ from kvtop.model.events import MachineActivity, ServiceActivity
 from kvtop.util.formatting import count, percent_text, plural, size_text
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.charts import ChartPane
+from kvtop.widgets.interfaces import RunViewer
 from kvtop.widgets.services import ServicesPane
 from kvtop.widgets.toolkit.border import Label, PlacedLabel, text_label
 from kvtop.widgets.toolkit.line import Span, clip_middle, width_of
 from kvtop.widgets.toolkit.plot import Track
 from kvtop.widgets.toolkit.scale import Scale, linear_scale
-from kvtop.widgets.viewer import RunViewer
 
 Metric = Callable[[MachineActivity], float]
 Part = tuple[str, str, str]

@@ -24,12 +24,12 @@ from kvtop.report.tables.route_table import (
 from kvtop.report.tables.routes import RouteRow, errors_text, route_row
 from kvtop.util.formatting import duration_text, rounded_number
 from kvtop.util.sanitize import safe_text
+from kvtop.widgets.interfaces import RunViewer
 from kvtop.widgets.requests import function_finder
 from kvtop.widgets.time_labels import time_text
 from kvtop.widgets.toolkit.border import Label, text_label, value_label
 from kvtop.widgets.toolkit.line import fit, wrap
 from kvtop.widgets.toolkit.table import COLUMN_GAP, Cell, ColumnLayout, LiveTable, Row
-from kvtop.widgets.viewer import RunViewer
 
 _MAX_ROWS = 20
 _MAX_LINES_PER_TITLE = 3

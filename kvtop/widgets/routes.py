@@ -24,11 +24,11 @@ from kvtop.model.events import REQUEST_TRACER
 from kvtop.report.tables.routes import RouteRow, errors_text, method_text, shares_text, traffic_rows
 from kvtop.util.formatting import MISSING, duration_text, rounded_number
 from kvtop.util.sanitize import safe_text
+from kvtop.widgets.interfaces import RunViewer
 from kvtop.widgets.toolkit.border import Label, key_label, text_label
 from kvtop.widgets.toolkit.glyphs import stacked_bar
 from kvtop.widgets.toolkit.line import Span, fit, width_of
 from kvtop.widgets.toolkit.table import Cell, ColumnLayout, LiveTable, Row, value_cell
-from kvtop.widgets.viewer import RunViewer
 
 _CATEGORY_STYLES = {
     CPU: "second",

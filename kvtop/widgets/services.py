@@ -19,13 +19,13 @@ from kvtop.util.formatting import MISSING, count, plural, size_text
 from kvtop.util.sanitize import safe_text
 from kvtop.util.user_regex import Pattern
 from kvtop.widgets import tracks
+from kvtop.widgets.interfaces import RunViewer
 from kvtop.widgets.keys import Key
 from kvtop.widgets.samples import function_name, location, shown_profile
 from kvtop.widgets.toolkit.border import Label, key_label, text_label, value_label
 from kvtop.widgets.toolkit.line import Span, clip, fit, shorten, width_of
 from kvtop.widgets.toolkit.plot import trend
 from kvtop.widgets.toolkit.table import Cell, ColumnLayout, LiveTable, Row, widened
-from kvtop.widgets.viewer import RunViewer
 
 _MIN_SHOWN_CORES = 0.005
 _MIN_SHOWN_RATE = 1e3

@@ -11,14 +11,14 @@ from kvtop.analysis.function_details import Caller, FunctionWeights, function_in
 from kvtop.analysis.profiles import Measure
 from kvtop.analysis.wall_time.slices import microseconds_by_stack
 from kvtop.model.profile.frames import Frame, FrameKind
-from kvtop.model.state.sources import SourceIndex
+from kvtop.model.state.source_code import SourceIndex
 from kvtop.util.sanitize import safe_text
+from kvtop.widgets.interfaces import RunViewer
 from kvtop.widgets.perf_top import Mode, PerfTopPane
 from kvtop.widgets.samples import location, shown_profile
 from kvtop.widgets.toolkit.border import Label, key_label, text_label
 from kvtop.widgets.toolkit.pane import Pane
 from kvtop.widgets.toolkit.syntax import highlight_line
-from kvtop.widgets.viewer import RunViewer
 
 _MAX_CALLERS_ABOVE_SOURCE = 2
 _MAX_OUTER_CALLERS = 2

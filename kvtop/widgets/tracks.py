@@ -18,9 +18,9 @@ from kvtop.util.formatting import (
     rounded_number,
     size_text,
 )
+from kvtop.widgets.interfaces import RunViewer
 from kvtop.widgets.time_labels import outdated_by
 from kvtop.widgets.toolkit.plot import Track
-from kvtop.widgets.viewer import RunViewer
 
 
 def cpu_text(cores: float | None) -> str:

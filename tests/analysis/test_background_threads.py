@@ -8,7 +8,7 @@ import pytest
 
 from kvtop.analysis.timeline import timeline_of
 from kvtop.analysis.wall_time.background_threads import background_threads
-from kvtop.analysis.wall_time.client_waits import ClientWaits
+from kvtop.analysis.wall_time.client_latency import ClientWaits
 from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals
 from kvtop.analysis.wall_time.slices import Slice
 from kvtop.analysis.wall_time.stack_traits import StackTraits

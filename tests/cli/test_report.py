@@ -24,9 +24,9 @@ from kvtop.model.profile.stacks import StackTable
 from kvtop.report.blocks import Table
 from kvtop.report.compose import compose
 from kvtop.report.html import write_html
+from kvtop.report.inputs import open_input
 from kvtop.report.markdown import write_markdown
 from kvtop.report.sections.methodology import collector_problems
-from kvtop.report.source import open_input
 from tests.factories import report as factory
 from tests.factories.recordings import STARTED, write
 from tests.factories.run import make_state

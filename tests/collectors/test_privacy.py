@@ -14,7 +14,7 @@ from kvtop.collectors.bpf.tracer import TracerReading
 from kvtop.collectors.privacy import PRIVATE, PRIVATE_SERVER, Privacy
 from kvtop.collectors.requests.intervals import IntervalAnalyzer, Period
 from kvtop.collectors.requests.records import Exchange
-from kvtop.linux.owners import Owner, owner_of
+from kvtop.linux.process_owner import Owner, owner_of
 from kvtop.model.events import (
     Hop,
     KernelState,
@@ -27,7 +27,7 @@ from kvtop.model.events import (
     ThreadInterval,
     WaitObject,
 )
-from kvtop.model.events.activities import activity_of
+from kvtop.model.events.latency_categories import activity_of
 from kvtop.model.profile.frames import Frame, make_frame, managed_frame
 from kvtop.model.profile.stacks import StackTable
 from tests.collectors.requests.synthetic import DATABASE, SERVER, call, request

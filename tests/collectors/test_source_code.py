@@ -9,7 +9,7 @@ from kvtop.collectors.source_code import SourceCollector
 from kvtop.model.events import Event, SourceExcerpt, StackSample
 from kvtop.model.profile.frames import managed_frame
 from kvtop.model.profile.stacks import StackTable
-from kvtop.model.state.sources import SourceIndex
+from kvtop.model.state.source_code import SourceIndex
 from tests.collectors.helpers import of_kind, running
 
 OWN, LIBRARY = "shop.py", "site-packages/tables.py"

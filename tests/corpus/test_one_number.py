@@ -23,8 +23,8 @@ from kvtop.formats.recording.player import Player
 from kvtop.formats.recording.reader import Recording
 from kvtop.model.profile.scope import Scope
 from kvtop.report.blocks import Table
+from kvtop.report.inputs import open_input
 from kvtop.report.sections.functions import hot_functions
-from kvtop.report.source import open_input
 from kvtop.session.replay import ReplayCollectors
 from kvtop.widgets.perf_top import PerfTopPane
 from tests.app.run import Run

@@ -25,11 +25,11 @@ from kvtop.model.profile.model import Profile
 from kvtop.model.profile.scope import WHOLE_RUN, Scope
 from kvtop.report.compose import compose
 from kvtop.report.html import write_html
+from kvtop.report.inputs import open_input
 from kvtop.report.markdown import write_markdown
 from kvtop.report.once.data import make_report
 from kvtop.report.once.json_output import format_json
 from kvtop.report.once.text import format_report
-from kvtop.report.source import open_input
 from kvtop.session.replay import ReplaySession
 from tests.diagnosis.stacks import app, package
 from tests.widgets.render import widget_text

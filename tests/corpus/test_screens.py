@@ -14,10 +14,10 @@ from kvtop.formats.recording.reader import Recording
 from kvtop.model.events import MachineActivity, Service, ServiceActivity
 from kvtop.model.profile.scope import WHOLE_RUN
 from kvtop.report.blocks import EmbeddedSvg
+from kvtop.report.inputs import open_input
 from kvtop.report.once.data import make_report
 from kvtop.report.once.text import format_report
 from kvtop.report.sections import flamegraphs
-from kvtop.report.source import open_input
 from kvtop.session.replay import ReplaySession
 from kvtop.widgets.services import ServicesPane
 from tests.corpus.test_one_number import RECORDINGS, dashboard

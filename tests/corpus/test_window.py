@@ -12,7 +12,7 @@ import pytest
 from textual.pilot import Pilot
 
 from corpus.case import Case, read_cases
-from kvtop.analysis.outline.paths import is_application
+from kvtop.analysis.outline.call_paths import is_application
 from kvtop.app.app import KvtopApp
 from kvtop.app.dashboard_layout import Slot
 from kvtop.config.settings import Config

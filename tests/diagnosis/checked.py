@@ -7,13 +7,13 @@ from typing import Any
 from kvtop.analysis.requests.routes import traffic_in
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.timeline import timeline_of
+from kvtop.diagnosis.decision_table import Trace
 from kvtop.diagnosis.limits import LIMITS, failing_routes, host_limits, process_limits
 from kvtop.diagnosis.model import Finding
 from kvtop.diagnosis.searches import SEARCHES
 from kvtop.diagnosis.searches.busy_loops import find_busy_loops
 from kvtop.diagnosis.searches.memory import find_leaks
 from kvtop.diagnosis.snapshot import Snapshot, StackQueries, take_snapshot
-from kvtop.diagnosis.table import Trace
 from kvtop.model.profile.ring import SampleFilter
 from tests.diagnosis.scenario import SCOPE, SECONDS, SLEEPING, Scenario
 

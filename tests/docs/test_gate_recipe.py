@@ -7,7 +7,7 @@ import shlex
 
 import pytest
 
-from kvtop.compare.conditions import parse_condition
+from kvtop.compare.fail_on import parse_condition
 from kvtop.compare.findings import DiffRule
 from tests.docs.pages import ROOT
 from tests.docs.test_options import parse_command_line

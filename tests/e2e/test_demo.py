@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.app.visits import service_session
+from kvtop.app.drill_down import service_session
 from kvtop.linux.procfs import descendants
 from kvtop.model.profile.scope import Scope
 from kvtop.session import make_session

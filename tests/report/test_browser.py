@@ -11,7 +11,7 @@ import pytest
 
 from kvtop.report.compose import compose
 from kvtop.report.html import write_html
-from kvtop.report.source import open_input
+from kvtop.report.inputs import open_input
 from tests.browser import browser as browser
 from tests.browser import needs_chromium
 from tests.factories import report as factory

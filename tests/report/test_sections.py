@@ -32,9 +32,9 @@ from kvtop.model.profile.scope import Scope, TimeRange
 from kvtop.model.profile.stacks import StackTable
 from kvtop.report.blocks import Block, Chart, EmbeddedSvg, Report, Table, Text
 from kvtop.report.compose import compose
+from kvtop.report.inputs import open_input
 from kvtop.report.markdown import write_markdown
 from kvtop.report.sections import metrics
-from kvtop.report.source import open_input
 from kvtop.util.formatting import duration_text
 from tests.corpus.selection import RUNS
 from tests.factories import report as factory

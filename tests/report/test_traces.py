@@ -21,7 +21,7 @@ from kvtop.model.events.trace import MemoryRow, TraceCoverage, TraceReading, Tra
 from kvtop.model.profile.stacks import StackTable
 from kvtop.report.blocks import Report, Table, Text
 from kvtop.report.compose import compose
-from kvtop.report.source import open_input
+from kvtop.report.inputs import open_input
 from tests.factories import report as factory
 from tests.factories.activity import process_activity
 from tests.factories.recordings import STARTED, write

@@ -30,8 +30,8 @@ from kvtop.report.blocks import (
 )
 from kvtop.report.compose import compose
 from kvtop.report.html import write_html
+from kvtop.report.inputs import open_input
 from kvtop.report.markdown import write_markdown
-from kvtop.report.source import open_input
 from kvtop.util.formatting import number
 from tests.diagnosis.stacks import app
 from tests.factories import report as factory

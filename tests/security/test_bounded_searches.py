@@ -17,7 +17,7 @@ from kvtop.collectors.proc.collector import ActivityCollector
 from kvtop.collectors.proc.sockets import Sockets
 from kvtop.collectors.proc.thread_sampler import ThreadSampler
 from kvtop.collectors.proc.thread_state import WaitClassifier
-from kvtop.linux import command_lines, owners, procfs, sock_diag
+from kvtop.linux import command_lines, process_owner, procfs, sock_diag
 from kvtop.model.events import CollectorStatus, Event, ProcessActivity
 from kvtop.targets import services
 from kvtop.targets.attach import AttachError, target_of
@@ -73,14 +73,14 @@ def slow_cpu(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.usefixtures("slow_cpu")
 def test_a_users_processes_crowd_out_only_their_own(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(owners, "user_of", lambda pid: pid // 100)
-    assert list(owners.within_budget([*range(100), 100], 0.025)) == [0, 1, 2, 100]
+    monkeypatch.setattr(process_owner, "user_of", lambda pid: pid // 100)
+    assert list(process_owner.within_budget([*range(100), 100], 0.025)) == [0, 1, 2, 100]
 
 
 @pytest.mark.usefixtures("slow_cpu")
 def test_a_search_ends_however_many_users_there_are(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(owners, "user_of", lambda pid: pid)
-    assert len(list(owners.within_budget(range(100), 0.025))) < 10
+    monkeypatch.setattr(process_owner, "user_of", lambda pid: pid)
+    assert len(list(process_owner.within_budget(range(100), 0.025))) < 10
 
 
 @pytest.mark.live
@@ -99,7 +99,7 @@ def test_a_port_that_was_not_searched_for_is_not_called_free(
 ) -> None:
     monkeypatch.setattr(services, "_CPU_SECONDS_FOR_FIRST_PORTS", 0.0)
     with pytest.raises(AttachError, match="too many files or sockets"):
-        find_services([f":{listener.getsockname()[1]}"], owners.FirstOwners())
+        find_services([f":{listener.getsockname()[1]}"], process_owner.FirstOwners())
 
 
 @pytest.mark.live

@@ -19,7 +19,7 @@ from kvtop.collectors.proc.thread_state import WaitClassifier
 from kvtop.formats.recording.codec import Decoder, dump_line
 from kvtop.formats.recording.writer import schema
 from kvtop.linux.blocked_call import BlockedCall, read_blocked_call
-from kvtop.linux.local_memory import LocalMemory, remote_ranges
+from kvtop.linux.process_memory import LocalMemory, remote_ranges
 from kvtop.linux.procfs import proc_bytes, read_mappings
 from kvtop.model.events import Event, ThreadObservations, ThreadRename, WaitObject
 from tests.collectors.helpers import of_kind, processes, read_line, until

@@ -13,7 +13,7 @@ import pytest
 
 from kvtop.collectors.cluster.external import _matching
 from kvtop.collectors.target_watch import TargetWatch
-from kvtop.linux.owners import FirstOwners, user_of
+from kvtop.linux.process_owner import FirstOwners, user_of
 from kvtop.linux.process_tree import children_of
 from kvtop.targets.attach import AttachError, comm_of, resolve
 from kvtop.targets.lookup import find_services

@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
+from kvtop.collectors.runtime_sampler.allowed_pids import FollowedFamily, descends_from
 from kvtop.collectors.runtime_sampler.collector import RuntimeDriver
-from kvtop.collectors.runtime_sampler.family import FollowedFamily, descends_from
 from kvtop.collectors.runtime_sampler.launch import SamplerProcesses
-from kvtop.collectors.runtime_sampler.map_queue import MapQueue
 from kvtop.collectors.runtime_sampler.protocol import LocationRow, SamplerReport
+from kvtop.collectors.runtime_sampler.source_map_queue import MapQueue
 from kvtop.linux import gateway
 from kvtop.model.events import ON_CPU, Holder
 from tests.collectors.helpers import processes, read_line, send_line

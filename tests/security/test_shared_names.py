@@ -16,12 +16,12 @@ from kvtop.collectors.source_code import SourceCollector, SourceError, read_sour
 from kvtop.model.events import Event, SourceExcerpt, StackSample
 from kvtop.model.profile.frames import managed_frame
 from kvtop.model.profile.stacks import StackTable
-from kvtop.model.state.sources import SourceIndex
+from kvtop.model.state.source_code import SourceIndex
 from kvtop.runtimes.interface import ParsedCode
 from kvtop.symbols.elf import symbol_table
 from kvtop.symbols.mapped_scripts import MAPPED_SCRIPTS
-from kvtop.symbols.named_files import NAMED_FILES
 from kvtop.symbols.objects import CodeAddress
+from kvtop.symbols.source_permissions import NAMED_FILES
 from tests.collectors.helpers import running, until
 from tests.environment import needs_perf
 from tests.faults.helpers import attached

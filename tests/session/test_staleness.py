@@ -13,7 +13,7 @@ import pytest
 
 from kvtop.app.app import KvtopApp
 from kvtop.model.events import CollectorStatus, CounterReading, Health, SampleBatch, StressStats
-from kvtop.session import expectations
+from kvtop.session import collector_liveness
 from kvtop.session.live import LiveSession
 from kvtop.session.staleness import StaleWatch
 from tests.collectors.helpers import processes, until
@@ -34,7 +34,9 @@ class SilentPerf:
     def __init__(self, pids: Collection[int] = (PID,), sees_kernel: bool = True) -> None:
         self.state = make_state(has_cluster=False)
         self.watch = StaleWatch(self.state)
-        self.watch.expect(expectations.perf_samples(lambda: pids, lambda: 99, lambda: sees_kernel))
+        self.watch.expect(
+            collector_liveness.perf_samples(lambda: pids, lambda: 99, lambda: sees_kernel)
+        )
 
     def run(self, seconds: int, cores: float, in_kernel: float = 0.0) -> CollectorStatus:
         for _ in range(seconds):
@@ -87,7 +89,7 @@ def test_a_collector_that_has_failed_keeps_its_reason() -> None:
 def counts_after(seconds: int, counted: list[str], delivered: list[str]) -> CollectorStatus:
     state = make_state(has_cluster=False)
     watch = StaleWatch(state)
-    watch.expect(expectations.counts(lambda: [PID, PID + 1], 1.0, lambda: counted))
+    watch.expect(collector_liveness.counts(lambda: [PID, PID + 1], 1.0, lambda: counted))
     for _ in range(seconds):
         for label in delivered:
             watch.note(CounterReading(time.monotonic(), 1.0, label, "cycles", 1.0, ""))
@@ -110,7 +112,7 @@ def test_counts_of_all_targets_are_not_stale() -> None:
 def test_the_stress_figures_are_stale_while_they_lack_a_client(is_partial: bool) -> None:
     state = make_state(has_cluster=True)
     watch = StaleWatch(state)
-    watch.expect(expectations.stress_stats(lambda: [PID, PID + 1]))
+    watch.expect(collector_liveness.stress_stats(lambda: [PID, PID + 1]))
     stats = StressStats(0.0, 0.5, 0, 0, 0, 0, None, None, None, 4, 0, 0, is_partial=is_partial)
 
     for _ in range(10):

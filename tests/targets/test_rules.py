@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.linux.owners import FirstOwners
+from kvtop.linux.process_owner import FirstOwners
 from kvtop.linux.procfs import descendants
 from kvtop.targets import rules
 from kvtop.targets.attach import AttachError, children

@@ -1,6 +1,6 @@
 """The outline: one short tree that says where time goes, from who asked down to what did the work.
 
-1. `paths` reduces each stack to the functions and library calls that an outline may name.
+1. `call_paths` reduces each stack to the functions and library calls that an outline may name.
 2. `tree` builds the outline from portions of time, each with a stack and a state.
 3. `causes` says which of its parts stand out.
 

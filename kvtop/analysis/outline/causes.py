@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from msgspec.structs import replace
 
 from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.outline.call_paths import is_call
 from kvtop.analysis.outline.model import (
     COMPUTING,
     IMPORTING,
@@ -17,7 +18,6 @@ from kvtop.analysis.outline.model import (
     shown,
     walk,
 )
-from kvtop.analysis.outline.paths import is_call
 from kvtop.analysis.outline.tree import MIN_SHARE_OF_CAUSE, outline_of
 from kvtop.model.events import ThreadState
 from kvtop.model.profile.code_origin import is_anonymous

@@ -11,6 +11,6 @@ For each query:
 4. `attribution` gives stacks to the waits that no sample hit, and to CPU time.
 5. `thread_state` names the cause of each wait, from `stack_traits` and `process_totals`.
 6. `background_threads` corrects those that only look active.
-7. `wakers`, `hidden_waits` and `task_waits` correct threads that only look idle.
-   `client_waits` tells them for how long traced requests kept clients waiting.
+7. `wakers`, `false_idle` and `task_waits` correct threads that only look idle.
+   `client_latency` tells them for how long traced requests kept clients waiting.
 """

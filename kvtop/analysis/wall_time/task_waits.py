@@ -13,7 +13,7 @@ from collections.abc import Iterable, Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvtop.analysis.wall_time.hidden_waits import HiddenWait, unexplained_wait_share
+from kvtop.analysis.wall_time.false_idle import HiddenWait, unexplained_wait_share
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
 from kvtop.analysis.wall_time.slices import (
     Slice,

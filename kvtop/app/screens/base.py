@@ -15,11 +15,11 @@ from typing_extensions import override
 from kvtop.model.state.run_state import RunState
 from kvtop.util.scheduler import HURRIED_SHARE, Job
 from kvtop.widgets.dialogs import DismissesOnce, PromptScreen
+from kvtop.widgets.interfaces import Viewer
 from kvtop.widgets.key_bar import KeyBar, KeyHint, hint_of
 from kvtop.widgets.keys import Key
 from kvtop.widgets.toolkit.errors import SurvivesErrors
 from kvtop.widgets.toolkit.pane import HasKeys, LineWidget, Pane
-from kvtop.widgets.viewer import Viewer
 
 SCREENS = {
     "flamegraph": "flamegraph",

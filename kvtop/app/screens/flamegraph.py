@@ -18,8 +18,8 @@ from kvtop.analysis.function_tables import listed_symbols
 from kvtop.analysis.profiles import Measure, profile_of
 from kvtop.analysis.services import default_split, grouped
 from kvtop.analysis.wall_profile import WaitOptions, with_pools_merged
+from kvtop.app.screens.flamegraph_base import GraphScreen
 from kvtop.app.screens.function import FunctionScreen
-from kvtop.app.screens.graph import GraphScreen
 from kvtop.model.events import Health
 from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.model import Split
@@ -38,9 +38,9 @@ from kvtop.widgets.flamegraph.comparisons import (
 from kvtop.widgets.flamegraph.diff import DiffGraph
 from kvtop.widgets.flamegraph.snapshot import FlameSnapshot
 from kvtop.widgets.flamegraph.widget import Flamegraph
+from kvtop.widgets.interfaces import RunViewer
 from kvtop.widgets.keys import Key
 from kvtop.widgets.samples import location
-from kvtop.widgets.viewer import RunViewer
 
 
 class Clock(StrEnum):

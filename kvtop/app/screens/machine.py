@@ -10,9 +10,9 @@ from typing_extensions import override
 from kvtop.app.dashboard_layout import Slot, machine_layout
 from kvtop.app.screens.dashboard import DashboardPane, DashboardScreen
 from kvtop.widgets.dialogs import PromptScreen
+from kvtop.widgets.interfaces import RunViewer
 from kvtop.widgets.resources import DiskChart, MachineCpuChart, MachineMemoryChart, NetworkChart
 from kvtop.widgets.services import ServicesPane
-from kvtop.widgets.viewer import RunViewer
 
 
 class MachineScreen(DashboardScreen):

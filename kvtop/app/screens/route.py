@@ -11,19 +11,19 @@ from typing_extensions import override
 
 from kvtop.analysis.requests.table import RouteTable
 from kvtop.app.screens.base import PaneScreen, ProfileScreen
-from kvtop.app.screens.graph import GraphScreen
+from kvtop.app.screens.flamegraph_base import GraphScreen
 from kvtop.app.screens.requests import RequestsScreen
 from kvtop.diagnosis.wording.rows import row_phrase
 from kvtop.model.profile.stacks import StackTable, merge_counts
 from kvtop.model.profile.tree import Groups
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.diagnosis import RouteDiagnosisPane
+from kvtop.widgets.interfaces import RunViewer
 from kvtop.widgets.key_bar import KeyBar, KeyHint
 from kvtop.widgets.keys import Key
 from kvtop.widgets.route_table import RouteTablePane
 from kvtop.widgets.samples import open_label
 from kvtop.widgets.time_labels import time_text
-from kvtop.widgets.viewer import RunViewer
 
 _MICROSECONDS_PER_SECOND = 1e6
 

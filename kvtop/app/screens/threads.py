@@ -13,13 +13,13 @@ from kvtop.model.profile.scope import TimeRange
 from kvtop.report.dump import Dump
 from kvtop.widgets.dialogs import TextScreen
 from kvtop.widgets.header import Header
+from kvtop.widgets.interfaces import RunViewer
 from kvtop.widgets.key_bar import KeyBar
 from kvtop.widgets.keys import Key
 from kvtop.widgets.perf_top import PerfTopPane
 from kvtop.widgets.samples import open_label
 from kvtop.widgets.threads import ThreadsPane
 from kvtop.widgets.tracks import shown_time
-from kvtop.widgets.viewer import RunViewer
 
 _BORDER_AND_TITLE_LINES = 3
 _MIN_HEIGHT_FOR_FLAMEGRAPH = 36

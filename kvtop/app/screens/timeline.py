@@ -16,6 +16,7 @@ from kvtop.model.profile.scope import TimeRange
 from kvtop.model.profile.series import spikes
 from kvtop.util.formatting import clock, duration_text
 from kvtop.util.sanitize import safe_text
+from kvtop.widgets.interfaces import RunViewer
 from kvtop.widgets.keys import Key
 from kvtop.widgets.time_labels import range_text
 from kvtop.widgets.toolkit.line import Piece
@@ -31,7 +32,6 @@ from kvtop.widgets.toolkit.plot import (
     time_axis,
 )
 from kvtop.widgets.tracks import all_tracks
-from kvtop.widgets.viewer import RunViewer
 
 _SECONDS_AFTER_EVENT = 1.0
 _SAME_EVENT_SECONDS = 2.0

@@ -19,9 +19,9 @@ from kvtop.model.state.run_state import default_label
 from kvtop.report.tables.trace_tables import LAYOUTS, METRICS, TEXT_COLUMNS, TraceLine, merged
 from kvtop.util.formatting import count, duration_text, percent_text, size_text, span_text
 from kvtop.util.sanitize import safe_text
+from kvtop.widgets.interfaces import RunViewer
 from kvtop.widgets.keys import Key
 from kvtop.widgets.toolkit.table import Cell, ColumnLayout, LiveTable, Row, value_cell, widened
-from kvtop.widgets.viewer import RunViewer
 
 _WINDOW_SECONDS = 10.0  # as in the views that have a collector
 _FULL_COVERAGE = 0.995  # would be shown as 100%

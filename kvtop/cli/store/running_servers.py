@@ -7,7 +7,7 @@ from itertools import pairwise
 from pathlib import Path
 
 from kvtop.linux.output_files import invoking_user
-from kvtop.linux.owners import user_of
+from kvtop.linux.process_owner import user_of
 from kvtop.linux.procfs import all_pids, arguments
 from kvtop.util.process import NODE_MODULE
 

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from kvtop.collectors.cluster import status as cluster
 from kvtop.collectors.cluster.status import ClusterCollector, EtcdMember
 from kvtop.linux.listeners import listening_sockets
-from kvtop.linux.owners import FirstOwners, within_budget
+from kvtop.linux.process_owner import FirstOwners, within_budget
 from kvtop.linux.procfs import all_pids, socket_inodes
 from kvtop.model.events import Emit, LogLine, NodeState, NodeStatus, Role, Target
 from kvtop.targets.attach import AttachError, resolve

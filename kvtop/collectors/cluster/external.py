@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from kvtop.collectors.cluster.status import LogStatusCollector, TargetsCallback, follow
 from kvtop.linux.command_lines import read_command_lines
-from kvtop.linux.owners import FirstOwners
+from kvtop.linux.process_owner import FirstOwners
 from kvtop.linux.procfs import all_pids, read_stat
 from kvtop.model.events import Emit, NodeState, Role, Target
 from kvtop.targets.attach import AttachError, resolve

@@ -14,7 +14,7 @@ from itertools import pairwise
 from msgspec import Struct
 
 from kvtop.linux.command_lines import read_command_lines
-from kvtop.linux.owners import Owner, owner_of, within_budget
+from kvtop.linux.process_owner import Owner, owner_of, within_budget
 from kvtop.linux.procfs import (
     all_pids,
     arguments,

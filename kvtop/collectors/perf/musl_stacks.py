@@ -14,7 +14,7 @@ from kvtop.collectors.perf import pipe
 from kvtop.collectors.perf.pipe import EventAttr, Record
 from kvtop.collectors.perf.synthetic_records import replace_stack_copy
 from kvtop.collectors.proc.unwinder import NativeUnwinder
-from kvtop.linux.local_memory import LocalMemory
+from kvtop.linux.process_memory import LocalMemory
 from kvtop.linux.procfs import Memory, proc_link
 from kvtop.linux.stack_sampler import StackCopy
 from kvtop.symbols.elf import read_object

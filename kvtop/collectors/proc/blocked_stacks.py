@@ -10,7 +10,7 @@ from msgspec import Struct, field
 
 from kvtop.collectors.proc.unwinder import NativeUnwinder, StackMemory
 from kvtop.linux.blocked_call import BlockedCall, read_blocked_call
-from kvtop.linux.local_memory import LocalMemory
+from kvtop.linux.process_memory import LocalMemory
 from kvtop.linux.procfs import Memory, proc_bytes
 from kvtop.util.bounded_dict import BoundedDict
 

@@ -26,7 +26,7 @@ from kvtop.collectors.proc.overhead import OverheadMeter
 from kvtop.collectors.proc.process import CountStarted, ProcessMonitor
 from kvtop.collectors.proc.sockets import Sockets
 from kvtop.collectors.proc.threads import ThreadMonitor
-from kvtop.collectors.quiet import SECONDS_BETWEEN_READINGS
+from kvtop.collectors.quiet_threads import SECONDS_BETWEEN_READINGS
 from kvtop.linux.cgroups import is_frozen
 from kvtop.linux.permission_hints import permission_hint
 from kvtop.linux.permissions import read_permissions

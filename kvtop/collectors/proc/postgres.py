@@ -13,7 +13,7 @@ from functools import lru_cache
 
 from msgspec import Struct
 
-from kvtop.linux.owners import owner_of
+from kvtop.linux.process_owner import owner_of
 from kvtop.linux.process_tree import children_of
 from kvtop.linux.procfs import (
     Memory,

@@ -26,7 +26,7 @@ from msgspec import Struct
 
 from kvtop.collectors.proc.postgres import PendingQuery
 from kvtop.linux import sock_diag
-from kvtop.linux.owners import within_budget
+from kvtop.linux.process_owner import within_budget
 from kvtop.linux.procfs import (
     all_pids,
     live_task,

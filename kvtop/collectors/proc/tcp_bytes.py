@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Collection
 from contextlib import suppress
 
-from kvtop.linux.owners import within_budget
+from kvtop.linux.process_owner import within_budget
 from kvtop.linux.procfs import proc_link, socket_inodes
 from kvtop.linux.sock_diag import TooManySocketsError, all_connections, open_netlink
 

@@ -10,8 +10,8 @@ from math import inf
 from msgspec.structs import replace
 
 from kvtop.collectors.perf.callchains import CallchainNames
-from kvtop.collectors.proc.handover import Handover
 from kvtop.collectors.proc.holders import HolderSearch
+from kvtop.collectors.proc.sampler_handoff import Handover
 from kvtop.collectors.proc.sockets import Sockets
 from kvtop.collectors.proc.thread_sampler import StateSample, ThreadSampler
 from kvtop.collectors.proc.thread_state import PolledWait, WaitClassifier

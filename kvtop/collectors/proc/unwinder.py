@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from kvtop.linux.local_memory import remote_ranges
+from kvtop.linux.process_memory import remote_ranges
 from kvtop.linux.procfs import Memory, proc_bytes
 from kvtop.linux.stack_sampler import StackCopy
 from kvtop.symbols.call_frames import CallFrames, FrameRule

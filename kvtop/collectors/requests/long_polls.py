@@ -19,8 +19,8 @@ from kvtop.collectors.requests.records import Exchange
 from kvtop.collectors.requests.route_stats import MIN_UNANSWERED_SECONDS
 from kvtop.collectors.scheduler.recent import RecentIntervals
 from kvtop.model.events import ThreadInterval, ThreadState
-from kvtop.model.events.activities import activity_of
 from kvtop.model.events.exchanges import MAX_HOPS
+from kvtop.model.events.latency_categories import activity_of
 from kvtop.model.events.requests import MIN_LONG_POLL_SECONDS
 
 MIN_IDLE_SHARE = 0.9

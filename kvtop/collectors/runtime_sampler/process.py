@@ -56,7 +56,7 @@ class Sample(NamedTuple):
 
 
 class Quiet(NamedTuple):
-    """The quiet threads (`kvtop.collectors.quiet`)."""
+    """The quiet threads (`kvtop.collectors.quiet_threads`)."""
 
     tids: frozenset[int] = frozenset()
     seconds_per_sample: float = MAX_SECONDS_PER_IDLE_SAMPLE

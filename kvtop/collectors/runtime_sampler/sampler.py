@@ -28,8 +28,8 @@ from io import FileIO
 from math import inf
 from typing import Any
 
-from kvtop.collectors.runtime_sampler.censuses import Censuses
 from kvtop.collectors.runtime_sampler.discovery import AnyProcess, ProcessTree
+from kvtop.collectors.runtime_sampler.heap_census import Censuses
 from kvtop.collectors.runtime_sampler.helper_client import HelperClient
 from kvtop.collectors.runtime_sampler.pacing import (
     JITTER,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvtop.analysis.command.parts import InChildren
+from kvtop.analysis.command.time_breakdown import InChildren
 from kvtop.util.sanitize import safe_text
 
 MAX_COMMAND_LENGTH = 56

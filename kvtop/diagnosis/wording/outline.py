@@ -9,7 +9,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from kvtop.analysis.app_frames import AppFunction
-from kvtop.analysis.command.parts import InChildren
+from kvtop.analysis.command.time_breakdown import InChildren
+from kvtop.analysis.outline.call_paths import is_application, is_call
 from kvtop.analysis.outline.model import (
     COLLECTING_GARBAGE,
     COMPUTING,
@@ -21,7 +22,6 @@ from kvtop.analysis.outline.model import (
     shown,
     walk,
 )
-from kvtop.analysis.outline.paths import is_application, is_call
 from kvtop.analysis.outline.tree import MIN_SHARE_OF_PART
 from kvtop.analysis.requests.outline import ReasonOfRow, Statement
 from kvtop.analysis.requests.stages import Phase

@@ -17,7 +17,7 @@ from msgspec.structs import asdict
 from kvtop.fleet.clickhouse.address import Destination
 from kvtop.fleet.clickhouse.client import Row
 from kvtop.model.profile.frames import FRAME_KINDS_BY_NAME, Frame
-from kvtop.util.bounded import gunzip, load_json, to_counter
+from kvtop.util.bounded_decoders import gunzip, load_json, to_counter
 from kvtop.util.sanitize import safe_text
 
 CPU_EVENT = "cpu"

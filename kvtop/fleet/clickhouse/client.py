@@ -32,7 +32,7 @@ from kvtop.fleet.clickhouse.errors import (
     UnavailableError,
 )
 from kvtop.util import budget, redact
-from kvtop.util.bounded import load_json
+from kvtop.util.bounded_decoders import load_json
 from kvtop.util.http_fetch import ResponseTooLargeError, StatusError, fetch
 from kvtop.util.sanitize import safe_text
 

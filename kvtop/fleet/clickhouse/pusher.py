@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from math import inf
 
-from kvtop.config.safeguard import Safeguard
+from kvtop.config.fault_isolation import Safeguard
 from kvtop.fleet.clickhouse.address import Destination
 from kvtop.fleet.clickhouse.batch import RowBatch
 from kvtop.fleet.clickhouse.client import ClickHouseClient, Login

@@ -17,7 +17,7 @@ from kvtop.fleet.clickhouse.batch import CPU_EVENT, EVENTS, MAX_HASH, utc_day
 from kvtop.fleet.clickhouse.client import MAX_HASHES_PER_QUERY, ClickHouseClient, Row, quote
 from kvtop.fleet.clickhouse.errors import ResultTooLargeError
 from kvtop.fleet.clickhouse.schema import INCIDENTS, PROFILES, REQUESTS, STACKS, ClickHouseTable
-from kvtop.util.bounded import MAX_COUNTER, to_counter
+from kvtop.util.bounded_decoders import MAX_COUNTER, to_counter
 from kvtop.util.histogram import Histogram
 from kvtop.util.sanitize import safe_text
 

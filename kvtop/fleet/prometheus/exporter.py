@@ -15,7 +15,7 @@ from typing import Generic, TypeVar
 
 from msgspec import Struct, field
 
-from kvtop.config.safeguard import Safeguard
+from kvtop.config.fault_isolation import Safeguard
 from kvtop.diagnosis.model import Severity
 from kvtop.diagnosis.schedule import SECONDS_BETWEEN_ANALYSES
 from kvtop.fleet.prometheus.raft import RaftCounters

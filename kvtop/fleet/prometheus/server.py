@@ -27,7 +27,7 @@ from kvtop.config.values import ListenAddress
 from kvtop.fleet.prometheus.exposition import CONTENT_TYPE, render
 from kvtop.fleet.prometheus.snapshot import MetricsSnapshot
 from kvtop.util.async_tasks import cancel
-from kvtop.util.http_guard import refusal
+from kvtop.util.cross_origin import refusal
 from kvtop.util.http_stream import encode_response, header_value
 
 _log = logging.getLogger("kvtop.metrics")

@@ -14,7 +14,7 @@ from contextlib import suppress
 from math import inf
 from pathlib import Path
 
-from kvtop.config.safeguard import Safeguard
+from kvtop.config.fault_isolation import Safeguard
 from kvtop.linux.output_files import prepare_data_directory, remove_file, unused_path
 
 _INCIDENT_PREFIX = "incident-"

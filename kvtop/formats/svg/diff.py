@@ -26,6 +26,7 @@ from kvtop.formats.svg.write import (
     sanitize_meta,
     sanitize_tree,
 )
+from kvtop.model.profile.delta_profiles import decreases_and_increases
 from kvtop.model.profile.diff import (
     COUNTING_NOISE,
     UNKNOWN_NOISE,
@@ -37,7 +38,6 @@ from kvtop.model.profile.diff import (
     aligned_trees,
     color_level,
 )
-from kvtop.model.profile.differences import decreases_and_increases
 from kvtop.model.profile.model import ProfileMeta
 from kvtop.model.profile.stacks import StackTable
 from kvtop.model.profile.tree import ROOT, CallTree, Groups

@@ -6,7 +6,7 @@ import shlex
 from datetime import UTC, datetime
 
 from kvtop.report.blocks import Block, Code, Table, Text, text_columns
-from kvtop.report.source import RecordedRun, ReportInput
+from kvtop.report.inputs import RecordedRun, ReportInput
 from kvtop.util.formatting import plural, span_text
 
 

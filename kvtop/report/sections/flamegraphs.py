@@ -12,7 +12,7 @@ from kvtop.model.profile.scope import to_milliseconds
 from kvtop.model.profile.stacks import remap_counts
 from kvtop.model.profile.tree import Groups
 from kvtop.report.blocks import Block, EmbeddedSvg
-from kvtop.report.source import ReportInput
+from kvtop.report.inputs import ReportInput
 
 _VIEW = SvgView(inverted=True, show_runtime=False)
 """The root is at the top, because a page is read downwards."""

@@ -17,7 +17,7 @@ from kvtop.model.profile.stacks import merge_counts
 from kvtop.model.profile.tree import Groups
 from kvtop.model.state.run_state import RunState
 from kvtop.report.blocks import Block, Table, Text
-from kvtop.report.source import ReportInput
+from kvtop.report.inputs import ReportInput
 from kvtop.report.tables.functions import function_table, reported_function
 from kvtop.util.formatting import amount, integer_text
 

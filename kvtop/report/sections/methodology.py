@@ -12,7 +12,7 @@ from kvtop.model.events import CollectorStatus, Health, PipelineStats, StackIssu
 from kvtop.model.profile.interpreters import is_about_runtime_code
 from kvtop.model.state.run_state import RunState
 from kvtop.report.blocks import Block, Table, Text, code_columns, number_columns, text_columns
-from kvtop.report.source import RecordedRun, ReportInput
+from kvtop.report.inputs import RecordedRun, ReportInput
 from kvtop.util.formatting import (
     amount,
     listing,

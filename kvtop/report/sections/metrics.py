@@ -33,8 +33,8 @@ from kvtop.report.blocks import (
     number_columns,
     text_columns,
 )
+from kvtop.report.inputs import RecordedRun, ReportInput
 from kvtop.report.sections.target import chart_marks
-from kvtop.report.source import RecordedRun, ReportInput
 from kvtop.report.tables.routes import method_text, pauses_text, total_row
 from kvtop.util.formatting import (
     MISSING,

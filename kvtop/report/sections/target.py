@@ -7,7 +7,7 @@ from kvtop.analysis.run_metrics import client_totals
 from kvtop.model.events import Marker, MarkerKind, NodeState, Role
 from kvtop.model.state.run_state import RunState
 from kvtop.report.blocks import Block, Mark, Table, Text, code_columns, number_columns, text_columns
-from kvtop.report.source import RecordedRun
+from kvtop.report.inputs import RecordedRun
 from kvtop.util.formatting import (
     MISSING,
     duration_text,

@@ -8,7 +8,7 @@ from kvtop.analysis.run_queue import run_queue_table
 from kvtop.model.events.trace import QueueRow, TraceCoverage, TraceReading, TraceView
 from kvtop.model.state.run_state import default_label
 from kvtop.report.blocks import Section, Table, Text, code_columns, number_columns
-from kvtop.report.source import RecordedRun
+from kvtop.report.inputs import RecordedRun
 from kvtop.report.tables.trace_tables import (
     LAYOUTS,
     METRICS,

@@ -18,8 +18,8 @@ from kvtop.model.profile.tree import TreeOptions
 from kvtop.model.state.run_state import RunState
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.flamegraph.baseline import sampled_seconds
+from kvtop.widgets.interfaces import RunViewer
 from kvtop.widgets.time_labels import time_text
-from kvtop.widgets.viewer import RunViewer
 
 _MAX_COMPARED_TARGETS = 8
 """Eight targets make 28 pairs, and one key steps through all of them."""

@@ -14,11 +14,11 @@ from kvtop.analysis.app_frames import AppFunction
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.hotspots import Hotspot
 from kvtop.util.formatting import plural
+from kvtop.widgets.interfaces import Viewer
 from kvtop.widgets.keys import Key
 from kvtop.widgets.samples import function_name, location, name_style, share_text
 from kvtop.widgets.toolkit.line import shorten
 from kvtop.widgets.toolkit.table import Cell, ColumnLayout, LiveTable, Row
-from kvtop.widgets.viewer import Viewer
 
 _BAR_CELLS = 8
 _TITLE_MARGIN_CELLS = 4

@@ -12,7 +12,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from kvtop.util.bounded import to_counter
+from kvtop.util.bounded_decoders import to_counter
 from kvtop.util.http_client import HttpConnection, HttpError, Response
 
 _CLIENT_ERRORS = (

@@ -17,7 +17,7 @@ from itertools import pairwise
 
 from msgspec import Struct, field
 
-from kvtop.util.bounded import to_counter
+from kvtop.util.bounded_decoders import to_counter
 
 _SAMPLE = re.compile(
     r"^[ \t]*(?P<name>[a-zA-Z_:][a-zA-Z0-9_:]*)"

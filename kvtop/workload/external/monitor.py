@@ -13,7 +13,7 @@ from typing import Any
 
 from msgspec import Struct, field
 
-from kvtop.util.bounded import to_counter
+from kvtop.util.bounded_decoders import to_counter
 from kvtop.util.http_fetch import fetch_json
 from kvtop.util.process import start_thread
 from kvtop.util.user_regex import UserPattern

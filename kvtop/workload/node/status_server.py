@@ -16,8 +16,8 @@ from http import HTTPStatus
 import h11
 from msgspec import to_builtins
 
+from kvtop.util.cross_origin import refusal
 from kvtop.util.histogram import Histogram
-from kvtop.util.http_guard import refusal
 from kvtop.util.http_stream import encode_response, header_value
 from kvtop.workload.node.kvserver import KvServer
 from kvtop.workload.raft.types import RaftRole

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from kvtop.collectors.runtime_sampler.collector import RuntimeDriver
+from kvtop.collectors.runtime_sampler.lazy_start import RuntimeSearch
 from kvtop.collectors.runtime_sampler.recognition import Recognizer
-from kvtop.collectors.runtime_sampler.search import RuntimeSearch
 from kvtop.linux import gateway
 from kvtop.linux.procfs import Memory, proc_bytes, proc_text, threads_of
 from kvtop.model.events import ON_CPU, Health
@@ -42,7 +42,7 @@ def test_a_runtime_in_a_descendant_is_found() -> None:
 def test_a_search_that_runs_out_of_time_is_continued_by_the_next(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("kvtop.collectors.runtime_sampler.search._MAX_CPU_SECONDS", 0.0)
+    monkeypatch.setattr("kvtop.collectors.runtime_sampler.lazy_start._MAX_CPU_SECONDS", 0.0)
     with processes(["sh", "-c", '"$0" -c "$1"; true', sys.executable, WAITS]) as (shell,):
         assert read_line(shell)
         search = RuntimeSearch()

@@ -7,10 +7,10 @@ from dataclasses import replace
 import pytest
 
 from kvtop.diagnosis.causes import cause_of
+from kvtop.diagnosis.decision_table import Trace
 from kvtop.diagnosis.label_rules import LABEL_RULES
 from kvtop.diagnosis.model import Kind
 from kvtop.diagnosis.subjects import requests_of, work_of
-from kvtop.diagnosis.table import Trace
 from kvtop.model.events import (
     Hop,
     KernelState,

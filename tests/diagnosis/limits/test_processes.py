@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvtop.diagnosis.decision_table import Trace
 from kvtop.diagnosis.limits import host_limits, process_limits
 from kvtop.diagnosis.searches.memory import rise_of_memory
-from kvtop.diagnosis.table import Trace
 from kvtop.model.profile.scope import Scope, WindowStart
 from tests.diagnosis.checked import MB, matches, said, sleeper, snapshot_of
 from tests.diagnosis.scenario import (

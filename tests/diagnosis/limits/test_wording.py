@@ -29,6 +29,7 @@ from kvtop.diagnosis.cluster import (
     cluster_summary,
 )
 from kvtop.diagnosis.cluster_state import ClusterState
+from kvtop.diagnosis.decision_table import Trace
 from kvtop.diagnosis.findings import make_finding
 from kvtop.diagnosis.limits import LIMITS, followed_server_limits
 from kvtop.diagnosis.machine import MACHINE_ROWS
@@ -42,7 +43,6 @@ from kvtop.diagnosis.model import (
 from kvtop.diagnosis.searches import SEARCHES
 from kvtop.diagnosis.searches.hangs import Stuck, Waiters
 from kvtop.diagnosis.searches.processes import latest_crash, stopped_process
-from kvtop.diagnosis.table import Trace
 from kvtop.diagnosis.waiters import GONE, Wait
 from kvtop.model.events import (
     Marker,

@@ -10,7 +10,7 @@ from kvtop.diagnosis.model import Kind
 from kvtop.model.events import KernelState, OnSocket
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.scope import Scope
-from kvtop.report.source import open_input
+from kvtop.report.inputs import open_input
 from tests.diagnosis.scenario import PARKED, PID, Scenario
 from tests.diagnosis.stacks import CONDITION_WAIT, JAVA_PARK, app, java, package, stdlib
 

@@ -10,8 +10,8 @@ from msgspec.structs import replace
 
 from kvtop.formats.recording.codec import DecodeError, Decoder, dump_line, pack
 from kvtop.formats.recording.lines import decode_event, encode_event
-from kvtop.formats.recording.past_threads import observations_since
 from kvtop.formats.recording.samples import Line, SampleDecoder, SampleEncoder
+from kvtop.formats.recording.thread_backfill import observations_since
 from kvtop.formats.recording.threads import MAX_AGE_SECONDS
 from kvtop.formats.recording.writer import schema
 from kvtop.model.events import (

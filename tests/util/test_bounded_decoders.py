@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.util.bounded import (
+from kvtop.util.bounded_decoders import (
     BYTES_EXEMPT_FROM_RATIO,
     MAX_LINE_BYTES,
     LimitError,

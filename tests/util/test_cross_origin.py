@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.util.http_guard import refusal
+from kvtop.util.cross_origin import refusal
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,6 @@
 """Each moment of a thread is reported by the poller or by a runtime's sampler, never by both."""
 
-from kvtop.collectors.proc.handover import Handover
+from kvtop.collectors.proc.sampler_handoff import Handover
 from kvtop.collectors.proc.thread_sampler import StateSample
 from kvtop.collectors.proc.thread_state import RUNNING
 

@@ -14,7 +14,7 @@ pytestmark = pytest.mark.live
 MESSAGE = "kvtop: 100% too slow\n"
 _PROLOGUE = """
 import resource, time
-from kvtop.util.kill_switch import KillSwitch
+from kvtop.util.cpu_time_limit import KillSwitch
 
 def use_cpu(seconds):
     end = time.process_time() + seconds

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from kvtop.collectors.runtime_sampler.frames import frame_at
-from kvtop.collectors.runtime_sampler.map_queue import MapQueue
 from kvtop.collectors.runtime_sampler.protocol import LocationRow, SamplerReport
+from kvtop.collectors.runtime_sampler.source_map_queue import MapQueue
 from kvtop.model.runtimes import NODE
 from kvtop.symbols.mapped_scripts import MAPPED_SCRIPTS
 from tests.symbols.bundles import deploy

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 
-from kvtop.collectors.quiet import SECONDS_BETWEEN_READINGS
+from kvtop.collectors.quiet_threads import SECONDS_BETWEEN_READINGS
 from kvtop.model.events import (
     REQUEST_TRACER,
     TASKS,

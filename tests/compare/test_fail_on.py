@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.compare.conditions import ConditionError, parse_condition
+from kvtop.compare.fail_on import ConditionError, parse_condition
 from kvtop.compare.functions import Attribution
 
 

@@ -8,7 +8,7 @@ from math import inf
 from msgspec.structs import replace
 
 from kvtop.collectors.proc.thread_sampler import StateSample
-from kvtop.collectors.quiet import SECONDS_BETWEEN_READINGS
+from kvtop.collectors.quiet_threads import SECONDS_BETWEEN_READINGS
 from kvtop.model.events import ThreadInterval
 
 _SECONDS_TO_TAKE_BACK = 3.0

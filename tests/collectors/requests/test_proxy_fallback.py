@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.collectors.requests.next_hop import SUFFIX, with_stand_ins
 from kvtop.collectors.requests.protocols.base import MessageKind, RequestLabel
+from kvtop.collectors.requests.proxy_fallback import SUFFIX, with_stand_ins
 from kvtop.collectors.requests.records import Exchange
 from tests.collectors.requests.synthetic import call, request
 

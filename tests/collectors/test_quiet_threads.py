@@ -10,7 +10,12 @@ import pytest
 from kvtop.analysis.changes import ChangeTracker
 from kvtop.analysis.time_series import activity_metric
 from kvtop.analysis.timeline import timeline_of
-from kvtop.collectors.quiet import MAX_ALIKE_THREADS, SECONDS_TO_STAND_OUT, QuietWatch, has_news
+from kvtop.collectors.quiet_threads import (
+    MAX_ALIKE_THREADS,
+    SECONDS_TO_STAND_OUT,
+    QuietWatch,
+    has_news,
+)
 from kvtop.collectors.target_watch import MAX_LISTED
 from kvtop.linux.procfs import ProcStat
 from kvtop.model.events import (

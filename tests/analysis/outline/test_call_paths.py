@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.analysis.outline.paths import call_path
+from kvtop.analysis.outline.call_paths import call_path
 from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.modules import module_name
 from tests.analysis.outline.stacks import IMPORTLIB, MAIN, STDLIB, package, profile_of

@@ -29,10 +29,10 @@ from kvtop.util.user_regex import Pattern
 from kvtop.widgets.dialogs import PromptScreen
 from kvtop.widgets.flamegraph.tables import FunctionTable, NeighborTable, TopFunctions
 from kvtop.widgets.flamegraph.widget import Flamegraph
+from kvtop.widgets.interfaces import Viewer
 from kvtop.widgets.key_bar import KeyBar, KeyHint
 from kvtop.widgets.keys import ALL_FRAMES_HELP, Key
 from kvtop.widgets.samples import location, open_label
-from kvtop.widgets.viewer import Viewer
 
 _MIN_HEIGHT_FOR_TABLES = 18
 _MIN_SIZE_FOR_NEIGHBORS = 80, 24
