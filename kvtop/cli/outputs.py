@@ -37,6 +37,7 @@ def add_output_arguments(parser: argparse.ArgumentParser, command: str, default_
     )
     parser.add_argument(
         "--format",
+        *(["--to"] if command == "flame" else []),  # Scripts for 2.1 use this name.
         type=lambda name: _own_format(command, name),
         choices=formats,
         metavar="FORMAT",

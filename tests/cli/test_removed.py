@@ -35,7 +35,6 @@ def running(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
         ("man", "man kvtop"),
         ("schema report", "share/kvtop/schemas"),
         ("a.kvtop --replay", "--start 0"),
-        ("flame --to folded", "--format"),
         ("report a.kvtop --inverted", "kvtop flame"),
     ],
 )
