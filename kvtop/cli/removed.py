@@ -21,6 +21,9 @@ _ADVICE_BY_COMMAND = {
 _ADVICE_BY_OPTION = {
     ("kvtop FILE", "--replay"): "use --start 0",
     ("kvtop FILE", "--to-end"): "leave it out to see the whole run",
+    ("kvtop record", "--once"): "leave it out",
+    ("kvtop stat", "--once"): "leave it out",
+    ("kvtop stat", "--batch"): "use kvtop --batch",
     ("kvtop report", "--split"): "use kvtop flame",
     ("kvtop report", "--inverted"): "use kvtop flame",
     ("kvtop report", "--reverse"): "use kvtop flame",

@@ -34,6 +34,12 @@ _FILE_OPTIONS_WITH_VALUE = (
     "--input-format", "--count-name", "--countname",
 )  # fmt: skip
 """Asking the parser of ``kvtop FILE`` would import every reader before a live run can start."""
+_PROFILE_SUFFIXES = (
+    ".kvtop", ".data", ".data.old", ".folded", ".collapsed", ".unfold", ".json", ".gz", ".pb",
+    ".pprof", ".prof", ".cpuprofile", ".txt",
+)  # fmt: skip
+"""Such a file is opened and never run. It may come from a stranger's archive, or from a file system
+such as FAT, where every file is executable."""
 _RUNNERS = {
     ".py": ("python3",),
     ".js": ("node",),
@@ -214,8 +220,7 @@ def _operands(parser: ArgumentParser, argv: Sequence[str]) -> Iterator[int]:
 
 
 def _is_program_path(word: str) -> bool:
-    # On some file systems, such as FAT, every file is executable.
-    return "/" in word and not word.endswith(".kvtop") and shutil.which(word) is not None
+    return "/" in word and not word.endswith(_PROFILE_SUFFIXES) and shutil.which(word) is not None
 
 
 def _is_profile(word: str) -> bool:
@@ -223,6 +228,8 @@ def _is_profile(word: str) -> bool:
         return False
     if word == "-" or "://" in word or word.endswith(".kvtop"):
         return True
+    if word.endswith(_PROFILE_SUFFIXES):
+        return "/" in word or not _running(word)
     path = Path(word)
     if not word or _PIDS_OR_PORTS.fullmatch(word) or not os.access(path, os.F_OK):
         return False

@@ -35,6 +35,8 @@ def running(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
         ("man", "man kvtop"),
         ("schema report", "share/kvtop/schemas"),
         ("a.kvtop --replay", "--start 0"),
+        ("record --once true", "leave it out"),
+        ("report a.kvtop -o a.trace.json", "Perfetto"),
         ("report a.kvtop --inverted", "kvtop flame"),
     ],
 )
@@ -68,3 +70,16 @@ def test_an_old_command_line_is_recognized_beside_such_a_process(
 
     assert main(["server", "--config", "test.conf"]) == 2
     assert "raft_server" in capsys.readouterr().err
+
+
+def test_an_executable_profile_is_opened_as_view_did(capsys: Capture) -> None:
+    Path("a.folded").write_text("main;work 3\n")
+    Path("a.folded").chmod(0o755)
+
+    assert main(["--once", "./a.folded"]) == 0
+    assert "work" in capsys.readouterr().out
+
+
+def test_a_missing_profile_is_not_blamed_on_its_options(capsys: Capture) -> None:
+    assert main(["perf.data", "--only", "x", "--once"]) == 2
+    assert "perf.data" in capsys.readouterr().err

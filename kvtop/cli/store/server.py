@@ -73,7 +73,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         type=integer(1, MAX_PORT),
         default=0,
         metavar="PORT",
-        help="serve the Redis protocol; node N listens on PORT + N",
+        help="serve the Redis protocol; node N listens on PORT + N (use redis-cli -c)",
     )
 
 
