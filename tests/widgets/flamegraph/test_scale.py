@@ -60,7 +60,7 @@ async def test_stacks_of_two_thousand_frames_can_be_scrolled_and_searched() -> N
         assert f"level{DEPTH - 1}" in widget_text(graph)
         graph.action_invert()
         await pilot.pause()
-        assert "all · 10 samples" in widget_text(graph), "the view follows the root down"
+        assert "all · only 10 samples" in widget_text(graph), "the view follows the root down"
         await pilot.press("home")
         assert f"level{DEPTH - 1}" in widget_text(graph)
         graph.action_invert()
