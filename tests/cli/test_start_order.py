@@ -133,7 +133,7 @@ def test_a_c_program_gets_no_sampler_process(tmp_path: Path) -> None:
     kvtop("--once", "--debug", log, "--", compiled(tmp_path, "int main() {}"))
 
     assert "started: perf record" in log.read_text()
-    assert "runtimes.driver" not in log.read_text()
+    assert "runtime_sampler" not in log.read_text()
 
 
 @needs_perf
@@ -158,8 +158,8 @@ def test_python_gets_one_sampler_which_starts_before_perf(tmp_path: Path) -> Non
     kvtop("--once", "--debug", log, "--", sys.executable, "-c", "pass")
 
     before_perf, _, after = log.read_text().partition("started: perf")
-    assert "driver.sampler" in before_perf
-    assert "driver.sampler" not in after
+    assert "runtime_sampler.sampler" in before_perf
+    assert "runtime_sampler.sampler" not in after
 
 
 @needs_cc

@@ -77,6 +77,7 @@ def test_file_that_the_target_may_read_is_recorded(sandbox: Sandbox) -> None:
     assert "# the hot line" in recorded_text(recording)
 
 
+@pytest.mark.alone  # On a busy machine, the headline is about that, and has no source.
 def test_source_view_explains_why_a_root_only_file_is_not_shown(sandbox: Sandbox) -> None:
     target = sandbox.start_python(forge_file_name(sandbox.write_secret_file()))
 
