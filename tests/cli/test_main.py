@@ -123,7 +123,7 @@ def test_a_program_of_the_store_reports_bad_input_in_one_line(
 
 
 @pytest.mark.parametrize(
-    "line", ["record --no-mouse", "stat --batch", "top --hotspot", "watch --hotspot"]
+    "line", ["record --no-mouse", "stat --no-mouse", "top --hotspot", "watch --hotspot"]
 )
 def test_a_command_refuses_an_option_that_is_not_for_it(
     line: str, capfd: pytest.CaptureFixture[str]

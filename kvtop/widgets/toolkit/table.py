@@ -162,6 +162,8 @@ class LiveTable(Pane, Generic[Item]):
         self, state: RunState, *, id: str | None = None, classes: str | None = None
     ) -> None:
         super().__init__(state, id=id, classes=classes)
+        self._columns_with_values: set[str] = set()
+        """They stay when their values go, or the Raft pane would jump at every election."""
         self.items: list[Item] = []
         self.shown: list[Item] = []
         self._cursor = 0
@@ -263,15 +265,15 @@ class LiveTable(Pane, Generic[Item]):
         return fit_columns(columns, self.inner_width)
 
     def _columns_of_dashes(self) -> set[str]:
-        """Return the keys of the columns in which the value of every item is missing."""
+        """Return the keys of the columns that have had nothing but dashes so far."""
         if len(self.items) > _MAX_ROWS_TO_INSPECT:
             return set()
         missing: set[str] = set()
-        known: set[str] = set()
+        known = self._columns_with_values
         for row in map(self.row, self.items):
             missing |= {key for key, cell in row.items() if cell.text == MISSING}
             known |= {key for key, cell in row.items() if cell.has_value}
-            if not missing and known >= row.keys():
+            if known >= missing | row.keys():
                 break
         return missing - known
 

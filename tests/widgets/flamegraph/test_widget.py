@@ -88,6 +88,15 @@ async def test_n_visits_the_towers_from_the_heaviest_to_the_lightest() -> None:
         assert visited == ["gamma", "beta", "all", "beta"]
 
 
+async def test_a_first_deep_sample_does_not_scroll_the_graph() -> None:
+    async with showing_small_profile() as (harness, _):
+        deep = [harness.table.frame_id(f"level{depth}", "/bin/x") for depth in range(60)]
+        harness.load({})
+        harness.load({harness.table.stack_id(deep): 1})
+
+        assert harness.selected == "all"
+
+
 async def test_zooming_out_undoes_one_zoom_at_a_time() -> None:
     async with showing_small_profile() as (harness, pilot):
         await pilot.press("down", "down", "right")

@@ -105,14 +105,23 @@ async def test_the_table_scrolls_only_if_its_rows_do_not_fit(row_count: int) -> 
         assert ("row0 " in widget_text(table)) is (row_count == 3)
 
 
+class WithDashes(Table):
+    def row(self, item: tuple[str, float]) -> Row:
+        return {"name": Cell(item[0]), "n": value_cell(integer_text, item[1] or None)}
+
+
 @pytest.mark.parametrize(("last", "keys"), [(0, ["name"]), (5, ["name", "n"])])
 async def test_a_column_is_hidden_while_it_has_only_dashes(last: int, keys: list[str]) -> None:
-    class WithDashes(Table):
-        def row(self, item: tuple[str, float]) -> Row:
-            return {"name": Cell(item[0]), "n": value_cell(integer_text, item[1] or None)}
+    table = WithDashes(make_state())
+    table.update_items([("a", 0), ("b", last)])
+    async with WidgetApp(table).run_test(size=(40, 12)):
+        assert [column.key for column, _ in table.fitting_columns()] == keys
 
+
+async def test_a_column_stays_when_its_values_go() -> None:
     table = WithDashes(make_state())
     async with WidgetApp(table).run_test(size=(40, 12)):
-        table.update_items([("a", 0), ("b", last)])
+        columns = table.fitting_columns()
+        table.update_items([("a", 0), ("b", 0)])
 
-        assert [column.key for column, _ in table.fitting_columns()] == keys
+        assert table.fitting_columns() == columns
