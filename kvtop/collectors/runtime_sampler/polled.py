@@ -95,10 +95,9 @@ class PolledProcess(SampledProcess[_Thread]):
 
     def add_threads(self, tids: Collection[int]) -> None:
         """Sample these threads too. Those that the process has just started count as busy."""
-        new = [tid for tid in tids if tid not in self._threads]
-        has_started_them = bool(new and self._threads)
-        super().add_threads(new)
-        if has_started_them:
+        known = set(self._threads)
+        super().add_threads(tids)
+        if known and (new := self._threads.keys() - known):
             self._starts_threads_until = monotonic() + _SECONDS_TO_STAY_BUSY
             self.busy_tids += new
 
