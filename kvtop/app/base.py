@@ -212,8 +212,9 @@ class _Palette(DismissesOnce, CommandPalette):
 
     @override
     def _on_mount(self, event: events.Mount) -> None:
-        if self not in self.app.screen_stack:
-            event.prevent_default()  # It has been closed, so it has no screen below it.
+        # Once closed, it has no screen below it. While the application exits, it gets no list.
+        if self not in self.app.screen_stack or not self.query(CommandList):
+            event.prevent_default()
 
     @override
     def check_action(self, action: str, parameters: tuple[object, ...]) -> bool:
