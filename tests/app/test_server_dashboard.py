@@ -109,7 +109,7 @@ async def test_unanswered_requests_are_counted_and_have_no_latency(tmp_path: Pat
 async def test_a_multiplexed_port_has_no_numbers_and_no_charts(tmp_path: Path) -> None:
     text = await screen(tmp_path, server_state([], (HTTP2_PORT,)))
 
-    assert re.search(rf"{re.escape(HTTP2_PORT)}( +–){{4}} +not measurable", text)
+    assert re.search(rf"{re.escape(HTTP2_PORT)} +not measurable", text)
     assert re.search(r"2 CPU.*3 Memory", text)
 
 
