@@ -161,6 +161,7 @@ async def test_a_short_lived_child_is_sampled(start_child: str) -> None:
     assert samples.share(ON_CPU, "child") > 0
 
 
+@pytest.mark.alone  # On a busy machine, a minute gives too few samples.
 async def test_the_start_of_short_lived_forks_gets_its_share() -> None:
     code = (
         BURN
