@@ -401,9 +401,9 @@ while True:
     thread.join()
 """
     async with sampling(python_program(BURN + code)) as samples:
-        await until(lambda: len(samples.in_function(ON_CPU, "accept")) >= 200)
+        await until(lambda: len(samples.in_function(ON_CPU, "burn")) >= 400)
 
-    assert len(samples.in_function(ON_CPU, "handle")) > 100
+    assert samples.share(ON_CPU, "handle") > samples.share(ON_CPU, "accept") / 2
 
 
 async def test_the_exit_of_a_target_is_no_error() -> None:
