@@ -93,6 +93,16 @@ def test_a_damaged_backup_is_refused(tmp_path: Path, capsys: pytest.CaptureFixtu
     assert "does not match its checksum" in capsys.readouterr().err
 
 
+def test_a_missing_backup_is_bad_usage(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    config, backup = tmp_path / "new.conf", tmp_path / "backup"
+    config.write_text("node0ip=127.0.0.1\nnode0port=7000\n")
+
+    assert main(["--config", str(config), "--restore", str(backup)], "raft_server") == 2
+    (error,) = capsys.readouterr().err.splitlines()
+    assert f"cannot read {backup}: No such file or directory" in error
+    assert list(tmp_path.iterdir()) == [config]
+
+
 @pytest.mark.live
 async def test_kv_health_reflects_lost_and_removed_nodes(
     nodes: list[Node], capsys: pytest.CaptureFixture[str]

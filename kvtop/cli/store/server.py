@@ -84,6 +84,14 @@ def _check_arguments(arguments: argparse.Namespace, config: ClusterConfig) -> No
         raise UsageError("--join needs --node N: nodes join one at a time.")
     if arguments.force_new_cluster and arguments.node is None:
         raise UsageError("--force-new-cluster needs --node N, the node whose data is kept.")
+    if arguments.restore:
+        try:
+            arguments.restore.open("rb").close()
+        except OSError as error:
+            raise UsageError(
+                f"cannot read {arguments.restore}: {error.strerror}; "
+                "--restore needs a file of kvtop kv backup."
+            ) from None
 
 
 def run(arguments: argparse.Namespace) -> int:
