@@ -27,7 +27,7 @@ from kvtop import __version__
 from kvtop.cli import removed, streams, targets
 from kvtop.cli.global_options import apply_global_options
 from kvtop.cli.streams import OutputError
-from kvtop.config.settings import UsageError, add_options, load
+from kvtop.config.settings import UsageError, add_options, load, options_missing_from
 from kvtop.util.sanitize import safe_text
 
 
@@ -282,7 +282,8 @@ def _run_on_target(argv: Sequence[str], perf_command: str | None = None) -> int:
 
 
 def _profile(arguments: argparse.Namespace, perf_command: str | None) -> int:
-    config = load(arguments)
+    unused = options_missing_from(command_parser(perf_command)) if perf_command else []
+    config = load(arguments, unused=unused)
     if perf_command and config.once:  # As in perf, record and stat have no default time limit.
         config = replace(config, duration=config.duration or inf)
     if perf_command == "stat":

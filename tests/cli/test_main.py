@@ -9,6 +9,7 @@ import shlex
 import signal
 import subprocess
 import sys
+from contextlib import nullcontext
 from pathlib import Path
 from typing import NoReturn
 
@@ -51,6 +52,18 @@ def test_a_command_of_perf_has_its_own_help(name: str, capfd: pytest.CaptureFixt
     with pytest.raises(SystemExit):
         main(["help", name])
     assert capfd.readouterr().out.startswith(f"usage: kvtop {name} ")
+
+
+@pytest.mark.parametrize(("name", "exit_code"), [("stat", 0), ("record", 0), ("top", 2)])
+def test_a_bad_theme_stops_only_a_command_that_draws(
+    name: str, exit_code: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("KVTOP_THEME", "plaid")
+    monkeypatch.setattr("kvtop.cli.main._beside_a_target", nullcontext)
+    monkeypatch.setattr("kvtop.cli.start.run", lambda config: 0)
+
+    assert main([name, "-a"]) == exit_code
+    assert ("KVTOP_THEME" in capsys.readouterr().err) is bool(exit_code)
 
 
 def test_the_short_help_has_only_options_that_exist() -> None:
