@@ -40,6 +40,7 @@ _PROFILE_SUFFIXES = (
 )  # fmt: skip
 """Such a file is opened and never run. It may come from a stranger's archive, or from a file system
 such as FAT, where every file is executable."""
+_PROGRAM_MAGIC = b"\x7fELF", b"#!"
 _RUNNERS = {
     ".py": ("python3",),
     ".js": ("node",),
@@ -107,7 +108,10 @@ def parse_with_target(parser: ArgumentParser, argv: Sequence[str]) -> Namespace:
 def names_file(parser: ArgumentParser, argv: Sequence[str]) -> bool:
     """Return whether the target is a recording or a profile, which may also be a URL."""
     index = next(_operands(parser, argv), None)
-    return index is not None and _is_profile(argv[index])
+    if index is None:
+        return False
+    has_file_option = any(word.partition("=")[0] in _FILE_OPTIONS_WITH_VALUE for word in argv)
+    return _is_profile(argv[index], has_file_option)
 
 
 def starts_with_only_target(parser: ArgumentParser, argv: Sequence[str]) -> bool:
@@ -220,10 +224,28 @@ def _operands(parser: ArgumentParser, argv: Sequence[str]) -> Iterator[int]:
 
 
 def _is_program_path(word: str) -> bool:
-    return "/" in word and not word.endswith(_PROFILE_SUFFIXES) and shutil.which(word) is not None
+    if "/" not in word or word.endswith(_PROFILE_SUFFIXES):
+        return False
+    return shutil.which(word) is not None and not _has_content_of_profile(Path(word))
 
 
-def _is_profile(word: str) -> bool:
+def _has_content_of_profile(path: Path) -> bool:
+    from kvtop.formats.detect import HEAD_SIZE, UnknownFormatError, detect  # not for --help
+
+    try:
+        if not path.is_file():  # A pipe can be read only once.
+            return False
+        with path.open("rb") as file:
+            head = file.read(HEAD_SIZE)
+        if not head.strip() or head.startswith(_PROGRAM_MAGIC):
+            return False
+        detect(head)
+    except (OSError, UnknownFormatError):
+        return False
+    return True
+
+
+def _is_profile(word: str, has_file_option: bool = False) -> bool:
     if _LOCAL_SERVER_URL.fullmatch(word):
         return False
     if word == "-" or "://" in word or word.endswith(".kvtop"):
@@ -234,10 +256,14 @@ def _is_profile(word: str) -> bool:
     if not word or _PIDS_OR_PORTS.fullmatch(word) or not os.access(path, os.F_OK):
         return False
     if path.is_dir():
-        # Opening root's directory of kvtop watch explains why it cannot be read.
-        is_readable_as_profile = not os.access(path, os.R_OK) or any(path.glob("*.kvtop"))
+        # Opening a directory of kvtop watch explains that it is empty, or only root's to read.
+        is_readable_as_profile = (
+            has_file_option or not os.access(path, os.R_OK) or any(path.glob("*.kvtop"))
+        )
     else:
-        is_readable_as_profile = path.suffix not in _RUNNERS and not os.access(path, os.X_OK)
+        is_readable_as_profile = path.suffix not in _RUNNERS and (
+            not os.access(path, os.X_OK) or _has_content_of_profile(path)
+        )
     return is_readable_as_profile and ("/" in word or not _running(word))
 
 

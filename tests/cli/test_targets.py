@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import shlex
 import subprocess
 import sys
@@ -142,6 +143,36 @@ def test_a_guess_is_offered_as_a_command_instead_of_being_run(line: str, command
 )
 def test_a_recording_or_profile_is_opened(line: str, is_file: bool) -> None:
     assert targets.names_file(build_parser(), line.split()) is is_file
+
+
+@pytest.mark.parametrize(
+    ("content", "is_file"),
+    [
+        pytest.param(b"main;work 3\n", True, id="folded stacks"),
+        pytest.param(b"PERFILE2" + bytes(100), True, id="perf.data"),
+        pytest.param(gzip.compress(b"{}", mtime=0), True, id="gzip, as of a recording"),
+        pytest.param(b"#!/bin/sh\ncd /;sleep 3\n", False, id="script"),
+        pytest.param(b"\x7fELF;text 3\n", False, id="ELF"),
+        pytest.param(b"exec ./server\n", False, id="script without #!"),
+    ],
+)
+def test_the_content_of_an_executable_file_decides_whether_it_is_opened(
+    content: bytes, is_file: bool
+) -> None:
+    Path("prog").write_bytes(content)
+
+    assert targets.names_file(build_parser(), ["./prog"]) is is_file
+
+
+@pytest.mark.parametrize("word", ["empty", "./empty"])
+def test_a_time_in_an_empty_directory_blames_the_directory(
+    word: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(targets, "_running", lambda name: [])
+    Path("empty").mkdir()
+
+    assert main([word, "--at", "03:12"]) == 2
+    assert f"{word} contains no recordings" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("flag", command_parser(FILE)._option_string_actions)
