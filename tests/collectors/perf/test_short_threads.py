@@ -6,6 +6,7 @@ import os
 import struct
 from collections import Counter
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -16,6 +17,7 @@ from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.perf.short_threads import ProcessTreeFilter, SampleCoverage
 from kvtop.collectors.perf.synthetic_records import ROUND
 from kvtop.model.events import Health
+from kvtop.model.profile.stacks import StackTable
 from tests.collectors.helpers import SPIN, CollectedEvents, compiled, processes, running, until
 from tests.collectors.perf.records import ATTR, event
 from tests.environment import ALL_CPUS, LOCKED_MEMORY, needs, needs_perf
@@ -36,6 +38,21 @@ def test_coverage_is_poor_only_after_two_undersampled_intervals() -> None:
     ):
         coverage.add(used, sampled)
         assert coverage.is_poor == poor, used
+
+
+@pytest.mark.live
+@pytest.mark.parametrize(
+    ("exited", "all_cpus", "is_expected"), [(3, False, True), (4, False, False), (4, True, True)]
+)
+def test_no_samples_are_expected_if_more_threads_ended_than_were_sampled(
+    exited: int, all_cpus: bool, is_expected: bool
+) -> None:
+    """Expecting them would mark a healthy perf as stale. The CPUs' own events miss no thread."""
+    record = PerfRecord(StackTable(), Sampling((70,), 99, "fp"))
+    record._stream = Mock(rewriter=Mock(forwarded=3, exited=exited))
+    record._sampling_since, record._all_cpus = 0.0, all_cpus
+
+    assert record.expects_samples is is_expected
 
 
 def fork(pid: int, parent: int, time_ns: int) -> Record:
