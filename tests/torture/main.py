@@ -134,12 +134,15 @@ def _print_summary(run: TortureRun) -> None:
     options, history = run.options, run.history
     kinds = Counter(operation.kind.value for operation in history)
     pending = sum(operation.is_pending for operation in history)
-    errors = sum((client.errors for client in run.clients), Counter[str]())
+    errors, impatient_errors = Counter[str](), Counter[str]()
+    for client in run.clients:
+        (impatient_errors if isinstance(client, ImpatientReader) else errors).update(client.errors)
     print(f"seed {options.seed}: {options.seconds:g} s, {run.cluster.size} nodes")
     print(f"operations: {_format_counts(kinds)}, {pending} without a response")
     print(f"invariant workloads: {_format_counts(run.invariants.completed)}")
     print(f"faults: {_format_counts(run.nemesis.injected)}")
     print(f"node starts: {run.cluster.start_count}; client errors: {_format_counts(errors)}")
+    print(f"reads that were meant to time out, and did: {impatient_errors.total()}")
 
 
 def _check_and_print_verdict(run: TortureRun) -> int:

@@ -31,6 +31,8 @@ _LONGER_THAN_AN_ELECTION = (0.7, 2.0)
 """A range of seconds. The election timeout is 0.25 to 0.5 s."""
 _FAILURE_DETECTION_SECONDS = 5.0
 """The time that a node gets to notice a full disk or the loss of its data."""
+_MAX_FAULT_SECONDS = 45.0
+"""Replacing a node, the longest fault, takes about 3 s on an idle machine."""
 _STATUS_TIMEOUT_SECONDS = 0.5
 _ABUSIVE_CLIENTS = 100
 _ABUSIVE_REQUESTS = (
@@ -81,12 +83,19 @@ class Nemesis:
         }
 
     async def run(self, names: list[str]) -> None:
-        """Inject the named faults until cancelled, and recover after each."""
+        """Inject the named faults until cancelled, and recover after each.
+
+        Raises TimeoutError if a fault does not end, because the rest of the run would test nothing.
+        """
         while True:
             await self._sleep(0.3, 1.5)
             name = self._rng.choice(names)
-            if await self.faults[name]():
-                self.injected[name] += 1
+            try:
+                async with asyncio.timeout(_MAX_FAULT_SECONDS):
+                    if await self.faults[name]():
+                        self.injected[name] += 1
+            except TimeoutError as error:
+                raise TimeoutError(f"the fault {name!r} did not end") from error
             self.recover()
 
     def recover(self) -> None:
@@ -256,8 +265,9 @@ class Nemesis:
         try:
             await self._clerk.change(kind, node)
         except ClerkError as error:
-            # An earlier attempt may have succeeded without a response.
-            return "no effect" in str(error)
+            # An earlier attempt may have succeeded without a response. A node whose removal was
+            # refused is still a voter, and need not be added.
+            return "no effect" in str(error) or "already a voter" in str(error)
         return True
 
     # Helpers
