@@ -6,14 +6,16 @@ The options and the kind of input decide whether `view` shows it, or `query` pri
 from __future__ import annotations
 
 import argparse
+import sys
 
 from kvtop.cli import query, view
 from kvtop.cli.input_limits import with_input_limits
 from kvtop.cli.inputs import add_input_arguments, given_filters
 from kvtop.config.settings import UsageError, add_options, load
 from kvtop.config.values import time_of_day
-from kvtop.formats.detect import INPUT_FORMATS_HELP
-from kvtop.report.loader import is_recording_input
+from kvtop.formats.detect import INPUT_FORMATS_HELP, Format
+from kvtop.formats.read import STDIN, OpenInput, open_input
+from kvtop.report.loader import is_piped_or_gzipped, is_recording_input
 
 _UI_OPTIONS = ("theme", "no_mouse", "refresh", "window", "output_dir")
 _QUESTIONS = ("json", "full", "explain", "function", "route")
@@ -59,18 +61,37 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 @with_input_limits
 def run(arguments: argparse.Namespace) -> int:
     """Show or print the input. Raises UsageError."""
-    if arguments.once or _given(arguments, *_QUESTIONS):
-        _print(arguments)
+    lacks_terminal = not (_prints(arguments) or sys.stderr.isatty())  # an error for any input
+    if lacks_terminal or not is_piped_or_gzipped(arguments.file):
+        return _show_or_print(arguments)
+    with open_input(arguments.file, arguments.input_format) as opened:
+        needs_only_stacks = _flamegraph_flags(arguments) and not _prints(arguments)
+        if opened.format is not Format.RECORDING or needs_only_stacks:
+            return _show_or_print(arguments, opened)
+        with opened.unnamed_copy() as path:  # A replay reads its file more than once.
+            if arguments.file == STDIN and not _prints(arguments):
+                view.reopen_stdin_as_terminal()
+            arguments.file = path
+            return _show_or_print(arguments)
+
+
+def _prints(arguments: argparse.Namespace) -> bool:
+    return bool(_given(arguments, "once", *_QUESTIONS))
+
+
+def _show_or_print(arguments: argparse.Namespace, opened: OpenInput | None = None) -> int:
+    if _prints(arguments):
+        _print(arguments, opened)
         return 0
     config = load(argparse.Namespace(**{key: getattr(arguments, key) for key in _UI_OPTIONS}))
-    flamegraph_flags = [flag for flag in _profile_flags(arguments) if flag != "--start"]
+    flamegraph_flags = _flamegraph_flags(arguments)
     if arguments.at or (is_recording_input(arguments.file) and not flamegraph_flags):
         _reject(flamegraph_flags, "a replay")
         return view.replay(arguments, config)
-    return view.show_flamegraph(arguments, config)
+    return view.show_flamegraph(arguments, config, opened)
 
 
-def _print(arguments: argparse.Namespace) -> None:
+def _print(arguments: argparse.Namespace, opened: OpenInput | None) -> None:
     _reject(_given(arguments, "at", *_UI_OPTIONS), "a printed report")
     if _given(arguments, "function", "route"):
         _reject(_given(arguments, "json", "full", "explain"), "one function or route")
@@ -79,12 +100,17 @@ def _print(arguments: argparse.Namespace) -> None:
         _reject(_profile_flags(arguments), "the report of a recording")
         query.print_recording(arguments, purpose=questions[0] if questions else "--once")
     else:
-        query.print_profile(arguments)
+        query.print_profile(arguments, opened)
 
 
 def _profile_flags(arguments: argparse.Namespace) -> list[str]:
     """Return the given flags that treat the input as a profile, which has only stacks."""
     return given_filters(arguments) + _given(arguments, "title", "input_format")
+
+
+def _flamegraph_flags(arguments: argparse.Namespace) -> list[str]:
+    """Return those of `_profile_flags` that a replay does not take."""
+    return [flag for flag in _profile_flags(arguments) if flag != "--start"]
 
 
 def _given(arguments: argparse.Namespace, *names: str) -> list[str]:

@@ -18,7 +18,7 @@ from kvtop.cli.loading import loading
 from kvtop.cli.shutdown import Shutdown, print_saved_paths
 from kvtop.cli.streams import is_dumb_terminal
 from kvtop.config.settings import Config, UsageError
-from kvtop.formats.read import STDIN
+from kvtop.formats.read import STDIN, OpenInput
 from kvtop.model.profile.scope import WHOLE_RUN
 from kvtop.report.loader import locate, open_recording
 
@@ -50,13 +50,13 @@ def replay(arguments: argparse.Namespace, config: Config) -> int:
     return asyncio.run(show(session, prepare(), ReplayApp))
 
 
-def show_flamegraph(arguments: argparse.Namespace, config: Config) -> int:
+def show_flamegraph(arguments: argparse.Namespace, config: Config, opened: OpenInput | None) -> int:
     """Show the stacks of any input that pass the filters."""
     if not sys.stderr.isatty() or is_dumb_terminal():
         raise UsageError("the UI needs a terminal; without one, use --once or kvtop flame.")
-    profile = load_input(arguments)
+    profile = load_input(arguments, opened=opened)
     if arguments.file == STDIN:
-        _reopen_stdin_as_terminal()
+        reopen_stdin_as_terminal()
     elif not sys.stdin.isatty():
         raise UsageError("the UI needs a terminal on standard input, to read keys.")
     from kvtop.app.view_app import ViewApp  # Report bad input before this slow import.
@@ -76,7 +76,7 @@ async def _show(app: ViewApp, mouse: bool) -> int:
         print_saved_paths(app.saved_paths)
 
 
-def _reopen_stdin_as_terminal() -> None:
+def reopen_stdin_as_terminal() -> None:
     """Read keys from the terminal: standard input is the pipe that the profile came through."""
     try:
         terminal = os.open("/dev/tty", os.O_RDONLY)

@@ -6,14 +6,15 @@ That is a file in any format, standard input, a directory of ``kvtop watch``, or
 from __future__ import annotations
 
 import os
+import sys
 from math import inf
 from pathlib import Path
 from typing import NamedTuple
 
 from kvtop.config.values import TimeOfDay
-from kvtop.formats.detect import HEAD_SIZE, is_recording
+from kvtop.formats.detect import GZIP_MAGIC, HEAD_SIZE, is_recording
 from kvtop.formats.model import ProfileError, ReadOptions, SampleSink
-from kvtop.formats.read import STDIN, open_profile
+from kvtop.formats.read import STDIN, OpenInput, open_profile
 from kvtop.formats.recording.files import recordings_in
 from kvtop.formats.recording.meta import RecordingError
 from kvtop.formats.recording.reader import Recording
@@ -37,6 +38,7 @@ def load_profile(
     options: ReadOptions | None = None,
     sink: SampleSink | None = None,
     needs_samples: bool = True,
+    opened: OpenInput | None = None,
 ) -> Profile:
     """Read any input, with the arguments of `open_profile`. Raises UsageError."""
     if is_clickhouse_url(name):
@@ -45,7 +47,7 @@ def load_profile(
         return open_fleet(name, options).profile()
     if is_url(name):
         raise ProfileError("kvtop does not download profiles; pipe one in: curl -fsS URL | kvtop -")
-    return open_profile(locate(name).name, options, sink, needs_samples)
+    return open_profile(locate(name).name, options, sink, needs_samples, opened)
 
 
 def open_recording(location: LocatedInput, purpose: str) -> Recording:
@@ -65,6 +67,19 @@ def is_recording_input(name: str) -> bool:
         return False
     with Path(name).open("rb") as file:
         return is_recording(file.read(HEAD_SIZE))
+
+
+def is_piped_or_gzipped(name: str) -> bool:
+    """Return whether an input may hold a recording that `open_recording` cannot read in place."""
+    if name == STDIN:
+        return not sys.stdin.isatty()
+    if is_url(name) or not os.access(name, os.R_OK):
+        return False
+    if not Path(name).is_file():
+        return Path(name).is_fifo()
+    with Path(name).open("rb") as file:
+        head = file.read(HEAD_SIZE)
+    return head.startswith(GZIP_MAGIC) and not is_recording(head)
 
 
 def is_directory(name: str) -> bool:

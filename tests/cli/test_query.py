@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import gzip
 import json
 import re
+import shlex
+import subprocess
 from collections.abc import Callable
 from pathlib import Path
 
@@ -13,6 +16,7 @@ from corpus.case import RECORDINGS
 from corpus.replay import replay
 from kvtop.cli.main import main
 from kvtop.report.schemas import REPORT
+from tests.collectors.helpers import KVTOP
 from tests.docs.pages import ROOT, blocks
 from tests.schemas import parse_valid
 
@@ -36,6 +40,37 @@ def ask(capfd: pytest.CaptureFixture[str]) -> Ask:
 
 def test_once_prints_the_headline_of_a_live_run(ask: Ask) -> None:
     assert "\nGET /books takes 219 ms: 93% in 151 calls to postgres" in ask("n-plus-one", "--once")
+
+
+@pytest.mark.parametrize("option", ["--once", "--json"])
+@pytest.mark.parametrize(
+    "line",
+    [
+        'gzip < "$1" > run.gz; {kvtop} run.gz',
+        'cat "$1" | {kvtop} -',
+        'gzip < "$1" | {kvtop} -',
+        'cat "$1" | {kvtop} /dev/stdin',
+    ],
+)
+def test_a_gzipped_or_piped_recording_answers_as_its_file_does(
+    line: str, option: str, tmp_path: Path
+) -> None:
+    def output_of(line: str) -> bytes:
+        script = f"{line.format(kvtop=shlex.join(KVTOP))} {option}"
+        command = ["sh", "-c", script, "sh", str(RECORDINGS / "n-plus-one.kvtop")]
+        return subprocess.check_output(command, cwd=tmp_path)
+
+    assert output_of(line) == output_of('{kvtop} "$1"')
+
+
+def test_an_error_names_a_gzipped_recording_and_not_its_copy(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    path = tmp_path / "cut.gz"
+    path.write_bytes(gzip.compress((RECORDINGS / "n-plus-one.kvtop").read_bytes()[:300]))
+
+    assert main([str(path), "--once"]) == 2
+    assert f"{path} is not a recording" in capfd.readouterr().err
 
 
 def test_json_follows_the_schema_and_has_the_findings(ask: Ask) -> None:

@@ -231,6 +231,15 @@ def test_a_recording_with_requests_but_no_samples_is_replayed(tmp_path: Path) ->
         terminal.wait_for("GET /slow")
 
 
+def test_a_recording_through_a_pipe_is_replayed(tmp_path: Path) -> None:
+    SyntheticRun(1, costs={}, seconds_between_requests=1).write(tmp_path / "idle.kvtop")
+    line = f"cat idle.kvtop | {PYTHON_IN_SHELL} -m kvtop -"
+    with Terminal(["sh", "-c", line], 160, 50, tmp_path) as terminal:
+        terminal.wait_for("GET /slow")
+        terminal.keys("q")
+        assert terminal.wait_exit() == 0
+
+
 async def test_a_recording_says_how_to_see_its_waits(tmp_path: Path) -> None:
     app = ViewApp(load_profile(str(record(tmp_path / "run.kvtop")), ReadOptions()), tmp_path)
     async with app.run_test(size=(120, 40), notifications=True) as pilot:
@@ -251,6 +260,6 @@ def test_a_recording_of_any_name_is_replayed_unless_it_is_filtered(
     options: list[str], expected: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = record(tmp_path / "run.kvtop").rename(tmp_path / "renamed")
-    monkeypatch.setattr(f"kvtop.cli.view.{expected}", lambda arguments, config: 0)
+    monkeypatch.setattr(f"kvtop.cli.view.{expected}", lambda *arguments: 0)
 
     assert main([*options, str(path)]) == 0
