@@ -90,6 +90,8 @@ class LinkProxy:
                 await self._is_open.wait()
                 if self.slow:
                     await asyncio.sleep(len(data) / _SLOW_LINK_BYTES_PER_SECOND)
+                if writer.is_closing():  # uvloop would raise RuntimeError.
+                    return
                 writer.write(data)
                 await writer.drain()
 
