@@ -15,7 +15,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -67,10 +67,11 @@ int main(void) {
 """
 KVTOP_ON_64_CORES = """
 import runpy
+from msgspec.structs import replace
 from kvtop.collectors.perf.record import PerfRecord
 configure = PerfRecord.__init__
-def faster(self, table, pids, frequency, *others, **options):
-    configure(self, table, pids, 64 * frequency, *others, **options)
+def faster(self, table, options, **others):
+    configure(self, table, replace(options, frequency=64 * options.frequency), **others)
 PerfRecord.__init__ = faster
 runpy.run_module("kvtop", run_name="__main__")
 """
@@ -121,7 +122,11 @@ SCENARIOS = {"workers": many_workers, "threads": many_threads, "cores": many_cor
 
 def count_descriptors(run: TerminalRun) -> int:
     """Return how many a program and its helpers hold."""
-    return sum(psutil.Process(pid).num_fds() for pid in (run.pid, *descendants(run.pid)))
+    count: int = psutil.Process(run.pid).num_fds()
+    for pid in descendants(run.pid):
+        with suppress(psutil.NoSuchProcess):  # Some helpers live only for a moment.
+            count += psutil.Process(pid).num_fds()
+    return count
 
 
 def measure(scenario: str, settle: float, seconds: float) -> Line:
