@@ -20,6 +20,7 @@ def _lines(statement: dict[str, Any]) -> Iterator[str]:
     yield f"{statement['headline']}  [{labels}]"
     for row in statement["outline"]:
         amount = f"{row['share']:.0%}" if row["seconds"] is None else f"{row['seconds']:.3g} s"
+        amount = row.get("measurement", amount)
         yield f"{amount:>12}  {'  ' * row['depth']}{row['text']}"
     if statement["evidence"]:
         yield f"    {statement['evidence']}"

@@ -3,7 +3,7 @@
 #
 #   scripts/system-packages.sh run        perf, binutils, libbpf and Python's venv module
 #   scripts/system-packages.sh test       also tmux
-#   scripts/system-packages.sh runtimes   also a C++ compiler, the language runtimes and ClickHouse
+#   scripts/system-packages.sh runtimes   also a C++ compiler, the language runtimes, etcd and ClickHouse
 #   scripts/system-packages.sh test-all   also Chromium, shells and the servers of the other tests
 #   scripts/system-packages.sh aarch64    those of runtimes, and QEMU and a compiler for AArch64
 #   scripts/system-packages.sh x86_64     those of test, and QEMU and a compiler for x86-64
@@ -68,8 +68,10 @@ if [ "$mode" != run ] && [ "$mode" != test ] && [ "$mode" != x86_64 ]; then
     want_if_packaged esbuild esbuild
     want php php-cli php-cli php
     want ruby ruby ruby ruby
+    want openssl openssl openssl openssl
     if may_install_servers; then
         want_if_packaged clickhouse-server clickhouse-server
+        want etcd etcd-server etcd etcd
     fi
 fi
 if [ "$mode" = aarch64 ]; then
@@ -90,7 +92,6 @@ if [ "$mode" = test-all ]; then
     want npm npm npm npm
     want debuginfod-find debuginfod elfutils-debuginfod-client debuginfod
     want redis-cli redis-tools redis redis
-    want etcd etcd-server etcd etcd
     want_if_packaged promtool promtool # Before Debian 13, it is part of prometheus.
     want groff groff-base groff-base groff
     want tc iproute2 iproute-tc iproute2

@@ -26,7 +26,6 @@ from kvtop.util.http_client import HttpConnection, HttpError
 from kvtop.workload.clerk.clerk import ClerkError
 from kvtop.workload.clerk.load import Load, Mix
 from kvtop.workload.clerk.stress_worker import run_on_cue
-from kvtop.workload.etcd.api import fetch_status
 from kvtop.workload.etcd.cluster import load_ports, member_command
 from kvtop.workload.supervisor.protocol import Start
 
@@ -57,6 +56,10 @@ class EtcdCluster:
     def __exit__(self, *exception: object) -> None:
         self._close()
 
+    @property
+    def pids(self) -> list[int]:
+        return [process.pid for process in self._processes]
+
     def _start(self) -> None:
         ports = load_ports(self._directory, Start(cluster="etcd", nodes=self._nodes))
         for node in range(self._nodes):
@@ -82,10 +85,10 @@ class EtcdCluster:
         for _ in range(200):
             for member in members:
                 try:
-                    status = await fetch_status(member, 2.0)
+                    status = (await member.post("/v3/maintenance/status", b"{}", 2.0)).json()
                 except HttpError:
                     continue
-                if status.leader == status.member:
+                if "leader" in status and status["leader"] == status["header"]["member_id"]:
                     return str(member)
             await asyncio.sleep(0.1)
         raise TimeoutError("etcd elected no leader")

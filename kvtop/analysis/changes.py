@@ -100,7 +100,7 @@ def last_fault(state: RunState, until: float = inf) -> WindowStart | None:
     """Return a cluster's last fault, election or new load up to a time; else its load's start."""
     if not state.cluster.nodes:
         return None
-    began_at = state.throughput.began_at
+    began_at = state.info.started if state.info.watched else state.throughput.began_at
     markers = [marker for marker in state.markers.items if marker.kind in _CAUSES]
     # Every run has a marker for its first leader, however long ago that was elected.
     first_election = next((each for each in markers if each.kind is MarkerKind.ELECTION), None)
@@ -402,6 +402,8 @@ def _metrics(state: RunState, start: float) -> Iterator[tuple[TrackedMetric, Poi
 def _request_rates(state: RunState, start: float) -> Points:
     """Return the throughput, which for a server was measured as 0 before its first request."""
     rates = state.throughput.rate.since(start)
+    if state.cluster.nodes:
+        return rates  # They are the nodes' own counts, and not the traced requests.
     first_time = rates[0][0] if rates else inf
     idle = (each for each in state.served.items if start <= each.time < first_time)
     return [*((each.time, 0.0) for each in idle), *rates]

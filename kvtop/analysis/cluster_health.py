@@ -6,26 +6,22 @@ present, so a replay gives the same result. The diagnosis has the wording.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from enum import StrEnum
-from itertools import pairwise
-from statistics import median
+from functools import partial
+from weakref import WeakKeyDictionary
 
 from msgspec import Struct
 from msgspec.structs import replace
 
+from kvtop.analysis import node_troubles
+from kvtop.analysis.node_figures import NodeFigures, halves, node_figures
+from kvtop.analysis.node_troubles import CpuShortage
 from kvtop.model.events import Marker, MarkerKind, NodeState, NodeStatus, Role
 from kvtop.model.state.history import ClusterHistory
 from kvtop.model.state.leadership import Election
 from kvtop.model.state.run_state import RunState
 
-MIN_SLOW_FDATASYNC_SECONDS = 0.025
-"""etcd's documentation asks for a p99 below 10 ms, so a mean above this is clearly unhealthy."""
-MIN_SLOW_DISK_SECONDS = 1.0
-MIN_SLOW_FDATASYNCS = 10
-"""A shorter slowdown, or one of fewer calls, is a stall: the slow-request analysis explains it."""
-DISK_HISTORY_SECONDS = 10.0
-"""Covers several readings of etcd's metrics, which are two seconds apart."""
 MIN_LAG_SECONDS = 5.0
 """A follower is always a little behind, and a store's log may report its commit index late."""
 MIN_TREND_SECONDS = 2.0
@@ -52,6 +48,8 @@ class ClusterCondition(StrEnum):
     ELECTING = "electing"
     """A majority of the nodes is available, but none of them leads."""
     NO_QUORUM = "no quorum"
+    UNKNOWN = "unknown"
+    """No node answers, but the cluster may be well."""
 
 
 class ProblemKind(StrEnum):
@@ -62,17 +60,37 @@ class ProblemKind(StrEnum):
     PARTITIONED = "partitioned"
     """It answers kvtop, but has no contact with the leader."""
     UNREACHABLE = "unreachable"
-    """Its status port does not answer."""
+    """Its status port does not answer, or the nodes that kvtop sees have no contact with it."""
     FAILED = "failed"
     """It reports an error of its own, such as a full disk."""
     RESTARTING = "restarting"
+    FULL = "full"
+    """Its database has reached its limit, so it refuses writes."""
+    ALARM = "alarm"
+    SHORT_OF_CPU = "short-of-cpu"
     SLOW_DISK = "slow-disk"
+    LARGE_READS = "large-reads"
+    FAR = "far"
     LAGGING = "lagging"
 
     @property
     def loses_vote(self) -> bool:
         """Whether such a node is missing from the quorum."""
-        return self not in (ProblemKind.SLOW_DISK, ProblemKind.LAGGING)
+        return not self.is_slowdown and self not in (
+            ProblemKind.FULL,
+            ProblemKind.ALARM,
+            ProblemKind.LAGGING,
+        )
+
+    @property
+    def is_slowdown(self) -> bool:
+        """Whether such a node works, but makes requests wait."""
+        return self in (
+            ProblemKind.SHORT_OF_CPU,
+            ProblemKind.SLOW_DISK,
+            ProblemKind.LARGE_READS,
+            ProblemKind.FAR,
+        )
 
 
 class LagTrend(StrEnum):
@@ -95,7 +113,7 @@ class Lag(Struct, frozen=True):
 
 
 class NodeProblem(Struct, frozen=True):
-    """The most severe problem of one node."""
+    """A problem of one node. One that cannot vote has no other."""
 
     node: str
     kind: ProblemKind
@@ -104,13 +122,25 @@ class NodeProblem(Struct, frozen=True):
     injected: bool = False
     """Whether kvtop injected it. Known for pauses, partitions and slow disks."""
     reason: str = ""
-    """DOWN: how the process ended, if known. UNREACHABLE and FAILED: the error."""
+    """DOWN: how the process ended, if known. UNREACHABLE, FAILED, ALARM: the error."""
     pid: int | None = None
     """PAUSED: the node's PID."""
     fdatasync_seconds: float | None = None
     """SLOW_DISK: the typical duration; None until the slowdown has been measured."""
     lag: Lag | None = None
     """LAGGING: how far the node is behind."""
+    shortage: CpuShortage | None = None
+    """SHORT_OF_CPU: how that is known."""
+    figures: NodeFigures = NodeFigures()
+    """For a node that votes, unless the load is traced."""
+    db_limit: int | None = None
+    """FULL: in bytes."""
+    is_role_known: bool = True
+    """False if it was missing before kvtop could tell whether it led."""
+    host: str = ""
+    """Where it runs, if that is another machine."""
+    is_unseen: bool = False
+    """UNREACHABLE: whether only its peers say so."""
 
 
 class ClusterHealth(Struct, frozen=True):
@@ -131,6 +161,10 @@ class ClusterHealth(Struct, frozen=True):
     """The latest one. Its ``previous_leader`` is None if kvtop has only seen one leader."""
     restarted: tuple[str, ...] = ()
     """The nodes without a problem that were restarted within `RECENT_RESTART_SECONDS`."""
+    unseen: int = 0
+    """Those of the ``available`` nodes of which kvtop knows only from the others."""
+    seen: tuple[str, ...] = ()
+    """The nodes that answer."""
 
     @property
     def majority(self) -> int:
@@ -146,20 +180,31 @@ class ClusterHealth(Struct, frozen=True):
         return self.election if problem.is_leader and problem.kind.loses_vote else None
 
 
+_LATEST = WeakKeyDictionary[RunState, tuple[object, ClusterHealth]]()
+
+
 def assess_cluster(state: RunState) -> ClusterHealth | None:
     """Return the cluster's condition now, or None if no node has reported a status."""
+    if not state.cluster.nodes:
+        return None
+    # Several panes ask on each tick.
+    revision = state.event_count, state.cluster.revision
+    if state not in _LATEST or _LATEST[state][0] != revision:
+        _LATEST[state] = revision, _assess(state)
+    return _LATEST[state][1]
+
+
+def _assess(state: RunState) -> ClusterHealth:
     cluster = state.cluster
     nodes = [cluster.nodes[name] for name in sorted(cluster.nodes)]
-    if not nodes:
-        return None
     now = max(node.time for node in nodes)
     outages = [problem for node in nodes if (problem := _find_outage(state, node))]
     missing = {problem.node for problem in outages}
-    available = [node for node in nodes if node.name not in missing and node.state is NodeState.UP]
+    present = [node for node in nodes if node.name not in missing]
+    available = [node for node in present if node.state is not NodeState.STARTING]
     leader = _find_leader(available)
-    slowdowns = [
-        problem for node in available if (problem := _find_slowdown(cluster, node, leader))
-    ]
+    slowdowns = [problem for node in available for problem in _find_slowdowns(state, node, leader)]
+    voters = [node for node in available if not node.is_learner]
     problems = sorted(
         outages + slowdowns, key=lambda problem: list(ProblemKind).index(problem.kind)
     )
@@ -169,8 +214,10 @@ def assess_cluster(state: RunState) -> ClusterHealth | None:
     return ClusterHealth(
         time=now,
         condition=condition,
-        available=len(available),
-        total=len(nodes),
+        available=len(voters),
+        total=sum(not node.is_learner for node in nodes),
+        unseen=sum(node.state is NodeState.UNSEEN for node in voters),
+        seen=tuple(node.name for node in nodes if node.has_answered),
         leader=None if condition is ClusterCondition.NO_QUORUM else leader_name,
         term=leader.term if leader else _highest(node.term for node in available),
         commit=_highest(node.commit for node in (*nodes, *cluster.last_connected.values())),
@@ -198,11 +245,18 @@ def _classify(
     state: RunState, problems: Sequence[NodeProblem], leader: str | None, now: float
 ) -> ClusterCondition:
     cluster = state.cluster
-    lost = [problem for problem in problems if problem.kind.loses_vote]
+    voters = {name for name, node in cluster.nodes.items() if not node.is_learner}
+    lost = [each for each in problems if each.kind.loses_vote and each.node in voters]
     only_unreachable = {problem.kind for problem in lost} == {ProblemKind.UNREACHABLE}
     if only_unreachable and _is_making_progress(state, now):
         return ClusterCondition.DEGRADED  # The nodes work, although kvtop cannot reach them.
-    if len(lost) >= len(cluster.nodes) / 2:
+    known_lost = sum(problem.kind is not ProblemKind.UNREACHABLE for problem in lost)
+    if state.info.watched and known_lost < len(voters) / 2:
+        if not any(node.has_answered for node in cluster.nodes.values()):
+            return ClusterCondition.UNKNOWN
+        if leader is not None and lost:
+            return ClusterCondition.DEGRADED  # A leader without a majority soon steps down.
+    if len(lost) >= len(voters) / 2:
         return ClusterCondition.NO_QUORUM
     if leader is None:
         return ClusterCondition.ELECTING if _has_begun(state) else ClusterCondition.STARTING
@@ -218,8 +272,8 @@ def _has_begun(state: RunState) -> bool:
     if state.cluster.leadership.election is not None:
         return True
     # A cluster that ran before kvtop came has begun, but its roles may not be known yet.
-    has_candidate = any(node.role is Role.CANDIDATE for node in state.cluster.nodes.values())
-    return state.info.watched and has_candidate
+    knows_roles = any(node.role is not Role.UNKNOWN for node in state.cluster.nodes.values())
+    return state.info.watched and knows_roles
 
 
 def _is_making_progress(state: RunState, now: float) -> bool:
@@ -242,12 +296,14 @@ def _find_leader(available: Iterable[NodeStatus]) -> NodeStatus | None:
 def _find_unwatched_leader(
     cluster: ClusterHistory, available: Iterable[NodeStatus], now: float
 ) -> str | None:
-    """Return the leader that followers name, if ``--endpoints`` does not include it."""
+    """Return the leader that followers name, if kvtop has no status of it."""
     last_seen_at = cluster.leadership.last_seen_at
     if last_seen_at is not None and now - last_seen_at < STALE_LEADER_SECONDS:
         return None
     for node in available:
-        if node.role is Role.FOLLOWER and node.leader and node.leader not in cluster.nodes:
+        named = cluster.nodes.get(node.leader or "")
+        is_unwatched = named is None or (named.state is NodeState.UNSEEN and not named.error)
+        if node.role is Role.FOLLOWER and node.leader and is_unwatched:
             return node.leader
     return None
 
@@ -270,8 +326,10 @@ def _find_recent_restarts(
 def _find_outage(state: RunState, node: NodeStatus) -> NodeProblem | None:
     problem = _classify_outage(state, node)
     last_connected = state.cluster.last_connected.get(node.name)
-    if problem is None or last_connected is None:
-        return problem
+    if problem is None:
+        return None
+    if last_connected is None:
+        return replace(problem, is_role_known=not state.info.watched)
     return replace(problem, is_leader=last_connected.role is Role.LEADER)
 
 
@@ -288,12 +346,14 @@ def _classify_outage(state: RunState, node: NodeStatus) -> NodeProblem | None:
     if node.state is NodeState.STARTING:
         is_first_start = _latest_marker(state, name, (MarkerKind.RESTART,)) is None
         return None if is_first_start else NodeProblem(name, ProblemKind.RESTARTING)
-    if node.state is NodeState.SILENT:
-        return NodeProblem(name, ProblemKind.UNREACHABLE, reason=node.error)
+    if node.state is NodeState.SILENT and _is_starved(state, node):
+        return None
     if node.error:
-        has_answered = node.term is not None
-        kind = ProblemKind.FAILED if has_answered else ProblemKind.UNREACHABLE
-        return NodeProblem(name, kind, reason=node.error)
+        kind = ProblemKind.FAILED if node.has_answered else ProblemKind.UNREACHABLE
+        is_unseen = node.state is NodeState.UNSEEN
+        return NodeProblem(name, kind, reason=node.error, is_unseen=is_unseen)
+    if node.state is NodeState.SILENT:
+        return NodeProblem(name, ProblemKind.UNREACHABLE)
     if _is_isolated(state.cluster, node):
         return NodeProblem(name, ProblemKind.PARTITIONED)
     return None
@@ -308,6 +368,12 @@ def _is_stopped(state: RunState, node: NodeStatus) -> bool:
     return resumed is None or resumed.time < usage.time
 
 
+def _is_starved(state: RunState, node: NodeStatus) -> bool:
+    """Return whether the kernel knows that a silent node is only waiting for a CPU."""
+    both = halves(state, node.name, state.newest)
+    return node_troubles.cpu_shortage(state, node, both, has_slow_syncs=True) is CpuShortage.QUOTA
+
+
 def _is_isolated(cluster: ClusterHistory, node: NodeStatus) -> bool:
     """Return whether a node keeps reporting no leader although there is one."""
     led_since = cluster.leadership.led_since
@@ -320,53 +386,52 @@ def _is_isolated(cluster: ClusterHistory, node: NodeStatus) -> bool:
 # ---- nodes that vote, but are slow --------------------------------------------------------------
 
 
-def _find_slowdown(
-    cluster: ClusterHistory, node: NodeStatus, leader: NodeStatus | None
-) -> NodeProblem | None:
-    fdatasync_seconds = _measure_slow_disk(cluster, node)
-    # An idle node makes no fdatasync calls, so an injected delay cannot always be measured.
-    if fdatasync_seconds is not None or node.disk_delay:
-        return NodeProblem(
-            node.name,
-            ProblemKind.SLOW_DISK,
-            is_leader=node is leader,
-            injected=node.disk_delay > 0,
-            fdatasync_seconds=fdatasync_seconds,
-        )
-    if leader is None or node is leader:
-        return None
-    lag = _measure_lag(cluster, node, leader)
-    return None if lag is None else NodeProblem(node.name, ProblemKind.LAGGING, lag=lag)
+def _find_slowdowns(
+    state: RunState, node: NodeStatus, leader: NodeStatus | None
+) -> list[NodeProblem]:
+    problems = [
+        replace(each, is_leader=node is leader, host=node.host) for each in _troubles(state, node)
+    ]
+    if problems or leader is None or node is leader:
+        return problems
+    lag = _measure_lag(state.cluster, node, leader)
+    return [] if lag is None else [NodeProblem(node.name, ProblemKind.LAGGING, lag=lag)]
 
 
-def _measure_slow_disk(cluster: ClusterHistory, node: NodeStatus) -> float | None:
-    """Return the typical duration of fdatasync if all the newest polls found it slow.
-
-    The node's own p99 covers up to ten seconds, so it would report a slow disk late and for too
-    long. The mean between two polls follows a change at once.
-    """
-    since = node.time - DISK_HISTORY_SECONDS
-    totals = [total for total in cluster.fdatasync_totals[node.name] if total.time >= since]
-    slow_means: list[float] = []
-    slow_calls, slow_seconds = 0, 0.0
-    for after, before in pairwise(reversed(totals)):
-        calls = after.calls - before.calls
-        if calls == 0:
-            continue
-        mean = (after.seconds - before.seconds) / calls
-        if calls < 0 or mean < MIN_SLOW_FDATASYNC_SECONDS:
-            break
-        slow_means.append(mean)
-        slow_calls += calls
-        slow_seconds += after.seconds - before.seconds
-    if slow_calls < MIN_SLOW_FDATASYNCS or slow_seconds < MIN_SLOW_DISK_SECONDS:
-        return None
-    return median(slow_means)
+def _troubles(state: RunState, node: NodeStatus) -> Iterator[NodeProblem]:
+    name, slow_sync = node.name, node_troubles.slow_sync_seconds(state.cluster, node)
+    if state.has_traced_load or node.disk_delay:
+        # An idle node makes no fdatasync calls, so an injected delay cannot always be measured.
+        if slow_sync is not None or node.disk_delay:
+            is_injected = node.disk_delay > 0
+            yield NodeProblem(
+                name, ProblemKind.SLOW_DISK, injected=is_injected, fdatasync_seconds=slow_sync
+            )
+        return
+    figures, both = node_figures(state, name, state.newest), halves(state, name, state.newest)
+    problem = partial(NodeProblem, name, figures=figures)
+    if slow_sync is None and node_troubles.has_lasting_slow_syncs(state, node, both):
+        slow_sync = figures.sync_seconds
+    shortage = node_troubles.cpu_shortage(state, node, both, slow_sync is not None)
+    has_large_reads = node_troubles.serves_large_reads(both)
+    if node_troubles.is_full(node, figures):
+        yield problem(ProblemKind.FULL, db_limit=node.db_limit)
+    elif node.alarm:
+        yield problem(ProblemKind.ALARM, reason=node.alarm)
+    # Serving large reads keeps a node's threads busy, which makes its pings late too.
+    if shortage is CpuShortage.QUOTA or (shortage and not has_large_reads):
+        yield problem(ProblemKind.SHORT_OF_CPU, shortage=shortage, fdatasync_seconds=slow_sync)
+    if slow_sync is not None and (shortage is None or node_troubles.waits_for_disk(state, node)):
+        yield problem(ProblemKind.SLOW_DISK, fdatasync_seconds=slow_sync)
+    if has_large_reads:
+        yield problem(ProblemKind.LARGE_READS)
+    if shortage is None and node_troubles.is_far(state, node):
+        yield problem(ProblemKind.FAR)
 
 
 def _measure_lag(cluster: ClusterHistory, node: NodeStatus, leader: NodeStatus) -> Lag | None:
     """Return a follower's lag if it lacks an entry that was committed `MIN_LAG_SECONDS` ago."""
-    if node.commit is None or leader.commit is None:
+    if node.commit is None or leader.commit is None or node.commit >= leader.commit:
         return None
     earlier = node.time - MIN_LAG_SECONDS
     leader_earlier = cluster.commits[leader.name].value_at(earlier)

@@ -51,22 +51,19 @@ class _Band(Struct, frozen=True):
     growth: int = 0
 
 
-def dashboard_layout(
-    width: int, height: int, target_rows: int, has_outline: bool = False
-) -> dict[Slot, Region]:
+def dashboard_layout(width: int, height: int, target_rows: int) -> dict[Slot, Region]:
     """Return the region of each pane that fits.
 
     Args:
         width: Columns of the terminal.
         height: Lines between the header and the footer.
         target_rows: Lines that the targets pane would need inside its frame.
-        has_outline: Whether findings have outlines, which those about other stores do not.
     """
     diagnosis, *others = bands = _bands_that_fit(width, height, target_rows)
-    if has_outline:  # It takes only spare lines, so that no pane has to go.
-        spare_lines = height - sum(band.min_height for band in bands)
-        lines = min(_outline_lines(height), spare_lines) if len(others) > 1 else 0
-        diagnosis = replace(diagnosis, min_height=diagnosis.min_height + lines)
+    # An outline takes only spare lines, so that no pane has to go.
+    spare_lines = height - sum(band.min_height for band in bands)
+    lines = min(_outline_lines(height), spare_lines) if len(others) > 1 else 0
+    diagnosis = replace(diagnosis, min_height=diagnosis.min_height + lines)
     return _regions([diagnosis, *others], width, height)
 
 

@@ -18,11 +18,12 @@ from kvtop.util.sanitize import safe_text
 
 _INHERITED_OPTIONS = (
     *("frequency", "call_graph", "runtime_frames", "no_requests", "no_bpf", "hops", "readonly"),
-    *("window", "output_dir", "refresh", "theme", "no_redact"),
+    *("window", "output_dir", "refresh", "theme", "no_redact", "cacert", "cert", "key"),
 )
 """Those that say how to look. The target, recording and load belong to one run."""
 _NEEDED_AT_START = (
     "kvtop.app.screens.machine",
+    "kvtop.session.running_cluster",
     "kvtop.collectors.bpf.collector",
     "kvtop.collectors.async_tasks",
     "kvtop.collectors.runtime_sampler.collector",

@@ -5,7 +5,12 @@ from __future__ import annotations
 import argparse
 
 from kvtop.cli.targets import DEFAULT_RECORDING
-from kvtop.config.settings import DEMO_OPTIONS, LIVE_VIEW_OPTIONS, add_options
+from kvtop.config.settings import (
+    DEMO_OPTIONS,
+    LIVE_VIEW_OPTIONS,
+    RUNNING_CLUSTER_OPTIONS,
+    add_options,
+)
 
 _DESCRIPTION = f"""\
 Record a command until it ends, and print a report. The file is {DEFAULT_RECORDING}, or
@@ -21,5 +26,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description = _DESCRIPTION
     parser.usage = "kvtop record [options] [COMMAND [ARG ...]]"
     add_options(
-        parser, without=(*DEMO_OPTIONS, *LIVE_VIEW_OPTIONS, "once", "endpoints"), has_operand=False
+        parser,
+        without=(*DEMO_OPTIONS, *LIVE_VIEW_OPTIONS, *RUNNING_CLUSTER_OPTIONS, "once"),
+        has_operand=False,
     )

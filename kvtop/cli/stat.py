@@ -4,7 +4,12 @@ from __future__ import annotations
 
 import argparse
 
-from kvtop.config.settings import DEMO_OPTIONS, LIVE_VIEW_OPTIONS, add_options
+from kvtop.config.settings import (
+    DEMO_OPTIONS,
+    LIVE_VIEW_OPTIONS,
+    RUNNING_CLUSTER_OPTIONS,
+    add_options,
+)
 
 _DESCRIPTION = """\
 Run a command to its end, and print its counters and where its time went.
@@ -21,5 +26,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description = _DESCRIPTION
     parser.usage = "kvtop stat [options] [COMMAND [ARG ...]]"
     add_options(
-        parser, without=(*DEMO_OPTIONS, *LIVE_VIEW_OPTIONS, "once", "endpoints"), has_operand=False
+        parser,
+        without=(*DEMO_OPTIONS, *LIVE_VIEW_OPTIONS, *RUNNING_CLUSTER_OPTIONS, "once"),
+        has_operand=False,
     )

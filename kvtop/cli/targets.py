@@ -157,9 +157,10 @@ def with_services_found(config: Config) -> Config:
     """Replace names and ports by PIDs, containers and units. Raises AttachError."""
     if not config.services:
         return config
-    from kvtop.targets.lookup import find_services  # --help must not wait for it
+    from kvtop.session.running_cluster import programs_of_clusters  # --help must not wait for these
+    from kvtop.targets.lookup import find_services
 
-    found = find_services(config.services, config.first_owners)
+    found = find_services(config.services, config.first_owners, programs_of_clusters(config))
     pids = dict.fromkeys((*config.attach, *found.pids))
     return replace(
         config,

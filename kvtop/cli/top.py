@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import argparse
 
-from kvtop.config.settings import DEMO_OPTIONS, add_options
+from kvtop.config.settings import DEMO_OPTIONS, RUNNING_CLUSTER_OPTIONS, add_options
 
 _DESCRIPTION = """\
 Show the dashboard of a running program. Without one, show the whole machine.
@@ -18,4 +18,4 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the command's arguments."""
     parser.description = _DESCRIPTION
     parser.usage = "kvtop top [options] [PID | NAME | [HOST]:PORT]"
-    add_options(parser, without=(*DEMO_OPTIONS, "endpoints"))
+    add_options(parser, without=(*DEMO_OPTIONS, *RUNNING_CLUSTER_OPTIONS))

@@ -83,9 +83,10 @@ if TYPE_CHECKING:
 
 TAKES_TARGET = True
 _UNSUPPORTED_OPTIONS = (
-    *DEMO_OPTIONS, *LIVE_VIEW_OPTIONS, "json", "full", "once", "explain", "record", "report",
+    *(name for name in DEMO_OPTIONS if name != "cluster"),
+    *LIVE_VIEW_OPTIONS, "json", "full", "once", "explain", "record", "report",
 )  # fmt: skip
-DEFAULT_CONDITIONS = ("election", "exit", "errors>1", "cpu-wait>50%")
+DEFAULT_CONDITIONS = ("election", "node", "exit", "errors>1", "cpu-wait>50%")
 _DESCRIPTION = f"""\
 Record a service continuously, without the UI. The oldest recordings make room for new ones. When a
 condition is met, save the minute around it with a report, and print its cause on one line.
@@ -201,8 +202,8 @@ def _reject_unmeasurable(conditions: Iterable[IncidentCondition], config: Config
     for condition in conditions:
         if condition.name in TRAFFIC_METRICS and (reason := _why_traffic_is_unknown(config)):
             raise UsageError(f"--on {condition.text!r}: {reason}.")
-        if condition.text == "election" and config.attaches:
-            raise UsageError("--on 'election' needs a cluster; use --endpoints.")
+        if condition.text in ("election", "node") and (config.all or config.command):
+            raise UsageError(f"--on {condition.text!r} needs a cluster: kvtop watch etcd.")
         if condition.text == "exit" and config.all:
             raise UsageError("--on 'exit' needs a service in place of -a: kvtop watch NAME.")
 
@@ -482,4 +483,6 @@ def _describe(incident: Incident, findings: Sequence[Finding]) -> str:
         incident = incident.without_exits()
     if not incident.worst:
         return finding.sentences
+    if finding.rule_id == "cluster-healthy":
+        return f"{incident.text}; now: {finding.sentences}"  # It is of the newest statuses.
     return f"{incident.text}{': ' if cause else '; meanwhile: '}{finding.sentences}"

@@ -43,6 +43,7 @@ from kvtop.model.events import (
     Marker,
     MarkerKind,
     OomKill,
+    Role,
     StackSample,
     Target,
     TargetsChanged,
@@ -51,7 +52,7 @@ from kvtop.model.events import (
     ThreadStart,
 )
 from kvtop.model.state.run_state import default_label
-from kvtop.targets.attach import AttachError, comm_of, target_of
+from kvtop.targets.attach import AttachError, comm_of, member_target, target_of
 from kvtop.targets.rules import ProcessSelection, find
 from kvtop.util.bounded_dict import BoundedDict
 from kvtop.util.process import signal_name
@@ -102,7 +103,8 @@ class TargetWatch:
     code is an answer, and SIGKILL is how its caller times out, so only a crash counts.
 
     ``attach_more`` is called with all PIDs when a process appears that perf does not follow on its
-    own. Descendants that are ``strangers`` are not added.
+    own. Descendants that are ``strangers`` are not added. ``members`` returns the local members
+    of a cluster, with their names by PID. They are added too, and may all be gone for a while.
     """
 
     name = TARGETS
@@ -113,7 +115,10 @@ class TargetWatch:
         selection: ProcessSelection,
         attach_more: Callable[[tuple[int, ...]], None],
         strangers: Container[int] = (),
+        members: Callable[[], Mapping[int, str]] | None = None,
     ) -> None:
+        self._members = members
+        self._tried_members: set[int] = set()
         self._alive = {target.pid: target for target in targets}
         self._started = {pid: _start_of(pid) for pid in self._alive}
         """Tells each of them from a later process with its PID."""
@@ -184,7 +189,7 @@ class TargetWatch:
         )
         polls, may_have_new_matches = 0, False
         creation = TaskCreationWatch(min_seconds_between_scans=math.inf)
-        while self._alive:
+        while self._alive or self._members is not None:
             is_early = polls < len(_FIRST_POLL_DELAYS)
             delay = _FIRST_POLL_DELAYS[polls] if is_early else seconds_until_tick(job.interval)
             await asyncio.sleep(delay)
@@ -192,6 +197,7 @@ class TargetWatch:
                 before = dict(self._alive)
                 self._selection.first_owners.follow_user_changes()
                 self._oom_kills.poll_count(time.monotonic())
+                self._add_members()
                 if self._table_scan.is_pending or creation.should_scan(time.monotonic()):
                     may_have_new_matches = self._selection.is_rule
                     self._add_descendants(job)
@@ -207,6 +213,16 @@ class TargetWatch:
                         self._update_known(before, emit)
                     # An event may precede what /proc and the kernel's exit status show.
                     self._has_news = self._alive != before
+
+    def _add_members(self) -> None:
+        names = self._members() if self._members else {}
+        new, self._tried_members = names.keys() - self._tried_members, set(names)
+        for pid in new:
+            if pid in self._alive and self._alive[pid].label == names[pid]:
+                continue
+            if (target := member_target(pid, names[pid])) is not None:
+                self._alive[pid], self._started[pid] = target, _start_of(pid)
+                self._attach_more(tuple(self._alive))
 
     def _add_descendants(self, job: Job) -> None:
         """Add the descendants that perf follows, each below its nearest ancestor."""
@@ -280,7 +296,7 @@ class TargetWatch:
     def _rename(self) -> None:
         """Update the names of processes that have called exec since they were added."""
         for pid, target in self._alive.items():
-            if not _has_new_name(target):
+            if target.role is not Role.OTHER or not _has_new_name(target):
                 continue
             with suppress(AttachError):
                 self._alive[pid] = replace(

@@ -18,6 +18,9 @@ from typing import NamedTuple, TypeVar
 from kvtop.util.user_regex import PatternError, UserPattern
 
 BUILT_IN_STORES = ("raft", "etcd")
+"""Those that kvtop can start by itself."""
+DESCRIBED_STORES = ("etcd", "consul", "raft")
+"""Those whose descriptions come with kvtop."""
 CALL_GRAPH_MODES = ("auto", "fp", "dwarf", "lbr")
 MAX_PORT = 65535
 UNIT_SECONDS = {"us": 1e-6, "µs": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
@@ -175,25 +178,34 @@ def recording_path(text: str) -> Path:
     return path
 
 
-def endpoints(text: str) -> tuple[tuple[str, int], ...]:
-    """Parse ``HOST:PORT,...``, dropping duplicates and any ``http://`` prefix."""
+class Endpoint(NamedTuple):
+    """The address of a member's status pages."""
+
+    scheme: str
+    """Either "http" or "https", or empty if the user gave none."""
+    host: str
+    port: int
+
+
+def endpoints(text: str) -> tuple[Endpoint, ...]:
+    """Parse ``[https://]HOST:PORT,...``, dropping duplicates."""
     parts = [part.strip() for part in text.split(",")]
-    addresses = tuple(dict.fromkeys(_endpoint(part) for part in parts if part))
+    addresses = {each[1:]: each for each in map(_endpoint, filter(None, parts))}
     if not addresses:
         raise InvalidValue("must be HOST:PORT,..., for example 10.0.0.1:2379")
-    return addresses
+    return tuple(addresses.values())
 
 
-def _endpoint(text: str) -> tuple[str, int]:
-    address = text.removeprefix("http://").removesuffix("/")
+def _endpoint(text: str) -> Endpoint:
+    scheme, _, address = text.removesuffix("/").rpartition("://")
     host, _, port = address.rpartition(":")
     if "@" in address:
         raise InvalidValue("must be HOST:PORT,... without a user or password")
-    if "/" in address or not host:
-        raise InvalidValue("must be HOST:PORT,... without TLS, for example 10.0.0.1:2379")
+    if "/" in address or not host or scheme not in ("", "http", "https"):
+        raise InvalidValue("must be HOST:PORT,..., for example https://10.0.0.1:2379")
     if not _is_port(port):
         raise InvalidValue(f"must be HOST:PORT,... with ports from 1 to {MAX_PORT}")
-    return host.strip("[]"), int(port)
+    return Endpoint(scheme, host.strip("[]"), int(port))
 
 
 def _is_port(text: str) -> bool:
@@ -202,8 +214,10 @@ def _is_port(text: str) -> bool:
 
 def cluster(text: str) -> str:
     """Accept the name of a built-in store, or the path of a store description."""
-    if text not in BUILT_IN_STORES and not text.endswith(".toml"):
-        raise InvalidValue("must be raft, etcd or a FILE.toml that describes your own store")
+    if text not in DESCRIBED_STORES and not text.endswith(".toml"):
+        raise InvalidValue(
+            "must be raft, etcd, consul or a FILE.toml that describes your own store"
+        )
     return text
 
 

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from enum import Enum
 from itertools import islice
 from math import inf
 from statistics import fmean
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.analysis.changes import SETTLE_SECONDS, last_fault
 from kvtop.analysis.client_load import (
@@ -18,6 +20,17 @@ from kvtop.analysis.client_load import (
     summarize_load,
 )
 from kvtop.analysis.cluster_health import ClusterCondition, ClusterHealth, assess_cluster
+from kvtop.analysis.node_figures import (
+    MIN_PENDING_WRITES,
+    RECENT_SECONDS,
+    Cost,
+    CostSource,
+    NodeFigures,
+    cost_of,
+    halves,
+    node_figures,
+    traced_cost,
+)
 from kvtop.analysis.node_functions import NodeFunction
 from kvtop.analysis.requests.routes import Traffic
 from kvtop.analysis.run_metrics import ClientLoad, client_totals, cpu_cores
@@ -75,6 +88,18 @@ class ClusterState(Struct, frozen=True):
     has_changed_since_election: bool = False
     election_cost: ElectionCost | None = None
     longest_election_timeout: float = inf
+    is_watched: bool = False
+    """Whether it was running before kvtop came."""
+    has_traced_load: bool = False
+    cost: Cost | None = None
+    """How long clients wait. This and the following are only for a load that is not traced."""
+    lasting_cost_seconds: float = 0.0
+    """The lower one of the two halves of the recent time."""
+    figures_at: Callable[[str, float], NodeFigures] = lambda node, seconds_ago: NodeFigures()
+    measured_seconds: float = inf
+    """Since the run began."""
+    seconds_since_new_leader: float = inf
+    """By the nodes' own count, which may be all that is known of an election."""
 
     @property
     def load_verdict(self) -> LoadVerdict | None:
@@ -114,24 +139,57 @@ class ClusterMonitor:
         has_clients = newest is not None and newest.target_rate is not None
         election = health.election if health.election and health.election.previous_leader else None
         impact = self.client_impact(max(start, self.settled_at()), inf)
-        return ClusterState(
+        cluster = ClusterState(
             health,
             load,
             is_settling=load is None and has_clients and fault is not None and bool(fault.cause),
             hottest=hottest,
             saturated_host=self._saturated_host(),
             totals=client_totals(self._state, start),
-            is_unused=newest is not None and not has_clients and not newest.total_operations,
+            is_unused=newest is not None
+            and not has_clients
+            and not newest.total_operations
+            and not self._state.cluster.probes,
             has_spikes=impact is ClientImpact.SPIKES and not self.is_starting(health.time),
-            store=self._store.current_state(traffic, start),
+            store=self._store.current_state(None if self._state.info.watched else traffic, start),
             election=election,
             has_changed_since_election=bool(election and fault and fault.time > election.time),
             election_cost=election_cost(self._state, election) if election else None,
             longest_election_timeout=longest_election_timeout(self._state),
+            is_watched=self._state.info.watched,
+            has_traced_load=self._state.has_traced_load,
+        )
+        return cluster if cluster.has_traced_load else self._with_figures(cluster)
+
+    def _with_figures(self, cluster: ClusterState) -> ClusterState:
+        state, seen = self._state, cluster.health.seen
+        now, changed_at = state.newest, state.cluster.leader_changed_at
+        since_new_leader = inf if changed_at is None else now - changed_at
+        # Writes that are pending across an election would make an estimate far too high.
+        is_steady = since_new_leader > RECENT_SECONDS and cluster.health.leader is not None
+        min_pending = MIN_PENDING_WRITES if is_steady else inf
+        costs = [
+            cost_of(half, min_pending / 2)
+            for half in zip(*(halves(state, name, now) for name in seen), strict=True)
+        ]
+        cost = cost_of([node_figures(state, name, now) for name in seen], min_pending)
+        if is_steady and (cost is None or cost.source is CostSource.TEST_READ):
+            cost = traced_cost(state) or cost
+        return replace(
+            cluster,
+            cost=cost,
+            lasting_cost_seconds=min(
+                (each.seconds if each else 0.0 for each in costs), default=0.0
+            ),
+            figures_at=lambda node, seconds_ago: node_figures(state, node, now - seconds_ago),
+            measured_seconds=now - state.info.started,
+            seconds_since_new_leader=since_new_leader,
         )
 
     def is_starting(self, now: float) -> bool:
         """Return whether the slowest requests may be those that waited for the nodes to start."""
+        if self._state.info.watched:
+            return False
         began_at = self._state.throughput.began_at or self._state.info.started
         return now - began_at < _SECONDS_TO_START
 

@@ -14,7 +14,7 @@ import os
 import socket
 import struct
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import cache
 from itertools import islice
@@ -62,7 +62,7 @@ _FAMILY, _STATE, _RETRANS = 0, 1, 3
 _SOCKET_ID = slice(4, 52)
 _SOURCE_PORT, _DESTINATION_PORT = slice(4, 6), slice(6, 8)
 _SOURCE_ADDRESS, _DESTINATION_ADDRESS = slice(8, 24), slice(24, 40)
-_EXPIRES, _RQUEUE, _WQUEUE, _INODE = 52, 56, 60, 68
+_EXPIRES, _RQUEUE, _WQUEUE, _UID, _INODE = 52, 56, 60, 64, 68
 _INET_DIAG_MSG_BYTES = 72
 _IPV4_MAPPED_PREFIX = bytes(10) + b"\xff\xff"
 
@@ -182,6 +182,11 @@ class Connection:
     def inode(self) -> int:
         """The number in ``socket:[N]`` under /proc/PID/fd, or 0 if no process has the socket."""
         return self._u32(_INODE)
+
+    @property
+    def uid(self) -> int:
+        """The user who created it."""
+        return self._u32(_UID)
 
     @property
     def local(self) -> str:
@@ -433,15 +438,15 @@ def all_connections(netlink: socket.socket) -> list[Connection]:
     return listed
 
 
-def tcp_listeners() -> list[Connection]:
-    """Return the listening TCP sockets in kvtop's own network namespace, if they can be listed.
+def tcp_listeners(pid: int = 0) -> list[Connection]:
+    """Return the listening TCP sockets that a process can reach, or else those that kvtop can.
 
     This is for polling. `kvtop.linux.listeners` sees any namespace, but /proc walks the kernel's
     whole table of connections: that took 7 ms where this took 0.3 ms.
     """
     with (
         suppress(OSError),
-        socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG) as netlink,
+        (open_netlink(pid) if pid else None) or _netlink() as netlink,
     ):
         listeners = (
             Connection(message)
@@ -531,7 +536,18 @@ def _align(length: int) -> int:
 
 
 def open_netlink(pid: int) -> socket.socket | None:
-    """Open a sock_diag socket in the network namespace of a process, or return None if we may not.
+    """Open a sock_diag socket in the network namespace of a process; None if we may not."""
+    return open_in_network_of(pid, _netlink)
+
+
+def _netlink() -> socket.socket:
+    netlink = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG)
+    netlink.settimeout(1.0)
+    return netlink
+
+
+def open_in_network_of(pid: int, open_socket: Callable[[], socket.socket]) -> socket.socket | None:
+    """Open a socket in the network namespace of a process, or return None if we may not.
 
     A short-lived thread enters the namespace, so the rest of kvtop stays where it is.
     """
@@ -542,9 +558,7 @@ def open_netlink(pid: int) -> socket.socket | None:
             our_inode = Path("/proc/self/ns/net").stat().st_ino
             is_ours = our_inode == os.fstat(namespace.fileno()).st_ino
             if is_ours or ctypes.CDLL(None).setns(namespace.fileno(), _CLONE_NEWNET) == 0:
-                netlink = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG)
-                netlink.settimeout(1.0)
-                opened.append(netlink)
+                opened.append(open_socket())
 
     thread = Thread(target=enter_and_open)
     thread.start()

@@ -58,6 +58,8 @@ def finding_keys(finding: Finding) -> dict[str, Any]:
 def outline_row(row: OutlineRow) -> dict[str, Any]:
     """Return a row of an outline."""
     content = {"depth": row.depth, "text": row.text, "share": row.share, "seconds": row.seconds}
+    if row.is_measurement:
+        content["measurement"] = row.amount
     if row.seconds_before is not None:
         content["seconds_before"] = row.seconds_before
     return content | source_location(row.function)

@@ -8,13 +8,12 @@ Imports inside functions are deliberate: they shorten the time to the first samp
 
 from __future__ import annotations
 
-from contextlib import suppress
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from kvtop.collectors.cluster.description import Description
     from kvtop.config.settings import Config
     from kvtop.session.live import LiveSession
-    from kvtop.workload.external.monitor import ExternalStore
 
 
 def make_session(config: Config) -> LiveSession:
@@ -23,45 +22,22 @@ def make_session(config: Config) -> LiveSession:
         from kvtop.session.machine import MachineSession
 
         return MachineSession(config)
-    if config.command and not config.endpoints:
+    description = None if config.attaches or config.endpoints else _store_to_start(config)
+    if description is None:
         from kvtop.session.live import AttachedSession
 
         return AttachedSession(config)
-    if config.attaches and not config.endpoints:
-        return _attach(config)
+    from kvtop.session.cluster import ClusterSession
 
-    from kvtop.session.cluster import ClusterSession, WatchedSession
-
-    store = _load_external_store(config)
-    is_running_already = config.endpoints or (store is not None and store.find)
-    if is_running_already:
-        return WatchedSession(config, store)
-    return ClusterSession(config, store)
+    return ClusterSession(config, description)
 
 
-def _attach(config: Config) -> LiveSession:
-    """Return the session for the user's processes, which may be those of kvtop's own store."""
-    from kvtop.collectors.cluster.store_processes import store_of
-    from kvtop.session.live import AttachedSession
-    from kvtop.session.selection import selection
-    from kvtop.targets.attach import AttachError
-    from kvtop.targets.rules import find
+def _store_to_start(config: Config) -> Description | None:
+    """Return None if ``--cluster`` describes a store that kvtop can only find."""
+    from kvtop.config.values import BUILT_IN_STORES
+    from kvtop.session.running_cluster import read_description
+    from kvtop.session.started_store import store_directory
 
-    criteria, store = selection(config), None
-    if not criteria.is_group:
-        with suppress(AttachError):  # The session will report it.
-            store = store_of(find(criteria).pids)
-    if store is None:
-        return AttachedSession(config)
-    from kvtop.session.cluster import AttachedStoreSession
-
-    return AttachedStoreSession(config, store)
-
-
-def _load_external_store(config: Config) -> ExternalStore | None:
-    """Load the description of the user's store from ``--cluster FILE.toml``, if that was given."""
-    if config.endpoints or not config.cluster.endswith(".toml"):
-        return None
-    from kvtop.session.cluster_kinds import read_store_description
-
-    return read_store_description(config)
+    description = read_description(config.cluster, store_directory(config))
+    can_start = config.cluster in BUILT_IN_STORES or description.settings.start
+    return description if can_start else None

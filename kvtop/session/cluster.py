@@ -1,21 +1,25 @@
-"""Sessions for a Raft cluster: one that kvtop starts and controls, or one that it only watches."""
+"""The session for a cluster that kvtop starts, with its load and the faults that it can inject."""
 
 from __future__ import annotations
 
 import asyncio
 import time
 from collections.abc import Sequence
+from functools import partial
 from itertools import filterfalse
 from math import inf
-from pathlib import Path
-from typing import TYPE_CHECKING, get_args
+from typing import get_args
 
 from msgspec.structs import asdict, replace
 
-from kvtop.collectors.cluster.status import ClusterCollector, LogStatusCollector
-from kvtop.collectors.perf.errors import PerfSupport, probe
-from kvtop.config.settings import Config, NoTargetError, UsageError, prepare_store_directory
-from kvtop.linux.permission_hints import permission_hint
+from kvtop.collectors.cluster.collector import ClusterCollector
+from kvtop.collectors.cluster.credentials import Credentials
+from kvtop.collectors.cluster.description import Description
+from kvtop.collectors.cluster.member import Faults
+from kvtop.collectors.cluster.membership import Membership
+from kvtop.collectors.perf.errors import probe
+from kvtop.collectors.perf.record import Launch
+from kvtop.config.settings import Config, prepare_store_directory
 from kvtop.linux.procfs import process_exists
 from kvtop.model.events import (
     Batch,
@@ -28,17 +32,16 @@ from kvtop.model.events import (
     NodeState,
     NodeStatus,
     PipelineStats,
+    Role,
     StackSample,
     Target,
-    TargetsChanged,
 )
 from kvtop.session.base import Step
-from kvtop.session.cluster_kinds import choose_kind
 from kvtop.session.errors import FaultError, StartError
 from kvtop.session.jobs import check_options
 from kvtop.session.live import LiveSession
+from kvtop.session.started_store import prepare_store, store_directory
 from kvtop.session.supervisor import Member, SupervisorProcess
-from kvtop.targets.attach import AttachError
 from kvtop.util.async_tasks import first_completed
 from kvtop.util.formatting import plural
 from kvtop.workload.supervisor.protocol import (
@@ -55,22 +58,10 @@ from kvtop.workload.supervisor.protocol import (
     SlowDisk,
     Tune,
 )
-
-if TYPE_CHECKING:
-    from kvtop.collectors.cluster.endpoints import EndpointsCollector
-    from kvtop.collectors.cluster.external import ExternalClusterCollector
-    from kvtop.collectors.cluster.store_processes import Store
-    from kvtop.workload.external.monitor import ExternalStore
-from kvtop.collectors.perf.record import Launch
 from kvtop.workload.tuning import Tuning, describe_change
 
 MAX_SECONDS_TO_SERVE = 20.0
 """A cluster that has no leader by then has failed to start."""
-_WATCHED_WITHOUT_STRESS = "kvtop starts no stress clients on a cluster that it only watches."
-_NO_LOCAL_MEMBER = (
-    "No endpoint is a local process that kvtop may profile. Run kvtop on a member's host, with "
-    "sudo if the member belongs to another user."
-)
 LOAD_STEPS = (100, 200, 400, 1_000, 2_000, 5_000, 10_000)
 """Operations per second. The step above the last one is unlimited."""
 UNLIMITED = 0
@@ -93,13 +84,23 @@ class ClusterSession(LiveSession):
     node when it answers. Only an external store is profiled from its first instruction.
     """
 
-    def __init__(self, config: Config, external_store: ExternalStore | None = None) -> None:
+    def __init__(self, config: Config, description: Description) -> None:
         super().__init__(config)
-        self._external_store = external_store
-        self.nodes_share_launcher = external_store is not None and external_store.has_launcher
+        self._description = description
+        self._is_external = bool(description.settings.start)
+        """Whether it is the user's own store, with its own clients."""
+        self._node_count = description.settings.nodes or config.nodes
+        self.nodes_share_launcher = description.has_launcher
         self.is_example = config.cluster == "raft"
         self._cluster: SupervisorProcess | None = None
-        self._status: ClusterCollector | None = None
+        self._status = ClusterCollector(
+            Membership(description, Credentials()),
+            is_started=True,
+            counts_throughput=self._is_external,
+            directory=store_directory(config),
+        )
+        self._leader: tuple[str, int | None, int | None] | None = None
+        """The name, PID and term of the last one that the supervisor was told about."""
         self._supervisor_pid = 0
         self._load = config.rate
         self._tuning = config.tuning
@@ -112,17 +113,18 @@ class ClusterSession(LiveSession):
         await check_options(self.config)
         if self.config.dir is not None:
             prepare_store_directory(self.config.dir)
-        kind = await choose_kind(self.config, self._external_store)
-        config = self.config = kind.config
-        self._status = kind.collector
-        external = self._external_store
-        cluster = SupervisorProcess(self.emit, self._on_member_changed)
+        title, config = await asyncio.to_thread(prepare_store, self.config, self._node_count)
+        self.config = config
+        cluster = SupervisorProcess(
+            self.emit, self._on_member_changed, partial(self._status.read_output, emit=self.emit)
+        )
         self._cluster = self._owned = cluster
         supervisor, perf = await asyncio.gather(cluster.spawn(), probe())
         self._supervisor_pid = supervisor
-        title = f"{kind.title}, {stress_text(config)}" if external is None else kind.title
+        title = title if self._is_external else f"{title}, {stress_text(config)}"
         self._create_state(title, perf, has_cluster=True)
-        if reason := _why_no_stress(config, external):
+        if config.no_stress:
+            reason = "The stress clients are disabled by --no-stress."
             self.emit(CollectorStatus(time.monotonic(), "stress", Health.UNAVAILABLE, reason))
         self.collectors.launch_perf(perf, (supervisor,), Launch(is_start_up=self._is_start_up))
         await self._report_opened()
@@ -131,19 +133,19 @@ class ClusterSession(LiveSession):
         if config.cluster != "etcd" and config.runtime_frames != "off":
             self.collectors.launch_runtime_samplers()
         await self.wait_attached()
-        if external is not None:
+        if self._is_external:
             self._begin_profile()
         if config.cluster == "raft":
             cluster.send(Tune(**asdict(self._tuning)))
         self._emit_settings()
         try:
-            cluster.start(config)
+            cluster.start(config, self._description)
         except OSError as error:
             raise StartError(f"cannot create a temporary directory: {error}.") from error
         await self._wait_until_ready(cluster)
         if config.hotspot:
             self.inject(PlantHotspot(cluster.leader))
-        if external is None:
+        if not self._is_external:
             await self._wait_for_load(cluster)
             self._begin_profile()
 
@@ -176,14 +178,14 @@ class ClusterSession(LiveSession):
         if self._profiled_since < inf or self._cluster is None:
             return ()
         config, has_leader = self.config, self._cluster.serving.is_set()
-        nodes = config.nodes if self._external_store is None else len(self._external_store.nodes)
+        nodes = self._node_count
         nodes_up = sum(since < inf for since in self._node_up_since.values())
         steps = [
             *self._perf_steps,
             Step(plural(nodes, "node"), has_leader or nodes_up >= nodes),
             Step("electing a leader", has_leader),
         ]
-        if self._external_store is None and not config.no_stress:
+        if not self._is_external and not config.no_stress:
             steps.append(Step(stress_text(config), is_done=False))
         return steps
 
@@ -193,7 +195,7 @@ class ClusterSession(LiveSession):
         An external store may take long to elect one, so it is enough that a node has started. The
         screen then shows the election; a headless run still waits for it.
         """
-        is_external, is_headless = self._external_store is not None, self.config.headless
+        is_external, is_headless = self._is_external, self.config.headless
         required = cluster.started if is_external else cluster.serving
         awaited = cluster.serving if is_headless else required
         await first_completed(
@@ -228,6 +230,7 @@ class ClusterSession(LiveSession):
             event = replace(event, sampled_seconds=min(event.sampled_seconds, seconds))
         elif isinstance(event, NodeStatus) and event.state is NodeState.UP:
             self._note_node_up(event)
+            self._note_leader(event)
         super().emit(event)
 
     def _note_node_up(self, status: NodeStatus) -> None:
@@ -235,22 +238,19 @@ class ClusterSession(LiveSession):
             self._node_up_since[status.pid] = status.time
 
     def _on_member_changed(self, member: Member) -> None:
-        if member.kind == "node" and self._external_store is None:
+        if member.kind == "node" and not self._is_external:
             self._node_up_since.setdefault(member.pid, inf)
-        if self._status is not None and member.status_port is not None:
-            if isinstance(self._status, LogStatusCollector) and member.status is not None:
-                self._status.status_by_node[member.name] = member.status
+        if member.status_port is not None:
             pid = None if member.state is NodeState.DOWN else member.pid
-            self._status.set_process(
-                member.name,
-                pid,
-                member.state,
-                host="127.0.0.1",
-                status_port=member.status_port,
-                partitioned=member.partitioned,
-                disk_delay=member.disk_delay,
-                hotspot=member.hotspot,
-            )
+            faults = Faults(member.partitioned, member.disk_delay, member.hotspot)
+            self._status.set_process(member.name, pid, member.state, member.status_port, faults)
+
+    def _note_leader(self, status: NodeStatus) -> None:
+        if self.is_example or self._cluster is None or status.role is not Role.LEADER:
+            return
+        if self._leader != (status.name, status.pid, status.term):
+            self._leader = status.name, status.pid, status.term
+            self._cluster.report_leader(status.name)
 
     @property
     def epilogue(self) -> str:
@@ -282,7 +282,7 @@ class ClusterSession(LiveSession):
     @property
     def load(self) -> int | None:
         """The target rate of kvtop's stress clients, if they run and may be changed."""
-        if self.config.readonly or self.config.no_stress or self._external_store is not None:
+        if self.config.readonly or self.config.no_stress or self._is_external:
             return None
         return self._load
 
@@ -311,7 +311,7 @@ class ClusterSession(LiveSession):
         self._emit_settings()
 
     def _emit_settings(self) -> None:
-        if self._external_store is not None:
+        if self._is_external:
             return
         config = self.config
         values: dict[str, object] = {"cluster": config.cluster, "nodes": config.nodes}
@@ -361,98 +361,6 @@ def _why_not_applicable(fault: Fault, member: Member) -> str:
             return "has no planted hotspot"
         case _:
             return ""
-
-
-class WatchedSession(LiveSession):
-    """A cluster that is already running. Its members on this machine are profiled."""
-
-    _perf: PerfSupport
-
-    def __init__(self, config: Config, external_store: ExternalStore | None = None) -> None:
-        super().__init__(config)
-        self._external_store = external_store
-
-    async def start(self) -> None:
-        """Contact the members, and launch the collectors for the local ones."""
-        await check_options(self.config)
-        watch = self._make_status_collector()
-        try:
-            self._perf, targets = await asyncio.gather(probe(), watch.discover_targets())
-        except AttachError as error:
-            raise UsageError(f"{error}.") from None
-        self._create_state(watch.title, self._perf, has_cluster=True, watched=True)
-        now = time.monotonic()
-        self.emit(CollectorStatus(now, "stress", Health.UNAVAILABLE, _WATCHED_WITHOUT_STRESS))
-        self.collectors.report_perf(Health.UNAVAILABLE, _NO_LOCAL_MEMBER)
-        self.collectors.launch(watch)
-        self.collectors.launch_tracer(requests=False)
-        self.collectors.launch_process_monitors()
-        self._on_members_changed(targets)
-        if self.config.runtime_frames != "off":
-            self.collectors.launch_runtime_samplers()
-
-    def _make_status_collector(self) -> EndpointsCollector | ExternalClusterCollector:
-        if self._external_store is None:
-            from kvtop.collectors.cluster.endpoints import EndpointsCollector
-
-            return EndpointsCollector(self.config.endpoints, self._on_members_changed)
-        from kvtop.collectors.cluster.external import ExternalClusterCollector
-
-        return ExternalClusterCollector(
-            self._external_store, Path(self.config.cluster), self._on_members_changed
-        )
-
-    def _on_members_changed(self, targets: tuple[Target, ...]) -> None:
-        pids = tuple(target.pid for target in targets)
-        if self.collectors.record is not None:
-            self.collectors.attach(pids)
-        elif targets:
-            self.collectors.launch_perf(self._perf, pids)
-
-    def _retarget(self, targets: tuple[Target, ...]) -> None:
-        """Follow the members that run now. The run continues without any, as they may return."""
-        self.collectors.retarget(targets, targets)
-
-
-class AttachedStoreSession(WatchedSession):
-    """The user has attached to ``raft_server`` or a node: shows that whole cluster."""
-
-    def __init__(self, config: Config, store: Store) -> None:
-        super().__init__(config)
-        self._store = store
-
-    async def start(self) -> None:
-        """Find the nodes, and launch the collectors."""
-        from kvtop.collectors.cluster.attached import AttachedStoreCollector
-
-        await check_options(self.config)
-        nodes = AttachedStoreCollector(self._store, self._on_members_changed)
-        self._perf, targets = await asyncio.gather(probe(), nodes.discover_targets())
-        if not targets:
-            raise NoTargetError(f"no node of this cluster may be profiled: {permission_hint()}.")
-        self._create_state(nodes.title, self._perf, has_cluster=True, watched=True)
-        self.emit(TargetsChanged(time.monotonic(), targets))
-        self.collectors.launch(nodes)
-        if self.config.runtime_frames != "off":
-            self.collectors.launch_runtime_samplers()
-            if self.config.once:  # Earlier samples of perf would stay without function names.
-                await self.collectors.wait_for_runtime_samplers()
-        self._on_members_changed(targets)
-        self.collectors.launch_tracer(requests=False)
-        self.collectors.launch_process_monitors()
-
-    def _retarget(self, targets: tuple[Target, ...]) -> None:
-        """End with the last node, like any other run that is attached to processes."""
-        self.ended = not targets
-        super()._retarget(targets)
-
-
-def _why_no_stress(config: Config, external: ExternalStore | None) -> str:
-    if config.no_stress:
-        return "The stress clients are disabled by --no-stress."
-    if external is None or external.reports_commits:
-        return ""
-    return f"{Path(config.cluster).name} has no source for the commit index."
 
 
 def stress_text(config: Config) -> str:

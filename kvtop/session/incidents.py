@@ -14,6 +14,7 @@ from math import inf
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from kvtop.analysis.cluster_health import assess_cluster
 from kvtop.analysis.timeline import timeline_of
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
 from kvtop.config.values import UNIT_BYTES, UNIT_SECONDS, parse_comparison
@@ -21,7 +22,7 @@ from kvtop.model.events import MarkerKind
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.profile.series import Series
 from kvtop.model.state.run_state import RunState
-from kvtop.util.formatting import duration_text, number, percent_text, size_text
+from kvtop.util.formatting import duration_text, listing, number, percent_text, size_text
 
 SECONDS_BETWEEN_INCIDENTS = 60.0
 """A condition must be clear for this long before it counts as a new incident."""
@@ -172,7 +173,14 @@ def _exits(state: RunState, since: float) -> MetricValue | None:
     return MetricValue(len(texts), texts[-1]) if texts else None
 
 
-EVENTS: dict[str, Reader] = {"election": _elections, "exit": _exits}
+def _troubled_nodes(state: RunState, since: float) -> MetricValue | None:
+    health = assess_cluster(state)
+    problems = health.problems if health else ()
+    texts = sorted(f"{each.node} ({each.kind.replace('-', ' ')})" for each in problems)
+    return MetricValue(len(texts), f"trouble on {listing(texts)}") if texts else None
+
+
+EVENTS: dict[str, Reader] = {"election": _elections, "node": _troubled_nodes, "exit": _exits}
 
 
 class IncidentCondition(Struct, frozen=True):
@@ -215,8 +223,8 @@ def parse_condition(text: str) -> IncidentCondition:
         ValueError: It is invalid. The message says how to correct it.
     """
     if text in EVENTS:
-        return IncidentCondition(text, EVENTS[text])
-    known = f"{', '.join(METRICS)} with > or <, {' or '.join(EVENTS)}"
+        return IncidentCondition(text, EVENTS[text], causes=("cluster",) if text == "node" else ())
+    known = f"{', '.join(METRICS)} with > or <, {', '.join(EVENTS)}"
     try:
         name, above, limit, unit = parse_comparison(text)
     except ValueError as error:

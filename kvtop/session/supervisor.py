@@ -21,6 +21,7 @@ from typing import Any
 from msgspec import Struct, to_builtins
 from msgspec.structs import replace
 
+from kvtop.collectors.cluster.description import Description
 from kvtop.config.settings import Config
 from kvtop.linux.scheduling import restore_priority
 from kvtop.model.events import (
@@ -72,8 +73,6 @@ class Member(Struct, frozen=True):
     pid: int
     state: NodeState
     status_port: int | None
-    status: protocol.Status | None = None
-    """The node's status, if its log has one."""
     partitioned: bool = False
     disk_delay: float = 0.0
     """The injected delay of each fdatasync, in seconds."""
@@ -101,8 +100,14 @@ def _describe_signal(number: int) -> str:
 class SupervisorProcess:
     """The supervisor as a child process of kvtop. Call `spawn`, `start`, and finally `stop`."""
 
-    def __init__(self, emit: Emit, on_change: Callable[[Member], None]) -> None:
-        """``on_change`` is called with each member whose state has changed."""
+    def __init__(
+        self,
+        emit: Emit,
+        on_change: Callable[[Member], None],
+        on_output: Callable[[str, str], None] = lambda name, line: None,
+    ) -> None:
+        """``on_change`` gets each member whose state has changed, ``on_output`` its log lines."""
+        self._on_output = on_output
         self.members: dict[str, Member] = {}
         self.started = asyncio.Event()
         """Set once the first member has been started."""
@@ -142,7 +147,7 @@ class SupervisorProcess:
         self._readers = [asyncio.create_task(job) for job in jobs]
         return process.pid
 
-    def start(self, config: Config) -> None:
+    def start(self, config: Config, description: Description) -> None:
         """Tell the supervisor to start the nodes and clients.
 
         Raises:
@@ -152,10 +157,11 @@ class SupervisorProcess:
         if directory is None:
             directory = Path(tempfile.mkdtemp(prefix="kvtop-"))
             self._leftovers.callback(shutil.rmtree, directory, ignore_errors=True)
+        own = description.settings
         self.send(
             protocol.Start(
-                nodes=config.nodes,
-                clients=config.clients,
+                nodes=own.nodes or config.nodes,
+                clients=own.clients if own.start else config.clients,
                 mix=config.mix,
                 value_size=config.value_size,
                 keys=config.keys,
@@ -165,6 +171,10 @@ class SupervisorProcess:
                 no_stress=config.no_stress,
                 cluster=config.cluster,
                 trace=True,
+                node_command=own.start,
+                client_command=own.client,
+                first=own.first,
+                log_patterns=tuple(each.pattern for each in description.log.values()),
             )
         )
 
@@ -279,8 +289,14 @@ class SupervisorProcess:
                 self._on_hotspot_changed(event)
             case protocol.Serving():
                 self._on_serving(event)
-            case protocol.Status() if event.name in self.members:
-                self._update(replace(self.members[event.name], status=event))
+            case protocol.Output():
+                self._on_output(event.name, event.text)
+
+    def report_leader(self, name: str) -> None:
+        """Say who leads a store that does not tell the supervisor, so that its clients start."""
+        self.leader = name
+        self.serving.set()
+        self.send(protocol.StartClients())
 
     def _on_serving(self, event: protocol.Serving) -> None:
         self.leader = event.leader

@@ -12,6 +12,7 @@ from io import FileIO
 from pathlib import Path
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.linux import gateway
 from kvtop.linux.permission_hints import other_processes_hint, permission_hint
@@ -57,6 +58,14 @@ def children(pids: Sequence[int]) -> Iterator[Target]:
     for pid in descendants(*pids):
         with suppress(AttachError):  # It has exited, or belongs to another user.
             yield target_of(pid)
+
+
+def member_target(pid: int, name: str) -> Target | None:
+    """Describe a member of a cluster as a target, or return None if it cannot be profiled."""
+    try:
+        return replace(target_of(pid), label=name, role=Role.UNKNOWN)
+    except AttachError:
+        return None
 
 
 def attachable(pid: int) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 import socket
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from ipaddress import IPv4Address, IPv6Address, ip_address
 
 from msgspec import Struct
@@ -52,13 +52,22 @@ class _Port(Struct, frozen=True):
         return not self.addresses or address.is_unspecified or address in self.addresses
 
 
-def find_services(words: Sequence[str], owners: FirstOwners) -> ProcessSelection:
-    """Return what attaches to the service of each name or port. Raises AttachError."""
+def find_services(
+    words: Sequence[str], owners: FirstOwners, clusters: Container[str] = ()
+) -> ProcessSelection:
+    """Return what attaches to the service of each name or port. Raises AttachError.
+
+    A name in ``clusters`` stands for all services that have it, if they are one user's.
+    """
     if not words:
         return ProcessSelection()
     finder = ServiceFinder()
     services = [service for service in finder.scan() if service.pid != os.getpid()]
-    found = [_select(word, finder, services, owners) for word in words]
+    found = [
+        (word in clusters and _select_all(word, finder, services, owners))
+        or _select(word, finder, services, owners)
+        for word in words
+    ]
     return ProcessSelection(
         tuple(pid for each in found for pid in each.pids),
         container=",".join(each.container for each in found if each.container),
@@ -94,6 +103,16 @@ def _select(
         port = _Port(int(address["port"]), _local_addresses(address["host"]))
         return _select_by_port(word, port, finder, services, owners)
     return _select_by_name(word, finder, services, owners)
+
+
+def _select_all(
+    name: str, finder: ServiceFinder, services: Sequence[Service], owners: FirstOwners
+) -> ProcessSelection | None:
+    matches = [each for each in _called(name, finder, services) if owners.allows(name, each.pid)]
+    if len({user_of(service.pid) for service in matches}) != 1:
+        return None
+    owners.remember(name, [service.pid for service in matches])
+    return ProcessSelection(tuple(pid for each in matches for pid in selection_of(each).pids))
 
 
 def _select_by_name(

@@ -1,9 +1,14 @@
-"""An asynchronous HTTP client that keeps one connection to a node's status port or to etcd."""
+"""An asynchronous HTTP client that keeps one connection to a member of a cluster."""
 
 from __future__ import annotations
 
 import asyncio
 import os
+import socket
+import ssl
+import struct
+import time
+from collections.abc import Callable
 from typing import Any
 
 from msgspec import Struct
@@ -15,6 +20,11 @@ MAX_BODY_BYTES = 8 << 20
 """etcd's metrics are about 150 kB, and its largest value is 2 MB in base64."""
 MAX_STATUS_VALUES = 50_000
 """JSON values in a status. The largest one, etcd's /debug/vars, has about 1,500."""
+_TCP_INFO_AGES = struct.Struct("=44xI4xI")
+"""tcpi_last_data_sent and tcpi_last_data_recv of linux/tcp.h, in milliseconds ago."""
+_CLOCK_MONOTONIC_COARSE = 6
+_TICK_SECONDS = time.clock_getres(_CLOCK_MONOTONIC_COARSE)
+"""The resolution of those two: 1 to 10 ms."""
 
 
 class HttpError(Exception):
@@ -25,11 +35,25 @@ class NoResponseError(HttpError):
     """The server refused the connection or did not respond in time."""
 
 
+class TimedOutError(NoResponseError):
+    """The server did not respond in time."""
+
+
+class TlsError(HttpError):
+    """One side did not accept the other's certificate."""
+
+
+class NotTlsError(HttpError):
+    """The server answered a TLS handshake with something else."""
+
+
 class Response(Struct, frozen=True):
     """The status code and the complete body of a response."""
 
     status: int
     body: bytes
+    seconds: float = 0.0
+    """From sending the request until the response had arrived, without connecting."""
 
     def json(self) -> Any:
         """Parse the body as a status document. Raises ValueError."""
@@ -39,23 +63,38 @@ class Response(Struct, frozen=True):
 class HttpConnection:
     """Connects on the first request, and reconnects after a failure or a close by the server."""
 
-    def __init__(self, host: str, port: int, host_header: str = "") -> None:
-        """``host_header`` replaces the usual ``Host: host:port`` of each request."""
+    def __init__(
+        self,
+        host: str,
+        port: int,
+        host_header: str = "",
+        tls: ssl.SSLContext | None = None,
+        open_socket: Callable[[], socket.socket] | None = None,
+    ) -> None:
+        """``host_header`` replaces the usual ``Host: host:port`` of each request.
+
+        ``open_socket`` makes the unconnected socket of each connection. It runs in a thread, and
+        may raise HttpError to prevent the connection.
+        """
         self.host = host
         self.port = port
-        self._headers = [("Host", host_header or f"{host}:{port}")]
+        self._headers = [("Host", host_header or str(self))]
+        self._tls = tls
+        self._open_socket = open_socket
+        self._sent_at = 0.0
+        self._transport: asyncio.BaseTransport | None = None
         self._stream: ClientStream | None = None
 
     def __str__(self) -> str:
-        return f"{self.host}:{self.port}"
+        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
     async def get(self, path: str, timeout: float) -> Response:
         """Send a GET request and wait up to ``timeout`` seconds. Raises HttpError."""
-        return await self._request("GET", path, b"", timeout)
+        return await self.request("GET", path, b"", timeout)
 
     async def post(self, path: str, body: bytes, timeout: float) -> Response:
         """Send a POST request and wait up to ``timeout`` seconds. Raises HttpError."""
-        return await self._request("POST", path, body, timeout)
+        return await self.request("POST", path, body, timeout)
 
     def close(self) -> None:
         """Close the connection. The next request opens a new one."""
@@ -63,16 +102,20 @@ class HttpConnection:
             self._stream.close()
             self._stream = None
 
-    async def _request(self, method: str, path: str, body: bytes, timeout: float) -> Response:
+    async def request(self, method: str, path: str, body: bytes, timeout: float) -> Response:
+        """Send a request and wait up to ``timeout`` seconds. Raises HttpError."""
         is_reusable = False
         try:
             async with asyncio.timeout(timeout):
                 stream, status = await self._send(method, path, body)
-                response = Response(status, await stream.read_body(MAX_BODY_BYTES))
+                content = await stream.read_body(MAX_BODY_BYTES)
+            response = Response(status, content, self._response_seconds())
             is_reusable = stream.prepare_next_request()
             return response
         except TimeoutError:
-            raise NoResponseError(f"no response from {self} within {timeout:g} s") from None
+            raise TimedOutError(f"no response from {self} within {timeout:g} s") from None
+        except ssl.SSLError as error:
+            raise _tls_error(str(self), error) from None
         except (OSError, ValueError) as error:
             raise HttpError(f"{self}: {str(error) or type(error).__name__}") from None
         finally:
@@ -84,6 +127,7 @@ class HttpConnection:
         if self._stream is not None:
             stream = self._stream
             try:
+                self._sent_at = time.monotonic()
                 stream.send_request(method, path, self._headers, body)
                 return stream, await stream.read_status()
             except ConnectionError:
@@ -92,14 +136,69 @@ class HttpConnection:
                     raise
                 self.close()
         stream = self._stream = await self._connect()
-        stream.send_request(method, path, self._headers, body)
-        return stream, await stream.read_status()
+        self._sent_at = time.monotonic()
+        try:
+            stream.send_request(method, path, self._headers, body)
+            return stream, await stream.read_status()
+        except ConnectionError:
+            if self._tls is None or stream.response_has_begun:
+                raise
+            # In TLS 1.3 the server's verdict follows the handshake, and its reset can overtake it.
+            raise TlsError(
+                f"{self} hung up, so it probably did not accept the client's certificate"
+            ) from None
 
     async def _connect(self) -> ClientStream:
+        name = self.host if self._tls else None
         try:
-            return ClientStream(*await asyncio.open_connection(self.host, self.port))
+            if self._open_socket is None:
+                reader, writer = await asyncio.open_connection(self.host, self.port, ssl=self._tls)
+            else:
+                connected = await self._connected(await asyncio.to_thread(self._open_socket))
+                reader, writer = await asyncio.open_connection(
+                    sock=connected, ssl=self._tls, server_hostname=name
+                )
+        except ssl.SSLError:
+            raise
         except OSError as error:
+            if self._tls and isinstance(error, ConnectionResetError):
+                raise NotTlsError(f"{self} hung up during the TLS handshake") from None
             raise NoResponseError(f"{self}: {_describe_connect_error(error)}") from None
+        self._transport = writer.transport
+        return ClientStream(reader, writer)
+
+    async def _connected(self, unconnected: socket.socket) -> socket.socket:
+        try:
+            unconnected.setblocking(False)
+            await asyncio.get_running_loop().sock_connect(unconnected, (self.host, self.port))
+        except BaseException:
+            unconnected.close()
+            raise
+        return unconnected
+
+    def _response_seconds(self) -> float:
+        """Return how long the response took, even if this process was too busy to notice it.
+
+        The kernel knows when the last byte arrived, but only to a tick of its clock.
+        """
+        measured = time.monotonic() - self._sent_at
+        if self._transport is None or self._transport.is_closing():
+            return measured
+        connection = self._transport.get_extra_info("socket")
+        info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_AGES.size)
+        sent_ms_ago, received_ms_ago = _TCP_INFO_AGES.unpack(info)
+        by_kernel: float = max(0, sent_ms_ago - received_ms_ago) / 1000
+        return min(measured, by_kernel + _TICK_SECONDS)
+
+
+def _tls_error(address: str, error: ssl.SSLError) -> HttpError:
+    if isinstance(error, ssl.SSLCertVerificationError):
+        reason = error.verify_message.rstrip(".")
+        return TlsError(f"the certificate of {address} is not trusted ({reason})")
+    reason = (error.reason or "TLS failed").lower().replace("_", " ")
+    if "alert" in reason:
+        return TlsError(f"{address} did not accept the client's certificate ({reason})")
+    return NotTlsError(f"{address}: {reason}")
 
 
 def _describe_connect_error(error: OSError) -> str:

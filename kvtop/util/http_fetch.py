@@ -14,16 +14,12 @@ from collections.abc import Mapping
 from contextlib import closing, suppress
 from functools import cache
 from http.client import HTTPConnection, HTTPException, HTTPResponse, HTTPSConnection, IncompleteRead
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, cast
 from urllib.parse import urlsplit, urlunsplit
-
-from kvtop.util.bounded_decoders import load_json
 
 if TYPE_CHECKING:
     from _typeshed import WriteableBuffer
 
-MAX_JSON_RESPONSE_BYTES = 1 << 20
-"""Includes the headers."""
 _CHUNK_BYTES = 64 << 10
 _MAX_ERROR_BYTES = 16 << 10
 _tls_context = cache(ssl.create_default_context)
@@ -42,11 +38,6 @@ class StatusError(HTTPException):
 
 class ResponseTooLargeError(HTTPException):
     """The server sent more bytes than the caller accepts."""
-
-
-def fetch_json(url: str, timeout: float = 1.0) -> Any:
-    """`fetch` a small JSON document. Raises ValueError if the body is not JSON."""
-    return load_json(fetch(url, timeout, MAX_JSON_RESPONSE_BYTES, connect_timeout=timeout))
 
 
 def fetch(

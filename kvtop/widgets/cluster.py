@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import groupby
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from msgspec import Struct
 from textual.strip import Strip
@@ -18,9 +18,11 @@ from kvtop.analysis.cluster_health import (
     ProblemKind,
     assess_cluster,
 )
-from kvtop.model.events import NodeState, NodeStatus, Role
+from kvtop.analysis.node_figures import NodeFigures, node_figures
+from kvtop.analysis.node_troubles import CpuShortage
+from kvtop.model.events import Health, NodeState, NodeStatus, Role
 from kvtop.model.state.history import RoleChange
-from kvtop.util.formatting import MISSING, duration_text, integer_text
+from kvtop.util.formatting import MISSING, duration_text, integer_text, size_text
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.charts import shown_seconds
 from kvtop.widgets.cluster_detail import detail_lines
@@ -30,6 +32,7 @@ from kvtop.widgets.toolkit.border import Label, key_label, text_label, value_lab
 from kvtop.widgets.toolkit.line import Span
 from kvtop.widgets.toolkit.plot import axis_length_text, time_span
 from kvtop.widgets.toolkit.table import Cell, ColumnLayout, Row, value_cell, widened
+from kvtop.widgets.tracks import cpu_text, rate_text
 from kvtop.workload.supervisor.protocol import (
     Fault,
     Heal,
@@ -55,6 +58,32 @@ _REMEDY_KEYS = {
     ProblemKind.SLOW_DISK: "d",
 }
 
+_COLUMNS_OF_OWN_STORE = (
+    ColumnLayout("commit", "commit", 9, rank=8),
+    ColumnLayout("term", "term", 4, rank=9),
+    ColumnLayout("cpu", "CPU", 4, rank=1),
+    ColumnLayout("trend", "", 10, rank=7, align_right=False, grow=1),
+    ColumnLayout("run_queue", "run queue", 9, rank=10),
+    ColumnLayout("fsync", "fsync p99", 9, rank=2),
+    ColumnLayout("rss", "RSS", 7, rank=4),
+)
+_COLUMNS_OF_FIGURES = (
+    ColumnLayout("requests", "req/s", 6, rank=2),
+    ColumnLayout("sync", "fsync", 7, rank=1),
+    ColumnLayout("cpu", "CPU", 4, rank=1),
+    ColumnLayout("cpu_wait", "CPU wait", 8, rank=3),
+    ColumnLayout("ping", "ping", 7, rank=2),
+    ColumnLayout("late", "late", 4, rank=4),
+    ColumnLayout("database", "database", 8, rank=6),
+    ColumnLayout("rss", "RSS", 7, rank=8),
+    ColumnLayout("host", "host", 15, rank=9, align_right=False),
+)
+_CELL_OF_PROBLEM = {
+    ProblemKind.SLOW_DISK: "sync",
+    ProblemKind.FAR: "ping",
+    ProblemKind.FULL: "database",
+}
+
 
 class _Appearance(NamedTuple):
     """How a node's state is shown: in its row, and as one cell of its history."""
@@ -78,10 +107,13 @@ _APPEARANCE_BY_STATE = {
     NodeState.PAUSED: _Appearance("paused", "‖", "warn bold", ("·", "warn"), 3),
     NodeState.DOWN: _Appearance("down", "✕", "bad bold", ("·", "bad"), 3),
     NodeState.SILENT: _Appearance("no reply", "?", "bad bold", ("·", "bad"), 3),
+    NodeState.UNSEEN: _Appearance("unseen", "○", "dim", (" ", ""), 0),
 }
 
 
 def _appearance_of(status: NodeStatus | RoleChange) -> _Appearance:
+    if status.state is NodeState.UNSEEN and status.role in _APPEARANCE_BY_ROLE:
+        return _APPEARANCE_BY_ROLE[status.role]._replace(symbol="○", style="dim")
     if status.state in _APPEARANCE_BY_STATE:
         return _APPEARANCE_BY_STATE[status.state]
     if status.partitioned:
@@ -213,12 +245,15 @@ class ClusterPane(TargetTable):
         if health.condition is ClusterCondition.NO_QUORUM:
             style = "bad"
         labels = [value_label("quorum", f"{health.available}/{health.total}", f"{style} bold")]
+        if health.unseen or health.condition is ClusterCondition.UNKNOWN:
+            labels = [value_label("seen", f"{len(health.seen)}/{health.total}")]
         if health.term is not None:
             labels.append(value_label("term", integer_text(health.term)))
         if health.commit is not None:
             labels.append(value_label("commit", integer_text(health.commit)))
         if self.state.has_routes:
-            labels.append(key_label("P", "Put and Get", "screen.toggle_processes"))
+            requests = "requests" if self.state.info.watched else "Put and Get"
+            labels.append(key_label("P", requests, "screen.toggle_processes"))
         return labels
 
     @override
@@ -233,6 +268,9 @@ class ClusterPane(TargetTable):
         ]
         if labels:
             labels.insert(0, text_label(f"{safe_text(node.name)}:", "bold"))
+        status = self.state.health("cluster")
+        if status.health is Health.OK and status.reason:  # It says how to see the other nodes.
+            labels.append(text_label(status.reason.removesuffix(".")))
         return [*labels, self.filter_label()] if self.has_focus else labels
 
     # Faults
@@ -278,26 +316,25 @@ class ClusterPane(TargetTable):
         return [
             ColumnLayout("symbol", "", 1, align_right=False),
             widened(name, map(safe_text, self.items)),
-            ColumnLayout("role", "role", 9, align_right=False),
+            ColumnLayout("role", "role", 10 if self._shows_figures else 9, align_right=False),
             ColumnLayout("lag", "lag", 6, rank=1),
-            ColumnLayout("commit", "commit", 9, rank=8),
-            ColumnLayout("term", "term", 4, rank=9),
-            ColumnLayout("cpu", "CPU", 4, rank=1),
-            ColumnLayout("trend", "", 10, rank=7, align_right=False, grow=1),
-            ColumnLayout("run_queue", "run queue", 9, rank=10),
-            ColumnLayout("fsync", "fsync p99", 9, rank=2),
-            ColumnLayout("rss", "RSS", 7, rank=4),
+            *(_COLUMNS_OF_FIGURES if self._shows_figures else _COLUMNS_OF_OWN_STORE),
             ColumnLayout("keys", "keys", 7, rank=12),
             ColumnLayout("pid", "PID", 7, rank=11),
             ColumnLayout(
                 "history",
                 self._history_title(),
                 self._history_width(),
-                rank=3,
+                rank=7 if self._shows_figures else 3,
                 align_right=False,
                 grow=4,
             ),
         ]
+
+    @property
+    def _shows_figures(self) -> bool:
+        """Whether the nodes' own figures have to explain the load, because no trace does."""
+        return self.state.info.watched or bool(self.state.cluster.probes)
 
     def _history_title(self) -> str:
         return f"role, last {axis_length_text(self._history_seconds)}"
@@ -311,13 +348,17 @@ class ClusterPane(TargetTable):
 
     def _node_row(self, item: str) -> Row:
         node = self.state.cluster.nodes[item]
-        appearance = _appearance_of(node)
+        is_paused = any(each.kind is ProblemKind.PAUSED for each in self._problems_of(node))
+        appearance = _APPEARANCE_BY_STATE[NodeState.PAUSED] if is_paused else _appearance_of(node)
         color = appearance.style.split()[0]
         changes = list(self.state.cluster.role_history.get(item, ()))
         history = partial(role_history, changes, self.state.newest, self._history_seconds)
-        return self.usage_cells(item, color) | {
+        usage = self.usage_cells(item, color)
+        if self._shows_figures:
+            usage |= self._figure_cells(node, is_paused)
+        return usage | {
             "symbol": Cell(appearance.symbol, color),
-            "role": Cell(appearance.name, appearance.style),
+            "role": Cell(_role_text(node, appearance), appearance.style),
             "lag": _lag_cell(node),
             "term": value_cell(integer_text, node.term, "dim"),
             "commit": value_cell(integer_text, node.commit, "dim"),
@@ -328,6 +369,43 @@ class ClusterPane(TargetTable):
             "pid": Cell(MISSING if node.pid is None else str(node.pid), "dim"),
             "history": Cell("", draw=history),
         }
+
+    def _problems_of(self, node: NodeStatus) -> list[NodeProblem]:
+        problems = self._health.problems if self._health else ()
+        return [each for each in problems if each.node == node.name]
+
+    def _figure_cells(self, node: NodeStatus, is_paused: bool) -> Row:
+        state = self.state
+        figures = NodeFigures() if is_paused else node_figures(state, node.name, state.newest)
+        accused = set(map(_accused_cell, self._problems_of(node)))
+        values: dict[str, tuple[Callable[[Any], str], float | None]] = {
+            "requests": (rate_text, figures.request_rate),
+            "sync": (duration_text, figures.sync_seconds),
+            "cpu": (cpu_text, figures.cpu_cores),
+            "cpu_wait": (cpu_text, figures.runnable_threads),
+            "ping": (duration_text, figures.round_trip),
+            "late": (cpu_text, figures.late_share),
+            "database": (size_text, node.db_size),
+        }
+        cells = {
+            key: value_cell(show, value, "warn bold" if key in accused else "")
+            for key, (show, value) in values.items()
+        }
+        return cells | {
+            "host": Cell(safe_text(node.host or ("here" if node.pid else MISSING)), "dim")
+        }
+
+
+def _accused_cell(problem: NodeProblem) -> str:
+    if problem.kind is ProblemKind.SHORT_OF_CPU:
+        return "late" if problem.shortage is CpuShortage.LATE_PINGS else "cpu_wait"
+    return _CELL_OF_PROBLEM.get(problem.kind, "")
+
+
+def _role_text(node: NodeStatus, appearance: _Appearance) -> str:
+    if node.state is NodeState.UNSEEN and node.error:
+        return "no contact"
+    return "learner" if node.is_learner and appearance is _FOLLOWER else appearance.name
 
 
 def _lag_cell(node: NodeStatus) -> Cell:

@@ -32,6 +32,7 @@ _CLUSTER_BADGES = {
     ClusterCondition.HEALTHY: ("● healthy", "good bold"),
     ClusterCondition.DEGRADED: ("▲ degraded", "warn bold"),
     ClusterCondition.ELECTING: ("◆ electing", "kernel bold"),
+    ClusterCondition.UNKNOWN: ("? no answer", "warn bold"),
     ClusterCondition.NO_QUORUM: (" NO QUORUM ", "loud"),
 }
 
@@ -98,7 +99,10 @@ class Header(Pane, can_focus=False):
         if health is not None and session.steps:
             return [_Item(*_CLUSTER_BADGES[ClusterCondition.STARTING])]
         if health is not None:
-            return [_Item(*cluster_badge(health.condition, diagnosis))]
+            badge = cluster_badge(health.condition, diagnosis)
+            if health.unseen and badge == _CLUSTER_BADGES[ClusterCondition.HEALTHY]:
+                badge = "● no problem seen", "good bold"
+            return [_Item(*badge)]
         if session.ended:
             style = "bold" if self.state.command_succeeded else "loud"
             return [_Item(f" {safe_text(session.epilogue) or 'exited'} ", style)]
@@ -139,7 +143,11 @@ def cluster_badge(condition: ClusterCondition, diagnosis: Diagnosis) -> tuple[st
     if diagnosis.load_verdict is not None:
         return _LOAD_BADGES[diagnosis.load_verdict]
     # A past election, which is of the cluster's own kind, leaves it healthy.
-    others = (finding for finding in diagnosis.findings if finding.kind is not Kind.CLUSTER)
+    others = (
+        finding
+        for finding in diagnosis.findings
+        if finding.kind is not Kind.CLUSTER or finding.rule_id == "cluster-slow"
+    )
     is_slow = any(finding.severity is not Severity.INFO for finding in others)
     return _LOAD_BADGES[LoadVerdict.SLOW] if is_slow else _CLUSTER_BADGES[condition]
 

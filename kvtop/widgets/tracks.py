@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import pairwise
 from math import inf, nextafter
 
-from kvtop.analysis import time_series
+from kvtop.analysis import node_figures, time_series
 from kvtop.analysis.changes import last_change
 from kvtop.analysis.requests.routes import Route, measure_traffic
 from kvtop.analysis.run_metrics import ClientLoad, client_totals
@@ -28,7 +28,8 @@ def cpu_text(cores: float | None) -> str:
     return percent_text(cores, 0)
 
 
-def _rate_text(rate: float | None) -> str:
+def rate_text(rate: float | None) -> str:
+    """Format a number per second."""
     return MISSING if rate is None else rounded_number(rate)
 
 
@@ -37,7 +38,7 @@ def throughput(state: RunState, start: float) -> Track:
     name = "ops/s" if state.throughput.has_latencies else "commits/s"
     if state.serves_requests:
         name = "req/s"
-    return Track(name, _rate_text, state.throughput.rate.since(start), "first")
+    return Track(name, rate_text, state.throughput.rate.since(start), "first")
 
 
 def median_latency(state: RunState, start: float) -> Track:
@@ -48,6 +49,11 @@ def median_latency(state: RunState, start: float) -> Track:
 def tail_latency(state: RunState, start: float) -> Track:
     """Return the p99 latency that the clients or the kernel measured."""
     return Track("p99", duration_text, state.throughput.p99.since(start), "second", peaks=True)
+
+
+def test_reads(state: RunState, start: float) -> Track:
+    """Return how long kvtop's test reads of a cluster took."""
+    return Track("test read", duration_text, node_figures.test_read_points(state, start), "third")
 
 
 def cpu(state: RunState, start: float, label: str | None) -> Track:
@@ -102,7 +108,7 @@ def run_time(state: RunState) -> tuple[float, float]:
     """Return the start and end of what there is to chart: a command's life, or a cluster's load."""
     if (command := state.command_exit) is not None and has_exited(state):
         return command.started_at, max(command.time, state.ended or command.time)
-    if state.info.has_cluster and state.throughput.intervals:
+    if state.info.starts_cluster and state.throughput.intervals:
         first = state.throughput.intervals[0]
         return first.time - first.interval, state.newest
     return state.info.started, state.newest
@@ -132,7 +138,7 @@ def shown_load(viewer: RunViewer) -> Route | ClientLoad | None:
     change = last_change(state) if outdated_by(state, viewer.scope) else None
     if change is not None:  # Figures that are marked as old have nothing of the time since.
         start, end = change.steady_before
-    if not state.has_routes:
+    if not state.has_routes or state.info.watched:
         return client_totals(state, start, end)
     traffic = measure_traffic(state, start, end) if change else viewer.session.traffic(viewer.scope)
     return None if traffic is None else traffic.total

@@ -1,19 +1,16 @@
-"""A node's status report, and how to fetch it. Collectors import this, so it must stay light.
+"""A node's status report, and how to fetch it.
 
 Times are in seconds and sizes in bytes. A metric that has no value yet is None.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import cache
 from http import HTTPStatus
 from types import UnionType
-from typing import Any, TypeVar, get_args, get_origin, get_type_hints
+from typing import Any, get_args, get_origin, get_type_hints
 
 from msgspec import Struct, to_builtins
-
-_T = TypeVar("_T")
 
 
 def node_name(node: int) -> str:
@@ -116,29 +113,12 @@ class RequestTotals(Struct, frozen=True):
     """The reads and writes that a node has answered since its process started."""
 
     reads: int
-    latencies: tuple[tuple[int, int], ...]
-    """The buckets of a `Histogram` of both, from their arrival in the node to their response."""
-    longest: float
-
-    @classmethod
-    def from_json(cls, data: Any) -> RequestTotals:
-        """Build the totals from untrusted JSON, checking types and ranges. Raises ValueError."""
-        try:
-            totals: RequestTotals = _checked(cls, data)
-            if any(
-                bucket > _MAX_LATENCY_BUCKET or count > _MAX_REQUESTS
-                for bucket, count in totals.latencies
-            ):
-                raise TypeError("a histogram bucket is out of range")
-        except (KeyError, TypeError) as error:
-            raise ValueError(f"invalid request totals: {error!r}") from None
-        return totals
+    writes: int
+    latencies: tuple[tuple[str, int], ...]
+    """A histogram of both, from their arrival in the node to their response. As in Prometheus, it
+    has upper bounds in seconds, up to "inf", each with the number of requests up to there."""
 
 
-_MAX_LATENCY_BUCKET = 1100
-"""More than a day."""
-_MAX_REQUESTS = 1 << 44
-"""Decades of work for a node, and few enough that a recording can hold their sum."""
 _MAX_BUCKET_EXPONENT = 64
 _MAX_NUMBER = 1 << 64
 """Cluster IDs use all 64 bits."""
@@ -167,24 +147,15 @@ def _checked(expected: Any, value: Any) -> Any:
 
 async def fetch_status(host: str, port: int, timeout: float = 1.0) -> NodeReport:
     """Fetch the report of a node. Raises HttpError."""
-    return await _fetch(host, port, "/status", NodeReport.from_json, timeout)
-
-
-async def fetch_request_totals(host: str, port: int, timeout: float) -> RequestTotals:
-    """Fetch what a node has answered so far. Raises HttpError."""
-    return await _fetch(host, port, "/requests", RequestTotals.from_json, timeout)
-
-
-async def _fetch(host: str, port: int, path: str, parse: Callable[[Any], _T], timeout: float) -> _T:
     from kvtop.util.http_client import HttpConnection, HttpError  # h11 is slow to import.
 
     # A node refuses Host names that it does not know, and ours may be a DNS alias.
     connection = HttpConnection(host, port, host_header="localhost")
     try:
-        response = await connection.get(path, timeout)
+        response = await connection.get("/status", timeout)
         if response.status != HTTPStatus.OK:
             raise ValueError(f"HTTP status {response.status}")
-        return parse(response.json())
+        return NodeReport.from_json(response.json())
     except ValueError as error:
         raise HttpError(f"no report from {connection}: {error}") from None
     finally:

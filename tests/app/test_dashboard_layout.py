@@ -30,14 +30,6 @@ def test_the_flamegraph_is_shown_from_120x40(columns: int, lines: int, rows: int
     assert Slot.FLAMEGRAPH in layout(columns, lines, rows)
 
 
-@given(st.integers(1, 400), st.integers(6, 120), TARGET_ROWS)
-def test_room_for_an_outline_costs_no_pane(width: int, height: int, rows: int) -> None:
-    regions = dashboard_layout(width, height, rows, has_outline=True)
-
-    assert regions.keys() == dashboard_layout(width, height, rows).keys()
-    assert sum(region.area for region in regions.values()) == width * height
-
-
 def test_a_wide_terminal_also_shows_the_source() -> None:
     assert set(layout(200, 50, 4)) == DASHBOARD_SLOTS
 

@@ -139,7 +139,7 @@ def test_debug_starts_a_log(tmp_path: Path) -> None:
         (("--on", "p99>1s", "--attach", "1", "--no-requests"), "remove that option"),
         (("--on", "p99>1s", "--all"), "choose a server"),
         (("--on", "p99>1s", "--endpoints", "127.0.0.1:1"), "needs kvtop's stress clients"),
-        (("--on", "election", "--unit", "x"), "needs a cluster; use --endpoints"),
+        (("--on", "election", "--all"), "needs a cluster: kvtop watch etcd"),
         (("--on", "exit", "--all"), "needs a service in place of -a"),
         (("--keep", "7"), "must be a number with its unit, as in 12h or 7d"),
         (("--max-size", "5 elephants"), "as in 500MB or 5GB"),

@@ -13,19 +13,19 @@ from tests.factories.session import config
 
 
 def test_endpoints_are_parsed_and_deduplicated() -> None:
-    parsed = config("--endpoints", "10.0.0.1:2379, http://h:1/,[::1]:2,h:1").endpoints
-    assert parsed == (("10.0.0.1", 2379), ("h", 1), ("::1", 2))
+    parsed = config("--endpoints", "10.0.0.1:2379, h:1,[::1]:2,https://h:1/").endpoints
+    assert parsed == (("", "10.0.0.1", 2379), ("https", "h", 1), ("", "::1", 2))
 
 
-@pytest.mark.parametrize("text", ["", "host", "host:0", "host:65536", "https://h:1", "h:1/x", ":1"])
+@pytest.mark.parametrize("text", ["", "host", "host:0", "host:65536", "ftp://h:1", "h:1/x", ":1"])
 def test_invalid_endpoints_are_rejected(text: str) -> None:
     with pytest.raises(UsageError, match="HOST:PORT"):
         config("--endpoints", text)
 
 
-def test_endpoints_and_processes_are_mutually_exclusive() -> None:
+def test_endpoints_and_the_whole_machine_are_mutually_exclusive() -> None:
     with pytest.raises(UsageError, match="mutually exclusive"):
-        config("--endpoints", "h:1", "--attach", "1")
+        config("--endpoints", "h:1", "--all")
 
 
 @pytest.mark.live

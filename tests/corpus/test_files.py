@@ -27,7 +27,15 @@ NEUTRAL_DIRECTORIES = f"{WORKSPACES}/", "/home/iojs/build/"
 """The second is in the debug information of the official builds of Node.js."""
 QUOTED_PATH = "~/.cache/parso/"
 """In a docstring of parso, whose source is in a recording."""
-PROGRAMS_OF_THE_CASES = {"", "python", "python3", "redis-benchmark", "redis-server"}
+PROGRAMS_OF_THE_CASES = {
+    "",
+    "python",
+    "python3",
+    "redis-benchmark",
+    "redis-server",
+    "remote1",
+    "remote2",
+}
 """Those that may be the busiest process besides the target. kvtop names that on a full machine."""
 
 each_recording = pytest.mark.parametrize(

@@ -173,6 +173,8 @@ def shares_below(rows: Sequence[OutlineRow], depth: int) -> float:
 def test_an_outline_has_at_most_eight_rows_and_adds_up(run: Run) -> None:
     for rows in filter(None, (finding.outline for finding in run.findings)):
         assert len(rows) <= 8
+        if all(row.is_measurement for row in rows):
+            continue  # They are no parts of a whole.
         for index, row in enumerate(rows):
             assert shares_below(rows[index + 1 :], row.depth + 1) <= row.share + 1e-9
         has_total = rows[0].share == 1 and rows[0].function is None and len(rows) > 1

@@ -94,7 +94,8 @@ def test_another_users_process_is_refused_in_one_line(user: int, reason: str) ->
         code = (
             "import os, shutil, sys, kvtop.cli.start;"
             "import kvtop.session.live, kvtop.session.collectors;"
-            "import kvtop.collectors.cluster.store_processes;"
+            "import kvtop.session.running_cluster;"
+            "kvtop.collectors.cluster.catalog.shipped_programs();"
             "from kvtop.cli.main import main;"
             "os.setgid(65534); os.setuid(65534); sys.exit(main(sys.argv[1:]))"
         )

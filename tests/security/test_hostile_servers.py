@@ -15,9 +15,7 @@ from typing import Any
 import pytest
 
 from kvtop.util.http_client import HttpError
-from kvtop.util.http_fetch import fetch_json
-from kvtop.workload.etcd.api import MemberStatus
-from kvtop.workload.etcd.prometheus import parse
+from kvtop.util.http_fetch import fetch
 from kvtop.workload.status import NodeReport, fetch_status
 from tests.security.measured import MB
 from tests.workload.conftest import start_node
@@ -53,13 +51,13 @@ def send_endless_body(connection: socket.socket) -> None:
 @pytest.mark.live
 def test_a_status_page_that_trickles_times_out() -> None:
     with http_server(trickle_headers) as port, pytest.raises(TimeoutError):
-        fetch_json(f"http://127.0.0.1:{port}/", timeout=0.3)
+        fetch(f"http://127.0.0.1:{port}/", 0.3, MB, connect_timeout=60)
 
 
 @pytest.mark.live
 def test_an_endless_status_page_is_cut_off() -> None:
     with http_server(send_endless_body) as port, pytest.raises(HTTPException, match="larger"):
-        fetch_json(f"http://127.0.0.1:{port}/", timeout=60)
+        fetch(f"http://127.0.0.1:{port}/", 60, MB, connect_timeout=60)
 
 
 @pytest.mark.live
@@ -70,7 +68,7 @@ def test_a_status_page_cannot_redirect() -> None:
         http_server(lambda connection: connection.sendall(redirect)) as port,
         pytest.raises(HTTPException, match="302"),
     ):
-        fetch_json(f"http://127.0.0.1:{port}/", timeout=60)
+        fetch(f"http://127.0.0.1:{port}/", 60, MB, connect_timeout=60)
 
 
 @pytest.mark.live
@@ -116,15 +114,3 @@ async def test_a_node_report_with_a_bad_field_is_refused(
 ) -> None:
     with pytest.raises(ValueError, match="invalid node status"):
         NodeReport.from_json(report | change)
-
-
-@pytest.mark.parametrize("index", [float("inf"), "9" * 400], ids=["infinite", "huge"])
-def test_an_etcd_status_with_an_absurd_index_is_refused(index: object) -> None:
-    with pytest.raises(ValueError, match="not the status"):
-        MemberStatus.from_json({"header": {"member_id": "1"}, "version": "3", "raftIndex": index})
-
-
-def test_a_histogram_with_absurdly_many_buckets_is_ignored() -> None:
-    text = "".join(f'h_bucket{{le="{bound}"}} 1\n' for bound in [*range(50_000), "+Inf"])
-
-    assert parse(text, ["h"]).histograms == {}

@@ -55,7 +55,7 @@ async def test_status_port_refuses_other_sites(node: Node, headers: str) -> None
 
 @pytest.mark.parametrize("host", ["db1.example:9000", "10.0.0.7:9000", "localhost"])
 async def test_status_port_serves_the_nodes_own_names(node: Node, host: str) -> None:
-    server = StatusServer(node.report, lambda: RequestTotals(0, (), 0.0), ["db1.example"])
+    server = StatusServer(node.report, lambda: RequestTotals(0, 0, ()), ["db1.example"])
 
     response = server.respond(h11.Request(method="GET", target="/status", headers=[("Host", host)]))
 

@@ -11,7 +11,6 @@ from typing import Any
 
 import pytest
 
-from kvtop.collectors.cluster.external import _matching
 from kvtop.collectors.target_watch import TargetWatch
 from kvtop.linux.process_owner import FirstOwners, user_of
 from kvtop.linux.process_tree import children_of
@@ -126,13 +125,6 @@ def test_a_pattern_does_not_come_to_match_a_stranger(sandbox: Sandbox) -> None:
     second = sandbox.start_python(SHOP.format(port=0), **AS_ROOT)
 
     assert set(find(selection).pids) == {first.pid, second.pid}
-
-
-def test_a_stranger_does_not_become_the_node_of_a_cluster(sandbox: Sandbox) -> None:
-    owners = FirstOwners()
-    assert _matching("node", {os.getpid(): "node"}, owners)
-
-    assert not _matching("node", {sandbox.start("sleep", "100").pid: "node"}, owners)
 
 
 @needs(PID_NAMESPACES)

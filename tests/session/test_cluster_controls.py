@@ -46,7 +46,8 @@ def test_supported_faults_depend_on_the_target(options: tuple[str, ...], faults:
 
 
 def session_with(member: Member, *options: str) -> ClusterSession:
-    session = ClusterSession(config(*options))
+    session = make_session(config(*options))
+    assert isinstance(session, ClusterSession)
     session._cluster = SupervisorProcess(session.emit, lambda member: None)
     session._cluster.members[member.name] = member
     return session

@@ -91,7 +91,7 @@ async def test_nodes_of_a_shared_launcher_can_be_paused_killed_and_restarted(
 def test_an_invalid_description_is_a_usage_error_with_its_line(
     store_file: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    store_file.write_text("nodes = 3\nstart = './none'")
+    store_file.write_text("nodes = 3\nstart = './none'\n[log]\nleader = 'x'")
     assert main(["--cluster", str(store_file), "--once"]) == 2
     assert "my.toml:2: start cannot be run: there is no program" in capsys.readouterr().err
 
@@ -116,7 +116,8 @@ def test_processes_that_kvtop_may_not_kill_are_listed() -> None:
             children.kill_orphans()
 
     on_machine({}, end)
-    session = ClusterSession(config())
+    session = make_session(config())
+    assert isinstance(session, ClusterSession)
     session._cluster = run = SupervisorProcess(session.emit, session._on_member_changed)
     run.members["node0"] = Member("node0", "node", os.getpid(), NodeState.UP, None)
     assert session.epilogue.endswith(f"sudo kill {os.getpid()}")

@@ -271,7 +271,7 @@ async def test_etcd_reports_a_killed_leader() -> None:
     ("fault", "symptom"),
     [
         (Partition, f"partitioned; {QUORUM_HOLDS}"),
-        (SlowDisk, r"has a slow disk: fdatasync takes about \d+ ms"),
+        (SlowDisk, "has a slow disk"),
     ],
     ids=["partition", "slow disk"],
 )
@@ -293,7 +293,7 @@ async def test_endpoints_reveal_a_fault_by_measurement_alone(
 
         session.inject(fault(node))
 
-        await outside.wait_for_headline(f"Follower {addresses[node]} {symptom}")
+        await outside.wait_for_headline(f"(The follower|Follower) {node} {symptom}")
 
 
 async def test_endpoints_name_the_python_functions_of_local_nodes(cluster: Observer) -> None:

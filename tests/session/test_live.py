@@ -255,7 +255,8 @@ async def test_faults_are_refused_for_an_attached_process() -> None:
 
 @pytest.mark.parametrize("fault", [Kill, Pause, Resume, Restart])
 async def test_readonly_refuses_every_fault(fault: type[Kill | Pause | Resume | Restart]) -> None:
-    session = ClusterSession(config("--readonly"))
+    session = make_session(config("--readonly"))
+    assert isinstance(session, ClusterSession)
     session._cluster = SupervisorProcess(session.emit, lambda member: None)
 
     with pytest.raises(FaultError, match="--readonly"):

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import socket
+import time
+from contextlib import closing
 
 import pytest
 from hypothesis import given, settings
@@ -76,3 +79,18 @@ async def test_silent_server_raises_no_response_error() -> None:
     async with connected_to(CannedServer(b"")) as connection:
         with pytest.raises(NoResponseError, match=r"no response .* within 0\.1 s"):
             await connection.get("/", 0.1)
+
+
+async def test_a_response_is_not_slow_because_the_client_was_busy() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        connection = HttpConnection("127.0.0.1", listener.getsockname()[1])
+        request = asyncio.create_task(connection.get("/", TIMEOUT))
+        listener.setblocking(False)
+        accepted, _ = await asyncio.get_running_loop().sock_accept(listener)
+        with accepted, closing(connection):
+            await asyncio.get_running_loop().sock_recv(accepted, 1024)
+            accepted.sendall(sized(b""))
+            answered_at = time.monotonic()
+            time.sleep(1)  # noqa: ASYNC251 (as when the screen is drawn)
+
+            assert (await request).seconds < time.monotonic() - answered_at

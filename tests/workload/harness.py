@@ -32,7 +32,7 @@ PATIENCE = 40.0
 
 
 class SupervisedCluster:
-    """An async context manager. If it has a `Start` command, entering waits for a leader."""
+    """An async context manager. For kvtop's own store, entering waits for a leader."""
 
     def __init__(self, start: Start | None) -> None:
         self.start = start
@@ -53,7 +53,7 @@ class SupervisedCluster:
         self._reader = asyncio.create_task(self._read())
         if self.start is not None:
             self.send(self.start)
-            await self.wait_for(Serving)
+            await self.wait_for(Serving if self.start.cluster == "raft" else Started)
         return self
 
     async def __aexit__(self, *error: object) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import assert_never
 
 from kvtop.analysis.cluster_health import (
     ClusterCondition,
@@ -16,7 +15,7 @@ from kvtop.analysis.cluster_health import (
 from kvtop.diagnosis.wording.base import narrow_headline
 from kvtop.diagnosis.wording.phrases import join_sentences
 from kvtop.model.state.leadership import describe_election
-from kvtop.util.formatting import duration_text, listing, significant
+from kvtop.util.formatting import duration_text, listing, plural, significant
 
 REQUESTS_WAIT = "Requests wait until a majority of the nodes agrees on a leader."
 _STATES = {
@@ -26,7 +25,12 @@ _STATES = {
     ProblemKind.UNREACHABLE: "is not responding",
     ProblemKind.FAILED: "reports an error",
     ProblemKind.RESTARTING: "is restarting",
+    ProblemKind.FULL: "has a full database",
+    ProblemKind.ALARM: "has raised an alarm",
+    ProblemKind.SHORT_OF_CPU: "is short of CPU",
     ProblemKind.SLOW_DISK: "has a slow disk",
+    ProblemKind.LARGE_READS: "is busy with large reads",
+    ProblemKind.FAR: "is far away",
     ProblemKind.LAGGING: "is lagging",
 }
 _LAG_TRENDS = {
@@ -48,9 +52,19 @@ def missing_nodes(health: ClusterHealth) -> tuple[NodeProblem, ...]:
     return tuple(problem for problem in health.problems if problem.kind.loses_vote)
 
 
+def is_only_view_of_minority(health: ClusterHealth) -> bool:
+    """Return whether the nodes that cannot be reached are enough for a quorum of their own."""
+    unreachable = sum(each.kind is ProblemKind.UNREACHABLE for each in health.problems)
+    return bool(health.seen) and unreachable >= health.majority
+
+
 def no_quorum_headline(health: ClusterHealth) -> str:
     """Name the nodes that are missing from the quorum, or else count them."""
     lost = missing_nodes(health)
+    if is_only_view_of_minority(health):
+        names = listing([each.node for each in lost])
+        seen = f"{listing(health.seen)} {'has' if len(health.seen) == 1 else 'have'} no quorum"
+        return narrow_headline(f"{seen}: {names} cannot be reached", seen)
     return narrow_headline(
         "NO QUORUM: " + ", ".join(map(_what_happened, lost)),
         "NO QUORUM: " + ", ".join(map(_state, lost)),
@@ -60,6 +74,8 @@ def no_quorum_headline(health: ClusterHealth) -> str:
 
 def no_quorum_detail(health: ClusterHealth) -> str:
     """Count the nodes, and give the reasons that the headline has no room for."""
+    if is_only_view_of_minority(health):
+        return "They are down, or else they go on as a majority that is cut off from here."
     count = (
         f"Nothing can be committed: {health.available} of {health.total} nodes available, "
         f"{health.majority} needed."
@@ -71,7 +87,8 @@ def no_quorum_detail(health: ClusterHealth) -> str:
 
 def node_headline(problem: NodeProblem, health: ClusterHealth) -> str:
     """Describe a node's problem, and the election that it caused."""
-    role, consequence = _role(problem.is_leader, health), _consequence(problem, health)
+    role = _role(problem.is_leader, health) if problem.is_role_known else "Node"
+    consequence = _consequence(problem, health)
     return narrow_headline(
         f"{role} {_what_happened(problem)}{consequence}",
         f"{role} {_state(problem)}{consequence}",
@@ -93,6 +110,8 @@ def _role(is_leader: bool, health: ClusterHealth) -> str:
 
 
 def _state(problem: NodeProblem) -> str:
+    if problem.is_unseen:
+        return f"{problem.node} is out of contact"
     return f"{problem.node} {_STATES[problem.kind]}"
 
 
@@ -104,6 +123,8 @@ def _what_happened(problem: NodeProblem) -> str:
 
 def _reason(problem: NodeProblem) -> str:
     reason = problem.reason.rstrip(".")
+    if problem.is_unseen:
+        return f"{reason}: it is down or cut off."
     return f"{reason}." if problem.kind is ProblemKind.DOWN else f"{problem.node}: {reason}."
 
 
@@ -111,7 +132,7 @@ def _consequence(problem: NodeProblem, health: ClusterHealth) -> str:
     """Return the second half of a headline, with its punctuation."""
     if problem.lag is not None:
         return f": {_LAG_TRENDS[problem.lag.trend]}"
-    if not problem.kind.loses_vote:
+    if not problem.kind.loses_vote or health.condition is ClusterCondition.UNKNOWN:
         return ""
     if health.condition is ClusterCondition.ELECTING:
         return "; election in progress"
@@ -125,17 +146,20 @@ def _consequence(problem: NodeProblem, health: ClusterHealth) -> str:
 def _impact(problem: NodeProblem, health: ClusterHealth) -> str:
     if problem.lag is not None:
         return _lag(problem.lag)
+    if health.condition is ClusterCondition.UNKNOWN:
+        return "No other node answers kvtop, so the state of the cluster is unknown."
     if health.condition is ClusterCondition.ELECTING:
         return REQUESTS_WAIT
     if health.available < health.majority:
-        return "The cluster still makes progress, so kvtop may be unable to reach working nodes."
+        return "The cluster still has a leader, so kvtop may be unable to reach working nodes."
     if problem.kind.loses_vote and not health.election_that_replaced(problem):
         return _margin(health)  # The headline has the count.
     return availability(health)
 
 
 def _lag(lag: Lag) -> str:
-    return f"The leader is {lag.entries:,} entries and at least {lag.seconds:.0f} s ahead."
+    entries = plural(lag.entries, "entry", "entries")
+    return f"The leader is {entries} and at least {lag.seconds:.0f} s ahead."
 
 
 def slow_disks_headline(problems: Sequence[NodeProblem], health: ClusterHealth) -> str:
@@ -161,6 +185,8 @@ def slow_disks_detail(problems: Sequence[NodeProblem], health: ClusterHealth) ->
 
 def availability(health: ClusterHealth) -> str:
     """Say how many nodes there are, and how many are needed."""
+    if health.unseen and health.available == health.total:
+        return f"kvtop sees only {listing(health.seen)}, of {health.total} nodes."
     return f"{health.available} of {health.total} nodes available. {_margin(health)}"
 
 
@@ -187,7 +213,7 @@ def node_advice(problem: NodeProblem, *alike: NodeProblem) -> str:
             return f"check the network between {node} and the leader"
         case ProblemKind.UNREACHABLE:
             return f"check that {node} runs and can be reached"
-        case ProblemKind.FAILED:
+        case ProblemKind.FAILED | ProblemKind.ALARM:
             return f"read the log of {node}"
         case ProblemKind.RESTARTING:
             return f"wait for {node} to recover"
@@ -199,4 +225,4 @@ def node_advice(problem: NodeProblem, *alike: NodeProblem) -> str:
             trend = LagTrend.UNKNOWN if problem.lag is None else problem.lag.trend
             return _LAG_RECOMMENDATIONS[trend].format(node=node)
         case _:
-            assert_never(problem.kind)
+            return ""

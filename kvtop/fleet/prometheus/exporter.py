@@ -23,7 +23,7 @@ from kvtop.fleet.prometheus.requests import RequestCounters
 from kvtop.fleet.prometheus.snapshot import MAX_AGE_SECONDS, MetricsSnapshot
 from kvtop.fleet.prometheus.stress import StressCounters
 from kvtop.fleet.prometheus.wall_time import BreakdownReader
-from kvtop.model.events import REQUEST_TRACER, Health, LogLine, NodeStatus, ThreadState
+from kvtop.model.events import REQUEST_TRACER, Health, LogLine, NodeState, NodeStatus, ThreadState
 from kvtop.session.base import Session
 from kvtop.util.scheduler import seconds_until_tick
 
@@ -164,8 +164,12 @@ class SessionReader:
 
     def _measures_stress(self) -> bool:
         last = self._state.throughput.last
-        return last is not None and self._is_recent(last.time)
+        return last is not None and not last.counts_commits and self._is_recent(last.time)
 
     def _current_nodes(self) -> list[NodeStatus]:
         nodes = self._state.cluster.nodes.values()
-        return [status for status in nodes if self._is_recent(status.time)]
+        return [
+            status
+            for status in nodes
+            if self._is_recent(status.time) and status.state is not NodeState.UNSEEN
+        ]

@@ -198,9 +198,7 @@ def _raft(raft: RaftMetrics) -> Iterator[Metric]:
 
 def _responds(status: NodeStatus) -> bool:
     """Return whether a node is up. If its poll failed, the status has an error and no term."""
-    if status.state is not NodeState.UP:
-        return False
-    return status.term is not None or not status.error
+    return status.has_answered or (status.state is NodeState.UP and not status.error)
 
 
 def _roles(nodes: Mapping[str, NodeStatus]) -> Metric:

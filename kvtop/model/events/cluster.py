@@ -18,6 +18,14 @@ class NodeState(StrEnum):
     DOWN = "down"
     SILENT = "silent"
     """The node does not respond. kvtop did not start it, so it cannot tell whether it is down."""
+    UNSEEN = "unseen"
+    """kvtop knows of it, but has never read its status. It may be perfectly well."""
+    REMOVED = "removed"
+    """It is no longer a member. This is its last status."""
+
+
+UNSEEN_LEADER = "an unseen node"
+"""The leader of a follower that has one, but does not say which."""
 
 
 class NodeStatus(Struct, frozen=True):
@@ -58,6 +66,44 @@ class NodeStatus(Struct, frozen=True):
     """For a leader: from its election timeout until it was elected."""
     first_commit_seconds: float | None = None
     """For a leader: from its election until it had committed an entry, and so could serve."""
+    host: str = ""
+    """Where it runs, if that is known to be another machine."""
+    is_learner: bool = False
+    silent_seconds: float | None = None
+    """For a node that does not respond: since its last response."""
+    alarm: str = ""
+    """A problem that it reports, but that does not keep it from voting."""
+    db_limit: int | None = None
+    """The `db_size` from which on it refuses writes."""
+    mean_fdatasync: float | None = None
+    """The recent mean duration, for a store that does not count its calls."""
+    pending_writes: int | None = None
+    """The writes of its own clients that wait for their commit right now."""
+    writes: int | None = None
+    """This and the following are cumulative. They count only its own clients, without kvtop."""
+    write_seconds: float | None = None
+    reads: int | None = None
+    refused_writes: int | None = None
+    sent_bytes: int | None = None
+    cpu_seconds: float | None = None
+    leader_changes: int | None = None
+
+    @property
+    def has_answered(self) -> bool:
+        """Whether the node itself has reported this status."""
+        has_figures = self.role is not Role.UNKNOWN or self.term is not None
+        return self.state is NodeState.UP and has_figures
+
+
+class NodeProbes(Struct, frozen=True):
+    """How long kvtop's own requests to a node took, in seconds, since the previous event."""
+
+    time: float
+    name: str
+    pings: tuple[float, ...] = ()
+    """Requests that need neither the node's disk nor its peers."""
+    test_reads: tuple[float, ...] = ()
+    """Linearizable reads, which need a majority."""
 
 
 class ClusterSettings(Struct, frozen=True):
@@ -94,6 +140,8 @@ class StressStats(Struct, frozen=True):
     """The sum of the latencies in ``buckets``, or None if they are not kvtop's own clients'."""
     is_partial: bool = False
     """Whether a running client process has not reported in time, and is left out."""
+    counts_commits: bool = False
+    """Whether the operations are the entries that were committed, for lack of a better count."""
 
     @property
     def rate(self) -> float:

@@ -20,6 +20,7 @@ from msgspec.structs import astuple, replace
 from kvtop.model.events import (
     CounterReading,
     MachineActivity,
+    NodeProbes,
     NodeState,
     NodeStatus,
     ProcessActivity,
@@ -39,8 +40,8 @@ MIN_SHARE_NOT_MULTIPLEXED = 0.99
 """A counter that ran for a smaller share of its interval was multiplexed, and is an estimate."""
 MAX_ROLE_CHANGES = 500
 """Per node. An election causes about three."""
-_MAX_FDATASYNC_TOTALS = 40
-"""Per node: 20 seconds of status polls."""
+_MAX_READINGS = 300
+"""Per node: some minutes, for saying what a figure was before a trouble."""
 _MAX_EXITED_PROCESSES = 50
 _MAX_ACTIVE_PROCESSES = 300
 """More than can be targets at once, or each round of readings would evict the one before."""
@@ -235,6 +236,8 @@ class ThroughputHistory:
             return
         self.last = stats
         self.intervals.append(stats)
+        if stats.counts_commits:
+            self.has_latencies = False
         if stats.operations:
             self.has_latencies = stats.p50 is not None
             if self.began_at is None:
@@ -388,14 +391,6 @@ class RoleChange(Struct, frozen=True):
     partitioned: bool
 
 
-class FdatasyncTotal(Struct, frozen=True):
-    """The number and duration of a node's fdatasync calls from its start until ``time``."""
-
-    time: float
-    calls: int
-    seconds: float
-
-
 class ProcessHistory(Struct):
     """The CPU and memory usage of the targets, by label."""
 
@@ -442,7 +437,12 @@ class ClusterHistory(Struct):
     role_seconds: dict[str, dict[tuple[NodeState, Role], float]] = field(default_factory=dict)
     """The total time spent in each state and role."""
     role_history: dict[str, deque[RoleChange]] = field(default_factory=dict)
-    fdatasync_totals: dict[str, deque[FdatasyncTotal]] = field(default_factory=dict)
+    readings: dict[str, deque[NodeStatus]] = field(default_factory=dict)
+    """The statuses since it last failed to answer, whose counters can therefore be compared."""
+    probes: dict[str, deque[NodeProbes]] = field(default_factory=dict)
+    has_test_reads: bool = False
+    leader_changed_at: float | None = None
+    """When a node last counted a new leader. That may be all that is known of an election."""
     last_connected: dict[str, NodeStatus] = field(default_factory=dict)
     """The newest status in which the node led or knew a leader, and was not partitioned."""
     leaderless_since: dict[str, float] = field(default_factory=dict)
@@ -452,7 +452,9 @@ class ClusterHistory(Struct):
     @property
     def leader(self) -> str | None:
         """The name of the live, unpartitioned leader with the highest term, or None."""
-        up = [node for node in self.nodes.values() if node.state is NodeState.UP]
+        up = [
+            each for each in self.nodes.values() if each.state in (NodeState.UP, NodeState.UNSEEN)
+        ]
         leaders = [node for node in up if node.role is Role.LEADER and not node.partitioned]
         return max(leaders, key=lambda node: node.term or 0).name if leaders else None
 
@@ -466,8 +468,15 @@ class ClusterHistory(Struct):
 
     def add_status(self, status: NodeStatus) -> None:
         """Add a node's status, and update everything that is derived from it."""
+        if status.state is NodeState.REMOVED:
+            self.nodes.pop(status.name, None)
+            self.revision += 1
+            return
         previous = self.nodes.get(status.name)
         self.nodes[status.name] = status
+        self._add_reading(status, previous)
+        if status.silent_seconds is not None:
+            self.leadership.add_silence(status.name, status.time - status.silent_seconds)
         self._add_role(status, previous)
         self._add_commit(status, previous)
         self._add_fdatasyncs(status)
@@ -476,7 +485,7 @@ class ClusterHistory(Struct):
         if leader is None:
             self.leadership.add_no_leader()
         elif leader == status.name:
-            self.leadership.add_leader(status)
+            self.leadership.add_leader(status, (previous or status).time)
         self.revision += 1
 
     def _add_role(self, status: NodeStatus, previous: NodeStatus | None) -> None:
@@ -507,18 +516,29 @@ class ClusterHistory(Struct):
         if status.fdatasync_seconds is not None:
             seconds = self.fdatasync_seconds.setdefault(status.name, Cumulative(self.points))
             seconds.add_total(status.time, status.fdatasync_seconds)
-        totals = self.fdatasync_totals.setdefault(status.name, deque(maxlen=_MAX_FDATASYNC_TOTALS))
-        if status.fdatasyncs is None or status.fdatasync_seconds is None:
-            totals.clear()  # The next totals may be another process's, or include a pause.
-        else:
-            totals.append(FdatasyncTotal(status.time, status.fdatasyncs, status.fdatasync_seconds))
+
+    def _add_reading(self, status: NodeStatus, previous: NodeStatus | None) -> None:
+        readings = self.readings.setdefault(status.name, deque(maxlen=_MAX_READINGS))
+        if previous is None or previous.pid != status.pid or not status.has_answered:
+            readings.clear()  # The next totals may be another process's, or include a pause.
+        if readings and (status.leader_changes or 0) > (readings[-1].leader_changes or 0):
+            self.leader_changed_at = status.time
+        if status.has_answered:
+            readings.append(status)
+
+    def add_probes(self, probes: NodeProbes) -> None:
+        """Add the durations of kvtop's own requests to a node."""
+        self.probes.setdefault(probes.name, deque(maxlen=_MAX_READINGS)).append(probes)
+        self.has_test_reads |= bool(probes.test_reads)
+        self.revision += 1
 
     def _add_connectivity(self, status: NodeStatus) -> None:
         knows_leader = status.role is Role.LEADER or status.leader is not None
         if knows_leader and not status.partitioned:
             self.last_connected[status.name] = status
         # An injected partition is known anyway, and the time since it was healed is what counts.
-        if knows_leader or status.term is None or status.partitioned:
+        has_no_say = status.term is None and status.leader_changes is None
+        if knows_leader or has_no_say or status.partitioned:
             self.leaderless_since.pop(status.name, None)
         else:
             self.leaderless_since.setdefault(status.name, status.time)

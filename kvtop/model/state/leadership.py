@@ -66,15 +66,20 @@ class LeaderTracker:
         if marker.kind in LEADER_LOSS_MARKERS and marker.label == self.election.leader:
             self._lost_at = marker.time
 
+    def add_silence(self, name: str, since: float) -> None:
+        """Take note that a node has stopped responding. A ping is more recent than a status."""
+        if self.election is not None and self.election.leader == name:
+            self.last_seen_at = max(since, self.last_seen_at or since)
+
     def add_no_leader(self) -> None:
         """Take note that no node is leading."""
         self.led_since = None
 
-    def add_leader(self, status: NodeStatus) -> None:
-        """Take the status of the current leader."""
+    def add_leader(self, status: NodeStatus, polled_before: float) -> None:
+        """Take the status of the current leader, and the time of its previous one."""
         latest = self.election
         if latest is None or (latest.leader, latest.term) != (status.name, status.term):
-            self.election = self._measure_election(status)
+            self.election = self._measure_election(status, polled_before)
             self.led_since = status.time
             self._lost_at = None
         elif self.led_since is None:
@@ -86,11 +91,13 @@ class LeaderTracker:
         if self._lost_at is not None and status.time > self._lost_at + _IN_FLIGHT_SECONDS:
             self._lost_at = None  # The fault was undone before anybody else was elected.
 
-    def _measure_election(self, status: NodeStatus) -> Election:
+    def _measure_election(self, status: NodeStatus, polled_before: float) -> Election:
         if self.election is None or self.last_seen_at is None:
             return Election(status.time, status.name, status.term)
         lost_at = self.last_seen_at if self._lost_at is None else self._lost_at
-        elected_at = status.time - (status.leader_seconds or 0.0)
+        elected_at = (max(lost_at, polled_before) + status.time) / 2
+        if status.leader_seconds is not None:
+            elected_at = status.time - status.leader_seconds
         has_timestamps = self._lost_at is not None and status.leader_seconds is not None
         return Election(
             time=status.time,

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.function_tables import listed_symbols, located_rows
+from kvtop.analysis.node_figures import figures_by_node
 from kvtop.analysis.profiles import Measure, profile_of
 from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.routes import traffic_in
@@ -72,6 +73,7 @@ def make_report(session: Session, scope: Scope, diagnosis: Diagnosis | None = No
         overhead=state.overhead,
         collectors=dict(state.collectors),
         source_line=_source_line(state, diagnosis),
+        node_figures=figures_by_node(state),
         machine=machine_means(state, start),
     )
 
@@ -99,6 +101,8 @@ def run_outcome(state: RunState, seconds: float, interrupted: bool) -> RunOutcom
 def _load(state: RunState) -> LoadTotals | None:
     clients, history = client_totals(state), state.throughput
     if clients is None or history.last is None or state.serves_requests:
+        return None
+    if history.last.counts_commits:  # They are no operations, and their errors are unknown.
         return None
     return LoadTotals(
         operations=clients.operations,

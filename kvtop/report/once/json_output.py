@@ -14,6 +14,7 @@ from msgspec import Struct, to_builtins
 from msgspec.structs import replace
 
 from kvtop import __version__
+from kvtop.analysis.node_figures import NodeFigures
 from kvtop.analysis.requests.routes import QUEUES
 from kvtop.analysis.wall_time.rows import BreakdownRow
 from kvtop.diagnosis.model import Diagnosis, Finding
@@ -22,6 +23,7 @@ from kvtop.model.events import (
     PUT,
     CommandExit,
     MachineActivity,
+    NodeStatus,
     PipelineStats,
     ServiceActivity,
     StressStats,
@@ -64,6 +66,10 @@ def format_json(report: RunReport, is_full: bool) -> str:
     }
     if report.machine is not None:
         content["machine"] = _machine(report.machine, is_full)
+    if report.node_figures:
+        content["cluster"] = [
+            _member(each, report.node_figures[each.name]) for each in report.nodes
+        ]
     if report.outcome is not None:
         content["run"] = _run(report.outcome)
     if is_full:
@@ -85,6 +91,22 @@ def _measurements(report: RunReport) -> dict[str, Any]:
         content["load"] = _fields(outcome.load) if outcome.load else None
         content["totals"] = [_fields(total) for total in outcome.totals]
     return content
+
+
+def _member(node: NodeStatus, figures: NodeFigures) -> dict[str, Any]:
+    return {
+        "name": node.name,
+        "state": node.state,
+        "role": node.role,
+        "lag": node.lag,
+        "request_rate": figures.request_rate,
+        "sync_seconds": figures.sync_seconds,
+        "cpu_cores": figures.cpu_cores,
+        "cpu_wait": figures.runnable_threads,
+        "round_trip": figures.round_trip,
+        "late_share": figures.late_share,
+        "test_read": figures.test_read,
+    }
 
 
 def _run(outcome: RunOutcome) -> dict[str, Any]:

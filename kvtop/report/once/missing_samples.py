@@ -37,6 +37,8 @@ def report_missing_samples(session: Session) -> int:
     state = session.state
     if state.info.is_machine and state.activity.machine:
         return 0  # Its report is useful without samples.
+    if state.info.watched and not state.targets:
+        return 0  # The members run elsewhere, or belong to another user.
     # perf starts before a command and keeps running after it. Only the time between counts.
     sampled_seconds = state.sampled_seconds(session.command_started_at, state.targets_exited_at)
     exited_early = session.ended and sampled_seconds < _MIN_SECONDS_TO_BE_IDLE

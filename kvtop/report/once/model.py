@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 
 from msgspec import Struct
 
+from kvtop.analysis.node_figures import NodeFigures
 from kvtop.analysis.wall_time.rows import BreakdownRow
 from kvtop.diagnosis.model import Diagnosis
 from kvtop.model.events import (
@@ -105,6 +106,8 @@ class RunReport(Struct, frozen=True):
     collectors: Mapping[str, CollectorStatus]
     source_line: str = ""
     """For a command: the place and the text of the line that its headline names."""
+    node_figures: Mapping[str, NodeFigures] = {}
+    """By name, for a cluster whose load is not traced."""
     outcome: RunOutcome | None = None
     machine: MachineActivity | None = None
     """With ``--all``: the means of the machine, with all of its services."""

@@ -81,7 +81,11 @@ def _describe_sampling(source: ReportInput, state: RunState) -> Iterator[str]:
     if throttled := sum(stream.throttled for stream in state.streams):
         yield f"The kernel throttled sampling {plural(throttled, 'time')}."
     intervals = state.throughput.intervals
-    if intervals and not state.serves_requests:
+    if intervals and intervals[-1].counts_commits:
+        yield "Throughput is the growth of the commit index, so it has no reads."
+    elif intervals and state.info.watched:
+        yield "Throughput and latency were measured by the nodes."
+    elif intervals and not state.serves_requests:
         clients = max(interval.clients for interval in intervals)
         length = median_of_known(interval.interval for interval in intervals)
         text = (

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from kvtop.analysis.crashes import as_at_exit
+from kvtop.analysis.node_figures import figures_by_node
 from kvtop.analysis.run_metrics import client_totals
 from kvtop.model.events import Marker, MarkerKind, NodeState, Role
 from kvtop.model.state.run_state import RunState
 from kvtop.report.blocks import Block, Mark, Table, Text, code_columns, number_columns, text_columns
 from kvtop.report.inputs import RecordedRun
+from kvtop.report.tables.nodes import node_figure_table
 from kvtop.util.formatting import (
     MISSING,
     duration_text,
@@ -80,7 +82,11 @@ def _nodes(state: RunState) -> list[Block]:
         *number_columns("Term", "Commit", "Keys"),
     ]
     rows = [_node_row(state, name) for name in sorted(state.cluster.nodes)]
-    return [Table(columns, rows, "Nodes")]
+    tables: list[Block] = [Table(columns, rows, "Nodes")]
+    if figures := figures_by_node(state):
+        nodes = [state.cluster.nodes[name] for name in figures]
+        tables.append(node_figure_table(nodes, figures, "Nodes in the last seconds"))
+    return tables
 
 
 def _node_row(state: RunState, name: str) -> list[str]:
@@ -90,11 +96,11 @@ def _node_row(state: RunState, name: str) -> list[str]:
         pids.append(final.pid)
     seconds = state.cluster.role_seconds.get(name, {})
     total = sum(seconds.values())
-    as_leader = seconds.get((NodeState.UP, Role.LEADER), 0.0)
+    as_leader = sum(duration for (_, role), duration in seconds.items() if role is Role.LEADER)
     downtime = sum(
         duration
         for (node_state, _role), duration in seconds.items()
-        if node_state not in (NodeState.UP, NodeState.STARTING)
+        if node_state not in (NodeState.UP, NodeState.STARTING, NodeState.UNSEEN)
     )
     return [
         name,

@@ -1,1 +1,1 @@
-"""Runs a local etcd cluster, and reads the API, the metrics and the log of its members."""
+"""Runs a local etcd cluster and puts a load on it. `kvtop.collectors.cluster` watches it."""

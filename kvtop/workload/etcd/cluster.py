@@ -1,30 +1,21 @@
-"""Launches a local etcd cluster for the supervisor, and reports each new leader."""
+"""Plans a local etcd cluster for the supervisor."""
 
 from __future__ import annotations
 
-import asyncio
 import json
 import os
 import random
-import threading
-import time
-from collections.abc import Mapping
-from contextlib import suppress
 from pathlib import Path
 
 from msgspec import Struct, to_builtins
 
-from kvtop.util.http_client import HttpConnection, HttpError
 from kvtop.util.process import module_command
-from kvtop.workload.etcd.api import fetch_status, get
 from kvtop.workload.supervisor.plan import Plan, client_commands, free_ports
-from kvtop.workload.supervisor.protocol import Serving, Start, to_json
+from kvtop.workload.supervisor.protocol import Start
 
 PORTS_FILE = "etcd-cluster.json"
 """Saved next to the members' data, because etcd can reuse that data only with the same ports."""
 _QUOTA_BYTES = 8 << 30
-_REQUEST_TIMEOUT_SECONDS = 1.0
-_POLL_SECONDS = 0.25
 
 
 class MemberPorts(Struct, frozen=True):
@@ -95,33 +86,3 @@ def member_command(ports: MemberPorts, node: int, directory: Path) -> list[str]:
         *("--quota-backend-bytes", str(_QUOTA_BYTES)),
         *("--logger", "zap", "--log-outputs", "stderr", "--log-level", "info"),
     ]
-
-
-def watch_leaders(ports: Mapping[str, int]) -> int:
-    """Poll the members in a background thread, and return the read end of a pipe.
-
-    The pipe carries one line of JSON, a `Serving` event, whenever a new leader can serve requests.
-    ``ports`` has the client port of each member, by name.
-    """
-    read_fd, write_fd = os.pipe()
-    members = {name: HttpConnection("127.0.0.1", port) for name, port in ports.items()}
-    thread = threading.Thread(
-        target=lambda: asyncio.run(_report_leaders(members, write_fd)), daemon=True
-    )
-    thread.start()
-    return read_fd
-
-
-async def _report_leaders(members: Mapping[str, HttpConnection], write_fd: int) -> None:
-    reported_term = 0
-    while True:
-        for name, connection in members.items():
-            with suppress(HttpError):
-                status = await fetch_status(connection, _REQUEST_TIMEOUT_SECONDS)
-                if status.leader == status.member and status.term > reported_term:
-                    # This read succeeds only once the leader has committed an entry in its term.
-                    await get(connection, b"\0", _REQUEST_TIMEOUT_SECONDS)
-                    reported_term = status.term
-                    event = Serving(time.monotonic(), name, status.term)
-                    os.write(write_fd, to_json(event).encode() + b"\n")
-        await asyncio.sleep(_POLL_SECONDS)

@@ -10,8 +10,11 @@ import json
 import os
 import socket
 import time
+from bisect import bisect_left
 from collections.abc import Callable, Collection
 from http import HTTPStatus
+from itertools import accumulate
+from math import inf
 
 import h11
 from msgspec import to_builtins
@@ -24,6 +27,9 @@ from kvtop.workload.raft.types import RaftRole
 from kvtop.workload.rpc.flow import FlowControlled
 from kvtop.workload.rpc.provider import Listener, Provider
 from kvtop.workload.status import NodeReport, PeerProgress, RequestTotals, node_name
+
+_LATENCY_BOUNDS = (*(1e-6 * 2 ** (step / 4) for step in range(12, 105)), inf)
+"""From 8 µs to a minute, each 19% above the one before."""
 
 
 def build_report(server: KvServer, provider: Provider, started: float) -> NodeReport:
@@ -84,8 +90,11 @@ def request_totals(server: KvServer) -> RequestTotals:
     latencies = Histogram()
     latencies.merge(server.reads.latencies)
     latencies.merge(server.write_latencies)
-    buckets = tuple(latencies.buckets.items())
-    return RequestTotals(server.reads.latencies.count, buckets, latencies.maximum)
+    counts = [0] * len(_LATENCY_BOUNDS)
+    for seconds, count in latencies.durations():
+        counts[bisect_left(_LATENCY_BOUNDS, seconds)] += count
+    buckets = zip((f"{bound:.4g}" for bound in _LATENCY_BOUNDS), accumulate(counts), strict=True)
+    return RequestTotals(server.reads.latencies.count, server.write_latencies.count, tuple(buckets))
 
 
 def _peer_progress(server: KvServer) -> tuple[PeerProgress, ...]:

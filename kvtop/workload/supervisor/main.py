@@ -64,12 +64,12 @@ from kvtop.workload.supervisor.protocol import (
     SetLoad,
     SlowDisk,
     Start,
+    StartClients,
     Started,
     Stop,
     Stopped,
     Tune,
     command_from_json,
-    event_from_json,
     to_json,
 )
 
@@ -173,6 +173,8 @@ class Supervisor:
                 except OSError:
                     self._stopping = True  # Otherwise the caller would wait for a leader forever.
                     raise
+            case StartClients():
+                self._allow_clients()
             case SetLoad():
                 self._set_load(command)
             case Tune():
@@ -277,18 +279,15 @@ class Supervisor:
         if options.cluster == "raft":
             self._plan = make_plan(options, directory, INTERVAL)
         elif options.cluster == "etcd":
-            from kvtop.workload.etcd.cluster import make_etcd_plan, watch_leaders
+            from kvtop.workload.etcd.cluster import make_etcd_plan
 
             self._plan = make_etcd_plan(options, directory, INTERVAL)
-            ports = {name: port for name, (port, _) in self._plan.ports.items()}
-            self._listen(watch_leaders(ports), lambda line: self._emit(event_from_json(line)))
         else:
-            from kvtop.workload.external.config import load_store, make_external_plan
-            from kvtop.workload.external.log_parser import ExternalStoreLines
+            from kvtop.workload.supervisor.commands import make_external_plan
+            from kvtop.workload.supervisor.external_output import ExternalOutput
 
-            store = load_store(Path(options.cluster), directory)
-            self._parser = ExternalStoreLines(store, directory, self._emit)
-            self._plan = make_external_plan(store, options.no_stress, directory)
+            self._parser = ExternalOutput(options.log_patterns, self._emit)
+            self._plan = make_external_plan(options, directory)
         self._launch_nodes()
 
     def _launch_nodes(self) -> None:
@@ -297,6 +296,10 @@ class Supervisor:
             return
         for name in self._plan.ports:
             self._launch(name, "node")
+
+    def _allow_clients(self) -> None:
+        self._is_serving = True
+        self._failed_clients.clear()
 
     def _launch_clients(self) -> None:
         """Start the clients that are not running, including those that have finished their load."""
@@ -421,8 +424,7 @@ class Supervisor:
 
     def _emit(self, event: Event) -> None:
         if isinstance(event, Serving):
-            self._is_serving = True
-            self._failed_clients.clear()
+            self._allow_clients()
         self._writer.write(to_json(event).encode() + b"\n")
 
 

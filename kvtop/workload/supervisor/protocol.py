@@ -41,9 +41,19 @@ class Start(Struct, frozen=True):
     """Whether to delete ``dir`` at the end."""
     no_stress: bool = False
     cluster: str = "raft"
-    """Either "raft" (the built-in store), "etcd", or the path of an external store's TOML file."""
+    """Either "raft" (the built-in store), "etcd", or anything else for `node_command`."""
     trace: bool = False
     """Whether the children report requests and stalls."""
+    node_command: str = ""
+    """For somebody's own store: ``start`` of its description. The following are from there too."""
+    client_command: str = ""
+    first: int = 0
+    log_patterns: tuple[str, ...] = ()
+    """The lines that match one are passed on as `Output`."""
+
+
+class StartClients(Struct, frozen=True):
+    """There is a new leader, so start the clients. kvtop's own store says so itself: `Serving`."""
 
 
 class Kill(Struct, frozen=True):
@@ -129,7 +139,7 @@ SignalFault = Kill | Pause | Resume | Restart
 InternalFault = Partition | Heal | SlowDisk | RestoreDisk | PlantHotspot | RemoveHotspot
 """Faults that a node of kvtop's own store applies to itself. They end with its process."""
 Fault = SignalFault | InternalFault
-Command = Start | Fault | SetLoad | Tune | Stop
+Command = Start | StartClients | Fault | SetLoad | Tune | Stop
 
 
 class Started(Struct, frozen=True):
@@ -209,16 +219,12 @@ class Serving(Struct, frozen=True):
     term: int
 
 
-class Status(Struct, frozen=True):
-    """The state of an external store's node, parsed from its log. Unknown fields are None."""
+class Output(Struct, frozen=True):
+    """A line of a node, or of the launcher of all nodes, that matches `Start.log_patterns`."""
 
     time: float
     name: str
-    role: str
-    leader: str | None = None
-    term: int | None = None
-    commit: int | None = None
-    applied: int | None = None
+    text: str
 
 
 class Stress(Struct, frozen=True):
@@ -298,7 +304,7 @@ Event = (
     | HotspotChanged
     | LoadChanged
     | Serving
-    | Status
+    | Output
     | Stress
     | RouteLatencies
     | Trace

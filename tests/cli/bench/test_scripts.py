@@ -51,6 +51,7 @@ INVOCATIONS = [
         needs_free_cpu=True,
     ),
     Invocation("peers", f"{BRIEFLY} store", ("etcd",)),
+    Invocation("cluster_cost", "--rounds 1 --seconds 1", ("etcd",)),
     Invocation("query_time", "--rounds 1"),
     Invocation("request_tracing", "accuracy --seconds 3", traces_requests=True),
     Invocation("request_tracing", "cost --rounds 2", REDIS, traces_requests=True),

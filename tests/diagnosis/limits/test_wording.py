@@ -48,6 +48,7 @@ from kvtop.model.events import (
     Marker,
     MarkerKind,
     MemoryLimit,
+    NodeState,
     OomKill,
     ProcessUsage,
     Service,
@@ -69,9 +70,16 @@ from tests.diagnosis.searches.test_memory import LEAK, SESSIONS, counted
 from tests.diagnosis.stacks import app
 from tests.factories.cluster import FakeCluster
 from tests.factories.store import TracedCluster
+from tests.factories.watched_cluster import LATE_PINGS, Node, Watched
 from tests.widgets import golden
 
 GOLDEN = Path(__file__).with_name("wording.txt")
+_OF_WATCHED_CLUSTER = (
+    ProblemKind.FULL,
+    ProblemKind.SHORT_OF_CPU,
+    ProblemKind.LARGE_READS,
+    ProblemKind.FAR,
+)
 
 
 def waiters(name: str, state: ThreadState, *tids: int, counterpart: str = "") -> Waiters:
@@ -151,10 +159,12 @@ def of_cluster() -> Iterator[Finding | None]:
     lost = NodeProblem("node0", ProblemKind.DOWN), NodeProblem("node1", ProblemKind.PAUSED, pid=42)
     details: dict[ProblemKind, dict[str, Any]] = {
         ProblemKind.PAUSED: {"pid": 42},
+        ProblemKind.ALARM: {"reason": "alarm:CORRUPT"},
         ProblemKind.SLOW_DISK: {"fdatasync_seconds": 0.05},
         ProblemKind.LAGGING: {"lag": Lag(1300, 12.0, LagTrend.STUCK)},
     }
-    problems = (NodeProblem("node1", kind, **details.get(kind, {})) for kind in ProblemKind)
+    kinds = (kind for kind in ProblemKind if kind not in _OF_WATCHED_CLUSTER)
+    problems = (NodeProblem("node1", kind, **details.get(kind, {})) for kind in kinds)
     election = Election(8.0, "node2", 2, "node0", leaderless_seconds=0.48, is_exact=True)
     for health in (
         replace(healthy, condition=ClusterCondition.NO_QUORUM, available=1, problems=lost),
@@ -163,7 +173,7 @@ def of_cluster() -> Iterator[Finding | None]:
         replace(healthy, election=election),
         replace(healthy, election=election, restarted=("node0", "node1")),
     ):
-        yield from cluster_findings(ClusterState(health, None), Trace())
+        yield from cluster_findings(ClusterState(health, None, has_traced_load=True), Trace())
     hottest = NodeFunction("node2", AppFunction(app("sell", 0), "shop.py", 4, self_share=0.62), 0.4)
     overloaded = ClusterState(healthy, LoadSummary(10_000, is_overloaded=True), hottest=hottest)
     yield from cluster_findings(overloaded, Trace())
@@ -174,6 +184,27 @@ def of_cluster() -> Iterator[Finding | None]:
     yield cluster_summary(ClusterState(healthy, None, is_settling=True))
     load, totals = LoadSummary(1000, is_overloaded=False), client_totals(FakeCluster().state)
     yield cluster_summary(ClusterState(healthy, load, totals=totals))
+
+
+def of_watched_cluster() -> Iterator[Finding]:
+    silent = {"state": NodeState.SILENT, "error": "10.0.0.1:2379: No route to host"}
+    for nodes in (
+        {"n1": Node(sync=0.125, pending=20)},
+        {"n0": Node(sync=0.125), "n2": Node(sync=0.125, pending=20)},
+        {"n2": Node(sync=0.125)},
+        {"n1": Node(sync=0.2, pings=LATE_PINGS, test_read=1.4)},
+        {"n1": Node(sent_bytes=27_000_000)},
+        {"n1": Node(pings=(0.051,) * 5, test_read=0.06)},
+        {"n0": Node(refused=9, status={"db_size": 2000 * MB, "db_limit": 2000 * MB})},
+        {"n0": Node(pending=20), "n1": Node(status={"state": NodeState.UNSEEN})},
+        {"n2": Node(status={"state": NodeState.UNSEEN, "error": "n0 has no contact with it"})},
+        {name: Node(status=silent) for name in ("n0", "n1", "n2")},
+    ):
+        cluster = Watched()
+        cluster.nodes |= nodes
+        cluster.commits = 0
+        cluster.run()
+        yield cluster.shown[0]
 
 
 def of_machine() -> Iterator[Finding | None]:
@@ -202,7 +233,7 @@ def of_machine() -> Iterator[Finding | None]:
 
 @cache
 def examples() -> list[Finding]:
-    findings = [*of_searches(), *of_program(), *of_cluster(), *of_machine()]
+    findings = [*of_searches(), *of_program(), *of_cluster(), *of_watched_cluster(), *of_machine()]
     assert None not in findings
     return list(filter(None, findings))
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from kvtop.config.settings import Config, UsageError
-from kvtop.session.cluster_kinds import choose_kind
+from kvtop.session.started_store import prepare_store
 from kvtop.workload.node.kvserver import KvServer, Options
 from kvtop.workload.node.limits import may_share_entry, rejection_reason
 from kvtop.workload.node.removed_operations import RemovedOperation, check_directory
@@ -106,9 +106,9 @@ def test_a_client_cannot_put_a_removed_operation_into_the_log(command: bytes) ->
     assert rejection_reason(parsed, len(command))
 
 
-async def test_the_demo_refuses_a_directory_before_it_starts_anything(tmp_path: Path) -> None:
+def test_the_demo_refuses_a_directory_before_it_starts_anything(tmp_path: Path) -> None:
     (tmp_path / "node2").mkdir()
     write_log(tmp_path / "node2", batch(REMOVED["SET PX"]))
 
     with pytest.raises(UsageError, match="node2 uses key expiry"):
-        await choose_kind(Config(dir=tmp_path))
+        prepare_store(Config(dir=tmp_path), nodes=3)

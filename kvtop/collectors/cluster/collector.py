@@ -1,0 +1,466 @@
+"""Polls all members of a cluster, and emits their status, whoever has started them."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from kvtop.collectors.base import StatusReporter
+from kvtop.collectors.cluster.credentials import FLAGS
+from kvtop.collectors.cluster.figures import Figures
+from kvtop.collectors.cluster.local_ports import connections_between
+from kvtop.collectors.cluster.logs import LogFiles, RoleTracker, why_no_leader
+from kvtop.collectors.cluster.member import Faults, Member
+from kvtop.collectors.cluster.membership import Membership
+from kvtop.collectors.cluster.pages import Address
+from kvtop.collectors.cluster.throughput import ThroughputCounter
+from kvtop.collectors.requests.records import Exchange
+from kvtop.model.events import (
+    PORT_PREFIX,
+    UNSEEN_LEADER,
+    CollectorStatus,
+    Emit,
+    Health,
+    LogLine,
+    Marker,
+    MarkerKind,
+    NodeState,
+    NodeStatus,
+    Role,
+)
+from kvtop.util.async_tasks import cancel, set_within
+from kvtop.util.formatting import listing
+from kvtop.util.sanitize import safe_text
+from kvtop.util.scheduler import seconds_until_tick
+
+_SECONDS_FOR_ROUND = 0.2
+"""Readings that arrive within this time are compared. A slower one is emitted when it is there."""
+MAX_SILENT_SECONDS = 3.0
+"""A member that is short of CPU takes a second or two to respond."""
+_SECONDS_TO_START = 15.0
+_INTERVAL_IN_ELECTION, _MAX_SECONDS_OF_ELECTION = 0.25, 4.0
+"""Without a leader, members are read more often for a while, to tell how long that lasted."""
+_SECONDS_BETWEEN_SEARCHES, _SEARCHES_WHILE_ALL_RUN = 2.0, 5
+"""Each search reads all of /proc, so only every fifth is made unless a member is down."""
+_MAX_ERROR_LENGTH = 200
+
+
+class ClusterCollector(StatusReporter):
+    """Emits `NodeStatus` and `NodeProbes` for each member, and `StressStats` for others' clients.
+
+    A cluster that kvtop has started is told its members, through `set_process`.
+    """
+
+    name = "cluster"
+
+    def __init__(
+        self,
+        membership: Membership,
+        *,
+        is_started: bool = False,
+        counts_throughput: bool = True,
+        directory: Path | None = None,
+    ) -> None:
+        """``directory`` is where relative log files are; by default, beside the description."""
+        self.membership = membership
+        self.description = description = membership.description
+        self.seconds_to_start = _SECONDS_TO_START
+        self._members = membership.members
+        self._is_started = is_started
+        self._throughput = ThroughputCounter() if counts_throughput else None
+        self._roles = RoleTracker(description) if description.log else None
+        self._log_files = None
+        if description.log_file:
+            directory = directory or description.path.parent
+            self._log_files = LogFiles(description.log_file, directory, not is_started)
+        self._readings: dict[Member, asyncio.Task[None]] = {}
+        self._probes: dict[Member, asyncio.Task[None]] = {}
+        self._emitted: dict[str, NodeStatus] = {}
+        self._silent_seconds: dict[Member, float] = {}
+        """Counted round by round, so that a member is not blamed for a stall of kvtop."""
+        self._round_at = self._began_at = time.monotonic()
+        self._led_at: float | None = None
+        self._needs_round = False
+        self._wake = asyncio.Event()
+        self._own_connections = frozenset[int]()
+        self._client_ports = frozenset[str]()
+
+    # A cluster that kvtop has started
+
+    def set_process(
+        self,
+        name: str,
+        pid: int | None,
+        state: NodeState,
+        status_port: int = 0,
+        faults: Faults | None = None,
+    ) -> None:
+        """Register a node's process, and poll at once. Without a port, it is searched for."""
+        member = self._members.setdefault(name, Member(self.description, name))
+        if member.pid != pid:
+            member.set_process(pid, state)
+            if pid is None:
+                self._forget_log_of(name)
+        member.state, member.faults = state, faults or Faults()
+        if status_port:
+            member.set_address(Address("127.0.0.1", status_port))
+        self._poll_now()
+
+    def read_output(self, source: str, line: str, emit: Emit) -> None:
+        """Apply a line that a node, or the launcher of all nodes, has printed."""
+        names = self.description.node_names if self._is_started else self._members
+        if self._roles is not None and (changed := self._roles.read(source, line, names)):
+            emit(LogLine(time.monotonic(), changed, "info", safe_text(line, _MAX_ERROR_LENGTH)))
+            self._poll_now()
+
+    # A cluster that was running
+
+    @property
+    def title(self) -> str:
+        """A heading such as "etcd 3.5.16"."""
+        versions = {each.figures.version for each in self._members.values() if each.figures}
+        return f"{self.description.title} {', '.join(sorted(versions - {''}))}".strip()
+
+    @property
+    def is_gone(self) -> bool:
+        """Whether all processes have ended, and no address is left at which one could return."""
+        return all(each.pid is None and each.address is None for each in self._members.values())
+
+    async def find_client_ports(self) -> bool:
+        """Update what `is_of_client` knows. Returns whether any client's requests can be traced."""
+        if "request_histogram" in self.description.figures:
+            return False  # The store times them itself.
+        local = [each for each in self._members.values() if each.pid and each.has_all_pages]
+        plain = [each.address for each in local if each.address and each.address.tls is None]
+        self._client_ports = frozenset(f"{PORT_PREFIX}{address.port}" for address in plain)
+        if plain:
+            pids = list(self.membership.names_by_pid)
+            self._own_connections = await asyncio.to_thread(connections_between, pids)
+        return bool(plain)
+
+    def is_of_client(self, request: Exchange) -> bool:
+        """Return whether a traced request is neither a peer's nor kvtop's own."""
+        if request.endpoint not in self._client_ports:
+            return False
+        return request.connection not in self._own_connections and not self._is_probe(request)
+
+    def _is_probe(self, request: Exchange) -> bool:
+        """Recognize the requests on connections that kvtop has opened since it last looked."""
+        description = self.description
+        own = (
+            *description.pages.values(),
+            *description.test_reads,
+            *filter(None, [description.ping]),
+        )
+        return any(request.name == f"{each.method} {each.path.partition('?')[0]}" for each in own)
+
+    # Polling
+
+    async def run(self, emit: Emit) -> None:
+        """Poll until cancelled."""
+        self._began_at = time.monotonic()
+        if self._throughput is not None and not self.description.reports_commits:
+            reason = f"{self.description.path.name} has no source for the commit index."
+            emit(CollectorStatus(self._began_at, "stress", Health.UNAVAILABLE, reason))
+        try:
+            async with asyncio.TaskGroup() as group:
+                if not self._is_started:
+                    group.create_task(self._follow_membership(emit))
+                await self._poll(emit)
+        finally:
+            tasks = *self._readings.values(), *self._probes.values()
+            self._readings, self._probes = {}, {}
+            await cancel(*tasks)
+            for member in self._members.values():
+                member.close()
+
+    def _poll_now(self) -> None:
+        self._needs_round = True
+        self._wake.set()
+
+    async def _poll(self, emit: Emit) -> None:
+        due_at = 0.0
+        while True:
+            self._wake.clear()
+            if self._needs_round or time.monotonic() >= due_at:
+                self._needs_round = False
+                await self._round(emit)
+                due_at = time.monotonic() + seconds_until_tick(self._interval())
+            else:
+                self._emit_statuses(self._finished_readings(), emit)
+            await set_within(self._wake, max(0.0, due_at - time.monotonic()))
+
+    def _interval(self) -> float:
+        now = time.monotonic()
+        statuses = self._emitted.values()
+        leads = any(each.role is Role.LEADER or each.leader == UNSEEN_LEADER for each in statuses)
+        if leads:
+            self._led_at = now
+        elif self._led_at is not None and now - self._led_at < _MAX_SECONDS_OF_ELECTION:
+            return _INTERVAL_IN_ELECTION
+        return self.description.settings.interval
+
+    async def _round(self, emit: Emit) -> None:
+        for name in self.membership.note_exits():
+            self._forget_log_of(name)
+        self._start_probes()
+        started = []
+        for member in self._members.values():
+            if member not in self._readings and member.can_be_read:
+                task = self._readings[member] = asyncio.create_task(member.read())
+                task.add_done_callback(lambda task: self._wake.set())
+                started.append(task)
+        if started:
+            await asyncio.wait(started, timeout=_SECONDS_FOR_ROUND)
+        await self._read_logs(emit)
+        self._count_silence()
+        finished = self._finished_readings()
+        unread = [each for each in self._members.values() if not self._is_answering(each)]
+        members = list(self._members.values()) if self._roles else [*finished, *unread]
+        self._emit_statuses(list(dict.fromkeys(members)), emit)
+        for member in self._members.values():
+            if probes := member.take_probes():
+                emit(probes)
+        self._report_health(emit)
+
+    def _start_probes(self) -> None:
+        members = set(self._members.values())
+        for member in self._probes.keys() - members:
+            self._probes.pop(member).cancel()
+            self._silent_seconds.pop(member, None)
+        if self.description.ping or self.description.test_reads:
+            for member in members - self._probes.keys():
+                self._probes[member] = asyncio.create_task(member.probe(self._poll_now))
+
+    def _finished_readings(self) -> list[Member]:
+        finished = [member for member, task in self._readings.items() if task.done()]
+        for member in finished:
+            self._readings.pop(member).result()
+        current = (member for member in finished if self._members.get(member.name) is member)
+        # After a timeout there is nothing new to say, until the silence has lasted.
+        return [
+            member for member in current if member.error is None or not self._is_answering(member)
+        ]
+
+    def _count_silence(self) -> None:
+        before, self._round_at = self._round_at, time.monotonic()
+        step = min(self._round_at - before, self.description.settings.interval)
+        for member in self._members.values():
+            is_awaited = member in self._readings or member.error is not None
+            is_silent = is_awaited and (member.answered_at or 0.0) < before
+            seconds = self._silent_seconds.get(member, 0.0) + step
+            self._silent_seconds[member] = seconds if is_silent else 0.0
+
+    def _forget_log_of(self, name: str) -> None:
+        if self._roles is not None:
+            self._roles.ended(name)
+
+    async def _read_logs(self, emit: Emit) -> None:
+        if (roles := self._roles) is None:
+            return
+        running = [name for name, each in self._members.items() if each.pid is not None]
+        for name in running:
+            roles.started(name)
+        names = self.description.node_names if self._is_started else running
+        for source, line in self._log_files.read(names) if self._log_files else ():
+            self.read_output(source, line, emit)
+            await asyncio.sleep(0)  # A long log must not freeze the screen.
+        for name in running:
+            member, logged = self._members[name], roles.figures(name)
+            if not self.description.pages:
+                member.figures, member.read_at = logged, time.monotonic()
+            elif member.figures is not None and "role" not in self.description.figures:
+                member.figures = replace(member.figures, role=logged.role, leader=logged.leader)
+
+    async def _follow_membership(self, emit: Emit) -> None:
+        membership, searches = self.membership, 0
+        while True:
+            for name in await membership.follow_reports():
+                self._emitted.pop(name, None)
+                emit(NodeStatus(time.monotonic(), name, None, NodeState.REMOVED))
+            await asyncio.sleep(_SECONDS_BETWEEN_SEARCHES)
+            searches += 1
+            is_any_down = any(each.state is NodeState.DOWN for each in self._members.values())
+            if is_any_down or searches % _SEARCHES_WHILE_ALL_RUN == 0:
+                for name in await membership.search():
+                    emit(Marker(time.monotonic(), MarkerKind.RESTART, f"{name} restarted", name))
+            if self._client_ports:
+                await self.find_client_ports()
+
+    # Statuses
+
+    def _is_answering(self, member: Member) -> bool:
+        if member.state in (NodeState.DOWN, NodeState.PAUSED):
+            return False
+        is_silent = self._silent_seconds.get(member, 0.0) >= MAX_SILENT_SECONDS
+        return member.figures is not None and not member.has_failed and not is_silent
+
+    def _emit_statuses(self, members: Sequence[Member], emit: Emit) -> None:
+        # The followers say who leads, which the status of an unseen member needs.
+        answering = list(filter(self._is_answering, members))
+        for member in (*answering, *(each for each in members if each not in answering)):
+            self._emitted[member.name] = self._status_of(member)
+        commit = _commit_of_leader(list(self._emitted.values()))
+        for member in sorted(members, key=lambda each: each.name):
+            status = self._emitted[member.name]
+            if commit is not None and status.commit is not None:
+                status = replace(status, lag=max(0, commit - status.commit))
+            emit(status)
+        if self._throughput is not None:
+            all_answering = list(filter(self._is_answering, self._members.values()))
+            if stats := self._throughput.count(all_answering):
+                emit(stats)
+
+    def _status_of(self, member: Member) -> NodeStatus:
+        faults = member.faults
+        status = NodeStatus(
+            time.monotonic(),
+            member.name,
+            member.pid,
+            member.state,
+            partitioned=faults.partitioned,
+            disk_delay=faults.disk_delay,
+            hotspot=faults.hotspot,
+            host=member.host,
+            is_learner=member.is_learner,
+        )
+        if member.figures is not None and self._is_answering(member):
+            return _with_figures(status, member, member.figures, self._leader_of(member.figures))
+        if member.answered_at is not None:
+            status = replace(status, silent_seconds=status.time - member.answered_at)
+        if member.state in (NodeState.DOWN, NodeState.PAUSED):
+            return status
+        if member.answered_at is None and not member.is_named_by_user:
+            if not self._is_started:
+                return self._as_others_see_it(status, member)
+            if status.time - member.known_since < self.seconds_to_start:
+                return replace(status, state=NodeState.STARTING)
+        state = NodeState.UP if self._is_started else NodeState.SILENT
+        return replace(status, state=state, error=_error_text(member))
+
+    def _leader_of(self, figures: Figures) -> str | None:
+        if figures.has_leader is False:
+            return None
+        if named := self.membership.called(figures.leader):
+            return named.name
+        readings = self._answering_figures()
+        leaders = [name for name, each in readings.items() if each.role is Role.LEADER]
+        if leaders and figures.role in (Role.LEADER, Role.FOLLOWER):
+            return max(leaders, key=lambda name: readings[name].term or 0)
+        may_be_unseen = not self._is_started and self._roles is None
+        return UNSEEN_LEADER if may_be_unseen and figures.role is Role.FOLLOWER else None
+
+    def _answering_figures(self) -> dict[str, Figures]:
+        members = filter(self._is_answering, self._members.values())
+        return {each.name: each.figures for each in members if each.figures is not None}
+
+    def _as_others_see_it(self, status: NodeStatus, member: Member) -> NodeStatus:
+        status = replace(status, state=NodeState.UNSEEN)
+        readings = self._answering_figures()
+        contact = {
+            name: each.peers.get(member.id, False) for name, each in readings.items() if each.peers
+        }
+        if member.id and contact and not any(contact.values()):
+            verb = "has" if len(contact) == 1 else "have"
+            return replace(status, error=f"{listing(sorted(contact))} {verb} no contact with it")
+        leaders = {self._leader_of(each) for each in readings.values()} - {None, UNSEEN_LEADER}
+        if len(leaders) != 1:
+            return status
+        (leader,) = leaders
+        role = Role.LEADER if leader == member.name else Role.FOLLOWER
+        terms = (each.term for each in readings.values() if each.term is not None)
+        return replace(status, role=role, leader=leader, term=max(terms, default=None))
+
+    def _report_health(self, emit: Emit) -> None:
+        statuses = list(self._emitted.values())
+        if all(status.state is NodeState.STARTING for status in statuses):
+            return
+        failing = [
+            member
+            for name, member in sorted(self._members.items())
+            if name in self._emitted and self._has_unexplained_error(member, self._emitted[name])
+        ]
+        if failing and len(failing) == len(statuses):
+            self._report(emit, Health.UNAVAILABLE, f"No node responds: {_error_text(failing[0])}.")
+        elif failing:
+            names = ", ".join(member.name for member in failing)
+            self._report(emit, Health.DEGRADED, f"{names}: {_error_text(failing[0])}.")
+        elif self._lacks_first_leader():
+            self._report(
+                emit, Health.DEGRADED, why_no_leader(self._log_files, sorted(self._members))
+            )
+        else:
+            self._report(emit, Health.OK, self._how_to_see_more(statuses))
+
+    def _has_unexplained_error(self, member: Member, status: NodeStatus) -> bool:
+        """Return False for a member that has fallen silent, which the diagnosis reports."""
+        if status.state is NodeState.UNSEEN:
+            return member.error is not None and not status.error
+        return self._is_started and bool(status.error) and not status.has_answered
+
+    def _lacks_first_leader(self) -> bool:
+        """After the first one, a missing leader means an election, and not a wrong pattern."""
+        if self._roles is None or self._led_at is not None or self._roles.leader:
+            return False
+        return not self._is_started or time.monotonic() - self._began_at >= self.seconds_to_start
+
+    def _how_to_see_more(self, statuses: Sequence[NodeStatus]) -> str:
+        if not any(each.state is NodeState.UNSEEN and not each.error for each in statuses):
+            return ""
+        readings = self._answering_figures().values()
+        urls = [entry.url for each in readings for entry in each.members]
+        needs_tls = not urls or any(url.startswith("https:") for url in urls)
+        if needs_tls and not self.membership.credentials:
+            return f"To see the other nodes, give {FLAGS}, or list them with --endpoints."
+        return "To see the other nodes, list them with --endpoints."
+
+
+def _error_text(member: Member) -> str:
+    return safe_text(str(member.error or "no response"), _MAX_ERROR_LENGTH)
+
+
+def _commit_of_leader(statuses: Sequence[NodeStatus]) -> int | None:
+    """Return the commit index of the leader of the highest term."""
+    leaders = [each for each in statuses if each.role is Role.LEADER and not each.partitioned]
+    return max(leaders, key=lambda each: each.term or 0).commit if leaders else None
+
+
+def _with_figures(
+    status: NodeStatus, member: Member, figures: Figures, leader: str | None
+) -> NodeStatus:
+    return replace(
+        status,
+        time=member.read_at,
+        state=NodeState.UP,
+        role=figures.role or Role.UNKNOWN,
+        term=figures.term,
+        leader=leader,
+        commit=figures.commit,
+        applied=figures.applied,
+        last_index=figures.last_index,
+        leader_changes=figures.leader_changes,
+        leader_seconds=figures.leader_seconds,
+        campaign_seconds=figures.campaign_seconds,
+        first_commit_seconds=figures.first_commit_seconds,
+        fdatasyncs=figures.syncs,
+        fdatasync_seconds=figures.sync_seconds,
+        fdatasync_p99=member.sync_p99,
+        fdatasync_buckets=figures.recent_syncs,
+        mean_fdatasync=None if figures.mean_sync_ms is None else figures.mean_sync_ms / 1000,
+        cpu_seconds=figures.cpu_seconds,
+        reads=member.reads,
+        writes=figures.writes,
+        write_seconds=figures.write_seconds,
+        pending_writes=figures.pending_writes,
+        refused_writes=figures.refused_writes,
+        sent_bytes=figures.sent_bytes,
+        keys=figures.keys,
+        db_size=figures.db_size,
+        db_limit=figures.db_limit,
+        alarm=figures.alarm,
+        error=figures.failure,
+    )

@@ -1,0 +1,70 @@
+"""Loads the certificates with which kvtop reads a cluster over TLS.
+
+They come only from the user's options and etcdctl's variables. Any process can call itself etcd, so
+its command line must never choose a key.
+"""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import Mapping
+from pathlib import Path
+
+from msgspec import Struct
+
+FLAGS = "--cacert, --cert and --key"
+
+
+class CredentialsError(Exception):
+    """A file cannot be used. The message has the fix, and no final period."""
+
+
+class Credentials(Struct, frozen=True):
+    """The user's certificates, if there are any."""
+
+    ca: Path | None = None
+    cert: Path | None = None
+    key: Path | None = None
+
+    def __bool__(self) -> bool:
+        return any((self.ca, self.cert, self.key))
+
+    def or_else_etcdctls(self, environ: Mapping[str, str]) -> Credentials:
+        """Fill in what is missing from ``ETCDCTL_CACERT``, ``ETCDCTL_CERT`` and ``ETCDCTL_KEY``."""
+        texts = (environ.get(f"ETCDCTL_{name}") for name in ("CACERT", "CERT", "KEY"))
+        ca, cert, key = (Path(text) if text else None for text in texts)
+        return Credentials(self.ca or ca, self.cert or cert, self.key or key)
+
+    def context(self, checks_host_name: bool = True) -> ssl.SSLContext:
+        """Return a context that trusts the user's CA alone, or without one the system's.
+
+        Raises CredentialsError.
+        """
+        self._check_files()
+        try:
+            context = ssl.create_default_context(cafile=self.ca)
+        except ssl.SSLError:
+            raise CredentialsError(f"--cacert {self.ca} has no certificate in PEM format") from None
+        context.check_hostname = checks_host_name
+        # Python 3.13 would refuse many of the certificates that etcd itself accepts.
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+        if self.cert is not None:
+            try:
+                context.load_cert_chain(self.cert, self.key, password="")
+            except ssl.SSLError:
+                raise CredentialsError(
+                    f"--cert {self.cert} needs its own private key: give it with --key, "
+                    "in PEM format and without a passphrase"
+                ) from None
+        return context
+
+    def _check_files(self) -> None:
+        if self.key is not None and self.cert is None:
+            raise CredentialsError("--key needs --cert, the certificate that belongs to it")
+        for name, path in ("cacert", self.ca), ("cert", self.cert), ("key", self.key):
+            try:
+                if path is not None:
+                    path.open("rb").close()
+            except OSError as error:
+                source = f"--{name} or ETCDCTL_{name.upper()}"
+                raise CredentialsError(f"cannot read {path} ({source}): {error.strerror}") from None

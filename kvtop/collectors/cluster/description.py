@@ -1,0 +1,282 @@
+"""Loads the TOML file that says how to watch a replicated store, and how to start it.
+
+    programs = ["server"]
+    ports = [8080]
+    [pages]
+    status = "/status"
+    [figures]
+    role = "status: raft.state"
+
+docs/clusters.md has all keys. Every error names the file and, where possible, the line.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Annotated, Any
+
+import jmespath
+import msgspec
+from jmespath.exceptions import JMESPathError
+from jmespath.parser import ParsedResult
+from msgspec import Meta, Struct
+
+from kvtop.collectors.cluster.figures import CONVERTERS
+from kvtop.collectors.cluster.prometheus import Selector
+from kvtop.util.user_regex import PatternError, UserPattern
+from kvtop.workload.supervisor.cluster_config import (
+    ConfigError,
+    config_error,
+    find_key_line,
+    read_toml,
+)
+from kvtop.workload.supervisor.commands import NODE_NUMBER, command_problem
+
+LOG_ROLES = "leader", "follower", "candidate"
+LOG_FIGURES = "term", "commit", "applied"
+_LOG_KEYS = "file", *LOG_ROLES, "metrics"
+_LOG_GROUPS = "node", *LOG_FIGURES
+_REQUEST = re.compile(r"(?:(?P<method>GET|POST) +)?(?P<path>/[!-~]*)(?: +(?P<body>.+))?", re.DOTALL)
+_REPLACED_KEYS = {
+    "find": "was removed: list the program's name in programs, and attach with kvtop NAME",
+    "status": "was removed: use ports, [pages] and [figures]",
+}
+_ProcessCount = Annotated[int, Meta(ge=1, le=99)]
+
+
+class Request(Struct, frozen=True):
+    """An HTTP request of a description."""
+
+    method: str
+    path: str
+    body: bytes = b""
+    is_counted: bool = False
+    """For a test read: whether the store counts it among the ``reads``."""
+
+
+class Source(Struct, frozen=True):
+    """Where a figure is. The page's format decides which of the two selectors applies."""
+
+    page: str
+    metric: Selector | None
+    json_path: ParsedResult | None
+
+
+class _TestRead(Struct, forbid_unknown_fields=True):
+    request: str
+    is_counted: bool = False
+
+
+class Settings(Struct, frozen=True):
+    """The keys of a description, as they are written."""
+
+    title: str = ""
+    programs: tuple[str, ...] = ()
+    name_option: str = ""
+    ports: tuple[Annotated[int, Meta(ge=1, le=65535)], ...] = ()
+    port_options: tuple[str, ...] = ()
+    host_header: Annotated[str, Meta(pattern=r"\A[!-~]*\Z")] = ""
+    interval: Annotated[float, Meta(ge=0.25, le=2)] = 1.0
+    ping: str = ""
+    test_read: tuple[_TestRead, ...] = ()
+    pages: dict[str, str] = {}
+    figures: dict[str, str | list[str]] = {}
+    log: dict[str, str] = {}
+    nodes: _ProcessCount | None = None
+    first: Annotated[int, Meta(ge=0)] = 0
+    start: str = ""
+    client: str = ""
+    clients: _ProcessCount = 1
+
+
+class Description(Struct, frozen=True):
+    """A validated description."""
+
+    path: Path
+    settings: Settings
+    pages: Mapping[str, Request]
+    figures: Mapping[str, tuple[Source, ...]]
+    """For each figure, its sources in the order of preference."""
+    ping: Request | None
+    test_reads: tuple[Request, ...]
+    log: Mapping[str, UserPattern]
+    """The patterns of ``[log]``."""
+
+    @property
+    def title(self) -> str:
+        """What the header calls the store."""
+        return self.settings.title or self.path.stem
+
+    @property
+    def log_file(self) -> str:
+        """Empty if the nodes log to their standard output or error."""
+        return self.settings.log.get("file", "")
+
+    @property
+    def node_names(self) -> tuple[str, ...]:
+        """The names of the nodes that ``start`` starts."""
+        first = self.settings.first
+        return tuple(f"node{number}" for number in range(first, first + (self.settings.nodes or 0)))
+
+    @property
+    def has_launcher(self) -> bool:
+        """Whether ``start`` runs once. Its children are then the nodes, in order of starting."""
+        return bool(self.settings.start) and NODE_NUMBER not in self.settings.start
+
+    @property
+    def reports_commits(self) -> bool:
+        """Whether the commit index is available, from which the throughput is derived."""
+        in_log = any("commit" in pattern.group_names for pattern in self.log.values())
+        return in_log or "commit" in self.figures
+
+
+class _BadKey(Exception):
+    """The arguments are a key, and the rest of a sentence about it."""
+
+
+def load_description(path: Path, start_in: Path | None = None) -> Description:
+    """Read and validate a description. Raises ConfigError.
+
+    ``start_in`` is the directory in which its commands will run, if kvtop is to start the store.
+    """
+    text = _read_text(path)
+    try:
+        description = _describe(path, _settings(read_toml(text, path)))
+        if start_in is not None and description.settings.start:
+            _check_start(description, start_in)
+        else:
+            _check_attach(description)
+    except _BadKey as error:
+        key, reason = error.args
+        raise config_error(path, find_key_line(text, key), f"{key} {reason}") from None
+    return description
+
+
+def _read_text(path: Path) -> str:
+    try:
+        return path.read_text("utf-8-sig")
+    except OSError as error:
+        raise ConfigError(f"cannot read {path}: {error.strerror}") from None
+    except UnicodeDecodeError:
+        raise ConfigError(f"{path} is not a text file") from None
+
+
+def _settings(data: dict[str, Any]) -> Settings:
+    known = Settings.__struct_fields__
+    for key, value in data.items():
+        if key not in known:
+            raise _BadKey(
+                key, _REPLACED_KEYS.get(key, f"is an unknown key: use {', '.join(known)}")
+            )
+        try:
+            msgspec.convert({key: value}, Settings)
+        except msgspec.ValidationError as error:
+            problem = str(error).partition(" - at ")[0].replace("`", "").replace(" | null", "")
+            raise _BadKey(key, f"is not valid: {problem[0].lower()}{problem[1:]}") from None
+    return msgspec.convert(data, Settings)
+
+
+def _describe(path: Path, settings: Settings) -> Description:
+    description = Description(
+        path,
+        settings,
+        pages={name: _request(name, text) for name, text in settings.pages.items()},
+        figures={name: _sources(name, settings) for name in settings.figures},
+        ping=_request("ping", settings.ping) if settings.ping else None,
+        test_reads=tuple(
+            _request("test_read", each.request, each.is_counted) for each in settings.test_read
+        ),
+        log={key: _pattern(key, text) for key, text in settings.log.items() if key != "file"},
+    )
+    if "role" not in description.figures and "leader" not in description.log:
+        raise _BadKey("role", "is missing: set it in [figures], or else set leader in [log]")
+    if description.pages and not (settings.ports or settings.port_options):
+        raise _BadKey("pages", "need a port: set ports or port_options")
+    return description
+
+
+def _request(key: str, text: str, is_counted: bool = False) -> Request:
+    match = _REQUEST.fullmatch(text.strip())
+    if match is None:
+        raise _BadKey(key, 'must be a path, such as "/status", or "POST /path BODY"')
+    body = (match["body"] or "").encode()
+    return Request(match["method"] or "GET", match["path"], body, is_counted)
+
+
+def _sources(figure: str, settings: Settings) -> tuple[Source, ...]:
+    if figure not in CONVERTERS:
+        raise _BadKey(figure, f"is an unknown key in [figures]: use {', '.join(CONVERTERS)}")
+    texts = settings.figures[figure]
+    if not texts:
+        raise _BadKey(figure, 'is empty: write "PAGE: SELECTOR", or leave it out')
+    sources = []
+    for text in [texts] if isinstance(texts, str) else texts:
+        page, _, selector = (part.strip() for part in text.partition(":"))
+        if page not in settings.pages:
+            pages = ", ".join(settings.pages) or "it has none"
+            raise _BadKey(figure, f'must be "PAGE: SELECTOR", with a page of [pages] ({pages})')
+        source = Source(page, _metric(selector), _json_path(selector))
+        if source.metric is None and source.json_path is None:
+            raise _BadKey(figure, "is neither a Prometheus selector nor a JMESPath expression")
+        sources.append(source)
+    return tuple(sources)
+
+
+def _metric(text: str) -> Selector | None:
+    try:
+        return Selector.parse(text)
+    except (ValueError, PatternError):
+        return None
+
+
+def _json_path(text: str) -> ParsedResult | None:
+    try:
+        return jmespath.compile(text)
+    except (JMESPathError, RecursionError):
+        return None
+
+
+def _pattern(key: str, text: str) -> UserPattern:
+    if key not in _LOG_KEYS:
+        raise _BadKey(key, f"is an unknown key in [log]: use {', '.join(_LOG_KEYS)}")
+    try:
+        pattern = UserPattern(text)
+    except PatternError as error:
+        raise _BadKey(key, f"is not a valid regular expression: {error}") from None
+    if unknown := pattern.group_names.difference(_LOG_GROUPS):
+        raise _BadKey(key, f"has an unknown group {min(unknown)}: use {', '.join(_LOG_GROUPS)}")
+    return pattern
+
+
+def _check_start(description: Description, directory: Path) -> None:
+    settings = description.settings
+    if settings.nodes is None:
+        raise _BadKey("start", "needs nodes, the number of nodes that it starts")
+    commands = ("start", settings.start, settings.first), ("client", settings.client, 0)
+    for key, command, number in commands:
+        if not command:
+            continue
+        if problem := command_problem(command.replace(NODE_NUMBER, str(number)), directory):
+            raise _BadKey(key, problem)
+    _check_log_names_nodes(description)
+
+
+def _check_attach(description: Description) -> None:
+    if description.settings.client and not description.settings.start:
+        raise _BadKey("client", "requires start: kvtop puts no load on nodes that it finds")
+    if description.log and not description.log_file:
+        raise _BadKey("log", "needs a file: kvtop sees the output only of nodes that it starts")
+    _check_log_names_nodes(description)
+
+
+def _check_log_names_nodes(description: Description) -> None:
+    """Check that each line of a log can be attributed to one node."""
+    if description.log_file:
+        is_shared = description.settings.nodes != 1 and NODE_NUMBER not in description.log_file
+    else:
+        is_shared = description.has_launcher
+    for key, pattern in description.log.items():
+        if is_shared and "node" not in pattern.group_names:
+            raise _BadKey(key, "needs a group (?P<node>...), because all nodes share one log")

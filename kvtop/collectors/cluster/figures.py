@@ -1,0 +1,155 @@
+"""The figures that a description can select, and the checks of their untrusted values."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Annotated, Any, get_type_hints
+
+from msgspec import Struct
+
+from kvtop.collectors.cluster.prometheus import Buckets, to_buckets
+from kvtop.model.events import Role
+from kvtop.util.bounded_decoders import to_counter
+from kvtop.util.sanitize import safe_text
+
+MAX_MEMBERS = 15
+"""Raft clusters have three to seven. A forged list must neither fill the screen nor be followed."""
+_MAX_NAME_LENGTH = 60
+_MAX_MESSAGE_LENGTH = 200
+_MAX_EXPONENT = 64
+_MAX_SECONDS = 1e12
+"""Over 30,000 years. Much larger numbers cannot be stored in a recording."""
+_ROLE_WORDS = {
+    "candidate": Role.CANDIDATE,
+    "follow": Role.FOLLOWER,
+    "learner": Role.FOLLOWER,
+    "lead": Role.LEADER,
+}
+
+
+class ListedMember(Struct, frozen=True):
+    """A member, as another one lists it."""
+
+    id: str
+    name: str
+    url: str = ""
+    is_learner: bool = False
+
+
+def to_name(value: Any) -> str:
+    """Accept a text, a number, or the one label of a Prometheus metric."""
+    if isinstance(value, dict) and len(value) == 1:
+        (value,) = value
+    if not isinstance(value, str | int):
+        raise TypeError("expected a text")
+    return safe_text(str(value), _MAX_NAME_LENGTH)
+
+
+def to_role(value: Any) -> Role:
+    """Accept words such as "StateLeader" or "following", or whether the member leads."""
+    if isinstance(value, int | float):
+        return Role.LEADER if value else Role.FOLLOWER
+    text = to_name(value).lower()
+    return next((role for word, role in _ROLE_WORDS.items() if word in text), Role.UNKNOWN)
+
+
+def _to_message(value: Any) -> str:
+    if not isinstance(value, str):
+        raise TypeError("expected a text")
+    return safe_text(value, _MAX_MESSAGE_LENGTH)
+
+
+def _to_seconds(value: Any) -> float:
+    seconds = float(value)
+    if not 0 <= seconds <= _MAX_SECONDS:  # Written this way round to reject NaN too.
+        raise ValueError("the number is out of range")
+    return seconds
+
+
+def _to_flag(value: Any) -> bool:
+    return value not in (0, "", "false")
+
+
+def _to_log2_buckets(value: Any) -> tuple[tuple[int, int], ...]:
+    pairs = value[:_MAX_EXPONENT]
+    return tuple((to_counter(bucket, _MAX_EXPONENT), to_counter(count)) for bucket, count in pairs)
+
+
+def _to_members(value: Any) -> tuple[ListedMember, ...]:
+    members = []
+    for entry in value[:MAX_MEMBERS]:
+        member_id = to_name(entry.get("id") or entry.get("name"))
+        name = to_name(entry.get("name") or member_id)
+        url = _to_message(entry.get("url") or "")
+        members.append(ListedMember(member_id, name, url, bool(entry.get("is_learner"))))
+    return tuple(members)
+
+
+def _to_peers(value: Any) -> dict[str, bool]:
+    return {to_name(peer): _to_flag(is_up) for peer, is_up in list(value.items())[:MAX_MEMBERS]}
+
+
+_Name = Annotated[str, to_name]
+_Message = Annotated[str, _to_message]
+_Count = Annotated[int | None, to_counter]
+_Seconds = Annotated[float | None, _to_seconds]
+_Histogram = Annotated[Buckets, to_buckets]
+
+
+class Figures(Struct, frozen=True):
+    """One reading of a member. docs/clusters.md explains each field, as a key of ``[figures]``."""
+
+    role: Annotated[Role | None, to_role] = None
+    has_leader: Annotated[bool | None, _to_flag] = None
+    leader: _Name = ""
+    term: _Count = None
+    commit: _Count = None
+    applied: _Count = None
+    last_index: _Count = None
+    leader_changes: _Count = None
+    leader_seconds: _Seconds = None
+    campaign_seconds: _Seconds = None
+    first_commit_seconds: _Seconds = None
+
+    id: _Name = ""
+    name: _Name = ""
+    cluster: _Name = ""
+    version: _Name = ""
+    is_learner: Annotated[bool, _to_flag] = False
+    members: Annotated[tuple[ListedMember, ...], _to_members] = ()
+    peers: Annotated[dict[str, bool], _to_peers] = {}
+
+    syncs: _Count = None
+    sync_seconds: _Seconds = None
+    sync_histogram: _Histogram = ()
+    sync_p99: _Seconds = None
+    recent_syncs: Annotated[tuple[tuple[int, int], ...], _to_log2_buckets] = ()
+    mean_sync_ms: _Seconds = None
+    cpu_seconds: _Seconds = None
+
+    reads: _Count = None
+    writes: _Count = None
+    write_seconds: _Seconds = None
+    request_histogram: _Histogram = ()
+    pending_writes: _Count = None
+    refused_writes: _Count = None
+    sent_bytes: _Count = None
+
+    keys: _Count = None
+    db_size: _Count = None
+    db_limit: _Count = None
+    alarm: _Message = ""
+    failure: _Message = ""
+
+    @property
+    def known_ids(self) -> set[str]:
+        """The IDs of the member itself, and of all others that it knows."""
+        return {self.id, *self.peers, *(member.id for member in self.members)} - {""}
+
+
+CONVERTERS: dict[str, Callable[[Any], object]] = {
+    name: hint.__metadata__[0]
+    for name, hint in get_type_hints(Figures, include_extras=True).items()
+}
+"""For each figure, the function that checks a selected value. It raises one of `BAD_VALUE`."""
+BAD_VALUE = ValueError, TypeError, AttributeError, LookupError, OverflowError

@@ -1,0 +1,253 @@
+"""Watches one member: reads its pages, pings it, and times a test read."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import ssl
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing, suppress
+from http import HTTPStatus
+
+from msgspec import Struct
+
+from kvtop.collectors.cluster.credentials import FLAGS
+from kvtop.collectors.cluster.description import Description
+from kvtop.collectors.cluster.figures import Figures
+from kvtop.collectors.cluster.local_ports import status_ports
+from kvtop.collectors.cluster.pages import Address, NoRoleError, PageReader, send
+from kvtop.collectors.cluster.prometheus import RecentQuantile
+from kvtop.linux.command_lines import read_command_lines
+from kvtop.model.events import NodeProbes, NodeState
+from kvtop.util.http_client import HttpError, NotTlsError, TimedOutError, TlsError
+
+_SECONDS_BETWEEN_PINGS = 0.2
+_SECONDS_BETWEEN_TEST_READS = 1.0
+_SECONDS_BETWEEN_PORT_SEARCHES = 10.0
+"""Once all of a process's ports have been tried in vain. It may log each attempt."""
+
+
+class NoPortError(HttpError):
+    """The process listens on no loopback port that its description leads to."""
+
+
+class Faults(Struct, frozen=True):
+    """What kvtop has injected into a node of its own store."""
+
+    partitioned: bool = False
+    disk_delay: float = 0.0
+    hotspot: bool = False
+
+
+class Member:
+    """What is known about a member. It may have a local process, an address, both or neither."""
+
+    def __init__(self, description: Description, name: str = "") -> None:
+        self.name = name
+        self.id = ""
+        self.is_learner = False
+        self.host = ""
+        """Where it runs, if that is another machine."""
+        self.is_named_by_user = False
+        self.faults = Faults()
+        self.local_tls: ssl.SSLContext | None = None
+        """For the ports of its process."""
+        self._description = description
+        self._reader: PageReader | None = None
+        self.set_process(None, NodeState.UP)
+
+    def set_process(self, pid: int | None, state: NodeState) -> None:
+        """Start over with a new process, or without one."""
+        self.pid, self.state = pid, state
+        self.known_since = time.monotonic()
+        self.figures: Figures | None = None
+        """The newest reading."""
+        self.read_at = 0.0
+        self.error: HttpError | None = None
+        """Why the newest attempt failed."""
+        self.answered_at: float | None = None
+        """When it last responded to anything."""
+        self.sync_p99: float | None = None
+        self.reads: int | None = None
+        """Its own count, without kvtop's test reads."""
+        self._sync_quantile = RecentQuantile(0.99)
+        self._counted_test_reads = 0
+        self._search_ports_at = 0.0
+        self._pings: list[float] = []
+        self._test_reads: list[float] = []
+        if self.address is not None and self.address.holder:
+            self.set_address(None)
+
+    @property
+    def address(self) -> Address | None:
+        """Where its pages are."""
+        return None if self._reader is None else self._reader.address
+
+    def set_address(self, address: Address | None) -> None:
+        """Read its pages elsewhere from now on."""
+        if address != self.address:
+            self.close()
+            self._reader = None if address is None else PageReader(self._description, address)
+
+    @property
+    def has_all_pages(self) -> bool:
+        """Whether its address is the one for clients, and not only for metrics."""
+        return self._reader is not None and self._reader.has_all_pages
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether the newest attempt was refused. A timeout may as well be a stall of kvtop."""
+        return self.error is not None and not isinstance(self.error, TimedOutError)
+
+    @property
+    def can_be_read(self) -> bool:
+        """Whether `read` would try anything now."""
+        if self.state in (NodeState.DOWN, NodeState.PAUSED) or not self._description.pages:
+            return False
+        if self._reader is not None:
+            return not self._reader.is_resting
+        return self.pid is not None and time.monotonic() >= self._search_ports_at
+
+    def close(self) -> None:
+        """Close the connection for its pages."""
+        if self._reader is not None:
+            self._reader.close()
+
+    # Pages
+
+    async def read(self) -> None:
+        """Update `figures`, or else `error`."""
+        pid = self.pid
+        try:
+            read_at, figures = await (self._reader.read() if self._reader else self._find_port())
+        except HttpError as error:
+            if pid == self.pid:
+                self.error = error
+            return
+        if pid != self.pid:
+            return
+        is_listed_address = pid is None and not self.is_named_by_user
+        if is_listed_address and self.id and figures.id not in ("", self.id):
+            self.error = HttpError(f"another member answers at {self.address}")
+        else:
+            self._accept(read_at, figures)
+
+    def _accept(self, read_at: float, figures: Figures) -> None:
+        before, self.figures, self.error = self.figures, figures, None
+        self.read_at, self.answered_at = read_at, time.monotonic()
+        self.id = figures.id or self.id
+        self.is_learner = figures.is_learner
+        self.sync_p99 = figures.sync_p99
+        if figures.sync_histogram:
+            self.sync_p99 = self._sync_quantile.update(read_at, figures.sync_histogram)
+        if figures.reads is not None:
+            if before is not None and figures.reads < (before.reads or 0):  # It has restarted.
+                self.reads, self._counted_test_reads = None, 0
+            # A test read may be counted here before it is there, and a counter must not fall.
+            self.reads = max(self.reads or 0, figures.reads - self._counted_test_reads)
+
+    async def _find_port(self) -> tuple[float, Figures]:
+        """Read the first port of its process that has all pages, or else the first that has any."""
+        pid, errors = self.pid, list[HttpError]()
+        found: tuple[PageReader, tuple[float, Figures]] | None = None
+        for address in await asyncio.to_thread(lambda: list(self._candidates(errors))):
+            with closing(PageReader(self._description, address)) as reader:
+                try:
+                    reading = await reader.read()
+                except HttpError as error:
+                    errors.append(error)
+                    continue
+            if found is None or reader.has_all_pages:
+                found = reader, reading
+            if reader.has_all_pages:
+                break
+        if refused := [error for error in errors if isinstance(error, TlsError)]:
+            raise self._give_up(refused[0])  # A wrong certificate must not go unnoticed.
+        if found is None:
+            if not errors:
+                raise NoPortError(f"PID {pid} listens on none of the described loopback ports")
+            telling = (error for error in errors if not isinstance(error, NotTlsError))
+            raise self._give_up(next(telling, errors[0]))
+        if pid == self.pid:
+            self._reader = found[0]
+        return found[1]
+
+    def _give_up(self, error: HttpError) -> HttpError:
+        if self.state is not NodeState.STARTING:
+            self._search_ports_at = time.monotonic() + _SECONDS_BETWEEN_PORT_SEARCHES
+        return error
+
+    def _candidates(self, errors: list[HttpError]) -> Iterator[Address]:
+        if (pid := self.pid) is None:
+            return
+        command = read_command_lines([pid]).get(pid, [])
+        for host, port, scheme in status_ports(pid, command, self._description.settings):
+            if scheme != "http" and self.local_tls is not None:
+                yield Address(host, port, self.local_tls, pid)
+            if scheme != "https":
+                yield Address(host, port, None, pid)
+            elif self.local_tls is None:
+                errors.append(HttpError(f"port {port} needs TLS: give {FLAGS}"))
+
+    @property
+    def is_no_member(self) -> bool:
+        """Whether the process has turned out to be something else, such as a client."""
+        return self.figures is None and isinstance(self.error, NoPortError | NoRoleError)
+
+    # Probes
+
+    def take_probes(self) -> NodeProbes | None:
+        """Return the durations since the last call, if there are any."""
+        pings, self._pings = tuple(self._pings), []
+        test_reads, self._test_reads = tuple(self._test_reads), []
+        if not pings and not test_reads:
+            return None
+        return NodeProbes(time.monotonic(), self.name, pings, test_reads)
+
+    async def probe(self, on_failure: Callable[[], None]) -> None:
+        """Send pings and test reads until cancelled. ``on_failure`` is told when a ping is lost."""
+        while True:
+            if (address := self.address) is not None and self._is_probed_at(address):
+                await asyncio.gather(self._ping(address, on_failure), self._test_read(address))
+            await asyncio.sleep(_SECONDS_BETWEEN_PINGS)
+
+    def _is_probed_at(self, address: Address) -> bool:
+        is_running = self.state not in (NodeState.DOWN, NodeState.PAUSED)
+        is_readable = self.figures is not None and not self.has_failed
+        return is_running and is_readable and address is self.address
+
+    async def _ping(self, address: Address, on_failure: Callable[[], None]) -> None:
+        """Any status will do: even a 404 shows how soon the process gets to run."""
+        if (ping := self._description.ping) is None:
+            return
+        with closing(address.connection(self._description)) as connection:
+            while self._is_probed_at(address):
+                try:
+                    response = await send(connection, ping)
+                except HttpError:
+                    on_failure()
+                else:
+                    self._pings.append(response.seconds)
+                    self.answered_at = time.monotonic()
+                await _pause(_SECONDS_BETWEEN_PINGS)
+
+    async def _test_read(self, address: Address) -> None:
+        """Use the first kind of test read that the member does not refuse."""
+        with closing(address.connection(self._description)) as connection:
+            requests = list(self._description.test_reads)
+            while self._is_probed_at(address):
+                with suppress(HttpError):
+                    response = await send(connection, requests[0]) if requests else None
+                    if response is not None and response.status == HTTPStatus.OK:
+                        self._test_reads.append(response.seconds)
+                        self._counted_test_reads += requests[0].is_counted
+                    elif response and response.status < HTTPStatus.INTERNAL_SERVER_ERROR:
+                        del requests[0]
+                        continue
+                await _pause(_SECONDS_BETWEEN_TEST_READS)
+
+
+async def _pause(mean_seconds: float) -> None:
+    """Sleep for a random time, or probes could keep step with the periods of a CPU quota."""
+    await asyncio.sleep(mean_seconds * random.uniform(0.5, 1.5))

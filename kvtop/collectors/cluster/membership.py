@@ -1,0 +1,341 @@
+"""Finds the members of a cluster that kvtop did not start, and keeps that list up to date.
+
+They come from three places: the local processes that the user selected and others of their cluster,
+the addresses of ``--endpoints``, and what the members report about each other. The last is
+untrusted: a listed address is followed only over TLS, and only if the user's own CA vouches for it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+from functools import cached_property
+from itertools import count
+from ssl import SSLContext
+from urllib.parse import urlsplit
+
+from kvtop.collectors.cluster.catalog import runs_one_of
+from kvtop.collectors.cluster.credentials import Credentials
+from kvtop.collectors.cluster.description import Description
+from kvtop.collectors.cluster.figures import MAX_MEMBERS, Figures, ListedMember
+from kvtop.collectors.cluster.local_ports import is_this_machine, listens_at, name_in
+from kvtop.collectors.cluster.member import Member
+from kvtop.collectors.cluster.pages import Address
+from kvtop.linux.command_lines import read_command_lines
+from kvtop.linux.process_owner import FirstOwners, user_of
+from kvtop.linux.procfs import all_pids, read_stat
+from kvtop.model.events import NodeState, Role
+
+_MAX_NAMES = 4 * MAX_MEMBERS
+"""In one run. A hostile member could list new ones in every response."""
+_MAX_CANDIDATES = 2 * MAX_MEMBERS
+_SECONDS_FOR_FIRST_READING = 2.0
+"""A paused member never answers, and must not hold up the start."""
+_SHORT_ID_LENGTH = 8
+_OWNERS_KEY = "cluster"
+
+
+class Membership:
+    """The members of one cluster, by name. A name never changes: it labels the member's samples."""
+
+    def __init__(self, description: Description, credentials: Credentials) -> None:
+        """Start without members. Raises CredentialsError."""
+        self.description = description
+        self.members: dict[str, Member] = {}
+        self.strangers: list[Member] = []
+        """The selected processes and endpoints that belong to another cluster."""
+        self.credentials = credentials
+        # The port's holder is checked instead: a certificate rarely names the loopback address.
+        self._local_tls = credentials.context(checks_host_name=False) if credentials else None
+        self._started: dict[int, float] = {}
+        """Tells each member's process from a later one with its PID."""
+        self._rejected: set[tuple[int, float]] = set()
+        self._users: set[int | None] = set()
+        self._owners = FirstOwners()
+        self._names: set[str] = set()
+
+    @cached_property
+    def _tls(self) -> SSLContext:
+        return self.credentials.context()
+
+    @property
+    def names_by_pid(self) -> dict[int, str]:
+        """The members that run on this machine now."""
+        return {each.pid: name for name, each in self.members.items() if each.pid is not None}
+
+    def called(self, id_or_name: str) -> Member | None:
+        """Return the member with an ID, or else with that name."""
+        by_id = (each for each in self.members.values() if id_or_name and each.id == id_or_name)
+        return next(by_id, None) or self.members.get(id_or_name)
+
+    # At the start
+
+    async def add_endpoints(self, endpoints: Sequence[tuple[str, str, int]]) -> list[Member]:
+        """Add and return the schemes, hosts and ports that the user named, even silent ones."""
+        added = []
+        for scheme, host, port in endpoints:
+            has_tls = scheme == "https" or (not scheme and bool(self.credentials))
+            member = Member(self.description)
+            member.is_named_by_user = True
+            member.set_address(Address(host, port, self._tls if has_tls else None))
+            added.append(member)
+        await asyncio.gather(*map(_first_reading, added), *map(_locate, added))
+        listed = [entry for each in added if each.figures for entry in each.figures.members]
+        for member in added:
+            entry = next((each for each in listed if _is_listed_as(member, each)), None)
+            member.id = member.id or (entry.id if entry else "")
+            if member.figures and not self._is_same_cluster(member.figures):
+                self.strangers.append(member)
+            elif self.called(member.id) is None:
+                own_name = member.figures.name if member.figures else ""
+                self._add(member, own_name or (entry.name if entry else str(member.address)))
+        return added
+
+    async def add_processes(self, pids: Collection[int]) -> list[Member]:
+        """Add those of the selected processes that are members. Returns all that were tried."""
+        commands = await asyncio.to_thread(_without_forks, read_command_lines(pids))
+        await self._match_endpoints(commands)
+        tried = await self._try(commands)
+        for member in sorted(tried, key=lambda each: each.figures is None):
+            if not member.is_no_member and not self._adopt(member, is_selected=True):
+                self.strangers.append(member)
+        return tried
+
+    # During the run
+
+    async def search(self) -> list[str]:
+        """Adopt the cluster's other local processes. Returns the members that have restarted."""
+        self._owners.follow_user_changes()
+        commands = await asyncio.to_thread(self._candidates)
+        down = [name for name, each in self.members.items() if each.state is NodeState.DOWN]
+        await self._match_endpoints(commands)
+        own = {pid: command for pid, command in commands.items() if user_of(pid) in self._users}
+        for member in await self._try(own):
+            has_answered = member.figures is not None or not self.description.pages
+            if has_answered and not self._adopt(member, is_selected=False):
+                self._rejected.add(_identity(member.pid or 0))
+        return [name for name in down if name in self.names_by_pid.values()]
+
+    def note_exits(self) -> list[str]:
+        """Mark the members whose process has ended, and return their names."""
+        ended = [
+            member
+            for member in self.members.values()
+            if member.pid in self._started
+            and _identity(member.pid) != (member.pid, self._started[member.pid])
+        ]
+        for member in ended:
+            del self._started[member.pid or 0]
+            answered_at = member.answered_at
+            member.set_process(None, NodeState.DOWN)
+            member.answered_at = answered_at
+        return [member.name for member in ended]
+
+    async def follow_reports(self) -> list[str]:
+        """Add the members that others know of. Returns the names of those that were removed."""
+        readings = [
+            each.figures for each in self.members.values() if each.figures and not each.error
+        ]
+        lists = sorted(
+            (each for each in readings if each.members),
+            key=lambda each: each.role is not Role.LEADER,
+        )
+        if not lists:
+            for figures in readings:
+                self._add_peers(figures)
+            return []
+        for entry in lists[0].members:
+            await self._add_listed(entry, len(lists[0].members))
+        listed = {entry.id for figures in lists for entry in figures.members}
+        removed = [
+            name
+            for name, each in self.members.items()
+            if each.id and each.id not in listed and not (each.figures and not each.error)
+        ]
+        for name in removed:
+            self.members.pop(name).close()
+        return removed
+
+    async def _add_listed(self, entry: ListedMember, size: int) -> None:
+        member = self.called(entry.id)
+        if member is None and (namesake := self.members.get(entry.name)) and not namesake.id:
+            member = namesake
+        if member is None:
+            # One that has not said who it is may be this one.
+            unidentified = any(not each.id for each in self.members.values())
+            if unidentified and len(self.members) >= size:
+                return
+            member = Member(self.description)
+            member.id = entry.id
+            if not self._add(member, entry.name):
+                return
+        member.id = entry.id
+        if member.figures is None:
+            member.is_learner = entry.is_learner
+        if member.pid is None and member.state is NodeState.UP and member.address is None:
+            await self._follow(member, entry.url)
+
+    async def _follow(self, member: Member, url: str) -> None:
+        with suppress(ValueError):
+            parts = urlsplit(url)
+            is_verifiable = parts.scheme == "https" and self.credentials.ca is not None
+            if is_verifiable and parts.hostname and parts.port:
+                member.set_address(Address(parts.hostname, parts.port, self._tls))
+                await _locate(member)
+
+    def _add_peers(self, figures: Figures) -> None:
+        """Without a list, all that is known of the others is with whom a member has been in touch.
+
+        etcd keeps reporting a peer that was removed long ago as disconnected. So a disconnected one
+        counts only if the connected ones are too few, or too even, to be a whole cluster.
+        """
+        connected = [peer for peer, is_connected in figures.peers.items() if is_connected]
+        are_all = bool(connected) and len(connected) % 2 == 0
+        peers = connected if are_all else list(figures.peers)
+        for peer in peers:
+            if self.called(peer) is None and len(self.members) <= len(peers):
+                member = Member(self.description)
+                member.id = peer
+                self._add(member, peer[:_SHORT_ID_LENGTH])
+
+    # Local processes
+
+    def _candidates(self) -> dict[int, list[str]]:
+        programs = self.description.settings.programs
+        commands = {
+            pid: command
+            for pid, command in read_command_lines(all_pids()).items()
+            if runs_one_of(programs, command) and self._owners.allows(_OWNERS_KEY, pid)
+        }
+        identities = {pid: _identity(pid) for pid in commands}
+        self._rejected &= set(identities.values())
+        new = [pid for pid in _without_forks(commands) if identities[pid] not in self._rejected]
+        own_first = sorted(new, key=lambda pid: user_of(pid) not in self._users)
+        return {pid: commands[pid] for pid in own_first[:_MAX_CANDIDATES]}
+
+    async def _match_endpoints(self, commands: Mapping[int, Sequence[str]]) -> None:
+        """Give an endpoint on this machine its process. A proxy or a tunnel is none of these."""
+        for member in list(self.members.values()):
+            address = member.address
+            if member.pid is not None or member.host or address is None:
+                continue
+            for pid in commands.keys() - self.names_by_pid.keys():
+                if await asyncio.to_thread(listens_at, pid, address.host, address.port):
+                    self._give_process(member, pid)
+                    break
+
+    async def _try(self, commands: Mapping[int, Sequence[str]]) -> list[Member]:
+        tried = []
+        for pid, command in commands.items():
+            if pid not in self.names_by_pid:
+                member = Member(self.description, name_in(command, self.description.settings))
+                member.local_tls = self._local_tls
+                member.set_process(pid, NodeState.UP)
+                tried.append(member)
+        await asyncio.gather(*(_first_reading(each) for each in tried if each.can_be_read))
+        return tried
+
+    def _adopt(self, new: Member, is_selected: bool) -> bool:
+        """Make a process a member, unless it is of another cluster. Returns whether it is one."""
+        assert new.pid is not None
+        figures = new.figures or Figures()
+        if not self._is_same_cluster(figures):
+            return False
+        listed = (entry.name for entry in figures.members if entry.id == figures.id)
+        name = new.name or figures.name or next(listed, "")
+        known = self.called(figures.id) or self.members.get(name)
+        if known is None and not name and not figures.id:
+            known = next((e for e in self.members.values() if e.state is NodeState.DOWN), None)
+        if known is None:
+            is_vouched_for = is_selected or bool(figures.known_ids & self._known_ids())
+            # One that knows no peers can at least be compared with a member that has answered.
+            is_comparable = not figures.id or any(each.id for each in self.members.values())
+            if not is_vouched_for and (figures.known_ids - {figures.id} or not is_comparable):
+                return False
+            self._give_process(new, new.pid)
+            return self._add(new, name or self._next_number())
+        if known.pid is not None:
+            return False  # Two clusters use the same ID or name.
+        self._give_process(known, new.pid)
+        known.id, known.host, known.local_tls = new.id or known.id, "", self._local_tls
+        if not known.is_named_by_user:
+            known.set_address(new.address)
+        return True
+
+    def _is_same_cluster(self, figures: Figures) -> bool:
+        readings = [each.figures for each in self.members.values() if each.figures]
+        clusters = {each.cluster for each in readings} - {""}
+        if figures.cluster and clusters:
+            return figures.cluster in clusters
+        known = self._known_ids()
+        tells_peers = "members" in self.description.figures or "peers" in self.description.figures
+        return not (tells_peers and figures.id and known) or bool(figures.known_ids & known)
+
+    def _known_ids(self) -> set[str]:
+        readings = (each.figures for each in self.members.values() if each.figures)
+        own = {each.id for each in self.members.values() if each.id}
+        return own.union(*(each.known_ids for each in readings))
+
+    def _give_process(self, member: Member, pid: int) -> None:
+        if member.state is NodeState.DOWN:
+            member.set_process(pid, NodeState.UP)
+        member.pid = pid
+        _, self._started[pid] = _identity(pid)
+        self._users.add(user_of(pid))
+        self._owners.remember(_OWNERS_KEY, [pid])
+
+    def _next_number(self) -> str:
+        names = (f"node{number}" for number in count(self.description.settings.first))
+        return next(name for name in names if name not in self.members)
+
+    def _add(self, member: Member, name: str) -> bool:
+        if len(self.members) >= MAX_MEMBERS or len(self._names) >= _MAX_NAMES:
+            return False
+        member.name = f"{name} ({member.id[:_SHORT_ID_LENGTH]})" if name in self.members else name
+        if member.name in self.members:
+            return False
+        self._names.add(member.name)
+        self.members[member.name] = member
+        return True
+
+
+async def _first_reading(member: Member) -> None:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_SECONDS_FOR_FIRST_READING):
+            await member.read()
+    member.close()
+
+
+async def _locate(member: Member) -> None:
+    if (address := member.address) is None:
+        return
+    member.host = address.host
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_SECONDS_FOR_FIRST_READING):
+            if await asyncio.to_thread(is_this_machine, address.host):
+                member.host = ""
+
+
+def _is_listed_as(member: Member, entry: ListedMember) -> bool:
+    return entry.id == member.id if member.id else entry.url.endswith(f"//{member.address}")
+
+
+def _identity(pid: int) -> tuple[int, float]:
+    """Return a PID with the start time of its process, which is -1 once that has exited."""
+    stat = read_stat(pid)
+    return pid, -1.0 if stat is None or stat.ended else stat.started
+
+
+def _without_forks(commands: Mapping[int, list[str]]) -> dict[int, list[str]]:
+    """Return the processes in order of starting, without launchers of several and copies of one."""
+    stats = [stat for stat in map(read_stat, commands) if stat is not None and not stat.ended]
+    children = Counter(stat.parent for stat in stats)
+    launchers = {stat.pid for stat in stats if children[stat.pid] > 1}
+    nodes = (
+        stat
+        for stat in sorted(stats, key=lambda stat: (stat.started, stat.pid))
+        if stat.pid not in launchers and (stat.parent in launchers or stat.parent not in commands)
+    )
+    return {stat.pid: commands[stat.pid] for stat in nodes}

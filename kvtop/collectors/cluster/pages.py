@@ -1,0 +1,166 @@
+"""Fetches a member's status pages, and selects the figures from them. The pages are untrusted."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import partial
+from http import HTTPStatus
+from typing import Any
+
+from jmespath import Options, functions
+from msgspec import Struct
+
+from kvtop.collectors.cluster import prometheus
+from kvtop.collectors.cluster.description import Description, Request, Source
+from kvtop.collectors.cluster.figures import BAD_VALUE, CONVERTERS, Figures
+from kvtop.collectors.cluster.local_ports import open_socket_to
+from kvtop.util.http_client import HttpConnection, HttpError, Response
+
+TIMEOUT_SECONDS = 5.0
+"""An etcd that is short of CPU needs seconds for its metrics."""
+_SECONDS_UNTIL_RETRY = 60.0
+"""For a page that a member does not have, or refuses. It may log each attempt."""
+_MAX_SHARE_OF_PARSING = 0.05
+"""Of a core, for each member. etcd's pages need about 1%; hostile ones are read more rarely."""
+
+
+class Address(Struct, frozen=True):
+    """Where a member has its status pages."""
+
+    host: str
+    port: int
+    tls: ssl.SSLContext | None = None
+    holder: int = 0
+    """The process that must hold this loopback port, unless the user or kvtop has chosen it."""
+
+    def __str__(self) -> str:
+        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+
+    def connection(self, description: Description) -> HttpConnection:
+        """Return a connection that is opened by its first request."""
+        check = partial(open_socket_to, self.holder, self.host, self.port) if self.holder else None
+        host_header = description.settings.host_header
+        return HttpConnection(self.host, self.port, host_header, self.tls, check)
+
+
+class NoRoleError(HttpError):
+    """The server responds, but not as the description says that a member does."""
+
+
+async def send(connection: HttpConnection, request: Request) -> Response:
+    """Send one of a description's requests. No redirect is followed. Raises HttpError."""
+    return await connection.request(request.method, request.path, request.body, TIMEOUT_SECONDS)
+
+
+class PageReader:
+    """Reads the pages of one address, over one connection. Only the role's page is required."""
+
+    def __init__(self, description: Description, address: Address) -> None:
+        self.address = address
+        self._description = description
+        self._connection = address.connection(description)
+        self._retry_at: dict[str, float] = {}
+        self._rest_until = 0.0
+        self._role_pages = {source.page for source in description.figures.get("role", ())}
+
+    @property
+    def has_all_pages(self) -> bool:
+        """Whether the server has refused none."""
+        return not self._retry_at
+
+    @property
+    def is_resting(self) -> bool:
+        """Whether the last pages were so costly to parse that the next ones have to wait."""
+        return time.monotonic() < self._rest_until
+
+    async def read(self) -> tuple[float, Figures]:
+        """Return when the first page arrived, and the figures of all. Raises HttpError."""
+        bodies: dict[str, Response] = {}
+        problem, arrived_at = "", 0.0
+        for name, request in self._description.pages.items():
+            if time.monotonic() < self._retry_at.get(name, 0.0):
+                continue
+            try:
+                response = await send(self._connection, request)
+            except HttpError:
+                if self._role_pages.isdisjoint(bodies):
+                    raise
+                break
+            arrived_at = arrived_at or time.monotonic()
+            if response.status == HTTPStatus.OK:
+                bodies[name] = response
+                self._retry_at.pop(name, None)
+            elif name in self._role_pages:
+                problem = f"{request.path} returns HTTP status {response.status}"
+            elif response.status < HTTPStatus.INTERNAL_SERVER_ERROR:
+                self._retry_at[name] = time.monotonic() + _SECONDS_UNTIL_RETRY
+        figures = await asyncio.to_thread(self._select, bodies)
+        if self._role_pages and figures.role is None:
+            raise NoRoleError(f"{self.address}: {problem or self._missing_role()}")
+        return arrived_at, figures
+
+    def close(self) -> None:
+        """Close the connection."""
+        self._connection.close()
+
+    def _missing_role(self) -> str:
+        page = self._description.pages[self._description.figures["role"][0].page]
+        return f"{page.path} has no role where {self._description.path.name} expects it"
+
+    def _select(self, responses: Mapping[str, Response]) -> Figures:
+        began = time.thread_time()
+        figures = select_figures(self._description, responses)
+        self._rest_until = time.monotonic() + (time.thread_time() - began) / _MAX_SHARE_OF_PARSING
+        return figures
+
+
+class _Functions(functions.Functions):
+    """What kvtop adds to JMESPath."""
+
+    @functions.signature({"types": []})
+    def _func_hex(self, number: Any) -> str | None:
+        """Etcd's IDs are decimal in JSON, and hexadecimal everywhere else."""
+        return None if number is None else f"{int(number):x}"
+
+
+_OPTIONS = Options(custom_functions=_Functions())
+
+
+def select_figures(description: Description, responses: Mapping[str, Response]) -> Figures:
+    """Return the figures that some pages have. One with an implausible value is left out."""
+    pages = {name: _Page(description, name, response) for name, response in responses.items()}
+    values: dict[str, Any] = {}
+    for figure, sources in description.figures.items():
+        for source in sources:
+            with suppress(*BAD_VALUE, RecursionError):
+                if (
+                    source.page in pages
+                    and (value := pages[source.page].select(source)) is not None
+                ):
+                    values[figure] = CONVERTERS[figure](value)
+                    break
+    return Figures(**values)
+
+
+class _Page:
+    """A JSON document, or else Prometheus metrics."""
+
+    def __init__(self, description: Description, name: str, response: Response) -> None:
+        self._document: Any = None
+        self._metrics: dict[str, list[prometheus.Sample]] = {}
+        if response.body.lstrip().startswith((b"{", b"[", b'"')):
+            with suppress(ValueError):
+                self._document = response.json()
+            return
+        sources = (each for sources in description.figures.values() for each in sources)
+        names = {each.metric.name for each in sources if each.page == name and each.metric}
+        self._metrics = prometheus.parse(response.body.decode(errors="replace"), names)
+
+    def select(self, source: Source) -> Any:
+        if self._document is not None and source.json_path is not None:
+            return source.json_path.search(self._document, _OPTIONS)
+        return None if source.metric is None else source.metric.select(self._metrics)

@@ -1,0 +1,92 @@
+"""Derives the throughput of a cluster whose clients are not kvtop's from what its members count."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from itertools import accumulate, pairwise
+from math import inf
+
+from kvtop.collectors.cluster.figures import Figures
+from kvtop.collectors.cluster.member import Member
+from kvtop.collectors.cluster.prometheus import Buckets, increase, quantile
+from kvtop.model.events import StressStats
+
+
+class ThroughputCounter:
+    """Counts requests if the members time them. Otherwise it counts commits."""
+
+    def __init__(self) -> None:
+        self._counted_at: float | None = None
+        self._commit: int | None = None
+        self._previous: dict[tuple[str, int | None], Figures] = {}
+        self._total = 0
+
+    def count(self, members: Sequence[Member]) -> StressStats | None:
+        """Return what is new in the answering members, once most have been read again."""
+        counted_at = self._counted_at or -inf
+        if 2 * sum(each.read_at > counted_at for each in members) < max(1, len(members)):
+            return None
+        readings = {(each.name, each.pid): each.figures for each in members if each.figures}
+        timed = [
+            (self._previous[key], figures)
+            for key, figures in readings.items()
+            if figures.request_histogram and key in self._previous
+        ]
+        self._previous = readings
+        commits = [each.commit for each in readings.values() if each.commit is not None]
+        if not timed and not commits:
+            return None
+        now = max(each.read_at for each in members)
+        began, self._counted_at = self._counted_at, now
+        # The index appears to fall when the member that is furthest ahead goes down.
+        earlier, self._commit = self._commit, max([*commits, self._commit or 0])
+        if began is None or earlier is None:
+            return None
+        if not any(each.request_histogram for each in readings.values()):
+            return self._stats(now, now - began, self._commit - earlier)
+        reads = sum(max(0, (new.reads or 0) - (old.reads or 0)) for old, new in timed)
+        latencies = _sum([increase(a.request_histogram, b.request_histogram) for a, b in timed])
+        operations = round(latencies[-1][1])
+        return self._stats(now, now - began, operations, min(reads, operations), latencies)
+
+    def _stats(
+        self, now: float, seconds: float, operations: int, reads: int = 0, latencies: Buckets = ()
+    ) -> StressStats:
+        self._total += operations
+        p50, p99, p999 = (
+            quantile(share, latencies) if latencies else None for share in (0.5, 0.99, 0.999)
+        )
+        return StressStats(
+            now,
+            seconds,
+            operations,
+            errors=0,
+            reads=reads,
+            writes=operations - reads,
+            p50=p50,
+            p99=p99,
+            p999=p999,
+            clients=0,
+            total_operations=self._total,
+            total_errors=0,
+            counts_commits=not latencies,
+            buckets=_log2_buckets(latencies),
+        )
+
+
+def _sum(histograms: Sequence[Buckets]) -> Buckets:
+    counts = {inf: 0.0}
+    for histogram in histograms:
+        for (_, below), (bound, count) in pairwise(((0.0, 0.0), *histogram)):
+            counts[bound] = counts.get(bound, 0.0) + count - below
+    bounds = sorted(counts)
+    return tuple(zip(bounds, accumulate(counts[bound] for bound in bounds), strict=True))
+
+
+def _log2_buckets(histogram: Buckets) -> tuple[tuple[int, int], ...]:
+    """Count each bucket at its lower bound, as `StressStats.buckets`."""
+    counts = Counter[int]()
+    for (lower_bound, below), (_, count) in pairwise(((0.0, 0.0), *histogram)):
+        counts[max(0, round(lower_bound * 1e6).bit_length() - 1)] += round(count - below)
+    return tuple(sorted((+counts).items()))

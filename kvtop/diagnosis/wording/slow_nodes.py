@@ -1,0 +1,182 @@
+"""The words for what slows a cluster whose requests kvtop does not trace, and for what it costs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+
+from msgspec import Struct
+
+from kvtop.analysis.cluster_health import ClusterHealth, NodeProblem, ProblemKind
+from kvtop.analysis.node_figures import Cost, CostSource, NodeFigures
+from kvtop.analysis.node_troubles import CpuShortage
+from kvtop.diagnosis.limits import RAISE_CPU_LIMIT
+from kvtop.diagnosis.units import percent
+from kvtop.diagnosis.wording.phrases import cores_text, join_sentences
+from kvtop.util.formatting import (
+    duration_text,
+    listing,
+    percent_text,
+    rounded_number,
+    significant,
+    size_text,
+)
+from kvtop.util.sanitize import safe_text
+
+_MAX_ROUTE_LENGTH = 30
+
+
+def cost_text(cost: Cost) -> str:
+    """Return the start of a headline, such as "Writes take about 220 ms"."""
+    seconds = duration_text(significant(cost.seconds, 2))
+    match cost.source:
+        case CostSource.TEST_READ:
+            return f"A test read takes {seconds}"
+        case CostSource.TRACED:
+            return f"{safe_text(cost.route or 'A request', _MAX_ROUTE_LENGTH)} takes {seconds}"
+        case CostSource.PENDING_WRITES:
+            return f"Writes take about {seconds}"
+        case _:
+            return f"Writes take {seconds}"
+
+
+def cost_source_sentence(cost: Cost) -> str:
+    """Say how the time of a write is known."""
+    match cost.source:
+        case CostSource.PENDING_WRITES:
+            return "The time of writes is estimated from how many are pending."
+        case CostSource.TIMED:
+            return "Writes are timed inside the nodes."
+        case _:
+            return ""
+
+
+def headlines(
+    problems: Sequence[NodeProblem], health: ClusterHealth, cost: Cost | None
+) -> list[str]:
+    """Return the forms of a headline about nodes with the same problem, the best one first."""
+    causes = list(_causes(problems, health))
+    if cost is None:
+        return [_as_start(cause, problems) for cause in causes]
+    return [f"{cost_text(cost)}: {cause}" for cause in causes]
+
+
+def _as_start(cause: str, problems: Sequence[NodeProblem]) -> str:
+    return cause if cause.startswith(problems[0].node) else cause[0].upper() + cause[1:]
+
+
+def _causes(problems: Sequence[NodeProblem], health: ClusterHealth) -> Iterator[str]:
+    first, is_one = problems[0], len(problems) == 1
+    who = listing([each.node for each in problems])
+    if is_one and health.leader is not None:
+        who = f"the {'leader' if first.is_leader else 'follower'} {who}"
+    is_are = "is" if is_one else "are"
+    match first.kind:
+        case ProblemKind.SLOW_DISK:
+            yield f"{who} has a slow disk" if is_one else f"{who} have slow disks"
+        case ProblemKind.SHORT_OF_CPU if first.shortage is CpuShortage.QUOTA:
+            quota = "its CPU quota" if is_one else "their CPU quotas"
+            if is_one:
+                yield f"{who} is throttled by {quota} of {cores_text(first.figures.quota_cores)}"
+            yield f"{who} {is_are} throttled by {quota}"
+        case ProblemKind.SHORT_OF_CPU if first.shortage is CpuShortage.RUN_QUEUE:
+            yield f"{who} {is_are} short of CPU"
+        case ProblemKind.SHORT_OF_CPU:
+            yield f"{who} {is_are} probably short of CPU"
+        case ProblemKind.LARGE_READS:
+            yield f"{who} {is_are} busy with large reads"
+        case _:
+            seconds = duration_text(significant(max(_round_trip(each) for each in problems), 2))
+            names = listing([each.node for each in problems])
+            yield f"the network is slow, with a round trip of {seconds} to {names}"
+            yield f"a round trip to {names} takes {seconds}"
+
+
+def _round_trip(problem: NodeProblem) -> float:
+    return problem.figures.round_trip or 0.0
+
+
+def detail(problems: Sequence[NodeProblem], health: ClusterHealth) -> str:
+    """Say what else is known, and what cannot be."""
+    first = problems[0]
+    if first.kind is ProblemKind.LARGE_READS:
+        return "Watches and backups count among the bytes too."
+    if first.shortage is CpuShortage.LATE_PINGS:
+        has_slow_syncs = any(each.fdatasync_seconds for each in problems)
+        disk = (
+            "Its slow syncs may come from that, or from a slow disk as well. "
+            if has_slow_syncs
+            else ""
+        )
+        return f"{disk}Packet loss would also make pings late."
+    if first.kind is not ProblemKind.SLOW_DISK:
+        return ""
+    slow = {each.node for each in health.problems}
+    if health.total - len(slow) < health.majority:
+        return "Every majority includes a slow node, so every write waits."
+    if any(each.is_leader for each in problems) or health.unseen:
+        return ""
+    has_clients = any(each.figures.request_rate for each in problems)
+    return join_sentences(
+        "The other nodes form a majority, so writes commit without this disk.",
+        "The clients of a slow node still wait for it." if has_clients else "",
+    )
+
+
+def advice(problems: Sequence[NodeProblem], health: ClusterHealth) -> str:
+    """Return what would help. None of it makes the store less durable."""
+    first = problems[0]
+    names = listing([each.node for each in problems])
+    match first.kind:
+        case ProblemKind.SLOW_DISK:
+            can_move = first.is_leader and len(health.problems) == 1 and health.total > 1
+            disks = f"the disk of {names}" if len(problems) == 1 else "their disks"
+            if can_move:
+                return (
+                    f"move the leadership to another node, and find out what else writes to {disks}"
+                )
+            return f"find out what else writes to {disks}, or use faster storage"
+        case ProblemKind.SHORT_OF_CPU if first.shortage is CpuShortage.QUOTA:
+            return RAISE_CPU_LIMIT
+        case ProblemKind.SHORT_OF_CPU if first.shortage is CpuShortage.RUN_QUEUE:
+            return "run kvtop -a, which lists the programs that use the CPUs"
+        case ProblemKind.SHORT_OF_CPU:
+            hosts = listing(list(dict.fromkeys(each.host for each in problems if each.host)))
+            return f"run kvtop on {hosts}" if hosts else f"run kvtop as root beside {names}"
+        case ProblemKind.LARGE_READS:
+            return f"find the client that reads so much from {names}, and have it ask for less"
+        case _:
+            return "check the route between the hosts, or keep the nodes closer together"
+
+
+class Evidence(Struct, frozen=True):
+    """The figure that shows a node's problem."""
+
+    read: Callable[[NodeFigures], float | None]
+    show: Callable[[float], str]
+    text: str
+
+
+def evidence(problem: NodeProblem) -> Evidence:
+    """Return the figure that shows a problem."""
+    node = problem.node
+    match problem.kind:
+        case ProblemKind.SLOW_DISK:
+            return Evidence(
+                lambda each: each.sync_seconds, duration_text, f"one fdatasync on {node}"
+            )
+        case ProblemKind.SHORT_OF_CPU if problem.shortage is CpuShortage.LATE_PINGS:
+            return Evidence(
+                lambda each: each.late_share, percent, f"of the pings to {node} are late"
+            )
+        case ProblemKind.SHORT_OF_CPU:
+            return Evidence(
+                lambda each: each.runnable_threads,
+                lambda threads: percent_text(threads, 0),
+                f"CPU wait of {node}, added up over its threads",
+            )
+        case ProblemKind.LARGE_READS:
+            reads = rounded_number(problem.figures.read_rate or 0.0)
+            text = f"from {node} to its clients, for {reads} reads a second"
+            return Evidence(lambda each: each.send_rate, lambda rate: f"{size_text(rate)}/s", text)
+        case _:
+            return Evidence(lambda each: each.round_trip, duration_text, f"fastest ping to {node}")

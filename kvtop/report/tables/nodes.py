@@ -1,0 +1,58 @@
+"""The table of a cluster's nodes with their recent figures, as the Raft pane shows them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from kvtop.analysis.node_figures import NodeFigures
+from kvtop.model.events import NodeState, NodeStatus, Role
+from kvtop.report.blocks import Table, number_columns, text_columns
+from kvtop.util.formatting import (
+    MISSING,
+    duration_text,
+    integer_text,
+    percent_text,
+    rounded_number,
+    size_text,
+)
+
+_FIGURES = "Lag", "Req/s", "Fsync", "CPU", "CPU wait", "Ping", "Late", "Test read", "Database"
+
+
+def node_figure_table(
+    nodes: Sequence[NodeStatus], figures: Mapping[str, NodeFigures], caption: str = ""
+) -> Table:
+    """Return one row for each node. A figure that none has gets no column."""
+    cells = [_cells(node, figures[node.name]) for node in nodes]
+    known = [index for index in range(len(_FIGURES)) if any(row[index] != MISSING for row in cells)]
+    rows = [
+        [node.name, _role(node), *(row[index] for index in known)]
+        for node, row in zip(nodes, cells, strict=True)
+    ]
+    columns = text_columns("Node", "Role") + number_columns(*(_FIGURES[index] for index in known))
+    return Table(columns, rows, caption)
+
+
+def _role(node: NodeStatus) -> str:
+    role = "learner" if node.is_learner else str(node.role)
+    if node.state is NodeState.UNSEEN and node.error:
+        return "no contact"
+    if node.state is NodeState.SILENT:
+        return "no reply"
+    if node.state is NodeState.UP:
+        return role
+    return str(node.state) if node.role is Role.UNKNOWN else f"{role}, {node.state}"
+
+
+def _cells(node: NodeStatus, figures: NodeFigures) -> list[str]:
+    return [
+        MISSING if node.role is Role.LEADER else integer_text(node.lag),
+        MISSING if figures.request_rate is None else rounded_number(figures.request_rate),
+        duration_text(figures.sync_seconds),
+        percent_text(figures.cpu_cores, 0),
+        percent_text(figures.runnable_threads, 0),
+        duration_text(figures.round_trip),
+        percent_text(figures.late_share, 0),
+        duration_text(figures.test_read),
+        size_text(node.db_size),
+    ]

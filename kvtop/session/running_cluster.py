@@ -1,0 +1,183 @@
+"""Decides whether the user's target is a cluster, and makes the first contact with it."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from kvtop.collectors.cluster.catalog import SHIPPED, path_of, runs_one_of, shipped_programs
+from kvtop.config.settings import Config, NoTargetError, UsageError
+from kvtop.linux.command_lines import read_command_lines
+from kvtop.linux.procfs import all_pids, descendants, nearest_roots, read_stat
+from kvtop.session.selection import selection
+from kvtop.targets.rules import members_of
+from kvtop.util.formatting import listing
+
+if TYPE_CHECKING:
+    from kvtop.collectors.cluster.collector import ClusterCollector
+    from kvtop.collectors.cluster.description import Description
+    from kvtop.collectors.cluster.member import Member
+    from kvtop.collectors.cluster.membership import Membership
+
+
+def read_description(cluster: str, start_in: Path | None = None) -> Description:
+    """Load what a value of ``--cluster`` stands for. Raises UsageError."""
+    # Imported only now, because most targets are no cluster.
+    from kvtop.collectors.cluster.description import load_description
+    from kvtop.workload.supervisor.cluster_config import ConfigError
+
+    try:
+        return load_description(path_of(cluster), start_in)
+    except ConfigError as error:
+        raise UsageError(f"{error}.") from None
+
+
+def programs_of_clusters(config: Config) -> set[str]:
+    """Return the names that stand for all processes of a cluster. Raises UsageError."""
+    if config.names_store:
+        return set(read_description(config.cluster).settings.programs)
+    return {program for programs in shipped_programs().values() for program in programs}
+
+
+async def find_cluster(config: Config) -> ClusterCollector | None:
+    """Return the collector for the cluster that the options select, or None if they select none.
+
+    Raises:
+        UsageError: A certificate, an address or the description is wrong.
+    """
+    selected, names = await asyncio.to_thread(_candidates, config)
+    if not names:
+        return None
+    from kvtop.collectors.cluster.collector import ClusterCollector
+    from kvtop.collectors.cluster.credentials import CredentialsError
+
+    failures = []
+    for name in names:
+        try:
+            membership, tried = await _contact(read_description(name), selected, config)
+        except CredentialsError as error:
+            raise UsageError(f"{error}.") from None
+        _check_certificates(tried)
+        _check_one_cluster(membership)
+        if _is_worth_watching(membership, config):
+            await membership.follow_reports()
+            await membership.search()
+            return ClusterCollector(membership)
+        failures.append((membership, tried))
+    if config.names_store or config.endpoints:
+        # Only etcd is tried with etcdctl's variables, which may be what is wrong.
+        raise _nothing_found(*max(failures, key=lambda each: bool(each[0].credentials)), config)
+    return None
+
+
+def _candidates(config: Config) -> tuple[list[int], Sequence[str]]:
+    """Return the selected processes, whoever owns them, and the descriptions to try."""
+    criteria = selection(config)
+    selected = [*criteria.pids, *members_of(criteria)]
+    if config.names_store:
+        return selected, [config.cluster]
+    if not selected:
+        return selected, SHIPPED if config.endpoints else ()
+    return selected, _only_store_among(selected)
+
+
+def _only_store_among(selected: Sequence[int]) -> list[str]:
+    """Return the store whose processes are all that a selection has, or all that it starts."""
+    stats = list(filter(None, map(read_stat, {*all_pids()} - {os.getpid()})))
+    family = {*selected, *nearest_roots(stats, selected)}
+    stores = {pid: _store_of(command) for pid, command in read_command_lines(family).items()}
+    # A launcher, such as a container's init, has children. A member may have a helper.
+    parents = {stat.parent for stat in stats}
+    helpers = nearest_roots(stats, [pid for pid, store in stores.items() if store])
+    found = {
+        store for pid, store in stores.items() if store or not (pid in parents or pid in helpers)
+    }
+    return list(found - {""}) if len(found) == 1 else []
+
+
+def _store_of(command: Sequence[str]) -> str:
+    stores = shipped_programs().items()
+    return next((name for name, programs in stores if runs_one_of(programs, command)), "")
+
+
+async def _contact(
+    description: Description, selected: Sequence[int], config: Config
+) -> tuple[Membership, list[Member]]:
+    """Return the members that were found, and all addresses and processes that were tried."""
+    from kvtop.collectors.cluster.credentials import Credentials
+    from kvtop.collectors.cluster.membership import Membership
+
+    credentials = Credentials(config.cacert, config.cert, config.key)
+    if description.path == path_of("etcd"):
+        credentials = credentials.or_else_etcdctls(os.environ)
+    membership = Membership(description, credentials)
+    tried = await membership.add_endpoints(config.endpoints)
+    has_target = config.attaches or bool(config.endpoints)
+    pids = [*selected, *descendants(*selected)] if has_target else all_pids()
+    programs = description.settings.programs
+    own = [pid for pid, words in read_command_lines(pids).items() if runs_one_of(programs, words)]
+    # With --cluster, the user's word counts, whatever the processes are called.
+    return membership, tried + await membership.add_processes(own or selected)
+
+
+def _is_worth_watching(membership: Membership, config: Config) -> bool:
+    """Return whether there is a cluster. A local member that is silent may just be paused."""
+    members = membership.members.values()
+    if config.endpoints:
+        return any(each.figures is not None for each in members)
+    return bool(members)
+
+
+def _check_certificates(tried: Sequence[Member]) -> None:
+    from kvtop.collectors.cluster.credentials import FLAGS
+    from kvtop.util.http_client import TlsError
+
+    refusals = [each.error for each in tried if isinstance(each.error, TlsError)]
+    if refusals and not any(each.figures for each in tried):
+        raise UsageError(f"{refusals[0]}: give {FLAGS} as for the store's own client.")
+
+
+def _check_one_cluster(membership: Membership) -> None:
+    if not membership.strangers:
+        return
+    if addresses := [str(each.address) for each in membership.strangers if each.pid is None]:
+        raise UsageError(
+            f"--endpoints are not all members of one cluster; leave out {listing(addresses)}."
+        )
+    first = ",".join(map(str, membership.names_by_pid))
+    others = listing([str(each.pid) for each in membership.strangers])
+    choice = f"-p {first}, or one of the others: {others}" if first else "--endpoints or a target"
+    raise UsageError(f"these processes are not all members of one cluster; choose {choice}.")
+
+
+def _nothing_found(membership: Membership, tried: Sequence[Member], config: Config) -> UsageError:
+    from kvtop.collectors.cluster.credentials import FLAGS
+    from kvtop.collectors.cluster.pages import NoRoleError
+    from kvtop.util.http_client import NoResponseError, NotTlsError
+
+    description = membership.description
+    if not tried:
+        programs = " or ".join(description.settings.programs)
+        if programs and not config.attaches:
+            return NoTargetError(
+                f"{programs} is not running here; for a remote one, use --endpoints."
+            )
+        if config.attaches:
+            return NoTargetError("the target is not running.")
+        return UsageError(f"{config.cluster} has neither programs nor start: add one, or a target.")
+    error = tried[0].error or NoResponseError(f"no response from {tried[0].address}")
+    if isinstance(error, NoRoleError) and config.names_store:
+        return UsageError(f"{error}; check [pages] and role in {description.path.name}.")
+    if not config.endpoints:
+        return UsageError(f"{error}; check ports in {description.path.name}, or use --endpoints.")
+    if isinstance(error, NoResponseError):
+        return UsageError(f"{error}; check the address in --endpoints, and that the member runs.")
+    if isinstance(error, NotTlsError):
+        return UsageError(f"{error}; if that port has no TLS, write http://{tried[0].address}.")
+    return UsageError(
+        f"{tried[0].address} does not answer as etcd, Consul or kvtop's store would. If it needs "
+        f"TLS, give {FLAGS}; for another store, give its description with --cluster."
+    )

@@ -1,0 +1,78 @@
+"""Checks the store that kvtop is to start: its own, etcd, or that of a description."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import subprocess
+from dataclasses import replace
+from pathlib import Path
+
+from kvtop.config.settings import Config, UsageError
+from kvtop.util.sanitize import safe_text
+
+OLDEST_ETCD = (3, 4)
+"""The first version that has the /v3/ gateway and writes its log as JSON."""
+_ETCD_IS_MISSING = (
+    "etcd is not installed: run sudo apt-get install etcd-server (Debian 12, Ubuntu 24.04 and "
+    "newer; before that the package is etcd), sudo dnf install etcd, or put a release of "
+    "https://github.com/etcd-io/etcd/releases on the PATH."
+)
+
+
+def prepare_store(config: Config, nodes: int) -> tuple[str, Config]:
+    """Return the title of the run, and the options as this store needs them. This blocks.
+
+    Raises:
+        UsageError: The store is not available.
+    """
+    if config.cluster == "raft":
+        if config.dir is not None:
+            _check_old_data(config.dir)
+        return f"{nodes}-node Raft cluster", config
+    if config.cluster == "etcd":
+        # perf attaches to the supervisor, which is Python, and would choose DWARF for it. That
+        # truncates etcd's stacks: Go has frame pointers but no unwind tables.
+        call_graph = "fp" if config.call_graph == "auto" else config.call_graph
+        return f"{nodes}-node etcd {find_etcd_version()}", replace(config, call_graph=call_graph)
+    title = f"{nodes}-node store of {safe_text(Path(config.cluster).name, 40)}"
+    return title, replace(config, dir=store_directory(config))
+
+
+def store_directory(config: Config) -> Path:
+    """Return where a description's commands run: in ``--dir``, or else beside the file."""
+    return (config.dir or Path(config.cluster).parent).absolute()
+
+
+def _check_old_data(directory: Path) -> None:
+    """Refuse the data of all nodes before the supervisor or any node writes to the directory."""
+    # Imported only now, because most runs have no --dir.
+    from kvtop.workload.node.removed_operations import RemovedOperation, check_directory
+
+    try:
+        for node_directory in sorted(directory.glob("node*")):
+            check_directory(node_directory, skip_entry=0)
+    except RemovedOperation as error:
+        raise UsageError(str(error)) from None
+
+
+def find_etcd_version() -> str:
+    """Return the version of the etcd on the PATH, such as "3.4.23".
+
+    Raises:
+        UsageError: etcd is missing, broken or too old.
+    """
+    if shutil.which("etcd") is None:
+        raise UsageError(_ETCD_IS_MISSING)
+    try:
+        output = subprocess.run(
+            ["etcd", "--version"], capture_output=True, timeout=10, check=True, text=True
+        ).stdout
+    except (OSError, ValueError, subprocess.SubprocessError) as error:
+        raise UsageError(f"cannot run etcd: {error}.") from None
+    match = re.search(r"^etcd Version: ((\d+)\.(\d+)\.[\w.+-]+)", output, re.MULTILINE)
+    if match is None:
+        raise UsageError("cannot determine the version of etcd: kvtop needs etcd 3.4 or newer.")
+    if (int(match[2]), int(match[3])) < OLDEST_ETCD:
+        raise UsageError(f"etcd {match[1]} is too old: kvtop needs 3.4 or newer.")
+    return match[1]
