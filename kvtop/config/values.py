@@ -15,6 +15,7 @@ from math import isfinite
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
+from kvtop.util.formatting import address_text
 from kvtop.util.user_regex import PatternError, UserPattern
 
 BUILT_IN_STORES = ("raft", "etcd")
@@ -325,7 +326,7 @@ class ListenAddress(NamedTuple):
     port: int
 
     def __str__(self) -> str:
-        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+        return address_text(self.host, self.port)
 
 
 def listen_address(text: str) -> ListenAddress:

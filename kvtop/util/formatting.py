@@ -150,3 +150,8 @@ def listing(parts: Sequence[str]) -> str:
     if len(parts) < 2:
         return "".join(parts)
     return f"{', '.join(parts[:-1])} and {parts[-1]}"
+
+
+def address_text(host: str, port: int) -> str:
+    """Format a host and a port as in a URL: 10.0.0.1:2379, or [::1]:2379."""
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

@@ -14,6 +14,7 @@ from typing import Any
 from msgspec import Struct
 
 from kvtop.util.bounded_decoders import load_json
+from kvtop.util.formatting import address_text
 from kvtop.util.http_stream import ClientStream
 
 MAX_BODY_BYTES = 8 << 20
@@ -86,7 +87,7 @@ class HttpConnection:
         self._stream: ClientStream | None = None
 
     def __str__(self) -> str:
-        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+        return address_text(self.host, self.port)
 
     async def get(self, path: str, timeout: float) -> Response:
         """Send a GET request and wait up to ``timeout`` seconds. Raises HttpError."""

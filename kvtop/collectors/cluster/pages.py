@@ -18,6 +18,7 @@ from kvtop.collectors.cluster import prometheus
 from kvtop.collectors.cluster.description import Description, Request, Source
 from kvtop.collectors.cluster.figures import BAD_VALUE, CONVERTERS, Figures
 from kvtop.collectors.cluster.local_ports import open_socket_to
+from kvtop.util.formatting import address_text
 from kvtop.util.http_client import HttpConnection, HttpError, Response
 
 TIMEOUT_SECONDS = 5.0
@@ -38,7 +39,7 @@ class Address(Struct, frozen=True):
     """The process that must hold this loopback port, unless the user or kvtop has chosen it."""
 
     def __str__(self) -> str:
-        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+        return address_text(self.host, self.port)
 
     def connection(self, description: Description) -> HttpConnection:
         """Return a connection that is opened by its first request."""
