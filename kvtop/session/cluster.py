@@ -12,8 +12,8 @@ from typing import get_args
 
 from msgspec.structs import asdict, replace
 
+from kvtop.collectors.cluster.certificates import Certificates
 from kvtop.collectors.cluster.collector import ClusterCollector
-from kvtop.collectors.cluster.credentials import Credentials
 from kvtop.collectors.cluster.description import Description
 from kvtop.collectors.cluster.member import Faults
 from kvtop.collectors.cluster.membership import Membership
@@ -41,7 +41,7 @@ from kvtop.session.errors import FaultError, StartError
 from kvtop.session.jobs import check_options
 from kvtop.session.live import LiveSession
 from kvtop.session.started_store import prepare_store, store_directory
-from kvtop.session.supervisor import Member, SupervisorProcess
+from kvtop.session.supervisor import Child, SupervisorProcess
 from kvtop.util.async_tasks import first_completed
 from kvtop.util.formatting import plural
 from kvtop.workload.supervisor.protocol import (
@@ -94,7 +94,7 @@ class ClusterSession(LiveSession):
         self.is_example = config.cluster == "raft"
         self._cluster: SupervisorProcess | None = None
         self._status = ClusterCollector(
-            Membership(description, Credentials()),
+            Membership(description, Certificates()),
             is_started=True,
             counts_throughput=self._is_external,
             directory=store_directory(config),
@@ -116,7 +116,7 @@ class ClusterSession(LiveSession):
         title, config = await asyncio.to_thread(prepare_store, self.config, self._node_count)
         self.config = config
         cluster = SupervisorProcess(
-            self.emit, self._on_member_changed, partial(self._status.read_output, emit=self.emit)
+            self.emit, self._on_child_changed, partial(self._status.read_output, emit=self.emit)
         )
         self._cluster = self._owned = cluster
         supervisor, perf = await asyncio.gather(cluster.spawn(), probe())
@@ -168,7 +168,7 @@ class ClusterSession(LiveSession):
             self.collectors.retarget(targets, counted=())
 
     def _is_start_up(self, sample: StackSample) -> bool:
-        """Return whether a sample is of the supervisor, or of a member that was still starting."""
+        """Return whether a sample is of the supervisor, or of a child that was still starting."""
         since = max(self._profiled_since, self._node_up_since.get(sample.pid, -inf))
         return sample.pid == self._supervisor_pid or sample.time < since
 
@@ -237,13 +237,13 @@ class ClusterSession(LiveSession):
         if status.pid is not None and self._node_up_since.get(status.pid) == inf:
             self._node_up_since[status.pid] = status.time
 
-    def _on_member_changed(self, member: Member) -> None:
-        if member.kind == "node" and not self._is_external:
-            self._node_up_since.setdefault(member.pid, inf)
-        if member.status_port is not None:
-            pid = None if member.state is NodeState.DOWN else member.pid
-            faults = Faults(member.partitioned, member.disk_delay, member.hotspot)
-            self._status.set_process(member.name, pid, member.state, member.status_port, faults)
+    def _on_child_changed(self, child: Child) -> None:
+        if child.kind == "node" and not self._is_external:
+            self._node_up_since.setdefault(child.pid, inf)
+        if child.status_port is not None:
+            pid = None if child.state is NodeState.DOWN else child.pid
+            faults = Faults(child.partitioned, child.disk_delay, child.hotspot)
+            self._status.set_process(child.name, pid, child.state, child.status_port, faults)
 
     def _note_leader(self, status: NodeStatus) -> None:
         if self.is_example or self._cluster is None or status.role is not Role.LEADER:
@@ -254,13 +254,13 @@ class ClusterSession(LiveSession):
 
     @property
     def epilogue(self) -> str:
-        """A warning about members that kvtop had no permission to stop."""
+        """A warning about children that kvtop had no permission to stop."""
         if self._cluster is None:
             return ""
         survivors = [
-            str(member.pid)
-            for member in self._cluster.members.values()
-            if member.state is not NodeState.DOWN and process_exists(member.pid)
+            str(child.pid)
+            for child in self._cluster.children.values()
+            if child.state is not NodeState.DOWN and process_exists(child.pid)
         ]
         if not survivors:
             return ""
@@ -324,40 +324,40 @@ class ClusterSession(LiveSession):
         self.emit(ClusterSettings(time.monotonic(), tuple(options)))
 
     def inject(self, fault: Fault) -> None:
-        """Check that a fault applies to its member, and pass it to the supervisor."""
+        """Check that a fault applies to its child, and pass it to the supervisor."""
         cluster = self._cluster
         if self.why_no_faults or cluster is None:
             super().inject(fault)
             return
         if type(fault) not in self.supported_faults:
             raise FaultError(f"this cluster does not support the fault {type(fault).__name__}")
-        member = cluster.members.get(fault.name)
-        if member is None or cluster.exited.is_set():
+        child = cluster.children.get(fault.name)
+        if child is None or cluster.exited.is_set():
             raise FaultError(f"{fault.name} no longer exists")
-        if reason := _why_not_applicable(fault, member):
+        if reason := _why_not_applicable(fault, child):
             raise FaultError(f"{fault.name} {reason}")
         cluster.send(fault)
 
 
-def _why_not_applicable(fault: Fault, member: Member) -> str:
-    """Return why a fault makes no sense in the member's current state, or ''."""
-    is_down = member.state is NodeState.DOWN
+def _why_not_applicable(fault: Fault, child: Child) -> str:
+    """Return why a fault makes no sense in the child's current state, or ''."""
+    is_down = child.state is NodeState.DOWN
     match fault:
         case Kill() if is_down:
             return "is down already"
         case Pause() | Partition() | SlowDisk() | PlantHotspot() if is_down:
             return "is down; restart it first"
-        case Partition() if member.partitioned:
+        case Partition() if child.partitioned:
             return "is partitioned already"
-        case Heal() if not member.partitioned:
+        case Heal() if not child.partitioned:
             return "is not partitioned"
-        case SlowDisk() if member.disk_delay:
+        case SlowDisk() if child.disk_delay:
             return "has a slow disk already"
-        case RestoreDisk() if not member.disk_delay:
+        case RestoreDisk() if not child.disk_delay:
             return "has no injected disk delay"
-        case PlantHotspot() if member.hotspot:
+        case PlantHotspot() if child.hotspot:
             return "has a hotspot already"
-        case RemoveHotspot() if not member.hotspot:
+        case RemoveHotspot() if not child.hotspot:
             return "has no planted hotspot"
         case _:
             return ""

@@ -51,14 +51,14 @@ async def find_cluster(config: Config) -> ClusterCollector | None:
     selected, names = await asyncio.to_thread(_candidates, config)
     if not names:
         return None
+    from kvtop.collectors.cluster.certificates import CertificateError
     from kvtop.collectors.cluster.collector import ClusterCollector
-    from kvtop.collectors.cluster.credentials import CredentialsError
 
     failures = []
     for name in names:
         try:
             membership, tried = await _contact(read_description(name), selected, config)
-        except CredentialsError as error:
+        except CertificateError as error:
             raise UsageError(f"{error}.") from None
         _check_certificates(tried)
         _check_one_cluster(membership)
@@ -69,7 +69,7 @@ async def find_cluster(config: Config) -> ClusterCollector | None:
         failures.append((membership, tried))
     if config.names_store or config.endpoints:
         # Only etcd is tried with etcdctl's variables, which may be what is wrong.
-        raise _nothing_found(*max(failures, key=lambda each: bool(each[0].credentials)), config)
+        raise _nothing_found(*max(failures, key=lambda each: bool(each[0].certificates)), config)
     return None
 
 
@@ -107,13 +107,13 @@ async def _contact(
     description: Description, selected: Sequence[int], config: Config
 ) -> tuple[Membership, list[Member]]:
     """Return the members that were found, and all addresses and processes that were tried."""
-    from kvtop.collectors.cluster.credentials import Credentials
+    from kvtop.collectors.cluster.certificates import Certificates
     from kvtop.collectors.cluster.membership import Membership
 
-    credentials = Credentials(config.cacert, config.cert, config.key)
+    certificates = Certificates(config.cacert, config.cert, config.key)
     if description.path == path_of("etcd"):
-        credentials = credentials.or_else_etcdctls(os.environ)
-    membership = Membership(description, credentials)
+        certificates = certificates.or_else_etcdctls(os.environ)
+    membership = Membership(description, certificates)
     tried = await membership.add_endpoints(config.endpoints)
     has_target = config.attaches or bool(config.endpoints)
     pids = [*selected, *descendants(*selected)] if has_target else all_pids()
@@ -132,7 +132,7 @@ def _is_worth_watching(membership: Membership, config: Config) -> bool:
 
 
 def _check_certificates(tried: Sequence[Member]) -> None:
-    from kvtop.collectors.cluster.credentials import FLAGS
+    from kvtop.collectors.cluster.certificates import FLAGS
     from kvtop.util.http_client import TlsError
 
     refusals = [each.error for each in tried if isinstance(each.error, TlsError)]
@@ -154,7 +154,7 @@ def _check_one_cluster(membership: Membership) -> None:
 
 
 def _nothing_found(membership: Membership, tried: Sequence[Member], config: Config) -> UsageError:
-    from kvtop.collectors.cluster.credentials import FLAGS
+    from kvtop.collectors.cluster.certificates import FLAGS
     from kvtop.collectors.cluster.pages import NoRoleError
     from kvtop.util.http_client import NoResponseError, NotTlsError
 

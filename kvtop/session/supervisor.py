@@ -64,8 +64,8 @@ _STALL_KINDS = {name: kind for kind, name in STALL_NAMES.items()}
 _CRASH_SIGNALS = signal.SIGSEGV, signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL
 
 
-class Member(Struct, frozen=True):
-    """A node or a stress client of the cluster."""
+class Child(Struct, frozen=True):
+    """A process that the supervisor has started: a node or a stress client."""
 
     name: str
     kind: str
@@ -84,9 +84,9 @@ def _sanitize(output: str, limit: int = DEFAULT_LIMIT) -> str:
     return safe_text(redact.text(output, limit), limit)
 
 
-def _as_exited(member: Member) -> Member:
-    """Return a member whose process has ended, and with it the faults injected into it."""
-    return replace(member, state=NodeState.DOWN, partitioned=False, disk_delay=0.0, hotspot=False)
+def _as_exited(child: Child) -> Child:
+    """Return a child whose process has ended, and with it the faults injected into it."""
+    return replace(child, state=NodeState.DOWN, partitioned=False, disk_delay=0.0, hotspot=False)
 
 
 def _describe_signal(number: int) -> str:
@@ -103,14 +103,14 @@ class SupervisorProcess:
     def __init__(
         self,
         emit: Emit,
-        on_change: Callable[[Member], None],
+        on_change: Callable[[Child], None],
         on_output: Callable[[str, str], None] = lambda name, line: None,
     ) -> None:
-        """``on_change`` gets each member whose state has changed, ``on_output`` its log lines."""
+        """``on_change`` gets each child whose state has changed, ``on_output`` its log lines."""
         self._on_output = on_output
-        self.members: dict[str, Member] = {}
+        self.children: dict[str, Child] = {}
         self.started = asyncio.Event()
-        """Set once the first member has been started."""
+        """Set once the first child has been started."""
         self.serving = asyncio.Event()
         """Set once the cluster has had a leader."""
         self.loaded = asyncio.Event()
@@ -131,7 +131,7 @@ class SupervisorProcess:
         """Removes the files if the supervisor is killed before it can."""
 
     async def spawn(self) -> int:
-        """Start the supervisor without any members, and return its PID."""
+        """Start the supervisor without any children, and return its PID."""
         process = await asyncio.create_subprocess_exec(
             *module_command("kvtop.workload.supervisor.main"),
             stdin=asyncio.subprocess.PIPE,
@@ -193,7 +193,7 @@ class SupervisorProcess:
             # Its children die with it (PR_SET_PDEATHSIG), but not what they started.
             process.kill()
             await process.wait()
-            self._kill_members()
+            self._kill_children()
         await asyncio.gather(*self._readers, return_exceptions=True)
         _log.info("PID %d (the supervisor) ended: %s", process.pid, process.returncode)
         self._process = None
@@ -235,15 +235,15 @@ class SupervisorProcess:
         self._emit(LogLine(now, "supervisor", "error", text))
         self._emit(CollectorStatus(now, "supervisor", Health.UNAVAILABLE, text))
         self._emit(Marker(now, MarkerKind.EXIT, text))
-        self._kill_members()
+        self._kill_children()
         self._emit_targets(now)
 
-    def _kill_members(self) -> None:
-        """Kill each member's process group: an external store's children outlive the supervisor."""
-        for member in list(self.members.values()):
-            if member.state is not NodeState.DOWN:
-                kill_group(member.pid)
-            self._update(_as_exited(member))
+    def _kill_children(self) -> None:
+        """Kill each child's process group: an external store's children outlive the supervisor."""
+        for child in list(self.children.values()):
+            if child.state is not NodeState.DOWN:
+                kill_group(child.pid)
+            self._update(_as_exited(child))
 
     def _handle(self, event: protocol.Event) -> None:
         match event:
@@ -266,9 +266,9 @@ class SupervisorProcess:
                 self.errors.append(text)
                 self._emit(LogLine(event.time, "supervisor", "error", text))
             case _:
-                self._handle_member_event(event)
+                self._handle_child_event(event)
 
-    def _handle_member_event(self, event: protocol.Event) -> None:
+    def _handle_child_event(self, event: protocol.Event) -> None:
         match event:
             case protocol.Started():
                 _log.info("PID %d started: %s", event.pid, event.name)
@@ -301,12 +301,12 @@ class SupervisorProcess:
     def _on_serving(self, event: protocol.Serving) -> None:
         self.leader = event.leader
         self.serving.set()
-        if (leader := self.members.get(event.leader)) is not None:
+        if (leader := self.children.get(event.leader)) is not None:
             self._on_change(leader)  # Show the new leader now instead of at the next poll.
 
     def _on_partition_changed(self, event: protocol.PartitionChanged) -> None:
         name = event.name
-        self._update(replace(self.members[name], partitioned=event.partitioned))
+        self._update(replace(self.children[name], partitioned=event.partitioned))
         if event.partitioned:
             self._mark(event.time, MarkerKind.PARTITION, f"{name} partitioned", name)
         else:
@@ -314,7 +314,7 @@ class SupervisorProcess:
 
     def _on_disk_delay_changed(self, event: protocol.DiskDelayChanged) -> None:
         name = event.name
-        self._update(replace(self.members[name], disk_delay=event.delay))
+        self._update(replace(self.children[name], disk_delay=event.delay))
         if event.delay:
             self._mark(event.time, MarkerKind.SLOW_DISK, f"{name} disk slowed", name)
         else:
@@ -322,7 +322,7 @@ class SupervisorProcess:
 
     def _on_hotspot_changed(self, event: protocol.HotspotChanged) -> None:
         name = event.name
-        self._update(replace(self.members[name], hotspot=event.planted))
+        self._update(replace(self.children[name], hotspot=event.planted))
         if event.planted:
             self._mark(event.time, MarkerKind.HOTSPOT, f"{name} hotspot planted", name)
         else:
@@ -331,18 +331,18 @@ class SupervisorProcess:
     def _on_started(self, event: protocol.Started) -> None:
         self.started.set()
         self.all_nodes_down.clear()
-        before = self.members.get(event.name)
-        member = Member(event.name, event.kind, event.pid, NodeState.STARTING, event.status_port)
-        self._update(member)
+        before = self.children.get(event.name)
+        child = Child(event.name, event.kind, event.pid, NodeState.STARTING, event.status_port)
+        self._update(child)
         if before is not None and event.kind == "node":
             self._mark(event.time, MarkerKind.RESTART, f"{event.name} restarted", event.name)
         self._emit_targets(event.time)
 
     def _on_exited(self, event: protocol.Exited) -> None:
-        member = self.members.get(event.name)
-        if member is None or member.pid != event.pid:
+        child = self.children.get(event.name)
+        if child is None or child.pid != event.pid:
             return
-        self._update(_as_exited(member))
+        self._update(_as_exited(child))
         reason = f": {_sanitize(event.reason, _MAX_EXIT_REASON_LENGTH)}" if event.reason else ""
         if event.signal is not None:
             text = f"{event.name} {_describe_signal(event.signal)}{reason}"
@@ -353,7 +353,7 @@ class SupervisorProcess:
             self._mark(event.time, MarkerKind.EXIT, text, event.name)
         if reason:
             self.errors.append(text)
-        nodes = (member.state for member in self.members.values() if member.kind == "node")
+        nodes = (child.state for child in self.children.values() if child.kind == "node")
         if all(state is NodeState.DOWN for state in nodes):
             self.all_nodes_down.set()
         self._emit_targets(event.time)
@@ -374,13 +374,13 @@ class SupervisorProcess:
         )
 
     def _set_state(self, name: str, state: NodeState) -> None:
-        member = self.members.get(name)
-        if member is not None:
-            self._update(replace(member, state=state))
+        child = self.children.get(name)
+        if child is not None:
+            self._update(replace(child, state=state))
 
-    def _update(self, member: Member) -> None:
-        self.members[member.name] = member
-        self._on_change(member)
+    def _update(self, child: Child) -> None:
+        self.children[child.name] = child
+        self._on_change(child)
 
     def _mark(self, time: float, kind: MarkerKind, text: str, label: str) -> None:
         self._emit(Marker(time, kind, text, label))
@@ -388,11 +388,9 @@ class SupervisorProcess:
 
     def _emit_targets(self, time: float) -> None:
         targets = tuple(
-            Target(
-                member.name, member.pid, Role.CLIENT if member.kind == "client" else Role.UNKNOWN
-            )
-            for member in self.members.values()
-            if member.state is not NodeState.DOWN
+            Target(child.name, child.pid, Role.CLIENT if child.kind == "client" else Role.UNKNOWN)
+            for child in self.children.values()
+            if child.state is not NodeState.DOWN
         )
         self._emit(TargetsChanged(time, targets))
 

@@ -15,8 +15,8 @@ import pytest
 
 from kvtop.cli.main import main
 from kvtop.collectors.cluster.catalog import SHIPPED, path_of
+from kvtop.collectors.cluster.certificates import Certificates
 from kvtop.collectors.cluster.collector import ClusterCollector
-from kvtop.collectors.cluster.credentials import Credentials
 from kvtop.collectors.cluster.description import Settings, load_description
 from kvtop.collectors.cluster.figures import MAX_MEMBERS
 from kvtop.collectors.cluster.local_ports import open_socket_to, status_ports
@@ -66,7 +66,7 @@ def posing_as_member(port: int, *sockets: socket.socket) -> Iterator[int]:
 
 
 @asynccontextmanager
-async def serving(server: CannedServer, tls: Credentials | None = None) -> AsyncIterator[int]:
+async def serving(server: CannedServer, tls: Certificates | None = None) -> AsyncIterator[int]:
     context = None
     if tls is not None and tls.cert is not None:
         context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
@@ -119,8 +119,8 @@ async def test_a_strangers_process_does_not_become_a_member(
 # The member list
 
 
-async def follow_list(directory: Path, url: str, credentials: Credentials) -> Membership:
-    membership = Membership(describe(directory), credentials)
+async def follow_list(directory: Path, url: str, certificates: Certificates) -> Membership:
+    membership = Membership(describe(directory), certificates)
     with FakeMember(directory, "a", members=[{"id": "a"}, {"id": "b", "url": url}]) as member:
         await membership.add_endpoints([("http", "127.0.0.1", member.port)])
     await membership.follow_reports()
@@ -132,9 +132,9 @@ async def follow_list(directory: Path, url: str, credentials: Credentials) -> Me
 
 @needs_tool("openssl")
 async def test_a_listed_address_is_followed_if_the_users_ca_vouches_for_it(tmp_path: Path) -> None:
-    credentials, server = make_certificates(tmp_path), CannedServer(LEADER)
-    async with serving(server, credentials) as port:
-        await follow_list(tmp_path, f"https://127.0.0.1:{port}", credentials)
+    certificates, server = make_certificates(tmp_path), CannedServer(LEADER)
+    async with serving(server, certificates) as port:
+        await follow_list(tmp_path, f"https://127.0.0.1:{port}", certificates)
 
     assert server.requests
 
@@ -151,7 +151,7 @@ async def test_a_listed_address_without_tls_is_not_followed(tmp_path: Path) -> N
 async def test_no_listed_address_is_followed_without_a_ca(tmp_path: Path) -> None:
     server = CannedServer(LEADER)
     async with serving(server) as port:
-        await follow_list(tmp_path, f"https://127.0.0.1:{port}", Credentials())
+        await follow_list(tmp_path, f"https://127.0.0.1:{port}", Certificates())
 
     assert server.connection_count == 0
 
@@ -286,9 +286,9 @@ def test_a_wrong_certificate_gets_one_error(
     tmp_path: Path, wrong: str, message: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     own, other = make_certificates(tmp_path), make_certificates(tmp_path / "other")
-    mixed = Credentials(own.ca, other.cert, other.key)
+    mixed = Certificates(own.ca, other.cert, other.key)
     if wrong == "--cacert":
-        mixed = Credentials(other.ca, own.cert, own.key)
+        mixed = Certificates(other.ca, own.cert, own.key)
     with running_etcd(tmp_path, own) as etcd:
         assert main(["--once", "-p", etcd.pid, *options_for(mixed)]) == 2
 

@@ -280,7 +280,7 @@ async def test_endpoints_reveal_a_fault_by_measurement_alone(
 ) -> None:
     session = cluster.session
     assert isinstance(session, ClusterSession) and session._cluster is not None
-    members = session._cluster.members
+    members = session._cluster.children
     addresses = {
         name: f"127.0.0.1:{members[name].status_port}" for name in session.state.cluster.nodes
     }
@@ -299,7 +299,7 @@ async def test_endpoints_reveal_a_fault_by_measurement_alone(
 async def test_endpoints_name_the_python_functions_of_local_nodes(cluster: Observer) -> None:
     session = cluster.session
     assert isinstance(session, ClusterSession) and session._cluster is not None
-    port = session._cluster.members[cluster.pick("leader")].status_port
+    port = session._cluster.children[cluster.pick("leader")].status_port
 
     async with started(make_session(config("--endpoints", f"127.0.0.1:{port}"))) as watching:
         await until(lambda: len(watching.state.runtime_samples))

@@ -185,7 +185,7 @@ async def test_the_death_of_the_supervisor_is_reported() -> None:
         assert "supervisor has ended" in state.health("supervisor").reason
         await asyncio.sleep(1)  # The next poll of the nodes must not overwrite the reason.
         assert "supervisor has ended" in state.health("supervisor").reason
-        assert {member.state for member in session._cluster.members.values()} == {NodeState.DOWN}
+        assert {member.state for member in session._cluster.children.values()} == {NodeState.DOWN}
         with pytest.raises(FaultError, match="node0 no longer exists"):
             session.inject(Kill("node0"))
 

@@ -28,7 +28,7 @@ async def apply_steps(session):
         if hasattr(protocol, fault):
             session.inject(getattr(protocol, fault)(nodes[role]))
         else:
-            node = cluster.members[nodes[role]]
+            node = cluster.children[nodes[role]]
             command = "sh", "-e", "outside.sh", fault, str(node.pid), str(node.status_port)
             await asyncio.to_thread(subprocess.run, command, check=True)
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from kvtop.collectors.base import StatusReporter
-from kvtop.collectors.cluster.credentials import FLAGS
+from kvtop.collectors.cluster.certificates import FLAGS
 from kvtop.collectors.cluster.figures import Figures
 from kvtop.collectors.cluster.local_ports import connections_between
 from kvtop.collectors.cluster.logs import LogFiles, RoleTracker, why_no_leader
@@ -414,7 +414,7 @@ class ClusterCollector(StatusReporter):
         readings = self._answering_figures().values()
         urls = [entry.url for each in readings for entry in each.members]
         needs_tls = not urls or any(url.startswith("https:") for url in urls)
-        if needs_tls and not self.membership.credentials:
+        if needs_tls and not self.membership.certificates:
             return f"To see the other nodes, give {FLAGS}, or list them with --endpoints."
         return "To see the other nodes, list them with --endpoints."
 

@@ -12,7 +12,7 @@ from http import HTTPStatus
 
 from msgspec import Struct
 
-from kvtop.collectors.cluster.credentials import FLAGS
+from kvtop.collectors.cluster.certificates import FLAGS
 from kvtop.collectors.cluster.description import Description
 from kvtop.collectors.cluster.figures import Figures
 from kvtop.collectors.cluster.local_ports import status_ports

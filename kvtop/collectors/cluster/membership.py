@@ -17,7 +17,7 @@ from ssl import SSLContext
 from urllib.parse import urlsplit
 
 from kvtop.collectors.cluster.catalog import runs_one_of
-from kvtop.collectors.cluster.credentials import Credentials
+from kvtop.collectors.cluster.certificates import Certificates
 from kvtop.collectors.cluster.description import Description
 from kvtop.collectors.cluster.figures import MAX_MEMBERS, Figures, ListedMember
 from kvtop.collectors.cluster.local_ports import is_this_machine, listens_at, name_in
@@ -40,15 +40,15 @@ _OWNERS_KEY = "cluster"
 class Membership:
     """The members of one cluster, by name. A name never changes: it labels the member's samples."""
 
-    def __init__(self, description: Description, credentials: Credentials) -> None:
-        """Start without members. Raises CredentialsError."""
+    def __init__(self, description: Description, certificates: Certificates) -> None:
+        """Start without members. Raises CertificateError."""
         self.description = description
         self.members: dict[str, Member] = {}
         self.strangers: list[Member] = []
         """The selected processes and endpoints that belong to another cluster."""
-        self.credentials = credentials
+        self.certificates = certificates
         # The port's holder is checked instead: a certificate rarely names the loopback address.
-        self._local_tls = credentials.context(checks_host_name=False) if credentials else None
+        self._local_tls = certificates.context(checks_host_name=False) if certificates else None
         self._started: dict[int, float] = {}
         """Tells each member's process from a later one with its PID."""
         self._rejected: set[tuple[int, float]] = set()
@@ -58,7 +58,7 @@ class Membership:
 
     @cached_property
     def _tls(self) -> SSLContext:
-        return self.credentials.context()
+        return self.certificates.context()
 
     @property
     def names_by_pid(self) -> dict[int, str]:
@@ -76,7 +76,7 @@ class Membership:
         """Add and return the schemes, hosts and ports that the user named, even silent ones."""
         added = []
         for scheme, host, port in endpoints:
-            has_tls = scheme == "https" or (not scheme and bool(self.credentials))
+            has_tls = scheme == "https" or (not scheme and bool(self.certificates))
             member = Member(self.description)
             member.is_named_by_user = True
             member.set_address(Address(host, port, self._tls if has_tls else None))
@@ -180,7 +180,7 @@ class Membership:
     async def _follow(self, member: Member, url: str) -> None:
         with suppress(ValueError):
             parts = urlsplit(url)
-            is_verifiable = parts.scheme == "https" and self.credentials.ca is not None
+            is_verifiable = parts.scheme == "https" and self.certificates.ca is not None
             if is_verifiable and parts.hostname and parts.port:
                 member.set_address(Address(parts.hostname, parts.port, self._tls))
                 await _locate(member)

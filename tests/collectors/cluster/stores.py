@@ -12,7 +12,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from kvtop.collectors.cluster.credentials import Credentials
+from kvtop.collectors.cluster.certificates import Certificates
 from kvtop.collectors.cluster.description import Description, load_description
 from kvtop.collectors.cluster.membership import Membership
 from kvtop.model.events import Event, NodeStatus
@@ -58,7 +58,7 @@ def describe(directory: Path, text: str = DESCRIPTION, start: bool = False) -> D
 
 
 def membership_of(directory: Path, text: str = DESCRIPTION) -> Membership:
-    return Membership(describe(directory, text), Credentials())
+    return Membership(describe(directory, text), Certificates())
 
 
 def newest(events: Sequence[Event]) -> dict[str, NodeStatus]:
@@ -95,7 +95,7 @@ class FakeMember:
         self._cleanup.close()
 
 
-def make_certificates(directory: Path) -> Credentials:
+def make_certificates(directory: Path) -> Certificates:
     """Write a CA, and one certificate that serves for 127.0.0.1 and for clients."""
     directory.mkdir(exist_ok=True)
 
@@ -109,17 +109,21 @@ def make_certificates(directory: Path) -> Credentials:
     make("ca")
     extensions = "-addext", "basicConstraints=CA:FALSE", "-addext", "subjectAltName=IP:127.0.0.1"
     make("both", "-CA", "ca.crt", "-CAkey", "ca.key", *extensions)
-    return Credentials(directory / "ca.crt", directory / "both.crt", directory / "both.key")
+    return Certificates(directory / "ca.crt", directory / "both.crt", directory / "both.key")
 
 
-def options_for(credentials: Credentials) -> list[str]:
-    return [f"--cacert={credentials.ca}", f"--cert={credentials.cert}", f"--key={credentials.key}"]
+def options_for(certificates: Certificates) -> list[str]:
+    return [
+        f"--cacert={certificates.ca}",
+        f"--cert={certificates.cert}",
+        f"--key={certificates.key}",
+    ]
 
 
 class Etcd:
     """Three members. Only n0 is called etcd, so kvtop takes the others for remote ones."""
 
-    def __init__(self, directory: Path, tls: Credentials | None, are_all_local: bool) -> None:
+    def __init__(self, directory: Path, tls: Certificates | None, are_all_local: bool) -> None:
         ports = free_ports(9)
         self.client_ports, self._peer_ports, self.metrics_ports = ports[:3], ports[3:6], ports[6:]
         self._directory, self._tls, self._are_all_local = directory, tls, are_all_local
@@ -177,7 +181,7 @@ class Etcd:
 
 @contextmanager
 def running_etcd(
-    directory: Path, tls: Credentials | None = None, are_all_local: bool = False
+    directory: Path, tls: Certificates | None = None, are_all_local: bool = False
 ) -> Iterator[Etcd]:
     etcd = Etcd(directory, tls, are_all_local)
     with etcd.cleanup:

@@ -11,8 +11,8 @@ import pytest
 from msgspec.structs import fields
 
 from kvtop.collectors.cluster.catalog import path_of
+from kvtop.collectors.cluster.certificates import Certificates
 from kvtop.collectors.cluster.collector import MAX_SILENT_SECONDS, ClusterCollector
-from kvtop.collectors.cluster.credentials import Credentials
 from kvtop.collectors.cluster.description import load_description
 from kvtop.collectors.cluster.membership import Membership
 from kvtop.collectors.cluster.pages import TIMEOUT_SECONDS
@@ -28,7 +28,7 @@ def newest_answers(events: list[Event]) -> dict[str, NodeStatus]:
 
 
 def started_collector() -> ClusterCollector:
-    membership = Membership(load_description(path_of("raft")), Credentials())
+    membership = Membership(load_description(path_of("raft")), Certificates())
     return ClusterCollector(membership, is_started=True, counts_throughput=False)
 
 

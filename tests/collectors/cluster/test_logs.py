@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from kvtop.collectors.cluster.certificates import Certificates
 from kvtop.collectors.cluster.collector import ClusterCollector
-from kvtop.collectors.cluster.credentials import Credentials
 from kvtop.collectors.cluster.description import load_description
 from kvtop.collectors.cluster.figures import Figures
 from kvtop.collectors.cluster.logs import LogFiles, RoleTracker
@@ -127,7 +127,7 @@ async def test_collector_shows_a_hint_until_a_leader_is_found(
     text: str, hint: str, tmp_path: Path
 ) -> None:
     description = describe(tmp_path, STARTED_NODES + text, start=True)
-    collector = ClusterCollector(Membership(description, Credentials()), is_started=True)
+    collector = ClusterCollector(Membership(description, Certificates()), is_started=True)
     collector.seconds_to_start = 0.0
     collector.set_process("node0", 1, NodeState.UP)
 

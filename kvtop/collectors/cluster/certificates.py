@@ -15,11 +15,11 @@ from msgspec import Struct
 FLAGS = "--cacert, --cert and --key"
 
 
-class CredentialsError(Exception):
+class CertificateError(Exception):
     """A file cannot be used. The message has the fix, and no final period."""
 
 
-class Credentials(Struct, frozen=True):
+class Certificates(Struct, frozen=True):
     """The user's certificates, if there are any."""
 
     ca: Path | None = None
@@ -29,22 +29,22 @@ class Credentials(Struct, frozen=True):
     def __bool__(self) -> bool:
         return any((self.ca, self.cert, self.key))
 
-    def or_else_etcdctls(self, environ: Mapping[str, str]) -> Credentials:
+    def or_else_etcdctls(self, environ: Mapping[str, str]) -> Certificates:
         """Fill in what is missing from ``ETCDCTL_CACERT``, ``ETCDCTL_CERT`` and ``ETCDCTL_KEY``."""
         texts = (environ.get(f"ETCDCTL_{name}") for name in ("CACERT", "CERT", "KEY"))
         ca, cert, key = (Path(text) if text else None for text in texts)
-        return Credentials(self.ca or ca, self.cert or cert, self.key or key)
+        return Certificates(self.ca or ca, self.cert or cert, self.key or key)
 
     def context(self, checks_host_name: bool = True) -> ssl.SSLContext:
         """Return a context that trusts the user's CA alone, or without one the system's.
 
-        Raises CredentialsError.
+        Raises CertificateError.
         """
         self._check_files()
         try:
             context = ssl.create_default_context(cafile=self.ca)
         except ssl.SSLError:
-            raise CredentialsError(f"--cacert {self.ca} has no certificate in PEM format") from None
+            raise CertificateError(f"--cacert {self.ca} has no certificate in PEM format") from None
         context.check_hostname = checks_host_name
         # Python 3.13 would refuse many of the certificates that etcd itself accepts.
         context.verify_flags &= ~ssl.VERIFY_X509_STRICT
@@ -52,7 +52,7 @@ class Credentials(Struct, frozen=True):
             try:
                 context.load_cert_chain(self.cert, self.key, password="")
             except ssl.SSLError:
-                raise CredentialsError(
+                raise CertificateError(
                     f"--cert {self.cert} needs its own private key: give it with --key, "
                     "in PEM format and without a passphrase"
                 ) from None
@@ -60,11 +60,11 @@ class Credentials(Struct, frozen=True):
 
     def _check_files(self) -> None:
         if self.key is not None and self.cert is None:
-            raise CredentialsError("--key needs --cert, the certificate that belongs to it")
+            raise CertificateError("--key needs --cert, the certificate that belongs to it")
         for name, path in ("cacert", self.ca), ("cert", self.cert), ("key", self.key):
             try:
                 if path is not None:
                     path.open("rb").close()
             except OSError as error:
                 source = f"--{name} or ETCDCTL_{name.upper()}"
-                raise CredentialsError(f"cannot read {path} ({source}): {error.strerror}") from None
+                raise CertificateError(f"cannot read {path} ({source}): {error.strerror}") from None
