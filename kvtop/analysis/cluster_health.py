@@ -165,6 +165,8 @@ class ClusterHealth(Struct, frozen=True):
     """Those of the ``available`` nodes of which kvtop knows only from the others."""
     seen: tuple[str, ...] = ()
     """The nodes that answer."""
+    rivals: tuple[str, ...] = ()
+    """The other nodes that keep saying that they lead in the leader's term, which Raft forbids."""
 
     @property
     def majority(self) -> int:
@@ -211,6 +213,9 @@ def _assess(state: RunState) -> ClusterHealth:
 
     leader_name = leader.name if leader else _find_unwatched_leader(cluster, available, now)
     condition = _classify(state, problems, leader_name, now)
+    rivals = _find_rivals(cluster, available, leader)
+    if rivals and condition is ClusterCondition.HEALTHY:
+        condition = ClusterCondition.DEGRADED
     return ClusterHealth(
         time=now,
         condition=condition,
@@ -224,6 +229,7 @@ def _assess(state: RunState) -> ClusterHealth:
         problems=tuple(problems),
         election=cluster.leadership.election,
         restarted=_find_recent_restarts(state, problems, now),
+        rivals=rivals,
     )
 
 
@@ -291,6 +297,24 @@ def _is_making_progress(state: RunState, now: float) -> bool:
 def _find_leader(available: Iterable[NodeStatus]) -> NodeStatus | None:
     leaders = [node for node in available if node.role is Role.LEADER]
     return max(leaders, key=lambda node: node.term or 0, default=None)
+
+
+def _find_rivals(
+    cluster: ClusterHistory, available: Iterable[NodeStatus], leader: NodeStatus | None
+) -> tuple[str, ...]:
+    """Wait for several readings, because a node's role and term may come from two pages."""
+    if leader is None or leader.term is None:
+        return ()
+
+    def seconds_together(node: NodeStatus) -> float:
+        began = max(cluster.role_history[each.name][-1].time for each in (node, leader))
+        return min(node.time, leader.time) - began
+
+    others = (node for node in available if node is not leader and node.role is Role.LEADER)
+    in_same_term = (node for node in others if node.term == leader.term)
+    return tuple(
+        node.name for node in in_same_term if seconds_together(node) >= STALE_LEADER_SECONDS
+    )
 
 
 def _find_unwatched_leader(

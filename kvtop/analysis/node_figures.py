@@ -104,7 +104,8 @@ def node_figures(
     if name not in cluster.nodes or cluster.nodes[name].state is NodeState.DOWN:
         return NodeFigures()
     readings = _readings(cluster.readings.get(name, ()), start, end)
-    pings = newest_pings(state, name, end)
+    is_silent = cluster.nodes[name].state is NodeState.SILENT and end >= cluster.nodes[name].time
+    pings = [] if is_silent else newest_pings(state, name, end)
     test_reads = [each for probes in _probes(state, name, start, end) for each in probes.test_reads]
     reads, writes = _rate(readings, lambda s: s.reads), _rate(readings, lambda s: s.writes)
     sync_seconds, sync_share = _syncs(state, name, readings, start, end)

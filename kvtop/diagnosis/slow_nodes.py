@@ -25,11 +25,15 @@ from kvtop.util.formatting import duration_text, listing, size_text
 from kvtop.util.sanitize import safe_text
 
 _MIN_SLOW_SECONDS = 0.05
+"""Ten times what a healthy cluster's writes and test reads take."""
 _MIN_SECONDS_TO_STATE_COST = 0.008
 """A healthy cluster's writes and test reads take less."""
 _MIN_FACTOR_OF_CHANGE = 2.0
+"""A row shows an earlier value only if that was this much lower. Healthy figures swing by less."""
 _SECONDS_TO_LOOK_BACK = 240
+"""For that earlier value. A node's last 300 readings are kept."""
 _MAX_ROWS = 8
+"""The test read, and one row for each member of the largest usual cluster."""
 _MIN_CORES_OF_BUSY_NODE = 0.4
 """With less, requests do not wait for a node's own work."""
 OF_OWN_WORK = Kind.CPU, Kind.GC, Kind.GIL, Kind.LOCK

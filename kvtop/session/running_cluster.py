@@ -172,7 +172,8 @@ def _nothing_found(membership: Membership, tried: Sequence[Member], config: Conf
     if isinstance(error, NoRoleError) and config.names_store:
         return UsageError(f"{error}; check [pages] and role in {description.path.name}.")
     if not config.endpoints:
-        return UsageError(f"{error}; check ports in {description.path.name}, or use --endpoints.")
+        key = "ports" if description.settings.ports else "port_options"
+        return UsageError(f"{error}; check {key} in {description.path.name}, or use --endpoints.")
     if isinstance(error, NoResponseError):
         return UsageError(f"{error}; check the address in --endpoints, and that the member runs.")
     if isinstance(error, NotTlsError):

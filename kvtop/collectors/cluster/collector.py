@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from kvtop.collectors.base import StatusReporter
 from kvtop.collectors.cluster.certificates import FLAGS
-from kvtop.collectors.cluster.figures import Figures
+from kvtop.collectors.cluster.figures import OFTEN_ABSENT, Figures
 from kvtop.collectors.cluster.local_ports import connections_between
 from kvtop.collectors.cluster.logs import LogFiles, RoleTracker, why_no_leader
 from kvtop.collectors.cluster.member import Faults, Member
@@ -196,9 +196,9 @@ class ClusterCollector(StatusReporter):
 
     def _interval(self) -> float:
         now = time.monotonic()
-        statuses = self._emitted.values()
-        leads = any(each.role is Role.LEADER or each.leader == UNSEEN_LEADER for each in statuses)
-        if leads:
+        silent = {member.name for member, seconds in self._silent_seconds.items() if seconds}
+        statuses = (each for each in self._emitted.values() if each.name not in silent)
+        if any(each.role is Role.LEADER or each.leader == UNSEEN_LEADER for each in statuses):
             self._led_at = now
         elif self._led_at is not None and now - self._led_at < _MAX_SECONDS_OF_ELECTION:
             return _INTERVAL_IN_ELECTION
@@ -296,8 +296,17 @@ class ClusterCollector(StatusReporter):
     def _is_answering(self, member: Member) -> bool:
         if member.state in (NodeState.DOWN, NodeState.PAUSED):
             return False
-        is_silent = self._silent_seconds.get(member, 0.0) >= MAX_SILENT_SECONDS
-        return member.figures is not None and not member.has_failed and not is_silent
+        if member.figures is None or member.has_failed:
+            return False
+        silent_seconds = self._silent_seconds.get(member, 0.0)
+        if silent_seconds and self._has_been_replaced(member):
+            return False  # The others have given up on it, so kvtop need not wait either.
+        return silent_seconds < MAX_SILENT_SECONDS
+
+    def _has_been_replaced(self, member: Member) -> bool:
+        """Return whether it led when it was last read, and another has said since that it leads."""
+        others = self._members.values()
+        return member.leads and any(each.leads and each.read_at > member.read_at for each in others)
 
     def _emit_statuses(self, members: Sequence[Member], emit: Emit) -> None:
         # The followers say who leads, which the status of an unseen member needs.
@@ -305,7 +314,8 @@ class ClusterCollector(StatusReporter):
         for member in (*answering, *(each for each in members if each not in answering)):
             self._emitted[member.name] = self._status_of(member)
         commit = _commit_of_leader(list(self._emitted.values()))
-        for member in sorted(members, key=lambda each: each.name):
+        # An election is timed from the old leader's last response, so its status comes first.
+        for member in sorted(members, key=lambda each: (each in answering, each.name)):
             status = self._emitted[member.name]
             if commit is not None and status.commit is not None:
                 status = replace(status, lag=max(0, commit - status.commit))
@@ -394,7 +404,8 @@ class ClusterCollector(StatusReporter):
                 emit, Health.DEGRADED, why_no_leader(self._log_files, sorted(self._members))
             )
         else:
-            self._report(emit, Health.OK, self._how_to_see_more(statuses))
+            hints = self._what_is_not_found(), self._how_to_see_more(statuses)
+            self._report(emit, Health.OK, " ".join(filter(None, hints)))
 
     def _has_unexplained_error(self, member: Member, status: NodeStatus) -> bool:
         """Return False for a member that has fallen silent, which the diagnosis reports."""
@@ -407,6 +418,16 @@ class ClusterCollector(StatusReporter):
         if self._roles is None or self._led_at is not None or self._roles.leader:
             return False
         return not self._is_started or time.monotonic() - self._began_at >= self.seconds_to_start
+
+    def _what_is_not_found(self) -> str:
+        """Name the selectors of the user's own description that have found nothing on any node."""
+        if self.description.is_shipped or not (readings := self._answering_figures().values()):
+            return ""
+        found = set[str]().union(*(each.found for each in readings))
+        missing = [name for name in self.description.figures if name not in found | OFTEN_ABSENT]
+        if not missing:
+            return ""
+        return f"{self.description.path.name} finds no {listing(missing)}: check page and selector."
 
     def _how_to_see_more(self, statuses: Sequence[NodeStatus]) -> str:
         if not any(each.state is NodeState.UNSEEN and not each.error for each in statuses):

@@ -23,6 +23,7 @@ from jmespath.exceptions import JMESPathError
 from jmespath.parser import ParsedResult
 from msgspec import Meta, Struct
 
+from kvtop.collectors.cluster.catalog import SHIPPED, path_of
 from kvtop.collectors.cluster.figures import CONVERTERS
 from kvtop.collectors.cluster.prometheus import Selector
 from kvtop.util.user_regex import PatternError, UserPattern
@@ -108,6 +109,11 @@ class Description(Struct, frozen=True):
     def title(self) -> str:
         """What the header calls the store."""
         return self.settings.title or self.path.stem
+
+    @property
+    def is_shipped(self) -> bool:
+        """Whether it comes with kvtop. Those cover several versions, of which none has it all."""
+        return self.path in map(path_of, SHIPPED)
 
     @property
     def log_file(self) -> str:

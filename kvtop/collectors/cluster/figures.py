@@ -142,6 +142,11 @@ class Figures(Struct, frozen=True):
     failure: _Message = ""
 
     @property
+    def found(self) -> set[str]:
+        """The names of the figures that have a value."""
+        return {name for name in CONVERTERS if getattr(self, name) not in (None, "", (), {})}
+
+    @property
     def known_ids(self) -> set[str]:
         """The IDs of the member itself, and of all others that it knows."""
         return {self.id, *self.peers, *(member.id for member in self.members)} - {""}
@@ -152,4 +157,6 @@ CONVERTERS: dict[str, Callable[[Any], object]] = {
     for name, hint in get_type_hints(Figures, include_extras=True).items()
 }
 """For each figure, the function that checks a selected value. It raises one of `BAD_VALUE`."""
+OFTEN_ABSENT = frozenset({"alarm", "failure"})
+"""The figures that a healthy member lacks."""
 BAD_VALUE = ValueError, TypeError, AttributeError, LookupError, OverflowError

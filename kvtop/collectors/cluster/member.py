@@ -19,7 +19,7 @@ from kvtop.collectors.cluster.local_ports import status_ports
 from kvtop.collectors.cluster.pages import Address, NoRoleError, PageReader, send
 from kvtop.collectors.cluster.prometheus import RecentQuantile
 from kvtop.linux.command_lines import read_command_lines
-from kvtop.model.events import NodeProbes, NodeState
+from kvtop.model.events import NodeProbes, NodeState, Role
 from kvtop.util.http_client import HttpError, NotTlsError, TimedOutError, TlsError
 
 _SECONDS_BETWEEN_PINGS = 0.2
@@ -94,6 +94,11 @@ class Member:
     def has_all_pages(self) -> bool:
         """Whether its address is the one for clients, and not only for metrics."""
         return self._reader is not None and self._reader.has_all_pages
+
+    @property
+    def leads(self) -> bool:
+        """Whether it was the leader in the newest reading."""
+        return self.figures is not None and self.figures.role is Role.LEADER
 
     @property
     def has_failed(self) -> bool:

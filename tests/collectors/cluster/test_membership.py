@@ -12,7 +12,15 @@ from kvtop.collectors.cluster.collector import ClusterCollector
 from kvtop.collectors.cluster.description import Settings
 from kvtop.collectors.cluster.local_ports import name_in, option_values
 from kvtop.linux.procfs import arguments
-from kvtop.model.events import Event, Marker, MarkerKind, NodeState, Role
+from kvtop.model.events import (
+    CollectorStatus,
+    Event,
+    Marker,
+    MarkerKind,
+    NodeState,
+    NodeStatus,
+    Role,
+)
 from kvtop.workload.supervisor.plan import free_ports
 from tests.collectors.cluster.stores import FakeMember, membership_of, newest
 from tests.collectors.helpers import collect, of_kind, processes, read_line, send_line, until
@@ -198,3 +206,36 @@ async def test_a_cluster_of_one_does_not_join_a_member_that_says_nothing(tmp_pat
         await membership.search()
 
         assert list(membership.members) == ["paused"]
+
+
+@pytest.mark.live
+async def test_a_silent_leader_is_not_shown_beside_its_successor(tmp_path: Path) -> None:
+    membership = membership_of(tmp_path)
+    with FakeMember(tmp_path, "a", role="leader") as old, FakeMember(tmp_path, "b") as new:
+        await membership.add_processes([old.pid, new.pid])
+        collector = ClusterCollector(membership)
+        old.process.send_signal(signal.SIGSTOP)
+
+        def elect_later(events: list[Event]) -> bool:
+            of_new = [each for each in of_kind(events, NodeStatus) if each.name == "b"]
+            if len(of_new) == 2:
+                new.say(role="leader")
+            return any(each.role is Role.LEADER for each in of_new)
+
+        events = await collect(collector, elect_later)
+        old.process.kill()
+
+    *_, of_old, of_new = of_kind(events, NodeStatus)
+    assert (of_old.name, of_old.state, of_new.name) == ("a", NodeState.SILENT, "b")
+
+
+@pytest.mark.live
+async def test_a_selector_that_finds_nothing_is_named(tmp_path: Path) -> None:
+    membership = membership_of(tmp_path)
+    with FakeMember(tmp_path, "a", role="leader", members=listing("a")) as member:
+        await membership.add_processes([member.pid])
+        events = await collect(
+            ClusterCollector(membership), lambda events: bool(of_kind(events, CollectorStatus))
+        )
+
+    assert of_kind(events, CollectorStatus)[0].reason.startswith("my.toml finds no commit:")

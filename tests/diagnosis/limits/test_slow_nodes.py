@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from kvtop.analysis.node_figures import figures_by_node
 from kvtop.diagnosis.diagnoser import Diagnoser
-from kvtop.model.events import NodeState
+from kvtop.model.events import NodeState, Role
 from kvtop.model.profile.scope import Scope, TimeRange
 from kvtop.session.incidents import parse_condition
 from tests.factories.server import ITEMS, SECONDS, served
@@ -229,3 +230,16 @@ def test_traced_requests_without_a_name_are_the_cost(cluster: Watched) -> None:
         cluster.state.apply(event)
 
     assert "A request takes" in cluster.shown[0].headline
+
+
+def test_two_leaders_in_one_term_are_not_healthy(cluster: Watched) -> None:
+    cluster.nodes["n1"].status = cluster.nodes["n2"].status = {"role": Role.LEADER, "term": 5}
+
+    assert "n1 and n2 each say that they lead in term 5" in cluster.headline_after(15)
+
+
+def test_a_silent_node_has_no_round_trip(cluster: Watched) -> None:
+    cluster.nodes["n2"].status = {"state": NodeState.SILENT, "error": "Connection refused"}
+    cluster.run(1)
+
+    assert figures_by_node(cluster.state)["n2"].round_trip is None
