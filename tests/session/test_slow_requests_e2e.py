@@ -11,6 +11,7 @@ import pytest
 from kvtop.analysis.requests.routes import measure_traffic
 from kvtop.analysis.requests.stages import Phase
 from kvtop.model.events import PUT, Event, ServedRequests, ThreadState
+from kvtop.session.running_cluster import read_description
 from kvtop.session.supervisor import SupervisorProcess
 from tests.factories.run import make_state
 from tests.factories.session import config
@@ -43,7 +44,7 @@ async def test_slow_writes_are_blamed_on_fdatasync(
     cluster = SupervisorProcess(on_event, lambda member: None)
     await cluster.spawn()
     try:
-        cluster.start(config("--rate", "20", "--mix", "0:100"))
+        cluster.start(config("--rate", "20", "--mix", "0:100"), read_description("raft"))
         await asyncio.wait_for(is_diagnosed.wait(), 60)
     finally:
         await cluster.stop()
