@@ -2,8 +2,8 @@
 
     python -m benchmarks.cluster_cost
 
-It alternates between the cluster alone and under kvtop. The figure includes all that runs in a
-member's own time: the status pages, pings and test reads, perf's samples, and the BPF hooks.
+It alternates between the cluster alone and under kvtop. A remote member pays for the status pages,
+pings and test reads. A local one is also profiled, with perf's samples and the BPF hooks.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from benchmarks.peers.etcd import EtcdCluster, etcd_version
 from benchmarks.terminal_run import KVTOP, compile_kvtop
 
 _SECONDS_TO_START = 5.0
+_WITHOUT_LOCAL_PROCESSES = "unshare", "--pid", "--fork", "--mount-proc"
 
 
 def cpu_seconds(pid: int) -> float:
@@ -43,24 +44,35 @@ def write_until(stop: threading.Event, address: str, rate: int) -> None:
         due += 1 / rate
 
 
+def cores_under(command: Sequence[str], pids: Sequence[int], seconds: float) -> list[float]:
+    duration = "--once", "--duration", str(_SECONDS_TO_START + seconds)
+    with subprocess.Popen([*command, *duration], stdout=subprocess.DEVNULL) as kvtop:
+        time.sleep(_SECONDS_TO_START)
+        cores = cores_used(pids, seconds)
+    assert kvtop.returncode == 0, "kvtop has failed"
+    return cores
+
+
 def measure(rate: int, rounds: int, seconds: float) -> None:
     """Print one row: the busiest member alone, and the most that any member gained."""
-    stop, alone, added = threading.Event(), [], []
+    stop = threading.Event()
+    alone, remote, local = ([] for _ in range(3))
     with EtcdCluster() as cluster:
-        writer = threading.Thread(target=write_until, args=(stop, cluster.leader, rate))
+        from_afar = *_WITHOUT_LOCAL_PROCESSES, *KVTOP, "--endpoints", ",".join(cluster.endpoints)
+        attached = *KVTOP, "-p", str(cluster.pids[0])
+        writer = threading.Thread(
+            target=write_until, args=(stop, cluster.leader, rate), daemon=True
+        )
         writer.start()
         for _ in range(rounds):
             alone.append(cores_used(cluster.pids, seconds))
-            duration = str(_SECONDS_TO_START + seconds)
-            command = [*KVTOP, "-p", str(cluster.pids[0]), "--once", "--duration", duration]
-            with subprocess.Popen(command, stdout=subprocess.DEVNULL):
-                time.sleep(_SECONDS_TO_START)
-                watched = cores_used(cluster.pids, seconds)
-            added.append([new - old for new, old in zip(watched, alone[-1], strict=True)])
+            for added, command in (remote, from_afar), (local, attached):
+                watched = cores_under(command, cluster.pids, seconds)
+                added.append([new - old for new, old in zip(watched, alone[-1], strict=True)])
         stop.set()
         writer.join()
-    busiest, cost = (max(map(median, zip(*each, strict=True))) for each in (alone, added))
-    print(f"| {rate} | {busiest:.1%} | {cost:+.1%} |")
+    busiest, *costs = (max(map(median, zip(*each, strict=True))) for each in (alone, remote, local))
+    print(f"| {rate} | {busiest:.1%} | {costs[0]:+.1%} | {costs[1]:+.1%} |")
 
 
 def main() -> None:
@@ -69,7 +81,8 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=10.0, help="of each measurement")
     options = parser.parse_args()
     compile_kvtop()
-    print(f"| writes/s to {etcd_version()} | the leader alone | added by kvtop |\n|--:|--:|--:|")
+    print(f"| writes/s to {etcd_version()} | the leader alone | read from afar | also profiled |")
+    print("|--:|--:|--:|--:|")
     for rate in 0, 100:
         measure(rate, options.rounds, options.seconds)
 

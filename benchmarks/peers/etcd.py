@@ -44,6 +44,7 @@ class EtcdCluster:
         self._directory = Path(tempfile.mkdtemp(prefix="kvtop-etcd-"))
         self._processes: list[subprocess.Popen[bytes]] = []
         self.leader = ""
+        self.endpoints: list[str] = []
 
     def __enter__(self) -> EtcdCluster:
         try:
@@ -71,6 +72,7 @@ class EtcdCluster:
                     process_group=0,
                 )
             )
+        self.endpoints = [f"127.0.0.1:{port}" for port in ports.clients]
         self.leader = asyncio.run(self._find_leader(ports.clients))
 
     def _close(self) -> None:
