@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from tempfile import TemporaryDirectory
 from typing import TypeVar
 
 import pytest
@@ -93,10 +94,12 @@ async def test_the_phases_of_a_put_add_up() -> None:
 
 
 async def test_replicating_with_the_heartbeat_slows_each_put() -> None:
-    async with demo("--rate", "100") as run:
-        await run.press("T", "3")
-        await run.row("waiting for the next heartbeat")
-        before, after = await run.change_of("replication")
+    # On a disk that is slow for a while, replication takes as long as the wait for a heartbeat.
+    with TemporaryDirectory(dir="/dev/shm") as in_memory:
+        async with demo("--rate", "100", "--dir", in_memory) as run:
+            await run.press("T", "3")
+            await run.row("waiting for the next heartbeat")
+            before, after = await run.change_of("replication")
     assert after > 2 * before
 
 
