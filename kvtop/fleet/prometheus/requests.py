@@ -24,7 +24,7 @@ MIN_INTERVALS_FOR_OWN_SERIES = 3
 MAX_CANDIDATES = 2000
 """A scanner needs over a minute to push a real route out, at 30 routes per interval."""
 MAX_UNUSED_SECONDS = 3600.0
-"""Then a route gives up its series. Otherwise one client could occupy all of them for good."""
+"""Then a route gives up its series, however often it was used before."""
 
 
 class RouteLabels:
@@ -33,32 +33,52 @@ class RouteLabels:
     def __init__(self) -> None:
         self._admitted: dict[str, float] = {}
         """When each last had requests."""
+        self._intervals = Counter[str]()
+        """In how many each of them had requests."""
         self._intervals_by_candidate = Counter[str]()
+        self._displaced: list[str] = []
 
     def label(self, route: str, now: float) -> str:
         """Note that a route had requests in one more interval, and return its label value."""
         name = safe_text(route, MAX_ROUTE_LENGTH)
         if name in self._admitted:
-            self._admitted[name] = now
-            return name
-        if len(self._admitted) >= MAX_ROUTES:
+            self._intervals[name] += 1
+        elif not self._admit(name):
             return OTHER_ROUTES
+        self._admitted[name] = now
+        return name
+
+    def _admit(self, name: str) -> bool:
         candidates = self._intervals_by_candidate
         intervals = candidates.pop(name, 0) + 1
-        if intervals >= MIN_INTERVALS_FOR_OWN_SERIES:
-            self._admitted[name] = now
-            return name
+        if intervals >= MIN_INTERVALS_FOR_OWN_SERIES and self._make_room(intervals):
+            self._intervals[name] = intervals
+            return True
         candidates[name] = intervals
         if len(candidates) > MAX_CANDIDATES:
             del candidates[next(iter(candidates))]
-        return OTHER_ROUTES
+        return False
+
+    def _make_room(self, intervals: int) -> bool:
+        """Displace a route that was used less. So each new series costs a stranger ever more."""
+        if len(self._admitted) < MAX_ROUTES:
+            return True
+        rarest = min(self._intervals, key=self._intervals.__getitem__)
+        if self._intervals[rarest] >= intervals:
+            return False
+        self._intervals_by_candidate[rarest] = self._intervals.pop(rarest)
+        del self._admitted[rarest]
+        self._displaced.append(rarest)
+        return True
 
     def expire(self, now: float) -> list[str]:
-        """Withdraw the label values that have not been used for long, and return them."""
+        """Withdraw the label values that were displaced or are long unused, and return them."""
         unused = [name for name, used in self._admitted.items() if now - used > MAX_UNUSED_SECONDS]
         for name in unused:
-            del self._admitted[name]
-        return [name for name in unused if name != OTHER_ROUTES]
+            del self._admitted[name], self._intervals[name]
+        displaced, self._displaced = self._displaced, []
+        withdrawn = {*unused, *displaced} - {OTHER_ROUTES, *self._admitted}
+        return sorted(withdrawn)
 
 
 class _RouteCounter:
@@ -98,11 +118,11 @@ class RequestCounters:
 
     def add(self, served: ServedRequests) -> None:
         """Count the requests of one interval."""
-        for label in self._labels.expire(served.time):
-            del self._counters[label]
         for route in _without_long_polls(served):
             label = self._labels.label(route.name, served.time)
             self._counters[label].add(route, served.scale_of(route))
+        for label in self._labels.expire(served.time):
+            del self._counters[label]
         self._lost_records += served.lost_records
         self._latest = served
 

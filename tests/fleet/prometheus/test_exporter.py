@@ -426,3 +426,15 @@ async def test_an_internal_error_fails_scrapes_but_not_the_run(
     assert "ZeroDivisionError" in line.text
     assert exporter.snapshot.expires_at < time.monotonic()
     assert following.cancel()
+
+
+def test_a_route_in_use_displaces_the_paths_that_a_stranger_has_made_up() -> None:
+    counters = RequestCounters()
+    flood = tuple(route(f"GET /page-{number}", 1, 0.001) for number in range(MAX_ROUTES))
+
+    for second, routes in enumerate([flood] * 4 + [(ITEMS,)] * 5):
+        counters.add(ServedRequests(second, 1.0, 1.0, routes))
+
+    totals = counters.totals()
+    assert totals is not None and ITEMS.name in totals.routes
+    assert len(totals.routes.keys() - {OTHER_ROUTES}) == MAX_ROUTES
