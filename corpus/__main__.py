@@ -19,6 +19,7 @@ COLUMNS = (
     "headline",
     "diagnosis",
     "healthy",
+    "consistent",
     "numbers",
     "profile",
     "diff",

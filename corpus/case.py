@@ -88,12 +88,14 @@ class Case:
     """A finding of a kind that is neither here nor in `answer.kind` is a false claim."""
     never: dict[str, str] = field(default_factory=dict)
     """Patterns of false claims, by name. They also apply to recommendations."""
+    never_in_route: dict[str, str] = field(default_factory=dict)
+    """By route: work that its table must not call its own. Such a false claim is named "route"."""
     cure: str = ""
     """Matches the advice that would cure it. Other advice is a false claim, named "advice"."""
 
     # What kvtop gets wrong today. The values tell what it says instead.
     known_misses: dict[str, str] = field(default_factory=dict)
-    """By check: diagnosis, headline, numbers, profile or diff."""
+    """By check: diagnosis, headline, consistent, numbers, profile or diff."""
     known_false_claims: dict[str, str] = field(default_factory=dict)
     """By name in `never`, or by kind."""
 

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from corpus.case import GROUPS, Case
+from corpus.invariants import tables, violations
 from corpus.numbers import TOLERANCE_POINTS, wrong_numbers
 from corpus.replay import Report, diff_headline, folded_stacks
 
@@ -19,6 +20,9 @@ POINTS_TO_A_TOOL = re.compile(
     r"|restart it with node --perf|(build it without strip.* )?install its debug)"
 )
 """The start of advice that only says how to learn more, which is always allowed."""
+
+_PHASES_OF_WAITING = "queued", "blocked", "awaiting its turn"
+"""In these, a route's table tells of the work of others."""
 
 Check = Callable[[Case, Report], Iterator[str]]
 """Yields a sentence for each thing that is wrong."""
@@ -45,6 +49,7 @@ def checks_of(case: Case) -> dict[str, Check]:
         checks["diagnosis"] = _check_healthy if case.healthy else check_answer
     if case.answer:
         checks["headline"] = _check_headline
+    checks["consistent"] = lambda case, report: violations(report)
     if case.command or case.clocks.exists():
         checks["numbers"] = _check_numbers
     if case.times_itself:
@@ -146,6 +151,23 @@ def false_claims(case: Case, report: Report) -> Iterator[tuple[str, str]]:
                 yield name, words
         if (advice := statement["recommendation"]) and not _is_sound(advice, case):
             yield "advice", advice
+    yield from (("route", words) for words in foreign_work(case.never_in_route, report))
+
+
+def foreign_work(patterns: Mapping[str, str], report: Report) -> Iterator[str]:
+    """Yield the lines that charge a route with what its pattern says that it never does."""
+    for table in tables(report):
+        pattern = patterns.get(table["route"])
+        own = (row for row in table["rows"] if row["phase"] not in _PHASES_OF_WAITING)
+        for text in (text for row in own for text in _texts(row)):
+            if pattern and re.search(pattern, text):
+                yield f"{table['route']}: {text}"
+
+
+def _texts(row: dict[str, Any]) -> Iterator[str]:
+    yield row["text"]
+    for part in row["parts"]:
+        yield from _texts(part)
 
 
 def _is_sound(advice: str, case: Case) -> bool:

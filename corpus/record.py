@@ -36,4 +36,4 @@ def record(case: Case, directory: Path = RECORDINGS) -> Report:
     for file in (case.recording, case.baseline_recording, case.clocks):
         if (result := live.workspace.app / file.name).exists():
             shutil.copyfile(result, directory / file.name)
-    return json.loads(live.report.read_text())
+    return json.loads(live.report.read_text()) | {"printed": ""}  # It printed only the JSON.

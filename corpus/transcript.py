@@ -5,14 +5,24 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
+from corpus.invariants import tables
 from corpus.judge import statements
 from corpus.replay import Report
 
 
 def transcript(report: Report) -> str:
-    """Return the findings and the summary, as indented lines."""
+    """Return the findings, the summary and the routes' tables, as indented lines."""
     lines = [line for statement in statements(report) for line in _lines(statement)]
-    return "".join(f"  {line}\n" for line in lines or [report["no_findings"]])
+    lines = lines or [report["no_findings"]]
+    for table in tables(report):
+        lines += [f"Mean of {table['route']}", *_table_lines(table["rows"], depth=0)]
+    return "".join(f"  {line}\n" for line in lines)
+
+
+def _table_lines(rows: list[dict[str, Any]], depth: int) -> Iterator[str]:
+    for row in rows:
+        yield f"{row['mean']:>10.2g} s  {'  ' * depth}{row['text']}"
+        yield from _table_lines(row["parts"], depth + 1)
 
 
 def _lines(statement: dict[str, Any]) -> Iterator[str]:

@@ -109,7 +109,6 @@ REGEX_MATCHING = Activity(
 )
 GARBAGE_COLLECTION = Activity(
     "collecting garbage",
-    "allocate or retain fewer objects, or collect less often",
     functions=_in_runtimes(RuntimeWork.COLLECTING_GARBAGE),
 )
 

@@ -49,7 +49,7 @@ MIN_CPU_SHARE = 0.05
 MIN_SHARE_OUTSIDE_OF_WAIT = 0.25
 """The rules call a thread busy from 30% on. Like theirs, both shares leave out the run queue."""
 MIN_GROWTH_BYTES = 1_000_000
-"""No rule reports less growth in a second."""
+"""Slower growth shows in the rare readings too."""
 SECONDS_TO_STAND_OUT = 30.0
 """A thread keeps its detail for as long as the default time window shows what it did."""
 _SECONDS_JUDGED = 2.0

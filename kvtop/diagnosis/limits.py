@@ -223,7 +223,6 @@ _COLLECTOR_OF_SERVER: Limit[Process] = Limit(
         ),
     ),
     lambda process: f"Garbage collection uses {percent(process.share_of_collector)} of CPU time",
-    "allocate or retain fewer objects, or collect less often",
     kind=Kind.GC,
 )
 

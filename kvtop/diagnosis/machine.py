@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from functools import cached_property
 from typing import Any
 
@@ -23,7 +22,7 @@ from kvtop.diagnosis.units import percent
 from kvtop.diagnosis.wording.phrases import cores_text, join_sentences, optional, rough_span
 from kvtop.diagnosis.wording.services import (
     rate_text,
-    service_headlines,
+    service_headline,
     service_label,
     share_sentence,
 )
@@ -54,10 +53,10 @@ class _Machine(Measured):
         if named is not None:
             self.label, self.pid = named.service.name, named.service.pid
 
-    def headlines(self, says: str) -> Sequence[str]:
+    def headline(self, says: str) -> str:
         if self.named is None:
-            return [says]
-        return service_headlines(ServiceName.of(self.named), says, self.function_in_headline)
+            return says
+        return service_headline(ServiceName.of(self.named), says, self.function_in_headline)
 
     @property
     def function_in_headline(self) -> AppFunction | None:
@@ -554,7 +553,7 @@ def machine_summary(snapshot: MachineSnapshot, is_within_limits: bool) -> Findin
     return make_finding(
         "machine-load",
         Kind.SUMMARY,
-        [f"{lead}: {', '.join(parts)}"],
+        f"{lead}: {', '.join(parts)}",
         detail,
         severity=Severity.INFO,
         view=View.FLAMEGRAPH,

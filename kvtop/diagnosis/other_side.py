@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 
-from kvtop.analysis.outline.causes import main_function
+from kvtop.analysis.outline.causes import causes, main_function
+from kvtop.analysis.outline.model import Outline
 from kvtop.analysis.requests.observed import UNNAMED_PROCESS
 from kvtop.analysis.requests.outline import ReasonOfRow
 from kvtop.analysis.requests.stages import Phase
@@ -27,7 +28,7 @@ from kvtop.diagnosis.wording.headlines import Clause
 from kvtop.diagnosis.wording.phrases import activity
 from kvtop.diagnosis.wording.rows import is_all_the_work, reason_phrase
 from kvtop.model.events import KernelState, OnSocket, ThreadState
-from kvtop.util.formatting import listing
+from kvtop.util.formatting import duration_text, listing
 
 LOCK_STATES = ThreadState.LOCK, ThreadState.CONNECTION, ThreadState.GIL
 _ENDED_BY_A_THREAD = *LOCK_STATES, ThreadState.QUEUE, ThreadState.THREAD
@@ -42,8 +43,8 @@ def other_side(cause: Cause) -> Clause | None:
         return None
     if cause.row is not None and cause.row.has_telling_reasons and not cause.waits_as_task:
         return _inside_of_row(cause)
-    if cause.state is ThreadState.CHILD and cause.subject.run is None:
-        return _children(cause.snapshot)
+    if cause.state is ThreadState.CHILD:
+        return _children(cause.snapshot) if cause.subject.run is None else _inside_of_child(cause)
     if cause.state in _ENDED_BY_A_THREAD and cause.slices:
         return _waker(cause) or _meanwhile(cause)
     return None
@@ -77,7 +78,7 @@ def _inside_of_row(cause: Cause) -> Clause | None:
     if reason.is_between_calls:
         return None
     if reason.process == UNNAMED_PROCESS and largest.function is None:
-        return None  # That says less than the line which it would push out of the headline.
+        return None  # Neither who nor where is known.
     if cause.phase is Phase.QUEUED and cause.work is not cause.part and cause.place is not None:
         return None  # It is the cause itself.
     if reason.native is not None and (cause.known_work or not is_all_the_work(reason.native)):
@@ -88,6 +89,17 @@ def _inside_of_row(cause: Cause) -> Clause | None:
     table = cause.snapshot.profile.table
     place = place_of(table, largest.stacks, blamed, is_wait) if blamed else None
     return Clause(reason_phrase(row, reason), place)
+
+
+def _inside_of_child(cause: Cause) -> Clause | None:
+    """Return the place that stands out most in a child command."""
+    inside = Outline(cause.part.weight, cause.part.children)
+    part = next(iter(causes(inside)), None)
+    if part is None or part.state is not ThreadState.ON_CPU:
+        return None
+    blamed = part.function.frame if part.function else None
+    place = place_of(cause.snapshot.profile.table, part.stacks, blamed)
+    return Clause(f"{duration_text(part.weight)} of that is", place) if place else None
 
 
 def _children(snapshot: Snapshot) -> Clause | None:

@@ -38,7 +38,7 @@ def diagnose_profile(profile: Profile, samples: int | None, is_cpu_time: bool) -
     unworded = Finding(rule_id, kind, Severity.WARNING, "")
     cpu = CpuFunctions(tuple(listed_functions(profile.table, profile.counts)), profile)
     panes = Panes(lambda: cpu, lambda: outline, quantity="CPU time" if is_cpu_time else "the time")
-    finding = FindingTemplate(unworded, statement.headlines, statement.outline, place).finish(panes)
+    finding = FindingTemplate(unworded, statement.headline, statement.outline, place).finish(panes)
     return Diagnosis((finding,)) if place else Diagnosis(summary=finding)
 
 

@@ -56,8 +56,8 @@ class _SlowNodes(Measured):
     def trouble(self) -> ProblemKind:
         return self.node_problems[0].kind
 
-    def headlines(self, says: str) -> Sequence[str]:
-        return [says] if says else words.headlines(self.node_problems, self.health, self.cost)
+    def headline(self, says: str) -> str:
+        return says or words.headline(self.node_problems, self.health, self.cost)
 
 
 class _Clients(Measured):

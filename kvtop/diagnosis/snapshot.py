@@ -56,8 +56,8 @@ MIN_SHARE_OF_STARTS = 0.1
 """A program that fewer of the child processes run is not why so many are started."""
 MAX_CHILD_COMMANDS = 3
 """More names would not fit into a headline."""
-MAX_AGE_OF_CENSUS = 120.0
-"""Seconds. The objects of a large heap that keeps growing are counted again within this time."""
+MAX_AGE_OF_CENSUS = 600.0
+"""Seconds. Objects are counted after each 3 MB of growth, which takes this long at 5 kB/s."""
 
 
 class StackQueries(Struct, frozen=True):
@@ -155,6 +155,8 @@ class Snapshot(Struct, frozen=True, dict=True):
     """Those of them that were forked to run the program's own code, and have exited."""
     across_changes: Mapping[int, ProcessTotals] = {}
     """By PID: the processes with the readings of a full window, if a change has cut it short."""
+    whole_history: Callable[[ProcessTotals], ProcessTotals | None] = lambda process: None
+    """Returns a process with all of its readings that are kept; None if there are no more."""
     followed_server: Callable[[SlowRoute], Snapshot | None] = lambda route: None
     """Returns the snapshot of the server that a route mostly waits for, if that was followed."""
     is_followed: bool = False

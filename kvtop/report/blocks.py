@@ -9,9 +9,12 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
+from kvtop.util.wrapping import wrap_text
+
 if TYPE_CHECKING:
     from kvtop.diagnosis.model import Diagnosis, Finding, OutlineRow
 
+_MIN_WIDTH_OF_ROW = 20
 _WIDTH_IN_DOCUMENT = 120
 
 Points = tuple[tuple[float, float | None], ...]
@@ -60,11 +63,15 @@ class Tree(Struct, frozen=True):
     rows: Sequence[OutlineRow]
 
     def lines(self, width: int = _WIDTH_IN_DOCUMENT) -> list[str]:
-        """Return a line for each row, with the longest text that fits."""
+        """Return the rows in full. A long one is wrapped, within the lines of the tree."""
         amounts = max((len(row.amount) for row in self.rows), default=0)
-        starts = [f"  {row.amount:>{amounts}}  {row.branch}" for row in self.rows]
-        pairs = zip(starts, self.rows, strict=True)
-        return [start + row.fitted(width - len(start)) for start, row in pairs]
+        lines = []
+        for row in self.rows:
+            first = f"  {row.amount:>{amounts}}  {row.branch}"
+            later = f"  {'':>{amounts}}  {row.branch.replace('├', '│').replace('└', ' ')}  "
+            room = max(width, len(later) + _MIN_WIDTH_OF_ROW)
+            lines += wrap_text(row.text, room, first, later)
+        return lines
 
 
 class CellStyle(StrEnum):

@@ -49,7 +49,7 @@ def finding_keys(finding: Finding) -> dict[str, Any]:
         "text": finding.text,
         "headline": finding.headline,
         "outline": [outline_row(row) for row in finding.outline],
-        "evidence": finding.detail_below(finding.headline),
+        "evidence": finding.detail,
         "recommendation": finding.recommendation,
         **source_location(finding.function),
     }

@@ -8,7 +8,6 @@ from __future__ import annotations
 import os
 import re
 import sys
-import textwrap
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import zip_longest
 
@@ -27,6 +26,7 @@ from kvtop.report.blocks import (
     Tree,
 )
 from kvtop.util.sanitize import safe_text
+from kvtop.util.wrapping import wrap_text
 
 MAX_WIDTH = 100
 """In columns. Longer lines are hard to read, and files and pipes have no width of their own."""
@@ -91,10 +91,7 @@ def _wrap(raw: str, width: int, first: str = "", rest: str = _GAP) -> list[str]:
     text = safe_text(raw)
     if len(first) + len(text) <= width:
         return [first + text]
-    # Options such as --call-graph must stay in one piece.
-    return textwrap.wrap(
-        text, width, initial_indent=first, subsequent_indent=rest, break_on_hyphens=False
-    )
+    return wrap_text(text, width, first, rest)
 
 
 def _items(block: Items, width: int) -> Iterator[str]:

@@ -63,7 +63,7 @@ def test_no_case_has_the_name_of_a_group() -> None:
 
 
 def test_every_case_has_a_right_answer() -> None:
-    assert [case.name for case in CASES if not checks_of(case)] == []
+    assert [case.name for case in CASES if checks_of(case).keys() == {"consistent"}] == []
 
 
 def test_every_known_miss_names_a_check_of_its_case() -> None:

@@ -23,6 +23,7 @@ LEDGER = Case(
 )
 HEALTHY = Case("night-job", "planted", "sleeps", healthy=True)
 RIGHT = {
+    "rule": "fsync",
     "kind": "disk",
     "headline": "append waits for the disk in fsync",
     "text": "append waits for the disk. It calls fsync.",
@@ -35,7 +36,36 @@ IDLE = RIGHT | {"kind": "summary", "headline": "Idle", "text": "Idle."}
 
 
 def report(*findings: dict[str, Any], summary: dict[str, Any] | None = None) -> Report:
-    return {"findings": findings, "summary": summary, "no_findings": None, "command": None}
+    unused = {"no_findings": None, "command": None, "requests": None, "nodes": [], "wall_time": []}
+    return {"findings": findings, "summary": summary, "printed": "", **unused}
+
+
+def with_table(*rows: tuple[str, str]) -> Report:
+    """Return a right report with a table of GET /ping. A row is its phase and its text."""
+    lines = [{"phase": phase, "text": text, "mean": 0.0, "parts": []} for phase, text in rows]
+    table = {"route": "GET /ping", "mean": 0.0, "rows": [each | {"file": None} for each in lines]}
+    return report(RIGHT) | {"requests": {"tables": [table], "routes": []}}
+
+
+@pytest.mark.parametrize(("phase", "is_false"), [("working", True), ("queued", False)])
+def test_a_route_must_not_have_the_work_of_others_as_its_own(phase: str, is_false: bool) -> None:
+    case = replace(LEDGER, never_in_route={"GET /ping": "crunch"})
+
+    claims = judge(case, with_table((phase, "on CPU in crunch"))).false_claims
+
+    assert ("route" in claims) is is_false
+
+
+@pytest.mark.parametrize(
+    "wrong",
+    [
+        report(RIGHT) | {"printed": "append waits"},
+        report(RIGHT) | {"printed": f"{RIGHT['headline']}\nthe holder is idle"},
+        with_table(("working", "sleeping"), ("working", "sleeping")),
+    ],
+)
+def test_a_report_that_contradicts_itself_is_a_miss(wrong: Report) -> None:
+    assert list(judge(LEDGER, wrong).misses) == ["consistent"]
 
 
 def test_right_finding_passes() -> None:

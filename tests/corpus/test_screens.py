@@ -208,3 +208,13 @@ async def test_a_server_is_called_slow_only_if_its_requests_are(
     header, _, headline, *_ = (await screen(case, tmp_path)).splitlines()
 
     assert badge in header and headline.startswith(f"│ {mark} ")
+
+
+async def test_a_headline_without_room_for_its_end_says_so() -> None:
+    session = ReplaySession(Config(), Recording.open(RECORDINGS / "teams.kvtop"), start=inf)
+    await session.start()
+    app = ReplayApp(session)
+
+    async with app.run_test(size=(80, 24)) as pilot:
+        await pilot.pause()
+        assert "the event loop …" in screen_text(app)

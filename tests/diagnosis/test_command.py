@@ -88,7 +88,14 @@ def test_a_build_waits_for_its_slow_file_from_that_files_start_on(knows_wakers: 
 def test_the_summary_of_a_build_names_its_slow_command() -> None:
     summary = build().diagnose().summary
     assert summary is not None
-    assert summary.headline == "make took 5 s: 5 s in g++ -c parser.cpp"
+    assert summary.headline.startswith("make took 5 s: 5 s in g++ -c parser.cpp")
+
+
+def test_the_outline_goes_on_into_a_child_that_computes_in_one_place() -> None:
+    summary = build().diagnose().summary
+    assert summary is not None
+    assert summary.headline.endswith("; 5 s of that is in execute_one_pass")
+    assert summary.outline[1].text == "on CPU in execute_one_pass"
 
 
 def test_a_nested_build_is_explained_by_its_commands() -> None:
@@ -227,15 +234,6 @@ def test_waiting_for_a_cpu_on_a_busy_host_comes_after_the_cause() -> None:
     assert run.parts() == {"waiting for a CPU": 3, WORK_ROW: 1}
     headline = run.diagnose().findings[0].headline
     assert headline == f"app took 4 s: 1 s in {WORK_ROW}, 3 s without a CPU"
-
-
-def test_a_long_headline_drops_the_location_before_the_wait_for_a_cpu() -> None:
-    parse = app("parse_the_nested_lists", 312)
-    run = CommandRun("app").waits(3, KernelState.RUNNABLE).runs(1, parse)
-
-    headline = run.diagnose().findings[0].headline_within(72)
-
-    assert headline == f"app took 4 s: 1 s in {parse.symbol}, 3 s without a CPU"
 
 
 def with_crashed_child(label: str) -> CommandRun:

@@ -36,14 +36,14 @@ def bookings() -> Scenario:
 
 
 def test_without_a_waker_nobody_is_called_the_holder() -> None:
-    assert other_side(bookings()) == "meanwhile another thread sleeps in book → save (shop.py:1)"
+    assert other_side(bookings()) == "meanwhile another thread sleeps in save (shop.py:1)"
 
 
 def test_the_holder_is_what_the_waker_did_during_the_wait() -> None:
     scenario = bookings().traced(0, 0.4, KernelState.FUTEX, waits_on=FUTEX, waker=OTHER)
     scenario.traced(0.4, 1, KernelState.EVENTS).traced(0, 0.35, KernelState.SLEEP, OTHER)
     scenario.traced(0.35, 1, KernelState.EVENTS, OTHER)
-    assert other_side(scenario) == "the holder sleeps in book → save (shop.py:1)"
+    assert other_side(scenario) == "the holder sleeps in save (shop.py:1)"
 
 
 def test_sums_of_short_waits_do_not_show_what_the_holder_did() -> None:

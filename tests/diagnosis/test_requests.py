@@ -7,10 +7,14 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
+from kvtop.analysis.requests.routes import served_traffic
 from kvtop.analysis.requests.slow_route import SlowRoute, Statistic
+from kvtop.analysis.requests.stages import Phase
 from kvtop.analysis.requests.table import Reason
 from kvtop.diagnosis.model import Kind
+from kvtop.diagnosis.wording.phrases import UNPARSED_DETAIL
 from kvtop.model.events import (
     ON_CPU,
     REQUEST_TRACER,
@@ -295,7 +299,9 @@ def test_a_summary_says_so_if_it_knows_only_a_part_of_the_requests() -> None:
     for second in range(1, scenario.seconds + 1):
         scenario.event(ServedRequests(second, 1.0, 0.25, (route("GET /", 0.002, 100),)))
 
-    assert scenario.headline == "Serving 400 req/s: p50 2 ms, p99 2 ms (traced 25% of the time)"
+    assert (
+        scenario.headline == "Serving about 400 req/s: p50 2 ms, p99 2 ms (traced 25% of the time)"
+    )
 
 
 def test_an_ordinary_slow_route_is_a_summary_with_its_outline_and_no_warning() -> None:
@@ -396,9 +402,44 @@ def test_a_server_is_idle_if_it_was_traced_and_got_no_requests() -> None:
 @pytest.mark.parametrize(("cpu", "expected"), [(0.11, True), (0.09, False)])
 def test_the_cpu_time_of_a_light_server_does_not_explain_waits(cpu: float, expected: bool) -> None:
     scenario = Scenario().process(RUNNING, cpu=cpu, **SERVER).cpu_samples(900, "parse shop")
-    serve(scenario, Doing(KernelState.RUNNABLE, 0.4), fast=99, slow_in=[5], slow_per_second=50)
+    serve(scenario, Doing(KernelState.RUNNING, 0.4), fast=99, slow_in=[5], slow_per_second=50)
 
     assert ("cpu-hotspot" in scenario.rule_ids) is expected
+
+
+def test_one_burst_in_the_run_queue_is_not_blamed_on_the_hottest_function() -> None:
+    scenario = Scenario().process(RUNNING, cpu=0.2, **SERVER).cpu_samples(900, "parse shop")
+    serve(scenario, Doing(KernelState.RUNNABLE, 0.4), fast=99, slow_in=[5], slow_per_second=50)
+
+    assert scenario.rule_ids == []
+
+
+def test_a_wait_for_an_idle_thread_is_no_warning_if_the_protocol_is_unknown() -> None:
+    wait = WaitingFor("publisher", Doing(KernelState.EVENTS, 0.4))
+    scenario = light_server().waits(0.39, KernelState.MUTEX, app("deliver", 4))
+    serve(scenario, wait, name="port 5672")
+
+    assert scenario.rule_ids == []
+    assert scenario.headline.startswith("Replies take") and UNPARSED_DETAIL in scenario.text
+
+
+def test_the_rate_beside_a_port_that_is_not_measurable_is_not_the_servers() -> None:
+    scenario = light_server()
+    for second in range(1, scenario.seconds + 1):
+        served = ServedRequests(second, 1.0, 1.0, (route("GET /metrics", 0.001, 1),))
+        scenario.event(replace(served, multiplexed=("port 443 (TLS)",)))
+
+    assert scenario.headline.startswith("Not measurable on port 443 (TLS). Otherwise 1 req/s")
+
+
+def test_a_route_uses_no_more_cpu_time_than_its_program() -> None:
+    scenario = serve(light_server(), Doing(KernelState.RUNNING, 0.0002), slow_per_second=1000)
+    traffic = served_traffic(scenario.state)
+    assert traffic is not None
+
+    seconds = {row.phase: row.times.mean for row in traffic.routes[0].table.rows}
+
+    assert seconds == pytest.approx({Phase.WORKING: 50e-6, Phase.QUEUED: 150e-6}, rel=0.05)
 
 
 def test_the_hottest_function_does_not_explain_a_routes_run_queue_delay() -> None:

@@ -69,13 +69,6 @@ def test_a_few_samples_do_not_show_that_no_function_stands_out() -> None:
     assert scenario.summary.headline == "Busy 20%"
 
 
-def test_a_function_that_does_not_fit_the_headline_is_only_in_the_outline() -> None:
-    name = "collect_the_statistics_of_the_allocator"
-    summary = light_server(0.06, runnable=0.12).cpu_samples(30, app(name)).summary
-    assert summary.headline_within(60) == "Busy 18%, mostly waiting for a CPU"
-    assert summary.outline[-1].text.startswith(name)
-
-
 @pytest.mark.parametrize(("samples", "expected"), [(100, "tidy"), (99, None)])
 def test_a_mostly_idle_server_has_a_hot_function_only_after_many_samples(
     samples: int, expected: str | None

@@ -1,16 +1,13 @@
-"""The forms of a headline. corpus/findings has the words of every finding."""
+"""The words of a headline. corpus/findings has the words of every finding."""
 
 from __future__ import annotations
-
-from pathlib import Path
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from msgspec.structs import replace
 
 from kvtop.diagnosis import units
-from kvtop.diagnosis.model import MAX_HEADLINE_LENGTH, Finding, Kind, Severity
+from kvtop.diagnosis.model import MAX_HEADLINE_LENGTH, Finding
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.util.formatting import rounded_number, size_text
 from tests.diagnosis.scenario import READING, Scenario, cpu_bound
@@ -29,14 +26,30 @@ def test_a_headline_is_a_path_from_the_users_line_to_where_the_time_ends() -> No
     assert through_a_package().headline == headline
 
 
-def test_a_narrow_screen_loses_the_middle_of_a_path() -> None:
-    assert (
-        through_a_package().headline_within(50) == "report (shop.py:9) → clone uses 70% of CPU time"
+def test_a_headline_quotes_its_row_and_says_what_has_only_most_of_that() -> None:
+    dumps = Frame(
+        "dumps", "", FrameKind.MANAGED, "/usr/lib/python3.11/json/__init__.py", 9, language="python"
     )
+    scenario = cpu_bound().cpu_samples(720, app("render", 9), dumps)
+    finding = scenario.cpu_samples(80, app("render", 9)).cpu_samples(200, app("load")).first
+
+    assert finding.headline == "render (shop.py:9) uses 80% of CPU time, mostly in json.dumps"
+    assert finding.outline[1].amount == "80%"
 
 
-def test_a_share_counts_the_samples_that_have_every_function_named() -> None:
-    assert through_a_package().headline_within(40) == "report (shop.py:9) uses 90% of CPU time"
+def test_a_headline_names_the_call_into_a_library_and_not_its_decorator() -> None:
+    names = "cached.<locals>.wrapper", "Table.group", "Grouper.apply"
+    stack = app("report", 9), *(package(name, "table/group.py") for name in names)
+    scenario = cpu_bound().cpu_samples(900, *stack, package("clone", "table/copy.py"))
+
+    assert scenario.headline.startswith("report (shop.py:9) → Table.group → clone uses")
+
+
+def test_the_row_of_the_cause_has_its_whole_chain_of_calls() -> None:
+    steps = [package(f"step{number}", "table/group.py") for number in range(8)]
+    scenario = cpu_bound().cpu_samples(700, app("report", 9), *steps).cpu_samples(300, app("load"))
+
+    assert " → ".join(each.symbol for each in steps) in scenario.first.outline[1].text
 
 
 def test_a_go_method_is_named_with_the_one_that_asked_its_package_for_the_work() -> None:
@@ -57,14 +70,7 @@ def test_any_name_from_a_target_gives_printable_lines(name: str, file: str, peer
 
     for finding in scenario.diagnose().shown:
         assert len(finding.headline) <= MAX_HEADLINE_LENGTH
-        assert finding.text.isprintable() and all(map(str.isprintable, finding.shorter_headlines))
-
-
-def test_a_location_that_does_not_fit_the_headline_is_in_the_outline() -> None:
-    file = "/srv/a_module_with_a_remarkably_long_and_descriptive_file_name.py"
-    finding = cpu_bound().cpu_samples(900, replace(app("sell", 4), file=file)).first
-    assert finding.headline_within(72) == "sell uses 100% of CPU time"
-    assert f"{Path(file).name}:4" in finding.outline[-1].text
+        assert finding.text.isprintable()
 
 
 @pytest.mark.parametrize(
@@ -80,18 +86,3 @@ def test_a_location_that_does_not_fit_the_headline_is_in_the_outline() -> None:
 )
 def test_numbers_have_one_format(text: str, expected: str) -> None:
     assert text == expected
-
-
-def test_a_sign_that_a_short_headline_lacks_opens_the_detail() -> None:
-    work_label = "the event loop is blocked"
-    finding = Finding(
-        "x",
-        Kind.EVENT_LOOP,
-        Severity.WARNING,
-        f"Slow; {work_label}",
-        "Fact.",
-        work_label=work_label,
-    )
-
-    assert finding.detail_below(finding.headline) == "Fact."
-    assert finding.detail_below("Slow") == "Also: the event loop is blocked. Fact."

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from functools import lru_cache
 from itertools import pairwise
@@ -29,6 +30,10 @@ from kvtop.model.profile.languages import language_run_by
 from kvtop.model.profile.languages.javascript import JAVASCRIPT
 from kvtop.model.profile.languages.python import IMPORT_MACHINERY
 from kvtop.model.profile.stacks import StackTable
+
+_GO_CLOSURE = re.compile(r"\.(func|gowrap)\d+(\.\d+)*$|-fm$")
+_DECORATOR = re.compile(r"<locals>\._*(\w*wrap|inner|decorat)\w*$")
+"""A stack does not tell it from other closures, such as a nested handler, but its name does."""
 
 
 class CallPath(Struct, frozen=True):
@@ -88,6 +93,16 @@ def is_application(frame: Frame) -> bool:
 def is_call(frame: Frame) -> bool:
     """Return whether a function is of the standard library, the runtime or the system."""
     return not is_application(frame) and not is_package_code(frame)
+
+
+def is_decorator(frame: Frame) -> bool:
+    """Return whether a function is the closure that a Python decorator puts around another."""
+    return _DECORATOR.search(frame.symbol) is not None
+
+
+def is_go_closure(frame: Frame) -> bool:
+    """Return whether a function has only a name that Go's compiler has made up."""
+    return _GO_CLOSURE.search(frame.symbol) is not None
 
 
 def _is_own(table: StackTable, step: StackStep) -> bool:

@@ -10,8 +10,9 @@ from msgspec.structs import replace
 
 from kvtop.analysis.outline.model import Doing, Outline, Part, Portion, shown, spread_over
 from kvtop.analysis.outline.tree import as_one_part, outline_by_doing
-from kvtop.analysis.requests.functions import MAX_MINOR_SHARE, MIN_SAMPLES, application_path
+from kvtop.analysis.requests.functions import MAX_MINOR_SHARE, application_path
 from kvtop.analysis.requests.routes import Route, Traffic
+from kvtop.analysis.requests.samples import MIN_SAMPLES
 from kvtop.analysis.requests.slow_route import SlowRoute
 from kvtop.analysis.requests.stages import Phase
 from kvtop.analysis.requests.table import Reason, Row, Times, sum_of
@@ -97,7 +98,7 @@ def outline_of_row(table: StackTable, row: Row, min_times: Times) -> TimedPart:
     doing = Doing(_state_of(row), row)
     if (samples := row.cpu_samples) is not None:
         whole = _timed(table, doing, _spread(row.times, samples.mean, samples.slowest), min_times)
-        return _well_sampled(whole, row.times, samples.unambiguous)
+        return _well_sampled(whole, row.times, samples.mean)
     places = {} if _has_no_place(row) else row.places
     whole = _timed(table, doing, _spread(row.times, places, places), min_times)
     if not _has_inside(row) and row.phase is not Phase.SENDING:
@@ -139,13 +140,13 @@ def _timed(table: StackTable, doing: Doing, by_stack: _TimesByStack, min_times: 
     return TimedPart(whole, sum_of(by_stack.values()), timed_children(whole))
 
 
-def _well_sampled(timed: TimedPart, of_row: Times, unambiguous: Mapping[int, int]) -> TimedPart:
-    """Leave out the smaller parts of CPU time that have too few samples of surely this route."""
+def _well_sampled(timed: TimedPart, of_row: Times, samples: Mapping[int, int]) -> TimedPart:
+    """Leave out the smaller parts of CPU time that have too few samples."""
     children = (
-        _well_sampled(child, of_row, unambiguous)
+        _well_sampled(child, of_row, samples)
         for child in timed.children
         if child.times.share_of(of_row) > MAX_MINOR_SHARE
-        or sum(unambiguous.get(stack, 0) for stack in child.part.stacks) >= MIN_SAMPLES
+        or sum(samples.get(stack, 0) for stack in child.part.stacks) >= MIN_SAMPLES
     )
     return replace(timed, children=tuple(children))
 

@@ -17,6 +17,7 @@ from kvtop.model.events import (
     KernelState,
     StallKind,
     StepState,
+    ThreadInterval,
     ThreadState,
 )
 
@@ -78,6 +79,17 @@ STORE_PHASES = (
 """In the order in which a request passes them."""
 
 
+class OpenRequests(NamedTuple):
+    """The requests that a thread has read, and may be working on. An event loop has several."""
+
+    routes: tuple[str, ...]
+    """One for each of them. The request at hand is among them, unless it is queued."""
+    turn: int = 0
+    """How many of them have the route of the request at hand, and were read before it."""
+    blocked: ThreadInterval | None = None
+    """The thread's whole wait, unless it is on a CPU."""
+
+
 class Work(NamedTuple):
     """What the thread at the end of a request's dependencies did."""
 
@@ -94,8 +106,8 @@ class Work(NamedTuple):
     """The other request that was being served."""
     hops: tuple[Hop, ...] = ()
     """The calls of that other request which lead to the thread."""
-    is_ambiguous: bool = False
-    """Whether the thread computed while it also had a request of another route."""
+    open_requests: OpenRequests | None = None
+    """Set while the one thread that reads and answers the request computes, or blocks in a call."""
     stall: StallKind | None = None
     """What a process of our Raft store has reported about this time."""
 
@@ -138,6 +150,11 @@ class Stage(Struct, frozen=True):
     pid: int = 0
     thread: int = 0
     """The thread that had the request, and its process. Both are 0 if none had."""
+
+    @property
+    def is_own(self) -> bool:
+        """Whether the request has its thread or is in a call, even one that queues over there."""
+        return bool(self.hops) or not self.phase.is_for_others
 
     @property
     def seconds(self) -> float:

@@ -178,7 +178,7 @@ class WaitSampleIndex:
         self._by_object: defaultdict[WaitObject | None, WaitSamples] = defaultdict(dict)
         for wait_sample, seconds in wait_samples.items():
             self._by_state[wait_sample.state][wait_sample] = seconds
-            self._by_object[wait_sample.waits_on][wait_sample] = seconds
+            self._by_object[_identity(wait_sample.waits_on)][wait_sample] = seconds
 
     def of_wait(self, state: KernelState, waits_on: WaitObject | None) -> WaitSamples:
         """Return the samples with the same object and state, or a refinement of that state."""
@@ -186,7 +186,9 @@ class WaitSampleIndex:
         if waits_on is None:
             return {key: value for each in states for key, value in self._by_state[each].items()}
         return {
-            key: value for key, value in self._by_object[waits_on].items() if key.state in states
+            key: value
+            for key, value in self._by_object[_identity(waits_on)].items()
+            if key.state in states
         }
 
     def without_object(self, state: KernelState) -> WaitSamples:
@@ -201,6 +203,11 @@ class WaitSampleIndex:
         wait_samples = self._by_state[state]
         if not isinstance(waits_on, OnSocket):
             return wait_samples
+        alike = None, _identity(waits_on)
         return {
-            key: value for key, value in wait_samples.items() if key.waits_on in (None, waits_on)
+            key: value for key, value in wait_samples.items() if _identity(key.waits_on) in alike
         }
+
+
+def _identity(waits_on: WaitObject | None) -> WaitObject | None:
+    return OnSocket(waits_on.address) if isinstance(waits_on, OnSocket) else waits_on

@@ -12,9 +12,10 @@ from kvtop.analysis.wall_time.measured_time import traced_intervals
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
 from kvtop.analysis.wall_time.slices import Slice, seconds_by, total_seconds
 from kvtop.analysis.wall_time.stack_traits import StackTraits
-from kvtop.model.events import KernelState, ThreadInterval, ThreadState
+from kvtop.model.events import KernelState, ObservedExchange, ThreadInterval, ThreadState
 from kvtop.model.profile.code_origin import CodeOrigin
 from kvtop.model.profile.languages.language import CONDITION_WAITS
+from kvtop.model.state.history import KeptReport
 from kvtop.model.state.threads import ThreadHistory
 
 MAX_EXAMINED_WAITS = 100
@@ -41,9 +42,11 @@ class WakerSearch(Struct, frozen=True):
         """
         return [replace(piece, seconds=seconds) for piece, seconds in self._overlaps(waits, slices)]
 
-    def reveal_awaited_threads(self, process: ProcessTotals, slices: list[Slice]) -> list[Slice]:
+    def reveal_awaited_threads(
+        self, process: ProcessTotals, slices: list[Slice], reports: Sequence[KeptReport]
+    ) -> list[Slice]:
         """Correct the idle time of request handlers that wait for a thread, and of such threads."""
-        handoffs = set(self._handoffs(process, slices))
+        handoffs = set(self._handoffs(process, slices, reports))
         if handoffs:
             slices = [
                 replace(piece, state=ThreadState.THREAD) if piece in handoffs else piece
@@ -62,11 +65,13 @@ class WakerSearch(Struct, frozen=True):
                 corrected.append(piece)
         return corrected
 
-    def _handoffs(self, process: ProcessTotals, slices: Sequence[Slice]) -> Iterator[Slice]:
+    def _handoffs(
+        self, process: ProcessTotals, slices: Sequence[Slice], reports: Sequence[KeptReport]
+    ) -> Iterator[Slice]:
         """Yield the waits on a condition that are part of handling a request.
 
         An idle worker waits on a condition too. But a handler gets its work from a socket instead,
-        and the thread that wakes it was not itself waiting for work.
+        and has a traced request meanwhile, or is woken by a thread that was not waiting for work.
         """
         if not process.receives_requests:
             return
@@ -78,12 +83,27 @@ class WakerSearch(Struct, frozen=True):
                 if any(state in waits for state in _WAITS_FOR_INPUT):
                     candidates[piece.traits.function].append(piece)
         for group in candidates.values():
-            wakers = self.during(group, slices)
-            delaying = (piece for piece in wakers if piece.state.is_active or _is_pause(piece))
-            # Where short waits are summed up, only a part of the overlap is certain.
-            known = max(total_seconds(wakers), MIN_KNOWN_SHARE * total_seconds(group))
-            if total_seconds(delaying) > known / 2:
+            if self._are_within_requests(group, reports) or self._have_busy_wakers(group, slices):
                 yield from group
+
+    def _are_within_requests(self, waits: Sequence[Slice], reports: Sequence[KeptReport]) -> bool:
+        """Return whether some lie between a thread's reading a request and its answering it."""
+        requests = defaultdict[int, list[ObservedExchange]](list)
+        for request in (each for report in reports for each in report.requests):
+            if request.first_thread == request.last_thread:
+                requests[request.last_thread].append(request)
+        return any(
+            request.read <= wait.start and wait.end <= request.responded
+            for wait in _evenly_spread(self._intervals_of(waits))
+            for request in requests[wait.tid]
+        )
+
+    def _have_busy_wakers(self, waits: Sequence[Slice], slices: Sequence[Slice]) -> bool:
+        wakers = self.during(waits, slices)
+        delaying = (piece for piece in wakers if piece.state.is_active or _is_pause(piece))
+        # Where short waits are summed up, only a part of the overlap is certain.
+        known = max(total_seconds(wakers), MIN_KNOWN_SHARE * total_seconds(waits))
+        return total_seconds(delaying) > known / 2
 
     def _overlaps(
         self, waits: Collection[Slice], slices: Iterable[Slice]

@@ -10,7 +10,9 @@ _SECONDS_COMPARED = 5.0
 """Over a shorter time, the connections and threads of any busy server seem to grow."""
 _SECONDS_BEFORE_CENSUS = 3.0
 """Objects are counted twice after this, and a default report ends after 12 s."""
-# No rule reports slower growth than these.
+_BYTES_BEFORE_CENSUS = 3e6
+"""However slowly they come. The rules call three times as much a leak."""
+# Slower growth needs no closer look than any process gets.
 _MIN_FILES_OR_THREADS_PER_SECOND = 2.0
 _MIN_BYTES_PER_SECOND = 1e6
 
@@ -20,8 +22,10 @@ class GrowthWatch:
 
     def __init__(self) -> None:
         self.on_memory_growth: Callable[[int], None] = lambda pid: None
-        """Is called with the PID whenever a comparison finds that a process uses more memory."""
+        """Is called with the PID whenever a process has grown by a few megabytes."""
         self._earlier: dict[int, ProcessActivity] = {}
+        self._smallest: dict[int, ProcessActivity] = {}
+        """Since `on_memory_growth` was last called."""
         self._growing: set[int] = set()
 
     @property
@@ -35,11 +39,9 @@ class GrowthWatch:
 
     def add(self, reading: ProcessActivity) -> None:
         """Take the newest reading of a process."""
+        self._report_memory_growth(reading)
         earlier = self._earlier.setdefault(reading.pid, reading)
-        seconds = reading.time - earlier.time
-        if seconds >= _SECONDS_BEFORE_CENSUS and _uses_more_memory(earlier, reading):
-            self.on_memory_growth(reading.pid)
-        if seconds < _SECONDS_COMPARED:
+        if reading.time - earlier.time < _SECONDS_COMPARED:
             return
         self._earlier[reading.pid] = reading
         if _uses_more_memory(earlier, reading) or _opens_more(earlier, reading):
@@ -47,9 +49,20 @@ class GrowthWatch:
         else:
             self._growing.discard(reading.pid)
 
+    def _report_memory_growth(self, reading: ProcessActivity) -> None:
+        smallest = self._smallest.setdefault(reading.pid, reading)
+        growth = reading.memory.rss - smallest.memory.rss
+        is_due = reading.time - smallest.time >= _SECONDS_BEFORE_CENSUS
+        if is_due and growth >= _BYTES_BEFORE_CENSUS:
+            self._smallest[reading.pid] = reading
+            self.on_memory_growth(reading.pid)
+        elif growth < 0:
+            self._smallest[reading.pid] = reading
+
     def keep_only(self, pids: Collection[int]) -> None:
         """Forget all other processes."""
         self._earlier = {pid: each for pid, each in self._earlier.items() if pid in pids}
+        self._smallest = {pid: each for pid, each in self._smallest.items() if pid in pids}
         self._growing.intersection_update(pids)
 
 

@@ -19,8 +19,8 @@ _CPU_SHARE_WHILE_COUNTING = 0.25
 _MAX_CPU_SECONDS_PER_STEP = 0.02
 _CPU_SHARE, _BURST_CPU_SECONDS = 0.01, 1.0
 """In the long run. No census starts while more has been used."""
-_MAX_CPU_SECONDS = 3.0
-"""Of one census, which is then dropped. A real heap takes up to half of this."""
+_MAX_CPU_SECONDS = 6.0
+"""Of one census, which is then dropped. On a slow machine, a real heap takes half of this."""
 _MAX_AT_ONCE = 4
 _SECONDS_BETWEEN_CENSUSES = 20.0
 

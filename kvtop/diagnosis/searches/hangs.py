@@ -5,17 +5,19 @@ It names the end of their chain of waits. That is a deadlock only if every link 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from kvtop.analysis import hangs
 from kvtop.analysis.hangs import MAX_CORES_OF_IDLE_RUNTIME, WAITS_DURING_WORK, Awaited
+from kvtop.analysis.outline.model import walk
 from kvtop.analysis.thread_stacks import ThreadStack
 from kvtop.analysis.wall_time.slices import seconds_by
+from kvtop.diagnosis.finding_templates import FindingTemplate, Panes
 from kvtop.diagnosis.findings import make_finding
-from kvtop.diagnosis.model import Finding, Kind, Severity, View
+from kvtop.diagnosis.model import Finding, Kind, OutlineRow, Severity, View
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thread_groups import (
     MAX_SENTENCES_ABOUT_THREADS,
@@ -25,20 +27,24 @@ from kvtop.diagnosis.thread_groups import (
     watched_seconds,
 )
 from kvtop.diagnosis.waiters import GONE, Wait
-from kvtop.diagnosis.wording.base import narrow_headline
+from kvtop.diagnosis.wording.advice import unblocking_advice
+from kvtop.diagnosis.wording.outline import OutlineWriter
 from kvtop.diagnosis.wording.phrases import (
     activity,
+    function_location,
     join_sentences,
     optional,
-    places,
 )
+from kvtop.diagnosis.wording.rows import MAX_REQUEST_LENGTH
 from kvtop.model.events import KernelState, ThreadState
 from kvtop.model.profile.frames import Frame
+from kvtop.model.profile.request_labels import shorten_request
 from kvtop.util.formatting import listing, plural
 
 MIN_SECONDS = 5.0
 """A shorter wait may be that for a slow response."""
 MAX_THREADS_TO_LIST = 4
+_EACH_OTHER = "wait for each other"
 
 
 class Hang(Struct, frozen=True):
@@ -47,6 +53,19 @@ class Hang(Struct, frozen=True):
     finding: Finding
     functions: frozenset[Frame]
     """All on their stacks."""
+
+    @property
+    def template(self) -> FindingTemplate:
+        """The finding, with the outline of the program's active time."""
+        return FindingTemplate(self.finding, outline=self._rows)
+
+    def _rows(self, panes: Panes, headline: str) -> tuple[OutlineRow, ...]:
+        """Return none if the stuck threads count as idle, so that the outline is of other work."""
+        outline = panes.active_outline()
+        waits = (part for part in walk(outline.parts) if part.state in WAITS_DURING_WORK)
+        if next(waits, None) is None:
+            return ()
+        return OutlineWriter(outline, panes.locate, culprits=self.functions).rows("active time")
 
 
 def find_hang(snapshot: Snapshot) -> Hang | None:
@@ -86,6 +105,11 @@ def _described(
         outside_pid=holder.pid if holder is not None and holder.pid not in pids else 0,
         awaited=first.awaited,
     )
+    client = snapshot.program.only({each.pid for each in first.ends})
+    if ends[0].wait.state is ThreadState.UPSTREAM and client.lock_holder and client.blocked_query:
+        query = shorten_request(client.blocked_query, MAX_REQUEST_LENGTH)
+        blocked = f'"{query}" waits for a lock held by {client.lock_holder}'
+        stuck = replace(stuck, blocked_query=blocked, unblocking=unblocking_advice(client))
     table = snapshot.profile.table
     known = {each.stack for each in (*first.ends, *others) if each.stack is not None}
     frames = (table.frame(frame) for stack in known for frame in table.frames(stack))
@@ -111,15 +135,19 @@ class Stuck(Struct, frozen=True):
     outside_pid: int
     """The process that the end waits for, if kvtop does not watch it."""
     awaited: Awaited | None = None
+    blocked_query: str = ""
+    """What the end's query waits for in the database, if that is a lock."""
+    unblocking: str = ""
+    """The advice for that."""
 
     def finding(self) -> Finding:
         """Name the end of the chain in the headline, and the other threads in the detail."""
-        headlines = list(self._deadlocks() if self.is_deadlock else self._hangs())
+        headline = self._deadlock() if self.is_deadlock else self._hang()
         return make_finding(
             "stuck",
             Kind.HANG,
-            headlines,
-            self._detail(narrow_headline(*headlines)),
+            headline,
+            self._detail(headline),
             self._recommendation(),
             severity=Severity.CRITICAL,
             view=View.WALL_CLOCK,
@@ -132,49 +160,47 @@ class Stuck(Struct, frozen=True):
         return sorted(self.ends, key=lambda end: end.wait.state is not ThreadState.CHILD)
 
     def _detail(self, headline: str) -> str:
-        """Say what the shortest form of the headline leaves out."""
+        """Say what the headline leaves out."""
         told = [end for end in self.ends if self._is_told(end, headline)]
         ends = (end for end in self._ends_by_interest if end not in told)
-        sentences = [self._other_side(told, headline), self._identities(told)]
+        sentences = [self._other_side(told), self._identities(told)]
         sentences += (each.sentence(self.has_several_processes) for each in (*ends, *self.others))
         sentences = list(filter(None, sentences))[:MAX_SENTENCES_ABOUT_THREADS]
         subject = "This has lasted" if self.has_anything_run else "Nothing has run"
         duration = f"{subject} for at least {int(self.seconds)} s."
         return join_sentences(*sentences, duration)
 
-    def _deadlocks(self) -> Iterator[str]:
+    def _deadlock(self) -> str:
         first, *_ = self._ends_by_interest
         states, count = {end.wait.state for end in self.ends}, sum(end.count for end in self.ends)
         if count == 1:
             own = "a lock that it holds" if first.wait.state is ThreadState.LOCK else "itself"
-            yield from (f"Deadlock: {subject} waits for {own}" for subject in _subjects(first))
-        elif states == {ThreadState.CHILD, ThreadState.OUTPUT} and count == len(states):
-            for subject in _subjects(first):
-                yield f"Deadlock: {subject} waits for a child whose output is unread"
-        else:
-            is_one_process = len({name for end in self.ends for name in end.processes}) == 1
-            start = f"Deadlock: {count} {'threads' if is_one_process else 'processes'}"
-            if all(end.function for end in self.ends):
-                for names in zip(*map(_subjects, self.ends), strict=True):
-                    yield f"{start} wait for each other in {listing(list(dict.fromkeys(names)))}"
-            yield f"{start} wait for each other"
+            return f"Deadlock: {_subject(first)} waits for {own}"
+        if states == {ThreadState.CHILD, ThreadState.OUTPUT} and count == len(states):
+            return f"Deadlock: {_subject(first)} waits for a child whose output is unread"
+        is_one_process = len({name for end in self.ends for name in end.processes}) == 1
+        who = f"{count} {'threads' if is_one_process else 'processes'}"
+        are_located = all(end.function for end in self.ends)
+        where = listing(list(dict.fromkeys(map(_subject, self.ends)))) if are_located else ""
+        return f"Deadlock: {who} {_EACH_OTHER}{optional(' in ', where)}"
 
-    def _hangs(self) -> Iterator[str]:
+    def _hang(self) -> str:
         end = self.ends[0]
-        is_waiting = end.wait.state in WAITS_DURING_WORK or self.awaited is not None
-        form = "Stuck: {} {}" if is_waiting else "Stuck behind {}, which {}"
-        subjects = _subjects(end)
-        yield from (form.format(subject, activity(end.wait)) for subject in subjects[:2])
-        yield from (form.format(subject, activity(Wait(end.wait.state))) for subject in subjects)
+        if end.wait.state in WAITS_DURING_WORK or self.awaited is not None:
+            return (
+                f"Stuck: {_subject(end)} {activity(end.wait)}{optional('; ', self.blocked_query)}"
+            )
+        return f"Stuck behind {_subject(end)}, which {activity(end.wait)}"
 
     def _is_told(self, end: Waiters, headline: str) -> bool:
         """Return whether a headline says where some threads are, or all that is known of them."""
         if end.function is None:
             return activity(end.wait) in headline
-        return any(place in headline for place in places(end.function)[:2])
+        differ = len({each.wait.state for each in self.ends}) > 1
+        return _subject(end) in headline and not (differ and _EACH_OTHER in headline)
 
-    def _other_side(self, told: Sequence[Waiters], headline: str) -> str:
-        """Name what the end waits for, if the headline does not."""
+    def _other_side(self, told: Sequence[Waiters]) -> str:
+        """Say what is missing at the end of the chain."""
         if self.awaited is Awaited.INITIALIZATION:
             return ""
         if self.awaited is not None:
@@ -182,10 +208,7 @@ class Stuck(Struct, frozen=True):
         wait = told[0].wait if told and not self.is_deadlock else None
         if wait is not None and wait.state is ThreadState.LOCK and not wait.counterpart:
             return "The lock's holder is unknown."
-        if wait is None or wait.counterpart in headline:
-            return ""
-        is_lock = wait.state in (ThreadState.LOCK, ThreadState.FILE_LOCK)
-        return f"The {'holder' if is_lock else 'other side'} is {wait.counterpart}."
+        return ""
 
     def _identities(self, ends: Sequence[Waiters]) -> str:
         """Say which threads a headline is about, unless there is only one."""
@@ -210,6 +233,8 @@ class Stuck(Struct, frozen=True):
         if self.is_deadlock and states <= {ThreadState.LOCK, ThreadState.FILE_LOCK}:
             is_own = sum(end.count for end in self.ends) == 1
             return "release it first" if is_own else "take the locks in the same order everywhere"
+        if self.blocked_query:
+            return self.unblocking
         if self.outside_pid:
             return f"see what the other process does: kvtop dump {self.outside_pid}"
         if end.wait.state is ThreadState.UPSTREAM:
@@ -247,5 +272,5 @@ def _may_hang(snapshot: Snapshot, seconds: float) -> bool:
     )
 
 
-def _subjects(group: Waiters) -> list[str]:
-    return places(group.function) if group.function else [group.processes[0]]
+def _subject(group: Waiters) -> str:
+    return function_location(group.function) if group.function else group.processes[0]

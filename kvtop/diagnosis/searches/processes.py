@@ -48,7 +48,7 @@ def latest_crash(state: RunState, scope: Scope) -> Finding | None:
         headline = f"{crash.label} crashed with {crash.signal}"
         advice = "read its error output, or open its core dump (ulimit -c, coredumpctl)"
     return make_finding(
-        "process-crashed", Kind.CRASH, [headline], detail, advice, severity=Severity.CRITICAL
+        "process-crashed", Kind.CRASH, headline, detail, advice, severity=Severity.CRITICAL
     )
 
 
@@ -76,9 +76,9 @@ def _out_of_memory(state: RunState, victims: list[OomVictim]) -> Finding:
         advice = "give the host more memory; kvtop -a lists the programs that use it"
     size = f" of {size_text(kill.limit)}" if kill and kill.limit else ""
     growth = optional(", as ", what_grew(readings, objects), " grew")
-    headlines = [f"{label} {event}{rest}" for rest in (size + growth, growth or size, "")]
+    headline = f"{label} {event}{size}{growth}"
     return make_finding(
-        "out-of-memory", Kind.CRASH, headlines, detail, advice, severity=Severity.CRITICAL
+        "out-of-memory", Kind.CRASH, headline, detail, advice, severity=Severity.CRITICAL
     )
 
 
@@ -112,7 +112,7 @@ def stopped_process(state: RunState) -> Finding | None:
         detail = "A signal such as SIGSTOP or Ctrl-Z has suspended it."
         advice = f"resume it with kill -CONT {usage.pid}"
     return make_finding(
-        "process-stopped", Kind.STOPPED, [headline], detail, advice, severity=severity
+        "process-stopped", Kind.STOPPED, headline, detail, advice, severity=severity
     )
 
 

@@ -3,12 +3,21 @@
 from __future__ import annotations
 
 from kvtop.analysis.app_frames import AppFunction
+from kvtop.diagnosis.metrics import ProgramMetrics
 from kvtop.model.profile.code_origin import CodeOrigin, code_origin
 
-COMMIT_SOONER = "commit sooner: do not keep a transaction open during other work"
 SET_NODELAY = "set TCP_NODELAY, or send each message with a single write"
 
 
 def is_editable(function: AppFunction) -> bool:
     """Return whether a function is the user's own, and not that of a package or a runtime."""
     return code_origin(function.frame) >= CodeOrigin.ENTRY_POINT
+
+
+def unblocking_advice(program: ProgramMetrics) -> str:
+    """Return what would end the waits for a database's lock, if its holder's state is known."""
+    if program.is_deadlocked:
+        return "lock rows in the same order everywhere"
+    if "idle in transaction" in program.lock_holder:
+        return "commit sooner: do not keep a transaction open during other work"
+    return ""

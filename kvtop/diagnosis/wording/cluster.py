@@ -12,7 +12,6 @@ from kvtop.analysis.cluster_health import (
     NodeProblem,
     ProblemKind,
 )
-from kvtop.diagnosis.wording.base import narrow_headline
 from kvtop.diagnosis.wording.phrases import join_sentences
 from kvtop.model.state.leadership import describe_election
 from kvtop.util.formatting import duration_text, listing, plural, significant
@@ -59,21 +58,17 @@ def is_only_view_of_minority(health: ClusterHealth) -> bool:
 
 
 def no_quorum_headline(health: ClusterHealth) -> str:
-    """Name the nodes that are missing from the quorum, or else count them."""
+    """Name the nodes that are missing from the quorum."""
     lost = missing_nodes(health)
     if is_only_view_of_minority(health):
         names = listing([each.node for each in lost])
         seen = f"{listing(health.seen)} {'has' if len(health.seen) == 1 else 'have'} no quorum"
-        return narrow_headline(f"{seen}: {names} cannot be reached", seen)
-    return narrow_headline(
-        "NO QUORUM: " + ", ".join(map(_what_happened, lost)),
-        "NO QUORUM: " + ", ".join(map(_state, lost)),
-        f"NO QUORUM: {len(lost)} of {health.total} nodes are unavailable",
-    )
+        return f"{seen}: {names} cannot be reached"
+    return "NO QUORUM: " + ", ".join(map(_what_happened, lost))
 
 
 def no_quorum_detail(health: ClusterHealth) -> str:
-    """Count the nodes, and give the reasons that the headline has no room for."""
+    """Count the nodes, and give the reasons that the headline lacks."""
     if is_only_view_of_minority(health):
         return "They are down, or else they go on as a majority that is cut off from here."
     count = (
@@ -88,12 +83,7 @@ def no_quorum_detail(health: ClusterHealth) -> str:
 def node_headline(problem: NodeProblem, health: ClusterHealth) -> str:
     """Describe a node's problem, and the election that it caused."""
     role = _role(problem.is_leader, health) if problem.is_role_known else "Node"
-    consequence = _consequence(problem, health)
-    return narrow_headline(
-        f"{role} {_what_happened(problem)}{consequence}",
-        f"{role} {_state(problem)}{consequence}",
-        f"{role} {_state(problem)}",
-    )
+    return f"{role} {_what_happened(problem)}{_consequence(problem, health)}"
 
 
 def node_detail(problem: NodeProblem, health: ClusterHealth) -> str:
@@ -169,10 +159,10 @@ def slow_disks_headline(problems: Sequence[NodeProblem], health: ClusterHealth) 
         who = f"{_role(problems[0].is_leader, health)} {_state(problems[0])}"
     seconds = [each.fdatasync_seconds for each in problems if each.fdatasync_seconds is not None]
     if len(seconds) < len(problems):
-        return narrow_headline(who)
+        return who
     least, most = (duration_text(significant(each, 1)) for each in (min(seconds), max(seconds)))
     takes = f"about {most}" if least == most else f"{least} to {most}"
-    return narrow_headline(f"{who}: fdatasync takes {takes}", who)
+    return f"{who}: fdatasync takes {takes}"
 
 
 def slow_disks_detail(problems: Sequence[NodeProblem], health: ClusterHealth) -> str:

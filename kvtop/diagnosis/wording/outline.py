@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from itertools import groupby, takewhile
 
 from msgspec import Struct
@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.command.time_breakdown import InChildren
-from kvtop.analysis.outline.call_paths import is_application, is_call
+from kvtop.analysis.outline.call_paths import is_application, is_call, is_decorator, is_go_closure
 from kvtop.analysis.outline.model import (
     COLLECTING_GARBAGE,
     COMPUTING,
@@ -32,6 +32,8 @@ from kvtop.diagnosis.wording.command import MAX_COMMAND_LENGTH, commands_text
 from kvtop.diagnosis.wording.phrases import function_location, function_name, waiting_text
 from kvtop.diagnosis.wording.rows import MAX_REQUEST_LENGTH, reason_phrase, row_phrase
 from kvtop.model.events import ThreadState
+from kvtop.model.profile.code_origin import is_anonymous
+from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.modules import installed_package
 from kvtop.model.profile.request_labels import shorten_request
 from kvtop.util.formatting import duration_text
@@ -40,6 +42,8 @@ from kvtop.util.sanitize import safe_text
 _MAX_STATEMENT_LENGTH = 46
 """It leaves room in its row for what the statement waits for."""
 MAX_FUNCTIONS_IN_ROW = 4
+_MAX_FUNCTIONS_IN_CHAIN = 12
+"""They fill about four printed lines. Those further out are how a framework dispatches."""
 _NOT_OF_PROGRAM = ThreadState.RUNNABLE, ThreadState.UNOBSERVED
 
 Locate = Callable[[AppFunction, Mapping[int, int]], AppFunction]
@@ -55,6 +59,8 @@ class OutlineWriter(Struct, frozen=True):
     """Whether its weights are seconds that somebody has waited. Otherwise only shares are shown."""
     max_request_length: int = MAX_REQUEST_LENGTH
     max_functions: int = MAX_FUNCTIONS_IN_ROW
+    culprits: Set[Frame] = frozenset()
+    """The functions of the headline. The rows that lead to them have their whole chain of calls."""
 
     def rows(self, total: str) -> tuple[OutlineRow, ...]:
         """Return the rows, below one that says what the ``total`` is, unless that is empty."""
@@ -117,11 +123,18 @@ class OutlineWriter(Struct, frozen=True):
         phrase, link = ("", "") if doing is None else self.phrase(doing, part)
         indices = _by_importance(chain, part.state is ThreadState.UPSTREAM)[: self.max_functions]
         paths = [_path(chain, indices[:count]) for count in range(len(indices), 0, -1)]
+        if chain and self._leads_to_culprit(part):
+            paths.insert(0, _path(chain, list({*indices, *_whole_chain(chain)})))
         if part.is_remainder:
             paths = [f"{path}, outside the rows above" for path in paths]
         if not phrase:
             return paths
         return [*(f"{phrase}{link}{path}" for path in paths), phrase]
+
+    def _leads_to_culprit(self, part: Part) -> bool:
+        """Return False also for the framework above a culprit of the application."""
+        parts = [part] if any(map(is_application, self.culprits)) else walk([part])
+        return any(function.frame in self.culprits for each in parts for function in each.chain)
 
     def phrase(self, doing: Doing, part: Part) -> tuple[str, str]:
         """Return what is done, and the words that lead from that to a function."""
@@ -187,6 +200,23 @@ def _located_indices(chain: Sequence[AppFunction]) -> set[int]:
     own = _last(chain, lambda each: is_application(each.frame))
     native = [len(chain) - 1] if chain and not chain[-1].frame.language else []
     return {*own, *_main_index(chain), *native}
+
+
+def _whole_chain(chain: Sequence[AppFunction]) -> list[int]:
+    """Return a chain's indices without those that only dispatch, or only help a library call."""
+    [main] = _main_index(chain)
+    last_own = max(_last(chain, lambda each: is_application(each.frame)), default=0)
+    telling = [
+        index
+        for index, function in enumerate(chain[: main + 1])
+        if index >= last_own or is_application(function.frame)
+        if _is_caller(chain, index, main) and not _only_passes_on(function.frame)
+    ]
+    return telling[-_MAX_FUNCTIONS_IN_CHAIN:]
+
+
+def _only_passes_on(frame: Frame) -> bool:
+    return is_decorator(frame) or is_anonymous(frame) or is_go_closure(frame)
 
 
 def _by_importance(chain: Sequence[AppFunction], calls_server: bool) -> list[int]:

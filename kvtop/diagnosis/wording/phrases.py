@@ -25,6 +25,7 @@ MIN_UNNAMED_SHARE_TO_MENTION = 0.05
 """Less is within the sampling error."""
 
 UNKNOWN_FUTEX_WAIT = "waits on a futex, for a lock or for work"
+UNPARSED_DETAIL = "kvtop does not know this protocol, so it times from a read to the next write."
 NAGLE_DETAIL = "The kernel holds back each small segment until a delayed ACK arrives."
 
 _PREDICATES = {ThreadState.ON_CPU: "runs on the CPU", ThreadState.IDLE: "is idle"}
@@ -78,13 +79,6 @@ def function_location(function: AppFunction, name: str = "") -> str:
     if frame.kind is FrameKind.NATIVE and frame.object and code_origin(frame) is CodeOrigin.SYSTEM:
         return f"{name} ({object_name(frame.object)})"
     return f"{name} ({function.location})" if function.location else name
-
-
-def places(function: AppFunction) -> list[str]:
-    """Return ever shorter ways to say where something happens. The line stays the longest."""
-    name = function_name(function)
-    bare = name if " " in name else name.replace("::", ".").rpartition(".")[2]
-    return [function_location(function), function_location(function, bare), name, bare]
 
 
 def activity(wait: Wait) -> str:

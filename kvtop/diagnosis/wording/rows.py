@@ -7,15 +7,16 @@ from kvtop.analysis.outline.tree import MIN_SHARE_OF_CHAIN
 from kvtop.analysis.requests.stages import Phase
 from kvtop.analysis.requests.table import Reason, Row
 from kvtop.diagnosis.units import percent
-from kvtop.diagnosis.wording.phrases import optional
+from kvtop.diagnosis.wording.phrases import optional, waiting_text
 from kvtop.model.events import STEP_NAMES, Hop, StallCause, StallKind, ThreadState
 from kvtop.model.profile.request_labels import is_sql, shorten_request
 from kvtop.util.formatting import plural
 
 MAX_REQUEST_LENGTH = 72
-_SHORT_REQUEST_LENGTHS = 48, 32
+_MAX_REQUEST_LENGTH_IN_HEADLINE = 48
 _AWAITED = {
     ThreadState.LOCK: "a lock",
+    ThreadState.FILE_LOCK: "a file lock",
     ThreadState.GIL: "the GIL",
     ThreadState.CONNECTION: "a pooled connection",
     ThreadState.QUEUE: "space in a queue",
@@ -76,16 +77,16 @@ def row_title(row: Row) -> str:
     return _STORE_ROWS.get(row.phase, Phase.UNKNOWN.value)
 
 
-def short_call_phrases(row: Row, with_count: bool) -> list[str]:
-    """Return ever shorter forms of a row of calls for a headline. The last has no request."""
+def call_phrase(row: Row, with_count: bool) -> str:
+    """Return a row of calls for a headline, which names only the last server."""
     last = row.hops[-1]
     is_counted = with_count and row.is_repeated
-    how = f"in {round(row.calls or 0):,} ×" if is_counted else "waiting for"
-    requests = (shorten_request(last.request, n) for n in _SHORT_REQUEST_LENGTHS if last.request)
-    asked = [f'{how} "{request}" in {last.server}' for request in dict.fromkeys(requests)]
+    if request := shorten_request(last.request, _MAX_REQUEST_LENGTH_IN_HEADLINE):
+        how = f"in {round(row.calls or 0):,} ×" if is_counted else "waiting for"
+        return f'{how} "{request}" in {last.server}'
     if is_counted:
-        return [*asked, f"in {count_text(row)} to {last.server}"]
-    return [*asked, f"{'in' if row.has_telling_reasons else 'waiting for'} {last.server}"]
+        return f"in {count_text(row)} to {last.server}"
+    return f"{'in' if row.has_telling_reasons else 'waiting for'} {last.server}"
 
 
 def row_phrase(row: Row, with_count: bool, max_length: int = MAX_REQUEST_LENGTH) -> str:
@@ -163,9 +164,9 @@ def _reason_text(reason: Reason) -> str:
         return f"waiting for {call_text(reason.hops)}"
     if reason.state is ThreadState.UPSTREAM:
         return f"waiting for {reason.process}"
-    if reason.state is ThreadState.IDLE and reason.thread_name:
-        return "idle"
-    return _native_text(reason.native) if reason.native else _DOING[reason.state]
+    if reason.native is not None:
+        return _native_text(reason.native)
+    return _DOING.get(reason.state) or waiting_text(reason.state)
 
 
 def _native_text(work: NativeWork) -> str:

@@ -5,34 +5,21 @@ from __future__ import annotations
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.diagnosis.machine_snapshot import ServiceName
 from kvtop.diagnosis.units import percent
-from kvtop.diagnosis.wording.phrases import function_location, function_name
+from kvtop.diagnosis.wording.phrases import function_location, optional
 from kvtop.model.profile.frames import FrameKind
 from kvtop.util.formatting import significant, size_text
 
 
-def service_label(service: ServiceName, name: str = "") -> str:
-    """Return ``nginx (PID 80)``. ``name`` replaces the service's own."""
-    return f"{name or service.name} (PID {service.pid})"
+def service_label(service: ServiceName) -> str:
+    """Return ``nginx (PID 80)``."""
+    return f"{service.name} (PID {service.pid})"
 
 
-def service_headlines(
-    service: ServiceName, predicate: str, function: AppFunction | None = None
-) -> list[str]:
-    """Return ever shorter ways to name the service and the function."""
-    # "python3 export.py" is still recognizable as "export.py", but "python3 -c" not as "-c".
-    last_word = service.name.rpartition(" ")[2]
-    subjects = (
-        service_label(service),
-        service_label(service, "" if last_word.startswith("-") else last_word),
-    )
-    places = [""]
-    if function is not None:
-        name = function_name(function)
-        shortest = name if " " in name else name.rpartition(".")[2]
-        names = function_location(function), function_location(function, shortest), name, shortest
-        places[:0] = [f", in {each}" for each in names]
-    forms = [f"{subject} {predicate}{place}" for place in places for subject in subjects]
-    return [f"{forms[0]} (container {service.container})", *forms] if service.container else forms
+def service_headline(service: ServiceName, predicate: str, function: AppFunction | None) -> str:
+    """Name the service, the function and the container."""
+    place = f", in {function_location(function)}" if function else ""
+    container = optional(" (container ", service.container, ")")
+    return f"{service_label(service)} {predicate}{place}{container}"
 
 
 def rate_text(bytes_per_second: float) -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 
 from msgspec import Struct
 
@@ -50,45 +50,36 @@ def cost_source_sentence(cost: Cost) -> str:
             return ""
 
 
-def headlines(
-    problems: Sequence[NodeProblem], health: ClusterHealth, cost: Cost | None
-) -> list[str]:
-    """Return the forms of a headline about nodes with the same problem, the best one first."""
-    causes = list(_causes(problems, health))
-    if cost is None:
-        return [_as_start(cause, problems) for cause in causes]
-    return [f"{cost_text(cost)}: {cause}" for cause in causes]
-
-
-def _as_start(cause: str, problems: Sequence[NodeProblem]) -> str:
+def headline(problems: Sequence[NodeProblem], health: ClusterHealth, cost: Cost | None) -> str:
+    """Return the headline about nodes with the same problem."""
+    cause = _cause(problems, health)
+    if cost is not None:
+        return f"{cost_text(cost)}: {cause}"
     return cause if cause.startswith(problems[0].node) else cause[0].upper() + cause[1:]
 
 
-def _causes(problems: Sequence[NodeProblem], health: ClusterHealth) -> Iterator[str]:
+def _cause(problems: Sequence[NodeProblem], health: ClusterHealth) -> str:
     first, is_one = problems[0], len(problems) == 1
-    who = listing([each.node for each in problems])
+    who = names = listing([each.node for each in problems])
     if is_one and health.leader is not None:
         who = f"the {'leader' if first.is_leader else 'follower'} {who}"
     is_are = "is" if is_one else "are"
     match first.kind:
         case ProblemKind.SLOW_DISK:
-            yield f"{who} has a slow disk" if is_one else f"{who} have slow disks"
+            return f"{who} has a slow disk" if is_one else f"{who} have slow disks"
         case ProblemKind.SHORT_OF_CPU if first.shortage is CpuShortage.QUOTA:
-            quota = "its CPU quota" if is_one else "their CPU quotas"
-            if is_one:
-                yield f"{who} is throttled by {quota} of {cores_text(first.figures.quota_cores)}"
-            yield f"{who} {is_are} throttled by {quota}"
+            cores = cores_text(first.figures.quota_cores)
+            quota = f"its CPU quota of {cores}" if is_one else "their CPU quotas"
+            return f"{who} {is_are} throttled by {quota}"
         case ProblemKind.SHORT_OF_CPU if first.shortage is CpuShortage.RUN_QUEUE:
-            yield f"{who} {is_are} short of CPU"
+            return f"{who} {is_are} short of CPU"
         case ProblemKind.SHORT_OF_CPU:
-            yield f"{who} {is_are} probably short of CPU"
+            return f"{who} {is_are} probably short of CPU"
         case ProblemKind.LARGE_READS:
-            yield f"{who} {is_are} busy with large reads"
+            return f"{who} {is_are} busy with large reads"
         case _:
             seconds = duration_text(significant(max(_round_trip(each) for each in problems), 2))
-            names = listing([each.node for each in problems])
-            yield f"the network is slow, with a round trip of {seconds} to {names}"
-            yield f"a round trip to {names} takes {seconds}"
+            return f"the network is slow, with a round trip of {seconds} to {names}"
 
 
 def _round_trip(problem: NodeProblem) -> float:

@@ -48,9 +48,9 @@ def latencies_text(traffic: Traffic) -> str:
     return f"A {first.name} takes {duration_text(first.mean)}{''.join(rest)}"
 
 
-def slow_headlines(
+def slow_headline(
     times: StoreTimes, is_tail: bool, cause: MainStall | SaturatedHost | None, slowed_by: str
-) -> list[str]:
+) -> str:
     """Say how slow an operation is, and why: a stall, a saturated host, or else the last change."""
     table, name = times.table, times.route.name
     title = f"A {name} takes {duration_text(times.route.mean)}"
@@ -60,7 +60,7 @@ def slow_headlines(
     if isinstance(cause, SaturatedHost):
         title += optional(" since ", slowed_by)
         used = f"{title}; other programs use {cause.cores_of_others:.1f} of {cause.cpus} CPUs"
-        return [f"{used} ({cause.busiest_other})", used] if cause.busiest_other else [used]
+        return used + optional(" (", cause.busiest_other, ")")
     if cause is None:
         # A client's backlog only follows from the time that its other requests take.
         own = [row for row in table.rows if row.phase is not Phase.BACKLOG] or table.rows
@@ -69,14 +69,11 @@ def slow_headlines(
             f"{percent(row.times.of(is_tail) / table.total.of(is_tail))} {row_title(row)}"
             for row in dict.fromkeys(largest)
         )
-        if slowed_by:
-            return [f"{title} since {slowed_by}: {part}", f"{title} since {slowed_by}", title]
-        return [f"{title}: {part}; cause unknown", f"{title}; cause unknown"]
-    start, what = f"{title}: {percent(cause.share)}", stall_phrase(cause.kind, cause.process)
-    if cause.function is None:
-        return [f"{start} {what}", title]
-    place = function_location(cause.function)
-    return [f"{start} {what}, mostly in {place}", f"{start} mostly in {place}", f"{start} {what}"]
+        return (
+            f"{title} since {slowed_by}: {part}" if slowed_by else f"{title}: {part}; cause unknown"
+        )
+    place = f", mostly in {function_location(cause.function)}" if cause.function else ""
+    return f"{title}: {percent(cause.share)} {stall_phrase(cause.kind, cause.process)}{place}"
 
 
 def stall_advice(kind: StallKind) -> str:

@@ -112,6 +112,11 @@ class OnSocket(Struct, frozen=True):
     peer: str
     """``ADDRESS:PORT`` or a path, preceded by ``PROGRAM at`` if that is known."""
 
+    @property
+    def address(self) -> str:
+        """What identifies the peer. Only some collectors know its program."""
+        return self.peer.rpartition(" at ")[2]
+
 
 class OnFile(Struct, frozen=True):
     """A wait on a file, a pipe or a terminal."""

@@ -477,6 +477,8 @@ class ClusterHistory(Struct):
         self._add_reading(status, previous)
         if status.silent_seconds is not None:
             self.leadership.add_silence(status.name, status.time - status.silent_seconds)
+        if previous is not None and _has_committed_as_follower(previous, status):
+            self.leadership.add_commit(status, since=previous.time)
         self._add_role(status, previous)
         self._add_commit(status, previous)
         self._add_fdatasyncs(status)
@@ -542,3 +544,9 @@ class ClusterHistory(Struct):
             self.leaderless_since.pop(status.name, None)
         else:
             self.leaderless_since.setdefault(status.name, status.time)
+
+
+def _has_committed_as_follower(before: NodeStatus, after: NodeStatus) -> bool:
+    if before.commit is None or after.commit is None:
+        return False
+    return after.role is Role.FOLLOWER and after.commit > before.commit

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from math import inf
+
 from msgspec import Struct
 from msgspec.structs import replace
 
@@ -31,6 +33,8 @@ class Election(Struct, frozen=True):
     campaign_seconds: float | None = None
     first_commit_seconds: float | None = None
     """Both are as in the winner's `NodeStatus`."""
+    is_upper_bound: bool = False
+    """Whether the previous leader was too slow to be read, so that nobody saw when it was lost."""
 
 
 def describe_election(election: Election) -> str:
@@ -39,6 +43,8 @@ def describe_election(election: Election) -> str:
         in_term = "" if election.term is None else f" in term {election.term}"
         return f"{election.leader} is leader{in_term}"
     term = "" if election.term is None else f" (term {election.term})"
+    if election.is_upper_bound:
+        return f"{election.leader} elected{term} within {election.leaderless_seconds:.1f} s"
     if election.is_exact:
         after = duration_text(election.leaderless_seconds)
     else:
@@ -56,6 +62,8 @@ class LeaderTracker:
         """Since when there has been a leader without interruption; None while there is none."""
         self.last_seen_at: float | None = None
         """When a leader last reported that it leads."""
+        self._committed_at = -inf
+        """The leader is known to have made a follower commit after this time."""
         self._lost_at: float | None = None
         """When a fault stopped the leader, if one did since it was last seen."""
 
@@ -70,6 +78,12 @@ class LeaderTracker:
         """Take note that a node has stopped responding. A ping is more recent than a status."""
         if self.election is not None and self.election.leader == name:
             self.last_seen_at = max(since, self.last_seen_at or since)
+
+    def add_commit(self, follower: NodeStatus, since: float) -> None:
+        """Take note that a follower's commit index has grown. A starved leader is rarely read."""
+        latest = self.election
+        if latest is not None and (follower.leader, follower.term) == (latest.leader, latest.term):
+            self._committed_at = max(self._committed_at, since)
 
     def add_no_leader(self) -> None:
         """Take note that no node is leading."""
@@ -94,6 +108,10 @@ class LeaderTracker:
     def _measure_election(self, status: NodeStatus, polled_before: float) -> Election:
         if self.election is None or self.last_seen_at is None:
             return Election(status.time, status.name, status.term)
+        if self._lost_at is None and self._committed_at > self.last_seen_at + _IN_FLIGHT_SECONDS:
+            seconds, previous = status.time - self._committed_at, self.election.leader
+            election = Election(status.time, status.name, status.term, previous, seconds)
+            return replace(election, is_upper_bound=True)
         lost_at = self.last_seen_at if self._lost_at is None else self._lost_at
         elected_at = (max(lost_at, polled_before) + status.time) / 2
         if status.leader_seconds is not None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import textwrap
 from collections.abc import Iterable
 from functools import lru_cache
 
@@ -12,6 +11,7 @@ from rich.style import Style
 from textual.strip import Strip
 
 from kvtop.model.profile import labels
+from kvtop.util.wrapping import wrap_text
 
 Piece = tuple[str, Style]
 Span = tuple[str, str]
@@ -79,7 +79,7 @@ def strip_of(pieces: Iterable[Piece], width: int, base: Style) -> Strip:
 def wrap(text: str, width: int, max_lines: int | None = None) -> list[str]:
     """Break a text into lines, truncating the last one if there are more than ``max_lines``."""
     words = " ".join(text.split())
-    lines = textwrap.wrap(words, max(1, width), break_long_words=False, break_on_hyphens=False)
+    lines = wrap_text(words, max(1, width), breaks_words=False)
     if max_lines is not None and len(lines) > max_lines:
         lines[max_lines - 1 :] = [clip(" ".join(lines[max_lines - 1 :]), width)]
     return lines

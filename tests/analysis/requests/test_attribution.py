@@ -96,7 +96,7 @@ def test_background_work_is_not_charged_to_a_request_that_awaits_a_response_mean
     parked = request(0.8, 3.002, "GET /report")
     unread = call(0.9, 1.1, parent=parked.id, read=3.001)
 
-    queued, _ = explain(request(2, 3.1, read=3), [running(SERVER, 1, 4)], [parked, unread])
+    queued, *_ = explain(request(2, 3.1, read=3), [running(SERVER, 1, 4)], [parked, unread])
 
     assert (queued.phase, queued.work.behind) == (Phase.QUEUED, "")
 
@@ -232,15 +232,6 @@ def test_what_a_mostly_idle_event_loop_does_meanwhile_is_not_charged() -> None:
     [stage] = explain(request(1, 4), slices)
 
     assert stage.work.state is ThreadState.IDLE
-
-
-@pytest.mark.parametrize(("route", "is_ambiguous"), [("GET /", False), ("POST /orders", True)])
-def test_cpu_time_is_ambiguous_while_the_thread_has_a_request_of_another_route(
-    route: str, is_ambiguous: bool
-) -> None:
-    [stage] = explain(request(1, 2), [running(SERVER, 1, 2)], [request(0.9, 1.9, route)])
-
-    assert stage.work.is_ambiguous is is_ambiguous
 
 
 def test_many_short_stages_keep_their_totals() -> None:

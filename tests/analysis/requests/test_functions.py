@@ -5,13 +5,12 @@ from __future__ import annotations
 from math import inf
 
 import pytest
-from msgspec.structs import replace
 
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.requests.attribution import measured_requests
 from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.routes import measure_traffic
-from kvtop.analysis.requests.table import RouteTable, tabulate
+from kvtop.analysis.requests.table import RouteTable
 from kvtop.model.events import Hop, KernelState, OnSocket, ThreadState
 from kvtop.model.profile.frames import managed_frame
 from kvtop.model.profile.ring import SampleFilter
@@ -142,27 +141,6 @@ def test_a_smaller_part_of_the_cpu_time_needs_enough_samples_of_its_own(
 
     assert bool(shown_row(scenario.state, table).parts) is is_named
     assert (table.rows[0].function is not None) is is_named
-
-
-def test_samples_that_may_be_another_routes_name_no_smaller_part() -> None:
-    state = with_three_functions(20).state
-    traffic = measure_traffic(state, 0.0, inf)
-    assert traffic is not None
-    requests = [
-        replace(
-            request,
-            stages=tuple(
-                replace(stage, work=stage.work._replace(is_ambiguous=True))
-                for stage in request.stages
-            ),
-        )
-        for request in traffic.requests
-    ]
-    table = tabulate(requests, traffic.total.histogram, inf)
-
-    named = FunctionFinder(state, SampleFilter()).named(table)
-
-    assert (shown_row(state, named).parts, named.rows[0].function) == ((), None)
 
 
 @pytest.mark.parametrize(("other", "expected"), [("render", ("render", 4)), ("parse", None)])

@@ -49,3 +49,12 @@ def test_growing_memory_is_announced_after_three_seconds(grown: int, expected: l
         watch.add(process_activity(time, 1.0, "app", 1, threads=(), rss=rss))
 
     assert announced == expected
+
+
+def test_slow_growth_of_memory_is_announced_once_it_has_added_up() -> None:
+    watch, announced = GrowthWatch(), list[int]()
+    watch.on_memory_growth = announced.append
+    for second in range(40):
+        watch.add(process_activity(100.0 + second, 1.0, "app", 1, threads=(), rss=100_000 * second))
+
+    assert announced == [1]

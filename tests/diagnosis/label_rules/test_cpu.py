@@ -11,7 +11,6 @@ from kvtop.model.events import (
 )
 from kvtop.model.profile.frames import javascript_frame, managed_frame
 from kvtop.model.profile.interpreters import interpreters_in
-from kvtop.model.profile.jit import JIT_RUNTIMES
 from tests.diagnosis.scenario import (
     IN_EPOLL,
     PID,
@@ -157,7 +156,7 @@ def test_known_work_must_take_half_of_the_samples(share: float, expected: bool) 
 
 def test_jit_code_without_a_perf_map_names_the_runtime() -> None:
     scenario = cpu_bound().cpu_samples(900, "main node", "Builtins_CreateDataProperty node")
-    assert scenario.first.recommendation == JIT_RUNTIMES["node"].enable_map_hint
+    assert scenario.first.rule_id == "jit-symbols-missing"
     assert scenario.headline.startswith("Node.js uses")
 
 
@@ -176,8 +175,7 @@ def test_a_runtime_with_truncated_stacks_is_known_from_the_stack_quality_report(
     )
     scenario = cpu_bound().cpu_samples(900, f"[unknown] perf-{PID}.map")
     scenario.event(PipelineStats(1.0, 900, 0, 0, 900, 0.0, "cpu-clock", 99, "fp", (issue,)))
-    hint = JIT_RUNTIMES["libjvm.so"].enable_map_hint
-    assert scenario.first.recommendation == hint.format(pid=PID)
+    assert scenario.headline.startswith("Java uses")
 
 
 def test_jit_code_with_a_perf_map_is_reported_by_function() -> None:

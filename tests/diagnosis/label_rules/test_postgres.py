@@ -60,6 +60,13 @@ def test_the_executor_nodes_identify_the_work(stack: str, work: Activity) -> Non
     assert finding.headline.endswith(f"; {work.description}") and QUERY in finding.detail
 
 
+@pytest.mark.parametrize(("query", "has_filter"), [(QUERY, False), (f"{QUERY} where id = ?", True)])
+def test_an_index_is_advised_only_for_a_filter(query: str, has_filter: bool) -> None:
+    scenario = cpu_bound(peer="", query=query).cpu_samples(1000, "ExecSeqScan postgres")
+
+    assert ("index" in scenario.first.recommendation) is has_filter
+
+
 def test_a_busy_backend_names_its_query_whatever_it_does() -> None:
     finding = backend((1000, "ExecHashJoin")).first
     assert finding.rule_id == "expensive-query" and QUERY in finding.detail

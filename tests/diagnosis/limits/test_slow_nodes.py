@@ -243,3 +243,26 @@ def test_a_silent_node_has_no_round_trip(cluster: Watched) -> None:
     cluster.run(1)
 
     assert figures_by_node(cluster.state)["n2"].round_trip is None
+
+
+def test_an_election_beside_a_starved_node_is_not_blamed_on_the_network(cluster: Watched) -> None:
+    cluster.nodes["n1"].pings = LATE_PINGS
+    cluster.run()
+    for node in cluster.nodes.values():
+        node.status = {"role": Role.CANDIDATE, "leader": None}
+    cluster.run(1)
+
+    election, starved, *_ = cluster.shown
+    assert (election.rule_id, election.recommendation) == ("no-leader", "")
+    assert starved.rule_id == "node-short-of-cpu"
+
+
+def test_a_leader_that_is_too_slow_to_be_read_leads_as_long_as_the_others_commit(
+    cluster: Watched,
+) -> None:
+    del cluster.nodes["n1"]
+    cluster.run(8)
+    cluster.nodes["n2"].status = {"role": Role.LEADER, "term": 5}
+    cluster.run(1)
+
+    assert cluster.shown[0].headline == "n2 elected (term 5) within 1.0 s"

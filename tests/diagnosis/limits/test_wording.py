@@ -35,7 +35,6 @@ from kvtop.diagnosis.limits import LIMITS, followed_server_limits
 from kvtop.diagnosis.machine import MACHINE_ROWS
 from kvtop.diagnosis.model import (
     MAX_HEADLINE_LENGTH,
-    NARROW_HEADLINE_LENGTH,
     Finding,
     Kind,
     Severity,
@@ -242,7 +241,7 @@ def test_the_wording_matches_the_golden_file() -> None:
     entries = []
     for finding in examples():
         advice = f"Try: {finding.recommendation}" if finding.recommendation else ""
-        lines = finding.headline, *finding.shorter_headlines, finding.detail, advice
+        lines = finding.headline, finding.detail, advice
         entries.append("\n    ".join(filter(None, (finding.rule_id, *lines))))
     golden.check(str(GOLDEN), "\n".join(entries))
 
@@ -253,26 +252,24 @@ def test_every_limit_and_search_has_an_example() -> None:
     assert problems == {*SEARCHES, *(row.id for row in rows)}
 
 
-def test_every_headline_has_a_whole_form_for_a_narrow_screen() -> None:
-    headlines = (finding.headline_within(NARROW_HEADLINE_LENGTH) for finding in examples())
-    assert [each for each in headlines if len(each) > NARROW_HEADLINE_LENGTH or "…" in each] == []
-
-
 def test_every_problem_with_a_known_fix_has_a_recommendation() -> None:
     problems = (finding for finding in examples() if finding.severity is not Severity.INFO)
     without = [finding.rule_id for finding in problems if not finding.recommendation]
     # A holder that sleeps and a hot function are only places, and the others are over.
-    assert without == ["stuck", "new-leader", "node-restarted", "node-restarted", "cluster-hotspot"]
+    # That a collector is busy does not say why.
+    assert without == [
+        "stuck",
+        "garbage-collection",
+        "new-leader",
+        "node-restarted",
+        "node-restarted",
+        "cluster-hotspot",
+    ]
 
 
-@given(st.lists(st.text(min_size=1, max_size=200), min_size=1, max_size=4), st.text())
-def test_any_names_give_printable_headlines_that_get_ever_shorter(
-    headlines: list[str], text: str
-) -> None:
-    finding = make_finding("stuck", Kind.HANG, headlines, text, text)
+@given(st.text(min_size=1, max_size=400), st.text())
+def test_any_names_give_printable_texts(headline: str, text: str) -> None:
+    finding = make_finding("stuck", Kind.HANG, headline, text, text)
 
-    forms = finding.headline, *finding.shorter_headlines
-    lengths = [len(form) for form in forms]
-    assert lengths == sorted(set(lengths), reverse=True)
-    assert lengths[0] <= MAX_HEADLINE_LENGTH and lengths[-1] <= NARROW_HEADLINE_LENGTH
-    assert "".join((*forms, finding.detail, finding.recommendation)).isprintable()
+    assert len(finding.headline) <= MAX_HEADLINE_LENGTH
+    assert f"{finding.headline}{finding.detail}{finding.recommendation}".isprintable()

@@ -39,6 +39,23 @@ def test_a_hang_that_began_during_the_window_is_found() -> None:
     assert calling(scenario).rule_ids == ["stuck"]
 
 
+def test_a_hang_has_the_outline() -> None:
+    finding = calling(Scenario().process(IN_CALL, cpu=0.0)).first
+
+    assert finding.outline[1].text.endswith(" in fetch (shop.py:3)")
+
+
+def test_a_hang_in_a_query_goes_on_to_the_holder_of_its_lock() -> None:
+    holder = "PID 9 (idle in transaction)"
+    scenario = Scenario().process(IN_CALL, cpu=0.0, query="DROP TABLE members", lock_holder=holder)
+
+    finding = calling(scenario).first
+
+    assert finding.headline.startswith("Stuck: fetch (shop.py:3) waits for a response")
+    assert finding.headline.endswith("waits for a lock held by PID 9 (idle in transaction)")
+    assert finding.recommendation.startswith("commit sooner")
+
+
 # Waits that look like those for work. The stacks are from Python 3.11 and Java 17.
 
 Stack = tuple[Frame, ...]

@@ -51,7 +51,9 @@ def leak_of(scenario: Scenario) -> Finding:
 
 def test_memory_growth_reports_the_rate_and_the_size() -> None:
     finding = sleeper(rss=10 * MB, growth=LEAK).first
-    assert finding.sentences.startswith("Memory grows by 20 MB/s. RSS has reached 610 MB")
+    assert finding.sentences.startswith(
+        "Memory grows by 20 MB/s. Private memory has reached 610 MB"
+    )
 
 
 def test_the_time_left_is_the_headroom_at_the_current_rate() -> None:
@@ -132,15 +134,22 @@ def counted(*containers: ContainerGrowth, small_objects: float = 0.0) -> Scenari
     return sleeper(growth=LEAK, headroom=4000 * MB).event(census)
 
 
+def test_slow_growth_needs_no_more_time_if_the_objects_are_counted() -> None:
+    census = ObjectGrowth(9.0, PID, 0.0, (), (replace(SESSIONS, bytes_per_second=500_000),))
+    scenario = sleeper(growth={"rss": 500_000}).event(census)
+
+    assert leak_of(scenario).headline.startswith("Session objects grow")
+
+
+def test_a_type_that_grows_with_a_cache_of_plain_values_is_named() -> None:
+    cache = replace(SESSIONS, item_type="str", per_second=3100)
+
+    assert leak_of(counted(cache)).headline.startswith("Order objects grow by about 3,100 a second")
+
+
 def test_the_container_that_explains_the_growth_is_the_headline() -> None:
     headline = "Session objects grow by 15,000 a second, in the dict SESSIONS"
     assert leak_of(counted(SESSIONS)).headline == headline
-
-
-def test_a_long_headline_keeps_the_name_of_the_container() -> None:
-    long = replace(SESSIONS, name="SpecValidator.iter_errors", item_type="CachedIterable")
-    headline = "SpecValidator.iter_errors grows by 15,000 entries a second"
-    assert leak_of(counted(long)).headline == headline
 
 
 def test_a_container_that_gains_little_leaves_the_headline_to_the_objects() -> None:
@@ -186,9 +195,13 @@ def test_the_advice_is_the_tool_of_the_language(frame: Frame | str, tool: str) -
     assert tool in leak_of(sleeper(growth=LEAK).cpu_samples(9, frame)).recommendation
 
 
-@pytest.mark.parametrize(("rate", "expected"), [(1_010_000, True), (990_000, False)])
-def test_memory_growth_needs_a_minimum_rate(rate: int, expected: bool) -> None:
-    assert matches(sleeper(growth={"rss": rate}), "memory-growth") is expected
+@pytest.mark.parametrize(("seconds", "expected"), [(560, True), (400, False)])
+def test_slow_growth_is_a_finding_once_it_has_outlasted_a_warm_up(
+    seconds: int, expected: bool
+) -> None:
+    scenario = sleeper(seconds, rss=10 * MB, growth={"rss": 100_000})
+
+    assert ("memory-growth" in scenario.rule_ids) is expected
 
 
 @pytest.mark.parametrize(("initial_mb", "expected"), [(135, True), (145, False)])

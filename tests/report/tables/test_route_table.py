@@ -45,7 +45,7 @@ def stacks(samples: Mapping[Frame, int]) -> dict[int, int]:
 def computing(mean: Mapping[Frame, int], slowest: Mapping[Frame, int] | None = None) -> Row:
     """Return 100 ms of CPU time with these samples."""
     times = Times(0.1, 0.1)
-    samples = CpuSamples(stacks(mean), stacks(slowest or mean), stacks(mean))
+    samples = CpuSamples(stacks(mean), stacks(slowest or mean))
     reasons = (Reason(ThreadState.ON_CPU, "shop", times),)
     return Row(Phase.WORKING, times, state=ThreadState.ON_CPU, reasons=reasons, cpu_samples=samples)
 

@@ -1,0 +1,175 @@
+"""Checks that a report does not contradict itself. They need no answer, so every case gets them.
+
+A consistent report can still be false.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from corpus.replay import Report
+
+_UNITS = {"%": 0.01, " ns": 1e-9, " µs": 1e-6, " ms": 1e-3, " s": 1, " min": 60}
+_AMOUNT = r"([\d.]+)(%| [nµm]?s\b| min\b)"
+_CLAIMS = (
+    re.compile(rf"(?:(?:takes?|took) [^:]*: |(?<=[^,]), |uses (?=\S+ of CPU time)){_AMOUNT}"),
+    re.compile(rf"(?:^|\. ){_AMOUNT} of CPU time is mostly"),
+)
+_NO_CPU = re.compile(r"waiting for a CPU|without a CPU")
+_WAIT_FOR_THREAD = re.compile(r"waiting for (a lock|a file lock|another t|a pooled|the GIL)")
+_MAX_FINDINGS_PRINTED = 3
+
+Json = dict[str, Any]
+Family = tuple[float, list[tuple[str, float]]]
+"""The amount of a row, and the text and the amount of each of its children."""
+
+
+def violations(report: Report) -> Iterator[str]:
+    """Yield the name of each invariant that a report violates, with the offending words."""
+    for invariant in INVARIANTS:
+        name = invariant.__name__.replace("_", " ")
+        yield from (f"not true that {name}: {fault}" for fault in invariant(report))
+
+
+def the_printed_headline_is_that_of_the_json(report: Report) -> Iterator[str]:
+    printed = "".join(report["printed"].split())
+    headlines = (each["headline"] for each in _shown(report))
+    return (each for each in headlines if printed and "".join(each.split()) not in printed)
+
+
+def the_number_of_a_headline_is_in_a_row(report: Report) -> Iterator[str]:
+    """Rounding and 3% are allowed."""
+    for headline, rows in _outlined(report):
+        cause = headline.split("; ")[0]
+        for number, unit in (found for claim in _CLAIMS for found in claim.findall(cause)):
+            value, step = float(number), 10 ** -len(number.partition(".")[2])
+            step = 0.1 if value < 10 and unit != "%" else step
+            amounts = (row["share" if unit == "%" else "seconds"] or 0 for row in rows)
+            if all(abs(each / _UNITS[unit] - value) > step / 2 + 0.03 * value for each in amounts):
+                yield f"{number}{unit} of {headline}"
+
+
+def children_fit_their_parent(report: Report) -> Iterator[str]:
+    for amount, children in _families(report):
+        if sum(each for _, each in children) > 1.01 * amount:
+            yield f"{amount:.3g} < {children}"
+
+
+def one_label_is_one_thing(report: Report) -> Iterator[str]:
+    for _, children in _families(report):
+        counts = Counter(text for text, _ in children)
+        yield from (f"twice: {text}" for text, count in counts.items() if count > 1)
+    routes = [each["name"] for each in _routes(report)]
+    for label in re.findall(r"^(?:\d\. )?(\S.*….*?) takes ", report["printed"], re.MULTILINE):
+        pattern = ".*".join(map(re.escape, label.split("…")))
+        if sum(bool(re.fullmatch(pattern, each)) for each in routes) > 1:
+            yield f"fits several routes: {label}"
+
+
+def nobody_waits_for_an_idle_thread(report: Report) -> Iterator[str]:
+    idle = r".*(?:holder|another thread|the worker) is idle(?! in a trans).*"
+    yield from re.findall(idle, report["printed"])
+
+
+def a_warning_mentions_the_run_queue_if_that_is_most(report: Report) -> Iterator[str]:
+    is_said = any(
+        each["kind"] in ("cpu-wait", "cpu-limit", "steal") or _NO_CPU.search(each["headline"])
+        for each in report["findings"]
+    )
+    for headline, rows in _outlined(report) if report["findings"] and not is_said else ():
+        if sum(row["share"] for row in rows if _NO_CPU.match(row["text"])) > 0.5:
+            yield headline
+
+
+def requests_use_no_more_cpu_time_than_the_program(report: Report) -> Iterator[str]:
+    """A fifth is allowed, because the tables are estimates."""
+    claimed = _seconds_in(report, lambda row: row["text"].startswith("on CPU"))
+    used = sum(row["seconds"] for row in report["wall_time"] if row["state"] == "on CPU")
+    if claimed > 1.2 * used + 0.1:
+        yield f"the routes have {claimed:.2f} s, and the threads {used:.2f} s"
+
+
+def threads_wait_about_as_long_as_their_requests(report: Report) -> Iterator[str]:
+    """Only a fourfold excess counts. Goroutines wait without a thread, so they have no bound."""
+
+    def waits_on_thread(row: Json) -> bool:
+        is_own = row["phase"] in ("working", "blocked")
+        is_goroutine = (row["file"] or "").endswith(".go")
+        return is_own and not is_goroutine and bool(_WAIT_FOR_THREAD.match(row["text"]))
+
+    claimed = _seconds_in(report, waits_on_thread)
+    waited = sum(row["seconds"] for row in report["wall_time"] if not row["state"].endswith("CPU"))
+    if claimed > 4 * waited + 1:
+        yield f"the routes wait for {claimed:.1f} s, and the threads for {waited:.2f} s"
+
+
+def a_warning_about_a_response_rests_on_a_stack(report: Report) -> Iterator[str]:
+    for row in report["wall_time"][:1]:
+        is_unseen = not row["function"] and not row["other"] and row["share"] > 0.5
+        if is_unseen and row["state"] == "waits for a response" and not tables(report):
+            warnings = (each for each in report["findings"] if each["outline"])
+            yield from (each["headline"] for each in warnings)
+
+
+INVARIANTS: tuple[Callable[[Report], Iterator[str]], ...] = (
+    the_printed_headline_is_that_of_the_json,
+    the_number_of_a_headline_is_in_a_row,
+    children_fit_their_parent,
+    one_label_is_one_thing,
+    nobody_waits_for_an_idle_thread,
+    a_warning_mentions_the_run_queue_if_that_is_most,
+    requests_use_no_more_cpu_time_than_the_program,
+    threads_wait_about_as_long_as_their_requests,
+    a_warning_about_a_response_rests_on_a_stack,
+)
+
+
+def tables(report: Report) -> list[Json]:
+    """Return the tables of the routes that a report prints."""
+    return report["requests"]["tables"] if report["requests"] else []
+
+
+def _routes(report: Report) -> list[Json]:
+    return report["requests"]["routes"] if report["requests"] else []
+
+
+def _shown(report: Report) -> list[Json]:
+    return report["findings"][:_MAX_FINDINGS_PRINTED] or list(filter(None, [report["summary"]]))
+
+
+def _outlined(report: Report) -> Iterator[tuple[str, list[Json]]]:
+    """Yield each headline that claims a cause, with its rows."""
+    for each in _shown(report):
+        if each["outline"] and each["rule"] != "serving" and not report["nodes"]:
+            yield each["headline"], each["outline"]
+
+
+def _families(report: Report) -> Iterator[Family]:
+    def of_table(parent: Json, children: list[Json]) -> Iterator[Family]:
+        yield parent["mean"], [(each["text"], each["mean"]) for each in children]
+        for each in children:
+            yield from of_table(each, each["parts"])
+
+    for table in tables(report):
+        yield from of_table(table, table["rows"])
+    for finding in _shown(report):
+        path: list[Family] = [(1.0, [])]
+        found = path[:]
+        for row in finding["outline"]:
+            path[row["depth"]][1].append((row["text"], row["share"]))
+            path[row["depth"] + 1 :] = [(row["share"], [])]
+            found.append(path[-1])
+        yield from found
+
+
+def _seconds_in(report: Report, matches: Callable[[Json], bool]) -> float:
+    """Return the time of all requests in some rows of their tables."""
+    counts = {each["name"]: each["count"] for each in _routes(report)}
+    return sum(
+        counts.get(table["route"], 0) * row["mean"]
+        for table in tables(report)
+        for row in filter(matches, table["rows"])
+    )

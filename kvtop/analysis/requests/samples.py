@@ -1,0 +1,140 @@
+"""Looks up the stack samples that were taken during the stages of requests."""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from math import inf
+from typing import NamedTuple
+
+from kvtop.analysis.requests.stages import Stage
+from kvtop.model.events import ON_CPU, WALL_CLOCK, ThreadInterval, is_cpu_time
+from kvtop.model.profile.mixed_stacks import is_read_in_kernel
+from kvtop.model.profile.ring import SampleFilter, SampleRing
+from kvtop.model.state.run_state import RunState
+
+MIN_SAMPLES = 10
+"""A stall of 40 ms has about four samples, which say nothing. Several stalls must add up."""
+SECONDS_PER_ROUND = 0.01
+"""The runtime sampler reports all rounds that find a thread in the same wait as one sample."""
+
+
+class Period(NamedTuple):
+    """Some time of one thread."""
+
+    pid: int
+    thread: int
+    began: float
+    ended: float
+
+
+class _ThreadSamples(NamedTuple):
+    times: list[float]
+    seconds: list[float]
+    stacks: list[int]
+
+
+class Samples:
+    """The samples of one kind, from the targets and from followed servers."""
+
+    def __init__(
+        self, rings: Sequence[SampleRing], has_event: Callable[[str], bool], span: SampleFilter
+    ) -> None:
+        self._rings = rings
+        self._has_event = has_event
+        self._bounds = span.start or -inf, inf
+        self._by_pid: dict[int, dict[int, _ThreadSamples]] = {}
+
+    def during(self, periods: Iterable[Period], counts_rounds: bool = False) -> Counter[int]:
+        """Return how often each stack was seen, counting no sample twice."""
+        counts = Counter[int]()
+        for pid, thread, began, ended in _merged(periods):
+            threads = self._of_process(pid)
+            times, seconds, stacks = threads.get(thread) or ((), (), ())
+            for index in range(bisect_left(times, began), bisect_right(times, ended)):
+                rounds = min(seconds[index], ended - began) / SECONDS_PER_ROUND
+                counts[stacks[index]] += max(1, int(rounds)) if counts_rounds else 1
+        return counts
+
+    def with_times(self, period: Period) -> list[tuple[float, int]]:
+        """Return the time and the stack of each sample in a period."""
+        times, _, stacks = self._of_process(period.pid).get(period.thread) or ((), (), ())
+        indices = range(bisect_left(times, period.began), bisect_right(times, period.ended))
+        return [(times[index], stacks[index]) for index in indices]
+
+    def of_wait(self, wait: ThreadInterval) -> list[tuple[float, int]]:
+        """Return the sample that stands for most of a wait, if any does. It may follow its end."""
+        times, seconds, stacks = self._of_process(wait.pid).get(wait.tid) or ((), (), ())
+
+        def overlap(index: int) -> float:
+            return min(times[index], wait.end) - max(times[index] - seconds[index], wait.start)
+
+        last = min(bisect_right(times, wait.end) + 1, len(times))
+        indices = range(bisect_left(times, wait.start), last)
+        inside = (
+            each for each in indices if times[each] <= wait.end or overlap(each) > SECONDS_PER_ROUND
+        )
+        best = max(inside, key=overlap, default=None)
+        return [] if best is None else [(times[best], stacks[best])]
+
+    def _of_process(self, pid: int) -> dict[int, _ThreadSamples]:
+        if pid not in self._by_pid:
+            threads = defaultdict[int, _ThreadSamples](lambda: _ThreadSamples([], [], []))
+            rows = next(filter(None, (ring.rows(pid, *self._bounds) for ring in self._rings)), [])
+            for origin, time, period, stack in rows:
+                if self._has_event(origin.event):
+                    own = threads[origin.tid]
+                    own.times.append(time)
+                    own.seconds.append(period / 1e9)
+                    own.stacks.append(stack)
+            self._by_pid[pid] = threads
+        return self._by_pid[pid]
+
+
+class Samplers:
+    """The samples of a time range, by their source."""
+
+    def __init__(self, state: RunState, span: SampleFilter) -> None:
+        self._table = state.table
+        runtime_rings = state.runtime_samples, state.upstream_samples
+        self._running = Samples(runtime_rings, ON_CPU.__eq__, span)
+        self.wall_clock = Samples(runtime_rings, WALL_CLOCK.__eq__, span)
+        self.perf = Samples((state.ring, state.upstream_samples), is_cpu_time, span)
+
+    def best_for_cpu_time(self, periods: Sequence[Period]) -> Samples:
+        """Prefer a runtime's sampler only where perf sees nothing but the interpreter."""
+        if is_read_in_kernel(self._table, self.perf.during(periods)):
+            return self.perf
+        with_few = []
+        for source in self._running, self.wall_clock, self.perf:
+            count = source.during(periods).total()
+            if count >= MIN_SAMPLES:
+                return source
+            with_few += [source] if count else []
+        return next(iter(with_few), self.perf)
+
+    def on_cpu(self, periods: Sequence[Period]) -> Counter[int]:
+        """Return how often each stack was seen in periods on a CPU."""
+        return self.best_for_cpu_time(periods).during(periods)
+
+
+def _merged(periods: Iterable[Period]) -> Iterator[Period]:
+    """Cut out the overlaps, because several requests may have waited for one thread at once."""
+    thread, covered_until = 0, -inf
+    for period in sorted(periods):
+        if period.thread != thread:
+            thread, covered_until = period.thread, -inf
+        if thread and period.ended > covered_until:
+            yield period._replace(began=max(covered_until, period.began))
+            covered_until = period.ended
+
+
+def own_periods(stages: Iterable[Stage]) -> list[Period]:
+    """Return the time of the requests' own threads."""
+    return [Period(stage.pid, stage.thread, stage.began, stage.ended) for stage in stages]
+
+
+def work_periods(stages: Iterable[Stage]) -> list[Period]:
+    """Return the time of the threads that the requests depend on."""
+    return [Period(stage.work.pid, stage.work.thread, stage.began, stage.ended) for stage in stages]

@@ -1,0 +1,114 @@
+"""A route gets only the time of an event loop that is proven to be its own."""
+
+from __future__ import annotations
+
+from math import inf
+
+import pytest
+
+from kvtop.analysis.requests.attribution import measured_requests
+from kvtop.analysis.requests.stages import Phase, total_duration
+from kvtop.collectors.requests.records import Exchange
+from kvtop.model.events import (
+    ON_CPU,
+    RuntimeSampleBatch,
+    ServedRequests,
+    StackSample,
+)
+from tests.collectors.requests.synthetic import SERVER, observations_of, request
+from tests.collectors.scheduler.synthetic import running
+from tests.diagnosis.scenario import Scenario
+from tests.diagnosis.stacks import EVENT_LOOP, app
+
+pytestmark = pytest.mark.live
+
+PING, REPORT = "GET /ping", "GET /report"
+
+
+class Loop:
+    """One thread, of which each request is observed with those that overlap it."""
+
+    def __init__(self) -> None:
+        self.state = Scenario().state
+        self._requests: list[Exchange] = []
+        self._slices: list[bytes] = []
+
+    def serves(self, name: str, began: float, ended: float, read: float | None = None) -> None:
+        self._requests.append(request(began, ended, name, read=read or began))
+
+    def computes(self, start: float, end: float, function: str = "") -> None:
+        """With a function, there are ten samples of it."""
+        self._slices.append(running(SERVER, start, end))
+        table = self.state.table
+        stack = table.stack_id([table.intern(each) for each in (*EVENT_LOOP, app(function))])
+        times = (start + (end - start) * (index + 0.5) / 10 for index in range(10))
+        samples = (StackSample(t, SERVER, SERVER, "shop", ON_CPU, 10**7, stack) for t in times)
+        self.state.apply(RuntimeSampleBatch(tuple(samples) if function else ()))
+
+    def own_seconds(self) -> dict[str, list[float]]:
+        """Return the own time of each request, by route."""
+        for served in self._requests:
+            others = (each for each in self._requests if each is not served)
+            self.state.apply(observations_of(served, self._slices, others))
+        seconds: dict[str, list[float]] = {}
+        for each in measured_requests(self.state, -inf, inf):
+            own = (stage for stage in each.stages if stage.phase is Phase.WORKING)
+            seconds.setdefault(each.name, []).append(round(total_duration(own), 3))
+        return seconds
+
+
+def test_a_function_belongs_to_the_route_that_is_open_whenever_it_runs() -> None:
+    loop = Loop()
+    loop.serves(REPORT, 1.0, 1.1)
+    loop.computes(1.0, 1.1, "crunch")
+    loop.serves(REPORT, 2.0, 2.1)
+    loop.serves(PING, 2.0, 2.1)
+    loop.computes(2.0, 2.1, "crunch")
+
+    assert loop.own_seconds() == {REPORT: [0.1, 0.1], PING: [0.0]}
+
+
+def test_without_a_stack_the_time_of_several_routes_is_the_loops() -> None:
+    loop = Loop()
+    loop.serves(REPORT, 2.0, 2.1)
+    loop.serves(PING, 2.0, 2.1)
+    loop.computes(2.0, 2.1)
+
+    assert loop.own_seconds() == {REPORT: [0.0], PING: [0.0]}
+
+
+def test_the_open_requests_of_one_route_share_its_time() -> None:
+    loop = Loop()
+    loop.serves(REPORT, 2.0, 2.2)
+    loop.serves(REPORT, 2.0, 2.2)
+    loop.computes(2.0, 2.2)
+
+    assert loop.own_seconds() == {REPORT: [0.1, 0.1]}
+
+
+def test_a_function_that_also_runs_while_no_request_is_open_is_the_loops() -> None:
+    loop = Loop()
+    loop.serves(PING, 1.0, 1.2, read=1.1)
+    loop.computes(1.0, 1.1, "crunch")
+    loop.computes(1.1, 1.2, "crunch")
+
+    assert loop.own_seconds() == {PING: [0.0]}
+
+
+def test_a_parked_request_takes_no_time_from_another() -> None:
+    loop = Loop()
+    loop.serves("GET /poll", 1.0, 9.0)
+    loop.serves(REPORT, 2.0, 2.1)
+    loop.computes(2.0, 2.1)
+
+    assert loop.own_seconds()[REPORT] == [0.1]
+
+
+def test_a_route_keeps_its_work_when_it_gets_a_template() -> None:
+    loop = Loop()
+    loop.serves("GET /users/ann", 1.0, 1.2, read=1.1)
+    loop.computes(1.0, 1.2)
+    renamed = (("GET /users/ann", "GET /users/{id}"),)
+    loop.state.apply(ServedRequests(2.0, 1.0, 1.0, (), renamed_routes=renamed))
+
+    assert loop.own_seconds() == {"GET /users/{id}": [0.1]}
