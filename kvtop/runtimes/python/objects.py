@@ -34,6 +34,8 @@ _BUILTINS = (
     "module",
     "type",
 )
+_WITH_FRAME = "generator", "coroutine", "async_generator", "frame"
+"""Their size varies, but they have a pointer where other such objects have their length."""
 
 MAX_NAMESPACE_ENTRIES = 4096
 _MAX_TYPES = 50_000  # including the addresses that turned out to be none
@@ -174,7 +176,8 @@ class Objects:
         its_type = instance.type
         table_bytes = {"str": 1, "bytearray": 1, LIST: 8, DEQUE: 8, DICT: 40, SET: 40}
         item_size = its_type.item_size or table_bytes.get(its_type.builtin, 0)
-        return its_type.prefix_bytes + its_type.basic_size + item_size * abs(instance.size)
+        items = 0 if its_type.name in _WITH_FRAME else abs(instance.size)
+        return its_type.prefix_bytes + its_type.basic_size + item_size * items
 
     def _some_keys_of_set(self, address: int) -> Iterator[int]:
         """Look at several places of the table, because its keys may lie close together."""

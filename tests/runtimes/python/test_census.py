@@ -132,6 +132,16 @@ def test_objects_are_counted_without_a_container(python: str) -> None:
         assert census["containers"] == []
 
 
+@with_every_python
+def test_a_kept_generator_has_a_size_of_some_hundred_bytes(python: str) -> None:
+    with started(python, "local.items.append(each for each in ())") as process:
+        census = census_of(process)
+
+    if is_countable(python):
+        (found,) = census["containers"]
+        assert 100 < found["bytes_per_second"] / found["per_second"] < 2000
+
+
 def test_a_weak_container_keeps_nothing() -> None:
     with started(sys.executable, "unnamed.append(Session(n)); INDEX[n] = unnamed[-1]") as process:
         assert census_of(process)["containers"] == []
