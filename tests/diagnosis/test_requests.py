@@ -299,8 +299,8 @@ def test_a_summary_says_so_if_it_knows_only_a_part_of_the_requests() -> None:
     for second in range(1, scenario.seconds + 1):
         scenario.event(ServedRequests(second, 1.0, 0.25, (route("GET /", 0.002, 100),)))
 
-    assert (
-        scenario.headline == "Serving about 400 req/s: p50 2 ms, p99 2 ms (traced 25% of the time)"
+    assert scenario.headline == (
+        "Serving an estimated 400 req/s: p50 2 ms, p99 2 ms (traced 25% of the time)"
     )
 
 
