@@ -80,7 +80,9 @@ def test_json_follows_the_schema_and_has_the_findings(ask: Ask) -> None:
 
 
 def test_a_long_statement_leaves_room_for_its_wait(ask: Ask) -> None:
-    assert "bid = ?\" waiting for another transaction's lock" in ask("pgbench-locks", "--once")
+    words = " ".join(ask("pgbench-locks", "--once").split())
+
+    assert "bid = ? takes up to 51 ms: 90% waiting for another transaction's lock" in words
 
 
 def test_explain_adds_the_rules(ask: Ask) -> None:

@@ -132,7 +132,8 @@ async def test_the_whole_run_has_the_headline_of_the_report(case: str, tmp_path:
         text = await shown(pilot)
 
     headline = app.shown.dashboard.diagnosis.findings[0].headline
-    assert headline in text and headline in report.read_text().replace("\\", "")
+    assert headline in " ".join(text.replace("│", " ").split())
+    assert headline in report.read_text().replace("\\", "")
     assert "whole run" in text.splitlines()[0]
 
 
