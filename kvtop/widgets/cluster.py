@@ -405,7 +405,7 @@ def _accused_cell(problem: NodeProblem) -> str:
 def _role_text(node: NodeStatus, appearance: _Appearance) -> str:
     if node.state is NodeState.UNSEEN and node.error:
         return "no contact"
-    return "learner" if node.is_learner and appearance is _FOLLOWER else appearance.name
+    return "learner" if node.is_learner and appearance.name == _FOLLOWER.name else appearance.name
 
 
 def _lag_cell(node: NodeStatus) -> Cell:

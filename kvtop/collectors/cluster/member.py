@@ -142,7 +142,8 @@ class Member:
         before, self.figures, self.error = self.figures, figures, None
         self.read_at, self.answered_at = read_at, time.monotonic()
         self.id = figures.id or self.id
-        self.is_learner = figures.is_learner
+        listed = (entry.is_learner for entry in figures.members if entry.id == figures.id)
+        self.is_learner = figures.is_learner or any(listed)
         self.sync_p99 = figures.sync_p99
         if figures.sync_histogram:
             self.sync_p99 = self._sync_quantile.update(read_at, figures.sync_histogram)

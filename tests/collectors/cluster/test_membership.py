@@ -108,6 +108,15 @@ async def test_a_listed_member_is_unseen_and_not_down(tmp_path: Path) -> None:
 
 
 @pytest.mark.live
+async def test_a_member_that_lists_itself_as_a_learner_is_one(tmp_path: Path) -> None:
+    membership = membership_of(tmp_path)
+    with FakeMember(tmp_path, "a", members=[{**listing("a")[0], "is_learner": True}]) as a:
+        await membership.add_processes([a.pid])
+
+    assert membership.members["a"].is_learner
+
+
+@pytest.mark.live
 async def test_a_member_that_is_no_longer_listed_is_removed(tmp_path: Path) -> None:
     membership = membership_of(tmp_path)
     with FakeMember(tmp_path, "a", members=listing("a", "b")) as a:
