@@ -34,6 +34,7 @@ STALE_LEADER_SECONDS = 3.0
 """Followers name a lost leader until their election timeout ends: up to 2 s in etcd."""
 PROGRESS_SECONDS = 1.0
 """Work that completed this recently shows that the cluster has a quorum."""
+MIN_VOTERS_TO_SURVIVE_FAILURE = 3
 RECENT_RESTART_SECONDS = 10.0
 """A restart is over in about a second, which is too short to read about it."""
 
@@ -167,6 +168,8 @@ class ClusterHealth(Struct, frozen=True):
     """The nodes that answer."""
     rivals: tuple[str, ...] = ()
     """The other nodes that keep saying that they lead in the leader's term, which Raft forbids."""
+    removed: tuple[str, ...] = ()
+    """The former members, if too few are left to survive a failure."""
 
     @property
     def majority(self) -> int:
@@ -213,8 +216,8 @@ def _assess(state: RunState) -> ClusterHealth:
 
     leader_name = leader.name if leader else _find_unwatched_leader(cluster, available, now)
     condition = _classify(state, problems, leader_name, now)
-    rivals = _find_rivals(cluster, available, leader)
-    if rivals and condition is ClusterCondition.HEALTHY:
+    rivals, removed = _find_rivals(cluster, available, leader), _find_unreplaced(cluster)
+    if (rivals or removed) and condition is ClusterCondition.HEALTHY:
         condition = ClusterCondition.DEGRADED
     return ClusterHealth(
         time=now,
@@ -230,6 +233,7 @@ def _assess(state: RunState) -> ClusterHealth:
         election=cluster.leadership.election,
         restarted=_find_recent_restarts(state, problems, now),
         rivals=rivals,
+        removed=removed,
     )
 
 
@@ -315,6 +319,13 @@ def _find_rivals(
     return tuple(
         node.name for node in in_same_term if seconds_together(node) >= STALE_LEADER_SECONDS
     )
+
+
+def _find_unreplaced(cluster: ClusterHistory) -> tuple[str, ...]:
+    """Consul removes a dead server within seconds, which does not make its cluster healthy."""
+    if sum(not node.is_learner for node in cluster.nodes.values()) >= MIN_VOTERS_TO_SURVIVE_FAILURE:
+        return ()
+    return tuple(sorted(cluster.role_history.keys() - cluster.nodes.keys()))
 
 
 def _find_unwatched_leader(

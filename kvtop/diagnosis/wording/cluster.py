@@ -173,6 +173,12 @@ def slow_disks_detail(problems: Sequence[NodeProblem], health: ClusterHealth) ->
     return "Every majority includes a slow node, so every write waits."
 
 
+def removal_headline(health: ClusterHealth) -> str:
+    """Name the nodes that are no longer members."""
+    verb = "was" if len(health.removed) == 1 else "were"
+    return f"{listing(health.removed)} {verb} removed, and the cluster cannot lose another node"
+
+
 def availability(health: ClusterHealth) -> str:
     """Say how many nodes there are, and how many are needed."""
     if health.unseen and health.available == health.total:
@@ -183,6 +189,8 @@ def availability(health: ClusterHealth) -> str:
 def _margin(health: ClusterHealth) -> str:
     if health.available > health.majority:
         return f"A quorum needs {health.majority}."
+    if health.available == health.total:
+        return "The cluster cannot lose any node."
     return "The cluster cannot lose another node."
 
 

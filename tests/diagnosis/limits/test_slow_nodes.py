@@ -246,6 +246,12 @@ def test_two_leaders_in_one_term_are_not_healthy(cluster: Watched) -> None:
     assert "n1 and n2 each say that they lead in term 5" in cluster.headline_after(15)
 
 
+def test_a_cluster_that_has_removed_its_spare_node_is_not_healthy(cluster: Watched) -> None:
+    cluster.nodes["n2"].status = {"state": NodeState.REMOVED}
+
+    assert cluster.headline_after(15) == "n2 was removed, and the cluster cannot lose another node"
+
+
 def test_a_silent_node_has_no_round_trip(cluster: Watched) -> None:
     cluster.nodes["n2"].status = {"state": NodeState.SILENT, "error": "Connection refused"}
     cluster.run(1)
