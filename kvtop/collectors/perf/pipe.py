@@ -310,6 +310,8 @@ class MmapRecord(NamedTuple):
     filename: bytes
     file: bytes
     """Tells files with the same name apart: device and inode, or a part of the build ID."""
+    generation: int = 0
+    """Tells a file from a deleted one that had its inode. 0 if unknown."""
 
 
 def read_mmap2(data: bytes) -> MmapRecord | None:
@@ -318,7 +320,8 @@ def read_mmap2(data: bytes) -> MmapRecord | None:
         return None
     pid, tid, address, length, offset = MMAP2_BODY.unpack_from(data, 8)[:5]
     name = data[MMAP2_NAME_AT:].partition(b"\0")[0]
-    return MmapRecord(pid, tid, address, length, offset, name, data[40:56])
+    (generation,) = _U64.unpack_from(data, 56)
+    return MmapRecord(pid, tid, address, length, offset, name, data[40:56], generation)
 
 
 def trim_stack(data: bytes | memoryview, attr: EventAttr) -> bytes:

@@ -176,7 +176,7 @@ class RawSampleBuffer:
                 # kvtop's files are closed at the end of a run.
                 return record
         copy, file = copies[source]
-        mapped = mapped._replace(filename=os.fsencode(copy), file=file)
+        mapped = mapped._replace(filename=os.fsencode(copy), file=file, generation=0)
         mapped = mapped._replace(offset=0) if is_vdso else mapped
         data = make_mmap2(mapped, attr, attr.time_of(record))
         return pipe.as_record(data + map_into_own_process(data, attr))

@@ -118,7 +118,8 @@ class _Recording(Stream):
             on=tuple(f"enable {event}" for event in begins),
             off=tuple(f"disable {event}" for event in begins),
         )
-        parser = ScriptParser(table, substitutes.names, symbols=ObjectSymbols())
+        symbols = ObjectSymbols(was_replaced=substitutes.was_replaced)
+        parser = ScriptParser(table, substitutes.names, symbols=symbols)
         rewriter = Rewriter(
             substitutes, filter=lambda records: self._waits.feed(records, time.monotonic_ns())
         )

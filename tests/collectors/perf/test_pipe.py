@@ -115,11 +115,12 @@ def test_losses_are_counted() -> None:
 @given(st.sampled_from([TID | TIME, TID | TIME | ID, TIME, TID, TID | TIME | IDENTIFIER | ID]))
 def test_a_mapping_record_round_trips(sample_type: int) -> None:
     layout = attr(sample_type)
-    original = MmapRecord(7, 8, 0x1000, 96, 0x80, b"/proc/1/fd/9", struct.pack("=IIQ", 8, 1, 42))
+    file = struct.pack("=IIQ", 8, 1, 42)
+    original = MmapRecord(7, 8, 0x1000, 96, 0x80, b"/proc/1/fd/9", file, generation=5)
     data = make_mmap2(original, layout, 123456)
     (parsed,) = PipeReader().feed(PIPE_HEADER + data)
     mapped = read_mmap2(parsed.data)
-    assert mapped == (7, 8, 0x1000, 96, 0x80, b"/proc/1/fd/9", struct.pack("=IIQ", 8, 1, 42))
+    assert mapped == (7, 8, 0x1000, 96, 0x80, b"/proc/1/fd/9", file, 5)
     assert layout.time_of(as_record(data)) == (123456 if sample_type & TIME else 0)
     assert len(data) % 8 == 0
 

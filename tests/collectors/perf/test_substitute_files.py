@@ -7,14 +7,19 @@ import filecmp
 import os
 import shutil
 import struct
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
 from kvtop.collectors.perf.pipe import EventAttr, MmapRecord, as_record, read_mmap2
+from kvtop.collectors.perf.script_frames import FrameParser
 from kvtop.collectors.perf.substitute_files import VDSO, SubstituteFiles
 from kvtop.collectors.perf.synthetic_records import make_mmap2
+from kvtop.model.profile.frames import UNKNOWN_SYMBOL
+from kvtop.model.profile.stacks import StackTable
+from kvtop.symbols.objects import ObjectSymbols
 from tests.collectors.helpers import processes, until
 
 pytestmark = pytest.mark.live
@@ -109,3 +114,77 @@ async def test_two_files_with_the_same_path_are_distinguished(
     assert first == str(program) != second
     assert substitutes.names[second] == str(program)
     assert await asyncio.to_thread(filecmp.cmp, second, shutil.which("cat") or "", False)
+
+
+class MappedProgram:
+    """A file that this process is said to have mapped, in which perf script names functions."""
+
+    def __init__(self, substitutes: SubstituteFiles, directory: Path) -> None:
+        self.path = Path(shutil.copy("/bin/true", directory / "program"))
+        os.utime(self.path, (1, 1))
+        self._substitutes, self._table = substitutes, StackTable()
+        symbols = ObjectSymbols(was_replaced=substitutes.was_replaced)
+        self._parser = FrameParser(self._table, substitutes.names, 10, symbols)
+        self.map(generation=1)
+
+    def map(self, generation: int) -> str:
+        """Return the path that perf script gets for a mapping that was made a second ago."""
+        file, name = struct.pack("=IIQ", 0, 0, self.path.stat().st_ino), os.fsencode(self.path)
+        mapped = MmapRecord(os.getpid(), 9, 0x1000, 0x1000, 0, name, file, generation)
+        record = as_record(make_mmap2(mapped, ATTR, time.monotonic_ns() - 10**9))
+        forwarded = read_mmap2(self._substitutes.substitute(record, ATTR).data)
+        assert forwarded is not None
+        return os.fsdecode(forwarded.filename)
+
+    def shown_name(self, symbol: str) -> str:
+        [frame] = self._parser.parse([f"\t{0x1234:16x} {symbol} ({self.path})"], os.getpid())
+        return self._table.frame(frame).symbol
+
+
+def overwrite(path: Path) -> None:
+    shutil.copy("/bin/false", path)
+
+
+def rename_an_old_file_to(path: Path) -> None:
+    Path(shutil.copy2("/bin/false", path.with_name("other"))).rename(path)
+
+
+@pytest.mark.parametrize("replace", [overwrite, rename_an_old_file_to])
+def test_a_program_that_is_replaced_before_perf_reads_it_has_no_names(
+    substitutes: SubstituteFiles, tmp_path: Path, replace: Callable[[Path], None]
+) -> None:
+    program = MappedProgram(substitutes, tmp_path)
+
+    replace(program.path)
+
+    assert program.shown_name("never_ran") == UNKNOWN_SYMBOL
+
+
+def test_a_program_that_is_replaced_after_perf_has_read_it_keeps_its_names(
+    substitutes: SubstituteFiles, tmp_path: Path
+) -> None:
+    program = MappedProgram(substitutes, tmp_path)
+    program.shown_name("main")
+
+    overwrite(program.path)
+
+    assert program.shown_name("work") == "work"
+
+
+def test_a_program_whose_mode_changes_keeps_its_names(
+    substitutes: SubstituteFiles, tmp_path: Path
+) -> None:
+    program = MappedProgram(substitutes, tmp_path)
+
+    program.path.chmod(0o700)
+
+    assert program.shown_name("work") == "work"
+
+
+@pytest.mark.parametrize(("generation", "is_another_file"), [(0, False), (1, False), (2, True)])
+def test_a_reused_inode_is_told_apart_by_its_generation(
+    substitutes: SubstituteFiles, tmp_path: Path, generation: int, is_another_file: bool
+) -> None:
+    program = MappedProgram(substitutes, tmp_path)
+
+    assert (program.map(generation) in substitutes.names) == is_another_file
