@@ -44,6 +44,7 @@ from tests.diagnosis.scenario import (
     Scenario,
     async_server,
     blocked,
+    cpu_bound,
     proxy,
 )
 from tests.diagnosis.served import SLOW_ROUTE, light_server, route, serve
@@ -598,6 +599,14 @@ def test_a_slow_route_that_fails_gets_both_findings() -> None:
     headlines = [finding.headline.partition(":")[0] for finding in scenario.diagnose().findings]
 
     assert sorted(headlines) == ["GET /orders fails", "GET /orders takes 59 ms"]
+
+
+def test_the_programs_hot_function_is_not_given_as_the_cause_of_an_unexplained_route() -> None:
+    server = cpu_bound(**SERVER).cpu_samples(900, app("crunch"))
+
+    headline = serve(server, Doing(KernelState.UNOBSERVED, 0.3)).first.headline
+
+    assert "ms for an unknown reason. crunch" in headline
 
 
 def test_nothing_is_said_about_a_worker_that_was_not_traced() -> None:

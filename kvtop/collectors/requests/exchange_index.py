@@ -95,6 +95,12 @@ class ExchangeIndex:
         requests = self._by_process.ending_from((call.pid, False), call.ended)
         return (request for request in requests if request.read <= call.began)
 
+    def answered_within(self, request: Exchange) -> Iterator[Exchange]:
+        """Yield the requests that a request's thread got and answered while it had that one."""
+        later = self._by_thread.ending_from(request.last_thread, request.read)
+        ended = takewhile(lambda each: each.ended < request.responded, later)
+        return (each for each in ended if not each.is_call and each.began > request.read)
+
     def other_end(self, call: Exchange) -> Exchange | None:
         """Return the request that a call was for the server, if that server is watched."""
         # Unix sockets use one ID for all messages of a connection.

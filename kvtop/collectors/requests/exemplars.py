@@ -24,6 +24,8 @@ MAX_SIZE_TO_FOLLOW_WAKERS = 1500
 """Per request. Threads that share the GIL all wake each other, and would fill a report."""
 MAX_ORPHANS, MAX_REQUESTS_AROUND_ORPHAN = 50, 10
 """Per request, and per call. A busy pool makes many calls without a parent all the time."""
+_SECONDS_PER_OVERTAKER = 0.002
+"""One request in each such time is enough to show a flood (`analysis.requests.overtaking`)."""
 _MIN_INTERVAL_SECONDS = 1e-6
 
 
@@ -54,6 +56,16 @@ class Excerpt:
         self._size_to_stop_following = self.size + MAX_SIZE_TO_FOLLOW_WAKERS
         self._add_request(request, hops=0)
         self._add_orphans(request)
+        self._add_overtakers(request)
+
+    def _add_overtakers(self, request: Exchange) -> None:
+        """Add a sample of the later requests that its thread answered first, however short."""
+        sample = {
+            each.ended // _SECONDS_PER_OVERTAKER: each
+            for each in self._index.answered_within(request)
+        }
+        room = max(0, MAX_SIZE - self.size)
+        self._exchanges.update({each.id: each for each in islice(sample.values(), room)})
 
     def _add_orphans(self, request: Exchange) -> None:
         """Add the calls that may be a request's, and the other requests whose they may be."""

@@ -112,3 +112,38 @@ def test_a_route_keeps_its_work_when_it_gets_a_template() -> None:
     loop.state.apply(ServedRequests(2.0, 1.0, 1.0, (), renamed_routes=renamed))
 
     assert loop.own_seconds() == {"GET /users/{id}": [0.1]}
+
+
+def serve_pings(loop: Loop, start: float, end: float, per_second: int) -> None:
+    """Each is too short to be recorded for its own sake."""
+    for index in range(1, round((end - start) * per_second)):
+        arrival = start + index / per_second
+        loop.serves(PING, arrival, arrival + 0.0001)
+
+
+def test_a_request_that_a_flood_overtakes_does_not_get_the_work_of_that_flood() -> None:
+    loop = Loop()
+    loop.serves(REPORT, 1.0, 1.1)
+    serve_pings(loop, 1.0, 1.1, per_second=1000)
+    loop.computes(1.0, 1.1, "pong")
+
+    assert loop.own_seconds()[REPORT] == [pytest.approx(0, abs=0.005)]
+
+
+def test_a_request_keeps_the_work_with_which_it_interrupts_a_flood() -> None:
+    loop = Loop()
+    loop.serves(REPORT, 1.0, 1.3)
+    serve_pings(loop, 1.0, 1.1, per_second=1000)
+    serve_pings(loop, 1.2, 1.3, per_second=1000)
+    loop.computes(1.0, 1.3, "crunch")
+
+    assert loop.own_seconds()[REPORT] == [pytest.approx(0.1, abs=0.01)]
+
+
+def test_a_request_that_yields_to_a_few_others_keeps_its_work() -> None:
+    loop = Loop()
+    loop.serves(REPORT, 1.0, 1.3)
+    serve_pings(loop, 1.0, 1.3, per_second=100)
+    loop.computes(1.0, 1.3, "crunch")
+
+    assert loop.own_seconds()[REPORT] == [pytest.approx(0.3, abs=0.005)]

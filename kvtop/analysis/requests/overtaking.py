@@ -1,0 +1,60 @@
+"""Leaves the time unattributed in which a flood of later requests overtakes one on its event loop.
+
+Such a request may wait for a timer, or compute a little in each turn of the loop. A loop that is
+never idle does not show which. Nor do the stacks: only a sample of a flood is recorded, so its work
+would seem to be done for the one request that is always open.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import pairwise
+
+from msgspec.structs import replace
+
+from kvtop.analysis.requests.stages import NO_OWNER, Phase, Stage, Work, measured_stage
+from kvtop.model.events import ThreadState
+
+MIN_RESPONSES_OF_FLOOD, SECONDS_OF_FLOOD = 10, 0.05
+"""That is 200 a second. Of a flood that is sampled, a report still has about twice as many."""
+
+
+def without_floods(
+    stages: Iterable[Stage], thread: int, overtaken_at: Sequence[float]
+) -> Iterator[Stage]:
+    """Yield a request's stages, without its thread's work during floods.
+
+    ``overtaken_at`` are the times, in order, at which that thread answered later requests.
+    """
+    bounds = _starts_and_ends_of_floods(overtaken_at)
+    for stage in stages:
+        if not bounds or not _is_computation_on(thread, stage):
+            yield stage
+            continue
+        first, last = bisect_right(bounds, stage.began), bisect_left(bounds, stage.ended)
+        spans = pairwise([stage.began, *bounds[first:last], stage.ended])
+        for bounds_passed, span in enumerate(spans, first):
+            is_in_flood = bounds_passed % 2 == 1
+            if is_in_flood:
+                unknown = Work(ThreadState.UNOBSERVED, stage.work.process, stage.work.pid)
+                yield measured_stage(Phase.UNKNOWN, (), unknown, span, NO_OWNER)
+            else:
+                yield replace(stage, began=span[0], ended=span[1])
+
+
+def _starts_and_ends_of_floods(responses: Sequence[float]) -> list[float]:
+    bounds: list[float] = []
+    for start, end in zip(responses, responses[MIN_RESPONSES_OF_FLOOD - 1 :], strict=False):
+        if end - start > SECONDS_OF_FLOOD:
+            continue
+        if bounds and start <= bounds[-1]:
+            bounds[-1] = end
+        else:
+            bounds += start, end
+    return bounds
+
+
+def _is_computation_on(thread: int, stage: Stage) -> bool:
+    is_own = stage.phase is Phase.WORKING and stage.work.thread == thread
+    return is_own and stage.work.state in (ThreadState.ON_CPU, ThreadState.RUNNABLE)
