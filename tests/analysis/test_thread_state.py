@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals
-from kvtop.analysis.wall_time.stack_traits import StackTraits
+from kvtop.analysis.wall_time.stack_traits import StackTraits, inspect_stack
 from kvtop.analysis.wall_time.thread_state import classify_wait
 from kvtop.model.events import KernelState, OnFutex, ThreadState, WaitObject
 from kvtop.model.profile.code_origin import CodeOrigin
@@ -93,3 +93,23 @@ def test_a_servers_select_awaits_a_response_only_if_it_has_called_another(
 ) -> None:
     select = replace(IN_PYTHON, in_library=True, blocks_in=SOCKET_WAITS)
     assert classify(KernelState.EVENTS, select, polls=5, packets_sent=packets) is expected
+
+
+@pytest.mark.parametrize(
+    ("caller", "file", "expected"),
+    [
+        ("WSGITask.execute", "waitress/task.py", ThreadState.UPSTREAM),
+        ("SyncWorker.handle_request", "gunicorn/workers/sync.py", ThreadState.UPSTREAM),
+        ("Flask.wsgi_app", "flask/app.py", ThreadState.UPSTREAM),
+        ("Monitor._run", "pymongo/monitor.py", ThreadState.IDLE),
+    ],
+)
+def test_an_installed_package_waits_for_its_database_only_during_a_request(
+    caller: str, file: str, expected: ThreadState
+) -> None:
+    packages = "/venv/lib/python3.11/site-packages"
+    frames = python(caller, f"{packages}/{file}"), python("query", f"{packages}/driver/wire.py")
+
+    stack = inspect_stack(frames, source_line=lambda frame: None)
+
+    assert classify(KernelState.PEER, stack, polls=5) is expected

@@ -65,6 +65,12 @@ def is_worker(frame: Frame) -> bool:
 
 
 @lru_cache(maxsize=16384)
+def is_request_handler(frame: Frame) -> bool:
+    """Return whether a function of a web server or a framework runs only during a request."""
+    return frame in language_of(frame).waits.request_handlers
+
+
+@lru_cache(maxsize=16384)
 def _is_of_idle_thread(frame: Frame) -> bool:
     return _awaits_job(frame) or frame in language_of(frame).waits.idle_threads
 

@@ -78,6 +78,8 @@ class StackTraits(Struct, frozen=True):
     """Whether a library or a server called the application, as for each request."""
     in_worker: bool = False
     """Whether the worker of a job queue called the application, and so has a job already."""
+    in_request: bool = False
+    """Whether a known web server or framework is in the middle of a request."""
     in_handshake: bool = False
     """Whether a library called the function during a handshake, for which the peer waits."""
 
@@ -214,6 +216,7 @@ class _FunctionStack(Struct, dict=True):
             in_event_loop=any(map(is_event_loop, self.frames)),
             is_callback=self._is_callback(),
             in_worker=not self.is_library and any(map(job_waits.is_worker, self.managed_frames)),
+            in_request=any(map(job_waits.is_request_handler, self.managed_frames)),
             in_handshake=any(map(_shakes_hands, self.frames[: self.innermost_index])),
             blocks_in=states_of_blocking_call(self.frames),
             is_raw_call=is_raw_call(self.frames),

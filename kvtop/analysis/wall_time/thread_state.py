@@ -155,7 +155,7 @@ def _blocks_loop_during_call(stack: StackTraits, process: ProcessTotals) -> bool
 def _classify_socket_read(stack: StackTraits, process: ProcessTotals) -> ThreadState:
     if stack.awaits_work:
         return ThreadState.IDLE
-    if process.is_server and stack.origin is CodeOrigin.LIBRARY:
+    if process.is_server and stack.origin is CodeOrigin.LIBRARY and not stack.in_request:
         return ThreadState.IDLE  # No application function runs, so it reads the next request.
     return ThreadState.UPSTREAM
 

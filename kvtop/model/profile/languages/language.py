@@ -109,6 +109,8 @@ class Waits(Struct, frozen=True):
     """A thread with one of these and without application code is between two jobs."""
     workers: Functions = NOTHING
     """A job queue's worker. The application code that it calls has a job."""
+    request_handlers: Functions = NOTHING
+    """A thread with one of these has a request, even if the application is an installed package."""
     queue_puts: Functions = NOTHING
     """The innermost functions that wait for space in a bounded queue."""
     clients: Functions = CLIENTS

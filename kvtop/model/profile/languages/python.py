@@ -42,6 +42,11 @@ _THREAD_LOOPS = functions(
 _WORKERS = functions(in_file=r"-packages/.*(worker|consumer)s?[/.]")
 _QUEUE_WORKERS = functions(in_file=r"-packages/(?!gunicorn/|uvicorn/).*(worker|consumer)s?[/.]")
 """Below a web server's worker, an application that is installed as a package handles requests."""
+_WSGI_HANDLERS = (
+    functions(r"(.*\.)?(execute|respond|handle_request)", r"/(waitress|cheroot|gunicorn)/")
+    # uWSGI and mod_wsgi have no frames, so only the framework shows the request.
+    | functions(r"(.*\.)?(get_response|wsgi_app|invoke_request)", r"/(django|flask|pyramid)/")
+)
 
 
 def _stdlib(modules: str, names: str = r".*") -> Functions:
@@ -97,6 +102,7 @@ PYTHON = Language(
         | _stdlib("_base", "result|wait|as_completed"),
         idle_threads=_QUEUE_WORKERS,
         workers=_WORKERS,
+        request_handlers=_WSGI_HANDLERS,
         queue_puts=functions(r".*Queue\.put", "multiproc"),
         clients=CLIENTS
         | functions(in_file=r"/(asyncpg|psycopg\w*|httpx|httpcore|requests|urllib3)/"),
