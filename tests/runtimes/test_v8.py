@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import random
+import signal
 import struct
 from collections.abc import Iterator
 
@@ -15,7 +16,7 @@ from kvtop.linux.blocked_call import BlockedCall, read_blocked_call
 from kvtop.linux.memfd import memfd_create
 from kvtop.linux.procfs import Memory, proc_bytes
 from kvtop.runtimes.interface import LoadedProgram, UnsupportedRuntimeError
-from kvtop.runtimes.v8.unwinder import V8Unwinder, debugger_constants
+from kvtop.runtimes.v8.unwinder import V8Unwinder, attach, debugger_constants
 from tests.collectors.helpers import processes, read_line, until
 from tests.environment import needs_tool
 from tests.runtimes.forged_memory import corrupted
@@ -76,6 +77,43 @@ async def test_a_real_heap_with_corrupted_reads_raises_no_error(
         stacks = [V8Unwinder(memory, constants).blocked_stack(1, call) for _ in range(200)]
 
     assert "größe" in {at.function for stack in stacks for at in stack}
+
+
+TIMER_AND_HANDLER = """
+function block() { fs.readSync(0, Buffer.alloc(1)); }
+function finished(n = 4) { n ? [n - 1].map(finished) : console.log('ready'); }
+process.on('SIGUSR2', function handler() { block(); });
+process.on('SIGHUP', () => setTimeout(function timer() { block(); }, 1));
+setTimeout(() => Promise.resolve().then(finished), 50);
+setTimeout(() => 0, 6e5);
+"""
+
+
+@needs_tool("node")
+@pytest.mark.skipif(os.uname().machine != "x86_64", reason="it depends on the layout of frames")
+@pytest.mark.parametrize(
+    ("trigger", "callers"),
+    [
+        (signal.SIGUSR2, ["emit", "handler"]),
+        (signal.SIGHUP, ["processTimers", "listOnTimeout", "timer"]),
+    ],
+)
+async def test_a_timer_is_on_the_stack_only_while_it_runs(trigger: int, callers: list[str]) -> None:
+    with processes(["node", "-e", TIMER_AND_HANDLER]) as (node,), Memory(node.pid) as memory:
+        assert read_line(node)
+        unwinder = attach(LoadedProgram(memory, proc_bytes(f"{node.pid}/maps")))
+
+        def functions_in(syscall: str) -> list[str]:
+            call = read_blocked_call(node.pid, node.pid)
+            if call is None or not call.name.startswith(syscall):
+                return []
+            return [*(at.function for at in unwinder.blocked_stack(1, call)), syscall]
+
+        await until(lambda: functions_in("epoll"))
+        node.send_signal(trigger)
+        functions = await until(lambda: functions_in("read"))
+
+    assert functions[: functions.index("block")] == callers
 
 
 def test_a_build_without_debugger_metadata_is_refused() -> None:

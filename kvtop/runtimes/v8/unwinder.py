@@ -13,7 +13,6 @@ post-mortem debuggers. Relative to its frame pointer, a frame has these words:
 from __future__ import annotations
 
 import codecs
-import os
 import struct
 import time
 from contextlib import suppress
@@ -32,6 +31,7 @@ from kvtop.runtimes.interface import (
 )
 from kvtop.runtimes.v8.heap import HEAP_OBJECT_TAG, SMI_SHIFT, WORD_BYTES, Heap
 from kvtop.runtimes.v8.inlining import INLINING_CONSTANTS, VARYING_CONSTANTS, Inlining
+from kvtop.runtimes.v8.libuv import MAX_EVENTS, EventArrays, end_of_events
 from kvtop.symbols.script_lines import MAX_LINES, URL_COMMENT, ScriptLines, code_units
 from kvtop.util.bounded_dict import BoundedDict
 
@@ -61,11 +61,7 @@ _MAX_FRAMES = 2048
 _MAX_NAME_LENGTH = 200
 _MAX_FILE_LENGTH = 512
 
-_IS_ARM = os.uname().machine == "aarch64"
 _EPOLL_SYSCALLS = "epoll_wait", "epoll_pwait"
-_EPOLL_EVENT_BYTES = 16 if _IS_ARM else 12
-_LIBUV_MAX_EVENTS = 1024
-"""The length of the array that uv__io_poll keeps on its stack and passes to epoll."""
 
 _CONSTANTS = frozenset(
     (
@@ -104,8 +100,10 @@ class V8Unwinder:
     line 0 means that the line is unknown.
     """
 
-    def __init__(self, memory: Memory, constants: dict[str, int]) -> None:
+    def __init__(self, memory: Memory, constants: dict[str, int], uv_run: int = 0) -> None:
+        """``uv_run`` is the address of that function, if it is known."""
         self._memory = memory
+        self._event_arrays = EventArrays(uv_run)
         self._heap = Heap(memory, constants)
         has_inlining_data = constants.keys() >= INLINING_CONSTANTS
         self._inlining = Inlining(self._heap, constants) if has_inlining_data else None
@@ -131,21 +129,25 @@ class V8Unwinder:
         """Return the JavaScript functions in a copy of a running thread's stack."""
         frame_pointer = copy.frame_pointer
         points_into_stack = 0 <= copy.second_argument - copy.stack_pointer < len(copy.stack)
-        if points_into_stack and copy.third_argument == _LIBUV_MAX_EVENTS:
-            frame_pointer = _end_of_events(copy.second_argument, copy.third_argument)
+        if points_into_stack and copy.third_argument == MAX_EVENTS:
+            frame_pointer = end_of_events(copy.second_argument, copy.third_argument)
+            self._event_arrays.note_epoll(tid, copy.stack_pointer, copy.stack, copy.second_argument)
         # A builtin without a frame has its return address in a register, or on top of the stack.
         return_address = copy.link_register or int.from_bytes(copy.stack[:WORD_BYTES], "little")
         addresses = copy.program_counter, return_address
-        return self._stack(copy.stack_pointer, frame_pointer, copy.stack, addresses)
+        stack = self._event_arrays.erased(tid, copy.stack_pointer, copy.stack)
+        return self._stack(copy.stack_pointer, frame_pointer, stack, addresses)
 
     def blocked_stack(self, tid: int, call: BlockedCall) -> Stack:
         """Return the JavaScript functions of a thread that is blocked in this call."""
         if not call.arguments:
             return ()
         start, frame_pointer = call.stack_pointer, 0
+        stack = self._memory.at(start, STACK_BYTES)
         if call.name in _EPOLL_SYSCALLS:
-            frame_pointer = _end_of_events(call.arguments[1], call.arguments[2])
-        return self._stack(start, frame_pointer, self._memory.at(start, STACK_BYTES), ())
+            frame_pointer = end_of_events(call.arguments[1], call.arguments[2])
+            self._event_arrays.note_epoll(tid, start, stack, call.arguments[1])
+        return self._stack(start, frame_pointer, self._event_arrays.erased(tid, start, stack), ())
 
     def _frame_markers(self, *frame_types: str) -> set[int]:
         # A marker is shifted by one bit, so that it does not look like a pointer.
@@ -355,11 +357,6 @@ def _first_smi_range_start(words: tuple[int, ...]) -> int:
     return 0
 
 
-def _end_of_events(address: int, count: int) -> int:
-    """Return the end of libuv's event array, which still holds the frames of earlier calls."""
-    return address + _EPOLL_EVENT_BYTES * count
-
-
 def debugger_constants(program: LoadedProgram) -> dict[str, int]:
     """Return the ``v8dbg_*`` constants, from node or libnode. Raises UnsupportedRuntimeError."""
     constants = {"class_Script__source": 8}  # Node.js 16 lacks this symbol.
@@ -385,4 +382,6 @@ def _constant_name(symbol: str) -> str:
 
 def attach(program: LoadedProgram) -> V8Unwinder:
     """Return the reader of a program, as `Attach` says."""
-    return V8Unwinder(program.memory, debugger_constants(program))
+    constants, libuv = debugger_constants(program), program.exporter_of("uv_run")
+    uv_run = None if libuv is None else libuv.address_of("uv_run")
+    return V8Unwinder(program.memory, constants, uv_run or 0)
