@@ -13,11 +13,13 @@ from typing import Any
 
 from jmespath import Options, functions
 from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.collectors.cluster import prometheus
 from kvtop.collectors.cluster.description import Description, Request, Source
 from kvtop.collectors.cluster.figures import BAD_VALUE, CONVERTERS, Figures
 from kvtop.collectors.cluster.local_ports import open_socket_to
+from kvtop.model.events import Role
 from kvtop.util.formatting import address_text
 from kvtop.util.http_client import HttpConnection, HttpError, Response
 
@@ -144,7 +146,15 @@ def select_figures(description: Description, responses: Mapping[str, Response]) 
                 ):
                     values[figure] = CONVERTERS[figure](value)
                     break
-    return Figures(**values)
+    figures = Figures(**values)
+    return replace(figures, role=Role.FOLLOWER) if _has_just_stepped_down(figures) else figures
+
+
+def _has_just_stepped_down(figures: Figures) -> bool:
+    """Return whether it leads on one page and follows on the next, which can be seconds later."""
+    if figures.role is not Role.LEADER or not figures.id:
+        return False
+    return figures.leader in figures.known_ids - {figures.id}
 
 
 class _Page:

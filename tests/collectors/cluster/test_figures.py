@@ -55,6 +55,13 @@ def test_etcds_decimal_ids_become_those_of_its_metrics() -> None:
     assert read.members == (ListedMember("ff", "n0", "https://a:1"),)
 
 
+@pytest.mark.parametrize(("leader", "role"), [("255", Role.LEADER), ("10", Role.FOLLOWER)])
+def test_a_leader_whose_next_page_names_another_has_stepped_down(leader: str, role: Role) -> None:
+    leading = METRICS.replace("is_leader 0", "is_leader 1")
+
+    assert figures("etcd", metrics=leading, status={"leader": leader}).role is role
+
+
 def test_a_missing_leader_is_no_alarm() -> None:
     errors = ["etcdserver: no leader", "memberID:1 alarm:NOSPACE "]
 
