@@ -389,7 +389,7 @@ def _classify_outage(state: RunState, node: NodeStatus) -> NodeProblem | None:
         return NodeProblem(name, kind, reason=node.error, is_unseen=is_unseen)
     if node.state is NodeState.SILENT:
         return NodeProblem(name, ProblemKind.UNREACHABLE)
-    if _is_isolated(state.cluster, node):
+    if _is_isolated(state.cluster, node) and not _is_leader_short_of_cpu(state):
         return NodeProblem(name, ProblemKind.PARTITIONED)
     return None
 
@@ -407,6 +407,13 @@ def _is_starved(state: RunState, node: NodeStatus) -> bool:
     """Return whether the kernel knows that a silent node is only waiting for a CPU."""
     both = halves(state, node.name, state.newest)
     return node_troubles.cpu_shortage(state, node, both, has_slow_syncs=True) is CpuShortage.QUOTA
+
+
+def _is_leader_short_of_cpu(state: RunState) -> bool:
+    """Its heartbeats are then late, and a follower loses it without any fault of the network."""
+    leader = state.cluster.nodes.get(state.cluster.leader or "")
+    troubles = () if leader is None else _troubles(state, leader)
+    return any(each.kind is ProblemKind.SHORT_OF_CPU for each in troubles)
 
 
 def _is_isolated(cluster: ClusterHistory, node: NodeStatus) -> bool:

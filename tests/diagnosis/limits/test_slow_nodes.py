@@ -252,6 +252,19 @@ def test_a_cluster_that_has_removed_its_spare_node_is_not_healthy(cluster: Watch
     assert cluster.headline_after(15) == "n2 was removed, and the cluster cannot lose another node"
 
 
+@pytest.mark.parametrize("is_leader_starved", [False, True])
+def test_a_follower_without_a_leader_is_partitioned_unless_the_leader_is_starved(
+    cluster: Watched, is_leader_starved: bool
+) -> None:
+    if is_leader_starved:
+        cluster.nodes["n1"].pings = LATE_PINGS
+    cluster.run()
+
+    cluster.nodes["n0"].status = {"leader": None}
+
+    assert ("n0 partitioned" in cluster.headline_after()) != is_leader_starved
+
+
 def test_a_silent_node_has_no_round_trip(cluster: Watched) -> None:
     cluster.nodes["n2"].status = {"state": NodeState.SILENT, "error": "Connection refused"}
     cluster.run(1)
