@@ -523,7 +523,7 @@ class ClusterHistory(Struct):
         readings = self.readings.setdefault(status.name, deque(maxlen=_MAX_READINGS))
         if previous is None or previous.pid != status.pid or not status.has_answered:
             readings.clear()  # The next totals may be another process's, or include a pause.
-        if readings and (status.leader_changes or 0) > (readings[-1].leader_changes or 0):
+        if readings and self._has_counted_election(readings[-1], status):
             self.leader_changed_at = status.time
         if status.has_answered:
             readings.append(status)
@@ -533,6 +533,13 @@ class ClusterHistory(Struct):
         self.probes.setdefault(probes.name, deque(maxlen=_MAX_READINGS)).append(probes)
         self.has_test_reads |= bool(probes.test_reads)
         self.revision += 1
+
+    def _has_counted_election(self, before: NodeStatus, status: NodeStatus) -> bool:
+        """Return False in an unchanged term: etcd also counts a leader that it hears from again."""
+        connected = self.last_connected.get(status.name)
+        if connected is not None and status.term is not None and status.term == connected.term:
+            return False
+        return (status.leader_changes or 0) > (before.leader_changes or 0)
 
     def _add_connectivity(self, status: NodeStatus) -> None:
         knows_leader = status.role is Role.LEADER or status.leader is not None

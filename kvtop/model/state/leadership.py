@@ -52,6 +52,12 @@ def describe_election(election: Election) -> str:
     return f"{election.leader} elected{term} after {after}"
 
 
+def _is_newly_elected(leader: NodeStatus, latest: Election) -> bool:
+    """Ignore a missing term: the page that has it may have timed out."""
+    known_terms = {leader.term, latest.term} - {None}
+    return leader.name != latest.leader or len(known_terms) > 1
+
+
 class LeaderTracker:
     """Derives elections from node statuses and fault markers, so that a replay finds the same."""
 
@@ -92,13 +98,15 @@ class LeaderTracker:
     def add_leader(self, status: NodeStatus, polled_before: float) -> None:
         """Take the status of the current leader, and the time of its previous one."""
         latest = self.election
-        if latest is None or (latest.leader, latest.term) != (status.name, status.term):
+        if latest is None or _is_newly_elected(status, latest):
             self.election = self._measure_election(status, polled_before)
             self.led_since = status.time
             self._lost_at = None
         elif self.led_since is None:
             self.led_since = status.time
         assert self.election is not None
+        if self.election.term is None:
+            self.election = replace(self.election, term=status.term)
         if self.election.first_commit_seconds is None and status.first_commit_seconds is not None:
             self.election = replace(self.election, first_commit_seconds=status.first_commit_seconds)
         self.last_seen_at = status.time
@@ -108,7 +116,8 @@ class LeaderTracker:
     def _measure_election(self, status: NodeStatus, polled_before: float) -> Election:
         if self.election is None or self.last_seen_at is None:
             return Election(status.time, status.name, status.term)
-        if self._lost_at is None and self._committed_at > self.last_seen_at + _IN_FLIGHT_SECONDS:
+        has_led_unseen = self.last_seen_at + _IN_FLIGHT_SECONDS < self._committed_at < status.time
+        if self._lost_at is None and has_led_unseen:
             seconds, previous = status.time - self._committed_at, self.election.leader
             election = Election(status.time, status.name, status.term, previous, seconds)
             return replace(election, is_upper_bound=True)

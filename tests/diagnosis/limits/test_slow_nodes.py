@@ -265,6 +265,26 @@ def test_a_follower_without_a_leader_is_partitioned_unless_the_leader_is_starved
     assert ("n0 partitioned" in cluster.headline_after()) != is_leader_starved
 
 
+def test_a_leader_whose_term_could_not_be_read_was_not_elected_again(cluster: Watched) -> None:
+    cluster.nodes["n1"].status = {"term": 5}
+    cluster.run(2)
+    first = cluster.state.cluster.leadership.election
+
+    cluster.nodes["n1"].status = {"term": None}
+    cluster.run(2)
+
+    assert cluster.state.cluster.leadership.election == first
+
+
+def test_a_leader_that_is_counted_again_in_the_same_term_is_no_election(cluster: Watched) -> None:
+    cluster.nodes["n0"].status = {"term": 5}
+    cluster.run(2)
+
+    cluster.nodes["n0"].status |= {"leader_changes": 2}
+
+    assert cluster.headline_after(4).startswith("Healthy")
+
+
 def test_a_silent_node_has_no_round_trip(cluster: Watched) -> None:
     cluster.nodes["n2"].status = {"state": NodeState.SILENT, "error": "Connection refused"}
     cluster.run(1)
