@@ -97,6 +97,7 @@ if [ "$mode" = test-all ]; then
     want tc iproute2 iproute-tc iproute2
     want zsh zsh zsh zsh
     want fish fish fish fish
+    want zopfli zopfli zopfli zopfli
     want_if_packaged puma puma
     want podman "podman netavark iptables nftables" podman podman
     want runc runc runc runc

@@ -14,7 +14,7 @@ from corpus.workspace import SYSTEM_PATH, Workspace
 from kvtop.formats.recording.reader import Recording
 from tests.environment import PID_NAMESPACES, needs
 
-TOOLS = "perf", "g++", "ip", "unshare"
+TOOLS = "perf", "g++", "ip", "unshare", "zopfli"
 
 
 @pytest.mark.live
