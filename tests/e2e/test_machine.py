@@ -16,7 +16,15 @@ from tests.environment import needs_perf
 
 pytestmark = [pytest.mark.live, needs_perf]
 
-HOG = "def crunch():\n    while True:\n        sum(range(1000))\n\ncrunch()\n"
+HOG = """def crunch():
+    while True:
+        sum(range(1000))
+
+import threading, time
+threading.Thread(target=time.sleep, args=[3600]).start()
+crunch()
+"""
+"""Its sleep makes the machine's sampler start its helper, which any program could cause later."""
 
 
 def helpers_of(terminal: Terminal) -> list[str]:
@@ -28,7 +36,7 @@ def helpers_of(terminal: Terminal) -> list[str]:
     return [command for command in commands if "gateway_worker" not in command]
 
 
-@pytest.mark.alone  # For another test's program, the machine's sampler may start its own helper.
+@pytest.mark.alone  # Other tests' programs would compete for the machine's sampler.
 def test_enter_leads_to_the_source_line_and_escape_leaves_no_helper(tmp_path: Path) -> None:
     script = tmp_path / "planted.py"
     script.write_text(HOG)
@@ -37,6 +45,10 @@ def test_enter_leads_to_the_source_line_and_escape_leaves_no_helper(tmp_path: Pa
         Terminal([*KVTOP, "-a"], 120, 40, tmp_path) as terminal,
     ):
         terminal.wait_for(r"planted\.py .* crunch")
+        deadline = time.monotonic() + 30
+        while not any("runtime_sampler.helper" in each for each in helpers_of(terminal)):
+            assert time.monotonic() < deadline
+            time.sleep(0.2)
         helpers = len(helpers_of(terminal))
         terminal.keys("/")
         terminal.wait_for("Search")
