@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+import shutil
 import struct
+import time
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -35,6 +37,7 @@ from kvtop.collectors.perf.synthetic_records import ROUND
 from kvtop.collectors.perf.unwinding import Unwinding
 from kvtop.collectors.proc.blocked_stacks import Callchain
 from kvtop.model.profile.stacks import StackTable
+from tests.collectors.helpers import processes, until
 from tests.collectors.perf.records import ATTR, event
 
 pytestmark = pytest.mark.live
@@ -153,3 +156,18 @@ def test_a_callchain_from_before_perf_attached_is_named_once_the_pipe_is_empty()
         rewriter.feed([], now=1.4)
 
     assert not callchains.has_unsent
+
+
+async def test_a_new_program_is_not_taken_for_replaced_when_its_mappings_are_resent(
+    tmp_path: Path,
+) -> None:
+    program = str(shutil.copy("/bin/cat", tmp_path))
+    with processes([program]) as (process,), closing(SubstituteFiles()) as substitutes:
+        await until(lambda: program in Path(f"/proc/{process.pid}/maps").read_text())
+        rewriter = Rewriter(substitutes)
+        rewriter.attr = ATTR
+
+        rewriter.add_mappings(process.pid, time.monotonic())
+
+        assert "cat" in forward(rewriter, now=time.monotonic())
+        assert not substitutes.was_replaced(program)
