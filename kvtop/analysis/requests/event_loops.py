@@ -9,6 +9,7 @@ loop's, and the request queues for it.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence, Set
 from itertools import groupby, pairwise
@@ -19,7 +20,7 @@ from kvtop.analysis.outline.call_paths import call_path, is_call
 from kvtop.analysis.requests.samples import Samplers, work_periods
 from kvtop.analysis.requests.stages import NO_OWNER, Phase, Request, Stage, measured_stage
 from kvtop.analysis.timeline import timeline_of
-from kvtop.model.events import ThreadInterval
+from kvtop.model.events import ThreadInterval, ThreadState
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.state.run_state import RunState
 
@@ -40,11 +41,12 @@ def with_own_work_only(state: RunState, requests: Sequence[Request]) -> list[Req
     owners = _Owners(state, samples)
 
     def divided(request: Request) -> Request:
+        timed = dict(_samples_across_preemption(request, samples))
         parts = tuple(
             part
             for stage in request.stages
             for part in (
-                _divided(request.name, stage, samples[stage], owners)
+                _divided(request.name, stage, timed.get(stage) or samples[stage], owners)
                 if stage.work.open_requests
                 else [stage]
             )
@@ -62,6 +64,31 @@ def _samples_of(state: RunState, stages: Sequence[Stage]) -> dict[Stage, _TimedS
     on_cpu = map(samplers.best_for_cpu_time(periods).with_times, periods)
     samples: dict[Stage, _TimedStacks] = dict(zip(computing, on_cpu, strict=True))
     return samples | {stage: samplers.wall_clock.of_wait(wait) for stage, wait in waits.items()}
+
+
+def _samples_across_preemption(
+    request: Request, samples: Mapping[Stage, _TimedStacks]
+) -> Iterator[tuple[Stage, _TimedStacks]]:
+    """Yield the nearest sample for each piece of a computation that has none of its own.
+
+    On a busy machine, waits for a CPU cut a computation into pieces of a few milliseconds.
+    """
+    for (wants_cpu, _), group in groupby(request.stages, _computation_of):
+        pieces = [stage for stage in group if stage in samples] if wants_cpu else []
+        timed = [sample for piece in pieces for sample in samples[piece]]
+        for piece in pieces:
+            if timed and not samples[piece]:
+                after = bisect_left(timed, (piece.began,))
+                around = timed[max(0, after - 1) : after + 1]
+                middle = (piece.began + piece.ended) / 2
+                yield piece, [min(around, key=lambda sample: abs(sample[0] - middle))]
+
+
+def _computation_of(stage: Stage) -> tuple[bool, bool]:
+    """Return whether its thread runs or is runnable, and whether it has read the request."""
+    wants_cpu = stage.work.state in (ThreadState.ON_CPU, ThreadState.RUNNABLE)
+    # During a blocking call, that is the state of the server that was called.
+    return wants_cpu and not _blocked(stage), stage.is_own
 
 
 class _Owners:
@@ -87,15 +114,16 @@ class _Owners:
         """Return the open route whose work a stack is; "" for the loop's, or if it is unknown."""
         functions = () if stack is None else self._path_of(stack).functions[::-1]
         known = [each for each in functions if self._samples[each] >= MIN_SAMPLES_OF_FUNCTION]
+        # This comes first: of the many calls below such a function, one may pass by chance.
+        if self._runs_without_requests(stack, known):
+            return ""
         for function in known:
             counts = self._by_route[function]
             most = max((counts[route] for route in routes), default=0)
             likeliest = [route for route in routes if counts[route] == most]
             if most >= MIN_SHARE_OF_OWNER * self._samples[function] and len(likeliest) == 1:
                 return likeliest[0]
-        if len(routes) != 1 or self._runs_without_requests(stack, known):
-            return ""
-        return next(iter(routes))
+        return next(iter(routes)) if len(routes) == 1 else ""
 
     def _runs_without_requests(self, stack: int | None, known: Sequence[int]) -> bool:
         """Only an event loop can interrupt a request for other work."""

@@ -11,14 +11,16 @@ from kvtop.analysis.requests.stages import Phase, total_duration
 from kvtop.collectors.requests.records import Exchange
 from kvtop.model.events import (
     ON_CPU,
+    KernelState,
     RuntimeSampleBatch,
     ServedRequests,
     StackSample,
 )
+from kvtop.model.profile.frames import Frame
 from tests.collectors.requests.synthetic import SERVER, observations_of, request
-from tests.collectors.scheduler.synthetic import running
+from tests.collectors.scheduler.synthetic import raw_slice, running
 from tests.diagnosis.scenario import Scenario
-from tests.diagnosis.stacks import EVENT_LOOP, app
+from tests.diagnosis.stacks import EVENT_LOOP, app, stdlib
 
 pytestmark = pytest.mark.live
 
@@ -36,14 +38,18 @@ class Loop:
     def serves(self, name: str, began: float, ended: float, read: float | None = None) -> None:
         self._requests.append(request(began, ended, name, read=read or began))
 
-    def computes(self, start: float, end: float, function: str = "") -> None:
+    def computes(self, start: float, end: float, function: str = "", *calls: Frame) -> None:
         """With a function, there are ten samples of it."""
         self._slices.append(running(SERVER, start, end))
         table = self.state.table
-        stack = table.stack_id([table.intern(each) for each in (*EVENT_LOOP, app(function))])
+        frames = *EVENT_LOOP, app(function), *calls
+        stack = table.stack_id([table.intern(each) for each in frames])
         times = (start + (end - start) * (index + 0.5) / 10 for index in range(10))
         samples = (StackSample(t, SERVER, SERVER, "shop", ON_CPU, 10**7, stack) for t in times)
         self.state.apply(RuntimeSampleBatch(tuple(samples) if function else ()))
+
+    def waits_for_cpu(self, start: float, end: float) -> None:
+        self._slices.append(raw_slice(SERVER, (start, end, end, end), KernelState.RUNNABLE))
 
     def own_seconds(self) -> dict[str, list[float]]:
         """Return the own time of each request, by route."""
@@ -93,6 +99,27 @@ def test_a_function_that_also_runs_while_no_request_is_open_is_the_loops() -> No
     loop.computes(1.1, 1.2, "crunch")
 
     assert loop.own_seconds() == {PING: [0.0]}
+
+
+def test_a_call_of_the_loops_function_is_the_loops_too() -> None:
+    loop = Loop()
+    loop.serves(PING, 1.0, 1.2, read=1.1)
+    loop.computes(1.0, 1.1, "crunch")
+    loop.computes(1.1, 1.2, "crunch", stdlib("dumps", "json/__init__.py"))
+
+    assert loop.own_seconds() == {PING: [0.0]}
+
+
+def test_the_loops_function_keeps_a_piece_without_samples_after_a_wait_for_a_cpu() -> None:
+    loop = Loop()
+    loop.serves(PING, 1.0, 1.214, read=1.1)
+    loop.computes(1.0, 1.1, "crunch")
+    loop.computes(1.1, 1.2, "crunch")
+    loop.waits_for_cpu(1.2, 1.21)
+    loop.computes(1.21, 1.214)
+
+    only_the_wait = 0.01
+    assert loop.own_seconds() == {PING: [only_the_wait]}
 
 
 def test_a_parked_request_takes_no_time_from_another() -> None:
