@@ -80,6 +80,8 @@ async def test_attaching_to_the_store_shows_its_nodes_and_requests(
     async with started(make_session(config("-p", str(pid)))) as session:
         state = session.state
         await until(lambda: state.throughput.last and state.throughput.last.p99, PATIENCE)
+        # The throughput is counted as soon as most of the nodes have answered.
+        await until(lambda: len(state.cluster.nodes) >= 3, PATIENCE)
 
         assert sorted(state.targets) == sorted(state.cluster.nodes) == ["node0", "node1", "node2"]
         assert state.cluster.leader is not None
