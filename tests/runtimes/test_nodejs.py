@@ -90,7 +90,7 @@ ways[process.argv[2]]();
 """
 
 
-@pytest.mark.alone  # On a crowded machine, the program ends before the sampler has started.
+@pytest.mark.alone  # On a crowded machine, the first sample can take most of this short run.
 @needs_tool("node")
 @pytest.mark.parametrize("way", ["main", "worker", "child"])
 @needs_perf
