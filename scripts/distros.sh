@@ -38,7 +38,8 @@ test_installation() {
         >/etc/apt/apt.conf.d/kvtop
     apt-get -qq update
     apt-get -qq install sudo gcc libc6-dev "$1" "$1-venv" >/dev/null
-    [ "$(readlink /usr/bin/python3)" = "$1" ] || export PYTHON=$1
+    # The installer prefers a Python that an earlier run may have left here to the default one.
+    [ "$(/srv/kvtop/scripts/find-python.sh)" = "$1" ] || export PYTHON=$1
     for user in guest admin; do
         id $user >/dev/null 2>&1 || useradd --create-home --shell /bin/bash $user
         rm -rf /home/$user/kvtop
