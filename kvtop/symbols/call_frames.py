@@ -8,8 +8,11 @@ Standard Base Core Specification, section 10.6 (.eh_frame and .eh_frame_hdr).
 from __future__ import annotations
 
 import platform
+import re
 import struct
+from array import array
 from bisect import bisect_right
+from functools import lru_cache
 from typing import NamedTuple
 
 from kvtop.linux.procfs import Memory
@@ -24,9 +27,14 @@ _FDE_HEADER = struct.Struct("<IiI")  # CIE pointer, PC begin, PC range
 _MAX_RECORD_BYTES = 32 << 10
 _MAX_LEB128_BITS = 70
 _RECORD_START = struct.Struct("<IIi")  # length, CIE pointer, PC begin
-_FIRST_CIE = b"\0\0\0\0\x01zR\0"  # after the length: CIE ID, version, augmentation
-_MAX_BYTES_WITHOUT_INDEX = 512 << 10
-"""The tables of about 10,000 functions, which take some milliseconds to list."""
+_CIE_START = re.compile(rb"\x01z(?<=\0{6}\x01z)P?L?RS?\0")
+"""The version and the augmentation, after the upper half of the length and the CIE ID."""
+_BYTES_BEFORE_VERSION = 8
+MAX_BYTES_WITHOUT_INDEX = 16 << 20
+_MAX_RECORDS_WITHOUT_INDEX = 1 << 18
+"""With 64 bytes for each function, both limits are the same. Listing that many takes up to 1 s."""
+_FDE_OFFSETS = MAX_BYTES_WITHOUT_INDEX
+"""A listed function is one number, to save memory: its offset times this, plus that of its FDE."""
 
 # DW_CFA_*. The first three have their operand in the low six bits.
 _ADVANCE_LOC, _OFFSET, _RESTORE, _OPERAND_MASK = 0x40, 0x80, 0xC0, 0x3F
@@ -58,14 +66,23 @@ class FrameRule(NamedTuple):
 class CallFrames:
     """The unwind tables of one object. Anything that is not such an object has none."""
 
-    def __init__(self, memory: Memory, start: int) -> None:
-        """``start`` is the address at which the beginning of the object's file is mapped."""
+    def __init__(
+        self, memory: Memory, start: int, max_searched_bytes: int = MAX_BYTES_WITHOUT_INDEX
+    ) -> None:
+        """``start`` is the address at which the beginning of the object's file is mapped.
+
+        If the tables have no index, they are searched for at the end of the read-only data.
+        """
         loaded = DynamicSymbols(memory, start)
         self._index = loaded.eh_frame_hdr
         header = memory.at(self._index, _INDEX_HEADER.size).ljust(_INDEX_HEADER.size)
         encodings, count = _INDEX_HEADER.unpack(header)
         self._count: int = count if encodings == _USUAL_ENCODINGS else 0
-        self._listed = [] if self._index else _list_functions(memory, loaded.constants)
+        searched = range(0) if self._index else loaded.constants[-max_searched_bytes:]
+        self._listed_from = searched.start
+        self._listed = (
+            _list_functions(memory.at(searched.start, len(searched))) if searched else array("q")
+        )
         self._count = self._count or len(self._listed)
 
     def rule_at(self, memory: Memory, address: int) -> FrameRule | None:
@@ -79,7 +96,8 @@ class CallFrames:
     def _find_rule(self, memory: Memory, address: int) -> FrameRule:
         def entry(number: int) -> tuple[int, int]:
             if self._listed:
-                return self._listed[number]
+                function, fde = divmod(self._listed[number], _FDE_OFFSETS)
+                return self._listed_from + function, self._listed_from + fde
             at = self._index + _INDEX_HEADER.size + number * _INDEX_ENTRY.size
             function, fde = _INDEX_ENTRY.unpack(memory.at(at, _INDEX_ENTRY.size))
             return self._index + function, self._index + fde
@@ -97,20 +115,27 @@ class CallFrames:
         return _RuleBuilder(cie, function).run(fde, address)
 
 
-def _list_functions(memory: Memory, segment: range) -> list[tuple[int, int]]:
-    """Return each function with its FDE. musl-gcc and ``gcc -static`` link no index of them."""
-    searched = segment[-_MAX_BYTES_WITHOUT_INDEX:]
-    data = memory.at(searched.start, len(searched))
-    functions, offset = [], data.find(_FIRST_CIE) - 4
-    while 0 <= offset <= len(data) - _RECORD_START.size:
-        length, cie_distance, function = _RECORD_START.unpack_from(data, offset)
-        if length < _FDE_HEADER.size:
+@lru_cache(maxsize=2)  # A program is unwound for its samples, its waits, and each of its forks.
+def _list_functions(data: bytes) -> array[int]:
+    """Return a sorted index of the tables within some data. ``gcc -static`` links none.
+
+    The section headers are not loaded, so a table is recognized by the CIE at its start. The data
+    may also have those of an embedded file, which do no harm because they cover no code.
+    """
+    functions, offset, is_in_table = [], 0, False
+    for _ in range(_MAX_RECORDS_WITHOUT_INDEX):
+        if not is_in_table:
+            cie = _CIE_START.search(data, offset + _BYTES_BEFORE_VERSION)
+            offset = len(data) if cie is None else cie.start() - _BYTES_BEFORE_VERSION
+        if offset > len(data) - _RECORD_START.size:
             break
-        if cie_distance:
-            fde = searched.start + offset
-            functions.append((fde + 8 + function, fde))  # PC begin is relative to itself.
-        offset += 4 + length
-    return sorted(functions)
+        length, cie_distance, function = _RECORD_START.unpack_from(data, offset)
+        is_in_table = _FDE_HEADER.size <= length <= len(data) - offset
+        if is_in_table and cie_distance:
+            # PC begin is relative to itself.
+            functions.append((offset + 8 + function) * _FDE_OFFSETS + offset)
+        offset += 4 + length if is_in_table else 4
+    return array("q", sorted(functions))
 
 
 class _Record:

@@ -19,7 +19,7 @@ _DYNAMIC_ENTRY = struct.Struct("<QQ")  # d_tag, d_ptr
 _HASH_HEADER = struct.Struct("<III4x")  # buckets, index of the first symbol, Bloom filter words
 _SYMBOL = struct.Struct("<I2xHQQ")  # st_name, st_shndx, st_value, st_size
 _PT_LOAD, _PT_DYNAMIC, _PT_GNU_EH_FRAME = 1, 2, 0x6474E550
-_PF_W = 2
+_PF_X, _PF_W = 1, 2
 _DT_NULL, _DT_STRTAB, _DT_SYMTAB, _DT_STRSZ, _DT_GNU_HASH = 0, 5, 6, 10, 0x6FFFFEF5
 
 # Real objects stay far below these limits.
@@ -42,7 +42,7 @@ class DynamicSymbols:
         self.variables = range(0)
         """The addresses of its last segment, which holds its global and static variables."""
         self.constants = range(0)
-        """The addresses of its last read-only segment, which ends with its unwind tables."""
+        """The addresses of the read-only segment that has its unwind tables near its end."""
         self.eh_frame_hdr = 0
         """The address of the index of its unwind tables."""
         self._tables: dict[int, int] = {}
@@ -61,7 +61,8 @@ class DynamicSymbols:
         for kind, flags, _, address, size in segments:
             if kind == _PT_LOAD:
                 self.variables = range(self._load_bias + address, self._load_bias + address + size)
-                if not flags & _PF_W:
+                # lld puts the code after that segment, and gold puts both into one.
+                if not flags & _PF_W and not (flags & _PF_X and self.constants):
                     self.constants = self.variables
             elif kind == _PT_GNU_EH_FRAME:
                 self.eh_frame_hdr = self._load_bias + address

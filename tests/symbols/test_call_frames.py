@@ -2,7 +2,10 @@
 
 import os
 import platform
+import re
 import struct
+import subprocess
+from pathlib import Path
 
 import pytest
 from hypothesis import given
@@ -11,6 +14,8 @@ from hypothesis import strategies as st
 from kvtop.linux.memfd import memfd_create
 from kvtop.linux.procfs import Memory
 from kvtop.symbols.call_frames import CallFrames, FrameRule
+from tests.collectors.helpers import compiled, processes, read_line
+from tests.environment import tool
 
 INDEX, CIE, FDE, FUNCTION, FUNCTION_SIZE = 0x100, 0x200, 0x300, 0x1000, 0x40
 PROLOGUE = bytes.fromhex("41 0e10 8602 43 0d06")  # push %rbp; mov %rsp, %rbp
@@ -52,3 +57,23 @@ def test_the_rule_follows_the_prologue(offset: int, expected: FrameRule | None) 
 @given(st.lists(st.integers(0, 0x10) | st.integers(0, 0xFF)).map(bytes))
 def test_forged_instructions_raise_nothing(instructions: bytes) -> None:
     rule_at(FUNCTION_SIZE - 1, instructions)
+
+
+@pytest.mark.live
+@pytest.mark.parametrize("linker", ["bfd", "gold"])
+def test_a_large_static_program_has_rules_without_an_index(tmp_path: Path, linker: str) -> None:
+    tool(f"ld.{linker}").require()
+    filler = tmp_path / "filler.s"
+    filler.write_text(".rept 50000\n.cfi_startproc\nret\n.cfi_endproc\n.endr\n")
+    flags = "-static", "-pthread", f"-fuse-ld={linker}", "-Wa,--noexecstack", str(filler)
+    program = compiled(tmp_path, "static_server.cc", *flags)
+    symbols = subprocess.check_output(["nm", program], text=True)
+    main = int(re.findall(r"(\w+) T main\n", symbols)[0], 16)
+
+    with processes((str(program), "nap")) as (process,):
+        assert read_line(process)
+        start = int(Path(f"/proc/{process.pid}/maps").read_text().partition("-")[0], 16)
+        with Memory(process.pid) as memory:
+            rule = CallFrames(memory, start).rule_at(memory, main)
+
+    assert rule is not None and rule.function == main

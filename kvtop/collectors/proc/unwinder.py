@@ -24,7 +24,7 @@ from msgspec import Struct
 from kvtop.linux.process_memory import remote_ranges
 from kvtop.linux.procfs import Memory, proc_bytes
 from kvtop.linux.stack_sampler import StackCopy
-from kvtop.symbols.call_frames import CallFrames, FrameRule
+from kvtop.symbols.call_frames import MAX_BYTES_WITHOUT_INDEX, CallFrames, FrameRule
 from kvtop.symbols.machine_code import IS_X86, rule_from_code
 from kvtop.util.bounded_dict import BoundedDict
 
@@ -45,6 +45,8 @@ _GO_EPILOGUE = re.compile(rb"\x48\x8b\x6c\x24(.)\x48\x83\xc4|\x48\x83\xc4(.)\x5d
 """Both forms have the offset of the saved frame pointer: mov N(%rsp), %rbp; or add $N and pop."""
 _GO_NOTE, _GO_NOTE_WITHIN_BYTES = b"\x04\0\0\0Go\0\0", 4096
 """The note with Go's build ID is in the first page. Only frame pointers connect Go's stacks."""
+_MAX_BYTES_WITHOUT_INDEX_IN_GO = 512 << 10
+"""Only its C parts have unwind tables. Searching further would page in its data for nothing."""
 _MAX_CALL_BYTES = 7
 _CALL = re.compile(
     rb"(\xe8....|\xff[\x10-\x17\x50-\x57\x90-\x97\xd0-\xd7].{0,5})\Z"
@@ -177,7 +179,7 @@ class NativeUnwinder:
         code = self._code_at(address)
         if code is None or not code.object_start:
             return False
-        return _GO_NOTE not in memory.at(code.object_start, _GO_NOTE_WITHIN_BYTES)
+        return not _is_go(memory, code.object_start)
 
     def _read_rule(self, stack: StackMemory, address: int, cpu_deadline: float) -> bool:
         """Cache the rule for an address. Return False if there is no code."""
@@ -189,7 +191,9 @@ class NativeUnwinder:
             raise TimeoutError
         if code.object_start:
             if code.object_start not in self._tables:
-                self._tables[code.object_start] = CallFrames(memory, code.object_start)
+                is_go = _is_go(memory, code.object_start)
+                max_bytes = _MAX_BYTES_WITHOUT_INDEX_IN_GO if is_go else MAX_BYTES_WITHOUT_INDEX
+                self._tables[code.object_start] = CallFrames(memory, code.object_start, max_bytes)
             rule = self._tables[code.object_start].rule_at(memory, address)
         elif IS_X86:
             following = memory.at(address + 1, _WORD)
@@ -257,6 +261,10 @@ class NativeUnwinder:
         if not self.is_code(address):
             return False
         return _CALL.search(stack.memory.at(address - _MAX_CALL_BYTES, _MAX_CALL_BYTES)) is not None
+
+
+def _is_go(memory: Memory, object_start: int) -> bool:
+    return _GO_NOTE in memory.at(object_start, _GO_NOTE_WITHIN_BYTES)
 
 
 def _size_of_locals(memory: Memory, function: int, program_counter: int) -> int:
