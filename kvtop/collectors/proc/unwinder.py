@@ -34,7 +34,7 @@ _WORD = 8
 _MAX_SEARCHED_BYTES = 4096
 _MAX_MAPS_BYTES = 2 << 20
 _MAX_CACHED_RULES = 4096
-_MAPPING = re.compile(rb"^(\w+)-(\w+) ..(.). (\w+) (\S+ (\d+))", re.MULTILINE)
+_MAPPING = re.compile(rb"^(\w+)-(\w+) ..(.). (\w+) (\S+ (\d+)) *(\[vdso\])?", re.MULTILINE)
 
 _ADDRESS_MASK = (1 << (64 if IS_X86 else 48)) - 1
 """AArch64 may sign a return address in its upper bits (pointer authentication)."""
@@ -114,12 +114,13 @@ class NativeUnwinder:
         self._rules = BoundedDict[int, FrameRule | None](_MAX_CACHED_RULES)
         object_starts: dict[bytes, int] = {}
         maps = proc_bytes(f"{tid}/maps", _MAX_MAPS_BYTES)
-        for start, end, execute, offset, file, inode in _MAPPING.findall(maps):
+        for start, end, execute, offset, file, inode, vdso in _MAPPING.findall(maps):
             # lld also maps the segments that follow from offset 0, if the file is small.
             if inode != b"0" and not int(offset, 16):
                 object_starts.setdefault(file, int(start, 16))
             if execute == b"x":
-                self._code.append(_Code(int(start, 16), int(end, 16), object_starts.get(file, 0)))
+                object_start = int(start, 16) if vdso else object_starts.get(file, 0)
+                self._code.append(_Code(int(start, 16), int(end, 16), object_start))
         self._starts = [code.start for code in self._code]
         self.remote_ranges = remote_ranges(tid, maps)
 
@@ -222,7 +223,8 @@ class NativeUnwinder:
         cfa = base + rule.cfa_offset
         if cfa <= stack_pointer:
             return None
-        if rule.frame_pointer_at is not None:
+        # After an epilogue has popped the frame pointer, the tables still give its former place.
+        if rule.frame_pointer_at is not None and cfa + rule.frame_pointer_at >= stack.start:
             frame_pointer = stack.word(cfa + rule.frame_pointer_at)
         return _Registers(stack.word(cfa + rule.return_address_at), cfa, frame_pointer)
 
