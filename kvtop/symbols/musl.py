@@ -13,7 +13,7 @@ from kvtop.symbols.gopclntab import GO_TABLE_SECTIONS
 from kvtop.symbols.machine_code import IS_X86, function_size
 
 STATIC_LIBRARY = "libc.a"
-"""The object of musl's functions in a static program, which would else pass for its own."""
+"""The object of libc's functions in a static program, which would else pass for its own."""
 _SET_THREAD_AREA = bytes.fromhex("4889fe bf02100000 b89e000000 0f05 c3")
 """Every program on x86-64 needs this function, which musl has written in assembly."""
 _MAX_FUNCTIONS = 4096
