@@ -14,7 +14,7 @@ machine=$2
 root=$directory/root
 cd "$(dirname "$0")/.."
 PATH=$PATH:/usr/sbin
-packages="busybox-static coreutils kmod linux-perf binutils libbpf1 python3"
+packages="busybox-static coreutils kmod linux-perf binutils libbpf1 libdw1 libzstd1 python3"
 case $machine in
 aarch64)
     architecture=arm64

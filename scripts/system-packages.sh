@@ -1,9 +1,9 @@
 #!/bin/sh
 # Installs the missing system packages that pip cannot provide.
 #
-#   scripts/system-packages.sh run        perf, binutils, libbpf and Python's venv module
+#   scripts/system-packages.sh run        perf, objdump, libbpf, libdw, libzstd and Python's venv module
 #   scripts/system-packages.sh test       also tmux
-#   scripts/system-packages.sh runtimes   also a C++ compiler, the language runtimes, etcd and ClickHouse
+#   scripts/system-packages.sh runtimes   also GCC, Clang, Rust, the language runtimes, etcd and ClickHouse
 #   scripts/system-packages.sh test-all   also Chromium, shells and the servers of the other tests
 #   scripts/system-packages.sh aarch64    those of runtimes, and QEMU and a compiler for AArch64
 #   scripts/system-packages.sh x86_64     those of test, and QEMU and a compiler for x86-64
@@ -32,6 +32,11 @@ want_if_packaged() {
     [ "$manager" = apt-get ] && optional="$optional $2"
 }
 
+# Usage: has_library PATTERN
+has_library() {
+    PATH="$PATH:/sbin:/usr/sbin" ldconfig -p 2>/dev/null | grep -q "$1"
+}
+
 # Under systemd, installing a server also starts it. On somebody's own machine, its tests are
 # skipped instead.
 may_install_servers() {
@@ -46,10 +51,11 @@ perf_apt=linux-perf
 . /etc/os-release 2>/dev/null && [ "${ID:-}" = ubuntu ] && perf_apt="linux-tools-generic linux-tools-$(uname -r)"
 
 want perf "$perf_apt" perf perf
-want addr2line binutils binutils binutils
-if ! PATH="$PATH:/sbin:/usr/sbin" ldconfig -p 2>/dev/null | grep -q 'libbpf\.so\.[01]'; then
-    want libbpf libbpf1 libbpf libbpf
-fi
+want objdump binutils binutils binutils
+has_library 'libbpf\.so\.[01]' || want libbpf libbpf1 libbpf libbpf
+# It brings libelf. Debian 13 and Ubuntu 24.04 call it libdw1t64, which apt finds by this name too.
+has_library 'libdw\.so\.1' || want libdw libdw1 elfutils-libs libelf
+has_library 'libzstd\.so\.1' || want libzstd libzstd1 libzstd zstd
 if [ "$manager" = apt-get ] && ! python3 -I -c 'import ensurepip' 2>/dev/null; then
     missing="$missing python3-venv"
 fi
@@ -62,6 +68,9 @@ if [ "$mode" != run ] && [ "$mode" != test ]; then
     want g++ g++ gcc-c++ gcc
 fi
 if [ "$mode" != run ] && [ "$mode" != test ] && [ "$mode" != x86_64 ]; then
+    want clang clang clang clang
+    want llvm-symbolizer llvm llvm llvm
+    want rustc rustc rust rust
     want go golang-go golang go
     want javac default-jdk-headless java-latest-openjdk-devel jdk-openjdk
     want node nodejs nodejs nodejs
