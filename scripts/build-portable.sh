@@ -3,8 +3,8 @@
 #
 #   kvtop              the launcher; raft_server, kv_stress_test and simple_stress_test are beside it
 #   share/             the man page and the JSON schemas
-#   bin/, lib/         Python and its libraries from conda-forge, kvtop's packages, and libbpf
-#   bin/kvtop-tools/   addr2line and objdump from conda-forge, and a script that starts perf
+#   bin/, lib/         Python, libdw and their libraries from conda-forge, kvtop's packages, and libbpf
+#   bin/kvtop-tools/   objdump from conda-forge, and a script that starts perf
 #   perf/              this system's perf, with all its libraries and its own dynamic linker
 #   licenses/          each package's license, and where to get its source
 #
@@ -18,7 +18,7 @@ export LC_ALL=C
 
 OLDEST_GLIBC=2.28
 PYTHON_VERSION=3.13
-# Later builds need libzstd. These programs run as a user who may be unable to reach our libraries.
+# Later builds need libzstd. objdump runs as a user who may be unable to reach our libraries.
 BINUTILS_VERSION=2.43
 
 fail() {
@@ -90,6 +90,9 @@ add_store_programs() {
 add_libraries() {
     take /usr/lib/x86_64-linux-gnu/libbpf.so.1 "$bundle/lib/libbpf.so.1"
     local users libraries library
+    for library in libdw.so.1 libelf.so.1 libzstd.so.1; do
+        take "$conda/lib/$library" "$bundle/lib/$library"
+    done
     mapfile -t users < <(find "$bundle/lib" -name '*.so*')
     libraries=$(LD_LIBRARY_PATH=$conda/lib libraries_of "${users[@]}" | grep "^$conda/")
     while read -r library; do
@@ -100,8 +103,7 @@ add_libraries() {
         -exec "$binutils-strip" --strip-debug {} +
 }
 
-add_binutils() {
-    take "$binutils-addr2line" "$bundle/bin/kvtop-tools/addr2line"
+add_objdump() {
     take "$binutils-objdump" "$bundle/bin/kvtop-tools/objdump"
 }
 
@@ -127,7 +129,7 @@ EOF
 
 check_glibc() {
     local file needed
-    find "$bundle/kvtop" "$python" "$bundle"/bin/kvtop-tools/{addr2line,objdump} "$bundle/lib" \
+    find "$bundle/kvtop" "$python" "$bundle/bin/kvtop-tools/objdump" "$bundle/lib" \
         \( -name '*.so*' -o ! -path "$bundle/lib*" \) | while read -r file; do
         needed=$("$binutils-objdump" -p "$file" | sed -n 's/.* GLIBC_\([0-9.]*\)$/\1/p' | sort -V | tail -n 1)
         printf '%s\n' "$needed" $OLDEST_GLIBC | sort -V -C ||
@@ -177,8 +179,12 @@ kvtop's license is in LICENSE. The other programs and libraries in this archive 
 debian/ and conda-forge/. Those of the Python packages are in their .dist-info directories, under
 ../lib/python$PYTHON_VERSION/site-packages.
 
-perf, addr2line and objdump are separate programs under the GNU GPL, and several libraries are under
-the GPL or the LGPL. They are the binaries of the packages below, some without debug information.
+perf and objdump are separate programs under the GNU GPL, and several libraries are under the GPL or
+the LGPL. They are the binaries of the packages below, some without debug information.
+
+kvtop loads libdw and libelf, of elfutils, at run time, and uses them under the GNU LGPL, version 3
+or later. Its text is in conda-forge/elfutils, and refers to debian/common-licenses/GPL-3. You may
+replace ../lib/libdw.so.1 and ../lib/libelf.so.1 with your own builds.
 
 To get the source of a Debian package, run: apt-get source NAME=VERSION
 Debian's snapshot archive keeps the versions that its mirrors no longer have.
@@ -201,12 +207,12 @@ EOF
 micromamba create --quiet --yes --prefix "$conda" --relocate-prefix /nonexistent --no-pyc \
     --override-channels --channel conda-forge \
     "python=$PYTHON_VERSION" pip "binutils_impl_linux-64=$BINUTILS_VERSION" \
-    "sysroot_linux-64=$OLDEST_GLIBC" elfutils libstdcxx
+    "sysroot_linux-64=$OLDEST_GLIBC" elfutils zstd libstdcxx
 add_python
 add_launcher kvtop
 add_store_programs
 add_libraries
-add_binutils
+add_objdump
 add_perf
 check_glibc
 add_licenses

@@ -122,6 +122,8 @@ def test_only_root_may_change_what_root_has_unpacked(tarball: Path) -> None:
         ("debian/libunwind8/copyright", "libunwind="),
         ("debian/libbpf1/copyright", "libbpf="),
         ("conda-forge/binutils_impl_linux-64/COPYING3", "binutils_impl_linux-64="),
+        ("conda-forge/elfutils/COPYING-LGPLV3", "elfutils="),
+        ("conda-forge/zstd/LICENSE", "zstd="),
         ("conda-forge/python/LICENSE", "python="),
     ],
 )
@@ -138,6 +140,21 @@ def test_the_listed_version_of_linux_is_that_of_perf(
     version = output_of(environment, bundle / "bin/kvtop-tools/perf", "version").split()[-1]
 
     assert f" linux={version}-" in (bundle / "licenses" / "SOURCES.txt").read_text()
+
+
+@pytest.mark.parametrize("name", ["libdw.so.1", "libelf.so.1", "libzstd.so.1"])
+def test_a_library_is_loaded_by_its_name_and_needs_only_glibc_of_the_host(
+    bundle: Path, environment: dict[str, str], name: str
+) -> None:
+    (python,) = bundle.glob("bin/python3.*[0-9]")
+    script = f"import ctypes; ctypes.CDLL({name!r}); print(open('/proc/self/maps').read())"
+
+    maps = output_of(environment, python, "-I", "-S", "-c", script)
+
+    loaded = {Path(path) for path in re.findall(r" (/.*/lib[^/\n]*\.so.*)", maps)}
+    of_host = {path.name.split(".")[0] for path in loaded if bundle not in path.parents}
+    assert bundle / "lib" / name in loaded
+    assert of_host <= {"libc", "libdl", "libm", "libpthread", "librt", "libutil"}
 
 
 def preloading(source: str, directory: Path) -> dict[str, str]:
@@ -221,7 +238,7 @@ def test_a_route_has_the_line_on_which_it_waits(
 def test_another_users_c_program_has_lines(
     bundle: Path, environment: dict[str, str], tmp_path: Path
 ) -> None:
-    """addr2line runs as that user, who cannot reach the bundle."""
+    """The lines are read as that user, who cannot reach the bundle."""
     program = compile_c(BUSY_C_PROGRAM, tmp_path / "busy")
     with processes([*NOBODY, f"./{program.name}"], cwd=tmp_path) as (busy,):
         read_line(busy)
