@@ -11,6 +11,7 @@ packages="
     php-fpm php-mysql php-twig postgresql procps prometheus puma python3-venv redis-server redmine
     redmine-pgsql ruby-sinatra sqlite3 tesseract-ocr tesseract-ocr-eng tomcat10-common varnish
     wordpress wordpress-theme-twentytwentythree zopfli
+    cargo libasio-dev librust-serde-json-dev librust-tokio-dev libspdlog-dev nlohmann-json3-dev
 "
 # Some builds of nodejs include npm, and conflict with its package.
 [ -x /usr/bin/npm ] || packages="$packages npm"

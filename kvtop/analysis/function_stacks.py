@@ -113,11 +113,6 @@ class FunctionStacks:
         named = [step.function for step in callers if step.role is not FunctionRole.ENTRY_POINT]
         return [*named, innermost.function]
 
-    def without_functions(self, counts: Mapping[int, int]) -> dict[int, int]:
-        """Return the stacks that have only the code of the runtime and the system."""
-        self._drop_stale_ids()
-        return {stack: weight for stack, weight in counts.items() if self._steps(stack) is None}
-
     def _update_sums(self, counts: Mapping[int, int]) -> dict[int, _Weights]:
         self._drop_stale_ids()
         previous = self._summed_counts

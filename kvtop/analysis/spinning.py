@@ -82,7 +82,7 @@ def _outermost_call(table: StackTable, stack: int) -> _Call:
 
 def _use_of_frame(table: StackTable, frame_id: int) -> CpuUse | None:
     frame = table.frame(frame_id)
-    if frame.kind is FrameKind.MANAGED or frame.file:
+    if frame.kind is FrameKind.MANAGED or (frame.file and not frame.is_compiled):
         return None
     use = next((use for use, pattern in _PATTERNS.items() if pattern.fullmatch(frame.symbol)), None)
     # A fiber library replaces libc's sleeps. A program's `select` or `poll` may be anything.

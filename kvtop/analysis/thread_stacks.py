@@ -91,7 +91,7 @@ def stacks_in_dump(thread_dump: ThreadDump) -> tuple[list[ThreadStack], list[See
 
     def id_of(stack: SeenStack) -> int:
         if stack not in ids:
-            ids[stack], frames = len(ids), [each.frame for each in stack]
+            ids[stack], frames = len(ids), list(stack)
             traits.append(
                 inspect_stack(frames, lambda f: thread_dump.source_lines.get((f.file, f.line)))
             )

@@ -14,10 +14,17 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
+from itertools import groupby, zip_longest
+from operator import attrgetter
 
 from msgspec import Struct
 
-from kvtop.model.profile.code_origin import CodeOrigin, code_origin, is_dispatcher
+from kvtop.model.profile.code_origin import (
+    CodeOrigin,
+    code_origin,
+    is_dispatcher,
+    is_in_standard_library,
+)
 from kvtop.model.profile.frames import (
     CPYTHON_OBJECT,
     FrameKind,
@@ -56,6 +63,9 @@ class _FrameInfo(Struct, frozen=True):
     is_import_machinery: bool
     is_kernel_entry: bool
     is_call_adapter: bool
+    is_standard: bool
+    """Whether its source is in the standard library of C++ or Rust."""
+    is_inlined: bool
     has_only_address: bool
     object: str
 
@@ -139,6 +149,8 @@ class StackTrimmer:
             is_call_adapter=is_call_adapter(frame) or bool(_V8_ENTRY.fullmatch(frame.symbol)),
             is_kernel_entry=frame.kind is FrameKind.KERNEL
             and bool(_KERNEL_ENTRY.fullmatch(frame.symbol)),
+            is_standard=is_in_standard_library(frame),
+            is_inlined=frame.is_inlined,
             has_only_address=unsymbolized_address(frame.symbol) is not None,
             object=frame.object,
         )
@@ -153,6 +165,7 @@ def trimmer_for(table: StackTable) -> StackTrimmer:
 
 def _trim(frames: Sequence[_FrameInfo]) -> list[_FrameInfo]:
     """Remove the start-up frames of a stack, and the plumbing between the remaining ones."""
+    frames = _without_standard_wrappers(frames)
     dispatchers = [index for index, frame in enumerate(frames) if frame.is_dispatcher]
     if dispatchers:
         frames = frames[dispatchers[-1] :]  # What started an event loop did not cause its work.
@@ -161,6 +174,28 @@ def _trim(frames: Sequence[_FrameInfo]) -> list[_FrameInfo]:
         if frame.owner >= CodeOrigin.LIBRARY:
             return _without_plumbing(frames[index:])
     return _trim_runtime_stack(frames)
+
+
+def _without_standard_wrappers(frames: Sequence[_FrameInfo]) -> list[_FrameInfo]:
+    """Of each run of the standard library's functions, keep the call that the program wrote.
+
+    If the run leads back into the program, the rest only passes that call on. Otherwise it does the
+    work, and those of its functions stay that are not inlined:
+
+        rank > std::sort > __introsort_loop > _Iter_comp_iter > by_price    keeps std::sort
+        add > push_back > emplace_back (inlined) > _M_realloc_insert        drops emplace_back
+        start_thread > _M_run > __invoke > work                             keeps none
+    """
+    runs = [list(run) for _, run in groupby(frames, attrgetter("is_standard"))]
+    kept: list[_FrameInfo] = []
+    for run, following in zip_longest(runs, runs[1:]):
+        if not run[0].is_standard:
+            kept += run
+        elif following is None or following[0].owner < CodeOrigin.LIBRARY:
+            kept += [run[0], *(frame for frame in run[1:] if not frame.is_inlined)]
+        elif kept and kept[-1].owner >= CodeOrigin.LIBRARY and not run[0].is_startup:
+            kept.append(run[0])
+    return kept
 
 
 def _trim_runtime_stack(frames: Sequence[_FrameInfo]) -> list[_FrameInfo]:

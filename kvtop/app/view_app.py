@@ -101,10 +101,6 @@ class ViewApp(ScreenApp):
         if isinstance(self.file_screen.profile, RecordedProfile):
             self.notify(_REPLAY_HINT, markup=False)
 
-    def source_of(self, frame: Frame) -> str:
-        """Return no source line: the binaries of a foreign profile are never opened."""
-        return ""
-
     def show_function(self, frame: Frame) -> None:
         """Show the call paths to a function. A profile file contains no source code."""
         unit = self.file_screen.profile.meta.unit

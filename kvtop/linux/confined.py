@@ -1,4 +1,4 @@
-"""Runs a program that parses a target's binary, such as addr2line or objdump, without privileges.
+"""Runs objdump, which parses a target's binary, without privileges.
 
 binutils is not hardened against malicious files, and follows the paths inside them
 (``.gnu_debuglink``, ``.gnu_debugaltlink``). So it never runs as root on behalf of another user, and
@@ -16,8 +16,6 @@ from kvtop.linux.credentials import NOBODY, Credentials, drop_privileges
 from kvtop.linux.gateway_worker import copy_to_memory
 from kvtop.linux.tools import find_tool
 
-MAX_ADDRESS_SPACE_BYTES = 8 << 30
-"""addr2line needs about three times the size of the debug information, which can be 2 GB."""
 _MAX_COPY_BYTES = 1 << 30
 
 

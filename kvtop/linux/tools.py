@@ -1,4 +1,4 @@
-"""Finds the programs that kvtop runs for itself, such as perf and addr2line.
+"""Finds the programs that kvtop runs for itself, such as perf and objdump.
 
 The portable build brings its own. They are not in PATH, which a profiled command would inherit.
 """

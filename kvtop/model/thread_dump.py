@@ -9,16 +9,7 @@ from msgspec import Struct
 from kvtop.model.events import Holder, KernelState, ProcessActivity, WaitObject
 from kvtop.model.profile.frames import Frame
 
-
-class FrameAtLine(Struct, frozen=True):
-    """A frame and its place in the source, which that of a compiled function does not include."""
-
-    frame: Frame
-    file: str = ""
-    line: int = 0
-
-
-SeenStack = tuple[FrameAtLine, ...]
+SeenStack = tuple[Frame, ...]
 """The root first. It is empty if it could not be read."""
 
 

@@ -84,7 +84,7 @@ class Dump:
         stacks, calls = stacks_in_dump(thread_dump)
 
         def functions_of(stack: int) -> list[AppFunction]:
-            return [AppFunction(each.frame, each.file, each.line) for each in calls[stack][::-1]]
+            return [AppFunction(frame, frame.file, frame.line) for frame in calls[stack][::-1]]
 
         return cls(
             stacks,

@@ -12,15 +12,11 @@ import time
 from collections.abc import Iterator
 from functools import lru_cache
 
-from msgspec.structs import replace
-
 from kvtop.linux.pagemap import PageMap, ResidentMemory
 from kvtop.linux.procfs import Memory, proc_link, read_mappings
-from kvtop.model.profile.code_origin import CodeOrigin, code_origin
 from kvtop.model.profile.frames import TRUNCATED_FRAME, UNKNOWN_SYMBOL, Frame, make_frame
 from kvtop.symbols.elf import ElfFile, ElfSection, read_object
-from kvtop.symbols.gopclntab import GoTable, go_frame, go_table
-from kvtop.util.sanitize import safe_text
+from kvtop.symbols.gopclntab import GoTable, go_frames, go_table
 
 _WORD_BYTES = 8
 _ROOT_FUNCTION = "runtime.goexit"
@@ -143,15 +139,11 @@ class GoroutineReader:
         return 0
 
     def _symbolize(self, return_address: int) -> list[Frame]:
-        """Return the frames of a call, innermost first. Only application code gets a line."""
+        """Return the frames of a call, innermost first."""
         if time.thread_time() > self._cpu_deadline:
             raise TimeoutError
-        frames = []
-        for name, file, line in self._table.locations(return_address - self._load_bias - 1):
-            frame = go_frame(self._pid, self._path, name, self._path)
-            if code_origin(frame) >= CodeOrigin.ENTRY_POINT:
-                frame = replace(frame, file=safe_text(file), line=line)
-            frames.append(frame)
+        locations = self._table.locations(return_address - self._load_bias - 1)
+        frames = go_frames(self._pid, self._path, locations, self._path)
         return frames[::-1] or [make_frame(UNKNOWN_SYMBOL, self._path)]
 
 

@@ -24,6 +24,7 @@ from kvtop.model.events import (
     Batch,
     Emit,
     Event,
+    LateFrames,
     LogLine,
     StackSample,
     UpstreamActivity,
@@ -118,6 +119,8 @@ class UpstreamProfiler:
         """Pass on samples and counters: statuses and statistics would be taken for the targets'."""
         if isinstance(event, UpstreamActivity):
             self._emit(replace(event, process=self._privacy.activity(event.process)))
+        if isinstance(event, LateFrames):
+            self._emit(event)
         if not isinstance(event, Batch):
             return
         samples = self._privacy.samples(self._state.table, event.samples)

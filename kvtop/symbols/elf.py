@@ -120,6 +120,10 @@ class ElfFile:
         """Close the file. The headers remain available."""
         os.close(self._fd)
 
+    def fileno(self) -> int:
+        """Return its descriptor."""
+        return self._fd
+
     def section(self, *names: str) -> ElfSection | None:
         """Return the first section that has one of these names."""
         return next((section for section in self.sections if section.name in names), None)
@@ -177,12 +181,9 @@ class ElfFile:
         name = string_at(self._read_at(section.offset, _MAX_FILE_NAME_BYTES), 0)
         return "" if "/" in name else name
 
-    def may_have_lines(self) -> bool:
-        """Return whether binutils can find a DWARF line table, here or in the system's files."""
-        if self.section(".debug_line", ".zdebug_line") is not None:
-            return True
-        build_id = self.build_id()
-        return system_debug_file(build_id).exists() if build_id else bool(self.debug_link())
+    def has_lines(self) -> bool:
+        """Return whether it has a DWARF line table."""
+        return self.section(".debug_line", ".zdebug_line") is not None
 
     def address(self, offset: int) -> int | None:
         """Convert a file offset to an address. Return None if it is not in a code segment."""
@@ -273,10 +274,7 @@ def open_object(pid: int, path: str) -> int:
 
 
 def open_debug_info(pid: int, path: str) -> int:
-    """Like `open_object`, but prefer the file next to it that ``.gnu_debuglink`` names.
-
-    binutils gets a descriptor, so it finds separate debug files only under /usr/lib/debug.
-    """
+    """Like `open_object`, but prefer the file next to it that ``.gnu_debuglink`` names."""
     link = read_object(pid, path, lambda elf: (elf.debug_link(), elf.build_id()))
     name, build_id = link or ("", "")
     if name and build_id:

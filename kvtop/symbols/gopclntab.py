@@ -21,7 +21,7 @@ import struct
 import time
 from array import array
 from bisect import bisect_right
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import lru_cache
 from itertools import islice
@@ -32,6 +32,7 @@ from msgspec.structs import replace
 
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.languages.go import GO
+from kvtop.model.profile.source_calls import valid_line
 from kvtop.symbols.elf import ElfError, ElfFile, ElfSection, read_object, string_at
 from kvtop.util.sanitize import safe_text
 from kvtop.util.token_bucket import TokenBucket
@@ -411,10 +412,22 @@ def _find_text_start(elf: ElfFile, table: ElfSection) -> int | None:
     return text_start or elf.relocated(module.address + _MODULEDATA_TEXT_OFFSET)
 
 
-def go_frame(pid: int, path: str, name: str, object_name: str) -> Frame:
-    """Return the frame of a function in the table of the program at ``path``."""
-    shown_object = dependency_module(pid, path, name) or object_name.rpartition("/")[2]
-    return Frame(safe_text(name), safe_text(shown_object), FrameKind.NATIVE, language=GO.name)
+def go_frames(
+    pid: int, path: str, locations: Iterable[GoLocation], object_name: str
+) -> list[Frame]:
+    """Return the frames for the `GoTable.locations` of an address in the program at ``path``."""
+    return [
+        Frame(
+            safe_text(name),
+            safe_text(dependency_module(pid, path, name) or object_name.rpartition("/")[2]),
+            FrameKind.NATIVE,
+            safe_text(file),
+            valid_line(line),
+            language=GO.name,
+            is_inlined=depth > 0,
+        )
+        for depth, (name, file, line) in enumerate(locations)
+    ]
 
 
 def dependency_module(pid: int, path: str, symbol: str) -> str:

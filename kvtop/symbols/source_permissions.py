@@ -51,7 +51,7 @@ class NamedFiles:
         context_of = cache(gateway.context_of)
         for pid, path in names:
             if path.startswith("/"):
-                self._add(path, context_of(pid))
+                self.add(path, context_of(pid))
 
     def note_frames(self, frames: Iterable[tuple[int, Frame]], are_shared: bool = False) -> None:
         """Like `note`, for frames in a process's stack.
@@ -67,7 +67,7 @@ class NamedFiles:
                 if are_shared:
                     self._from_unknown.add((frame.file, frame.symbol))
             else:
-                self._add(frame.file, context_of(pid))
+                self.add(frame.file, context_of(pid))
 
     def may_be_from_unknown(self, frame: Frame) -> bool:
         """Return whether an unknown process has shared a function of this name and file."""
@@ -83,7 +83,8 @@ class NamedFiles:
         is_full = len(self._contexts) >= _MAX_FILES
         return self._contexts.get(path, _ANYBODY if is_full else frozenset())
 
-    def _add(self, path: str, context: TargetContext) -> None:
+    def add(self, path: str, context: TargetContext) -> None:
+        """Like `note`, for one absolute path, and a process that may have exited long ago."""
         with self._lock:
             known = self.named_by_known(path)
             if context in known:

@@ -19,7 +19,7 @@ from kvtop.model.events import ALL_EXITED, Target
 from kvtop.model.profile.code_origin import CodeOrigin, code_origin
 from kvtop.model.profile.frames import Frame
 from kvtop.model.runtimes import PYTHON, Runtime
-from kvtop.model.thread_dump import FrameAtLine, SeenProcess, SeenStack, ThreadDump
+from kvtop.model.thread_dump import SeenProcess, SeenStack, ThreadDump
 from kvtop.runtimes.interface import Location
 from kvtop.symbols.gopclntab import is_go_program
 from kvtop.symbols.mapped_scripts import MAPPED_SCRIPTS
@@ -114,7 +114,7 @@ def _read_tasks(process: ProcessThreads) -> list[SeenStack]:
     stacks = read_task_stacks(process.pid, reader)
     if reader.caveat:
         process.notes.append(reader.caveat)
-    return [_at_own_lines(reader.with_cut_marked(stack)) for stack in stacks]
+    return [tuple(reader.with_cut_marked(stack)) for stack in stacks]
 
 
 def _may_have_tasks(process: ProcessThreads) -> bool:
@@ -135,7 +135,7 @@ def _name_stacks(processes: Sequence[ProcessThreads], deadline: float) -> list[s
             thread.seen.stack = names.of(thread.native_stack)
         elif runtime is not None:
             frames = (_runtime_frame(thread.pid, runtime, at) for at in thread.runtime_stack)
-            thread.seen.stack = _at_own_lines(frames)
+            thread.seen.stack = tuple(frames)
     return names.notes
 
 
@@ -143,10 +143,6 @@ def _runtime_frame(pid: int, runtime: Runtime, location: Location) -> Frame:
     if location.column and not MAPPED_SCRIPTS.is_decided((pid, location.file)):
         MAPPED_SCRIPTS.load((pid, location.file))
     return frame_at(runtime, LocationRow(runtime.name, pid, *location))
-
-
-def _at_own_lines(frames: Iterable[Frame]) -> SeenStack:
-    return tuple(FrameAtLine(frame, frame.file, frame.line) for frame in frames)
 
 
 def _read_source_lines(
@@ -159,7 +155,7 @@ def _read_source_lines(
         stacks = {*process.tasks, *(thread.stack for thread in process.threads)}
         NAMED_FILES.note({(pid, call.file) for stack in stacks for call in stack})
         for stack in stacks:
-            own = (call for call in stack if code_origin(call.frame) >= CodeOrigin.ENTRY_POINT)
+            own = (call for call in stack if code_origin(call) >= CodeOrigin.ENTRY_POINT)
             for call in (*own, *stack[-1:]):
                 numbers[call.file].add(call.line)
                 readers[call.file] = pid

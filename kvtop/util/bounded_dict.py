@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable
-from typing import TypeVar
+from typing import Any, TypeVar
 
 _Key = TypeVar("_Key")
 _Value = TypeVar("_Value")
@@ -24,6 +24,10 @@ class BoundedDict(OrderedDict[_Key, _Value]):
         super().__setitem__(key, value)
         if len(self) > self._max_size:
             self.popitem(last=False)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Support pickle and copy, which would call the constructor without ``max_size``."""
+        return type(self), (self._max_size,), None, None, iter(self.items())
 
     def use(self, key: _Key, create: Callable[[], _Value]) -> _Value:
         """Return an entry, created if it is missing, and make it the last to be dropped."""

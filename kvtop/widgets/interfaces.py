@@ -39,9 +39,6 @@ class Viewer(Protocol):
     def show_function(self, frame: Frame) -> None:
         """Open the source and the callers of a function."""
 
-    def source_of(self, frame: Frame) -> str:
-        """Return ``file:line`` of a compiled function, or '' if it is not resolved yet."""
-
 
 class RunViewer(Viewer, Protocol):
     """One session, live or replayed. It is never exchanged for another."""

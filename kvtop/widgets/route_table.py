@@ -85,7 +85,7 @@ class RouteTablePane(LiveTable[_Line]):
         state = self.state
         readings = state.served.items
         newest = readings[-1].time if readings else None
-        return newest, state.ended, len(state.locations), self._viewer.scope
+        return newest, state.ended, state.table.rename_count, self._viewer.scope
 
     @override
     def update_data(self) -> None:

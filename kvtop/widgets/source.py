@@ -122,13 +122,11 @@ class SourceView(LineWidget):
         )
 
     def _reset_cursor(self) -> None:
-        """Put the cursor on `Listing.line`, or the hottest row, or the function's first line."""
+        """Put the cursor on the hottest row, or else on the function's first line."""
         weights, file = self.weights(), self.file
         self.cursor = weights.index(max(weights)) if weights else 0
         if file is not None and not any(weights):
             self._put_cursor_on(file.first)
-        if self._file_index == 0:
-            self._put_cursor_on(self.listing.line)
         self._fit_height()
         self.update_border()
         self.redraw()
@@ -223,6 +221,8 @@ class SourceView(LineWidget):
 
     @property
     def _all_samples(self) -> int:
+        if self.by_instruction:  # They are from the last seconds only, and the lines are not.
+            return sum(self.weights())
         return self._total or self.listing.samples
 
     def _heat(self, samples: int) -> str:

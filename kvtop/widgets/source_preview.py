@@ -27,14 +27,10 @@ _MAX_OUTER_CALLERS = 2
 class _Source:
     """The lines of a function's file, and the line to show: its hottest, or else its first."""
 
-    def __init__(self, sources: SourceIndex, frame: Frame, compiled_location: str) -> None:
-        """``compiled_location`` is ``file:line`` of a compiled function, or ''."""
+    def __init__(self, sources: SourceIndex, frame: Frame) -> None:
         self.file, self.line = frame.file, frame.line
         self.lines: Sequence[str] = ()
-        self.is_hot_line = bool(frame.line) and frame.kind is FrameKind.MANAGED
-        if not frame.file:
-            self.file, _, line_text = compiled_location.rpartition(":")
-            self.line = int(line_text or 0)
+        self.is_hot_line = frame.line != frame.function.line
         text = sources.file(self.file)
         recorded = sources.functions.get((frame.symbol, self.file))
         if text is not None:
@@ -80,7 +76,7 @@ class SourcePreview(Pane):
         else:
             counts = shown_profile(viewer).counts
         self._function = function_in(self.state.table, counts, frame)
-        self._source = _Source(self.state.sources, frame, viewer.source_of(frame))
+        self._source = _Source(self.state.sources, frame)
 
     @override
     def status_labels(self) -> Sequence[Label]:

@@ -6,21 +6,22 @@ import pytest
 
 from kvtop.analysis.app_frames import AppFunction, app_functions
 from kvtop.analysis.source_locations import SourceLocator
-from kvtop.analysis.wall_time.wrappers import WrapperMarker
-from kvtop.model.events import Event, FunctionLocation, WaitSite
-from tests.factories.run import make_state
+from kvtop.analysis.wall_time.wrappers import with_wrappers_marked
+from kvtop.model.events import SampleBatch, StackSample
+from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.state.run_state import RunState
+from tests.factories.run import START, make_state
 
 
-def waiting_function(calls: list[str], libc_call: str, *events: Event) -> AppFunction:
-    state = make_state()
-    for event in events:
-        state.apply(event)
+def own(symbol: str, line: int = 0, is_one_liner: bool = False) -> Frame:
+    file = "shop.c" if line else ""
+    return Frame(symbol, "shop", FrameKind.NATIVE, file, line, is_one_liner=is_one_liner)
+
+
+def waiting_function(state: RunState, calls: list[Frame], libc_call: str) -> AppFunction:
     table = state.table
-    frames = [
-        *(table.frame_id(name, "shop") for name in calls),
-        table.frame_id(libc_call, "libc.so.6"),
-    ]
-    counts = {WrapperMarker(table, state.wait_sites).mark(table.stack_id(frames)): 1}
+    frames = [*map(table.intern, calls), table.frame_id(libc_call, "libc.so.6")]
+    counts = {with_wrappers_marked(table, table.stack_id(frames)): 1}
     return SourceLocator(state).locate(app_functions(table, counts), counts)[0]
 
 
@@ -34,19 +35,23 @@ def waiting_function(calls: list[str], libc_call: str, *events: Event) -> AppFun
     ],
 )
 def test_the_stack_shows_some_wrappers(calls: list[str], libc_call: str, expected: str) -> None:
-    assert waiting_function(calls, libc_call).symbol == expected
+    assert waiting_function(make_state(), list(map(own, calls)), libc_call).symbol == expected
 
 
 @pytest.mark.parametrize(
-    ("caller", "lines", "expected"),
-    [("apply", 3, "apply"), ("apply", 4, "rest"), ("main", 3, "rest")],
+    ("caller", "is_one_liner", "expected"),
+    [("apply", True, ("apply", 17)), ("apply", False, ("rest", 2)), ("main", True, ("rest", 2))],
 )
-def test_a_function_of_one_statement_is_a_wrapper(caller: str, lines: int, expected: str) -> None:
-    site = WaitSite(0.0, "rest", "shop", "usleep", "shop.c", 2, lines)
-    assert waiting_function([caller, "rest"], "usleep", site).symbol == expected
+def test_a_function_of_one_statement_is_a_wrapper(
+    caller: str, is_one_liner: bool, expected: tuple[str, int]
+) -> None:
+    calls = [own(caller, 17), own("rest", 2, is_one_liner)]
+    function = waiting_function(make_state(), calls, "usleep")
+    assert (function.symbol, function.line) == expected
 
 
 def test_a_wait_has_the_line_of_its_call_and_not_the_hottest_one() -> None:
-    hottest = FunctionLocation(0.0, "apply", "shop", "shop.c", 11)
-    site = WaitSite(0.0, "apply", "shop", "usleep", "shop.c", 17)
-    assert waiting_function(["apply"], "usleep", hottest, site).line == 17
+    state = make_state()
+    hottest = state.table.stack_id([state.table.intern(own("apply", 11))])
+    state.apply(SampleBatch((StackSample(START, 7, 7, "shop", "cpu-clock", 1, hottest),) * 9))
+    assert waiting_function(state, [own("apply", 17)], "usleep").line == 17

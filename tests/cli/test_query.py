@@ -118,8 +118,8 @@ def test_a_builtin_without_a_name_is_no_caller(ask: Ask) -> None:
     assert "23.8%  processTicksAndRejections" in ask("awaits-mixed", "--function", "load")
 
 
-def test_a_compiled_function_has_its_busiest_line(ask: Ask) -> None:
-    assert "The busiest is cache.c:14" in ask("native-cache", "--function", "render")
+def test_a_compiled_function_has_the_shares_of_its_lines(ask: Ask) -> None:
+    assert "100.0%    14  sink = memset(" in ask("native-cache", "--function", "render")
 
 
 @pytest.mark.parametrize(

@@ -140,7 +140,7 @@ async def test_the_whole_run_has_the_headline_of_the_report(case: str, tmp_path:
 async def test_the_whole_run_lists_a_command_that_has_exited(tmp_path: Path) -> None:
     app = await opened(RECORDINGS / "stress.kvtop", tmp_path, start=inf)
     async with app.run_test(size=SIZE) as pilot:
-        assert re.search(r"│ stress\(7\) +exited", await shown(pilot))
+        assert re.search(r"│ stress\(9\) +exited", await shown(pilot))
 
 
 @pytest.mark.parametrize("key", ["space", "comma"])

@@ -12,7 +12,7 @@ from typing import Any, Protocol, TypeVar
 
 import psutil
 
-from kvtop.model.events import CollectorStatus, Emit, Event, SampleBatch, StackSample
+from kvtop.model.events import CollectorStatus, Emit, Event, LateFrames, SampleBatch, StackSample
 from kvtop.model.profile.stacks import StackTable
 from kvtop.util.async_tasks import cancel
 from tests.environment import KERNEL_SAMPLES, tool
@@ -122,6 +122,12 @@ class CollectedEvents:
     def __init__(self) -> None:
         self.table = StackTable()
         self.events: list[Event] = []
+
+    def emit(self, event: Event) -> None:
+        """Keep an event, and fill late frames in, as a run's state does."""
+        self.events.append(event)
+        if isinstance(event, LateFrames):
+            self.table.fill_in(event.frames)
 
     @property
     def statuses(self) -> list[CollectorStatus]:

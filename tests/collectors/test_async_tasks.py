@@ -14,6 +14,7 @@ import pytest
 
 from kvtop.collectors.async_tasks import TaskStack, read_task_stacks, task_reader
 from kvtop.linux.pagemap import MAX_SCANNED_ADDRESS_SPACE_BYTES
+from kvtop.model.profile.code_origin import CodeOrigin, code_origin
 from kvtop.runtimes.python.coroutines import (
     MAX_LINE_TABLE_BYTES_PER_READ,
 )
@@ -69,7 +70,9 @@ def started(*command: str) -> Iterator[int]:
 
 
 def first_line(stack: TaskStack) -> int:
-    return next((frame.line for frame in stack if frame.line), 0)
+    # Go's runtime and its generated wrappers have lines too.
+    own = (f for f in stack if not f.is_compiled or code_origin(f) >= CodeOrigin.ENTRY_POINT)
+    return next((frame.line for frame in own if frame.line), 0)
 
 
 def call_chain(stack: TaskStack) -> str:

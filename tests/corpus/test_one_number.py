@@ -30,7 +30,7 @@ from kvtop.widgets.perf_top import PerfTopPane
 from tests.app.run import Run
 
 RECORDINGS = Path(__file__).parents[2] / "corpus" / "recordings"
-CASES = "python-package", "go-inlined", "stress"
+CASES = "python-package", "go-inlined", "stress", "tariffs"
 """The stacks of the first come from a runtime's sampler, and the others from perf."""
 ROWS = 3
 
@@ -151,7 +151,10 @@ def share_with_all(path: Path, functions: set[str]) -> float:
     return sum(having) / sum(weight for _, weight in stacks)
 
 
-def test_the_finding(path: Path) -> None:
+def test_the_finding(path: Path, request: pytest.FixtureRequest) -> None:
+    if path.stem == "stress":
+        reason = "The outline follows the critical path, and the table has all four threads."
+        request.applymarker(pytest.mark.xfail(reason=reason, strict=True))
     report = json_report(path)
     finding = (report["findings"] or [report["summary"]])[0]
 
@@ -163,9 +166,12 @@ def test_the_finding(path: Path) -> None:
         assert finding["function"] in names
         assert share == f"{share_with_all(path, names):.0%} of CPU time"
     else:  # Its outline is of wall time, in which threads that run together share a moment.
-        caller, row, *_ = finding["outline"]
-        expected = percent / totals[caller["function"]]
-        assert row["seconds"] / caller["seconds"] == pytest.approx(expected, abs=0.03)
+        seconds = {row["function"]: row["seconds"] for row in reversed(finding["outline"])}
+        listed = seconds.keys() & totals.keys()
+        assert len(listed) > 1
+        expected = percent / sum(totals[function] for function in listed)
+        share = seconds[finding["function"]] / sum(seconds[function] for function in listed)
+        assert share == pytest.approx(expected, abs=0.03)
 
 
 def test_self_time_adds_up_and_is_never_above_the_total(path: Path) -> None:

@@ -58,8 +58,8 @@ async def screen(case: str, directory: Path, *keys: str) -> str:
         ("java-serial", "SELF CPU TOTAL CPU SAMPLES FUNCTION"),
         ("hikari-pool", '"GET /v1/tax" in 10.213.7.2:80, from Invoices.askTax (Invoices.java:15)'),
         ("tail-route", "Only 5 threads work on these requests"),
-        ("go-memmove", "637 main.dropOldest events.go:17"),
-        ("go-memmove", "634 runtime.memmove"),
+        ("go-memmove", "645 main.dropOldest events.go:17"),
+        ("go-memmove", "645 runtime.memmove"),
     ],
 )
 async def test_the_report_says(case: str, text: str) -> None:

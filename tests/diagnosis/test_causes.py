@@ -8,13 +8,8 @@ from kvtop.analysis.profiles import Measure, profile_of
 from kvtop.analysis.wall_time.rows import breakdown_rows
 from kvtop.analysis.wall_time.slices import total_seconds
 from kvtop.diagnosis.model import Finding, Kind
-from kvtop.model.events import (
-    FunctionLocation,
-    InlinedPath,
-    KernelState,
-    ThreadState,
-)
-from kvtop.model.profile.frames import Frame
+from kvtop.model.events import KernelState, LateFrame, LateFrames, SourceCall, ThreadState
+from kvtop.model.profile.frames import Frame, FrameKind
 from tests.diagnosis.scenario import (
     CALLS_UPSTREAM,
     IN_EPOLL,
@@ -155,41 +150,34 @@ def test_an_idle_loop_is_not_waiting_if_its_cpu_time_explains_the_slow_clients()
 # Compiled functions
 
 
-def compiled_program() -> Scenario:
-    return cpu_bound(0.9).cpu_samples(900, "main shop", "Shop::price_of(int) shop")
+PRICE_OF = Frame("Shop::price_of(int)", "shop", FrameKind.NATIVE, "/srv/shop.cpp", 30)
+TAX_OF = Frame("tax_of", "shop", FrameKind.NATIVE, "/srv/tax.cpp", 8, is_inlined=True)
 
 
 def with_inlined_function() -> Scenario:
-    host = "Shop::price_of(int)"
-    paths = InlinedPath("", ("tax_of",), 9), InlinedPath("", (), 1)
-    scenario = compiled_program()
-    scenario.event(FunctionLocation(2.0, host, "shop", "/srv/shop.cpp", 30, inlined=paths))
-    return scenario.event(
-        FunctionLocation(2.0, "tax_of", "shop", "/srv/tax.cpp", 8, inlined_into=host)
-    )
+    scenario = cpu_bound(0.9).cpu_samples(810, "main shop", PRICE_OF, TAX_OF)
+    return scenario.cpu_samples(90, "main shop", PRICE_OF)
 
 
-def test_the_source_line_of_a_hot_compiled_function_is_requested_and_then_shown() -> None:
-    scenario, requested = compiled_program(), list[Frame]()
-    assert named(scenario.diagnose(resolve=requested.append).findings[0])[1] == 0
+def test_the_source_line_of_a_hot_compiled_function_is_shown_once_it_arrives() -> None:
+    waiting = Frame(PRICE_OF.symbol, "shop", FrameKind.NATIVE, ticket=7)
+    scenario = cpu_bound(0.9).cpu_samples(900, "main shop", waiting)
+    assert named(scenario.first) == ("Shop::price_of(int)", 0)
 
-    scenario.event(
-        FunctionLocation(1.0, requested[-1].symbol, requested[-1].object, "/srv/shop.cpp", 30)
-    )
+    call = SourceCall(PRICE_OF.symbol, "/srv/shop.cpp", 30)
+    scenario.event(LateFrames(1.0, (LateFrame(7, (call,)),)))
     assert named(scenario.first) == ("Shop::price_of(int)", 30)
 
 
-def test_an_inlined_function_is_named_and_its_host_is_resolved() -> None:
-    requested = list[Frame]()
-    finding = with_inlined_function().diagnose(resolve=requested.append).findings[0]
+def test_an_inlined_function_is_named() -> None:
+    finding = with_inlined_function().first
     assert named(finding) == ("tax_of", 8) and "uses 90%" in finding.headline
-    assert {frame.symbol for frame in requested} == {"Shop::price_of(int)"}
 
 
 def test_waits_are_attributed_to_inlined_functions_too() -> None:
     scenario = with_inlined_function().extend(SECONDS, {KernelState.MUTEX: 20})
-    finding = scenario.off_cpu_samples(9, "main shop", "Shop::price_of(int) shop").first
-    assert (finding.kind, named(finding)) == (Kind.LOCK, ("tax_of", 8))
+    finding = scenario.off_cpu_samples(9, "main shop", PRICE_OF, TAX_OF).first
+    assert (finding.kind, named(finding)) == (Kind.HANG, ("tax_of", 8))
 
 
 # Threads that come and go

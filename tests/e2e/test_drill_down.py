@@ -78,6 +78,7 @@ def test_a_user_drills_down_from_the_flamegraph_to_the_hot_instruction(
         terminal.keys("Escape")
         match = terminal.wait_for(r"▶ +\d+\.\d% +(\d+\.\d)% +\d+ +7  .*i \| 11")
         assert float(match[1]) >= 90
+        terminal.wait_for("i disassembly")  # The instructions arrive after the lines.
         terminal.keys("i")
         terminal.wait_for(r"▶ +\d+\.\d% +\d+ +[0-9a-f]+  \w+")
         terminal.keys("s")

@@ -21,7 +21,7 @@ from tests.collectors.helpers import KVTOP, until
 from tests.e2e.terminal import Terminal
 from tests.environment import needs_perf
 from tests.factories.session import config
-from tests.faults.helpers import started
+from tests.faults.helpers import hold_back_source_lines, started
 from tests.widgets.render import screen_text
 from tests.workload.harness import PATIENCE
 
@@ -110,7 +110,10 @@ async def test_the_diagnosis_shows_the_steps_until_the_load_has_begun() -> None:
 
 
 @needs_cc
-async def test_the_answer_about_a_command_waits_for_its_source_lines(tmp_path: Path) -> None:
+async def test_the_answer_about_a_command_waits_for_its_source_lines(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    may_start = hold_back_source_lines(monkeypatch)
     program = compiled(tmp_path, "int main() { for (volatile int i = 0; ++i < 3e8;); }", "-g")
 
     async with started(make_session(replace(config(), command=(str(program),)))) as session:
@@ -118,8 +121,9 @@ async def test_the_answer_about_a_command_waits_for_its_source_lines(tmp_path: P
         await until(lambda: session.diagnosis(Scope(30)) and session.steps, PATIENCE)
 
         assert [step.text for step in session.steps] == ["looking up source lines"]
-        await session.native_lines.wait_until_idle()
-        assert not session.steps
+        may_start.release()
+        await until(lambda: not session.steps, PATIENCE)
+        assert "main (<stdin>:1)" in session.diagnosis(Scope(30)).shown[0].headline
 
 
 def sample_times(state: RunState, pid: int | None = None) -> list[float]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import threading
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from pathlib import Path
@@ -54,3 +55,10 @@ def put_before_perf(directory: Path, code: str, monkeypatch: pytest.MonkeyPatch)
     """Put a Python script named perf first on PATH. In it, ``REAL`` is the real perf's path."""
     write_python_program(directory / "perf", f"REAL = {shutil.which('perf')!r}\n{code}")
     monkeypatch.setenv("PATH", f"{directory}{os.pathsep}{os.environ['PATH']}")
+
+
+def hold_back_source_lines(monkeypatch: pytest.MonkeyPatch) -> threading.Semaphore:
+    """Keep the helpers that read DWARF from starting, until the result is released."""
+    may_start = threading.Semaphore(0)
+    monkeypatch.setattr("kvtop.symbols.dwarf.reader._running_helpers", may_start)
+    return may_start

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import signal
 import sys
@@ -14,13 +13,14 @@ import pytest
 
 from kvtop.cli.headless.loop import print_reports
 from kvtop.collectors.bpf.tracer import Tracer
+from kvtop.collectors.perf.source_frames import SourceFrames
 from kvtop.linux.libbpf import BpfObject
 from kvtop.linux.subprocesses import output_of
 from kvtop.model.profile.scope import WHOLE_RUN
 from tests.collectors.helpers import processes, read_line, until
 from tests.emulated.emulator import PROGRAMS, line_with
 from tests.environment import needs_bpf, needs_perf
-from tests.faults.helpers import attached, put_before_perf, samples_of
+from tests.faults.helpers import attached, hold_back_source_lines, put_before_perf, samples_of
 
 pytestmark = [pytest.mark.live, needs_perf]
 BUSY = "sh", "-c", "while :; do :; done"
@@ -65,21 +65,26 @@ async def test_the_samples_of_a_stopped_perf_are_reported_as_missing() -> None:
             assert "last samples are missing" in session.state.health(record.name).reason
 
 
-async def test_a_line_is_found_long_after_the_last_sample(
+async def test_lines_that_are_found_after_the_last_sample_are_waited_for(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvtop.collectors.perf.annotate.resolver._SAMPLE_WINDOW_SECONDS", 2)
+    may_start, wait = hold_back_source_lines(monkeypatch), SourceFrames.wait
+
+    def start_and_wait(sources: SourceFrames, timeout: float) -> None:
+        may_start.release()
+        wait(sources, timeout)
+
+    monkeypatch.setattr(SourceFrames, "wait", start_and_wait)
     program = str(tmp_path / "busy")
     await output_of(["gcc", "-g", "-o", program, str(PROGRAMS / "busy.c")], within=60)
     with processes([program]) as (busy,):
         async with attached(busy.pid) as session:
             await until(lambda: samples_of(session) > 200)
             await session.finish()
-            await asyncio.sleep(3)
 
-            await session.final_diagnosis(WHOLE_RUN)
+            diagnosis = await session.final_diagnosis(WHOLE_RUN)
 
-    assert session.state.locations["compute", "busy"].line == line_with("busy.c", "computes")
+    assert f"compute (busy.c:{line_with('busy.c', 'computes')})" in diagnosis.shown[0].headline
 
 
 @needs_bpf

@@ -7,6 +7,7 @@ import gzip
 import pytest
 from hypothesis import given
 
+from kvtop.analysis.trim_stacks import trimmer_for
 from kvtop.formats.pprof import InvalidPprofError, read_pprof, write_pprof
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.model import Profile, ProfileMeta
@@ -99,7 +100,7 @@ def test_inlined_functions_are_expanded_and_the_last_sample_type_is_read() -> No
     assert profile.meta.unit == "ns"
 
 
-def test_lines_of_a_native_function_are_merged() -> None:
+def test_lines_of_a_native_function_are_kept_and_shown_as_one_function() -> None:
     message = PROFILE(string_table=["", "cpu", "nanoseconds", "work", "/srv/work.go"])
     message.sample_type.add(type=1, unit=2)
     message.function.add(id=1, name=3, filename=4)
@@ -107,7 +108,7 @@ def test_lines_of_a_native_function_are_merged() -> None:
         message.location.add(id=number).line.add(function_id=1, line=10 + number)
         message.sample.add(location_id=[number], value=[5])
     profile = read(message.SerializeToString())
-    assert (
-        list(profile.counts_by_thread[Origin()].values()) == [10] and profile.table.frame_count == 1
-    )
+    table, counts = profile.table, profile.counts_by_thread[Origin()]
+    assert {table.resolved(stack)[0].line: n for stack, n in counts.items()} == {11: 5, 12: 5}
+    assert list(trimmer_for(table).trim(counts, False).values()) == [10]
     assert profile.table.frame(0).file == "/srv/work.go"

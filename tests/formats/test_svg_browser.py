@@ -25,6 +25,10 @@ if TYPE_CHECKING:
     from playwright.sync_api import Browser, Page
 
 LONG_NAMES = [
+    "Raft::init::{lambda at line 1034}",
+    "shop::v2_v1_4::by_price::operator()",
+    "<shop::Checkout as core::future::Future>::poll",
+    "serde::de::<impl serde::Deserialize for Vec<T>>::deserialize",
     "std::map<std::basic_string<char, std::allocator<char>>, int>::operator[](int const&)",
     "void boost::detail::complete<boost::binder1<std::_Bind<void (S::*(int))(int)>>>(base*, bool)",
     "core::ptr::drop_in_place<alloc::sync::Arc<tokio::Handle>>::h0123456789abcdef",

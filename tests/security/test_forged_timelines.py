@@ -76,7 +76,7 @@ events = st.one_of(
 
 
 def overview_of(state: RunState) -> ThreadOverview:
-    return ThreadOverview(state, ALL_SAMPLES, SourceLocator(state, lambda *_: None))
+    return ThreadOverview(state, ALL_SAMPLES, SourceLocator(state))
 
 
 @given(st.lists(events, min_size=2, max_size=6))

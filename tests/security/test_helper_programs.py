@@ -5,39 +5,37 @@ from __future__ import annotations
 import asyncio
 import os
 import shutil
-import signal
 import subprocess
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
+from contextlib import closing, contextmanager
 from pathlib import Path
-from unittest.mock import Mock
 
 import psutil
 import pytest
 
-from kvtop.collectors.perf.annotate import resolver
-from kvtop.collectors.perf.annotate.source_lines import (
-    AnnotateError,
-    SampleRange,
-    addr2line,
-    run_tool,
-)
+from kvtop.collectors.perf import late_lines
+from kvtop.collectors.perf.annotate.perf_data import AnnotateError, SampleRange, run_tool
 from kvtop.collectors.perf.command import Sampling
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.perf.script import ScriptParser
+from kvtop.collectors.perf.source_frames import SourceFrames
 from kvtop.collectors.runtime_sampler.collector import RuntimeDriver
 from kvtop.linux import subprocesses
 from kvtop.linux.credentials import CAP_SYS_PTRACE, NOBODY
 from kvtop.linux.procfs import proc_link, proc_text
-from kvtop.model.events import ON_CPU, WALL_CLOCK, CollectorStatus, Event
+from kvtop.model.events import ON_CPU, WALL_CLOCK
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.stacks import StackTable
 from kvtop.symbols import debuginfod
+from kvtop.symbols.dwarf import reader as dwarf_reader
+from kvtop.symbols.dwarf.reader import DwarfReader
 from kvtop.symbols.elf import symbol_table
 from kvtop.symbols.objects import CodeAddress, ObjectSymbols
-from tests.collectors.helpers import running, until
+from tests.collectors.helpers import CollectedEvents, running, until
 from tests.environment import needs_perf
+from tests.factories.stacks import symbols_of
 from tests.runtimes.samples import RuntimeSamples
 from tests.security.attacker import ATTACKER, Sandbox
 from tests.security.targets import BUSY_C_PROGRAM, compile_c, container_command, wait_until_ready
@@ -121,55 +119,31 @@ def log_user_of(sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch) -> Callable[[
 
 
 @needs_perf
-@pytest.mark.parametrize(("tool", "uid"), [("addr2line", ATTACKER), ("objdump", NOBODY.uid)])
-async def test_binutils_run_without_privileges(
-    tool: str, uid: int, sandbox: Sandbox, log_user_of: Callable[[str], Path]
+async def test_objdump_runs_without_privileges(
+    sandbox: Sandbox, log_user_of: Callable[[str], Path]
 ) -> None:
-    log = log_user_of(tool)
+    log, output = log_user_of("objdump"), CollectedEvents()
     program = compile_c(BUSY_C_PROGRAM, sandbox.directory / "busy")
     target = wait_until_ready(sandbox.start(program))
-    record = PerfRecord(StackTable(), Sampling((target.pid,), 499, "auto"))
-    work = Frame("work", "busy", FrameKind.NATIVE)
+    record = PerfRecord(output.table, Sampling((target.pid,), 499, "auto"))
+    work = Frame("work", "busy", FrameKind.NATIVE, str(program.with_suffix(".c")))
 
-    async with running(record, lambda event: None):
+    async with running(record, output.emit):
         await until(lambda: record.code_address(work))
         listing = await record.annotate(work, SampleRange(0, time.monotonic()))
 
     assert listing.instructions
     assert any("volatile" in line for line in listing.files[0].lines)
-    assert set(log.read_text().split()) == {str(uid)}
+    assert set(log.read_text().split()) == {str(NOBODY.uid)}
 
 
-@pytest.mark.parametrize("before_exec", [True, False])
-async def test_a_tool_that_its_user_has_stopped_is_timed_out_and_ended(
-    sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch, before_exec: bool
-) -> None:
-    if before_exec:
-        monkeypatch.setattr(
-            subprocesses, "die_with_parent", lambda *_: signal.raise_signal(signal.SIGSTOP)
-        )
-    confinement = subprocesses.Confinement(NOBODY)
+async def test_a_tool_that_is_stopped_is_timed_out_and_ended() -> None:
     children = set(psutil.Process().children())
 
     with pytest.raises(AnnotateError, match="took longer"):
-        await run_tool(["sh", "-c", "kill -STOP $$"], timeout=0.5, confinement=confinement)
+        await run_tool(["sh", "-c", "kill -STOP $$"], timeout=0.5)
 
     assert set(psutil.Process().children()) <= children
-
-
-async def test_a_report_does_not_wait_for_every_stopped_lookup(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(resolver, "_MAX_WAIT_SECONDS", 0.01)
-    events = list[Event]()
-    lines = resolver.NativeLines(
-        lambda _: Mock(CodeAddress), lambda *_: asyncio.Future(), events.append
-    )
-    lines.request_hottest_line(Frame("work", "busy", FrameKind.NATIVE))
-
-    await lines.wait_until_idle()
-
-    assert isinstance(events[-1], CollectorStatus) and "lines are missing" in events[-1].reason
 
 
 def address_of_work(program: Path) -> int:
@@ -178,17 +152,115 @@ def address_of_work(program: Path) -> int:
     return next(start for start in table.starts if table.name(start) == "work")
 
 
-async def test_a_fetched_debug_file_is_kept_from_the_targets_user(
-    sandbox: Sandbox, log_user_of: Callable[[str], Path]
+def work_in_target(sandbox: Sandbox, program: Path) -> CodeAddress:
+    """Start the program as the attacker, and return the address of its function ``work``."""
+    target = wait_until_ready(sandbox.start(program))
+    return CodeAddress(target.pid, str(program), address_of_work(program), raw=False)
+
+
+@pytest.fixture
+def work(sandbox: Sandbox) -> CodeAddress:
+    return work_in_target(sandbox, compile_c(BUSY_C_PROGRAM, sandbox.directory / "busy"))
+
+
+@contextmanager
+def helper_of(reader: DwarfReader | None, work: CodeAddress) -> Iterator[psutil.Process]:
+    """Check that a reader finds the line of ``work``, and yield its idle helper."""
+    assert reader is not None
+    others = subprocesses.running_children()
+    with closing(reader):
+        reader.ask([work.address])
+        reader.wait(60)
+        (call,) = reader.take_answers()[work.address]
+        assert (Path(call.file).name, call.line) == ("busy.c", 4)
+        (pid,) = subprocesses.running_children() - others
+        yield psutil.Process(pid)
+
+
+def test_the_dwarf_helper_has_only_the_rights_of_the_targets_user(work: CodeAddress) -> None:
+    with helper_of(DwarfReader.open(work), work) as helper:
+        status = proc_text(f"{helper.pid}/status")
+
+        assert {*helper.uids(), *helper.gids()} == {ATTACKER}
+        assert f"CapPrm:\t{0:016x}" in status and "NoNewPrivs:\t1" in status
+
+
+def test_the_dwarf_helper_inherits_only_its_file_and_its_socket(
+    sandbox: Sandbox, work: CodeAddress
 ) -> None:
-    log = log_user_of("addr2line")
+    with sandbox.write_secret_file().open() as secret:
+        os.set_inheritable(secret.fileno(), True)
+        with helper_of(DwarfReader.open(work), work) as helper:
+            opened = {str(link.readlink()) for link in Path(f"/proc/{helper.pid}/fd").iterdir()}
+
+            assert opened == {work.path, proc_link(f"{helper.pid}/fd/0"), os.devnull}
+            assert helper.environ().keys() <= {"LD_LIBRARY_PATH"}
+            assert helper.cwd() == "/"
+
+
+def test_the_dwarf_helper_has_a_limit_on_its_memory(work: CodeAddress) -> None:
+    with helper_of(DwarfReader.open(work), work) as helper:
+        limits = proc_text(f"{helper.pid}/limits")
+
+    soft, hard, *_ = limits.partition("Max data size")[2].split()
+    assert soft == hard == str(subprocesses.MAX_HEAP_BYTES)
+
+
+async def test_a_dwarf_helper_that_its_user_has_stopped_is_timed_out_and_ended(
+    work: CodeAddress, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    reader = DwarfReader.open(work)
+    with helper_of(reader, work) as helper:
+        monkeypatch.setattr(dwarf_reader, "MAX_SECONDS_PER_QUESTION", 0.1)
+        helper.suspend()
+
+        reader.ask([work.address])
+        await until(lambda: not reader.is_busy and not helper.is_running())
+
+        assert reader.take_answers() == {work.address: ()}
+        assert "did not finish" in reader.problem
+
+
+@pytest.mark.parametrize(
+    "limit",
+    [
+        "kvtop.collectors.perf.late_lines.MAX_SECONDS_AT_END",
+        "kvtop.linux.subprocesses._MAX_SECONDS_WITHOUT_WORK",
+    ],
+    ids=["in all", "without work"],
+)
+async def test_a_report_does_not_wait_for_a_stopped_dwarf_helper(
+    work: CodeAddress, monkeypatch: pytest.MonkeyPatch, limit: str
+) -> None:
+    monkeypatch.setattr(dwarf_reader, "MAX_SECONDS_PER_QUESTION", 3600)
+    monkeypatch.setattr(late_lines, "MAX_SECONDS_AT_END", 3600)
+    monkeypatch.setattr(subprocesses, "_MAX_SECONDS_WITHOUT_WORK", 3600)
+    monkeypatch.setattr(limit, 0.1)
+    sources, output = SourceFrames(), CollectedEvents()
+    function = Frame("work", "busy", FrameKind.NATIVE)
+    address = sources.locate(function, work)
+    assert address is not None
+    with helper_of(address.reader, work) as helper:
+        helper.suspend()
+        (waiting,) = sources.frames(function, address)
+
+        await asyncio.wait_for(late_lines.LateLines(sources).finish(output.emit), 60)
+
+        await until(lambda: not helper.is_running())
+    assert output.table.frames_behind(waiting) == [function]
+    assert "busy lacks source lines" in output.statuses[-1].reason
+
+
+def test_a_fetched_debug_file_is_kept_from_the_targets_user(
+    sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch
+) -> None:
     fetched = compile_c(BUSY_C_PROGRAM, sandbox.root_only / "busy")
+    monkeypatch.setattr(dwarf_reader, "debug_file", lambda code: fetched)
     target = sandbox.start("sleep", "60")
+    work = CodeAddress(target.pid, "/bin/sleep", address_of_work(fetched), raw=False)
 
-    place = await addr2line(target.pid, "/bin/sleep", fetched, [address_of_work(fetched)])
-
-    assert "busy.c:" in place
-    assert int(log.read_text()) == NOBODY.uid
+    with helper_of(DwarfReader.open(work), work) as helper:
+        assert set(helper.uids()) == {NOBODY.uid}
 
 
 def split_debug_info(program: Path, debug_file: Path) -> None:
@@ -197,25 +269,21 @@ def split_debug_info(program: Path, debug_file: Path) -> None:
     debug_file.chmod(0o644)
 
 
-async def test_a_debug_link_beside_the_program_gives_lines(sandbox: Sandbox) -> None:
+def test_a_debug_link_beside_the_program_gives_lines(sandbox: Sandbox) -> None:
     program = compile_c(BUSY_C_PROGRAM, sandbox.directory / "busy")
     split_debug_info(program, sandbox.directory / "busy.debug")
-    target = wait_until_ready(sandbox.start(program))
+    work = work_in_target(sandbox, program)
 
-    place = await addr2line(target.pid, str(program), None, [address_of_work(program)])
+    with helper_of(DwarfReader.open(work), work) as helper:
+        assert set(helper.uids()) == {ATTACKER}
 
-    assert "busy.c:4" in place
 
-
-async def test_a_debug_link_cannot_lead_to_a_root_only_file(sandbox: Sandbox) -> None:
+def test_a_debug_link_cannot_lead_to_a_root_only_file(sandbox: Sandbox) -> None:
     program = compile_c(BUSY_C_PROGRAM, sandbox.directory / "busy")
     split_debug_info(program, sandbox.root_only / "busy.debug")
     sandbox.plant("symlink", sandbox.directory / "busy.debug", sandbox.root_only / "busy.debug")
-    target = wait_until_ready(sandbox.start(program))
 
-    place = await addr2line(target.pid, str(program), None, [address_of_work(program)])
-
-    assert "busy.c:4" not in place
+    assert DwarfReader.open(work_in_target(sandbox, program)) is None
 
 
 async def test_fetched_names_are_used_as_soon_as_they_arrive(
@@ -228,12 +296,14 @@ async def test_fetched_names_are_used_as_soon_as_they_arrive(
     download: Future[debuginfod.DebugFile | None] = Future()
     monkeypatch.setenv("DEBUGINFOD_URLS", "http://127.0.0.1:1")
     monkeypatch.setattr(debuginfod, "fetch_names", lambda elf: download)
-    table = StackTable()
-    frames = ScriptParser(table, symbols=ObjectSymbols()).frames
-    (frame_id,) = frames.parse([f"\t{address:16x} [unknown] ({program})"], os.getpid())
+    table, sources = StackTable(), SourceFrames()
+    frames = ScriptParser(table, symbols=ObjectSymbols(), sources=sources).frames
+    stack = table.stack_id(frames.parse([f"\t{address:16x} [unknown] ({program})"], os.getpid()))
     await frames.update_names()
 
     download.set_result(debuginfod.DebugFile(program, names))
     await frames.update_names()
+    (late,) = sources.late_frames()
+    table.fill_in(late.frames)
 
-    assert table.frame(frame_id).symbol == "work"
+    assert symbols_of(table, stack) == ("work",)

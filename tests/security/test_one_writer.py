@@ -19,7 +19,8 @@ EXEMPT = {
     "util/process.py": "/proc/self/task/TID/comm",
     "linux/scheduling.py": "/proc/PID/autogroup",
     "cli/streams.py": "/dev/null and the standard streams",
-    "collectors/perf/annotate/source_lines.py": "a private temporary directory",
+    "collectors/perf/annotate/perf_data.py": "a private temporary directory",
+    "symbols/dwarf/helper.py": "its own oom_score_adj in /proc",
 }
 """Paths in the package that may write by themselves, and what they write."""
 

@@ -11,19 +11,22 @@ from pathlib import Path
 import pytest
 
 from kvtop.collectors.bpf.python_stacks import PythonStacks
-from kvtop.collectors.perf.annotate.source_lines import functions_at
+from kvtop.collectors.perf.command import Sampling
+from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.source_code import SourceCollector, SourceError, read_source
+from kvtop.linux.subprocesses import output_of
 from kvtop.model.events import Event, SourceExcerpt, StackSample
 from kvtop.model.profile.frames import managed_frame
 from kvtop.model.profile.stacks import StackTable
 from kvtop.model.state.source_code import SourceIndex
 from kvtop.runtimes.interface import ParsedCode
+from kvtop.symbols.dwarf.reader import DwarfReader
 from kvtop.symbols.elf import symbol_table
 from kvtop.symbols.mapped_scripts import MAPPED_SCRIPTS
 from kvtop.symbols.objects import CodeAddress
 from kvtop.symbols.source_permissions import NAMED_FILES
-from tests.collectors.helpers import running, until
-from tests.environment import needs_perf
+from tests.collectors.helpers import CollectedEvents, running, until
+from tests.environment import needs_perf, needs_tool
 from tests.faults.helpers import attached
 from tests.security.attacker import ATTACKER, Sandbox
 from tests.security.targets import BUSY_C_PROGRAM, compile_c, container_command, wait_until_ready
@@ -99,7 +102,7 @@ def test_a_code_object_that_the_kernel_copied_counts_as_its_suppliers(sandbox: S
     assert_root_may_not_quote(secret)
 
 
-async def test_a_path_in_debug_information_counts_as_its_programs(sandbox: Sandbox) -> None:
+def test_a_path_in_debug_information_counts_as_its_programs(sandbox: Sandbox) -> None:
     secret = sandbox.write_secret_file()
     source = f'#line 1 "{secret}"\n{BUSY_C_PROGRAM}'
     busy = compile_c(source, sandbox.directory / "busy", "-gdwarf-4")
@@ -107,8 +110,27 @@ async def test_a_path_in_debug_information_counts_as_its_programs(sandbox: Sandb
     assert table is not None
     work = next(start for start in table.starts if table.name(start) == "work")
     target = wait_until_ready(sandbox.start(busy))
+    reader = DwarfReader.open(CodeAddress(target.pid, str(busy), work, raw=False))
+    assert reader is not None
 
-    await functions_at(CodeAddress(target.pid, str(busy), work, raw=False), None, [work])
+    reader.read_once([work], timeout=60)
+
+    assert_root_may_not_quote(secret)
+
+
+@needs_perf
+@needs_tool("go")
+async def test_a_path_in_gos_line_table_counts_as_its_programs(sandbox: Sandbox) -> None:
+    secret, busy = sandbox.write_secret_file(), sandbox.directory / "busy"
+    source = busy.with_suffix(".go")
+    source.write_text(f"package main\n//line {secret}:1\nfunc main() {{ for {{}} }}\n")
+    await output_of(["go", "build", "-ldflags=-w", "-o", str(busy), str(source)], within=200)
+    busy.chmod(0o755)
+    output = CollectedEvents()
+    record = PerfRecord(output.table, Sampling((sandbox.start(busy).pid,), 499, "fp"))
+
+    async with running(record, output.emit):
+        await until(lambda: any("main.main" in output.symbols(sample) for sample in output.samples))
 
     assert_root_may_not_quote(secret)
 

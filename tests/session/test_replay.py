@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.perf.annotate.source_lines import AnnotateError
+from kvtop.collectors.perf.annotate.perf_data import AnnotateError
 from kvtop.formats.recording.reader import Recording
 from kvtop.model.events import (
     ON_CPU,

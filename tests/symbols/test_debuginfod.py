@@ -13,21 +13,20 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.perf.annotate.resolver import first_lines
-from kvtop.collectors.perf.annotate.source_lines import SampleRange
+from kvtop.collectors.perf.annotate.perf_data import SampleRange
 from kvtop.collectors.perf.command import Sampling
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.perf.script import ScriptParser
+from kvtop.collectors.perf.source_frames import SourceFrames
 from kvtop.formats.model import ReadOptions
 from kvtop.formats.perf.read import read_perf_data
 from kvtop.linux.permissions import call_graph_options
-from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.stacks import StackTable
 from kvtop.symbols import debuginfod
 from kvtop.symbols.elf import ElfFile
 from kvtop.symbols.objects import ObjectSymbols
-from tests.collectors.helpers import compiled, processes, running, until
-from tests.collectors.perf.test_annotate import HOT_LINE, build
+from tests.collectors.helpers import CollectedEvents, compiled, processes, running, until
+from tests.collectors.perf.test_annotate import HOT_LINE, build, function_of
 from tests.environment import needs_perf, needs_tool
 from tests.symbols.test_objects import addresses, strip
 
@@ -134,11 +133,14 @@ def test_nothing_is_downloaded_without_debuginfod_urls(
     assert not server.requests
 
 
-def test_late_symbols_also_apply_to_earlier_samples(server: Server, stripped: Spin) -> None:
+def test_late_symbols_also_apply_to_earlier_samples(
+    server: Server, stripped: Spin, request: pytest.FixtureRequest
+) -> None:
     server.files[stripped.request] = stripped.debug
     server.may_respond.clear()
-    table = StackTable()
-    parser = ScriptParser(table, symbols=ObjectSymbols())
+    table, sources = StackTable(), SourceFrames()
+    request.addfinalizer(sources.close)
+    parser = ScriptParser(table, symbols=ObjectSymbols(), sources=sources)
 
     def sampled(function: str, time: int) -> int:
         frame_line = f"{stripped.starts[function] + 9:16x} [unknown] ({stripped.path})"
@@ -159,6 +161,9 @@ def test_late_symbols_also_apply_to_earlier_samples(server: Server, stripped: Sp
     # The name must not change before update_names, or one function would have two frames.
     assert sampled("leaf", 2) == early_stack
     asyncio.run(parser.frames.update_names())
+    sources.wait(60)
+    (late,) = sources.late_frames()
+    table.fill_in(late.frames)
     assert symbol(early_stack) == "leaf"
     assert not table.has_unsymbolized_leaf(early_stack)
     assert sampled("leaf", 3) == early_stack
@@ -190,15 +195,12 @@ async def test_a_function_with_downloaded_symbols_can_be_annotated(
     program = Stripped(build(tmp_path, "-Wl,--build-id"))
     server.files[program.request] = program.debug
     assert debuginfod.fetch(program.build_id).result(60) is not None
+    spin, output = function_of(tmp_path / "hot_line", "spin"), CollectedEvents()
     with processes([program.path, "30"]) as (process,):
-        record = PerfRecord(StackTable(), Sampling((process.pid,), 199, "fp"))
-        async with running(record, lambda event: None):
-            spin = Frame("spin", "hot_line", FrameKind.NATIVE)
+        record = PerfRecord(output.table, Sampling((process.pid,), 199, "fp"))
+        async with running(record, output.emit):
             await until(lambda: record.forwarded >= 100 and record.code_address(spin))
             listing = await record.annotate(spin, SampleRange(0, time.monotonic()))
-            code = record.code_address(spin)
-            assert code is not None
-            first_location = (await first_lines([code]))[code]
     samples = listing.files[0].samples
     assert max(samples, key=samples.__getitem__) == HOT_LINE
-    assert first_location == (listing.files[0].name, listing.files[0].first)
+    assert (listing.files[0].name, listing.files[0].first) == (spin.file, 8)

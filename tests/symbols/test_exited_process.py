@@ -5,15 +5,21 @@ import sys
 import pytest
 
 from kvtop.linux.procfs import read_mappings
-from kvtop.symbols.objects import offset_in_file
+from kvtop.symbols.mappings import CodeMapping, ReportedMappings
+from kvtop.symbols.objects import ObjectSymbols
 from tests.collectors.helpers import processes
 
 
 @pytest.mark.live
-def test_an_address_is_still_found_in_a_file_that_was_looked_up_before() -> None:
+def test_an_address_is_still_found_in_a_mapping_that_perf_has_reported() -> None:
     with processes([sys.executable, "-uc", "print(); input()"]) as (program,):
         assert program.stdout is not None and program.stdout.readline()
         mapping = next(each for each in read_mappings(program.pid) if each.file.startswith("/"))
-        offset_in_file(program.pid, mapping.file, mapping.start)
+    reported, length = ReportedMappings(), mapping.end - mapping.start
+    reported.add(mapping.file, CodeMapping(program.pid, mapping.start, length, mapping.offset))
+    symbols = ObjectSymbols(mappings=reported)
+    symbols.set_perf_version("6.12")
 
-    assert offset_in_file(program.pid, mapping.file, mapping.start + 8) == mapping.offset + 8
+    code = symbols.code_at(program.pid, mapping.file, mapping.start + 8)
+
+    assert (code.address, code.raw) == (mapping.offset + 8, False)

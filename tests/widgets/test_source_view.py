@@ -82,7 +82,7 @@ async def test_the_view_switches_between_inlined_files_and_disassembly() -> None
         assert "/src/inline.h  file 2 of 2" in harness.text
         assert "▶   3.0%      3      2     return 2 * x;" in harness.text
         await harness.pilot.press("i")
-        assert "▶  89.1%     90    114c  div    %rsi" in harness.text
+        assert "▶  90.0%     90    114c  div    %rsi" in harness.text
         assert "hot.c:60" in harness.text
         await harness.pilot.press("i")
         harness.view.action_file(-1)
@@ -169,10 +169,11 @@ async def test_an_unreadable_file_is_shown_as_line_numbers() -> None:
         # The cursor stays on its line when rows are inserted above it.
         for cursor, samples in (1, {7: 9, 5: 1}), (2, {7: 9, 5: 1, 2: 3}):
             file = SourceFile("/gone/x.c", (), 3, samples)
-            harness.view.update(Listing(10, (file,), INSTRUCTIONS, line=5))
+            harness.view.update(Listing(10, (file,), INSTRUCTIONS))
             assert harness.view.cursor == cursor
+        harness.view.cursor = 0
         harness.view.show(harness.view.listing)
-        assert harness.view.cursor == 1
+        assert harness.view.cursor == 2
 
 
 @pytest.mark.parametrize(("listing", "is_offered"), [(LISTING, True), (NO_SAMPLES_YET, False)])

@@ -117,8 +117,12 @@ def is_in_queue_put(frames: Sequence[Frame]) -> bool:
 
 
 def _look_up(table: dict[re.Pattern[str], KernelStates], frames: Sequence[Frame]) -> KernelStates:
-    symbols = [frame.symbol for frame in frames]
-    for pattern, states in table.items():
-        if any(map(pattern.fullmatch, symbols)):
-            return states
-    return ()
+    matching = [pattern for frame in frames for pattern in _patterns_of(frame.symbol)]
+    if not matching:
+        return ()
+    return next((states for pattern, states in table.items() if pattern in matching), ())
+
+
+@lru_cache(maxsize=16384)
+def _patterns_of(symbol: str) -> list[re.Pattern[str]]:
+    return [call for call in (*_BY_LIBC_SYMBOL, *_BY_KERNEL_SYMBOL) if call.fullmatch(symbol)]

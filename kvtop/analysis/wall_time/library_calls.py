@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
+from itertools import filterfalse
 
 from kvtop.model.profile.code_origin import (
     CodeOrigin,
@@ -27,7 +28,7 @@ _POOL_CHECKOUT = re.compile(
 )
 _DOTTED_CALL = re.compile(r"([A-Za-z_][\w.]*\.[A-Za-z_]\w*)\(")
 
-# These four patterns match calls that add nothing to "the function waits".
+# These five patterns match calls that add nothing to "the function waits".
 _WAIT_CALL = re.compile(r".*\b(sleep|acquire|wait|join|get_\w+_loop)")
 _NATIVE_WAIT_PRIMITIVE = re.compile(
     # glibc
@@ -37,6 +38,7 @@ _NATIVE_WAIT_PRIMITIVE = re.compile(
     r"|_*(pthread_timedjoin_np|syscall_cp\w*)|__(timedwait(_cp)?|wait|cp_\w+|futex\w+)|sccp"
     f"|{V8_PLUMBING}"
 )
+_CPP_LOCK = re.compile(r"std::(\w+::)?(lock_guard|\w+_lock|\w*mutex\w*)[<:]|__gthread_")
 _DECORATOR = re.compile(
     r".*<locals>\.(_.*|\w*wrap\w*|inner|helper|decorat\w*|manager_method)|.*__aenter__"
 )
@@ -49,21 +51,8 @@ def find_library_frames(frames: Sequence[Frame], function_index: int) -> list[Fr
     if frames[function_index].kind is FrameKind.MANAGED:
         return [frame for frame in callees if _is_managed_library(frame)]
     # In compiled languages, the standard library is linked into the program itself.
-    libraries = [
-        frame
-        for frame in callees
-        if frame.kind is FrameKind.NATIVE and code_origin(frame) is CodeOrigin.LIBRARY
-    ]
-    libraries += library_calls_at_leaf(reversed(frames))
-    return [frame for frame in libraries if not _is_wait_primitive(frame)]
-
-
-def name_calls_below(frames: Sequence[Frame], function_index: int, line: str) -> tuple[str, ...]:
-    """Return the library calls of the function at an index of a stack, which executes ``line``."""
-    is_leaf = function_index == len(frames) - 1
-    if is_leaf and _may_be_in_builtin(frames[function_index]):
-        return name_call_in_line(line)
-    return name_calls(find_library_frames(frames, function_index))
+    libraries = [*filter(_is_native_library, callees), *library_calls_at_leaf(reversed(frames))]
+    return list(filterfalse(_is_wait_primitive, libraries))
 
 
 def name_calls(libraries: Iterable[Frame]) -> tuple[str, ...]:
@@ -115,11 +104,20 @@ def _is_private_or_generic(frame: Frame) -> bool:
     return _PRIVATE_OR_GENERIC.fullmatch(frame.symbol) is not None
 
 
+@lru_cache(maxsize=16384)
 def _is_wait_primitive(frame: Frame) -> bool:
+    if frame.is_inlined and _CPP_LOCK.match(frame.symbol):
+        return True
     return is_pause(frame) or _NATIVE_WAIT_PRIMITIVE.fullmatch(frame.symbol) is not None
 
 
-def _may_be_in_builtin(frame: Frame) -> bool:
+@lru_cache(maxsize=16384)
+def _is_native_library(frame: Frame) -> bool:
+    return frame.kind is FrameKind.NATIVE and code_origin(frame) is CodeOrigin.LIBRARY
+
+
+def may_be_in_builtin(frame: Frame) -> bool:
+    """Return whether a function without a callee may be in one that has no frame."""
     return frame.kind is FrameKind.MANAGED and language_of(frame).hides_builtins
 
 

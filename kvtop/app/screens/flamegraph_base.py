@@ -106,7 +106,7 @@ class GraphScreen(ProfileScreen):
 
     def open_label(self, function: Frame) -> str:
         """Return the footer's word for `open_function`."""
-        return open_label(self.viewer, function)
+        return open_label(function)
 
     # Layout
 

@@ -70,7 +70,7 @@ class RouteScreen(PaneScreen):
     def footer_label(self, key: Key) -> str:
         if key.key == "enter":
             function = self.table.function
-            return "" if function is None else open_label(self.viewer, function.frame)
+            return "" if function is None else open_label(function.frame)
         if key.label == "r" and not self.state.has_routes:
             return ""  # Polls see no single request.
         return super().footer_label(key)

@@ -87,7 +87,7 @@ class ThreadsScreen(PaneScreen):
     def footer_label(self, key: Key) -> str:
         if key.label == "enter":  # The other panes say it in their frames.
             function = self.threads.function if self.threads.has_focus else None
-            return "" if function is None else open_label(self.viewer, function)
+            return "" if function is None else open_label(function)
         if key.label == "esc" and self._has_selection:
             return "clear"
         return super().footer_label(key)

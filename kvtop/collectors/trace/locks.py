@@ -17,6 +17,7 @@ from kvtop.collectors.perf.command import record_command
 from kvtop.collectors.perf.control import DutyCycleControl
 from kvtop.collectors.perf.rewriter import Rewriter
 from kvtop.collectors.perf.script import ScriptParser
+from kvtop.collectors.perf.source_frames import SourceFrames
 from kvtop.collectors.perf.stream import Stream
 from kvtop.collectors.perf.substitute_files import SubstituteFiles
 from kvtop.collectors.perf.unwinding import choose_call_graph
@@ -25,9 +26,9 @@ from kvtop.collectors.trace.lock_waits import FUTEX, LockPoint, LockWaits, split
 from kvtop.collectors.trace.tracepoints import TracepointError, TracepointFormat, read_formats
 from kvtop.model.events import StackSample
 from kvtop.model.events.trace import LockRow, TraceView
+from kvtop.model.profile.code_origin import is_in_standard_library
 from kvtop.model.profile.frames import UNKNOWN_SYMBOL, Frame, FrameKind
 from kvtop.model.profile.stacks import StackTable
-from kvtop.symbols.objects import ObjectSymbols
 
 _BEGIN, _END = "lock:contention_begin", "lock:contention_end"
 _ENTER, _EXIT = "syscalls:sys_enter_futex", "syscalls:sys_exit_futex"
@@ -64,11 +65,13 @@ class Locks(TraceCollector):
         pids: Sequence[int],
         substitutes: SubstituteFiles,
         call_graph: str = "auto",
+        sources: SourceFrames | None = None,
     ) -> None:
         super().__init__(pids)
         self._table = table
         self._substitutes = substitutes
         self._call_graph = call_graph
+        self._sources = sources
         self._points: dict[int, LockPoint] = {}
 
     def prepare(self, formats: dict[str, TracepointFormat]) -> None:
@@ -89,7 +92,9 @@ class Locks(TraceCollector):
     def record(self, pids: tuple[int, ...]) -> _Recording:
         """Create a stream that records these processes' lock waits with stacks."""
         graph = choose_call_graph(pids, self._call_graph)
-        return _Recording(pids, graph, self._points, self._table, self._substitutes, self._totals)
+        return _Recording(
+            pids, graph, self._points, self._table, self._substitutes, self._sources, self._totals
+        )
 
     def rows(self) -> tuple[LockRow, ...]:
         """Return one row per kind of lock, caller, process and thread name."""
@@ -104,6 +109,7 @@ class _Recording(Stream):
         points: dict[int, LockPoint],
         table: StackTable,
         substitutes: SubstituteFiles,
+        sources: SourceFrames | None,
         totals: RollingTotals[_Key],
     ) -> None:
         self._waits = LockWaits(points)
@@ -118,8 +124,8 @@ class _Recording(Stream):
             on=tuple(f"enable {event}" for event in begins),
             off=tuple(f"disable {event}" for event in begins),
         )
-        symbols = ObjectSymbols(was_replaced=substitutes.was_replaced)
-        parser = ScriptParser(table, substitutes.names, symbols=symbols)
+        symbols = substitutes.new_symbols()
+        parser = ScriptParser(table, substitutes.names, symbols=symbols, sources=sources)
         rewriter = Rewriter(
             substitutes, filter=lambda records: self._waits.feed(records, time.monotonic_ns())
         )
@@ -195,8 +201,12 @@ def futex_caller(stack: Sequence[Frame]) -> tuple[str, Frame | None]:
     """Return the kind of futex wait and its caller, preferring a Python function."""
     user_frames = [frame for frame in stack if frame.kind is not FrameKind.KERNEL]
     kind = "GIL (futex)" if any(frame.symbol == "take_gil" for frame in user_frames) else "futex"
-    callers = [frame for frame in user_frames if not _USER_LOCKS.match(frame.symbol)]
+    callers = [frame for frame in user_frames if not _is_part_of_lock(frame)]
     python = [frame for frame in callers if frame.kind is FrameKind.MANAGED]
     named = [frame for frame in callers if frame.kind is not FrameKind.UNKNOWN]
     candidates = python or named or user_frames or stack
     return kind, candidates[-1] if candidates else None
+
+
+def _is_part_of_lock(frame: Frame) -> bool:
+    return is_in_standard_library(frame) or _USER_LOCKS.match(frame.symbol) is not None

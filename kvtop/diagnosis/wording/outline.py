@@ -10,7 +10,13 @@ from msgspec.structs import replace
 
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.command.time_breakdown import InChildren
-from kvtop.analysis.outline.call_paths import is_application, is_call, is_decorator, is_go_closure
+from kvtop.analysis.outline.call_paths import (
+    is_application,
+    is_call,
+    is_closure,
+    is_decorator,
+    library_entries,
+)
 from kvtop.analysis.outline.model import (
     COLLECTING_GARBAGE,
     COMPUTING,
@@ -32,7 +38,7 @@ from kvtop.diagnosis.wording.command import MAX_COMMAND_LENGTH, commands_text
 from kvtop.diagnosis.wording.phrases import function_location, function_name, waiting_text
 from kvtop.diagnosis.wording.rows import MAX_REQUEST_LENGTH, reason_phrase, row_phrase
 from kvtop.model.events import ThreadState
-from kvtop.model.profile.code_origin import is_anonymous
+from kvtop.model.profile.code_origin import CodeOrigin, code_origin, is_anonymous
 from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.modules import installed_package
 from kvtop.model.profile.request_labels import shorten_request
@@ -198,25 +204,36 @@ def _main_index(chain: Sequence[AppFunction]) -> list[int]:
 def _located_indices(chain: Sequence[AppFunction]) -> set[int]:
     """Return the application's last line, the last function, and a call into a native library."""
     own = _last(chain, lambda each: is_application(each.frame))
-    native = [len(chain) - 1] if chain and not chain[-1].frame.language else []
+    ends_in_system = chain and code_origin(chain[-1].frame) is CodeOrigin.SYSTEM
+    native = [len(chain) - 1] if ends_in_system else []
     return {*own, *_main_index(chain), *native}
 
 
 def _whole_chain(chain: Sequence[AppFunction]) -> list[int]:
-    """Return a chain's indices without those that only dispatch, or only help a library call."""
+    """Return a chain's indices without those that only dispatch, or only help a library call.
+
+    A library of C++ or Rust has dozens of layers, so only the calls that enter it are named.
+    """
     [main] = _main_index(chain)
     last_own = max(_last(chain, lambda each: is_application(each.frame)), default=0)
     telling = [
         index
         for index, function in enumerate(chain[: main + 1])
-        if index >= last_own or is_application(function.frame)
+        if is_application(function.frame) or (index >= last_own and not _is_layer(function.frame))
         if _is_caller(chain, index, main) and not _only_passes_on(function.frame)
     ]
     return telling[-_MAX_FUNCTIONS_IN_CHAIN:]
 
 
+def _is_layer(frame: Frame) -> bool:
+    """Return whether a function of C++ or Rust is a lambda, or inside of a library."""
+    if frame.language or not frame.file:
+        return False
+    return is_closure(frame) or not is_application(frame)
+
+
 def _only_passes_on(frame: Frame) -> bool:
-    return is_decorator(frame) or is_anonymous(frame) or is_go_closure(frame)
+    return is_decorator(frame) or is_anonymous(frame) or is_closure(frame)
 
 
 def _by_importance(chain: Sequence[AppFunction], calls_server: bool) -> list[int]:
@@ -232,19 +249,26 @@ def _by_importance(chain: Sequence[AppFunction], calls_server: bool) -> list[int
     by_package = groupby(since_own, key=lambda index: installed_package(chain[index].frame))
     package = installed_package(chain[main].frame)
     exits = [list(indices)[-1] for name, indices in by_package if name != package]
+    exits = [index for index in exits if not _is_layer(chain[index].frame)]
     callers = list(takewhile(lambda index: _is_caller(chain, index, main), reversed(range(main))))
+    callers = [index for index in callers if not _is_layer(chain[index].frame)]
     if calls_server:  # The functions in the same file are the client's own wrappers.
         outside = [index for index in callers if chain[index].file != chain[main].file]
         callers = outside or callers
     first = [*own, main] if own and chain[own[0]].file else [main, *own]
-    return list(dict.fromkeys([*first, *calls, *exits[-1:], *callers[:2], *exits[::-1]]))
+    entries = library_entries([function.frame for function in chain])[::-1]
+    return list(dict.fromkeys([*first, *calls, *entries, *exits[-1:], *callers[:2], *exits[::-1]]))
 
 
 def _is_caller(chain: Sequence[AppFunction], index: int, main: int) -> bool:
     """Return False for a framework above the application, and for ``main``, which says nothing."""
     if is_application(chain[main].frame) and not is_application(chain[index].frame):
         return False
-    return chain[index].symbol.rpartition(".")[2] not in ("main", "<module>", "{main}")
+    return chain[index].symbol.replace("::", ".").rpartition(".")[2] not in (
+        "main",
+        "<module>",
+        "{main}",
+    )
 
 
 def _function_to_open(chain: Sequence[AppFunction]) -> AppFunction | None:

@@ -27,6 +27,8 @@ WALL_EVENT = "wall"
 """A runtime's samples of all threads, whether they run or wait."""
 EVENTS = CPU_EVENT, OFF_CPU_EVENT, WALL_EVENT
 MAX_HASH = 2**64 - 1
+_INLINED = "inlined"
+"""Follows the language of an inlined frame."""
 _SEPARATOR = "\t"
 """A sanitized string contains no tab."""
 _MAX_LINE = 2**31 - 1
@@ -41,12 +43,13 @@ def frame_text(frame: Frame) -> str:
     """
     line = frame.line if 0 <= frame.line <= _MAX_LINE else 0
     parts = frame.symbol, frame.object, frame.kind.name.lower(), frame.file, str(line)
-    return _SEPARATOR.join(map(safe_text, parts + frame.language_to_store))
+    optional = (frame.language, _INLINED) if frame.is_inlined else frame.language_to_store
+    return _SEPARATOR.join(map(safe_text, parts + optional))
 
 
 def parse_frame(text: str) -> Frame:
     """Invert `frame_text` for an untrusted text. Raises ValueError."""
-    symbol, object_name, kind, file, line, *language = text.split(_SEPARATOR)
+    symbol, object_name, kind, file, line, *optional = text.split(_SEPARATOR)
     if kind not in FRAME_KINDS_BY_NAME:
         raise ValueError("a frame is of an unknown kind")
     return Frame(
@@ -55,7 +58,8 @@ def parse_frame(text: str) -> Frame:
         FRAME_KINDS_BY_NAME[kind],
         safe_text(file),
         to_counter(line, _MAX_LINE),
-        language=language[0] if language else "",
+        language=optional[0] if optional else "",
+        is_inlined=_INLINED in optional[1:],
     )
 
 

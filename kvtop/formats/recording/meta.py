@@ -12,7 +12,9 @@ from kvtop.model.state.run_state import RunInfo
 
 MAGIC = "kvtop-recording"
 """The first key of the header. Its value is the format version."""
-VERSION = (2, 2)
+OLDEST_READABLE_VERSION = (2, 2)
+"""Up to kvtop 3.0. Its lines of compiled code were estimates, in events that are now ignored."""
+VERSION = (2, 3)
 """Readers refuse any other. Adding or removing a field or an event does not change it."""
 _MAX_TIMESTAMP = 1e10
 """The year 2286. Much larger values make the standard library's date functions fail."""

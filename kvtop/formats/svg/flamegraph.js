@@ -342,10 +342,14 @@
   const SUFFIX = new RegExp(String.raw`((\.(cold|isra|part|constprop|lto_priv|llvm)(\.\d+)?)+|@@?[\w.]+`
     + String.raw`|\s?\[clone [^\]]*\]|\s\[[^\]]*\])+$`);
   const PREFIX = /^(__(x64|ia32|arm64)_(?=sys_)|__GI_+|__Pyx_(?=Py)|_+)/;
-  const CXX_NOISE = /\(anonymous namespace\)::|\[abi:\w+\]/g;
+  const CXX_NOISE =
+    /\(anonymous namespace\)::|\[abi:\w+\]|(?<=::)(__cxx11|__1|_V2|lts_\d+|\w*_v\d+_\d[\d_]*)::/g;
   const RUST_HASH = /::h[0-9a-f]{16}$/;
   const QUALIFIERS = /(\s(const|volatile|noexcept|&&?))+$/;
-  const ANONYMOUS_PART = /^([<{.:]|(func|abi|v)?\d+(\W|$)|(run|call|apply|invoke|execute)$)/;
+  const ANONYMOUS_PART = new RegExp(String.raw`^([<.:]|\{(?!\w+:\d)|(func|abi|v)?\d+(\W|$)`
+    + String.raw`|(run|call|apply|(_M_)?invoke|execute|poll|operator\(\))$)`);
+  const RUST_IMPL = /(?<![\w:])[\w:]*<impl (?:[\w:]+ for )?([^<> ]+)>/g;
+  const RUST_TYPE = /^<&?(?:mut )?([\w:]+)(?: as [^<>]+)?>(?=::)/;
   const END_OF_IDENTIFIER = /[\p{L}\p{N}_~>\uE007]/u;
   const CLOSING_BRACKETS = { "<": ">", "(": ")", "{": "}", "[": "]" };
   const MIN_WIDTH_FOR_BOTH_ENDS = 14;
@@ -432,7 +436,7 @@
     const tails = indexes
       .filter((index) => index >= endOfPath && endsScope(index))
       .map((index) => name.slice(index + 1))
-      .filter((tail) => tail && !ANONYMOUS_PART.test(tail));
+      .filter((tail) => tail && !ANONYMOUS_PART.test(unmaskOperators(tail)));
     return [...slashes.map((index) => `…${name.slice(index)}`), ...tails];
   }
 
@@ -448,7 +452,8 @@
     if (symbol.length <= width) return symbol;
     if (width < 2) return "";
     const bare = simplify(symbol, "(<");
-    const withoutLocals = bare.replaceAll(".<locals>", "");
+    const withoutLocals = bare.replaceAll(".<locals>", "").replaceAll(" at line ", ":")
+      .replace(RUST_IMPL, "$1").replace(RUST_TYPE, "$1");
     const candidates = [simplify(symbol, "("), bare, withoutLocals, ...withoutScopes(withoutLocals)]
       .flatMap((candidate) => withShorterClass(candidate, width))
       .map(unmaskOperators)

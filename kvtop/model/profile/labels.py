@@ -15,7 +15,9 @@ _SUFFIX = re.compile(
     r"((\.(cold|isra|part|constprop|lto_priv|llvm)(\.\d+)?)+|@@?[\w.]+"
     r"|\s?\[clone [^\]]*\]|\s\[[^\]]*\])+$"
 )
-_CXX_NOISE = re.compile(r"\(anonymous namespace\)::|\[abi:\w+\]")
+VERSION_NAMESPACE = r"(?<=::)(__cxx11|__1|_V2|lts_\d+|\w*_v\d+_\d[\d_]*)::"
+"""A regex for the inline namespace with a C++ library's version, which no programmer writes."""
+_CXX_NOISE = re.compile(rf"\(anonymous namespace\)::|\[abi:\w+\]|{VERSION_NAMESPACE}")
 _QUALIFIERS = re.compile(r"(\s(const|volatile|noexcept|&&?))+$")
 # The brackets in `operator()` and `operator<` do not enclose anything, so an operator's name is one
 # token. Every other character is a token by itself.
@@ -26,7 +28,13 @@ _TOKEN = re.compile(
 # Prefixes added by the kernel, glibc and Cython, and leading underscores.
 _PREFIX = re.compile(r"^(__(x64|ia32|arm64)_(?=sys_)|__GI_+|__Pyx_(?=Py)|_+(?!.*__$))")
 # `{closure#0}`, Go's `func1`, `abi0` and `v3`, or `run` mean nothing without the name before them.
-_ANONYMOUS_PART = re.compile(r"[<{.:]|(func|abi|v)?\d+(\W|$)|(run|call|apply|invoke|execute)$")
+_ANONYMOUS_PART = re.compile(
+    r"[<.:]|\{(?!\w+:\d)|(func|abi|v)?\d+(\W|$)"
+    r"|(run|call|apply|(_M_)?invoke|execute|poll|operator\(\))$"
+)
+_RUST_IMPL = re.compile(r"(?<![\w:])[\w:]*<impl (?:[\w:]+ for )?([^<> ]+)>")
+_RUST_TYPE = re.compile(r"^<&?(?:mut )?([\w:]+)(?: as [^<>]+)?>(?=::)")
+"""In ``<shop::Cart as core::fmt::Debug>::fmt``, the type says more than the trait."""
 _METHOD = re.compile(r"(?P<class>[A-Z][\w$]*)(?P<rest>(?:\.|::|#)[\w$?!=]+)")
 _SHARED_OBJECT_SUFFIX = re.compile(r"(\.(abi3|cpython-\w+)[\w-]*)?\.so(\.\d+)*$")
 _PERF_MAP = re.compile(r"perf-\d+\.map")
@@ -103,7 +111,8 @@ def _ever_shorter_names(symbol: str, width: int) -> Iterator[str]:
     yield _simplify(symbol, _CALL_BRACKETS)
     name = strip_arguments(symbol)
     yield name
-    name = name.replace(".<locals>", "")
+    name = name.replace(".<locals>", "").replace(" at line ", ":")
+    name = _RUST_TYPE.sub(r"\1", _RUST_IMPL.sub(r"\1", name))
     yield name
     scoped, tokens = name, list(_top_level_tokens(name))
     end_of_path = max((index for index, token in tokens if token == "/"), default=0)

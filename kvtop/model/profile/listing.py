@@ -56,8 +56,6 @@ class Listing(Struct, frozen=True):
     sampler: str = ""
     """The profiler that took the samples; empty for perf."""
     total: int = 0
-    """The samples including callees. It is not available for compiled code."""
+    """The samples including callees."""
     more: bool = False
     """Whether sampling is still in progress, so that a later request will return more."""
-    line: int = 0
-    """The line of the first file to scroll to; 0 for the line with the most samples."""

@@ -18,7 +18,7 @@ from kvtop.model.profile.stacks import StackTable
 # The parts of a symbol that compilers, linkers and virtual machines generate anew for each build.
 _BUILD_SPECIFIC = re.compile(
     r"::h[0-9a-f]{16}$|(\.(lto_priv|constprop|isra|part|cold|llvm)(\.\d+)*)+$|@@?[\w.]+$"
-    r"|(?<=0x)[0-9a-f]+|(?<=\$\$Lambda\$)\d+|(?<=MethodAccessor)\d+"
+    r"|(?<=0x)[0-9a-f]+|(?<=\$\$Lambda\$)\d+|(?<=MethodAccessor)\d+|(?<= at line )\d+"
 )
 _VERSION = re.compile(r"[-_.]?v?\d[\w.]*")
 _CONTENT_HASH = re.compile(r"(?<![^/._-])(?=[a-z]*\d)[0-9a-z]{8,}(?=[._-])", re.IGNORECASE)
@@ -66,7 +66,7 @@ def move_stacks(source: StackTable, table: StackTable, stacks: Iterable[int]) ->
 
 def _functions_by_id(table: StackTable, stacks: Iterable[int]) -> dict[int, Frame]:
     frame_ids = {frame for stack in stacks for frame in table.frames(stack)}
-    return {frame: replace(table.frame(frame), line=0) for frame in frame_ids}
+    return {frame: replace(table.frame(frame).function, line=0) for frame in frame_ids}
 
 
 def _match_functions(before: Set[Frame], after: Set[Frame]) -> dict[Frame, Frame]:

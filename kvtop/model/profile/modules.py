@@ -4,15 +4,36 @@ from __future__ import annotations
 
 import re
 
+from kvtop.model.profile.code_origin import is_package_code
 from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.labels import strip_arguments
 from kvtop.model.profile.languages import language_of
+from kvtop.model.profile.languages.go import GO
+from kvtop.model.profile.source_paths import library_of
 
 _PYTHON_ROOT = re.compile(r".*/(?:(?:site|dist)-packages|python3[\d.]*)/")
+_GO_PACKAGE = re.compile(r"([^()\[]*/)?[^.]*")
+_GO_PLUMBING = re.compile(r"(.*/)?internal(/.*)?|runtime(/.*)?|syscall|io|bufio|sync|reflect")
+"""Any library may pass through these on its way to another, or to the kernel."""
+
+
+def go_package(frame: Frame) -> str:
+    """Return a Go function's import path, or "" for a function of another language."""
+    path = _GO_PACKAGE.match(frame.symbol) if frame.language == GO.name else None
+    return path[0] if path else ""
+
+
+def compiled_library(frame: Frame) -> str:
+    """Return the Go package, or the library of C++ or Rust, that a library function is in."""
+    if package := go_package(frame):
+        return "" if _GO_PLUMBING.fullmatch(package) else package
+    return library_of(frame.file) if not frame.language and is_package_code(frame) else ""
 
 
 def installed_package(frame: Frame) -> str:
     """Return the package that a frame's file belongs to, or "" if there is none."""
+    if not frame.language:
+        return library_of(frame.file)
     language = language_of(frame)
     match = re.match(language.package_name, frame.file)
     return match[1] if match and frame in language.packages else ""

@@ -57,11 +57,16 @@ _CALL_ADAPTER = re.compile(
     r"|(_Bind(_result|_front)?|__bind|_Mem_fn(_base)?|reference_wrapper|__function::\w+)"
     r"::(operator ?\(\)|__call\w*|_S_call)|_*invoke\w*|thread::_Invoker::.*)"
 )
+_RUST_CALL_ADAPTER = re.compile(
+    r"core::ops::function::Fn.*::call(_mut|_once)?$|^<core::\S+ as core::\S+::Future>::poll$"
+)
 
 
 @lru_cache(maxsize=8192)
 def is_call_adapter(frame: Frame) -> bool:
-    """Return whether a frame only forwards a call in C++, like std::function and std::bind."""
+    """Return whether a frame only forwards a call, like std::function or Rust's ``Box<dyn Fn>``."""
+    if "core::" in frame.symbol and _RUST_CALL_ADAPTER.search(frame.symbol):
+        return True
     if "std::" not in frame.symbol:
         return False
     return _CALL_ADAPTER.fullmatch(strip_arguments(frame.symbol)) is not None

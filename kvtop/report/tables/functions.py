@@ -43,8 +43,6 @@ def reported_function(table: StackTable, function: AppFunction) -> ReportedFunct
     frame = table.display_frame(function.frame)
     if frame.file:
         frame = replace(frame, line=function.line)
-    elif function.line:  # A compiled function's frame has no source, which is looked up later.
-        frame = replace(frame, file=function.file, line=function.line)
     return ReportedFunction(
         symbol=frame.symbol,
         object=frame.object,

@@ -37,6 +37,12 @@ INVOCATIONS = [
     Invocation("first_paint", "--stacks 100 --rounds 1"),
     Invocation("large_hosts", "--settle 3 --seconds 1", (*PERF, "cc", "nginx"), needs_root=True),
     Invocation("micro", "--list"),
+    Invocation(
+        "native_cost",
+        f"--rounds 1 --settle 3 --seconds 2 {Path(sys.executable).with_name('kvtop')}",
+        (*PERF, "g++"),
+        needs_root=True,
+    ),
     Invocation("peers", f"{BRIEFLY} c python idle demo", (*PERF, "cc"), needs_root=True),
     Invocation("peers", f"{BRIEFLY} redis", PERF + REDIS, needs_root=True),
     Invocation(

@@ -14,6 +14,7 @@ from kvtop.cli.doctor.check import Check, CheckState
 from kvtop.cli.doctor.environment import (
     check_debug_information,
     check_debuginfod,
+    check_source_lines,
     check_temporary_files,
     check_terminal,
     check_tools,
@@ -34,6 +35,7 @@ from kvtop.cli.doctor.perf import (
 )
 from kvtop.collectors.perf.errors import tracefs_access_command, tracepoints_unreadable
 from kvtop.linux.permissions import Permissions, read_permissions
+from kvtop.symbols.dwarf import libdw
 from tests.environment import NOBODY, needs_tool
 from tests.machine import on_machine
 
@@ -185,8 +187,15 @@ async def test_debug_symbols_are_fetched_from_debuginfod(
     assert "debuginfod" in (await check_debuginfod("abcd")).fix
 
 
+def test_a_missing_libdw_names_its_package(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(libdw, "LIBRARY", "libnone.so")
+    libdw.library.cache_clear()
+    check = check_source_lines()
+    assert has_impact_and_fix(check) and ("libdw1" in check.fix or "elfutils" in check.fix)
+
+
 def test_a_missing_tool_names_its_package() -> None:
-    tools = {c.name: c for c in check_tools({"addr2line": False, "objdump": False, "stdbuf": True})}
+    tools = {c.name: c for c in check_tools({"objdump": False, "stdbuf": True})}
     assert "binutils" in tools["objdump"].fix and tools["stdbuf"].state is CheckState.OK
 
 

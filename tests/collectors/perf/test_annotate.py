@@ -8,7 +8,6 @@ import subprocess
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Collection
 from pathlib import Path
 
 import psutil
@@ -16,31 +15,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvtop.analysis.function_details import function_in
 from kvtop.collectors.perf.annotate.disassembly import InstructionBlock, annotate, parse_annotate
-from kvtop.collectors.perf.annotate.resolver import NativeLines
-from kvtop.collectors.perf.annotate.source_lines import (
-    AnnotateError,
-    CallSite,
-    FunctionSamples,
-    Inlined,
-    SampleRange,
-    as_file_offset,
-    parse_chains,
-    parse_inlined,
-    parse_locations,
-    run_tool,
-    split_mappings,
-)
+from kvtop.collectors.perf.annotate.perf_data import AnnotateError, SampleRange, run_tool
 from kvtop.collectors.perf.command import Sampling
 from kvtop.collectors.perf.pipe import EventAttr
 from kvtop.collectors.perf.raw_buffer import RawSampleBuffer
 from kvtop.collectors.perf.record import PerfRecord
-from kvtop.model.events import FunctionLocation, InlinedPath
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.listing import Instruction, Listing
-from kvtop.model.profile.stacks import StackTable
-from kvtop.symbols.objects import CodeAddress
-from tests.collectors.helpers import FIXTURES, processes, running, until
+from tests.collectors.helpers import FIXTURES, CollectedEvents, processes, running, until
 from tests.environment import PERF, tool
 from tests.machine import on_machine
 
@@ -107,19 +91,6 @@ def test_arbitrary_annotate_output_parses_to_printable_instructions(
     assert all(i.text.isprintable() and len(i.text) <= 200 for i in block.instructions)
 
 
-@given(st.lists(st.tuples(st.text(st.characters(exclude_characters="\n")), st.integers(1, 10**6))))
-def test_source_locations_may_have_any_file_name(places: list[tuple[str, int]]) -> None:
-    places = [(name, line) for name, line in places if name != "??"]
-    output = "".join(f"{name}:{line}\n" for name, line in places)
-    if places:
-        assert parse_locations(output) == places
-
-
-def test_unknown_or_malformed_source_locations_are_empty() -> None:
-    output = "??:0\n??:?\n/a b/c.c:?\n/a:b/c.c:7 (discriminator 3)\nnonsense\n"
-    assert parse_locations(output) == [("", 0), ("", 0), ("", 0), ("/a:b/c.c", 7), ("", 0)]
-
-
 # A real program under real perf
 
 
@@ -149,17 +120,22 @@ HOT_LINE = 1 + next(
 )
 
 
+def function_of(program: Path, symbol: str) -> Frame:
+    return Frame(symbol, program.name, FrameKind.NATIVE, str(program.with_suffix(".c")))
+
+
 @pytest.mark.live
 async def test_the_hot_line_of_a_real_program_is_found(program: Path) -> None:
     before_all = temporary_recordings()
-    spin = Frame("spin", "hot_line", FrameKind.NATIVE)
+    spin, output = function_of(program, "spin"), CollectedEvents()
     with processes([program, "30"], [program, "30"]) as (process, other):
-        record = PerfRecord(StackTable(), Sampling((process.pid, other.pid), 199, "fp"))
-        async with running(record, lambda event: None):
-            await until(lambda: record.forwarded >= 200)
+        record = PerfRecord(output.table, Sampling((process.pid, other.pid), 199, "fp"))
+        async with running(record, output.emit):
+            await until(lambda: record.forwarded >= 200 and record.code_address(spin))
             now = time.monotonic()
             before = record.forwarded  # samples taken until now are still in the pipeline
             await until(lambda: record.forwarded >= before + 50)
+            await until(lambda: output.samples[-1].time > now and not record.sources.is_waiting)
             listing = await record.annotate(spin, SampleRange(0, now))
             one_process = await record.annotate(
                 spin, SampleRange(0, now, frozenset((process.pid,)))
@@ -181,7 +157,8 @@ async def test_the_hot_line_of_a_real_program_is_found(program: Path) -> None:
     assert source.samples[HOT_LINE] >= 0.9 * listing.samples >= 0.9 * 150
     assert source.weight == sum(i.samples for i in listing.instructions) == listing.samples
     assert source.first == 8
-    assert listing.samples <= listing.total <= 1.1 * listing.samples
+    stacks = Counter(sample.stack for sample in output.samples if sample.time <= now)
+    assert listing.samples <= function_in(output.table, stacks, spin).total <= 1.1 * listing.samples
     assert max(listing.instructions, key=lambda i: i.samples).line == HOT_LINE
     assert recent.seconds == pytest.approx(0.4) and listing.seconds is not None
     assert 0.4 < listing.seconds < 30
@@ -193,9 +170,10 @@ async def test_the_hot_line_of_a_real_program_is_found(program: Path) -> None:
 
 async def annotated(program: Path, symbol: str, call_graph: str) -> Listing:
     """Profile the program for 100 samples, and annotate one of its functions."""
+    output = CollectedEvents()
     with processes([program, "30"]) as (process,):
-        record = PerfRecord(StackTable(), Sampling((process.pid,), 199, call_graph))
-        async with running(record, lambda event: None):
+        record = PerfRecord(output.table, Sampling((process.pid,), 199, call_graph))
+        async with running(record, output.emit):
             await until(lambda: record.forwarded >= 100)
             frame = Frame(symbol, "hot_line", FrameKind.NATIVE)
             await until(lambda: record.code_address(frame) is not None)  # perf script lags behind.
@@ -204,12 +182,17 @@ async def annotated(program: Path, symbol: str, call_graph: str) -> Listing:
 
 @pytest.mark.live
 async def test_samples_in_callees_count_for_the_calling_line(program: Path) -> None:
-    # A leaf function may have no frame pointer, whatever gcc is told.
-    listing = await annotated(program, "main", "dwarf,4096")
-    (file,) = listing.files
-    call = 1 + next(n for n, line in enumerate(file.lines) if "spin(100000);" in line)
-    assert file.totals[call] >= 0.9 * listing.total >= 45
-    assert listing.samples < 0.1 * listing.total
+    output = CollectedEvents()
+    with processes([program, "30"]) as (process,):
+        # A leaf function may have no frame pointer, whatever gcc is told.
+        record = PerfRecord(output.table, Sampling((process.pid,), 199, "dwarf,4096"))
+        async with running(record, output.emit):
+            await until(lambda: len(output.samples) >= 100 and not record.sources.is_waiting)
+    stacks = Counter(sample.stack for sample in output.samples)
+    main = function_in(output.table, stacks, function_of(program, "main"))
+    call = 1 + program.with_suffix(".c").read_text().splitlines().index("        spin(100000);")
+    assert main.lines[call] >= 0.9 * main.total >= 45
+    assert sum(output.symbols(sample)[-1] == "main" for sample in output.samples) < 0.1 * main.total
 
 
 @pytest.mark.live
@@ -246,79 +229,3 @@ def test_cancelling_an_annotation_leaves_no_temporary_file(turns: int, tmp_path:
 
     on_machine({tempfile.gettempdir(): tmp_path}, lambda: asyncio.run(leave()))
     assert not list(tmp_path.iterdir())
-
-
-CHAINS = """\
- 4211 
-\t            2c79 hash(int) (/srv/store)
-\t            3014 serve (/srv/store)
-\t            3050 serve (/srv/store)
-
- 4211 
-\t            3020 serve (/srv/store)
-
- 4211 
-\t            3020 serve (/srv/other)
-\t            3021 serve_all (/srv/store)
-
-"""  # noqa: W291
-
-
-def test_return_addresses_are_moved_into_the_call_instruction() -> None:
-    pid, chains = parse_chains(CHAINS, "serve", "/srv/store")
-    assert pid == 4211
-    assert chains == {
-        frozenset((CallSite(0x3013, "hash(int)"), CallSite(0x304F, "serve"))): 1,
-        frozenset((CallSite(0x3020, ""),)): 1,
-    }
-
-
-def test_a_virtual_address_is_found_in_its_file_after_the_process_has_exited() -> None:
-    mapping = "[0x55882303e000(0x2000) @ 0x2000 fe:00 1786533 1454384588]: r-xp /srv/store"
-    mappings, rest = split_mappings(f"  4211 PERF_RECORD_MMAP2 4211/4211: {mapping}\n{CHAINS}")
-
-    code = as_file_offset(CodeAddress(4211, "/srv/store", 0x55882303F013, raw=True), mappings)
-
-    assert (code.address, code.raw, rest) == (0x3013, False, CHAINS)
-
-
-def test_a_sample_counts_once_per_line() -> None:
-    inlined = parse_inlined(
-        "0x0000000000003013\nfind\n/a/algo.h:5\nserve\n/a/s.cc:28 (discriminator 2)\n"
-        "0x000000000000304f\nserve\n/a/s.cc:28\n0x0000000000003020\n??\n??:0\n"
-    )
-    find, serve = Inlined("find", "/a/algo.h", 5), Inlined("serve", "/a/s.cc", 28)
-    assert inlined == [[find, serve], [serve], [Inlined("??", "", 0)]]
-    one, two, three = (frozenset((CallSite(at, ""),)) for at in (1, 2, 3))
-    places = dict(enumerate(inlined, 1))
-    calls = FunctionSamples(
-        {one | two: 7, two | three: 2, frozenset((CallSite(9, ""),)): 1}, places
-    )
-    assert calls.lines() == Counter({("/a/s.cc", 28): 9, ("/a/algo.h", 5): 7})
-
-
-def test_inlined_application_functions_get_their_own_hottest_line() -> None:
-    serve, tax = Inlined("serve", "/a/s.cc", 28), Inlined("_Z3taxi", "/a/tax.cc", 5)
-    find = Inlined("std::find", "/usr/include/c++/14/algo.h", 5)
-    chains = {frozenset((CallSite(1, ""),)): 7, frozenset((CallSite(2, "free"),)): 2}
-    calls = FunctionSamples(chains, {1: [find, tax, serve], 2: [serve]})
-    own, inner = calls.functions(Frame("serve", "store", FrameKind.NATIVE), 1.0)
-    assert own.inlined == (InlinedPath("", ("tax",), 7), InlinedPath("free", (), 2))
-    assert (own.file, own.line, own.inlined_into) == ("/a/s.cc", 28, "")
-    assert (inner.symbol, inner.line, inner.inlined_into) == ("tax", 5, "serve")
-
-
-async def test_a_failed_line_lookup_does_not_raise() -> None:
-    async def busiest(frames: Collection[Frame], span: SampleRange) -> list[FunctionLocation]:
-        raise OSError("No space left on device")
-
-    code = CodeAddress(1, "/srv/store", 16, False, "serve")
-    lines = NativeLines(lambda frame: code, busiest, lambda place: None)
-    lines.request_hottest_line(Frame("serve", "store", FrameKind.NATIVE))
-    await lines.wait_until_idle()
-
-
-@given(st.text())
-def test_arbitrary_tool_output_never_raises(text: str) -> None:
-    parse_chains(text + f"\n\n{text}\n\tx f (/x)\n{text}", "f", "/x")
-    parse_inlined(text)

@@ -99,6 +99,7 @@ def test_a_silent_failure_is_explained_by_the_exit_code(code: int | None, expect
     ("stderr", "code", "kind"),
     [
         ("", 255, FailureKind.ATTACH_RACE),
+        ("WARNING: Ignored open failure for pid 7\n", 255, FailureKind.ATTACH_RACE),
         ("syscall returned with 3 (No such process)", 255, FailureKind.ATTACH_RACE),
         ("Couldn't create thread/CPU maps: No such process", 255, FailureKind.OTHER),
         ("", 1, FailureKind.OTHER),

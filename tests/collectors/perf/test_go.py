@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import struct
 import subprocess
-import time
 from collections import Counter
 from contextlib import closing
 from dataclasses import replace
@@ -16,16 +15,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvtop.analysis.function_details import function_in
 from kvtop.collectors.perf import command, pipe
-from kvtop.collectors.perf.annotate.source_lines import SampleRange
 from kvtop.collectors.perf.command import Sampling
 from kvtop.collectors.perf.go_callers import COPY_EVENT, skipped_caller
 from kvtop.collectors.perf.record import PerfRecord
-from kvtop.model.events import FunctionLocation
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.symbols.elf import ElfFile
 from kvtop.symbols.gopclntab import GoTable, go_table
-from tests.collectors.helpers import FIXTURES, CollectedEvents, of_kind, processes, running, until
+from tests.collectors.helpers import FIXTURES, CollectedEvents, processes, running, until
 from tests.environment import needs_perf, needs_tool
 
 GO = os.environ.get("KVTOP_TEST_GO", "go")
@@ -81,16 +79,15 @@ async def test_stacks_have_skipped_callers_inlined_functions_and_lines(
         record = PerfRecord(output.table, Sampling((process.pid,), 499, "auto"))
         async with running(record, output.events.append):
             await until(lambda: hot_stacks(output).total() >= 200)
-            frames = {frame for stack in user_frames(output) for frame in stack}
-            own = {frame for frame in frames if frame.symbol.startswith("main.")}
-            found = await record.find_hottest_lines(own, SampleRange(0.0, time.monotonic()))
 
     assert hot_stacks(output).keys() >= TRUE_STACKS
     assert true_share(hot_stacks(output)) > 0.95
-    assert {frame.language for frame in own} == {"go"}
-    locations = of_kind(found, FunctionLocation)
-    assert {location.file for location in locations} == {str(SOURCE)}
-    assert {location.symbol: location.line for location in locations} == {
+    functions = {frame.function for stack in user_frames(output) for frame in stack}
+    own = {frame for frame in functions if frame.symbol.startswith("main.")}
+    assert {(frame.language, frame.file) for frame in own} == {("go", str(SOURCE))}
+    stacks = Counter(sample.stack for sample in output.samples)
+    lines = {frame.symbol: function_in(output.table, stacks, frame).lines for frame in own}
+    assert {name: max(counts, key=counts.__getitem__) for name, counts in lines.items()} == {
         "main.shift": 8,
         "main.dropOldest": 13,
         "main.dropTwo": 18,

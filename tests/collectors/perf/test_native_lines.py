@@ -1,22 +1,30 @@
-"""Tests finding the first source line of a compiled function."""
+"""Tests that the addresses which perf prints become frames with source lines."""
 
 from __future__ import annotations
 
-import asyncio
-import logging
+import errno
 import os
 import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
-from kvtop.collectors.perf.annotate.resolver import NativeLines, first_lines
-from kvtop.collectors.perf.annotate.source_lines import SampleRange
+from kvtop.analysis.function_details import function_in
+from kvtop.collectors.perf.late_lines import LateLines
 from kvtop.collectors.perf.script import ScriptParser
-from kvtop.model.events import FunctionLocation, Health
+from kvtop.collectors.perf.source_frames import SourceFrames
+from kvtop.linux import gateway
+from kvtop.model.events import Health
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.stacks import StackTable
-from kvtop.symbols.objects import CodeAddress
+from kvtop.symbols.dwarf import reader
+from kvtop.symbols.mappings import CodeMapping, ReportedMappings
+from kvtop.symbols.objects import CodeAddress, ObjectSymbols
+from tests.collectors.helpers import CollectedEvents
 
 SOURCE = """\
 #include <string>
@@ -27,6 +35,25 @@ template <class T> T twice(T value) {
 
 int main(int, char **argv) {
     return twice(std::string(argv[0])).size() == 0;
+}
+
+void one_statement() {
+    twice(1);
+}
+
+void two_statements() {
+    twice(1);
+    twice(2);
+}
+
+[[gnu::always_inline]] inline void tax() {
+    asm("in_tax: nop");
+}
+
+void serve() {
+    tax();
+    one_statement();
+    asm("after_call: nop");
 }
 """
 
@@ -40,95 +67,153 @@ def program(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return directory / "twice"
 
 
-def address_in(program: Path, name: str) -> int:
-    """Return an address in a function, after its first instruction."""
+def address_of(program: Path, name: str) -> int:
+    """Return the address of a function or a label."""
     listing = subprocess.run(
         ["nm", "-C", program], check=True, capture_output=True, text=True
     ).stdout
     (line,) = [line for line in listing.splitlines() if name in line]
-    return int(line.split()[0], 16) + 5
+    return int(line.split()[0], 16)
 
 
 def strip(program: Path, stripped: Path, option: str) -> None:
     subprocess.run(["strip", option, "-o", stripped, program], check=True)
 
 
-@pytest.mark.live
-async def test_the_first_lines_match_the_source(program: Path) -> None:
-    twice, main = (
-        CodeAddress(os.getpid(), str(program), address_in(program, name), False)
-        for name in ("twice<", " main")
-    )
-    outside = main._replace(address=0)
-    source = str(program.parent / "twice.cc")
+@pytest.fixture
+def sources() -> Iterator[SourceFrames]:
+    with closing(SourceFrames()) as opened:
+        yield opened
 
-    assert await first_lines([twice, outside, main]) == {twice: (source, 3), main: (source, 7)}
+
+@pytest.fixture
+def helpers(monkeypatch: pytest.MonkeyPatch) -> Mock:
+    """Provide a mock that is called for each helper that starts."""
+    spy = Mock(wraps=reader.helper_process)
+    monkeypatch.setattr(reader, "helper_process", spy)
+    return spy
+
+
+def frames_of(sources: SourceFrames, program: Path, *addresses: int) -> list[Frame]:
+    """Parse a sample with these addresses, root first. perf calls each function ``sampled``."""
+    table = StackTable()
+    lines = "".join(f"\t{address:16x} sampled ({program})\n" for address in reversed(addresses))
+    parser = ScriptParser(table, symbols=ObjectSymbols(), sources=sources)
+    (sample,) = parser.feed(f"app {os.getpid()}/8 1.5: 1 cpu-clock: \n{lines}\n".encode())
+    return table.resolved(sample.stack)
+
+
+def without_line(program: Path) -> list[Frame]:
+    return [Frame("sampled", program.name, FrameKind.NATIVE)]
+
+
+@pytest.mark.live
+@pytest.mark.parametrize(("name", "line"), [("twice<std", 3), (" main", 7)])
+def test_the_first_lines_match_the_source(
+    sources: SourceFrames, program: Path, name: str, line: int
+) -> None:
+    (frame,) = frames_of(sources, program, address_of(program, name))
+
+    assert (frame.file, frame.line) == (str(program.parent / "twice.cc"), line)
+
+
+@pytest.mark.live
+def test_an_address_outside_of_all_functions_has_no_line(
+    sources: SourceFrames, program: Path
+) -> None:
+    assert frames_of(sources, program, 1) == without_line(program)
+
+
+@pytest.mark.live
+def test_return_addresses_are_moved_into_the_call_instruction(
+    sources: SourceFrames, program: Path
+) -> None:
+    address = address_of(program, "after_call")
+
+    caller, leaf = frames_of(sources, program, address, address)
+
+    assert (caller.line, leaf.line) == (26, 27)
+
+
+@pytest.mark.live
+def test_an_inlined_function_has_its_own_frame_and_line(
+    sources: SourceFrames, program: Path
+) -> None:
+    frames = frames_of(sources, program, address_of(program, "in_tax"))
+
+    assert [(frame.symbol, frame.line, frame.is_inlined) for frame in frames] == [
+        ("serve", 25, False),
+        ("tax", 21, True),
+    ]
+
+
+@pytest.mark.live
+@pytest.mark.parametrize(("name", "expected"), [("one_statement", True), ("two_statements", False)])
+def test_a_function_of_three_lines_is_a_one_liner(
+    sources: SourceFrames, program: Path, name: str, expected: bool
+) -> None:
+    (frame,) = frames_of(sources, program, address_of(program, name))
+
+    assert frame.is_one_liner is expected
 
 
 @pytest.mark.live
 @pytest.mark.parametrize("option", ["-g", "-s"])
-async def test_no_tool_looks_for_the_lines_of_a_stripped_program(
-    program: Path, tmp_path: Path, option: str, caplog: pytest.LogCaptureFixture
+def test_no_helper_looks_for_the_lines_of_a_stripped_program(
+    sources: SourceFrames, program: Path, tmp_path: Path, option: str, helpers: Mock
 ) -> None:
     stripped = tmp_path / "stripped"
     strip(program, stripped, option)
-    code = CodeAddress(os.getpid(), str(stripped), address_in(program, " main"), False)
 
-    with caplog.at_level(logging.INFO):
-        assert await first_lines([code]) == {}
-
-    assert "started: addr2line" not in caplog.text
+    assert frames_of(sources, stripped, address_of(program, " main")) == without_line(stripped)
+    assert not helpers.called
 
 
 @pytest.mark.live
 @pytest.mark.parametrize("path", ["/none", "twice.cc", "/dev/zero"])
-async def test_a_path_that_is_not_an_elf_file_has_no_lines(program: Path, path: str) -> None:
-    code = CodeAddress(os.getpid(), str(program.parent / path), address_in(program, " main"), False)
-
-    assert await first_lines([code]) == {}
-
-
-async def no_samples(frame: Frame, span: SampleRange) -> None:
-    """Stand in for the lookup of hottest lines, which these tests do not use."""
-
-
-@pytest.mark.live
-async def test_a_location_is_emitted_and_cached_once_it_is_resolved(program: Path) -> None:
-    main = Frame("main", program.name, FrameKind.NATIVE)
-    code = CodeAddress(os.getpid(), str(program), address_in(program, " main"), False)
-    known = asyncio.Queue[FunctionLocation]()
-    lines = NativeLines({main: code}.get, no_samples, known.put_nowait)
-    assert lines.location(main) == ("", 0)
-    location = await asyncio.wait_for(known.get(), 30)
-    assert (
-        lines.location(main)
-        == (location.file, location.line)
-        == (str(program.parent / "twice.cc"), 7)
-    )
-    assert lines.location(Frame("other", "x", FrameKind.NATIVE)) == ("", 0)
-
-
-@pytest.mark.live
-async def test_functions_of_one_object_are_looked_up_together(
-    program: Path, caplog: pytest.LogCaptureFixture
+def test_a_path_that_is_not_an_elf_file_has_no_lines(
+    sources: SourceFrames, program: Path, path: str
 ) -> None:
-    # As in Textual, from Python 3.12 on.
-    asyncio.get_running_loop().set_task_factory(getattr(asyncio, "eager_task_factory", None))
-    codes = {
-        Frame(name, program.name, FrameKind.NATIVE): CodeAddress(
-            os.getpid(), str(program), address_in(program, name), False
-        )
-        for name in ("twice<", " main")
-    }
-    lines = NativeLines(codes.get, no_samples, lambda location: None)
+    other = program.parent / path
 
-    with caplog.at_level(logging.INFO):
-        for frame in codes:
-            lines.location(frame)
-        await lines.wait_until_idle()
+    assert frames_of(sources, other, address_of(program, " main")) == without_line(other)
 
-    assert [lines.location(frame)[1] for frame in codes] == [3, 7]
-    assert caplog.text.count("started: addr2line") == 1
+
+@pytest.mark.live
+def test_an_address_is_looked_up_only_once(sources: SourceFrames, program: Path) -> None:
+    main = address_of(program, " main")
+    frames_of(sources, program, main)
+    sources.close()
+
+    assert frames_of(sources, program, main)[0].line == 7
+
+
+@pytest.mark.live
+def test_functions_of_one_object_share_a_helper(
+    sources: SourceFrames, program: Path, helpers: Mock
+) -> None:
+    addresses = [address_of(program, name) for name in ("twice<std", " main")]
+
+    assert [frames_of(sources, program, address)[0].line for address in addresses] == [3, 7]
+    assert helpers.call_count == 1
+
+
+def test_a_virtual_address_is_found_in_its_file_after_the_process_has_exited() -> None:
+    mappings = ReportedMappings()
+    mappings.add("/srv/store", CodeMapping(4211, 0x55882303E000, 0x2000, 0x2000))
+    symbols = ObjectSymbols(mappings=mappings)
+    symbols.raw = True
+
+    code = symbols.code_at(4211, "/srv/store", 0x55882303F013)
+
+    assert (code.address, code.raw) == (0x3013, False)
+
+
+def test_a_sample_counts_once_per_line() -> None:
+    table, serve = StackTable(), Frame("serve", "store", FrameKind.NATIVE, "/a/s.cc", 28)
+    recursive = table.stack_id([table.intern(serve)] * 2)
+
+    assert function_in(table, {recursive: 7}, serve.function).lines == {28: 7}
 
 
 def test_the_parser_remembers_where_functions_were_sampled() -> None:
@@ -156,18 +241,50 @@ def test_the_parser_remembers_where_functions_were_sampled() -> None:
         assert known(name, "python3", kind) == CodeAddress(7, "/opt/python3", 0x3000, True, name)
 
 
-async def test_a_missing_addr2line_is_reported_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def no_lines(frames: object, span: SampleRange) -> list[FunctionLocation]:
-        return []
+def run_before_helper(code: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    command = [
+        sys.executable,
+        "-c",
+        f"from kvtop.symbols.dwarf import helper; {code}; helper.main()",
+    ]
+    monkeypatch.setattr(
+        reader, "gateway", Mock(wraps=gateway, isolated_python_command=lambda module: command)
+    )
 
-    monkeypatch.setenv("PATH", "/nonexistent")
-    events = []
-    lines = NativeLines(lambda frame: CodeAddress(1, "/app", 16, False), no_lines, events.append)
 
-    for name in ("parse", "render"):
-        lines.request_hottest_line(Frame(name, "app", FrameKind.NATIVE))
-    await lines.wait_until_idle()
+@pytest.mark.live
+async def test_a_missing_libdw_is_reported_once(
+    sources: SourceFrames, program: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run_before_helper("helper.libdw.LIBRARY = 'libnone.so'", monkeypatch)
+    late_lines, output = LateLines(sources), CollectedEvents()
 
-    [status] = events
-    assert status.health is Health.UNAVAILABLE
-    assert "install binutils" in status.reason
+    for name in ("twice<std", " main"):
+        assert frames_of(sources, program, address_of(program, name)) == without_line(program)
+        await late_lines.finish(output.emit)
+
+    [status] = output.statuses
+    assert status.health is Health.DEGRADED
+    assert "libdw is missing; kvtop doctor says how to install it" in status.reason
+
+
+@pytest.mark.live
+@pytest.mark.parametrize("answer", ["nonsense", "[]", "[[[1, 2]]]", "[[], []]"])
+def test_a_malformed_answer_costs_only_the_lines(
+    sources: SourceFrames, program: Path, monkeypatch: pytest.MonkeyPatch, answer: str
+) -> None:
+    run_before_helper(f"input(); print({answer!r}, flush=True)", monkeypatch)
+
+    assert frames_of(sources, program, address_of(program, " main")) == without_line(program)
+    assert "damaged" in sources.problem
+
+
+@pytest.mark.live
+def test_a_failed_line_lookup_does_not_raise(
+    sources: SourceFrames, program: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    failure = OSError(errno.ENOMEM, "Cannot allocate memory")
+    monkeypatch.setattr(reader, "subprocess", Mock(Popen=Mock(side_effect=failure)))
+
+    assert frames_of(sources, program, address_of(program, " main")) == without_line(program)
+    assert "Cannot allocate memory" in sources.problem

@@ -124,7 +124,7 @@ class MappedProgram:
         os.utime(self.path, (1, 1))
         self._substitutes, self._table = substitutes, StackTable()
         symbols = ObjectSymbols(was_replaced=substitutes.was_replaced)
-        self._parser = FrameParser(self._table, substitutes.names, 10, symbols)
+        self._parser = FrameParser(self._table, substitutes.names, 10, symbols, sources=None)
         self.map(generation=1)
 
     def map(self, generation: int) -> str:

@@ -12,20 +12,25 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from kvtop.formats.recording.meta import MAGIC, RecordingError
+from kvtop.formats.recording.player import Player
 from kvtop.formats.recording.reader import Recording
 from kvtop.formats.recording.writer import RecordingWriter
 from kvtop.model.events import (
+    LateFrame,
+    LateFrames,
     LogLine,
     Marker,
     MarkerKind,
     Role,
     SampleBatch,
+    SourceCall,
     StackSample,
     Target,
     TargetsChanged,
 )
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.stacks import StackTable
+from tests.collectors.helpers import FIXTURES
 from tests.factories.recordings import (
     BATCHES,
     EVENT_CLASSES,
@@ -139,6 +144,23 @@ def test_control_characters_are_escaped_on_reading(tmp_path: Path) -> None:
     assert all(text.isprintable() and "red" in text for text in map(str, texts))
 
 
+def test_compiled_frames_keep_their_lines_even_if_those_came_late(tmp_path: Path) -> None:
+    table = StackTable()
+    rest = Frame("rest", "log", FrameKind.NATIVE, "/srv/log.cpp", 3, is_one_liner=True)
+    pause = Frame("pause", "log", FrameKind.NATIVE, "/srv/time.h", 8, is_inlined=True)
+    unresolved = Frame("commit", "log", FrameKind.NATIVE, ticket=7)
+    stack = table.stack_id(list(map(table.intern, (unresolved, rest, pause))))
+    events = [
+        SampleBatch((StackSample(STARTED, 1, 1, "log", "cycles", 1, stack),)),
+        LateFrames(STARTED + 5, (LateFrame(7, (SourceCall("commit", "/srv/log.cpp", 22),)),)),
+    ]
+
+    state = Recording.open(write(tmp_path / "a.kvtop", events, table)).load_state()
+
+    [frames] = map(state.table.resolved, state.ring.stack_counts())
+    assert frames == [Frame("commit", "log", FrameKind.NATIVE, "/srv/log.cpp", 22), rest, pause]
+
+
 def test_an_existing_file_is_not_overwritten(tmp_path: Path) -> None:
     path = tmp_path / "a.kvtop"
     path.write_text("mine")
@@ -157,12 +179,26 @@ def edit_lines(path: Path, edit: Any) -> Path:
     return path
 
 
-@pytest.mark.parametrize(("major", "minor"), [(1, 2), (2, 1), (2, 3), (3, 2)])
+@pytest.mark.parametrize(("major", "minor"), [(1, 2), (2, 1), (2, 4), (3, 2)])
 def test_any_other_version_is_refused(tmp_path: Path, major: int, minor: int) -> None:
     path = write(tmp_path / "a.kvtop", [], table_of())
     edit_lines(path, lambda lines: lines[0].update({MAGIC: [major, minor]}))
-    with pytest.raises(RecordingError, match=rf"format {major}\.{minor}, .* reads only 2\.2"):
+    with pytest.raises(
+        RecordingError, match=rf"format {major}\.{minor}, .* reads only 2\.2 to 2\.3"
+    ):
         Recording.open(path)
+
+
+def test_a_c_program_recorded_by_version_3_0_has_function_names_and_no_lines() -> None:
+    """The file is the corpus's native-cache. It has estimated lines, in events that are gone."""
+    player = Player(Recording.open(FIXTURES / "version-3.0.kvtop"))
+    player.seek(player.end)
+    state = player.state
+
+    stacks = [*state.ring.stack_counts(), *state.wait_samples.stack_counts()]
+    frames = {frame for stack in stacks for frame in state.table.resolved(stack)}
+    assert {"main", "render"} <= {frame.symbol for frame in frames}
+    assert {(frame.file, frame.line) for frame in frames} == {("", 0)}
 
 
 def test_unknown_additions_are_skipped(tmp_path: Path) -> None:

@@ -5,10 +5,12 @@ from __future__ import annotations
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
+from kvtop.model.events import LateFrame, SourceCall
 from kvtop.model.profile.frames import FrameKind, make_frame
 from kvtop.model.profile.stacks import PinnedStacks, StackTable
-from tests.factories.stacks import stack
+from tests.factories.stacks import stack, symbols_of
 
 
 @given(st.lists(st.lists(st.integers(0, 5), max_size=4)))
@@ -158,15 +160,18 @@ def test_interpreter_frames_become_native_on_a_stack_without_python() -> None:
 
 def test_late_symbols_apply_to_existing_stacks() -> None:
     table = StackTable()
-    unsymbolized = "[unknown 0x10]", "[unknown 0x20]", "[unknown 0x30]"
-    retained = stack(table, *unsymbolized)
+    waiting = [
+        table.intern(replace(make_frame(f"[unknown 0x{ticket}0]", "/bin/x"), ticket=ticket))
+        for ticket in (1, 2, 3)
+    ]
+    retained = table.stack_id(waiting)
     table.retain(retained)
     assert table.is_truncated(retained) and table.has_unsymbolized_leaf(retained)
-    first, second, third = table.frames(retained)
-    table.symbolize_frames({first: "_start", second: "work", third: "work", third + 1: "gone"})
-    names = [table.frame(frame).symbol for frame in table.frames(retained)]
-    # Two frames cannot have the same name, so the second stays unsymbolized.
-    assert names == ["_start", "work", "[unknown 0x30]"]
-    assert not table.is_truncated(retained) and table.has_unsymbolized_leaf(retained)
-    assert table.frame_id("work", "/bin/x") == second
-    assert table.frame_id("[unknown 0x10]", "/bin/x") != first
+
+    names = {1: "_start", 2: "work", 3: "work", 4: "gone"}
+    table.fill_in(LateFrame(ticket, (SourceCall(name, "", 0),)) for ticket, name in names.items())
+
+    assert symbols_of(table, retained) == ("_start", "work", "work")
+    assert not table.is_truncated(retained) and not table.has_unsymbolized_leaf(retained)
+    assert stack(table, "_start", "work", "work") == table.stack_id(waiting) == retained
+    assert table.frame_id("[unknown 0x10]", "/bin/x") not in table.frames(retained)

@@ -15,8 +15,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvtop.collectors.perf.annotate import runtime_lines
+from kvtop.collectors.perf.annotate.perf_data import AnnotateError, SampleRange
 from kvtop.collectors.perf.annotate.runtime_lines import LineSamples, function_source, line_samples
-from kvtop.collectors.perf.annotate.source_lines import AnnotateError, SampleRange
 from kvtop.collectors.runtime_sampler.collector import RuntimeDriver
 from kvtop.model.events import (
     ON_CPU,

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from kvtop.collectors.perf.annotate.source_lines import AnnotateError, SampleRange
+from kvtop.collectors.perf.annotate.perf_data import AnnotateError, SampleRange
 from kvtop.collectors.source_code import SourceError, read_source
 from kvtop.linux.procfs import process_exists
 from kvtop.model.events import WALL_CLOCK

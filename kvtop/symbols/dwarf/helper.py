@@ -1,0 +1,66 @@
+"""The process that reads one object's DWARF, with no more rights than the target has.
+
+Each line of its input is a JSON list of link-time addresses, and gets a line with a list of
+answers. An answer is the list of the functions at an address, or a string that says why they are
+unknown. A damaged file may also crash or block it, which `kvtop.symbols.dwarf.reader` handles.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import resource
+import signal
+import sys
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+
+from kvtop.linux.credentials import Credentials, drop_privileges
+from kvtop.model.profile.demangle import demangle
+from kvtop.symbols.dwarf import libdw, zstd_sections
+from kvtop.symbols.dwarf.debug_info import DebugInfo, FunctionAtAddress
+from kvtop.util.process import die_with_parent
+
+_FIRST_TO_BE_KILLED = "1000"
+"""As ``oom_score_adj``. If memory runs out, the kernel is to end this rather than the target."""
+_debug_info = cache(DebugInfo)
+
+
+def main() -> None:
+    """Answer until the input ends. The argument has the file's descriptor, and the limits."""
+    descriptor, max_heap_bytes, credentials = json.loads(sys.argv[1])
+    _load_libraries()
+    _confine(Credentials(*credentials), max_heap_bytes)
+    for question in sys.stdin:
+        answers = [_answer(descriptor, address) for address in json.loads(question)]
+        sys.stdout.write(json.dumps(answers) + "\n")
+        sys.stdout.flush()
+
+
+def _load_libraries() -> None:
+    """Load them now, because the target's user may be unable to read a portable build's."""
+    with suppress(libdw.DwarfError):  # The answers will say that.
+        libdw.library()
+    zstd_sections.library()
+    demangle("_Z4mainv")
+
+
+def _confine(credentials: Credentials, max_heap_bytes: int) -> None:
+    parent = os.getppid()
+    # The soft limit is ignored: it may be kvtop's own budget for a small perf.data.
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_DATA)
+    if hard_limit != resource.RLIM_INFINITY:
+        max_heap_bytes = min(max_heap_bytes, hard_limit)
+    resource.setrlimit(resource.RLIMIT_DATA, (max_heap_bytes, max_heap_bytes))
+    with suppress(OSError):
+        Path("/proc/self/oom_score_adj").write_text(_FIRST_TO_BE_KILLED)
+    drop_privileges(credentials)
+    die_with_parent(parent, signal.SIGKILL)  # Last, because changing the user cancels it.
+
+
+def _answer(descriptor: int, address: int) -> list[FunctionAtAddress] | str:
+    try:
+        return _debug_info(descriptor).functions_at(address)
+    except libdw.DwarfError as error:
+        return str(error)

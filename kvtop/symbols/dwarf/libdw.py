@@ -1,0 +1,249 @@
+"""The calls into the system's libdw, as declared in elfutils/libdw.h. It is loaded at run time."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from ctypes import (
+    CDLL,
+    CFUNCTYPE,
+    Structure,
+    byref,
+    c_char,
+    c_char_p,
+    c_int,
+    c_long,
+    c_size_t,
+    c_ssize_t,
+    c_uint,
+    c_uint8,
+    c_uint64,
+    c_void_p,
+)
+from enum import IntEnum
+from functools import cache
+from os.path import normpath
+from typing import NamedTuple
+
+LIBRARY = "libdw.so.1"
+_DWARF_C_READ = 0
+_EV_CURRENT = 1
+_DW_UT_SKELETON = 4
+_LAST_DISCARDED_ADDRESS = 1
+"""A linker leaves the entries of code that it has discarded, and moves them to 0 or 1."""
+_FunctionCallback = CFUNCTYPE(c_int, c_void_p, c_void_p)
+
+
+class DwarfError(Exception):
+    """Debug information cannot be read. The message says why, and what to do."""
+
+
+class Tag(IntEnum):
+    """The kinds of entry: ``DW_TAG_*`` in section 7.5.3 of DWARF 5."""
+
+    CLASS_TYPE = 0x02
+    LEXICAL_BLOCK = 0x0B
+    STRUCTURE_TYPE = 0x13
+    UNION_TYPE = 0x17
+    INLINED_SUBROUTINE = 0x1D
+    SUBPROGRAM = 0x2E
+    NAMESPACE = 0x39
+
+
+class Attribute(IntEnum):
+    """``DW_AT_*`` in section 7.5.4 of DWARF 5."""
+
+    NAME = 0x03
+    COMP_DIR = 0x1B
+    ABSTRACT_ORIGIN = 0x31
+    DECL_FILE = 0x3A
+    DECL_LINE = 0x3B
+    SPECIFICATION = 0x47
+    CALL_FILE = 0x58
+    CALL_LINE = 0x59
+    LINKAGE_NAME = 0x6E
+
+
+@cache
+def library() -> CDLL:
+    """Return libdw, through which libelf's functions are found too. Raises DwarfError."""
+    try:
+        dw = CDLL(LIBRARY)
+        dw.dwarf_get_units.restype = c_int  # The newest function that is needed, from 0.171.
+    except (OSError, AttributeError):
+        raise DwarfError("libdw is missing; kvtop doctor says how to install it") from None
+    for function in (
+        dw.elf_memory,
+        dw.dwarf_begin,
+        dw.dwarf_begin_elf,
+        dw.dwarf_attr,
+        dw.dwarf_attr_integrate,
+        dw.dwarf_cu_die,
+        dw.dwarf_formref_die,
+        dw.dwarf_getsrc_die,
+    ):
+        function.restype = c_void_p
+    for function in dw.dwarf_formstring, dw.dwarf_linesrc, dw.dwarf_filesrc:
+        function.restype = c_char_p
+    dw.dwarf_ranges.restype = c_ssize_t
+    return dw
+
+
+class _Value(Structure):
+    """A ``Dwarf_Attribute``."""
+
+    _fields_ = ("code", c_uint), ("form", c_uint), ("valp", c_void_p), ("cu", c_void_p)
+
+
+class Die(Structure):
+    """A debugging information entry: a node of the tree that describes a compilation unit.
+
+    An entry of inlined code has few attributes itself, and refers to that of its function. `text`,
+    `number` and `file` follow such references.
+    """
+
+    _fields_ = ("addr", c_size_t), ("cu", c_void_p), ("abbrev", c_void_p), ("padding", c_long)
+    addr: int
+    """Where it is in memory. A parent comes before its children, and those before its sibling."""
+
+    def __hash__(self) -> int:
+        return self.addr
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Die) and self.addr == other.addr
+
+    @property
+    def tag(self) -> int:
+        """Its kind, which may be missing from `Tag`."""
+        return int(library().dwarf_tag(byref(self)))
+
+    @property
+    def unit(self) -> Die:
+        """The root of its tree."""
+        return _root_of(self.cu)
+
+    def children(self) -> Iterator[Die]:
+        """Yield the entries directly below it."""
+        dw, child = library(), Die()
+        is_done = dw.dwarf_child(byref(self), byref(child))
+        while not is_done:
+            yield child
+            previous, child = child, Die()
+            is_done = dw.dwarf_siblingof(byref(previous), byref(child))
+
+    def ranges(self) -> Iterator[range]:
+        """Yield the link-time addresses of its code."""
+        base, start, end, position = c_uint64(), c_uint64(), c_uint64(), 0
+        results = byref(base), byref(start), byref(end)
+        while (position := library().dwarf_ranges(byref(self), c_ssize_t(position), *results)) > 0:
+            if _LAST_DISCARDED_ADDRESS < start.value < end.value:
+                yield range(start.value, end.value)
+
+    def text(self, attribute: Attribute) -> str:
+        """Return a string attribute, or ''."""
+        value = self._find(attribute)
+        return "" if value is None else _decode(library().dwarf_formstring(byref(value)))
+
+    def number(self, attribute: Attribute) -> int:
+        """Return a numeric attribute, or 0."""
+        value = self._find(attribute)
+        return 0 if value is None else _number_in(value)
+
+    def file(self, attribute: Attribute) -> str:
+        """Return the path of the source file that an attribute names, or ''."""
+        if (value := self._find(attribute)) is None:
+            return ""
+        # It is an index into the table of the attribute's own unit. With LTO, that is another one.
+        dw, unit, files = library(), _root_of(value.cu), c_void_p()
+        dw.dwarf_getsrcfiles(byref(unit), byref(files), None)
+        return _path(unit, dw.dwarf_filesrc(files, c_size_t(_number_in(value)), None, None))
+
+    def reference(self, attribute: Attribute) -> Die | None:
+        """Return the entry that one of its own attributes refers to."""
+        dw, value, target = library(), _Value(), Die()
+        if not dw.dwarf_attr(byref(self), attribute, byref(value)):
+            return None
+        return target if dw.dwarf_formref_die(byref(value), byref(target)) else None
+
+    def _find(self, attribute: Attribute) -> _Value | None:
+        value = _Value()
+        is_found = library().dwarf_attr_integrate(byref(self), attribute, byref(value))
+        return value if is_found else None
+
+
+class Unit(NamedTuple):
+    """A compilation unit."""
+
+    header: Die
+    """It has the unit's addresses and its line table."""
+    tree: Die | None
+    """It has the functions. With -gsplit-dwarf it is in a .dwo file, which may be missing."""
+
+    def functions(self) -> list[Die]:
+        """Return the functions that it defines, at any depth of its tree."""
+        functions = []
+
+        def add(pointer: int, _: int) -> int:
+            functions.append(Die.from_buffer_copy(Die.from_address(pointer)))
+            return 0
+
+        if self.tree is not None:
+            library().dwarf_getfuncs(byref(self.tree), _FunctionCallback(add), None, c_ssize_t())
+        return functions
+
+    @property
+    def has_lines(self) -> bool:
+        """Whether its line table can be read."""
+        rows, count = c_void_p(), c_size_t()
+        return not library().dwarf_getsrclines(byref(self.header), byref(rows), byref(count))
+
+    def line_at(self, address: int) -> tuple[str, int]:
+        """Return the file and line of the innermost function at an address, or '' and 0."""
+        dw, line = library(), c_int()
+        row = c_void_p(dw.dwarf_getsrc_die(byref(self.header), c_uint64(address)))
+        dw.dwarf_lineno(row, byref(line))
+        return _path(self.header, dw.dwarf_linesrc(row, None, None)), line.value
+
+
+def read_units(file: int | bytearray) -> Iterator[Unit]:
+    """Yield the units of an open ELF file, or of one in memory, which has to outlive them."""
+    dw = library()
+    if isinstance(file, int):
+        dwarf = c_void_p(dw.dwarf_begin(file, _DWARF_C_READ))
+    else:
+        dw.elf_version(_EV_CURRENT)
+        elf = c_void_p(dw.elf_memory(byref(c_char.from_buffer(file)), c_size_t(len(file))))
+        dwarf = c_void_p(dw.dwarf_begin_elf(elf, _DWARF_C_READ, None))
+    cu, kind = c_void_p(), c_uint8()
+    while True:
+        root, split = Die(), Die()
+        if dw.dwarf_get_units(dwarf, cu, byref(cu), None, byref(kind), byref(root), byref(split)):
+            return
+        tree = split if kind.value == _DW_UT_SKELETON else root
+        yield Unit(root, tree if tree.addr else None)
+
+
+@cache
+def _root_of(cu: int) -> Die:
+    root = Die()
+    library().dwarf_cu_die(c_void_p(cu), byref(root), None, None, None, None, None, None)
+    return root
+
+
+def _number_in(value: _Value) -> int:
+    number = c_uint64()
+    library().dwarf_formudata(byref(value), byref(number))
+    return number.value
+
+
+def _decode(text: bytes | None) -> str:
+    return (text or b"").decode(errors="replace")
+
+
+@cache
+def _path(unit: Die, file: bytes | None) -> str:
+    """Join a file's name with the compiler's directory, unless libdw has done that."""
+    name, directory = _decode(file), unit.text(Attribute.COMP_DIR)
+    if name in ("", "???"):
+        return ""
+    is_complete = not directory or name.startswith(("/", f"{directory}/"))
+    return normpath(name if is_complete else f"{directory}/{name}")

@@ -1,0 +1,252 @@
+"""Asks a helper process for the functions and lines at the addresses of one object.
+
+A large program keeps its helper busy for seconds, so asking never blocks. The helper starts with
+the first question, and ends when it is idle. If it crashes, hangs or talks nonsense, that object
+has no further lines, and `DwarfReader.problem` says so.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import subprocess
+import threading
+import time
+import weakref
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
+
+import msgspec
+
+from kvtop.linux import gateway
+from kvtop.linux.credentials import NOBODY
+from kvtop.linux.subprocesses import MAX_HEAP_BYTES, helper_process
+from kvtop.model.events import SourceCall
+from kvtop.model.profile.source_calls import MAX_CALLS_PER_ADDRESS, valid_line
+from kvtop.symbols.elf import (
+    ElfError,
+    ElfFile,
+    is_held_by_kvtop,
+    open_debug_info,
+    system_debug_file,
+)
+from kvtop.symbols.objects import CodeAddress, debug_file
+from kvtop.symbols.source_permissions import NAMED_FILES
+from kvtop.util.sanitize import safe_text
+
+MAX_SECONDS_PER_QUESTION = 60.0
+"""The first one takes 7 s for ceph-osd, which has 620 MB of compressed DWARF."""
+MAX_IDLE_SECONDS = 20.0
+"""A helper keeps all that it has read, which is 0.9 GB for ceph-osd."""
+MAX_NAME_BYTES = 16 << 20
+"""For the distinct names and paths of one object: enough for 100,000 sampled functions."""
+_ADDRESSES_PER_QUESTION = 32
+"""So few that the hottest addresses do not wait for the others."""
+_MAX_ANSWER_BYTES = 4 << 20
+_running_helpers = threading.Semaphore(16)
+_idle_helpers = threading.Semaphore(12)
+"""Fewer, so that a program with more libraries than this gets the lines of all, in turn."""
+
+_UNREADABLE = (
+    f"its debug information is damaged, or needs over {MAX_HEAP_BYTES >> 30} GB; "
+    "build it again, with -g1 if it is very large"
+)
+_TOO_SLOW = "their lookup did not finish; build it with -g1 if it is very large"
+_OVERWRITTEN = "its file has been overwritten; restart the program and kvtop"
+
+Calls = tuple[SourceCall, ...]
+"""The function at an address, and then those inlined there. It is empty if they are unknown."""
+_Answer = list[tuple[str, str, int, bool]] | str
+_decode_answers = msgspec.json.Decoder(list[_Answer]).decode
+
+
+class DwarfReader:
+    """The debug information of one object. Any thread may use it."""
+
+    def __init__(self, pid: int, descriptor: int, is_targets_own: bool) -> None:
+        """Take over an open file. It stays open, so a rebuild does not change the answers.
+
+        Unless the target could open that file itself, the helper does not run as the target's user.
+        """
+        self.problem = ""
+        """Why some addresses have no lines, and what to do; '' if nothing went wrong."""
+        self._descriptor = descriptor
+        weakref.finalize(self, os.close, descriptor)
+        self._modified_at = os.fstat(descriptor).st_mtime_ns
+        self._context = gateway.context_of(pid)
+        credentials = gateway.credentials_for_tools(pid)
+        self._credentials = credentials if is_targets_own or credentials.uid == 0 else NOBODY
+        self._names: dict[str, str] = {}
+        self._name_bytes = 0
+
+        self._changed = threading.Condition()
+        """Guards the following."""
+        self._unanswered = Counter[int]()
+        self._answers: dict[int, Calls] = {}
+        self._thread: threading.Thread | None = None
+        self._connection: socket.socket | None = None
+        self._is_closed = False
+
+    @classmethod
+    def open(cls, code: CodeAddress) -> DwarfReader | None:
+        """Return the reader of an address's object, or None if that has no lines. This blocks."""
+        with suppress(OSError, ElfError):
+            if (separate := debug_file(code)) is None:
+                with closing(ElfFile(open_debug_info(code.pid, code.path))) as elf:
+                    if elf.has_lines():
+                        return cls(code.pid, os.dup(elf.fileno()), not is_held_by_kvtop(code.path))
+                    separate = system_debug_file(elf.build_id())
+            with closing(ElfFile(separate)) as elf:
+                if elf.has_lines():
+                    return cls(code.pid, os.dup(elf.fileno()), is_targets_own=False)
+        return None
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether some addresses have no answer yet."""
+        return bool(self._unanswered)
+
+    def ask(self, addresses: Iterable[int]) -> None:
+        """Have link-time addresses looked up. Those that are asked for most often come first."""
+        with self._changed:
+            self._unanswered.update(addresses)
+            if self._is_closed:
+                self._give_up()
+            elif self._thread is None:
+                self._thread = threading.Thread(target=self._serve, name="dwarf", daemon=True)
+                self._thread.start()
+            self._changed.notify_all()
+
+    def wait(self, timeout: float) -> None:
+        """Block until every address has its answer, but for ``timeout`` seconds at most."""
+        with self._changed:
+            self._changed.wait_for(lambda: not self._unanswered, timeout)
+
+    def take_answers(self) -> dict[int, Calls]:
+        """Return the answers that have arrived since the last call, by address."""
+        with self._changed:
+            answers, self._answers = self._answers, {}
+        return answers
+
+    def read_once(self, addresses: Collection[int], timeout: float) -> dict[int, Calls]:
+        """Return an answer for each address within ``timeout`` seconds, and close the reader."""
+        with closing(self):
+            self.ask(addresses)
+            self.wait(timeout)
+        return self.take_answers()
+
+    def close(self) -> None:
+        """End the helper. The addresses that it has not answered, and later ones, are unknown."""
+        with self._changed:
+            self._give_up(_TOO_SLOW if self._unanswered else "")
+            if self._connection is not None:
+                with suppress(OSError):
+                    self._connection.shutdown(socket.SHUT_RDWR)
+
+    def _give_up(self, problem: str = "") -> None:
+        with self._changed:
+            if problem and not self._is_closed:
+                self.problem = problem
+            self._is_closed = True
+            self._answers |= dict.fromkeys(self._unanswered, ())
+            self._unanswered.clear()
+            self._changed.notify_all()
+
+    def _serve(self) -> None:
+        """Run a helper until it is idle. The kernel kills it when this thread ends."""
+        try:
+            with _running_helpers, self._connect() as connection:
+                while addresses := self._next_question():
+                    answers = _exchange(connection, addresses)
+                    if os.fstat(self._descriptor).st_mtime_ns != self._modified_at:
+                        self._give_up(_OVERWRITTEN)
+                        return
+                    self._accept(dict(zip(addresses, map(self._calls_in, answers), strict=True)))
+        except TimeoutError:
+            self._give_up(_TOO_SLOW)
+        except (ConnectionError, ValueError, msgspec.DecodeError):
+            self._give_up(_UNREADABLE)
+        except OSError as error:
+            self._give_up(f"their reader cannot be started ({error.strerror})")
+
+    @contextmanager
+    def _connect(self) -> Iterator[socket.socket]:
+        arguments = json.dumps([self._descriptor, MAX_HEAP_BYTES, self._credentials])
+        ours, theirs = socket.socketpair()
+        with ours, theirs:
+            self._connection = ours
+            process = subprocess.Popen(
+                [*gateway.isolated_python_command("kvtop.symbols.dwarf.helper"), arguments],
+                stdin=theirs.fileno(),
+                stdout=theirs.fileno(),
+                stderr=subprocess.DEVNULL,
+                pass_fds=(self._descriptor,),
+                cwd="/",
+                env=gateway.isolated_python_environment(),
+                start_new_session=True,
+            )
+            theirs.close()
+            with helper_process(process):
+                yield ours
+
+    def _next_question(self) -> list[int]:
+        """Return the most wanted addresses, or none if the helper is to end."""
+        with self._changed:
+            if not self._unanswered and _idle_helpers.acquire(blocking=False):
+                self._changed.wait_for(lambda: self.is_busy or self._is_closed, MAX_IDLE_SECONDS)
+                _idle_helpers.release()
+            if not self._unanswered:
+                self._thread = None
+            return [address for address, _ in self._unanswered.most_common(_ADDRESSES_PER_QUESTION)]
+
+    def _accept(self, answers: dict[int, Calls]) -> None:
+        for file in {call.file for calls in answers.values() for call in calls}:
+            if file.startswith("/"):
+                NAMED_FILES.add(file, self._context)
+        with self._changed:
+            self._answers |= answers
+            for address in answers:
+                del self._unanswered[address]
+            self._changed.notify_all()
+
+    def _calls_in(self, answer: _Answer) -> Calls:
+        if isinstance(answer, str):
+            self.problem = safe_text(answer, 120)
+            return ()
+        return tuple(
+            SourceCall(self._intern(symbol), self._intern(file), valid_line(line), is_one_liner)
+            for symbol, file, line, is_one_liner in answer[:MAX_CALLS_PER_ADDRESS]
+        )
+
+    def _intern(self, raw: str) -> str:
+        """Return the one sanitized copy of a name. Raises ValueError beyond `MAX_NAME_BYTES`."""
+        name = safe_text(raw)
+        if name not in self._names:
+            self._name_bytes += len(name.encode())
+            if self._name_bytes > MAX_NAME_BYTES:
+                raise ValueError("too many names")
+        return self._names.setdefault(name, name)
+
+
+def missing_lines_note(object_name: str, problem: str) -> str:
+    """Return the sentence for a `DwarfReader.problem`."""
+    return f"{safe_text(object_name.rpartition('/')[2], 40)} lacks source lines: {problem}."
+
+
+def _exchange(connection: socket.socket, addresses: Sequence[int]) -> list[_Answer]:
+    """Send a question. Raises TimeoutError, ConnectionError or msgspec.DecodeError."""
+    deadline = time.monotonic() + MAX_SECONDS_PER_QUESTION
+    connection.settimeout(MAX_SECONDS_PER_QUESTION)
+    connection.sendall(json.dumps(addresses).encode() + b"\n", socket.MSG_NOSIGNAL)
+    line = bytearray()
+    while not line.endswith(b"\n"):
+        if (seconds_left := deadline - time.monotonic()) <= 0:
+            raise TimeoutError
+        connection.settimeout(seconds_left)
+        data = connection.recv(1 << 16)
+        if not data or len(line) > _MAX_ANSWER_BYTES:
+            raise ConnectionError
+        line += data
+    return _decode_answers(line)

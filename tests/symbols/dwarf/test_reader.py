@@ -1,0 +1,136 @@
+"""A helper reads every usual form of DWARF, and says so if it cannot."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import signal
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+import pytest
+
+from kvtop.linux.subprocesses import running_children
+from kvtop.symbols.dwarf import reader
+from kvtop.symbols.dwarf.reader import DwarfReader
+from kvtop.symbols.elf import ElfFile
+from tests.collectors.helpers import until
+from tests.environment import needs_tool
+from tests.symbols.dwarf.programs import PATIENCE_SECONDS, build, functions_of, output, reader_of
+
+pytestmark = [pytest.mark.live, needs_tool("g++")]
+
+
+@pytest.fixture(scope="module")
+def original(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return build(tmp_path_factory.mktemp("shop"), "g++ -O2 -g")
+
+
+@pytest.fixture
+def program(original: Path, tmp_path: Path) -> Path:
+    return Path(shutil.copy(original, tmp_path))
+
+
+def finds_inlined_line(dwarf: DwarfReader, program: Path) -> bool:
+    dwarf.ask(functions_of(program)["_Z7descendji"])
+    dwarf.wait(PATIENCE_SECONDS)
+    paths = (
+        [(call.symbol, call.line) for call in calls] for calls in dwarf.take_answers().values()
+    )
+    return [("descend", 23), ("mix<unsigned int>", 18)] in paths
+
+
+def problem_of(program: Path) -> str:
+    with closing(reader_of(program)) as dwarf:
+        assert finds_inlined_line(dwarf, program) == (not dwarf.problem)
+        return dwarf.problem
+
+
+@pytest.mark.parametrize("method", ["zlib", "zlib-gnu", "zstd"])
+def test_compressed_sections_keep_their_lines(program: Path, method: str) -> None:
+    output("objcopy", f"--compress-debug-sections={method}", program)
+    assert problem_of(program) == ""
+
+
+def test_split_dwarf_is_read(tmp_path: Path) -> None:
+    assert problem_of(build(tmp_path, "g++ -O2 -g -gsplit-dwarf")) == ""
+
+
+def test_a_missing_dwo_file_is_reported(tmp_path: Path) -> None:
+    program = build(tmp_path, "g++ -O2 -g -gsplit-dwarf")
+    next(tmp_path.glob("*.dwo")).unlink()
+    assert ".dwo files are missing" in problem_of(program)
+
+
+@pytest.mark.parametrize("name", [".debug_info", ".debug_abbrev", ".debug_line"])
+def test_a_damaged_section_is_reported(program: Path, name: str) -> None:
+    with closing(ElfFile(program)) as elf, program.open("r+b") as file:
+        section = elf.section(name)
+        assert section is not None
+        file.seek(section.offset)
+        file.write(b"\xfe" * section.size)
+    assert "damaged" in problem_of(program)
+
+
+def test_a_missing_libdw_is_reported(program: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    program.with_name("libdw.so.1").write_text("not a library")
+    monkeypatch.setenv("LD_LIBRARY_PATH", str(program.parent), prepend=":")
+    assert "libdw is missing" in problem_of(program)
+
+
+@pytest.mark.parametrize("limit", ["MAX_HEAP_BYTES", "MAX_NAME_BYTES"])
+def test_memory_is_limited(program: Path, monkeypatch: pytest.MonkeyPatch, limit: str) -> None:
+    monkeypatch.setattr(reader, limit, 10)
+    assert "needs over" in problem_of(program)
+
+
+async def test_a_helper_that_hangs_is_killed(
+    program: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    others, dwarf = running_children(), reader_of(program)
+    assert finds_inlined_line(dwarf, program)
+    [helper] = running_children() - others
+    os.kill(helper, signal.SIGSTOP)
+    monkeypatch.setattr(reader, "MAX_SECONDS_PER_QUESTION", 0.1)
+
+    assert not finds_inlined_line(dwarf, program)
+
+    assert "did not finish" in dwarf.problem
+    await until(lambda: not Path(f"/proc/{helper}").exists())
+
+
+async def test_an_idle_helper_ends_and_the_next_reads_the_same_file(
+    original: Path, program: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reader, "MAX_IDLE_SECONDS", 0.0)
+    others, dwarf = running_children(), reader_of(program)
+    assert finds_inlined_line(dwarf, program)
+    await until(lambda: running_children() <= others)
+
+    await asyncio.to_thread(program.unlink)  # As a rebuild does.
+
+    assert finds_inlined_line(dwarf, original)
+
+
+def test_a_file_that_was_overwritten_gives_no_lines(original: Path, program: Path) -> None:
+    os.utime(program, (0, 0))
+    dwarf = reader_of(program)
+    program.write_bytes(original.read_bytes())
+    assert not finds_inlined_line(dwarf, program)
+    assert "overwritten" in dwarf.problem
+
+
+def test_the_hottest_address_is_answered_first(program: Path) -> None:
+    addresses = functions_of(program)["main"]
+    answers = reader_of(program).read_once([*addresses, addresses[-1]], PATIENCE_SECONDS)
+    assert next(iter(answers)) == addresses[-1]
+
+
+def test_more_objects_than_helpers_all_get_lines(
+    program: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reader, "MAX_IDLE_SECONDS", 10 * PATIENCE_SECONDS)
+    with ExitStack() as stack:
+        readers = [stack.enter_context(closing(reader_of(program))) for _ in range(20)]
+        assert all(finds_inlined_line(dwarf, program) for dwarf in readers)
