@@ -107,6 +107,7 @@ if [ "$mode" = test-all ]; then
     want zsh zsh zsh zsh
     want fish fish fish fish
     want zopfli zopfli zopfli zopfli
+    [ -d /usr/include/nlohmann ] || want nlohmann-json nlohmann-json3-dev json-devel nlohmann-json
     want_if_packaged puma puma
     want podman "podman netavark iptables nftables" podman podman
     want runc runc runc runc
