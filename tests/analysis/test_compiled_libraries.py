@@ -6,8 +6,11 @@ import pytest
 
 from kvtop.analysis.function_details import function_in
 from kvtop.analysis.trim_stacks import StackTrimmer
+from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals
 from kvtop.analysis.wall_time.stack_traits import inspect_stack
+from kvtop.analysis.wall_time.thread_state import classify_wait
 from kvtop.diagnosis.places import place_of
+from kvtop.model.events import KernelState, ThreadState
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.hotspots import leaves_of
 from kvtop.model.profile.labels import shorten
@@ -83,6 +86,15 @@ def test_a_path_has_the_users_line_and_the_entry_of_each_library(stack: str, pat
 )
 def test_a_compiled_library_may_wait_for_work_as_the_program_would(stack: str) -> None:
     assert not inspect_stack(list(map(frame_of, stack.split())), lambda frame: None).in_library
+
+
+def test_a_librarys_condition_variable_is_not_a_lock() -> None:
+    call = Frame("leveldb::DBImpl::Write", "libleveldb.so.1", FrameKind.NATIVE)
+    frames = [frame_of("save"), call, frame_of("pthread_cond_wait")]
+    stack = inspect_stack(frames, lambda frame: None)
+    process = ProcessTotals("shop", 1, 1.0, {}, [])
+    state = classify_wait(KernelState.FUTEX, stack, process, ThreadTotals(seconds=1.0))
+    assert state is ThreadState.THREAD
 
 
 def test_the_caller_of_a_callback_is_not_its_wrapper() -> None:

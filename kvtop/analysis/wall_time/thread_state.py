@@ -12,7 +12,12 @@ from kvtop.analysis.wall_time.stack_traits import StackTraits
 from kvtop.model.events import KernelState, OnFile, OnSocket, WaitObject
 from kvtop.model.events import ThreadState as ThreadState
 from kvtop.model.profile.code_origin import CodeOrigin
-from kvtop.model.profile.languages.language import CHILD_LOOP_WAITS, LOCK_WAITS, SERVER_CALL_WAITS
+from kvtop.model.profile.languages.language import (
+    CHILD_LOOP_WAITS,
+    CONDITION_WAITS,
+    LOCK_WAITS,
+    SERVER_CALL_WAITS,
+)
 
 MIN_BUSY_SHARE = 0.3
 """A thread that works for less of its time is a daemon with periodic tasks."""
@@ -208,6 +213,8 @@ def _classify_futex(
         return ThreadState.UPSTREAM  # The library's I/O thread reads the response.
     if stack.awaits_result:
         return ThreadState.THREAD
+    if stack.in_library and stack.blocks_in == CONDITION_WAITS and not stack.is_managed:
+        return ThreadState.THREAD  # A condition variable is no lock, whoever wraps it.
     if stack.hides_builtins and not stack.blocks_in:
         # Python's conditions, events and queues wait in ``Condition.wait``; a lock has no frame.
         may_be_gil = channel is KernelState.FUTEX_TIMED and waits_on is None

@@ -206,6 +206,14 @@ def test_a_sleep_is_not_charged_to_the_waker_of_the_next_wait(
     assert seconds_in(stages, ThreadState.IDLE) == pytest.approx(0 if is_retry else timeout)
 
 
+def test_a_brief_wait_on_a_condition_variable_is_not_a_lock() -> None:
+    wait = waiting(SERVER, 1, 1.0004, KernelState.FUTEX, WORKER)
+
+    [stage] = explain(request(1, 1.0004), [wait])
+
+    assert stage.work.state is ThreadState.IDLE
+
+
 def test_a_timed_wait_that_nobody_ends_is_not_a_lock() -> None:
     [stage] = explain(request(1, 2), [waiting(SERVER, 1, 2, KernelState.FUTEX)])
 
