@@ -199,6 +199,8 @@ def test_a_c_program_recorded_by_version_3_0_has_function_names_and_no_lines() -
     frames = {frame for stack in stacks for frame in state.table.resolved(stack)}
     assert {"main", "render"} <= {frame.symbol for frame in frames}
     assert {(frame.file, frame.line) for frame in frames} == {("", 0)}
+    [note] = player.recording.notes
+    assert note.startswith("compiled code has no lines")
 
 
 def test_unknown_additions_are_skipped(tmp_path: Path) -> None:
