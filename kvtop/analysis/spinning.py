@@ -14,7 +14,6 @@ from enum import StrEnum
 from msgspec import Struct
 
 from kvtop.model.profile.code_origin import CodeOrigin, code_origin
-from kvtop.model.profile.frames import FrameKind
 from kvtop.model.profile.stacks import StackTable, pack
 
 
@@ -82,7 +81,7 @@ def _outermost_call(table: StackTable, stack: int) -> _Call:
 
 def _use_of_frame(table: StackTable, frame_id: int) -> CpuUse | None:
     frame = table.frame(frame_id)
-    if frame.kind is FrameKind.MANAGED or (frame.file and not frame.is_compiled):
+    if frame.is_script:
         return None
     use = next((use for use, pattern in _PATTERNS.items() if pattern.fullmatch(frame.symbol)), None)
     # A fiber library replaces libc's sleeps. A program's `select` or `poll` may be anything.

@@ -30,11 +30,7 @@ class Collector(Protocol):
 
 
 class FollowingCollector(Collector, Protocol):
-    """A collector that runs helper processes and can switch to other targets."""
-
-    @property
-    def child_pids(self) -> tuple[int, ...]:
-        """The PIDs of its helper processes, whose cost counts as kvtop's overhead."""
+    """A collector that can switch to other targets."""
 
     def retarget(self, pids: Sequence[int]) -> None:
         """Follow these processes from now on."""
@@ -67,11 +63,6 @@ class OnDemand(Generic[CollectorT]):
         """Pass new targets on to the current collector."""
         if self.collector is not None:
             self.collector.retarget([target.pid for target in targets])
-
-    @property
-    def child_pids(self) -> tuple[int, ...]:
-        """The PIDs of the current collector's helper processes."""
-        return () if self.collector is None else self.collector.child_pids
 
 
 async def keep_running(collector: Collector, emit: Emit) -> None:

@@ -66,11 +66,10 @@ class UpstreamProfiler:
         self._python_stacks = PythonStacks(state.table)
         self._counters = UpstreamCounters()
 
-    @property
-    def child_pids(self) -> tuple[int, ...]:
-        """The PIDs of the helper processes, whose cost counts as kvtop's overhead."""
-        owners = (owner for owner in (self._record, self._runtimes) if owner is not None)
-        return tuple(pid for owner in owners for pid in owner.child_pids)
+    async def finish(self) -> None:
+        """Wait for the source lines of the servers' samples, before a report."""
+        if self._record is not None:
+            await self._record.late_lines.finish(self._forward)
 
     async def close(self) -> None:
         """Unload its BPF program, after its collectors have been stopped."""

@@ -12,6 +12,7 @@ import psutil
 import pytest
 
 from kvtop.app.app import KvtopApp
+from kvtop.linux.helpers import helper_pids
 from kvtop.model.events import CollectorStatus, CounterReading, Health, SampleBatch, StressStats
 from kvtop.session import collector_liveness
 from kvtop.session.live import LiveSession
@@ -123,7 +124,7 @@ def test_the_stress_figures_are_stale_while_they_lack_a_client(is_partial: bool)
 
 
 def helper_of(session: LiveSession, words: str) -> int:
-    pids = session.collectors.child_pids()
+    pids = helper_pids()
     return next(pid for pid in pids if words in " ".join(psutil.Process(pid).cmdline()))
 
 

@@ -39,12 +39,6 @@ class MemoryAccesses(RestartingCollector):
     def __init__(self, pids: Sequence[int]) -> None:
         super().__init__(pids)
         self.name = str(self.TOOL)
-        self._children: tuple[int, ...] = ()
-
-    @property
-    def child_pids(self) -> tuple[int, ...]:
-        """The PID of the running perf process, if there is one."""
-        return self._children
 
     async def run(self, emit: Emit) -> None:
         """Record until cancelled, or until perf fails."""
@@ -64,11 +58,7 @@ class MemoryAccesses(RestartingCollector):
         async with await Child.spawn(
             [*args, "-p", ",".join(alive), "--", "sleep", str(_RECORDING_SECONDS)]
         ) as child:
-            self._children = (child.pid,)
-            try:
-                code = await child.wait()
-            finally:
-                self._children = ()
+            code = await child.wait()
         seconds = time.monotonic() - began
         if code:
             return explain(child.stderr, code).message
