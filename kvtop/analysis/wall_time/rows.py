@@ -6,11 +6,13 @@ from collections import defaultdict
 from collections.abc import Collection, Sequence
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.wall_time.slices import Slice, seconds_by, total_seconds, waiter_count
 from kvtop.model.events import ThreadState
 from kvtop.model.profile.frames import Frame
+from kvtop.model.profile.labels import strip_arguments
 
 UNSYMBOLIZED_CODE = "code without symbols"
 
@@ -39,7 +41,7 @@ def breakdown_rows(slices: Collection[Slice]) -> list[BreakdownRow]:
         if frame is None:
             groups[None, _describe_other_code(piece), piece.state].append(piece)
         else:
-            groups[frame.function, "", piece.state].append(piece)
+            groups[_source_function(frame), "", piece.state].append(piece)
 
     total = total_seconds(slices) or 1.0
     rows = []
@@ -50,6 +52,13 @@ def breakdown_rows(slices: Collection[Slice]) -> list[BreakdownRow]:
         threads = waiter_count(group)
         rows.append(BreakdownRow(function, other, state, threads, seconds, seconds / total, group))
     return sorted(rows, key=lambda row: row.seconds, reverse=True)
+
+
+def _source_function(frame: Frame) -> Frame:
+    """Return what all instances of a template have in common. Their rows would look the same."""
+    if not (frame.is_compiled and frame.file):
+        return frame.function
+    return replace(frame.function, symbol=strip_arguments(frame.symbol))
 
 
 def _describe_other_code(piece: Slice) -> str:

@@ -96,7 +96,8 @@ class OutlineWriter(Struct, frozen=True):
             branch = "" if indent is None else indent + ("└ " if is_last else "├ ")
             yield self._row(branch, part.weight, *self.describe(part, implied))
             below = "" if indent is None else indent + ("  " if is_last else "│ ")
-            yield from self._rows_of(_by_weight(part.children), part.doing, below, has_more=False)
+            children = _by_weight(_children_with_own_lines(part) or part.children)
+            yield from self._rows_of(children, part.doing, below, has_more=False)
 
     def describe(self, part: Part, implied: Doing | None) -> tuple[list[str], AppFunction | None]:
         """Return a part's texts, without a doing that its parent says, and its function."""
@@ -173,10 +174,30 @@ class OutlineWriter(Struct, frozen=True):
 
 
 def for_all_of(part: Part, function: AppFunction) -> AppFunction:
-    """Return a function without its line, if a part's repeated calls come from several."""
+    """Return a function without its line, if a part's calls or waits come from several."""
+    if _children_with_own_lines(part) and function.frame == part.chain[-1].frame:
+        return function._replace(line=0)
     about = part.doing.about if part.doing else None
     is_spread = isinstance(about, Row) and function.frame in about.on_several_lines
     return function._replace(line=0) if is_spread else function
+
+
+def _children_with_own_lines(part: Part) -> list[Part]:
+    """Move a function's line into the rows below it, if those are at different lines of it.
+
+    If ``lookup`` waits for a lock at line 12 and computes at line 16, neither line may stand above
+    both rows. The result is empty if they agree.
+    """
+    if not part.chain or part.doing is not None:
+        return []
+    children, lines = [], set()
+    for child in shown(part.children):
+        if child.function is not None and child.function.frame == part.chain[-1].frame:
+            lines.add(child.function.line)
+            children.append(replace(child, chain=(child.function, *child.chain)))
+        else:
+            children.append(child)
+    return children if len(lines - {0}) > 1 else []
 
 
 def _path(chain: Sequence[AppFunction], indices: Sequence[int]) -> str:

@@ -49,6 +49,20 @@ def test_a_function_has_its_busiest_line() -> None:
     assert [(function.symbol, function.line) for function in part.chain] == [("check", 8)]
 
 
+def test_a_wait_and_a_computation_in_one_function_have_their_own_lines() -> None:
+    found = outline_for(
+        [
+            (6, [python("lookup", line=16)], COMPUTING),
+            (4, [python("lookup", line=12)], Doing(ThreadState.LOCK)),
+        ]
+    )
+    assert [text for _, _, text in rows(found)][1:] == [
+        "lookup (shop.py)",
+        "on CPU in lookup (shop.py:16)",
+        "waiting for a lock in lookup (shop.py:12)",
+    ]
+
+
 def test_a_function_whose_time_fans_out_has_its_large_callee_as_a_child() -> None:
     render = python("render")
     [part] = outline((12, [render, python("escape")]), *spread(48, render), *spread(40)).parts
