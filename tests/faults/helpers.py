@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import threading
+from collections import defaultdict
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from pathlib import Path
@@ -60,5 +61,7 @@ def put_before_perf(directory: Path, code: str, monkeypatch: pytest.MonkeyPatch)
 def hold_back_source_lines(monkeypatch: pytest.MonkeyPatch) -> threading.Semaphore:
     """Keep the helpers that read DWARF from starting, until the result is released."""
     may_start = threading.Semaphore(0)
-    monkeypatch.setattr("kvtop.symbols.dwarf.reader._running_helpers", may_start)
+    monkeypatch.setattr(
+        "kvtop.symbols.dwarf.reader._running_helpers", defaultdict(lambda: may_start)
+    )
     return may_start

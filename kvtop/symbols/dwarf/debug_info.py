@@ -72,7 +72,9 @@ class DebugInfo:
         if (unit := self._units.find(address)) is None:
             return []
         if unit.tree is None:
-            raise DwarfError("its .dwo files are missing; build it without -gsplit-dwarf")
+            raise DwarfError(
+                "its .dwo files are missing or unreadable; build it without -gsplit-dwarf"
+            )
         if not unit.has_lines:
             raise DwarfError("its line table is damaged; build it again")
         if (outermost := _functions_of(unit).find(address)) is None:
@@ -83,7 +85,7 @@ class DebugInfo:
         for code, (file, line) in _calls(unit, outermost, address):
             definition = definition_of(code)
             if functions and not definition.name:
-                raise DwarfError("the file that it shares through dwz is missing; install that too")
+                raise DwarfError("its names of functions cannot be read; build it again")
             # A function has one file. The number of a line in another would point at wrong code.
             own_file = definition.file or file
             own_line = line if file == own_file else 0
@@ -95,7 +97,11 @@ class DebugInfo:
 def _calls(unit: Unit, code: Die, address: int) -> Iterator[tuple[Die, tuple[str, int]]]:
     """Yield a function and those inlined at an address, each with the line that it is at."""
     while (callee := _inlined_into(code).find(address)) is not None:
-        yield code, (callee.file(Attribute.CALL_FILE), callee.number(Attribute.CALL_LINE))
+        line, caller = callee.number(Attribute.CALL_LINE), definition_of(code)
+        # GCC splits the slow path off a function, and describes it as a call in the first line.
+        is_own_part = line == caller.line and definition_of(callee) == caller
+        if not is_own_part:
+            yield code, (callee.file(Attribute.CALL_FILE), line)
         code = callee
     yield code, unit.line_at(address)
 

@@ -8,7 +8,6 @@ unknown. A damaged file may also crash or block it, which `kvtop.symbols.dwarf.r
 from __future__ import annotations
 
 import json
-import os
 import resource
 import signal
 import sys
@@ -28,10 +27,11 @@ _debug_info = cache(DebugInfo)
 
 
 def main() -> None:
-    """Answer until the input ends. The argument has the file's descriptor, and the limits."""
-    descriptor, max_heap_bytes, credentials = json.loads(sys.argv[1])
+    """Answer until the input ends. The argument has kvtop's PID, the open file, and the limits."""
+    parent, descriptor, max_heap_bytes, credentials = json.loads(sys.argv[1])
     _load_libraries()
     _confine(Credentials(*credentials), max_heap_bytes)
+    die_with_parent(parent, signal.SIGKILL)  # Last, because changing the user cancels it.
     for question in sys.stdin:
         answers = [_answer(descriptor, address) for address in json.loads(question)]
         sys.stdout.write(json.dumps(answers) + "\n")
@@ -47,7 +47,6 @@ def _load_libraries() -> None:
 
 
 def _confine(credentials: Credentials, max_heap_bytes: int) -> None:
-    parent = os.getppid()
     # The soft limit is ignored: it may be kvtop's own budget for a small perf.data.
     _, hard_limit = resource.getrlimit(resource.RLIMIT_DATA)
     if hard_limit != resource.RLIM_INFINITY:
@@ -56,7 +55,6 @@ def _confine(credentials: Credentials, max_heap_bytes: int) -> None:
     with suppress(OSError):
         Path("/proc/self/oom_score_adj").write_text(_FIRST_TO_BE_KILLED)
     drop_privileges(credentials)
-    die_with_parent(parent, signal.SIGKILL)  # Last, because changing the user cancels it.
 
 
 def _answer(descriptor: int, address: int) -> list[FunctionAtAddress] | str:

@@ -18,6 +18,7 @@ from ctypes import (
     c_uint8,
     c_uint64,
     c_void_p,
+    string_at,
 )
 from enum import IntEnum
 from functools import cache
@@ -75,6 +76,8 @@ def library() -> CDLL:
         dw.elf_memory,
         dw.dwarf_begin,
         dw.dwarf_begin_elf,
+        dw.dwarf_getalt,
+        dw.dwarf_getelf,
         dw.dwarf_attr,
         dw.dwarf_attr_integrate,
         dw.dwarf_cu_die,
@@ -84,7 +87,8 @@ def library() -> CDLL:
         function.restype = c_void_p
     for function in dw.dwarf_formstring, dw.dwarf_linesrc, dw.dwarf_filesrc:
         function.restype = c_char_p
-    dw.dwarf_ranges.restype = c_ssize_t
+    for function in dw.dwarf_ranges, dw.dwelf_dwarf_gnu_debugaltlink, dw.dwelf_elf_gnu_build_id:
+        function.restype = c_ssize_t
     return dw
 
 
@@ -213,6 +217,8 @@ def read_units(file: int | bytearray) -> Iterator[Unit]:
         dw.elf_version(_EV_CURRENT)
         elf = c_void_p(dw.elf_memory(byref(c_char.from_buffer(file)), c_size_t(len(file))))
         dwarf = c_void_p(dw.dwarf_begin_elf(elf, _DWARF_C_READ, None))
+    if dwarf and _lacks_shared_file(dwarf):
+        raise DwarfError("the file that it shares through dwz is missing; install that too")
     cu, kind = c_void_p(), c_uint8()
     while True:
         root, split = Die(), Die()
@@ -220,6 +226,18 @@ def read_units(file: int | bytearray) -> Iterator[Unit]:
             return
         tree = split if kind.value == _DW_UT_SKELETON else root
         yield Unit(root, tree if tree.addr else None)
+
+
+def _lacks_shared_file(dwarf: c_void_p) -> bool:
+    """Compare build IDs: libdw takes any file at the path, and another's strings are nonsense."""
+    dw, path, wanted, found = library(), c_char_p(), c_void_p(), c_void_p()
+    wanted_size = dw.dwelf_dwarf_gnu_debugaltlink(dwarf, byref(path), byref(wanted))
+    if wanted_size <= 0:
+        return False
+    if not (shared := c_void_p(dw.dwarf_getalt(dwarf))):
+        return True
+    found_size = dw.dwelf_elf_gnu_build_id(c_void_p(dw.dwarf_getelf(shared)), byref(found))
+    return found_size <= 0 or string_at(found, found_size) != string_at(wanted, wanted_size)
 
 
 @cache

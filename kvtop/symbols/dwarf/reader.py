@@ -14,7 +14,7 @@ import subprocess
 import threading
 import time
 import weakref
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 
@@ -45,7 +45,8 @@ MAX_NAME_BYTES = 16 << 20
 _ADDRESSES_PER_QUESTION = 32
 """So few that the hottest addresses do not wait for the others."""
 _MAX_ANSWER_BYTES = 4 << 20
-_running_helpers = threading.Semaphore(16)
+_running_helpers = defaultdict[int, threading.Semaphore](lambda: threading.Semaphore(16))
+"""By the target's user, so that helpers which one has blocked do not keep out another's."""
 _idle_helpers = threading.Semaphore(12)
 """Fewer, so that a program with more libraries than this gets the lines of all, in turn."""
 
@@ -108,6 +109,13 @@ class DwarfReader:
         """Whether some addresses have no answer yet."""
         return bool(self._unanswered)
 
+    def notice_overwrite(self) -> bool:
+        """Return whether the file has been written to, as by ``cp``. That closes the reader."""
+        is_overwritten = os.fstat(self._descriptor).st_mtime_ns != self._modified_at
+        if is_overwritten:
+            self._give_up(_OVERWRITTEN)
+        return is_overwritten
+
     def ask(self, addresses: Iterable[int]) -> None:
         """Have link-time addresses looked up. Those that are asked for most often come first."""
         with self._changed:
@@ -157,11 +165,10 @@ class DwarfReader:
     def _serve(self) -> None:
         """Run a helper until it is idle. The kernel kills it when this thread ends."""
         try:
-            with _running_helpers, self._connect() as connection:
+            with _running_helpers[self._context.credentials.uid], self._connect() as connection:
                 while addresses := self._next_question():
                     answers = _exchange(connection, addresses)
-                    if os.fstat(self._descriptor).st_mtime_ns != self._modified_at:
-                        self._give_up(_OVERWRITTEN)
+                    if self.notice_overwrite():
                         return
                     self._accept(dict(zip(addresses, map(self._calls_in, answers), strict=True)))
         except TimeoutError:
@@ -173,7 +180,7 @@ class DwarfReader:
 
     @contextmanager
     def _connect(self) -> Iterator[socket.socket]:
-        arguments = json.dumps([self._descriptor, MAX_HEAP_BYTES, self._credentials])
+        arguments = json.dumps([os.getpid(), self._descriptor, MAX_HEAP_BYTES, self._credentials])
         ours, theirs = socket.socketpair()
         with ours, theirs:
             self._connection = ours

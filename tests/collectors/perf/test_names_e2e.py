@@ -18,7 +18,16 @@ from kvtop.collectors.perf.record import PerfRecord
 from kvtop.model.events import Event, PipelineStats
 from kvtop.util.async_tasks import cancel
 from kvtop.workload.supervisor.plan import free_ports
-from tests.collectors.helpers import CollectedEvents, collect, compiled, processes, read_line, until
+from tests.collectors.helpers import (
+    CollectedEvents,
+    collect,
+    compiled,
+    processes,
+    read_line,
+    send_line,
+    until,
+)
+from tests.collectors.perf.test_record import live
 from tests.environment import MOUNTS, needs_perf, needs_tool
 
 pytestmark = [pytest.mark.live, needs_perf]
@@ -144,6 +153,27 @@ async def test_a_program_that_is_rebuilt_while_it_runs_keeps_its_symbols(
         await profile.run(100)
     assert profile.share(lambda names: "by_three" in names or "by_one" in names) > 0.9
     assert profile.stats.truncated + profile.stats.unsymbolized <= 0.05 * profile.stats.samples
+
+
+async def test_a_program_that_is_overwritten_does_not_get_the_old_names(tmp_path: Path) -> None:
+    program = compiled(tmp_path, "spin.c", "-g", name="server")
+    other = compiled(tmp_path, "spin.c", "-Dleaf=sprout", name="other")
+    run = f"{program} & echo $!; read _; kill $!; wait"
+    with processes(["sh", "-c", f"read _; {run}; cp {other} {program}; {run}"]) as (shell,):
+        async with live([shell.pid]) as profile:
+            send_line(shell, b"")
+            read_line(shell)
+            await profile.next_samples(20, lambda sample: "leaf" in profile.symbols(sample))
+            send_line(shell, b"")
+            second = int(read_line(shell))
+            try:
+                await profile.next_samples(20, lambda sample: sample.pid == second)
+            finally:
+                send_line(shell, b"")
+                shell.wait()
+
+    later = [sample for sample in profile.samples if sample.pid == second]
+    assert not any("leaf" in profile.symbols(sample) for sample in later)
 
 
 def container(*options: str) -> list[str]:

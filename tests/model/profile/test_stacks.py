@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from kvtop.model.events import LateFrame, SourceCall
-from kvtop.model.profile.frames import FrameKind, make_frame
-from kvtop.model.profile.stacks import PinnedStacks, StackTable
+from kvtop.model.profile.frames import Frame, FrameKind, make_frame
+from kvtop.model.profile.stacks import MAX_STACK_BYTES, MAX_STACK_DEPTH, PinnedStacks, StackTable
 from tests.factories.stacks import stack, symbols_of
 
 
@@ -175,3 +175,13 @@ def test_late_symbols_apply_to_existing_stacks() -> None:
     assert not table.is_truncated(retained) and not table.has_unsymbolized_leaf(retained)
     assert stack(table, "_start", "work", "work") == table.stack_id(waiting) == retained
     assert table.frame_id("[unknown 0x10]", "/bin/x") not in table.frames(retained)
+
+
+def test_late_lines_are_left_out_of_a_stack_that_they_would_make_too_deep() -> None:
+    table = StackTable(MAX_STACK_BYTES)
+    frames = (table.intern(Frame("walk", "shop", FrameKind.NATIVE, ticket=1)),) * MAX_STACK_DEPTH
+    deep = table.stack_id(frames)
+
+    table.fill_in([LateFrame(1, (SourceCall("walk", "a.c", 1), SourceCall("step", "a.c", 2)))])
+
+    assert table.frames(deep) == frames

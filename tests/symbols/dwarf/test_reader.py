@@ -21,6 +21,15 @@ from tests.symbols.dwarf.programs import PATIENCE_SECONDS, build, functions_of, 
 
 pytestmark = [pytest.mark.live, needs_tool("g++")]
 
+SPLIT_FUNCTION = """
+int puts(const char *);
+void report(int level) {
+    if (__builtin_expect(level < 3, 1)) return;
+    puts("a"); puts("b"); puts("c"); puts("d"); puts("e"); puts("f"); puts("g"); puts("h");
+}
+int main(void) { report(1); report(2); }
+"""
+
 
 @pytest.fixture(scope="module")
 def original(tmp_path_factory: pytest.TempPathFactory) -> Path:
@@ -61,6 +70,21 @@ def test_a_missing_dwo_file_is_reported(tmp_path: Path) -> None:
     program = build(tmp_path, "g++ -O2 -g -gsplit-dwarf")
     next(tmp_path.glob("*.dwo")).unlink()
     assert ".dwo files are missing" in problem_of(program)
+
+
+def test_a_dwz_file_of_another_build_is_not_used(original: Path, program: Path) -> None:
+    link = program.with_name("link")
+    link.write_bytes(bytes(original) + b"\0" + b"another build ID ...")
+    output("objcopy", f"--add-section=.gnu_debugaltlink={link}", program)
+    assert "dwz" in problem_of(program)
+
+
+def test_a_function_that_gcc_has_split_does_not_call_itself(tmp_path: Path) -> None:
+    source, program = tmp_path / "split.c", tmp_path / "split"
+    source.write_text(SPLIT_FUNCTION)
+    output("gcc", "-O2", "-g", source, "-o", program)
+    answers = reader_of(program).read_once(functions_of(program)["report"], PATIENCE_SECONDS)
+    assert {tuple(call.symbol for call in calls) for calls in answers.values()} == {("report",)}
 
 
 @pytest.mark.parametrize("name", [".debug_info", ".debug_abbrev", ".debug_line"])
