@@ -21,7 +21,7 @@ from itertools import islice
 from math import inf
 from pathlib import Path
 from threading import Thread
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from kvtop.linux.procfs import live_task, proc_text
 from kvtop.util.connections import DNS_PORT_SUFFIX, SLOW_SECONDS
@@ -83,7 +83,9 @@ _TCP_TIME_WAIT = 6
 _TCP_LISTEN = 10
 _ALL_STATES_BUT_TIME_WAIT = 0xFFF & ~(1 << _TCP_TIME_WAIT)
 
+_LOOPBACK_INTERFACE = 1  # LOOPBACK_IFINDEX of net/flow.h
 _U32 = struct.Struct("=I")
+_Opened = TypeVar("_Opened")
 
 
 class TooManySocketsError(Exception):
@@ -438,16 +440,32 @@ def all_connections(netlink: socket.socket) -> list[Connection]:
     return listed
 
 
-def tcp_listeners(pid: int = 0) -> list[Connection]:
-    """Return the listening TCP sockets that a process can reach, or else those that kvtop can.
+def receiving_socket(
+    netlink: socket.socket, destination: tuple[str, int], source: tuple[str, int] | None = None
+) -> Connection | None:
+    """Return the TCP socket to which the kernel delivers what is sent to a local IP address.
+
+    That is the connection with ``source`` if there is one, and otherwise the listener. A list of
+    listeners cannot tell which: one on ``[::]`` may be for IPv6 only, or for another interface.
+    """
+    (host, port), (source_host, source_port) = destination, source or (destination[0], 0)
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    addresses = socket.inet_pton(family, host), socket.inet_pton(family, source_host)
+    ends = struct.pack("!HH16s16s", port, source_port, *addresses)
+    socket_id = ends + _U32.pack(_LOOPBACK_INTERFACE) + _ANY_COOKIE
+    request = _inet_request(family, socket.IPPROTO_TCP, socket_id)
+    return next(map(Connection, _query(netlink, request)), None)
+
+
+def tcp_listeners(pid: int) -> list[Connection]:
+    """Return the listening TCP sockets in a process's network namespace, if kvtop may enter it.
 
     This is for polling. `kvtop.linux.listeners` sees any namespace, but /proc walks the kernel's
     whole table of connections: that took 7 ms where this took 0.3 ms.
     """
-    with (
-        suppress(OSError),
-        (open_netlink(pid) if pid else None) or _netlink() as netlink,
-    ):
+    if (netlink := open_netlink(pid)) is None:
+        return []
+    with suppress(OSError), netlink:
         listeners = (
             Connection(message)
             for family in (socket.AF_INET, socket.AF_INET6)
@@ -537,30 +555,41 @@ def _align(length: int) -> int:
 
 def open_netlink(pid: int) -> socket.socket | None:
     """Open a sock_diag socket in the network namespace of a process; None if we may not."""
-    return open_in_network_of(pid, _netlink)
+    return open_in_network_of(pid, new_netlink)
 
 
-def _netlink() -> socket.socket:
+def new_netlink() -> socket.socket:
+    """Open a sock_diag socket in the network namespace of this thread."""
     netlink = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG)
     netlink.settimeout(1.0)
     return netlink
 
 
-def open_in_network_of(pid: int, open_socket: Callable[[], socket.socket]) -> socket.socket | None:
-    """Open a socket in the network namespace of a process, or return None if we may not.
+def open_in_network_of(pid: int, open_sockets: Callable[[], _Opened]) -> _Opened | None:
+    """Open sockets in the network namespace of a process; None if it is gone, or we may not.
 
     A short-lived thread enters the namespace, so the rest of kvtop stays where it is.
     """
-    opened: list[socket.socket] = []
+    opened: list[_Opened] = []
 
     def enter_and_open() -> None:
-        with suppress(OSError), Path(f"/proc/{live_task(pid)}/ns/net").open("rb") as namespace:
-            our_inode = Path("/proc/self/ns/net").stat().st_ino
-            is_ours = our_inode == os.fstat(namespace.fileno()).st_ino
-            if is_ours or ctypes.CDLL(None).setns(namespace.fileno(), _CLONE_NEWNET) == 0:
-                opened.append(open_socket())
+        with suppress(OSError):
+            if _enter_network_of(Path(f"/proc/{live_task(pid)}")):
+                opened.append(open_sockets())
 
     thread = Thread(target=enter_and_open)
     thread.start()
     thread.join()
     return opened[0] if opened else None
+
+
+def _enter_network_of(process: Path) -> bool:
+    """Return whether this thread is now in the namespace of /proc/PID. Raises OSError."""
+    try:
+        namespace = (process / "ns/net").open("rb")
+    except PermissionError:
+        # Each namespace has its own files in /proc/PID/net, and anybody may compare those.
+        return (process / "net/tcp").stat().st_ino == Path("/proc/self/net/tcp").stat().st_ino
+    with namespace:
+        is_ours = Path("/proc/self/ns/net").stat().st_ino == os.fstat(namespace.fileno()).st_ino
+        return is_ours or ctypes.CDLL(None).setns(namespace.fileno(), _CLONE_NEWNET) == 0

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+from collections import defaultdict
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -11,8 +12,10 @@ from typing import TYPE_CHECKING
 from kvtop.collectors.cluster.catalog import SHIPPED, path_of, runs_one_of, shipped_programs
 from kvtop.config.settings import Config, NoTargetError, UsageError
 from kvtop.linux.command_lines import read_command_lines
+from kvtop.linux.process_owner import user_of
 from kvtop.linux.procfs import all_pids, descendants, nearest_roots, read_stat
 from kvtop.session.selection import selection
+from kvtop.targets.attach import user_name
 from kvtop.targets.rules import members_of
 from kvtop.util.formatting import listing
 
@@ -60,6 +63,7 @@ async def find_cluster(config: Config) -> ClusterCollector | None:
             membership, tried = await _contact(read_description(name), selected, config)
         except CertificateError as error:
             raise UsageError(f"{error}.") from None
+        _check_one_owner(tried, config)
         _check_certificates(tried)
         _check_one_cluster(membership)
         if _is_worth_watching(membership, config):
@@ -80,6 +84,10 @@ def _candidates(config: Config) -> tuple[list[int], Sequence[str]]:
     if config.names_store:
         return selected, [config.cluster]
     if not selected:
+        return selected, SHIPPED if config.endpoints else ()
+    # A program that has started a store is not that store. Only a group is what it contains.
+    asked_about = criteria.pids if criteria.is_group else selected
+    if not all(map(_store_of, read_command_lines(asked_about).values())):
         return selected, SHIPPED if config.endpoints else ()
     return selected, _only_store_among(selected)
 
@@ -129,6 +137,22 @@ def _is_worth_watching(membership: Membership, config: Config) -> bool:
     if config.endpoints:
         return any(each.figures is not None for each in members)
     return bool(members)
+
+
+def _check_one_owner(tried: Sequence[Member], config: Config) -> None:
+    """Refuse to guess among the processes of several users. Anybody can call a program etcd."""
+    pids = [member.pid for member in tried if member.pid and not member.is_no_member]
+    if selection(config).is_group or set(pids) <= set(config.attach):
+        return
+    pids_by_user = defaultdict[int, list[str]](list)
+    for pid in pids:
+        if (user := user_of(pid)) is not None:
+            pids_by_user[user].append(str(pid))
+    if len(pids_by_user) > 1:
+        choices = (
+            f"-p {','.join(own)} for {user_name(user)}" for user, own in pids_by_user.items()
+        )
+        raise UsageError(f"these members belong to several users; use {', or '.join(choices)}.")
 
 
 def _check_certificates(tried: Sequence[Member]) -> None:

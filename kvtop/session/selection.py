@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Callable, Container, Mapping, Sequence
 from itertools import islice
 from typing import NamedTuple
 
@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from kvtop.config.settings import Config
 from kvtop.linux.procfs import descendants
 from kvtop.model.events import Target
-from kvtop.targets.attach import children, member_target, resolve
+from kvtop.targets.attach import attachable, children, member_target, resolve
 from kvtop.targets.rules import MAX_TARGETS, ProcessSelection, find
 from kvtop.targets.services import Strangers
 
@@ -66,7 +66,8 @@ def select_targets(config: Config, warn: Callable[[str], None]) -> SelectedTarge
     return SelectedTargets(targets, strangers, tuple(set(family) - {each.pid for each in targets}))
 
 
-def member_targets(names_by_pid: Mapping[int, str]) -> tuple[Target, ...]:
-    """Return those local members of a cluster that this user may profile."""
+def cluster_targets(names_by_pid: Mapping[int, str], given: Sequence[int]) -> tuple[Target, ...]:
+    """Return the local members that this user may profile, and the other PIDs that were given."""
     members = (member_target(pid, name) for pid, name in names_by_pid.items())
-    return tuple(filter(None, members))
+    others = [pid for pid in given if pid not in names_by_pid and attachable(pid)]
+    return *filter(None, members), *resolve(others)

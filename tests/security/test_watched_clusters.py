@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from kvtop.cli.main import main
+from kvtop.collectors.cluster.budget import CpuBudget
 from kvtop.collectors.cluster.catalog import SHIPPED, path_of
 from kvtop.collectors.cluster.certificates import Certificates
 from kvtop.collectors.cluster.collector import ClusterCollector
@@ -189,7 +190,7 @@ async def test_a_redirect_is_not_followed(tmp_path: Path) -> None:
     async with serving(victim) as port:
         location = b"302 Found\r\nLocation: http://127.0.0.1:%d/status" % port
         async with serving(CannedServer(sized(b"", location))) as hostile:
-            reader = PageReader(describe(tmp_path), Address("127.0.0.1", hostile))
+            reader = PageReader(describe(tmp_path), Address("127.0.0.1", hostile), CpuBudget())
             with closing(reader), pytest.raises(HttpError, match="302"):
                 await reader.read()
 
@@ -214,16 +215,6 @@ async def test_a_hostile_page_does_not_hold_up_the_other_members(
         events = await collect(ClusterCollector(membership), has_answers)  # type: ignore[arg-type]
 
     assert newest(events)[f"127.0.0.1:{hostile}"].state is NodeState.SILENT
-
-
-async def test_a_page_that_is_costly_to_parse_is_read_less_often() -> None:
-    page = b"etcd_server_is_leader 1\n" + b'grpc_server_handled_total{grpc_code="OK"} 1\n' * 100_000
-    async with serving(CannedServer(sized(page))) as port:
-        address = Address("127.0.0.1", port)
-        with closing(PageReader(load_description(path_of("etcd")), address)) as reader:
-            await reader.read()
-
-            assert reader.is_resting
 
 
 # The cluster

@@ -19,8 +19,9 @@ from kvtop.model.profile.scope import Scope
 from kvtop.session import make_session
 from kvtop.session.live import LiveSession
 from kvtop.session.running_cluster import find_cluster
+from kvtop.workload.supervisor.plan import free_ports
 from tests.collectors.cluster.stores import make_certificates, options_for, running_etcd
-from tests.collectors.helpers import KVTOP, processes, until
+from tests.collectors.helpers import KVTOP, processes, read_line, until
 from tests.environment import BPF, needs, needs_tool
 from tests.factories.session import config
 from tests.faults.helpers import started
@@ -51,6 +52,38 @@ async def test_the_name_stands_for_all_local_members(tmp_path: Path) -> None:
 async def test_a_member_beside_another_program_is_no_cluster(tmp_path: Path) -> None:
     with running_etcd(tmp_path) as etcd, processes(["sleep", "100"]) as (other,):
         assert await find_cluster(config("-p", f"{etcd.pid},{other.pid}")) is None
+
+
+async def test_a_program_that_has_started_a_member_is_no_cluster(tmp_path: Path) -> None:
+    client, peer = (f"http://127.0.0.1:{port}" for port in free_ports(2))
+    urls = (
+        f"--listen-client-urls {client} --advertise-client-urls {client} --listen-peer-urls {peer}"
+    )
+    script = f"setpriv --pdeathsig KILL etcd --data-dir {tmp_path} {urls} 2>&1 & wait"
+    with processes(["sh", "-c", script]) as (parent,):
+        while b"ready to serve" not in read_line(parent):
+            assert parent.poll() is None
+
+        assert await find_cluster(config("-p", str(parent.pid))) is None
+
+
+async def test_a_given_process_is_profiled_beside_the_members(tmp_path: Path) -> None:
+    with running_etcd(tmp_path) as etcd, processes(["sleep", "100"]) as (other,):
+        options = config("--cluster", "etcd", "-p", f"{etcd.pid},{other.pid}")
+        async with started(make_session(options)) as session:
+            pids = {target.pid for target in session.state.targets.values()}
+
+    assert pids == {int(etcd.pid), other.pid}
+
+
+def test_a_script_that_is_named_after_the_store_is_not_selected_with_it(tmp_path: Path) -> None:
+    script = tmp_path / "etcd.py"
+    script.write_text("input('ready\\n')")
+    with running_etcd(tmp_path) as etcd, processes([sys.executable, str(script)]) as (namesake,):
+        read_line(namesake)
+        pids = with_services_found(config("etcd")).attach
+
+    assert int(etcd.pid) in pids and namesake.pid not in pids
 
 
 async def test_members_of_two_clusters_are_refused(tmp_path: Path) -> None:

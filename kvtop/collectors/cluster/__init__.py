@@ -4,4 +4,6 @@
 finds the members: local processes (`local_ports`), ``--endpoints``, and those that these list. Each
 `member` reads its status `pages` into `figures`, unless its `logs` have them. `collector` emits the
 result. The same modules watch a cluster that kvtop has started.
+
+A member is as untrusted as any target, so all work for it is charged to its `budget`.
 """

@@ -13,7 +13,7 @@ from kvtop.collectors.base import StatusReporter
 from kvtop.collectors.cluster.certificates import FLAGS
 from kvtop.collectors.cluster.figures import OFTEN_ABSENT, Figures
 from kvtop.collectors.cluster.local_ports import connections_between
-from kvtop.collectors.cluster.logs import LogFiles, RoleTracker, why_no_leader
+from kvtop.collectors.cluster.logs import LogFile, RoleTracker, log_path, why_no_leader
 from kvtop.collectors.cluster.member import Faults, Member
 from kvtop.collectors.cluster.membership import Membership
 from kvtop.collectors.cluster.pages import Address
@@ -32,6 +32,7 @@ from kvtop.model.events import (
     NodeStatus,
     Role,
 )
+from kvtop.util import redact
 from kvtop.util.async_tasks import cancel, set_within
 from kvtop.util.formatting import listing
 from kvtop.util.sanitize import safe_text
@@ -73,10 +74,11 @@ class ClusterCollector(StatusReporter):
         self._is_started = is_started
         self._throughput = ThroughputCounter() if counts_throughput else None
         self._roles = RoleTracker(description) if description.log else None
-        self._log_files = None
-        if description.log_file:
-            directory = directory or description.path.parent
-            self._log_files = LogFiles(description.log_file, directory, not is_started)
+        self._log_directory = directory or description.path.parent
+        self._log_files: dict[Path, LogFile] = {}
+        if is_started:
+            for log in filter(None, map(self._log_of, description.node_names)):
+                log.skip_history()
         self._readings: dict[Member, asyncio.Task[None]] = {}
         self._probes: dict[Member, asyncio.Task[None]] = {}
         self._emitted: dict[str, NodeStatus] = {}
@@ -112,9 +114,7 @@ class ClusterCollector(StatusReporter):
 
     def read_output(self, source: str, line: str, emit: Emit) -> None:
         """Apply a line that a node, or the launcher of all nodes, has printed."""
-        names = self.description.node_names if self._is_started else self._members
-        if self._roles is not None and (changed := self._roles.read(source, line, names)):
-            emit(LogLine(time.monotonic(), changed, "info", safe_text(line, _MAX_ERROR_LENGTH)))
+        if self._apply_line(source, line, emit):
             self._poll_now()
 
     # A cluster that was running
@@ -255,27 +255,6 @@ class ClusterCollector(StatusReporter):
             seconds = self._silent_seconds.get(member, 0.0) + step
             self._silent_seconds[member] = seconds if is_silent else 0.0
 
-    def _forget_log_of(self, name: str) -> None:
-        if self._roles is not None:
-            self._roles.ended(name)
-
-    async def _read_logs(self, emit: Emit) -> None:
-        if (roles := self._roles) is None:
-            return
-        running = [name for name, each in self._members.items() if each.pid is not None]
-        for name in running:
-            roles.started(name)
-        names = self.description.node_names if self._is_started else running
-        for source, line in self._log_files.read(names) if self._log_files else ():
-            self.read_output(source, line, emit)
-            await asyncio.sleep(0)  # A long log must not freeze the screen.
-        for name in running:
-            member, logged = self._members[name], roles.figures(name)
-            if not self.description.pages:
-                member.figures, member.read_at = logged, time.monotonic()
-            elif member.figures is not None and "role" not in self.description.figures:
-                member.figures = replace(member.figures, role=logged.role, leader=logged.leader)
-
     async def _follow_membership(self, emit: Emit) -> None:
         membership, searches = self.membership, 0
         while True:
@@ -290,6 +269,55 @@ class ClusterCollector(StatusReporter):
                     emit(Marker(time.monotonic(), MarkerKind.RESTART, f"{name} restarted", name))
             if self._client_ports:
                 await self.find_client_ports()
+
+    # Logs
+
+    def _log_of(self, name: str) -> LogFile | None:
+        template = self.description.log_file
+        path = log_path(template, self._log_directory, name) if template else None
+        return None if path is None else self._log_files.setdefault(path, LogFile(path))
+
+    def _running_logs(self) -> dict[LogFile, Member]:
+        """Return the logs of the running members, each with one member that writes it."""
+        running = (member for member in self._members.values() if member.pid is not None)
+        return {log: member for member in running if (log := self._log_of(member.log_name))}
+
+    def _apply_line(self, source: str, line: str, emit: Emit) -> bool:
+        """Return whether a line of a log has changed a node's role."""
+        names = self.description.node_names if self._is_started else self._members
+        changed = self._roles.read(source, line, names) if self._roles else ""
+        if changed:
+            text = safe_text(redact.text(line), _MAX_ERROR_LENGTH)
+            emit(LogLine(time.monotonic(), changed, "info", text))
+        return bool(changed)
+
+    async def _read_log(self, log: LogFile, member: Member, emit: Emit) -> None:
+        budget = member.budget
+        if member.pid is None or budget.is_exhausted:
+            return
+        await asyncio.to_thread(budget.call, log.fetch, member.pid)
+        while not budget.is_exhausted and (lines := log.next_lines()):
+            for line in lines:
+                self._apply_line(member.name, line, emit)
+            await asyncio.sleep(0)  # A long log must not freeze the screen.
+
+    def _forget_log_of(self, name: str) -> None:
+        if self._roles is not None:
+            self._roles.ended(name)
+
+    async def _read_logs(self, emit: Emit) -> None:
+        if (roles := self._roles) is None:
+            return
+        for name in self.membership.names_by_pid.values():
+            roles.started(name)
+        for log, member in self._running_logs().items():
+            await member.budget.run(self._read_log(log, member, emit))
+        for name in self.membership.names_by_pid.values():
+            member, logged = self._members[name], roles.figures(name)
+            if not self.description.pages:
+                member.figures, member.read_at = logged, time.monotonic()
+            elif member.figures is not None and "role" not in self.description.figures:
+                member.figures = replace(member.figures, role=logged.role, leader=logged.leader)
 
     # Statuses
 
@@ -399,10 +427,8 @@ class ClusterCollector(StatusReporter):
         elif failing:
             names = ", ".join(member.name for member in failing)
             self._report(emit, Health.DEGRADED, f"{names}: {_error_text(failing[0])}.")
-        elif self._lacks_first_leader():
-            self._report(
-                emit, Health.DEGRADED, why_no_leader(self._log_files, sorted(self._members))
-            )
+        elif problem := self._what_is_too_costly() or self._what_logs_lack():
+            self._report(emit, Health.DEGRADED, problem)
         else:
             hints = self._what_is_not_found(), self._how_to_see_more(statuses)
             self._report(emit, Health.OK, " ".join(filter(None, hints)))
@@ -412,6 +438,25 @@ class ClusterCollector(StatusReporter):
         if status.state is NodeState.UNSEEN:
             return member.error is not None and not status.error
         return self._is_started and bool(status.error) and not status.has_answered
+
+    def _what_is_too_costly(self) -> str:
+        costly = [name for name, member in self._members.items() if not member.budget.allows_probes]
+        if not costly:
+            return ""
+        return (
+            f"Reading {listing(sorted(costly))} takes too much CPU time, so it is done less often."
+        )
+
+    def _what_logs_lack(self) -> str:
+        lacks_leader = self._lacks_first_leader()
+        for log, member in self._running_logs().items():
+            # A log is missing for a moment when it is rotated.
+            if log.error and (lacks_leader or not isinstance(log.error, FileNotFoundError)):
+                return (
+                    f"{member.name}'s user cannot read the log file {log.path} "
+                    f"({log.error.strerror}): check file in [log]."
+                )
+        return why_no_leader(sorted(self._members)) if lacks_leader else ""
 
     def _lacks_first_leader(self) -> bool:
         """After the first one, a missing leader means an election, and not a wrong pattern."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from typing import Annotated, Any, get_type_hints
 
@@ -9,12 +10,14 @@ from msgspec import Struct
 
 from kvtop.collectors.cluster.prometheus import Buckets, to_buckets
 from kvtop.model.events import Role
+from kvtop.util import redact
 from kvtop.util.bounded_decoders import to_counter
 from kvtop.util.sanitize import safe_text
 
 MAX_MEMBERS = 15
 """Raft clusters have three to seven. A forged list must neither fill the screen nor be followed."""
 _MAX_NAME_LENGTH = 60
+_NOT_IN_NAME = re.compile(r"[^\w.:@+\[\]-]")
 _MAX_MESSAGE_LENGTH = 200
 _MAX_EXPONENT = 64
 _MAX_SECONDS = 1e12
@@ -37,12 +40,15 @@ class ListedMember(Struct, frozen=True):
 
 
 def to_name(value: Any) -> str:
-    """Accept a text, a number, or the one label of a Prometheus metric."""
+    """Accept a text, a number, or the one label of a Prometheus metric.
+
+    The result is one word, because advice such as "restart NAME" must not be a member's sentence.
+    """
     if isinstance(value, dict) and len(value) == 1:
         (value,) = value
     if not isinstance(value, str | int):
         raise TypeError("expected a text")
-    return safe_text(str(value), _MAX_NAME_LENGTH)
+    return safe_text(_NOT_IN_NAME.sub("_", _to_message(str(value))), _MAX_NAME_LENGTH)
 
 
 def to_role(value: Any) -> Role:
@@ -56,7 +62,7 @@ def to_role(value: Any) -> Role:
 def _to_message(value: Any) -> str:
     if not isinstance(value, str):
         raise TypeError("expected a text")
-    return safe_text(value, _MAX_MESSAGE_LENGTH)
+    return safe_text(redact.text(value, _MAX_MESSAGE_LENGTH), _MAX_MESSAGE_LENGTH)
 
 
 def _to_seconds(value: Any) -> float:

@@ -9,20 +9,20 @@ from __future__ import annotations
 import os
 import re
 import socket
-from collections import defaultdict
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import closing, suppress
-from functools import partial
 
 from kvtop.collectors.cluster.description import Settings
-from kvtop.linux.process_owner import user_of
+from kvtop.linux.process_owner import user_of, within_budget
 from kvtop.linux.procfs import socket_inodes
 from kvtop.linux.sock_diag import (
     Connection,
     TooManySocketsError,
     all_connections,
+    new_netlink,
     open_in_network_of,
     open_netlink,
+    receiving_socket,
     tcp_listeners,
 )
 from kvtop.util.http_client import NoResponseError
@@ -32,6 +32,9 @@ _NAME = re.compile(r"\w[\w.-]{0,59}", re.ASCII)
 """It may become part of the path of a log file."""
 _PORT = re.compile(r"(?:(?P<scheme>https?)://)?(?:.*:)?(?P<port>[0-9]{1,5})/?")
 _MAX_PORTS = 8
+_SECONDS_TO_CONNECT = 1.0
+_SEARCH_CPU_SECONDS = 0.1
+"""For the descriptors of one user's processes."""
 
 
 def option_values(command: Sequence[str], option: str) -> list[str]:
@@ -67,7 +70,7 @@ def status_ports(
         for address in ",".join(option_values(command, option)).split(","):
             if match := _PORT.fullmatch(address):
                 schemes.setdefault(int(match["port"]), match["scheme"] or "")
-    hosts = loopback_hosts(pid)
+    hosts = _loopback_hosts(pid)
     if 0 in schemes:  # The kernel has chosen it, so it is one that the command line lacks.
         named = set(re.findall(r"[0-9]+", " ".join(command)))
         schemes |= {port: schemes[0] for port in sorted(hosts) if str(port) not in named}
@@ -76,47 +79,72 @@ def status_ports(
     return found[:_MAX_PORTS]
 
 
-def loopback_hosts(pid: int) -> dict[int, str]:
+def _loopback_hosts(pid: int) -> dict[int, str]:
     """Return a loopback address for each port on which a process listens right now."""
-    listeners = defaultdict[tuple[str, int], list[Connection]](list)
-    for listener in tcp_listeners(pid):
-        host = _host_of(listener)
-        listeners[_LOOPBACK_BY_WILDCARD.get(host, host), listener.port].append(listener)
-    # Several sockets can share an address, and any of them may get the connection.
-    own = _own_inodes(pid, [each for shared in listeners.values() for each in shared])
-    return {
-        port: host
-        for (host, port), shared in listeners.items()
-        if _is_loopback(host) and all(each.inode in own for each in shared)
-    }
+    hosts = {}
+    for listener in _held_by(pid, tcp_listeners(pid)):
+        host = _LOOPBACK_BY_WILDCARD.get(_host_of(listener), _host_of(listener))
+        if _is_loopback(host):
+            hosts[listener.port] = host
+    return hosts
 
 
-def listens_at(pid: int, host: str, port: int) -> bool:
-    """Return whether a process holds an address of this machine. This may wait for DNS."""
-    addresses = _local_addresses(host)
-    listeners = [
-        listener
-        for listener in (tcp_listeners() if addresses else ())
-        if listener.port == port and _host_of(listener) in {*addresses, *_LOOPBACK_BY_WILDCARD}
-    ]
-    return bool(listeners) and not _own_inodes(pid, listeners).isdisjoint(
-        listener.inode for listener in listeners
-    )
+def accepting_process(commands: Mapping[int, Sequence[str]], host: str, port: int) -> int | None:
+    """Return which of some processes gets a connection to an address, if any does. This blocks.
+
+    Having a listener with that port number proves nothing, as anybody can open one beside the
+    server's. So kvtop connects, and asks the kernel where the connection has arrived.
+    """
+    listeners = [listener for listener in tcp_listeners(os.getpid()) if listener.port == port]
+    # Only their command lines tell the processes of another user apart.
+    pids = sorted(commands, key=lambda pid: str(port) not in " ".join(commands[pid]))
+    holders: dict[int, int] = {}
+    for pid in within_budget(pids, _SEARCH_CPU_SECONDS) if listeners else ():
+        for listener in _held_by(pid, listeners):
+            holders.setdefault(listener.inode, pid)
+    accepting = _accepting_listener(host, port) if holders else None
+    return None if accepting is None else holders.get(accepting.inode)
+
+
+def _accepting_listener(host: str, port: int) -> Connection | None:
+    with (
+        suppress(OSError),
+        new_netlink() as netlink,
+        socket.create_connection((host, port), _SECONDS_TO_CONNECT) as connection,
+    ):
+        ours, theirs = connection.getsockname()[:2], connection.getpeername()[:2]
+        other_end = receiving_socket(netlink, theirs, ours)
+        is_forwarded = other_end is None or other_end.is_listening
+        # The other end has no process until it is accepted, and a paused member accepts nothing.
+        return None if is_forwarded else receiving_socket(netlink, theirs)
+    return None
 
 
 def is_this_machine(host: str) -> bool:
     """Return whether a name or an address is one of this machine's. This may wait for DNS."""
-    return bool(_local_addresses(host))
+    try:
+        results = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)
+    except (OSError, UnicodeError):
+        return False
+    for family, kind, _, _, address in results:
+        with suppress(OSError), socket.socket(family, kind) as probe:
+            probe.bind(address)
+            return True
+    return False
 
 
 def open_socket_to(pid: int, host: str, port: int) -> socket.socket:
     """Return a socket for connecting to a process's port, even in a container. Raises HttpError."""
-    if loopback_hosts(pid).get(port) != host:
-        raise NoResponseError(f"PID {pid} does not listen on port {port}")
-    new_socket = partial(socket.socket, socket.AF_INET6 if ":" in host else socket.AF_INET)
-    opened = open_in_network_of(pid, new_socket)
-    # Then it was found in kvtop's own namespace, as in `tcp_listeners`.
-    return new_socket() if opened is None else opened
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    # Both at once: the port must be checked in the very namespace in which it will be used.
+    if opened := open_in_network_of(pid, lambda: (new_netlink(), socket.socket(family))):
+        netlink, unconnected = opened
+        with netlink, suppress(OSError):
+            listener = receiving_socket(netlink, (host, port))
+            if listener is not None and _held_by(pid, [listener]):
+                return unconnected
+        unconnected.close()
+    raise NoResponseError(f"PID {pid} does not listen on port {port}")
 
 
 def connections_between(pids: Collection[int]) -> frozenset[int]:
@@ -135,13 +163,13 @@ def connections_between(pids: Collection[int]) -> frozenset[int]:
     return frozenset(found)
 
 
-def _own_inodes(pid: int, listeners: Sequence[Connection]) -> frozenset[int]:
+def _held_by(pid: int, listeners: Sequence[Connection]) -> list[Connection]:
     inodes = socket_inodes(pid)
     if inodes or os.geteuid() == 0:
-        return inodes
+        return [listener for listener in listeners if listener.inode in inodes]
     # An ordinary user cannot look into another user's process, and has no privilege to lose.
     owner = user_of(pid)
-    return frozenset(listener.inode for listener in listeners if listener.uid == owner)
+    return [listener for listener in listeners if listener.uid == owner]
 
 
 def _plain(address: str) -> str:
@@ -155,16 +183,3 @@ def _host_of(listener: Connection) -> str:
 
 def _is_loopback(host: str) -> bool:
     return host.startswith("127.") or host == "::1"
-
-
-def _local_addresses(host: str) -> set[str]:
-    try:
-        results = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError):
-        return set()
-    addresses = set()
-    for family, kind, _, _, address in results:
-        with suppress(OSError), socket.socket(family, kind) as probe:
-            probe.bind(address)
-            addresses.add(str(address[0]).partition("%")[0])
-    return addresses

@@ -3,20 +3,27 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from contextlib import suppress
+from io import BytesIO, FileIO
+from itertools import islice
 from pathlib import Path
 
 from msgspec.structs import replace
 
 from kvtop.collectors.cluster.description import LOG_FIGURES, LOG_ROLES, Description
 from kvtop.collectors.cluster.figures import Figures
+from kvtop.linux import gateway
 from kvtop.model.events import Role
 from kvtop.util.bounded_decoders import to_counter
 from kvtop.workload.supervisor.commands import NODE_NUMBER, decode_line
 
 _MAX_TAIL_BYTES = 1 << 20
 """The most that is read from a log at once, and how far back the last election is searched for."""
+_MAX_BYTES_ON_NETWORK = 8 << 20
+"""The gateway copies a file on NFS or FUSE as a whole, for each reading."""
+_LINES_AT_ONCE = 20
+"""The screen gets its turn after so many."""
 
 
 class RoleTracker:
@@ -83,57 +90,54 @@ class RoleTracker:
         return Role.LEADER
 
 
-class LogFiles:
-    """Follows the nodes' log files, like ``tail -F``."""
-
-    def __init__(self, template: str, directory: Path, reads_history: bool) -> None:
-        """With ``reads_history``, it starts before the end, to find the last election."""
-        self._template = template
-        self._directory = directory
-        self._history_bytes = _MAX_TAIL_BYTES if reads_history else 0
-        self._positions: dict[Path, int] = {}
-
-    def path_of(self, name: str) -> Path:
-        """Return the log of a node."""
-        return self._directory / self._template.replace(NODE_NUMBER, name.removeprefix("node"))
-
-    def read(self, names: Iterable[str]) -> Iterator[tuple[str, str]]:
-        """Yield the node and the text of each new complete line."""
-        for path, name in {self.path_of(name): name for name in names}.items():
-            size = _file_size(path)
-            known = self._positions.setdefault(path, max(0, size - self._history_bytes))
-            if size == known:
-                continue
-            was_truncated = size < known
-            position = self._positions[path] = max(
-                0 if was_truncated else known, size - _MAX_TAIL_BYTES
-            )
-            # Non-blocking, because the log may have been replaced by a FIFO in the meantime.
-            with suppress(OSError), open(path, "rb", opener=_open_nonblocking) as file:
-                file.seek(position)
-                complete_lines, newline, _ = file.read(_MAX_TAIL_BYTES).rpartition(b"\n")
-                self._positions[path] = position + len(complete_lines) + len(newline)
-                for line in complete_lines.splitlines():
-                    yield name, decode_line(line)
+def log_path(template: str, directory: Path, name: str) -> Path | None:
+    """Return the log of a node, or None if that needs a name and ``name`` is empty."""
+    if not name and NODE_NUMBER in template:
+        return None
+    return directory.absolute() / template.replace(NODE_NUMBER, name.removeprefix("node"))
 
 
-def why_no_leader(files: LogFiles | None, names: list[str]) -> str:
+class LogFile:
+    """Follows a log, like ``tail -F``. It starts before the end, to find the last election.
+
+    A member can replace its log by a link to any file, so the log is opened with its rights.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.error: OSError | None = None
+        """Why the newest attempt to read it failed."""
+        self._position = 0
+        self._fetched = BytesIO()
+
+    def skip_history(self) -> None:
+        """Ignore what earlier runs have logged. This is for a node that has yet to be started."""
+        with suppress(OSError):
+            self._position = self.path.stat().st_size
+
+    def fetch(self, pid: int) -> None:
+        """Read what `next_lines` has not returned yet, as process ``pid`` would. This blocks."""
+        self.error, self._fetched = None, BytesIO()
+        try:
+            with FileIO(gateway.open_file(pid, str(self.path), _MAX_BYTES_ON_NETWORK)) as file:
+                size = os.fstat(file.fileno()).st_size
+                was_truncated = size < self._position
+                self._position = max(0 if was_truncated else self._position, size - _MAX_TAIL_BYTES)
+                self._fetched = BytesIO(os.pread(file.fileno(), _MAX_TAIL_BYTES, self._position))
+        except OSError as error:
+            self.error = error
+
+    def next_lines(self) -> list[str]:
+        """Return a few of the complete lines that were fetched; none once all have been taken."""
+        lines = [line for line in islice(self._fetched, _LINES_AT_ONCE) if line.endswith(b"\n")]
+        self._position += sum(map(len, lines))
+        return list(map(decode_line, lines))
+
+
+def why_no_leader(names: list[str]) -> str:
     """Suggest what to fix in a description whose log patterns have found no leader."""
-    if files is not None and not os.access(path := files.path_of(names[0]), os.R_OK):
-        return f"Cannot read the log file {path}: check file in [log]."
     candidates = names[0] if len(names) == 1 else f"any of {names[0]} to {names[-1]}"
     return (
         f"No recent log line identifies {candidates} as the leader: check leader in [log], "
         "and first if the nodes are numbered differently."
     )
-
-
-def _file_size(path: Path) -> int:
-    try:
-        return path.stat().st_size
-    except OSError:
-        return 0
-
-
-def _open_nonblocking(path: str, flags: int) -> int:
-    return os.open(path, flags | os.O_NONBLOCK | os.O_NOCTTY)

@@ -12,6 +12,7 @@ from http import HTTPStatus
 
 from msgspec import Struct
 
+from kvtop.collectors.cluster.budget import CpuBudget
 from kvtop.collectors.cluster.certificates import FLAGS
 from kvtop.collectors.cluster.description import Description
 from kvtop.collectors.cluster.figures import Figures
@@ -26,6 +27,8 @@ _SECONDS_BETWEEN_PINGS = 0.2
 _SECONDS_BETWEEN_TEST_READS = 1.0
 _SECONDS_BETWEEN_PORT_SEARCHES = 10.0
 """Once all of a process's ports have been tried in vain. It may log each attempt."""
+_CPU_SECONDS_OF_LOST_PING = 0.05
+"""It makes kvtop read all members at once. At this price, that happens once a second at most."""
 
 
 class NoPortError(HttpError):
@@ -45,6 +48,9 @@ class Member:
 
     def __init__(self, description: Description, name: str = "") -> None:
         self.name = name
+        self.log_name = name
+        """Its name in the path of its log: from its command line or from kvtop, never a page."""
+        self.budget = CpuBudget()
         self.id = ""
         self.is_learner = False
         self.host = ""
@@ -88,7 +94,9 @@ class Member:
         """Read its pages elsewhere from now on."""
         if address != self.address:
             self.close()
-            self._reader = None if address is None else PageReader(self._description, address)
+            self._reader = (
+                None if address is None else PageReader(self._description, address, self.budget)
+            )
 
     @property
     def has_all_pages(self) -> bool:
@@ -110,8 +118,10 @@ class Member:
         """Whether `read` would try anything now."""
         if self.state in (NodeState.DOWN, NodeState.PAUSED) or not self._description.pages:
             return False
+        if self.budget.is_exhausted:
+            return False
         if self._reader is not None:
-            return not self._reader.is_resting
+            return True
         return self.pid is not None and time.monotonic() >= self._search_ports_at
 
     def close(self) -> None:
@@ -157,8 +167,8 @@ class Member:
         """Read the first port of its process that has all pages, or else the first that has any."""
         pid, errors = self.pid, list[HttpError]()
         found: tuple[PageReader, tuple[float, Figures]] | None = None
-        for address in await asyncio.to_thread(lambda: list(self._candidates(errors))):
-            with closing(PageReader(self._description, address)) as reader:
+        for address in await asyncio.to_thread(self.budget.call, list, self._candidates(errors)):
+            with closing(PageReader(self._description, address, self.budget)) as reader:
                 try:
                     reading = await reader.read()
                 except HttpError as error:
@@ -214,9 +224,9 @@ class Member:
     async def probe(self, on_failure: Callable[[], None]) -> None:
         """Send pings and test reads until cancelled. ``on_failure`` is told when a ping is lost."""
         while True:
+            await self._pause(_SECONDS_BETWEEN_PINGS)
             if (address := self.address) is not None and self._is_probed_at(address):
                 await asyncio.gather(self._ping(address, on_failure), self._test_read(address))
-            await asyncio.sleep(_SECONDS_BETWEEN_PINGS)
 
     def _is_probed_at(self, address: Address) -> bool:
         is_running = self.state not in (NodeState.DOWN, NodeState.PAUSED)
@@ -227,33 +237,39 @@ class Member:
         """Any status will do: even a 404 shows how soon the process gets to run."""
         if (ping := self._description.ping) is None:
             return
-        with closing(address.connection(self._description)) as connection:
+        with closing(address.connection(self._description, self.budget)) as connection:
             while self._is_probed_at(address):
                 try:
-                    response = await send(connection, ping)
+                    response = await send(connection, ping, self.budget)
                 except HttpError:
+                    self.budget.charge(_CPU_SECONDS_OF_LOST_PING)
                     on_failure()
                 else:
                     self._pings.append(response.seconds)
                     self.answered_at = time.monotonic()
-                await _pause(_SECONDS_BETWEEN_PINGS)
+                await self._pause(_SECONDS_BETWEEN_PINGS)
 
     async def _test_read(self, address: Address) -> None:
         """Use the first kind of test read that the member does not refuse."""
-        with closing(address.connection(self._description)) as connection:
+        with closing(address.connection(self._description, self.budget)) as connection:
             requests = list(self._description.test_reads)
             while self._is_probed_at(address):
                 with suppress(HttpError):
-                    response = await send(connection, requests[0]) if requests else None
+                    response = (
+                        await send(connection, requests[0], self.budget) if requests else None
+                    )
                     if response is not None and response.status == HTTPStatus.OK:
                         self._test_reads.append(response.seconds)
                         self._counted_test_reads += requests[0].is_counted
                     elif response and response.status < HTTPStatus.INTERNAL_SERVER_ERROR:
                         del requests[0]
                         continue
-                await _pause(_SECONDS_BETWEEN_TEST_READS)
+                await self._pause(_SECONDS_BETWEEN_TEST_READS)
 
-
-async def _pause(mean_seconds: float) -> None:
-    """Sleep for a random time, or probes could keep step with the periods of a CPU quota."""
-    await asyncio.sleep(mean_seconds * random.uniform(0.5, 1.5))
+    async def _pause(self, mean_seconds: float) -> None:
+        """Sleep until the next probe is due, and the budget allows it."""
+        while True:
+            # The time is random, or probes could keep step with the periods of a CPU quota.
+            await asyncio.sleep(mean_seconds * random.uniform(0.5, 1.5))
+            if self.budget.allows_probes:
+                return

@@ -12,15 +12,16 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
-from itertools import count
+from itertools import count, islice
 from ssl import SSLContext
 from urllib.parse import urlsplit
 
+from kvtop.collectors.cluster.budget import CpuBudget
 from kvtop.collectors.cluster.catalog import runs_one_of
 from kvtop.collectors.cluster.certificates import Certificates
 from kvtop.collectors.cluster.description import Description
 from kvtop.collectors.cluster.figures import MAX_MEMBERS, Figures, ListedMember
-from kvtop.collectors.cluster.local_ports import is_this_machine, listens_at, name_in
+from kvtop.collectors.cluster.local_ports import accepting_process, is_this_machine, name_in
 from kvtop.collectors.cluster.member import Member
 from kvtop.collectors.cluster.pages import Address
 from kvtop.linux.command_lines import read_command_lines
@@ -55,6 +56,8 @@ class Membership:
         self._users: set[int | None] = set()
         self._owners = FirstOwners()
         self._names: set[str] = set()
+        self._search_budget = CpuBudget()
+        """For the processes that look like members, until they are."""
 
     @cached_property
     def _tls(self) -> SSLContext:
@@ -111,12 +114,18 @@ class Membership:
         commands = await asyncio.to_thread(self._candidates)
         down = [name for name, each in self.members.items() if each.state is NodeState.DOWN]
         await self._match_endpoints(commands)
-        own = {pid: command for pid, command in commands.items() if user_of(pid) in self._users}
-        for member in await self._try(own):
+        # Until a member is known to run here, a process with the same name may be anybody's.
+        own = (item for item in commands.items() if user_of(item[0]) in self._users)
+        if not self._search_budget.is_exhausted:
+            await self._adopt_candidates(dict(islice(own, _MAX_CANDIDATES)))
+        return [name for name in down if name in self.names_by_pid.values()]
+
+    async def _adopt_candidates(self, commands: Mapping[int, Sequence[str]]) -> None:
+        for member in await self._try(commands):
+            self._search_budget.charge(member.budget.spent_seconds)
             has_answered = member.figures is not None or not self.description.pages
             if has_answered and not self._adopt(member, is_selected=False):
                 self._rejected.add(_identity(member.pid or 0))
-        return [name for name in down if name in self.names_by_pid.values()]
 
     def note_exits(self) -> list[str]:
         """Mark the members whose process has ended, and return their names."""
@@ -207,13 +216,18 @@ class Membership:
         commands = {
             pid: command
             for pid, command in read_command_lines(all_pids()).items()
-            if runs_one_of(programs, command) and self._owners.allows(_OWNERS_KEY, pid)
+            if runs_one_of(programs, command) and self._has_same_owner(pid)
         }
         identities = {pid: _identity(pid) for pid in commands}
         self._rejected &= set(identities.values())
         new = [pid for pid in _without_forks(commands) if identities[pid] not in self._rejected]
-        own_first = sorted(new, key=lambda pid: user_of(pid) not in self._users)
-        return {pid: commands[pid] for pid in own_first[:_MAX_CANDIDATES]}
+        return {pid: commands[pid] for pid in new}
+
+    def _has_same_owner(self, pid: int) -> bool:
+        """Return whether a process has the owner of the local members, if there have been any."""
+        # Only root can tell the same user in a container from the one outside.
+        has_same_user = not self._users or user_of(pid) in self._users
+        return has_same_user and self._owners.allows(_OWNERS_KEY, pid)
 
     async def _match_endpoints(self, commands: Mapping[int, Sequence[str]]) -> None:
         """Give an endpoint on this machine its process. A proxy or a tunnel is none of these."""
@@ -221,10 +235,10 @@ class Membership:
             address = member.address
             if member.pid is not None or member.host or address is None:
                 continue
-            for pid in commands.keys() - self.names_by_pid.keys():
-                if await asyncio.to_thread(listens_at, pid, address.host, address.port):
-                    self._give_process(member, pid)
-                    break
+            free = {pid: commands[pid] for pid in commands.keys() - self.names_by_pid.keys()}
+            if pid := await asyncio.to_thread(accepting_process, free, address.host, address.port):
+                self._give_process(member, pid)
+                member.log_name = name_in(commands[pid], self.description.settings)
 
     async def _try(self, commands: Mapping[int, Sequence[str]]) -> list[Member]:
         tried = []
@@ -255,10 +269,13 @@ class Membership:
             if not is_vouched_for and (figures.known_ids - {figures.id} or not is_comparable):
                 return False
             self._give_process(new, new.pid)
-            return self._add(new, name or self._next_number())
+            if not name:
+                name = new.log_name = self._next_number()
+            return self._add(new, name)
         if known.pid is not None:
             return False  # Two clusters use the same ID or name.
         self._give_process(known, new.pid)
+        known.log_name = new.log_name or known.log_name
         known.id, known.host, known.local_tls = new.id or known.id, "", self._local_tls
         if not known.is_named_by_user:
             known.set_address(new.address)

@@ -16,6 +16,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from kvtop.collectors.cluster import prometheus
+from kvtop.collectors.cluster.budget import CpuBudget
 from kvtop.collectors.cluster.description import Description, Request, Source
 from kvtop.collectors.cluster.figures import BAD_VALUE, CONVERTERS, Figures
 from kvtop.collectors.cluster.local_ports import open_socket_to
@@ -27,8 +28,6 @@ TIMEOUT_SECONDS = 5.0
 """An etcd that is short of CPU needs seconds for its metrics."""
 _SECONDS_UNTIL_RETRY = 60.0
 """For a page that a member does not have, or refuses. It may log each attempt."""
-_MAX_SHARE_OF_PARSING = 0.05
-"""Of a core, for each member. etcd's pages need about 1%; hostile ones are read more rarely."""
 
 
 class Address(Struct, frozen=True):
@@ -43,9 +42,11 @@ class Address(Struct, frozen=True):
     def __str__(self) -> str:
         return address_text(self.host, self.port)
 
-    def connection(self, description: Description) -> HttpConnection:
+    def connection(self, description: Description, budget: CpuBudget) -> HttpConnection:
         """Return a connection that is opened by its first request."""
-        check = partial(open_socket_to, self.holder, self.host, self.port) if self.holder else None
+        check = None
+        if self.holder:
+            check = partial(budget.call, open_socket_to, self.holder, self.host, self.port)
         host_header = description.settings.host_header
         return HttpConnection(self.host, self.port, host_header, self.tls, check)
 
@@ -54,31 +55,27 @@ class NoRoleError(HttpError):
     """The server responds, but not as the description says that a member does."""
 
 
-async def send(connection: HttpConnection, request: Request) -> Response:
+async def send(connection: HttpConnection, request: Request, budget: CpuBudget) -> Response:
     """Send one of a description's requests. No redirect is followed. Raises HttpError."""
-    return await connection.request(request.method, request.path, request.body, TIMEOUT_SECONDS)
+    exchange = connection.request(request.method, request.path, request.body, TIMEOUT_SECONDS)
+    return await budget.run(exchange)
 
 
 class PageReader:
     """Reads the pages of one address, over one connection. Only the role's page is required."""
 
-    def __init__(self, description: Description, address: Address) -> None:
+    def __init__(self, description: Description, address: Address, budget: CpuBudget) -> None:
         self.address = address
         self._description = description
-        self._connection = address.connection(description)
+        self._connection = address.connection(description, budget)
         self._retry_at: dict[str, float] = {}
-        self._rest_until = 0.0
+        self._budget = budget
         self._role_pages = {source.page for source in description.figures.get("role", ())}
 
     @property
     def has_all_pages(self) -> bool:
         """Whether the server has refused none."""
         return not self._retry_at
-
-    @property
-    def is_resting(self) -> bool:
-        """Whether the last pages were so costly to parse that the next ones have to wait."""
-        return time.monotonic() < self._rest_until
 
     async def read(self) -> tuple[float, Figures]:
         """Return when the first page arrived, and the figures of all. Raises HttpError."""
@@ -88,7 +85,7 @@ class PageReader:
             if time.monotonic() < self._retry_at.get(name, 0.0):
                 continue
             try:
-                response = await send(self._connection, request)
+                response = await send(self._connection, request, self._budget)
             except HttpError:
                 if self._role_pages.isdisjoint(bodies):
                     raise
@@ -115,10 +112,8 @@ class PageReader:
         return f"{page.path} has no role where {self._description.path.name} expects it"
 
     def _select(self, responses: Mapping[str, Response]) -> Figures:
-        began = time.thread_time()
-        figures = select_figures(self._description, responses)
-        self._rest_until = time.monotonic() + (time.thread_time() - began) / _MAX_SHARE_OF_PARSING
-        return figures
+        with self._budget.charging():
+            return select_figures(self._description, responses)
 
 
 class _Functions(functions.Functions):

@@ -18,7 +18,6 @@ class ThroughputCounter:
 
     def __init__(self) -> None:
         self._counted_at: float | None = None
-        self._commit: int | None = None
         self._previous: dict[tuple[str, int | None], Figures] = {}
         self._total = 0
 
@@ -28,23 +27,18 @@ class ThroughputCounter:
         if 2 * sum(each.read_at > counted_at for each in members) < max(1, len(members)):
             return None
         readings = {(each.name, each.pid): each.figures for each in members if each.figures}
-        timed = [
-            (self._previous[key], figures)
-            for key, figures in readings.items()
-            if figures.request_histogram and key in self._previous
-        ]
-        self._previous = readings
-        commits = [each.commit for each in readings.values() if each.commit is not None]
-        if not timed and not commits:
+        previous, self._previous = self._previous, readings
+        pairs = [(previous[key], figures) for key, figures in readings.items() if key in previous]
+        timed = [(old, new) for old, new in pairs if new.request_histogram]
+        if not timed and all(figures.commit is None for figures in readings.values()):
             return None
         now = max(each.read_at for each in members)
         began, self._counted_at = self._counted_at, now
-        # The index appears to fall when the member that is furthest ahead goes down.
-        earlier, self._commit = self._commit, max([*commits, self._commit or 0])
-        if began is None or earlier is None:
+        if began is None:
             return None
         if not any(each.request_histogram for each in readings.values()):
-            return self._stats(now, now - began, self._commit - earlier)
+            commits = _new_commits(pairs)
+            return None if commits is None else self._stats(now, now - began, commits)
         reads = sum(max(0, (new.reads or 0) - (old.reads or 0)) for old, new in timed)
         latencies = _sum([increase(a.request_histogram, b.request_histogram) for a, b in timed])
         operations = round(latencies[-1][1])
@@ -73,6 +67,22 @@ class ThroughputCounter:
             counts_commits=not latencies,
             buckets=_log2_buckets(latencies),
         )
+
+
+def _new_commits(pairs: Sequence[tuple[Figures, Figures]]) -> int | None:
+    """Return the growth of the highest commit index, given two readings of each member.
+
+    It is unknown if the index has fallen, as after a restore from a snapshot.
+    """
+    indices = [
+        (old.commit, new.commit)
+        for old, new in pairs
+        if old.commit is not None and new.commit is not None
+    ]
+    if not indices:
+        return None
+    growth = max(new for _, new in indices) - max(old for old, _ in indices)
+    return growth if growth >= 0 else None
 
 
 def _sum(histograms: Sequence[Buckets]) -> Buckets:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import pytest
@@ -10,7 +11,7 @@ from kvtop.collectors.cluster.certificates import Certificates
 from kvtop.collectors.cluster.collector import ClusterCollector
 from kvtop.collectors.cluster.description import load_description
 from kvtop.collectors.cluster.figures import Figures
-from kvtop.collectors.cluster.logs import LogFiles, RoleTracker
+from kvtop.collectors.cluster.logs import LogFile, RoleTracker
 from kvtop.collectors.cluster.membership import Membership
 from kvtop.model.events import CollectorStatus, Event, Health, NodeState, Role
 from tests.collectors.cluster.stores import describe
@@ -102,17 +103,24 @@ def test_example_file_matches_the_log_of_its_store(tmp_path: Path) -> None:
     assert tracker.figures("node1") == expected
 
 
+@pytest.mark.live
 def test_truncated_log_is_read_from_its_start(tmp_path: Path) -> None:
     log = tmp_path / "log"
     log.write_text("old\n")
-    files = LogFiles("log", tmp_path, reads_history=False)
-    assert list(files.read(["node0"])) == []
+    file = LogFile(log)
+    file.skip_history()
+
+    def new_lines() -> list[str]:
+        file.fetch(os.getpid())
+        return file.next_lines()
+
+    assert new_lines() == []
 
     log.write_text("")
-    assert list(files.read(["node0"])) == []
+    assert new_lines() == []
     log.write_text("new\nnewer\n")
 
-    assert [line for _, line in files.read(["node0"])] == ["new", "newer"]
+    assert new_lines() == ["new", "newer"]
 
 
 @pytest.mark.live
@@ -120,7 +128,10 @@ def test_truncated_log_is_read_from_its_start(tmp_path: Path) -> None:
     ("text", "hint"),
     [
         ("[log]\nleader = 'a'", "No recent log line identifies node0 as the leader"),
-        ("[log]\nleader = 'a'\nfile = '{n}.log'", "/0.log: check file in [log]."),
+        (
+            "[log]\nleader = 'a'\nfile = '{n}.log'",
+            "/0.log (No such file or directory): check file in [log].",
+        ),
     ],
 )
 async def test_collector_shows_a_hint_until_a_leader_is_found(
@@ -129,7 +140,7 @@ async def test_collector_shows_a_hint_until_a_leader_is_found(
     description = describe(tmp_path, STARTED_NODES + text, start=True)
     collector = ClusterCollector(Membership(description, Certificates()), is_started=True)
     collector.seconds_to_start = 0.0
-    collector.set_process("node0", 1, NodeState.UP)
+    collector.set_process("node0", os.getpid(), NodeState.UP)
 
     async def next_reason(health: Health) -> str:
         def matching(events: list[Event]) -> list[CollectorStatus]:
