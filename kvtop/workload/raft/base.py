@@ -195,7 +195,10 @@ class RaftBase:
         self._open_log_to_all_peers()
 
     def _known_stored_index(self, node: int) -> int:
-        """Return an index that ``node`` must have, according to `Configuration.bootstrapped`."""
+        """Return an index that ``node`` must have, unless it has lost data. See `Raft.step`."""
+        progress = self.peers.get(node)
+        if progress is not None and progress.match:
+            return progress.match
         return 1 if node in self.configuration.bootstrapped else 0
 
     def _append(self, kind: EntryKind, batch: Sequence[bytes]) -> int:

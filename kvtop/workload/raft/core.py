@@ -51,6 +51,8 @@ MAX_TERM_JUMP = 1 << 32
 with the largest term would make every later election impossible."""
 
 _FROM_LEADER = (AppendEntries, Heartbeat, InstallSnapshot)
+_WITH_STORED_INDEX = (*_FROM_LEADER, PreVote, Vote)
+"""The requests whose replies count toward a quorum."""
 _TO_LEADER = (AppendEntriesReply, HeartbeatReply, InstallSnapshotReply)
 
 
@@ -105,6 +107,11 @@ class Raft(ElectionRules, FollowerRules, LeaderRules):
             return
         if isinstance(message, _TO_LEADER) and self.role is not RaftRole.LEADER:
             return
+        if isinstance(message, _WITH_STORED_INDEX):
+            # A node that lost its disk must not vote, and must not take entries either. With part
+            # of the log it would pass for a slow follower, and could help to elect a leader that
+            # lacks the rest. Its log stays empty, so it also fails here after every restart.
+            self.log.require_index(message.stored_index)
         self._handlers[type(message)](message)
 
     def propose(self, data: bytes | Sequence[bytes]) -> int:

@@ -34,7 +34,7 @@ class ElectionRules(RaftBase):
 
     def _may_campaign(self) -> bool:
         if self.log.last_index < self._leader_commit:
-            return False  # It lacks committed entries, perhaps because it lost its disk.
+            return False  # It lacks committed entries, perhaps because it has just rejoined.
         if self.id in self.configuration.voters:
             return True
         # Until its removal is committed, this node may have the longest log, and then no other
@@ -108,7 +108,6 @@ class ElectionRules(RaftBase):
         return self.log.is_up_to_date(candidate.last_index, candidate.last_term)
 
     def _on_pre_vote(self, message: PreVote) -> None:
-        self.log.require_index(message.stored_index)
         is_later_term = message.term > self.term
         if is_later_term and self._has_live_leader():
             return
@@ -118,7 +117,6 @@ class ElectionRules(RaftBase):
 
     def _on_vote(self, message: Vote) -> None:
         """Handle RequestVote (Figure 2, rule 2). Rule 1 is in `Raft._reconcile_term`."""
-        self.log.require_index(message.stored_index)
         granted = self.vote in (None, message.sender) and self._is_eligible(message)
         if granted:
             self.vote = message.sender

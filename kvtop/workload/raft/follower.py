@@ -94,8 +94,6 @@ class FollowerRules(RaftBase):
     def _on_heartbeat(self, message: Heartbeat) -> None:
         if not self._follow_sender(message):
             return
-        # A heartbeat's commit index never exceeds what this node has acknowledged.
-        self.log.require_index(message.commit)
         self.log.commit_to(message.commit)
         self._send(HeartbeatReply(self.id, message.sender, self.term, message.context))
 

@@ -69,9 +69,9 @@ class LeaderRules(RaftBase):
     def _broadcast_heartbeat(self) -> None:
         for node, progress in self.peers.items():
             # Beyond its match index, a follower's entries may differ from the committed ones.
-            stored = max(progress.match, self._known_stored_index(node))
-            commit = min(stored, self.log.committed)
-            self._send(Heartbeat(self.id, node, self.term, commit, self._reads.round))
+            commit = min(progress.match, self.log.committed)
+            stored = self._known_stored_index(node)
+            self._send(Heartbeat(self.id, node, self.term, commit, self._reads.round, stored))
 
     def _broadcast_appends(self) -> None:
         """Send each peer as many of its missing entries as flow control allows."""
@@ -103,8 +103,10 @@ class LeaderRules(RaftBase):
             self._start_snapshot_transfer(node, progress)
             return
         entries, size = self.log.batch(progress.next, max_entries, self.settings.max_message_bytes)
-        commit = self.log.committed
-        self._send(AppendEntries(self.id, node, self.term, prev_index, prev_term, entries, commit))
+        commit, stored = self.log.committed, self._known_stored_index(node)
+        self._send(
+            AppendEntries(self.id, node, self.term, prev_index, prev_term, entries, commit, stored)
+        )
         if entries:
             progress.record_sent(prev_index + len(entries), size)
 
@@ -123,8 +125,9 @@ class LeaderRules(RaftBase):
             if transfer.meta != self._snapshot:
                 self._start_snapshot_transfer(node, progress)
             return
+        stored = self._known_stored_index(node)
         chunk = InstallSnapshot(
-            self.id, node, self.term, transfer.meta, transfer.offset, transfer.total, data
+            self.id, node, self.term, transfer.meta, transfer.offset, transfer.total, data, stored
         )
         self._send(chunk)
 

@@ -160,7 +160,8 @@ class Vote(RaftMessage, frozen=True):
     transfer: bool = False
     """The leader asked for this election, so it may depose a live leader (dissertation 4.2.3)."""
     stored_index: int = 0
-    """An index that the receiver is known to have stored. See `Configuration.bootstrapped`."""
+    """An index that the receiver is known to have stored: the last one that it acknowledged to
+    this leader, or else 1 if it is in `Configuration.bootstrapped`. With less, it must stop."""
 
 
 class VoteReply(RaftMessage, frozen=True):
@@ -176,6 +177,8 @@ class AppendEntries(RaftMessage, frozen=True):
     prev_term: int
     entries: tuple[Entry, ...]
     commit: int
+    stored_index: int = 0
+    """See `Vote.stored_index`."""
 
 
 class AppendEntriesReply(RaftMessage, frozen=True):
@@ -201,6 +204,8 @@ class Heartbeat(RaftMessage, frozen=True):
     commit: int
     context: int = 0
     """The number of the leader's latest ReadIndex round."""
+    stored_index: int = 0
+    """See `Vote.stored_index`."""
 
 
 class HeartbeatReply(RaftMessage, frozen=True):
@@ -216,6 +221,8 @@ class InstallSnapshot(RaftMessage, frozen=True):
     offset: int
     total: int
     data: bytes
+    stored_index: int = 0
+    """See `Vote.stored_index`."""
 
 
 class InstallSnapshotReply(RaftMessage, frozen=True):

@@ -22,8 +22,8 @@ from kvtop.workload.rpc.raft_messages import MessageCodec
 
 logger = logging.getLogger("node")
 
-RAFT_MESSAGE = b"raft2"
-"""The name of a one-way Raft message. It changes with the format of entries and snapshots."""
+RAFT_MESSAGE = b"raft3"
+"""The name of a one-way Raft message. It changes with the format of anything in one."""
 ANNOUNCE = b"announce"
 """The name of the one-way message in which a node announces its address."""
 MAX_NODES = 1000

@@ -28,11 +28,11 @@ _LAYOUTS: dict[type[raft.RaftMessage], struct.Struct] = {
         (raft.PreVoteReply, "?"),
         (raft.Vote, "QQ?Q"),
         (raft.VoteReply, "?"),
-        (raft.AppendEntries, "QQIQ"),
+        (raft.AppendEntries, "QQIQQ"),
         (raft.AppendEntriesReply, "?QQQ"),
-        (raft.Heartbeat, "QQ"),
+        (raft.Heartbeat, "QQQ"),
         (raft.HeartbeatReply, "Q"),
-        (raft.InstallSnapshot, "QQIQQ"),
+        (raft.InstallSnapshot, "QQIQQQ"),
         (raft.InstallSnapshotReply, "QQ?"),
         (raft.TimeoutNow, ""),
     )
@@ -59,8 +59,8 @@ class MessageCodec:
         fields = _FIELD_GETTERS[message_type](message)
         payload = b""
         if isinstance(message, raft.AppendEntries):
-            *leading, entries, commit = fields
-            fields = (*leading, len(entries), commit)
+            *leading, entries, commit, stored_index = fields
+            fields = (*leading, len(entries), commit, stored_index)
             if entries:
                 payload = self._entry_codec.pack(entries)
         elif isinstance(message, raft.AppendEntriesReply):
@@ -68,9 +68,9 @@ class MessageCodec:
             # Terms are shifted by one, so that 0 can stand for None.
             fields = (*leading, 0 if conflict_term is None else conflict_term + 1)
         elif isinstance(message, raft.InstallSnapshot):
-            *leading, meta, offset, total, data = fields
+            *leading, meta, offset, total, data, stored_index = fields
             config = encode_configuration(meta.config)
-            fields = (*leading, meta.index, meta.term, len(config), offset, total)
+            fields = (*leading, meta.index, meta.term, len(config), offset, total, stored_index)
             payload = config + data
         type_code = _TYPE_CODES[message_type]
         return _LAYOUTS[message_type].pack(type_code, self._cluster, *fields) + payload
@@ -86,20 +86,20 @@ class MessageCodec:
         if cluster != self._cluster:
             raise ValueError("message from a different cluster")
         if message_type is raft.AppendEntries:
-            sender, receiver, term, prev_index, prev_term, count, commit = fields
+            sender, receiver, term, prev_index, prev_term, count, commit, stored_index = fields
             entries: tuple[raft.Entry, ...] = ()
             if count:
                 entries = self._entry_codec.unpack(prev_index + 1, count, data[layout.size :])
-            fields = [sender, receiver, term, prev_index, prev_term, entries, commit]
+            fields = [sender, receiver, term, prev_index, prev_term, entries, commit, stored_index]
         elif message_type is raft.AppendEntriesReply:
             shifted_conflict_term = fields.pop()
             fields.append(shifted_conflict_term - 1 if shifted_conflict_term else None)
         elif message_type is raft.InstallSnapshot:
-            *leading, index, term, config_size, offset, total = fields
+            *leading, index, term, config_size, offset, total, stored_index = fields
             config_end = layout.size + config_size
             if config_end > len(data):
                 raise ValueError("truncated configuration")
             config = decode_configuration(data[layout.size : config_end])
             meta = raft.SnapshotMeta(index, term, config)
-            fields = [*leading, meta, offset, total, data[config_end:]]
+            fields = [*leading, meta, offset, total, data[config_end:], stored_index]
         return message_type(*fields)

@@ -45,10 +45,10 @@ async def test_a_joining_node_tolerates_late_messages_for_its_predecessor_only_b
     address = NodeAddress("127.0.0.1", free_ports(1)[0])
     node = await started(Options(1, {1: address}, voters=(), directory=tmp_path))
     for _ in range(2):
-        node.server.step(Heartbeat(0, 1, term=3, commit=7, context=0))
+        node.server.step(Heartbeat(0, 1, term=3, commit=7, stored_index=7))
     assert not node.server.failure
     await asyncio.sleep(1.1)
-    node.server.step(Heartbeat(0, 1, term=3, commit=7, context=0))
+    node.server.step(Heartbeat(0, 1, term=3, commit=7, stored_index=7))
     assert "had stored entry 7" in node.server.failure
     await node.stop()
 

@@ -16,6 +16,7 @@ from kvtop.workload.raft.membership import (
 )
 from kvtop.workload.raft.types import (
     AppendEntries,
+    AppendEntriesReply,
     ChangeKind,
     ChangeRefused,
     ConfigChange,
@@ -25,10 +26,12 @@ from kvtop.workload.raft.types import (
     HardState,
     Heartbeat,
     HeartbeatReply,
+    InstallSnapshot,
     PreVote,
     PreVoteReply,
     RaftMessage,
     RaftRole,
+    SnapshotMeta,
     TimeoutNow,
     Vote,
     VoteReply,
@@ -37,9 +40,11 @@ from tests.workload.raft.harness import (
     acks,
     deliver,
     drain,
+    elect,
     make_leader,
     make_node,
     role_of,
+    tick,
     time_out,
 )
 
@@ -213,15 +218,42 @@ def test_a_new_cluster_records_which_members_have_stored_entries() -> None:
     assert raft.log.committed == raft.log.last_index
 
 
-@pytest.mark.parametrize(
-    "message",
-    [
-        Heartbeat(1, 0, 2, 1),
-        PreVote(1, 0, 3, 9, 2, stored_index=1),
-        Vote(1, 0, 3, 9, 2, stored_index=1),
-    ],
-    ids=lambda message: type(message).__name__,
-)
-def test_a_member_that_lost_its_log_stops(message: RaftMessage) -> None:
+def requests_to_node_2_after_a_restart() -> list[RaftMessage]:
+    """Return what node 0 sends while it takes office, before it has any acknowledgment."""
+    raft = make_node([1, 1])
+    sent = time_out(raft).messages
+    sent += deliver(raft, PreVoteReply(1, 0, 2, True)).messages
+    sent += deliver(raft, VoteReply(1, 0, 2, True)).messages
+    tick(raft, raft.settings.heartbeat_ticks)
+    sent += drain(raft).messages
+    assert raft.log.committed == 0
+    return [message for message in sent if message.receiver == 2]
+
+
+@pytest.mark.parametrize("request_type", [PreVote, Vote, AppendEntries, Heartbeat])
+def test_a_member_that_lost_its_log_stops(request_type: type[RaftMessage]) -> None:
+    requests = {type(message): message for message in requests_to_node_2_after_a_restart()}
+    emptied = make_node(id=2)
     with pytest.raises(EntriesLost, match="its log ends at 0"):
-        make_node().step(message)
+        emptied.step(requests[request_type])
+    assert drain(emptied).messages == []
+
+
+def test_a_member_that_lost_its_log_takes_no_snapshot() -> None:
+    meta = SnapshotMeta(5, 1, make_node().configuration)
+    leader = Raft(Settings(0), random.Random(0), HardState(1), meta, (), 1, lambda *_: b"x")
+    elect(leader, 1)
+    rejection = AppendEntriesReply(2, 0, leader.term, False, 5, conflict_index=3)
+    chunk = deliver(leader, rejection).only(InstallSnapshot)
+    emptied = make_node(id=2)
+    with pytest.raises(EntriesLost):
+        emptied.step(chunk)
+    assert emptied.log.last_index == 0
+
+
+def test_a_member_that_lacks_what_it_acknowledged_to_this_leader_stops() -> None:
+    leader = make_leader([1, 1], commit=True, voters=(0, 1))
+    leader.propose(b"next")
+    append = drain(leader).only(AppendEntries)
+    with pytest.raises(EntriesLost, match="had stored entry 3"):
+        make_node([1], id=1, voters=(0, 1)).step(append)

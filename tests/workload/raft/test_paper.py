@@ -357,7 +357,7 @@ def test_a_new_leader_replicates_a_no_op_entry() -> None:
     raft = make_node([1], term=1)
     sent = elect(raft, 1, 2).of(AppendEntries)
     noop = Entry(2, 2, EntryKind.NOOP, b"")
-    assert sent == [AppendEntries(0, peer, 2, 1, 1, (noop,), 0) for peer in (1, 2)]
+    assert sent == [AppendEntries(0, peer, 2, 1, 1, (noop,), 0, stored_index=1) for peer in (1, 2)]
 
 
 def test_an_idle_leader_sends_heartbeats() -> None:

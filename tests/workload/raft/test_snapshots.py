@@ -54,9 +54,9 @@ def compacted_leader() -> tuple[Raft, SnapshotMeta]:
     return raft, meta
 
 
-def reject_as_empty_follower(raft: Raft) -> list[InstallSnapshot]:
-    """Tell the leader that node 1 has an empty log, and return the chunks that it sends."""
-    rejection = AppendEntriesReply(1, 0, raft.term, False, 10, 1, None)
+def reject_as_lagging_follower(raft: Raft) -> list[InstallSnapshot]:
+    """Tell the leader that node 1 has only one entry, and return the chunks that it sends."""
+    rejection = AppendEntriesReply(1, 0, raft.term, False, 10, 2, None)
     return deliver(raft, rejection).of(InstallSnapshot)
 
 
@@ -65,8 +65,8 @@ def reject_as_empty_follower(raft: Raft) -> list[InstallSnapshot]:
 
 def test_a_lagging_follower_gets_the_snapshot_in_chunks_and_then_entries() -> None:
     raft, meta = compacted_leader()
-    follower = make_node(id=1)
-    [message] = reject_as_empty_follower(raft)
+    follower = make_node([1], id=1)
+    [message] = reject_as_lagging_follower(raft)
     offsets = []
     restored: list[RaftSnapshot] = []
     while True:
@@ -94,7 +94,7 @@ def test_a_lagging_follower_gets_the_snapshot_in_chunks_and_then_entries() -> No
 
 def test_a_lost_chunk_is_resent() -> None:
     raft, _ = compacted_leader()
-    reject_as_empty_follower(raft)
+    reject_as_lagging_follower(raft)
     tick(raft, 3 * raft.settings.heartbeat_ticks)
     drain(raft)
     again = deliver(raft, HeartbeatReply(1, 0, raft.term)).only(InstallSnapshot)
@@ -103,7 +103,7 @@ def test_a_lost_chunk_is_resent() -> None:
 
 def test_duplicate_replies_do_not_duplicate_chunks() -> None:
     raft, _ = compacted_leader()
-    reject_as_empty_follower(raft)
+    reject_as_lagging_follower(raft)
     reply = InstallSnapshotReply(1, 0, raft.term, 8, 40, False)
     assert len(deliver(raft, reply, reply, reply).of(InstallSnapshot)) == 1
 
@@ -111,7 +111,7 @@ def test_duplicate_replies_do_not_duplicate_chunks() -> None:
 def test_a_transfer_restarts_with_the_newest_snapshot_if_its_own_was_deleted() -> None:
     raft, _ = compacted_leader()
     newest = SnapshotMeta(10, 1, CONFIG)
-    reject_as_empty_follower(raft)
+    reject_as_lagging_follower(raft)
     raft._read_snapshot = lambda meta, offset, size: b"n" * size if meta == newest else None
     raft.compact(newest, 7)
     reply = InstallSnapshotReply(1, 0, raft.term, 8, 40, False)
@@ -121,7 +121,7 @@ def test_a_transfer_restarts_with_the_newest_snapshot_if_its_own_was_deleted() -
 
 def test_replication_resumes_after_a_transfer() -> None:
     raft, _ = compacted_leader()
-    reject_as_empty_follower(raft)
+    reject_as_lagging_follower(raft)
     assert raft.peers[1].transfer is not None
     deliver(raft, InstallSnapshotReply(1, 0, raft.term, 8, 100, True))
     assert raft.peers[1].state is ProgressState.REPLICATE

@@ -32,7 +32,14 @@ def append_entries(draw: st.DrawFn) -> raft.AppendEntries:
     items = draw(st.lists(st.tuples(numbers, st.sampled_from(raft.EntryKind), st.binary())))
     entries = tuple(raft.Entry(prev_index + 1 + i, *item) for i, item in enumerate(items))
     return raft.AppendEntries(
-        draw(ids), draw(ids), draw(numbers), prev_index, draw(numbers), entries, draw(numbers)
+        draw(ids),
+        draw(ids),
+        draw(numbers),
+        prev_index,
+        draw(numbers),
+        entries,
+        draw(numbers),
+        draw(numbers),
     )
 
 
@@ -45,10 +52,16 @@ messages = st.one_of(
     st.builds(
         raft.AppendEntriesReply, *header, st.booleans(), numbers, numbers, st.none() | numbers
     ),
-    st.builds(raft.Heartbeat, *header, numbers, numbers),
+    st.builds(raft.Heartbeat, *header, numbers, numbers, numbers),
     st.builds(raft.HeartbeatReply, *header, numbers),
     st.builds(
-        raft.InstallSnapshot, *header, snapshot_metas, numbers, numbers, st.binary(max_size=50)
+        raft.InstallSnapshot,
+        *header,
+        snapshot_metas,
+        numbers,
+        numbers,
+        st.binary(max_size=50),
+        numbers,
     ),
     st.builds(raft.InstallSnapshotReply, *header, numbers, numbers, st.booleans()),
     st.builds(raft.TimeoutNow, *header),
