@@ -87,6 +87,8 @@ def _run(cluster: Cluster) -> Report:
     if verdict.violated:
         raise Violation(f"Linearizability: {verdict}")
 
+    # Without pre-vote and check-quorum, a removed node may just have deposed the leader.
+    cluster.run_until(lambda: cluster.leader is not None)
     leader = cluster.leader
     assert leader is not None
     return Report(
