@@ -41,6 +41,24 @@ jobs:
       - if: github.event_name == 'schedule'
         run: sudo --preserve-env env "PATH=$PATH" "PYTHON=$pythonLocation/bin/python" .venv/bin/python -m pytest -m release
 
+  # Each run has seeds of its own. To repeat a failure: python -m tests.sim --first SEED --seeds 1
+  simulate:
+    if: github.event_name == 'schedule'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.13"
+      - run: python -m pip install -e .
+      - name: Simulate Raft clusters with new seeds
+        run: |
+          seeds=10000
+          first=$((GITHUB_RUN_ID * seeds))
+          echo "Seeds $first to $((first + seeds - 1))"
+          python -m tests.sim --first "$first" --seeds "$seeds"
+
   # The README's commands where root may neither mount nor use perf, with Python 3.11.2.
   container:
     runs-on: ubuntu-24.04
