@@ -104,6 +104,8 @@ class RaftBase:
         # Leader only
         self.peers: dict[int, Progress] = {}
         """One entry per other member of the configuration. Empty unless this node is leader."""
+        self._removed_peers: set[int] = set()
+        """The nodes that this leader has removed in its current term."""
         self.committed_by = settings.id
         """The node whose acknowledgment or sync last advanced the commit index, for tracing."""
         self._thrifty_quorum: list[int] = []
@@ -174,6 +176,7 @@ class RaftBase:
         self.leader = leader
         self._votes = {}
         self.peers = {}
+        self._removed_peers = set()
         self._reads = ReadRounds()
         self._transferee = None
         self._reset_election_timer()
@@ -190,6 +193,7 @@ class RaftBase:
         others = self.configuration.members - {self.id}
         for node in self.peers.keys() - others:
             del self.peers[node]
+            self._removed_peers.add(node)
         for node in sorted(others - self.peers.keys()):
             self.peers[node] = Progress(next_index)
         self._open_log_to_all_peers()

@@ -142,7 +142,13 @@ class Raft(ElectionRules, FollowerRules, LeaderRules):
             # Otherwise the changes of two leaders could have disjoint majorities. See Ongaro,
             # "bug in single-server membership changes", raft-dev mailing list, July 2015.
             raise ChangeRefused("this leader has not committed an entry of its term yet")
-        index = self._append_config(apply_change(self.configuration, change))
+        config = apply_change(self.configuration, change)
+        if change.node in self._removed_peers:
+            # The ID may now belong to an empty replacement. Only a new term keeps late messages
+            # from and to the old node apart from its own. The caller retries after the election.
+            self._become_candidate(transfer=True)
+            raise NotLeader(None)
+        index = self._append_config(config)
         self._update_peers(index)
         return index
 

@@ -11,6 +11,7 @@ from kvtop.workload.raft.types import (
     ChangeRefused,
     ConfigChange,
     HeartbeatReply,
+    NotLeader,
 )
 from tests.workload.raft.harness import acks, deliver, drain, make_leader
 
@@ -107,3 +108,8 @@ def test_a_node_must_be_a_learner_before_it_becomes_a_voter() -> None:
 @pytest.mark.parametrize("kind", [ChangeKind.ADD_LEARNER, ChangeKind.ADD_VOTER])
 def test_a_node_with_an_unknown_address_is_not_added(kind: ChangeKind) -> None:
     assert "node 9 is not known here" in refusal(leader_with_responsive(1, 2), kind, 9)
+
+
+def test_a_leader_that_was_just_elected_has_the_client_retry() -> None:
+    with pytest.raises(NotLeader):
+        refusal(make_leader(), ChangeKind.ADD_LEARNER, 3)

@@ -27,6 +27,7 @@ from kvtop.workload.raft.types import (
     Heartbeat,
     HeartbeatReply,
     InstallSnapshot,
+    NotLeader,
     PreVote,
     PreVoteReply,
     RaftMessage,
@@ -257,3 +258,19 @@ def test_a_member_that_lacks_what_it_acknowledged_to_this_leader_stops() -> None
     append = drain(leader).only(AppendEntries)
     with pytest.raises(EntriesLost, match="had stored entry 3"):
         make_node([1], id=1, voters=(0, 1)).step(append)
+
+
+def test_a_replacement_is_not_credited_with_a_late_acknowledgment_of_the_old_node() -> None:
+    raft = make_leader([1, 1], commit=True, voters=range(4))
+    [late] = acks(raft, raft.log.last_index, 3)
+    removal = raft.propose_config(ConfigChange(ChangeKind.REMOVE, 3))
+    deliver(raft, *acks(raft, removal, 1, 2))
+
+    with pytest.raises(NotLeader):
+        raft.propose_config(ADD_VOTER_3)
+    deliver(raft, VoteReply(1, 0, raft.term, True))
+    deliver(raft, *acks(raft, raft.log.last_index, 1, 2))
+    raft.propose_config(ADD_VOTER_3)
+    deliver(raft, late)
+
+    assert raft.peers[3].match == 0
