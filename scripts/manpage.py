@@ -37,7 +37,7 @@ _SYNOPSIS = r""".B kvtop
 [\fIOPTION\fR]... [\fIPID\fR | \fINAME\fR | [\fIHOST\fR]:\fIPORT\fR | \fIFILE\fR]
 .br
 .B kvtop
-[\fIOPTION\fR]... (\fI./PROGRAM\fR | \fB\-\-\fR \fIPROGRAM\fR) [\fIARG\fR]...
+[\fIOPTION\fR]... \fB\-\-\fR \fIPROGRAM\fR [\fIARG\fR]...
 .br
 .B kvtop
 \fICOMMAND\fR [\fIOPTION\fR]..."""

@@ -92,11 +92,11 @@ More: kvtop help COMMAND, kvtop help FILE, or kvtop help all for every option.
 """It fits on a screen of 80x24, together with the next prompt."""
 _USAGE = """\
 kvtop [options] [PID | NAME | [HOST]:PORT | FILE]
-       kvtop [options] (./PROGRAM | -- PROGRAM) [ARG ...]
+       kvtop [options] -- PROGRAM [ARG ...]
        kvtop COMMAND ..."""
 TARGETS_HELP = """\
-A name or port means the whole service, with its workers. Only a path or -- starts a program, and
-everything after the program is passed to it. A FILE is a recording or a profile.
+A name or port means the whole service, with its workers. Everything after -- is a program to
+start, with its arguments. A FILE is a recording or a profile, and is never run.
 The first argument is tried as one of kvtop's commands, then as a running program, and then as a
 file. Write -p watch for a process called watch, and ./report for a file called report.
 """
@@ -299,9 +299,10 @@ def _profile(arguments: argparse.Namespace, perf_command: str | None) -> int:
 def _run_command(name: str, argv: Sequence[str]) -> int:
     with _beside_a_target() if _ENTRY_POINTS[name].profiles else nullcontext():
         module = _ENTRY_POINTS[name].load()
+        takes_command = hasattr(module, "TAKES_COMMAND")
         if hasattr(module, "TAKES_TARGET"):
-            arguments = targets.parse_with_target(command_parser(name), argv)
-        elif hasattr(module, "TAKES_COMMAND"):
+            arguments = targets.parse_with_target(command_parser(name), argv, takes_command)
+        elif takes_command:
             options, command = targets.split_command(argv)
             arguments = command_parser(name).parse_args(options)
             arguments.command = command

@@ -1,7 +1,8 @@
-"""Decides what the X in ``kvtop X`` is: processes, a program to start, or a file to open.
+"""Decides what the X in ``kvtop X`` is: running processes, or a file to open.
 
-Only a path or ``--`` starts a program. Where the answer would be a guess, the error lists the
-choices, each with a command that keeps the user's options.
+X is never run: a "profile" from a stranger's archive may be an executable script. Only ``--``
+starts a program, and ``record`` and ``stat`` as in perf. Where the answer would be a guess, the
+error lists the choices, each with a command that keeps the user's options.
 """
 
 from __future__ import annotations
@@ -34,13 +35,8 @@ _FILE_OPTIONS_WITH_VALUE = (
     "--input-format", "--count-name", "--countname",
 )  # fmt: skip
 """Asking the parser of ``kvtop FILE`` would import every reader before a live run can start."""
-_PROFILE_SUFFIXES = (
-    ".kvtop", ".data", ".data.old", ".folded", ".collapsed", ".unfold", ".json", ".gz", ".pb",
-    ".pprof", ".prof", ".cpuprofile", ".txt",
-)  # fmt: skip
-"""Such a file is opened and never run. It may come from a stranger's archive, or from a file system
-such as FAT, where every file is executable."""
 _PROGRAM_MAGIC = b"\x7fELF", b"#!"
+"""The mode alone does not tell a program from a profile: on FAT, every file is executable."""
 _RUNNERS = {
     ".py": ("python3",),
     ".js": ("node",),
@@ -78,8 +74,10 @@ def split_command(argv: Sequence[str]) -> tuple[Sequence[str], Sequence[str]]:
     return argv[:separator], argv[separator + 1 :]
 
 
-def parse_with_target(parser: ArgumentParser, argv: Sequence[str]) -> Namespace:
-    """Parse a command line that may have a target. Everything after a program is that program's.
+def parse_with_target(
+    parser: ArgumentParser, argv: Sequence[str], takes_command: bool = True
+) -> Namespace:
+    """Parse a command line that may have a running target, or a command after ``--``.
 
     The result also has ``command``, and for messages ``prog`` and the ``options`` as typed.
     """
@@ -89,10 +87,11 @@ def parse_with_target(parser: ArgumentParser, argv: Sequence[str]) -> Namespace:
     options, command = split_command(argv)
     if index is not None:
         before, word, after = argv[:index], argv[index], argv[index + 1 :]
+        if "/" in word and not takes_command:
+            raise UsageError(f"name a running program: {parser.prog} PID, NAME or :PORT.")
         if "/" in word:
-            _check_program([*parser.prog.split(), *before], word, after)
-            options, command = before, argv[index:]
-        elif after and not _PIDS_OR_PORTS.fullmatch(word):
+            raise _path_error(parser, argv, index)
+        if takes_command and after and not _PIDS_OR_PORTS.fullmatch(word):
             _reject_program_arguments(parser, before, word, after)
     flags = (word.partition("=")[0] for word in options)
     if flag := next((each for each in flags if each in _NAMING_OPTIONS), None):
@@ -138,8 +137,12 @@ def from_perf_command(parser: ArgumentParser, name: str, argv: Sequence[str]) ->
     """
     index = next(_operands(parser, argv), None)
     options, command = split_command(argv)
-    if index is not None and (name != "top" or _is_program_path(argv[index])):
-        options, command = argv[:index], argv[index:]
+    if index is not None:
+        # In "record --debug ./x", the user may have meant ./x as the log.
+        if name != "top" and not _may_be_optional_value(parser, argv, index):
+            options, command = argv[:index], argv[index:]
+        elif _is_executable_path(argv[index]):
+            raise _path_error(parser, argv, index)
     given = parser.parse_args(options)
     selects = any((given.attach, given.attach_name, given.cgroup, given.container, given.unit))
     if (selects or given.all) and len(command) == 2 and command[0] == "sleep":
@@ -206,7 +209,10 @@ def choices_error(
     if choices:
         return _listing(error.problem, choices)
     hint = _typo_hint(word, {name: name for name in commands}) or _typo_hint(word, program_names())
-    return NoTargetError(error.problem + (hint or "; kvtop -a shows what is running."))
+    problem = error.problem
+    if _is_missing_file(word):
+        problem = f"there is no file {word}, and {problem}"
+    return NoTargetError(problem + (hint or "; kvtop -a shows what is running."))
 
 
 def _operands(parser: ArgumentParser, argv: Sequence[str]) -> Iterator[int]:
@@ -219,31 +225,37 @@ def _operands(parser: ArgumentParser, argv: Sequence[str]) -> Iterator[int]:
         if index and argv[index - 1] in _FILE_OPTIONS_WITH_VALUE:
             continue
         option = parser._option_string_actions.get(argv[index - 1]) if index else None
-        # An optional value is never a program: --debug ./app must not write its log into ./app.
-        if option is None or option.nargs == 0 or (option.nargs == "?" and _is_program_path(word)):
+        # --debug ./app must not write its log into ./app.
+        is_spared = _may_be_optional_value(parser, argv, index) and _is_executable_path(word)
+        if option is None or option.nargs == 0 or is_spared:
             yield index
 
 
-def _is_program_path(word: str) -> bool:
-    if "/" not in word or word.endswith(_PROFILE_SUFFIXES):
+def _may_be_optional_value(parser: ArgumentParser, argv: Sequence[str], index: int) -> bool:
+    option = parser._option_string_actions.get(argv[index - 1]) if index else None
+    return option is not None and option.nargs == "?"
+
+
+def _is_executable_path(word: str) -> bool:
+    return "/" in word and shutil.which(word) is not None
+
+
+def _is_program(path: Path) -> bool:
+    """Return whether to say how to start this file, instead of opening it as a profile."""
+    if path.suffix in _RUNNERS:
+        return True
+    if not (path.is_file() and os.access(path, os.X_OK)):  # A pipe can be read only once.
         return False
-    return shutil.which(word) is not None and not _has_content_of_profile(Path(word))
-
-
-def _has_content_of_profile(path: Path) -> bool:
-    from kvtop.formats.detect import HEAD_SIZE, UnknownFormatError, detect  # not for --help
-
     try:
-        if not path.is_file():  # A pipe can be read only once.
-            return False
         with path.open("rb") as file:
-            head = file.read(HEAD_SIZE)
-        if not head.strip() or head.startswith(_PROGRAM_MAGIC):
-            return False
-        detect(head)
-    except (OSError, UnknownFormatError):
-        return False
-    return True
+            return file.peek().startswith(_PROGRAM_MAGIC)
+    except OSError:
+        return True  # It may be executed, but not read.
+
+
+def _is_missing_file(word: str) -> bool:
+    """Return whether a word looks like the name of a file, such as perf.data, but there is none."""
+    return "." in word and not _PIDS_OR_PORTS.fullmatch(word) and not os.access(word, os.F_OK)
 
 
 def _is_profile(word: str, has_file_option: bool = False) -> bool:
@@ -251,7 +263,7 @@ def _is_profile(word: str, has_file_option: bool = False) -> bool:
         return False
     if word == "-" or "://" in word or word.endswith(".kvtop"):
         return True
-    if word.endswith(_PROFILE_SUFFIXES):
+    if has_file_option and _is_missing_file(word):
         return "/" in word or not _running(word)
     path = Path(word)
     if not word or _PIDS_OR_PORTS.fullmatch(word) or not os.access(path, os.F_OK):
@@ -262,9 +274,7 @@ def _is_profile(word: str, has_file_option: bool = False) -> bool:
             has_file_option or not os.access(path, os.R_OK) or any(path.glob("*.kvtop"))
         )
     else:
-        is_readable_as_profile = path.suffix not in _RUNNERS and (
-            not os.access(path, os.X_OK) or _has_content_of_profile(path)
-        )
+        is_readable_as_profile = not _is_program(path)
     return is_readable_as_profile and ("/" in word or not _running(word))
 
 
@@ -284,18 +294,18 @@ def _program_command(word: str) -> list[str]:
     return [*runner, word] if runner and os.access(word, os.F_OK) else []
 
 
-def _check_program(start: Sequence[str], path: str, after: Sequence[str]) -> None:
-    """Raise UsageError unless a path is a program that can be started."""
-    if _is_program_path(path):
-        return
-    if program := _program_command(path):
-        command = _shell_text([*start, "--", *program, *after])
-        raise UsageError(f"{path} is not executable; to start it, run: {command}")
+def _path_error(parser: ArgumentParser, argv: Sequence[str], index: int) -> UsageError:
+    """Return the error for the path at ``index``, where a running target is expected."""
+    before, path, after = argv[:index], argv[index], argv[index + 1 :]
     if not os.access(path, os.F_OK):
-        raise UsageError(f"there is no file {path}.")
+        return UsageError(f"there is no file {path}.")
     if Path(path).is_dir():
-        raise UsageError(f"{path} is a directory; name a program or a recording in it.")
-    raise UsageError(f"{path} is not executable; if it is a profile, run: kvtop {path}")
+        return UsageError(f"{path} is a directory; name a recording in it.")
+    if program := _program_command(path):
+        command = _shell_text([*parser.prog.split(), *before, "--", *program, *after])
+        return UsageError(f"{path} is a program, not a profile; to start it, run: {command}")
+    command = _shell_text(["kvtop", path])
+    return UsageError(f"{path} is not a running program; if it is a profile, run: {command}")
 
 
 def _reject_program_arguments(

@@ -82,6 +82,7 @@ if TYPE_CHECKING:
     from kvtop.fleet.prometheus.exporter import Exporter
 
 TAKES_TARGET = True
+TAKES_COMMAND = True
 _UNSUPPORTED_OPTIONS = (
     *(name for name in DEMO_OPTIONS if name != "cluster"),
     *LIVE_VIEW_OPTIONS, "json", "full", "once", "explain", "record", "report",
@@ -118,7 +119,7 @@ _MAX_BACKOFF_SECONDS = 60.0
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the command's arguments."""
     parser.description = _DESCRIPTION
-    parser.usage = "kvtop watch [options] [PID | NAME | :PORT | ./PROGRAM ARGS | -- COMMAND ARGS]"
+    parser.usage = "kvtop watch [options] [PID | NAME | :PORT | -- COMMAND ARGS]"
     add = parser.add_argument
     default_conditions = ", ".join(DEFAULT_CONDITIONS).replace("%", "%%")
     add(

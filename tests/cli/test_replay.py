@@ -308,7 +308,7 @@ async def test_the_screen_matches_its_snapshot(
         ),
         (["a.kvtop", "--start", "x"], "must be seconds, M:SS or H:MM:SS"),
         (["a.kvtop", "--at", "noon"], "must be HH:MM, or YYYY-MM-DD HH:MM"),
-        ([str(Path(__file__).parent)], "name a program or a recording in it"),
+        ([str(Path(__file__).parent)], "is a directory; name a recording in it"),
         (["-", "--at", "03:12"], "FILE"),
         (["a.kvtop", "--at", "03:12", "--only", "x"], "--only does not apply to a replay"),
         (["a.kvtop", "--once", "--end", "5"], "--end does not apply to the report"),

@@ -36,6 +36,7 @@ class Server(NamedTuple):
 def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     Path("prog").touch(mode=0o755)
+    Path("prog").write_text("#!/bin/sh\n")
     for name in ("a.folded", "run.kvtop", "idle.py"):
         Path(name).write_text("main;work 3\n")
 
@@ -102,14 +103,42 @@ def test_a_port_on_another_machine_is_refused() -> None:
 @pytest.mark.parametrize(
     ("line", "command"),
     [
-        ("./prog", ("./prog",)),
-        ("--once ./prog -l --json", ("./prog", "-l", "--json")),
-        ("-F 49 ./prog -- x", ("./prog", "--", "x")),
-        ("--debug ./prog", ("./prog",)),
+        ("./prog", "kvtop -- ./prog"),
+        ("--once ./prog -l --json", "kvtop --once -- ./prog -l --json"),
+        ("-F 49 ./prog -- x", "kvtop -F 49 -- ./prog -- x"),
+        ("--debug ./prog", "kvtop --debug -- ./prog"),
+        ("record --debug ./prog", "kvtop record --debug -- ./prog"),
+        ("top ./prog -l", "kvtop top -- ./prog -l"),
+        ("watch ./prog -l", "kvtop watch -- ./prog -l"),
     ],
 )
-def test_a_path_starts_a_program_with_all_that_follows(line: str, command: tuple[str, ...]) -> None:
-    assert config_of(line).command == command
+def test_the_path_of_a_program_gets_the_line_that_starts_it(
+    line: str, command: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main(line.split()) == 2
+    error = f"kvtop: ./prog is a program, not a profile; to start it, run: {command}\n"
+    assert capsys.readouterr() == ("", error)
+
+
+def test_dump_does_not_offer_to_start_a_path(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["dump", "./prog"]) == 2
+    assert "name a running program: kvtop dump PID" in capsys.readouterr().err
+
+
+@pytest.mark.live
+@pytest.mark.parametrize(
+    ("line", "message"),
+    [
+        ("--once perf.data", "there is no file perf.data, and no running program"),
+        ("--once case/out.perf", "there is no file case/out.perf."),
+        ("out.perf --function main", "cannot read out.perf: No such file"),
+    ],
+)
+def test_a_missing_file_is_called_missing(
+    line: str, message: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main(line.split()) == 2
+    assert message in capsys.readouterr().err
 
 
 @pytest.mark.live
@@ -153,7 +182,7 @@ def test_a_recording_or_profile_is_opened(line: str, is_file: bool) -> None:
         pytest.param(gzip.compress(b"{}", mtime=0), True, id="gzip, as of a recording"),
         pytest.param(b"#!/bin/sh\ncd /;sleep 3\n", False, id="script"),
         pytest.param(b"\x7fELF;text 3\n", False, id="ELF"),
-        pytest.param(b"exec ./server\n", False, id="script without #!"),
+        pytest.param(b"exec ./server\n", True, id="any other text"),
     ],
 )
 def test_the_content_of_an_executable_file_decides_whether_it_is_opened(
