@@ -255,9 +255,13 @@ def _may_hang(snapshot: Snapshot, seconds: float) -> bool:
         each.cpu.user_seconds + each.cpu.system_seconds <= MAX_CORES_OF_IDLE_RUNTIME * each.interval
         for each in latest
     )
+    # A pseudo TID adds up the short waits of up to thousands of threads, and never counts as still.
+    may_be_still = (
+        piece for piece in snapshot.breakdown.slices if piece.tid > 0 or piece.task_count
+    )
     suspects = (
         piece
-        for piece in snapshot.breakdown.slices
+        for piece in may_be_still
         if piece.state in WAITS_DURING_WORK
         or piece.channel is KernelState.CHILD
         or piece.traits.in_initializer

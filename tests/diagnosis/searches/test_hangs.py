@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import pytest
 
 from corpus.case import RECORDINGS
 from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.diagnosis.model import Kind
-from kvtop.model.events import KernelState, OnSocket
+from kvtop.diagnosis.searches import hangs
+from kvtop.model.events import KernelState, OnSocket, QuietThreads
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.scope import Scope
 from kvtop.report.inputs import open_input
@@ -37,6 +40,19 @@ def test_a_thread_that_makes_one_slow_call_after_another_is_not_stuck() -> None:
 def test_a_hang_that_began_during_the_window_is_found() -> None:
     scenario = Scenario(seconds=8).process(IN_CALL, cpu=0.2).extend(20, IN_CALL)
     assert calling(scenario).rule_ids == ["stuck"]
+
+
+def test_short_waits_of_many_quiet_threads_start_no_costly_search(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    latest_stacks = Mock(return_value=[])
+    monkeypatch.setattr(hangs, "latest_stacks", latest_stacks)
+    tids = tuple(range(PID, PID + 40))
+    scenario = Scenario().process(*[{KernelState.SLEEP: 45, KernelState.MUTEX: 5}] * len(tids))
+
+    scenario.event(QuietThreads(scenario.seconds, 0.0, tids)).diagnose()
+
+    latest_stacks.assert_not_called()
 
 
 def test_a_hang_has_the_outline() -> None:
