@@ -63,7 +63,6 @@ async def find_cluster(config: Config) -> ClusterCollector | None:
             membership, tried = await _contact(read_description(name), selected, config)
         except CertificateError as error:
             raise UsageError(f"{error}.") from None
-        _check_one_owner(tried, config)
         _check_certificates(tried)
         _check_one_cluster(membership)
         if _is_worth_watching(membership, config):
@@ -127,6 +126,7 @@ async def _contact(
     pids = [*selected, *descendants(*selected)] if has_target else all_pids()
     programs = description.settings.programs
     own = [pid for pid, words in read_command_lines(pids).items() if runs_one_of(programs, words)]
+    _check_one_owner(own or selected, config)
     # With --cluster, the user's word counts, whatever the processes are called.
     return membership, tried + await membership.add_processes(own or selected)
 
@@ -139,9 +139,8 @@ def _is_worth_watching(membership: Membership, config: Config) -> bool:
     return bool(members)
 
 
-def _check_one_owner(tried: Sequence[Member], config: Config) -> None:
+def _check_one_owner(pids: Sequence[int], config: Config) -> None:
     """Refuse to guess among the processes of several users. Anybody can call a program etcd."""
-    pids = [member.pid for member in tried if member.pid and not member.is_no_member]
     if selection(config).is_group or set(pids) <= set(config.attach):
         return
     pids_by_user = defaultdict[int, list[str]](list)
@@ -152,7 +151,7 @@ def _check_one_owner(tried: Sequence[Member], config: Config) -> None:
         choices = (
             f"-p {','.join(own)} for {user_name(user)}" for user, own in pids_by_user.items()
         )
-        raise UsageError(f"these members belong to several users; use {', or '.join(choices)}.")
+        raise UsageError(f"these processes belong to several users; use {', or '.join(choices)}.")
 
 
 def _check_certificates(tried: Sequence[Member]) -> None:

@@ -110,7 +110,11 @@ def _select_all(
 ) -> ProcessSelection | None:
     matches = [each for each in _called(name, finder, services) if owners.allows(name, each.pid)]
     # A script such as etcd.py answers to the name too, but only where the store itself is missing.
-    stores = [service for service in matches if finder.invocation_of(service.pid).program == name]
+    stores = [
+        service
+        for service in matches
+        if not finder.invocation_of(service.pid).script.startswith(f"{name}.")
+    ]
     matches = stores or matches
     if len({user_of(service.pid) for service in matches}) != 1:
         return None

@@ -170,7 +170,7 @@ def _command_line_matches(regex: UserPattern, command: Sequence[str]) -> bool:
     if match is None:
         return False
     is_in_program_path = match.start() < len(command[0])
-    return is_in_program_path or not _refers_to_other_programs(command)
+    return is_in_program_path or not refers_to_other_programs(command)
 
 
 def _is_kvtop(command: Sequence[str]) -> bool:
@@ -181,7 +181,7 @@ def _is_kvtop(command: Sequence[str]) -> bool:
     return program == "kvtop" or (program.startswith("python") and runs_kvtop)
 
 
-def _refers_to_other_programs(command: Sequence[str]) -> bool:
+def refers_to_other_programs(command: Sequence[str]) -> bool:
     """Return whether a command's arguments refer to other programs, as with `tail` or `sh -c`."""
     program = Path(command[0]).name
     has_dash_c = any(re.fullmatch("-[a-z]*c", argument) for argument in command[1:3])

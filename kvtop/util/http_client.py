@@ -8,7 +8,9 @@ import socket
 import ssl
 import struct
 import time
+import weakref
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from msgspec import Struct
@@ -71,17 +73,22 @@ class HttpConnection:
         host_header: str = "",
         tls: ssl.SSLContext | None = None,
         open_socket: Callable[[], socket.socket] | None = None,
+        meter: Callable[..., Any] | None = None,
     ) -> None:
         """``host_header`` replaces the usual ``Host: host:port`` of each request.
 
         ``open_socket`` makes the unconnected socket of each connection. It runs in a thread, and
         may raise HttpError to prevent the connection.
+
+        asyncio decrypts outside of any request's task. ``meter(function, *arguments)`` is to make
+        those calls, so that it can measure them.
         """
         self.host = host
         self.port = port
         self._headers = [("Host", host_header or str(self))]
         self._tls = tls
         self._open_socket = open_socket
+        self._meter = meter
         self._sent_at = 0.0
         self._transport: asyncio.BaseTransport | None = None
         self._stream: ClientStream | None = None
@@ -166,6 +173,8 @@ class HttpConnection:
                 raise NotTlsError(f"{self} hung up during the TLS handshake") from None
             raise NoResponseError(f"{self}: {_describe_connect_error(error)}") from None
         self._transport = writer.transport
+        if self._meter is not None and (tls := writer.get_extra_info("ssl_object")):
+            tls.read = partial(self._meter, ssl.SSLObject.read, weakref.proxy(tls))
         return ClientStream(reader, writer)
 
     async def _connected(self, unconnected: socket.socket) -> socket.socket:

@@ -24,6 +24,8 @@ SQL_PLACEHOLDER = "?"
 MAX_LENGTH = 32_768
 """Characters of one text that are examined: enough for a Java class path. The rest is dropped."""
 _MIN_ECHOED_LENGTH = 4  # hiding every occurrence of a shorter value would garble ordinary output
+_COLOR = re.compile(r"\x1b\[[\d;]{0,40}+m")
+"""Loggers put these between a name and its value."""
 
 Span = tuple[int, int]
 _enabled = True
@@ -81,6 +83,7 @@ def text(raw: str, limit: int = MAX_LENGTH, known_secrets: Iterable[str] = ()) -
     """
     if not _enabled:
         return raw
+    raw = _COLOR.sub("", raw)
     is_cut = len(raw) > limit
     # The cut may have removed the @ that marks what precedes it as the password of a URL.
     examined = raw[:limit] + "@" if is_cut else raw
@@ -222,6 +225,7 @@ _PASSWORD_OPTIONS = {
     "-P": ("sqlcmd", "bcp", "mosquitto_pub", "mosquitto_sub", "ipmitool", "zip", "unzip"),
     "-w": ("ldapsearch", "ldapadd", "ldapmodify", "ldapdelete", "ldapwhoami"),
     "-b": ("curl",),
+    "-hcl": ("consul",),
 }  # fmt: skip
 """Short options that take a secret, with the programs (and ``docker login``) for which they do."""
 _PASSWORD_OPTION_OF = {

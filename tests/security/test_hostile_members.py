@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shutil
 import socket
 from collections.abc import Callable
 from contextlib import closing
@@ -11,18 +12,21 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.cluster.catalog import path_of
+from kvtop.collectors.cluster.catalog import path_of, runs_one_of
 from kvtop.collectors.cluster.collector import ClusterCollector
 from kvtop.collectors.cluster.description import load_description
 from kvtop.collectors.cluster.figures import to_name
 from kvtop.collectors.cluster.local_ports import accepting_process, open_socket_to
+from kvtop.collectors.cluster.logs import log_path
 from kvtop.collectors.cluster.member import Member
 from kvtop.collectors.cluster.membership import Membership
 from kvtop.collectors.cluster.pages import Address
 from kvtop.config.settings import UsageError
 from kvtop.linux import sock_diag
+from kvtop.linux.process_owner import FirstOwners
 from kvtop.model.events import CollectorStatus, Event, Health, LogLine, NodeStatus, StressStats
 from kvtop.session.running_cluster import find_cluster
+from kvtop.targets.lookup import UnclearService, find_services
 from kvtop.util import redact
 from kvtop.util.async_tasks import cancel
 from kvtop.util.http_client import HttpError
@@ -80,7 +84,25 @@ async def test_a_reported_name_does_not_choose_the_log(tmp_path: Path) -> None:
     assert not of_kind(events, LogLine)
 
 
+def test_a_name_in_a_command_line_does_not_leave_the_directory() -> None:
+    assert log_path("{n}/raft.log", Path("/logs"), "node..") == Path("/logs/node../raft.log")
+
+
 # Who is a member
+
+
+def test_a_tool_that_only_mentions_the_store_is_no_member() -> None:
+    assert not runs_one_of(["store.py"], ["tail", "-f", "/srv/store.py"])
+
+
+def test_a_strangers_program_does_not_displace_a_script_of_its_name(sandbox: Sandbox) -> None:
+    script = sandbox.directory / "namesake.py"
+    script.write_text("input('ready\\n')")
+    read_line(sandbox.start("/usr/bin/python3", "-u", script, user=0, group=0))
+    sandbox.start(shutil.copy("/bin/cat", sandbox.attacker_home / script.name))
+
+    with pytest.raises(UnclearService):
+        find_services([script.name], FirstOwners(), clusters=[script.name])
 
 
 def test_the_member_is_the_process_that_gets_the_connection() -> None:
@@ -100,7 +122,7 @@ async def test_members_of_two_users_are_refused(tmp_path: Path, sandbox: Sandbox
     own, stranger = sandbox.start(*code, user=0, group=0), sandbox.start(*code)
     read_line(own), read_line(stranger)
 
-    with pytest.raises(UsageError, match=f"several users; use -p {own.pid} for root"):
+    with pytest.raises(UsageError, match=f"several users; use .*-p {own.pid} for root"):
         await find_cluster(config("--cluster", str(description.path)))
 
 
@@ -117,7 +139,7 @@ def test_our_namespace_does_not_stand_in_for_one_that_is_gone(
 
 
 async def test_alarms_and_log_lines_are_redacted(tmp_path: Path) -> None:
-    (tmp_path / "a.log").write_text("elected, with password=hunter2\n")
+    (tmp_path / "a.log").write_text("elected, with \x1b[36mpassword\x1b[0m=hunter2\n")
     membership = membership_of(tmp_path, f"{DESCRIPTION}alarm = 'status: alarm'\n{LOG}")
     with FakeMember(tmp_path, "a", alarm="no backup to postgres://app:hunter2@db") as member:
         events = await watch(membership, member.pid, lambda event: isinstance(event, NodeStatus))
@@ -132,7 +154,7 @@ def test_consuls_gossip_key_is_redacted(option: str) -> None:
 
 
 def test_a_name_cannot_continue_the_advice() -> None:
-    assert to_name("n1; then run curl x|sh") == "n1__then_run_curl_x_sh"
+    assert to_name("n1; then\u3164run curl x|sh") == "n1__then_run_curl_x_sh"
 
 
 async def test_the_throughput_returns_after_the_commit_index_has_gone_back(tmp_path: Path) -> None:

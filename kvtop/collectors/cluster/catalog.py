@@ -7,6 +7,8 @@ from collections.abc import Collection, Sequence
 from functools import cache
 from pathlib import Path
 
+from kvtop.targets.rules import refers_to_other_programs
+
 _DIRECTORY = Path(__file__).with_name("descriptions")
 SHIPPED = tuple(sorted(path.stem for path in _DIRECTORY.glob("*.toml")))
 """The descriptions that come with kvtop."""
@@ -30,4 +32,4 @@ def runs_one_of(programs: Collection[str], command: Sequence[str]) -> bool:
     """
     names = [word.rpartition("/")[2] for word in command]
     candidates = {*names[:1], *(name for name in names[1:] if "." in name)}
-    return not candidates.isdisjoint(programs)
+    return not candidates.isdisjoint(programs) and not refers_to_other_programs(command)

@@ -17,7 +17,8 @@ from kvtop.util.sanitize import safe_text
 MAX_MEMBERS = 15
 """Raft clusters have three to seven. A forged list must neither fill the screen nor be followed."""
 _MAX_NAME_LENGTH = 60
-_NOT_IN_NAME = re.compile(r"[^\w.:@+\[\]-]")
+_NOT_IN_NAME = re.compile(r"[^\w.:@+\[\]-]|[\u115f\u1160\u3164\uffa0]")
+"""The last four are the Hangul fillers, which count as letters and look like spaces."""
 _MAX_MESSAGE_LENGTH = 200
 _MAX_EXPONENT = 64
 _MAX_SECONDS = 1e12

@@ -94,7 +94,10 @@ def log_path(template: str, directory: Path, name: str) -> Path | None:
     """Return the log of a node, or None if that needs a name and ``name`` is empty."""
     if not name and NODE_NUMBER in template:
         return None
-    return directory.absolute() / template.replace(NODE_NUMBER, name.removeprefix("node"))
+    number = name.removeprefix("node")
+    return directory.absolute() / template.replace(
+        NODE_NUMBER, number if number.isdecimal() else name
+    )
 
 
 class LogFile:

@@ -48,7 +48,7 @@ class Address(Struct, frozen=True):
         if self.holder:
             check = partial(budget.call, open_socket_to, self.holder, self.host, self.port)
         host_header = description.settings.host_header
-        return HttpConnection(self.host, self.port, host_header, self.tls, check)
+        return HttpConnection(self.host, self.port, host_header, self.tls, check, budget.call)
 
 
 class NoRoleError(HttpError):

@@ -21,12 +21,13 @@ from msgspec import Struct
 
 from kvtop.util.user_regex import UserPattern
 
+# Neither may backtrack: a page has thousands of lines, and is charged only once it is parsed.
 _SAMPLE = re.compile(
-    r"^[ \t]*(?P<name>[a-zA-Z_:][a-zA-Z0-9_:]*)"
-    r'[ \t]*(?:\{(?P<labels>(?>[^"}]+|"(?>[^"\\]+|\\.)*+")*+)\})?'
-    r"[ \t]+(?P<value>\S+)"
+    r"^[ \t]*+(?P<name>[a-zA-Z_:][a-zA-Z0-9_:]*+)"
+    r'(?:[ \t]*+\{(?P<labels>(?>[^"}]+|"(?>[^"\\]+|\\.)*+")*+)\})?'
+    r"[ \t]++(?P<value>\S+)"
 )
-_LABEL = re.compile(r'(\w+)[ \t]*=[ \t]*"((?:[^"\\]|\\.)*)"')
+_LABEL = re.compile(r'\b(\w++)[ \t]*+=[ \t]*+"((?>[^"\\]+|\\.)*+)"')
 _MATCHER = r'\s*(\w+)\s*(=~|!~|!=|=)\s*"([^"]*)"\s*,?'
 _SELECTOR = re.compile(
     rf"(?P<name>[a-zA-Z_:][\w:]*)\s*(?:\{{(?P<matchers>(?:{_MATCHER})*)\}})?"

@@ -115,6 +115,9 @@ def _reason(problem: NodeProblem) -> str:
     reason = problem.reason.rstrip(".")
     if problem.is_unseen:
         return f"{reason}: it is down or cut off."
+    if problem.kind is ProblemKind.ALARM:  # A member's words must not pass for kvtop's.
+        quoted = reason.replace('"', "'")
+        return f'{problem.node} says "{quoted}".'
     return f"{reason}." if problem.kind is ProblemKind.DOWN else f"{problem.node}: {reason}."
 
 
