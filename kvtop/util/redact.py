@@ -83,7 +83,12 @@ def text(raw: str, limit: int = MAX_LENGTH, known_secrets: Iterable[str] = ()) -
     """
     if not _enabled:
         return raw
-    raw = _COLOR.sub("", raw)
+    plain = _COLOR.sub("", raw)
+    redacted = _redacted_text(plain, limit, known_secrets)
+    return raw if redacted == plain and len(raw) <= limit else redacted
+
+
+def _redacted_text(raw: str, limit: int, known_secrets: Iterable[str]) -> str:
     is_cut = len(raw) > limit
     # The cut may have removed the @ that marks what precedes it as the password of a URL.
     examined = raw[:limit] + "@" if is_cut else raw
