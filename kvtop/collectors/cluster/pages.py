@@ -84,6 +84,8 @@ class PageReader:
         for name, request in self._description.pages.items():
             if time.monotonic() < self._retry_at.get(name, 0.0):
                 continue
+            if self._budget.is_exhausted and not self._role_pages.isdisjoint(bodies):
+                break
             try:
                 response = await send(self._connection, request, self._budget)
             except HttpError:
