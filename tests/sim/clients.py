@@ -18,6 +18,8 @@ _ATTEMPT_LIMITS = (2, 10, 10**9)
 """Some clients give up quickly, some never."""
 _LATENCY = (100, 2_000)
 _RETRY_DELAY = (1_000, 10_000)
+_TIMEOUT_WITHOUT_FAULTS = 100_000
+"""A timeout below a healthy write's latency is a fault too, and has to end with the others."""
 
 
 class Client:
@@ -86,6 +88,8 @@ class Client:
         if not is_dropped:
             cluster.after(rng.randrange(*_LATENCY), deliver)
         timeout = cluster.parameters.client_timeout
+        if self._pool.stopped:
+            timeout = max(timeout, _TIMEOUT_WITHOUT_FAULTS)
         cluster.after(timeout, lambda: self._on_outcome(attempt, False, None))
 
     def _on_outcome(self, attempt: int, succeeded: bool, result: Result) -> None:
