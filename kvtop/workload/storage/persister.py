@@ -238,6 +238,9 @@ class Persister:
         if self._segments:
             self._descriptor = os.open(self._segments[-1].path, os.O_WRONLY)
             self._position = scan.end
+            if scan.end == wal.FIRST_BATCH:
+                # A crash interrupted `_begin_segment`, so only older segments have the hard state.
+                self._write_batch(hard_state_record(self._hard_state))
         else:
             self._begin_segment(0)
         if not entries and not replay.ends_at(meta.index, meta.term):

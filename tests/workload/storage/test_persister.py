@@ -178,6 +178,21 @@ def test_a_snapshot_deletes_the_segments_that_it_covers(tmp_path: Path) -> None:
     assert recovered.hard_state == HardState(9, 1)
 
 
+def test_the_vote_survives_a_crash_at_the_start_of_a_segment(tmp_path: Path) -> None:
+    """The simulator found this, with seed 1006271."""
+    log = _Log(tmp_path)
+    log.vote(HardState(1, 2))
+    log.append(1, [b"before the crash"])
+    log.persister.stop()
+    wal.create_segment(tmp_path / "log", sequence=2, spare=None, size=SEGMENT)
+    log = _Log(tmp_path)
+    log.append(2, [b"after the crash"])
+    log.snapshot(2, b"state at 2")
+    log.persister.stop()
+    assert log.persister.segment_count == 1
+    assert _reopen(tmp_path).hard_state == HardState(1, 2)
+
+
 def test_a_received_snapshot_discards_the_log(tmp_path: Path) -> None:
     """Raft paper, Figure 13, rule 7."""
     log = _Log(tmp_path)
