@@ -60,6 +60,11 @@ class CpuBudget(TokenBucket):
         share = self.MAX_SHARE_IN_BURST if self.balance > 0 else self.rate
         return self._mean_cost / share
 
+    @property
+    def steady_interval(self) -> float:
+        """Like `min_interval`, without a burst."""
+        return self._mean_cost / self.rate
+
 
 class CpuRoundsBudget:
     """The budget of the rounds that read only running threads.

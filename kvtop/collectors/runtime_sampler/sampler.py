@@ -293,6 +293,8 @@ class Sampler:
         else:
             wanted = interval_at(age, _STEADY_WALL_CLOCK_INTERVAL_SECONDS)
             wanted = max(wanted, _MIN_WALL_CLOCK_INTERVAL_SECONDS)
+            if self._kernel_reads_frames:  # A burst would only take CPU time from the target.
+                wanted = max(wanted, self._budget.steady_interval)
         self._interval = max(wanted, self._budget.min_interval)
         return now + self._interval * random.uniform(1 - JITTER, 1 + JITTER)
 
