@@ -10,7 +10,8 @@
 # CONTRIBUTING.md has the commands for rarer jobs.
 .DEFAULT_GOAL := run
 SHELL := /bin/bash
-PYTHON ?= $(shell scripts/find-python.sh)
+PYTHON ?= $(shell scripts/find-python.sh $(PREFERENCE))
+run bench: PREFERENCE := fast
 BIN := .venv/bin
 PYTEST := $(BIN)/python -m pytest
 # The number of test processes: one for each CPU, or 0 for none. A file's tests never overlap.

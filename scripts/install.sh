@@ -36,7 +36,7 @@ if [ "${1:-}" = remove ]; then
     exit
 fi
 scripts/system-packages.sh run
-"${PYTHON:-$(scripts/find-python.sh)}" -I -m venv --clear "$venv"
+"${PYTHON:-$(scripts/find-python.sh fast)}" -I -m venv --clear "$venv"
 interpreter=$(readlink -f "$venv/bin/python")
 if [ "$(id -u)" = 0 ] && [ "$(stat -c %u "$interpreter")" != 0 ]; then
     echo "Warning: $interpreter belongs to $(stat -c %U "$interpreter"), who can make sudo kvtop run anything." >&2
