@@ -29,12 +29,12 @@ SETTLE_SECONDS = 2.0
 For about as long after its own start, kvtop competes with the target."""
 _SECONDS_TO_TAKE_EFFECT = 0.5
 """A node finishes what it is doing, such as the last checksums of a hotspot that was removed."""
-_SECONDS_TO_FILL = 1.0
-"""A window is shown once it has this much, so that the panes are never empty."""
-_SAMPLES_TO_FILL = 30
-"""A cluster's window needs these too. Fewer are a list of single hits, and no profile."""
-_MAX_SECONDS_TO_FILL = 6.0
-"""A cluster without a quorum hardly runs, and a collector may have stopped."""
+_SECONDS_OF_EFFECT = 10.0
+"""What changes this soon after a fault is its effect. A new window would only lose the headline."""
+_SECONDS_OF_READING = 1.0
+"""Most metrics are read this often, so a shorter time may have no reading."""
+_SHORTEST_WINDOW_SECONDS = 1.5
+"""It has a reading of each metric even if that is late, and yet soon shows a stopped cluster."""
 _MIN_FACTOR = 1.5
 _READINGS_OF_LEVEL = 1, 4
 """A change lasts twice as long as the levels that it is compared with. A single reading may be an
@@ -96,8 +96,8 @@ _Reading = tuple[float, float]
 """The end of an interval, and its value."""
 
 
-def last_fault(state: RunState, until: float = inf) -> WindowStart | None:
-    """Return a cluster's last fault, election or new load up to a time; else its load's start."""
+def last_fault(state: RunState) -> WindowStart | None:
+    """Return a cluster's last fault, election or new load, or else its load's start."""
     if not state.cluster.nodes:
         return None
     began_at = state.info.started if state.info.watched else state.throughput.began_at
@@ -105,7 +105,7 @@ def last_fault(state: RunState, until: float = inf) -> WindowStart | None:
     # Every run has a marker for its first leader, however long ago that was elected.
     first_election = next((each for each in markers if each.kind is MarkerKind.ELECTION), None)
     for marker in reversed(markers):
-        if marker is not first_election and (began_at or -inf) < marker.time <= until:
+        if marker is not first_election and (began_at or -inf) < marker.time:
             return WindowStart(marker.time, _cause(marker))
     return None if began_at is None else WindowStart(began_at)
 
@@ -133,7 +133,7 @@ def last_change(state: RunState) -> LastChange | None:
     starts = [began_at, *(each.time for each in markers[:-1])]
     for earlier, marker in reversed(list(zip(starts, markers, strict=True))):
         start = max(earlier + SETTLE_SECONDS, marker.time - DEFAULT_WINDOW)
-        if marker.time - start >= _SECONDS_TO_FILL:
+        if marker.time - start >= _SECONDS_OF_READING:
             since = (each for each in markers if each.time >= marker.time)
             first, *others = (each for each in since if each.kind is not MarkerKind.ELECTION)
             more = f" and {plural(len(others), 'more change')}" if others else ""
@@ -143,18 +143,6 @@ def last_change(state: RunState) -> LastChange | None:
 
 def _cause(marker: Marker) -> str:
     return _CAUSES[marker.kind].format(text=marker.text)
-
-
-def pending_change(state: RunState, start: float) -> str:
-    """Return the cause of a fault or new load that a live window from ``start`` is about to follow.
-
-    Until then, the window's figures are old. The result is empty at any other time.
-    """
-    fault = last_fault(state)
-    if fault is None or start >= fault.time:
-        return ""
-    is_recent = state.newest <= fault.time + _SECONDS_TO_TAKE_EFFECT + _MAX_SECONDS_TO_FILL
-    return fault.cause if is_recent else ""
 
 
 def change_between(metric: TrackedMetric, earlier: Sequence[float], new: Sequence[float]) -> str:
@@ -188,20 +176,15 @@ class ChangeTracker:
         self._readings = _Readings(self._state)
         self._compared_until = self._origin.time
 
-    @property
-    def last_fault(self) -> WindowStart | None:
-        """A cluster's, even if the window does not start there yet."""
-        return last_fault(self._state)
-
     def latest(self) -> WindowStart | None:
         """Return where the window starts; None if nothing has changed, or the run is over."""
         state, now = self._state, self._state.newest
         if state.ended is not None and not state.info.has_cluster:
             return None
-        filled_until = _filled_until(state)
-        fault = last_fault(state, filled_until - _SECONDS_TO_TAKE_EFFECT)
+        fault = last_fault(state)
         if fault is not None and fault.cause:
-            fault = WindowStart(fault.time + _SECONDS_TO_TAKE_EFFECT, fault.cause)
+            in_effect_at = fault.time + _SECONDS_TO_TAKE_EFFECT
+            fault = WindowStart(in_effect_at, fault.cause, _SHORTEST_WINDOW_SECONDS)
         if fault != self._fault or now < self._compared_until:  # A replay can go back.
             self._start_over(fault)
         since = max(self._compared_until, now - _SECONDS_KEPT)
@@ -211,28 +194,21 @@ class ChangeTracker:
             self._compare(now)
         self._compared_until = now
         self._look_for_blocked_worker()
-        changes = self._changes
-        if state.cluster.nodes:
-            # What is measured after the next fault is only its effect.
-            next_fault = self.last_fault
-            is_pending = next_fault is not None and next_fault.time > self._origin.time
-            until = (
-                min(filled_until, next_fault.time) if next_fault and is_pending else filled_until
-            )
-            changes = [change for change in changes if change.time <= until]
-        return changes[-1] if changes else self._fault
+        return self._changes[-1] if self._changes else self._fault
 
     def _look_for_blocked_worker(self) -> None:
         """One worker among many shows in no sum. Where workers often block, it is no change."""
         before = self._worker_blocked_at
         self._worker_blocked_at = blocked_at = self._state.threads.quiet_thread_blocked_at
         if blocked_at > before + _SECONDS_KEPT:
-            self._changes.append(WindowStart(blocked_at - _SECONDS_TO_FILL, "a worker blocked"))
+            self._changes.append(WindowStart(blocked_at - _SECONDS_OF_READING, "a worker blocked"))
 
     def _compare(self, now: float) -> None:
         start = self._changes[-1] if self._changes else self._origin
         change = self._find_change(start.time, now)
         if change is None:
+            return
+        if self._origin.cause and change.time < self._origin.time + _SECONDS_OF_EFFECT:
             return
         phase = self._resumed_phase(change, now)
         if phase is None:
@@ -303,18 +279,6 @@ class ChangeTracker:
             is_unsettled = metric.is_pressure or self._fault is not None
             first = max(start, settled_at) if is_unsettled else start
             yield metric, [reading for reading in readings if first < reading[0] <= end]
-
-
-def _filled_until(state: RunState) -> float:
-    """Return the latest start of a window in which each of a cluster's panes has enough to show."""
-    limits = [_delivered_until(state) - _SECONDS_TO_FILL]
-    earliest = state.newest - _MAX_SECONDS_TO_FILL
-    if state.cluster.nodes and state.perf.last_time is not None:
-        times = state.perf.times(SampleFilter(earliest))
-        limits.append(times[-_SAMPLES_TO_FILL] if len(times) >= _SAMPLES_TO_FILL else earliest)
-    if state.cluster.nodes and state.counters.last_time is not None:
-        limits.append(state.counters.last_time - _SECONDS_TO_FILL)
-    return max(earliest, min(limits))
 
 
 def _delivered_until(state: RunState) -> float:

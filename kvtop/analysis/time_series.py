@@ -13,7 +13,7 @@ from math import inf
 from operator import itemgetter, sub
 from typing import TypeVar
 
-from kvtop.model.events import TASK_CLOCK, MachineActivity, ProcessActivity, Role
+from kvtop.model.events import TASK_CLOCK, MachineActivity, NodeState, ProcessActivity, Role
 from kvtop.model.profile.series import Points, Series
 from kvtop.model.state.run_state import RunState
 
@@ -95,7 +95,21 @@ def shown_labels(state: RunState, labels: Iterable[str], label: str | None) -> l
 def counter_rate(state: RunState, event: str, start: float, label: str | None = None) -> Points:
     """Return how often perf stat counted an event, per second."""
     labels = shown_labels(state, state.counters.labels, label)
-    return _sum_series((state.counters.series(name, event) for name in labels), start)
+    points = sum_points(
+        _until_stopped(state, name, series.since(start, with_previous=True))
+        for name in labels
+        if (series := state.counters.series(name, event)) is not None
+    )
+    return [point for point in points if point[0] >= start]
+
+
+def _until_stopped(state: RunState, label: str, rates: Points) -> Points:
+    """End the rates of a dead or paused node, or the last would fill a young window's sums."""
+    node = state.cluster.nodes.get(label)
+    if not rates or node is None or node.state not in (NodeState.DOWN, NodeState.PAUSED):
+        return rates
+    last_time, _ = rates[-1]
+    return [*rates, (last_time + 2 * _SAME_ROUND_SECONDS, None)]
 
 
 def cpu_cores(state: RunState, start: float, label: str | None = None) -> Points:
@@ -142,10 +156,14 @@ def activity_metric(
     included = set(shown_labels(state, (intervals[-1].label for intervals in processes), label))
     # The reading before ``start`` still counts for a while: that of a quiet process for seconds.
     points = sum_points(
-        [
-            (interval.time, metric(interval))
-            for interval in _since(intervals, start, with_previous=True)
-        ]
+        _until_stopped(
+            state,
+            intervals[-1].label,
+            [
+                (interval.time, metric(interval))
+                for interval in _since(intervals, start, with_previous=True)
+            ],
+        )
         for intervals in processes
         if intervals[-1].label in included
     )

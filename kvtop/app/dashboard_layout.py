@@ -20,7 +20,7 @@ from textual.geometry import Region
 
 
 class Slot(Enum):
-    """A place on the dashboard. Its value is the key that maximizes it, on every screen."""
+    """A place on the dashboard."""
 
     DIAGNOSIS = 0
     TARGETS = 1

@@ -33,9 +33,8 @@ def save_flamegraph(run: ShownRun) -> None:
     """Save the flamegraph on the screen as SVG; on other screens, that of the current CPU time."""
     screen = run.top
     if isinstance(screen, FlamegraphScreen) and screen.difference is not None:
-        _run_in_background(
-            run, report_saved(run.app, save_diff_file(run.session, screen.difference))
-        )
+        saving = save_diff_file(run.session, screen.difference, screen.diff.state.search_text)
+        _run_in_background(run, report_saved(run.app, saving))
     elif (request := _request_or_warn(run)) is not None:
         _run_in_background(run, report_saved(run.app, save_svg_file(run.session, request)))
 
@@ -99,7 +98,7 @@ def _request(run: ShownRun) -> SaveRequest:
         profile = shown_profile(screen.viewer)
         counts, groups = profile.counts, grouped(state, profile, default_split(state))
         trimmed = {name: trimmer.trim(stacks, scope.all_frames) for name, stacks in groups.items()}
-        shown = ViewOptions(trimmed, TreeOptions())
+        shown = ViewOptions(trimmed, TreeOptions(), run.dashboard.flamegraph.state.search_text)
     start, end = scope.bounds(state.newest)
     window = scope.window
     if start is not None and end is not None:

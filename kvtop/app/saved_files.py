@@ -62,7 +62,7 @@ async def save_view(
     directory: Path, shown: ViewOptions, table: StackTable, meta: ProfileMeta
 ) -> Path:
     """Write stacks to a new SVG file in ``directory`` and return its path."""
-    view = SvgView(callers=shown.options.inverted)
+    view = SvgView(callers=shown.options.inverted, search=shown.search)
     write = write_svg_delta if is_difference(shown.groups) else write_svg
     svg = await asyncio.to_thread(write, shown.groups, table, meta, view)
     return _save_text(directory, ".svg", svg)
@@ -120,14 +120,14 @@ def perf_data_warning(session: Session, request: SaveRequest) -> str:
     return f"perf.data starts at {clock(wall(since))}; perf.svg covers the whole window."
 
 
-async def save_diff_file(session: Session, shown: FlameDifference) -> Path:
+async def save_diff_file(session: Session, shown: FlameDifference, search: str = "") -> Path:
     """Write a differential flamegraph to a new SVG file and return its path."""
     state, (before, after) = session.state, (shown.before.side, shown.after.side)
     names = shown.before.name, shown.after.name
     window = "  ·  ".join(filter(None, (shown.time_text, shown.before.remark, shown.after.remark)))
     meta = _meta_of_run(state, " → ".join(names), window)
     diff = DiffMeta(*names, (before.seconds, after.seconds), shown.normalise)
-    view = SvgView(callers=shown.options.inverted)
+    view = SvgView(callers=shown.options.inverted, search=search)
     folds = {"": before.counts}, {"": after.counts}
     text = await asyncio.to_thread(write_svg_diff, *folds, state.table, meta, diff, view)
     return _save_text(session.config.output_dir, ".diff.svg", text)

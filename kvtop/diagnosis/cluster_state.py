@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from kvtop.analysis.changes import SETTLE_SECONDS, last_fault
 from kvtop.analysis.client_load import (
     MIN_INTERVALS,
+    SPIKE_SECONDS,
     LoadSummary,
     client_intervals,
     has_latency_problem,
@@ -83,6 +84,8 @@ class ClusterState(Struct, frozen=True):
     has_spikes: bool = False
     """Whether they keep seeing stalls, although most requests may be quick."""
     store: StoreState = StoreState()
+    is_median_slow: bool = False
+    """Whether most of its operations are slow, and not only the slowest ones."""
     election: Election | None = None
     """The last one that replaced a leader."""
     has_changed_since_election: bool = False
@@ -119,6 +122,7 @@ class ClusterMonitor:
         self._store = StoreMonitor(state, locator)
         self._load: LoadSummary | None = None
         self._had_latency_problem = False
+        self._was_median_slow = False
 
     def current_state(
         self, start: float, hottest: NodeFunction | None, traffic: Traffic | None
@@ -139,6 +143,7 @@ class ClusterMonitor:
         has_clients = newest is not None and newest.target_rate is not None
         election = health.election if health.election and health.election.previous_leader else None
         impact = self.client_impact(max(start, self.settled_at()), inf)
+        store = self._store.current_state(None if self._state.info.watched else traffic, start)
         cluster = ClusterState(
             health,
             load,
@@ -151,7 +156,8 @@ class ClusterMonitor:
             and not newest.total_operations
             and not self._state.cluster.probes,
             has_spikes=impact is ClientImpact.SPIKES and not self.is_starting(health.time),
-            store=self._store.current_state(None if self._state.info.watched else traffic, start),
+            store=store,
+            is_median_slow=self._is_median_slow(store),
             election=election,
             has_changed_since_election=bool(election and fault and fault.time > election.time),
             election_cost=election_cost(self._state, election) if election else None,
@@ -160,6 +166,12 @@ class ClusterMonitor:
             has_traced_load=self._state.has_traced_load,
         )
         return cluster if cluster.has_traced_load else self._with_figures(cluster)
+
+    def _is_median_slow(self, store: StoreState) -> bool:
+        """Once slow, it stays so down to half of the limit, or two headlines would take turns."""
+        limit = SPIKE_SECONDS / 2 if self._was_median_slow else SPIKE_SECONDS
+        self._was_median_slow = store.times is not None and (store.times.route.p50 or 0.0) >= limit
+        return self._was_median_slow
 
     def _with_figures(self, cluster: ClusterState) -> ClusterState:
         state, seen = self._state, cluster.health.seen

@@ -11,7 +11,7 @@ from statistics import median
 from msgspec import Struct
 
 from kvtop.analysis.app_frames import AppFunction
-from kvtop.analysis.changes import LastChange, last_change, pending_change
+from kvtop.analysis.changes import SETTLE_SECONDS, LastChange, last_change
 from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.routes import Route, Traffic, measure_traffic
 from kvtop.analysis.requests.stages import Phase
@@ -28,6 +28,8 @@ MIN_EXAMINED_REQUESTS = 5
 """Of one route, which takes about a second. Fewer do not show how its time is divided."""
 _MIN_SLOWDOWN = 1.5
 """The latency of a steady cluster varies by less from one window to the next."""
+_MIN_CHANGE_OF_RATE = 1.15
+"""Its throughput varies far less, because the clients aim for a rate."""
 _SECONDS_FOR_RETRIES = 4.0
 """After an election, a client may still try a leader that hangs: for 1 s, and then for 2 s."""
 
@@ -136,11 +138,13 @@ class StoreState(Struct, frozen=True):
 
     @property
     def is_unaffected(self) -> bool:
-        """Whether the latency before and after the last change is about the same."""
+        """Whether latency and throughput before and after the last change are about the same."""
         if self.times is None or self.comparison is None:
             return False
         means = self.times.route.mean, self.comparison.before.route.mean
-        return max(means) <= _MIN_SLOWDOWN * min(means)
+        rates = self.times.traffic.total.rate, self.comparison.before.traffic.total.rate
+        has_same_rate = max(rates) <= _MIN_CHANGE_OF_RATE * min(rates)
+        return has_same_rate and max(means) <= _MIN_SLOWDOWN * min(means)
 
 
 class StoreMonitor:
@@ -163,12 +167,11 @@ class StoreMonitor:
         before = self._times_before(change) if change else None
         if change is None or before is None:
             return StoreState(times)
-        if start >= change.time:
-            return StoreState(times, BeforeChange(change.cause, before))
-        # A live window is about to start over. A longer one stays a mixture.
-        if pending_change(self._state, start):
+        if self._state.newest < change.time + SETTLE_SECONDS:
             return StoreState(None, BeforeChange(change.cause, before))
-        return StoreState(times)
+        if start < change.time:  # The user has chosen a window that mixes before and after.
+            return StoreState(times)
+        return StoreState(times, BeforeChange(change.cause, before))
 
     def _times_before(self, change: LastChange) -> StoreTimes | None:
         state, (start, end) = self._state, change.steady_before

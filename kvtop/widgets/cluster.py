@@ -354,6 +354,8 @@ class ClusterPane(TargetTable):
         changes = list(self.state.cluster.role_history.get(item, ()))
         history = partial(role_history, changes, self.state.newest, self._history_seconds)
         usage = self.usage_cells(item, color)
+        if is_paused or node.state is NodeState.DOWN:
+            usage |= {"cpu": value_cell(cpu_text, None), "trend": Cell("")}
         if self._shows_figures:
             usage |= self._figure_cells(node, is_paused)
         return usage | {

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from math import inf
 
-from kvtop.analysis.changes import pending_change
 from kvtop.model.profile.scope import Scope, TimeRange
 from kvtop.model.state.run_state import RunState
 from kvtop.util.formatting import clock, span_text
@@ -38,16 +37,8 @@ def time_text(state: RunState, scope: Scope) -> str:
     return f"last {span_text(max(1, round(end - start)))}"
 
 
-def outdated_by(state: RunState, scope: Scope) -> str:
-    """Return the change that a live window does not describe yet, such as "the kill"; or ""."""
-    start, _ = scope.span(-inf, state.newest)
-    return "" if scope.range is not None else pending_change(state, start)
-
-
 def window_text(state: RunState, scope: Scope) -> str:
     """Return the `time_text`, with the change at which it starts: "last 6 s, since the kill"."""
-    if cause := outdated_by(state, scope):
-        return f"old: before {cause}"
     text, since = time_text(state, scope), scope.since
     start, _ = scope.span(state.info.started, state.newest)
     is_cut_short = scope.range is None and since is not None and since.time == start

@@ -6,8 +6,7 @@ from itertools import pairwise
 from math import inf, nextafter
 
 from kvtop.analysis import node_figures, time_series
-from kvtop.analysis.changes import last_change
-from kvtop.analysis.requests.routes import Route, measure_traffic
+from kvtop.analysis.requests.routes import Route
 from kvtop.analysis.run_metrics import ClientLoad, client_totals
 from kvtop.model.state.run_state import RunState
 from kvtop.util.formatting import (
@@ -19,7 +18,6 @@ from kvtop.util.formatting import (
     size_text,
 )
 from kvtop.widgets.interfaces import RunViewer
-from kvtop.widgets.time_labels import outdated_by
 from kvtop.widgets.toolkit.plot import Track
 
 
@@ -125,20 +123,20 @@ def shown_value(track: Track, viewer: RunViewer) -> float | None:
         return time_series.latest(track.points, viewer.state.newest)
     start, end = shown_time(viewer)
     # Readings can be seconds apart, and the first may be mostly of the time before the window.
-    for before, time in pairwise(time for time, _ in track.points):
+    for before, time in pairwise(time for time, _ in track.points[:-1]):
         if before < start <= time and start - before > time - start:
             start = nextafter(time, inf)
             break
-    return track.value_between(start, end)
+    value = track.value_between(start, end)
+    if value is None and is_live(viewer):  # A young window can be shorter than their distance.
+        return track.value_between(end - time_series.MAX_AGE_SECONDS, end)
+    return value
 
 
 def shown_load(viewer: RunViewer) -> Route | ClientLoad | None:
     """Return the rate and the latencies in the time window, as the diagnosis quotes them."""
     state, (start, end) = viewer.state, shown_time(viewer)
-    change = last_change(state) if outdated_by(state, viewer.scope) else None
-    if change is not None:  # Figures that are marked as old have nothing of the time since.
-        start, end = change.steady_before
     if not state.has_routes or state.info.watched:
         return client_totals(state, start, end)
-    traffic = measure_traffic(state, start, end) if change else viewer.session.traffic(viewer.scope)
+    traffic = viewer.session.traffic(viewer.scope)
     return None if traffic is None else traffic.total

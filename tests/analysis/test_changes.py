@@ -9,7 +9,6 @@ import pytest
 
 from kvtop.analysis.changes import CPU_CORES, ChangeTracker, change_between
 from kvtop.model.events import (
-    CounterReading,
     MarkerKind,
     ProcessUsage,
     RouteStats,
@@ -18,7 +17,7 @@ from kvtop.model.events import (
     StackSample,
     TargetsChanged,
 )
-from kvtop.model.profile.scope import WindowStart
+from kvtop.model.profile.scope import Scope, WindowStart
 from kvtop.util.histogram import Histogram
 from tests.diagnosis.scenario import PID, RUNNING, Scenario
 from tests.diagnosis.stacks import app
@@ -250,60 +249,24 @@ def test_the_window_of_a_cluster_starts_with_its_load() -> None:
     assert ChangeTracker(FakeCluster().state).latest() == WindowStart(START)
 
 
-@pytest.mark.parametrize(("seconds", "cause"), [(1.0, ""), (1.5, "the hotspot")])
-def test_a_fault_starts_the_window_once_there_is_a_second_to_show(
-    seconds: float, cause: str
-) -> None:
+@pytest.mark.parametrize(("seconds", "length"), [(0.0, 1.5), (1.0, 1.5), (5.0, 4.5)])
+def test_after_a_fault_the_window_is_short_at_once_and_grows(seconds: float, length: float) -> None:
     cluster = FakeCluster()
     cluster.mark(MarkerKind.HOTSPOT, "node0", "hotspot planted")
     cluster.run(seconds)
 
-    change = ChangeTracker(cluster.state).latest()
+    window = Scope(since=ChangeTracker(cluster.state).latest())
 
-    assert change is not None and change.cause == cause
-
-
-@pytest.mark.parametrize(
-    ("sampled", "count", "cause"), [(0.1, 30, ""), (1.6, 5, ""), (1.6, 30, "the hotspot")]
-)
-def test_a_fault_starts_the_window_only_once_enough_of_its_samples_have_arrived(
-    sampled: float, count: int, cause: str
-) -> None:
-    cluster = FakeCluster()
-    table, sampled_at = cluster.state.table, cluster.now + sampled
-    cluster.mark(MarkerKind.HOTSPOT, "node0", "hotspot planted")
-    cluster.run(3)
-    stack = table.stack_id([table.intern(app("parse"))])
-    sample = StackSample(sampled_at, PID, PID, "node0", "cpu-clock", 1, stack)
-    cluster.state.apply(SampleBatch((sample,) * count))
-
-    change = ChangeTracker(cluster.state).latest()
-
-    assert change is not None and change.cause == cause
+    assert window.bounds(cluster.now) == (cluster.now - length, cluster.now)
 
 
-@pytest.mark.parametrize(("seconds", "cause"), [(1, ""), (7, "the hotspot")])
-def test_a_fault_waits_for_perf_stat_but_not_forever(seconds: float, cause: str) -> None:
-    cluster = FakeCluster()
-    cluster.state.apply(
-        CounterReading(
-            time=cluster.now, interval=1.0, label="node0", event="cs", value=3.0, unit=""
-        )
-    )
-    cluster.mark(MarkerKind.HOTSPOT, "node0", "hotspot planted")
-    cluster.run(1 + seconds)
-
-    change = ChangeTracker(cluster.state).latest()
-
-    assert change is not None and change.cause == cause
-
-
-def test_what_a_fault_causes_is_no_further_change() -> None:
+@pytest.mark.parametrize("seconds_until_effect", [2, 6])
+def test_what_a_fault_causes_is_no_further_change(seconds_until_effect: int) -> None:
     cluster = FakeCluster()
     planted_at, tracker = cluster.now, ChangeTracker(cluster.state)
     cluster.mark(MarkerKind.HOTSPOT, "node0", "hotspot planted")
-    cluster.run(2)
+    cluster.run(seconds_until_effect)
     cluster.rate = 200
     cluster.run(10)
 
-    assert tracker.latest() == WindowStart(planted_at + 0.5, "the hotspot")
+    assert tracker.latest() == WindowStart(planted_at + 0.5, "the hotspot", min_seconds=1.5)

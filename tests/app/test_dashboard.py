@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 from textual.widget import Widget
 
+from kvtop.analysis.time_series import counter_rate
 from kvtop.app.screens.function import FunctionScreen
 from kvtop.diagnosis.model import Diagnosis, Finding, Kind, Severity
 from kvtop.model.events import (
@@ -17,6 +18,7 @@ from kvtop.model.events import (
     Marker,
     MarkerKind,
     NodeState,
+    NodeStatus,
     ProcessUsage,
     Role,
     SampleBatch,
@@ -24,6 +26,7 @@ from kvtop.model.events import (
     Target,
     TargetsChanged,
 )
+from kvtop.model.events.trace import BlockRow, Latency, TraceCoverage, TraceReading, TraceView
 from kvtop.model.profile.frames import managed_frame
 from kvtop.widgets.dialogs import AskScreen
 from tests.analysis.profiles import python
@@ -186,15 +189,59 @@ async def test_the_throughput_is_that_since_the_last_fault(cluster: Run) -> None
     assert last is not None
     state.apply(Marker(now, MarkerKind.PAUSE, "node0 paused", "node0"))
     state.apply(replace(last, time=now + 1.5, interval=1, operations=0))
-    state.apply(SampleBatch((StackSample(now + 1.5, 1, 1, "node1", "cpu-clock", 1, 0),) * 30))
-    state.apply(
-        CounterReading(time=now + 1.5, interval=1, label="node1", event="cs", value=1, unit="")
-    )
     async with cluster.app.run_test(size=SIZE) as cluster.pilot:
         text = await cluster.text()
 
     assert " 0 ops/s" in text
-    assert "last 1 s, since the pause" in text
+    assert "last 2 s" in text
+
+
+def test_the_last_rate_of_a_dead_node_is_not_added_to_later_ones() -> None:
+    state = make_state()
+    for label, second in ("node0", 1), ("node1", 1), ("node1", 2):
+        state.apply(
+            CounterReading(
+                time=START + second, interval=1, label=label, event="cs", value=5, unit=""
+            )
+        )
+    state.apply(NodeStatus(START + 2, "node0", None, NodeState.DOWN))
+
+    assert counter_rate(state, "cs", START + 2) == [(START + 2, 5)]
+
+
+async def test_a_paused_node_has_no_cpu_usage(cluster: Run) -> None:
+    state = cluster.session.state
+    state.apply(replace(state.cluster.nodes["node1"], state=NodeState.PAUSED))
+    async with cluster.app.run_test(size=SIZE) as cluster.pilot:
+        [row] = re.findall(r"‖ +node1.*", await cluster.text())
+
+    assert not re.search("[%▁-█]", row)
+
+
+@pytest.mark.parametrize("name", ["trace", "lock", "mem", "sched", "annotate"])
+async def test_the_help_knows_the_commands_of_perf(cluster: Run, name: str) -> None:
+    async with cluster.app.run_test(size=SIZE):
+        assert any(f"(perf {name})" in text for _, text, _ in cluster.app.top.commands())
+
+
+async def test_a_working_disk_has_no_errors_and_a_failing_one_a_whole_count(cluster: Run) -> None:
+    state, latency = cluster.session.state, Latency(900, 900, 0.2, 0.004)
+    rows = tuple(BlockRow(f"sd{failed}", "write", "kv", latency, 1, failed) for failed in (0, 123))
+    async with cluster.app.run_test(size=SIZE) as cluster.pilot:
+        cluster.app.action_trace("block_io")
+        state.apply(
+            TraceReading(TraceView.BLOCK_IO, TraceCoverage(state.newest, 1.0, 1.0, 900.0, 0), rows)
+        )
+
+        assert re.findall(r"failed\S* \S*", await cluster.text()) == ["failed 123"]
+
+
+async def test_the_machines_panes_are_numbered_in_reading_order(tmp_path: Path) -> None:
+    state = make_state(has_cluster=False)
+    state.info = replace(state.info, is_machine=True)
+    run = Run(tmp_path, "-a", state=state)
+    async with run.app.run_test(size=(120, 40)) as run.pilot:
+        assert re.findall(r"╭ (\d) ", await run.text()) == list("012345678")
 
 
 # perf top
@@ -258,7 +305,7 @@ async def test_the_function_screen_shows_the_self_time_of_perf_top(cluster: Run)
         assert f"self {flush.self_share:.1%}" in await cluster.text()
 
 
-async def test_one_stray_sample_is_not_ranked(tmp_path: Path) -> None:
+async def test_one_stray_sample_has_its_count_and_no_percentage(tmp_path: Path) -> None:
     state = make_state(has_cluster=False)
     stack = state.table.stack_id([state.table.intern(managed_frame("tick", "/srv/app.py"))])
     state.apply(TargetsChanged(START, (Target("app", 7, Role.OTHER),)))
@@ -268,8 +315,18 @@ async def test_one_stray_sample_is_not_ranked(tmp_path: Path) -> None:
     async with run.app.run_test(size=SIZE) as run.pilot:
         text = await run.press("4")
 
-    assert "Too few samples to rank" in text and "1 sample" in text
-    assert "tick" not in text
+    assert re.search(r" 1 +1 .* tick", text) and "1 sample" in text
+    assert "%" not in text
+
+
+async def test_the_call_that_runs_a_native_event_loop_is_named_as_that(tmp_path: Path) -> None:
+    state = make_state(has_cluster=False)
+    frame = managed_frame("Runner.run", "/usr/lib/python3.11/asyncio/runners.py")
+    stack = state.table.stack_id([state.table.intern(frame)])
+    state.apply(SampleBatch((StackSample(START + 1, 7, 7, "app", "cpu-clock", 1, stack),) * 50))
+    run = Run(tmp_path, "--attach", "7", state=state)
+    async with run.app.run_test(size=SIZE) as run.pilot:
+        assert re.search(r"100% .* the event loop", await run.press("4"))
 
 
 # The Raft pane

@@ -98,14 +98,20 @@ async def test_enter_opens_the_function_of_the_selected_row(
         assert text.startswith(f"╭ {function} ")
 
 
-async def test_enter_on_the_headline_shows_the_rows_that_did_not_fit(tmp_path: Path) -> None:
+async def test_enter_opens_the_headlines_function_even_if_rows_do_not_fit(tmp_path: Path) -> None:
     async with dashboard(shop(), tmp_path, SMALL) as run:
-        assert "enter details" in pane_text(run)
+        assert (await run.press("enter")).startswith("╭ price ")
 
-        await run.press("enter")
 
-        assert run.app.shown.dashboard.maximized_slot is Slot.DIAGNOSIS
-        assert len(rows_of(run)) == 7 and "enter details" not in pane_text(run)
+async def test_the_cursor_stays_on_its_function_when_the_rows_change_places(tmp_path: Path) -> None:
+    scenario = shop()
+    async with dashboard(scenario, tmp_path, LARGE) as run:
+        await run.press("0", *["down"] * 9)
+        scenario.cpu_samples(900, app("<module>"), app("audit", 40))
+        await run.text()
+        assert "audit" in rows_of(run)[1]
+
+        assert (await run.press("enter")).startswith("╭ audit ")
 
 
 async def test_enter_right_after_maximizing_opens_the_function(tmp_path: Path) -> None:

@@ -411,3 +411,18 @@ async def test_capital_s_includes_python_names(tmp_path: Path, name: str) -> Non
         await run.press("S")
 
         assert "build_csv" in (run.session.saved_paths[0] / name).read_text()
+
+
+async def test_a_comparison_is_of_the_snapshot_and_in_points(tmp_path: Path) -> None:
+    state = make_state(has_cluster=False)
+    add_samples(state, PROFILE, 1)
+    advance(state, 2)
+    run = Run(tmp_path, "--attach", "7", state=state)
+    async with run.app.run_test(size=(120, 40)) as run.pilot:
+        await run.press("f", "b")
+        add_samples(state, {"_start main later": 900}, 3)
+        advance(state, 4)
+
+        text = await run.press("d")
+
+    assert "(100 → 100 samples) 0.0 points" in text

@@ -49,14 +49,13 @@ async def test_the_value_of_an_option_is_followed_by_the_default(tmp_path: Path)
     assert run.session.tuning == Tuning()
 
 
-async def test_the_panes_are_marked_as_old_after_a_change(run: Run) -> None:
+async def test_the_panes_show_the_last_seconds_right_after_a_change(run: Run) -> None:
     state = run.session.state
     async with run.app.run_test(size=(120, 40)) as run.pilot:
         state.apply(Marker(state.newest, MarkerKind.TUNING, "group commit off"))
         text = await run.text()
-        assert "old: before setting group commit off" in text
-        assert re.search(r"Throughput ─+ old: +[\d,]+ ops/s", text) and " live " not in text
-        assert run.app.shown.dashboard.perf_top.has_class("old")
+        assert "last 2 s" in text and " live " in text
+        assert re.search(r"Throughput ─+ +[\d,]+ ops/s", text)
         assert run.app.shown.dashboard.perf_top.items
 
 

@@ -23,7 +23,7 @@ from kvtop.model.profile.code_origin import CodeOrigin, code_origin
 from kvtop.model.profile.tree import ROOT
 from kvtop.session.replay import ReplaySession
 from kvtop.widgets.flamegraph.snapshot import FlameSnapshot
-from kvtop.widgets.perf_top import Mode, TopRow
+from kvtop.widgets.perf_top import Mode
 from tests.widgets.render import widget_text
 
 pytestmark = pytest.mark.live
@@ -75,12 +75,6 @@ class Replay:
         return [row.frame.symbol for row in self.dashboard.perf_top.shown if row.frame]
 
     @property
-    def top_rows(self) -> list[TopRow]:
-        """The functions of perf top, also while it has too few samples to rank them."""
-        top = self.dashboard.perf_top
-        return top.items or top._function_rows()
-
-    @property
     def rate(self) -> str:
         return number_in(widget_text(self.dashboard.throughput), r"([\d.,]+) (?:req|ops)/s")
 
@@ -105,7 +99,7 @@ def check_share(replay: Replay) -> None:
     share = number_in(replay.headline, r"\) uses (\d+%) of (?:\w+'s )?CPU time")
     if share and finding and finding.function and top.mode is Mode.FUNCTIONS:
         frame = finding.function.frame
-        [row] = (row for row in replay.top_rows if row.frame and row.frame.function == frame)
+        [row] = (row for row in top.items if row.frame and row.frame.function == frame)
         if " → " in replay.headline:
             # A path has only the samples with all of its functions. test_one_number counts those.
             assert int(share.rstrip("%")) <= round(100 * row.total_share)
@@ -121,7 +115,7 @@ def check_outline(replay: Replay) -> None:
     total, *rows = finding.outline
     if not total.text.endswith("CPU time"):
         return
-    shares = {row.frame.function: row.total_share for row in replay.top_rows if row.frame}
+    shares = {row.frame.function: row.total_share for row in top.items if row.frame}
     for row in rows:
         if row.function and is_application(row.function.frame):
             if row.function.frame in shares:

@@ -108,6 +108,20 @@ def test_slow_puts_name_the_stall_that_they_wait_for() -> None:
     assert shown(cluster).headline == "A Put takes 100 ms: 97% applying entries on node0"
 
 
+def test_the_stall_of_the_headline_has_one_row_and_the_rows_still_add_up() -> None:
+    cluster = TracedCluster()
+    cluster.change(MarkerKind.HOTSPOT, "hot", to_leader=0.0966, leader_stall=StallCause.APPLY)
+
+    _, stall, *_ = outline = shown(cluster).outline
+
+    assert (stall.text, stall.depth, f"{stall.share:.0%}") == (
+        "applying entries on node0",
+        1,
+        "97%",
+    )
+    assert sum(row.share for row in outline if row.depth == 1) == pytest.approx(1, abs=0.01)
+
+
 def test_slow_puts_without_a_stall_say_that_the_cause_is_unknown() -> None:
     cluster = TracedCluster()
     cluster.timing = Timing(round_trip=0.097)
@@ -184,6 +198,13 @@ def test_a_small_difference_is_no_effect() -> None:
     cluster = TracedCluster()
     cluster.change(MarkerKind.TUNING, "group commit off", fdatasync=0.001)
     assert shown(cluster).detail == "The change has no clear effect at this load."
+
+
+def test_twice_the_throughput_is_an_effect() -> None:
+    cluster = TracedCluster()
+    cluster.rate *= 2
+    cluster.change(MarkerKind.LOAD, "load")
+    assert shown(cluster).detail == ""
 
 
 def test_a_wait_of_several_election_timeouts_is_not_called_one() -> None:

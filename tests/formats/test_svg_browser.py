@@ -154,6 +154,15 @@ def test_search_finds_a_pasted_name(page: Page, tmp_path: Path, name: str) -> No
     assert page.locator("#matched").text_content() == "matched 30.00%"
 
 
+def test_a_saved_search_is_there_when_the_file_opens(page: Page, tmp_path: Path) -> None:
+    table = StackTable()
+    counts = {stack(table, "audit"): 30, stack(table, "send"): 70}
+
+    visit(page, tmp_path / "a.svg", write_svg({"": counts}, table, META, SvgView(search="audit")))
+
+    assert page.locator("#matched").text_content() == "matched 30.00%"
+
+
 def test_search_in_a_zoom_gives_both_shares(page: Page, tmp_path: Path) -> None:
     table = StackTable()
     weights = {("parse", "hash"): 15, ("parse",): 45, ("render", "hash"): 40}

@@ -140,7 +140,7 @@ async def test_a_rate_is_the_mean_of_the_shown_time(
     assert await rows(state, tmp_path, scope) == [f"page-faults {mean}"]
 
 
-async def test_disk_writes_and_waiting_threads_come_before_page_faults(tmp_path: Path) -> None:
+async def test_waiting_threads_come_before_page_faults_and_dirtied_pages(tmp_path: Path) -> None:
     state = state_with_targets("a")
     count(state, "a", "page-faults", 7)
     waiting = ThreadActivity(1, "a", cpu_seconds=0.2, run_queue_seconds=0.5, timeslices=9)
@@ -148,7 +148,7 @@ async def test_disk_writes_and_waiting_threads_come_before_page_faults(tmp_path:
         process_activity(START + 1, 1.0, "a", 1, threads=(waiting,), disk_written_bytes=1_900_000)
     )
 
-    expected = ["disk written 1.9 MB", "waiting for a CPU 0.5 threads", "page-faults 7"]
+    expected = ["waiting for a CPU 0.5 threads", "page-faults 7", "pages dirtied 1.9 MB"]
     assert (await rows(state, tmp_path))[:3] == expected
 
 
@@ -159,7 +159,7 @@ async def test_a_finished_command_has_totals(tmp_path: Path) -> None:
     state.apply(CommandExit(START + 3, START, 0, 1.4, 0.1, 2, disk_written_bytes=21_000_000))
     state.apply(TargetsChanged(START + 3, ()))
 
-    assert (await rows(state, tmp_path))[:2] == ["task-clock 1.5 s", "disk written 21 MB"]
+    assert (await rows(state, tmp_path))[:2] == ["task-clock 1.5 s", "pages dirtied 21 MB"]
 
 
 async def test_the_totals_include_counts_that_arrive_after_the_exit(tmp_path: Path) -> None:

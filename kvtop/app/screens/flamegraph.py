@@ -87,12 +87,13 @@ class FlamegraphScreen(GraphScreen):
     """The flamegraph of a run. Waits are sampled faster while they are shown."""
 
     KEYS: ClassVar[tuple[Key, ...]] = (
-        Key("L", "toggle_live", "Follow new samples, or go back to the snapshot", "live", rank=1),
+        Key("L", "toggle_live", "Follow new samples, or go back to the snapshot", "live", rank=2),
         Key("v", "next_clock", "Switch between CPU, wall-clock and off-CPU time", "clock", rank=3),
         *GraphScreen.KEYS,
+        Key("b", "set_baseline", "Use these samples as the baseline for comparisons",
+            "baseline", rank=1),
         Key("d", "compare", "Compare with the baseline, an earlier time or another process",
-            "compare", rank=5),
-        Key("b", "set_baseline", "Use these samples as the baseline for comparisons"),
+            "compare", rank=1),
         Key("", "idle", "Include or exclude idle waits, such as event loops without work"),
         Key("", "wakers", "Show which thread ended each wait (needs root)"),
     )  # fmt: skip
@@ -168,7 +169,7 @@ class FlamegraphScreen(GraphScreen):
 
     @override
     def open_function(self, function: Frame) -> None:
-        snapshot = None if self.is_live or self.comparison else self.snapshot
+        snapshot = None if self.is_live else self.snapshot
         self.viewer.push_screen(FunctionScreen(self.viewer, function, snapshot))
 
     # Data
@@ -194,7 +195,7 @@ class FlamegraphScreen(GraphScreen):
         if not self.snapshot.matches(self.viewer):  # The user changed it on another screen.
             self.on_scope_changed()
             return
-        if self.comparison is None and not self.is_live:
+        if not self.is_live:
             if state.table.rename_count != self._seen_renames:  # Symbols that were resolved late.
                 self.rebuild()
             return
@@ -223,7 +224,8 @@ class FlamegraphScreen(GraphScreen):
     def _update_graphs(self) -> None:
         self._seen_renames = self.state.table.rename_count
         if self.comparison is not None:
-            self.difference = diff = compare(self.viewer, self.comparison, self.diff.state.options)
+            options = self.diff.state.options
+            self.difference = diff = compare(self.viewer, self.snapshot, self.comparison, options)
             self.diff.set_sides(diff.before.side, diff.after.side, diff.caption)
             self.show_hints()
             return
@@ -430,7 +432,8 @@ class FlamegraphScreen(GraphScreen):
         )
         self.viewer.baseline = baseline
         samples = plural(baseline.side.weight, "sample")
-        text = f"Baseline: {samples} up to {baseline.description}. Press d to compare."
+        text = f"Baseline: {samples} up to {baseline.description}. "
+        text += "Take a later snapshot with f, and press d to compare."
         self.notify(text, timeout=4, markup=False)
         self.show_hints()
 

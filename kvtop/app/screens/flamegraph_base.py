@@ -46,6 +46,11 @@ _MIN_GRAPH_HEIGHT = 7
 _RARELY_NEEDED_KEYS = ("f", "H", "t", "r", "w", "space", "[ ]", "+/-")
 """Keys of all screens that yield their place in the footer to this screen's keys."""
 _LAST_RANK = 9
+_MIN_WIDTH_FOR_LONG_WORDS = 88
+_SHORT_WORDS = {"save SVG": "save", "functions": "table"}
+"""With these, search, baseline and compare fit into a footer of 80 cells."""
+_RANKS = {"/": 0, "tab": 1, "n N": 3}
+"""Those that differ from the dashboard's. The title of the stack also mentions n."""
 
 
 class GraphScreen(ProfileScreen):
@@ -215,7 +220,8 @@ class GraphScreen(ProfileScreen):
 
     def shown(self) -> ViewOptions:
         """Return the stacks in the active graph, for saving."""
-        return ViewOptions(self.graph.state.groups, self.graph.state.options)
+        state = self.graph.state
+        return ViewOptions(state.groups, state.options, state.search_text)
 
     @override
     def on_scope_changed(self) -> None:
@@ -375,9 +381,10 @@ class GraphScreen(ProfileScreen):
         hints = []
         for hint in super().hints():
             rank = _LAST_RANK if hint.key in _RARELY_NEEDED_KEYS else hint.rank
-            if hint.key == "tab":
-                rank = 1
+            rank = _RANKS.get(hint.key, rank)
             text = words.get(hint.key, hint.text)
+            if self.app.size.width < _MIN_WIDTH_FOR_LONG_WORDS:
+                text = _SHORT_WORDS.get(text, text)
             if text:
                 hints.append(replace(hint, text=text, rank=rank))
         return hints

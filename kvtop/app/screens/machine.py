@@ -29,9 +29,9 @@ class MachineScreen(DashboardScreen):
             Slot.NETWORK_CHART: NetworkChart(viewer, self.services),
             Slot.TARGETS: self.services,
             Slot.PERF_TOP: self.perf_top,
-            Slot.SOURCE: self.source,
             Slot.PERF_STAT: self.perf_stat,
             Slot.FLAMEGRAPH: self.flamegraph,
+            Slot.SOURCE: self.source,
         }
 
     @override

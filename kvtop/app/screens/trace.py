@@ -97,8 +97,12 @@ class TraceTable(LiveTable[TraceLine]):
             if key in ("who", "device"):
                 column = widened(column, (item.texts[key] for item in self.items))
             columns.append(column)
-        metrics = enumerate(self.columns_spec.metrics.items())
-        return *columns, *(ColumnLayout(key, title, 7, rank=rank) for rank, (key, title) in metrics)
+        for rank, (key, title) in enumerate(self.columns_spec.metrics.items()):
+            column = ColumnLayout(key, title, 7, rank=rank)
+            if key == "failed":
+                column = widened(column, (self._metric_cell(item, key).text for item in self.items))
+            columns.append(column)
+        return columns
 
     @override
     def identity(self, item: TraceLine) -> tuple[str, ...]:

@@ -77,6 +77,12 @@ class Control:
         self._stop_when_idle = False
         self._queued_commands: list[str] = []
         self._has_commands = asyncio.Event()
+        self._hurried_at = 0.0
+
+    def hurry(self) -> None:
+        """Make perf flush now, and then as often as after its start."""
+        self._hurried_at = time.monotonic()
+        self._has_commands.set()
 
     def disable(self, *events: str) -> None:
         """Stop recording some events. perf skips unknown names."""
@@ -112,9 +118,9 @@ class Control:
         if self._delay:
             await asyncio.sleep(self._delay)
             await self._execute("enable")
-        began_at = time.monotonic()
+        self._hurried_at = time.monotonic()
         while True:
-            interval = self._ping_interval(time.monotonic() - began_at)
+            interval = self._ping_interval(time.monotonic() - self._hurried_at)
             await set_within(self._has_commands, seconds_until_tick(interval))
             self._has_commands.clear()
             commands, self._queued_commands = self._queued_commands, []

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterator, Sequence
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.outline.tree import MAX_PARTS, MIN_SHARE_OF_PART
@@ -32,6 +33,7 @@ from kvtop.util.sanitize import safe_text
 _EXCEPTIONAL_PHASES = Phase.BACKLOG, Phase.NO_LEADER, Phase.RETRY, Phase.UNKNOWN
 """Most requests skip these, so they get a row only if they are large."""
 _STEPS_OF_REPLICATION = StallCause.HEARTBEAT, ThreadState.DISK, None
+_ROWS_OF_SYNC = (Phase.REPLICATION, ThreadState.DISK), (ThreadState.DISK,)
 _ADVICE: dict[StallKind, str] = {
     ThreadState.DISK: "use a faster disk, or find out what else writes to it",
     ThreadState.RUNNABLE: "stop other programs, or add CPUs; kvtop -a lists them",
@@ -87,11 +89,17 @@ class _Line(Struct, frozen=True):
 
 
 _Lines = dict[tuple[Hashable, ...], _Line]
-"""By their path: none for the total, a phase for a row, and with a stall for a part of that."""
+"""By their path: none for the total, a phase or stall for a row, and both for a part of a phase."""
 
 
-def operation_rows(store: StoreState, is_tail: bool = False) -> tuple[OutlineRow, ...]:
-    """Return an operation's phases in their order, each after its time before the last change."""
+def operation_rows(
+    store: StoreState, is_tail: bool = False, blamed: StallKind | None = None
+) -> tuple[OutlineRow, ...]:
+    """Return an operation's phases in their order, each after its time before the last change.
+
+    A stall can delay every phase. The one that a headline has ``blamed`` is taken out of them, and
+    comes first, so that one row has the headline's share.
+    """
     times, comparison = store.times, store.comparison
     if times is None and comparison is None:
         return ()
@@ -100,6 +108,8 @@ def operation_rows(store: StoreState, is_tail: bool = False) -> tuple[OutlineRow
     if is_tail:
         columns = columns[-1:]  # The slowest of two periods are no fair comparison.
     lines = [_lines_of(each, is_tail) for each in columns]
+    if blamed is not None:
+        lines = [_with_own_row(blamed, column) for column in lines]
     paths = _shown_paths(lines)
     amounts = [[duration_text(_seconds(each, path)) for path in paths] for each in lines]
     widths = [max(map(len, column)) for column in amounts]
@@ -109,7 +119,7 @@ def operation_rows(store: StoreState, is_tail: bool = False) -> tuple[OutlineRow
         seconds = _seconds(lines[-1], path)
         cells = (column[index].rjust(width) for column, width in zip(amounts, widths, strict=True))
         texts = [line.text] if path else _total_texts(store, columns, is_tail)
-        if path == (Phase.REPLICATION, ThreadState.DISK) and (sharing := _sharing_text(columns)):
+        if path in _ROWS_OF_SYNC and (sharing := _sharing_text(columns)):
             texts.insert(0, f"{line.text}; {sharing}")
         rows.append(
             OutlineRow(
@@ -144,6 +154,19 @@ def _lines_of(times: StoreTimes, is_tail: bool) -> _Lines:
     return lines
 
 
+def _with_own_row(stall: StallKind, lines: _Lines) -> _Lines:
+    """Move a stall's time out of the phases that it has delayed, into one row beside them."""
+    parts = {path: line for path, line in lines.items() if path[1:] == (stall,)}
+    others = {path: line for path, line in lines.items() if path not in parts}
+    for (phase, _), part in parts.items():
+        whole = others[phase,]
+        others[phase,] = replace(whole, seconds=max(0.0, whole.seconds - part.seconds))
+    if parts:
+        largest = max(parts.values(), key=lambda part: part.seconds)
+        others[stall,] = replace(largest, seconds=sum(part.seconds for part in parts.values()))
+    return others
+
+
 def _parts_of(row: Row, is_tail: bool) -> _Lines:
     lines: _Lines = {}
     for reason in row.reasons:
@@ -162,6 +185,7 @@ def _in_order(columns: Sequence[_Lines]) -> Iterator[tuple[Hashable, ...]]:
     """Yield the phases as a request passes them, each followed by its parts."""
     paths = dict.fromkeys(path for lines in columns for path in lines)
     yield ()
+    yield from (path for path in paths if path and not isinstance(path[0], Phase))
     for phase in (*STORE_PHASES, Phase.UNKNOWN):
         own = (path for path in paths if path[:1] == (phase,))
         # The order of the parts is fixed too, so that none jumps on a live screen.

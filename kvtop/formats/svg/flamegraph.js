@@ -879,7 +879,7 @@
   function encodeState() {
     const parameters = new URLSearchParams();
     if (state.zoomed) parameters.set("zoom", state.zoomed);
-    if (state.pattern) parameters.set("search", state.pattern);
+    if (state.pattern !== profile.view.search) parameters.set("search", state.pattern);
     if (OPTION_NAMES.some((option) => state[option] !== initialOptions[option])) {
       parameters.set("view", OPTION_NAMES.filter((option) => state[option]).join(",") || "plain");
     }
@@ -909,7 +909,7 @@
     if (!diff) state.widthBefore = false;
     const theme = parameters.get("theme");
     setTheme(theme === "dark" || theme === "light" ? theme : "");
-    state.pattern = searchInput.value = parameters.get("search") ?? "";
+    state.pattern = searchInput.value = parameters.get("search") ?? profile.view.search;
     nodes = buildTree();
     const zoomed = Number(parameters.get("zoom"));
     state.zoomed = nodes[zoomed] ? zoomed : 0;

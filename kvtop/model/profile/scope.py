@@ -42,6 +42,9 @@ class WindowStart(Struct, frozen=True):
     time: float
     cause: str = ""
     """It completes "since ...", as "the hotspot" does. It is empty for the start of the load."""
+    min_seconds: float = 0.0
+    """A fault is known before anything after it has been measured. Until this much has, the
+    window is the last ``min_seconds``, so that no pane is empty."""
 
 
 class Scope(Struct, frozen=True):
@@ -68,6 +71,8 @@ class Scope(Struct, frozen=True):
         if self.window == inf:
             return -inf, inf
         changed_at = self.since.time if self.since else -inf
+        if self.since and self.since.min_seconds:
+            changed_at = min(changed_at, newest - self.since.min_seconds)
         # A replay may have gone back to before the change.
         return max(newest - self.window, changed_at if changed_at <= newest else -inf), newest
 

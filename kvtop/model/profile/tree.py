@@ -51,6 +51,7 @@ class ViewOptions(Struct, frozen=True):
 
     groups: Groups
     options: TreeOptions
+    search: str = ""
 
 
 class CallTree(Struct, dict=True):

@@ -63,7 +63,7 @@ class TraceLine(Struct):
             case BlockRow():
                 self._add(row.requests)
                 self.size += row.size
-                self.errors["failed"] += row.failed
+                self.errors += Counter(failed=row.failed)  # This leaves out a count of 0.
             case MemoryRow():
                 self._add(Latency(row.samples, row.samples, row.share, None))
 

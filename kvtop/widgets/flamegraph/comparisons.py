@@ -18,8 +18,8 @@ from kvtop.model.profile.tree import TreeOptions
 from kvtop.model.state.run_state import RunState
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.flamegraph.baseline import sampled_seconds
+from kvtop.widgets.flamegraph.snapshot import FlameSnapshot
 from kvtop.widgets.interfaces import RunViewer
-from kvtop.widgets.time_labels import time_text
 
 _MAX_COMPARED_TARGETS = 8
 """Eight targets make 28 pairs, and one key steps through all of them."""
@@ -84,12 +84,14 @@ class FlameDifference(Struct, frozen=True):
     options: TreeOptions
 
 
-def compare(viewer: RunViewer, comparison: ProfilePair, options: TreeOptions) -> FlameDifference:
-    """Collect the trimmed stacks of both sides."""
-    before = _trimmed(viewer, _select(viewer, comparison.before))
-    after = _trimmed(viewer, _select(viewer, comparison.after))
+def compare(
+    viewer: RunViewer, snapshot: FlameSnapshot, comparison: ProfilePair, options: TreeOptions
+) -> FlameDifference:
+    """Collect the trimmed stacks of both sides, for the time of a snapshot."""
+    before = _trimmed(viewer, _select(viewer, snapshot, comparison.before))
+    after = _trimmed(viewer, _select(viewer, snapshot, comparison.after))
     names = " → ".join(f"{side.name} ({side.side.weight:,} samples)" for side in (before, after))
-    window = time_text(viewer.state, viewer.scope)
+    window = snapshot.window_text
     caption = " · ".join(filter(None, (names, window, before.remark, after.remark)))
     return FlameDifference(before, after, "share", window, safe_text(caption), options)
 
@@ -99,12 +101,13 @@ def _trimmed(viewer: RunViewer, named: NamedSide) -> NamedSide:
     return replace(named, side=replace(named.side, counts=counts))
 
 
-def _select(viewer: RunViewer, selector: Selector) -> NamedSide:
+def _select(viewer: RunViewer, snapshot: FlameSnapshot, selector: Selector) -> NamedSide:
     state, scope = viewer.state, viewer.scope
     if selector.baseline and viewer.baseline is not None:
         return NamedSide(viewer.baseline.side, f"baseline {viewer.baseline.description}")
-    window = scope.filter(state.sampled_until, selector.label)
-    seconds = sampled_seconds(state.perf, scope, state.sampled_until)
+    labels = None if selector.label is None else frozenset([selector.label])
+    window = replace(snapshot.filter, labels=labels)
+    seconds = sampled_seconds(state.perf, snapshot.scope, snapshot.taken_at)
     if selector.outside_window:
         return _outside_window(state, window, seconds, scope.range is not None)
     if selector.role is Role.FOLLOWER:
@@ -114,8 +117,9 @@ def _select(viewer: RunViewer, selector: Selector) -> NamedSide:
     elif selector.label is not None:
         name = safe_text(selector.label)
     else:
-        name = "now" if scope.range is None else "selected"
-    return NamedSide(Side(_counts(state, window), seconds), name)
+        name = "snapshot" if scope.range is None else "selected"
+    counts = snapshot.cpu.counts if window == snapshot.filter else _counts(state, window)
+    return NamedSide(Side(counts, seconds), name)
 
 
 def _counts(state: RunState, window: SampleFilter) -> dict[int, int]:

@@ -27,9 +27,8 @@ _MAX_STEP = len(_INTENSITY_BY_STEP) - 1
 def _delta_text(change: Change) -> str:
     """Format a change of share in percentage points."""
     magnitude = percent_text(abs(change.delta))
-    if magnitude == percent_text(0):
-        return magnitude
-    return f"+{magnitude}" if change.delta > 0 else f"−{magnitude}"
+    sign = "" if magnitude == percent_text(0) else "+" if change.delta > 0 else "−"
+    return f"{sign}{magnitude.removesuffix('%')} points"
 
 
 class DiffGraph(Flamegraph):

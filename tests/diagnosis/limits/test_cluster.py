@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from kvtop.analysis.changes import ChangeTracker
 from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.diagnosis.model import Severity
 from kvtop.model.events import (
@@ -87,7 +88,8 @@ def test_an_undone_fault_takes_the_cached_findings_of_its_time_with_it() -> None
 
     scenario.event(Marker(SECONDS, MarkerKind.DISK_RESTORED, "a disk restored", "a"))
 
-    assert not diagnoser.diagnosis(SCOPE).findings
+    window = Scope(since=ChangeTracker(scenario.state).latest())
+    assert not diagnoser.diagnosis(window).findings
 
 
 @pytest.mark.parametrize(("rate", "rule_ids"), [(1000, []), (500, ["overloaded", "cpu-hotspot"])])

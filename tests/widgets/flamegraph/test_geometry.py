@@ -15,7 +15,7 @@ from kvtop.widgets.flamegraph.widget import Flamegraph
 from tests.widgets.app import WidgetApp
 from tests.widgets.render import widget_text
 
-TERMINAL_WIDTH = 155
+TERMINAL_WIDTH = 103
 """That leaves 100 cells for the boxes."""
 
 
@@ -91,22 +91,48 @@ async def test_the_selection_can_climb_a_thin_tower() -> None:
         assert graph.selected_function is not None and graph.selected_function.symbol == "third"
 
 
-def stack_beside(graph: Flamegraph) -> list[str]:
-    return re.findall(r"[\d.]+% \w+", widget_text(graph))
+def listed_stack(graph: Flamegraph) -> list[str]:
+    """Return the selected stack's shares and names, column by column."""
+    lines = widget_text(graph).splitlines()
+    entries = [entry for line in lines for entry in re.finditer(r"[\d.]+% (\w+)", line)]
+    return [entry[0] for entry in sorted(entries, key=lambda entry: entry.start(1))]
 
 
-async def test_the_heaviest_stack_stands_beside_the_graph() -> None:
+async def test_the_heaviest_stack_is_listed() -> None:
     stacks = {("main", "alpha"): 30, ("main", "beta", "hash"): 50, ("main", "beta"): 20}
 
     async with showing(stacks) as (graph, _):
-        assert stack_beside(graph) == ["100.0% main", "70.0% beta", "50.0% hash"]
+        assert listed_stack(graph) == ["100.0% main", "70.0% beta", "50.0% hash"]
+
+
+async def test_the_stack_leaves_the_whole_width_to_a_low_graph() -> None:
+    async with showing({("main", "alpha"): 30}) as (graph, _):
+        assert graph.state.layout.rows[0][0].x1 == graph.inner_width
+
+
+@pytest.mark.parametrize(("letters", "cells"), [(14, 22), (20, 28), (200, 39)])
+async def test_beside_a_high_graph_the_stack_takes_what_its_names_need(
+    letters: int, cells: int
+) -> None:
+    async with showing({("x" * letters,) * 30: 30}) as (graph, _):
+        assert graph.state.layout.rows[0][0].x1 == graph.inner_width - cells
+
+
+async def test_a_click_on_a_name_below_the_graph_zooms_to_it() -> None:
+    async with showing({("main", "alpha"): 30, ("main", "beta"): 70}) as (graph, pilot):
+        lines = widget_text(graph).splitlines()
+        [y] = (y for y, line in enumerate(lines) if "70.0% beta" in line)
+
+        await pilot.click(graph, offset=(lines[y].index("beta"), y))
+
+        assert graph.state.tree.frame_at(graph.state.zoom).symbol == "beta"
 
 
 async def test_a_thin_tower_can_be_read_without_a_zoom() -> None:
     async with showing(THIN_TOWER) as (graph, pilot):
         await pilot.press("j", "h")
 
-        assert stack_beside(graph) == ["4.0% thin_tower", "4.0% second", "4.0% third"]
+        assert listed_stack(graph) == ["4.0% thin_tower", "4.0% second", "4.0% third"]
 
 
 async def test_the_gray_box_leads_to_the_heaviest_of_its_frames() -> None:
@@ -115,7 +141,7 @@ async def test_the_gray_box_leads_to_the_heaviest_of_its_frames() -> None:
     async with showing({("wide",): 970, ("small", "hash"): 4, **narrow}) as (graph, pilot):
         await pilot.press("j", "l")
 
-        assert stack_beside(graph) == ["0.4% small", "0.4% hash"]
+        assert listed_stack(graph) == ["0.4% small", "0.4% hash"]
 
 
 @pytest.mark.parametrize(("depth", "marks"), [(20, 0), (21, 1)])
@@ -161,7 +187,7 @@ async def test_the_selection_returns_with_the_zoom() -> None:
 
         graph.zoom_out()
 
-        assert stack_beside(graph) == ["60.0% alpha"]
+        assert listed_stack(graph) == ["60.0% alpha"]
 
 
 async def test_a_name_can_be_searched_as_its_label_shows_it() -> None:

@@ -58,7 +58,7 @@ class Harness:
 @asynccontextmanager
 async def showing_small_profile() -> AsyncIterator[tuple[Harness, Pilot[object]]]:
     harness = Harness()
-    async with harness.app.run_test(size=(155, 30)) as pilot:
+    async with harness.app.run_test(size=(103, 30)) as pilot:
         harness.load()
         harness.graph.focus()
         await pilot.pause()
@@ -177,8 +177,8 @@ async def test_inverting_puts_the_root_at_the_bottom() -> None:
         harness.graph.action_invert()
         await pilot.pause()
         lines = widget_text(harness.graph).splitlines()
-        assert "all · 100" in lines[-4]
-        assert "alpha" in lines[-6]
+        assert "all · 100" in lines[-6]
+        assert "alpha" in lines[-8]
         await pilot.press("up", "up")
         assert harness.selected == "alpha"
 
@@ -230,7 +230,7 @@ async def test_search_matches_waker_frames_but_not_group_headings() -> None:
 async def test_frames_keep_their_width_when_a_scrollbar_becomes_necessary() -> None:
     table = StackTable()
     frames = [table.frame_id(f"level{n}", "/bin/x") for n in range(60)]
-    shallow, deep = table.stack_id(frames[:3]), table.stack_id(frames)
+    shallow, deep = table.stack_id(frames[:18]), table.stack_id(frames)
     graph = Flamegraph(table)
     async with WidgetApp(graph).run_test(size=(80, 24)) as pilot:
         graph.set_groups({"": {shallow: 7}})
