@@ -25,7 +25,7 @@ from kvtop.widgets.toolkit.line import width_of
 SHARE_CELLS = len(" 100.0%")
 _MIN_NAME_CELLS = len("heaviest stack")
 _MAX_NAME_CELLS_BESIDES_QUARTER = 6
-"""With a quarter of the width, names get up to 25 cells in 80 columns, and 35 in 120."""
+"""With a quarter of the width, names get about 25 cells in 80 columns, and 35 in 120."""
 _MIN_SHARE_OF_WIDE_FRAME = 0.05
 """A narrower frame has no label. Its name may be shortened, and its row may need scrolling."""
 _MIN_WIDTH_FOR_STACK_BESIDE = 60
