@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from kvtop.model.events import SourceCall
+from kvtop.model.profile.cython import source_name
 from kvtop.model.profile.frames import Frame, FrameKind, strip_clone_suffix
+from kvtop.model.profile.mypyc import python_name
 
 MAX_CALLS_PER_ADDRESS = 64
 """Rust's iterators are inlined some dozens deep. Deeper functions count for their callers."""
@@ -38,4 +40,6 @@ def valid_line(line: int) -> int:
 def _fuller_name(in_symbol_table: str, in_debug_info: str) -> str:
     """With ``-g1``, debug information has a name without its class, or none at all."""
     symbol = strip_clone_suffix(in_symbol_table)
+    if python_name(source_name(in_debug_info)) != in_debug_info:
+        return symbol  # Cython or mypyc has generated it, and the symbol has been decoded.
     return symbol if not in_debug_info or symbol.endswith(f"::{in_debug_info}") else in_debug_info

@@ -175,7 +175,7 @@ async def annotated(program: Path, symbol: str, call_graph: str) -> Listing:
         record = PerfRecord(output.table, Sampling((process.pid,), 199, call_graph))
         async with running(record, output.emit):
             await until(lambda: record.forwarded >= 100)
-            frame = Frame(symbol, "hot_line", FrameKind.NATIVE)
+            frame = function_of(program, symbol)
             await until(lambda: record.code_address(frame) is not None)  # perf script lags behind.
             return await record.annotate(frame, SampleRange(0, time.monotonic()))
 
