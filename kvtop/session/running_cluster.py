@@ -86,7 +86,7 @@ def _candidates(config: Config) -> tuple[list[int], Sequence[str]]:
         return selected, SHIPPED if config.endpoints else ()
     # A program that has started a store is not that store. Only a group is what it contains.
     asked_about = criteria.pids if criteria.is_group else selected
-    if not all(map(_store_of, read_command_lines(asked_about).values())):
+    if not all(map(_is_part_of_store, read_command_lines(asked_about).values())):
         return selected, SHIPPED if config.endpoints else ()
     return selected, _only_store_among(selected)
 
@@ -103,6 +103,12 @@ def _only_store_among(selected: Sequence[int]) -> list[str]:
         store for pid, store in stores.items() if store or not (pid in parents or pid in helpers)
     }
     return list(found - {""}) if len(found) == 1 else []
+
+
+def _is_part_of_store(command: Sequence[str]) -> bool:
+    """Return whether it is a member, or ``raft_server``, which does nothing but run members."""
+    is_raft_server = any(Path(word).name == "raft_server" for word in command[:2])
+    return is_raft_server or bool(_store_of(command))
 
 
 def _store_of(command: Sequence[str]) -> str:

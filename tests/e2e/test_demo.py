@@ -83,7 +83,9 @@ async def test_attaching_to_the_store_shows_its_nodes_and_requests(
         # The throughput is counted as soon as most of the nodes have answered.
         await until(lambda: len(state.cluster.nodes) >= 3, PATIENCE)
 
-        assert sorted(state.targets) == sorted(state.cluster.nodes) == ["node0", "node1", "node2"]
+        assert sorted(state.cluster.nodes) == ["node0", "node1", "node2"]
+        nodes = {state.targets[name].pid for name in state.cluster.nodes}
+        assert {profiled.pid for profiled in state.targets.values()} == {pid, *nodes}
         assert state.cluster.leader is not None
         assert not session.supported_faults
 
