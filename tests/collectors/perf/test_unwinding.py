@@ -212,7 +212,9 @@ async def test_the_kernel_depth_limit_is_reported_for_deep_stacks(tmp_path: Path
         def reasons() -> list[str]:
             stats = [e for e in output.events if isinstance(e, PipelineStats)]
             issues = [f for s in stats if s.call_graph == "fp" for f in s.stack_issues]
-            return [f"{issue.cause}: {issue.hint}" for issue in issues]
+            # On a busy machine, the large copies of the first seconds also overflow the buffers.
+            cuts = (issue for issue in issues if issue.kind is StackIssueKind.TRUNCATED)
+            return [f"{issue.cause}: {issue.hint}" for issue in cuts]
 
         async with running(record, output.events.append):
             await until(reasons)
