@@ -99,7 +99,7 @@ async def test_replicating_with_the_heartbeat_slows_each_put() -> None:
         async with demo("--rate", "100", "--dir", in_memory) as run:
             await run.press("T", "3")
             await run.row("waiting for the next heartbeat")
-            before, after = await run.change_of("replication")
+            before, after = await run.change_of("mean Put")
     assert after > 2 * before
 
 
