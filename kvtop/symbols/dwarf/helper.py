@@ -52,8 +52,8 @@ def _confine(credentials: Credentials, max_heap_bytes: int) -> None:
     if hard_limit != resource.RLIM_INFINITY:
         max_heap_bytes = min(max_heap_bytes, hard_limit)
     resource.setrlimit(resource.RLIMIT_DATA, (max_heap_bytes, max_heap_bytes))
-    with suppress(OSError):
-        Path("/proc/self/oom_score_adj").write_text(_FIRST_TO_BE_KILLED)
+    with suppress(OSError), Path("/proc/self/oom_score_adj").open("r+") as adjustment:
+        adjustment.write(_FIRST_TO_BE_KILLED)
     drop_privileges(credentials)
 
 
