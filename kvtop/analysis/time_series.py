@@ -185,7 +185,8 @@ def fdatasync_rate(state: RunState, start: float, label: str | None = None) -> P
         ends = calls[name].ends(start, inf)
         if ends:
             seconds = range(int(ends[0]) + 1, int(ends[1]) + 1)
-            all_points.append([(float(b), calls[name].between(a, b)) for a, b in pairwise(seconds)])
+            rates: Points = [(float(b), calls[name].between(a, b)) for a, b in pairwise(seconds)]
+            all_points.append(_until_stopped(state, name, rates))
     return sum_points(all_points)
 
 

@@ -2,8 +2,22 @@
 
 from __future__ import annotations
 
-from kvtop.analysis.time_series import cpu_cores, latest, process_cpu_cores, sum_points
-from kvtop.model.events import CounterReading, ProcessUsage, Role, Target, TargetsChanged
+from kvtop.analysis.time_series import (
+    cpu_cores,
+    fdatasync_rate,
+    latest,
+    process_cpu_cores,
+    sum_points,
+)
+from kvtop.model.events import (
+    CounterReading,
+    NodeState,
+    NodeStatus,
+    ProcessUsage,
+    Role,
+    Target,
+    TargetsChanged,
+)
 from kvtop.model.state.run_state import RunState
 from tests.factories.run import START, make_state
 
@@ -84,3 +98,14 @@ def test_a_sum_of_processes_that_take_turns_is_complete_from_its_start() -> None
         state.apply(CounterReading(START + second, 5.0, label, "task-clock", 5000.0, "msec"))
 
     assert cpu_cores(state, START + 20) == [(START + second, 5.0) for second in range(20, 30)]
+
+
+def test_the_last_syncs_of_a_paused_node_do_not_go_on() -> None:
+    state = make_state(has_cluster=True)
+    for second in range(5):
+        state.apply(NodeStatus(START + second, "busy", 1, NodeState.UP, fdatasyncs=100 * second))
+        state.apply(NodeStatus(START + second, "idle", 2, NodeState.UP, fdatasyncs=0))
+    state.apply(NodeStatus(START + 4.1, "busy", 1, NodeState.PAUSED))
+    state.apply(NodeStatus(START + 5, "idle", 2, NodeState.UP, fdatasyncs=0))
+
+    assert fdatasync_rate(state, START)[-1] == (START + 5, 0)
