@@ -427,7 +427,11 @@ class ClusterCollector(StatusReporter):
         elif failing:
             names = ", ".join(member.name for member in failing)
             self._report(emit, Health.DEGRADED, f"{names}: {_error_text(failing[0])}.")
-        elif problem := self._what_is_too_costly() or self._what_logs_lack():
+        elif cost := self._what_is_too_costly():
+            # A busy moment can cause this, so it must not hide what the user can do.
+            notes = cost, self._what_is_not_found(), self._how_to_see_more(statuses)
+            self._report(emit, Health.DEGRADED, " ".join(filter(None, notes)))
+        elif problem := self._what_logs_lack():
             self._report(emit, Health.DEGRADED, problem)
         else:
             hints = self._what_is_not_found(), self._how_to_see_more(statuses)
