@@ -112,7 +112,7 @@ class Histogram:
 class RollingHistogram:
     """The durations of the current and the previous period of ``seconds``."""
 
-    def __init__(self, seconds: float = 5.0) -> None:
+    def __init__(self, seconds: float) -> None:
         self._seconds = seconds
         self._current = Histogram()
         self._previous = Histogram()

@@ -51,7 +51,7 @@ class NodeStatus(Struct, frozen=True):
     db_size: int | None = None
     """The size of the database file in bytes, for stores that have one (etcd)."""
     fdatasync_buckets: tuple[tuple[int, int], ...] = ()
-    """A histogram of the last 5 to 10 s: (N, calls that took 2**N to 2**(N+1) microseconds)."""
+    """A histogram of the last 1 to 2 s: (N, calls that took 2**N to 2**(N+1) microseconds)."""
     partitioned: bool = False
     """Whether kvtop has cut the node off from its peers."""
     disk_delay: float = 0.0

@@ -36,6 +36,8 @@ MAX_INLINE_SYNC_SECONDS = 0.01
 MAX_LEADER_INLINE_SYNC_SECONDS = 0.0007
 """Stricter for a leader, whose followers can commit without it if it reads their replies."""
 SNAPSHOT_RETRY_SECONDS = 5.0
+_SYNC_LATENCY_PERIOD_SECONDS = 1.0
+"""The reported percentiles cover the last second or two, like the panes that show them."""
 
 logger = logging.getLogger("node")
 
@@ -65,7 +67,7 @@ class Disk:
     """Carries out steps 2 to 4 of each `Ready`. Use it only from the event loop's thread."""
 
     def __init__(self, persister: Persister, codec: EntryCodec, callbacks: DiskCallbacks) -> None:
-        self.sync_latency = RollingHistogram()
+        self.sync_latency = RollingHistogram(_SYNC_LATENCY_PERIOD_SECONDS)
         self.syncs = 0
         self.sync_seconds = 0.0
         self.bytes_written = 0
