@@ -10,7 +10,7 @@ from enum import StrEnum
 from msgspec import Struct
 
 from kvtop.analysis.thread_stacks import ThreadStack, is_monitor
-from kvtop.analysis.wall_time.thread_state import waits_for_mutex
+from kvtop.analysis.wall_time.wait_classifier import waits_for_mutex
 from kvtop.model.events import KernelState, OnSocket, ThreadState
 from kvtop.model.profile.code_origin import CodeOrigin
 
@@ -24,6 +24,10 @@ WAITS_DURING_WORK = (
     ThreadState.LOCK,
     ThreadState.QUEUE,
     ThreadState.CONNECTION,
+    ThreadState.KERNEL,
+    # A condition or a barrier waits for whatever else is stuck.
+    ThreadState.THREAD,
+    ThreadState.WAITING,
 )
 """Those on the world outside come first: the others are more often their victims."""
 MAX_CORES_OF_IDLE_RUNTIME = 0.05
@@ -132,6 +136,8 @@ def is_stuck(stack: ThreadStack) -> bool:
         return False
     if stack.is_task:
         return _is_task_stuck(stack)
+    if stack.traits.awaits_result:
+        return False  # Its worker may be busy. `_without_worker` looks at that.
     if stack.state is ThreadState.UPSTREAM and (_polls(stack) or not _has_sent_request(stack)):
         return False
     is_certain = stack.state in (ThreadState.DISK, ThreadState.FILE_LOCK, ThreadState.OUTPUT)
@@ -207,12 +213,10 @@ def _is_closed(cycle: Sequence[ThreadStack], graph: _WaitGraph) -> bool:
     )
 
 
-def _rank(hang: Hang) -> tuple[bool, bool, int, int]:
+def _rank(hang: Hang) -> tuple[bool, int, int]:
     end = hang.ends[0]
     order = WAITS_DURING_WORK.index(end.state) if is_stuck(end) else -1
-    # A condition or a barrier waits for whatever else is stuck.
-    is_condition = end.state is ThreadState.LOCK and not _waits_for_mutex(end) and not end.is_task
-    return not hang.is_deadlock, is_condition, order, sum(each.count for each in hang.ends)
+    return not hang.is_deadlock, order, sum(each.count for each in hang.ends)
 
 
 class _WaitGraph:

@@ -12,7 +12,7 @@ from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals
 from kvtop.analysis.wall_time.slices import Slice, seconds_by, total_seconds
 from kvtop.analysis.wall_time.stack_traits import StackTraits, inspect_stack
 from kvtop.analysis.wall_time.task_waits import classify_task
-from kvtop.analysis.wall_time.thread_state import classify_wait
+from kvtop.analysis.wall_time.thread_state import thread_state
 from kvtop.analysis.wall_time.wait_samples import NOT_BLOCKED
 from kvtop.model.events import Holder, KernelState, OnChild, OnSocket, ThreadState, WaitObject
 from kvtop.model.profile.languages.language import LOCK_WAITS
@@ -113,7 +113,7 @@ def _of_seen(
 ) -> ThreadStack:
     totals = ThreadTotals(seconds=process.seconds)
     totals.dormant_seconds = 0.0 if thread.has_run else process.seconds
-    state = classify_wait(thread.state, traits, process, totals, thread.waits_on)
+    state = thread_state(thread.state, traits, process, totals, thread.waits_on)
     if state is ThreadState.IDLE and not thread.stack:
         state = ThreadState.UNOBSERVED  # Only a stack shows that a wait is for work.
     holder = thread.holder or _child_as_holder(thread.tid, thread.waits_on)

@@ -81,7 +81,7 @@ def classify(call: str, arguments: Sequence[int], file: FileKind, sleep: Sleep) 
         return _STATE_BY_CALL[call]
     if sleep is not Sleep.INTERRUPTIBLE:
         is_disk = sleep is Sleep.IO or file is FileKind.REGULAR
-        return KernelState.DISK if is_disk else KernelState.MUTEX
+        return KernelState.DISK if is_disk else KernelState.UNINTERRUPTIBLE
     if call == "futex":
         return _classify_futex(*arguments[:4])
     if call == "fcntl" and arguments[1] in _WAITING_FILE_LOCKS:

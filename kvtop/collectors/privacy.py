@@ -25,6 +25,7 @@ from kvtop.model.events import (
     OnFile,
     OnFutex,
     OnSocket,
+    OnTimer,
     OutboundActivity,
     ProcessActivity,
     StackSample,
@@ -46,6 +47,7 @@ _PRIVATE_OBJECTS: dict[type, WaitObject] = {
     OnFile: OnFile(PRIVATE),
     OnSocket: OnSocket(PRIVATE_SERVER),
     OnFutex: OnFutex(0),
+    OnTimer: OnTimer(0.0),
 }
 _ENDED = attrgetter("ended")
 _REGEX_NAMES = REGEX_PREFIX, "RegExp.>", "RegExp.<"

@@ -8,7 +8,7 @@ from kvtop.analysis.function_details import function_in
 from kvtop.analysis.trim_stacks import StackTrimmer
 from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals
 from kvtop.analysis.wall_time.stack_traits import inspect_stack
-from kvtop.analysis.wall_time.thread_state import classify_wait
+from kvtop.analysis.wall_time.thread_state import thread_state
 from kvtop.diagnosis.places import place_of
 from kvtop.model.events import KernelState, ThreadState
 from kvtop.model.profile.frames import Frame, FrameKind
@@ -93,7 +93,7 @@ def test_a_librarys_condition_variable_is_not_a_lock() -> None:
     frames = [frame_of("save"), call, frame_of("pthread_cond_wait")]
     stack = inspect_stack(frames, lambda frame: None)
     process = ProcessTotals("shop", 1, 1.0, {}, [])
-    state = classify_wait(KernelState.FUTEX, stack, process, ThreadTotals(seconds=1.0))
+    state = thread_state(KernelState.FUTEX, stack, process, ThreadTotals(seconds=1.0))
     assert state is ThreadState.THREAD
 
 

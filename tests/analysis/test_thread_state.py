@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals
 from kvtop.analysis.wall_time.stack_traits import StackTraits, inspect_stack
-from kvtop.analysis.wall_time.thread_state import classify_wait
+from kvtop.analysis.wall_time.thread_state import thread_state
 from kvtop.model.events import KernelState, OnFutex, ThreadState, WaitObject
 from kvtop.model.profile.code_origin import CodeOrigin
 from kvtop.model.profile.languages.language import CONDITION_WAITS, LOCK_WAITS, SOCKET_WAITS
@@ -33,7 +33,7 @@ def classify(
     thread = ThreadTotals(tid=7, cpu_seconds=cpu_share, seconds=1.0)
     interval = process_activity(1.0, 1.0, "shop", 7, **counters)
     process = ProcessTotals("shop", 7, 1.0, {thread.tid: thread}, [interval])
-    return classify_wait(channel, stack, process, thread, waits_on)
+    return thread_state(channel, stack, process, thread, waits_on)
 
 
 @pytest.mark.parametrize(

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from kvtop.analysis.requests.attribution import Attributor
 from kvtop.analysis.requests.stages import Work
+from kvtop.analysis.wall_time.wait_classifier import WaitEvidence, classify_wait
 from kvtop.collectors.bpf.tracer import TracerReading
 from kvtop.collectors.privacy import PRIVATE, PRIVATE_SERVER, Privacy
 from kvtop.collectors.requests.intervals import IntervalAnalyzer, Period
@@ -27,7 +28,6 @@ from kvtop.model.events import (
     ThreadInterval,
     WaitObject,
 )
-from kvtop.model.events.latency_categories import activity_of
 from kvtop.model.profile.frames import Frame, make_frame, managed_frame
 from kvtop.model.profile.stacks import StackTable
 from tests.collectors.requests.synthetic import DATABASE, SERVER, call, request
@@ -167,7 +167,8 @@ def test_the_files_and_peers_of_a_private_server_are_not_named(waits_on: WaitObj
     [kept] = annas_view().intervals([wait])
 
     assert "secret" not in repr(kept)
-    assert activity_of(kept) is activity_of(wait)
+    name = classify_wait(WaitEvidence(wait.state, wait.waits_on))
+    assert classify_wait(WaitEvidence(kept.state, kept.waits_on)) is name
 
 
 @pytest.mark.parametrize(("name", "shown"), [("tenant-acme", PRIVATE), ("GC Thread#1", "GC ")])

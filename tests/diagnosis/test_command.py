@@ -22,7 +22,7 @@ from kvtop.model.profile.frames import Frame, make_frame
 from kvtop.report.sections.command import children_blocks
 from kvtop.report.text import write_text
 from tests.diagnosis.command_run import ROOT, CommandRun
-from tests.diagnosis.stacks import app
+from tests.diagnosis.stacks import app, stdlib
 
 CHILD, FUTEX, SLEEP = KernelState.CHILD, KernelState.FUTEX, KernelState.SLEEP
 WORK, WORK_ROW = app("work", 5), "work (shop.py:5)"
@@ -233,9 +233,32 @@ def test_a_thread_that_leaves_the_exit_to_another_has_finished_its_work() -> Non
     assert run.parts() == {WORK_ROW: 2}
 
 
+def test_a_command_that_reads_a_pipe_waits_for_input() -> None:
+    run = CommandRun("app").waits(2, KernelState.OTHER, app("ask", 2), on=OnFile("pipe"))
+    assert run.parts() == {"waiting for input in ask (shop.py:2)": 2}
+
+
+def test_a_wait_for_an_idle_thread_stays_with_the_call_that_is_held_up() -> None:
+    shutdown = (
+        stdlib("BaseServer.shutdown", "socketserver.py"),
+        stdlib("Event.wait", "threading.py"),
+    )
+    run = (
+        CommandRun("app")
+        .runs(0.02)
+        .waits(2, KernelState.FUTEX, app("stop", 7), *shutdown, waker=11)
+    )
+
+    [part] = run.thread(11).waits(2, KernelState.POLL).parts()
+
+    assert part.startswith("waiting for another thread in stop (shop.py:7)")
+
+
 def test_a_wait_on_a_pipe_that_a_stranger_ends_does_not_count_for_a_child() -> None:
     run = CommandRun("app").waits(2, CHILD, app("ask", 2), waker=999, on=OnFile("pipe"))
-    assert run.process(20, "helper").runs(1.99).parts() == {"waiting in ask (shop.py:2)": 2}
+    assert run.process(20, "helper").runs(1.99).parts() == {
+        "waiting for input in ask (shop.py:2)": 2
+    }
 
 
 def test_a_wait_for_a_signal_counts_for_a_child_that_runs_into_its_time_limit() -> None:
@@ -286,7 +309,7 @@ def test_a_wait_that_outlasts_the_only_child_is_not_a_wait_for_a_child() -> None
     run.process(20, "python3 shop.py").runs(0.5, WORK)
     summary = run.diagnose().summary
     assert summary is not None
-    assert summary.headline == "python3 took 3 s: 2.5 s waiting in collect (shop.py:7)"
+    assert summary.headline == "python3 took 3 s: 2.5 s waiting for input in collect (shop.py:7)"
 
 
 def shell_that_execs(command: str, *stack: Frame) -> CommandRun:

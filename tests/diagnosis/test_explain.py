@@ -41,9 +41,15 @@ def test_every_limit_of_a_row_has_a_reason() -> None:
     assert [each.text for each in numeric if not each.reason] == []
 
 
-ONLY_IN_REQUESTS = ThreadState.RUNNABLE, ThreadState.KERNEL, ThreadState.INPUT
+ONLY_STATED = (
+    ThreadState.RUNNABLE,
+    ThreadState.KERNEL,
+    ThreadState.INPUT,
+    ThreadState.TIMER,
+    ThreadState.WAITING,
+)
 
 
 @pytest.mark.parametrize("state", [state for state in ThreadState if state.is_active])
 def test_a_cause_in_any_state_has_an_id_without_a_sign(state: ThreadState) -> None:
-    assert (state in UNLABELED) is (state not in ONLY_IN_REQUESTS)
+    assert (state in UNLABELED) is (state not in ONLY_STATED)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvtop.analysis.wall_time.stack_traits import inspect_stack
-from kvtop.analysis.wall_time.thread_state import waits_for_mutex
+from kvtop.analysis.wall_time.wait_classifier import waits_for_mutex
 from kvtop.model.events import KernelState, ThreadState
 from kvtop.model.profile.frames import Frame, managed_frame
 from tests.diagnosis.scenario import SERVER, Scenario

@@ -1,4 +1,4 @@
-"""On a real event loop, GET /ping waits for ``crunch``, and is never said to run it."""
+"""On a real event loop, GET /ping is charged with what it waits for, and with nothing else."""
 
 from __future__ import annotations
 
@@ -81,3 +81,47 @@ def test_a_route_is_not_charged_with_other_work(kind: str, reporters: int, tmp_p
     [table] = (each for each in report["requests"]["tables"] if each["route"] == "GET /ping")
     assert "crunch" in json.dumps(table)
     assert list(foreign_work({"GET /ping": "crunch"}, report)) == []
+
+
+PARKING_SERVER = """
+import asyncio, os, socket, sys, time
+
+ticks, ticker = socket.socketpair()
+if not os.fork():
+    ticks.close()
+    while ticker.recv(1):
+        time.sleep(0.2)
+        ticker.send(b".")
+    sys.exit()
+
+async def handle(reader, writer):
+    while await reader.read(999):
+        if sys.argv[1] == "timer":
+            await asyncio.sleep(0.2)
+        else:
+            async with turn:
+                ticks.send(b".")
+                await asyncio.wait_for(asyncio.get_running_loop().sock_recv(ticks, 1), 60)
+        writer.write(b"HTTP/1.1 200 OK\\r\\nContent-Length: 0\\r\\n\\r\\n")
+
+async def serve():
+    server = await asyncio.start_server(handle, "127.0.0.1")
+    print(server.sockets[0].getsockname()[1], flush=True)
+    await server.serve_forever()
+
+ticks.setblocking(False)
+turn = asyncio.Lock()
+asyncio.run(serve())
+"""
+
+
+@pytest.mark.parametrize("resumed_by", ["timer", "message"])
+def test_a_timer_is_named_only_if_it_has_run_out(resumed_by: str, tmp_path: Path) -> None:
+    server, clients = tmp_path / "server.py", tmp_path / "clients.py"
+    server.write_text(PARKING_SERVER)
+    clients.write_text(CLIENTS)
+    with started(server, resumed_by) as (pid, port), started(clients, port, "0"):
+        report = json.loads(kvtop("-p", str(pid), "--once", "--json", "--duration", "5").stdout)
+
+    [table] = report["requests"]["tables"]
+    assert (table["rows"][0]["text"] == "waiting for a timer") is (resumed_by == "timer")

@@ -68,6 +68,7 @@ _UNTIMED_WAITS = KernelState.CHILD, KernelState.FUTEX, KernelState.UNOBSERVED
 _MAY_AWAIT_THREAD = (
     ThreadState.IDLE,
     ThreadState.THREAD,
+    ThreadState.WAITING,
     ThreadState.CHILD,
     ThreadState.QUEUE,
     ThreadState.OUTPUT,
@@ -301,8 +302,13 @@ class _Walk:
             tid: _stragglers(joined, cpu_seconds) for tid, joined in self._joined.items()
         }
 
-    def assign(self, step: _Step, chain: tuple[int, ...], offered: float) -> float:
-        """Offer seconds to the last of a chain of waiting threads. Return how many it explains."""
+    def assign(
+        self, step: _Step, chain: tuple[int, ...], offered: float, wait: _Doing | None = None
+    ) -> float:
+        """Offer seconds to the last of a chain of waiting threads. Return how many it explains.
+
+        ``wait`` is that of the thread before it in the chain.
+        """
         tid = chain[-1]
         doings = {
             doing: seconds
@@ -317,8 +323,7 @@ class _Walk:
         explained = taken
         for doing, seconds in doings.items():
             rest = self._pass_on(step, chain, doing, taken * seconds / available)
-            is_idle_worker = doing.state is KernelState.FUTEX and doing.cause is ThreadState.IDLE
-            if is_idle_worker and len(chain) > 1:
+            if wait is not None and not _explains(doing, wait):
                 explained -= rest
             elif rest > 0:
                 own = self.path[tid]
@@ -341,7 +346,7 @@ class _Walk:
             if seconds < MIN_SHARE_OF_STEP * (step.end - step.start):
                 break
             if other in step.threads and other not in chain:
-                seconds -= self.assign(step, (*chain, other), seconds)
+                seconds -= self.assign(step, (*chain, other), seconds, doing)
         return seconds
 
     def _awaited(self, step: _Step, tid: int, doing: _Doing) -> Iterator[int]:
@@ -370,6 +375,17 @@ class _Walk:
         # A sleep command is not waiting for its siblings.
         if not is_sleep or self._family.created_by(tid):
             yield from (other for other in step.computing if other not in unneeded)
+
+
+def _explains(doing: _Doing, wait: _Doing) -> bool:
+    """Return whether what an awaited thread does says more than the wait for it.
+
+    A worker that waits for its next job never does. Nor does an idle server loop, if the waiting
+    thread shows which call it is held up in, such as ``server.shutdown()``.
+    """
+    if doing.cause is not ThreadState.IDLE or doing.state in (KernelState.SLEEP, KernelState.CHILD):
+        return True
+    return doing.state is not KernelState.FUTEX and wait.cause is not ThreadState.THREAD
 
 
 def _joined(family: Family, creator: ObservedThread) -> dict[int, ObservedThread]:

@@ -88,10 +88,10 @@ def _with_stacks(
         yield from _spread(stackless, sources)
     if part.childless_seconds:
         # It is like a read from any other pipe.
-        idle = Slice(
-            pid, tid, 1, ThreadState.IDLE, part.childless_seconds, channel=KernelState.CHILD
+        read = Slice(
+            pid, tid, 1, ThreadState.INPUT, part.childless_seconds, channel=KernelState.CHILD
         )
-        yield from (replace(piece, state=idle.state) for piece in _spread(idle, sources))
+        yield from (replace(piece, state=read.state) for piece in _spread(read, sources))
 
 
 def _spread(stackless: Slice, sources: Sequence[Sequence[Slice]]) -> list[Slice]:

@@ -47,6 +47,8 @@ class RunAccount(Struct, frozen=True, dict=True):
     """The child commands that ran for a notable time, whether or not the run waited for them."""
     is_mostly_children: bool = False
     """Whether child commands take most of the time, as in a build or a shell script."""
+    is_mostly_idle: bool = False
+    """Whether the program mostly waits as a server does between two requests."""
     child_pids: frozenset[int] = frozenset()
     """The processes that count as child commands, so that their functions are of no interest."""
 

@@ -10,6 +10,7 @@ from msgspec import Struct
 
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.wall_time.slices import Slice, majority, total_seconds
+from kvtop.analysis.wall_time.wait_classifier import CALL_NAMES
 from kvtop.model.events import OnSocket, ThreadState
 from kvtop.model.profile.frames import Frame
 
@@ -55,7 +56,9 @@ def portions_in(slices: Iterable[Slice]) -> list[Portion]:
 
 
 def _peer_of(state: ThreadState, slices: Iterable[Slice]) -> str | None:
-    """Return the server that a place waits for. It is seen for only some of the waits."""
+    """Return the server that a place waits for, or the system call if nothing else is known."""
+    if state is ThreadState.WAITING:
+        return majority(slices, lambda piece: CALL_NAMES.get(piece.channel))
     if state is not ThreadState.UPSTREAM:
         return None
     socket = majority((piece for piece in slices if piece.waits_on), lambda piece: piece.waits_on)

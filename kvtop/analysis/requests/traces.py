@@ -27,7 +27,6 @@ from kvtop.model.events import (
     Stall,
     StallCause,
     StallKind,
-    StepState,
     ThreadState,
 )
 from kvtop.model.state.history import ClusterHistory
@@ -38,14 +37,14 @@ MAX_REPORT_DELAY_SECONDS = 3.0
 _RECENT_SYNC_SECONDS = 1.0
 """A node's counters are polled more often, so they cover some of this time before any request."""
 
-_STATES: dict[StallKind, StepState] = {
+_STATES: dict[StallKind, ThreadState] = {
     ThreadState.STOPPED: ThreadState.STOPPED,
     ThreadState.RUNNABLE: ThreadState.RUNNABLE,
     ThreadState.DISK: ThreadState.DISK,
-    ThreadState.GIL: ThreadState.LOCK,
+    ThreadState.GIL: ThreadState.GIL,
     StallCause.BLOCKED: ThreadState.KERNEL,
     StallCause.NETWORK: ThreadState.UPSTREAM,
-    StallCause.HEARTBEAT: ThreadState.IDLE,
+    StallCause.HEARTBEAT: ThreadState.TIMER,
 }
 """During any other stall, the event loop computes."""
 _PRECEDENCE = (

@@ -9,7 +9,8 @@ Once for each second of a process:
 For each query:
 
 4. `attribution` gives stacks to the waits that no sample hit, and to CPU time.
-5. `thread_state` names the cause of each wait, from `stack_traits` and `process_totals`.
+5. `wait_classifier` names each wait, with the help of `stack_traits`. `thread_state` decides from
+   `process_totals` whether it is idle time.
 6. `background_threads` corrects those that only look active.
 7. `wakers`, `false_idle` and `task_waits` correct threads that only look idle.
    `client_latency` tells them for how long traced requests kept clients waiting.

@@ -36,7 +36,13 @@ from kvtop.model.state.threads import ObservedProcess
 MIN_SHARE_OF_STALL = 0.9
 """A thread that is held up for this much of a span had no time for other requests."""
 _STALLING_STATES = frozenset(
-    (KernelState.MUTEX, KernelState.FILE_LOCK, KernelState.SYNC, KernelState.DISK)
+    (
+        KernelState.MUTEX,
+        KernelState.UNINTERRUPTIBLE,
+        KernelState.FILE_LOCK,
+        KernelState.SYNC,
+        KernelState.DISK,
+    )
 )
 _ROUNDING_ERROR = 1e-10
 

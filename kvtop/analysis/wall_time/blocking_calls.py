@@ -17,6 +17,7 @@ from kvtop.model.profile.languages import language_of
 from kvtop.model.profile.languages.language import (
     CONDITION_WAITS,
     FILE_WAITS,
+    FUTEX_WAITS,
     LOCK_WAITS,
     POLL_WAITS,
     KernelStates,
@@ -34,7 +35,7 @@ _BY_LIBC_SYMBOL: dict[re.Pattern[str], KernelStates] = {
     re.compile(r"_*(GI_)?_*pthread_cond_\w*wait.*"): CONDITION_WAITS,
 }
 _BY_KERNEL_SYMBOL: dict[re.Pattern[str], KernelStates] = {
-    re.compile(r"_*futex_wait\w*"): (*CONDITION_WAITS, KernelState.MUTEX),
+    re.compile(r"_*futex_wait\w*"): FUTEX_WAITS,
     re.compile(r"(hrtimer|do)_nanosleep|common_nsleep\w*"): (KernelState.SLEEP,),
     re.compile(r"ep_poll|do_epoll_wait|do_select|io_cqring_wait"): (
         KernelState.EVENTS,
@@ -53,6 +54,11 @@ _BY_KERNEL_SYMBOL: dict[re.Pattern[str], KernelStates] = {
 }
 _WAITS_FOR_SIGNAL = re.compile(r"(?i)park|cond|sem(a|_)|join|event|notif")
 """What libraries call the primitives that they build on futex(2) to wait for work."""
+_LOCK_METHOD = re.compile(
+    r"(Mutex|Lock)(\.|::)([lL]ock(?!When)|tryLock|(read|write)Lock|acquire)"
+    r"|^Condition\.__enter__$"
+)
+"""What libraries call the methods that take a lock, such as ``ReentrantLock.lock``."""
 
 
 def is_raw_call(frames: Sequence[Frame]) -> bool:
@@ -72,6 +78,23 @@ def is_raw_call(frames: Sequence[Frame]) -> bool:
 
 def states_of_blocking_call(frames: Sequence[Frame]) -> KernelStates:
     """Return the states of the call that a stack ends in, or () if it ends in no known one."""
+    states = _states_of_innermost_call(frames)
+    if states in (FUTEX_WAITS, CONDITION_WAITS) and _is_in_lock_method(frames):
+        return LOCK_WAITS
+    return states
+
+
+def _is_in_lock_method(frames: Sequence[Frame]) -> bool:
+    """Return whether a library takes a lock below the application's innermost function."""
+    for frame in reversed(frames):
+        if code_origin(frame) >= CodeOrigin.ENTRY_POINT:
+            return False
+        if _LOCK_METHOD.search(frame.symbol):
+            return True
+    return False
+
+
+def _states_of_innermost_call(frames: Sequence[Frame]) -> KernelStates:
     if not frames:
         return ()
     if frames[-1].kind is FrameKind.MANAGED:

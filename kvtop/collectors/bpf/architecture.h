@@ -34,7 +34,7 @@ struct thread_info {
 #define __ARCH_WANT_SYS_CLONE3
 #include <asm-generic/unistd.h>
 // These calls do not exist here, so they get numbers that no call has.
-enum { __NR_poll = 0xff00, __NR_select, __NR_vfork };
+enum { __NR_poll = 0xff00, __NR_select, __NR_vfork, __NR_epoll_wait };
 
 struct pt_regs {
 	__u64 regs[31], sp, orig_x0;

@@ -149,6 +149,9 @@ int waking(u64 *context)
 	// A request does not wait for the client that happens to send the next one.
 	if (waker->tgid != sleeper->tgid && !is_synchronizing(waker))
 		thread->wait.waker = 0;
+	// Only requests need this. On the timeline, each new timeout would use up one of the sums.
+	if (!thread->wait.waker)
+		describe_timeout(&thread->wait, sleeper, now - thread->slept);
 	end_wait(thread, FINE, sleeper, now, config);
 	thread->queued = now;
 	thread->slept = 0;

@@ -382,6 +382,19 @@ static __always_inline bool is_synchronizing(struct task_struct *waker)
 	return 0;
 }
 
+// Notes if an event loop's wait has lasted until its timeout. A packet ends a wait from an interrupt
+// as a timer does, so only the time can tell. Other calls have their timeout in the sleeper's memory.
+static __always_inline void describe_timeout(struct wait *wait, struct task_struct *sleeper,
+					     u64 waited_ns)
+{
+	if (wait->syscall != __NR_epoll_wait && wait->syscall != __NR_epoll_pwait)
+		return;
+	int timeout_ms = user_registers(sleeper)->ARGUMENT_4;
+
+	if (timeout_ms > 0 && waited_ns + DEADLINE_PRECISION_NS >= timeout_ms * 1000000ull)
+		set_object(wait, ON_TIMER, timeout_ms * 1000000ull);
+}
+
 static __always_inline bool may_wait_for_child(struct wait *wait)
 {
 	switch (wait->syscall) {

@@ -132,7 +132,7 @@ class WaitClassifier:
             return PolledWait(KernelState.TRANSACTION)
         if state is KernelState.STOPPED:
             return PolledWait(state)
-        if state is KernelState.MUTEX and call.name == "futex" and _joins_in_musl(tid, call):
+        if state is KernelState.MUTEX and _joins_in_musl(tid, call):
             state = KernelState.FUTEX
         waits_on = file.waits_on or _object_in_arguments(pid, tid, call)
         return PolledWait(state, waits_on, file.socket, file.is_certain)

@@ -18,9 +18,8 @@ from kvtop.collectors.requests.protocols.base import MessageKind
 from kvtop.collectors.requests.records import Exchange
 from kvtop.collectors.requests.route_stats import MIN_UNANSWERED_SECONDS
 from kvtop.collectors.scheduler.recent import RecentIntervals
-from kvtop.model.events import ThreadInterval, ThreadState
+from kvtop.model.events import KernelState, ThreadInterval
 from kvtop.model.events.exchanges import MAX_HOPS
-from kvtop.model.events.latency_categories import activity_of
 from kvtop.model.events.requests import MIN_LONG_POLL_SECONDS
 
 MIN_IDLE_SHARE = 0.9
@@ -46,7 +45,6 @@ MIN_FAST_IN_A_ROW = 100
 """A route that has answered so many without a slow one does not wait for events."""
 _VERDICTS_PER_ROUTE = 30  # Those of about ten intervals.
 _MAX_ROUTES = 1000
-_IDLE_OTHER_THREAD = ThreadState.IDLE, ThreadState.SLEEP, ThreadState.INPUT
 
 
 class _Moment(Struct, frozen=True):
@@ -143,7 +141,7 @@ class LongPollDetector:
         intervals = self._recent.overlapping(request.last_thread, request.read, request.responded)
         known = max(MIN_LONG_POLL_SECONDS, _seconds(intervals, request))
         idle = [interval for interval in intervals if self._awaits_event(interval, request)]
-        has_event_loop = sum(activity_of(interval) is ThreadState.IDLE for interval in idle) > 1
+        has_event_loop = sum(interval.awaits_events for interval in idle) > 1
         min_share = MIN_IDLE_SHARE_OF_EVENT_LOOP if has_event_loop else MIN_IDLE_SHARE
         return _seconds(idle, request) >= min_share * known and not self._process_worked(request)
 
@@ -176,7 +174,7 @@ class LongPollDetector:
 
     def _awaits_event(self, wait: ThreadInterval, request: Exchange) -> bool:
         """Return whether a thread waits for a timer, or for a publisher that is idle itself."""
-        if activity_of(wait) not in (ThreadState.IDLE, ThreadState.LOCK):
+        if not (wait.awaits_events or wait.is_on_futex):
             return False
         start, end = max(wait.start, request.read), min(wait.end, request.responded)
         if not wait.waker or end - start < MAX_SECONDS_AFTER_EVENT:
@@ -185,8 +183,12 @@ class LongPollDetector:
         if any(each.seconds > (end - start) / 2 for each in served):
             return False
         intervals = self._recent.overlapping(wait.waker, start, end)
-        idle = [each for each in intervals if activity_of(each) in _IDLE_OTHER_THREAD]
+        idle = list(filter(_is_at_rest, intervals))
         return _seconds(idle, request) > MIN_IDLE_SHARE * _seconds(intervals, request)
+
+
+def _is_at_rest(interval: ThreadInterval) -> bool:
+    return interval.awaits_events or interval.is_reading or interval.state is KernelState.SLEEP
 
 
 def _is_answered(request: Exchange) -> bool:

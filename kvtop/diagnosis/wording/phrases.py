@@ -40,7 +40,7 @@ _WITH_COUNTERPART = {
 }
 _WAITING = {
     ThreadState.SLEEP: "sleeping",
-    ThreadState.IDLE: "waiting",
+    ThreadState.WAITING: "waiting",
     ThreadState.KERNEL: "blocked in the kernel",
     ThreadState.STOPPED: "stopped",
 }
@@ -90,9 +90,12 @@ def activity(wait: Wait) -> str:
 
 
 def waiting_text(state: ThreadState, peer: str = "") -> str:
-    """Return ``waiting for a lock``, or ``waiting for 10.0.0.5:5432`` if the peer is known."""
+    """Return ``waiting for a lock``, or ``waiting for 10.0.0.5:5432`` if the peer is known.
+
+    For a wait of unknown purpose, ``peer`` is its system call.
+    """
     if peer:
-        return f"waiting for {peer}"
+        return f"waiting ({peer})" if state is ThreadState.WAITING else f"waiting for {peer}"
     return _WAITING.get(state) or state.value.replace("waits ", "waiting ", 1)
 
 

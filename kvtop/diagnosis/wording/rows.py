@@ -4,27 +4,16 @@ from __future__ import annotations
 
 from kvtop.analysis.native_work import NativeWork
 from kvtop.analysis.outline.tree import MIN_SHARE_OF_CHAIN
-from kvtop.analysis.requests.stages import Phase
+from kvtop.analysis.requests.stages import PARKED_STATES, Phase, step_name
 from kvtop.analysis.requests.table import Reason, Row
 from kvtop.diagnosis.units import percent
-from kvtop.diagnosis.wording.phrases import optional, waiting_text
+from kvtop.diagnosis.wording.phrases import optional
 from kvtop.model.events import STEP_NAMES, Hop, StallCause, StallKind, ThreadState
 from kvtop.model.profile.request_labels import is_sql, shorten_request
 from kvtop.util.formatting import plural
 
 MAX_REQUEST_LENGTH = 72
 _MAX_REQUEST_LENGTH_IN_HEADLINE = 48
-_AWAITED = {
-    ThreadState.LOCK: "a lock",
-    ThreadState.FILE_LOCK: "a file lock",
-    ThreadState.GIL: "the GIL",
-    ThreadState.CONNECTION: "a pooled connection",
-    ThreadState.QUEUE: "space in a queue",
-    ThreadState.TRANSACTION: "another transaction's lock",
-    ThreadState.THREAD: "another thread",
-    ThreadState.TASK: "a timer or another task",
-    ThreadState.CLIENT: "one client",
-}
 _STORE_ROWS = {
     Phase.BACKLOG: "queued in the client",
     Phase.NO_LEADER: "waiting for a new leader",
@@ -49,7 +38,6 @@ _STALLS: dict[StallKind, str] = {
     StallCause.NETWORK: "TCP retransmits",
     StallCause.HEARTBEAT: "waiting for the next heartbeat",
 }
-_DOING: dict[ThreadState, str] = {state: name for state, name in STEP_NAMES.items()}  # noqa: C416
 
 
 def row_title(row: Row) -> str:
@@ -64,16 +52,16 @@ def row_title(row: Row) -> str:
             return f"sending the response in {plural(round(row.writes), 'write')}"
         case Phase.CLIENT:
             return "waiting for the client to read"
-        case Phase.WORKING if row.state in _AWAITED:
-            return f"waiting for {_AWAITED[row.state]}"
+        case Phase.WORKING if row.state is ThreadState.WAITING and row.reasons:
+            return step_name(row.state, row.reasons[0].channel)
         case Phase.WORKING if row.state is not None:
-            return _DOING[row.state]
+            return STEP_NAMES[row.state]
         case Phase.AWAITING_THREAD:
             return "waiting for its thread to start"
         case Phase.QUEUED:
             return f"queued in {server}" if server else "waiting for a worker"
         case Phase.BLOCKED | Phase.AWAITING_TURN:
-            return f"waiting for {_awaited(row)}" + (f" in {server}" if server else "")
+            return _blocked_text(row) + (f" in {server}" if server else "")
     return _STORE_ROWS.get(row.phase, Phase.UNKNOWN.value)
 
 
@@ -120,7 +108,7 @@ def reason_phrase(row: Row, reason: Reason) -> str:
     doing = _reason_text(reason)
     if reason.is_between_calls:
         return f"between the calls, {doing}"
-    if row.hops and not reason.hops and reason.state is not ThreadState.UPSTREAM:
+    if row.hops and not reason.hops and not reason.is_unexplained_call:
         return f"{reason.process} is {doing}"
     if reason.state is ThreadState.SLEEP and row.may_await_poller:
         return "cause unknown: a thread seems to poll"
@@ -135,17 +123,17 @@ def stall_phrase(kind: StallKind, process: str) -> str:
     return _STALLS[kind] + (optional(" on ", process) if is_of_process else "")
 
 
-def _awaited(row: Row) -> str:
+def _blocked_text(row: Row) -> str:
     reason = row.main_reason()
     if reason is not None and row.phase is Phase.AWAITING_TURN:
-        return f"its turn to call {reason.process}"
+        return f"waiting for its turn to call {reason.process}"
     if reason is not None and reason.is_garbage_collection:
-        return "garbage collection"
+        return "waiting for garbage collection"
     if reason is not None and reason.is_safepoint:
-        return "a JVM safepoint"
+        return "waiting for a JVM safepoint"
     if waits_for_other_session(row):
-        return "a lock"
-    return _AWAITED.get(row.state or ThreadState.THREAD, "another thread")
+        return STEP_NAMES[ThreadState.LOCK]
+    return STEP_NAMES[row.state or ThreadState.THREAD]
 
 
 def waits_for_other_session(row: Row) -> bool:
@@ -153,7 +141,7 @@ def waits_for_other_session(row: Row) -> bool:
     reason = row.main_reason()
     if row.phase is not Phase.BLOCKED or not row.hops or not is_query(row) or reason is None:
         return False
-    return bool(row.behind) or reason.state in (ThreadState.IDLE, ThreadState.INPUT)
+    return bool(row.behind) or reason.state in (*PARKED_STATES, ThreadState.INPUT)
 
 
 def _reason_text(reason: Reason) -> str:
@@ -162,11 +150,11 @@ def _reason_text(reason: Reason) -> str:
         return "collecting garbage"
     if reason.hops:
         return f"waiting for {call_text(reason.hops)}"
-    if reason.state is ThreadState.UPSTREAM:
+    if reason.is_unexplained_call:
         return f"waiting for {reason.process}"
     if reason.native is not None:
         return _native_text(reason.native)
-    return _DOING.get(reason.state) or waiting_text(reason.state)
+    return step_name(reason.state, reason.channel)
 
 
 def _native_text(work: NativeWork) -> str:

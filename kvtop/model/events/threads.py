@@ -22,7 +22,9 @@ class KernelState(StrEnum):
     RUNNABLE = "runnable"
     """It waits for a CPU."""
     MUTEX = "mutex"
-    """A contended pthread mutex, or a lock inside the kernel."""
+    """A contended pthread mutex."""
+    UNINTERRUPTIBLE = "uninterruptible"
+    """A sleep inside the kernel (state D) that is not for a disk."""
     FUTEX = "futex"
     """A condition variable or semaphore without a timeout: idle workers, and Python's locks."""
     FUTEX_TIMED = "futex with timeout"
@@ -74,7 +76,11 @@ class ThreadState(StrEnum):
     CLIENT = "waits for one client while others queue"
     KERNEL = "is blocked in the kernel"
     INPUT = "waits for input"
-    """Only the steps of requests have these two. Without a request, a reading thread is idle."""
+    """Unless a request or a command depends on it, a reading thread is idle."""
+    TIMER = "waits for a timer"
+    """It waited for something else with a timeout, which was seen to run out."""
+    WAITING = "waits"
+    """Nothing shows what for."""
     IDLE = "idle"
     """It waits for work."""
     STOPPED = "is stopped"
@@ -131,7 +137,7 @@ class OnChild(Struct, frozen=True):
 
 
 class OnTimer(Struct, frozen=True):
-    """A sleep."""
+    """A sleep, or an event loop's wait that lasted until its timeout."""
 
     seconds: float
     """The duration that the thread asked for."""
@@ -161,6 +167,28 @@ class ThreadInterval(Struct, frozen=True):
     """The thread that ended the wait; 0 for a timer or a device, or if it was not seen."""
     longest_delay: float = 0.0
     """The longest single wait for a CPU, in a traced, runnable interval."""
+
+    @property
+    def is_on_futex(self) -> bool:
+        """Whether the thread is in futex(2), be it for a lock, for a condition or for work."""
+        if self.state is KernelState.MUTEX:
+            return isinstance(self.waits_on, OnFutex)
+        return self.state in (KernelState.FUTEX, KernelState.FUTEX_TIMED)
+
+    @property
+    def is_reading(self) -> bool:
+        """Whether the thread waits for data from one particular file or socket."""
+        if self.state is KernelState.POLL:
+            return isinstance(self.waits_on, OnSocket)
+        if self.state is KernelState.OTHER:
+            return isinstance(self.waits_on, OnSocket | OnFile)
+        return self.state is KernelState.PEER
+
+    @property
+    def awaits_events(self) -> bool:
+        """Whether the thread waits for whatever comes next, as in epoll_wait(2) or accept(2)."""
+        may_await_any = self.state in (KernelState.EVENTS, KernelState.POLL, KernelState.OTHER)
+        return may_await_any and not self.is_reading
 
 
 def with_range(interval: ThreadInterval, start: float, end: float) -> ThreadInterval:

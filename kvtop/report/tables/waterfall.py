@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.requests.functions import FunctionFinder
-from kvtop.analysis.requests.stages import Request, Stage, total_duration
+from kvtop.analysis.requests.stages import PARKED_STATES, Request, Stage, total_duration
 from kvtop.diagnosis.wording.phrases import function_location
 from kvtop.model.events import ThreadState
 from kvtop.model.profile.request_labels import shorten_request
@@ -23,7 +23,7 @@ _WITHOUT_FUNCTION = (
     ThreadState.RUNNABLE,
     ThreadState.STOPPED,
     ThreadState.UNOBSERVED,
-    ThreadState.IDLE,
+    *PARKED_STATES,
 )
 """The stack that a thread has during these says nothing about the request."""
 

@@ -197,13 +197,13 @@ def test_a_sleep_is_not_charged_to_the_waker_of_the_next_wait(
 ) -> None:
     slices = [
         waiting(SERVER, 2 - timeout, 2, KernelState.FUTEX_TIMED),
-        raw_slice(SERVER, (2, 2, 2, 2.01), next_wait, WORKER, futex=futex),
+        raw_slice(SERVER, (2, 2, 2.0001, 2.01), next_wait, WORKER, futex=futex),
         running(WORKER, 1, 3),
     ]
 
     stages = explain(request(2 - timeout, 2.01), slices)
 
-    assert seconds_in(stages, ThreadState.IDLE) == pytest.approx(0 if is_retry else timeout)
+    assert seconds_in(stages, ThreadState.TIMER) == pytest.approx(0 if is_retry else timeout)
 
 
 def test_a_brief_wait_on_a_condition_variable_is_not_a_lock() -> None:
@@ -211,13 +211,29 @@ def test_a_brief_wait_on_a_condition_variable_is_not_a_lock() -> None:
 
     [stage] = explain(request(1, 1.0004), [wait])
 
-    assert stage.work.state is ThreadState.IDLE
+    assert stage.work.state is ThreadState.WAITING
 
 
-def test_a_timed_wait_that_nobody_ends_is_not_a_lock() -> None:
+def test_a_wait_that_nobody_ends_is_not_a_lock() -> None:
     [stage] = explain(request(1, 2), [waiting(SERVER, 1, 2, KernelState.FUTEX)])
 
-    assert stage.work.state is ThreadState.IDLE
+    assert stage.work.state is ThreadState.WAITING
+
+
+def test_a_timeout_that_has_not_run_out_yet_is_no_timer() -> None:
+    [stage] = explain(request(1, 2), [waiting(SERVER, 1, 2, KernelState.FUTEX_TIMED)])
+
+    assert stage.name == "waiting (futex)"
+
+
+def test_the_first_part_of_a_wait_that_a_thread_ends_is_no_timer() -> None:
+    slices = [
+        waiting(SERVER, 1, 2, KernelState.FUTEX_TIMED),
+        waiting(SERVER, 2, 3, KernelState.FUTEX_TIMED, WORKER),
+        running(SERVER, 3, 4),
+    ]
+
+    assert seconds_in(explain(request(1, 4), slices), ThreadState.TIMER) == 0
 
 
 def test_threads_that_wake_each_other_are_followed_only_once() -> None:
@@ -228,7 +244,7 @@ def test_threads_that_wake_each_other_are_followed_only_once() -> None:
 
     [stage] = explain(request(1, 2), slices)
 
-    assert (stage.work.state, stage.work.thread) == (ThreadState.LOCK, WORKER)
+    assert (stage.work.state, stage.work.thread) == (ThreadState.WAITING, WORKER)
 
 
 def test_what_a_mostly_idle_event_loop_does_meanwhile_is_not_charged() -> None:
@@ -239,7 +255,7 @@ def test_what_a_mostly_idle_event_loop_does_meanwhile_is_not_charged() -> None:
 
     [stage] = explain(request(1, 4), slices)
 
-    assert stage.work.state is ThreadState.IDLE
+    assert stage.work.state is ThreadState.WAITING
 
 
 def test_many_short_stages_keep_their_totals() -> None:

@@ -113,7 +113,7 @@ def test_a_sleeping_goroutine_does_not_wait_for_another_request(
     [explained] = Attributor(observations_of(served, slices, [other]), {SERVER: False}).requests()
 
     [stage] = explained.stages
-    assert (stage.phase, stage.work.state) == (Phase.WORKING, ThreadState.IDLE)
+    assert (stage.phase, stage.work.state) == (Phase.WORKING, ThreadState.WAITING)
     assert not stage.work.behind
 
 
@@ -182,7 +182,7 @@ def test_the_turn_for_a_call_is_part_of_the_wait_for_the_mutex_around_it() -> No
 
 
 def test_a_request_that_may_be_the_sleeping_one_does_not_wait_for_a_lock() -> None:
-    assert parked_row(*[LOCKING] * 9, SLEEPING)[0] == "waiting for a timer or event"
+    assert parked_row(*[LOCKING] * 9, SLEEPING)[0] == "waiting (cause not seen)"
 
 
 @pytest.mark.parametrize(

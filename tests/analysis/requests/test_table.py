@@ -92,7 +92,7 @@ def test_a_waterfall_names_an_idle_thread_as_the_table_does() -> None:
     idle = request(Doing(KernelState.EVENTS, 0.1))
     table = table_of(idle)
 
-    assert idle.stages[0].name == row_title(table.rows[0]) == "waiting for a timer or event"
+    assert idle.stages[0].name == row_title(table.rows[0]) == "waiting (epoll or select)"
 
 
 def test_a_route_without_requests_has_no_rows() -> None:

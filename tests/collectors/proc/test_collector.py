@@ -172,7 +172,7 @@ async def test_short_lived_threads_are_aggregated() -> None:
     [
         ("17 0x3 0 0 0 0 0 0x7ffc 0x55b5", "D", "folio_wait_bit_common", KernelState.DISK),
         ("-1 0x7ffc 0x55b5", "D", "folio_wait_bit_common", KernelState.DISK),
-        ("-1 0x7ffc 0x55b5", "D", "madvise_do_behavior", KernelState.MUTEX),
+        ("-1 0x7ffc 0x55b5", "D", "madvise_do_behavior", KernelState.UNINTERRUPTIBLE),
         ("17 0x3 0 0 0 0 0 0x7ffc 0x55b5", "S", "0", KernelState.OTHER),
     ],
 )

@@ -11,6 +11,7 @@ from kvtop.model.profile.languages.language import (
     CLIENTS_BY_NAME,
     CONDITION_WAITS,
     FILE_WAITS,
+    FUTEX_WAITS,
     LOCK_WAITS,
     NO_FILE,
     SERVER_CALL_WAITS,
@@ -81,9 +82,8 @@ JAVA = Language(
         # The native methods that block, under their names in JDK 11 to 25. A thread that is
         # blocked on a monitor has the added frame "synchronized".
         blocking_calls={
-            functions(r"synchronized|Unsafe\.park|Object\.wait0?") | _EXPLICIT_COLLECTION: (
-                LOCK_WAITS
-            ),
+            functions("synchronized") | _EXPLICIT_COLLECTION: LOCK_WAITS,
+            functions(r"Unsafe\.park|Object\.wait0?"): FUTEX_WAITS,
             functions(r"Reference\.waitForReferencePendingList"): CONDITION_WAITS,
             functions(r"Thread\.sleep(Nanos)?0?"): (KernelState.SLEEP, KernelState.FUTEX_TIMED),
             functions(r"EPoll\.wait|Native\.epollWait0?"): (KernelState.EVENTS,),

@@ -18,6 +18,8 @@ NEVER = "(?!)"
 KernelStates = tuple[KernelState, ...]
 CONDITION_WAITS = KernelState.FUTEX, KernelState.FUTEX_TIMED
 LOCK_WAITS = KernelState.MUTEX, *CONDITION_WAITS
+FUTEX_WAITS = *CONDITION_WAITS, KernelState.MUTEX
+"""The waits of a primitive on which both locks and conditions are built."""
 SOCKET_WAITS = KernelState.PEER, KernelState.OTHER, KernelState.POLL, KernelState.PIPE
 SERVER_CALL_WAITS = KernelState.PEER, KernelState.POLL, KernelState.OTHER
 """The waits of calls that always contact a server, such as ``getaddrinfo``."""
