@@ -1,6 +1,8 @@
 """Checks that a report does not contradict itself. They need no answer, so every case gets them.
 
-A consistent report can still be false.
+They look at the states and numbers in the JSON, so that new wording cannot switch them off.
+``tests/corpus/test_planted_violations.py`` makes each one fail. A consistent report can still be
+false.
 """
 
 from __future__ import annotations
@@ -11,6 +13,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from corpus.replay import Report
+from kvtop.model.events import ThreadState
 
 _UNITS = {"%": 0.01, " ns": 1e-9, " µs": 1e-6, " ms": 1e-3, " s": 1, " min": 60}
 _AMOUNT = r"([\d.]+)(%| [nµm]?s\b| min\b)"
@@ -19,7 +22,16 @@ _CLAIMS = (
     re.compile(rf"(?:^|\. ){_AMOUNT} of CPU time is mostly"),
 )
 _NO_CPU = re.compile(r"waiting for a CPU|without a CPU")
-_WAIT_FOR_THREAD = re.compile(r"waiting for (a lock|a file lock|another t|a pooled|the GIL)")
+_WAITS_FOR_THREAD = (
+    ThreadState.LOCK,
+    ThreadState.FILE_LOCK,
+    ThreadState.THREAD,
+    ThreadState.TRANSACTION,
+    ThreadState.CONNECTION,
+    ThreadState.GIL,
+)
+_WITHOUT_WORK = ThreadState.IDLE, ThreadState.WAITING, ThreadState.TIMER
+_WANTS_CPU = ThreadState.ON_CPU, ThreadState.RUNNABLE
 _MAX_FINDINGS_PRINTED = 3
 
 Json = dict[str, Any]
@@ -43,6 +55,13 @@ def the_printed_headline_is_that_of_the_json(report: Report) -> Iterator[str]:
 def the_number_of_a_headline_is_in_a_row(report: Report) -> Iterator[str]:
     """Rounding and 3% are allowed."""
     for headline, rows in _outlined(report):
+        if report["nodes"] and "of CPU time" in headline:
+            # A cluster's outline is that of a write. Its CPU time is in the table of functions.
+            rows = [
+                {"share": function["self_percent"] / 100}
+                for function in report["profile"]["functions"]
+                if function["symbol"] in headline
+            ]
         cause = headline.split("; ")[0]
         for number, unit in (found for claim in _CLAIMS for found in claim.findall(cause)):
             value, step = float(number), 10 ** -len(number.partition(".")[2])
@@ -70,8 +89,14 @@ def one_label_is_one_thing(report: Report) -> Iterator[str]:
 
 
 def nobody_waits_for_an_idle_thread(report: Report) -> Iterator[str]:
-    idle = r".*(?:holder|another thread|the worker) is idle(?! in a trans).*"
-    yield from re.findall(idle, report["printed"])
+    """A thread that waits in a function of the program is not idle: that function is the answer."""
+    for table in tables(report):
+        for row in table["rows"]:
+            if row["phase"] not in ("queued", "blocked"):
+                continue
+            for part in row["parts"]:
+                if part.get("state") in _WITHOUT_WORK and not part["function"]:
+                    yield f"{row['text']}: {part['text']}"
 
 
 def a_warning_mentions_the_run_queue_if_that_is_most(report: Report) -> Iterator[str]:
@@ -80,14 +105,15 @@ def a_warning_mentions_the_run_queue_if_that_is_most(report: Report) -> Iterator
         for each in report["findings"]
     )
     for headline, rows in _outlined(report) if report["findings"] and not is_said else ():
-        if sum(row["share"] for row in rows if _NO_CPU.match(row["text"])) > 0.5:
+        own = (row for row in rows if row["depth"] <= 1)  # Deeper rows are of the other side.
+        if sum(row["share"] for row in own if row.get("state") == ThreadState.RUNNABLE) > 0.5:
             yield headline
 
 
 def requests_use_no_more_cpu_time_than_the_program(report: Report) -> Iterator[str]:
     """A fifth is allowed, because the tables are estimates."""
-    claimed = _seconds_in(report, lambda row: row["text"].startswith("on CPU"))
-    used = sum(row["seconds"] for row in report["wall_time"] if row["state"] == "on CPU")
+    claimed = _seconds_in(report, lambda row: row.get("state") == ThreadState.ON_CPU)
+    used = sum(row["seconds"] for row in report["wall_time"] if row["state"] == ThreadState.ON_CPU)
     if claimed > 1.2 * used + 0.1:
         yield f"the routes have {claimed:.2f} s, and the threads {used:.2f} s"
 
@@ -98,10 +124,10 @@ def threads_wait_about_as_long_as_their_requests(report: Report) -> Iterator[str
     def waits_on_thread(row: Json) -> bool:
         is_own = row["phase"] in ("working", "blocked")
         is_goroutine = (row["file"] or "").endswith(".go")
-        return is_own and not is_goroutine and bool(_WAIT_FOR_THREAD.match(row["text"]))
+        return is_own and not is_goroutine and row.get("state") in _WAITS_FOR_THREAD
 
     claimed = _seconds_in(report, waits_on_thread)
-    waited = sum(row["seconds"] for row in report["wall_time"] if not row["state"].endswith("CPU"))
+    waited = sum(row["seconds"] for row in report["wall_time"] if row["state"] not in _WANTS_CPU)
     if claimed > 4 * waited + 1:
         yield f"the routes wait for {claimed:.1f} s, and the threads for {waited:.2f} s"
 
@@ -109,7 +135,7 @@ def threads_wait_about_as_long_as_their_requests(report: Report) -> Iterator[str
 def a_warning_about_a_response_rests_on_a_stack(report: Report) -> Iterator[str]:
     for row in report["wall_time"][:1]:
         is_unseen = not row["function"] and not row["other"] and row["share"] > 0.5
-        if is_unseen and row["state"] == "waits for a response" and not tables(report):
+        if is_unseen and row["state"] == ThreadState.UPSTREAM and not tables(report):
             warnings = (each for each in report["findings"] if each["outline"])
             yield from (each["headline"] for each in warnings)
 
@@ -143,7 +169,7 @@ def _shown(report: Report) -> list[Json]:
 def _outlined(report: Report) -> Iterator[tuple[str, list[Json]]]:
     """Yield each headline that claims a cause, with its rows."""
     for each in _shown(report):
-        if each["outline"] and each["rule"] != "serving" and not report["nodes"]:
+        if each["outline"] and each["rule"] != "serving":
             yield each["headline"], each["outline"]
 
 

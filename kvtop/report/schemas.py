@@ -58,6 +58,8 @@ def finding_keys(finding: Finding) -> dict[str, Any]:
 def outline_row(row: OutlineRow) -> dict[str, Any]:
     """Return a row of an outline."""
     content = {"depth": row.depth, "text": row.text, "share": row.share, "seconds": row.seconds}
+    if row.state is not None:
+        content["state"] = row.state
     if row.is_measurement:
         content["measurement"] = row.amount
     if row.seconds_before is not None:

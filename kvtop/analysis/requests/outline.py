@@ -195,6 +195,19 @@ def by_statement(portions: Sequence[Portion], traffic: Traffic | None) -> list[P
     ]
 
 
+def described_state(part: Part) -> ThreadState | None:
+    """Return the state of the thread that a part's text is about; None if there is no one thread.
+
+    For "the worker is waiting for postgres", that is the worker's, whatever postgres does.
+    """
+    match part.doing.about if part.doing else None:
+        case ReasonOfRow(_, reason) if reason.hops:
+            return ThreadState.UPSTREAM
+        case Row() as row if not row.hops:
+            return row.state
+    return part.state
+
+
 def _has_no_place(row: Row) -> bool:
     if row.state is ThreadState.TRANSACTION and not row.hops:
         return True  # The user of a database knows statements, and no C functions.

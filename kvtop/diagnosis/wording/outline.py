@@ -29,7 +29,7 @@ from kvtop.analysis.outline.model import (
     walk,
 )
 from kvtop.analysis.outline.tree import MIN_SHARE_OF_PART
-from kvtop.analysis.requests.outline import ReasonOfRow, Statement
+from kvtop.analysis.requests.outline import ReasonOfRow, Statement, described_state
 from kvtop.analysis.requests.stages import Phase
 from kvtop.analysis.requests.table import Row
 from kvtop.diagnosis.model import OutlineRow
@@ -94,7 +94,8 @@ class OutlineWriter(Struct, frozen=True):
         for part in parts:
             is_last = part is parts[-1] and not has_more
             branch = "" if indent is None else indent + ("└ " if is_last else "├ ")
-            yield self._row(branch, part.weight, *self.describe(part, implied))
+            row = self._row(branch, part.weight, *self.describe(part, implied))
+            yield replace(row, state=described_state(part))
             below = "" if indent is None else indent + ("  " if is_last else "│ ")
             children = _by_weight(_children_with_own_lines(part) or part.children)
             yield from self._rows_of(children, part.doing, below, has_more=False)

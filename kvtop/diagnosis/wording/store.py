@@ -86,6 +86,7 @@ class _Line(Struct, frozen=True):
     text: str
     seconds: float
     function: AppFunction | None = None
+    state: ThreadState | None = None
 
 
 _Lines = dict[tuple[Hashable, ...], _Line]
@@ -131,6 +132,7 @@ def operation_rows(
                 seconds,
                 _seconds(lines[0], path) if len(lines) > 1 else None,
                 is_rest=path == (Phase.REPLICATION, None),
+                state=line.state,
             )
         )
     return tuple(rows)
@@ -173,7 +175,9 @@ def _parts_of(row: Row, is_tail: bool) -> _Lines:
         if row.has_part_for(reason):
             text, function = reason_phrase(row, reason), main_function_of(reason)
             text += f", mostly in {function_location(function)}" if function else ""
-            lines[row.phase, reason.stall] = _Line(text, reason.times.of(is_tail), function)
+            lines[row.phase, reason.stall] = _Line(
+                text, reason.times.of(is_tail), function, reason.state
+            )
     return lines
 
 

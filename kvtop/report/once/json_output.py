@@ -219,7 +219,14 @@ def _route_table(route: TableOfRoute) -> dict[str, Any]:
 
 def _table_line(line: TableLine) -> dict[str, Any]:
     parts = [_table_line(part) for part in line.parts]
-    return {"text": line.texts[0], **_times(line), **source_location(line.function), "parts": parts}
+    state = {} if line.state is None else {"state": line.state}
+    return {
+        "text": line.texts[0],
+        **state,
+        **_times(line),
+        **source_location(line.function),
+        "parts": parts,
+    }
 
 
 def _times(line: TableLine) -> dict[str, float]:
