@@ -125,7 +125,7 @@ class Gate(Struct, frozen=True):
             return Verdict(condition, GateStatus.PASS, change, p)
         if p is None:
             return self._untested_verdict(condition, change, suspects)
-        if condition.subject == RUN_TIME and p >= alpha:
+        if p >= alpha and self._is_shown_by_work(condition):
             p = min(p, self._p_of_cpu_time(condition))
         if p < alpha:
             return Verdict(
@@ -133,6 +133,10 @@ class Gate(Struct, frozen=True):
             )
         advice = _recording_advice(self.pair, sample_size_factor(p, alpha))
         return Verdict(condition, GateStatus.INCONCLUSIVE, change, p, advice=advice)
+
+    def _is_shown_by_work(self, condition: GateCondition) -> bool:
+        rows = (row for row in self.metrics if row.metric.name == condition.subject)
+        return condition.pattern is None and any(row.is_shown_by_work for row in rows)
 
     def _p_of_cpu_time(self, condition: GateCondition) -> float:
         """Return the p-value of the CPU time if it alone takes a run past the limit, or else 1.
@@ -152,21 +156,17 @@ class Gate(Struct, frozen=True):
         self, condition: GateCondition, change: float, suspects: Sequence[FunctionChange]
     ) -> Verdict:
         """Judge a change past the limit whose noise is unknown, as with one run per side."""
-        culprits = self._culprits(condition, suspects)
-        if self._is_beyond_noise(condition, culprits):
+        if self._is_shown_by_work(condition) and self._is_work_past_limit(condition):
+            culprits = self._culprits(condition, suspects)
             return Verdict(condition, GateStatus.FAIL, change, None, culprits)
         advice = f"record {_MIN_RECOMMENDED_RUNS} runs per side, and pass them as A1,A2,A3 B1,B2,B3"
         return Verdict(condition, GateStatus.INCONCLUSIVE, change, None, advice=advice)
 
-    def _is_beyond_noise(
-        self, condition: GateCondition, culprits: Sequence[FunctionChange]
-    ) -> bool:
+    def _is_work_past_limit(self, condition: GateCondition) -> bool:
         """Return whether a run's own work, and not a busy host, took it past the limit."""
-        if self.run_time is None or condition.pattern is not None:
+        if self.run_time is None:
             return False
         work = self.run_time.work
-        if not self.run_time.is_established and not culprits:
-            return False
         if condition.in_seconds:
             return condition.is_exceeded_by(work.delta)
         return work.before > 0 and condition.is_exceeded_by(work.delta / work.before)

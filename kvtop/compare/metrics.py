@@ -62,6 +62,14 @@ class MetricChange(Struct, frozen=True):
 
     metric: Metric
     change: Difference
+    is_shown_by_work: bool = False
+    """For a command's time: whether its own work shows a change that the runs alone cannot."""
+
+    def is_beyond_noise(self, alpha: float) -> bool | None:
+        """Return whether the change is more than noise, or None if nothing can tell."""
+        if self.is_shown_by_work:
+            return True
+        return None if self.change.p is None else self.significant(alpha)
 
     def significant(self, alpha: float) -> bool:
         """Return whether the change was tested and its p-value is below ``alpha``."""

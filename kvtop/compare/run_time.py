@@ -7,8 +7,9 @@ from statistics import fmean
 from typing import NamedTuple
 
 from msgspec import Struct
+from msgspec.structs import replace
 
-from kvtop.compare.functions import Normalizer
+from kvtop.compare.functions import FunctionChange, Normalizer
 from kvtop.compare.metrics import MetricChange
 from kvtop.compare.model import CPU_TIME, RUN_TIME, Pair, Timing
 
@@ -68,6 +69,38 @@ def run_time_change(
         _means(pair, lambda timing: timing.run_queue_seconds),
         is_established,
     )
+
+
+def with_evidence_of_work(
+    metrics: Sequence[MetricChange],
+    run_time: RunTimeChange,
+    functions: Sequence[FunctionChange],
+    alpha: float,
+) -> list[MetricChange]:
+    """Mark the times of a command whose change is shown by its own work.
+
+    One run per side has no variance to test with, and on a busy host a few run times vary too much.
+    But no host makes a function take 1.8 s of CPU time instead of 0.2 s. The table of metrics, the
+    findings and the gate all read this mark, so that they agree.
+    """
+    cpu_time = next((row for row in metrics if row.metric.name == CPU_TIME), None)
+    has_work_changed = run_time.is_established or any(
+        function.self_time.significant(alpha) for function in functions
+    )
+
+    def is_shown_by_work(row: MetricChange) -> bool:
+        time = Seconds(row.change.before.value, row.change.after.value)
+        if row.metric.name in (RUN_TIME, CPU_TIME) and row.change.p is None:
+            return has_work_changed and _changed_alike(time, run_time.work)
+        if row.metric.name == RUN_TIME and cpu_time is not None and cpu_time.significant(alpha):
+            return _changed_alike(time, Seconds(time.before, time.before + cpu_time.change.delta))
+        return False
+
+    return [replace(row, is_shown_by_work=is_shown_by_work(row)) for row in metrics]
+
+
+def _changed_alike(time: Seconds, work: Seconds) -> bool:
+    return time.is_notable and work.is_notable and (time.delta > 0) == (work.delta > 0)
 
 
 def _means(pair: Pair, seconds: Callable[[Timing], float]) -> Seconds:

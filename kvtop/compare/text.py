@@ -103,9 +103,10 @@ def _change_text(verdict: Verdict) -> str:
 
 def assessment(row: MetricChange, alpha: float) -> str:
     """Return the last column of the metrics table."""
-    if row.change.p is None:
+    is_beyond_noise = row.is_beyond_noise(alpha)
+    if is_beyond_noise is None:
         return "needs more runs" if row.metric.needs_several_runs else "record longer"
-    if not row.significant(alpha):
+    if not is_beyond_noise:
         return "noise"
     if row.metric.better is None:
         return "changed"

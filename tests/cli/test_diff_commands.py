@@ -498,6 +498,38 @@ def test_what_the_host_could_explain_is_inconclusive(diff: Diff, after: Command)
     assert diff(SLOW, after, "--fail-on", "time>10%")[0] == 2
 
 
+@pytest.mark.parametrize(
+    ("before", "after", "code", "assessment"),
+    [
+        (GOOD, SLOW, 1, "worse"),
+        (SLOW, GOOD, 0, "better"),
+        (SLOW, DRIFTED, 2, "needs more runs"),
+        (on_a_busy_host(0.5, 0.8, 0.6, 1.9), on_a_busy_host(2.2, 2.3, 4.2, 7.4), 1, "worse"),
+        (on_a_busy_host(0.5, 0.8, 0.6, 1.9), on_a_busy_host(0.5, 2.3, 4.2, 7.4), 2, "noise"),
+    ],
+    ids=["more work", "less work", "slow host", "more work on a busy host", "busy host"],
+)
+def test_the_row_of_a_metric_agrees_with_its_gate(
+    diff: Diff,
+    before: Command | list[Command],
+    after: Command | list[Command],
+    code: int,
+    assessment: str,
+) -> None:
+    exit_code, output = diff(before, after, "--fail-on", "time>20%")
+
+    assert exit_code == code
+    assert re.search(rf"^run time .*  {assessment}$", output, re.MULTILINE)
+
+
+def test_added_waiting_does_not_make_the_cpu_time_worse(diff: Diff) -> None:
+    after = Command({"load": 1.02}, waits={"retry;std.sleep": 1.5})
+
+    findings = findings_by_rule(diff(Command({"load": 1.0}), after, "--format", "json"))
+
+    assert findings["metric-regression"]["headline"] == "Worse than before: run time"
+
+
 def test_repeated_runs_establish_a_small_change(diff: Diff) -> None:
     before, after = (
         [dataclasses.replace(command, off_cpu=jitter) for jitter in (0.0, 0.01, 0.02)]
