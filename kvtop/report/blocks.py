@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
+from kvtop.util.formatting import listing
 from kvtop.util.wrapping import wrap_text
 
 if TYPE_CHECKING:
@@ -194,7 +195,7 @@ class Section(Struct, frozen=True):
 
 
 class Tile(Struct, frozen=True):
-    """A key metric at the top of the report."""
+    """A key metric, which is shown even while the section of metrics is collapsed."""
 
     name: str
     value: str
@@ -202,10 +203,11 @@ class Tile(Struct, frozen=True):
 
 
 class Recommendation(Struct, frozen=True):
-    """An action to take, as a sentence, and the headlines of the findings that call for it."""
+    """An action to take, as a sentence, and the numbers of the findings that call for it."""
 
     action: str
-    reasons: Sequence[str]
+    reason: str
+    """Such as "For findings 1 and 3."; empty if the report has only one."""
 
 
 class Report(Struct, frozen=True):
@@ -223,6 +225,16 @@ class Report(Struct, frozen=True):
     """A statement about the hottest function, if one stands out in a healthy program."""
 
     @property
+    def open_sections(self) -> list[Section]:
+        """The sections that follow the recommendations."""
+        return [section for section in self.sections if not section.collapsed]
+
+    @property
+    def collapsed_sections(self) -> list[Section]:
+        """The sections at the end."""
+        return [section for section in self.sections if section.collapsed]
+
+    @property
     def no_findings_text(self) -> str:
         """Why there are neither findings nor a summary."""
         return f"{self.diagnosis.pending.removesuffix('.')}."
@@ -230,11 +242,16 @@ class Report(Struct, frozen=True):
     @property
     def recommendations(self) -> list[Recommendation]:
         """The recommendations of all findings, most important first and without duplicates."""
-        reasons: dict[str, list[str]] = {}
-        for finding in self.diagnosis.findings:
+        findings = self.diagnosis.findings
+        ranks_by_action: dict[str, list[str]] = {}
+        for rank, finding in enumerate(findings, 1):
             if advice := finding.recommendation or _advice_on_function(finding):
-                reasons.setdefault(f"{advice[0].upper()}{advice[1:]}.", []).append(finding.headline)
-        return [Recommendation(action, headlines) for action, headlines in reasons.items()]
+                action = f"{advice[0].upper()}{advice[1:]}."
+                ranks_by_action.setdefault(action, []).append(str(rank))
+        return [
+            Recommendation(action, _reason(ranks) if len(findings) > 1 else "")
+            for action, ranks in ranks_by_action.items()
+        ]
 
     @property
     def no_recommendations_text(self) -> str:
@@ -246,6 +263,10 @@ class Report(Struct, frozen=True):
         if self.diagnosis.summary is not None:
             return "None: the diagnosis found no problem."
         return f"None. {self.no_findings_text}"
+
+
+def _reason(ranks: Sequence[str]) -> str:
+    return f"For {'findings' if len(ranks) > 1 else 'finding'} {listing(ranks)}."
 
 
 def _advice_on_function(finding: Finding) -> str:

@@ -66,12 +66,12 @@ def summary_blocks(report: Report) -> Iterator[Block]:
     yield from finding_blocks(report.diagnosis.shown, with_advice=True)
     if not report.diagnosis.shown:
         yield Text(report.no_findings_text)
-    for section in report.sections:
-        if not section.collapsed or section.id == "functions":
-            yield Text("")
-            yield Text(f"{section.title}:")
-            yield from section.blocks
+    for section in report.open_sections:
+        yield Text("")
+        yield Text(f"{section.title}:")
+        yield from section.blocks
     yield from map(Text, report.caveats)
+    yield Text("For all tables, give the same input to kvtop report.")
 
 
 def _without_columns_of_dashes(block: Block) -> Block:
@@ -89,6 +89,10 @@ def _sections(
     source: ReportInput, with_flamegraphs: bool, diagnosis: Diagnosis
 ) -> Iterator[Section]:
     recorded = source.recorded
+    if with_flamegraphs:
+        yield Section("flamegraph", "Flamegraph", flamegraphs.application(source), collapsed=False)
+    if source.profile.counts:
+        yield from functions.function_sections(source)
     if recorded is not None:
         served = requests.recorded_requests(recorded, diagnosis.findings)
         yield from run_sections(diagnosis, served, machine_means(recorded.state), _MAX_ROUTES)
@@ -96,12 +100,6 @@ def _sections(
         yield Section("hosts", "Hosts", fleet.hosts(source.fleet), collapsed=False)
         yield Section("endpoints", "Endpoints", fleet.endpoints(source.fleet), collapsed=False)
         yield Section("incidents", "Incidents", fleet.incidents(source.fleet), collapsed=False)
-    if with_flamegraphs:
-        yield Section("flamegraph", "Flamegraph", flamegraphs.application(source), collapsed=False)
-    if recorded is not None:
-        yield Section("metrics", "Metrics", metrics.metric_blocks(recorded), collapsed=False)
-    if source.profile.counts:
-        yield Section("functions", "Hot functions", functions.hot_functions(source))
     if recorded is not None:
         yield Section("requests", "Slowest request", requests.slowest_request(recorded))
     if with_flamegraphs:
@@ -109,6 +107,7 @@ def _sections(
     if recorded is not None:
         yield from traces.trace_sections(recorded)
         yield Section("target", "Processes and events", target.target_blocks(recorded))
+        yield Section("metrics", "Metrics", metrics.metric_blocks(recorded))
     yield Section("environment", "Environment", environment.environment_blocks(source))
     yield Section("methodology", "Methodology", methodology.methodology_blocks(source))
     yield Section("reproduce", "How to reproduce", environment.reproduction_blocks(source))

@@ -54,18 +54,19 @@ def _paragraphs(report: Report) -> Iterator[str]:
         yield _text(report.no_findings_text)
     for caveat in report.caveats:
         yield f"*{_text(caveat)}*"
-    columns = text_columns("Metric") + number_columns("Value") + text_columns("")
-    yield _table(Table(columns, [(tile.name, tile.value, tile.note) for tile in report.tiles]))
-
-    for section in report.sections:
-        yield from _section(section)
 
     yield "## Recommendations"
-    actions = [
-        (recommendation.action, f"For: {'; '.join(recommendation.reasons)}.")
-        for recommendation in report.recommendations
-    ]
+    actions = [(advice.action, advice.reason) for advice in report.recommendations]
     yield _numbered_list(actions) or _text(report.no_recommendations_text)
+
+    for section in report.open_sections:
+        yield from _section(section)
+
+    yield "## Details"
+    columns = text_columns("Metric") + number_columns("Value") + text_columns("")
+    yield _table(Table(columns, [(tile.name, tile.value, tile.note) for tile in report.tiles]))
+    for section in report.collapsed_sections:
+        yield from _section(section)
     yield f"*{_text(report.footer)}*"
 
 

@@ -24,7 +24,7 @@ from kvtop.formats.recording.reader import Recording
 from kvtop.model.profile.scope import Scope
 from kvtop.report.blocks import Table
 from kvtop.report.inputs import open_input
-from kvtop.report.sections.functions import hot_functions
+from kvtop.report.sections.functions import function_sections
 from kvtop.session.replay import ReplayCollectors
 from kvtop.widgets.perf_top import PerfTopPane
 from tests.app.run import Run
@@ -109,7 +109,7 @@ async def test_the_source_view_with_a_single_sample_count(path: Path, tmp_path: 
 
 
 def test_the_report(path: Path) -> None:
-    table = hot_functions(open_input(str(path)))[1]
+    table = function_sections(open_input(str(path)))[0].blocks[0]
 
     assert isinstance(table, Table)
     assert table.rows

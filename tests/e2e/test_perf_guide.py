@@ -140,9 +140,9 @@ def gate_a_regression(shell: Shell) -> None:
     shell.run("kvtop diff clean.kvtop planted.kvtop --fail-on 'cpu/op>5%'", expected_exit_code=1)
 
     shell.run("kvtop report planted.kvtop -o analysis.md")
-    last_section = shell.read("analysis.md").replace("\\", "").rpartition("\n## ")[2]
-    assert last_section.startswith("Recommendations")
-    assert re.search(r"^1\. \*\*Make commands cheaper.*audit_checksum", last_section, re.MULTILINE)
+    _, diagnosis, advice, *_ = shell.read("analysis.md").replace("\\", "").split("\n## ")
+    assert re.match(r"Diagnosis\n\n.*audit_checksum", diagnosis)
+    assert advice.startswith("Recommendations\n\n1. **Make commands cheaper")
 
 
 @needs(KERNEL_SAMPLES)  # for the guide's perf record -g

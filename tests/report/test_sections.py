@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Iterator
+import re
+from collections.abc import Callable, Iterator
 from math import sqrt
 from pathlib import Path
 from statistics import median
@@ -32,6 +33,7 @@ from kvtop.model.profile.scope import Scope, TimeRange
 from kvtop.model.profile.stacks import StackTable
 from kvtop.report.blocks import Block, Chart, EmbeddedSvg, Report, Table, Text
 from kvtop.report.compose import compose
+from kvtop.report.html import write_html
 from kvtop.report.inputs import open_input
 from kvtop.report.markdown import write_markdown
 from kvtop.report.sections import metrics
@@ -117,7 +119,7 @@ def test_client_table_has_throughput_and_latency(report: Report) -> None:
     assert row(clients, "Operations")[2] == f"{reads:,} reads, {operations - reads:,} writes"
 
 
-def test_the_p99_at_the_top_is_that_of_all_requests() -> None:
+def test_the_p99_of_the_tile_is_that_of_all_requests() -> None:
     source = open_input(str(RUNS["cluster"]))
     assert source.recorded is not None
     traffic = served_traffic(source.recorded.state)
@@ -171,7 +173,7 @@ def test_each_role_has_a_table_of_hot_functions(report: Report) -> None:
         expected.append((caption, counts, {"KVServer.apply": self_samples}))
     for caption, counts, functions in expected:
         total = sum(counts.values())
-        result = table(report, "functions", caption)
+        result = table(report, "functions" if caption == "nodes" else "more-functions", caption)
         assert result.caption.endswith(f": {total:,} samples")
         for symbol, samples in functions.items():
             share = samples / total
@@ -181,7 +183,7 @@ def test_each_role_has_a_table_of_hot_functions(report: Report) -> None:
             error = 196 * sqrt(share * (1 - share) / total)
             assert column(result, "±")[index] == f"±{error:.1f}"
     clients = sum(samples_of("client0").values())
-    assert table(report, "functions", f"clients: {clients:,} samples")
+    assert table(report, "more-functions", f"clients: {clients:,} samples")
 
 
 def test_findings_equal_those_of_the_live_ui(report: Report, tmp_path: Path) -> None:
@@ -199,12 +201,18 @@ def test_findings_equal_those_of_the_live_ui(report: Report, tmp_path: Path) -> 
     assert re.search(r"uses \d+% of CPU time", report.diagnosis.findings[0].text)
 
 
-def test_the_flamegraph_and_metrics_come_first_and_are_expanded(report: Report) -> None:
-    assert [section.id for section in report.sections if not section.collapsed] == [
-        "flamegraph",
-        "metrics",
-    ]
-    assert [section.id for section in report.sections][:2] == ["flamegraph", "metrics"]
+@pytest.mark.parametrize(
+    ("write", "graph"), [(write_html, ["Flamegraph"]), (write_markdown, [])], ids=["html", "md"]
+)
+def test_a_report_opens_with_its_answer_and_ends_with_counters_and_methods(
+    path: Path, write: Callable[[Report], str], graph: list[str]
+) -> None:
+    text = write(compose(open_input(str(path)), with_flamegraphs=bool(graph)))
+
+    expanded = re.findall(r"^(?: *<h2>|## )([\w ]+)", text.partition("<details")[0], re.MULTILINE)
+    collapsed = re.findall(r"<summary>(?:<h2>)?([\w ]+)", text)
+    assert expanded == ["Diagnosis", "Recommendations", *graph, "Hot functions", "Details"]
+    assert collapsed[-4:] == ["Metrics", "Environment", "Methodology", "How to reproduce"]
 
 
 def test_methodology_reports_stack_quality_and_lost_records(report: Report) -> None:

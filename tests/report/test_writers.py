@@ -197,25 +197,26 @@ def page_text(report: Report) -> str:
     return Page(write_html(report)).text_content
 
 
-def text_after_last_section(write: Callable[[Report], str], diagnosis: Diagnosis) -> str:
-    report = Report("title", "", diagnosis, (), (Section("x", "X", (Text("last section"),)),), "")
-    return write(report).partition("last section")[2]
+def text_before_sections(write: Callable[[Report], str], diagnosis: Diagnosis) -> str:
+    section = Section("x", "X", (Text("first section"),), collapsed=False)
+    report = Report("title", "", diagnosis, (), (section,), "")
+    return write(report).partition("first section")[0]
 
 
 @pytest.mark.parametrize("write", [page_text, write_markdown])
-def test_a_report_ends_with_each_recommendation_once(write: Callable[[Report], str]) -> None:
+def test_a_report_opens_with_each_recommendation_once(write: Callable[[Report], str]) -> None:
     findings = (
         Finding("a", Kind.DISK, Severity.WARNING, "save waits", recommendation="batch the writes"),
         Finding("b", Kind.GC, Severity.WARNING, "GC pauses", recommendation="allocate less"),
         Finding("c", Kind.DISK, Severity.WARNING, "log waits", recommendation="batch the writes"),
     )
-    ending = text_after_last_section(write, Diagnosis(findings))
-    assert re.findall("Recommendations|Batch the writes|Allocate less", ending) == [
+    opening = text_before_sections(write, Diagnosis(findings))
+    assert re.findall("Recommendations|Batch the writes|Allocate less", opening) == [
         "Recommendations",
         "Batch the writes",
         "Allocate less",
     ]
-    assert "save waits; log waits" in ending
+    assert "For findings 1 and 3." in opening
 
 
 def test_a_hot_function_is_recommended_before_a_lesser_findings_advice() -> None:
@@ -224,14 +225,14 @@ def test_a_hot_function_is_recommended_before_a_lesser_findings_advice() -> None
         Finding("a", Kind.CPU, Severity.WARNING, "checksum uses 90%", function=checksum),
         Finding("b", Kind.GC, Severity.WARNING, "GC pauses", recommendation="allocate less"),
     )
-    ending = text_after_last_section(write_markdown, Diagnosis(findings))
-    assert "1. **Speed up checksum (shop.py:4)" in ending
+    opening = text_before_sections(write_markdown, Diagnosis(findings))
+    assert "1. **Speed up checksum (shop.py:4)" in opening
 
 
 @pytest.mark.parametrize("write", [page_text, write_markdown])
 def test_a_healthy_program_gets_no_recommendation(write: Callable[[Report], str]) -> None:
     summary = Finding("idle", Kind.SUMMARY, Severity.INFO, "Mostly idle")
-    assert "found no problem" in text_after_last_section(write, Diagnosis(summary=summary))
+    assert "found no problem" in text_before_sections(write, Diagnosis(summary=summary))
 
 
 def test_a_healthy_program_is_pointed_to_its_hottest_function(tmp_path: Path) -> None:

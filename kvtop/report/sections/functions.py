@@ -16,7 +16,7 @@ from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.profile.stacks import merge_counts
 from kvtop.model.profile.tree import Groups
 from kvtop.model.state.run_state import RunState
-from kvtop.report.blocks import Block, Table, Text
+from kvtop.report.blocks import Section, Table, Text
 from kvtop.report.inputs import ReportInput
 from kvtop.report.tables.functions import function_table, reported_function
 from kvtop.util.formatting import amount, integer_text
@@ -33,8 +33,8 @@ _ROLE_GROUPS = {
 }
 
 
-def hot_functions(source: ReportInput) -> list[Block]:
-    """Return tables of application functions by self time, then one that has all frames."""
+def function_sections(source: ReportInput) -> list[Section]:
+    """Return the main table of functions, and a collapsed section with the others."""
     note = (
         "Self time includes the standard library, runtime and kernel code that a function "
         "calls directly. In a native program, system libraries are listed separately. "
@@ -42,6 +42,15 @@ def hot_functions(source: ReportInput) -> list[Block]:
     )
     if source.samples_per_weight:
         note += " ± is the sampling error of self time, at 95% confidence."
+    main, *others = _tables(source)
+    return [
+        Section("functions", "Hot functions", [main, Text(note, muted=True)], collapsed=False),
+        Section("more-functions", "More functions", others),
+    ]
+
+
+def _tables(source: ReportInput) -> list[Table]:
+    """Return tables of application functions by self time, then one that has all frames."""
     tables = []
     for name, counts in _groups_to_show(source).items():
         functions = listed_functions(source.table, counts)
@@ -55,7 +64,7 @@ def hot_functions(source: ReportInput) -> list[Block]:
     everything = _function_table(source, name, symbols, sum(counts.values()))
     if everything.rows and everything.rows != tables[0].rows:
         tables.append(everything)
-    return [Text(note, muted=True), *tables]
+    return tables
 
 
 def _independent_share(profile: Profile) -> float:

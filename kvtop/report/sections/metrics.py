@@ -64,7 +64,7 @@ def metric_blocks(recorded: RecordedRun) -> list[Block]:
 
 
 def tiles(source: ReportInput) -> list[Tile]:
-    """Return the key metrics for the top of the report."""
+    """Return the key metrics."""
     if source.recorded is None:
         return [_samples_tile(source)]
     state = source.recorded.state
