@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterator
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
 
 from kvtop.analysis.timeline import timeline_of
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
+from kvtop.model.events import ThreadActivity, ThreadInterval
 from kvtop.model.events.trace import QueueRow, TraceCoverage, TraceReading, TraceView
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.state.run_state import RunState
@@ -30,23 +31,41 @@ def run_queue_table(state: RunState, start: float, end: float) -> TraceReading |
 
 def _rows(state: RunState, process: ProcessTotals, start: float, end: float) -> Iterator[QueueRow]:
     timeline = timeline_of(state)
-    timeslices, observed = Counter[int](), state.threads.processes[process.pid]
+    observed = state.threads.processes[process.pid]
+    readings_by_tid = defaultdict[int, list[ThreadActivity]](list)
     for reading in process.intervals:
         for counters in reading.threads:
             tid = (
                 counters.tid if counters.tid in process.threads else observed.group_of(counters.tid)
             )
-            timeslices[tid] += counters.timeslices
+            if counters.timeslices:
+                readings_by_tid[tid].append(counters)
     for thread in process.threads.values():
         if not thread.cpu_demand_seconds:
             continue
-        delays = (interval.longest_delay for interval in timeline.intervals(thread.tid, start, end))
+        readings = readings_by_tid[thread.tid]
         yield QueueRow(
             process.pid,
             thread.tid,
             thread.name,
-            timeslices[thread.tid],
+            sum(counters.timeslices for counters in readings),
             thread.cpu_seconds,
             thread.run_queue_seconds,
-            max(delays, default=0.0) or None,
+            _longest_delay(timeline.intervals(thread.tid, start, end), readings),
+            sum(counters.run_queue_seconds for counters in readings),
         )
+
+
+def _longest_delay(
+    intervals: Iterable[ThreadInterval], readings: Iterable[ThreadActivity]
+) -> float | None:
+    """Return the longest delay that is known to have occurred; None if none was traced.
+
+    The tracer misses the delays before it has loaded, and while it pauses. The counters do not:
+    if they rose by 9 ms in 3 timeslices, one delay lasted at least 3 ms.
+    """
+    traced = max((interval.longest_delay for interval in intervals), default=0.0)
+    if not traced:
+        return None
+    counted = (counters.run_queue_seconds / counters.timeslices for counters in readings)
+    return max([traced, *counted])

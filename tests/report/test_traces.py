@@ -120,6 +120,35 @@ def test_the_run_queue_comes_from_the_timeline(tmp_path: Path) -> None:
     assert rows(queue) == [["a", "io 7", "40", "60.0%", "40.0%", "4 s", "10 ms", "30 ms"]]
 
 
+def mean_and_max_delay(tmp_path: Path, traced_seconds: float, counted_seconds: float) -> list[str]:
+    """Of a thread that waits 40 times a second for 10 ms. Both sources end after 10 s."""
+    end = STARTED + 10
+    span = end - traced_seconds, end
+    ran = ThreadInterval(7, 7, *span, 0.6 * traced_seconds, KernelState.RUNNING, Precision.TRACED)
+    seconds = 0.4 * traced_seconds
+    waited = replace(
+        ran, state=KernelState.RUNNABLE, seconds=seconds, longest_delay=min(0.01, seconds)
+    )
+    times = 0.6 * counted_seconds, 0.4 * counted_seconds
+    counters = ThreadActivity(7, "io", *times, timeslices=round(40 * counted_seconds))
+    events = [
+        TargetsChanged(STARTED, (Target("a", 7, Role.OTHER),)),
+        process_activity(end, counted_seconds, "a", 7, threads=(counters,)),
+        ThreadObservations(end, (ran, waited)),
+    ]
+    path = write(tmp_path / "a.kvtop", events, StackTable())
+    _, queue = section(compose(open_input(str(path))), "runqueue")
+    return rows(queue)[0][-2:]
+
+
+def test_the_mean_delay_is_of_the_timeslices_that_were_counted(tmp_path: Path) -> None:
+    assert mean_and_max_delay(tmp_path, traced_seconds=10, counted_seconds=2) == ["10 ms"] * 2
+
+
+def test_the_longest_delay_includes_the_time_before_tracing(tmp_path: Path) -> None:
+    assert mean_and_max_delay(tmp_path, traced_seconds=0.01, counted_seconds=10) == ["10 ms"] * 2
+
+
 def test_without_readings_there_is_no_section(tmp_path: Path) -> None:
     target = TargetsChanged(STARTED, (Target("a", 7, Role.OTHER),))
     path = write(tmp_path / "a.kvtop", [target], StackTable())

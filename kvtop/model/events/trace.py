@@ -93,7 +93,9 @@ class QueueRow(Struct, frozen=True):
     wait_seconds: float
     """The time spent runnable but waiting for a CPU."""
     longest: float | None
-    """The longest single wait. This is the only field that needs BPF."""
+    """The longest single wait was at least this long. This is the only field that needs BPF."""
+    counted_wait_seconds: float = 0.0
+    """The waits before its ``timeslices``, which are counted only between two readings of /proc."""
 
 
 class BlockRow(Struct, frozen=True):

@@ -35,6 +35,8 @@ class TraceLine(Struct):
     count: int = 0
     timed: int = 0
     total: float = 0.0
+    uncounted: float = 0.0
+    """The part of ``total`` whose events were not counted, and which the mean must leave out."""
     longest: float | None = None
     ran: float = 0.0
     size: int = 0
@@ -45,7 +47,7 @@ class TraceLine(Struct):
     @property
     def average(self) -> float | None:
         """The mean duration of the timed events, or None if there were none."""
-        return self.total / self.timed if self.timed else None
+        return (self.total - self.uncounted) / self.timed if self.timed else None
 
     def add(self, row: Row) -> None:
         """Add a row's counts and times to this line."""
@@ -59,6 +61,7 @@ class TraceLine(Struct):
                 self._add(row.waits)
             case QueueRow():
                 self._add(Latency(row.timeslices, row.timeslices, row.wait_seconds, row.longest))
+                self.uncounted += row.wait_seconds - row.counted_wait_seconds
                 self.ran += row.cpu_seconds
             case BlockRow():
                 self._add(row.requests)
@@ -177,7 +180,7 @@ LAYOUTS = {
         "Run queue",
         (("who", "thread"), ("who",)),
         {"rate": "runs/s", "ran": "ran", "queued": "waited"} | _TIMES,
-        "waited: runnable, but not on a CPU",
+        "waited: runnable, but not on a CPU; max is a lower bound",
     ),
     TraceView.BLOCK_IO: TraceLayout(
         "Disks of this machine",
