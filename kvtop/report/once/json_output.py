@@ -140,10 +140,13 @@ def _command(ending: CommandExit | None) -> dict[str, Any] | None:
 
 
 def _summary(diagnosis: Diagnosis) -> dict[str, Any] | None:
-    """Return the summary, without an outline that a finding has already."""
+    """Return the summary, without its outline if a finding divides the same time.
+
+    The first row says which time that is, such as "143 ms mean Put".
+    """
     if (summary := diagnosis.summary) is None:
         return None
-    is_repeated = any(finding.outline == summary.outline for finding in diagnosis.findings)
+    is_repeated = any(finding.outline[:1] == summary.outline[:1] for finding in diagnosis.findings)
     return _finding(replace(summary, outline=()) if is_repeated else summary)
 
 
