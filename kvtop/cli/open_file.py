@@ -28,7 +28,7 @@ Open a recording in the dashboard, or a profile as a flamegraph.
   kvtop run.kvtop --start 0                   play it, from this time
   kvtop /var/lib/kvtop --at 03:12             play what kvtop watch has recorded
   kvtop run.kvtop --start 0:20 --end 0:40     with --end or another filter: only a flamegraph
-  kvtop run.kvtop --once                      print the diagnosis, the routes and the functions
+  kvtop run.kvtop --once                      print the diagnosis and the main table
   kvtop run.kvtop --route 'GET /orders'       print where its time goes, and its slowest requests
   kvtop run.kvtop --function build_csv        print its callers, its callees and its lines
   kvtop perf.data

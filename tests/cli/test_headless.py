@@ -64,7 +64,7 @@ def hostile_state() -> RunState:
     now = state.info.started
     for event in (
         TargetsChanged(now, (Target(HOSTILE, 1, Role.OTHER, HOSTILE),)),
-        SampleBatch((StackSample(now, 1, 1, HOSTILE, "cpu-clock", 1, stack),)),
+        SampleBatch((StackSample(now, 1, 1, HOSTILE, "cpu-clock", 1, stack),) * 3),
         NodeStatus(now, HOSTILE, 1, NodeState.UP, Role.LEADER, 1),
         CollectorStatus(now, "perf_record", Health.DEGRADED, f"perf said {HOSTILE}"),
         Marker(now, MarkerKind.NOTE, HOSTILE),
@@ -74,7 +74,7 @@ def hostile_state() -> RunState:
 
 
 def report_text(fake: FakeSession) -> str:
-    return format_report(make_report(fake, fake.window()))
+    return format_report(make_report(fake, fake.window()), is_full=fake.config.full)
 
 
 def report_json(fake: FakeSession) -> Any:
@@ -121,13 +121,13 @@ def test_tables_fit_the_terminal(width: int) -> None:
     )  # fmt: skip
     long = CollectorStatus(1061.0, "perf_stat", Health.DEGRADED, "word " * 60)
     state.apply(long)
-    text = format_report(make_report(session(state=state), Scope(30.0)), width)
+    text = format_report(make_report(session(state=state), Scope(30.0)), width, is_full=True)
     assert max(map(len, text.splitlines())) <= width
     assert "candidate" in text and "node1" in text and "SkipList._find" in text
 
 
 def test_a_waiting_program_gets_the_wall_time_table() -> None:
-    text = report_text(session(state=blocked(KernelState.MUTEX, threads=3).state))
+    text = report_text(session("--full", state=blocked(KernelState.MUTEX, threads=3).state))
     assert re.search(r"95% +3  sell waits for a lock +shop.py:4", text) and "FUNCTION" not in text
 
 
@@ -264,7 +264,7 @@ def test_a_collectors_problem_is_printed_with_its_fix() -> None:
 
 
 def test_hostile_names_are_harmless_in_tables() -> None:
-    text = report_text(session(state=hostile_state()))
+    text = report_text(session("--full", state=hostile_state()))
     assert "evil" in text
     assert all(character.isprintable() or character == "\n" for character in text)
     assert all(len(line) <= 100 for line in text.splitlines())
@@ -387,10 +387,10 @@ def test_json_has_the_error_rate() -> None:
     assert total["error_share"] == total["errors"] / total["count"] == 0.25
 
 
-def test_text_has_the_table_of_a_route_that_is_not_slow() -> None:
+def test_full_text_has_the_table_of_a_route_that_is_not_slow() -> None:
     shop = Shop(queries=2, render_seconds=0.01)
 
-    text = report_text(session("--attach", "1", state=shop.state()))
+    text = report_text(session("--attach", "1", "--full", state=shop.state()))
 
     lines = [" ".join(line.split()) for line in text.splitlines()]
     first = lines.index("MEAN SLOWEST 5% SPENT ON") + 1
@@ -401,8 +401,8 @@ def test_text_has_the_table_of_a_route_that_is_not_slow() -> None:
     ]
 
 
-def test_text_has_no_table_for_a_route_that_was_not_examined() -> None:
-    text = report_text(session("--attach", "1", state=server_state()))
+def test_full_text_has_no_table_for_a_route_that_was_not_examined() -> None:
+    text = report_text(session("--full", "--attach", "1", state=server_state()))
 
     assert re.findall(r"TIME PER REQUEST \((.*);", text) == [ORDERS.name]
 

@@ -78,7 +78,8 @@ async def test_the_text_ends_with_the_load_and_the_recording(
     text = capsys.readouterr().out
     assert f"load: {round(session.state.throughput.operations.amount):,} operations" in text
     assert f"recorded {size_text(file.stat().st_size)} in" in text
-    assert "".join(text.split()).endswith(str(file))
+    assert str(file) in "".join(text.split())
+    assert text.endswith("open the recording: kvtop FILE --full\n")
 
 
 @pytest.mark.live

@@ -26,11 +26,11 @@ from tests.widgets.render import screen_text
 pytestmark = pytest.mark.live
 
 
-async def once(case: str) -> str:
+async def once(case: str, is_full: bool = False) -> str:
     session = ReplaySession(Config(), Recording.open(RECORDINGS / f"{case}.kvtop"), start=inf)
     await session.start()
     report = make_report(session, WHOLE_RUN, await session.final_diagnosis(WHOLE_RUN))
-    return " ".join(format_report(report, 200).split())
+    return " ".join(format_report(report, 200, is_full).split())
 
 
 async def function_screen(case: str, directory: Path, symbol: str, *keys: str) -> str:
@@ -52,18 +52,28 @@ async def screen(case: str, directory: Path, *keys: str) -> str:
 @pytest.mark.parametrize(
     ("case", "text"),
     [
-        ("journal", "ApplyEntries sleeps journal.cpp:38"),
-        ("shell-script", "2.5 s sleep 2.5 381 ms gzip -f numbers.txt WHEN IT RAN ███··"),
+        ("shell-script", "2.5 s sleep 2.5 381 ms gzip -f numbers.txt"),
+        ("shell-script", "WHEN IT RAN ███··"),
         ("shell-script", "CPU time is from 42 samples of cpu-clock"),
         ("java-serial", "SELF CPU TOTAL CPU SAMPLES FUNCTION"),
-        ("hikari-pool", '"GET /v1/tax" in 10.213.7.2:80, from Invoices.askTax (Invoices.java:15)'),
         ("tail-route", "Only 5 threads work on these requests"),
         ("go-memmove", "645 main.dropOldest events.go:17"),
-        ("go-memmove", "645 runtime.memmove"),
     ],
 )
 async def test_the_report_says(case: str, text: str) -> None:
     assert text in await once(case)
+
+
+@pytest.mark.parametrize(
+    ("case", "text"),
+    [
+        ("journal", "ApplyEntries sleeps journal.cpp:38"),
+        ("hikari-pool", '"GET /v1/tax" in 10.213.7.2:80, from Invoices.askTax (Invoices.java:15)'),
+        ("go-memmove", "645 runtime.memmove"),
+    ],
+)
+async def test_the_full_report_says(case: str, text: str) -> None:
+    assert text in await once(case, is_full=True)
 
 
 async def test_a_command_with_enough_samples_has_no_note_on_sampling() -> None:
@@ -78,7 +88,7 @@ async def test_a_command_with_enough_samples_has_no_note_on_sampling() -> None:
     ],
 )
 async def test_the_report_leaves_out_what_says_nothing(case: str, text: str) -> None:
-    assert text not in await once(case)
+    assert text not in await once(case, is_full=True)
 
 
 @pytest.mark.parametrize(("keys", "is_shown"), [("f", False), ("fa", True)])

@@ -96,7 +96,7 @@ def test_a_worker_that_only_leaks_is_found(tmp_path: Path) -> None:
 
 def test_a_report_says_how_many_threads_were_summed(tmp_path: Path) -> None:
     with pool(tmp_path, "threads", "block") as master:
-        command = [*KVTOP, "--once", "--duration", "8", str(master.pid)]
+        command = [*KVTOP, "--once", "--full", "--duration", "8", str(master.pid)]
         output = subprocess.run(command, capture_output=True, check=True, timeout=120).stdout
 
     assert b"50 threads were idle alike" in output

@@ -120,7 +120,7 @@ async def outputs(path: Path, capsys: pytest.CaptureFixture[str]) -> dict[str, A
     report = make_report(session, WHOLE_RUN)
     result: dict[str, Any] = {
         "--json": json.loads(format_json(report, is_full=True)),
-        "--once": format_report(report),
+        "--once": format_report(report, is_full=True),
     }
     for name, argv in {
         "report": ["report", str(path), "-o", "-", "--format", "markdown"],

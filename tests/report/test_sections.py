@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import shlex
-import re
 from collections.abc import Callable, Iterator
 from math import sqrt
 from pathlib import Path
@@ -331,10 +330,17 @@ def test_a_column_of_dashes_is_left_out() -> None:
     assert "Downtime" not in headings(table(corpus_report("demo"), "target", "Nodes"))
 
 
-def test_the_same_functions_are_not_listed_twice() -> None:
-    listed = blocks(corpus_report("suspended"), "functions")
+def test_the_same_functions_are_not_listed_twice(tmp_path: Path) -> None:
+    file = tmp_path / "a.folded"
+    file.write_text("main;checksum 300\nmain;parse 50\n")
 
-    assert [block.caption for block in listed if isinstance(block, Table)] == ["all: 1 sample"]
+    sections = {section.id for section in compose(open_input(str(file))).sections}
+
+    assert "functions" in sections and "more-functions" not in sections
+
+
+def test_a_single_sample_has_no_share() -> None:
+    assert table(corpus_report("suspended"), "functions", "all: 1 sample").rows == []
 
 
 def test_markdown_does_not_summarize_a_chart_beside_its_table(report: Report) -> None:

@@ -18,7 +18,7 @@ from kvtop.model.profile.tree import Groups
 from kvtop.model.state.run_state import RunState
 from kvtop.report.blocks import Section, Table, Text
 from kvtop.report.inputs import ReportInput
-from kvtop.report.tables.functions import function_table, reported_function
+from kvtop.report.tables.functions import function_table, reported_function, with_enough_samples
 from kvtop.util.formatting import amount, integer_text
 
 _MAX_FUNCTIONS = 15
@@ -112,11 +112,13 @@ def _function_table(
     def weight_text(weight: int) -> str:
         return integer_text(weight * per_weight) if per_weight else amount(weight, source.unit)
 
+    top = [reported_function(source.table, function) for function in functions[:_MAX_FUNCTIONS]]
     table = function_table(
-        [reported_function(source.table, function) for function in functions[:_MAX_FUNCTIONS]],
+        with_enough_samples(top, per_weight, independent_share) if per_weight else top,
         total * per_weight * independent_share,
         ("Self", "Total", "Samples" if per_weight else "Weight", "Function"),
         weight_text,
         with_error=True,
     )
-    return replace(table, caption=f"{name}: {amount(total, source.unit)}")
+    remark = "" if table.rows else "; no function has enough for a share"
+    return replace(table, caption=f"{name}: {amount(total, source.unit)}{remark}")

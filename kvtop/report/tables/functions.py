@@ -9,7 +9,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from kvtop.analysis.app_frames import AppFunction
-from kvtop.model.profile.frames import short_file_name
+from kvtop.model.profile.frames import FrameKind, short_file_name
 from kvtop.model.profile.labels import object_name
 from kvtop.model.profile.languages.javascript import V8_BUILTINS_FILE
 from kvtop.model.profile.stacks import StackTable
@@ -17,6 +17,8 @@ from kvtop.report.blocks import Table, code_columns, number_columns
 from kvtop.util.formatting import integer_text
 from kvtop.util.sanitize import safe_text
 
+MIN_SAMPLES_OF_SHARE = 3
+"""One or two samples can hit anything that ran at all, so no table gives their share."""
 _MIN_SELF_PERCENT = 0.5
 """Nobody would act on less, and without decimals it would be printed as 0%."""
 _MIN_SAMPLES_FOR_DECIMAL = 1000
@@ -53,6 +55,25 @@ def reported_function(table: StackTable, function: AppFunction) -> ReportedFunct
         self_percent=100 * function.self_share,
         total_percent=100 * function.total_share,
     )
+
+
+def with_enough_samples(
+    functions: Sequence[ReportedFunction],
+    samples_per_weight: float = 1.0,
+    stacks_per_sample: float = 1.0,
+) -> list[ReportedFunction]:
+    """Leave out the functions that were seen too rarely to have a share.
+
+    One stack from a runtime's sampler may name several of perf's samples. ``stacks_per_sample`` is
+    then below 1, and a function of that runtime was seen less often than its samples suggest.
+    """
+
+    def times_seen(function: ReportedFunction) -> int:
+        samples = function.samples * samples_per_weight
+        is_managed = function.kind == FrameKind.MANAGED.name.lower()
+        return round(samples * stacks_per_sample if is_managed else samples)
+
+    return [function for function in functions if times_seen(function) >= MIN_SAMPLES_OF_SHARE]
 
 
 def function_table(
