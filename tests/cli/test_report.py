@@ -105,7 +105,7 @@ def test_a_plain_profile_gets_fewer_sections(tmp_path: Path) -> None:
     }
     assert any("only stacks" in caveat for caveat in report.caveats)
     assert [(tile.name, tile.value) for tile in report.tiles] == [("Samples", "400")]
-    hot = next(section for section in report.sections if section.id == "functions").blocks[1]
+    hot = next(section for section in report.sections if section.id == "functions").blocks[0]
     assert isinstance(hot, Table) and hot.rows[0][0] == "75%"
 
 
@@ -186,7 +186,7 @@ def test_an_interpreter_without_python_frames_shows_native_functions(tmp_path: P
     )
     report = compose(open_input(str(file)))
     hot = next(section for section in report.sections if section.id == "functions").blocks
-    functions = hot[1]
+    functions = hot[0]
     assert isinstance(functions, Table)
     assert [row[4] for row in functions.rows][:2] == ["_PyEval_EvalFrameDefault", "main"]
 
