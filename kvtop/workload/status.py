@@ -34,7 +34,7 @@ class PeerProgress(Struct, frozen=True):
 class NodeReport(Struct, frozen=True):
     """The state of one node at ``time`` (CLOCK_MONOTONIC). The field names are a JSON interface.
 
-    Counters start when the process does. The fdatasync quantiles cover the last 5 to 10 seconds.
+    Counters start when the process does. The fdatasync quantiles cover the last second or two.
     """
 
     time: float
