@@ -19,7 +19,6 @@ _UNITS = {"%": 0.01, " ns": 1e-9, " µs": 1e-6, " ms": 1e-3, " s": 1, " min": 60
 _AMOUNT = r"([\d.]+)(%| [nµm]?s\b| min\b)"
 _CLAIMS = (
     re.compile(rf"(?:(?:takes?|took) [^:]*: |(?<=[^,]), |uses (?=\S+ of CPU time)){_AMOUNT}"),
-    re.compile(rf"(?:^|\. ){_AMOUNT} of CPU time is mostly"),
 )
 _NO_CPU = re.compile(r"waiting for a CPU|without a CPU")
 _WAITS_FOR_THREAD = (

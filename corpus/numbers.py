@@ -1,4 +1,4 @@
-"""Compares the numbers that kvtop quotes with the clocks of the program and of its load."""
+"""Compares the numbers that kvtop quotes with its rows, and with the program's own clocks."""
 
 from __future__ import annotations
 
@@ -21,6 +21,11 @@ _LATENCY = re.compile(rf"^(?:[A-Z]+ (/\S*)|.*?) takes? {_DURATION}( \(p99\))?")
 _PERCENTILE = re.compile(rf"\b(p50|p99) {_DURATION}")
 _RUN_TIME = re.compile(rf" took {_DURATION}")
 _SHARE = re.compile(r"(\d+)% (?:of (?:its |the )?CPU time|on CPU)")
+_CLAIM = re.compile(
+    r"(?:takes?|took) [^:]*: (?:\d+% waiting for a CPU, )?([\d.]+)(%| ms| s)"
+    r"|([\d.]+)(%) of CPU time"
+)
+"""The number that a headline gives to its cause."""
 _VARIABLE = re.compile(r"\{\w+\}|\d+")
 
 Clocks = dict[str, Any]
@@ -37,6 +42,40 @@ def wrong_numbers(
         yield from _wrong_share(statement["headline"], cpu_percent)
     if command is not None:
         yield from _wrong_run_times(statement, command["wall_seconds"])
+
+
+def wrong_row(statement: dict[str, Any]) -> Iterator[str]:
+    """Compare a headline's number with the rows of the function that it blames.
+
+    A larger row around them will not do, whether or not the headline says "mostly".
+    """
+    headline, function = statement["headline"].split("; ")[0], statement["function"]
+    claim = _CLAIM.search(headline)
+    if claim is None or not function:
+        return
+    if "CPU time" in claim[0] and any(row["seconds"] for row in statement["outline"]):
+        return  # A cluster's outline is of a request, and not of the CPU time.
+    if headline.endswith(" queued"):
+        return  # The function is the worker's. Its rows are of the requests' own calls.
+    number, unit = filter(None, claim.groups())
+    if unit == "%":  # It may have been rounded up.
+        claimed, column = (float(number) - 0.5) / 100, "share"
+    else:
+        claimed, column = _seconds(number, unit.strip()), "seconds"
+    rows = list(_outermost_rows_of(function, statement["outline"]))
+    if rows and claimed > ROUNDING * sum(row[column] for row in rows):
+        yield f"the rows of {function} have less: {statement['text']}"
+
+
+def _outermost_rows_of(function: str, outline: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
+    name, found_at_depth = re.compile(rf"(?<!\w){re.escape(function)}(?!\w)"), None
+    for row in outline:
+        if found_at_depth is not None and row["depth"] > found_at_depth:
+            continue
+        found_at_depth = None
+        if row["function"] == function or name.search(row["text"]):
+            found_at_depth = row["depth"]
+            yield row
 
 
 def _wrong_latencies(statement: dict[str, Any], routes: dict[str, Any]) -> Iterator[str]:

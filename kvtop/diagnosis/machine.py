@@ -19,7 +19,7 @@ from kvtop.diagnosis.model import Finding, Kind, Severity, View
 from kvtop.diagnosis.resources import Host
 from kvtop.diagnosis.searches.memory import is_significant, is_steady
 from kvtop.diagnosis.units import percent
-from kvtop.diagnosis.wording.phrases import cores_text, join_sentences, optional, rough_span
+from kvtop.diagnosis.wording.phrases import cores_text, join_sentences, optional
 from kvtop.diagnosis.wording.services import (
     rate_text,
     service_headline,
@@ -151,9 +151,12 @@ class _ServiceMemory(_Machine):
         return self.snapshot.fills_heap(self.activity)
 
     @property
+    def available_bytes(self) -> float:
+        return max(0, self.machine.memory_total - self.machine.memory_used)
+
+    @property
     def seconds_left(self) -> float:
-        available = max(0, self.machine.memory_total - self.machine.memory_used)
-        return ratio(available, self.steady_growth)
+        return ratio(self.available_bytes, self.steady_growth)
 
 
 class _Memory(_Machine):
@@ -296,9 +299,12 @@ def _disk_load(disk: _Disk) -> str:
 
 def _disk_traffic(disk: _Disk) -> str:
     mover = disk.named or disk.machine
-    if mover.disk_write_rate >= mover.disk_read_rate:
+    if mover.disk_write_rate < mover.disk_read_rate:
+        return f"reads {rate_text(mover.disk_read_rate)}"
+    if disk.named is None:
         return f"writes {rate_text(mover.disk_write_rate)}"
-    return f"reads {rate_text(mover.disk_read_rate)}"
+    # /proc/PID/io counts a page when it becomes dirty. The device may write far less meanwhile.
+    return f"dirties {rate_text(mover.disk_write_rate)} of file pages"
 
 
 def _link_load(link: _Link) -> str:
@@ -390,8 +396,8 @@ _MEMORY_GROWTH: Limit[_ServiceMemory] = Limit(
     lambda service: f"grows by {rate_text(service.steady_growth)}",
     lambda service: f"{_attach_to(service)} to see which memory grows",
     lambda service: (
-        f"Its memory has reached {size_text(service.activity.memory)}, which may be a leak. "
-        f"The machine's free memory lasts about {rough_span(service.seconds_left)}."
+        f"Its memory has reached {size_text(service.activity.memory)}, "
+        f"and {size_text(service.available_bytes)} of the machine's memory is left."
     ),
     Kind.MEMORY,
 )

@@ -101,6 +101,15 @@ class ProgramMetrics(Struct, frozen=True, dict=True):
         """The mean number of cores in use."""
         return sum(process.cpu_cores for process in self.processes)
 
+    @cached_property
+    def overall_cpu_cores(self) -> float:
+        """Its CPU time per second, as in top.
+
+        Unlike in `cpu_cores`, two processes that ran one after the other count as one.
+        """
+        cpu_seconds = sum(process.cpu_cores * process.seconds for process in self.processes)
+        return ratio(cpu_seconds, self.seconds)
+
     @property
     def kernel_cores(self) -> float:
         """The part of `cpu_cores` that is spent in the kernel."""

@@ -132,7 +132,7 @@ def test_a_waiting_program_gets_the_wall_time_table() -> None:
 
 
 def test_a_finding_is_printed_as_headline_outline_and_recommendation() -> None:
-    fake = session(state=blocked(KernelState.SYNC).state)
+    fake = session(state=blocked(KernelState.DISK, disk_read_bytes=10**6).state)
     [finding] = report_json(fake)["findings"]
     assert report_text(fake).splitlines()[1:7] == [
         finding["headline"],

@@ -39,7 +39,7 @@ def ask(capfd: pytest.CaptureFixture[str]) -> Ask:
 
 
 def test_once_prints_the_headline_of_a_live_run(ask: Ask) -> None:
-    assert "\nGET /books takes 219 ms: 93% in 151 calls to postgres" in ask("n-plus-one", "--once")
+    assert "\nGET /books takes 219 ms: 93% in a loop with 151 calls" in ask("n-plus-one", "--once")
 
 
 @pytest.mark.parametrize("option", ["--once", "--json"])

@@ -80,7 +80,7 @@ def test_an_incident_is_saved_with_its_cause(
     run_watch(tmp_path, "p99>20ms", "p99>1s", seconds=30)
     _, line, *more = capsys.readouterr().out.splitlines()
     assert not more
-    match = re.fullmatch(r"[0-9:]{8} p99 27 ms; meanwhile: Busy .+ of CPU time  (.*)\.html", line)
+    match = re.fullmatch(r"[0-9:]{8} p99 27 ms; meanwhile: CPU .+ of CPU time  (.*)\.html", line)
     assert match is not None, line
     minute = Recording.open(tmp_path / f"{match[1]}.kvtop")
     assert 30 < minute.span[1] - minute.span[0] < 35

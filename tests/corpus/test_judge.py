@@ -10,6 +10,7 @@ import pytest
 
 from corpus.case import GROUPS, Answer, Case, read_cases
 from corpus.judge import Verdict, judge, lines_of
+from corpus.numbers import wrong_row
 from corpus.replay import Report
 
 CASES = read_cases()
@@ -165,3 +166,28 @@ def test_expected_function_exists_in_its_program(name: str, function: str) -> No
     case = CASES[name]
 
     assert len(lines_of(GROUPS / case.group / case.answer.source, function)) > 1
+
+
+@pytest.mark.parametrize(
+    ("claim", "is_wrong"),
+    [
+        ("4.9 s in parse", False),
+        ("15 s mostly in parse", True),
+        ("94% in 3 calls to postgres, from parse", True),
+        ("94% of CPU time is mostly in parse", True),
+    ],
+)
+def test_a_headline_must_not_quote_the_row_around_its_function(claim: str, is_wrong: bool) -> None:
+    outline: list[dict[str, Any]] = [
+        {"text": "on CPU", "function": None, "depth": 0, "seconds": 15, "share": 0.94},
+        {"text": "parse (a.py:3)", "function": "parse", "depth": 1, "seconds": 4.9, "share": 0.31},
+    ]
+    if "CPU time" in claim:
+        outline = [row | {"seconds": None} for row in outline]
+    statement = RIGHT | {
+        "headline": f"a took 16 s: {claim}",
+        "function": "parse",
+        "outline": outline,
+    }
+
+    assert any(wrong_row(statement)) is is_wrong

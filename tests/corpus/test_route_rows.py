@@ -50,8 +50,14 @@ def test_the_tasks_of_another_routes_handler_are_not_in_an_outline() -> None:
 @pytest.mark.parametrize(
     ("case", "expected"),
     [
-        ("backoffice", "92% in 502 calls to mariadbd, from Purchase::toArray (index.php:24)"),
-        ("courses", "87% in 401 calls to postgres, from programme → describe (views.py)"),
+        (
+            "backoffice",
+            "92% in a loop with 502 calls to mariadbd, from Purchase::toArray (index.php:24)",
+        ),
+        (
+            "courses",
+            "87% in a loop with 401 calls to postgres, from programme → describe (views.py)",
+        ),
     ],
 )
 def test_a_count_of_calls_has_the_share_and_the_place_of_all_of_them(

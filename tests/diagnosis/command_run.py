@@ -107,11 +107,11 @@ class CommandRun:
         self.state.apply(ThreadObservations(at, (), (ThreadExit(at, *self._thread, SIGKILL),)))
         return self
 
-    def diagnose(self, signal: str = "") -> Diagnosis:
+    def diagnose(self, signal: str = "", exit_status: int = 0) -> Diagnosis:
         end = self._clocks[ROOT, ROOT]
         exits = tuple(ThreadExit(at, *thread) for thread, at in self._clocks.items())
         self.state.apply(ThreadObservations(end, life_events=exits))
-        ending = CommandExit(end, 0.0, 0, self._cpu_seconds, 0.0, cpus=2, signal=signal)
+        ending = CommandExit(end, 0.0, exit_status, self._cpu_seconds, 0.0, cpus=2, signal=signal)
         busy_seconds = self._cpu_seconds + self.kvtop_seconds + self.seconds_of_others
         self.state.apply(
             replace(ending, kvtop_seconds=self.kvtop_seconds, busy_seconds=busy_seconds)

@@ -18,7 +18,7 @@ from kvtop.model.events import (
     ThreadObservations,
     ThreadRename,
 )
-from kvtop.model.profile.frames import Frame, make_frame
+from kvtop.model.profile.frames import UNSAMPLED_KERNEL, Frame, make_frame
 from kvtop.report.sections.command import children_blocks
 from kvtop.report.text import write_text
 from tests.diagnosis.command_run import ROOT, CommandRun
@@ -384,3 +384,48 @@ def test_a_finding_about_something_else_does_not_hide_where_the_time_went() -> N
     diagnosis = suite().diagnose()
     about_host = replace(diagnosis.findings[0], headline="Host CPUs are saturated", outline=())
     assert diagnosis.summary in dataclasses.replace(diagnosis, findings=(about_host,)).shown
+
+
+def test_a_command_that_hashes_one_password_is_not_told_to_do_it_once() -> None:
+    run = CommandRun("htpasswd").runs(1, WORK, make_frame("crypt_r", "libcrypt.so.1"))
+    [finding] = run.diagnose().findings
+    assert finding.headline.endswith("hashing passwords")
+    assert not finding.recommendation
+
+
+def test_a_shell_whose_command_line_is_seen_again_is_not_its_own_last_command() -> None:
+    assert shell_that_execs("bash job.sh").parts() == {"sleep 1": 1, "sleeping": 0.5}
+
+
+def test_time_in_the_kernel_that_was_not_sampled_reads_as_a_place() -> None:
+    run = CommandRun("dd").runs(2, UNSAMPLED_KERNEL).waits(1, SLEEP)
+    assert run.parts() == {"on CPU in the kernel (sudo shows where)": 2, "sleeping": 1}
+
+
+@pytest.mark.parametrize("seconds", [0.01, 2], ids=["summary", "finding"])
+@pytest.mark.parametrize(
+    ("signal", "status", "words"), [("", 2, "Exit status 2"), ("SIGSEGV", 139, "Killed by SIGSEGV")]
+)
+def test_the_first_headline_begins_with_how_a_command_failed(
+    seconds: float, signal: str, status: int, words: str
+) -> None:
+    diagnosis = CommandRun("ls").runs(seconds, WORK).diagnose(signal, status)
+    assert diagnosis.shown[0].headline.startswith(f"{words}. ls took")
+
+
+def test_a_very_brief_command_has_no_outline() -> None:
+    assert CommandRun("true").runs(0.004).waits(0.002, SLEEP).parts() == {}
+
+
+@pytest.mark.parametrize(("samples", "has_row"), [(4, True), (2, False)])
+def test_a_function_with_two_samples_has_no_row(samples: int, has_row: bool) -> None:
+    run = CommandRun("shop").runs(0.08, app("load")).runs(samples / 100, WORK)
+    assert (WORK_ROW in run.parts()) is has_row
+
+
+def test_a_function_does_not_get_the_time_of_the_row_around_it() -> None:
+    sell, load, parse = app("sell"), app("load"), app("parse")
+    run = CommandRun("shop").runs(7, sell, load, parse).runs(5, load, parse)
+    run.runs(6, sell, load).runs(7, sell, WORK).runs(1, app("tidy"))
+    headline = run.waits(5, SLEEP).diagnose().shown[0].headline
+    assert headline == "shop took 31 s: 12 s in load → parse (shop.py:1)"

@@ -251,3 +251,11 @@ def test_goroutines_at_a_full_channel_are_described_with_its_reader() -> None:
     scenario.tasks(1, root, "main.pass", "net/http.(*Client).Do", park)
     assert scenario.rule_ids == ["queue-full"] and "runtime.chansend1" in scenario.text
     assert "waits for a response" in other_side(scenario) and "pass" in other_side(scenario)
+
+
+def test_a_program_with_many_named_functions_is_not_said_to_have_no_symbols() -> None:
+    scenario = cpu_bound().cpu_samples(300, "[unknown 0x15ae0] /usr/bin/bash")
+    for step in range(10):
+        scenario.cpu_samples(60, f"step_{step} /usr/bin/bash")
+    assert "has no symbols" not in scenario.text
+    assert "symbols-missing" not in scenario.rule_ids

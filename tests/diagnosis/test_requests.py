@@ -641,3 +641,18 @@ def test_a_wait_for_a_cpu_comes_before_a_smaller_cause(computes: float, shares: 
     scenario.event(RuntimeSampleBatch(tuple(during)))
 
     assert shares in scenario.first.headline
+
+
+@pytest.mark.parametrize("calls", [1, 20])
+@pytest.mark.parametrize("other", [app("price", 8), app("stock", 12)], ids=["line", "function"])
+def test_a_place_with_half_of_the_calls_does_not_get_all_their_time(
+    calls: int, other: Frame
+) -> None:
+    scenario = serve(light_server(), *[Calling(REMOTE, seconds=0.2 / calls)] * calls)
+    offsets = [0.001 + 0.002 * index for index in range(99)]
+    most = samples(scenario, WALL_CLOCK, offsets[:52], app("price", 5), SOCKET_READ)
+    rest = samples(scenario, WALL_CLOCK, offsets[52:], other, SOCKET_READ)
+
+    headline = scenario.event(RuntimeSampleBatch(tuple(sorted(most + rest)))).headline
+
+    assert ("price (shop.py:5)" in headline) is (": 53% " in headline)

@@ -56,7 +56,7 @@ def sleeping_poller(*callers: Frame, **fields: Any) -> Scenario:
 def test_a_healthy_server_is_summarized_by_its_hottest_function() -> None:
     scenario = light_server(0.2).cpu_samples(200, app("main"), app("log", 3))
     scenario.cpu_samples(400, app("main"), app("build_csv", 11))
-    assert scenario.headline == "Busy 20%. build_csv (shop.py:11) uses 67% of CPU time"
+    assert scenario.headline == "CPU 20%. build_csv (shop.py:11) uses 67% of CPU time"
 
 
 @pytest.mark.parametrize(("samples", "expected"), [(20, "tidy"), (19, None)])
@@ -66,7 +66,7 @@ def test_a_function_is_named_only_from_enough_samples(samples: int, expected: st
 
 def test_a_few_samples_do_not_show_that_no_function_stands_out() -> None:
     scenario = light_server(0.2).cpu_samples(2, app("tidy"))
-    assert scenario.summary.headline == "Busy 20%"
+    assert scenario.summary.headline == "CPU 20%"
 
 
 @pytest.mark.parametrize(("samples", "expected"), [(100, "tidy"), (99, None)])
@@ -104,7 +104,7 @@ def test_a_healthy_program_is_summarized_by_its_longest_wait() -> None:
         .waits(0.84, KernelState.EVENTS, *EVENT_LOOP)
         .waits(0.16, KernelState.DISK, *EVENT_LOOP, app("save", 4))
     )
-    assert scenario.headline == "Busy 16%. save (shop.py:4) waits for disk I/O"
+    assert scenario.headline == "CPU under 1%. save (shop.py:4) waits for disk I/O"
 
 
 def test_a_request_handlers_wait_is_summarized_even_if_no_client_is_seen_to_wait() -> None:
@@ -128,18 +128,18 @@ def test_idle_processes_do_not_dilute_a_busy_one() -> None:
     scenario = light_server(0.5)
     for pid in range(PID + 1, PID + 20):
         scenario.process(SLEEPING, pid=pid)
-    assert scenario.headline == "Busy 50%"
+    assert scenario.headline == "CPU 50%"
 
 
-def test_run_queue_delay_is_told_apart_from_work() -> None:
-    assert light_server(0.1, runnable=0.4).summary.headline == "Busy 50%, mostly waiting for a CPU"
+def test_run_queue_delay_is_no_cpu_usage() -> None:
+    assert light_server(0.1, runnable=0.4).summary.headline == "CPU 10%"
 
 
 def test_work_without_a_hot_function_is_summarized_as_spread_out() -> None:
     scenario = light_server(0.5)
     for step in range(10):
         scenario.cpu_samples(90, app(f"step_{step}"))
-    assert scenario.summary.headline == "Busy 50%. No single part stands out"
+    assert scenario.summary.headline == "CPU 50%. No single part stands out"
 
 
 def test_a_program_that_sleeps_is_summarized_by_its_sleep() -> None:
@@ -151,9 +151,7 @@ def test_a_program_that_sleeps_is_summarized_by_its_sleep() -> None:
     )
 
 
-@pytest.mark.parametrize(
-    ("cores", "headline"), [(0.04, "Idle 100%"), (0.19, "CPU 19%, spread over many threads")]
-)
+@pytest.mark.parametrize(("cores", "headline"), [(0.04, "CPU 4%"), (0.19, "CPU 19%")])
 def test_many_threads_that_each_work_a_little_are_not_idle(cores: float, headline: str) -> None:
     scenario = Scenario().process(*[SLEEPING] * 100, cpu=cores / 100)
     for thread in range(100):
@@ -161,8 +159,22 @@ def test_many_threads_that_each_work_a_little_are_not_idle(cores: float, headlin
     assert scenario.summary.headline.startswith(headline)
 
 
-def test_the_work_between_sleeps_does_not_count_as_sleep() -> None:
-    assert sleeping_poller(cpu=0.2).cpu_samples(90, app("mix", 6)).headline.startswith("Idle 80%")
+def test_threads_that_each_work_a_little_between_waits_are_not_idle() -> None:
+    assert Scenario().process(*[IN_EPOLL] * 15, cpu=0.002).headline == "CPU 3%"
+
+
+def test_the_cpu_usage_is_that_of_all_threads() -> None:
+    assert Scenario().process(IN_EPOLL, IN_EPOLL, cpu=0.7, **SERVER).headline == "CPU 140%"
+
+
+def test_workers_that_replace_each_other_do_not_add_up() -> None:
+    scenario = light_server(0.0).process(IN_EPOLL, cpu=0.4, pid=20, until=15)
+    assert scenario.process(IN_EPOLL, cpu=0.4, pid=21, since=15).headline == "CPU 40%"
+
+
+def test_the_work_between_sleeps_is_named_if_it_has_enough_samples() -> None:
+    scenario = sleeping_poller(cpu=0.2).cpu_samples(90, app("mix", 6))
+    assert scenario.headline.startswith("CPU 20%. mix (shop.py:6)")
 
 
 def test_a_sleep_that_a_servers_library_calls_is_not_idle_while_a_client_waits() -> None:
@@ -206,14 +218,14 @@ def test_a_program_whose_waits_were_not_observed_is_not_called_idle() -> None:
     assert Scenario().process({}).summary.rule_id == "unobserved"
 
 
-def test_busy_time_that_is_mostly_waiting_is_told_apart_from_work() -> None:
+def test_waiting_for_the_disk_is_no_cpu_usage() -> None:
     scenario = (
         Scenario()
         .process({})
         .waits(0.9, KernelState.EVENTS, *EVENT_LOOP)
         .waits(0.1, KernelState.DISK)
     )
-    assert scenario.summary.headline == "Busy 10%, mostly in waits"
+    assert scenario.summary.headline == "CPU under 1%"
 
 
 def test_a_program_that_has_stood_still_since_its_start_up_says_where() -> None:
@@ -224,3 +236,9 @@ def test_a_program_that_has_stood_still_since_its_start_up_says_where() -> None:
 
     assert headline.startswith("Nothing ran for ")
     assert headline.endswith("main is in main (shop.py:4) → queue.Queue.get")
+
+
+@pytest.mark.parametrize(("samples", "has_row"), [(3, True), (2, False)])
+def test_a_function_with_two_samples_has_no_row(samples: int, has_row: bool) -> None:
+    scenario = light_server(0.2).cpu_samples(18, app("tidy")).cpu_samples(samples, app("stray"))
+    assert ("stray" in scenario.text) is has_row

@@ -71,7 +71,7 @@ def test_the_profile_stays_on_screen_after_the_target_exits(
 def test_an_idle_program_shows_no_percentages(tmp_path: Path) -> None:
     code = "import socket; socket.create_server(('127.0.0.1', 0)).accept()"
     # A server is only called idle if its requests can be measured.
-    headline = "Idle: no requests yet" if BPF.works else "Busy 0%"
+    headline = "Idle: no requests yet" if BPF.works else "CPU under 1%"
     with (
         processes([sys.executable, "-c", code]) as (program,),
         Terminal([*KVTOP, "--attach", str(program.pid)], 80, 24, tmp_path) as terminal,

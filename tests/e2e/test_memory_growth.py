@@ -23,7 +23,7 @@ while (elapsed := time.monotonic() - started) < 40:
 """
 
 
-def test_a_leak_is_reported_with_its_holder_its_rate_and_the_time_left() -> None:
+def test_a_leak_is_reported_with_its_holder_its_rate_and_the_memory_left() -> None:
     with subprocess.Popen([sys.executable, "-c", LEAK]) as leak:
         try:
             command = [sys.executable, "-m", "kvtop", "--once", "--json", str(leak.pid)]
@@ -35,6 +35,6 @@ def test_a_leak_is_reported_with_its_holder_its_rate_and_the_time_left() -> None
     assert re.fullmatch(
         r"bytes objects grow by \d+ a second, in the list kept", finding["headline"]
     )
-    match = re.match(r"Memory grows by (\S+) MB/s: .* about ", finding["evidence"])
+    match = re.match(r"Memory grows by (\S+) MB/s\. .* is left", finding["evidence"])
     assert match is not None
     assert float(match[1]) == pytest.approx(MEGABYTES_PER_SECOND, rel=0.2)

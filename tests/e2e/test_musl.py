@@ -91,7 +91,7 @@ def test_a_contended_mutex_is_reported_without_the_internals_of_musl(program: st
 @needs_perf
 def test_a_pool_that_waits_for_jobs_is_idle(program: str) -> None:
     report = report_of(program, "await_job", "await_job", "feed")
-    assert "Idle" in report and "waits for a lock" not in report
+    assert " sleeps" in report and "CPU " in report and "waits for a lock" not in report
 
 
 @needs_perf

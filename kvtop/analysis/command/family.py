@@ -124,9 +124,10 @@ class Family:
         self, targets: dict[int, Target], threads: Sequence[ObservedThread]
     ) -> None:
         by_tid = {thread.tid: thread for thread in threads}
-        if self.root.pid in by_tid:
-            self.root.command = by_tid[self.root.pid].command or self.root.command
-            self.root.command_since = by_tid[self.root.pid].command_seen_at
+        if (main := by_tid.get(self.root.pid)) and main.commands:
+            # A poll of /proc reports the same command line again, which is no execve(2).
+            self.root.command_since, _ = main.commands[-1]
+            self.root.command = main.command
         for thread in threads:
             if thread.tid != thread.pid or thread.pid in self.members:
                 continue

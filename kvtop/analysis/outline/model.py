@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Hashable, Iterable, Iterator, Mapping
+from math import inf
 from typing import NamedTuple
 
 from msgspec import Struct
@@ -36,6 +37,8 @@ class Portion(NamedTuple):
     weight: float
     stack: int | None = None
     doing: Doing = COMPUTING
+    samples: float = inf
+    """How many samples it rests on; infinite if it was timed, or if they were not counted."""
 
 
 def portions_of(counts: Mapping[int, float], doing: Doing = COMPUTING) -> list[Portion]:
@@ -70,7 +73,7 @@ def spread_over(counts: Mapping[int, float], weight: float, doing: Doing) -> lis
     total = sum(counts.values())
     if not total:
         return [Portion(weight, None, doing)]
-    return [Portion(weight * count / total, stack, doing) for stack, count in counts.items()]
+    return [Portion(weight * count / total, stack, doing, count) for stack, count in counts.items()]
 
 
 class Part(Struct, frozen=True):

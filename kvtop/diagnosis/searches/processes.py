@@ -22,6 +22,7 @@ from kvtop.model.events import FROZEN, ProcessUsage
 from kvtop.model.profile.scope import Scope
 from kvtop.model.state.run_state import RunState
 from kvtop.util.formatting import duration_text, size_text
+from kvtop.util.sanitize import safe_text
 
 
 def latest_crash(state: RunState, scope: Scope) -> Finding | None:
@@ -93,6 +94,17 @@ def end_of_program(state: RunState, scope: Scope) -> str:
     return (
         "The program has exited, and the kernel has killed a process for lack of memory: see dmesg."
     )
+
+
+def with_exit_status(finding: Finding, state: RunState, scope: Scope) -> Finding:
+    """Begin a headline with how the command has failed. Its times are then not those of its job."""
+    run = state.command_exit
+    if run is None or not run.exit_status or scope.range is not None:
+        return finding
+    if run.signal and run.signal in finding.headline:
+        return finding
+    status = f"Killed by {run.signal}" if run.signal else f"Exit status {run.exit_status}"
+    return replace(finding, headline=f"{safe_text(status)}. {finding.headline}")
 
 
 def stopped_process(state: RunState) -> Finding | None:

@@ -122,7 +122,7 @@ def handshakes_text(seconds_per_request: float) -> str:
 
 
 def rough_span(seconds: float) -> str:
-    """Format an extrapolated time without false precision: 45 s, 7 min, 3 h."""
+    """Format a time without false precision: 45 s, 7 min, 3 h."""
     for unit, unit_seconds in ("h", 3600), ("min", 60):
         if seconds >= 2 * unit_seconds:
             return f"{significant(round(seconds / unit_seconds), 2):,.0f} {unit}"

@@ -69,11 +69,14 @@ def call_phrase(row: Row, with_count: bool) -> str:
     """Return a row of calls for a headline, which names only the last server."""
     last = row.hops[-1]
     is_counted = with_count and row.is_repeated
+    # The row then has the caller's own time too, which may be far more than the server's.
+    is_loop = row.is_chatty and any(reason.is_between_calls for reason in row.reasons)
+    within = "in a loop with" if is_loop else "in"
     if request := shorten_request(last.request, _MAX_REQUEST_LENGTH_IN_HEADLINE):
-        how = f"in {round(row.calls or 0):,} ×" if is_counted else "waiting for"
+        how = f"{within} {round(row.calls or 0):,} ×" if is_counted else "waiting for"
         return f'{how} "{request}" in {last.server}'
     if is_counted:
-        return f"in {count_text(row)} to {last.server}"
+        return f"{within} {count_text(row)} to {last.server}"
     return f"{'in' if row.has_telling_reasons else 'waiting for'} {last.server}"
 
 

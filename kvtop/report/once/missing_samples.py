@@ -153,7 +153,9 @@ def _reason_while_sampling(state: RunState, stats: PipelineStats) -> str:
             return f"{issue.text}."
     if reason := _lost_access_reason(state):
         return reason
-    if not state.targets:
+    command = state.command_exit
+    was_in_kernel = command is not None and command.system_seconds > command.user_seconds
+    if not state.targets and not (was_in_kernel and is_user_time(stats.event)):
         return "all targets exited before perf took a sample."
     if is_user_time(stats.event):
         fix = "run kvtop with sudo" if os.geteuid() else f"try -e {stats.event.removesuffix(':u')}"

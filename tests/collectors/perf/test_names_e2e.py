@@ -112,7 +112,7 @@ async def test_a_stripped_c_program_is_reported_with_a_fix(tmp_path: Path) -> No
         profile = Profile(program.pid)
         await profile.run(100)
     worst = profile.stats.stack_issues[0]
-    assert (worst.object, worst.cause) == ("stripped", "stripped has no symbols")
+    assert (worst.object, worst.cause) == ("stripped", "stripped has code without symbols")
     assert "kvtop doctor" in worst.hint
     assert worst.samples > 0.9 * profile.stats.samples
     # A frame pointer sample has only a header and a list of addresses.

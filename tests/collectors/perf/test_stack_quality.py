@@ -39,7 +39,7 @@ def test_a_complete_symbolized_stack_has_no_issues() -> None:
 @pytest.mark.parametrize(
     ("leaf", "culprit", "cause", "hint"),
     [
-        ("71d9d [unknown] (/usr/bin/x)", "x", "x has no symbols", "kvtop doctor"),
+        ("71d9d [unknown] (/usr/bin/x)", "x", "x has code without symbols", "kvtop doctor"),
         ("7f2a [unknown] (/tmp/perf-77.map)", "perf-77.map", "JIT-compiled", ""),
         ("7f2a [unknown] (//anon)", "anon", "JIT-compiled", ""),
         ("7f2a [unknown] ([heap])", "[heap]", "JIT-compiled", ""),
@@ -209,7 +209,7 @@ def test_a_program_is_shown_by_the_name_it_was_started_with() -> None:
     counts = StackIssueCounts({"redis-check-rdb": "redis-server"})
     counts.add(((StackIssueKind.UNSYMBOLIZED_LEAF, "redis-check-rdb"),), 1)
     (issue,) = counts.explained("dwarf")
-    assert (issue.object, issue.cause) == ("redis-server", "redis-server has no symbols")
+    assert (issue.object, issue.cause) == ("redis-server", "redis-server has code without symbols")
 
 
 def test_archived_issues_are_counted_but_not_explained() -> None:

@@ -49,3 +49,8 @@ def test_a_task_that_cannot_send_is_a_problem_even_if_no_client_waits() -> None:
     assert scenario.tasks(1, app("tell"), asyncio_call("StreamWriter.drain")).rule_ids == [
         "output-blocked"
     ]
+
+
+def test_a_flush_gets_no_advice_because_it_may_be_the_only_one_or_that_of_a_log() -> None:
+    finding = blocked(KernelState.SYNC).first
+    assert (finding.rule_id, finding.recommendation) == ("fsync", "")

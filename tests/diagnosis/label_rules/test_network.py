@@ -16,6 +16,7 @@ from kvtop.model.events import (
     KernelState,
 )
 from tests.diagnosis.checked import snapshot_of
+from tests.diagnosis.command_run import CommandRun
 from tests.diagnosis.scenario import (
     CALLS_UPSTREAM,
     IN_EPOLL,
@@ -167,3 +168,8 @@ def test_upstream_calls_must_be_seen_in_several_intervals(seconds: int, expected
 
 def test_concurrency_is_not_fixed_by_a_server_whose_clients_set_it() -> None:
     assert proxy().rule_ids == ["upstream-wait"]
+
+
+def test_a_command_that_may_connect_only_once_is_not_told_to_use_a_pool() -> None:
+    [finding] = CommandRun("shop").runs(0.5, app("sell"), DB_CONNECT).diagnose().findings
+    assert (finding.rule_id, finding.recommendation) == ("connection-churn", "")

@@ -13,6 +13,7 @@ from kvtop.model.events import (
     ThreadRename,
     ThreadStart,
 )
+from tests.diagnosis.command_run import ROOT, CommandRun
 from tests.diagnosis.scenario import (
     IN_EPOLL,
     PID,
@@ -28,6 +29,7 @@ from tests.diagnosis.stacks import (
     package,
     stdlib,
 )
+from tests.factories.activity import process_activity
 
 POLL = stdlib("_PollLikeSelector.select", "selectors.py")
 
@@ -142,3 +144,17 @@ def test_thread_churn_needs_a_minimum_rate(rate: int, expected: bool) -> None:
         blocked(KernelState.MUTEX, cpu=0.01, threads_started=rate).matches("thread-churn")
         is expected
     )
+
+
+@pytest.mark.parametrize(("count", "expected"), [(10, True), (9, False)])
+@pytest.mark.parametrize(
+    ("counter", "rule_id"),
+    [("child_processes_started", "process-churn"), ("threads_started", "thread-churn")],
+)
+def test_a_few_starts_in_a_brief_run_are_no_churn(
+    counter: str, rule_id: str, count: int, expected: bool
+) -> None:
+    run = CommandRun("shop").runs(0.2, app("sell"))
+    fields: dict[str, Any] = {counter: count}
+    run.state.apply(process_activity(time=0.2, interval=0.005, label="root", pid=ROOT, **fields))
+    assert (run.diagnose().findings[0].rule_id == rule_id) is expected

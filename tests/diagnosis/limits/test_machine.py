@@ -92,3 +92,11 @@ def test_every_limit_of_a_machine_is_explained() -> None:
 
     listed = {re.split(r"[ :]", line)[0] for line in explain(diagnosis)}
     assert listed >= {row.id for row in MACHINE_ROWS}
+
+
+def test_the_pages_that_a_service_dirties_are_not_called_written() -> None:
+    service = replace(IDLE, disk_write_rate=400e6)
+
+    [finding] = diagnose(service, disk_busy_share=0.9, disk_write_rate=20e6).findings
+
+    assert finding.headline == "export (PID 7) dirties 400 MB/s of file pages"

@@ -56,9 +56,12 @@ def test_memory_growth_reports_the_rate_and_the_size() -> None:
     )
 
 
-def test_the_time_left_is_the_headroom_at_the_current_rate() -> None:
+def test_the_headroom_is_stated_and_not_extrapolated() -> None:
     scenario = sleeper(growth=LEAK, headroom=4000 * MB, nearest_limit=MemoryLimit.CGROUP)
-    assert leak_of(scenario).headline.endswith("its cgroup's limit lasts about 3 min")
+    assert leak_of(scenario).sentences == (
+        "Memory grows by 20 MB/s. "
+        "Private memory has reached 610 MB, and 4 GB of its cgroup's limit is left."
+    )
 
 
 def test_temporary_spikes_do_not_change_the_rate() -> None:
@@ -165,10 +168,7 @@ def test_a_container_of_entries_that_look_small_is_named_if_nothing_explains_the
     finding = leak_of(counted(cache, figures, small_objects=4 * MB))
 
     assert finding.headline.endswith("20 MB/s, and the dict Gcf.figs gains 2.7 entries a second")
-    assert (
-        "Another 16 MB/s is not in these objects" in finding.detail
-        and "lasts about" in finding.detail
-    )
+    assert "Another 16 MB/s is not in these objects" in finding.detail
     assert "metrics" not in finding.text
     assert "Gcf.figs" not in finding.recommendation
 
@@ -271,3 +271,11 @@ def test_a_rise_names_the_process_and_the_container_that_grew() -> None:
 )
 def test_memory_that_did_not_clearly_rise_is_left_out(size_at: Callable[[int], float]) -> None:
     assert rise_of_memory(snapshot_of(with_megabytes(size_at))) == ""
+
+
+def test_a_few_plain_objects_beside_large_buffers_are_not_mentioned() -> None:
+    census = ObjectGrowth(9.0, PID, 8.0, (TypeGrowth("int", 0.25),), ())
+
+    detail = leak_of(sleeper(growth=LEAK).event(census)).detail
+
+    assert detail.endswith("610 MB. 20 MB/s is in large buffers or native memory.")
