@@ -53,6 +53,8 @@ class NodeFigures(Struct, frozen=True):
     read_rate: float | None = None
     write_rate: float | None = None
     refusal_rate: float | None = None
+    failure_rate: float | None = None
+    """The requests that it answered with an error of its own."""
     send_rate: float | None = None
     """Bytes to its clients."""
     pending_writes: float | None = None
@@ -118,6 +120,7 @@ def node_figures(
         read_rate=reads,
         write_rate=writes,
         refusal_rate=_rate(readings, lambda each: each.refused_writes),
+        failure_rate=_rate(readings, lambda status: status.failed_requests),
         send_rate=_rate(readings, lambda each: each.sent_bytes),
         pending_writes=fmean(pending) if pending else None,
         write_time=_rate(readings, lambda each: each.write_seconds),

@@ -21,11 +21,10 @@ from kvtop.diagnosis.findings import Limit, Measured, check_limits
 from kvtop.diagnosis.model import Finding, Kind, OutlineRow, Severity
 from kvtop.diagnosis.wording import slow_nodes as words
 from kvtop.diagnosis.wording.phrases import join_sentences
+from kvtop.model.events.cluster import MIN_SLOW_SECONDS
 from kvtop.util.formatting import duration_text, listing, size_text
 from kvtop.util.sanitize import safe_text
 
-_MIN_SLOW_SECONDS = 0.05
-"""Ten times what a healthy cluster's writes and test reads take."""
 _MIN_SECONDS_TO_STATE_COST = 0.008
 """A healthy cluster's writes and test reads take less."""
 _MIN_FACTOR_OF_CHANGE = 2.0
@@ -143,7 +142,7 @@ _UNEXPLAINED: Limit[_Clients] = Limit(
     (
         holds(_Clients.cost),
         at_least(
-            _Clients.lasting_latency, _MIN_SLOW_SECONDS, "Ten times that of a healthy cluster."
+            _Clients.lasting_latency, MIN_SLOW_SECONDS, "Ten times that of a healthy cluster."
         ),
     ),
     _unexplained,
@@ -158,7 +157,7 @@ SLOW_NODE_ROWS: tuple[Row[Any], ...] = (*_TROUBLES, _UNEXPLAINED)
 
 def is_slow(cluster: ClusterState) -> bool:
     """Return whether a cluster's clients keep waiting long, for whatever reason."""
-    return cluster.lasting_cost_seconds >= _MIN_SLOW_SECONDS
+    return cluster.lasting_cost_seconds >= MIN_SLOW_SECONDS
 
 
 def slow_node_findings(cluster: ClusterState, trace: Trace) -> list[Finding]:

@@ -140,6 +140,7 @@ class Figures(Struct, frozen=True):
     request_histogram: _Histogram = ()
     pending_writes: _Count = None
     refused_writes: _Count = None
+    failed_requests: _Count = None
     sent_bytes: _Count = None
 
     keys: _Count = None

@@ -7,21 +7,21 @@ import random
 import ssl
 import time
 from collections.abc import Callable, Iterator
-from contextlib import closing, suppress
+from contextlib import closing
 from http import HTTPStatus
 
 from msgspec import Struct
 
 from kvtop.collectors.cluster.budget import CpuBudget
 from kvtop.collectors.cluster.certificates import FLAGS
-from kvtop.collectors.cluster.description import Description
+from kvtop.collectors.cluster.description import Description, Request
 from kvtop.collectors.cluster.figures import Figures
 from kvtop.collectors.cluster.local_ports import status_ports
 from kvtop.collectors.cluster.pages import Address, NoRoleError, PageReader, send
-from kvtop.collectors.cluster.prometheus import RecentQuantile
+from kvtop.collectors.cluster.prometheus import RecentQuantile, increase, least_maximum
 from kvtop.linux.command_lines import read_command_lines
 from kvtop.model.events import NodeProbes, NodeState, Role
-from kvtop.util.http_client import HttpError, NotTlsError, TimedOutError, TlsError
+from kvtop.util.http_client import HttpConnection, HttpError, NotTlsError, TimedOutError, TlsError
 
 _SECONDS_BETWEEN_PINGS = 0.2
 _SECONDS_BETWEEN_TEST_READS = 1.0
@@ -75,6 +75,7 @@ class Member:
         self.answered_at: float | None = None
         """When it last responded to anything."""
         self.sync_p99: float | None = None
+        self.slowest_sync: float | None = None
         self.reads: int | None = None
         """Its own count, without kvtop's test reads."""
         self._sync_quantile = RecentQuantile(0.99)
@@ -82,6 +83,7 @@ class Member:
         self._search_ports_at = 0.0
         self._pings: list[float] = []
         self._test_reads: list[float] = []
+        self._failed_reads = 0
         if self.address is not None and self.address.holder:
             self.set_address(None)
 
@@ -157,6 +159,7 @@ class Member:
         self.sync_p99 = figures.sync_p99
         if figures.sync_histogram:
             self.sync_p99 = self._sync_quantile.update(read_at, figures.sync_histogram)
+        self.slowest_sync = _slowest_sync(before, figures)
         if figures.reads is not None:
             if before is not None and figures.reads < (before.reads or 0):  # It has restarted.
                 self.reads, self._counted_test_reads = None, 0
@@ -217,9 +220,10 @@ class Member:
         """Return the durations since the last call, if there are any."""
         pings, self._pings = tuple(self._pings), []
         test_reads, self._test_reads = tuple(self._test_reads), []
-        if not pings and not test_reads:
+        failed_reads, self._failed_reads = self._failed_reads, 0
+        if not (pings or test_reads or failed_reads):
             return None
-        return NodeProbes(time.monotonic(), self.name, pings, test_reads)
+        return NodeProbes(time.monotonic(), self.name, pings, test_reads, failed_reads)
 
     async def probe(self, on_failure: Callable[[], None]) -> None:
         """Send pings and test reads until cancelled. ``on_failure`` is told when a ping is lost."""
@@ -254,17 +258,26 @@ class Member:
         with closing(address.connection(self._description, self.budget)) as connection:
             requests = list(self._description.test_reads)
             while self._is_probed_at(address):
-                with suppress(HttpError):
-                    response = (
-                        await send(connection, requests[0], self.budget) if requests else None
-                    )
-                    if response is not None and response.status == HTTPStatus.OK:
-                        self._test_reads.append(response.seconds)
-                        self._counted_test_reads += requests[0].is_counted
-                    elif response and response.status < HTTPStatus.INTERNAL_SERVER_ERROR:
-                        del requests[0]
-                        continue
+                if requests and not await self._time_read(connection, requests[0]):
+                    del requests[0]
+                    continue
                 await self._pause(_SECONDS_BETWEEN_TEST_READS)
+
+    async def _time_read(self, connection: HttpConnection, request: Request) -> bool:
+        """Note how a test read went. Return False if the member refuses this kind of request."""
+        try:
+            response = await send(connection, request, self.budget)
+        except HttpError:
+            self._failed_reads += 1
+            return True
+        if response.status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+            self._failed_reads += 1
+            return True
+        if response.status != HTTPStatus.OK:
+            return False
+        self._test_reads.append(response.seconds)
+        self._counted_test_reads += request.is_counted
+        return True
 
     async def _pause(self, mean_seconds: float) -> None:
         """Sleep until the next probe is due, and the budget allows it."""
@@ -273,3 +286,11 @@ class Member:
             await asyncio.sleep(mean_seconds * random.uniform(0.5, 1.5))
             if self.budget.allows_probes:
                 return
+
+
+def _slowest_sync(before: Figures | None, after: Figures) -> float | None:
+    """Return a lower bound of the slowest sync between two readings, from their histograms."""
+    if before is None or not before.sync_histogram or not after.sync_histogram:
+        return None
+    seconds = (after.sync_seconds or 0.0) - (before.sync_seconds or 0.0)
+    return least_maximum(increase(before.sync_histogram, after.sync_histogram), seconds)

@@ -171,6 +171,25 @@ def quantile(fraction: float, buckets: Buckets) -> float | None:
     return lower_bound
 
 
+def least_maximum(buckets: Buckets, total: float) -> float | None:
+    """Return the least that the largest observation can be; None if there is none.
+
+    Its bucket gives a lower bound, and the ``total`` of all observations often a closer one. Take
+    50 syncs of up to 2 ms and one of 512 to 1,024 ms, which add up to 900 ms. The 50 explain at
+    most 100 ms of that, so the slowest took at least 800 ms.
+    """
+    filled = [
+        (lower, upper, count - below)
+        for (lower, below), (upper, count) in pairwise(((0.0, 0.0), *buckets))
+        if count > below
+    ]
+    if not filled:
+        return None
+    *others, (lower, upper, count) = filled
+    unexplained = total - sum(bound * number for _, bound, number in others)
+    return min(upper, max(lower, unexplained / max(1.0, count)))
+
+
 class RecentQuantile:
     """A quantile of a cumulative histogram over a sliding time window."""
 

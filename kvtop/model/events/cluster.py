@@ -26,6 +26,8 @@ class NodeState(StrEnum):
 
 UNSEEN_LEADER = "an unseen node"
 """The leader of a follower that has one, but does not say which."""
+MIN_SLOW_SECONDS = 0.05
+"""Ten times what a healthy cluster's writes and test reads take."""
 
 
 class NodeStatus(Struct, frozen=True):
@@ -87,6 +89,10 @@ class NodeStatus(Struct, frozen=True):
     sent_bytes: int | None = None
     cpu_seconds: float | None = None
     leader_changes: int | None = None
+    failed_requests: int | None = None
+    """Cumulative: the requests that it has answered with an error of its own."""
+    slowest_sync: float | None = None
+    """The least that the slowest fdatasync since the previous status can have taken."""
 
     @property
     def has_answered(self) -> bool:
@@ -104,6 +110,8 @@ class NodeProbes(Struct, frozen=True):
     """Requests that need neither the node's disk nor its peers."""
     test_reads: tuple[float, ...] = ()
     """Linearizable reads, which need a majority."""
+    failed_reads: int = 0
+    """The number of test reads that timed out, or got a server's error."""
 
 
 class ClusterSettings(Struct, frozen=True):
