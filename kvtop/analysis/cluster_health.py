@@ -14,13 +14,15 @@ from weakref import WeakKeyDictionary
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvtop.analysis import node_troubles
-from kvtop.analysis.node_figures import NodeFigures, halves, node_figures
+from kvtop.analysis import node_incidents, node_troubles
+from kvtop.analysis.node_figures import RECENT_SECONDS, NodeFigures, halves, node_figures
 from kvtop.analysis.node_troubles import CpuShortage
 from kvtop.model.events import Marker, MarkerKind, NodeState, NodeStatus, Role
+from kvtop.model.profile.scope import DEFAULT_WINDOW
 from kvtop.model.state.history import ClusterHistory
 from kvtop.model.state.leadership import Election
 from kvtop.model.state.run_state import RunState
+from kvtop.model.state.sync_history import Sync
 
 MIN_LAG_SECONDS = 5.0
 """A follower is always a little behind, and a store's log may report its commit index late."""
@@ -62,6 +64,8 @@ class ProblemKind(StrEnum):
     """It answers kvtop, but has no contact with the leader."""
     UNREACHABLE = "unreachable"
     """Its status port does not answer, or the nodes that kvtop sees have no contact with it."""
+    NOT_SERVING = "not-serving"
+    """It reports its status, but kvtop's test reads fail."""
     FAILED = "failed"
     """It reports an error of its own, such as a full disk."""
     RESTARTING = "restarting"
@@ -70,6 +74,7 @@ class ProblemKind(StrEnum):
     ALARM = "alarm"
     SHORT_OF_CPU = "short-of-cpu"
     SLOW_DISK = "slow-disk"
+    DISK_STALL = "disk-stall"
     LARGE_READS = "large-reads"
     FAR = "far"
     LAGGING = "lagging"
@@ -91,6 +96,7 @@ class ProblemKind(StrEnum):
             ProblemKind.SLOW_DISK,
             ProblemKind.LARGE_READS,
             ProblemKind.FAR,
+            ProblemKind.DISK_STALL,
         )
 
 
@@ -114,7 +120,7 @@ class Lag(Struct, frozen=True):
 
 
 class NodeProblem(Struct, frozen=True):
-    """A problem of one node. One that cannot vote has no other."""
+    """A problem of one node."""
 
     node: str
     kind: ProblemKind
@@ -128,6 +134,8 @@ class NodeProblem(Struct, frozen=True):
     """PAUSED: the node's PID."""
     fdatasync_seconds: float | None = None
     """SLOW_DISK: the typical duration; None until the slowdown has been measured."""
+    stall: Sync | None = None
+    """DISK_STALL: the longest one."""
     lag: Lag | None = None
     """LAGGING: how far the node is behind."""
     shortage: CpuShortage | None = None
@@ -182,6 +190,9 @@ class ClusterHealth(Struct, frozen=True):
             return None
         if self.election.leader == problem.node:
             return None  # It was re-elected before the problem began.
+        if problem.stall is not None:
+            is_during = abs(problem.stall.seen_at - self.election.time) <= problem.stall.seconds
+            return self.election if is_during else None
         return self.election if problem.is_leader and problem.kind.loses_vote else None
 
 
@@ -207,8 +218,14 @@ def _assess(state: RunState) -> ClusterHealth:
     missing = {problem.node for problem in outages}
     present = [node for node in nodes if node.name not in missing]
     available = [node for node in present if node.state is not NodeState.STARTING]
-    leader = _find_leader(available)
-    slowdowns = [problem for node in available for problem in _find_slowdowns(state, node, leader)]
+    # A leader whose reads fail goes on leading until the others replace it.
+    still_vote = [cluster.nodes[outage.node] for outage in outages if _only_fails_reads(outage)]
+    leader = _find_leader(cluster, [*available, *still_vote])
+    slowdowns = [
+        problem
+        for node in (*available, *still_vote)
+        for problem in _find_slowdowns(state, node, leader)
+    ]
     voters = [node for node in available if not node.is_learner]
     problems = sorted(
         outages + slowdowns, key=lambda problem: list(ProblemKind).index(problem.kind)
@@ -237,6 +254,10 @@ def _assess(state: RunState) -> ClusterHealth:
     )
 
 
+def _only_fails_reads(problem: NodeProblem) -> bool:
+    return problem.kind is ProblemKind.NOT_SERVING
+
+
 def _highest(values: Iterable[int | None]) -> int | None:
     return max((value for value in values if value is not None), default=None)
 
@@ -257,6 +278,7 @@ def _classify(
     cluster = state.cluster
     voters = {name for name, node in cluster.nodes.items() if not node.is_learner}
     lost = [each for each in problems if each.kind.loses_vote and each.node in voters]
+    lost = [problem for problem in lost if not _only_fails_reads(problem)]  # It may still vote.
     only_unreachable = {problem.kind for problem in lost} == {ProblemKind.UNREACHABLE}
     if only_unreachable and _is_making_progress(state, now):
         return ClusterCondition.DEGRADED  # The nodes work, although kvtop cannot reach them.
@@ -298,9 +320,9 @@ def _is_making_progress(state: RunState, now: float) -> bool:
     return False
 
 
-def _find_leader(available: Iterable[NodeStatus]) -> NodeStatus | None:
+def _find_leader(cluster: ClusterHistory, available: Iterable[NodeStatus]) -> NodeStatus | None:
     leaders = [node for node in available if node.role is Role.LEADER]
-    return max(leaders, key=lambda node: node.term or 0, default=None)
+    return cluster.newest_of(leaders) if leaders else None
 
 
 def _find_rivals(
@@ -391,6 +413,8 @@ def _classify_outage(state: RunState, node: NodeStatus) -> NodeProblem | None:
         return NodeProblem(name, ProblemKind.UNREACHABLE)
     if _is_isolated(state.cluster, node) and not _is_leader_short_of_cpu(state):
         return NodeProblem(name, ProblemKind.PARTITIONED)
+    if node_incidents.fails_test_reads(state, node):
+        return NodeProblem(name, ProblemKind.NOT_SERVING)
     return None
 
 
@@ -453,22 +477,33 @@ def _troubles(state: RunState, node: NodeStatus) -> Iterator[NodeProblem]:
     figures, both = node_figures(state, name, state.newest), halves(state, name, state.newest)
     problem = partial(NodeProblem, name, figures=figures)
     if slow_sync is None and node_troubles.has_lasting_slow_syncs(state, node, both):
-        slow_sync = figures.sync_seconds
+        slow_sync = None if _is_one_stall(state, name, figures) else figures.sync_seconds
     shortage = node_troubles.cpu_shortage(state, node, both, slow_sync is not None)
     has_large_reads = node_troubles.serves_large_reads(both)
     if node_troubles.is_full(node, figures):
         yield problem(ProblemKind.FULL, db_limit=node.db_limit)
     elif node.alarm:
         yield problem(ProblemKind.ALARM, reason=node.alarm)
-    # Serving large reads keeps a node's threads busy, which makes its pings late too.
-    if shortage is CpuShortage.QUOTA or (shortage and not has_large_reads):
+    # The threads of a busy node queue behind each other, which makes its pings late too.
+    is_busy = has_large_reads or node_troubles.is_busy(both)
+    if shortage is CpuShortage.QUOTA or (shortage and not is_busy):
         yield problem(ProblemKind.SHORT_OF_CPU, shortage=shortage, fdatasync_seconds=slow_sync)
     if slow_sync is not None and (shortage is None or node_troubles.waits_for_disk(state, node)):
         yield problem(ProblemKind.SLOW_DISK, fdatasync_seconds=slow_sync)
+    elif stall := node_incidents.disk_stall(
+        state, name, state.newest - DEFAULT_WINDOW, state.newest
+    ):
+        yield problem(ProblemKind.DISK_STALL, stall=stall)
     if has_large_reads:
         yield problem(ProblemKind.LARGE_READS)
     if shortage is None and node_troubles.is_far(state, node):
         yield problem(ProblemKind.FAR)
+
+
+def _is_one_stall(state: RunState, name: str, figures: NodeFigures) -> bool:
+    """Return whether a single sync has most of the recent time in syncs, and so makes the mean."""
+    stall = node_incidents.disk_stall(state, name, state.newest - RECENT_SECONDS, state.newest)
+    return stall is not None and stall.seconds > (figures.sync_share or 1.0) * RECENT_SECONDS / 2
 
 
 def _measure_lag(cluster: ClusterHistory, node: NodeStatus, leader: NodeStatus) -> Lag | None:

@@ -24,6 +24,7 @@ from kvtop.model.events import (
     ProcessActivity,
     ThreadInterval,
 )
+from kvtop.model.profile.scope import DEFAULT_WINDOW
 from kvtop.model.profile.series import Points
 from kvtop.model.state.run_state import RunState
 
@@ -31,6 +32,8 @@ RECENT_SECONDS = 6.0
 """Enough for six readings, and short enough to describe a trouble alone ten seconds into it."""
 MIN_PENDING_WRITES = 20
 """Summed over the readings. From here on, Little's law was within 40% of the clients' clocks."""
+_MAX_WRITE_PER_TEST_READ = 2.0
+"""Under all troubles that were tried, a write took 0.5 to 1.5 times as long as a test read."""
 MIN_LATENESS_SECONDS = 0.01
 """A ping is late if it takes this much more than twice the fastest. Scheduling noise is less."""
 _MIN_LONG_WAIT_SECONDS = 0.02
@@ -66,6 +69,8 @@ class NodeFigures(Struct, frozen=True):
     """The duration of one fdatasync. By its own clock, that includes waits for a CPU."""
     sync_share: float | None = None
     """The share of the time that those calls took."""
+    slowest_sync: float | None = None
+    """A lower bound. It covers the dashboard's usual window, so that a stall is remembered."""
     cpu_cores: float | None = None
     """By the kernel's count, or else by its own."""
     round_trip: float | None = None
@@ -74,6 +79,9 @@ class NodeFigures(Struct, frozen=True):
     """Of the pings."""
     test_read: float | None = None
     """The median."""
+    slowest_test_read: float | None = None
+    has_stale_role: bool = False
+    """Whether it still says that it leads, although another node has replaced it."""
     runnable_threads: float | None = None
     """The mean number that wait for a CPU. This and the following are the kernel's."""
     throttled_share: float = 0.0
@@ -108,13 +116,16 @@ def node_figures(
     readings = _readings(cluster.readings.get(name, ()), start, end)
     is_silent = cluster.nodes[name].state is NodeState.SILENT and end >= cluster.nodes[name].time
     pings = [] if is_silent else newest_pings(state, name, end)
-    test_reads = [each for probes in _probes(state, name, start, end) for each in probes.test_reads]
+    test_reads = [
+        each for probes in probes_between(state, name, start, end) for each in probes.test_reads
+    ]
     reads, writes = _rate(readings, lambda s: s.reads), _rate(readings, lambda s: s.writes)
     sync_seconds, sync_share = _syncs(state, name, readings, start, end)
     pending = [each.pending_writes for each in readings[1:] if each.pending_writes is not None]
     activity = _activity(state, name, start, end)
     measured = sum(each.interval for each in activity)
     cpu_seconds = sum(each.cpu.user_seconds + each.cpu.system_seconds for each in activity)
+    slowest_sync = cluster.slowest_sync(name, end - DEFAULT_WINDOW, end)
     return NodeFigures(
         request_rate=None if reads is None and writes is None else (reads or 0) + (writes or 0),
         read_rate=reads,
@@ -127,10 +138,13 @@ def node_figures(
         readings=len(pending),
         sync_seconds=sync_seconds,
         sync_share=sync_share,
+        slowest_sync=slowest_sync.seconds if slowest_sync else None,
         cpu_cores=cpu_seconds / measured if measured else _rate(readings, lambda s: s.cpu_seconds),
         round_trip=min(pings, default=None),
         late_share=late_share(pings) if pings else None,
         test_read=median(test_reads) if test_reads else None,
+        slowest_test_read=max(test_reads, default=None),
+        has_stale_role=cluster.has_stale_role(name),
         runnable_threads=(
             sum(each.run_queue_length * each.interval for each in activity) / measured
             if measured
@@ -156,7 +170,7 @@ def halves(state: RunState, name: str, end: float) -> tuple[NodeFigures, NodeFig
 
 def newest_pings(state: RunState, name: str, end: float) -> list[float]:
     """Return a node's last pings before a time, oldest first. A slow node gets fewer per second."""
-    probes = _probes(state, name, end - _SECONDS_OF_PINGS, end)
+    probes = probes_between(state, name, end - _SECONDS_OF_PINGS, end)
     return [seconds for each in probes for seconds in each.pings][-_PINGS:]
 
 
@@ -193,14 +207,21 @@ def cost_of(nodes: Sequence[NodeFigures], min_pending: float = MIN_PENDING_WRITE
         # Little's law: the mean number in a queue is their rate times their mean wait.
         if sum((each.pending_writes or 0.0) * each.readings for each in nodes) >= min_pending:
             pending = sum(each.pending_writes or 0.0 for each in nodes)
-            return Cost(pending / write_rate, CostSource.PENDING_WRITES)
+            if _fits_test_reads(pending / write_rate, nodes):
+                return Cost(pending / write_rate, CostSource.PENDING_WRITES)
     seconds = test_read_seconds(nodes)
     return None if seconds is None else Cost(seconds, CostSource.TEST_READ)
 
 
-def traced_cost(state: RunState) -> Cost | None:
+def _fits_test_reads(estimate: float, nodes: Sequence[NodeFigures]) -> bool:
+    """Return False if no test read came near an estimate. A store may not count all its writes."""
+    reads = [node.slowest_test_read for node in nodes if node.slowest_test_read is not None]
+    return not reads or estimate <= _MAX_WRITE_PER_TEST_READ * max(reads)
+
+
+def traced_cost(state: RunState, seconds: float = RECENT_SECONDS) -> Cost | None:
     """Return the slowest of the common routes, at the local nodes that kvtop can trace."""
-    traffic = served_traffic(state, state.newest - RECENT_SECONDS)
+    traffic = served_traffic(state, state.newest - seconds)
     if traffic is None:
         return None
     min_count = max(1, _MIN_SHARE_OF_ROUTE * traffic.total.count)
@@ -271,7 +292,8 @@ def sync_waits(state: RunState, name: str, start: float, end: float) -> SyncWait
     return SyncWaits(share_of(syncs), fmean(durations, weights=durations))
 
 
-def _probes(state: RunState, name: str, start: float, end: float) -> list[NodeProbes]:
+def probes_between(state: RunState, name: str, start: float, end: float) -> list[NodeProbes]:
+    """Return the probes of a node that were reported in a time range, oldest first."""
     newest_first = reversed(state.cluster.probes.get(name, ()))
     recent = takewhile(lambda each: each.time > start, newest_first)
     return [each for each in recent if each.time <= end + _SECONDS_OF_ROUND][::-1]

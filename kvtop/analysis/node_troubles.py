@@ -40,6 +40,8 @@ MIN_RUNNABLE_IF_THROTTLED = 0.05
 """An idle node in a throttled cgroup has only a busy neighbor."""
 MIN_RUNNABLE_THREADS = 0.5
 """A healthy node on a small, busy host has a tenth or two."""
+MIN_CORES_OF_BUSY_NODE = 0.4
+"""With less, requests do not wait for a node's own work."""
 MIN_PINGS_PER_GROUP = 5
 MIN_SECONDS_OF_FEW_PINGS = 2.0
 """A node gets one ping at a time, so a very slow one gets few."""
@@ -70,7 +72,7 @@ class CpuShortage(StrEnum):
 def slow_sync_seconds(cluster: ClusterHistory, node: NodeStatus) -> float | None:
     """Return the typical duration of fdatasync if all the newest polls found it slow.
 
-    The node's own p99 covers up to ten seconds, so it would report a slow disk late and for too
+    A store's p99 can cover ten seconds, so it would report a slow disk late and for too
     long. The mean between two polls follows a change at once.
     """
     slow_means: list[float] = []
@@ -137,6 +139,11 @@ def cpu_shortage(
     if runnable >= MIN_RUNNABLE_THREADS and is_delayed:
         return CpuShortage.RUN_QUEUE
     return CpuShortage.LATE_PINGS if answers_late and not is_current else None
+
+
+def is_busy(halves: Halves) -> bool:
+    """Return whether a node uses so much CPU time that its threads mostly wait for each other."""
+    return (halves[-1].cpu_cores or 0.0) >= MIN_CORES_OF_BUSY_NODE
 
 
 def _ping_groups(state: RunState, name: str) -> tuple[list[float], list[float]]:

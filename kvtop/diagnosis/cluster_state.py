@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from enum import Enum
-from itertools import islice
+from itertools import islice, takewhile
 from math import inf
 from statistics import fmean
 
@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from kvtop.analysis.changes import SETTLE_SECONDS, last_fault
 from kvtop.analysis.client_load import (
     MIN_INTERVALS,
+    MIN_STALL_SECONDS,
     SPIKE_SECONDS,
     LoadSummary,
     client_intervals,
@@ -33,9 +34,11 @@ from kvtop.analysis.node_figures import (
     traced_cost,
 )
 from kvtop.analysis.node_functions import NodeFunction
+from kvtop.analysis.node_incidents import LastSeconds, WorstFigures, before_election, worst_figures
 from kvtop.analysis.requests.routes import Traffic
 from kvtop.analysis.run_metrics import ClientLoad, client_totals, cpu_cores
 from kvtop.analysis.source_locations import SourceLocator
+from kvtop.diagnosis.metrics import HostMetrics
 from kvtop.diagnosis.model import LoadVerdict
 from kvtop.diagnosis.store import (
     ElectionCost,
@@ -45,11 +48,15 @@ from kvtop.diagnosis.store import (
     election_cost,
     longest_election_timeout,
 )
+from kvtop.model.events.cluster import MIN_SLOW_SECONDS
+from kvtop.model.profile.scope import DEFAULT_WINDOW
 from kvtop.model.state.leadership import Election
 from kvtop.model.state.run_state import RunState
 
 _SECONDS_TO_START = 10.0
 """Of load. kvtop's own start competes with the cluster for about as long."""
+_SECONDS_TO_JUDGE = 5.0
+"""Before that, too few pings and readings have arrived for every trouble to show."""
 _SATURATED_SHARE = 0.95
 """Of the host's CPU time. From here on, nodes and clients wait for a CPU."""
 
@@ -103,6 +110,23 @@ class ClusterState(Struct, frozen=True):
     """Since the run began."""
     seconds_since_new_leader: float = inf
     """By the nodes' own count, which may be all that is known of an election."""
+    old_leader: LastSeconds | None = None
+    """What was wrong with the leader that `election` replaced."""
+    worst: WorstFigures = WorstFigures()
+    """Of the time window."""
+    host_halves: tuple[HostMetrics, ...] = ()
+    """This host, in each half of the recent time."""
+
+    @property
+    def is_slow(self) -> bool:
+        """Whether any source has seen slow requests just now, or a stall in the time window."""
+        if self.load is not None and self.load.is_slow:
+            return True
+        median = self.totals.p50 if self.totals is not None and self.is_watched else None
+        typical = max(
+            self.cost.seconds if self.cost else 0.0, self.lasting_cost_seconds, median or 0.0
+        )
+        return typical >= MIN_SLOW_SECONDS or self.worst.longest_seconds >= MIN_STALL_SECONDS
 
     @property
     def load_verdict(self) -> LoadVerdict | None:
@@ -111,7 +135,12 @@ class ClusterState(Struct, frozen=True):
             return LoadVerdict.OVERLOADED
         if self.is_settling:
             return LoadVerdict.MEASURING
-        return LoadVerdict.SLOW if self.load is not None and self.load.is_slow else None
+        if self.is_slow:
+            return LoadVerdict.SLOW
+        if self.worst.failed_requests or self.worst.failed_reads:
+            return LoadVerdict.FAILING
+        is_too_soon = self.is_watched and self.measured_seconds < _SECONDS_TO_JUDGE
+        return LoadVerdict.MEASURING if is_too_soon else None
 
 
 class ClusterMonitor:
@@ -165,7 +194,27 @@ class ClusterMonitor:
             is_watched=self._state.info.watched,
             has_traced_load=self._state.has_traced_load,
         )
+        if has_clients:
+            worst = self._worst_of_clients(start)
+        else:
+            worst = worst_figures(self._state, min(start, health.time - DEFAULT_WINDOW), traffic)
+        cluster = replace(cluster, worst=worst)
         return cluster if cluster.has_traced_load else self._with_figures(cluster)
+
+    def _worst_of_clients(self, start: float) -> WorstFigures:
+        """Return the errors of kvtop's own clients, and the outage if the window spans a fault.
+
+        A live window begins at the last fault, and `has_spikes` judges the stalls since then.
+        """
+        fault = last_fault(self._state)
+        if fault is None or not fault.cause or start >= fault.time - RECENT_SECONDS:
+            settled = client_intervals(self._state, max(start, self.settled_at()), inf)
+            return WorstFigures(failed_requests=sum(stats.errors for stats in settled))
+        intervals = client_intervals(self._state, start, inf)
+        return WorstFigures(
+            failed_requests=sum(stats.errors for stats in intervals),
+            slowest_request=max((stats.p999 or 0.0 for stats in intervals), default=0.0),
+        )
 
     def _is_median_slow(self, store: StoreState) -> bool:
         """Once slow, it stays so down to half of the limit, or two headlines would take turns."""
@@ -187,6 +236,8 @@ class ClusterMonitor:
         cost = cost_of([node_figures(state, name, now) for name in seen], min_pending)
         if is_steady and (cost is None or cost.source is CostSource.TEST_READ):
             cost = traced_cost(state) or cost
+        if cost is not None and cost.source is CostSource.TRACED and not any(costs):
+            costs = [cost, traced_cost(state, RECENT_SECONDS / 2)]
         return replace(
             cluster,
             cost=cost,
@@ -196,7 +247,14 @@ class ClusterMonitor:
             figures_at=lambda node, seconds_ago: node_figures(state, node, now - seconds_ago),
             measured_seconds=now - state.info.started,
             seconds_since_new_leader=since_new_leader,
+            old_leader=cluster.election and before_election(state, cluster.election),
+            host_halves=(self._host_until(now - RECENT_SECONDS / 2), self._host_until(now)),
         )
+
+    def _host_until(self, end: float) -> HostMetrics:
+        newest_first = reversed(self._state.activity.machine)
+        recent = takewhile(lambda reading: reading.time > end - RECENT_SECONDS / 2, newest_first)
+        return HostMetrics([reading for reading in recent if reading.time <= end], own_cores=0.0)
 
     def is_starting(self, now: float) -> bool:
         """Return whether the slowest requests may be those that waited for the nodes to start."""

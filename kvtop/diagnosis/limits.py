@@ -226,6 +226,22 @@ _COLLECTOR_OF_SERVER: Limit[Process] = Limit(
     kind=Kind.GC,
 )
 
+PACKET_LOSS: Limit[Host] = Limit(
+    "packet-loss",
+    "The network loses packets, so TCP retransmits them.",
+    (
+        at_least(Host.retransmits_per_second, 3, "One dead connection retransmits less often."),
+        at_least(Host.retransmitted_share, 0.02, "Healthy networks lose well under 1%."),
+    ),
+    lambda host: (
+        f"Packet loss: TCP retransmits {percent(host.retransmitted_share)} of all segments"
+    ),
+    "check the interfaces for errors (ip -s link) and for saturated links",
+    lambda host: (
+        f"{rounded_number(host.retransmits_per_second)} segments per second are sent again."
+    ),
+    Kind.PACKETS,
+)
 CPU_STEAL: Limit[Host] = Limit(
     "cpu-steal",
     "The hypervisor withholds CPU time from this virtual machine.",
@@ -291,21 +307,13 @@ _OF_HOST: tuple[Limit[HostOfProgram], ...] = (
         view=View.RUN_QUEUE,
     ),
     Limit(
-        "packet-loss",
-        "The network loses packets, so TCP retransmits them.",
-        (
-            at_least(Host.retransmits_per_second, 3, "One dead connection retransmits less often."),
-            at_least(Host.retransmitted_share, 0.02, "Healthy networks lose well under 1%."),
-            holds(HostOfProgram.program_uses_network),
-        ),
-        lambda host: (
-            f"Packet loss: TCP retransmits {percent(host.retransmitted_share)} of all segments"
-        ),
-        "check the interfaces for errors (ip -s link) and for saturated links",
-        lambda host: (
-            f"{rounded_number(host.retransmits_per_second)} segments per second are sent again."
-        ),
-        Kind.PACKETS,
+        PACKET_LOSS.id,
+        PACKET_LOSS.about,
+        (*PACKET_LOSS.when, holds(HostOfProgram.program_uses_network)),
+        PACKET_LOSS.says,
+        PACKET_LOSS.advice,
+        PACKET_LOSS.detail,
+        PACKET_LOSS.kind,
         view=View.OFF_CPU,
     ),
 )

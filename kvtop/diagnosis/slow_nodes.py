@@ -13,16 +13,21 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.cluster_health import ClusterCondition, NodeProblem, ProblemKind
 from kvtop.analysis.node_figures import RECENT_SECONDS, Cost, test_read_seconds
+from kvtop.analysis.node_troubles import MIN_CORES_OF_BUSY_NODE, CpuShortage
 from kvtop.diagnosis.cluster_state import ClusterState
 from kvtop.diagnosis.decision_table import Row, Trace, at_least, holds, one_of
 from kvtop.diagnosis.findings import Limit, Measured, check_limits
+from kvtop.diagnosis.limits import PACKET_LOSS
 from kvtop.diagnosis.model import Finding, Kind, OutlineRow, Severity
+from kvtop.diagnosis.resources import Host
+from kvtop.diagnosis.units import percent
 from kvtop.diagnosis.wording import slow_nodes as words
-from kvtop.diagnosis.wording.phrases import join_sentences
+from kvtop.diagnosis.wording.phrases import function_location, join_sentences
 from kvtop.model.events.cluster import MIN_SLOW_SECONDS
-from kvtop.util.formatting import duration_text, listing, size_text
+from kvtop.util.formatting import duration_text, listing, percent_text, size_text
 from kvtop.util.sanitize import safe_text
 
 _MIN_SECONDS_TO_STATE_COST = 0.008
@@ -33,10 +38,9 @@ _SECONDS_TO_LOOK_BACK = 240
 """For that earlier value. A node's last 300 readings are kept."""
 _MAX_ROWS = 8
 """The test read, and one row for each member of the largest usual cluster."""
-_MIN_CORES_OF_BUSY_NODE = 0.4
-"""With less, requests do not wait for a node's own work."""
 OF_OWN_WORK = Kind.CPU, Kind.GC, Kind.GIL, Kind.LOCK
 """The kinds of finding that are about what a node computes, and not what it waits for."""
+_OF_NETWORK = Kind.PACKETS, Kind.NAGLE
 _OF_CPU_SHORTAGE = Kind.CPU_LIMIT, Kind.CPU_WAIT
 
 
@@ -49,7 +53,8 @@ class _SlowNodes(Measured):
         self.health, self.node_problems = cluster.health, tuple(problems)
         self.label = problems[0].node
         is_felt = cluster.cost is not None and cluster.cost.seconds >= _MIN_SECONDS_TO_STATE_COST
-        self.cost = cluster.cost if is_first and is_felt else None
+        # A stall is remembered for longer than the clients feel it.
+        self.cost = cluster.cost if is_first and is_felt and not problems[0].stall else None
 
     @cached_property
     def trouble(self) -> ProblemKind:
@@ -72,6 +77,20 @@ class _Clients(Measured):
     @cached_property
     def lasting_latency(self) -> float:
         return self.cluster.lasting_cost_seconds
+
+    @cached_property
+    def busy_node(self) -> str:
+        """The node that uses the most CPU time, if that is much; otherwise empty."""
+        busiest = max(self.cluster.health.seen, key=self.cores_of, default="")
+        return busiest if busiest and self.cores_of(busiest) >= MIN_CORES_OF_BUSY_NODE else ""
+
+    def cores_of(self, node: str) -> float:
+        return self.cluster.figures_at(node, 0.0).cpu_cores or 0.0
+
+    @property
+    def function(self) -> AppFunction | None:
+        hottest = self.cluster.hottest
+        return hottest.function if hottest and hottest.node == self.busy_node else None
 
 
 def _limit(rule_id: str, kind: ProblemKind, about: str) -> Limit[_SlowNodes]:
@@ -101,6 +120,15 @@ def _unexplained(clients: _Clients) -> str:
         f"no cause was found on {listing(health.seen)}" if health.unseen else "the cause is unknown"
     )
     return f"{words.cost_text(clients.cost)}, and {cause}"
+
+
+def _busy(clients: _Clients) -> str:
+    assert clients.cost is not None
+    text = f"{words.cost_text(clients.cost)}: {clients.busy_node} is busy"
+    if (function := clients.function) is None:
+        return text
+    share = percent(function.self_share)
+    return f"{text}; {share} of its CPU time is in {function_location(function)}"
 
 
 def _what_is_unknown(clients: _Clients) -> str:
@@ -133,18 +161,26 @@ _TROUBLES: tuple[Limit[_SlowNodes], ...] = (
         ProblemKind.SLOW_DISK,
         "A node's fdatasync calls are persistently slow, and not for lack of a CPU.",
     ),
+    _limit("node-disk-stall", ProblemKind.DISK_STALL, "One fdatasync of a node took very long."),
     _limit("large-reads", ProblemKind.LARGE_READS, "A node keeps sending megabytes for few reads."),
     _limit("node-far", ProblemKind.FAR, "Even the fastest ping to a node on another host is slow."),
+)
+_KEEPS_BEING_SLOW = (
+    holds(_Clients.cost),
+    at_least(_Clients.lasting_latency, MIN_SLOW_SECONDS, "Ten times that of a healthy cluster."),
+)
+_BUSY: Limit[_Clients] = Limit(
+    "node-busy",
+    "Writes or test reads keep being slow, no node lacks anything, and one uses much CPU time.",
+    (*_KEEPS_BEING_SLOW, holds(_Clients.busy_node)),
+    _busy,
+    detail=lambda clients: words.cost_source_sentence(clients.cost) if clients.cost else "",
+    kind=Kind.CLUSTER,
 )
 _UNEXPLAINED: Limit[_Clients] = Limit(
     "cluster-slow",
     "Writes or test reads keep being slow, and nothing that kvtop sees explains it.",
-    (
-        holds(_Clients.cost),
-        at_least(
-            _Clients.lasting_latency, MIN_SLOW_SECONDS, "Ten times that of a healthy cluster."
-        ),
-    ),
+    _KEEPS_BEING_SLOW,
     _unexplained,
     lambda clients: (
         "run kvtop on the host of each other node" if clients.cluster.health.unseen else ""
@@ -152,12 +188,7 @@ _UNEXPLAINED: Limit[_Clients] = Limit(
     _what_is_unknown,
     Kind.CLUSTER,
 )
-SLOW_NODE_ROWS: tuple[Row[Any], ...] = (*_TROUBLES, _UNEXPLAINED)
-
-
-def is_slow(cluster: ClusterState) -> bool:
-    """Return whether a cluster's clients keep waiting long, for whatever reason."""
-    return cluster.lasting_cost_seconds >= MIN_SLOW_SECONDS
+SLOW_NODE_ROWS: tuple[Row[Any], ...] = (*_TROUBLES, _BUSY, _UNEXPLAINED)
 
 
 def slow_node_findings(cluster: ClusterState, trace: Trace) -> list[Finding]:
@@ -166,7 +197,10 @@ def slow_node_findings(cluster: ClusterState, trace: Trace) -> list[Finding]:
     if health.condition is ClusterCondition.NO_QUORUM:
         return []
     groups = defaultdict[object, list[NodeProblem]](list)
+    loss = _packet_loss(cluster, trace)
     for problem in health.problems:
+        if loss and problem.shortage is CpuShortage.LATE_PINGS:
+            continue  # The loss was measured, and explains those pings.
         if problem.kind.is_slowdown or problem.kind is ProblemKind.FULL:
             groups[problem.kind, problem.shortage].append(problem)
 
@@ -179,7 +213,31 @@ def slow_node_findings(cluster: ClusterState, trace: Trace) -> list[Finding]:
         nodes = _SlowNodes(cluster, problems, is_first=not findings)
         found = check_limits(_TROUBLES, nodes, trace)
         findings += [replace(each, outline=_outline(cluster, nodes)) for each in found]
-    return findings
+    return [*findings, *loss] or _busy_node(cluster, trace)
+
+
+def _packet_loss(cluster: ClusterState, trace: Trace) -> list[Finding]:
+    """Report this host's retransmissions if they last, and requests are slow."""
+    has_dead_connections = cluster.health.available < cluster.health.total
+    if has_dead_connections or not cluster.is_slow or not cluster.host_halves:
+        return []
+    earlier, newest = (
+        check_limits([PACKET_LOSS], Host(half), trace) for half in cluster.host_halves
+    )
+    return newest if earlier else []
+
+
+def _busy_node(cluster: ClusterState, trace: Trace) -> list[Finding]:
+    clients = _Clients(cluster)
+    found = check_limits([_BUSY], clients, trace)
+    if not found:
+        return []
+
+    def cores(seconds_ago: float) -> float | None:
+        return cluster.figures_at(clients.busy_node, seconds_ago).cpu_cores
+
+    row = _row(cores, lambda used: percent_text(used, 0), f"CPU of {clients.busy_node}")
+    return [replace(finding, outline=(row,) if row else ()) for finding in found]
 
 
 def beside_cluster_findings(
@@ -193,7 +251,11 @@ def beside_cluster_findings(
         return list(of_processes)
     kinds = {problem.kind for problem in cluster.health.problems}
     causes = {kind for kind in kinds if kind.is_slowdown} - {ProblemKind.LARGE_READS}
-    if causes or _uses_little_cpu(cluster):
+    is_busy = any(finding.rule_id == _BUSY.id and finding.function for finding in of_cluster)
+    if any(finding.rule_id == PACKET_LOSS.id for finding in of_cluster):
+        # Data that waits behind a lost segment looks as if Nagle's algorithm held it back.
+        of_processes = [finding for finding in of_processes if finding.kind not in _OF_NETWORK]
+    if causes or is_busy or _uses_little_cpu(cluster):
         # Where a node spends its little CPU time explains nothing, least of all beside a cause.
         of_processes = [each for each in of_processes if each.kind not in OF_OWN_WORK]
     of_processes = [each for each in of_processes if each.function or each.kind not in OF_OWN_WORK]
@@ -208,7 +270,7 @@ def beside_cluster_findings(
 def _uses_little_cpu(cluster: ClusterState) -> bool:
     cores = (cluster.figures_at(name, 0.0).cpu_cores for name in cluster.health.seen)
     measured = [each for each in cores if each is not None]
-    return bool(measured) and max(measured) < _MIN_CORES_OF_BUSY_NODE
+    return bool(measured) and max(measured) < MIN_CORES_OF_BUSY_NODE
 
 
 def _outline(cluster: ClusterState, nodes: _SlowNodes) -> tuple[OutlineRow, ...]:

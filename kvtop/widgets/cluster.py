@@ -70,6 +70,7 @@ _COLUMNS_OF_OWN_STORE = (
 _COLUMNS_OF_FIGURES = (
     ColumnLayout("requests", "req/s", 6, rank=2),
     ColumnLayout("sync", "fsync", 7, rank=1),
+    ColumnLayout("slowest_sync", "slowest", 7, rank=2),
     ColumnLayout("cpu", "CPU", 4, rank=1),
     ColumnLayout("cpu_wait", "CPU wait", 8, rank=3),
     ColumnLayout("ping", "ping", 7, rank=2),
@@ -80,6 +81,7 @@ _COLUMNS_OF_FIGURES = (
 )
 _CELL_OF_PROBLEM = {
     ProblemKind.SLOW_DISK: "sync",
+    ProblemKind.DISK_STALL: "slowest_sync",
     ProblemKind.FAR: "ping",
     ProblemKind.FULL: "database",
 }
@@ -100,6 +102,7 @@ _LEADER = _Appearance("leader", "★", "good bold", ("━", "good"), 1)
 _FOLLOWER = _Appearance("follower", "●", "first", ("─", "muted"), 0)
 _CANDIDATE = _Appearance("candidate", "◆", "kernel bold", ("◆", "kernel"), 2)
 _PARTITIONED = _Appearance("cut off", "✕", "bad bold", ("╌", "bad"), 3)
+_STALE_LEADER = _Appearance("ex-leader", "?", "warn bold", ("━", "warn"), 1)
 _UNKNOWN_ROLE = _Appearance("up", "●", "dim", ("─", "faint"), 0)
 _APPEARANCE_BY_ROLE = {Role.LEADER: _LEADER, Role.FOLLOWER: _FOLLOWER, Role.CANDIDATE: _CANDIDATE}
 _APPEARANCE_BY_STATE = {
@@ -350,6 +353,8 @@ class ClusterPane(TargetTable):
         node = self.state.cluster.nodes[item]
         is_paused = any(each.kind is ProblemKind.PAUSED for each in self._problems_of(node))
         appearance = _APPEARANCE_BY_STATE[NodeState.PAUSED] if is_paused else _appearance_of(node)
+        if appearance is _LEADER and self.state.cluster.has_stale_role(item):
+            appearance = _STALE_LEADER
         color = appearance.style.split()[0]
         changes = list(self.state.cluster.role_history.get(item, ()))
         history = partial(role_history, changes, self.state.newest, self._history_seconds)
@@ -383,6 +388,7 @@ class ClusterPane(TargetTable):
         values: dict[str, tuple[Callable[[Any], str], float | None]] = {
             "requests": (rate_text, figures.request_rate),
             "sync": (duration_text, figures.sync_seconds),
+            "slowest_sync": (duration_text, figures.slowest_sync),
             "cpu": (cpu_text, figures.cpu_cores),
             "cpu_wait": (cpu_text, figures.runnable_threads),
             "ping": (duration_text, figures.round_trip),

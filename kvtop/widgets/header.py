@@ -25,6 +25,7 @@ _USUAL_WIDTH_OF_ITEMS = 50
 _LOAD_BADGES = {
     LoadVerdict.OVERLOADED: ("▲ overloaded", "warn bold"),
     LoadVerdict.SLOW: ("▲ slow", "warn bold"),
+    LoadVerdict.FAILING: ("▲ errors", "warn bold"),
     LoadVerdict.MEASURING: ("○ measuring", "dim"),
 }
 _CLUSTER_BADGES = {
@@ -143,11 +144,7 @@ def cluster_badge(condition: ClusterCondition, diagnosis: Diagnosis) -> tuple[st
     if diagnosis.load_verdict is not None:
         return _LOAD_BADGES[diagnosis.load_verdict]
     # A past election, which is of the cluster's own kind, leaves it healthy.
-    others = (
-        finding
-        for finding in diagnosis.findings
-        if finding.kind is not Kind.CLUSTER or finding.rule_id == "cluster-slow"
-    )
+    others = (finding for finding in diagnosis.findings if finding.kind is not Kind.CLUSTER)
     is_slow = any(finding.severity is not Severity.INFO for finding in others)
     return _LOAD_BADGES[LoadVerdict.SLOW] if is_slow else _CLUSTER_BADGES[condition]
 

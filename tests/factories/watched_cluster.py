@@ -12,6 +12,7 @@ from kvtop.diagnosis.model import Finding
 from kvtop.model.events import (
     UNSEEN_LEADER,
     CpuActivity,
+    MachineActivity,
     NodeProbes,
     NodeState,
     NodeStatus,
@@ -34,11 +35,13 @@ class Node(Struct):
 
     sync: float = 0.001
     pings: tuple[float, ...] = (0.001,) * 5
-    test_read: float = 0.002
+    test_read: float | None = 0.002
+    """None if it fails."""
     pending: int = 0
     writes: int = 30
     sent_bytes: int = 3000
     refused: int = 0
+    failed: int = 0
     status: dict[str, Any] = field(default_factory=dict)
     """Fields that replace those of a healthy status. With a state, the node does not answer."""
 
@@ -51,6 +54,7 @@ class Watched:
         self.state.info = replace(self.state.info, watched=True)
         self.nodes = {name: Node() for name in ("n0", "n1", "n2")}
         self.run_queue, self.throttled = 0.02, 0.0
+        self.cores, self.retransmits = 0.1, 0
         self.now, self.commits = START, 90
         self._totals = {name: NodeStatus(START, name, None, NodeState.UP) for name in self.nodes}
         self.state.apply(TargetsChanged(START, (Target("n0", PID, Role.UNKNOWN),)))
@@ -59,10 +63,13 @@ class Watched:
     def run(self, seconds: int = 10, reads_proc: bool = True) -> None:
         for _ in range(seconds):
             self.now += 1
-            thread = ThreadActivity(PID, "etcd", 0.1, self.run_queue, 100)
-            cpu = CpuActivity(0.1, quota_cores=0.04, throttled_seconds=self.throttled)
+            thread = ThreadActivity(PID, "etcd", self.cores, self.run_queue, 100)
+            cpu = CpuActivity(self.cores, quota_cores=0.04, throttled_seconds=self.throttled)
             if reads_proc:
                 self.state.apply(ProcessActivity(self.now, 1.0, "n0", PID, (thread,), cpu=cpu))
+            if self.retransmits:
+                host = MachineActivity(self.now, 1.0, cpus=8, busy_cores=1.0, segment_rate=800)
+                self.state.apply(replace(host, retransmit_rate=self.retransmits))
             for name, node in self.nodes.items():
                 self._report(name, node)
             stats = StressStats(self.now, 1.0, self.commits, 0, 0, 0, None, None, None, 0, 90, 0)
@@ -90,14 +97,28 @@ class Watched:
             writes=(last.writes or 0) + node.writes,
             reads=(last.reads or 0) + 10,
             refused_writes=(last.refused_writes or 0) + node.refused,
+            failed_requests=(last.failed_requests or 0) + node.failed,
             sent_bytes=(last.sent_bytes or 0) + node.sent_bytes,
         )
         self.state.apply(replace(status, **node.status))
-        self.state.apply(NodeProbes(self.now, name, node.pings, (node.test_read,)))
+        reads = () if node.test_read is None else (node.test_read,)
+        self.state.apply(NodeProbes(self.now, name, node.pings, reads, failed_reads=1 - len(reads)))
 
     def slow_writes(self, pending: int = 6) -> None:
         for node in self.nodes.values():
-            node.pending = pending
+            node.pending, node.test_read = pending, pending / node.writes
+
+    def stall(self, name: str, seconds: float) -> None:
+        """Let one second pass, in which a node reports a sync of this length."""
+        status = self.nodes[name].status
+        self.nodes[name].status = status | {"slowest_sync": seconds}
+        self.run(1)
+        self.nodes[name].status = status
+
+    def elect_n2(self) -> None:
+        for name, node in self.nodes.items():
+            role = Role.LEADER if name == "n2" else Role.FOLLOWER
+            node.status = {"role": role, "leader": "n2", "leader_changes": 2}
 
     def see_only_n0(self) -> None:
         self.nodes["n0"].status = {"leader": UNSEEN_LEADER}

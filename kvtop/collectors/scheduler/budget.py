@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence, Set
+from heapq import nlargest
 from itertools import groupby
 from operator import attrgetter, itemgetter
 
@@ -12,11 +13,14 @@ from msgspec import Struct
 from kvtop.collectors.scheduler.waits import Wait
 from kvtop.model.events import KernelState, ThreadInterval
 
+_Range = tuple[float, float]
 _RANGE = attrgetter("start", "end")
 _CAUSE = attrgetter("state", "waits_on", "waker")
 _SECONDS = attrgetter("seconds")
 _MIN_CAUSES_KEPT = 4
 """However many threads there are, each keeps its main locks and peers."""
+_MIN_SECONDS_OF_LONG_SYNC, _MAX_LONG_SYNCS = 0.02, 20
+"""So many syncs of this length stay exact. A sum cannot tell a slow disk from a busy one."""
 
 
 class Allowance(Struct):
@@ -47,28 +51,42 @@ def fit(threads: Iterable[Sequence[ThreadInterval]], limit: int) -> list[ThreadI
     """
     result: list[ThreadInterval] = []
     ordered = sorted(threads, key=len)
+    exact = _ranges_of_long_syncs(ordered)
     for index, intervals in enumerate(ordered):
         share = max(1, (limit - len(result)) // (len(ordered) - index))
-        result += intervals if len(intervals) <= share else _summarize(intervals, share)
+        result += intervals if len(intervals) <= share else _summarize(intervals, share, exact)
     return result
 
 
-def _summarize(intervals: Sequence[ThreadInterval], limit: int) -> Iterator[ThreadInterval]:
+def _ranges_of_long_syncs(threads: Iterable[Sequence[ThreadInterval]]) -> set[_Range]:
+    syncs = (
+        interval
+        for intervals in threads
+        for interval in intervals
+        if interval.state is KernelState.SYNC and interval.seconds >= _MIN_SECONDS_OF_LONG_SYNC
+    )
+    return set(map(_RANGE, nlargest(_MAX_LONG_SYNCS, syncs, key=_SECONDS)))
+
+
+def _summarize(
+    intervals: Sequence[ThreadInterval], limit: int, exact: Set[_Range]
+) -> Iterator[ThreadInterval]:
     ranges = max(1, limit // len(set(map(_CAUSE, intervals))))
     max_causes = max(_MIN_CAUSES_KEPT, limit // ranges)
-    for group in _groups(intervals, min_seconds=sum(map(_SECONDS, intervals)) / ranges):
+    for group in _groups(intervals, exact, min_seconds=sum(map(_SECONDS, intervals)) / ranges):
         yield from group if len(group) == 1 else _sums(group, max_causes)
 
 
 def _groups(
-    intervals: Sequence[ThreadInterval], min_seconds: float
+    intervals: Sequence[ThreadInterval], exact: Set[_Range], min_seconds: float
 ) -> Iterator[list[ThreadInterval]]:
     """Group consecutive intervals until they are long enough. A long one stays alone."""
     group: list[ThreadInterval] = []
     for (start, end), same_range in groupby(intervals, _RANGE):
         if group:
             is_long = max(end - start, start - group[0].start) >= min_seconds
-            if is_long or start != group[-1].end:
+            stays_alone = (start, end) in exact or _RANGE(group[-1]) in exact
+            if is_long or stays_alone or start != group[-1].end:
                 yield group
                 group = []
         group += same_range

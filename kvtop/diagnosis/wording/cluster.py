@@ -22,6 +22,8 @@ _STATES = {
     ProblemKind.PAUSED: "paused",
     ProblemKind.PARTITIONED: "partitioned",
     ProblemKind.UNREACHABLE: "is not responding",
+    ProblemKind.NOT_SERVING: "fails its test reads",
+    ProblemKind.DISK_STALL: "had a stalled disk",
     ProblemKind.FAILED: "reports an error",
     ProblemKind.RESTARTING: "is restarting",
     ProblemKind.FULL: "has a full database",
@@ -143,6 +145,8 @@ def _impact(problem: NodeProblem, health: ClusterHealth) -> str:
         return "No other node answers kvtop, so the state of the cluster is unknown."
     if health.condition is ClusterCondition.ELECTING:
         return REQUESTS_WAIT
+    if problem.kind is ProblemKind.NOT_SERVING:
+        return f"{health.available} of {health.total} nodes available."
     if health.available < health.majority:
         return "The cluster still has a leader, so kvtop may be unable to reach working nodes."
     if problem.kind.loses_vote and not health.election_that_replaced(problem):
@@ -214,7 +218,7 @@ def node_advice(problem: NodeProblem, *alike: NodeProblem) -> str:
             return f"check the network between {node} and the leader"
         case ProblemKind.UNREACHABLE:
             return f"check that {node} runs and can be reached"
-        case ProblemKind.FAILED | ProblemKind.ALARM:
+        case ProblemKind.FAILED | ProblemKind.ALARM | ProblemKind.NOT_SERVING:
             return f"read the log of {node}"
         case ProblemKind.RESTARTING:
             return f"wait for {node} to recover"

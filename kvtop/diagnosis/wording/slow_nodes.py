@@ -6,16 +6,20 @@ from collections.abc import Callable, Sequence
 
 from msgspec import Struct
 
+from kvtop.analysis.client_load import MIN_STALL_SECONDS
 from kvtop.analysis.cluster_health import ClusterHealth, NodeProblem, ProblemKind
 from kvtop.analysis.node_figures import Cost, CostSource, NodeFigures
+from kvtop.analysis.node_incidents import LastSeconds, WorstFigures
 from kvtop.analysis.node_troubles import CpuShortage
 from kvtop.diagnosis.limits import RAISE_CPU_LIMIT
 from kvtop.diagnosis.units import percent
 from kvtop.diagnosis.wording.phrases import cores_text, join_sentences
+from kvtop.model.state.leadership import describe_election
 from kvtop.util.formatting import (
     duration_text,
     listing,
     percent_text,
+    plural,
     rounded_number,
     significant,
     size_text,
@@ -50,6 +54,35 @@ def cost_source_sentence(cost: Cost) -> str:
             return ""
 
 
+def worst_text(worst: WorstFigures) -> str:
+    """Return the figure that keeps a cluster from being called healthy; "" if there is none."""
+    if worst.failed_requests:
+        return f"{plural(worst.failed_requests, 'request')} failed"
+    if worst.failed_reads:
+        return f"{plural(worst.failed_reads, 'test read')} failed"
+    for operation, seconds in (
+        ("sync", worst.slowest_sync),
+        ("request", worst.slowest_request),
+        ("test read", worst.slowest_read),
+    ):
+        if seconds >= MIN_STALL_SECONDS:
+            return f"The slowest {operation} took {duration_text(seconds)}"
+    return ""
+
+
+def last_seconds_sentence(old: LastSeconds) -> str:
+    """Say what was wrong with a leader before it was replaced; "" if nothing was seen."""
+    if old.stall is not None:
+        return (
+            f"Just before, the disk of {old.node} stalled for {duration_text(old.stall.seconds)}."
+        )
+    if old.was_throttled:
+        return f"Just before, {old.node} was throttled by its CPU quota."
+    if old.late_share is not None:
+        return f"Just before, {percent(old.late_share)} of the pings to {old.node} were late."
+    return ""
+
+
 def headline(problems: Sequence[NodeProblem], health: ClusterHealth, cost: Cost | None) -> str:
     """Return the headline about nodes with the same problem."""
     cause = _cause(problems, health)
@@ -67,6 +100,16 @@ def _cause(problems: Sequence[NodeProblem], health: ClusterHealth) -> str:
     match first.kind:
         case ProblemKind.SLOW_DISK:
             return f"{who} has a slow disk" if is_one else f"{who} have slow disks"
+        case ProblemKind.DISK_STALL:
+            longest = duration_text(
+                max(problem.stall.seconds for problem in problems if problem.stall)
+            )
+            election = next(filter(None, map(health.election_that_replaced, problems)), None)
+            effect = f"; {describe_election(election)}" if election else ""
+            if not is_one:
+                return f"the disks of {names} stalled for up to {longest}{effect}"
+            owner = f"the old leader {names}" if election else who
+            return f"the disk of {owner} stalled for {longest}{effect}"
         case ProblemKind.SHORT_OF_CPU if first.shortage is CpuShortage.QUOTA:
             cores = cores_text(first.figures.quota_cores)
             quota = f"its CPU quota of {cores}" if is_one else "their CPU quotas"
@@ -91,6 +134,8 @@ def detail(problems: Sequence[NodeProblem], health: ClusterHealth) -> str:
     first = problems[0]
     if first.kind is ProblemKind.LARGE_READS:
         return "This traffic includes watches and backups."
+    if stalls := [problem.stall for problem in problems if problem.stall]:
+        return f"That was {max(1.0, health.time - max(stalls).seen_at):.0f} s ago."
     if first.shortage is CpuShortage.LATE_PINGS:
         has_slow_syncs = any(each.fdatasync_seconds for each in problems)
         disk = (
@@ -118,7 +163,7 @@ def advice(problems: Sequence[NodeProblem], health: ClusterHealth) -> str:
     first = problems[0]
     names = listing([each.node for each in problems])
     match first.kind:
-        case ProblemKind.SLOW_DISK:
+        case ProblemKind.SLOW_DISK | ProblemKind.DISK_STALL:
             can_move = first.is_leader and len(health.problems) == 1 and health.total > 1
             disks = f"the disk of {names}" if len(problems) == 1 else "their disks"
             if can_move:
@@ -154,6 +199,10 @@ def evidence(problem: NodeProblem) -> Evidence:
         case ProblemKind.SLOW_DISK:
             return Evidence(
                 lambda each: each.sync_seconds, duration_text, f"one fdatasync on {node}"
+            )
+        case ProblemKind.DISK_STALL:
+            return Evidence(
+                lambda figures: figures.slowest_sync, duration_text, f"slowest fdatasync on {node}"
             )
         case ProblemKind.SHORT_OF_CPU if problem.shortage is CpuShortage.LATE_PINGS:
             return Evidence(

@@ -8,7 +8,7 @@ from __future__ import annotations
 import pickle
 import zlib
 from collections import defaultdict, deque
-from collections.abc import Collection
+from collections.abc import Collection, Iterable, Sequence
 from functools import partial
 from itertools import starmap
 from math import inf
@@ -19,10 +19,12 @@ from msgspec.structs import astuple, replace
 
 from kvtop.model.events import (
     CounterReading,
+    KernelState,
     MachineActivity,
     NodeProbes,
     NodeState,
     NodeStatus,
+    Precision,
     ProcessActivity,
     ProcessUsage,
     RequestObservations,
@@ -34,6 +36,7 @@ from kvtop.model.events import (
 from kvtop.model.events.trace import TraceReading, TraceView
 from kvtop.model.profile.series import Cumulative, Series
 from kvtop.model.state.leadership import LeaderTracker
+from kvtop.model.state.sync_history import Sync, SyncHistory
 from kvtop.util.histogram import Histogram
 
 MIN_SHARE_NOT_MULTIPLEXED = 0.99
@@ -440,6 +443,7 @@ class ClusterHistory(Struct):
     readings: dict[str, deque[NodeStatus]] = field(default_factory=dict)
     """The statuses since it last failed to answer, whose counters can therefore be compared."""
     probes: dict[str, deque[NodeProbes]] = field(default_factory=dict)
+    syncs: dict[str, SyncHistory] = field(default_factory=dict)
     has_test_reads: bool = False
     leader_changed_at: float | None = None
     """When a node last counted a new leader. That may be all that is known of an election."""
@@ -456,7 +460,24 @@ class ClusterHistory(Struct):
             each for each in self.nodes.values() if each.state in (NodeState.UP, NodeState.UNSEEN)
         ]
         leaders = [node for node in up if node.role is Role.LEADER and not node.partitioned]
-        return max(leaders, key=lambda node: node.term or 0).name if leaders else None
+        return self.newest_of(leaders).name if leaders else None
+
+    def newest_of(self, leaders: Sequence[NodeStatus]) -> NodeStatus:
+        """Return the one that has replaced the others. A hung node still says that it leads."""
+        if all(node.term is not None for node in leaders):
+            return max(leaders, key=lambda node: node.term or 0)
+        return max(leaders, key=lambda node: self.role_history[node.name][-1].time)
+
+    def has_stale_role(self, name: str) -> bool:
+        """Return whether a node's status says that it leads, although another has replaced it."""
+        node, leader = self.nodes[name], self.nodes.get(self.leader or "")
+        if node.role is not Role.LEADER or leader is None or leader is node:
+            return False
+        return node.term is None or node.term != leader.term
+
+    def slowest_sync(self, name: str, start: float, end: float) -> Sync | None:
+        """Return a node's slowest sync in a time range; None if none was seen."""
+        return self.syncs[name].slowest(start, end) if name in self.syncs else None
 
     def mean_fdatasync(self, node: str, start: float, end: float) -> float | None:
         """Return the mean seconds of a node's calls in a time range; None if none was counted."""
@@ -509,6 +530,7 @@ class ClusterHistory(Struct):
             self.commits[status.name].append(status.time, status.commit)
 
     def _add_fdatasyncs(self, status: NodeStatus) -> None:
+        self.syncs.setdefault(status.name, SyncHistory()).add_status(status)
         if status.fdatasync_p99 is not None:
             p99 = self.fdatasync_p99.setdefault(status.name, Series(self.points))
             p99.append(status.time, status.fdatasync_p99)
@@ -527,6 +549,14 @@ class ClusterHistory(Struct):
             self.leader_changed_at = status.time
         if status.has_answered:
             readings.append(status)
+
+    def add_waits(self, intervals: Iterable[ThreadInterval]) -> None:
+        """Add the syncs among the intervals of any threads."""
+        names = {node.pid: name for name, node in self.nodes.items()}
+        for wait in intervals:
+            is_sync = wait.state is KernelState.SYNC and wait.precision is Precision.TRACED
+            if is_sync and wait.pid in names:
+                self.syncs[names[wait.pid]].add_wait(wait)
 
     def add_probes(self, probes: NodeProbes) -> None:
         """Add the durations of kvtop's own requests to a node."""

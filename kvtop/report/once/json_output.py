@@ -101,6 +101,8 @@ def _member(node: NodeStatus, figures: NodeFigures) -> dict[str, Any]:
         "lag": node.lag,
         "request_rate": figures.request_rate,
         "sync_seconds": figures.sync_seconds,
+        "slowest_sync": figures.slowest_sync,
+        "has_stale_role": figures.has_stale_role,
         "cpu_cores": figures.cpu_cores,
         "cpu_wait": figures.runnable_threads,
         "round_trip": figures.round_trip,

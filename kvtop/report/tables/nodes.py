@@ -16,7 +16,18 @@ from kvtop.util.formatting import (
     size_text,
 )
 
-_FIGURES = "Lag", "Req/s", "Fsync", "CPU", "CPU wait", "Ping", "Late", "Test read", "Database"
+_FIGURES = (
+    "Lag",
+    "Req/s",
+    "Fsync",
+    "Slowest",
+    "CPU",
+    "CPU wait",
+    "Ping",
+    "Late",
+    "Test read",
+    "Database",
+)
 
 
 def node_figure_table(
@@ -26,14 +37,16 @@ def node_figure_table(
     cells = [_cells(node, figures[node.name]) for node in nodes]
     known = [index for index in range(len(_FIGURES)) if any(row[index] != MISSING for row in cells)]
     rows = [
-        [node.name, _role(node), *(row[index] for index in known)]
+        [node.name, _role(node, figures[node.name]), *(row[index] for index in known)]
         for node, row in zip(nodes, cells, strict=True)
     ]
     columns = text_columns("Node", "Role") + number_columns(*(_FIGURES[index] for index in known))
     return Table(columns, rows, caption)
 
 
-def _role(node: NodeStatus) -> str:
+def _role(node: NodeStatus, figures: NodeFigures) -> str:
+    if figures.has_stale_role:
+        return "ex-leader"
     role = "learner" if node.is_learner else str(node.role)
     if node.state is NodeState.UNSEEN and node.error:
         return "no contact"
@@ -49,6 +62,7 @@ def _cells(node: NodeStatus, figures: NodeFigures) -> list[str]:
         MISSING if node.role is Role.LEADER else integer_text(node.lag),
         MISSING if figures.request_rate is None else rounded_number(figures.request_rate),
         duration_text(figures.sync_seconds),
+        duration_text(figures.slowest_sync),
         percent_text(figures.cpu_cores, 0),
         percent_text(figures.runnable_threads, 0),
         duration_text(figures.round_trip),

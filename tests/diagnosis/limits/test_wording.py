@@ -78,6 +78,7 @@ _OF_WATCHED_CLUSTER = (
     ProblemKind.SHORT_OF_CPU,
     ProblemKind.LARGE_READS,
     ProblemKind.FAR,
+    ProblemKind.DISK_STALL,
 )
 
 
@@ -186,16 +187,22 @@ def of_cluster() -> Iterator[Finding | None]:
 
 
 def of_watched_cluster() -> Iterator[Finding]:
+    busy = Watched()
+    busy.cores = 1.5
+    busy.slow_writes()
+    busy.run()
+    yield busy.shown[0]
     silent = {"state": NodeState.SILENT, "error": "10.0.0.1:2379: No route to host"}
     for nodes in (
-        {"n1": Node(sync=0.125, pending=20)},
-        {"n0": Node(sync=0.125), "n2": Node(sync=0.125, pending=20)},
+        {"n1": Node(sync=0.125, pending=20, test_read=0.4)},
+        {"n0": Node(sync=0.125), "n2": Node(sync=0.125, pending=20, test_read=0.4)},
         {"n2": Node(sync=0.125)},
+        {"n1": Node(status={"slowest_sync": 0.8})},
         {"n1": Node(sync=0.2, pings=LATE_PINGS, test_read=1.4)},
         {"n1": Node(sent_bytes=27_000_000)},
         {"n1": Node(pings=(0.051,) * 5, test_read=0.06)},
         {"n0": Node(refused=9, status={"db_size": 2000 * MB, "db_limit": 2000 * MB})},
-        {"n0": Node(pending=20), "n1": Node(status={"state": NodeState.UNSEEN})},
+        {"n0": Node(pending=20, test_read=0.4), "n1": Node(status={"state": NodeState.UNSEEN})},
         {"n2": Node(status={"state": NodeState.UNSEEN, "error": "n0 has no contact with it"})},
         {name: Node(status=silent) for name in ("n0", "n1", "n2")},
     ):

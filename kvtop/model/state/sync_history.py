@@ -1,0 +1,64 @@
+"""Remembers the slowest syncs of a cluster's node, so that a stall is not lost in a mean."""
+
+from __future__ import annotations
+
+from collections import deque
+from itertools import takewhile
+from typing import NamedTuple
+
+from kvtop.model.events import NodeStatus, ThreadInterval
+
+_MAX_SYNCS = 3600
+"""There is about one for each second."""
+_ROUNDING_SECONDS = 1e-5
+
+
+class Sync(NamedTuple):
+    """One call of fsync or fdatasync."""
+
+    seconds: float
+    """It took at least this long."""
+    seen_at: float
+    """It ended shortly before this time, or was still going on."""
+
+
+class SyncHistory:
+    """The slowest sync of each second, from the node's histogram or else from the kernel.
+
+    The histogram comes first because it has only the log's syncs. Nobody waits for a snapshot's.
+    """
+
+    def __init__(self) -> None:
+        self._syncs = deque[Sync](maxlen=_MAX_SYNCS)
+        self._has_histogram = False
+        self._newest_by_thread: dict[int, Sync] = {}
+
+    def add_status(self, status: NodeStatus) -> None:
+        """Add what the node itself has reported."""
+        if status.slowest_sync is not None:
+            self._has_histogram = True
+            self._add(Sync(status.slowest_sync, status.time))
+
+    def add_wait(self, wait: ThreadInterval) -> None:
+        """Add a traced wait in a sync. A long one is reported in parts, which are joined."""
+        is_sum_of_waits = wait.end - wait.start - wait.seconds > _ROUNDING_SECONDS
+        if self._has_histogram or is_sum_of_waits:
+            return
+        earlier = self._newest_by_thread.get(wait.tid, Sync(0.0, wait.start))
+        is_continued = wait.start - earlier.seen_at <= _ROUNDING_SECONDS
+        sync = Sync(wait.seconds + (earlier.seconds if is_continued else 0.0), wait.end)
+        if len(self._newest_by_thread) >= _MAX_SYNCS:
+            self._newest_by_thread.clear()
+        self._newest_by_thread[wait.tid] = sync
+        self._add(sync)
+
+    def _add(self, sync: Sync) -> None:
+        if self._syncs and int(sync.seen_at) <= int(self._syncs[-1].seen_at):
+            self._syncs[-1] = max(sync, self._syncs[-1])
+        else:
+            self._syncs.append(sync)
+
+    def slowest(self, start: float, end: float) -> Sync | None:
+        """Return the slowest sync that overlaps a time range; None if none was seen."""
+        recent = takewhile(lambda sync: sync.seen_at > start, reversed(self._syncs))
+        return max((sync for sync in recent if sync.seen_at - sync.seconds <= end), default=None)
