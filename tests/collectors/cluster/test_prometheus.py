@@ -13,6 +13,7 @@ from kvtop.collectors.cluster.prometheus import (
     RecentQuantile,
     Selector,
     increase,
+    least_maximum,
     parse,
     quantile,
 )
@@ -153,3 +154,17 @@ def test_recent_quantile_covers_only_its_window() -> None:
     assert recent.update(1, slow) == pytest.approx(0.003)
     assert recent.update(12, fast) == pytest.approx(0.0005)
     assert recent.update(30, fast) is None  # nothing was observed in the last ten seconds
+
+
+def test_the_total_tells_the_slowest_observation_better_than_its_bucket() -> None:
+    buckets = (0.002, 50), (0.512, 50), (1.024, 51), (math.inf, 51)
+
+    assert least_maximum(buckets, total=0.9) == pytest.approx(0.8)
+
+
+@given(st.lists(st.floats(0, 20), min_size=1))
+def test_the_slowest_observation_is_never_overstated(seconds: list[float]) -> None:
+    bounds = 0.001, 0.1, 1.0, 8.0, math.inf
+    buckets = tuple((bound, sum(value <= bound for value in seconds)) for bound in bounds)
+
+    assert (least_maximum(buckets, sum(seconds)) or 0.0) <= max(seconds) + 1e-9

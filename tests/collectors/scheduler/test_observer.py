@@ -147,6 +147,14 @@ def test_a_long_wait_among_short_ones_stays_exact() -> None:
     assert [each for each in sums if each.state is KernelState.DISK] == decoded([stall])
 
 
+def test_a_slow_sync_stays_exact_however_small_the_limit() -> None:
+    sync = waiting(TID, 1.5, 1.55, KernelState.SYNC)
+
+    sums = fit([decoded([*contending(1, 1000), sync, *contending(1.55, 1000)])], limit=1)
+
+    assert [wait for wait in sums if wait.state is KernelState.SYNC] == decoded([sync])
+
+
 def test_no_sum_covers_a_pause() -> None:
     sums = fit([decoded([*contending(1, 100), *contending(1.06, 100)])], limit=1)
 

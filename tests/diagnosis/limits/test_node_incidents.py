@@ -73,8 +73,9 @@ def test_an_election_is_told_with_the_stall_that_caused_it(cluster: Watched) -> 
 def test_an_election_says_that_the_old_leader_answered_late(cluster: Watched) -> None:
     cluster.nodes["n1"].pings = LATE_PINGS
     cluster.run()
-    cluster.nodes["n1"].pings = (0.001,) * 5
     cluster.elect_n2()
+    cluster.run(1)
+    cluster.nodes["n1"].pings = (0.001,) * 5
     cluster.run(5)
 
     assert cluster.shown[0].detail.startswith("Just before, 60% of the pings to n1 were late.")
