@@ -20,7 +20,7 @@ from kvtop.util.user_regex import PatternError, UserPattern
 
 BUILT_IN_STORES = ("raft", "etcd")
 """Those that kvtop can start by itself."""
-DESCRIBED_STORES = ("etcd", "consul", "raft")
+DESCRIBED_STORES = ("etcd", "consul", "vault", "raft")
 """Those whose descriptions come with kvtop."""
 CALL_GRAPH_MODES = ("auto", "fp", "dwarf", "lbr")
 MAX_PORT = 65535
@@ -217,7 +217,7 @@ def cluster(text: str) -> str:
     """Accept the name of a built-in store, or the path of a store description."""
     if text not in DESCRIBED_STORES and not text.endswith(".toml"):
         raise InvalidValue(
-            "must be raft, etcd, consul or a FILE.toml that describes your own store"
+            "must be raft, etcd, consul, vault or a FILE.toml that describes your own store"
         )
     return text
 

@@ -60,7 +60,9 @@ async def find_cluster(config: Config) -> ClusterCollector | None:
     failures = []
     for name in names:
         try:
-            membership, tried = await _contact(read_description(name), selected, config)
+            membership, tried = await _contact(
+                read_description(name), selected, config, is_guess=len(names) > 1
+            )
         except CertificateError as error:
             raise UsageError(f"{error}.") from None
         _check_certificates(tried)
@@ -117,16 +119,20 @@ def _store_of(command: Sequence[str]) -> str:
 
 
 async def _contact(
-    description: Description, selected: Sequence[int], config: Config
+    description: Description, selected: Sequence[int], config: Config, is_guess: bool
 ) -> tuple[Membership, list[Member]]:
-    """Return the members that were found, and all addresses and processes that were tried."""
-    from kvtop.collectors.cluster.certificates import Certificates
+    """Return the members that were found, and all addresses and processes that were tried.
+
+    ``is_guess`` means that the endpoints may be of another store, which must not get this token.
+    """
+    from kvtop.collectors.cluster.certificates import Certificates, read_token
     from kvtop.collectors.cluster.membership import Membership
 
     certificates = Certificates(config.cacert, config.cert, config.key)
     if description.path == path_of("etcd"):
         certificates = certificates.or_else_etcdctls(os.environ)
-    membership = Membership(description, certificates)
+    token = None if is_guess else read_token(description.settings.token, os.environ)
+    membership = Membership(description, certificates, token)
     tried = await membership.add_endpoints(config.endpoints)
     has_target = config.attaches or bool(config.endpoints)
     pids = [*selected, *descendants(*selected)] if has_target else all_pids()
@@ -184,7 +190,7 @@ def _check_one_cluster(membership: Membership) -> None:
 
 def _nothing_found(membership: Membership, tried: Sequence[Member], config: Config) -> UsageError:
     from kvtop.collectors.cluster.certificates import FLAGS
-    from kvtop.collectors.cluster.pages import NoRoleError
+    from kvtop.collectors.cluster.pages import DeniedError, NoRoleError
     from kvtop.util.http_client import NoResponseError, NotTlsError
 
     description = membership.description
@@ -198,6 +204,8 @@ def _nothing_found(membership: Membership, tried: Sequence[Member], config: Conf
             return NoTargetError("the target is not running.")
         return UsageError(f"{config.cluster} has neither programs nor start: add one, or a target.")
     error = tried[0].error or NoResponseError(f"no response from {tried[0].address}")
+    if isinstance(error, DeniedError):
+        return UsageError(f"{error}.")
     if isinstance(error, NoRoleError) and config.names_store:
         return UsageError(f"{error}; check [pages] and role in {description.path.name}.")
     if not config.endpoints:
@@ -208,6 +216,6 @@ def _nothing_found(membership: Membership, tried: Sequence[Member], config: Conf
     if isinstance(error, NotTlsError):
         return UsageError(f"{error}; if that port has no TLS, write http://{tried[0].address}.")
     return UsageError(
-        f"{tried[0].address} does not answer as etcd, Consul or kvtop's store would. If it needs "
-        f"TLS, give {FLAGS}; for another store, give its description with --cluster."
+        f"{tried[0].address} does not answer as etcd, Consul, Vault or kvtop's store would. If it "
+        f"needs TLS, give {FLAGS}; for another store, give its description with --cluster."
     )

@@ -63,6 +63,20 @@ class Response(Struct, frozen=True):
         return load_json(self.body, MAX_STATUS_VALUES)
 
 
+class Token(Struct, frozen=True):
+    """A secret that is sent with each request."""
+
+    header: str
+    secret: str
+
+    def __repr__(self) -> str:
+        return f"Token({self.header!r})"
+
+    def removed_from(self, body: bytes) -> bytes:
+        """Return a response without the secret, which a server may echo."""
+        return body.replace(self.secret.split()[-1].encode(), b"REDACTED")
+
+
 class HttpConnection:
     """Connects on the first request, and reconnects after a failure or a close by the server."""
 
@@ -74,6 +88,7 @@ class HttpConnection:
         tls: ssl.SSLContext | None = None,
         open_socket: Callable[[], socket.socket] | None = None,
         meter: Callable[..., Any] | None = None,
+        token: Token | None = None,
     ) -> None:
         """``host_header`` replaces the usual ``Host: host:port`` of each request.
 
@@ -86,6 +101,9 @@ class HttpConnection:
         self.host = host
         self.port = port
         self._headers = [("Host", host_header or str(self))]
+        if token is not None:
+            self._headers.append((token.header, token.secret))
+        self._token = token
         self._tls = tls
         self._open_socket = open_socket
         self._meter = meter
@@ -117,6 +135,8 @@ class HttpConnection:
             async with asyncio.timeout(timeout):
                 stream, status = await self._send(method, path, body)
                 content = await stream.read_body(MAX_BODY_BYTES)
+            if self._token is not None:
+                content = self._token.removed_from(content)
             response = Response(status, content, self._response_seconds())
             is_reusable = stream.prepare_next_request()
             return response

@@ -1,6 +1,6 @@
-"""Loads the certificates with which kvtop reads a cluster over TLS.
+"""Loads the certificates and the token with which kvtop reads a cluster.
 
-They come only from the user's options and etcdctl's variables. Any process can call itself etcd, so
+They come only from the user's options and environment. Any process can call itself etcd, so
 its command line must never choose a key.
 """
 
@@ -12,11 +12,23 @@ from pathlib import Path
 
 from msgspec import Struct
 
+from kvtop.collectors.cluster.description import TokenSource
+from kvtop.util.http_client import Token
+
 FLAGS = "--cacert, --cert and --key"
 
 
 class CertificateError(Exception):
-    """A file cannot be used. The message has the fix, and no final period."""
+    """A file or a token cannot be used. The message has the fix, and no final period."""
+
+
+def read_token(source: TokenSource | None, environ: Mapping[str, str]) -> Token | None:
+    """Return a store's token; None if its variable is not set. Raises CertificateError."""
+    if source is None or not (secret := environ.get(source.variable, "").strip()):
+        return None
+    if not (secret.isascii() and secret.isprintable()):
+        raise CertificateError(f"{source.variable} must have only the token, in one line of ASCII")
+    return Token(source.header, secret)
 
 
 class Certificates(Struct, frozen=True):

@@ -16,7 +16,7 @@ from kvtop.collectors.cluster.local_ports import connections_between
 from kvtop.collectors.cluster.logs import LogFile, RoleTracker, log_path, why_no_leader
 from kvtop.collectors.cluster.member import Faults, Member
 from kvtop.collectors.cluster.membership import Membership
-from kvtop.collectors.cluster.pages import Address
+from kvtop.collectors.cluster.pages import Address, token_advice
 from kvtop.collectors.cluster.throughput import ThroughputCounter
 from kvtop.collectors.requests.records import Exchange
 from kvtop.model.events import (
@@ -479,6 +479,9 @@ class ClusterCollector(StatusReporter):
         return f"{self.description.path.name} finds no {listing(missing)}: check page and selector."
 
     def _how_to_see_more(self, statuses: Sequence[NodeStatus]) -> str:
+        for member in self._members.values():
+            if member.denies_pages and member.address is not None:
+                return f"For all figures, {token_advice(self.description, member.address)}."
         if not any(each.state is NodeState.UNSEEN and not each.error for each in statuses):
             return ""
         readings = self._answering_figures().values()
@@ -521,7 +524,7 @@ def _with_figures(
         fdatasync_p99=member.sync_p99,
         slowest_sync=member.slowest_sync,
         fdatasync_buckets=figures.recent_syncs,
-        mean_fdatasync=None if figures.mean_sync_ms is None else figures.mean_sync_ms / 1000,
+        mean_fdatasync=figures.mean_sync,
         cpu_seconds=figures.cpu_seconds,
         reads=member.reads,
         writes=figures.writes,

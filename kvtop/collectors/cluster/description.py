@@ -44,6 +44,10 @@ _REPLACED_KEYS = {
     "find": "was removed: list the program's name in programs, and attach with kvtop NAME",
     "status": "was removed: use ports, [pages] and [figures]",
 }
+_UNITS = {"ns": 1e-9, "us": 1e-6, "ms": 1e-3, "kB": 1e3, "MB": 1e6, "KiB": 1 << 10, "MiB": 1 << 20}
+"""In seconds or in bytes."""
+_WITH_UNIT = re.compile(r"(?P<selector>.*\S)\s+in\s+(?P<unit>\w+)", re.DOTALL)
+_Word = Annotated[str, Meta(pattern=r"\A[A-Za-z0-9_-]+\Z")]
 _ProcessCount = Annotated[int, Meta(ge=1, le=99)]
 
 
@@ -63,6 +67,15 @@ class Source(Struct, frozen=True):
     page: str
     metric: Selector | None
     json_path: ParsedResult | None
+    unit: float = 1.0
+    """What one of the page's units is in seconds or in bytes."""
+
+
+class TokenSource(Struct, frozen=True, forbid_unknown_fields=True):
+    """The environment variable that has a store's token, and the HTTP header that takes it."""
+
+    variable: _Word
+    header: _Word
 
 
 class _TestRead(Struct, forbid_unknown_fields=True):
@@ -80,6 +93,7 @@ class Settings(Struct, frozen=True):
     port_options: tuple[str, ...] = ()
     host_header: Annotated[str, Meta(pattern=r"\A[!-~]*\Z")] = ""
     interval: Annotated[float, Meta(ge=0.25, le=2)] = 1.0
+    token: TokenSource | None = None
     ping: str = ""
     test_read: tuple[_TestRead, ...] = ()
     pages: dict[str, str] = {}
@@ -181,7 +195,11 @@ def _settings(data: dict[str, Any]) -> Settings:
         except msgspec.ValidationError as error:
             problem = str(error).partition(" - at ")[0].replace("`", "").replace(" | null", "")
             raise _BadKey(key, f"is not valid: {problem[0].lower()}{problem[1:]}") from None
-    return msgspec.convert(data, Settings)
+    settings = msgspec.convert(data, Settings)
+    if old := settings.figures.pop("mean_sync_ms", None):  # Version 3.0 had no units.
+        texts = [old] if isinstance(old, str) else old
+        settings.figures["mean_sync"] = [f"{text} in ms" for text in texts]
+    return settings
 
 
 def _describe(path: Path, settings: Settings) -> Description:
@@ -223,11 +241,22 @@ def _sources(figure: str, settings: Settings) -> tuple[Source, ...]:
         if page not in settings.pages:
             pages = ", ".join(settings.pages) or "it has none"
             raise _BadKey(figure, f'must be "PAGE: SELECTOR", with a page of [pages] ({pages})')
-        source = Source(page, _metric(selector), _json_path(selector))
+        selector, unit = _split_unit(figure, selector)
+        source = Source(page, _metric(selector), _json_path(selector), unit)
         if source.metric is None and source.json_path is None:
             raise _BadKey(figure, "is neither a Prometheus selector nor a JMESPath expression")
         sources.append(source)
     return tuple(sources)
+
+
+def _split_unit(figure: str, text: str) -> tuple[str, float]:
+    """Split ``sync_time_sum in ms`` into the selector and the size of its unit."""
+    match = _WITH_UNIT.fullmatch(text)
+    if match is None:
+        return text, 1.0
+    if match["unit"] not in _UNITS:
+        raise _BadKey(figure, f"has an unknown unit: use {', '.join(_UNITS)}, or leave it out")
+    return match["selector"], _UNITS[match["unit"]]
 
 
 def _metric(text: str) -> Selector | None:

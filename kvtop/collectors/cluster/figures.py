@@ -131,7 +131,7 @@ class Figures(Struct, frozen=True):
     sync_histogram: _Histogram = ()
     sync_p99: _Seconds = None
     recent_syncs: Annotated[tuple[tuple[int, int], ...], _to_log2_buckets] = ()
-    mean_sync_ms: _Seconds = None
+    mean_sync: _Seconds = None
     cpu_seconds: _Seconds = None
 
     reads: _Count = None

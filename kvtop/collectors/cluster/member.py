@@ -21,7 +21,14 @@ from kvtop.collectors.cluster.pages import Address, NoRoleError, PageReader, sen
 from kvtop.collectors.cluster.prometheus import RecentQuantile, increase, least_maximum
 from kvtop.linux.command_lines import read_command_lines
 from kvtop.model.events import NodeProbes, NodeState, Role
-from kvtop.util.http_client import HttpConnection, HttpError, NotTlsError, TimedOutError, TlsError
+from kvtop.util.http_client import (
+    HttpConnection,
+    HttpError,
+    NotTlsError,
+    TimedOutError,
+    TlsError,
+    Token,
+)
 
 _SECONDS_BETWEEN_PINGS = 0.2
 _SECONDS_BETWEEN_TEST_READS = 1.0
@@ -58,7 +65,8 @@ class Member:
         self.is_named_by_user = False
         self.faults = Faults()
         self.local_tls: ssl.SSLContext | None = None
-        """For the ports of its process."""
+        self.local_token: Token | None = None
+        """Both are for the ports of its process that have TLS."""
         self._description = description
         self._reader: PageReader | None = None
         self.set_process(None, NodeState.UP)
@@ -104,6 +112,11 @@ class Member:
     def has_all_pages(self) -> bool:
         """Whether its address is the one for clients, and not only for metrics."""
         return self._reader is not None and self._reader.has_all_pages
+
+    @property
+    def denies_pages(self) -> bool:
+        """Whether it would give more figures for the right token."""
+        return self._reader is not None and bool(self._reader.denied_pages)
 
     @property
     def leads(self) -> bool:
@@ -203,7 +216,7 @@ class Member:
         command = read_command_lines([pid]).get(pid, [])
         for host, port, scheme in status_ports(pid, command, self._description.settings):
             if scheme != "http" and self.local_tls is not None:
-                yield Address(host, port, self.local_tls, pid)
+                yield Address(host, port, self.local_tls, pid, self.local_token)
             if scheme != "https":
                 yield Address(host, port, None, pid)
             elif self.local_tls is None:

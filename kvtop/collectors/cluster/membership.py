@@ -28,6 +28,7 @@ from kvtop.linux.command_lines import read_command_lines
 from kvtop.linux.process_owner import FirstOwners, user_of
 from kvtop.linux.procfs import all_pids, read_stat
 from kvtop.model.events import NodeState, Role
+from kvtop.util.http_client import Token
 
 _MAX_NAMES = 4 * MAX_MEMBERS
 """In one run. A hostile member could list new ones in every response."""
@@ -41,7 +42,9 @@ _OWNERS_KEY = "cluster"
 class Membership:
     """The members of one cluster, by name. A name never changes: it labels the member's samples."""
 
-    def __init__(self, description: Description, certificates: Certificates) -> None:
+    def __init__(
+        self, description: Description, certificates: Certificates, token: Token | None = None
+    ) -> None:
         """Start without members. Raises CertificateError."""
         self.description = description
         self.members: dict[str, Member] = {}
@@ -50,6 +53,9 @@ class Membership:
         self.certificates = certificates
         # The port's holder is checked instead: a certificate rarely names the loopback address.
         self._local_tls = certificates.context(checks_host_name=False) if certificates else None
+        self._token = token
+        # Any process can call itself a member, and get a certificate from a public CA.
+        self._local_token = token if certificates.ca is not None else None
         self._started: dict[int, float] = {}
         """Tells each member's process from a later one with its PID."""
         self._rejected: set[tuple[int, float]] = set()
@@ -82,7 +88,9 @@ class Membership:
             has_tls = scheme == "https" or (not scheme and bool(self.certificates))
             member = Member(self.description)
             member.is_named_by_user = True
-            member.set_address(Address(host, port, self._tls if has_tls else None))
+            member.set_address(
+                Address(host, port, self._tls if has_tls else None, token=self._token)
+            )
             added.append(member)
         await asyncio.gather(*map(_first_reading, added), *map(_locate, added))
         listed = [entry for each in added if each.figures for entry in each.figures.members]
@@ -191,7 +199,9 @@ class Membership:
             parts = urlsplit(url)
             is_verifiable = parts.scheme == "https" and self.certificates.ca is not None
             if is_verifiable and parts.hostname and parts.port:
-                member.set_address(Address(parts.hostname, parts.port, self._tls))
+                member.set_address(
+                    Address(parts.hostname, parts.port, self._tls, token=self._token)
+                )
                 await _locate(member)
 
     def _add_peers(self, figures: Figures) -> None:
@@ -245,7 +255,7 @@ class Membership:
         for pid, command in commands.items():
             if pid not in self.names_by_pid:
                 member = Member(self.description, name_in(command, self.description.settings))
-                member.local_tls = self._local_tls
+                member.local_tls, member.local_token = self._local_tls, self._local_token
                 member.set_process(pid, NodeState.UP)
                 tried.append(member)
         await asyncio.gather(*(_first_reading(each) for each in tried if each.can_be_read))
@@ -276,7 +286,8 @@ class Membership:
             return False  # Two clusters use the same ID or name.
         self._give_process(known, new.pid)
         known.log_name = new.log_name or known.log_name
-        known.id, known.host, known.local_tls = new.id or known.id, "", self._local_tls
+        known.id, known.host = new.id or known.id, ""
+        known.local_tls, known.local_token = new.local_tls, new.local_token
         if not known.is_named_by_user:
             known.set_address(new.address)
         return True

@@ -22,7 +22,7 @@ from kvtop.collectors.cluster.figures import BAD_VALUE, CONVERTERS, Figures
 from kvtop.collectors.cluster.local_ports import open_socket_to
 from kvtop.model.events import Role
 from kvtop.util.formatting import address_text
-from kvtop.util.http_client import HttpConnection, HttpError, Response
+from kvtop.util.http_client import HttpConnection, HttpError, Response, Token
 
 TIMEOUT_SECONDS = 5.0
 """An etcd that is short of CPU needs seconds for its metrics."""
@@ -38,6 +38,8 @@ class Address(Struct, frozen=True):
     tls: ssl.SSLContext | None = None
     holder: int = 0
     """The process that must hold this loopback port, unless the user or kvtop has chosen it."""
+    token: Token | None = None
+    """Only an address that the user gave has it, or one whose server the user's CA verifies."""
 
     def __str__(self) -> str:
         return address_text(self.host, self.port)
@@ -48,11 +50,27 @@ class Address(Struct, frozen=True):
         if self.holder:
             check = partial(budget.call, open_socket_to, self.holder, self.host, self.port)
         host_header = description.settings.host_header
-        return HttpConnection(self.host, self.port, host_header, self.tls, check, budget.call)
+        return HttpConnection(
+            self.host, self.port, host_header, self.tls, check, budget.call, self.token
+        )
 
 
 class NoRoleError(HttpError):
     """The server responds, but not as the description says that a member does."""
+
+
+class DeniedError(HttpError):
+    """The server gives its role only to a client with a token."""
+
+
+def token_advice(description: Description, address: Address) -> str:
+    """Say how to be allowed to read a store that takes a token."""
+    assert description.settings.token is not None
+    variable = description.settings.token.variable
+    if address.token is not None:
+        return f"check the rights of {variable}"
+    store = description.path.stem if description.is_shipped else description.path.name
+    return f"set {variable}, and give --cluster {store} with --endpoints or --cacert"
 
 
 async def send(connection: HttpConnection, request: Request, budget: CpuBudget) -> Response:
@@ -68,14 +86,16 @@ class PageReader:
         self.address = address
         self._description = description
         self._connection = address.connection(description, budget)
+        self.denied_pages: set[str] = set()
+        """Those that need a token, or a better one."""
         self._retry_at: dict[str, float] = {}
         self._budget = budget
         self._role_pages = {source.page for source in description.figures.get("role", ())}
 
     @property
     def has_all_pages(self) -> bool:
-        """Whether the server has refused none."""
-        return not self._retry_at
+        """Whether the server has all, be it only for a token."""
+        return self._retry_at.keys() <= self.denied_pages
 
     async def read(self) -> tuple[float, Figures]:
         """Return when the first page arrived, and the figures of all. Raises HttpError."""
@@ -92,6 +112,7 @@ class PageReader:
                 if self._role_pages.isdisjoint(bodies):
                     raise
                 break
+            self._note_denial(name, response)
             arrived_at = arrived_at or time.monotonic()
             if response.status == HTTPStatus.OK:
                 bodies[name] = response
@@ -108,6 +129,17 @@ class PageReader:
     def close(self) -> None:
         """Close the connection."""
         self._connection.close()
+
+    def _note_denial(self, page: str, response: Response) -> None:
+        """Raise DeniedError if the member is of no use without this page."""
+        is_denied = response.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
+        if not is_denied or self._description.settings.token is None:
+            self.denied_pages.discard(page)
+            return
+        self.denied_pages.add(page)
+        if self._role_pages == {page}:
+            advice = token_advice(self._description, self.address)
+            raise DeniedError(f"{self.address} denies access: {advice}")
 
     def _missing_role(self) -> str:
         page = self._description.pages[self._description.figures["role"][0].page]
@@ -141,10 +173,19 @@ def select_figures(description: Description, responses: Mapping[str, Response]) 
                     source.page in pages
                     and (value := pages[source.page].select(source)) is not None
                 ):
-                    values[figure] = CONVERTERS[figure](value)
+                    values[figure] = CONVERTERS[figure](_in_base_unit(value, source.unit))
                     break
     figures = Figures(**values)
     return replace(figures, role=Role.FOLLOWER) if _has_just_stepped_down(figures) else figures
+
+
+def _in_base_unit(value: Any, unit: float) -> Any:
+    """Convert a number, or the bounds of a histogram, to seconds or to bytes."""
+    if unit == 1:
+        return value
+    if isinstance(value, list | tuple):
+        return [(float(bound) * unit, count) for bound, count in value]
+    return float(value) * unit
 
 
 def _has_just_stepped_down(figures: Figures) -> bool:

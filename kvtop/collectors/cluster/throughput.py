@@ -12,6 +12,9 @@ from kvtop.collectors.cluster.member import Member
 from kvtop.collectors.cluster.prometheus import Buckets, increase, quantile
 from kvtop.model.events import StressStats
 
+_MAX_COMMITS_PER_SECOND = 1e6
+"""No Raft group gets near this. Some stores count their elections in the index's high bits."""
+
 
 class ThroughputCounter:
     """Counts requests if the members time them. Otherwise it counts commits."""
@@ -37,7 +40,7 @@ class ThroughputCounter:
         if began is None:
             return None
         if not any(each.request_histogram for each in readings.values()):
-            commits = _new_commits(pairs)
+            commits = _new_commits(pairs, now - began)
             return None if commits is None else self._stats(now, now - began, commits)
         reads = sum(max(0, (new.reads or 0) - (old.reads or 0)) for old, new in timed)
         latencies = _sum([increase(a.request_histogram, b.request_histogram) for a, b in timed])
@@ -69,10 +72,11 @@ class ThroughputCounter:
         )
 
 
-def _new_commits(pairs: Sequence[tuple[Figures, Figures]]) -> int | None:
+def _new_commits(pairs: Sequence[tuple[Figures, Figures]], seconds: float) -> int | None:
     """Return the growth of the highest commit index, given two readings of each member.
 
-    It is unknown if the index has fallen, as after a restore from a snapshot.
+    It is unknown if the index has fallen, as after a restore from a snapshot. It is also unknown
+    after a jump: if the members have only just started or found a leader, and so are catching up.
     """
     indices = [
         (old.commit, new.commit)
@@ -82,7 +86,9 @@ def _new_commits(pairs: Sequence[tuple[Figures, Figures]]) -> int | None:
     if not indices:
         return None
     growth = max(new for _, new in indices) - max(old for old, _ in indices)
-    return growth if growth >= 0 else None
+    was_current = any(old.commit and old.has_leader is not False for old, _ in pairs)
+    limit = _MAX_COMMITS_PER_SECOND * seconds if was_current else 0
+    return growth if 0 <= growth <= limit else None
 
 
 def _sum(histograms: Sequence[Buckets]) -> Buckets:

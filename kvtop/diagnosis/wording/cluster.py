@@ -188,6 +188,8 @@ def removal_headline(health: ClusterHealth) -> str:
 
 def availability(health: ClusterHealth) -> str:
     """Say how many nodes there are, and how many are needed."""
+    if health.total == 1:
+        return "kvtop knows of no other node."
     if health.unseen and health.available == health.total:
         return f"kvtop sees only {listing(health.seen)}, of {health.total} nodes."
     return f"{health.available} of {health.total} nodes available. {_margin(health)}"

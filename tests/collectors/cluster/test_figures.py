@@ -16,6 +16,7 @@ from kvtop.collectors.cluster.pages import select_figures
 from kvtop.config.values import DESCRIBED_STORES
 from kvtop.model.events import Role
 from kvtop.util.http_client import Response
+from tests.collectors.cluster.stores import DESCRIPTION, describe
 
 DESCRIPTIONS = {name: load_description(path_of(name)) for name in SHIPPED}
 METRICS = """
@@ -165,3 +166,28 @@ def test_every_figure_is_documented() -> None:
     page = (Path(__file__).parents[3] / "docs/clusters.md").read_text()
 
     assert [name for name in CONVERTERS if f"`{name}`" not in page] == []
+
+
+def test_vaults_milliseconds_become_seconds() -> None:
+    leader = {"is_self": False, "raft_committed_index": 7}
+
+    read = figures("vault", leader=leader, metrics="vault_raft_boltdb_storeLogs_sum 2500\n")
+
+    assert (read.role, read.sync_seconds) == (Role.FOLLOWER, 2.5)
+
+
+def test_a_vault_without_raft_is_no_member() -> None:
+    assert figures("vault", leader={"is_self": False, "leader_address": ""}).role is None
+
+
+def test_a_unit_converts_the_bounds_of_a_histogram(tmp_path: Path) -> None:
+    description = describe(tmp_path, DESCRIPTION + 'sync_histogram = "status: sync in ms"')
+    page = Response(200, b'sync_bucket{le="500"} 3\nsync_bucket{le="+Inf"} 4\n')
+
+    assert select_figures(description, {"status": page}).sync_histogram[0] == (0.5, 3)
+
+
+def test_a_description_for_version_3_0_keeps_its_milliseconds(tmp_path: Path) -> None:
+    description = describe(tmp_path, DESCRIPTION + 'mean_sync_ms = "status: mean"')
+
+    assert select_figures(description, {"status": Response(200, b'{"mean": 500}')}).mean_sync == 0.5

@@ -15,6 +15,7 @@ _SYSCALLS = {name: number for number, name in syscall_names.names().items()}
 WAITS: dict[KernelState, tuple[str, int, FileKind]] = {
     KernelState.RUNNABLE: ("read", SLEEP_PREEMPTED, FileKind.NONE),
     KernelState.DISK: ("read", Sleep.IO, FileKind.REGULAR),
+    KernelState.SYNC: ("fdatasync", Sleep.IO, FileKind.NONE),
     KernelState.UNINTERRUPTIBLE: ("mmap", Sleep.UNINTERRUPTIBLE, FileKind.NONE),
     KernelState.FUTEX: ("futex", Sleep.INTERRUPTIBLE, FileKind.NONE),
     KernelState.FUTEX_TIMED: ("futex", Sleep.INTERRUPTIBLE, FileKind.NONE),
