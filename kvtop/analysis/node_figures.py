@@ -125,6 +125,7 @@ def node_figures(
     activity = _activity(state, name, start, end)
     measured = sum(each.interval for each in activity)
     cpu_seconds = sum(each.cpu.user_seconds + each.cpu.system_seconds for each in activity)
+    # What a store times as one sync may be several to the kernel.
     slowest_sync = cluster.slowest_sync(name, end - DEFAULT_WINDOW, end)
     return NodeFigures(
         request_rate=None if reads is None and writes is None else (reads or 0) + (writes or 0),
@@ -138,7 +139,7 @@ def node_figures(
         readings=len(pending),
         sync_seconds=sync_seconds,
         sync_share=sync_share,
-        slowest_sync=slowest_sync.seconds if slowest_sync else None,
+        slowest_sync=max(slowest_sync.seconds, sync_seconds or 0.0) if slowest_sync else None,
         cpu_cores=cpu_seconds / measured if measured else _rate(readings, lambda s: s.cpu_seconds),
         round_trip=min(pings, default=None),
         late_share=late_share(pings) if pings else None,
@@ -288,7 +289,8 @@ def sync_waits(state: RunState, name: str, start: float, end: float) -> SyncWait
 
     if share_of(long) < MIN_SHARE_OF_LONG_WAITS:
         return SyncWaits(share_of(syncs), None)
-    durations = [each.seconds for each in long]
+    single = [wait for wait in long if not wait.is_sum]
+    durations = [wait.seconds for wait in single or long]
     return SyncWaits(share_of(syncs), fmean(durations, weights=durations))
 
 

@@ -139,8 +139,12 @@ class ClusterState(Struct, frozen=True):
             return LoadVerdict.SLOW
         if self.worst.failed_requests or self.worst.failed_reads:
             return LoadVerdict.FAILING
-        is_too_soon = self.is_watched and self.measured_seconds < _SECONDS_TO_JUDGE
-        return LoadVerdict.MEASURING if is_too_soon else None
+        if not self.is_watched:
+            return None
+        if self.measured_seconds < _SECONDS_TO_JUDGE:
+            return LoadVerdict.MEASURING
+        is_timed = self.cost is not None or (self.totals and self.totals.p50) is not None
+        return None if is_timed or self.is_unused else LoadVerdict.UNTIMED
 
 
 class ClusterMonitor:

@@ -26,6 +26,7 @@ _LOAD_BADGES = {
     LoadVerdict.OVERLOADED: ("▲ overloaded", "warn bold"),
     LoadVerdict.SLOW: ("▲ slow", "warn bold"),
     LoadVerdict.FAILING: ("▲ errors", "warn bold"),
+    LoadVerdict.UNTIMED: ("○ latency unknown", "dim"),
     LoadVerdict.MEASURING: ("○ measuring", "dim"),
 }
 _CLUSTER_BADGES = {

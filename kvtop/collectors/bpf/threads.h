@@ -17,6 +17,8 @@
 // A wait of this length ends a coarse slice, and so is exact. Between two readings, this minimum
 // and that of fine slices double again and again as more is reported.
 #define MIN_EXACT_WAIT_NS 250000
+// A sync of this length stays exact, because a sum cannot tell a slow disk from a busy one.
+#define MIN_SLOW_SYNC_NS 20000000
 #define FINE_SLICES_PER_DOUBLING 4096
 // Runnable, running and waiting.
 #define INTERVALS_BESIDES_SUMS 3
@@ -200,8 +202,13 @@ static __always_inline bool claim_record(struct thread *thread, enum resolution 
 		return 1;
 	}
 	u32 doublings = config->coarse_intervals / config->intervals_per_doubling;
+	u64 min_ns = doubled(MIN_EXACT_WAIT_NS, doublings);
+	bool is_sync = thread->wait.syscall == __NR_fsync || thread->wait.syscall == __NR_fdatasync;
+
+	if (is_sync && min_ns > MIN_SLOW_SYNC_NS)
+		min_ns = MIN_SLOW_SYNC_NS;
 	if (thread->slices[COARSE].is_quiet || thread->wait.sleep == SLEEP_PREEMPTED ||
-	    now - thread->slept < doubled(MIN_EXACT_WAIT_NS, doublings))
+	    now - thread->slept < min_ns)
 		return 0;
 	config->coarse_intervals += INTERVALS_BESIDES_SUMS + header->sum_count;
 	return 1;

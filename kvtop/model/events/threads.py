@@ -13,6 +13,8 @@ OTHER_THREADS = 0
 """The pseudo TID that stands for those threads of a process that are not told apart."""
 QUIET_THREADS = -1
 """The pseudo TID that stands for the sum of a process's `QuietThreads`."""
+_ROUNDING_SECONDS = 2e-6
+"""Recordings have whole microseconds."""
 
 
 class KernelState(StrEnum):
@@ -167,6 +169,11 @@ class ThreadInterval(Struct, frozen=True):
     """The thread that ended the wait; 0 for a timer or a device, or if it was not seen."""
     longest_delay: float = 0.0
     """The longest single wait for a CPU, in a traced, runnable interval."""
+
+    @property
+    def is_sum(self) -> bool:
+        """Whether it adds up several short periods, which fill only a part of its range."""
+        return self.end - self.start - self.seconds > _ROUNDING_SECONDS
 
     @property
     def is_on_futex(self) -> bool:

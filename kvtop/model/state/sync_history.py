@@ -41,8 +41,7 @@ class SyncHistory:
 
     def add_wait(self, wait: ThreadInterval) -> None:
         """Add a traced wait in a sync. A long one is reported in parts, which are joined."""
-        is_sum_of_waits = wait.end - wait.start - wait.seconds > _ROUNDING_SECONDS
-        if self._has_histogram or is_sum_of_waits:
+        if self._has_histogram or wait.is_sum:
             return
         earlier = self._newest_by_thread.get(wait.tid, Sync(0.0, wait.start))
         is_continued = wait.start - earlier.seen_at <= _ROUNDING_SECONDS

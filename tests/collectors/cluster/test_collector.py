@@ -6,6 +6,7 @@ import asyncio
 import json
 import time
 from collections.abc import Callable
+from pathlib import Path
 
 import pytest
 from msgspec.structs import fields
@@ -16,8 +17,17 @@ from kvtop.collectors.cluster.collector import MAX_SILENT_SECONDS, ClusterCollec
 from kvtop.collectors.cluster.description import load_description
 from kvtop.collectors.cluster.membership import Membership
 from kvtop.collectors.cluster.pages import TIMEOUT_SECONDS
-from kvtop.model.events import CollectorStatus, Event, Health, NodeState, NodeStatus, Role
+from kvtop.model.events import (
+    CollectorStatus,
+    Event,
+    Health,
+    NodeProbes,
+    NodeState,
+    NodeStatus,
+    Role,
+)
 from kvtop.workload.status import NodeReport
+from tests.collectors.cluster.stores import DESCRIPTION, membership_of
 from tests.collectors.helpers import collect, of_kind
 
 pytestmark = pytest.mark.live
@@ -171,3 +181,20 @@ async def test_a_node_that_never_responds_stops_counting_as_starting() -> None:
     )
     states = [e.state for e in events if isinstance(e, NodeStatus)]
     assert states[0] is NodeState.STARTING and states[-1] is NodeState.UP
+
+
+async def test_a_test_read_with_a_servers_error_is_counted(tmp_path: Path) -> None:
+    async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        status = 503 if b"/read" in await reader.readuntil(b"\r\n\r\n") else 200
+        writer.write(b'HTTP/1.0 %d X\r\n\r\n{"role": "leader"}' % status)
+        writer.close()
+
+    membership = membership_of(tmp_path, 'test_read = [{ request = "/read" }]' + DESCRIPTION)
+    async with await asyncio.start_server(handle, "127.0.0.1", 0) as server:
+        await membership.add_endpoints([("", *server.sockets[0].getsockname())])
+        events = await collect(
+            ClusterCollector(membership), lambda events: bool(of_kind(events, NodeProbes))
+        )
+
+    first = of_kind(events, NodeProbes)[0]
+    assert first.failed_reads and not first.test_reads

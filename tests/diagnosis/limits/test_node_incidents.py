@@ -160,3 +160,9 @@ def test_retransmissions_that_delay_nobody_are_no_finding(cluster: Watched) -> N
     cluster.retransmits = 50
 
     assert cluster.headline_after().startswith("Healthy")
+
+
+def test_a_cluster_whose_requests_nothing_times_is_not_called_healthy(cluster: Watched) -> None:
+    cluster.state.cluster.probes.clear()
+
+    assert cluster.shown[0].headline == "90 commits/s; request latency is unknown"
