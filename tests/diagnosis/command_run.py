@@ -31,6 +31,7 @@ from kvtop.model.profile.ring import SampleRing
 from kvtop.model.profile.scope import WHOLE_RUN
 from kvtop.model.profile.stacks import StackTable
 from kvtop.model.state.run_state import RunInfo, RunState
+from tests.factories.activity import PolledThread, polled, process_activity
 
 ROOT = 10
 _PERIOD_SECONDS = 0.01
@@ -94,6 +95,16 @@ class CommandRun:
             times = (start + (index + 0.5) * _PERIOD_SECONDS for index in range(count))
             samples = (StackSample(at, *self._thread, "", event, period, stack_id) for at in times)
             self.state.apply(batch(tuple(samples)))
+        return self
+
+    def is_polled(self, seconds: float, state: KernelState, cpu_seconds: float = 0.0) -> Self:
+        """Add a range in which the order of running and waiting is unknown, as without root."""
+        pid, tid = self._thread
+        end = self._clocks[self._thread] = self._clocks[self._thread] + seconds
+        self._cpu_seconds += cpu_seconds
+        activity = process_activity(time=end, interval=seconds, label="root", pid=pid)
+        for event in polled(activity, PolledThread(tid, "", cpu_seconds, 0.0, 1, ((state, 1),))):
+            self.state.apply(event)
         return self
 
     def executes(self, command: str) -> Self:

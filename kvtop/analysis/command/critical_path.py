@@ -9,7 +9,7 @@ waits for another one is passed on to that one, and so on. The other thread is, 
 4. a thread that was working meanwhile.
 
 A wait on a pipe that a stranger ended is not passed on. A wait that a timer may have ended is not
-passed on to a thread whose work was abandoned.
+passed on to a thread whose work was abandoned, unless that thread may have ended the wait unseen.
 
 No thread takes more of a step than it lived in it, so the path adds up to the run. A wait for a
 lock is not passed on, because the contention is what can be fixed.
@@ -30,16 +30,18 @@ from msgspec import Struct, field
 
 from kvtop.analysis.command.family import Family
 from kvtop.analysis.timeline import Timeline
-from kvtop.analysis.wall_time.slices import Slice, seconds_by, total_seconds
+from kvtop.analysis.wall_time.slices import Slice, majority, seconds_by, total_seconds
 from kvtop.model.events import (
     KernelState,
     OnChild,
     OnFile,
     OnFutex,
     OnTimer,
+    Precision,
     ThreadInterval,
     ThreadState,
 )
+from kvtop.model.profile.code_origin import CodeOrigin
 from kvtop.model.state.threads import ObservedThread
 
 MAX_STEPS = 200
@@ -63,6 +65,7 @@ PROCESS_EXIT_SECONDS = 0.002
 """A thread that ends this close to its creator may have been killed instead of joined."""
 
 _COMPUTING = KernelState.RUNNING, KernelState.RUNNABLE, KernelState.GIL
+_FUTEXES = {KernelState.FUTEX, KernelState.FUTEX_TIMED}
 _STOP_SIGNALS = signal.SIGINT, signal.SIGTERM, signal.SIGKILL, signal.SIGHUP
 _UNTIMED_WAITS = KernelState.CHILD, KernelState.FUTEX, KernelState.UNOBSERVED
 _MAY_AWAIT_THREAD = (
@@ -93,6 +96,10 @@ class _Doing(Struct, frozen=True):
     dependency: _Dependency
     awaited_tid: int
     may_await_signal: bool
+    may_have_unseen_waker: bool
+    """It is a timed wait on a condition, and polls cannot tell whether its timeout ran out."""
+    is_housekeeping: bool
+    """It is a timed wait on a condition with none of the application's code on its stack."""
 
 
 class ThreadOnPath(Struct):
@@ -144,10 +151,15 @@ def _steps(
 ) -> list[_Step]:
     start, end = family.root.start, family.root.end
     bounds = _step_bounds(family, timeline.intervals(family.root.pid, start, end))
+    for since, until in sorted(set(_handovers(timeline, family))):
+        bounds = sorted({time for time in bounds if not since < time < until} | {since, until})
     steps = [_Step(*pair) for pair in pairwise(bounds)]
     for tid in family.threads:
         intervals = timeline.intervals(tid, start, end)
         causes = _Causes(intervals, slices.get(tid, ()))
+        timed = [piece for piece in slices.get(tid, ()) if piece.channel is KernelState.FUTEX_TIMED]
+        sleeps = majority(timed, lambda piece: piece.is_sleep)
+        is_in_application = any(piece.traits.origin >= CodeOrigin.ENTRY_POINT for piece in timed)
         for interval, waker in _with_wakers(intervals):
             state, cause = causes.of(interval)
             if not waker and isinstance(interval.waits_on, OnChild):
@@ -160,7 +172,16 @@ def _steps(
             if is_ended_by_stranger and isinstance(interval.waits_on, OnFile):
                 dependency = _Dependency.NONE
             may_await_signal = state is KernelState.OTHER and interval.waits_on is None
-            doing = _Doing(state, cause, dependency, waker, may_await_signal)
+            is_on_condition = state is KernelState.FUTEX_TIMED and not sleeps
+            doing = _Doing(
+                state,
+                cause,
+                dependency,
+                waker,
+                may_await_signal,
+                may_have_unseen_waker=is_on_condition and interval.precision is Precision.SAMPLED,
+                is_housekeeping=is_on_condition and not is_in_application,
+            )
             first = max(0, bisect_right(bounds, interval.start) - 1)
             for step in steps[first : bisect_left(bounds, interval.end)]:
                 overlap = min(step.end, interval.end) - max(step.start, interval.start)
@@ -183,6 +204,26 @@ def _step_bounds(family: Family, of_main_thread: Sequence[ThreadInterval]) -> li
     return sorted(bounds)
 
 
+def _handovers(timeline: Timeline, family: Family) -> Iterator[tuple[float, float]]:
+    """Yield the polled ranges in which a worker both ran and waited, and a new thread started.
+
+    If one worker runs for 0.3 s of a second and a new one for the rest, the first seems to run at
+    30% throughout. In short steps, most of the time before the second's start would have no work.
+    """
+    root = family.root
+    workers = [thread for thread in family.threads.values() if thread.pid == root.pid != thread.tid]
+    starts = sorted(worker.start for worker in workers)
+    for worker in workers:
+        intervals = timeline.intervals(worker.tid, root.start, root.end)
+        polled = (interval for interval in intervals if interval.precision is Precision.SAMPLED)
+        for (since, until), group in groupby(polled, lambda one: (one.start, one.end)):
+            least = MAX_UNCERTAIN_SHARE * (until - since)
+            states = {interval.state for interval in group if interval.seconds > least}
+            has_start = bisect_right(starts, since) < bisect_left(starts, until)
+            if has_start and KernelState.RUNNING in states and states & _FUTEXES:
+                yield since, until
+
+
 class _Causes:
     """Finds what the slices of a thread say about its intervals.
 
@@ -203,7 +244,12 @@ class _Causes:
     def of(self, interval: ThreadInterval) -> tuple[KernelState, ThreadState | None]:
         """Return the state under which the slices have an interval's time, and its cause."""
         state, waits_on = interval.state, interval.waits_on
-        exact = waits_on if isinstance(waits_on, OnFutex) else (state, waits_on)
+        exact: object = state, waits_on
+        if isinstance(waits_on, OnFutex):
+            # One address can serve waits with a timeout and without, which are different waits.
+            main_state, _ = self._longest.get(waits_on, (state, None))
+            if {state, main_state} != _FUTEXES:
+                exact = waits_on
         for key in exact, waits_on, state:
             if key is not None and key in self._longest:
                 return self._longest[key]
@@ -375,16 +421,25 @@ class _Walk:
         # A sleep command is not waiting for its siblings.
         if not is_sleep or self._family.created_by(tid):
             yield from (other for other in step.computing if other not in unneeded)
+        if doing.may_have_unseen_waker:
+            # xz exits as soon as its worker has finished, which looks as if that was cut off.
+            for other in step.computing:
+                thread = self._family.threads[other]
+                if thread.creator == tid and thread.tid != thread.pid:
+                    yield other
 
 
 def _explains(doing: _Doing, wait: _Doing) -> bool:
     """Return whether what an awaited thread does says more than the wait for it.
 
     A worker that waits for its next job never does. Nor does an idle server loop, if the waiting
-    thread shows which call it is held up in, such as ``server.shutdown()``.
+    thread shows which call it is held up in, such as ``server.shutdown()``. Nor does a thread such
+    as a JVM's idle compiler, which is joined at the exit just like the workers of a pool.
     """
     if doing.cause is not ThreadState.IDLE or doing.state in (KernelState.SLEEP, KernelState.CHILD):
         return True
+    if doing.is_housekeeping and wait.state in _FUTEXES:
+        return False
     return doing.state is not KernelState.FUTEX and wait.cause is not ThreadState.THREAD
 
 
