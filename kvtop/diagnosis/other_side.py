@@ -111,6 +111,8 @@ def _inside_of_child(cause: Cause) -> Clause | None:
         named = {each.frame.object for each in place.functions} if place else set()
         if library is not None and library not in named:
             return Clause(f"most of its CPU time is in {object_name(library)}")
+    if place is not None and place.main.frame == part.end:
+        seconds = part.weight  # That is its row, which takes in a few stray samples.
     return Clause(f"{duration_text(seconds)} of that is", place) if place else None
 
 

@@ -18,7 +18,7 @@ from kvtop.model.events import (
     ThreadObservations,
     ThreadRename,
 )
-from kvtop.model.profile.frames import UNSAMPLED_KERNEL, Frame, make_frame
+from kvtop.model.profile.frames import UNSAMPLED_KERNEL, Frame, FrameKind, make_frame
 from kvtop.report.sections.command import children_blocks
 from kvtop.report.text import write_text
 from tests.diagnosis.command_run import ROOT, CommandRun
@@ -429,3 +429,12 @@ def test_a_function_does_not_get_the_time_of_the_row_around_it() -> None:
     run.runs(6, sell, load).runs(7, sell, WORK).runs(1, app("tidy"))
     headline = run.waits(5, SLEEP).diagnose().shown[0].headline
     assert headline == "shop took 31 s: 12 s in load → parse (shop.py:1)"
+
+
+def test_a_childs_code_without_symbols_is_quoted_with_the_time_of_its_row() -> None:
+    unnamed = Frame("[unknown 0x10]", "sort", FrameKind.UNKNOWN)
+    run = CommandRun("sh all.sh").waits(10, CHILD).process(20, "sort -n")
+    summary = run.runs(8.3, unnamed).runs(0.7, UNSAMPLED_KERNEL).waits(1, SLEEP).diagnose().summary
+    assert summary is not None
+    assert summary.outline[1].seconds == pytest.approx(9)
+    assert summary.headline.endswith("; 9 s of that is in code without symbols in sort")
