@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from math import inf
 
 import pytest
@@ -163,3 +164,18 @@ def test_a_line_of_the_table_does_not_give_all_cpu_time_to_a_function_with_a_par
     line = shown_row(scenario.state, named_table(scenario))
 
     assert (line.texts, line.function) == (("on CPU",), None)
+
+
+def test_an_idle_thread_does_not_give_its_function_to_the_waits_of_another() -> None:
+    of_other = WaitingFor("postmaster", Doing(KernelState.EVENTS, 0.001))
+    scenario = serve(Scenario(), of_other, Doing(KernelState.EVENTS, 0.003))
+    scenario.waits(0.9, KernelState.EVENTS, app("accept_clients", 3), tid=OTHER_THREAD)
+    scenario.waits(0.1, KernelState.EVENTS, app("await_workers", 8))
+    table = named_table(scenario)
+    own, other = sorted(table.rows, key=lambda row: -row.times.mean)
+    of_both = replace(own.reasons[0], thread_name="postmaster", stages=[*other.stages, *own.stages])
+    table = replace(table, rows=(replace(own, reasons=(of_both,)),))
+
+    [row] = FunctionFinder(scenario.state, SampleFilter()).named(table).rows
+
+    assert row.function is None
