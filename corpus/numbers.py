@@ -22,7 +22,7 @@ _PERCENTILE = re.compile(rf"\b(p50|p99) {_DURATION}")
 _RUN_TIME = re.compile(rf" took {_DURATION}")
 _SHARE = re.compile(r"(\d+)% (?:of (?:its |the )?CPU time|on CPU)")
 _CLAIM = re.compile(
-    r"(?:takes?|took) [^:]*: (?:\d+% waiting for a CPU, )?([\d.]+)(%| ms| s)"
+    r"(?:takes?|took) [^:]*: (?:\d+% waiting for a CPU, )?(?:\d+% queued, )?([\d.]+)(%| ms| s)"
     r"|([\d.]+)(%) of CPU time"
 )
 """The number that a headline gives to its cause."""
@@ -55,7 +55,7 @@ def wrong_row(statement: dict[str, Any]) -> Iterator[str]:
         return
     if "CPU time" in claim[0] and any(row["seconds"] for row in statement["outline"]):
         return  # A cluster's outline is of a request, and not of the CPU time.
-    if headline.endswith(" queued"):
+    if " while the worker is " in headline:
         return  # The function is the worker's. Its rows are of the requests' own calls.
     number, unit = filter(None, claim.groups())
     if unit == "%":  # It may have been rounded up.

@@ -28,7 +28,7 @@ from tests.diagnosis.stacks import (
     app,
     package,
 )
-from tests.factories.observed import Calling, Queued
+from tests.factories.observed import Calling, Doing, Queued
 
 
 def test_a_sleep_in_a_library_names_the_call_that_was_written() -> None:
@@ -117,8 +117,18 @@ def test_requests_that_queue_while_all_workers_call_a_server() -> None:
     serve(scenario, Queued(SLOW_ROUTE, call), Queued(SLOW_ROUTE, call), call)
 
     assert scenario.rule_ids == ["workers-busy"]
-    assert "67% queued; the worker is waiting for 10.0.0.5:5432 in sell" in scenario.headline
+    assert "67% queued while the worker is waiting for 10.0.0.5:5432 in sell" in scenario.headline
 
 
 def test_workers_are_not_called_busy_unless_a_queue_was_measured() -> None:
     assert blocked(KernelState.PEER, threads=3, **SLOW_CLIENTS).rule_ids == ["upstream-wait"]
+
+
+def test_a_headline_gives_the_whole_queue_before_the_part_that_it_explains() -> None:
+    call = Calling(Hop(PEER, 0, "SELECT ?"), seconds=0.1)
+    behind_call = Queued(SLOW_ROUTE, call)
+    behind_delay = Queued(SLOW_ROUTE, Doing(KernelState.RUNNABLE, 0.1))
+    scenario = blocked(KernelState.PEER, HTTP_POST, **SERVER)
+    serve(scenario, behind_call, behind_call, behind_call, behind_delay, call)
+
+    assert "80% queued, 60% while the worker is waiting for 10.0.0.5:5432" in scenario.headline
