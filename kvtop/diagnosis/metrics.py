@@ -107,7 +107,7 @@ class ProgramMetrics(Struct, frozen=True, dict=True):
 
         Unlike in `cpu_cores`, two processes that ran one after the other count as one.
         """
-        cpu_seconds = sum(process.cpu_cores * process.seconds for process in self.processes)
+        cpu_seconds = sum(process.cpu_seconds for process in self.processes)
         return ratio(cpu_seconds, self.seconds)
 
     @property

@@ -32,6 +32,7 @@ from tests.diagnosis.stacks import (
     app,
     stdlib,
 )
+from tests.factories.activity import PolledThread, polled, process_activity
 
 
 def function_of(scenario: Scenario) -> str | None:
@@ -242,3 +243,15 @@ def test_a_program_that_has_stood_still_since_its_start_up_says_where() -> None:
 def test_a_function_with_two_samples_has_no_row(samples: int, has_row: bool) -> None:
     scenario = light_server(0.2).cpu_samples(18, app("tidy")).cpu_samples(samples, app("stray"))
     assert ("stray" in scenario.text) is has_row
+
+
+def test_cpu_usage_includes_threads_that_no_poll_has_seen() -> None:
+    scenario = Scenario()
+    listener = PolledThread(PID, "shop", 0.01, 0.0, 50, tuple(IN_EPOLL.items()))
+    for second in range(1, scenario.seconds + 1):
+        activity = process_activity(
+            time=float(second), interval=1.0, label="shop", pid=PID, user_seconds=0.04
+        )
+        for event in polled(activity, listener):
+            scenario.event(event)
+    assert scenario.headline == "CPU 4%"
