@@ -200,7 +200,8 @@ def unsampled_command(seconds: float, cpu_seconds: float) -> RunState:
 def test_the_time_in_which_perf_waits_for_a_command_does_not_count_as_sampled() -> None:
     state = unsampled_command(seconds=0.25, cpu_seconds=0.002)
 
-    assert "no perf samples in 250 ms: only 1 ms of CPU" in report_text(session(state=state))
+    text = report_text(session(state=state))
+    assert "no perf samples in 250 ms: the command used too little CPU time" in text
 
 
 def test_a_busy_command_that_perf_could_not_follow_is_not_called_idle() -> None:
@@ -464,3 +465,14 @@ def test_text_lists_the_requests_of_a_server(line: str) -> None:
     state = server_state([ORDERS, ITEMS, LONG_POLL, STUCK], (HTTP2_PORT,))
 
     assert re.search(f"^{line}$", report_text(session("--attach", "1", state=state)), re.MULTILINE)
+
+
+def test_text_does_not_count_children_that_come_and_go() -> None:
+    state = server_state()
+    parents = tuple(state.targets.values())
+    children = [Target(f"shop({pid})", pid, Role.OTHER, is_prior_child=True) for pid in (7, 8, 9)]
+    state.apply(TargetsChanged(state.newest, (*parents, *children)))
+    assert "with 3 child processes" in report_text(session("--attach", "1", state=state))
+
+    state.apply(TargetsChanged(state.newest, (*parents, *children[:2])))
+    assert "with its child processes" in report_text(session("--attach", "1", state=state))

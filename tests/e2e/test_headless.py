@@ -148,7 +148,7 @@ def test_a_user_space_event_is_blamed_if_the_program_runs_only_in_the_kernel() -
     )
 
     assert code == 1
-    assert "ran only in the kernel, which cpu-clock:u excludes: " in error
+    assert "cpu-clock:u misses brief threads and the kernel; to sample the kernel, " in error
     assert report["profile"]["no_samples"] in error
 
 

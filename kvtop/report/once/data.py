@@ -53,7 +53,7 @@ def make_report(session: Session, scope: Scope, diagnosis: Diagnosis | None = No
     start, _ = scope.span(-inf, state.newest)
     return RunReport(
         unix_time=state.wall_time(session.now),
-        target=state.title,
+        target=state.report_title,
         diagnosis=diagnosis,
         command=state.command_exit,
         leader=state.cluster.leader,

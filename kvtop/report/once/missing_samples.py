@@ -104,6 +104,8 @@ def _idle_reason(state: RunState) -> str:
     seconds_per_sample = stats.period / 1e9 if stats.period else 1 / stats.frequency
     if cpu_seconds > _MAX_MISSED_SAMPLES * threads * seconds_per_sample:
         return ""
+    if state.command_exit is not None:
+        return "the command used too little CPU time"  # The report has the kernel's exact figure.
     if not cpu_seconds:
         return "no CPU was used"
     return f"only {duration_text(cpu_seconds)} of CPU time was used"
@@ -159,5 +161,5 @@ def _reason_while_sampling(state: RunState, stats: PipelineStats) -> str:
         return "all targets exited before perf took a sample."
     if is_user_time(stats.event):
         fix = "run kvtop with sudo" if os.geteuid() else f"try -e {stats.event.removesuffix(':u')}"
-        return f"the targets ran only in the kernel, which {stats.event} excludes: {fix}."
+        return f"{stats.event} misses brief threads and the kernel; to sample the kernel, {fix}."
     return "perf delivered none, although the targets ran: see kvtop doctor."
