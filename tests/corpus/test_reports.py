@@ -29,7 +29,7 @@ pytestmark = pytest.mark.live
 CASES = read_cases()
 MAX_LINES_BY_WIDTH = {80: 45, 100: 40}
 """Text is never wider than 100 columns. In 80, the long names of Java wrap many times."""
-TABLE_HEADING = re.compile(r"^ *(?:REQ/S|MEAN|NODE|SERVICE|SELF|WALL TIME|WHEN IT RAN)\b", re.M)
+TABLE_HEADING = re.compile(r"^ *(?:REQ/S|MAX|MEAN|NODE|SERVICE|SELF|WALL TIME|WHEN IT RAN)\b", re.M)
 SAMPLES_OF_FUNCTION = re.compile(r"^ *[\d.]+% +[\d.]+% +([\d,]+)  ", re.M)
 MEANS = "Mean", "Mean CPU", "p50"
 MAXIMA = "Max", "Peak CPU"

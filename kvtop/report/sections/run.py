@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from kvtop.diagnosis.model import Diagnosis
+from kvtop.diagnosis.summary import SERVING
 from kvtop.model.events import MachineActivity
 from kvtop.report.blocks import Section
 from kvtop.report.sections.command import children_blocks
@@ -24,7 +25,8 @@ def run_sections(
         children = list(children_blocks(diagnosis.account))
         yield Section("commands", "Commands", children, collapsed=False)
     if requests is not None:
-        endpoints = list(endpoint_blocks(requests, max_routes))
+        headline_has_totals = any(finding.rule_id == SERVING for finding in diagnosis.shown[:1])
+        endpoints = list(endpoint_blocks(requests, max_routes, headline_has_totals))
         yield Section("endpoints", "Endpoints", endpoints, collapsed=False)
     if machine is not None:
         yield Section("services", "Services", list(machine_blocks(machine)), collapsed=False)
