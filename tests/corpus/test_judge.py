@@ -12,6 +12,7 @@ from corpus.case import GROUPS, Answer, Case, read_cases
 from corpus.judge import Verdict, judge, lines_of
 from corpus.numbers import wrong_row
 from corpus.replay import Report
+from kvtop.model.events import ThreadState
 
 CASES = read_cases()
 LEDGER = Case(
@@ -48,6 +49,14 @@ def with_table(*rows: tuple[str, str]) -> Report:
     return report(RIGHT) | {"requests": {"tables": [table], "routes": []}}
 
 
+def with_idle_holder() -> Report:
+    result = with_table(("blocked", "waiting for a lock"))
+    [row] = result["requests"]["tables"][0]["rows"]
+    holder = {"text": "the holder is idle", "state": ThreadState.IDLE, "function": None}
+    row["parts"] = [row | holder]
+    return result
+
+
 @pytest.mark.parametrize(("phase", "is_false"), [("working", True), ("queued", False)])
 def test_a_route_must_not_have_the_work_of_others_as_its_own(phase: str, is_false: bool) -> None:
     case = replace(LEDGER, never_in_route={"GET /ping": "crunch"})
@@ -61,7 +70,7 @@ def test_a_route_must_not_have_the_work_of_others_as_its_own(phase: str, is_fals
     "wrong",
     [
         report(RIGHT) | {"printed": "append waits"},
-        report(RIGHT) | {"printed": f"{RIGHT['headline']}\nthe holder is idle"},
+        with_idle_holder(),
         with_table(("working", "sleeping"), ("working", "sleeping")),
     ],
 )
