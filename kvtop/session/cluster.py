@@ -129,7 +129,7 @@ class ClusterSession(LiveSession):
         self.collectors.launch_perf(perf, (supervisor,), Launch(is_start_up=self._is_start_up))
         await self._report_opened()
         self.collectors.launch_tracer(requests=False, launcher=supervisor)
-        self.collectors.launch(self._status)
+        self.collectors.launch_cluster(self._status)
         if config.cluster != "etcd" and config.runtime_frames != "off":
             self.collectors.launch_runtime_samplers()
         await self.wait_attached()

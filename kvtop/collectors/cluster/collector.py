@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from kvtop.collectors.base import StatusReporter
 from kvtop.collectors.cluster.certificates import FLAGS
+from kvtop.collectors.cluster.differences.comparer import MetricComparer
 from kvtop.collectors.cluster.figures import OFTEN_ABSENT, Figures
 from kvtop.collectors.cluster.local_ports import connections_between
 from kvtop.collectors.cluster.logs import LogFile, RoleTracker, log_path, why_no_leader
@@ -70,6 +71,7 @@ class ClusterCollector(StatusReporter):
         self.membership = membership
         self.description = description = membership.description
         self.seconds_to_start = _SECONDS_TO_START
+        self.comparer = MetricComparer(description)
         self._members = membership.members
         self._is_started = is_started
         self._throughput = ThroughputCounter() if counts_throughput else None
@@ -226,6 +228,7 @@ class ClusterCollector(StatusReporter):
             if probes := member.take_probes():
                 emit(probes)
         self._report_health(emit)
+        await self.comparer.update(self._members.values(), time.monotonic(), emit)
 
     def _start_probes(self) -> None:
         members = set(self._members.values())

@@ -10,6 +10,7 @@ from msgspec import Struct
 
 from kvtop.collectors.cluster.prometheus import Buckets, to_buckets
 from kvtop.model.events import Role
+from kvtop.model.events.store_metrics import MAX_METHODS
 from kvtop.util import redact
 from kvtop.util.bounded_decoders import to_counter
 from kvtop.util.sanitize import safe_text
@@ -96,6 +97,12 @@ def _to_peers(value: Any) -> dict[str, bool]:
     return {to_name(peer): _to_flag(is_up) for peer, is_up in list(value.items())[:MAX_MEMBERS]}
 
 
+def _to_calls(value: Any) -> dict[str, int]:
+    """Leave the names as they are. Redacting is costly, so it waits until they are emitted."""
+    called = [(method, total) for method, total in value.items() if total][:MAX_METHODS]
+    return {method: to_counter(total) for method, total in called}
+
+
 _Name = Annotated[str, to_name]
 _Message = Annotated[str, _to_message]
 _Count = Annotated[int | None, to_counter]
@@ -142,6 +149,7 @@ class Figures(Struct, frozen=True):
     refused_writes: _Count = None
     failed_requests: _Count = None
     sent_bytes: _Count = None
+    calls: Annotated[dict[str, int], _to_calls] = {}
 
     keys: _Count = None
     db_size: _Count = None

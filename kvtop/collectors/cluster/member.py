@@ -15,6 +15,7 @@ from msgspec import Struct
 from kvtop.collectors.cluster.budget import CpuBudget
 from kvtop.collectors.cluster.certificates import FLAGS
 from kvtop.collectors.cluster.description import Description, Request
+from kvtop.collectors.cluster.differences.series import Scrape
 from kvtop.collectors.cluster.figures import Figures
 from kvtop.collectors.cluster.local_ports import status_ports
 from kvtop.collectors.cluster.pages import Address, NoRoleError, PageReader, send
@@ -162,6 +163,13 @@ class Member:
             self.error = HttpError(f"another member answers at {self.address}")
         else:
             self._accept(read_at, figures)
+
+    def take_scrape(self) -> Scrape | None:
+        """Return its newest page of metrics, if one has arrived since the last call."""
+        if self._reader is None or self.has_failed:
+            return None
+        scrape, self._reader.scrape = self._reader.scrape, None
+        return scrape
 
     def _accept(self, read_at: float, figures: Figures) -> None:
         before, self.figures, self.error = self.figures, figures, None

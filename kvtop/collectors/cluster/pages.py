@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from kvtop.collectors.cluster import prometheus
 from kvtop.collectors.cluster.budget import CpuBudget
 from kvtop.collectors.cluster.description import Description, Request, Source
+from kvtop.collectors.cluster.differences.series import Scrape
 from kvtop.collectors.cluster.figures import BAD_VALUE, CONVERTERS, Figures
 from kvtop.collectors.cluster.local_ports import open_socket_to
 from kvtop.model.events import Role
@@ -28,6 +29,8 @@ TIMEOUT_SECONDS = 5.0
 """An etcd that is short of CPU needs seconds for its metrics."""
 _SECONDS_UNTIL_RETRY = 60.0
 """For a page that a member does not have, or refuses. It may log each attempt."""
+_MAX_BYTES_OF_SCRAPE = 1 << 20
+"""Up to twenty pages of metrics are kept for each member. etcd's have 160 kB."""
 
 
 class Address(Struct, frozen=True):
@@ -84,6 +87,8 @@ class PageReader:
 
     def __init__(self, description: Description, address: Address, budget: CpuBudget) -> None:
         self.address = address
+        self.scrape: Scrape | None = None
+        """The newest page of metrics. It is set at once, even if the next page takes seconds."""
         self._description = description
         self._connection = address.connection(description, budget)
         self.denied_pages: set[str] = set()
@@ -101,6 +106,7 @@ class PageReader:
         """Return when the first page arrived, and the figures of all. Raises HttpError."""
         bodies: dict[str, Response] = {}
         problem, arrived_at = "", 0.0
+        scrape = None
         for name, request in self._description.pages.items():
             if time.monotonic() < self._retry_at.get(name, 0.0):
                 continue
@@ -117,6 +123,8 @@ class PageReader:
             if response.status == HTTPStatus.OK:
                 bodies[name] = response
                 self._retry_at.pop(name, None)
+                if scrape is None and _can_be_compared(response.body):
+                    scrape = self.scrape = Scrape(time.monotonic(), time.time(), response.body)
             elif name in self._role_pages:
                 problem = f"{request.path} returns HTTP status {response.status}"
             elif response.status < HTTPStatus.INTERNAL_SERVER_ERROR:
@@ -124,6 +132,8 @@ class PageReader:
         figures = await asyncio.to_thread(self._select, bodies)
         if self._role_pages and figures.role is None:
             raise NoRoleError(f"{self.address}: {problem or self._missing_role()}")
+        if scrape is not None:
+            scrape.calls = figures.calls
         return arrived_at, figures
 
     def close(self) -> None:
@@ -148,6 +158,15 @@ class PageReader:
     def _select(self, responses: Mapping[str, Response]) -> Figures:
         with self._budget.charging():
             return select_figures(self._description, responses)
+
+
+def _is_json(body: bytes) -> bool:
+    return body.lstrip().startswith((b"{", b"[", b'"'))
+
+
+def _can_be_compared(body: bytes) -> bool:
+    """Return whether it looks like metrics, and not like JSON or a mere "OK", and can be kept."""
+    return len(body) <= _MAX_BYTES_OF_SCRAPE and not _is_json(body) and b" " in body
 
 
 class _Functions(functions.Functions):
@@ -201,7 +220,7 @@ class _Page:
     def __init__(self, description: Description, name: str, response: Response) -> None:
         self._document: Any = None
         self._metrics: dict[str, list[prometheus.Sample]] = {}
-        if response.body.lstrip().startswith((b"{", b"[", b'"')):
+        if _is_json(response.body):
             with suppress(ValueError):
                 self._document = response.json()
             return

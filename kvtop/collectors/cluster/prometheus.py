@@ -41,11 +41,16 @@ _MAX_BUCKETS = 1000
 _MAX_SAMPLES = 10_000
 _MAX_BOUND, _MAX_COUNT = 1e9, 1e15
 """Decades of seconds and of requests. Much larger numbers cannot be stored in a recording."""
+MAX_VALUE = 1e15
+"""Of any series, for the same reason."""
+_SUFFIXES_OF_COUNTERS = "_total", "_count", "_sum"
 
 Buckets = tuple[tuple[float, float], ...]
 """Pairs of upper bound and cumulative count, in ascending order. The last bound is infinite."""
 Sample = tuple[str, float]
 """The text between the braces of one line, and its value."""
+SeriesName = tuple[str, str]
+"""The name of a metric, and the text between the braces."""
 
 
 class Selector(Struct, frozen=True):
@@ -110,11 +115,58 @@ def parse(text: str, names: Collection[str]) -> dict[str, list[Sample]]:
     # This is much cheaper than the regular expression.
     wanted = (line for line in lines if line.lstrip().startswith(prefixes))
     for line in islice(wanted, _MAX_SAMPLES):
-        if len(line) <= _MAX_LINE_LENGTH and (match := _SAMPLE.match(line)):
+        if line.endswith("} 0") and (name := line.partition("{")[0]).endswith("_total"):
+            page.setdefault(name.lstrip(), [])  # Most lines are such counters, and add nothing.
+        elif len(line) <= _MAX_LINE_LENGTH and (match := _SAMPLE.match(line)):
             with suppress(ValueError):  # not a number
                 sample = match["labels"] or "", float(match["value"])
                 page[match["name"]].append(sample)
     return dict(page)
+
+
+class WholePage(Struct):
+    """All series of a page, except for buckets and quantiles."""
+
+    values: dict[SeriesName, float] = {}
+    counters: list[SeriesName] = []
+    """These include the counts and sums of histograms and summaries."""
+    gauges: list[SeriesName] = []
+    help_texts: dict[str, str] = {}
+
+    def help_of(self, metric: str) -> str:
+        """Return the help text of a metric or of its histogram, or ""."""
+        return self.help_texts.get(metric) or self.help_texts.get(metric.removesuffix("_count"), "")
+
+
+def parse_whole(text: str) -> WholePage:
+    """Parse a page whose names are not known. Negative and absurd values are left out."""
+    page, types = WholePage(), dict[str, str]()
+    lines = (line for line in text.split("\n", _MAX_LINES) if len(line) <= _MAX_LINE_LENGTH)
+    wanted = (line for line in lines if "_bucket{" not in line and 'quantile="' not in line)
+    for line in islice(wanted, _MAX_SAMPLES):
+        if sample := _SAMPLE.match(line):
+            with suppress(ValueError):  # not a number
+                if 0 <= (value := float(sample["value"])) <= MAX_VALUE:
+                    page.values[sample["name"], sample["labels"] or ""] = value
+            continue
+        match line.split(maxsplit=3):
+            case "#", "TYPE", metric, kind:
+                types[metric] = kind.strip()
+            case "#", "HELP", metric, help_text:
+                page.help_texts[metric] = help_text
+    for name in page.values:
+        metric, _ = name
+        (page.counters if _is_counter(metric, types.get(metric)) else page.gauges).append(name)
+    return page
+
+
+def _is_counter(metric: str, kind: str | None) -> bool:
+    return kind == "counter" or (kind != "gauge" and metric.endswith(_SUFFIXES_OF_COUNTERS))
+
+
+def labels_of(text: str) -> tuple[tuple[str, str], ...]:
+    """Return the names and values in the text between a sample's braces."""
+    return tuple(_LABEL.findall(text))
 
 
 def to_buckets(pairs: Iterable[Sequence[Any]]) -> Buckets:

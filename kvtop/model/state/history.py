@@ -21,6 +21,7 @@ from kvtop.model.events import (
     CounterReading,
     KernelState,
     MachineActivity,
+    NodeMetrics,
     NodeProbes,
     NodeState,
     NodeStatus,
@@ -444,6 +445,8 @@ class ClusterHistory(Struct):
     """The statuses since it last failed to answer, whose counters can therefore be compared."""
     probes: dict[str, deque[NodeProbes]] = field(default_factory=dict)
     syncs: dict[str, SyncHistory] = field(default_factory=dict)
+    metrics: dict[str, NodeMetrics] = field(default_factory=dict)
+    """The latest comparison, which may be old."""
     has_test_reads: bool = False
     leader_changed_at: float | None = None
     """When a node last counted a new leader. That may be all that is known of an election."""
@@ -562,6 +565,11 @@ class ClusterHistory(Struct):
         """Add the durations of kvtop's own requests to a node."""
         self.probes.setdefault(probes.name, deque(maxlen=_MAX_READINGS)).append(probes)
         self.has_test_reads |= bool(probes.test_reads)
+        self.revision += 1
+
+    def add_metrics(self, metrics: NodeMetrics) -> None:
+        """Replace what is known to differ on a node."""
+        self.metrics[metrics.name] = metrics
         self.revision += 1
 
     def _has_counted_election(self, before: NodeStatus, status: NodeStatus) -> bool:

@@ -168,3 +168,9 @@ def test_the_slowest_observation_is_never_overstated(seconds: list[float]) -> No
     buckets = tuple((bound, sum(value <= bound for value in seconds)) for bound in bounds)
 
     assert (least_maximum(buckets, sum(seconds)) or 0.0) <= max(seconds) + 1e-9
+
+
+def test_a_counter_that_is_still_zero_is_known_without_being_parsed() -> None:
+    page = parse('calls_total{method="Put"} 0', ["calls_total"])
+    assert page == {"calls_total": []}
+    assert Selector.parse("calls_total").select(page) == 0

@@ -1,0 +1,220 @@
+"""Keeps pages of each member's metrics, and compares them during a trouble or for a view.
+
+    scrapes   o o o o o o o o o o x x x x x x x x      o: calm, x: during a trouble
+              |-before--|                 |-now-|
+
+A trouble is noticed some seconds after it has begun, so only the older half of the calm scrapes
+counts as before. If kvtop has seen no calm time, it compares a member with the others, and with its
+own means since its process started.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Collection, Mapping, Sequence
+from math import inf
+
+from msgspec.structs import replace
+
+from kvtop.collectors.cluster.description import Description
+from kvtop.collectors.cluster.differences import ranking
+from kvtop.collectors.cluster.differences.series import (
+    Scrape,
+    Values,
+    rare_events,
+    usual_values,
+    values_during,
+    values_since_start,
+)
+from kvtop.collectors.cluster.figures import to_name
+from kvtop.collectors.cluster.member import Member
+from kvtop.model.events import Emit
+from kvtop.model.events.store_metrics import Measure, MetricDifference, NodeMetrics, Reference
+from kvtop.util import redact
+from kvtop.util.sanitize import safe_text
+
+_SECONDS_BETWEEN_SCRAPES = 1.5
+"""At least. So every second reading is kept."""
+_RECENT_SCRAPES = 4
+"""They span the same six seconds as a member's other figures."""
+_MIN_CALM_SCRAPES = 3
+"""In kvtop's first seconds, a slow cluster has not yet been found slow."""
+_MAX_CALM_SCRAPES = 10
+"""The newer half has to cover the time that it takes to notice a trouble."""
+_SECONDS_BETWEEN_OLD_BASELINES = 300.0
+"""A new load can be there for minutes until the cluster counts as slow."""
+_SECONDS_SHOWN = 5.0
+"""A view counts as open for this long. Even a costly screen is refreshed more often."""
+_MAX_LABELS, _MAX_NAME_LENGTH, _MAX_LABEL_LENGTH, _MAX_HELP_LENGTH = 6, 100, 60, 200
+"""Enough for all of etcd's names and labels, and nearly all of its help texts."""
+_FIGURES_OF_RAFT = "role", "has_leader", "leader_changes", "is_learner", "commit", "applied"
+"""The screen has these already, and they tell nothing about the clients."""
+
+
+class ScrapeHistory:
+    """The pages that are kept of one member."""
+
+    def __init__(self, first: Scrape) -> None:
+        self.first = first
+        self.recent = deque[Scrape](maxlen=_RECENT_SCRAPES)
+        self.before: tuple[Scrape, Scrape] | None = None
+        self._long_before = deque[tuple[Scrape, Scrape]](maxlen=2)
+        """Earlier values of `before`. The first is used if nothing but symptoms has risen since."""
+        self._calm = deque[Scrape](maxlen=_MAX_CALM_SCRAPES)
+        self._calm_needed = _MIN_CALM_SCRAPES
+        """It grows, so that a lull within a trouble does not replace a longer calm time."""
+
+    def add(self, scrape: Scrape, is_troubled: bool) -> None:
+        """Keep a new page, without parsing it."""
+        self.recent.append(scrape)
+        if is_troubled:
+            self._calm.clear()
+            return
+        self._calm.append(scrape)
+        if len(self._calm) >= self._calm_needed:
+            self._calm_needed = len(self._calm)
+            self.before = self._calm[0], self._calm[(len(self._calm) - 1) // 2]
+            kept_at = self._long_before[-1][0].time if self._long_before else -inf
+            if scrape.time - kept_at >= _SECONDS_BETWEEN_OLD_BASELINES:
+                self._long_before.append(self.before)
+
+    def differences(self, now: Values, peers: Sequence[Values]) -> list[MetricDifference]:
+        """Return all that differs, unsorted. ``now`` are the values of the recent scrapes."""
+        if self.before is None:
+            since_start = _with_new_counters(values_since_start(self.first), now)
+            references = {Reference.SINCE_START: since_start, Reference.PEERS: _highest(peers, now)}
+            return list(ranking.risen(now, references))
+        risen = _risen_since(self.before, now)
+        if all(found.is_symptom for found in risen):
+            risen += _risen_since(self._long_before[0], now)
+        listed = {(found.metric, found.labels) for found in risen}
+        rare = ranking.happened(rare_events(self.before[-1], self.recent[-1]))
+        return [*risen, *(found for found in rare if (found.metric, found.labels) not in listed)]
+
+    def call_rates(self) -> tuple[tuple[str, float], ...]:
+        """Return the recent calls per second of each method that had any."""
+        counted = [scrape for scrape in self.recent if scrape.calls]
+        if len(counted) < 2:
+            return ()
+        first, last = counted[0], counted[-1]
+        new = {method: total - first.calls.get(method, 0) for method, total in last.calls.items()}
+        seconds = last.time - first.time
+        return tuple((to_name(method), new[method] / seconds) for method in new if new[method] > 0)
+
+
+class MetricComparer:
+    """Emits `NodeMetrics`. All work on a member's pages is charged to its budget."""
+
+    def __init__(self, description: Description) -> None:
+        self.is_troubled: Callable[[], bool] = lambda: False
+        """The session sets this, since it also knows what the other collectors have seen."""
+        self._histories: dict[Member, ScrapeHistory] = {}
+        self._updated_at = self._shown_at = -inf
+        self._metrics_of_raft = {
+            source.metric.name
+            for figure in _FIGURES_OF_RAFT
+            for source in description.figures.get(figure, ())
+            if source.metric
+        }
+
+    def keep_fresh(self, now: float) -> None:
+        """Compare for the next seconds even without a trouble, because a view shows the result."""
+        self._shown_at = now
+
+    async def update(self, members: Collection[Member], now: float, emit: Emit) -> None:
+        """Keep the members' newest pages if that is due, and compare them if there is a reason."""
+        if now - self._updated_at < _SECONDS_BETWEEN_SCRAPES:
+            return
+        for member in self._histories.keys() - set(members):
+            del self._histories[member]
+        scrapes = {member: scrape for member in members if (scrape := member.take_scrape())}
+        if not scrapes:
+            return
+        self._updated_at, is_troubled = now, self.is_troubled()
+        for member, scrape in scrapes.items():
+            if member not in self._histories:
+                self._histories[member] = ScrapeHistory(scrape)
+                emit(NodeMetrics(now, member.name, is_compared=False))
+            self._histories[member].add(scrape, is_troubled)
+        if is_troubled or now - self._shown_at < _SECONDS_SHOWN:
+            for metrics in await asyncio.to_thread(self._compare, list(scrapes), now):
+                emit(metrics)
+
+    def _compare(self, members: Sequence[Member], now: float) -> list[NodeMetrics]:
+        values = {
+            member: member.budget.call(values_during, list(self._histories[member].recent))
+            for member in members
+            if member.budget.allows_probes
+        }
+        return [
+            member.budget.call(self._metrics_of, member, values, now)
+            for member in values
+            if values[member]
+        ]
+
+    def _metrics_of(
+        self, member: Member, values: Mapping[Member, Values], now: float
+    ) -> NodeMetrics:
+        history = self._histories[member]
+        peers = [values[other] for other in values if other is not member]
+        member_ids = member.figures.known_ids if member.figures else set()
+        differences = ranking.most_telling(
+            _as_symptom_if_between(member_ids, difference)
+            for difference in history.differences(values[member], peers)
+            if difference.metric not in self._metrics_of_raft
+        )
+        page = history.recent[-1].page
+        redacted = tuple(
+            _redacted(replace(found, node=member.name, help=page.help_of(found.metric)))
+            for found in differences
+        )
+        return NodeMetrics(now, member.name, redacted, history.call_rates())
+
+
+def _risen_since(baseline: Sequence[Scrape], now: Values) -> list[MetricDifference]:
+    usual = _with_new_counters(usual_values(baseline), now)
+    return list(ranking.risen(now, {Reference.BEFORE: usual}))
+
+
+def _with_new_counters(earlier: Values, now: Values) -> Values:
+    """Add the counters that were missing, as 0. Many appear only with their first event."""
+    counters = (series for series in now if series.measure is Measure.RATE)
+    return dict.fromkeys(counters, 0.0) | earlier if earlier else {}
+
+
+def _highest(peers: Sequence[Values], own: Values) -> Values:
+    """Leave out a series that no other member has. Such a one belongs to a role or an identity."""
+    highest = {}
+    for series in own:
+        if values := [peer[series] for peer in peers if series in peer]:
+            highest[series] = max(values)
+    return highest
+
+
+def _as_symptom_if_between(member_ids: set[str], difference: MetricDifference) -> MetricDifference:
+    """Demote what members send each other. It follows from their roles and their clients."""
+    names_member = any(value in member_ids for _, value in difference.labels)
+    return replace(difference, is_symptom=True) if names_member else difference
+
+
+def _redacted(difference: MetricDifference) -> MetricDifference:
+    return replace(
+        difference,
+        metric=_redacted_text(difference.metric, _MAX_NAME_LENGTH),
+        labels=tuple(_redacted_label(*label) for label in difference.labels[:_MAX_LABELS]),
+        help=_redacted_text(difference.help, _MAX_HELP_LENGTH),
+    )
+
+
+def _redacted_label(name: str, value: str) -> tuple[str, str]:
+    """Make the value one word, so that a member cannot put a sentence below a finding."""
+    # As an argument, all of the value is hidden if the name is that of a secret.
+    (assignment,) = redact.arguments([f"{name}={redact.text(value)}"])
+    word = "_".join(assignment.partition("=")[2].split())
+    in_ascii = word.encode("ascii", "replace").decode()  # Some letters look like spaces.
+    return to_name(name), safe_text(in_ascii, _MAX_LABEL_LENGTH)
+
+
+def _redacted_text(text: str, limit: int) -> str:
+    return safe_text(redact.text(text), limit)

@@ -1,0 +1,119 @@
+"""Derives a number for each series from a few pages of metrics. The pages are untrusted."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from functools import cached_property
+from itertools import pairwise
+from typing import NamedTuple
+
+from kvtop.collectors.cluster import prometheus
+from kvtop.model.events.store_metrics import Measure, unit_of
+
+_START_TIME = "process_start_time_seconds", ""
+"""Prometheus's client libraries export this."""
+_MIN_SECONDS_OF_RATE = 0.5
+"""A rate over less time says little, and could be too large for a recording."""
+_SECONDS_BETWEEN_RARE_EVENTS = 600.0
+"""What happens less often is unlikely to fall into a trouble by chance."""
+
+
+class Series(NamedTuple):
+    """A line of a page, and how it is read."""
+
+    metric: str
+    labels: str
+    """The text between the braces."""
+    measure: Measure
+
+
+Values = dict[Series, float]
+
+
+class Scrape:
+    """A page of metrics at one time. It is parsed only when it is needed."""
+
+    def __init__(self, time: float, unix_time: float, body: bytes) -> None:
+        self.time = time
+        self.calls: Mapping[str, int] = {}
+        """The figure of that name, once it has been selected."""
+        self._unix_time = unix_time
+        self._body = body
+
+    @cached_property
+    def page(self) -> prometheus.WholePage:
+        """All of its series."""
+        return prometheus.parse_whole(self._body.decode(errors="replace"))
+
+    @property
+    def uptime(self) -> float:
+        """The age of the process in seconds, or 0 if that is unknown."""
+        started = self.page.values.get(_START_TIME)
+        return max(0.0, self._unix_time - started) if started else 0.0
+
+
+def values_during(scrapes: Sequence[Scrape]) -> Values:
+    """Return the values between the first scrape and the last.
+
+    A gauge is read at single instants, so only a level or a growth that lasts is counted.
+    """
+    first, last = scrapes[0], scrapes[-1]
+    seconds = last.time - first.time
+    if seconds < _MIN_SECONDS_OF_RATE:
+        return {}
+    values = _of_counters(first.page.values, last.page, seconds)
+    for metric, labels in last.page.gauges:
+        levels = [scrape.page.values.get((metric, labels), 0.0) for scrape in scrapes]
+        values[Series(metric, labels, Measure.LEVEL)] = min(levels[-2:])
+        keeps_rising = all(earlier < later for earlier, later in pairwise(levels[-3:]))
+        growth = max(0.0, levels[-1] - levels[0]) / seconds if keeps_rising else 0.0
+        values[Series(metric, labels, Measure.GROWTH)] = growth
+    return values
+
+
+def usual_values(scrapes: Sequence[Scrape]) -> Values:
+    """Like `values_during`, but with each gauge's highest level, since that was harmless."""
+    values = values_during(scrapes)
+    for series in values:
+        if series.measure is Measure.LEVEL:
+            name = series.metric, series.labels
+            values[series] = max(scrape.page.values.get(name, 0.0) for scrape in scrapes)
+    return values
+
+
+def values_since_start(scrape: Scrape) -> Values:
+    """Return the counters' means since the process started, if the page says when that was."""
+    if scrape.uptime < _MIN_SECONDS_OF_RATE:
+        return {}
+    return _of_counters({}, scrape.page, scrape.uptime)
+
+
+def rare_events(before: Scrape, now: Scrape) -> dict[Series, tuple[float, float]]:
+    """Return both totals of each counter that hardly ever moves, but has between two scrapes."""
+    max_total = before.uptime / _SECONDS_BETWEEN_RARE_EVENTS
+    events = {}
+    for metric, labels in now.page.counters:
+        old, new = before.page.values.get((metric, labels), 0.0), now.page.values[metric, labels]
+        counts_events = not unit_of(metric) and not metric.endswith(("_sum", "_count"))
+        if counts_events and old < new and old <= max_total:
+            events[Series(metric, labels, Measure.TOTAL)] = old, new
+    return events
+
+
+def _of_counters(
+    earlier: Mapping[prometheus.SeriesName, float], page: prometheus.WholePage, seconds: float
+) -> Values:
+    """Return rates and means. A counter that is new on the page has started from 0."""
+    increases = {name: page.values[name] - earlier.get(name, 0.0) for name in page.counters}
+    values = {}
+    for (metric, labels), increase in increases.items():
+        if increase < 0:
+            continue  # The process has restarted.
+        if not metric.endswith("_sum"):
+            values[Series(metric, labels, Measure.RATE)] = increase / seconds
+            continue
+        family = metric.removesuffix("_sum")
+        observations = increases.get((f"{family}_count", labels), 0.0)
+        if observations >= 1:
+            values[Series(family, labels, Measure.MEAN)] = increase / observations
+    return values

@@ -1,0 +1,52 @@
+"""The words for a series of a store's own metrics that differs. None of them claims a cause."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from kvtop.model.events.store_metrics import Measure, MetricDifference, Reference, unit_of
+from kvtop.util.formatting import duration_text, rounded_number, size_text
+from kvtop.util.sanitize import safe_text
+
+_FORMAT_BY_UNIT = {"bytes": size_text, "seconds": duration_text}
+_MAX_SERIES_LENGTH = 160
+REFERENCE_TEXTS = {
+    Reference.BEFORE: "before",
+    Reference.SINCE_START: "its long-run mean",
+    Reference.PEERS: "the other nodes",
+}
+
+
+def values_text(difference: MetricDifference) -> str:
+    """Return both values. Only a change over time gets an arrow: "0 → 17/s", but "17/s vs 0"."""
+    usual, now = (_value_text(difference, value) for value in (difference.usual, difference.value))
+    return f"{now} vs {usual}" if difference.reference is Reference.PEERS else f"{usual} → {now}"
+
+
+def series_text(difference: MetricDifference) -> str:
+    """Return the metric with the values of its labels, such as "calls_total Login"."""
+    words = [difference.metric, *(_label_text(*label) for label in difference.labels if label[1])]
+    if difference.measure in (Measure.MEAN, Measure.GROWTH):
+        words.insert(0, f"{difference.measure} of")
+    return safe_text(" ".join(words), _MAX_SERIES_LENGTH)
+
+
+def fitted_series_text(difference: MetricDifference, width: int) -> str:
+    """Keep the end of the name and the first label, which say most: "…started_total Login"."""
+    essence = series_text(replace(difference, labels=difference.labels[:1]))
+    if len(essence) > width:
+        return f"…{essence[len(essence) - width + 1 :]}"
+    return essence if len(essence) == width else safe_text(series_text(difference), width)
+
+
+def _label_text(name: str, value: str) -> str:
+    speaks_for_itself = value[0].isalpha() and value not in ("true", "false", "unknown")
+    return value if speaks_for_itself else f"{name}={value}"
+
+
+def _value_text(difference: MetricDifference, value: float) -> str:
+    if not value:
+        return "0"
+    show = _FORMAT_BY_UNIT.get(unit_of(difference.metric))
+    text = show(value) if show else rounded_number(value)
+    return f"{text}/s" if difference.measure in (Measure.RATE, Measure.GROWTH) else text
