@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.function_tables import listed_symbols, located_rows
 from kvtop.analysis.node_figures import figures_by_node
+from kvtop.analysis.node_metrics import current_metrics
 from kvtop.analysis.profiles import Measure, profile_of
 from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.routes import traffic_in
@@ -74,6 +75,7 @@ def make_report(session: Session, scope: Scope, diagnosis: Diagnosis | None = No
         collectors=dict(state.collectors),
         source_line=_source_line(state, diagnosis),
         node_figures=figures_by_node(state),
+        node_metrics=current_metrics(state),
         machine=machine_means(state, start),
     )
 

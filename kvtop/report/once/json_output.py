@@ -23,11 +23,13 @@ from kvtop.model.events import (
     PUT,
     CommandExit,
     MachineActivity,
+    NodeMetrics,
     NodeStatus,
     PipelineStats,
     ServiceActivity,
     StressStats,
 )
+from kvtop.model.events.store_metrics import MetricDifference
 from kvtop.report.once.model import (
     ProfileSummary,
     RunOutcome,
@@ -68,7 +70,7 @@ def format_json(report: RunReport, is_full: bool) -> str:
         content["machine"] = _machine(report.machine, is_full)
     if report.node_figures:
         content["cluster"] = [
-            _member(each, report.node_figures[each.name]) for each in report.nodes
+            _member(node, report.node_figures[node.name]) for node in report.nodes
         ]
     if report.outcome is not None:
         content["run"] = _run(report.outcome)
@@ -87,6 +89,8 @@ def _measurements(report: RunReport) -> dict[str, Any]:
         "wall_time": [_wall_time_row(row) for row in report.wall_time],
         "overhead": _fields(report.overhead) if report.overhead else None,
     }
+    if compared := report.node_metrics:
+        content["node_metrics"] = {name: _metrics(metrics) for name, metrics in compared.items()}
     if outcome := report.outcome:
         content["load"] = _fields(outcome.load) if outcome.load else None
         content["totals"] = [_fields(total) for total in outcome.totals]
@@ -108,7 +112,23 @@ def _member(node: NodeStatus, figures: NodeFigures) -> dict[str, Any]:
         "round_trip": figures.round_trip,
         "late_share": figures.late_share,
         "test_read": figures.test_read,
+        "failure_rate": figures.failure_rate,
+        "db_size": node.db_size,
+        "db_limit": node.db_limit,
     }
+
+
+def _metrics(metrics: NodeMetrics) -> dict[str, Any]:
+    return {
+        "differences": [_difference(difference) for difference in metrics.differences],
+        "call_rates": dict(metrics.call_rates),
+    }
+
+
+def _difference(difference: MetricDifference) -> dict[str, Any]:
+    content = _fields(difference) | {"labels": dict(difference.labels)}
+    del content["score"], content["node"]  # The list is sorted, and is that of one node.
+    return content
 
 
 def _run(outcome: RunOutcome) -> dict[str, Any]:

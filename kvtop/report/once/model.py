@@ -14,6 +14,7 @@ from kvtop.model.events import (
     CommandExit,
     CounterReading,
     MachineActivity,
+    NodeMetrics,
     NodeStatus,
     Overhead,
     PipelineStats,
@@ -108,6 +109,8 @@ class RunReport(Struct, frozen=True):
     """For a command: the place and the text of the line that its headline names."""
     node_figures: Mapping[str, NodeFigures] = {}
     """By name, for a cluster whose load is not traced."""
+    node_metrics: Mapping[str, NodeMetrics] = {}
+    """By name, for the nodes whose own metrics have just been compared."""
     outcome: RunOutcome | None = None
     machine: MachineActivity | None = None
     """With ``--all``: the means of the machine, with all of its services."""

@@ -19,6 +19,7 @@ from kvtop.util.formatting import (
 _FIGURES = (
     "Lag",
     "Req/s",
+    "Fail/s",
     "Fsync",
     "Slowest",
     "CPU",
@@ -44,6 +45,13 @@ def node_figure_table(
     return Table(columns, rows, caption)
 
 
+def database_text(node: NodeStatus) -> str:
+    """Return the size of a node's database, and its quota if there is one: "34 MB/2.1 GB"."""
+    if node.db_size is None or not node.db_limit:
+        return size_text(node.db_size)
+    return f"{size_text(node.db_size)}/{size_text(node.db_limit)}"
+
+
 def _role(node: NodeStatus, figures: NodeFigures) -> str:
     if figures.has_stale_role:
         return "ex-leader"
@@ -61,6 +69,7 @@ def _cells(node: NodeStatus, figures: NodeFigures) -> list[str]:
     return [
         MISSING if node.role is Role.LEADER else integer_text(node.lag),
         MISSING if figures.request_rate is None else rounded_number(figures.request_rate),
+        rounded_number(figures.failure_rate) if figures.failure_rate else MISSING,
         duration_text(figures.sync_seconds),
         duration_text(figures.slowest_sync),
         percent_text(figures.cpu_cores, 0),
@@ -68,5 +77,5 @@ def _cells(node: NodeStatus, figures: NodeFigures) -> list[str]:
         duration_text(figures.round_trip),
         percent_text(figures.late_share, 0),
         duration_text(figures.test_read),
-        size_text(node.db_size),
+        database_text(node),
     ]
