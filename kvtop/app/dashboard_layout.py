@@ -67,6 +67,17 @@ def dashboard_layout(width: int, height: int, target_rows: int) -> dict[Slot, Re
     return _regions([diagnosis, *others], width, height)
 
 
+def without_profile(layout: dict[Slot, Region], width: int) -> dict[Slot, Region]:
+    """Give all the room of perf's panes to the first two slots, for a store's own metrics."""
+    top, bottom = layout[Slot.PERF_TOP].y, max(region.bottom for region in layout.values())
+    regions = {slot: region for slot, region in layout.items() if region.y < top}
+    left, right = _split(width, [5, 2]) if Slot.PERF_STAT in layout else (width, 0)
+    regions[Slot.PERF_TOP] = Region(0, top, left, bottom - top)
+    if right:
+        regions[Slot.PERF_STAT] = Region(left, top, right, bottom - top)
+    return regions
+
+
 def machine_layout(width: int, height: int, service_rows: int) -> dict[Slot, Region]:
     """Like `dashboard_layout`, for the machine screen. Its services come below its four charts."""
     chart_slots = [Slot.LEFT_CHART, Slot.RIGHT_CHART, Slot.DISK_CHART, Slot.NETWORK_CHART]

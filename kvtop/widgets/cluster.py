@@ -22,7 +22,8 @@ from kvtop.analysis.node_figures import NodeFigures, node_figures
 from kvtop.analysis.node_troubles import CpuShortage
 from kvtop.model.events import Health, NodeState, NodeStatus, Role
 from kvtop.model.state.history import RoleChange
-from kvtop.util.formatting import MISSING, duration_text, integer_text, size_text
+from kvtop.report.tables.nodes import database_text
+from kvtop.util.formatting import MISSING, duration_text, integer_text
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.charts import shown_seconds
 from kvtop.widgets.cluster_detail import detail_lines
@@ -69,13 +70,14 @@ _COLUMNS_OF_OWN_STORE = (
 )
 _COLUMNS_OF_FIGURES = (
     ColumnLayout("requests", "req/s", 6, rank=2),
+    ColumnLayout("failures", "fail/s", 6, rank=2),
     ColumnLayout("sync", "fsync", 7, rank=1),
     ColumnLayout("slowest_sync", "slowest", 7, rank=2),
     ColumnLayout("cpu", "CPU", 4, rank=1),
     ColumnLayout("cpu_wait", "CPU wait", 8, rank=3),
     ColumnLayout("ping", "ping", 7, rank=2),
     ColumnLayout("late", "late", 4, rank=4),
-    ColumnLayout("database", "database", 8, rank=6),
+    ColumnLayout("database", "database", 13, rank=6),
     ColumnLayout("rss", "RSS", 7, rank=8),
     ColumnLayout("host", "host", 15, rank=9, align_right=False),
 )
@@ -276,6 +278,25 @@ class ClusterPane(TargetTable):
             labels.append(text_label(status.reason.removesuffix(".")))
         return [*labels, self.filter_label()] if self.has_focus else labels
 
+    @property
+    def _node_to_open(self) -> str | None:
+        """The selected node if it has metrics, unless enter has to show all samples again."""
+        has_metrics = self.chosen in self.state.cluster.metrics
+        return self.chosen if has_metrics and self.chosen != self.viewer.label else None
+
+    @override
+    def filter_label(self) -> Label:
+        if self._node_to_open is None:
+            return super().filter_label()
+        return key_label("enter", "what differs", "app.open_selection")
+
+    @override
+    def open_selection(self) -> None:
+        if self._node_to_open is None:
+            super().open_selection()
+        else:
+            self.viewer.show_node(self._node_to_open)
+
     # Faults
 
     def fault_of(self, key: str) -> Fault | None:
@@ -343,7 +364,7 @@ class ClusterPane(TargetTable):
         return f"role, last {axis_length_text(self._history_seconds)}"
 
     def _history_width(self) -> int:
-        return max(14, self.inner_width // 5)
+        return len(self._history_title()) if self._shows_figures else max(14, self.inner_width // 5)
 
     @override
     def row(self, item: str) -> Row:
@@ -393,14 +414,20 @@ class ClusterPane(TargetTable):
             "cpu_wait": (cpu_text, figures.runnable_threads),
             "ping": (duration_text, figures.round_trip),
             "late": (cpu_text, figures.late_share),
-            "database": (size_text, node.db_size),
         }
         cells = {
             key: value_cell(show, value, "warn bold" if key in accused else "")
             for key, (show, value) in values.items()
         }
+        is_full = "database" in accused
         return cells | {
-            "host": Cell(safe_text(node.host or ("here" if node.pid else MISSING)), "dim")
+            "failures": value_cell(
+                rate_text,
+                figures.failure_rate or None,
+                "bad bold" if figures.failure_rate else "dim",
+            ),
+            "database": Cell(database_text(node), "warn bold" if is_full else ""),
+            "host": Cell(safe_text(node.host or ("here" if node.pid else MISSING)), "dim"),
         }
 
 

@@ -87,6 +87,9 @@ class RunViewer(Viewer, Protocol):
     def show_route(self, name: str) -> None:
         """Open the table of where a route's time goes."""
 
+    def show_node(self, name: str) -> None:
+        """Open what differs in the metrics of a cluster's member."""
+
     def show_evidence(self, finding: Finding) -> None:
         """Open the view on which a finding is based."""
 

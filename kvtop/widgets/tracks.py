@@ -51,7 +51,7 @@ def tail_latency(state: RunState, start: float) -> Track:
 
 def test_reads(state: RunState, start: float) -> Track:
     """Return how long kvtop's test reads of a cluster took."""
-    return Track("test read", duration_text, node_figures.test_read_points(state, start), "third")
+    return Track("test read", duration_text, node_figures.test_read_points(state, start), "first")
 
 
 def cpu(state: RunState, start: float, label: str | None) -> Track:

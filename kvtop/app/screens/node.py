@@ -1,0 +1,37 @@
+"""The screen of one member of a cluster: what differs in its own metrics."""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+from typing_extensions import override
+
+from kvtop.app.screens.base import PaneScreen
+from kvtop.widgets.interfaces import RunViewer
+from kvtop.widgets.keys import Key
+from kvtop.widgets.store_metrics import NodeDifferencesPane
+
+
+class NodeScreen(PaneScreen):
+    """Enter limits the other views to a profiled node, as it does in a table of processes."""
+
+    FOOTER_LABELS: ClassVar[dict[str, str]] = {"s": "", "tab": ""}
+    DEFAULT_CSS = "NodeScreen > NodeDifferencesPane { height: 1fr; }"
+    viewer: RunViewer
+
+    def __init__(self, viewer: RunViewer, node: str) -> None:
+        super().__init__(viewer)
+        self._node = node
+        self.pane = NodeDifferencesPane(viewer, node)
+
+    @override
+    def footer_label(self, key: Key) -> str:
+        if key.key == "enter":
+            return "only this node's samples" if self._node in self.state.targets else ""
+        return super().footer_label(key)
+
+    @override
+    def open_selection(self) -> None:
+        if self._node in self.state.targets:
+            self.viewer.set_label(self._node)
+            self.dismiss()
