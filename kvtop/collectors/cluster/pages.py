@@ -23,10 +23,13 @@ from kvtop.collectors.cluster.figures import BAD_VALUE, CONVERTERS, Figures
 from kvtop.collectors.cluster.local_ports import open_socket_to
 from kvtop.model.events import Role
 from kvtop.util.formatting import address_text
-from kvtop.util.http_client import HttpConnection, HttpError, Response, Token
+from kvtop.util.http_client import HttpConnection, HttpError, Response, TimedOutError, Token
 
 TIMEOUT_SECONDS = 5.0
 """An etcd that is short of CPU needs seconds for its metrics."""
+_MIN_SECONDS_FOR_OPTIONAL_PAGE, _PATIENCE_FOR_OPTIONAL_PAGE = 1.0, 10
+"""After the role and the metrics, a page may take this many times as long as they did. Then it is
+blocked, like etcd's status during a defragmentation, and must not hold up what would show why."""
 _SECONDS_UNTIL_RETRY = 60.0
 """For a page that a member does not have, or refuses. It may log each attempt."""
 _MAX_BYTES_OF_SCRAPE = 1 << 20
@@ -76,9 +79,14 @@ def token_advice(description: Description, address: Address) -> str:
     return f"set {variable}, and give --cluster {store} with --endpoints or --cacert"
 
 
-async def send(connection: HttpConnection, request: Request, budget: CpuBudget) -> Response:
+async def send(
+    connection: HttpConnection,
+    request: Request,
+    budget: CpuBudget,
+    seconds: float = TIMEOUT_SECONDS,
+) -> Response:
     """Send one of a description's requests. No redirect is followed. Raises HttpError."""
-    exchange = connection.request(request.method, request.path, request.body, TIMEOUT_SECONDS)
+    exchange = connection.request(request.method, request.path, request.body, seconds)
     return await budget.run(exchange)
 
 
@@ -113,18 +121,21 @@ class PageReader:
             if self._budget.is_exhausted and not self._role_pages.isdisjoint(bodies):
                 break
             try:
-                response = await send(self._connection, request, self._budget)
-            except HttpError:
+                response = await send(
+                    self._connection, request, self._budget, self._timeout(bodies)
+                )
+            except HttpError as error:
                 if self._role_pages.isdisjoint(bodies):
                     raise
+                if isinstance(error, TimedOutError):
+                    continue
                 break
             self._note_denial(name, response)
             arrived_at = arrived_at or time.monotonic()
             if response.status == HTTPStatus.OK:
                 bodies[name] = response
                 self._retry_at.pop(name, None)
-                if scrape is None and _can_be_compared(response.body):
-                    scrape = self.scrape = Scrape(time.monotonic(), time.time(), response.body)
+                scrape = scrape or self._keep_if_metrics(response.body)
             elif name in self._role_pages:
                 problem = f"{request.path} returns HTTP status {response.status}"
             elif response.status < HTTPStatus.INTERNAL_SERVER_ERROR:
@@ -150,6 +161,19 @@ class PageReader:
         if self._role_pages == {page}:
             advice = token_advice(self._description, self.address)
             raise DeniedError(f"{self.address} denies access: {advice}")
+
+    def _keep_if_metrics(self, body: bytes) -> Scrape | None:
+        if not _can_be_compared(body):
+            return None
+        self.scrape = Scrape(time.monotonic(), time.time(), body)
+        return self.scrape
+
+    def _timeout(self, arrived: Mapping[str, Response]) -> float:
+        has_metrics = any(_can_be_compared(page.body) for page in arrived.values())
+        if not has_metrics or self._role_pages.isdisjoint(arrived):
+            return TIMEOUT_SECONDS
+        seconds = _PATIENCE_FOR_OPTIONAL_PAGE * max(page.seconds for page in arrived.values())
+        return min(TIMEOUT_SECONDS, max(_MIN_SECONDS_FOR_OPTIONAL_PAGE, seconds))
 
     def _missing_role(self) -> str:
         page = self._description.pages[self._description.figures["role"][0].page]
