@@ -58,7 +58,10 @@ def fails_test_reads(state: RunState, node: NodeStatus) -> bool:
     reads = [probe for probe in probes if probe.test_reads or probe.failed_reads]
     if not reads or reads[-1].test_reads:
         return False
-    changed_at = cluster.leader_changed_at
+    # A node that hangs counts an election late, so its count matters only if kvtop saw none.
+    election, changed_at = cluster.leadership.election, cluster.leader_changed_at
+    if election is not None and election.previous_leader is not None:
+        changed_at = election.time
     return changed_at is None or reads[-1].time - changed_at > _SECONDS_TO_RECOVER
 
 

@@ -114,6 +114,17 @@ def test_a_read_that_an_election_has_failed_is_not_the_nodes_fault(cluster: Watc
     assert cluster.headline_after(1).startswith("n2 elected")
 
 
+def test_a_node_that_counts_an_election_late_still_fails_its_reads(cluster: Watched) -> None:
+    cluster.elect_n2()
+    cluster.nodes["n0"].test_read = None
+    cluster.nodes["n0"].status["leader_changes"] = 1
+    cluster.run(5)
+
+    cluster.nodes["n0"].status["leader_changes"] = 2
+
+    assert "n0 fails its test reads" in cluster.headline_after(1)
+
+
 def test_failed_requests_are_counted_in_place_of_healthy(cluster: Watched) -> None:
     cluster.nodes["n2"].failed = 3
 
