@@ -477,7 +477,9 @@ def _troubles(state: RunState, node: NodeStatus) -> Iterator[NodeProblem]:
     figures, both = node_figures(state, name, state.newest), halves(state, name, state.newest)
     problem = partial(NodeProblem, name, figures=figures)
     if slow_sync is None and node_troubles.has_lasting_slow_syncs(state, node, both):
-        slow_sync = None if _is_one_stall(state, name, figures) else figures.sync_seconds
+        slow_sync = figures.sync_seconds
+    if slow_sync is not None and _is_one_stall(state, name, figures):
+        slow_sync = None
     shortage = node_troubles.cpu_shortage(state, node, both, slow_sync is not None)
     has_large_reads = node_troubles.serves_large_reads(both)
     if node_troubles.is_full(node, figures):

@@ -6,6 +6,9 @@ delays every twelfth write.
 
 from __future__ import annotations
 
+from statistics import quantiles
+from typing import NamedTuple
+
 from msgspec import Struct
 
 from kvtop.analysis.node_figures import RECENT_SECONDS, late_share, node_figures, probes_between
@@ -18,6 +21,9 @@ from kvtop.model.state.sync_history import Sync
 
 MIN_DISK_STALL_SECONDS = 0.5
 """Half of the usual election timeout, and the limit of etcd's own alert for its syncs."""
+_MIN_FACTOR_OF_SLOWDOWN, _MIN_SECONDS_OF_SLOWDOWN = 3.0, 0.02
+"""A healthy cluster's test reads swing by a factor of two, and stay well below this time."""
+_MIN_READS_FOR_QUARTILE = 4
 _SECONDS_UNTIL_READ = 1.0
 """A node's figures are read, and its probes reported, up to this long after the fact."""
 _SECONDS_TO_RECOVER = 2.0
@@ -92,6 +98,38 @@ def before_election(state: RunState, election: Election) -> LastSeconds | None:
     )
 
 
+class Slowdown(NamedTuple):
+    """The upper quartile of the test reads in seconds, earlier and now."""
+
+    before: float
+    now: float
+
+
+def slowdown_of_reads(state: RunState) -> Slowdown | None:
+    """Compare the newest test reads with the oldest that are kept; None unless far slower.
+
+    A cluster that goes from 4 ms to 30 ms has a trouble, although 30 ms is normal for another.
+    """
+    probes = state.cluster.probes
+
+    def quartile_from(start: float) -> float | None:
+        reads = [
+            seconds
+            for name in probes
+            for probe in probes_between(state, name, start, start + RECENT_SECONDS)
+            for seconds in probe.test_reads
+        ]
+        return quantiles(reads)[-1] if len(reads) >= _MIN_READS_FOR_QUARTILE else None
+
+    now = quartile_from(state.newest - RECENT_SECONDS)
+    if now is None or now < _MIN_SECONDS_OF_SLOWDOWN:
+        return None
+    before = quartile_from(min(kept[0].time for kept in probes.values()) - _SECONDS_UNTIL_READ)
+    if before is None or now < _MIN_FACTOR_OF_SLOWDOWN * before:
+        return None
+    return Slowdown(before, now)
+
+
 class WorstFigures(Struct, frozen=True):
     """The worst that any node has shown in a time range. Durations are in seconds."""
 
@@ -101,6 +139,7 @@ class WorstFigures(Struct, frozen=True):
     slowest_read: float = 0.0
     slowest_sync: float = 0.0
     slowest_request: float = 0.0
+    slowdown: Slowdown | None = None
 
     @property
     def longest_seconds(self) -> float:
@@ -123,6 +162,7 @@ def worst_figures(state: RunState, start: float, traffic: Traffic | None) -> Wor
         failed_reads=sum(probe.failed_reads for probe in probes),
         slowest_read=max((read for probe in probes for read in probe.test_reads), default=0.0),
         slowest_request=max((route.histogram.maximum for route in routes), default=0.0),
+        slowdown=slowdown_of_reads(state),
         slowest_sync=max((sync.seconds for sync in syncs), default=0.0),
     )
 

@@ -10,6 +10,7 @@ from kvtop.analysis.node_figures import (
     node_figures,
     traced_cost,
 )
+from kvtop.analysis.node_incidents import slowdown_of_reads
 from kvtop.model.events.cluster import MIN_SLOW_SECONDS
 from kvtop.model.events.store_metrics import MAX_DIFFERENCES, MetricDifference, NodeMetrics
 from kvtop.model.metric_repetitions import without_repetitions
@@ -28,7 +29,7 @@ def is_troubled(state: RunState) -> bool:
     if health is None:
         return False
     nodes = [node_figures(state, name, state.newest, RECENT_SECONDS / 2) for name in health.seen]
-    if health.problems or any(node.failure_rate for node in nodes):
+    if health.problems or any(node.failure_rate for node in nodes) or slowdown_of_reads(state):
         return True
     latencies = [node.test_read or 0.0 for node in nodes]
     costs = cost_of(nodes, MIN_PENDING_WRITES / 2), traced_cost(state)

@@ -104,7 +104,7 @@ class ClusterState(Struct, frozen=True):
     cost: Cost | None = None
     """How long clients wait. This and the following are only for a load that is not traced."""
     lasting_cost_seconds: float = 0.0
-    """The lower one of the two halves of the recent time."""
+    """The lowest of the recent time and of its two halves."""
     figures_at: Callable[[str, float], NodeFigures] = lambda node, seconds_ago: NodeFigures()
     measured_seconds: float = inf
     """Since the run began."""
@@ -120,7 +120,7 @@ class ClusterState(Struct, frozen=True):
     @property
     def is_slow(self) -> bool:
         """Whether any source has seen slow requests just now, or a stall in the time window."""
-        if self.load is not None and self.load.is_slow:
+        if self.worst.slowdown is not None or (self.load is not None and self.load.is_slow):
             return True
         median = self.totals.p50 if self.totals is not None and self.is_watched else None
         typical = max(
@@ -246,7 +246,7 @@ class ClusterMonitor:
             cluster,
             cost=cost,
             lasting_cost_seconds=min(
-                (each.seconds if each else 0.0 for each in costs), default=0.0
+                (each.seconds if each else 0.0 for each in (*costs, cost)), default=0.0
             ),
             figures_at=lambda node, seconds_ago: node_figures(state, node, now - seconds_ago),
             measured_seconds=now - state.info.started,

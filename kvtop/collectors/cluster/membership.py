@@ -279,7 +279,10 @@ class Membership:
             if not is_vouched_for and (figures.known_ids - {figures.id} or not is_comparable):
                 return False
             self._give_process(new, new.pid)
-            if not name:
+            if not name and new.address is not None and "name" in self.description.figures:
+                # The others may have told their names, beside which a number would mislead.
+                name = str(new.address)
+            elif not name:
                 name = new.log_name = self._next_number()
             return self._add(new, name)
         if known.pid is not None:

@@ -145,7 +145,7 @@ def _impact(problem: NodeProblem, health: ClusterHealth) -> str:
         return "No other node answers kvtop, so the state of the cluster is unknown."
     if health.condition is ClusterCondition.ELECTING:
         return REQUESTS_WAIT
-    if problem.kind is ProblemKind.NOT_SERVING:
+    if problem.kind is ProblemKind.NOT_SERVING and health.available < health.majority:
         return f"{health.available} of {health.total} nodes available."
     if health.available < health.majority:
         return "The cluster still has a leader, so kvtop may be unable to reach working nodes."

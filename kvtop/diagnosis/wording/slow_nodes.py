@@ -67,6 +67,9 @@ def worst_text(worst: WorstFigures) -> str:
     ):
         if seconds >= MIN_STALL_SECONDS:
             return f"The slowest {operation} took {duration_text(seconds)}"
+    if worst.slowdown is not None:
+        before, now = map(duration_text, worst.slowdown)
+        return f"The test reads' p75 has risen from {before} to {now}"
     return ""
 
 

@@ -22,7 +22,7 @@ from kvtop.model.events import (
     Role,
 )
 from kvtop.workload.supervisor.plan import free_ports
-from tests.collectors.cluster.stores import FakeMember, membership_of, newest
+from tests.collectors.cluster.stores import DESCRIPTION, FakeMember, membership_of, newest
 from tests.collectors.helpers import collect, of_kind, processes, read_line, send_line, until
 
 LOGS = """
@@ -248,3 +248,13 @@ async def test_a_selector_that_finds_nothing_is_named(tmp_path: Path) -> None:
         )
 
     assert of_kind(events, CollectorStatus)[0].reason.startswith("my.toml finds no commit:")
+
+
+@pytest.mark.live
+async def test_a_member_that_has_not_told_its_name_is_called_by_its_address(tmp_path: Path) -> None:
+    text = DESCRIPTION.replace('name_option = "--name"', "") + 'name = "status: name"'
+    membership = membership_of(tmp_path, text)
+    with FakeMember(tmp_path, "a") as a:
+        await membership.add_processes([a.pid])
+
+        assert membership.names_by_pid == {a.pid: f"127.0.0.1:{a.port}"}

@@ -177,3 +177,18 @@ def test_a_cluster_whose_requests_nothing_times_is_not_called_healthy(cluster: W
     cluster.state.cluster.probes.clear()
 
     assert cluster.shown[0].headline == "90 commits/s; request latency is unknown"
+
+
+def test_a_cluster_that_has_become_much_slower_is_not_healthy(cluster: Watched) -> None:
+    for node in cluster.nodes.values():
+        node.test_read = 0.03
+
+    assert cluster.headline_after().endswith("p75 has risen from 2 ms to 30 ms")
+
+
+def test_a_cluster_that_always_took_that_long_is_healthy(cluster: Watched) -> None:
+    cluster.state.cluster.probes.clear()
+    for node in cluster.nodes.values():
+        node.test_read = 0.03
+
+    assert cluster.headline_after(20).startswith("Healthy")
