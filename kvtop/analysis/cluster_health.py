@@ -191,7 +191,9 @@ class ClusterHealth(Struct, frozen=True):
         if self.election.leader == problem.node:
             return None  # It was re-elected before the problem began.
         if problem.stall is not None:
-            is_during = abs(problem.stall.seen_at - self.election.time) <= problem.stall.seconds
+            # Both are seen late: a stall once it has ended, and an election after its timeout.
+            apart = abs(problem.stall.seen_at - self.election.time)
+            is_during = apart <= problem.stall.seconds + STALE_LEADER_SECONDS
             return self.election if is_during else None
         return self.election if problem.is_leader and problem.kind.loses_vote else None
 

@@ -63,7 +63,7 @@ def test_a_sum_of_short_syncs_is_no_stall(cluster: Watched) -> None:
 
 def test_an_election_is_told_with_the_stall_that_caused_it(cluster: Watched) -> None:
     cluster.elect_n2()
-    cluster.run(1)
+    cluster.run(4)
     cluster.stall("n1", 3.0)
 
     (finding,) = cluster.shown
