@@ -29,7 +29,16 @@ BLOCKS = [block for page in english_pages() for block in blocks(page)]
 SHELL_BLOCKS = [block for block in BLOCKS if block.is_shell]
 TOML_BLOCKS = [block for block in BLOCKS if block.language == "toml"]
 EXAMPLE_FILE = re.compile(r"-|.*\.kvtop|perf\.data|/var/lib/kvtop.*|clickhouse://.*")
-EXAMPLE_TARGETS = ("nginx", "redis-server", "gunicorn", "postgres", "etcd", "consul", ":6379")
+EXAMPLE_TARGETS = (
+    "nginx",
+    "redis-server",
+    "gunicorn",
+    "postgres",
+    "etcd",
+    "consul",
+    "vault",
+    ":6379",
+)
 """Any other first word must be a subcommand, so that a misspelled one is noticed."""
 
 
