@@ -104,7 +104,9 @@ def test_the_function_that_blocks_the_event_loop_is_named_and_enter_opens_it(
         stack.callback(stop.set)
         for _ in range(3):
             clients.submit(buy, port, stop)
-        terminal.wait_for(r"sleeping in .*charge_card \(shop\.py:6\)[\s\S]*event loop is blocked")
+        terminal.wait_for(
+            r"sleeping in serve →[\s│]+charge_card \(shop\.py:6\)[\s\S]*event loop is blocked"
+        )
         terminal.keys("0", "Enter")  # The whole outline, and then the evidence.
         terminal.wait_for(r"serve[\s\S]*def charge_card")
         terminal.keys("Escape")

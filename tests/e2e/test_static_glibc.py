@@ -55,4 +55,4 @@ def test_stacks_that_are_left_to_perf_are_said_to_be_cut(tmp_path: Path) -> None
 
 @pytest.mark.parametrize("linking", ["-static", "-static-pie"])
 def test_a_sleep_is_named_after_the_function_of_the_program(tmp_path: Path, linking: str) -> None:
-    assert ": nap (static_server.cc:21) sleeps" in report_of(server(tmp_path, linking), "nap")
+    assert "%. nap (static_server.cc:21) sleeps" in report_of(server(tmp_path, linking), "nap")
