@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from enum import StrEnum
 from itertools import pairwise
-from statistics import median
+from statistics import median, median_high
 
 from kvtop.analysis.node_figures import (
     MIN_SHARE_OF_LONG_WAITS,
@@ -85,7 +85,7 @@ def slow_sync_seconds(cluster: ClusterHistory, node: NodeStatus) -> float | None
         slow_seconds += seconds
     if slow_calls < MIN_SLOW_FDATASYNCS or slow_seconds < MIN_SLOW_DISK_SECONDS:
         return None
-    return median(slow_means)
+    return median_high(slow_means)  # The oldest poll may also have calls from before the slowdown.
 
 
 def _sync_polls(cluster: ClusterHistory, node: NodeStatus) -> Iterator[tuple[int, float]]:

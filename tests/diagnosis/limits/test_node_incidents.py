@@ -192,3 +192,11 @@ def test_a_cluster_that_always_took_that_long_is_healthy(cluster: Watched) -> No
         node.test_read = 0.03
 
     assert cluster.headline_after(20).startswith("Healthy")
+
+
+def test_the_poll_in_which_a_disk_slowed_does_not_lower_its_figure(cluster: Watched) -> None:
+    for seconds in 0.03, 0.05:
+        cluster.nodes["n2"].sync = seconds
+        cluster.run(1)
+
+    assert cluster.shown[0].node_problems[0].fdatasync_seconds == pytest.approx(0.05)
