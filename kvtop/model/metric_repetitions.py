@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from math import isclose
 
-from kvtop.model.events.store_metrics import Measure, MetricDifference, unit_of
+from kvtop.model.events.store_metrics import Derivation, MetricDifference, unit_of
 
 _TOLERANCE_OF_SAME_EVENTS = 0.15
 """Two counters of the same events differ by those that are under way, or by some headers."""
@@ -42,8 +42,8 @@ def _say_the_same(one: MetricDifference, other: MetricDifference) -> bool:
     share_a_label = {value for _, value in one.labels} & {value for _, value in other.labels}
     if share_a_label and one.measure is other.measure:
         return isclose(*rises, rel_tol=_TOLERANCE_OF_SAME_CALL)
-    are_rates = {one.measure, other.measure} <= {Measure.RATE, Measure.GROWTH}
-    are_means = one.measure is other.measure is Measure.MEAN
+    are_rates = {one.measure, other.measure} <= {Derivation.RATE, Derivation.GROWTH}
+    are_means = one.measure is other.measure is Derivation.MEAN
     return (are_rates or are_means) and isclose(*rises, rel_tol=_TOLERANCE_OF_SAME_EVENTS)
 
 
@@ -59,6 +59,10 @@ def _is_clearer(one: MetricDifference, other: MetricDifference) -> bool:
         return (len(one.labels), len(one.metric)) < (len(other.labels), len(other.metric))
 
     def clarity(difference: MetricDifference) -> tuple[bool, int, int]:
-        return difference.measure is Measure.RATE, len(difference.labels), -len(difference.metric)
+        return (
+            difference.measure is Derivation.RATE,
+            len(difference.labels),
+            -len(difference.metric),
+        )
 
     return clarity(one) > clarity(other)

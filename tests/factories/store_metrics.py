@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from kvtop.model.events.store_metrics import Measure, MetricDifference, NodeMetrics, Reference
+from kvtop.model.events.store_metrics import Derivation, MetricDifference, NodeMetrics, Reference
 from tests.factories.watched_cluster import Watched
 
 LOGINS = MetricDifference(
     metric="calls_total",
     labels=(("method", "Login"),),
-    measure=Measure.RATE,
+    measure=Derivation.RATE,
     value=17,
     usual=0,
     reference=Reference.BEFORE,
@@ -18,7 +18,9 @@ LOGINS = MetricDifference(
     help="The calls that have started.",
     node="n1",
 )
-PENDING = MetricDifference("pending", (), Measure.LEVEL, 40, 1, Reference.PEERS, 32, True, "", "n0")
+PENDING = MetricDifference(
+    "pending", (), Derivation.LEVEL, 40, 1, Reference.PEERS, 32, True, "", "n0"
+)
 
 
 def report_logins(cluster: Watched) -> None:

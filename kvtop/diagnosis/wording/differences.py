@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from kvtop.model.events.store_metrics import Measure, MetricDifference, Reference, unit_of
+from kvtop.model.events.store_metrics import Derivation, MetricDifference, Reference, unit_of
 from kvtop.util.formatting import duration_text, rounded_number, size_text
 from kvtop.util.sanitize import safe_text
 
@@ -26,7 +26,7 @@ def values_text(difference: MetricDifference) -> str:
 def series_text(difference: MetricDifference) -> str:
     """Return the metric with the values of its labels, such as "calls_total Login"."""
     words = [difference.metric, *(_label_text(*label) for label in difference.labels if label[1])]
-    if difference.measure in (Measure.MEAN, Measure.GROWTH):
+    if difference.measure in (Derivation.MEAN, Derivation.GROWTH):
         words.insert(0, f"{difference.measure} of")
     return safe_text(" ".join(words), _MAX_SERIES_LENGTH)
 
@@ -49,4 +49,4 @@ def _value_text(difference: MetricDifference, value: float) -> str:
         return "0"
     show = _FORMAT_BY_UNIT.get(unit_of(difference.metric))
     text = show(value) if show else rounded_number(value)
-    return f"{text}/s" if difference.measure in (Measure.RATE, Measure.GROWTH) else text
+    return f"{text}/s" if difference.measure in (Derivation.RATE, Derivation.GROWTH) else text

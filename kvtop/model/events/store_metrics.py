@@ -12,7 +12,7 @@ MAX_METHODS = 64
 """etcd has about 45."""
 
 
-class Measure(StrEnum):
+class Derivation(StrEnum):
     """How a number is derived from a series."""
 
     RATE = "rate"
@@ -42,7 +42,7 @@ class MetricDifference(Struct, frozen=True):
 
     metric: str
     labels: tuple[tuple[str, str], ...]
-    measure: Measure
+    measure: Derivation
     value: float
     usual: float
     reference: Reference

@@ -30,7 +30,7 @@ from kvtop.collectors.cluster.differences.series import (
 from kvtop.collectors.cluster.figures import to_name
 from kvtop.collectors.cluster.member import Member
 from kvtop.model.events import Emit
-from kvtop.model.events.store_metrics import Measure, MetricDifference, NodeMetrics, Reference
+from kvtop.model.events.store_metrics import Derivation, MetricDifference, NodeMetrics, Reference
 from kvtop.util import redact
 from kvtop.util.sanitize import safe_text
 
@@ -179,7 +179,7 @@ def _risen_since(baseline: Sequence[Scrape], now: Values) -> list[MetricDifferen
 
 def _with_new_counters(earlier: Values, now: Values) -> Values:
     """Add the counters that were missing, as 0. Many appear only with their first event."""
-    counters = (series for series in now if series.measure is Measure.RATE)
+    counters = (series for series in now if series.measure is Derivation.RATE)
     return dict.fromkeys(counters, 0.0) | earlier if earlier else {}
 
 

@@ -20,10 +20,10 @@ from heapq import nsmallest
 from math import prod
 
 from kvtop.collectors.cluster import prometheus
-from kvtop.collectors.cluster.differences.series import Series, Values
+from kvtop.collectors.cluster.differences.series import DerivedSeries, Values
 from kvtop.model.events.store_metrics import (
     MAX_DIFFERENCES,
-    Measure,
+    Derivation,
     MetricDifference,
     Reference,
     unit_of,
@@ -68,7 +68,7 @@ def risen(now: Values, references: Mapping[Reference, Values]) -> Iterator[Metri
             yield _difference(series, value, usual[reference], reference, score)
 
 
-def happened(totals: Mapping[Series, tuple[float, float]]) -> Iterator[MetricDifference]:
+def happened(totals: Mapping[DerivedSeries, tuple[float, float]]) -> Iterator[MetricDifference]:
     """Yield rare events, with the lowest score. One call can be enough to block a store."""
     for series, (before, now) in totals.items():
         if not _OF_RUNTIME.search(series.metric):
@@ -81,13 +81,15 @@ def most_telling(differences: Iterable[MetricDifference]) -> list[MetricDifferen
     return without_repetitions(candidates)[:MAX_DIFFERENCES]
 
 
-def _noise_of(series: Series) -> float:
+def _noise_of(series: DerivedSeries) -> float:
     unit = unit_of(series.metric)
-    return _NOISE_OF_LEVEL if series.measure is Measure.LEVEL and not unit else _NOISE_BY_UNIT[unit]
+    return (
+        _NOISE_OF_LEVEL if series.measure is Derivation.LEVEL and not unit else _NOISE_BY_UNIT[unit]
+    )
 
 
 def _difference(
-    series: Series, value: float, usual: float, reference: Reference, score: float
+    series: DerivedSeries, value: float, usual: float, reference: Reference, score: float
 ) -> MetricDifference:
     labels = prometheus.labels_of(series.labels)
     return MetricDifference(
@@ -95,17 +97,17 @@ def _difference(
     )
 
 
-def _only_accumulates(series: Series, now: Values, before: Values) -> bool:
+def _only_accumulates(series: DerivedSeries, now: Values, before: Values) -> bool:
     """Return whether it is the level of a gauge that is really a counter. Its growth says more."""
-    growth = series._replace(measure=Measure.GROWTH)
-    if series.measure is not Measure.LEVEL or not now.get(growth):
+    growth = series._replace(measure=Derivation.GROWTH)
+    if series.measure is not Derivation.LEVEL or not now.get(growth):
         return False
     return bool(before.get(growth)) or now[growth] >= _MIN_FACTOR * _noise_of(growth)
 
 
-def _is_symptom(series: Series) -> bool:
+def _is_symptom(series: DerivedSeries) -> bool:
     if _WAITING_OR_FAILING.search(series.metric) or _BAD_STATUS.search(series.labels):
         return True
-    if series.measure is Measure.MEAN:
+    if series.measure is Derivation.MEAN:
         return unit_of(series.metric) != "bytes"  # Without a unit, it is nearly always a timer.
     return bool(_DURATION.search(series.metric))

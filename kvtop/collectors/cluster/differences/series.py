@@ -8,7 +8,7 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from kvtop.collectors.cluster import prometheus
-from kvtop.model.events.store_metrics import Measure, unit_of
+from kvtop.model.events.store_metrics import Derivation, unit_of
 
 _START_TIME = "process_start_time_seconds", ""
 """Prometheus's client libraries export this."""
@@ -18,16 +18,16 @@ _SECONDS_BETWEEN_RARE_EVENTS = 600.0
 """What happens less often is unlikely to fall into a trouble by chance."""
 
 
-class Series(NamedTuple):
+class DerivedSeries(NamedTuple):
     """A line of a page, and how it is read."""
 
     metric: str
     labels: str
     """The text between the braces."""
-    measure: Measure
+    measure: Derivation
 
 
-Values = dict[Series, float]
+Values = dict[DerivedSeries, float]
 
 
 class Scrape:
@@ -64,10 +64,10 @@ def values_during(scrapes: Sequence[Scrape]) -> Values:
     values = _of_counters(first.page.values, last.page, seconds)
     for metric, labels in last.page.gauges:
         levels = [scrape.page.values.get((metric, labels), 0.0) for scrape in scrapes]
-        values[Series(metric, labels, Measure.LEVEL)] = min(levels[-2:])
+        values[DerivedSeries(metric, labels, Derivation.LEVEL)] = min(levels[-2:])
         keeps_rising = all(earlier < later for earlier, later in pairwise(levels[-3:]))
         growth = max(0.0, levels[-1] - levels[0]) / seconds if keeps_rising else 0.0
-        values[Series(metric, labels, Measure.GROWTH)] = growth
+        values[DerivedSeries(metric, labels, Derivation.GROWTH)] = growth
     return values
 
 
@@ -75,7 +75,7 @@ def usual_values(scrapes: Sequence[Scrape]) -> Values:
     """Like `values_during`, but with each gauge's highest level, since that was harmless."""
     values = values_during(scrapes)
     for series in values:
-        if series.measure is Measure.LEVEL:
+        if series.measure is Derivation.LEVEL:
             name = series.metric, series.labels
             values[series] = max(scrape.page.values.get(name, 0.0) for scrape in scrapes)
     return values
@@ -88,7 +88,7 @@ def values_since_start(scrape: Scrape) -> Values:
     return _of_counters({}, scrape.page, scrape.uptime)
 
 
-def rare_events(before: Scrape, now: Scrape) -> dict[Series, tuple[float, float]]:
+def rare_events(before: Scrape, now: Scrape) -> dict[DerivedSeries, tuple[float, float]]:
     """Return both totals of each counter that hardly ever moves, but has between two scrapes."""
     max_total = before.uptime / _SECONDS_BETWEEN_RARE_EVENTS
     events = {}
@@ -96,7 +96,7 @@ def rare_events(before: Scrape, now: Scrape) -> dict[Series, tuple[float, float]
         old, new = before.page.values.get((metric, labels), 0.0), now.page.values[metric, labels]
         counts_events = not unit_of(metric) and not metric.endswith(("_sum", "_count"))
         if counts_events and old < new and old <= max_total:
-            events[Series(metric, labels, Measure.TOTAL)] = old, new
+            events[DerivedSeries(metric, labels, Derivation.TOTAL)] = old, new
     return events
 
 
@@ -110,10 +110,10 @@ def _of_counters(
         if increase < 0:
             continue  # The process has restarted.
         if not metric.endswith("_sum"):
-            values[Series(metric, labels, Measure.RATE)] = increase / seconds
+            values[DerivedSeries(metric, labels, Derivation.RATE)] = increase / seconds
             continue
         family = metric.removesuffix("_sum")
         observations = increases.get((f"{family}_count", labels), 0.0)
         if observations >= 1:
-            values[Series(family, labels, Measure.MEAN)] = increase / observations
+            values[DerivedSeries(family, labels, Derivation.MEAN)] = increase / observations
     return values
