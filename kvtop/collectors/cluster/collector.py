@@ -425,20 +425,19 @@ class ClusterCollector(StatusReporter):
             for name, member in sorted(self._members.items())
             if name in self._emitted and self._has_unexplained_error(member, self._emitted[name])
         ]
+        cost = self._what_is_too_costly()
         if failing and len(failing) == len(statuses):
             self._report(emit, Health.UNAVAILABLE, f"No node responds: {_error_text(failing[0])}.")
         elif failing:
             names = ", ".join(member.name for member in failing)
             self._report(emit, Health.DEGRADED, f"{names}: {_error_text(failing[0])}.")
-        elif cost := self._what_is_too_costly():
-            # A busy moment can cause this, so it must not hide what the user can do.
-            notes = cost, self._what_is_not_found(), self._how_to_see_more(statuses)
-            self._report(emit, Health.DEGRADED, " ".join(filter(None, notes)))
-        elif problem := self._what_logs_lack():
+        elif not cost and (problem := self._what_logs_lack()):
             self._report(emit, Health.DEGRADED, problem)
         else:
-            hints = self._what_is_not_found(), self._how_to_see_more(statuses)
-            self._report(emit, Health.OK, " ".join(filter(None, hints)))
+            # A busy moment can make reading costly, so that must not hide what the user can do.
+            notes = cost, self._what_is_not_found(), self._how_to_see_more(statuses)
+            health = Health.DEGRADED if cost else Health.OK
+            self._report(emit, health, " ".join(filter(None, notes)))
 
     def _has_unexplained_error(self, member: Member, status: NodeStatus) -> bool:
         """Return False for a member that has fallen silent, which the diagnosis reports."""
