@@ -150,6 +150,8 @@ class NodeProblem(Struct, frozen=True):
     """Where it runs, if that is another machine."""
     is_unseen: bool = False
     """UNREACHABLE: whether only its peers say so."""
+    denies_access: bool = False
+    """UNREACHABLE: whether it wants a token, or a better one."""
 
 
 class ClusterHealth(Struct, frozen=True):
@@ -410,7 +412,9 @@ def _classify_outage(state: RunState, node: NodeStatus) -> NodeProblem | None:
     if node.error:
         kind = ProblemKind.FAILED if node.has_answered else ProblemKind.UNREACHABLE
         is_unseen = node.state is NodeState.UNSEEN
-        return NodeProblem(name, kind, reason=node.error, is_unseen=is_unseen)
+        return NodeProblem(
+            name, kind, reason=node.error, is_unseen=is_unseen, denies_access=node.denies_access
+        )
     if node.state is NodeState.SILENT:
         return NodeProblem(name, ProblemKind.UNREACHABLE)
     if _is_isolated(state.cluster, node) and not _is_leader_short_of_cpu(state):

@@ -29,12 +29,14 @@ name = "status: name"
 MEMBER = """
 import http.server, json, pathlib, ssl, sys
 
+uses_left = iter(range(1, 1000))
+
 class Handler(http.server.BaseHTTPRequestHandler):
     def do_GET(self):
         token = self.headers["X-Vault-Token"]
         if token:
             pathlib.Path(__file__).with_name("received").touch()
-        self.send_response(200 if token else 403)
+        self.send_response(200 if token and next(uses_left, 0) else 403)
         self.end_headers()
         self.wfile.write(json.dumps({"role": "leader", "name": token}).encode())
     def log_message(self, *arguments):
@@ -111,3 +113,11 @@ def test_a_token_that_is_no_header_is_refused_without_being_shown(
     output = watch(tmp_path, "--endpoints=127.0.0.1:1")
 
     assert "VAULT_TOKEN must have only the token" in output and SECRET not in output
+
+
+def test_the_advice_for_an_expired_token_is_about_the_token(tmp_path: Path) -> None:
+    (tmp_path / "guarded.py").write_text(MEMBER.replace("range(1, 1000)", "[1]"))
+    with member(tmp_path) as (_, address):
+        output = watch(tmp_path, f"--endpoints={address}")
+
+    assert "Try: give kvtop a token" in output and "TLS" not in output

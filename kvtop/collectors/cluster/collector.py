@@ -17,7 +17,7 @@ from kvtop.collectors.cluster.local_ports import connections_between
 from kvtop.collectors.cluster.logs import LogFile, RoleTracker, log_path, why_no_leader
 from kvtop.collectors.cluster.member import Faults, Member
 from kvtop.collectors.cluster.membership import Membership
-from kvtop.collectors.cluster.pages import Address, token_advice
+from kvtop.collectors.cluster.pages import Address, DeniedError, token_advice
 from kvtop.collectors.cluster.throughput import ThroughputCounter
 from kvtop.collectors.requests.records import Exchange
 from kvtop.model.events import (
@@ -381,7 +381,8 @@ class ClusterCollector(StatusReporter):
             if status.time - member.known_since < self.seconds_to_start:
                 return replace(status, state=NodeState.STARTING)
         state = NodeState.UP if self._is_started else NodeState.SILENT
-        return replace(status, state=state, error=_error_text(member))
+        denies_access = isinstance(member.error, DeniedError)
+        return replace(status, state=state, error=_error_text(member), denies_access=denies_access)
 
     def _leader_of(self, figures: Figures) -> str | None:
         if figures.has_leader is False:

@@ -104,6 +104,8 @@ def _role(is_leader: bool, health: ClusterHealth) -> str:
 def _state(problem: NodeProblem) -> str:
     if problem.is_unseen:
         return f"{problem.node} is out of contact"
+    if problem.denies_access:
+        return f"{problem.node} denies kvtop access"
     return f"{problem.node} {_STATES[problem.kind]}"
 
 
@@ -219,7 +221,11 @@ def node_advice(problem: NodeProblem, *alike: NodeProblem) -> str:
         case ProblemKind.PARTITIONED:
             return f"check the network between {node} and the leader"
         case ProblemKind.UNREACHABLE:
-            return f"check that {node} runs and can be reached"
+            return (
+                f"give kvtop a token that may read the status of {node}"
+                if problem.denies_access
+                else f"check that {node} runs and can be reached"
+            )
         case ProblemKind.FAILED | ProblemKind.ALARM | ProblemKind.NOT_SERVING:
             return f"read the log of {node}"
         case ProblemKind.RESTARTING:

@@ -93,6 +93,8 @@ class NodeStatus(Struct, frozen=True):
     """Cumulative: the requests that it has answered with an error of its own."""
     slowest_sync: float | None = None
     """The least that the slowest fdatasync since the previous status can have taken."""
+    denies_access: bool = False
+    """Whether `error` is that it wants a token, or a better one."""
 
     @property
     def has_answered(self) -> bool:
