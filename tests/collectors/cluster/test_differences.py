@@ -282,3 +282,10 @@ async def test_a_session_has_the_served_pages_of_a_slow_cluster_compared(tmp_pat
     metrics = of_kind(events, NodeMetrics)[-1]
     assert series_text(metrics.differences[0]) == "calls_total Login"
     assert list(dict(metrics.call_rates)) == ["Login"]
+
+
+async def test_a_restart_before_the_trouble_does_not_make_the_usual_load_new() -> None:
+    store = await calm_store()
+    store.n0.values[PUT] = 0
+    await store.run(14, is_troubled=False)
+    assert await store.run() == []

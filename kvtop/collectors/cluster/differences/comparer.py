@@ -82,7 +82,7 @@ class ScrapeHistory:
     def differences(self, now: Values, peers: Sequence[Values]) -> list[MetricDifference]:
         """Return all that differs, unsorted. ``now`` are the values of the recent scrapes."""
         if self.before is None:
-            since_start = _with_new_counters(values_since_start(self.first), now)
+            since_start = _with_new_counters(values_since_start(self.first), self.first, now)
             references = {Reference.SINCE_START: since_start, Reference.PEERS: _highest(peers, now)}
             return list(ranking.risen(now, references))
         risen = _risen_since(self.before, now)
@@ -173,14 +173,18 @@ class MetricComparer:
 
 
 def _risen_since(baseline: Sequence[Scrape], now: Values) -> list[MetricDifference]:
-    usual = _with_new_counters(usual_values(baseline), now)
+    usual = _with_new_counters(usual_values(baseline), baseline[0], now)
     return list(ranking.risen(now, {Reference.BEFORE: usual}))
 
 
-def _with_new_counters(earlier: Values, now: Values) -> Values:
-    """Add the counters that were missing, as 0. Many appear only with their first event."""
+def _with_new_counters(earlier: Values, scrape: Scrape, now: Values) -> Values:
+    """Add the counters that ``scrape`` lacked, as 0. Many appear only with their first event.
+
+    One that it had, and that has no earlier rate, was reset. Its usual rate is unknown.
+    """
     counters = (series for series in now if series.measure is Derivation.RATE)
-    return dict.fromkeys(counters, 0.0) | earlier if earlier else {}
+    new = (series for series in counters if not scrape.has(series))
+    return dict.fromkeys(new, 0.0) | earlier if earlier else {}
 
 
 def _highest(peers: Sequence[Values], own: Values) -> Values:

@@ -45,6 +45,10 @@ class Scrape:
         """All of its series."""
         return prometheus.parse_whole(self._body.decode(errors="replace"))
 
+    def has(self, series: DerivedSeries) -> bool:
+        """Return whether the page has the line of a counter or a gauge, with a usable value."""
+        return (series.metric, series.labels) in self.page.values
+
     @property
     def uptime(self) -> float:
         """The age of the process in seconds, or 0 if that is unknown."""
