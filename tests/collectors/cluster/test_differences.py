@@ -289,3 +289,11 @@ async def test_a_restart_before_the_trouble_does_not_make_the_usual_load_new() -
     store.n0.values[PUT] = 0
     await store.run(14, is_troubled=False)
     assert await store.run() == []
+
+
+async def test_a_counter_that_was_missing_from_a_page_has_not_started_from_zero() -> None:
+    store = await calm_store()
+    total, store.n0.values[PUT] = store.n0.values[PUT], float("nan")
+    await store.run()
+    store.n0.values[PUT] = total
+    assert await store.run(STEP) == []

@@ -79,6 +79,18 @@ class ScrapeHistory:
             if scrape.time - kept_at >= _SECONDS_BETWEEN_OLD_BASELINES:
                 self._long_before.append(self.before)
 
+    def recent_values(self) -> Values:
+        """Return the values of the recent scrapes, without the series that are back from a gap.
+
+        Such a counter would pass for new, and its whole total for the increase of a few seconds.
+        """
+        older = self.first, *(self.before or ())
+        return {
+            series: value
+            for series, value in values_during(list(self.recent)).items()
+            if self.recent[0].has(series) or not any(scrape.has(series) for scrape in older)
+        }
+
     def differences(self, now: Values, peers: Sequence[Values]) -> list[MetricDifference]:
         """Return all that differs, unsorted. ``now`` are the values of the recent scrapes."""
         if self.before is None:
@@ -143,7 +155,7 @@ class MetricComparer:
 
     def _compare(self, members: Sequence[Member], now: float) -> list[NodeMetrics]:
         values = {
-            member: member.budget.call(values_during, list(self._histories[member].recent))
+            member: member.budget.call(self._histories[member].recent_values)
             for member in members
             if member.budget.allows_probes
         }
