@@ -291,7 +291,8 @@ class Member:
         except HttpError:
             self._failed_reads += 1
             return True
-        if response.status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+        is_overloaded = response.status == HTTPStatus.TOO_MANY_REQUESTS
+        if is_overloaded or response.status >= HTTPStatus.INTERNAL_SERVER_ERROR:
             self._failed_reads += 1
             return True
         if response.status != HTTPStatus.OK:
