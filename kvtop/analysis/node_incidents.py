@@ -6,6 +6,7 @@ delays every twelfth write.
 
 from __future__ import annotations
 
+from itertools import pairwise
 from statistics import quantiles
 from typing import NamedTuple
 
@@ -173,4 +174,5 @@ def _failures_since(state: RunState, name: str, start: float) -> int:
         for status in state.cluster.readings.get(name, ())
         if status.time >= start - _SECONDS_UNTIL_READ and status.failed_requests is not None
     ]
-    return max(0, totals[-1] - totals[0]) if totals else 0
+    # Step by step, because a restart resets the total.
+    return sum(max(0, later - earlier) for earlier, later in pairwise(totals))

@@ -200,3 +200,11 @@ def test_the_poll_in_which_a_disk_slowed_does_not_lower_its_figure(cluster: Watc
         cluster.run(1)
 
     assert cluster.shown[0].node_problems[0].fdatasync_seconds == pytest.approx(0.05)
+
+
+def test_a_restart_does_not_erase_failed_requests() -> None:
+    cluster = Watched()
+    cluster.nodes["n2"].status = {"failed_requests": 2}
+    cluster.run(1)
+    cluster.nodes["n2"].status = {}
+    assert "2 requests failed" in cluster.headline_after()
