@@ -158,11 +158,13 @@ def worst_figures(state: RunState, start: float, traffic: Traffic | None) -> Wor
     syncs = filter(None, (cluster.slowest_sync(name, start, now) for name in cluster.nodes))
     routes = [route for route in traffic.routes if not route.is_long_poll] if traffic else []
     counted = sum(_failures_since(state, name, start) for name in cluster.nodes)
+    requests = [route.histogram.maximum for route in routes]
+    requests += [_slowest_write_since(state, name, start) for name in cluster.nodes]
     return WorstFigures(
         failed_requests=max(counted, round(traffic.total.errors) if traffic else 0),
         failed_reads=sum(probe.failed_reads for probe in probes),
         slowest_read=max((read for probe in probes for read in probe.test_reads), default=0.0),
-        slowest_request=max((route.histogram.maximum for route in routes), default=0.0),
+        slowest_request=max(requests, default=0.0),
         slowdown=slowdown_of_reads(state),
         slowest_sync=max((sync.seconds for sync in syncs), default=0.0),
     )
@@ -176,3 +178,18 @@ def _failures_since(state: RunState, name: str, start: float) -> int:
     ]
     # Step by step, because a restart resets the total.
     return sum(max(0, later - earlier) for earlier, later in pairwise(totals))
+
+
+def _slowest_write_since(state: RunState, name: str, start: float) -> float:
+    """Return a lower bound: the highest mean of a node's writes between two readings."""
+    totals = [
+        (status.writes, status.write_seconds)
+        for status in state.cluster.readings.get(name, ())
+        if status.time >= start and status.writes is not None and status.write_seconds is not None
+    ]
+    means = (
+        (seconds - old_seconds) / (writes - old_writes)
+        for (old_writes, old_seconds), (writes, seconds) in pairwise(totals)
+        if writes > old_writes
+    )
+    return max(means, default=0.0)

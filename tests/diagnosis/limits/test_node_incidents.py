@@ -208,3 +208,14 @@ def test_a_restart_does_not_erase_failed_requests() -> None:
     cluster.run(1)
     cluster.nodes["n2"].status = {}
     assert "2 requests failed" in cluster.headline_after()
+
+
+def test_the_quick_writes_of_two_nodes_do_not_hide_the_slow_ones_of_the_third() -> None:
+    cluster = Watched()
+    cluster.nodes["n2"].writes = 1
+    for second in range(10):
+        for name, seconds in ("n0", 0.06), ("n1", 0.06), ("n2", 0.8):
+            cluster.nodes[name].status = {"write_seconds": seconds * second}
+        cluster.run(1)
+    headline = cluster.shown[0].headline
+    assert "Healthy" not in headline and "800 ms" in headline
