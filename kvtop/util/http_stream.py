@@ -1,4 +1,4 @@
-"""Speaks HTTP/1.1 over asyncio streams, with h11 as the parser.
+"""Speaks the client's side of HTTP/1.1 over asyncio streams, with h11 as the parser.
 
 The peer is untrusted, so headers and bodies are limited in size. Callers set the deadline.
 """
@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from http import HTTPStatus
 
 import h11
 
@@ -21,29 +20,6 @@ _MAX_EVENTS_PER_MESSAGE = 20_000
 
 class ConnectionClosedError(ConnectionError):
     """The peer closed the connection before it sent any part of a message."""
-
-
-def header_value(request: h11.Request, name: str) -> str | None:
-    """Return the header with this lower-case name, or None if it is missing.
-
-    Repeated headers are joined with commas (RFC 9110, section 5.3), so that a second one cannot
-    hide behind the first.
-    """
-    values = [value.decode("latin-1") for key, value in request.headers if key == name.encode()]
-    return ", ".join(values) if values else None
-
-
-def encode_response(status: HTTPStatus, content_type: str, body: bytes = b"") -> bytes:
-    """Return a complete response that tells the client to close the connection."""
-    headers = [
-        ("Content-Type", content_type),
-        ("Content-Length", str(len(body))),
-        ("Connection", "close"),
-    ]
-    # A fresh connection, because h11 may have given up on the one that read the request.
-    connection = h11.Connection(h11.SERVER)
-    head = connection.send(h11.Response(status_code=status, reason=status.phrase, headers=headers))
-    return head + connection.send(h11.Data(data=body)) + connection.send(h11.EndOfMessage())
 
 
 class ClientStream:

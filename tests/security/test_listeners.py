@@ -10,8 +10,9 @@ from pathlib import Path
 import h11
 import pytest
 
+from kvtop.util.http_server import MAX_HEADER_BYTES
 from kvtop.workload.node.main import Node
-from kvtop.workload.node.status_server import MAX_HEADER_BYTES, StatusServer
+from kvtop.workload.node.status_server import StatusServer
 from kvtop.workload.status import RequestTotals
 from tests.workload.conftest import start_node
 

@@ -12,7 +12,6 @@ import pytest
 from kvtop.util.http_client import HttpError
 from kvtop.workload.clerk.clerk import Clerk
 from kvtop.workload.node.main import Node
-from kvtop.workload.node.status_server import MAX_CONNECTIONS
 from kvtop.workload.status import NodeReport, fetch_status
 from tests.workload.node.exchange import exchange
 
@@ -62,18 +61,6 @@ def test_json_that_is_not_a_report_is_rejected(data: object) -> None:
 )
 async def test_bad_requests_are_refused(node: Node, request_bytes: bytes, status: bytes) -> None:
     assert status in (await exchange(node, request_bytes, port=node.status.port)).split(b"\r\n")[0]
-
-
-@pytest.mark.live
-async def test_idle_connections_do_not_pile_up(node: Node) -> None:
-    writers = []
-    for _ in range(MAX_CONNECTIONS + 5):
-        _, writer = await asyncio.open_connection("127.0.0.1", node.status.port)
-        writers.append(writer)
-    await asyncio.sleep(0.05)
-    assert len(node.status.connections) <= MAX_CONNECTIONS
-    for writer in writers:
-        writer.close()
 
 
 @pytest.fixture

@@ -149,7 +149,7 @@ class Node:
         """Open the ports and start the replica. Raises OSError, ValueError."""
         unset_variable = "" if self.provider.secret else SECRET_VARIABLE
         await self.provider.start(self._listen.host, self._listen.port, unset_variable)
-        await self.status.start(self._listen.host, self._status_port)
+        self.status.start(self._listen.host, self._status_port, asyncio.get_running_loop())
         if self._resp is not None:
             unset_variable = "" if self.resp_server.password else PASSWORD_VARIABLE
             await self.resp_server.start(self._resp.host, self._resp.port, unset_variable)

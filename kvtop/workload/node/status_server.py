@@ -5,7 +5,6 @@ GET /status returns a `NodeReport`, /requests the `RequestTotals`, and /health 2
 
 from __future__ import annotations
 
-import asyncio
 import json
 import os
 import socket
@@ -16,16 +15,13 @@ from http import HTTPStatus
 from itertools import accumulate
 from math import inf
 
-import h11
 from msgspec import to_builtins
 
-from kvtop.util.cross_origin import refusal
 from kvtop.util.histogram import Histogram
-from kvtop.util.http_stream import encode_response, header_value
+from kvtop.util.http_server import HttpServer, encode_response, text_response
 from kvtop.workload.node.kvserver import KvServer
 from kvtop.workload.raft.types import RaftRole
-from kvtop.workload.rpc.flow import FlowControlled
-from kvtop.workload.rpc.provider import Listener, Provider
+from kvtop.workload.rpc.provider import Provider
 from kvtop.workload.status import NodeReport, PeerProgress, RequestTotals, node_name
 
 _LATENCY_BOUNDS = (*(1e-6 * 2 ** (step / 4) for step in range(12, 105)), inf)
@@ -113,56 +109,8 @@ def _peer_progress(server: KvServer) -> tuple[PeerProgress, ...]:
     )
 
 
-MAX_HEADER_BYTES = 8192
-MAX_CONNECTIONS = 64
-
-
-class _Request(FlowControlled):
-    """One connection, which is closed after one request."""
-
-    def __init__(self, server: StatusServer) -> None:
-        super().__init__()
-        self._server = server
-        self._parser = h11.Connection(h11.SERVER)
-        self._bytes_left = MAX_HEADER_BYTES
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        super().connection_made(transport)
-        connections = self._server.connections
-        connections[self] = None
-        if len(connections) > MAX_CONNECTIONS:
-            # Drop the oldest, so that idle connections cannot lock out other clients.
-            oldest = next(iter(connections))
-            del connections[oldest]
-            oldest.abort()
-
-    def connection_lost(self, exc: Exception | None) -> None:
-        super().connection_lost(exc)
-        self._server.connections.pop(self, None)
-
-    def data_received(self, data: bytes) -> None:
-        if self.transport is None or self.transport.is_closing():
-            return
-        response = self._parse_and_respond(data)
-        if response is not None:
-            self.transport.write(response)
-            self.close()
-
-    def _parse_and_respond(self, data: bytes) -> bytes | None:
-        """Return the response, or None while the request's headers are incomplete."""
-        self._parser.receive_data(data[: self._bytes_left])
-        self._bytes_left -= len(data)
-        try:
-            event = self._parser.next_event()
-        except h11.RemoteProtocolError:
-            return _bad_request()
-        if isinstance(event, h11.Request):
-            return self._server.respond(event)
-        return _bad_request() if self._bytes_left <= 0 else None
-
-
-class StatusServer(Listener):
-    """The HTTP server. It checks Host and Origin, so that web pages cannot query it."""
+class StatusServer(HttpServer):
+    """Serves a node's three pages."""
 
     def __init__(
         self,
@@ -171,37 +119,21 @@ class StatusServer(Listener):
         names: Collection[str] = (),
     ) -> None:
         """``names`` are DNS names by which clients may address this node."""
-        super().__init__(lambda: _Request(self))
+        super().__init__(self._status_page, (*names, socket.gethostname()))
         self._report = report
         self._totals = totals
-        self._names = (*names, socket.gethostname())
 
-    def respond(self, request: h11.Request) -> bytes:
-        """Return the complete HTTP response to a request."""
-        if request.method != b"GET":
-            return _bad_request()
-        host, origin = header_value(request, "host"), header_value(request, "origin")
-        if reason := refusal(host, origin, self._names):
-            return _text_response(HTTPStatus.FORBIDDEN, reason)
-        path = request.target.partition(b"?")[0]
+    def _status_page(self, path: bytes) -> bytes:
         if path == b"/status":
             return _json_response(self._report().to_json())
         if path == b"/requests":
             return _json_response(to_builtins(self._totals()))
         if path == b"/health":
             if problem := self._report().problem:
-                return _text_response(HTTPStatus.SERVICE_UNAVAILABLE, problem)
-            return _text_response(HTTPStatus.OK, "ok")
-        return _text_response(HTTPStatus.NOT_FOUND, "try /status or /health")
+                return text_response(HTTPStatus.SERVICE_UNAVAILABLE, problem)
+            return text_response(HTTPStatus.OK, "ok")
+        return text_response(HTTPStatus.NOT_FOUND, "try /status or /health")
 
 
 def _json_response(data: object) -> bytes:
     return encode_response(HTTPStatus.OK, "application/json", f"{json.dumps(data)}\n".encode())
-
-
-def _bad_request() -> bytes:
-    return _text_response(HTTPStatus.BAD_REQUEST, "bad request")
-
-
-def _text_response(status: HTTPStatus, line: str) -> bytes:
-    return encode_response(status, "text/plain", f"{line}\n".encode())

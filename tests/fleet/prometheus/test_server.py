@@ -13,8 +13,10 @@ import pytest
 
 from kvtop.config.values import InvalidValue, ListenAddress, listen_address
 from kvtop.fleet.prometheus import server as server_module
-from kvtop.fleet.prometheus.server import MAX_CONNECTIONS, MetricsServer
+from kvtop.fleet.prometheus.server import MetricsServer
 from kvtop.fleet.prometheus.snapshot import MetricsSnapshot
+from kvtop.util import http_server
+from kvtop.util.http_server import MAX_CONNECTIONS
 from tests.collectors.helpers import kvtop
 
 ANY_PORT = ListenAddress("127.0.0.1", 0)
@@ -24,7 +26,7 @@ SCRAPE = b"GET /metrics HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n"
 @pytest.fixture
 def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[MetricsServer]:
     """Provide a server that never closes a connection just because of its age."""
-    monkeypatch.setattr(server_module, "_CONNECTION_SECONDS", 3600)
+    monkeypatch.setattr(http_server, "_CONNECTION_SECONDS", 3600)
     snapshot = MetricsSnapshot(targets=3)
     with closing(MetricsServer(ANY_PORT, lambda: snapshot)) as server:
         yield server
@@ -119,7 +121,7 @@ def test_a_client_that_does_not_read_blocks_nobody(
 def test_an_idle_connection_times_out(
     server: MetricsServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(server_module, "_CONNECTION_SECONDS", 0.01)
+    monkeypatch.setattr(http_server, "_CONNECTION_SECONDS", 0.01)
 
     assert exchange(server, b"GET /metr") == b""
 

@@ -1,0 +1,151 @@
+"""A small HTTP server that answers one GET on each connection: a node's status, or ``--metrics``.
+
+The standard library's server, and that of prometheus-client, start a thread for each connection
+and have no timeout. Here, clients are untrusted and compete with the program's real work. So
+connections are accepted at a limited rate, and each is read only a few times.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Callable, Collection
+from contextlib import ExitStack, suppress
+from functools import partial
+from http import HTTPStatus
+
+import h11
+
+from kvtop.util.async_tasks import cancel
+from kvtop.util.cross_origin import refusal
+
+MAX_CONNECTIONS = 64
+"""Beyond this the oldest is closed, so idle clients cannot lock others out."""
+MAX_HEADER_BYTES = 8192
+_MAX_READS_PER_REQUEST = 16
+"""A program sends its request at once. Even a person with netcat needs only a few lines."""
+_READ_BYTES = 64 << 10
+"""More than is parsed: to close with bytes unread would reset the connection, and the response."""
+_SECONDS_BETWEEN_ACCEPTS = 0.01
+_CONNECTION_SECONDS = 10.0
+"""Prometheus's default scrape timeout."""
+
+
+def encode_response(status: HTTPStatus, content_type: str, body: bytes) -> bytes:
+    """Return a complete response that tells the client to close the connection."""
+    headers = [
+        ("Content-Type", content_type),
+        ("Content-Length", str(len(body))),
+        ("Connection", "close"),
+    ]
+    # A fresh connection, because h11 may have given up on the one that read the request.
+    connection = h11.Connection(h11.SERVER)
+    head = connection.send(h11.Response(status_code=status, reason=status.phrase, headers=headers))
+    return head + connection.send(h11.Data(data=body)) + connection.send(h11.EndOfMessage())
+
+
+def text_response(status: HTTPStatus, line: str) -> bytes:
+    """Return a complete response with one line of plain text."""
+    return encode_response(status, "text/plain", f"{line}\n".encode())
+
+
+class HttpServer:
+    """Serves pages from `start` until `stop`. It refuses the requests of other sites' web pages."""
+
+    def __init__(self, page: Callable[[bytes], bytes], own_names: Collection[str] | None) -> None:
+        """``page`` returns the complete response for a path, such as ``b"/status"``.
+
+        ``own_names`` are the DNS names that the Host header may have. None allows any.
+        """
+        self._page = page
+        self._own_names = own_names
+        self._listeners: list[socket.socket] = []
+        self._accepting: list[asyncio.Task[None]] = []
+        self._connections: dict[asyncio.Task[None], None] = {}
+        """Oldest first."""
+
+    @property
+    def port(self) -> int:
+        """The port on which the started server listens."""
+        return int(self._listeners[0].getsockname()[1])
+
+    def start(self, host: str, port: int, loop: asyncio.AbstractEventLoop) -> None:
+        """Listen on each address of a host, and serve while ``loop`` runs. Raises OSError."""
+        found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        with ExitStack() as on_error:
+            self._listeners = [
+                on_error.enter_context(socket.create_server(address, family=family))
+                for family, _, _, _, address in dict.fromkeys(found)
+            ]
+            on_error.pop_all()
+        self._accepting = [
+            loop.create_task(self._accept_forever(listener)) for listener in self._listeners
+        ]
+
+    async def stop(self) -> None:
+        """Close the port and all connections."""
+        await cancel(*self._accepting, *self._connections)
+        for listener in self._listeners:
+            listener.close()
+
+    async def _accept_forever(self, listener: socket.socket) -> None:
+        listener.setblocking(False)
+        while True:
+            with suppress(OSError):  # The client has gone, or descriptors have run out.
+                connection, _ = await asyncio.get_running_loop().sock_accept(listener)
+                self._admit(connection)
+            await asyncio.sleep(_SECONDS_BETWEEN_ACCEPTS)
+
+    def _admit(self, connection: socket.socket) -> None:
+        if len(self._connections) >= MAX_CONNECTIONS:
+            next(iter(self._connections)).cancel()
+        task = asyncio.create_task(self._serve(connection))
+        self._connections[task] = None
+        task.add_done_callback(partial(self._release, connection))
+
+    def _release(self, connection: socket.socket, task: asyncio.Task[None]) -> None:
+        del self._connections[task]
+        connection.close()
+
+    async def _serve(self, connection: socket.socket) -> None:
+        with suppress(OSError):  # This includes TimeoutError.
+            async with asyncio.timeout(_CONNECTION_SECONDS):
+                request = await _read_request(connection)
+                await asyncio.get_running_loop().sock_sendall(connection, self.respond(request))
+
+    def respond(self, request: h11.Request | None) -> bytes:
+        """Return the complete response to a request. None stands for a malformed one."""
+        if request is None or request.method != b"GET":
+            return text_response(HTTPStatus.BAD_REQUEST, "Send a GET request.")
+        host = None if self._own_names is None else _header_value(request, b"host")
+        if reason := refusal(host, _header_value(request, b"origin"), self._own_names or ()):
+            return text_response(HTTPStatus.FORBIDDEN, reason)
+        return self._page(request.target.partition(b"?")[0])
+
+
+async def _read_request(connection: socket.socket) -> h11.Request | None:
+    """Return the request, or None if it is malformed, too long or in too many pieces."""
+    parser, bytes_left = h11.Connection(h11.SERVER), MAX_HEADER_BYTES
+    for _ in range(_MAX_READS_PER_REQUEST):
+        data = await asyncio.get_running_loop().sock_recv(connection, _READ_BYTES)
+        parser.receive_data(data[:bytes_left])
+        bytes_left -= len(data)
+        try:
+            event = parser.next_event()
+        except h11.RemoteProtocolError:
+            return None
+        if isinstance(event, h11.Request):
+            return event
+        if event is not h11.NEED_DATA or bytes_left <= 0:
+            return None
+    return None
+
+
+def _header_value(request: h11.Request, name: bytes) -> str | None:
+    """Return the header with this lower-case name, or None if it is missing.
+
+    Repeated headers are joined with commas (RFC 9110, section 5.3), so that a second one cannot
+    hide behind the first.
+    """
+    values = [value.decode("latin-1") for key, value in request.headers if key == name]
+    return ", ".join(values) if values else None
