@@ -18,8 +18,8 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-from msgspec import Struct, to_builtins
-from msgspec.structs import replace
+from msgspec import Struct
+from msgspec.structs import asdict, replace
 
 from kvtop.collectors.cluster.description import Description
 from kvtop.config.settings import Config
@@ -249,7 +249,7 @@ class SupervisorProcess:
         match event:
             case protocol.Stress():
                 buckets = tuple((exponent, count) for exponent, count in event.buckets)
-                self._emit(replace(StressStats(**to_builtins(event)), buckets=buckets))
+                self._emit(replace(StressStats(**asdict(event)), buckets=buckets))
                 self.loaded.set()
             case protocol.RouteLatencies():
                 routes = _route_stats(PUT, event.writes), _route_stats(GET, event.reads)

@@ -5,12 +5,16 @@ Times are in seconds and sizes in bytes. A metric that has no value yet is None.
 
 from __future__ import annotations
 
-from functools import cache
 from http import HTTPStatus
-from types import UnionType
-from typing import Any, get_args, get_origin, get_type_hints
+from typing import Annotated, Any
 
-from msgspec import Struct, to_builtins
+from msgspec import Meta, Struct, ValidationError, convert, to_builtins
+
+# A report is untrusted, and a huge number or a NaN would break the arithmetic of its readers.
+_MAX_NUMBER = (1 << 63) - 1
+_Count = Annotated[int, Meta(ge=0, le=_MAX_NUMBER)]
+_Seconds = Annotated[float, Meta(ge=0, le=_MAX_NUMBER)]
+_Exponent = Annotated[int, Meta(ge=0, le=64)]
 
 
 def node_name(node: int) -> str:
@@ -22,13 +26,13 @@ class PeerProgress(Struct, frozen=True):
     """The leader's `Progress` for one peer. ``state`` is probe, replicate or snapshot."""
 
     name: str
-    id: int
-    match: int
-    next: int
+    id: _Count
+    match: _Count
+    next: _Count
     state: str
-    inflight_messages: int
-    inflight_bytes: int
-    snapshot_offset: int | None
+    inflight_messages: _Count
+    inflight_bytes: _Count
+    snapshot_offset: _Count | None
 
 
 class NodeReport(Struct, frozen=True):
@@ -37,54 +41,55 @@ class NodeReport(Struct, frozen=True):
     Counters start when the process does. The fdatasync quantiles cover the last second or two.
     """
 
-    time: float
+    time: _Seconds
     name: str
-    id: int
-    pid: int
+    id: _Count
+    pid: _Count
     role: str
     """leader, follower, candidate, pre-candidate or learner."""
-    term: int
-    vote: int | None
+    term: _Count
+    vote: _Count | None
     leader: str | None
-    commit: int
-    applied: int
-    last_index: int
-    first_index: int
+    commit: _Count
+    applied: _Count
+    last_index: _Count
+    first_index: _Count
     peers: tuple[PeerProgress, ...]
-    voters: tuple[int, ...]
-    learners: tuple[int, ...]
-    keys: int
-    sessions: int
-    elections: int
+    voters: tuple[_Count, ...]
+    learners: tuple[_Count, ...]
+    keys: _Count
+    sessions: _Count
+    elections: _Count
     """Times this node became a candidate."""
-    leader_changes: int
-    fdatasyncs: int
-    fdatasync_p50: float | None
-    fdatasync_p99: float | None
-    fdatasync_max: float | None
-    wal_bytes: int
-    wal_segments: int
-    queued_writes: int
-    queued_reads: int
-    queued_syncs: int
-    client_connections: int
-    requests: int
-    snapshot_index: int | None
-    snapshot_size: int | None
+    leader_changes: _Count
+    fdatasyncs: _Count
+    fdatasync_p50: _Seconds | None
+    fdatasync_p99: _Seconds | None
+    fdatasync_max: _Seconds | None
+    wal_bytes: _Count
+    wal_segments: _Count
+    queued_writes: _Count
+    queued_reads: _Count
+    queued_syncs: _Count
+    client_connections: _Count
+    requests: _Count
+    snapshot_index: _Count | None
+    snapshot_size: _Count | None
     snapshot_running: bool
-    uptime: float
+    uptime: _Seconds
     failure: str
     """Why the node has failed or cannot write, or "" if it is healthy."""
-    fdatasync_buckets: tuple[tuple[int, int], ...] = ()
+    fdatasync_buckets: tuple[tuple[_Exponent, _Count], ...] = ()
     """Pairs of N and the number of fdatasync calls that took 2**N to 2**(N+1) microseconds."""
     cluster: int = 0
-    fdatasync_seconds: float | None = None
+    """The ID that all nodes share. It uses all 64 bits, and nothing computes with it."""
+    fdatasync_seconds: _Seconds | None = None
     """The total duration of all ``fdatasyncs``."""
-    leader_seconds: float | None = None
+    leader_seconds: _Seconds | None = None
     """The time since this node became leader. None if it is not the leader."""
-    campaign_seconds: float | None = None
+    campaign_seconds: _Seconds | None = None
     """For a leader: from its election timeout until it was elected."""
-    first_commit_seconds: float | None = None
+    first_commit_seconds: _Seconds | None = None
     """For a leader: from its election until it had committed an entry, and so could serve."""
 
     @property
@@ -101,12 +106,9 @@ class NodeReport(Struct, frozen=True):
     def from_json(cls, data: Any) -> NodeReport:
         """Build a report from untrusted JSON, checking every type and range. Raises ValueError."""
         try:
-            report: NodeReport = _checked(cls, data)
-            if any(exponent > _MAX_BUCKET_EXPONENT for exponent, _ in report.fdatasync_buckets):
-                raise TypeError("a histogram bucket is out of range")
-        except (KeyError, TypeError) as error:
-            raise ValueError(f"invalid node status: {error!r}") from None
-        return report
+            return convert(data, cls)
+        except ValidationError as error:
+            raise ValueError(f"invalid node status: {error}") from None
 
 
 class RequestTotals(Struct, frozen=True):
@@ -117,32 +119,6 @@ class RequestTotals(Struct, frozen=True):
     latencies: tuple[tuple[str, int], ...]
     """A histogram of both, from their arrival in the node to their response. As in Prometheus, it
     has upper bounds in seconds, up to "inf", each with the number of requests up to there."""
-
-
-_MAX_BUCKET_EXPONENT = 64
-_MAX_NUMBER = 1 << 64
-"""Cluster IDs use all 64 bits."""
-_field_types = cache(get_type_hints)
-
-
-def _checked(expected: Any, value: Any) -> Any:
-    """Convert parsed JSON to the type ``expected``. Raises KeyError or TypeError."""
-    origin, arguments = get_origin(expected), get_args(expected)
-    if origin is UnionType:  # always X | None
-        return None if value is None else _checked(arguments[0], value)
-    if origin is tuple:
-        types = [arguments[0]] * len(value) if arguments[-1] is Ellipsis else arguments
-        if len(types) != len(value):
-            raise TypeError(f"expected {len(types)} items")
-        return tuple(map(_checked, types, value))
-    if isinstance(expected, type) and issubclass(expected, Struct):
-        hints = _field_types(expected)
-        return expected(**{name: _checked(hint, value[name]) for name, hint in hints.items()})
-    if not isinstance(value, int | float if expected is float else expected):
-        raise TypeError(f"expected {expected.__name__}")
-    if isinstance(value, int | float) and not 0 <= value < _MAX_NUMBER:
-        raise TypeError("a number is out of range")
-    return value
 
 
 async def fetch_status(host: str, port: int, timeout: float = 1.0) -> NodeReport:

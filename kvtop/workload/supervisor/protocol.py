@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from typing import Any, get_args
+from types import UnionType
+from typing import Any
 
-from msgspec import Struct
-from msgspec.structs import asdict
+from msgspec import Struct, ValidationError, convert, to_builtins
 
 from kvtop.workload.tuning import Tuning
 
@@ -24,7 +24,15 @@ class ProtocolError(ValueError):
     """A line is not a valid command or event."""
 
 
-class Start(Struct, frozen=True):
+class _Command(Struct, frozen=True, tag_field="cmd", tag=str.lower, forbid_unknown_fields=True):
+    """A line for the supervisor, such as ``{"cmd":"kill","name":"node0"}``."""
+
+
+class _Event(Struct, frozen=True, tag_field="event", tag=str.lower, forbid_unknown_fields=True):
+    """A line from the supervisor, such as ``{"event":"stopped","time":12.5}``."""
+
+
+class Start(_Command, frozen=True):
     """Start the nodes and, unless ``no_stress`` is set, the stress clients."""
 
     nodes: int = 3
@@ -52,41 +60,41 @@ class Start(Struct, frozen=True):
     """The lines that match one are passed on as `Output`."""
 
 
-class StartClients(Struct, frozen=True):
+class StartClients(_Command, frozen=True):
     """There is a new leader, so start the clients. kvtop's own store says so itself: `Serving`."""
 
 
-class Kill(Struct, frozen=True):
+class Kill(_Command, frozen=True):
     """Send SIGKILL to a node."""
 
     name: str
 
 
-class Pause(Struct, frozen=True):
+class Pause(_Command, frozen=True):
     """Send SIGSTOP to a node."""
 
     name: str
 
 
-class Resume(Struct, frozen=True):
+class Resume(_Command, frozen=True):
     """Send SIGCONT to a node."""
 
     name: str
 
 
-class Restart(Struct, frozen=True):
+class Restart(_Command, frozen=True):
     """Start a node again, killing it first if it is still running."""
 
     name: str
 
 
-class Partition(Struct, frozen=True):
+class Partition(_Command, frozen=True):
     """Drop all Raft messages to and from a node. Clients and the status port still reach it."""
 
     name: str
 
 
-class Heal(Struct, frozen=True):
+class Heal(_Command, frozen=True):
     """End the partition of a node."""
 
     name: str
@@ -96,41 +104,41 @@ SLOW_DISK_DELAY = 0.05
 """Seconds. Far above a healthy disk's latency, and far below the election timeout of 250 ms."""
 
 
-class SlowDisk(Struct, frozen=True):
+class SlowDisk(_Command, frozen=True):
     """Add `SLOW_DISK_DELAY` to each fdatasync of a node's write-ahead log."""
 
     name: str
 
 
-class RestoreDisk(Struct, frozen=True):
+class RestoreDisk(_Command, frozen=True):
     """Remove the delay that `SlowDisk` added."""
 
     name: str
 
 
-class PlantHotspot(Struct, frozen=True):
+class PlantHotspot(_Command, frozen=True):
     """Make a node compute a slow and useless checksum of each log entry that it applies."""
 
     name: str
 
 
-class RemoveHotspot(Struct, frozen=True):
+class RemoveHotspot(_Command, frozen=True):
     """End the work that `PlantHotspot` added."""
 
     name: str
 
 
-class SetLoad(Struct, frozen=True):
+class SetLoad(_Command, frozen=True):
     """Set the target of all stress clients together, in operations per second; 0 is unlimited."""
 
     rate: float
 
 
-class Tune(Tuning, frozen=True):
+class Tune(Tuning, _Command, frozen=True):
     """Set the tuning of all nodes, including those that are started later."""
 
 
-class Stop(Struct, frozen=True):
+class Stop(_Command, frozen=True):
     """Kill all children, delete the temporary files and exit."""
 
 
@@ -142,7 +150,7 @@ Fault = SignalFault | InternalFault
 Command = Start | StartClients | Fault | SetLoad | Tune | Stop
 
 
-class Started(Struct, frozen=True):
+class Started(_Event, frozen=True):
     """A child was started. ``kind`` is "node" or "client", and only nodes have ports."""
 
     time: float
@@ -153,7 +161,7 @@ class Started(Struct, frozen=True):
     status_port: int | None = None
 
 
-class Exited(Struct, frozen=True):
+class Exited(_Event, frozen=True):
     """A child exited with ``returncode`` or was killed by ``signal``. Both are None if unknown."""
 
     time: float
@@ -166,21 +174,21 @@ class Exited(Struct, frozen=True):
     """Its last line of output, if it failed and no other event has that line."""
 
 
-class Paused(Struct, frozen=True):
+class Paused(_Event, frozen=True):
     """A `Pause` command was carried out."""
 
     time: float
     name: str
 
 
-class Resumed(Struct, frozen=True):
+class Resumed(_Event, frozen=True):
     """A `Resume` command was carried out."""
 
     time: float
     name: str
 
 
-class PartitionChanged(Struct, frozen=True):
+class PartitionChanged(_Event, frozen=True):
     """A `Partition` or `Heal` command was sent to the node."""
 
     time: float
@@ -188,7 +196,7 @@ class PartitionChanged(Struct, frozen=True):
     partitioned: bool
 
 
-class DiskDelayChanged(Struct, frozen=True):
+class DiskDelayChanged(_Event, frozen=True):
     """A `SlowDisk` or `RestoreDisk` command was sent to the node. ``delay`` is in seconds."""
 
     time: float
@@ -196,7 +204,7 @@ class DiskDelayChanged(Struct, frozen=True):
     delay: float
 
 
-class HotspotChanged(Struct, frozen=True):
+class HotspotChanged(_Event, frozen=True):
     """A `PlantHotspot` or `RemoveHotspot` command was sent to the node."""
 
     time: float
@@ -204,14 +212,14 @@ class HotspotChanged(Struct, frozen=True):
     planted: bool
 
 
-class LoadChanged(Struct, frozen=True):
+class LoadChanged(_Event, frozen=True):
     """A `SetLoad` command was sent to the clients."""
 
     time: float
     rate: float
 
 
-class Serving(Struct, frozen=True):
+class Serving(_Event, frozen=True):
     """``leader`` has committed an entry of its term: the cluster now serves requests."""
 
     time: float
@@ -219,7 +227,7 @@ class Serving(Struct, frozen=True):
     term: int
 
 
-class Output(Struct, frozen=True):
+class Output(_Event, frozen=True):
     """A line of a node, or of the launcher of all nodes, that matches `Start.log_patterns`."""
 
     time: float
@@ -227,7 +235,7 @@ class Output(Struct, frozen=True):
     text: str
 
 
-class Stress(Struct, frozen=True):
+class Stress(_Event, frozen=True):
     """The results of all stress clients in one interval. Latencies, in seconds, exclude errors."""
 
     time: float
@@ -251,7 +259,7 @@ class Stress(Struct, frozen=True):
     """Whether a running client process has not reported in time."""
 
 
-class RouteLatencies(Struct, frozen=True):
+class RouteLatencies(_Event, frozen=True):
     """The operations of a `Stress` event by kind, if they are traced, each as a `Histogram`."""
 
     time: float
@@ -260,7 +268,7 @@ class RouteLatencies(Struct, frozen=True):
     writes: dict[str, Any]
 
 
-class Trace(Struct, frozen=True):
+class Trace(_Event, frozen=True):
     """One child's requests and stalls, as the rows that `tracing` describes."""
 
     time: float
@@ -272,7 +280,7 @@ class Trace(Struct, frozen=True):
     stalls: tuple[list[Any], ...] = ()
 
 
-class Log(Struct, frozen=True):
+class Log(_Event, frozen=True):
     """A line of a child's log. ``level`` is debug, info, warning or error."""
 
     time: float
@@ -281,14 +289,14 @@ class Log(Struct, frozen=True):
     text: str
 
 
-class Error(Struct, frozen=True):
+class Error(_Event, frozen=True):
     """A command failed, or a child reported a failure."""
 
     time: float
     message: str
 
 
-class Stopped(Struct, frozen=True):
+class Stopped(_Event, frozen=True):
     """All children are dead and the temporary files are deleted. This is the last event."""
 
     time: float
@@ -314,34 +322,26 @@ Event = (
 )
 
 
-_COMMANDS: dict[str, type[Command]] = {kind.__name__.lower(): kind for kind in get_args(Command)}
-_EVENTS: dict[str, type[Event]] = {kind.__name__.lower(): kind for kind in get_args(Event)}
-
-
 def command_from_json(line: str | bytes) -> Command:
     """Parse one command. Raises ProtocolError."""
-    command: Command = _from_json(line, "cmd", _COMMANDS)
+    command: Command = _from_json(line, "cmd", Command)
     return command
 
 
 def event_from_json(line: str | bytes) -> Event:
     """Parse one event. Raises ProtocolError."""
-    event: Event = _from_json(line, "event", _EVENTS)
+    event: Event = _from_json(line, "event", Event)
     return event
 
 
 def to_json(message: Command | Event) -> str:
     """Serialize a command or an event, without the newline."""
-    tag = "cmd" if isinstance(message, Command) else "event"
-    values = asdict(message)
-    return json.dumps({tag: type(message).__name__.lower(), **values}, separators=(",", ":"))
+    return json.dumps(to_builtins(message), separators=(",", ":"))
 
 
-def _from_json(line: str | bytes, tag: str, kinds: dict[str, Any]) -> Any:
+def _from_json(line: str | bytes, tag: str, kinds: UnionType) -> Any:
+    # msgspec's own JSON parser refuses the surrogates that stand for a path's bytes outside UTF-8.
     try:
-        data = json.loads(line)
-        kind = kinds[data.pop(tag)]
-        lists = {name: tuple(value) for name, value in data.items() if isinstance(value, list)}
-        return kind(**data | lists)
-    except (ValueError, KeyError, TypeError, AttributeError) as error:
+        return convert(json.loads(line), kinds)
+    except (ValueError, ValidationError) as error:
         raise ProtocolError(f"not a valid {tag} line: {error}") from None

@@ -21,6 +21,7 @@ commands = st.one_of(
         dir=st.none() | texts,
     ),
     st.builds(protocol.Kill, name=texts),
+    st.builds(protocol.Tune, heartbeat=counts),
     st.builds(protocol.Stop),
 )
 events = st.one_of(
@@ -59,3 +60,13 @@ def test_bad_lines_are_refused(line: str) -> None:
 def test_arbitrary_bytes_parse_or_raise_protocol_error(line: bytes) -> None:
     with suppress(protocol.ProtocolError):
         protocol.command_from_json(line)
+
+
+def test_a_field_of_the_wrong_type_is_refused() -> None:
+    with pytest.raises(protocol.ProtocolError, match="name"):
+        protocol.command_from_json('{"cmd":"kill","name":1}')
+
+
+def test_a_directory_whose_name_is_not_utf8_is_passed_on() -> None:
+    start = protocol.Start(dir="/data/\udcff")
+    assert protocol.command_from_json(protocol.to_json(start)) == start
