@@ -7,6 +7,7 @@ extensions = ["myst_parser"]
 root_doc = "README"
 include_patterns = ["*.md", "docs/*.md", "corpus/README.md"]
 myst_heading_anchors = 3
+smartquotes = False  # It would turn the "--" of an option into a dash.
 html_theme = "furo"
 html_theme_options = {"light_css_variables": {"code-font-size": "72%"}}  # Reports have 100 columns.
 html_show_copyright = html_copy_source = False
