@@ -12,6 +12,7 @@ from msgspec import Struct
 
 from kvtop.analysis.run_metrics import load_intervals
 from kvtop.model.events import StressStats
+from kvtop.model.events.cluster import MIN_SLOW_SECONDS
 from kvtop.model.state.run_state import RunState
 
 MIN_INTERVALS = 3
@@ -19,10 +20,9 @@ MIN_INTERVALS = 3
 MIN_SHARE_OF_TARGET = 0.9
 RECOVERED_SHARE_OF_TARGET = 0.97
 """Below the first share of the target rate a cluster is overloaded, until it reaches the second."""
-MIN_SLOW_SECONDS = 0.05
 RECOVERED_SLOW_SECONDS = 0.025
-"""A cluster is slow from the first typical p99 on, until that falls below the second, which is
-still ten times that of a healthy local cluster."""
+"""A cluster is slow from a typical p99 of `MIN_SLOW_SECONDS` on, until that falls below this,
+which is still ten times that of a healthy local cluster."""
 
 SPIKE_SECONDS = 0.025
 """An interval with a higher p99 has a spike. Scheduling noise on a desktop stays below it."""
