@@ -14,7 +14,7 @@ from statistics import fmean
 from typing import NamedTuple
 
 from kvtop.analysis import time_series
-from kvtop.analysis.function_trends import self_samples
+from kvtop.analysis.functions.trends import self_samples
 from kvtop.analysis.profiles import profile_of
 from kvtop.analysis.services import intervals_between
 from kvtop.model.events import Marker, MarkerKind, ServedRequests

@@ -10,7 +10,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.functions.app_frames import AppFunction
 from kvtop.analysis.outline.causes import main_function
 from kvtop.model.events import MachineActivity, ServiceActivity
 from kvtop.model.profile.model import Profile, Split

@@ -23,7 +23,7 @@ _INHERITED_OPTIONS = (
 """Those that say how to look. The target, recording and load belong to one run."""
 _NEEDED_AT_START = (
     "kvtop.app.screens.machine",
-    "kvtop.session.running_cluster",
+    "kvtop.session.cluster.running",
     "kvtop.collectors.bpf.collector",
     "kvtop.collectors.async_tasks",
     "kvtop.collectors.runtime_sampler.collector",

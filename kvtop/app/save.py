@@ -7,7 +7,7 @@ from math import inf
 from pathlib import Path
 
 from kvtop.analysis.services import default_split, grouped
-from kvtop.analysis.trim_stacks import trimmer_for
+from kvtop.analysis.stacks.trim_stacks import trimmer_for
 from kvtop.app.base import ScreenApp
 from kvtop.app.saved_files import (
     SaveError,

@@ -9,7 +9,7 @@ from typing import ClassVar
 from textual import work
 from typing_extensions import override
 
-from kvtop.analysis.function_details import function_in, self_stacks
+from kvtop.analysis.functions.details import function_in, self_stacks
 from kvtop.app.base import ScreenApp
 from kvtop.app.screens.flamegraph_base import GraphScreen
 from kvtop.formats.model import RecordedProfile

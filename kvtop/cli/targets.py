@@ -160,7 +160,7 @@ def with_services_found(config: Config) -> Config:
     """Replace names and ports by PIDs, containers and units. Raises AttachError."""
     if not config.services:
         return config
-    from kvtop.session.running_cluster import programs_of_clusters  # --help must not wait for these
+    from kvtop.session.cluster.running import programs_of_clusters  # --help must not wait for these
     from kvtop.targets.lookup import find_services
 
     found = find_services(config.services, config.first_owners, programs_of_clusters(config))

@@ -14,11 +14,11 @@ from msgspec.structs import replace
 
 from kvtop.analysis.command.family import Family
 from kvtop.analysis.command.path_slices import finished_command, path_slices
-from kvtop.analysis.extension_functions import extension_weights
 from kvtop.analysis.profiles import Measure, profile_of
 from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.routes import measure_traffic
 from kvtop.analysis.requests.slow_route import SlowRoute, find_slow_route
+from kvtop.analysis.stacks.extension_functions import extension_weights
 from kvtop.analysis.timeline import timeline_of
 from kvtop.analysis.wall_time.slices import microseconds_by_stack, total_seconds
 from kvtop.compare.model import MICROSECONDS_PER_SECOND, NOT_SAMPLED, Block, Timing

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from kvtop.diagnosis.cluster import CLUSTER_ROWS
+from kvtop.diagnosis.cluster.limits import CLUSTER_ROWS
 from kvtop.diagnosis.decision_table import Row
 from kvtop.diagnosis.impact import AWAITED, ORDINARY, SLOW
 from kvtop.diagnosis.label_rules import FLAT_PROFILE, LABEL_RULES, SLOW_ENDPOINT, UNLABELED
 from kvtop.diagnosis.limits import LIMITS
-from kvtop.diagnosis.machine import MACHINE_ROWS
+from kvtop.diagnosis.machine.limits import MACHINE_ROWS
 from kvtop.diagnosis.searches import SEARCHES
 from kvtop.diagnosis.summary import SUMMARIES
 from kvtop.diagnosis.waiters import Wait

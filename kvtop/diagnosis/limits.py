@@ -7,7 +7,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from kvtop.analysis.command.time_breakdown import RunAccount
-from kvtop.analysis.native_work import COMPILING_PHP
+from kvtop.analysis.functions.native_work import COMPILING_PHP
 from kvtop.analysis.requests.slow_route import SlowRoute
 from kvtop.analysis.wall_time.thread_state import MIN_BUSY_SHARE
 from kvtop.diagnosis.decision_table import Row, Trace, at_least, holds, lacks, ratio

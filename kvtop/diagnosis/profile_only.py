@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvtop.analysis.function_tables import CpuFunctions, listed_functions
+from kvtop.analysis.functions.tables import CpuFunctions, listed_functions
 from kvtop.analysis.outline.causes import causes
 from kvtop.analysis.outline.model import portions_of
 from kvtop.analysis.outline.tree import outline_of

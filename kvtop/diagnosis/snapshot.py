@@ -10,15 +10,15 @@ from statistics import fmean
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvtop.analysis.app_frames import AppFunction, app_functions
-from kvtop.analysis.out_of_memory import oom_victims
+from kvtop.analysis.functions.app_frames import AppFunction, app_functions
+from kvtop.analysis.functions.source_locations import SourceLocator
+from kvtop.analysis.memory.out_of_memory import oom_victims
 from kvtop.analysis.outline.causes import main_function
 from kvtop.analysis.profiles import Measure, profile_of, upstream_profile
 from kvtop.analysis.requests.followed_server import awaited_processes
 from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.routes import Traffic
 from kvtop.analysis.requests.slow_route import SlowRoute, find_slow_route, find_slowest_route
-from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.timeline import Timeline
 from kvtop.analysis.wall_time.breakdown import Breakdown
 from kvtop.analysis.wall_time.process_totals import ProcessTotals

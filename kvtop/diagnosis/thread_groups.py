@@ -8,8 +8,8 @@ from collections.abc import Iterable, Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvtop.analysis.app_frames import AppFunction
-from kvtop.analysis.thread_stacks import ThreadStack, thread_stacks
+from kvtop.analysis.functions.app_frames import AppFunction
+from kvtop.analysis.threads.stacks import ThreadStack, thread_stacks
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.waiters import Wait, wait_of
 from kvtop.diagnosis.wording.phrases import activity, function_location, optional

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from kvtop.analysis.hangs import Awaited
-from kvtop.analysis.thread_stacks import ThreadStack
+from kvtop.analysis.threads.hangs import Awaited
+from kvtop.analysis.threads.stacks import ThreadStack
 from kvtop.model.events import KernelState, OnChild, OnFile, OnSocket, ThreadState
 
 GONE = "a thread that is gone"

@@ -10,9 +10,9 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvtop.analysis.app_frames import AppFunction
-from kvtop.analysis.hangs import find_hangs
-from kvtop.analysis.thread_stacks import ThreadStack, stacks_in_dump, thread_stacks
+from kvtop.analysis.functions.app_frames import AppFunction
+from kvtop.analysis.threads.hangs import find_hangs
+from kvtop.analysis.threads.stacks import ThreadStack, stacks_in_dump, thread_stacks
 from kvtop.analysis.wall_time.thread_state import is_unknown_futex_wait
 from kvtop.diagnosis.waiters import Wait, wait_of
 from kvtop.diagnosis.wording.phrases import UNKNOWN_FUTEX_WAIT, activity, join_sentences
@@ -97,7 +97,7 @@ class Dump:
     def of_range(cls, state: RunState, span: SampleFilter) -> Dump:
         """Return where the threads spent most of a range, which must have a start and an end."""
         # A live dump need not wait for these imports.
-        from kvtop.analysis.source_locations import SourceLocator
+        from kvtop.analysis.functions.source_locations import SourceLocator
         from kvtop.analysis.timeline import timeline_of
 
         def functions_of(stack: int) -> list[AppFunction]:

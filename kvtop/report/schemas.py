@@ -12,7 +12,7 @@ from typing import Any
 from msgspec import Struct
 
 from kvtop import __version__
-from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.functions.app_frames import AppFunction
 from kvtop.diagnosis.model import Finding, OutlineRow
 
 

@@ -27,7 +27,7 @@ def make_session(config: Config) -> LiveSession:
         from kvtop.session.live import AttachedSession
 
         return AttachedSession(config)
-    from kvtop.session.cluster import ClusterSession
+    from kvtop.session.cluster.started import ClusterSession
 
     return ClusterSession(config, description)
 
@@ -35,8 +35,8 @@ def make_session(config: Config) -> LiveSession:
 def _store_to_start(config: Config) -> Description | None:
     """Return None if ``--cluster`` describes a store that kvtop can only find."""
     from kvtop.config.values import BUILT_IN_STORES
-    from kvtop.session.running_cluster import read_description
-    from kvtop.session.started_store import store_directory
+    from kvtop.session.cluster.running import read_description
+    from kvtop.session.cluster.started_store import store_directory
 
     description = read_description(config.cluster, store_directory(config))
     can_start = config.cluster in BUILT_IN_STORES or description.settings.start

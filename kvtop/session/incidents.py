@@ -14,7 +14,7 @@ from math import inf
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from kvtop.analysis.cluster_health import assess_cluster
+from kvtop.analysis.cluster.health import assess_cluster
 from kvtop.analysis.timeline import timeline_of
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
 from kvtop.config.values import UNIT_BYTES, UNIT_SECONDS, parse_comparison

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from textual.strip import Strip
 from typing_extensions import override
 
-from kvtop.analysis.cluster_health import ClusterCondition, assess_cluster
+from kvtop.analysis.cluster.health import ClusterCondition, assess_cluster
 from kvtop.diagnosis.model import Diagnosis, Kind, LoadVerdict, Severity
 from kvtop.util.formatting import moment
 from kvtop.util.sanitize import safe_text

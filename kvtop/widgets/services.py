@@ -12,7 +12,7 @@ from textual.strip import Strip
 from typing_extensions import override
 
 from kvtop.analysis import services
-from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.functions.app_frames import AppFunction
 from kvtop.diagnosis.model import Finding
 from kvtop.model.events import MACHINE_COLLECTOR, MachineActivity, ServiceActivity
 from kvtop.util.formatting import MISSING, count, plural, size_text

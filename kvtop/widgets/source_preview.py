@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from textual.strip import Strip
 from typing_extensions import override
 
-from kvtop.analysis.function_details import Caller, FunctionWeights, function_in
+from kvtop.analysis.functions.details import Caller, FunctionWeights, function_in
 from kvtop.analysis.profiles import Measure
 from kvtop.analysis.wall_time.slices import microseconds_by_stack
 from kvtop.model.profile.frames import Frame, FrameKind

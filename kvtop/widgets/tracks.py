@@ -5,7 +5,8 @@ from __future__ import annotations
 from itertools import pairwise
 from math import inf, nextafter
 
-from kvtop.analysis import node_figures, time_series
+from kvtop.analysis import time_series
+from kvtop.analysis.cluster import node_figures
 from kvtop.analysis.requests.routes import Route
 from kvtop.analysis.run_metrics import ClientLoad, client_totals
 from kvtop.model.state.run_state import RunState

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvtop.analysis.app_frames import AppFunction, app_functions
+from kvtop.analysis.functions.app_frames import AppFunction, app_functions
 from kvtop.analysis.profiles import profile_of
 from kvtop.model.events import (
     ON_CPU,

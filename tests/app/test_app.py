@@ -16,7 +16,7 @@ from textual.actions import parse
 import kvtop.app.replay_app
 import kvtop.app.screens.machine
 import kvtop.app.view_app
-from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.functions.app_frames import AppFunction
 from kvtop.app.app import KvtopApp
 from kvtop.app.screens.base import SCREENS
 from kvtop.app.screens.dashboard import DashboardScreen

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from corpus.replay import Report, folded_stacks, replay
-from kvtop.analysis.function_tables import listed_functions
+from kvtop.analysis.functions.tables import listed_functions
 from kvtop.analysis.profiles import profile_of
 from kvtop.app.screens.flamegraph import FlamegraphScreen
 from kvtop.compare.functions import Basis, Normalizer, function_changes

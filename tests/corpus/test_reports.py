@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from corpus.case import read_cases
-from kvtop.analysis.run_queue import run_queue_table
+from kvtop.analysis.threads.run_queue import run_queue_table
 from kvtop.config.settings import Config
 from kvtop.formats.recording.reader import Recording
 from kvtop.model.profile.scope import WHOLE_RUN

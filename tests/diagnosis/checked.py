@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from kvtop.analysis.functions.source_locations import SourceLocator
 from kvtop.analysis.requests.routes import traffic_in
-from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.timeline import timeline_of
 from kvtop.diagnosis.decision_table import Trace
 from kvtop.diagnosis.limits import LIMITS, failing_routes, host_limits, process_limits

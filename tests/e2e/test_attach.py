@@ -94,7 +94,7 @@ def test_another_users_process_is_refused_in_one_line(user: int, reason: str) ->
         code = (
             "import os, shutil, sys, kvtop.cli.start;"
             "import kvtop.session.live, kvtop.session.collectors;"
-            "import kvtop.session.running_cluster;"
+            "import kvtop.session.cluster.running;"
             "kvtop.collectors.cluster.catalog.shipped_programs();"
             "from kvtop.cli.main import main;"
             "os.setgid(65534); os.setuid(65534); sys.exit(main(sys.argv[1:]))"

@@ -6,7 +6,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from kvtop.analysis.cluster_health import ClusterHealth, assess_cluster
+from kvtop.analysis.cluster.health import ClusterHealth, assess_cluster
 from kvtop.model.events import Marker, MarkerKind, NodeState, NodeStatus, Role, StressStats
 from kvtop.model.state.run_state import RunState
 from tests.factories.run import START, make_state

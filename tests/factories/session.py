@@ -18,7 +18,7 @@ from kvtop.model.profile.listing import Listing
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.state.run_state import RunState
 from kvtop.session.base import Session
-from kvtop.session.cluster import next_load
+from kvtop.session.cluster.started import next_load
 from kvtop.session.collectors import LiveCollectors
 from kvtop.session.recorder import Recorder
 from kvtop.workload.supervisor.protocol import Fault

@@ -7,7 +7,7 @@ import gzip
 import pytest
 from hypothesis import given
 
-from kvtop.analysis.trim_stacks import trimmer_for
+from kvtop.analysis.stacks.trim_stacks import trimmer_for
 from kvtop.formats.pprof import InvalidPprofError, read_pprof, write_pprof
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.model import Profile, ProfileMeta

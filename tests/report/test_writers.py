@@ -13,7 +13,7 @@ import pytest
 from markdown_it import MarkdownIt
 from msgspec.structs import replace
 
-from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.functions.app_frames import AppFunction
 from kvtop.diagnosis.model import Diagnosis, Finding, Kind, OutlineRow, Severity
 from kvtop.report.blocks import (
     Chart,

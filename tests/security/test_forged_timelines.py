@@ -5,8 +5,8 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.analysis.source_locations import SourceLocator
-from kvtop.analysis.thread_groups import ThreadOverview
+from kvtop.analysis.functions.source_locations import SourceLocator
+from kvtop.analysis.threads.groups import ThreadOverview
 from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.model.events import (
     Event,

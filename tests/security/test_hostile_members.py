@@ -25,7 +25,7 @@ from kvtop.config.settings import UsageError
 from kvtop.linux import sock_diag
 from kvtop.linux.process_owner import FirstOwners
 from kvtop.model.events import CollectorStatus, Event, Health, LogLine, NodeStatus, StressStats
-from kvtop.session.running_cluster import find_cluster
+from kvtop.session.cluster.running import find_cluster
 from kvtop.targets.lookup import UnclearService, find_services
 from kvtop.util import redact
 from kvtop.util.async_tasks import cancel

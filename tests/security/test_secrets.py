@@ -15,7 +15,7 @@ import pytest
 from kvtop.collectors.proc.machine_collector import MachineCollector
 from kvtop.config.crash_log import report_crash
 from kvtop.model.events import Event
-from kvtop.session.supervisor import SupervisorProcess
+from kvtop.session.cluster.supervisor import SupervisorProcess
 from kvtop.targets.attach import target_of
 from kvtop.workload.supervisor import protocol
 from tests.collectors.helpers import KVTOP, kvtop, processes, running, until

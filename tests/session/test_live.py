@@ -28,11 +28,11 @@ from kvtop.model.events import (
 )
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.session import make_session
-from kvtop.session.cluster import ClusterSession
+from kvtop.session.cluster.started import ClusterSession
+from kvtop.session.cluster.supervisor import SupervisorProcess
 from kvtop.session.collectors import LiveCollectors
 from kvtop.session.errors import FaultError
 from kvtop.session.live import AttachedSession
-from kvtop.session.supervisor import SupervisorProcess
 from kvtop.targets.attach import children
 from kvtop.workload.supervisor.protocol import Kill, Pause, Restart, Resume
 from tests.collectors.helpers import processes, until

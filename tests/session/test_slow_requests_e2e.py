@@ -11,8 +11,8 @@ import pytest
 from kvtop.analysis.requests.routes import measure_traffic
 from kvtop.analysis.requests.stages import Phase
 from kvtop.model.events import PUT, Event, ServedRequests, ThreadState
-from kvtop.session.running_cluster import read_description
-from kvtop.session.supervisor import SupervisorProcess
+from kvtop.session.cluster.running import read_description
+from kvtop.session.cluster.supervisor import SupervisorProcess
 from tests.factories.run import make_state
 from tests.factories.session import config
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.analysis.client_load import MIN_SLOW_SECONDS
-from kvtop.analysis.cluster_health import ClusterCondition
+from kvtop.analysis.cluster.client_load import MIN_SLOW_SECONDS
+from kvtop.analysis.cluster.health import ClusterCondition
 from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.diagnosis.model import Diagnosis, Finding, Kind, Severity
 from kvtop.model.events import MarkerKind

@@ -11,7 +11,7 @@ import sys
 import time
 
 from kvtop.__main__ import main
-from kvtop.session.cluster import ClusterSession
+from kvtop.session.cluster.started import ClusterSession
 from kvtop.workload.supervisor import protocol
 
 STEPS = [argument for argument in sys.argv if re.fullmatch(r"[\d.]+:\w+:\w+", argument)]

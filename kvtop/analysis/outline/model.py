@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.functions.app_frames import AppFunction
 from kvtop.analysis.wall_time.slices import Slice, majority, total_seconds
 from kvtop.analysis.wall_time.wait_classifier import CALL_NAMES
 from kvtop.model.events import OnSocket, ThreadState

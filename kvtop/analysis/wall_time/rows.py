@@ -8,7 +8,7 @@ from collections.abc import Collection, Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.functions.app_frames import AppFunction
 from kvtop.analysis.wall_time.slices import Slice, seconds_by, total_seconds, waiter_count
 from kvtop.model.events import ThreadState
 from kvtop.model.profile.frames import Frame

@@ -13,8 +13,8 @@ from typing import ClassVar
 
 from typing_extensions import override
 
-from kvtop.analysis.app_frames import AppFunction
-from kvtop.analysis.function_tables import listed_symbols
+from kvtop.analysis.functions.app_frames import AppFunction
+from kvtop.analysis.functions.tables import listed_symbols
 from kvtop.analysis.profiles import Measure, profile_of
 from kvtop.analysis.services import default_split, grouped
 from kvtop.analysis.wall_profile import WaitOptions, with_pools_merged

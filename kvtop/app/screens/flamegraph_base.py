@@ -16,10 +16,10 @@ from textual.app import ComposeResult
 from textual.containers import Container, Horizontal
 from typing_extensions import override
 
-from kvtop.analysis.app_frames import AppFunction
-from kvtop.analysis.function_tables import listed_functions, listed_symbols
-from kvtop.analysis.source_locations import SourceLocator
-from kvtop.analysis.trim_stacks import trimmer_for
+from kvtop.analysis.functions.app_frames import AppFunction
+from kvtop.analysis.functions.source_locations import SourceLocator
+from kvtop.analysis.functions.tables import listed_functions, listed_symbols
+from kvtop.analysis.stacks.trim_stacks import trimmer_for
 from kvtop.app.screens.base import ProfileScreen
 from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.neighbors import neighbors

@@ -7,9 +7,9 @@ from typing import ClassVar
 from typing_extensions import override
 
 from kvtop.app.screens.base import PaneScreen
+from kvtop.widgets.cluster.store_metrics import NodeDifferencesPane
 from kvtop.widgets.interfaces import RunViewer
 from kvtop.widgets.keys import Key
-from kvtop.widgets.store_metrics import NodeDifferencesPane
 
 
 class NodeScreen(PaneScreen):

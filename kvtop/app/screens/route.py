@@ -21,7 +21,7 @@ from kvtop.widgets.diagnosis import RouteDiagnosisPane
 from kvtop.widgets.interfaces import RunViewer
 from kvtop.widgets.key_bar import KeyBar, KeyHint
 from kvtop.widgets.keys import Key
-from kvtop.widgets.route_table import RouteTablePane
+from kvtop.widgets.requests.route_table import RouteTablePane
 from kvtop.widgets.samples import open_label
 from kvtop.widgets.time_labels import time_text
 

@@ -11,7 +11,7 @@ from typing import ClassVar
 from msgspec.structs import replace
 from typing_extensions import override
 
-from kvtop.analysis.run_queue import run_queue_table
+from kvtop.analysis.threads.run_queue import run_queue_table
 from kvtop.app.screens.base import PaneScreen
 from kvtop.model.events import Health
 from kvtop.model.events.trace import TraceCoverage, TraceReading, TraceView

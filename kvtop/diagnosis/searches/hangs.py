@@ -10,10 +10,10 @@ from collections.abc import Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvtop.analysis import hangs
-from kvtop.analysis.hangs import MAX_CORES_OF_IDLE_RUNTIME, WAITS_DURING_WORK, Awaited
 from kvtop.analysis.outline.model import walk
-from kvtop.analysis.thread_stacks import ThreadStack
+from kvtop.analysis.threads import hangs
+from kvtop.analysis.threads.hangs import MAX_CORES_OF_IDLE_RUNTIME, WAITS_DURING_WORK, Awaited
+from kvtop.analysis.threads.stacks import ThreadStack
 from kvtop.analysis.wall_time.slices import seconds_by
 from kvtop.diagnosis.finding_templates import FindingTemplate, Panes
 from kvtop.diagnosis.findings import make_finding

@@ -7,7 +7,7 @@ from math import inf
 from msgspec.structs import replace
 
 from kvtop.analysis.crashes import as_at_exit
-from kvtop.analysis.out_of_memory import (
+from kvtop.analysis.memory.out_of_memory import (
     OomVictim,
     oom_victims,
     readings_before_exit,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.functions.app_frames import AppFunction
 from kvtop.diagnosis.metrics import ProgramMetrics
 from kvtop.model.profile.code_origin import CodeOrigin, code_origin
 

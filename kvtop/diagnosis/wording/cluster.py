@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvtop.analysis.cluster_health import (
+from kvtop.analysis.cluster.health import (
     ClusterCondition,
     ClusterHealth,
     Lag,

@@ -8,8 +8,8 @@ from itertools import groupby, takewhile
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.command.time_breakdown import InChildren
+from kvtop.analysis.functions.app_frames import AppFunction
 from kvtop.analysis.outline.call_paths import (
     is_application,
     is_call,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.functions.app_frames import AppFunction
 from kvtop.analysis.requests.routes import MIN_SHARE_OF_FULL_TRACING
 from kvtop.analysis.wall_time.library_calls import call_name
 from kvtop.diagnosis.waiters import Wait

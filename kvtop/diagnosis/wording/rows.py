@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvtop.analysis.native_work import NativeWork
+from kvtop.analysis.functions.native_work import NativeWork
 from kvtop.analysis.outline.tree import MIN_SHARE_OF_CHAIN
 from kvtop.analysis.requests.stages import PARKED_STATES, Phase, step_name
 from kvtop.analysis.requests.table import Reason, Row

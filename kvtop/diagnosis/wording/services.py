@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from kvtop.analysis.app_frames import AppFunction
-from kvtop.diagnosis.machine_snapshot import ServiceName
+from kvtop.analysis.functions.app_frames import AppFunction
+from kvtop.diagnosis.machine.snapshot import ServiceName
 from kvtop.diagnosis.units import percent
 from kvtop.diagnosis.wording.phrases import function_location, optional
 from kvtop.model.profile.frames import FrameKind

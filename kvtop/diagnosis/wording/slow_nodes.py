@@ -6,11 +6,11 @@ from collections.abc import Callable, Sequence
 
 from msgspec import Struct
 
-from kvtop.analysis.client_load import MIN_STALL_SECONDS
-from kvtop.analysis.cluster_health import ClusterHealth, NodeProblem, ProblemKind
-from kvtop.analysis.node_figures import Cost, CostSource, NodeFigures
-from kvtop.analysis.node_incidents import LastSeconds, WorstFigures
-from kvtop.analysis.node_troubles import CpuShortage
+from kvtop.analysis.cluster.client_load import MIN_STALL_SECONDS
+from kvtop.analysis.cluster.health import ClusterHealth, NodeProblem, ProblemKind
+from kvtop.analysis.cluster.node_figures import Cost, CostSource, NodeFigures
+from kvtop.analysis.cluster.node_incidents import LastSeconds, WorstFigures
+from kvtop.analysis.cluster.node_troubles import CpuShortage
 from kvtop.diagnosis.limits import RAISE_CPU_LIMIT
 from kvtop.diagnosis.units import percent
 from kvtop.diagnosis.wording.phrases import cores_text, join_sentences

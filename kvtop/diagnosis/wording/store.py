@@ -7,13 +7,12 @@ from collections.abc import Hashable, Iterator, Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.functions.app_frames import AppFunction
 from kvtop.analysis.outline.tree import MAX_PARTS, MIN_SHARE_OF_PART
 from kvtop.analysis.requests.routes import Traffic
 from kvtop.analysis.requests.stages import STORE_PHASES, Phase
 from kvtop.analysis.requests.table import Row
-from kvtop.diagnosis.model import OutlineRow
-from kvtop.diagnosis.store import (
+from kvtop.diagnosis.cluster.store import (
     ElectionCost,
     MainStall,
     SaturatedHost,
@@ -22,6 +21,7 @@ from kvtop.diagnosis.store import (
     main_function_of,
     operations,
 )
+from kvtop.diagnosis.model import OutlineRow
 from kvtop.diagnosis.units import percent
 from kvtop.diagnosis.wording.phrases import function_location, optional
 from kvtop.diagnosis.wording.rows import reason_phrase, row_title, stall_phrase

@@ -7,16 +7,16 @@ from math import inf
 
 from msgspec.structs import replace
 
-from kvtop.analysis.app_frames import AppFunction
-from kvtop.analysis.function_tables import listed_symbols, located_rows
-from kvtop.analysis.node_figures import figures_by_node
-from kvtop.analysis.node_metrics import current_metrics
+from kvtop.analysis.cluster.node_figures import figures_by_node
+from kvtop.analysis.cluster.node_metrics import current_metrics
+from kvtop.analysis.functions.app_frames import AppFunction
+from kvtop.analysis.functions.source_locations import SourceLocator
+from kvtop.analysis.functions.tables import listed_symbols, located_rows
 from kvtop.analysis.profiles import Measure, profile_of
 from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.routes import traffic_in
 from kvtop.analysis.run_metrics import client_totals
 from kvtop.analysis.services import machine_means
-from kvtop.analysis.source_locations import SourceLocator
 from kvtop.diagnosis.explain import explain
 from kvtop.diagnosis.model import Diagnosis
 from kvtop.model.events import REQUEST_TRACER, Health

@@ -14,7 +14,7 @@ from msgspec import Struct, to_builtins
 from msgspec.structs import replace
 
 from kvtop import __version__
-from kvtop.analysis.node_figures import NodeFigures
+from kvtop.analysis.cluster.node_figures import NodeFigures
 from kvtop.analysis.requests.routes import QUEUES
 from kvtop.analysis.wall_time.rows import BreakdownRow
 from kvtop.diagnosis.model import Diagnosis, Finding

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 
 from msgspec import Struct
 
-from kvtop.analysis.node_figures import NodeFigures
+from kvtop.analysis.cluster.node_figures import NodeFigures
 from kvtop.analysis.wall_time.rows import BreakdownRow
 from kvtop.diagnosis.model import Diagnosis
 from kvtop.model.events import (

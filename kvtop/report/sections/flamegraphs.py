@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from kvtop.analysis.function_tables import shown_stacks
+from kvtop.analysis.functions.tables import shown_stacks
 from kvtop.analysis.profiles import Measure
 from kvtop.formats.svg.write import SvgView, write_svg
 from kvtop.model.profile.model import ProfileMeta, Split

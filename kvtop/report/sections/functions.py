@@ -6,10 +6,10 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from kvtop.analysis.app_frames import AppFunction
-from kvtop.analysis.function_tables import listed_functions, listed_symbols
+from kvtop.analysis.functions.app_frames import AppFunction
+from kvtop.analysis.functions.source_locations import SourceLocator
+from kvtop.analysis.functions.tables import listed_functions, listed_symbols
 from kvtop.analysis.profiles import profile_of
-from kvtop.analysis.source_locations import SourceLocator
 from kvtop.model.events import Role
 from kvtop.model.profile.model import Profile, Split
 from kvtop.model.profile.ring import SampleFilter

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from kvtop.analysis.cluster.node_figures import figures_by_node
 from kvtop.analysis.crashes import as_at_exit
-from kvtop.analysis.node_figures import figures_by_node
 from kvtop.analysis.run_metrics import client_totals
 from kvtop.model.events import Marker, MarkerKind, NodeState, Role
 from kvtop.model.state.run_state import RunState

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 
-from kvtop.analysis.run_queue import run_queue_table
+from kvtop.analysis.threads.run_queue import run_queue_table
 from kvtop.model.events.trace import QueueRow, TraceCoverage, TraceReading, TraceView
 from kvtop.model.state.run_state import default_label
 from kvtop.report.blocks import Section, Table, Text, code_columns, number_columns

@@ -8,7 +8,7 @@ from math import sqrt
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.functions.app_frames import AppFunction
 from kvtop.model.profile.frames import FrameKind, short_file_name
 from kvtop.model.profile.labels import object_name
 from kvtop.model.profile.languages.javascript import V8_BUILTINS_FILE

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from kvtop.analysis.node_figures import NodeFigures
+from kvtop.analysis.cluster.node_figures import NodeFigures
 from kvtop.model.events import NodeState, NodeStatus, Role
 from kvtop.report.blocks import Table, number_columns, text_columns
 from kvtop.util.formatting import (

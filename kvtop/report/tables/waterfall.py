@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.functions.app_frames import AppFunction
 from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.stages import PARKED_STATES, Request, Stage, total_duration
 from kvtop.diagnosis.wording.phrases import function_location

@@ -8,7 +8,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from kvtop.analysis.profiles import profile_of
-from kvtop.analysis.trim_stacks import trimmer_for
+from kvtop.analysis.stacks.trim_stacks import trimmer_for
 from kvtop.model.events import Role
 from kvtop.model.profile.diff import Normalise, Side
 from kvtop.model.profile.model import Split

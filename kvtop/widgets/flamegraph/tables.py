@@ -10,7 +10,7 @@ from textual import events
 from textual.message import Message
 from typing_extensions import override
 
-from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.functions.app_frames import AppFunction
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.hotspots import Hotspot
 from kvtop.util.formatting import plural

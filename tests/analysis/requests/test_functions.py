@@ -7,7 +7,7 @@ from math import inf
 
 import pytest
 
-from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.functions.app_frames import AppFunction
 from kvtop.analysis.requests.attribution import measured_requests
 from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.routes import measure_traffic

@@ -15,7 +15,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.analysis.function_details import function_in
+from kvtop.analysis.functions.details import function_in
 from kvtop.collectors.perf.annotate.disassembly import InstructionBlock, annotate, parse_annotate
 from kvtop.collectors.perf.annotate.perf_data import AnnotateError, SampleRange, run_tool
 from kvtop.collectors.perf.command import Sampling

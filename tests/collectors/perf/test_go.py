@@ -15,7 +15,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.analysis.function_details import function_in
+from kvtop.analysis.functions.details import function_in
 from kvtop.collectors.perf import command, pipe
 from kvtop.collectors.perf.command import Sampling
 from kvtop.collectors.perf.go_callers import COPY_EVENT, skipped_caller

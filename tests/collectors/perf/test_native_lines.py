@@ -13,7 +13,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvtop.analysis.function_details import function_in
+from kvtop.analysis.functions.details import function_in
 from kvtop.collectors.perf.late_lines import LateLines
 from kvtop.collectors.perf.script import ScriptParser
 from kvtop.collectors.perf.source_frames import SourceFrames

@@ -6,7 +6,7 @@ from math import inf
 
 import pytest
 
-from kvtop.analysis.native_work import SORTING_ROWS, TABLE_SCAN, TEMPORARY_FILES, Activity
+from kvtop.analysis.functions.native_work import SORTING_ROWS, TABLE_SCAN, TEMPORARY_FILES, Activity
 from kvtop.analysis.outline import model
 from kvtop.analysis.requests.outline import Statement, blocked_statements, by_statement
 from kvtop.analysis.requests.routes import measure_traffic

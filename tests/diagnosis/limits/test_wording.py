@@ -11,9 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from kvtop.analysis.app_frames import AppFunction
-from kvtop.analysis.client_load import LoadSummary
-from kvtop.analysis.cluster_health import (
+from kvtop.analysis.cluster.client_load import LoadSummary
+from kvtop.analysis.cluster.health import (
     ClusterCondition,
     ClusterHealth,
     Lag,
@@ -21,18 +20,19 @@ from kvtop.analysis.cluster_health import (
     NodeProblem,
     ProblemKind,
 )
-from kvtop.analysis.node_functions import NodeFunction
+from kvtop.analysis.cluster.node_functions import NodeFunction
+from kvtop.analysis.functions.app_frames import AppFunction
 from kvtop.analysis.run_metrics import client_totals
-from kvtop.diagnosis.cluster import (
+from kvtop.diagnosis.cluster.limits import (
     CLUSTER_ROWS,
     cluster_findings,
     cluster_summary,
 )
-from kvtop.diagnosis.cluster_state import ClusterState
+from kvtop.diagnosis.cluster.state import ClusterState
 from kvtop.diagnosis.decision_table import Trace
 from kvtop.diagnosis.findings import make_finding
 from kvtop.diagnosis.limits import LIMITS, followed_server_limits
-from kvtop.diagnosis.machine import MACHINE_ROWS
+from kvtop.diagnosis.machine.limits import MACHINE_ROWS
 from kvtop.diagnosis.model import (
     MAX_HEADLINE_LENGTH,
     Finding,
@@ -61,8 +61,8 @@ from tests.diagnosis.limits.test_failing_routes import failing_with
 from tests.diagnosis.limits.test_followed_server import COLLECTING, front
 from tests.diagnosis.limits.test_heap import jvm
 from tests.diagnosis.limits.test_host import client, starved
-from tests.diagnosis.limits.test_machine import diagnose
 from tests.diagnosis.limits.test_processes import php_server
+from tests.diagnosis.machine.test_limits import diagnose
 from tests.diagnosis.scenario import IN_EPOLL, PID, SCOPE, Scenario
 from tests.diagnosis.searches.test_busy_loops import EPOLL, loop
 from tests.diagnosis.searches.test_memory import LEAK, SESSIONS, counted

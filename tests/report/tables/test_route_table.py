@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.functions.app_frames import AppFunction
 from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.routes import Route
 from kvtop.analysis.requests.stages import Phase

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from kvtop.config.settings import Config, UsageError
-from kvtop.session.started_store import prepare_store
+from kvtop.session.cluster.started_store import prepare_store
 from kvtop.workload.node.kvserver import KvServer, Options
 from kvtop.workload.node.limits import may_share_entry, rejection_reason
 from kvtop.workload.node.removed_operations import RemovedOperation, check_directory

@@ -1,0 +1,543 @@
+"""Assesses the current condition of a Raft cluster from the newest status of its nodes.
+
+`assess_cluster` is pure. It reads the run state, and takes the time of the newest status as the
+present, so a replay gives the same result. The diagnosis has the wording.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from enum import StrEnum
+from functools import partial
+from weakref import WeakKeyDictionary
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from kvtop.analysis.cluster import node_incidents, node_troubles
+from kvtop.analysis.cluster.node_figures import RECENT_SECONDS, NodeFigures, halves, node_figures
+from kvtop.analysis.cluster.node_troubles import CpuShortage
+from kvtop.model.events import Marker, MarkerKind, NodeState, NodeStatus, Role
+from kvtop.model.profile.scope import DEFAULT_WINDOW
+from kvtop.model.state.history import ClusterHistory
+from kvtop.model.state.leadership import Election
+from kvtop.model.state.run_state import RunState
+from kvtop.model.state.sync_history import Sync
+
+MIN_LAG_SECONDS = 5.0
+"""A follower is always a little behind, and a store's log may report its commit index late."""
+MIN_TREND_SECONDS = 2.0
+"""A follower that has just rejoined needs about this long to show its pace."""
+LAG_HISTORY_SECONDS = 60.0
+"""Bounds the work per call. A longer lag is reported as this long."""
+MIN_ISOLATION_SECONDS = 1.5
+"""A connected node hears of a leader within a heartbeat. This allows for three status polls."""
+STALE_LEADER_SECONDS = 3.0
+"""Followers name a lost leader until their election timeout ends: up to 2 s in etcd."""
+PROGRESS_SECONDS = 1.0
+"""Work that completed this recently shows that the cluster has a quorum."""
+MIN_VOTERS_TO_SURVIVE_FAILURE = 3
+RECENT_RESTART_SECONDS = 10.0
+"""A restart is over in about a second, which is too short to read about it."""
+
+
+class ClusterCondition(StrEnum):
+    """The state of the cluster as a whole."""
+
+    STARTING = "starting"
+    HEALTHY = "healthy"
+    DEGRADED = "degraded"
+    """The cluster serves requests, but a node has a problem."""
+    ELECTING = "electing"
+    """A majority of the nodes is available, but none of them leads."""
+    NO_QUORUM = "no quorum"
+    UNKNOWN = "unknown"
+    """No node answers, but the cluster may be well."""
+
+
+class ProblemKind(StrEnum):
+    """The problems that a node can have, from the most to the least severe."""
+
+    DOWN = "down"
+    PAUSED = "paused"
+    PARTITIONED = "partitioned"
+    """It answers kvtop, but has no contact with the leader."""
+    UNREACHABLE = "unreachable"
+    """Its status port does not answer, or the nodes that kvtop sees have no contact with it."""
+    NOT_SERVING = "not-serving"
+    """It reports its status, but kvtop's test reads fail."""
+    FAILED = "failed"
+    """It reports an error of its own, such as a full disk."""
+    RESTARTING = "restarting"
+    FULL = "full"
+    """Its database has reached its limit, so it refuses writes."""
+    ALARM = "alarm"
+    SHORT_OF_CPU = "short-of-cpu"
+    SLOW_DISK = "slow-disk"
+    DISK_STALL = "disk-stall"
+    LARGE_READS = "large-reads"
+    FAR = "far"
+    LAGGING = "lagging"
+
+    @property
+    def loses_vote(self) -> bool:
+        """Whether such a node is missing from the quorum."""
+        return not self.is_slowdown and self not in (
+            ProblemKind.FULL,
+            ProblemKind.ALARM,
+            ProblemKind.LAGGING,
+        )
+
+    @property
+    def is_slowdown(self) -> bool:
+        """Whether such a node works, but makes requests wait."""
+        return self in (
+            ProblemKind.SHORT_OF_CPU,
+            ProblemKind.SLOW_DISK,
+            ProblemKind.LARGE_READS,
+            ProblemKind.FAR,
+            ProblemKind.DISK_STALL,
+        )
+
+
+class LagTrend(StrEnum):
+    """How a follower's distance from the leader is changing."""
+
+    STUCK = "stuck"
+    GROWING = "growing"
+    SHRINKING = "shrinking"
+    UNKNOWN = "unknown"
+    """It has been a follower for less than `MIN_TREND_SECONDS`."""
+
+
+class Lag(Struct, frozen=True):
+    """How far a follower's commit index is behind the leader's."""
+
+    entries: int
+    seconds: float
+    """The age of the oldest entry that the follower has not committed."""
+    trend: LagTrend
+
+
+class NodeProblem(Struct, frozen=True):
+    """A problem of one node."""
+
+    node: str
+    kind: ProblemKind
+    is_leader: bool = False
+    """Whether the node leads, or did when the problem began."""
+    injected: bool = False
+    """Whether kvtop injected it. Known for pauses, partitions and slow disks."""
+    reason: str = ""
+    """DOWN: how the process ended, if known. UNREACHABLE, FAILED, ALARM: the error."""
+    pid: int | None = None
+    """PAUSED: the node's PID."""
+    fdatasync_seconds: float | None = None
+    """SLOW_DISK: the typical duration; None until the slowdown has been measured."""
+    stall: Sync | None = None
+    """DISK_STALL: the longest one."""
+    lag: Lag | None = None
+    """LAGGING: how far the node is behind."""
+    shortage: CpuShortage | None = None
+    """SHORT_OF_CPU: how that is known."""
+    figures: NodeFigures = NodeFigures()
+    """For a node that votes, unless the load is traced."""
+    db_limit: int | None = None
+    """FULL: in bytes."""
+    is_role_known: bool = True
+    """False if it was missing before kvtop could tell whether it led."""
+    host: str = ""
+    """Where it runs, if that is another machine."""
+    is_unseen: bool = False
+    """UNREACHABLE: whether only its peers say so."""
+    denies_access: bool = False
+    """UNREACHABLE: whether it wants a token, or a better one."""
+
+
+class ClusterHealth(Struct, frozen=True):
+    """The cluster's condition at one moment, and the problems of its nodes."""
+
+    time: float
+    """The time of the newest status."""
+    condition: ClusterCondition
+    available: int
+    """The nodes that can vote and store entries now."""
+    total: int
+    leader: str | None
+    term: int | None
+    commit: int | None
+    problems: tuple[NodeProblem, ...] = ()
+    """The most severe first."""
+    election: Election | None = None
+    """The latest one. Its ``previous_leader`` is None if kvtop has only seen one leader."""
+    restarted: tuple[str, ...] = ()
+    """The nodes without a problem that were restarted within `RECENT_RESTART_SECONDS`."""
+    unseen: int = 0
+    """Those of the ``available`` nodes of which kvtop knows only from the others."""
+    seen: tuple[str, ...] = ()
+    """The nodes that answer."""
+    rivals: tuple[str, ...] = ()
+    """The other nodes that keep saying that they lead in the leader's term, which Raft forbids."""
+    removed: tuple[str, ...] = ()
+    """The former members, if too few are left to survive a failure."""
+
+    @property
+    def majority(self) -> int:
+        """The number of nodes that a quorum needs."""
+        return self.total // 2 + 1
+
+    def election_that_replaced(self, problem: NodeProblem) -> Election | None:
+        """Return the latest election if it replaced the leader that has this problem."""
+        if self.election is None or self.election.previous_leader != problem.node:
+            return None
+        if self.election.leader == problem.node:
+            return None  # It was re-elected before the problem began.
+        if problem.stall is not None:
+            # Both are seen late: a stall once it has ended, and an election after its timeout.
+            apart = abs(problem.stall.seen_at - self.election.time)
+            is_during = apart <= problem.stall.seconds + STALE_LEADER_SECONDS
+            return self.election if is_during else None
+        return self.election if problem.is_leader and problem.kind.loses_vote else None
+
+
+_LATEST = WeakKeyDictionary[RunState, tuple[object, ClusterHealth]]()
+
+
+def assess_cluster(state: RunState) -> ClusterHealth | None:
+    """Return the cluster's condition now, or None if no node has reported a status."""
+    if not state.cluster.nodes:
+        return None
+    # Several panes ask on each tick.
+    revision = state.event_count, state.cluster.revision
+    if state not in _LATEST or _LATEST[state][0] != revision:
+        _LATEST[state] = revision, _assess(state)
+    return _LATEST[state][1]
+
+
+def _assess(state: RunState) -> ClusterHealth:
+    cluster = state.cluster
+    nodes = [cluster.nodes[name] for name in sorted(cluster.nodes)]
+    now = max(node.time for node in nodes)
+    outages = [problem for node in nodes if (problem := _find_outage(state, node))]
+    missing = {problem.node for problem in outages}
+    present = [node for node in nodes if node.name not in missing]
+    available = [node for node in present if node.state is not NodeState.STARTING]
+    # A leader whose reads fail goes on leading until the others replace it.
+    still_vote = [cluster.nodes[outage.node] for outage in outages if _only_fails_reads(outage)]
+    leader = _find_leader(cluster, [*available, *still_vote])
+    slowdowns = [
+        problem
+        for node in (*available, *still_vote)
+        for problem in _find_slowdowns(state, node, leader)
+    ]
+    voters = [node for node in available if not node.is_learner]
+    problems = sorted(
+        outages + slowdowns, key=lambda problem: list(ProblemKind).index(problem.kind)
+    )
+
+    leader_name = leader.name if leader else _find_unwatched_leader(cluster, available, now)
+    condition = _classify(state, problems, leader_name, now)
+    rivals, removed = _find_rivals(cluster, available, leader), _find_unreplaced(cluster)
+    if (rivals or removed) and condition is ClusterCondition.HEALTHY:
+        condition = ClusterCondition.DEGRADED
+    return ClusterHealth(
+        time=now,
+        condition=condition,
+        available=len(voters),
+        total=sum(not node.is_learner for node in nodes),
+        unseen=sum(node.state is NodeState.UNSEEN for node in voters),
+        seen=tuple(node.name for node in nodes if node.has_answered),
+        leader=None if condition is ClusterCondition.NO_QUORUM else leader_name,
+        term=leader.term if leader else _highest(node.term for node in available),
+        commit=_highest(node.commit for node in (*nodes, *cluster.last_connected.values())),
+        problems=tuple(problems),
+        election=cluster.leadership.election,
+        restarted=_find_recent_restarts(state, problems, now),
+        rivals=rivals,
+        removed=removed,
+    )
+
+
+def _only_fails_reads(problem: NodeProblem) -> bool:
+    return problem.kind is ProblemKind.NOT_SERVING
+
+
+def _highest(values: Iterable[int | None]) -> int | None:
+    return max((value for value in values if value is not None), default=None)
+
+
+def _latest_marker(state: RunState, node: str, kinds: Collection[MarkerKind]) -> Marker | None:
+    for marker in reversed(state.markers.items):
+        if marker.label == node and marker.kind in kinds:
+            return marker
+    return None
+
+
+# ---- the condition ------------------------------------------------------------------------------
+
+
+def _classify(
+    state: RunState, problems: Sequence[NodeProblem], leader: str | None, now: float
+) -> ClusterCondition:
+    cluster = state.cluster
+    voters = {name for name, node in cluster.nodes.items() if not node.is_learner}
+    lost = [each for each in problems if each.kind.loses_vote and each.node in voters]
+    lost = [problem for problem in lost if not _only_fails_reads(problem)]  # It may still vote.
+    only_unreachable = {problem.kind for problem in lost} == {ProblemKind.UNREACHABLE}
+    if only_unreachable and _is_making_progress(state, now):
+        return ClusterCondition.DEGRADED  # The nodes work, although kvtop cannot reach them.
+    known_lost = sum(problem.kind is not ProblemKind.UNREACHABLE for problem in lost)
+    if state.info.watched and known_lost < len(voters) / 2:
+        if not any(node.has_answered for node in cluster.nodes.values()):
+            return ClusterCondition.UNKNOWN
+        if leader is not None and lost:
+            return ClusterCondition.DEGRADED  # A leader without a majority soon steps down.
+    if len(lost) >= len(voters) / 2:
+        return ClusterCondition.NO_QUORUM
+    if leader is None:
+        return ClusterCondition.ELECTING if _has_begun(state) else ClusterCondition.STARTING
+    if problems:
+        return ClusterCondition.DEGRADED
+    if any(node.state is NodeState.STARTING for node in cluster.nodes.values()):
+        return ClusterCondition.STARTING
+    return ClusterCondition.HEALTHY
+
+
+def _has_begun(state: RunState) -> bool:
+    """Return whether the cluster is past its first election."""
+    if state.cluster.leadership.election is not None:
+        return True
+    # A cluster that ran before kvtop came has begun, but its roles may not be known yet.
+    knows_roles = any(node.role is not Role.UNKNOWN for node in state.cluster.nodes.values())
+    return state.info.watched and knows_roles
+
+
+def _is_making_progress(state: RunState, now: float) -> bool:
+    """Return whether clients were served, or a commit index advanced, just now."""
+    since = now - PROGRESS_SECONDS
+    stress = state.throughput.last
+    if stress is not None and stress.time >= since:
+        return stress.operations > 0
+    for commits in state.cluster.commits.values():
+        if len({commit for _, commit in commits.since(since)}) > 1:
+            return True
+    return False
+
+
+def _find_leader(cluster: ClusterHistory, available: Iterable[NodeStatus]) -> NodeStatus | None:
+    leaders = [node for node in available if node.role is Role.LEADER]
+    return cluster.newest_of(leaders) if leaders else None
+
+
+def _find_rivals(
+    cluster: ClusterHistory, available: Iterable[NodeStatus], leader: NodeStatus | None
+) -> tuple[str, ...]:
+    """Wait for several readings, because a node's role and term may come from two pages."""
+    if leader is None or leader.term is None:
+        return ()
+
+    def seconds_together(node: NodeStatus) -> float:
+        began = max(cluster.role_history[each.name][-1].time for each in (node, leader))
+        return min(node.time, leader.time) - began
+
+    others = (node for node in available if node is not leader and node.role is Role.LEADER)
+    in_same_term = (node for node in others if node.term == leader.term)
+    return tuple(
+        node.name for node in in_same_term if seconds_together(node) >= STALE_LEADER_SECONDS
+    )
+
+
+def _find_unreplaced(cluster: ClusterHistory) -> tuple[str, ...]:
+    """Consul removes a dead server within seconds, which does not make its cluster healthy."""
+    if sum(not node.is_learner for node in cluster.nodes.values()) >= MIN_VOTERS_TO_SURVIVE_FAILURE:
+        return ()
+    return tuple(sorted(cluster.role_history.keys() - cluster.nodes.keys()))
+
+
+def _find_unwatched_leader(
+    cluster: ClusterHistory, available: Iterable[NodeStatus], now: float
+) -> str | None:
+    """Return the leader that followers name, if kvtop has no status of it."""
+    last_seen_at = cluster.leadership.last_seen_at
+    if last_seen_at is not None and now - last_seen_at < STALE_LEADER_SECONDS:
+        return None
+    for node in available:
+        named = cluster.nodes.get(node.leader or "")
+        is_unwatched = named is None or (named.state is NodeState.UNSEEN and not named.error)
+        if node.role is Role.FOLLOWER and node.leader and is_unwatched:
+            return node.leader
+    return None
+
+
+def _find_recent_restarts(
+    state: RunState, problems: Iterable[NodeProblem], now: float
+) -> tuple[str, ...]:
+    restarted = set()
+    for marker in reversed(state.markers.items):
+        if marker.time < now - RECENT_RESTART_SECONDS:
+            break
+        if marker.kind is MarkerKind.RESTART and marker.label in state.cluster.nodes:
+            restarted.add(marker.label)
+    return tuple(sorted(restarted - {problem.node for problem in problems}))
+
+
+# ---- nodes that are missing from the quorum -----------------------------------------------------
+
+
+def _find_outage(state: RunState, node: NodeStatus) -> NodeProblem | None:
+    problem = _classify_outage(state, node)
+    last_connected = state.cluster.last_connected.get(node.name)
+    if problem is None:
+        return None
+    if last_connected is None:
+        return replace(problem, is_role_known=not state.info.watched)
+    return replace(problem, is_leader=last_connected.role is Role.LEADER)
+
+
+def _classify_outage(state: RunState, node: NodeStatus) -> NodeProblem | None:
+    name = node.name
+    if node.state is NodeState.DOWN:
+        ended = _latest_marker(state, name, (MarkerKind.KILL, MarkerKind.EXIT))
+        return NodeProblem(name, ProblemKind.DOWN, reason=ended.text if ended else "")
+    injected_pause = node.state is NodeState.PAUSED
+    if injected_pause or _is_stopped(state, node):
+        return NodeProblem(name, ProblemKind.PAUSED, injected=injected_pause, pid=node.pid)
+    if node.partitioned:
+        return NodeProblem(name, ProblemKind.PARTITIONED, injected=True)
+    if node.state is NodeState.STARTING:
+        is_first_start = _latest_marker(state, name, (MarkerKind.RESTART,)) is None
+        return None if is_first_start else NodeProblem(name, ProblemKind.RESTARTING)
+    if node.state is NodeState.SILENT and _is_starved(state, node):
+        return None
+    if node.error:
+        kind = ProblemKind.FAILED if node.has_answered else ProblemKind.UNREACHABLE
+        is_unseen = node.state is NodeState.UNSEEN
+        return NodeProblem(
+            name, kind, reason=node.error, is_unseen=is_unseen, denies_access=node.denies_access
+        )
+    if node.state is NodeState.SILENT:
+        return NodeProblem(name, ProblemKind.UNREACHABLE)
+    if _is_isolated(state.cluster, node) and not _is_leader_short_of_cpu(state):
+        return NodeProblem(name, ProblemKind.PARTITIONED)
+    if node_incidents.fails_test_reads(state, node):
+        return NodeProblem(name, ProblemKind.NOT_SERVING)
+    return None
+
+
+def _is_stopped(state: RunState, node: NodeStatus) -> bool:
+    """Return whether /proc shows that somebody else has sent the node SIGSTOP."""
+    usage = state.processes.usage.get(node.name)
+    if usage is None or usage.status != "stopped" or usage.pid != node.pid:
+        return False
+    resumed = _latest_marker(state, node.name, (MarkerKind.RESUME,))
+    return resumed is None or resumed.time < usage.time
+
+
+def _is_starved(state: RunState, node: NodeStatus) -> bool:
+    """Return whether the kernel knows that a silent node is only waiting for a CPU."""
+    both = halves(state, node.name, state.newest)
+    return node_troubles.cpu_shortage(state, node, both, has_slow_syncs=True) is CpuShortage.QUOTA
+
+
+def _is_leader_short_of_cpu(state: RunState) -> bool:
+    """Its heartbeats are then late, and a follower loses it without any fault of the network."""
+    leader = state.cluster.nodes.get(state.cluster.leader or "")
+    troubles = () if leader is None else _troubles(state, leader)
+    return any(each.kind is ProblemKind.SHORT_OF_CPU for each in troubles)
+
+
+def _is_isolated(cluster: ClusterHistory, node: NodeStatus) -> bool:
+    """Return whether a node keeps reporting no leader although there is one."""
+    led_since = cluster.leadership.led_since
+    leaderless_since = cluster.leaderless_since.get(node.name)
+    if led_since is None or leaderless_since is None:
+        return False
+    return node.time - max(led_since, leaderless_since) >= MIN_ISOLATION_SECONDS
+
+
+# ---- nodes that vote, but are slow --------------------------------------------------------------
+
+
+def _find_slowdowns(
+    state: RunState, node: NodeStatus, leader: NodeStatus | None
+) -> list[NodeProblem]:
+    problems = [
+        replace(each, is_leader=node is leader, host=node.host) for each in _troubles(state, node)
+    ]
+    if problems or leader is None or node is leader:
+        return problems
+    lag = _measure_lag(state.cluster, node, leader)
+    return [] if lag is None else [NodeProblem(node.name, ProblemKind.LAGGING, lag=lag)]
+
+
+def _troubles(state: RunState, node: NodeStatus) -> Iterator[NodeProblem]:
+    name, slow_sync = node.name, node_troubles.slow_sync_seconds(state.cluster, node)
+    if state.has_traced_load or node.disk_delay:
+        # An idle node makes no fdatasync calls, so an injected delay cannot always be measured.
+        if slow_sync is not None or node.disk_delay:
+            is_injected = node.disk_delay > 0
+            yield NodeProblem(
+                name, ProblemKind.SLOW_DISK, injected=is_injected, fdatasync_seconds=slow_sync
+            )
+        return
+    figures, both = node_figures(state, name, state.newest), halves(state, name, state.newest)
+    problem = partial(NodeProblem, name, figures=figures)
+    if slow_sync is None and node_troubles.has_lasting_slow_syncs(state, node, both):
+        slow_sync = figures.sync_seconds
+    if slow_sync is not None and _is_one_stall(state, name, figures):
+        slow_sync = None
+    shortage = node_troubles.cpu_shortage(state, node, both, slow_sync is not None)
+    has_large_reads = node_troubles.serves_large_reads(both)
+    if node_troubles.is_full(node, figures):
+        yield problem(ProblemKind.FULL, db_limit=node.db_limit)
+    elif node.alarm:
+        yield problem(ProblemKind.ALARM, reason=node.alarm)
+    # The threads of a busy node queue behind each other, which makes its pings late too.
+    is_busy = has_large_reads or node_troubles.is_busy(both)
+    if shortage is CpuShortage.QUOTA or (shortage and not is_busy):
+        yield problem(ProblemKind.SHORT_OF_CPU, shortage=shortage, fdatasync_seconds=slow_sync)
+    if slow_sync is not None and (shortage is None or node_troubles.waits_for_disk(state, node)):
+        yield problem(ProblemKind.SLOW_DISK, fdatasync_seconds=slow_sync)
+    elif stall := node_incidents.disk_stall(
+        state, name, state.newest - DEFAULT_WINDOW, state.newest
+    ):
+        yield problem(ProblemKind.DISK_STALL, stall=stall)
+    if has_large_reads:
+        yield problem(ProblemKind.LARGE_READS)
+    if shortage is None and node_troubles.is_far(state, node):
+        yield problem(ProblemKind.FAR)
+
+
+def _is_one_stall(state: RunState, name: str, figures: NodeFigures) -> bool:
+    """Return whether a single sync has most of the recent time in syncs, and so makes the mean."""
+    stall = node_incidents.disk_stall(state, name, state.newest - RECENT_SECONDS, state.newest)
+    return stall is not None and stall.seconds > (figures.sync_share or 1.0) * RECENT_SECONDS / 2
+
+
+def _measure_lag(cluster: ClusterHistory, node: NodeStatus, leader: NodeStatus) -> Lag | None:
+    """Return a follower's lag if it lacks an entry that was committed `MIN_LAG_SECONDS` ago."""
+    if node.commit is None or leader.commit is None or node.commit >= leader.commit:
+        return None
+    earlier = node.time - MIN_LAG_SECONDS
+    leader_earlier = cluster.commits[leader.name].value_at(earlier)
+    node_earlier = cluster.commits[node.name].value_at(earlier)
+    if leader_earlier is None or node_earlier is None or node.commit >= leader_earlier:
+        return None
+    history = cluster.commits[leader.name].since(node.time - LAG_HISTORY_SECONDS)
+    ahead_at = (time for time, commit in history if commit is not None and commit > node.commit)
+    trend = _lag_trend(cluster, node, leader)
+    return Lag(leader.commit - node.commit, node.time - next(ahead_at, earlier), trend)
+
+
+def _lag_trend(cluster: ClusterHistory, node: NodeStatus, leader: NodeStatus) -> LagTrend:
+    """Compare the progress of the two. A follower's pace before it rejoined says nothing."""
+    since = max(node.time - MIN_LAG_SECONDS, cluster.role_history[node.name][-1].time)
+    if node.time - since < MIN_TREND_SECONDS:
+        return LagTrend.UNKNOWN
+    progress, leader_progress = (
+        (each.commit or 0) - (cluster.commits[each.name].value_at(since) or 0)
+        for each in (node, leader)
+    )
+    if not progress:
+        return LagTrend.STUCK
+    return LagTrend.SHRINKING if progress > leader_progress else LagTrend.GROWING

@@ -1,0 +1,66 @@
+"""Finds the function that takes the most CPU time in any one node of a cluster.
+
+Shares of the whole cluster would hide it: a function that fills one of five nodes has about 20%.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import NamedTuple
+
+from kvtop.analysis.functions.app_frames import AppFunction, with_application_names
+from kvtop.analysis.functions.tables import CpuFunctions
+from kvtop.analysis.functions.trends import self_samples
+from kvtop.model.profile.model import Profile
+
+MIN_SHARE_OF_NODE = 0.2
+"""In a healthy node, sending to its peers and syncing its log each take up to about this much."""
+MIN_SAMPLES_OF_FUNCTION = 15
+"""A function with 15% of the time gets 15 of 50 samples in fewer than 1% of the cases. One that
+fills a node has them within a second."""
+MIN_RUNTIME_SAMPLES_OF_FUNCTION = 8
+"""Where a runtime's sampler names the functions, the shares rest on its far fewer samples. A
+function with a fifth of the time gets eight of sixteen in fewer than 1% of the cases."""
+_MOSTLY = 0.5
+
+
+class NodeFunction(NamedTuple):
+    """A function, with its shares of one node's CPU time."""
+
+    node: str
+    function: AppFunction
+    share_of_all: float = 0.0
+    """Its self time in all processes, as perf top shows it."""
+
+
+def hottest_node_function(
+    profile: Profile, nodes: Iterable[str], table_of: Callable[[str | None], CpuFunctions]
+) -> NodeFunction | None:
+    """Return the function with the most self time in one node; None if none stands out.
+
+    Its shares are those of the node's table. That is made only if ``profile`` calls for it.
+    """
+    candidates = []
+    for node in sorted(nodes):
+        if _largest_self_share(profile, node) < MIN_SHARE_OF_NODE:
+            continue
+        table = table_of(node)
+        functions, runtime = with_application_names(table.functions), table.profile.runtime
+        if not functions or functions[0].samples < MIN_SAMPLES_OF_FUNCTION:
+            continue
+        runtime_samples = functions[0].self_share * runtime.samples
+        if runtime.share <= _MOSTLY or runtime_samples >= MIN_RUNTIME_SAMPLES_OF_FUNCTION:
+            candidates.append(NodeFunction(node, functions[0]))
+    hottest = max(candidates, key=lambda candidate: candidate.function.samples, default=None)
+    if hottest is None:
+        return None
+    same = (each for each in table_of(None).functions if each.frame == hottest.function.frame)
+    return hottest._replace(share_of_all=sum(each.self_share for each in same))
+
+
+def _largest_self_share(profile: Profile, node: str) -> float:
+    threads = profile.counts_by_thread.items()
+    own = Profile(
+        profile.table, profile.meta, {key: each for key, each in threads if key.label == node}
+    )
+    return max(self_samples(own).values(), default=0) / (own.total or 1)

@@ -1,0 +1,200 @@
+"""Finds what a cluster's means hide: stalls, failures, and a leader's last seconds.
+
+A disk that stalls for 0.8 s once in ten seconds raises the mean sync from 1 ms to 2 ms, and yet
+delays every twelfth write.
+"""
+
+from __future__ import annotations
+
+from itertools import pairwise
+from statistics import quantiles
+from typing import NamedTuple
+
+from msgspec import Struct
+
+from kvtop.analysis.cluster.node_figures import (
+    RECENT_SECONDS,
+    late_share,
+    node_figures,
+    probes_between,
+)
+from kvtop.analysis.cluster.node_troubles import MIN_LATE_SHARE, MIN_THROTTLED_SHARE
+from kvtop.analysis.requests.routes import Traffic
+from kvtop.model.events import NodeStatus
+from kvtop.model.state.leadership import Election
+from kvtop.model.state.run_state import RunState
+from kvtop.model.state.sync_history import Sync
+
+MIN_DISK_STALL_SECONDS = 0.5
+"""Half of the usual election timeout, and the limit of etcd's own alert for its syncs."""
+_MIN_FACTOR_OF_SLOWDOWN, _MIN_SECONDS_OF_SLOWDOWN = 3.0, 0.02
+"""A healthy cluster's test reads swing by a factor of two, and stay well below this time."""
+_MIN_READS_FOR_QUARTILE = 4
+_SECONDS_UNTIL_READ = 1.0
+"""A node's figures are read, and its probes reported, up to this long after the fact."""
+_SECONDS_TO_RECOVER = 2.0
+"""An election makes reads fail at healthy nodes too. Their next one follows within this time."""
+
+
+def disk_stall(state: RunState, name: str, start: float, end: float) -> Sync | None:
+    """Return a node's slowest sync in a time range, if that was a stall of its disk."""
+    sync = state.cluster.slowest_sync(name, start, end)
+    if sync is None or sync.seconds < MIN_DISK_STALL_SECONDS:
+        return None
+    return sync if _kept_running_during(state, name, sync) else None
+
+
+def _kept_running_during(state: RunState, name: str, sync: Sync) -> bool:
+    """Return False for a paused or starved node, whose clock makes any sync look slow."""
+    if not any(probes.pings for probes in state.cluster.probes.get(name, ())):
+        return True  # Its description has no ping.
+    pings = _pings(state, name, sync.seen_at - sync.seconds - _SECONDS_UNTIL_READ, sync.seen_at)
+    answered_each_second = len(pings) >= sync.seconds
+    if not answered_each_second:
+        return False
+    return max(pings) < sync.seconds / 2 and late_share(pings) <= 1 / 2
+
+
+def _pings(state: RunState, name: str, start: float, end: float) -> list[float]:
+    return [
+        seconds for probes in probes_between(state, name, start, end) for seconds in probes.pings
+    ]
+
+
+def fails_test_reads(state: RunState, node: NodeStatus) -> bool:
+    """Return whether a node's newest test read has failed, although the cluster has a leader."""
+    cluster = state.cluster
+    if not cluster.has_test_reads or node.leader is None:
+        return False  # If no read has ever worked, the request may be at fault.
+    probes = probes_between(state, node.name, state.newest - 2 * RECENT_SECONDS, state.newest)
+    reads = [probe for probe in probes if probe.test_reads or probe.failed_reads]
+    if not reads or reads[-1].test_reads:
+        return False
+    # A node that hangs counts an election late, so its count matters only if kvtop saw none.
+    election, changed_at = cluster.leadership.election, cluster.leader_changed_at
+    if election is not None and election.previous_leader is not None:
+        changed_at = election.time
+    return changed_at is None or reads[-1].time - changed_at > _SECONDS_TO_RECOVER
+
+
+class LastSeconds(Struct, frozen=True):
+    """What was wrong with a leader just before it was replaced."""
+
+    node: str
+    stall: Sync | None = None
+    was_throttled: bool = False
+    late_share: float | None = None
+    """Of its pings, if that was high."""
+
+
+def before_election(state: RunState, election: Election) -> LastSeconds | None:
+    """Return what was seen of the leader that an election replaced; None if that is unknown."""
+    name = election.previous_leader
+    if name is None:
+        return None
+    lost_at = election.time - (election.leaderless_seconds or 0.0)
+    start = lost_at - RECENT_SECONDS / 2
+    pings = _pings(state, name, start, lost_at)
+    late = late_share(pings) if pings else 0.0
+    return LastSeconds(
+        name,
+        disk_stall(state, name, start, election.time),
+        node_figures(state, name, lost_at).throttled_share >= MIN_THROTTLED_SHARE,
+        late if late >= MIN_LATE_SHARE else None,
+    )
+
+
+class Slowdown(NamedTuple):
+    """The upper quartile of the test reads in seconds, earlier and now."""
+
+    before: float
+    now: float
+
+
+def slowdown_of_reads(state: RunState) -> Slowdown | None:
+    """Compare the newest test reads with the oldest that are kept; None unless far slower.
+
+    A cluster that goes from 4 ms to 30 ms has a trouble, although 30 ms is normal for another.
+    """
+    probes = state.cluster.probes
+
+    def quartile_from(start: float) -> float | None:
+        reads = [
+            seconds
+            for name in probes
+            for probe in probes_between(state, name, start, start + RECENT_SECONDS)
+            for seconds in probe.test_reads
+        ]
+        return quantiles(reads)[-1] if len(reads) >= _MIN_READS_FOR_QUARTILE else None
+
+    now = quartile_from(state.newest - RECENT_SECONDS)
+    if now is None or now < _MIN_SECONDS_OF_SLOWDOWN:
+        return None
+    before = quartile_from(min(kept[0].time for kept in probes.values()) - _SECONDS_UNTIL_READ)
+    if before is None or now < _MIN_FACTOR_OF_SLOWDOWN * before:
+        return None
+    return Slowdown(before, now)
+
+
+class WorstFigures(Struct, frozen=True):
+    """The worst that any node has shown in a time range. Durations are in seconds."""
+
+    failed_requests: int = 0
+    failed_reads: int = 0
+    """kvtop's test reads."""
+    slowest_read: float = 0.0
+    slowest_sync: float = 0.0
+    slowest_request: float = 0.0
+    slowdown: Slowdown | None = None
+
+    @property
+    def longest_seconds(self) -> float:
+        """The longest of the three durations."""
+        return max(self.slowest_read, self.slowest_sync, self.slowest_request)
+
+
+def worst_figures(state: RunState, start: float, traffic: Traffic | None) -> WorstFigures:
+    """Return the failures and the slowest operations of all nodes since ``start``.
+
+    ``traffic`` has the traced requests, which the nodes may have counted as well.
+    """
+    cluster, now = state.cluster, state.newest
+    probes = [probe for name in cluster.nodes for probe in probes_between(state, name, start, now)]
+    syncs = filter(None, (cluster.slowest_sync(name, start, now) for name in cluster.nodes))
+    routes = [route for route in traffic.routes if not route.is_long_poll] if traffic else []
+    counted = sum(_failures_since(state, name, start) for name in cluster.nodes)
+    requests = [route.histogram.maximum for route in routes]
+    requests += [_slowest_write_since(state, name, start) for name in cluster.nodes]
+    return WorstFigures(
+        failed_requests=max(counted, round(traffic.total.errors) if traffic else 0),
+        failed_reads=sum(probe.failed_reads for probe in probes),
+        slowest_read=max((read for probe in probes for read in probe.test_reads), default=0.0),
+        slowest_request=max(requests, default=0.0),
+        slowdown=slowdown_of_reads(state),
+        slowest_sync=max((sync.seconds for sync in syncs), default=0.0),
+    )
+
+
+def _failures_since(state: RunState, name: str, start: float) -> int:
+    totals = [
+        status.failed_requests
+        for status in state.cluster.readings.get(name, ())
+        if status.time >= start - _SECONDS_UNTIL_READ and status.failed_requests is not None
+    ]
+    # Step by step, because a restart resets the total.
+    return sum(max(0, later - earlier) for earlier, later in pairwise(totals))
+
+
+def _slowest_write_since(state: RunState, name: str, start: float) -> float:
+    """Return a lower bound: the highest mean of a node's writes between two readings."""
+    totals = [
+        (status.writes, status.write_seconds)
+        for status in state.cluster.readings.get(name, ())
+        if status.time >= start and status.writes is not None and status.write_seconds is not None
+    ]
+    means = (
+        (seconds - old_seconds) / (writes - old_writes)
+        for (old_writes, old_seconds), (writes, seconds) in pairwise(totals)
+        if writes > old_writes
+    )
+    return max(means, default=0.0)

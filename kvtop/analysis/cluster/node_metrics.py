@@ -1,0 +1,56 @@
+"""Says when a store's own metrics are worth comparing, and merges the results of its nodes."""
+
+from __future__ import annotations
+
+from kvtop.analysis.cluster.health import assess_cluster
+from kvtop.analysis.cluster.node_figures import (
+    MIN_PENDING_WRITES,
+    RECENT_SECONDS,
+    cost_of,
+    node_figures,
+    traced_cost,
+)
+from kvtop.analysis.cluster.node_incidents import slowdown_of_reads
+from kvtop.model.events.cluster import MIN_SLOW_SECONDS
+from kvtop.model.events.store_metrics import MAX_DIFFERENCES, MetricDifference, NodeMetrics
+from kvtop.model.metric_repetitions import without_repetitions
+from kvtop.model.state.run_state import RunState
+
+_MAX_AGE_SECONDS = 8.0
+"""Of a comparison. A node of which one page times out is read only every six seconds."""
+
+
+def is_troubled(state: RunState) -> bool:
+    """Return whether a node has a problem, or requests are slow or fail.
+
+    Unlike a finding, this does not wait for a trouble to last, so the rows are there in time.
+    """
+    health = assess_cluster(state)
+    if health is None:
+        return False
+    nodes = [node_figures(state, name, state.newest, RECENT_SECONDS / 2) for name in health.seen]
+    if health.problems or any(node.failure_rate for node in nodes) or slowdown_of_reads(state):
+        return True
+    latencies = [node.test_read or 0.0 for node in nodes]
+    costs = cost_of(nodes, MIN_PENDING_WRITES / 2), traced_cost(state)
+    latencies += [cost.seconds for cost in costs if cost]
+    return max(latencies, default=0.0) >= MIN_SLOW_SECONDS
+
+
+def current_metrics(state: RunState) -> dict[str, NodeMetrics]:
+    """Return the comparisons that are not out of date, by node."""
+    return {
+        name: metrics
+        for name, metrics in sorted(state.cluster.metrics.items())
+        if name in state.cluster.nodes and metrics.is_compared
+        if state.newest - metrics.time <= _MAX_AGE_SECONDS
+    }
+
+
+def cluster_differences(state: RunState) -> list[MetricDifference]:
+    """Return the most telling first. A series is listed only for the node where it rose most."""
+    return without_repetitions(
+        difference
+        for metrics in current_metrics(state).values()
+        for difference in metrics.differences[:MAX_DIFFERENCES]  # A recording may be forged.
+    )

@@ -1,0 +1,190 @@
+"""Tells why a node that votes is slow: its disk, its CPU, large reads, or its distance.
+
+A store times a sync with the wall clock, so a node that is short of CPU reports slow syncs too. For
+a local node, the kernel says which it is. For another, pings do: they need a CPU, but no disk.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from enum import StrEnum
+from itertools import pairwise
+from statistics import median, median_high
+
+from kvtop.analysis.cluster.node_figures import (
+    MIN_SHARE_OF_LONG_WAITS,
+    RECENT_SECONDS,
+    NodeFigures,
+    late_share,
+    newest_pings,
+    sync_waits,
+)
+from kvtop.model.events import NodeStatus
+from kvtop.model.state.history import ClusterHistory
+from kvtop.model.state.run_state import RunState
+
+MIN_SLOW_FDATASYNC_SECONDS = 0.025
+"""etcd's documentation asks for a p99 below 10 ms, so a mean above this is clearly unhealthy."""
+MIN_LASTING_FDATASYNC_SECONDS = 0.01
+"""A mean above this is unhealthy too, once it has lasted."""
+MIN_SLOW_DISK_SECONDS = 1.0
+MIN_SLOW_FDATASYNCS = 10
+"""A shorter slowdown, or one of fewer calls, is a stall: the slow-request analysis explains it."""
+MIN_SYNC_SHARE = 0.15
+"""Of the time. An idle node's rare syncs are slower than a busy one's, and delay nobody."""
+DISK_HISTORY_SECONDS = 10.0
+"""Covers several readings, even of a node that is slow to respond."""
+MIN_THROTTLED_SHARE = 0.1
+"""Short bursts are throttled now and then in any container."""
+MIN_RUNNABLE_IF_THROTTLED = 0.05
+"""An idle node in a throttled cgroup has only a busy neighbor."""
+MIN_RUNNABLE_THREADS = 0.5
+"""A healthy node on a small, busy host has a tenth or two."""
+MIN_CORES_OF_BUSY_NODE = 0.4
+"""With less, requests do not wait for a node's own work."""
+MIN_PINGS_PER_GROUP = 5
+MIN_SECONDS_OF_FEW_PINGS = 2.0
+"""A node gets one ping at a time, so a very slow one gets few."""
+MAX_SPREAD_OF_DISTANCE = 1.5
+"""Of the typical ping over the fastest. Distance delays all pings alike."""
+MIN_LATE_SHARE = 0.3
+"""Under a CPU quota, half or more of the pings are late. On a busy but healthy host, few are."""
+MIN_DISTANCE_SECONDS = 0.008
+"""Of a round trip. Between the data centers of one region, it is 1 to 2 ms."""
+MIN_SEND_RATE = 3e6
+MIN_BYTES_PER_READ = 50e3
+"""Together they mean lists of thousands of keys, again and again."""
+FULL_SHARE = 0.9
+"""Of the database's limit. A store refuses the write that would take it over the limit."""
+
+Halves = tuple[NodeFigures, NodeFigures]
+
+
+class CpuShortage(StrEnum):
+    """How it is known that a node does not get the CPU time that it needs."""
+
+    QUOTA = "quota"
+    RUN_QUEUE = "run queue"
+    LATE_PINGS = "late pings"
+    """The kernel's evidence is missing, and packet loss would look the same."""
+
+
+def slow_sync_seconds(cluster: ClusterHistory, node: NodeStatus) -> float | None:
+    """Return the typical duration of fdatasync if all the newest polls found it slow.
+
+    A store's p99 can cover ten seconds, so it would report a slow disk late and for too
+    long. The mean between two polls follows a change at once.
+    """
+    slow_means: list[float] = []
+    slow_calls, slow_seconds = 0, 0.0
+    for calls, seconds in _sync_polls(cluster, node):
+        if seconds / calls < MIN_SLOW_FDATASYNC_SECONDS:
+            break
+        slow_means.append(seconds / calls)
+        slow_calls += calls
+        slow_seconds += seconds
+    if slow_calls < MIN_SLOW_FDATASYNCS or slow_seconds < MIN_SLOW_DISK_SECONDS:
+        return None
+    return median_high(slow_means)  # The oldest poll may also have calls from before the slowdown.
+
+
+def _sync_polls(cluster: ClusterHistory, node: NodeStatus) -> Iterator[tuple[int, float]]:
+    """Yield the calls of fdatasync between two polls and their seconds, the newest first."""
+    for after, before in pairwise(reversed(cluster.readings.get(node.name, ()))):
+        calls = (after.fdatasyncs or 0) - (before.fdatasyncs or 0)
+        if calls < 0 or before.time < node.time - DISK_HISTORY_SECONDS:
+            return
+        if calls:
+            yield calls, (after.fdatasync_seconds or 0.0) - (before.fdatasync_seconds or 0.0)
+
+
+def has_lasting_slow_syncs(state: RunState, node: NodeStatus, halves: Halves) -> bool:
+    """Return whether a node's syncs have been mildly slow for all of the recent time, until now."""
+    newest = next((seconds / calls for calls, seconds in _sync_polls(state.cluster, node)), None)
+    if newest is not None and newest < MIN_LASTING_FDATASYNC_SECONDS / 2:
+        return False
+    if newest is None and waits_for_disk(state, node):
+        # Half of the time is too short to tell long waits from the sums of short ones.
+        return all((each.sync_share or 0.0) >= MIN_SHARE_OF_LONG_WAITS for each in halves)
+    return all(
+        (each.sync_seconds or 0.0) >= MIN_LASTING_FDATASYNC_SECONDS
+        and (each.sync_share is None or each.sync_share >= MIN_SYNC_SHARE)
+        for each in halves
+    )
+
+
+def waits_for_disk(state: RunState, node: NodeStatus) -> bool:
+    """Return whether the kernel confirms that a node's slow syncs are the disk's."""
+    waits = sync_waits(state, node.name, state.newest - RECENT_SECONDS, state.newest)
+    return waits is not None and waits.long_seconds is not None
+
+
+def cpu_shortage(
+    state: RunState, node: NodeStatus, halves: Halves, has_slow_syncs: bool
+) -> CpuShortage | None:
+    """Return the evidence that a node lacks CPU time. With slow syncs, the newest is enough."""
+    earlier, newest = _ping_groups(state, node.name)
+    answers_late = _are_late(newest) and (has_slow_syncs or _are_late(earlier))
+    # On a busy host, the kernel's counters are read less often than the node's pages.
+    is_current = halves[-1].runnable_threads is not None
+    judged: tuple[NodeFigures, ...] = halves[:1]
+    if is_current:
+        judged = halves[-1:] if has_slow_syncs else halves
+    runnable = min(each.runnable_threads or 0.0 for each in judged)
+    throttled = min(each.throttled_share for each in judged)
+    if throttled >= MIN_THROTTLED_SHARE and runnable >= MIN_RUNNABLE_IF_THROTTLED:
+        return CpuShortage.QUOTA
+    # Without pings, a store's slow syncs are the only sign that the waits matter.
+    is_delayed = answers_late or (has_slow_syncs and not newest)
+    if runnable >= MIN_RUNNABLE_THREADS and is_delayed:
+        return CpuShortage.RUN_QUEUE
+    return CpuShortage.LATE_PINGS if answers_late and not is_current else None
+
+
+def is_busy(halves: Halves) -> bool:
+    """Return whether a node uses so much CPU time that its threads mostly wait for each other."""
+    return (halves[-1].cpu_cores or 0.0) >= MIN_CORES_OF_BUSY_NODE
+
+
+def _ping_groups(state: RunState, name: str) -> tuple[list[float], list[float]]:
+    """Return two groups. A new, constant delay makes at most one of them look late."""
+    pings = newest_pings(state, name, state.newest)
+    size = len(pings) // 2
+    are_enough = size >= MIN_PINGS_PER_GROUP or (
+        size > 1 and sum(pings) >= MIN_SECONDS_OF_FEW_PINGS
+    )
+    return (pings[:-size], pings[-size:]) if are_enough else ([], [])
+
+
+def _are_late(pings: list[float]) -> bool:
+    return bool(pings) and late_share(pings) >= MIN_LATE_SHARE
+
+
+def serves_large_reads(halves: Halves) -> bool:
+    """Return whether a node keeps sending its clients much data for few reads."""
+    return all(
+        (each.send_rate or 0.0) >= max(MIN_SEND_RATE, MIN_BYTES_PER_READ * (each.read_rate or 0.0))
+        and each.read_rate != 0
+        for each in halves
+    )
+
+
+def is_far(state: RunState, node: NodeStatus) -> bool:
+    """Return whether a node is far from the one on this machine. kvtop's own distance is moot."""
+    nodes = state.cluster.nodes.values()
+    if not node.host or not any(each.pid is not None for each in nodes):
+        return False
+    groups = _ping_groups(state, node.name)
+    return all(map(_are_evenly_slow, groups))
+
+
+def _are_evenly_slow(pings: list[float]) -> bool:
+    fastest = min(pings, default=0.0)
+    return fastest >= MIN_DISTANCE_SECONDS and median(pings) <= MAX_SPREAD_OF_DISTANCE * fastest
+
+
+def is_full(node: NodeStatus, figures: NodeFigures) -> bool:
+    """Return whether a node refuses writes because its database has reached its limit."""
+    if node.db_size is None or not node.db_limit:
+        return False
+    return node.db_size >= FULL_SHARE * node.db_limit and bool(node.alarm or figures.refusal_rate)

@@ -1,0 +1,210 @@
+"""One function's time, callers, callees and lines, for its screen and for ``--function``."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Mapping
+from functools import cache
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from kvtop.analysis.functions.tables import shown_stacks
+from kvtop.analysis.profiles import Measure, profile_of, upstream_counts, upstream_profile
+from kvtop.analysis.stacks.trim_stacks import trimmer_for
+from kvtop.analysis.timeline import timeline_of
+from kvtop.analysis.wall_profile import WaitOptions
+from kvtop.analysis.wall_time.slices import seconds_by, slices_within
+from kvtop.model.events import ThreadState
+from kvtop.model.profile.code_origin import (
+    CodeOrigin,
+    code_origin,
+    is_in_standard_library,
+    is_placeholder,
+)
+from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.model import Profile
+from kvtop.model.profile.neighbors import neighbors
+from kvtop.model.profile.ring import SampleFilter
+from kvtop.model.profile.stacks import StackTable, pack
+from kvtop.model.state.run_state import RunState
+
+_MIN_SECONDS_IN_STATE = 1e-6
+"""Less is a rounding error from dividing a wait among states."""
+
+
+class Caller(Struct, frozen=True):
+    """A direct caller. The line of ``frame`` is that of its heaviest call path."""
+
+    frame: Frame
+    weight: int
+    callers: tuple[Frame, ...]
+    """The rest of that path, innermost first."""
+
+
+class FunctionWeights(Struct, frozen=True):
+    """The weights of one function in a profile."""
+
+    total: int
+    profile_total: int
+    """The weight of all stacks, with or without the function."""
+    callers: list[Caller]
+    lines: Mapping[int, int]
+    """Line number -> weight, for the samples that have a line."""
+
+
+class FunctionDetails(Struct, frozen=True):
+    """A function by CPU time, or by wall-clock time if it mostly waits."""
+
+    weights: FunctionWeights = FunctionWeights(0, 0, [], {})
+    self_weights: FunctionWeights = FunctionWeights(0, 0, [], {})
+    counts: Mapping[int, int] = {}
+    """The stacks in which the function was looked for."""
+    wait_seconds: Mapping[ThreadState, float] = {}
+    """Seconds by thread state; empty if the function mostly runs on the CPU."""
+    upstream: Measure | None = None
+    """What was measured of a function that was seen only in a server that the target calls."""
+
+    @property
+    def unit(self) -> str:
+        """The unit of all weights."""
+        return "ns" if self.wait_seconds else "samples"
+
+
+def function_details(
+    state: RunState,
+    frame: Frame,
+    window: SampleFilter,
+    sampled: Callable[[Measure], Profile],
+    all_frames: bool = False,
+) -> FunctionDetails:
+    """Measure a function. ``sampled`` returns the window's CPU samples."""
+    table = state.table
+    within = slices_within(table, frame.function, timeline_of(state).slices(window))
+    not_queued = (piece for piece in within if piece.state is not ThreadState.RUNNABLE)
+    by_state = seconds_by(not_queued, lambda piece: piece.state)
+    wait_seconds = {each: time for each, time in by_state.items() if time >= _MIN_SECONDS_IN_STATE}
+    if next(iter(wait_seconds), ThreadState.ON_CPU) is ThreadState.ON_CPU:
+        wait_seconds = {}
+        counts = _cpu_counts(table, frame, sampled, all_frames)
+    else:
+        like_the_states = WaitOptions(includes_idle=True, includes_run_queue=False)
+        counts = profile_of(state, window, Measure.WALL, waits=like_the_states).counts
+    weights, upstream = function_in(table, counts, frame), None
+    if not weights.total:
+        of_all = replace(window, labels=None)
+        for measure, stacks in (
+            (Measure.WALL, upstream_counts(state, of_all)),
+            (Measure.CPU, upstream_profile(state, of_all).counts),
+        ):
+            if (in_upstream := function_in(table, stacks, frame)).total:
+                weights, upstream, counts = in_upstream, measure, stacks
+                break
+    return FunctionDetails(
+        weights,
+        function_in(table, self_stacks(table, counts, frame, all_frames), frame),
+        counts,
+        wait_seconds,
+        upstream,
+    )
+
+
+def _cpu_counts(
+    table: StackTable, frame: Frame, sampled: Callable[[Measure], Profile], all_frames: bool
+) -> Mapping[int, int]:
+    """Return the stacks to search: perf's own if the function is only in those."""
+    named = sampled(Measure.CPU).counts
+    if frame.kind is FrameKind.MANAGED:
+        return named
+    native = sampled(Measure.NATIVE).counts
+    in_native = function_in(table, native, frame).total
+    is_symbol = all_frames and in_native > 0
+    return native if is_symbol or in_native > function_in(table, named, frame).total else named
+
+
+def callees_of(
+    table: StackTable, counts: Mapping[int, int], frame: Frame, all_frames: bool = False
+) -> Counter[int]:
+    """Return the weights of the named functions that a function calls, by frame ID."""
+    trimmed = trimmer_for(table).trim(counts, all_frames)
+    function = table.intern(frame.function)
+    named = Counter[int]()
+    for stack, weight in trimmed.items():
+        frames = dict.fromkeys(table.frames(stack))  # A recursion is one frame.
+        if function in frames:
+            kept = [each for each in frames if each == function or _is_named(table, each)]
+            named[table.packed_id(pack(kept))] += weight
+    return neighbors(table, named, function).callees
+
+
+def _is_named(table: StackTable, frame_id: int) -> bool:
+    return frame_id not in table.interpreter_frames and not is_placeholder(table.frame(frame_id))
+
+
+def function_in(table: StackTable, counts: Mapping[int, int], function: Frame) -> FunctionWeights:
+    """Sum a function's weights, callers and lines over stack counts (stack ID -> weight).
+
+    In a recursion, the callers are those of the outermost call and the line is that of the
+    innermost. Runtime and system frames are skipped as callers of application and library code,
+    and so are the wrappers through which the standard library of C++ or Rust calls back.
+    """
+    function = function.function
+    min_owner = min(code_origin(function), CodeOrigin.LIBRARY)
+
+    frames_by_stack = {stack: table.frames(stack) for stack in counts}
+    calls = {
+        frame
+        for frame in set[int]().union(*frames_by_stack.values())
+        if table.frame(frame).symbol == function.symbol and table.frame(frame).function == function
+    }
+
+    @cache
+    def is_listed_as_caller(frame: int) -> bool:
+        if frame in table.interpreter_frames or not table.frame(frame).symbol:
+            return False
+        if min_owner is CodeOrigin.LIBRARY and is_in_standard_library(table.frame(frame)):
+            return is_in_standard_library(function)
+        return code_origin(table.frame(frame)) >= min_owner
+
+    paths, lines = Counter[tuple[int, ...]](), Counter[int]()
+    for stack, weight in counts.items():
+        frames = frames_by_stack[stack]
+        if calls.isdisjoint(frames):
+            continue
+        depths = [depth for depth, frame in enumerate(frames) if frame in calls]
+        outermost, innermost = depths[0], depths[-1]
+        paths[tuple(filter(is_listed_as_caller, frames[:outermost]))] += weight
+        lines[table.frame(frames[innermost]).line] += weight
+    del lines[0]  # samples without a line
+    return FunctionWeights(paths.total(), sum(counts.values()), _callers(table, paths), lines)
+
+
+def self_stacks(
+    table: StackTable, counts: Mapping[int, int], function: Frame, all_frames: bool
+) -> dict[int, int]:
+    """Return the stacks that are a function's self time, as the table that lists it counts them."""
+    function_id = table.intern(function.function)
+    shown = shown_stacks(table, counts)
+    if all_frames or not any(function_id in table.frames(stack) for stack in set(shown.values())):
+        without_lines = table.cached(StackTable.without_lines)
+        shown = {stack: without_lines(stack) for stack in counts}
+    return {
+        stack: weight
+        for stack, weight in counts.items()
+        if table.frames(shown[stack])[-1:] == (function_id,)
+    }
+
+
+def _callers(table: StackTable, paths: Mapping[tuple[int, ...], int]) -> list[Caller]:
+    """Group weighted call paths (outermost frame first) by their last frame, heaviest first."""
+    by_caller: dict[Frame, list[tuple[int, tuple[int, ...]]]] = {}
+    for path, weight in paths.items():
+        if path:
+            by_caller.setdefault(table.frame(path[-1]).function, []).append((weight, path))
+    callers = []
+    for weighted_paths in by_caller.values():
+        _, heaviest = max(weighted_paths)
+        direct, *indirect = map(table.frame, reversed(heaviest))
+        total = sum(weight for weight, _ in weighted_paths)
+        callers.append(Caller(direct, total, tuple(indirect)))
+    return sorted(callers, key=lambda caller: -caller.weight)

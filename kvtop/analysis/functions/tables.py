@@ -1,0 +1,223 @@
+"""The application's functions by CPU time and by waiting time.
+
+Screens, ``--once`` and the diagnosis all take their percentages from these two tables, so that one
+thing never has two numbers.
+
+A stack's *self* time goes to the innermost of its frames that the table shows. A table of symbols
+shows every frame. A table of functions shows the application and installed packages, so time in the
+standard library, the runtime and the kernel counts for their caller. Those get rows only for the
+stacks that have nothing else. In a program without a runtime, the named functions of system
+libraries are shown too, such as ``deflate``. A function without a name never is.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Mapping
+from functools import cached_property
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from kvtop.analysis.functions.app_frames import AppFunction, reduced_frames, rows_of_all_frames
+from kvtop.analysis.functions.source_locations import SourceLocator
+from kvtop.analysis.functions.stacks import function_stacks
+from kvtop.analysis.wall_time.rows import BreakdownRow, breakdown_rows
+from kvtop.analysis.wall_time.slices import Slice, microseconds_by_stack
+from kvtop.model.events import ThreadState
+from kvtop.model.profile.code_origin import (
+    CodeOrigin,
+    code_origin,
+    is_in_runtime,
+    is_placeholder,
+    library_calls_at_leaf,
+    library_name,
+)
+from kvtop.model.profile.frames import Frame, FrameKind, unsymbolized_address, whole_object
+from kvtop.model.profile.hotspots import busiest_lines
+from kvtop.model.profile.labels import strip_arguments
+from kvtop.model.profile.mixed_stacks import as_beside_python
+from kvtop.model.profile.model import Profile
+from kvtop.model.profile.stacks import StackTable, pack, remap_counts
+
+
+class CpuFunctions(Struct, frozen=True, dict=True):
+    """The application's functions in the CPU samples of a time range."""
+
+    functions: tuple[AppFunction, ...]
+    """Highest self share first."""
+    profile: Profile
+
+    def find(self, frame: Frame) -> AppFunction | None:
+        """Return the row of a function."""
+        return self._by_frame.get(frame)
+
+    @cached_property
+    def _by_frame(self) -> dict[Frame, AppFunction]:
+        return {function.frame: function for function in self.functions}
+
+    def main_call(self, frame: Frame) -> str:
+        """Return the call that has most of a function's self time, or ''.
+
+        That is "→ write" for one that it makes, and "from flush" for a system library's function.
+        """
+        row, calls = self.find(frame), self._weights_of_calls.get(frame)
+        if row is None or not calls:
+            return ""
+        [(call, weight)] = calls.most_common(1)
+        return call if 2 * weight > row.samples else ""
+
+    @cached_property
+    def _weights_of_calls(self) -> Mapping[Frame, Counter[str]]:
+        row_and_call = self.profile.table.cached(_row_and_call)
+        weights = defaultdict[Frame, Counter[str]](Counter)
+        for stack, weight in self.profile.counts.items():
+            if found := row_and_call(stack):
+                row, call = found
+                weights[row][call] += weight
+        return weights
+
+
+def listed_functions(table: StackTable, counts: Mapping[int, int]) -> list[AppFunction]:
+    """Return the rows of a table of functions, in descending order of self share."""
+    system_part_of = table.cached(_system_part)
+    in_libraries, passed_on = defaultdict[int, int](int), defaultdict[Frame | None, int](int)
+    for stack, weight in counts.items():
+        if system_part := system_part_of(stack):
+            calls, caller = system_part
+            in_libraries[calls] += weight
+            passed_on[caller] += weight
+    total = sum(counts.values())
+    rows = rows_of_all_frames(table, in_libraries, total)
+    for function in program_functions(table, counts):
+        if function.frame in passed_on:
+            own = function.samples - passed_on[function.frame]
+            rows.append(function._replace(samples=own, self_share=own / total))
+        else:
+            rows.append(function)
+    return sorted(rows, key=_rank)
+
+
+def program_functions(table: StackTable, counts: Mapping[int, int]) -> list[AppFunction]:
+    """Return the program's functions, whose self shares here include all system libraries."""
+    return [
+        function
+        for function in function_stacks(table).functions(counts)
+        # That `main` or a lambda calls other functions says nothing.
+        if function.samples or code_origin(function.frame) is not CodeOrigin.ENTRY_POINT
+    ]
+
+
+def listed_symbols(table: StackTable, counts: Mapping[int, int]) -> list[AppFunction]:
+    """Return the rows of a table of all frames, in descending order of self share."""
+    has_python = not all(map(table.interpreter_frames.isdisjoint, map(table.frames, counts)))
+    symbols_of = table.cached(_symbols_beside_python if has_python else StackTable.without_lines)
+    stacks = remap_counts(counts, {stack: symbols_of(stack) for stack in counts})
+    rows = rows_of_all_frames(table, stacks, sum(counts.values()))
+    lines = busiest_lines(table, counts) if any(row.file for row in rows) else {}
+    return [row._replace(line=lines.get(row.frame, row.line)) for row in rows]
+
+
+def shown_stacks(table: StackTable, counts: Mapping[int, int]) -> dict[int, int]:
+    """Map each stack to the stack of its frames that `listed_functions` shows."""
+    shown_of = table.cached(_shown_stack)
+    return {stack: shown_of(stack) for stack in counts}
+
+
+def cpu_functions(profile: Profile, locator: SourceLocator) -> CpuFunctions:
+    """Return the functions of a profile with their source lines."""
+    functions = listed_functions(profile.table, profile.counts)
+    return CpuFunctions(tuple(locator.locate(functions, profile.counts)), profile)
+
+
+def _symbols_beside_python(table: StackTable, stack: int) -> int:
+    """Give CPython's call machinery one row, whether or not a stack has Python's frames."""
+    frames = table.frames(table.without_lines(stack))
+    return table.packed_id(pack(list(map(table.cached(as_beside_python), frames))))
+
+
+def _row_and_call(table: StackTable, stack: int) -> tuple[Frame, str] | None:
+    """Return the row that has a stack's self time, and its text for `CpuFunctions.main_call`."""
+    call = _native_call(table, stack)
+    if not call:
+        return None
+    shown = table.cached(_shown_stack)(stack)
+    frames = table.resolved(shown)[::-1]
+    own = next((each for each in frames if code_origin(each) > CodeOrigin.SYSTEM), None)
+    if own is None:
+        return None
+    return frames[0], f"→ {call}" if own is frames[0] else f"from {strip_arguments(own.symbol)}"
+
+
+def _native_call(table: StackTable, stack: int) -> str:
+    """Name the call that entered the kernel, or else the one that entered a system library."""
+    frames = table.resolved(stack)[::-1]
+    calls = [call for call in library_calls_at_leaf(frames) if not is_placeholder(call)]
+    calls = [call for call in calls if code_origin(call) is CodeOrigin.SYSTEM]
+    if not calls:
+        return ""
+    return library_name(calls[-1] if frames[0].kind is FrameKind.KERNEL else calls[0])
+
+
+def _system_part(table: StackTable, stack: int) -> tuple[int, Frame | None] | None:
+    """Return the shown frames that are not the program's as a stack, and their caller if any."""
+    steps = function_stacks(table).steps(stack)
+    if steps is None:
+        return table.cached(_shown_stack)(stack), None
+    calls = table.cached(_library_calls)(stack)
+    return (table.stack_id(calls), table.frame(steps.calls[-1].function)) if calls else None
+
+
+def _shown_stack(table: StackTable, stack: int) -> int:
+    functions = function_stacks(table).function_ids(stack)
+    if not functions:
+        return _background_stack(table, stack)
+    return table.stack_id([*functions, *table.cached(_library_calls)(stack)])
+
+
+def _library_calls(table: StackTable, stack: int) -> tuple[int, ...]:
+    """Return the named functions of system libraries at the end of a stack without a runtime."""
+    frames = table.resolved(stack)[::-1]
+    calls = [
+        call
+        for call in library_calls_at_leaf(frames)
+        if code_origin(call) is CodeOrigin.SYSTEM
+        and not (is_placeholder(call) or call.symbol.endswith("@plt"))
+    ]
+    if not calls or any(frame.language or is_in_runtime(frame) for frame in frames):
+        return ()
+    in_user_space = (frame for frame in frames if frame.kind is not FrameKind.KERNEL)
+    if next(in_user_space).object != calls[-1].object:
+        return ()  # Code without a name in another object may be a callback, as that of qsort.
+    return tuple(table.intern(call.function) for call in calls)
+
+
+def _background_stack(table: StackTable, stack: int) -> int:
+    """Return the frames that stand for a stack with only runtime and system code."""
+    if calls := table.cached(_library_calls)(stack):
+        return table.stack_id(calls)
+    frames = (frame.function for frame in reduced_frames(table, stack))
+    named = (whole_object(each) if unsymbolized_address(each.symbol) else each for each in frames)
+    return table.packed_id(pack(list(map(table.intern, named))))
+
+
+def _rank(function: AppFunction) -> tuple[int, float, str, str]:
+    return -function.samples, -function.total_share, function.symbol, function.file
+
+
+def located_rows(slices: Collection[Slice], locator: SourceLocator) -> list[BreakdownRow]:
+    """Return the rows of a wall-time breakdown, each function with its line."""
+    return [_located(row, locator) for row in breakdown_rows(slices)]
+
+
+def wait_functions(slices: Iterable[Slice], locator: SourceLocator) -> tuple[BreakdownRow, ...]:
+    """Return the off-CPU ones among the `located_rows` of the active time, the longest first."""
+    rows = breakdown_rows([piece for piece in slices if piece.state.is_active])
+    return tuple(_located(row, locator) for row in rows if row.state is not ThreadState.ON_CPU)
+
+
+def _located(row: BreakdownRow, locator: SourceLocator) -> BreakdownRow:
+    if row.function is None:
+        return row
+    [function] = locator.locate([row.function], microseconds_by_stack(row.slices))
+    return replace(row, function=function)

@@ -1,0 +1,94 @@
+"""The samples of each function over time, for the sparklines in perf top."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from math import floor
+
+from msgspec.structs import replace
+
+from kvtop.analysis.functions.tables import shown_stacks
+from kvtop.analysis.profiles import Measure, profile_of
+from kvtop.model.profile.frames import Frame
+from kvtop.model.profile.model import Profile
+from kvtop.model.profile.ring import SampleFilter
+from kvtop.model.profile.scope import Scope, TimeRange
+from kvtop.model.profile.stacks import StackTable, remap_counts
+from kvtop.model.state.run_state import RunState
+
+SelfSamples = Mapping[Frame, int]
+_MAX_DELIVERY_DELAY_SECONDS = 2.0
+"""Samples arrive late and out of order, so a bucket that ended more recently may still grow."""
+
+
+class FunctionTrends:
+    """Divides the shown time into buckets, and sums the periods of self samples by function.
+
+    Buckets are aligned to multiples of their length, so each is counted once and then only shifts.
+    """
+
+    def __init__(self, state: RunState, bucket_count: int) -> None:
+        self._state = state
+        self._bucket_count = bucket_count
+        self._final_buckets: dict[int, SelfSamples | None] = {}
+        self._cached_for: object = None
+
+    def buckets(self, scope: Scope, label: str | None, raw: bool) -> list[SelfSamples | None]:
+        """Return the complete buckets, oldest first. One in which perf did not sample is None.
+
+        Args:
+            scope: The time to divide.
+            label: One process, or None for all.
+            raw: Whether a sample counts for its innermost frame, or for the application's.
+        """
+        state = self._state
+        selection = scope.filter(state.newest, label)
+        assert selection.end is not None
+        step = scope.window / self._bucket_count
+        view = (
+            step,
+            label,
+            scope.tids,
+            raw,
+            state.ring.event,
+            state.table.rename_count,
+        )
+        cached = self._final_buckets if view == self._cached_for else {}
+        self._final_buckets, self._cached_for = {}, view
+        buckets = []
+        after_last = floor(selection.end / step)
+        for index in range(after_last - self._bucket_count, after_last):
+            time = TimeRange(index * step, (index + 1) * step)
+            bucket = cached[index] if index in cached else self._count(time, selection, raw)
+            if time.end < state.newest - _MAX_DELIVERY_DELAY_SECONDS:
+                self._final_buckets[index] = bucket
+            buckets.append(bucket)
+        return buckets
+
+    def _count(self, time: TimeRange, selection: SampleFilter, raw: bool) -> SelfSamples | None:
+        state = self._state
+        if not state.sampled_seconds(time.start, time.end):
+            return None
+        samples = replace(selection, start=time.start, end=time.last)
+        profile = profile_of(state, samples, Measure.NATIVE if raw else Measure.CPU)
+        # The sampling rate may differ between buckets.
+        period = profile.period or 1
+        return {frame: round(count * period) for frame, count in self_samples(profile, raw).items()}
+
+
+def self_samples(profile: Profile, raw: bool = False) -> SelfSamples:
+    """Count each sample for its row of perf top, or if ``raw`` for its innermost frame."""
+    table, counts = profile.table, profile.counts
+    if not raw:
+        counts = remap_counts(counts, shown_stacks(table, counts))
+    leaf_of, leaves = table.cached(_leaf_function), Counter[Frame]()
+    for stack, weight in counts.items():
+        if (leaf := leaf_of(stack)) is not None:
+            leaves[leaf] += weight
+    return leaves
+
+
+def _leaf_function(table: StackTable, stack: int) -> Frame | None:
+    frames = table.frames(stack)
+    return table.frame(frames[-1]).function if frames else None

@@ -1,0 +1,1 @@
+"""Completes and shortens single stacks, before they are added up into a profile."""

@@ -1,0 +1,427 @@
+"""Gives perf's samples the function names that a runtime sampler knows.
+
+A process whose Python frames BPF has read at each sample needs none of this, and is left alone.
+
+Otherwise, perf sees only the interpreter: ``_PyEval_EvalFrameDefault``. The runtime
+sampler sees the Python functions of the same threads, but not their CPU time. Each thread's perf
+weight is therefore distributed in the proportions of its runtime samples: 90 perf samples, and
+runtime samples in ``parse`` and ``load`` at two to one, become 60 in ``parse`` and 30 in ``load``.
+All languages are treated in the same way. A runtime's own threads run no code of its language,
+so each gets a single frame such as ``[JIT compiler]``.
+
+A thread that the runtime sampler missed keeps perf's stacks. Only short-lived threads or forks,
+which it cannot sample one by one, count as one population: those that it hit stand for the rest.
+
+The two samplers fire at different moments, so a Python stack is not joined with a native one.
+`kvtop.analysis.stacks.compiled_python` describes the one exception. Page faults do not follow CPU
+time, so `kvtop.analysis.memory.page_faults` names them one by one instead.
+"""
+
+from __future__ import annotations
+
+import re
+from bisect import bisect_right
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import accumulate, pairwise
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from kvtop.analysis.stacks.compiled_python import with_compiled_functions
+from kvtop.analysis.stacks.runtime_coverage import uncovered_samples
+from kvtop.analysis.stacks.runtime_threads import OWN_THREADS, own_thread_frames
+from kvtop.model.events import ON_CPU, WALL_CLOCK
+from kvtop.model.profile.frames import Frame, is_without_language
+from kvtop.model.profile.languages import LANGUAGES, language_run_by
+from kvtop.model.profile.model import CountsByThread, RuntimeNaming, total_weight
+from kvtop.model.profile.ring import Origin, SampleFilter, SampleRing, Weight
+from kvtop.model.profile.runtime_frames import is_bytecode_loop
+from kvtop.model.profile.stacks import StackTable, merge_counts
+from kvtop.model.state.run_state import RunState
+from kvtop.model.state.threads import ThreadHistory
+
+_MAX_UNNAMED_SHARE = 0.1
+"""Even with BPF or -X perf, a few stacks lack Python frames. Up to this share, all are kept."""
+_MIN_SAMPLED_SIBLINGS = 10
+"""Fewer short-lived threads or forks say too little about those that the runtime sampler missed."""
+_MAX_WEIGHT_IN_SIBLINGS = 5
+"""A process with this many times their mean CPU time was not missed for being short-lived."""
+_INTERPRETER_OBJECT = re.compile(
+    r"perf-\d+\.map.*"
+    + "".join(
+        f"|{language.native.objects}|{language.native.extension_modules}"
+        for language in LANGUAGES.values()
+        if language.native.interprets
+    )
+)
+"""Where perf sees a thread that runs code which it cannot name."""
+_FROM_FIRST_DIGIT = re.compile(r"\d.*")
+
+ThreadId = tuple[int, int]
+"""A PID and a TID."""
+StacksByThread = dict[ThreadId, Counter[int]]
+"""The weight of each stack ID, for each thread."""
+
+
+class _Replacement(NamedTuple):
+    """Some of perf's stacks, and the threads whose runtime samples take over their weight."""
+
+    native: CountsByThread
+    sources: list[ThreadId]
+
+
+def with_runtime_names(
+    state: RunState,
+    measured: CountsByThread,
+    samples: SampleFilter,
+    weight: Weight,
+    fallback: SampleFilter | None = None,
+) -> tuple[CountsByThread, RuntimeNaming]:
+    """Name the stacks that perf ``measured`` for a filter. Each thread's total stays the same.
+
+    In a short time range, the runtime sampler may see a thread only while it waits. The runtime
+    samples that match ``fallback`` then name that thread's CPU time.
+    """
+    table, runtime_samples = state.table, state.runtime_samples
+    complete, incomplete = _split_by_completeness(table, measured)
+    threads, naming = dict(complete), RuntimeNaming()
+    uncovered: Mapping[Origin, Counter[int]] = {}
+    if incomplete:
+        of_incomplete = replace(samples, pids=frozenset(origin.pid for origin in incomplete))
+        uncovered = uncovered_samples(state.ring, runtime_samples, of_incomplete, weight)
+        covered, missed = _split_by_coverage(incomplete, uncovered)
+        threads |= covered
+        for origin, counts in missed.items():
+            threads[origin] = merge_counts((covered[origin], counts))
+        naming = _name_stacks(state, threads, covered, samples, fallback)
+    total = total_weight(measured) or 1
+    unnamed = _filter_stacks(threads, table.cached(_is_unnamed_bytecode))
+    return threads, replace(
+        naming,
+        missed_share=total_weight(uncovered) / total,
+        unnamed_share=total_weight(unnamed) / total,
+    )
+
+
+def _split_by_coverage(
+    measured: CountsByThread, uncovered: Mapping[Origin, Counter[int]]
+) -> tuple[CountsByThread, CountsByThread]:
+    """Return the samples from times at which the runtime's sampler ran, and all others."""
+    covered, missed = dict(measured), CountsByThread()
+    for origin in filter(measured.__contains__, uncovered):
+        covered[origin] = dict(Counter(measured[origin]) - uncovered[origin])
+        missed[origin] = dict(Counter(measured[origin]) & uncovered[origin])
+    return covered, missed
+
+
+def _split_by_completeness(
+    table: StackTable, measured: CountsByThread
+) -> tuple[CountsByThread, CountsByThread]:
+    """Return the threads of the processes whose frames BPF has read, and all other threads."""
+    has_lines, is_unnamed = table.cached(StackTable.has_lines), table.cached(_is_unnamed_bytecode)
+    named, unnamed = Counter[int](), Counter[int]()
+    for origin, counts in measured.items():
+        for stack, weight in counts.items():
+            if has_lines(stack):
+                named[origin.pid] += weight
+            elif is_unnamed(stack):
+                unnamed[origin.pid] += weight
+    pids = {pid for pid in named if unnamed[pid] <= _MAX_UNNAMED_SHARE * named[pid]}
+    complete = {origin: counts for origin, counts in measured.items() if origin.pid in pids}
+    return complete, {origin: measured[origin] for origin in measured if origin not in complete}
+
+
+def runtime_threads(
+    runtime_samples: SampleRing, samples: SampleFilter, event: str, weight: Weight = "period"
+) -> StacksByThread:
+    """Return the runtime's samples of one event by thread and stack, in nanoseconds by default."""
+    threads = StacksByThread()
+    samples = replace(samples, events=frozenset([event]))
+    for origin, counts in runtime_samples.stack_counts_by_origin(samples, weight).items():
+        threads.setdefault((origin.pid, origin.tid), Counter()).update(counts)
+    return threads
+
+
+def _name_stacks(
+    state: RunState,
+    merged: CountsByThread,
+    candidates: CountsByThread,
+    samples: SampleFilter,
+    fallback: SampleFilter | None,
+) -> RuntimeNaming:
+    """Replace those of the ``candidates`` in ``merged`` that lack names."""
+    table, runtime_samples = state.table, state.runtime_samples
+    nanoseconds = runtime_threads(runtime_samples, samples, ON_CPU)
+    counts = runtime_threads(runtime_samples, samples, ON_CPU, "samples")
+    if fallback is not None:
+        ran = {(origin.pid, origin.tid) for origin in candidates}
+        seen = runtime_threads(runtime_samples, samples, WALL_CLOCK)
+        if only_seen_waiting := (ran & seen.keys()) - counts.keys():
+            other_nanoseconds = runtime_threads(runtime_samples, fallback, ON_CPU)
+            other_counts = runtime_threads(runtime_samples, fallback, ON_CPU, "samples")
+            for thread in only_seen_waiting & other_counts.keys() & other_nanoseconds.keys():
+                nanoseconds[thread] = other_nanoseconds[thread]
+                counts[thread] = other_counts[thread]
+    sample_counts = {thread: stacks.total() for thread, stacks in counts.items()}
+    if own_frames := _find_own_threads(table, candidates):
+        # A thread that has asked for their work is blocked meanwhile.
+        waiting = runtime_threads(runtime_samples, samples, WALL_CLOCK)
+        _label_own_threads(merged, table, own_frames, waiting)
+    candidates = {origin: candidates[origin] for origin in candidates if origin not in own_frames}
+    replaced, total_sample_count, variance = 0, 0, 0.0
+    replacements = [
+        *_find_replacements(table, state.threads, candidates, sample_counts),
+        *_missed_processes(table, state.threads, merged, candidates, sample_counts),
+    ]
+    for native, sources in replacements:
+        named = sum((nanoseconds[thread] for thread in sources), Counter[int]())
+        if not native or not named:
+            continue
+        named = with_compiled_functions(table, named, merge_counts(native.values()))
+        _replace_stacks(merged, table, native, _fill_in_native_stacks(table, named, native))
+        replaced += total_weight(native)
+        total_sample_count += sum(sample_counts[thread] for thread in sources)
+        size = _effective_size([(nanoseconds[thread], counts[thread]) for thread in sources])
+        variance += total_weight(native) ** 2 / size
+    if not variance:
+        return RuntimeNaming()
+    effective_samples = round(replaced**2 / variance)
+    return RuntimeNaming(replaced / total_weight(merged), total_sample_count, effective_samples)
+
+
+def _effective_size(threads: Sequence[tuple[Counter[int], Counter[int]]]) -> float:
+    """Return Kish's sample size, from each thread's nanoseconds and samples by stack.
+
+    The sampler slows down after its start, so a few samples may stand for most of the time.
+    """
+    total = sum(nanoseconds.total() for nanoseconds, _ in threads)
+    squares = sum(
+        nanoseconds[stack] ** 2 / count
+        for nanoseconds, counts in threads
+        for stack, count in counts.items()
+    )
+    return total**2 / squares if squares else 1.0
+
+
+def _find_own_threads(table: StackTable, threads: CountsByThread) -> dict[Origin, Frame]:
+    """Return the frame that stands for each of a runtime's own threads."""
+    frames = {}
+    for origin, counts in threads.items():
+        for frame in own_thread_frames(origin.comm):
+            # Any program can give its threads such names.
+            if any(frame.language in _runtimes_on(table, stack) for stack in counts):
+                frames[origin] = frame
+    return frames
+
+
+def _label_own_threads(
+    merged: CountsByThread,
+    table: StackTable,
+    frames: Mapping[Origin, Frame],
+    runtime_stacks: StacksByThread,
+) -> None:
+    """Replace the stacks of a runtime's own threads by one frame each.
+
+    If the application asks for their work, as with ``System.gc()``, it is put below those calls.
+    """
+    kinds = {(origin.pid, frame) for origin, frame in frames.items()}
+    requests = {kind: _requests_for(table, runtime_stacks, *kind) for kind in kinds}
+    for origin, frame in frames.items():
+        label = table.intern(frame)
+        stacks = {table.stack_id([label]): 1}
+        if calls := requests[origin.pid, frame].items():
+            stacks = {table.stack_id([*table.frames(call), label]): time for call, time in calls}
+        native = merged[origin]
+        [merged[origin]] = _distribute(table, stacks, [sum(native.values())])
+
+
+def _requests_for(
+    table: StackTable, threads: StacksByThread, pid: int, own_threads: Frame
+) -> dict[int, int]:
+    """Return the weights of a process's stacks that end in a request to those threads."""
+    calls = OWN_THREADS[own_threads].requested_by
+    stacks = merge_counts(counts for (owner, _), counts in threads.items() if owner == pid)
+    return {
+        stack: weight
+        for stack, weight in stacks.items()
+        if any(table.frame(leaf) in calls for leaf in table.frames(stack)[-1:])
+    }
+
+
+def _replace_stacks(
+    merged: CountsByThread, table: StackTable, native: CountsByThread, named: Mapping[int, int]
+) -> None:
+    """Move the weight of some of perf's stacks to other stacks, in the proportions of those."""
+    weights = [sum(counts.values()) for counts in native.values()]
+    for origin, new_counts in zip(native, _distribute(table, named, weights), strict=True):
+        untouched = Counter(merged[origin]) - Counter(native[origin])
+        merged[origin] = untouched + new_counts
+
+
+def _fill_in_native_stacks(
+    table: StackTable, named: Counter[int], native: CountsByThread
+) -> Counter[int]:
+    """Describe the time without a runtime's frame by perf's stacks outside of the bytecode loop."""
+    placeholder = next(filter(table.cached(_is_without_language), named), None)
+    if placeholder is None:
+        return named
+    is_in_loop = table.cached(_is_in_bytecode_loop)
+    outside_loop = _filter_stacks(native, lambda stack: not is_in_loop(stack))
+    if not outside_loop:
+        return named
+    [substitutes] = _distribute(table, merge_counts(outside_loop.values()), [named[placeholder]])
+    return named - Counter({placeholder: named[placeholder]}) + substitutes
+
+
+def _find_replacements(
+    table: StackTable,
+    history: ThreadHistory,
+    native: CountsByThread,
+    sample_counts: Mapping[ThreadId, int],
+) -> Iterator[_Replacement]:
+    """Yield the stacks of perf that lack names, together with the threads that supply them.
+
+    ``sample_counts`` has the number of runtime samples of each thread. The runtime sampler misses
+    most short-lived threads, such as those of a thread-per-request server. Their stacks are
+    replaced together, by those of the short-lived threads that it did sample, if those are many,
+    have the same name, and used no more CPU time.
+    """
+    sampled_pids = {pid for pid, _ in sample_counts}
+    threads = defaultdict[ThreadId, CountsByThread](dict)
+    for origin, counts in native.items():
+        if origin.pid in sampled_pids:
+            threads[origin.pid, origin.tid][origin] = counts
+    weights = {thread: total_weight(stacks) for thread, stacks in threads.items()}
+    pools = {thread: _pool_name(stacks) for thread, stacks in threads.items()}
+
+    has_names = table.cached(StackTable.has_managed_frames)
+    missed = defaultdict[tuple[int, str], CountsByThread](dict)
+    for (pid, tid), stacks in threads.items():
+        unnamed = _filter_stacks(stacks, lambda stack: not has_names(stack))
+        if (pid, tid) not in sample_counts:
+            interpreted = _filter_stacks(unnamed, table.cached(_is_interpreted))
+            if interpreted and history.was_short_lived(tid):
+                missed[pid, pools[pid, tid]] |= interpreted
+        elif total_weight(unnamed) > _MAX_UNNAMED_SHARE * weights[pid, tid]:
+            # Stacks that have names are replaced too, because the runtime sampled both kinds.
+            yield _Replacement(_without_wrapper_scripts(table, stacks), [(pid, tid)])
+
+    for (pid, pool), stacks in missed.items():
+        max_weight = max(weights[pid, origin.tid] for origin in stacks)
+        alike = [
+            thread
+            for thread in sample_counts
+            if thread[0] == pid and history.was_short_lived(thread[1])
+            # The names of the threads that perf did not see are unknown.
+            if pools.get(thread, pool) == pool and weights.get(thread, 0) <= max_weight
+        ]
+        if len(alike) >= _MIN_SAMPLED_SIBLINGS:
+            yield _Replacement(stacks, alike)
+
+
+def _pool_name(thread: CountsByThread) -> str:
+    """Return the name under which a thread ran the most, up to its first digit."""
+    origin = max(thread, key=lambda origin: sum(thread[origin].values()))
+    return _FROM_FIRST_DIGIT.sub("", origin.comm)
+
+
+def _missed_processes(
+    table: StackTable,
+    history: ThreadHistory,
+    measured: CountsByThread,
+    covered: CountsByThread,
+    sample_counts: Mapping[ThreadId, int],
+) -> Iterator[_Replacement]:
+    """Yield the processes that lived between two rounds of the sampler, with those like them.
+
+    Those are short-lived too, have the same name, are no larger, and were sampled from their
+    start, as forks are.
+    """
+    sampled_pids = {pid for pid, _ in sample_counts}
+    missed, sampled = defaultdict[str, CountsByThread](dict), defaultdict[str, list[Origin]](list)
+    for origin, counts in covered.items():
+        if not history.was_short_lived(origin.pid):
+            continue
+        if origin.pid not in sampled_pids:
+            missed[origin.comm][origin] = counts
+        elif origin.pid == origin.tid and (origin.pid, origin.tid) in sample_counts:
+            sampled[origin.comm].append(origin)
+    for name, origins in sampled.items():
+        has_names = table.cached(StackTable.has_managed_frames)
+        stacks = _filter_stacks(missed[name], table.cached(_is_interpreted))
+        if not stacks or any(has_names(stack) for counts in stacks.values() for stack in counts):
+            continue
+        weights = {origin: sum(measured[origin].values()) for origin in (*origins, *stacks)}
+        max_weight = max(weights[origin] for origin in stacks)
+        alike = [origin for origin in origins if weights[origin] <= max_weight]
+        if len(alike) < _MIN_SAMPLED_SIBLINGS:
+            continue
+        covered_weight = total_weight({origin: covered[origin] for origin in alike})
+        is_from_start = covered_weight >= (1 - _MAX_UNNAMED_SHARE) * sum(
+            map(weights.__getitem__, alike)
+        )
+        if is_from_start and max_weight <= _MAX_WEIGHT_IN_SIBLINGS * covered_weight / len(alike):
+            yield _Replacement(stacks, [(origin.pid, origin.tid) for origin in alike])
+
+
+def _filter_stacks(threads: CountsByThread, keep: Callable[[int], bool]) -> CountsByThread:
+    filtered = {}
+    for origin, counts in threads.items():
+        if kept := {stack: weight for stack, weight in counts.items() if keep(stack)}:
+            filtered[origin] = kept
+    return filtered
+
+
+def _without_wrapper_scripts(table: StackTable, stacks: CountsByThread) -> CountsByThread:
+    """Leave out what a thread ran under another name, before it executed the interpreter."""
+    return {
+        origin: counts
+        for origin, counts in stacks.items()
+        if any(map(table.cached(_is_interpreted), counts))
+    }
+
+
+def _is_interpreted(table: StackTable, stack: int) -> bool:
+    frames = table.resolved(stack)
+    return any(_INTERPRETER_OBJECT.fullmatch(frame.object) for frame in frames)
+
+
+def _is_without_language(table: StackTable, stack: int) -> bool:
+    frames = table.frames(stack)
+    return len(frames) == 1 and is_without_language(table.frame(frames[0]))
+
+
+def _runtimes_on(table: StackTable, stack: int) -> set[str]:
+    return {language_run_by(table.frame(frame).object).name for frame in table.frames(stack)}
+
+
+def _is_unnamed_bytecode(table: StackTable, stack: int) -> bool:
+    return not table.has_managed_frames(stack) and _is_in_bytecode_loop(table, stack)
+
+
+def _is_in_bytecode_loop(table: StackTable, stack: int) -> bool:
+    return any(map(is_bytecode_loop, table.resolved(stack)))
+
+
+def _distribute(
+    table: StackTable, counts: Mapping[int, int], amounts: Sequence[int]
+) -> Iterator[Counter[int]]:
+    """Yield stack counts that sum to each amount and together have the proportions of ``counts``.
+
+    {a: 2, b: 1} and the amounts 7 and 3 yield {a: 6, b: 1} and {b: 3}: the stacks are laid end to
+    end on a line of length 10, which is then cut at 7. Rounding errors go to the next stack in
+    sort order, so that no function gains or loses more than 1.
+    """
+    stacks = sorted(counts, key=table.packed)
+    length, total = sum(amounts), sum(counts.values())
+    cumulative_weights = accumulate(counts[stack] for stack in stacks)
+    stack_ends = [length * weight // total for weight in cumulative_weights]
+    for start, end in pairwise(accumulate(amounts, initial=0)):
+        part = Counter[int]()
+        position = start
+        while position < end:
+            index = bisect_right(stack_ends, position)
+            part[stacks[index]] = min(end, stack_ends[index]) - position
+            position = stack_ends[index]
+        yield part

@@ -1,0 +1,236 @@
+"""Groups threads into pools, and summarizes what each group did. It reads only the timeline."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from functools import cached_property
+from math import ceil
+
+from msgspec import Struct
+
+from kvtop.analysis.functions.app_frames import AppFunction, app_functions, with_application_names
+from kvtop.analysis.functions.source_locations import SourceLocator
+from kvtop.analysis.timeline import timeline_of
+from kvtop.analysis.wall_time.slices import (
+    Slice,
+    majority,
+    microseconds_by_stack,
+    seconds_by,
+    total_seconds,
+)
+from kvtop.model.events import OTHER_THREADS, QUIET_THREADS, KernelState, OnSocket, ThreadState
+from kvtop.model.profile.code_origin import CodeOrigin
+from kvtop.model.profile.labels import strip_arguments
+from kvtop.model.profile.ring import SampleFilter
+from kvtop.model.profile.scope import TimeRange
+from kvtop.model.state.run_state import RunState
+
+MAX_IDLE_SHARE = 0.005
+"""A thread that works for less of its time would be shown with 0%."""
+MIN_SHARE_TO_DESCRIBE_WORK = 0.01
+"""Threads that work for less of the time have too few samples to say on what."""
+MAX_THREADS_IN_TRACK = 32
+"""The track of a larger group is drawn from its busiest threads, to bound the cost."""
+MAX_SHORT_LIVED_THREADS_IN_TRACK = 2000
+"""Each has only a few intervals. Of more, the newest are drawn."""
+_SERIAL_NUMBER = re.compile(r"[-_ #:/]{0,4}(?<!\d)\d++(?=\D*+$)")
+_PID_SUFFIX = re.compile(r"\(\d+\)$")
+
+
+class ThreadGroup(Struct, frozen=True, dict=True):
+    """One thread, a pool, or all idle threads."""
+
+    name: str
+    process: str
+    """Its label; empty if the threads belong to several."""
+    tids: tuple[int, ...]
+    """The busiest first."""
+    slices: Sequence[Slice]
+    members: tuple[ThreadGroup, ...] = ()
+
+    @property
+    def short_process(self) -> str:
+        """The PID if the label ends with one, and otherwise the label, such as a node's name."""
+        suffix = _PID_SUFFIX.search(self.process)
+        return suffix[0].strip("()") if suffix else self.process
+
+    @cached_property
+    def active_seconds(self) -> float:
+        """The time in which its threads worked, or waited for something that delayed work."""
+        return total_seconds(piece for piece in self.slices if piece.state.is_active)
+
+    @cached_property
+    def cpu_seconds(self) -> float:
+        """The CPU time of its threads."""
+        return total_seconds(piece for piece in self.slices if piece.state is ThreadState.ON_CPU)
+
+    def meaning_of(self, state: KernelState) -> ThreadState:
+        """Return what a kernel state, which is all that an interval has, mostly means here."""
+        return self._meanings.get(state, ThreadState.UNOBSERVED)
+
+    @cached_property
+    def _meanings(self) -> dict[KernelState, ThreadState]:
+        pairs = seconds_by(self.slices, lambda piece: (piece.channel, _shown_state(piece)))
+        return dict(reversed(pairs)) | {
+            KernelState.RUNNING: ThreadState.ON_CPU,
+            KernelState.RUNNABLE: ThreadState.RUNNABLE,
+        }
+
+
+class MainActivity(Struct, frozen=True):
+    """What takes most of a group's time, leaving out idle time unless there is little else."""
+
+    state: ThreadState
+    function: AppFunction | None = None
+    counterpart: str = ""
+    """The thread that ended most of these waits, or the server that they were for."""
+
+
+class ThreadOverview:
+    """The threads of a time range."""
+
+    def __init__(self, state: RunState, filter: SampleFilter, locator: SourceLocator) -> None:
+        self._state = state
+        self._timeline = timeline_of(state)
+        self._locator = locator
+        self._threads = self._single_threads(filter)
+        self._names = {tid: thread.name for thread in self._threads for tid in thread.tids}
+        self.everything = _combine("all threads", self._threads)
+
+    def groups(self) -> list[ThreadGroup]:
+        """Return the pools and other threads, the busiest first, and then one for the idle ones.
+
+        The threads of a pool have the same process and name, apart from a serial number. Main
+        threads of the same program are a pool of processes.
+        """
+        pools = defaultdict[tuple[str, str], list[ThreadGroup]](list)
+        for thread in self._threads:
+            if thread.name == _PID_SUFFIX.sub("", thread.process):
+                pools["", thread.name].append(thread)
+            else:
+                pools[thread.process, _SERIAL_NUMBER.sub("", thread.name)].append(thread)
+        groups, idle = list[ThreadGroup](), list[ThreadGroup]()
+        for (_, name), threads in pools.items():
+            if all(map(_is_idle, threads)):
+                idle += threads
+            else:
+                groups.append(_combine(name, threads) if len(threads) > 1 else threads[0])
+        groups.sort(key=lambda group: group.cpu_seconds, reverse=True)
+        return groups + ([_combine("idle", idle)] if len(idle) > 1 else idle)
+
+    def part_of(self, group: ThreadGroup) -> ThreadGroup:
+        """Return what the threads of another overview's group did in this one's range."""
+        tids = set(group.tids)
+        return _combine(group.name, (one for one in self._threads if not tids.isdisjoint(one.tids)))
+
+    def main_activity(self, group: ThreadGroup) -> MainActivity | None:
+        """Return what a group mostly did; None if its threads did not exist."""
+        lifetimes = seconds_by(group.slices, lambda piece: piece.tid).values()
+        if not lifetimes:
+            return None
+        slices = group.slices
+        if group.active_seconds >= MIN_SHARE_TO_DESCRIBE_WORK * max(lifetimes):
+            slices = [piece for piece in slices if _shown_state(piece) is not ThreadState.IDLE]
+        state = next(iter(seconds_by(slices, _shown_state)), ThreadState.IDLE)
+        # A thread that waits for a CPU is in the code that it runs when it gets one.
+        with_stacks = ThreadState.ON_CPU if state is ThreadState.RUNNABLE else state
+        slices = [piece for piece in slices if _shown_state(piece) is with_stacks]
+        return MainActivity(state, self._main_function(slices), self._counterpart(slices))
+
+    def track(
+        self, group: ThreadGroup, span: TimeRange, cells: int
+    ) -> list[dict[ThreadState, float]]:
+        """Divide a range into equal cells, and return each state's mean number of threads."""
+        step = (span.end - span.start) / cells
+        track: list[dict[ThreadState, float]] = [defaultdict(float) for _ in range(cells)]
+        is_quiet = any(piece.tid == QUIET_THREADS for piece in group.slices)
+        is_pool = group.members or is_quiet
+        limit = MAX_THREADS_IN_TRACK if is_pool else MAX_SHORT_LIVED_THREADS_IN_TRACK
+        for tid in group.tids[:limit]:
+            for interval in self._timeline.intervals(tid, span.start, span.end):
+                left, right = (
+                    (interval.start - span.start) / step,
+                    (interval.end - span.start) / step,
+                )
+                if right <= left:
+                    continue
+                state = group.meaning_of(interval.state)
+                density = interval.seconds / (interval.end - interval.start)
+                for cell in range(max(0, int(left)), min(cells, ceil(right))):
+                    track[cell][state] += density * (min(right, cell + 1) - max(left, cell))
+        return track
+
+    def _single_threads(self, filter: SampleFilter) -> list[ThreadGroup]:
+        by_thread = defaultdict[tuple[int, int], list[Slice]](list)
+        for piece in self._timeline.slices(filter):
+            by_thread[piece.pid, piece.tid].append(piece)
+        merged = defaultdict[tuple[int, int], list[int]](list)
+        for thread in self._timeline.threads(filter):
+            if (thread.pid, thread.tid) not in by_thread:
+                group = self._state.threads.processes[thread.pid].group_of(thread.tid)
+                merged[thread.pid, group].append(thread.tid)
+        return [
+            ThreadGroup(
+                self._name(pid, tid, slices),
+                self._timeline.origin(pid, pid).label,
+                tuple(reversed(merged[pid, tid])) or (tid,),
+                slices,
+            )
+            for (pid, tid), slices in by_thread.items()
+            if tid not in (OTHER_THREADS, QUIET_THREADS) or merged[pid, tid]
+        ]
+
+    def _name(self, pid: int, tid: int, slices: Sequence[Slice]) -> str:
+        """Return a thread's name. If it only inherited one, its outermost function says more."""
+        process = self._timeline.origin(pid, pid)
+        if tid == pid:
+            return _PID_SUFFIX.sub("", process.label)
+        if tid == OTHER_THREADS:
+            return "short-lived"
+        name = self._timeline.origin(pid, tid).comm
+        if name not in ("", process.comm):
+            return name
+        own = (piece for piece in slices if piece.traits.origin is CodeOrigin.APPLICATION)
+        outermost = majority(own, lambda piece: piece.traits.outermost_function)
+        return strip_arguments(outermost.symbol) if outermost else "unnamed"
+
+    def _main_function(self, slices: Sequence[Slice]) -> AppFunction | None:
+        counts = microseconds_by_stack(slices)
+        functions = with_application_names(app_functions(self._state.table, counts))
+        if not functions:
+            return None
+        return self._locator.locate(functions[:1], counts)[0]
+
+    def _counterpart(self, slices: Sequence[Slice]) -> str:
+        awaited = majority(slices, lambda piece: piece.waits_on)
+        if isinstance(awaited, OnSocket):
+            return awaited.peer
+        return majority(slices, lambda piece: self._names.get(piece.waker)) or ""
+
+
+def _combine(name: str, threads: Iterable[ThreadGroup]) -> ThreadGroup:
+    members = sorted(threads, key=lambda thread: thread.tids)
+    busiest_first = sorted(members, key=lambda thread: thread.active_seconds, reverse=True)
+    processes = {thread.process for thread in members}
+    return ThreadGroup(
+        name,
+        processes.pop() if len(processes) == 1 else "",
+        tuple(tid for thread in busiest_first for tid in thread.tids),
+        [piece for thread in members for piece in thread.slices],
+        tuple(members),
+    )
+
+
+def _is_idle(thread: ThreadGroup) -> bool:
+    seconds = seconds_by(thread.slices, lambda piece: piece.state)
+    unobserved = seconds.pop(ThreadState.UNOBSERVED, 0.0)
+    idle = seconds.pop(ThreadState.IDLE, 0.0)
+    return idle > unobserved and sum(seconds.values()) < MAX_IDLE_SHARE * idle
+
+
+def _shown_state(piece: Slice) -> ThreadState:
+    """Show a pause between two rounds of work as the sleep that it is."""
+    is_pause = piece.state is ThreadState.IDLE and piece.channel is KernelState.SLEEP
+    return ThreadState.SLEEP if is_pause else piece.state

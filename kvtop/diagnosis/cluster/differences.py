@@ -1,0 +1,53 @@
+"""Lists what differs in a store's own metrics below a cluster's first warning, of any rule."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from kvtop.analysis.cluster.node_metrics import cluster_differences
+from kvtop.diagnosis.cluster.state import ClusterState
+from kvtop.diagnosis.model import Finding, OutlineRow, Severity
+from kvtop.diagnosis.wording.differences import REFERENCE_TEXTS, series_text, values_text
+from kvtop.model.events.store_metrics import MetricDifference, Reference
+from kvtop.model.state.run_state import RunState
+from kvtop.util.sanitize import safe_text
+
+_MAX_DIFFERENCES = 3
+"""A dashboard has no room for more. Enter on a node shows them."""
+_MAX_ROWS = 8
+"""Of any outline, as the JSON schema promises."""
+
+
+def with_differences(
+    findings: Sequence[Finding], summary: Finding | None, cluster: ClusterState, state: RunState
+) -> tuple[list[Finding], Finding | None]:
+    """Add rows to the first warning, or else to a summary that calls the cluster slow."""
+    result = list(findings)
+    if cluster.has_traced_load:
+        return result, summary
+    warning = next((found for found in findings if found.severity is not Severity.INFO), None)
+    if warning is not None:
+        result[result.index(warning)] = _with_rows(warning, state)
+    elif summary is not None and cluster.is_slow:
+        summary = _with_rows(summary, state)
+    return result, summary
+
+
+def _with_rows(finding: Finding, state: RunState) -> Finding:
+    differences = cluster_differences(state)[:_MAX_DIFFERENCES]
+    rows = [_row(difference) for difference in differences]
+    if differences and not differences[0].is_symptom:
+        rows[0] = replace(rows[0], is_essential=True)
+    return replace(finding, outline=(*finding.outline, *rows)[:_MAX_ROWS])
+
+
+def _row(difference: MetricDifference) -> OutlineRow:
+    node = safe_text(difference.node)
+    if difference.reference is Reference.BEFORE:
+        where = f"meanwhile on {node}"
+    else:
+        where = f"{node} against {REFERENCE_TEXTS[difference.reference]}"
+    texts = (f"{where}: {series_text(difference)}",)
+    return OutlineRow(values_text(difference), "", texts, is_measurement=True)

@@ -1,0 +1,729 @@
+"""The limits of a replicated store: its nodes, its leader, and how it copes with its load.
+
+`kvtop.analysis.cluster.health` and `kvtop.analysis.cluster.client_load` assess these, and have the
+thresholds for that. The rows decide what is reported.
+"""
+
+from __future__ import annotations
+
+from functools import cached_property
+from math import inf
+from typing import Any
+
+from msgspec.structs import replace
+
+from kvtop.analysis.cluster.client_load import LoadSummary
+from kvtop.analysis.cluster.health import (
+    RECENT_RESTART_SECONDS,
+    ClusterCondition,
+    ClusterHealth,
+    NodeProblem,
+    ProblemKind,
+)
+from kvtop.analysis.cluster.node_functions import NodeFunction
+from kvtop.analysis.functions.app_frames import AppFunction
+from kvtop.analysis.outline.tree import MIN_SHARE_OF_CAUSE
+from kvtop.analysis.requests.routes import Traffic
+from kvtop.analysis.run_metrics import ClientLoad
+from kvtop.diagnosis.cluster.slow_nodes import SLOW_NODE_ROWS, slow_node_findings
+from kvtop.diagnosis.cluster.state import ClusterState
+from kvtop.diagnosis.cluster.store import SaturatedHost, StoreTimes
+from kvtop.diagnosis.decision_table import (
+    Condition,
+    Row,
+    Trace,
+    at_least,
+    at_most,
+    holds,
+    lacks,
+    one_of,
+)
+from kvtop.diagnosis.findings import Limit, Measured, check_limits, make_finding
+from kvtop.diagnosis.model import Finding, Kind, LoadVerdict, Severity, View
+from kvtop.diagnosis.units import percent
+from kvtop.diagnosis.wording import cluster as words
+from kvtop.diagnosis.wording import store as store_words
+from kvtop.diagnosis.wording.phrases import function_location, join_sentences, optional
+from kvtop.diagnosis.wording.slow_nodes import cost_text, last_seconds_sentence, worst_text
+from kvtop.model.events import UNSEEN_LEADER, ThreadState
+from kvtop.model.state.leadership import describe_election
+from kvtop.util.formatting import duration_text, listing, rounded_number
+from kvtop.workload.supervisor.protocol import MAX_BACKLOG_SECONDS
+
+_MIN_SHARE_OF_NEIGHBORS = 0.25
+"""Of a saturated host's CPUs. With less, the cluster mostly competes with itself and with kvtop."""
+_MIN_SHARE_OF_MAIN_STALL = 0.5
+"""Of the requests' time. With less, it is one of several reasons why they are slow."""
+
+
+class _Cluster(Measured):
+    """The nodes together."""
+
+    def __init__(self, health: ClusterHealth) -> None:
+        self.health = health
+
+    @cached_property
+    def condition(self) -> ClusterCondition:
+        return self.health.condition
+
+    @cached_property
+    def has_quorum(self) -> bool:
+        return self.condition is not ClusterCondition.NO_QUORUM
+
+    @cached_property
+    def has_leader(self) -> bool:
+        return self.health.leader is not None
+
+    @cached_property
+    def has_nodes_that_are_known_to_be_out(self) -> bool:
+        return any(each.kind is not ProblemKind.UNREACHABLE for each in self.health.problems)
+
+    @cached_property
+    def has_missing_nodes(self) -> bool:
+        return bool(words.missing_nodes(self.health))
+
+    @cached_property
+    def previous_leader(self) -> str | None:
+        """The one that the last election replaced, unless a current problem accounts for that."""
+        health = self.health
+        if health.election is None or any(map(health.election_that_replaced, health.problems)):
+            return None
+        return health.election.previous_leader
+
+    @cached_property
+    def seconds_since_election(self) -> float:
+        election = self.health.election
+        return inf if election is None else self.health.time - election.time
+
+    @cached_property
+    def was_previous_leader_restarted(self) -> bool:
+        return self.previous_leader in self.health.restarted
+
+    @property
+    def election_text(self) -> str:
+        assert self.health.election is not None
+        return describe_election(self.health.election)
+
+
+class _Quorum(_Cluster):
+    """The nodes together, with those that are missing."""
+
+    def __init__(self, health: ClusterHealth) -> None:
+        super().__init__(health)
+        self.node_problems = words.missing_nodes(health)
+
+
+class _TroubledNode(_Cluster):
+    """A node with its worst problem."""
+
+    def __init__(self, health: ClusterHealth, problem: NodeProblem) -> None:
+        super().__init__(health)
+        self.problem = problem
+        self.label, self.node_problems = problem.node, (problem,)
+
+    @cached_property
+    def worst_problem(self) -> ProblemKind:
+        return self.problem.kind
+
+    @property
+    def has_caused_outage(self) -> bool:
+        """Whether the election that its loss has caused still goes on."""
+        return self.condition is ClusterCondition.ELECTING and self.problem.kind.loses_vote
+
+
+class _SlowDisks(_Cluster):
+    """The nodes whose worst problem is a slow disk. Only together do they delay a majority."""
+
+    def __init__(self, health: ClusterHealth) -> None:
+        super().__init__(health)
+        slow = (each for each in health.problems if each.kind is ProblemKind.SLOW_DISK)
+        self.node_problems = tuple(slow)
+
+    @cached_property
+    def has_slow_disks(self) -> bool:
+        return bool(self.node_problems)
+
+
+class _Election(_Cluster):
+    """An election of which kvtop knows only because a node has counted it."""
+
+    def __init__(self, cluster: ClusterState) -> None:
+        super().__init__(cluster.health)
+        self._cluster = cluster
+
+    @cached_property
+    def seconds_since_new_leader(self) -> float:
+        return self._cluster.seconds_since_new_leader
+
+    @cached_property
+    def knows_both_leaders(self) -> bool:
+        election = self._cluster.election
+        return election is not None and self.seconds_since_election <= 2 * RECENT_RESTART_SECONDS
+
+
+class _RestartedNode(_Cluster):
+    """A node that was restarted just now."""
+
+    def __init__(self, health: ClusterHealth, node: str) -> None:
+        super().__init__(health)
+        self.label = node
+
+    @cached_property
+    def was_leader(self) -> bool:
+        return self.previous_leader == self.label
+
+    @property
+    def is_leader(self) -> bool:
+        """A node that leads now was elected after its restart."""
+        return self.health.leader == self.label
+
+
+class _Load(_Cluster):
+    """How the cluster copes with its clients, and the function that it points to."""
+
+    def __init__(self, cluster: ClusterState, hottest: NodeFunction | None) -> None:
+        super().__init__(cluster.health)
+        self.load, self.is_host_saturated = cluster.load, cluster.saturated_host is not None
+        self.hottest = hottest
+
+    @property
+    def function(self) -> AppFunction | None:
+        return self.hottest.function if self.hottest else None
+
+    @cached_property
+    def self_share_of_hottest_function(self) -> float:
+        return self.function.self_share if self.function else 0.0
+
+    @cached_property
+    def is_full_load(self) -> bool:
+        return self.load is not None and not self.load.target_rate
+
+    @cached_property
+    def misses_target_rate(self) -> bool:
+        return self.load is not None and self.load.is_overloaded
+
+    @property
+    def keeps_up(self) -> bool:
+        """Whether the stress clients are known to get their rate and a low latency."""
+        load = self.load
+        return load is not None and not (self.is_full_load or load.is_slow or load.is_overloaded)
+
+
+class _Operations(Measured):
+    """The Puts to kvtop's own store, as its traces explain them."""
+
+    def __init__(self, cluster: ClusterState, times: StoreTimes) -> None:
+        self._cluster, self.times = cluster, times
+        self.label = self.route = times.route.name
+        # If a change has slowed the mean, that is compared with the time before.
+        self.is_tail = not cluster.is_median_slow and not cluster.store.slowed_by
+        stall = times.main_stall(self.is_tail)
+        self.stall = stall if stall and stall.share >= MIN_SHARE_OF_CAUSE else None
+
+    @cached_property
+    def host(self) -> SaturatedHost | None:
+        """The host, if its other programs explain more than the main stall does."""
+        host, stall = self._cluster.saturated_host, self.stall
+        if host is None or host.cores_of_others < _MIN_SHARE_OF_NEIGHBORS * host.cpus:
+            return None
+        # Nodes report only long waits for a CPU, and on a saturated host most are short.
+        if stall is None or stall.kind is ThreadState.RUNNABLE:
+            return host
+        is_telling = stall.function is not None or stall.share >= _MIN_SHARE_OF_MAIN_STALL
+        return None if is_telling else host
+
+    @cached_property
+    def are_slow(self) -> bool:
+        return self._cluster.load is not None and self._cluster.load.is_slow
+
+    @cached_property
+    def have_spikes(self) -> bool:
+        return self._cluster.has_spikes
+
+    @cached_property
+    def share_of_main_stall(self) -> float:
+        return self.stall.share if self.stall else 0.0
+
+    @property
+    def function(self) -> AppFunction | None:
+        return self.stall.function if self.stall and not self.host else None
+
+    @property
+    def has_known_cause(self) -> bool:
+        return self.host is not None or self.share_of_main_stall >= _MIN_SHARE_OF_MAIN_STALL
+
+    @property
+    def advice(self) -> str:
+        if self.host is not None:
+            is_only_suspect = not self._cluster.store.slowed_by
+            return store_words.stall_advice(ThreadState.RUNNABLE) if is_only_suspect else ""
+        return store_words.stall_advice(self.stall.kind) if self.stall else ""
+
+    @property
+    def detail(self) -> str:
+        """The outline of the slowest requests has no before and after."""
+        return store_words.change_sentence(self._cluster.store) if self.is_tail else ""
+
+    def headline(self, says: str) -> str:
+        cause, slowed_by = self.host or self.stall, self._cluster.store.slowed_by
+        return store_words.slow_headline(self.times, self.is_tail, cause, slowed_by)
+
+
+def _node_limit(rule_id: str, kind: ProblemKind, about: str) -> Limit[_TroubledNode]:
+    """Without a quorum, the finding about that lists the node."""
+    return Limit(
+        rule_id,
+        about,
+        (one_of(_TroubledNode.worst_problem, kind), holds(_Cluster.has_quorum)),
+        lambda node: words.node_headline(node.problem, node.health),
+        lambda node: words.node_advice(node.problem),
+        lambda node: words.node_detail(node.problem, node.health),
+        Kind.CLUSTER,
+        lambda node: Severity.CRITICAL if node.has_caused_outage else Severity.WARNING,
+    )
+
+
+def _advice_without_answer(cluster: _Cluster) -> str:
+    if denying := [problem for problem in cluster.health.problems if problem.denies_access]:
+        return words.node_advice(*denying)
+    return "check that the nodes run and can be reached. For TLS, give --cacert, --cert and --key"
+
+
+def _advice_without_leader(cluster: _Cluster) -> str:
+    """Do not suspect the network beside a slow node, which has a finding of its own."""
+    has_slow_node = any(problem.kind.is_slowdown for problem in cluster.health.problems)
+    return "" if has_slow_node else "check the network between the nodes if this lasts"
+
+
+def _change_of_leader(cluster: _Cluster) -> str:
+    previous = f"The previous leader was {cluster.previous_leader}."
+    return join_sentences(previous, words.availability(cluster.health))
+
+
+def _restart_of_leader(node: _RestartedNode) -> str:
+    event = f"{node.label} restarted{'' if node.is_leader else ' as a follower'}"
+    return f"{event}; {node.election_text}"
+
+
+def _restart(node: _RestartedNode) -> str:
+    return f"{'' if node.is_leader else 'Follower '}{node.label} restarted and rejoined the cluster"
+
+
+def _uses(hottest: NodeFunction) -> str:
+    return f"uses {percent(hottest.share_of_all)} of CPU time, most on {hottest.node}"
+
+
+def _hotspot(load: _Load) -> str:
+    assert load.hottest is not None
+    return f"{function_location(load.hottest.function)} {_uses(load.hottest)}"
+
+
+def _hotspot_limit(*when: Condition) -> Limit[_Load]:
+    """Nodes that wait for each other never look saturated, so only the share can tell."""
+    return Limit(
+        "cluster-hotspot",
+        "One function uses much of a node's CPU time.",
+        when,
+        _hotspot,
+        detail=lambda load: "The cluster still keeps up." if load.keeps_up else "",
+        kind=Kind.CPU,
+        severity=lambda load: Severity.INFO if load.keeps_up else Severity.WARNING,
+        view=View.FLAMEGRAPH,
+    )
+
+
+def _overload(load: _Load) -> str:
+    """Leave the rate that it reaches to the chart."""
+    assert load.load is not None
+    return f"Overloaded: the cluster cannot keep up with {load.load.target_rate:,.0f} ops/s"
+
+
+def _overload_advice(load: _Load) -> str:
+    if load.is_host_saturated:
+        return "lower --rate; kvtop -a lists the programs that use the CPUs"
+    return "lower --rate, or send more requests at once with --clients"
+
+
+def _overload_detail(load: _Load) -> str:
+    hottest = load.hottest
+    return join_sentences(
+        f"{function_location(hottest.function)} {_uses(hottest)}." if hottest else "",
+        "The host's CPUs are saturated." if load.is_host_saturated else "",
+        f"Latency includes up to {duration_text(MAX_BACKLOG_SECONDS)} of client backlog.",
+    )
+
+
+def _slow_operations_limit(about: str, *when: Condition) -> Limit[_Operations]:
+    return Limit(
+        "slow-requests",
+        about,
+        when,
+        advice=lambda operations: operations.advice,
+        detail=lambda operations: operations.detail,
+        kind=Kind.REQUESTS,
+        view=View.SLOW_REQUESTS,
+    )
+
+
+_HAS_LEADER = holds(_Cluster.has_leader)
+_RECENT_ELECTION = at_most(
+    _Cluster.seconds_since_election,
+    RECENT_RESTART_SECONDS,
+    "An election is over too quickly to read about it.",
+)
+
+_QUORUM: tuple[Limit[_Quorum], ...] = (
+    Limit(
+        "no-quorum",
+        "So many nodes are unavailable that nothing can be committed.",
+        (lacks(_Cluster.has_quorum),),
+        lambda cluster: words.no_quorum_headline(cluster.health),
+        lambda cluster: ", or ".join(map(words.node_advice, cluster.node_problems)),
+        lambda cluster: words.no_quorum_detail(cluster.health),
+        Kind.CLUSTER,
+        Severity.CRITICAL,
+    ),
+    Limit(
+        "no-answer",
+        "No node answers kvtop, so the state of the cluster is unknown.",
+        (
+            one_of(_Cluster.condition, ClusterCondition.UNKNOWN),
+            lacks(_Cluster.has_nodes_that_are_known_to_be_out),
+        ),
+        lambda cluster: "No node answers kvtop, so the state of the cluster is unknown",
+        _advice_without_answer,
+        detail=lambda cluster: join_sentences(
+            *(f"{each.reason}." for each in cluster.node_problems[:1])
+        ),
+        kind=Kind.CLUSTER,
+    ),
+    Limit(
+        "no-leader",
+        "An election is in progress, although no node is missing.",
+        (one_of(_Cluster.condition, ClusterCondition.ELECTING), lacks(_Cluster.has_missing_nodes)),
+        lambda cluster: "No leader; election in progress",
+        _advice_without_leader,
+        lambda cluster: words.REQUESTS_WAIT,
+        Kind.CLUSTER,
+        Severity.CRITICAL,
+    ),
+)
+_NODES = (
+    _node_limit("node-down", ProblemKind.DOWN, "A node's process has ended."),
+    _node_limit("node-paused", ProblemKind.PAUSED, "A signal has stopped a node."),
+    _node_limit(
+        "node-partitioned", ProblemKind.PARTITIONED, "A node has no contact with the leader."
+    ),
+    _node_limit(
+        "node-unreachable", ProblemKind.UNREACHABLE, "A node's status port does not respond."
+    ),
+    _node_limit("node-not-serving", ProblemKind.NOT_SERVING, "kvtop's test reads fail at a node."),
+    _node_limit(
+        "node-failed",
+        ProblemKind.FAILED,
+        "A node reports an error of its own, such as a full disk.",
+    ),
+    _node_limit("node-alarm", ProblemKind.ALARM, "A node has raised an alarm, but still votes."),
+    _node_limit(
+        "node-restarting", ProblemKind.RESTARTING, "A node has been restarted and is not ready yet."
+    ),
+)
+_SLOW_DISKS: Limit[_SlowDisks] = Limit(
+    "node-slow-disk",
+    "A node's fdatasync calls are persistently slow.",
+    (holds(_SlowDisks.has_slow_disks), holds(_Cluster.has_quorum)),
+    lambda disks: words.slow_disks_headline(disks.node_problems, disks.health),
+    lambda disks: words.node_advice(*disks.node_problems),
+    lambda disks: words.slow_disks_detail(disks.node_problems, disks.health),
+    Kind.CLUSTER,
+)
+_HOTSPOT = (
+    _hotspot_limit(
+        at_least(
+            _Load.self_share_of_hottest_function,
+            0.5,
+            "It then costs more than the node's other work.",
+        )
+    ),
+    _hotspot_limit(
+        holds(_Load.is_full_load),
+        at_least(
+            _Load.self_share_of_hottest_function,
+            0.3,
+            "A store spreads its time over network, log and state machine.",
+        ),
+    ),
+)
+_LAGGING = _node_limit(
+    "node-lagging", ProblemKind.LAGGING, "A follower lacks entries that were committed seconds ago."
+)
+_NEW_LEADER: Limit[_Cluster] = Limit(
+    "new-leader",
+    "A new leader was elected just now, and no current problem or restart accounts for it.",
+    (
+        _HAS_LEADER,
+        holds(_Cluster.previous_leader),
+        _RECENT_ELECTION,
+        lacks(_Cluster.was_previous_leader_restarted),
+    ),
+    lambda cluster: cluster.election_text,
+    detail=_change_of_leader,
+    kind=Kind.CLUSTER,
+)
+_UNSEEN_ELECTION: Limit[_Election] = Limit(
+    "new-leader",
+    "A node has just counted a new leader, but kvtop does not see the old or the new one.",
+    (
+        _HAS_LEADER,
+        at_most(
+            _Election.seconds_since_new_leader, RECENT_RESTART_SECONDS, _RECENT_ELECTION.reason
+        ),
+        lacks(_Election.knows_both_leaders),
+    ),
+    lambda cluster: f"There was an election, and {cluster.health.leader} leads now",
+    kind=Kind.CLUSTER,
+)
+_RESTARTS: tuple[Limit[_RestartedNode], ...] = (
+    Limit(
+        "node-restarted",
+        "The leader was restarted just now, which caused an election, and is back.",
+        (_HAS_LEADER, holds(_RestartedNode.was_leader), _RECENT_ELECTION),
+        _restart_of_leader,
+        detail=_change_of_leader,
+        kind=Kind.CLUSTER,
+    ),
+    Limit(
+        "node-restarted",
+        "A node was restarted just now, and is back.",
+        (_HAS_LEADER,),
+        _restart,
+        detail=lambda node: words.availability(node.health),
+        kind=Kind.CLUSTER,
+    ),
+)
+_OVERLOADED: Limit[_Load] = Limit(
+    "overloaded",
+    "The cluster serves fewer requests than kvtop's stress clients are set to send.",
+    (_HAS_LEADER, holds(_Load.misses_target_rate)),
+    _overload,
+    _overload_advice,
+    _overload_detail,
+    Kind.CLUSTER,
+)
+_SLOW_OPERATIONS = (
+    _slow_operations_limit(
+        "The stress clients' latency is high, whether or not its cause is known.",
+        holds(_Operations.are_slow),
+    ),
+    _slow_operations_limit(
+        "The slowest requests to kvtop's own Raft store wait for one kind of stall.",
+        holds(_Operations.have_spikes),
+        at_least(
+            _Operations.share_of_main_stall,
+            _MIN_SHARE_OF_MAIN_STALL,
+            "Some requests are always the slowest.",
+        ),
+    ),
+)
+
+CLUSTER_ROWS: tuple[Row[Any], ...] = (
+    *_QUORUM,
+    *_NODES,
+    _SLOW_DISKS,
+    *SLOW_NODE_ROWS,
+    *_SLOW_OPERATIONS,
+    *_HOTSPOT,
+    _LAGGING,
+    _NEW_LEADER,
+    _UNSEEN_ELECTION,
+    *_RESTARTS,
+    _OVERLOADED,
+)
+"""In the order of their findings."""
+
+
+def cluster_findings(cluster: ClusterState, trace: Trace) -> list[Finding]:
+    """Return what is wrong with a cluster right now, the worst first."""
+    health = cluster.health
+    nodes = [_TroubledNode(health, problem) for problem in health.problems]
+    findings = check_limits(_QUORUM, _Quorum(health), trace)
+    if health.condition is ClusterCondition.UNKNOWN and findings:
+        nodes = []
+    for limit in _NODES:
+        findings += [each for node in nodes for each in check_limits([limit], node, trace)]
+    if cluster.has_traced_load or any(
+        problem.injected for problem in _SlowDisks(health).node_problems
+    ):
+        findings += check_limits([_SLOW_DISKS], _SlowDisks(health), trace)
+    else:
+        findings += slow_node_findings(cluster, trace)
+    slow = _slow_operations(cluster, trace)
+    is_named = any(finding.function for finding in findings)
+    hot = [] if is_named else check_limits(_HOTSPOT, _Load(cluster, cluster.hottest), trace)
+    # A hot function comes before the lag that it causes, and before slowness that names none.
+    findings += slow + hot if any(finding.function for finding in slow) else hot + slow
+    findings += [each for node in nodes for each in check_limits([_LAGGING], node, trace)]
+    findings += check_limits([_NEW_LEADER], _Cluster(health), trace)
+    findings += check_limits([_UNSEEN_ELECTION], _Election(cluster), trace)
+    for name in health.restarted:
+        findings += check_limits(_RESTARTS, _RestartedNode(health, name), trace)
+    findings = _with_old_leader(findings, cluster)
+    is_cause_named = any(finding.function for finding in findings)
+    load = _Load(cluster, None if is_cause_named else _cause_of_load(cluster))
+    return findings + check_limits([_OVERLOADED], load, trace)
+
+
+def _with_old_leader(findings: list[Finding], cluster: ClusterState) -> list[Finding]:
+    """Say what happened to a leader in the first finding about its loss."""
+    old, health = cluster.old_leader, cluster.health
+    if old is None:
+        return findings
+
+    def tells_election(finding: Finding) -> bool:
+        replaced = map(health.election_that_replaced, finding.node_problems)
+        return finding.rule_id == _NEW_LEADER.id or any(replaced)
+
+    first = next(filter(tells_election, findings), None)
+    if first is None:
+        return findings
+    told = first
+    if not any(problem.stall for problem in first.node_problems):
+        told = replace(first, detail=join_sentences(last_seconds_sentence(old), first.detail))
+    return [told if finding is first else finding for finding in findings]
+
+
+def _slow_operations(cluster: ClusterState, trace: Trace) -> list[Finding]:
+    if cluster.store.times is None or cluster.health.leader is None:
+        return []
+    operations = _Operations(cluster, cluster.store.times)
+    if cluster.load_verdict is LoadVerdict.OVERLOADED and not operations.has_known_cause:
+        return []  # The load is the cause.
+    blamed = operations.stall.kind if operations.stall and not operations.host else None
+    return [
+        replace(
+            finding, outline=store_words.operation_rows(cluster.store, operations.is_tail, blamed)
+        )
+        for finding in check_limits(_SLOW_OPERATIONS, operations, trace)
+    ]
+
+
+def _cause_of_load(cluster: ClusterState) -> NodeFunction | None:
+    """Return the hottest function, unless it is small and a lack of CPUs explains more."""
+    hottest = cluster.hottest
+    is_small = hottest is not None and hottest.function.self_share < MIN_SHARE_OF_CAUSE
+    return None if is_small and cluster.saturated_host else hottest
+
+
+def with_outline(finding: Finding, cluster: ClusterState) -> Finding:
+    """Add the phases of the election that a finding is about, or else those of a Put."""
+    if finding.outline or not cluster.health.leader:
+        return finding
+    is_its_effect = finding.kind is Kind.CLUSTER and not cluster.has_changed_since_election
+    election = cluster.election if is_its_effect or finding.rule_id == _NEW_LEADER.id else None
+    if election and (rows := store_words.election_rows(election, cluster.longest_election_timeout)):
+        cost = store_words.cost_sentences(cluster.election_cost)
+        detail = join_sentences(
+            cost,
+            store_words.change_sentence(cluster.store),
+            store_words.first_commit_sentence(election),
+            finding.detail,
+        )
+        view = View.SLOW_REQUESTS if cost else finding.view
+        return replace(finding, outline=rows, detail=detail, view=view)
+    return replace(finding, outline=store_words.operation_rows(cluster.store))
+
+
+def cluster_summary(cluster: ClusterState) -> Finding | None:
+    """Return the summary of a cluster that keeps up, or whose operations are explained."""
+    health, store = cluster.health, cluster.store
+    is_healthy = health.condition is ClusterCondition.HEALTHY
+    is_overloaded = cluster.load_verdict is LoadVerdict.OVERLOADED
+    if health.rivals or (cluster.is_watched and not is_healthy):
+        # The summary of the local processes would call a cluster in trouble idle.
+        return _summary_in_trouble(cluster)
+    if store.times is None and (not is_healthy or is_overloaded):
+        return None
+    rows = store_words.operation_rows(store)
+    term = "" if health.term is None else f" in term {health.term}"
+    leads = f"{health.leader} leads{term}".replace(UNSEEN_LEADER, UNSEEN_LEADER.capitalize())
+    detail = "" if rows else join_sentences(f"{leads}.", words.availability(health))
+    rule_id = "cluster-healthy" if is_healthy and not is_overloaded else "serving"
+    if store.times is not None:
+        is_fine = is_healthy and cluster.load_verdict is None
+        headline = _operations(store.times.traffic, cluster.load if is_fine else None)
+        headline += optional(". ", worst_text(cluster.worst))
+        if store.is_unaffected:
+            detail = "The change has no clear effect at this load."
+    elif cluster.is_settling or store.comparison is not None:
+        headline = "Measuring the effect on the clients"
+    elif cluster.is_unused:
+        headline = "Idle: no requests yet"
+    elif cluster.load is None and cluster.totals is not None and cluster.is_watched:
+        headline = _counted_load(cluster, cluster.totals)
+    elif cluster.load is None or cluster.totals is None:
+        headline = _judged(cluster, leads)
+        detail = words.availability(health)
+    elif cluster.load_verdict is not None and not cluster.load.is_slow:
+        headline = _counted_load(cluster, cluster.totals)
+    else:
+        headline = _throughput(cluster.load, cluster.totals)
+    view = View.TIMELINE if cluster.load is None else View.SLOW_REQUESTS
+    summary = make_finding(
+        rule_id, Kind.SUMMARY, headline, detail, severity=Severity.INFO, view=view
+    )
+    return replace(summary, outline=rows, route=store.times.route.name if store.times else None)
+
+
+def _summary_in_trouble(cluster: ClusterState) -> Finding:
+    health, totals = cluster.health, cluster.totals
+    headline = f"{health.leader} leads" if health.leader else "No leader is known"
+    if health.leader and health.rivals:
+        leaders = listing(sorted([health.leader, *health.rivals]))
+        headline = f"{leaders} each say that they lead in term {health.term}, which Raft forbids"
+    elif health.leader and health.removed:
+        headline = words.removal_headline(health)
+    elif totals is not None and health.leader:
+        unit = "commits/s" if totals.p50 is None else "ops/s"
+        headline = f"{rounded_number(totals.rate)} {unit}; {headline}"
+    return make_finding(
+        "serving", Kind.SUMMARY, headline, severity=Severity.INFO, view=View.TIMELINE
+    )
+
+
+def _counted_load(cluster: ClusterState, totals: ClientLoad) -> str:
+    """Give what the nodes of a cluster count, whose clients are not kvtop's."""
+    text = f"{rounded_number(totals.rate)} commits/s"
+    if totals.p50 is not None and totals.p99 is not None:
+        latencies = f"p50 {duration_text(totals.p50)}, p99 {duration_text(totals.p99)}"
+        text = f"{rounded_number(totals.rate)} ops/s, {latencies}"
+    elif cluster.cost is not None:
+        text = f"{text}. {cost_text(cluster.cost)}"
+    return _judged(cluster, text)
+
+
+def _judged(cluster: ClusterState, figures: str) -> str:
+    """Call some figures healthy, or else add the bad figure that they lack."""
+    if cluster.load_verdict is LoadVerdict.UNTIMED:
+        untimed = f"{figures}; request latency is unknown"
+        return f"No problem seen: {untimed}" if cluster.health.unseen else untimed
+    if cluster.load_verdict is not None:
+        return figures + optional(". ", worst_text(cluster.worst))
+    return f"{'No problem seen' if cluster.health.unseen else 'Healthy'}: {figures}"
+
+
+def _operations(traffic: Traffic, healthy_load: LoadSummary | None) -> str:
+    text = f"{rounded_number(traffic.total.rate)} ops/s. {store_words.latencies_text(traffic)}"
+    return text if healthy_load is None else f"Healthy{_at_load(healthy_load)}: {text}"
+
+
+def _at_load(load: LoadSummary) -> str:
+    return "" if load.target_rate else " at full load"
+
+
+def _throughput(load: LoadSummary, totals: ClientLoad) -> str:
+    """Give the clients' totals, for a store that does not trace its requests."""
+    verdict = f"Slow{_at_load(load)}, cause unknown" if load.is_slow else f"Healthy{_at_load(load)}"
+    text = f"{verdict}: {totals.rate:,.0f} ops/s"
+    if totals.p50 is not None and totals.p99 is not None:
+        text += f", p50 {duration_text(totals.p50)}, p99 {duration_text(totals.p99)}"
+    return text

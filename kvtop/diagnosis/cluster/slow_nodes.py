@@ -1,0 +1,322 @@
+"""The findings about a cluster that is slow, or refuses writes, and whose load is not traced.
+
+`kvtop.analysis.cluster.node_troubles` has the thresholds that tell the causes apart. A headline
+gives the cost, the nodes and the cause, and its outline what each figure was before.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from functools import cached_property, partial
+from typing import Any
+
+from msgspec.structs import replace
+
+from kvtop.analysis.cluster.health import ClusterCondition, NodeProblem, ProblemKind
+from kvtop.analysis.cluster.node_figures import RECENT_SECONDS, Cost, test_read_seconds
+from kvtop.analysis.cluster.node_troubles import MIN_CORES_OF_BUSY_NODE, CpuShortage
+from kvtop.analysis.functions.app_frames import AppFunction
+from kvtop.diagnosis.cluster.state import ClusterState
+from kvtop.diagnosis.decision_table import Row, Trace, at_least, holds, one_of
+from kvtop.diagnosis.findings import Limit, Measured, check_limits
+from kvtop.diagnosis.limits import PACKET_LOSS
+from kvtop.diagnosis.model import Finding, Kind, OutlineRow, Severity
+from kvtop.diagnosis.resources import Host
+from kvtop.diagnosis.units import percent
+from kvtop.diagnosis.wording import slow_nodes as words
+from kvtop.diagnosis.wording.phrases import function_location, join_sentences
+from kvtop.model.events.cluster import MIN_SLOW_SECONDS
+from kvtop.util.formatting import duration_text, listing, percent_text, size_text
+from kvtop.util.sanitize import safe_text
+
+_MIN_SECONDS_TO_STATE_COST = 0.008
+"""A healthy cluster's writes and test reads take less."""
+_MIN_FACTOR_OF_CHANGE = 2.0
+"""A row shows an earlier value only if that was this much lower. Healthy figures swing by less."""
+_SECONDS_TO_LOOK_BACK = 240
+"""For that earlier value. A node's last 300 readings are kept."""
+_MAX_ROWS = 8
+"""The test read, and one row for each member of the largest usual cluster."""
+OF_OWN_WORK = Kind.CPU, Kind.GC, Kind.GIL, Kind.LOCK
+"""The kinds of finding that are about what a node computes, and not what it waits for."""
+_OF_NETWORK = Kind.PACKETS, Kind.NAGLE
+_OF_CPU_SHORTAGE = Kind.CPU_LIMIT, Kind.CPU_WAIT
+
+
+class _SlowNodes(Measured):
+    """The nodes that have the same trouble."""
+
+    def __init__(
+        self, cluster: ClusterState, problems: Sequence[NodeProblem], is_first: bool
+    ) -> None:
+        self.health, self.node_problems = cluster.health, tuple(problems)
+        self.label = problems[0].node
+        is_felt = cluster.cost is not None and cluster.cost.seconds >= _MIN_SECONDS_TO_STATE_COST
+        # A stall is remembered for longer than the clients feel it.
+        self.cost = cluster.cost if is_first and is_felt and not problems[0].stall else None
+
+    @cached_property
+    def trouble(self) -> ProblemKind:
+        return self.node_problems[0].kind
+
+    def headline(self, says: str) -> str:
+        return says or words.headline(self.node_problems, self.health, self.cost)
+
+
+class _Clients(Measured):
+    """What the clients of a cluster feel, when no node has a trouble that explains it."""
+
+    def __init__(self, cluster: ClusterState) -> None:
+        self.cluster = cluster
+
+    @cached_property
+    def cost(self) -> Cost | None:
+        return self.cluster.cost
+
+    @cached_property
+    def lasting_latency(self) -> float:
+        return self.cluster.lasting_cost_seconds
+
+    @cached_property
+    def busy_node(self) -> str:
+        """The node that uses the most CPU time, if that is much; otherwise empty."""
+        busiest = max(self.cluster.health.seen, key=self.cores_of, default="")
+        return busiest if busiest and self.cores_of(busiest) >= MIN_CORES_OF_BUSY_NODE else ""
+
+    def cores_of(self, node: str) -> float:
+        return self.cluster.figures_at(node, 0.0).cpu_cores or 0.0
+
+    @property
+    def function(self) -> AppFunction | None:
+        hottest = self.cluster.hottest
+        return hottest.function if hottest and hottest.node == self.busy_node else None
+
+
+def _limit(rule_id: str, kind: ProblemKind, about: str) -> Limit[_SlowNodes]:
+    return Limit(
+        rule_id,
+        about,
+        (one_of(_SlowNodes.trouble, kind),),
+        advice=lambda nodes: words.advice(nodes.node_problems, nodes.health),
+        detail=lambda nodes: join_sentences(
+            words.detail(nodes.node_problems, nodes.health),
+            words.cost_source_sentence(nodes.cost) if nodes.cost else "",
+        ),
+        kind=Kind.CLUSTER,
+    )
+
+
+def _full_database(nodes: _SlowNodes) -> str:
+    limit = size_text(nodes.node_problems[0].db_limit)
+    names = listing([problem.node for problem in nodes.node_problems])
+    return f"Writes are refused: the database is at its quota of {limit} on {names}"
+
+
+def _unexplained(clients: _Clients) -> str:
+    assert clients.cost is not None
+    health = clients.cluster.health
+    cause = (
+        f"no cause was found on {listing(health.seen)}" if health.unseen else "the cause is unknown"
+    )
+    return f"{words.cost_text(clients.cost)}, and {cause}"
+
+
+def _busy(clients: _Clients) -> str:
+    assert clients.cost is not None
+    text = f"{words.cost_text(clients.cost)}: {clients.busy_node} is busy"
+    if (function := clients.function) is None:
+        return text
+    share = percent(function.self_share)
+    return f"{text}; {share} of its CPU time is in {function_location(function)}"
+
+
+def _what_is_unknown(clients: _Clients) -> str:
+    assert clients.cost is not None
+    is_partial = bool(clients.cluster.health.unseen)
+    return join_sentences(
+        "The cause may be another node's disk or CPU, or the network." if is_partial else "",
+        words.cost_source_sentence(clients.cost),
+    )
+
+
+_TROUBLES: tuple[Limit[_SlowNodes], ...] = (
+    Limit(
+        "database-full",
+        "The database has reached its quota, so the store refuses writes.",
+        (one_of(_SlowNodes.trouble, ProblemKind.FULL),),
+        _full_database,
+        "compact and defragment the database, or raise its quota; then disarm the alarm",
+        lambda nodes: "Reads still work. This is the store's own limit, and not that of the disk.",
+        Kind.CLUSTER,
+        Severity.CRITICAL,
+    ),
+    _limit(
+        "node-short-of-cpu",
+        ProblemKind.SHORT_OF_CPU,
+        "The kernel makes a node wait for a CPU, or a node on another host answers pings late.",
+    ),
+    _limit(
+        "node-slow-disk",
+        ProblemKind.SLOW_DISK,
+        "A node's fdatasync calls are persistently slow, and not for lack of a CPU.",
+    ),
+    _limit("node-disk-stall", ProblemKind.DISK_STALL, "One fdatasync of a node took very long."),
+    _limit("large-reads", ProblemKind.LARGE_READS, "A node keeps sending megabytes for few reads."),
+    _limit("node-far", ProblemKind.FAR, "Even the fastest ping to a node on another host is slow."),
+)
+_KEEPS_BEING_SLOW = (
+    holds(_Clients.cost),
+    at_least(_Clients.lasting_latency, MIN_SLOW_SECONDS, "Ten times that of a healthy cluster."),
+)
+_BUSY: Limit[_Clients] = Limit(
+    "node-busy",
+    "Writes or test reads keep being slow, no node lacks anything, and one uses much CPU time.",
+    (*_KEEPS_BEING_SLOW, holds(_Clients.busy_node)),
+    _busy,
+    detail=lambda clients: words.cost_source_sentence(clients.cost) if clients.cost else "",
+    kind=Kind.CLUSTER,
+)
+_UNEXPLAINED: Limit[_Clients] = Limit(
+    "cluster-slow",
+    "Writes or test reads keep being slow, and nothing that kvtop sees explains it.",
+    _KEEPS_BEING_SLOW,
+    _unexplained,
+    lambda clients: (
+        "run kvtop on the host of each other node" if clients.cluster.health.unseen else ""
+    ),
+    _what_is_unknown,
+    Kind.CLUSTER,
+)
+SLOW_NODE_ROWS: tuple[Row[Any], ...] = (*_TROUBLES, _BUSY, _UNEXPLAINED)
+
+
+def slow_node_findings(cluster: ClusterState, trace: Trace) -> list[Finding]:
+    """Return a finding for each trouble. The one that delays all clients comes first."""
+    health = cluster.health
+    if health.condition is ClusterCondition.NO_QUORUM:
+        return []
+    groups = defaultdict[object, list[NodeProblem]](list)
+    loss = _packet_loss(cluster, trace)
+    for problem in health.problems:
+        if loss and problem.shortage is CpuShortage.LATE_PINGS:
+            continue  # The loss was measured, and explains those pings.
+        if problem.kind.is_slowdown or problem.kind is ProblemKind.FULL:
+            groups[problem.kind, problem.shortage].append(problem)
+
+    def can_be_bypassed(problems: list[NodeProblem]) -> bool:
+        has_leader = any(each.is_leader or each.kind is ProblemKind.FULL for each in problems)
+        return not has_leader and health.total - len(problems) >= health.majority
+
+    findings: list[Finding] = []
+    for problems in sorted(groups.values(), key=can_be_bypassed):
+        nodes = _SlowNodes(cluster, problems, is_first=not findings)
+        found = check_limits(_TROUBLES, nodes, trace)
+        findings += [replace(each, outline=_outline(cluster, nodes)) for each in found]
+    return [*findings, *loss] or _busy_node(cluster, trace)
+
+
+def _packet_loss(cluster: ClusterState, trace: Trace) -> list[Finding]:
+    """Report this host's retransmissions if they last, and requests are slow."""
+    has_dead_connections = cluster.health.available < cluster.health.total
+    if has_dead_connections or not cluster.is_slow or not cluster.host_halves:
+        return []
+    earlier, newest = (
+        check_limits([PACKET_LOSS], Host(half), trace) for half in cluster.host_halves
+    )
+    return newest if earlier else []
+
+
+def _busy_node(cluster: ClusterState, trace: Trace) -> list[Finding]:
+    clients = _Clients(cluster)
+    found = check_limits([_BUSY], clients, trace)
+    if not found:
+        return []
+
+    def cores(seconds_ago: float) -> float | None:
+        return cluster.figures_at(clients.busy_node, seconds_ago).cpu_cores
+
+    row = _row(cores, lambda used: percent_text(used, 0), f"CPU of {clients.busy_node}")
+    return [replace(finding, outline=(row,) if row else ()) for finding in found]
+
+
+def beside_cluster_findings(
+    of_processes: Sequence[Finding],
+    of_cluster: Sequence[Finding],
+    cluster: ClusterState,
+    trace: Trace,
+) -> list[Finding]:
+    """Return the findings about the local processes that add something to those of the cluster."""
+    if cluster.has_traced_load:
+        return list(of_processes)
+    kinds = {problem.kind for problem in cluster.health.problems}
+    causes = {kind for kind in kinds if kind.is_slowdown} - {ProblemKind.LARGE_READS}
+    is_busy = any(finding.rule_id == _BUSY.id and finding.function for finding in of_cluster)
+    if any(finding.rule_id == PACKET_LOSS.id for finding in of_cluster):
+        # Data that waits behind a lost segment looks as if Nagle's algorithm held it back.
+        of_processes = [finding for finding in of_processes if finding.kind not in _OF_NETWORK]
+    if causes or is_busy or _uses_little_cpu(cluster):
+        # Where a node spends its little CPU time explains nothing, least of all beside a cause.
+        of_processes = [each for each in of_processes if each.kind not in OF_OWN_WORK]
+    of_processes = [each for each in of_processes if each.function or each.kind not in OF_OWN_WORK]
+    if ProblemKind.SHORT_OF_CPU in kinds:
+        of_processes = [each for each in of_processes if each.kind not in _OF_CPU_SHORTAGE]
+    warnings = [each for each in (*of_cluster, *of_processes) if each.severity is not Severity.INFO]
+    if warnings or cluster.load is not None:
+        return list(of_processes)
+    return [*check_limits([_UNEXPLAINED], _Clients(cluster), trace), *of_processes]
+
+
+def _uses_little_cpu(cluster: ClusterState) -> bool:
+    cores = (cluster.figures_at(name, 0.0).cpu_cores for name in cluster.health.seen)
+    measured = [each for each in cores if each is not None]
+    return bool(measured) and max(measured) < MIN_CORES_OF_BUSY_NODE
+
+
+def _outline(cluster: ClusterState, nodes: _SlowNodes) -> tuple[OutlineRow, ...]:
+    """List the measurements. They are no parts of a whole, so they form no tree."""
+    if nodes.trouble is ProblemKind.FULL:
+        return ()
+    rows = [_evidence_row(cluster, problem) for problem in nodes.node_problems]
+    if nodes.cost is not None and (_test_read(cluster, 0.0) or 0.0) >= _MIN_SECONDS_TO_STATE_COST:
+        text = (
+            "kvtop's test read, averaged over the nodes"
+            if len(cluster.health.seen) > 1
+            else "test read"
+        )
+        rows.insert(0, _row(partial(_test_read, cluster), duration_text, text))
+    return tuple(filter(None, rows))[:_MAX_ROWS]
+
+
+def _test_read(cluster: ClusterState, seconds_ago: float) -> float | None:
+    return test_read_seconds(cluster.figures_at(name, seconds_ago) for name in cluster.health.seen)
+
+
+def _evidence_row(cluster: ClusterState, problem: NodeProblem) -> OutlineRow | None:
+    evidence = words.evidence(problem)
+
+    def value_at(seconds_ago: float) -> float | None:
+        return evidence.read(cluster.figures_at(problem.node, seconds_ago))
+
+    return _row(value_at, evidence.show, evidence.text)
+
+
+def _row(
+    value_at: Callable[[float], float | None], show: Callable[[float], str], text: str
+) -> OutlineRow | None:
+    """Return a figure, after what it was when it was last much lower."""
+    now = value_at(0.0)
+    if now is None:
+        return None
+    step = round(RECENT_SECONDS / 2)
+    amount = show(now)
+    for seconds_ago in range(step, _SECONDS_TO_LOOK_BACK, step):
+        if (before := value_at(seconds_ago)) is None:
+            break
+        if before * _MIN_FACTOR_OF_CHANGE <= now:
+            # That time range may still have the first seconds of the trouble.
+            earlier = (value_at(seconds_ago + more) for more in range(1, 2 * step + 1))
+            before = min([before, *(each for each in earlier if each is not None)])
+            amount = f"{show(before)} → {amount}"
+            break
+    return OutlineRow(amount, "", (safe_text(text),), is_measurement=True)

@@ -1,0 +1,308 @@
+"""Follows the current state of a cluster, which outranks anything in the time window."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from enum import Enum
+from itertools import islice, takewhile
+from math import inf
+from statistics import fmean
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from kvtop.analysis.changes import SETTLE_SECONDS, last_fault
+from kvtop.analysis.cluster.client_load import (
+    MIN_INTERVALS,
+    MIN_STALL_SECONDS,
+    SPIKE_SECONDS,
+    LoadSummary,
+    client_intervals,
+    has_latency_problem,
+    summarize_load,
+)
+from kvtop.analysis.cluster.health import ClusterCondition, ClusterHealth, assess_cluster
+from kvtop.analysis.cluster.node_figures import (
+    MIN_PENDING_WRITES,
+    RECENT_SECONDS,
+    Cost,
+    CostSource,
+    NodeFigures,
+    cost_of,
+    halves,
+    node_figures,
+    traced_cost,
+)
+from kvtop.analysis.cluster.node_functions import NodeFunction
+from kvtop.analysis.cluster.node_incidents import (
+    LastSeconds,
+    WorstFigures,
+    before_election,
+    worst_figures,
+)
+from kvtop.analysis.functions.source_locations import SourceLocator
+from kvtop.analysis.requests.routes import Traffic
+from kvtop.analysis.run_metrics import ClientLoad, client_totals, cpu_cores
+from kvtop.diagnosis.cluster.store import (
+    ElectionCost,
+    SaturatedHost,
+    StoreMonitor,
+    StoreState,
+    election_cost,
+    longest_election_timeout,
+)
+from kvtop.diagnosis.metrics import HostMetrics
+from kvtop.diagnosis.model import LoadVerdict
+from kvtop.model.events.cluster import MIN_SLOW_SECONDS
+from kvtop.model.profile.scope import DEFAULT_WINDOW
+from kvtop.model.state.leadership import Election
+from kvtop.model.state.run_state import RunState
+
+_SECONDS_TO_START = 10.0
+"""Of load. kvtop's own start competes with the cluster for about as long."""
+_SECONDS_TO_JUDGE = 5.0
+"""Before that, too few pings and readings have arrived for every trouble to show."""
+_SATURATED_SHARE = 0.95
+"""Of the host's CPU time. From here on, nodes and clients wait for a CPU."""
+
+
+class ClientImpact(Enum):
+    """What kvtop's stress clients experienced, and so which findings are problems."""
+
+    NONE = "none"
+    """They were served well. Neither the hottest function nor the slowest request matters."""
+    SPIKES = "spikes"
+    """They reached their target rate but saw stalls, or there is no quorum. The causes of slow
+    requests matter."""
+    THROUGHPUT = "throughput"
+    """They missed their target rate, have none, or are not kvtop's. Every use of time matters."""
+
+
+class ClusterState(Struct, frozen=True):
+    """Everything that a cluster rule may read."""
+
+    health: ClusterHealth
+    load: LoadSummary | None
+    """None without kvtop's stress clients, and just after a fault."""
+    is_settling: bool = False
+    """Whether `load` is missing because of a fault or a new load."""
+    hottest: NodeFunction | None = None
+    """The function with the most self time in one node."""
+    saturated_host: SaturatedHost | None = None
+    totals: ClientLoad | None = None
+    """What the clients measured in the time window."""
+    is_unused: bool = False
+    """Whether its requests are counted, and there has been none."""
+    has_spikes: bool = False
+    """Whether they keep seeing stalls, although most requests may be quick."""
+    store: StoreState = StoreState()
+    is_median_slow: bool = False
+    """Whether most of its operations are slow, and not only the slowest ones."""
+    election: Election | None = None
+    """The last one that replaced a leader."""
+    has_changed_since_election: bool = False
+    election_cost: ElectionCost | None = None
+    longest_election_timeout: float = inf
+    is_watched: bool = False
+    """Whether it was running before kvtop came."""
+    has_traced_load: bool = False
+    cost: Cost | None = None
+    """How long clients wait. This and the following are only for a load that is not traced."""
+    lasting_cost_seconds: float = 0.0
+    """The lowest of the recent time and of its two halves."""
+    figures_at: Callable[[str, float], NodeFigures] = lambda node, seconds_ago: NodeFigures()
+    measured_seconds: float = inf
+    """Since the run began."""
+    seconds_since_new_leader: float = inf
+    """By the nodes' own count, which may be all that is known of an election."""
+    old_leader: LastSeconds | None = None
+    """What was wrong with the leader that `election` replaced."""
+    worst: WorstFigures = WorstFigures()
+    """Of the time window."""
+    host_halves: tuple[HostMetrics, ...] = ()
+    """This host, in each half of the recent time."""
+
+    @property
+    def is_slow(self) -> bool:
+        """Whether any source has seen slow requests just now, or a stall in the time window."""
+        if self.worst.slowdown is not None or (self.load is not None and self.load.is_slow):
+            return True
+        median = self.totals.p50 if self.totals is not None and self.is_watched else None
+        typical = max(
+            self.cost.seconds if self.cost else 0.0, self.lasting_cost_seconds, median or 0.0
+        )
+        return typical >= MIN_SLOW_SECONDS or self.worst.longest_seconds >= MIN_STALL_SECONDS
+
+    @property
+    def load_verdict(self) -> LoadVerdict | None:
+        """Why the cluster cannot be said to cope with its load; None if it can."""
+        if self.load is not None and self.load.is_overloaded:
+            return LoadVerdict.OVERLOADED
+        if self.is_settling:
+            return LoadVerdict.MEASURING
+        if self.is_slow:
+            return LoadVerdict.SLOW
+        if self.worst.failed_requests or self.worst.failed_reads:
+            return LoadVerdict.FAILING
+        if not self.is_watched:
+            return None
+        if self.measured_seconds < _SECONDS_TO_JUDGE:
+            return LoadVerdict.MEASURING
+        is_timed = self.cost is not None or (self.totals and self.totals.p50) is not None
+        return None if is_timed or self.is_unused else LoadVerdict.UNTIMED
+
+
+class ClusterMonitor:
+    """Assesses one cluster again and again. Its state is for hysteresis and caching."""
+
+    def __init__(self, state: RunState, locator: SourceLocator) -> None:
+        self._state = state
+        self._store = StoreMonitor(state, locator)
+        self._load: LoadSummary | None = None
+        self._had_latency_problem = False
+        self._was_median_slow = False
+
+    def current_state(
+        self, start: float, hottest: NodeFunction | None, traffic: Traffic | None
+    ) -> ClusterState | None:
+        """Return the state now, and the load since ``start``; None without a cluster.
+
+        This is cheap enough for every redraw.
+        """
+        health = assess_cluster(self._state)
+        if health is None:
+            return None
+        # A verdict needs some reports, which come at least once a second, however short the window.
+        judged_from = max(min(start, health.time - MIN_INTERVALS), self.settled_at())
+        settled = client_intervals(self._state, judged_from, inf)
+        load = summarize_load(settled, self._load)
+        self._load = load or self._load
+        newest, fault = self._state.throughput.last, last_fault(self._state)
+        has_clients = newest is not None and newest.target_rate is not None
+        election = health.election if health.election and health.election.previous_leader else None
+        impact = self.client_impact(max(start, self.settled_at()), inf)
+        store = self._store.current_state(None if self._state.info.watched else traffic, start)
+        cluster = ClusterState(
+            health,
+            load,
+            is_settling=load is None and has_clients and fault is not None and bool(fault.cause),
+            hottest=hottest,
+            saturated_host=self._saturated_host(),
+            totals=client_totals(self._state, start),
+            is_unused=newest is not None
+            and not has_clients
+            and not newest.total_operations
+            and not self._state.cluster.probes,
+            has_spikes=impact is ClientImpact.SPIKES and not self.is_starting(health.time),
+            store=store,
+            is_median_slow=self._is_median_slow(store),
+            election=election,
+            has_changed_since_election=bool(election and fault and fault.time > election.time),
+            election_cost=election_cost(self._state, election) if election else None,
+            longest_election_timeout=longest_election_timeout(self._state),
+            is_watched=self._state.info.watched,
+            has_traced_load=self._state.has_traced_load,
+        )
+        if has_clients:
+            worst = self._worst_of_clients(start)
+        else:
+            worst = worst_figures(self._state, min(start, health.time - DEFAULT_WINDOW), traffic)
+        cluster = replace(cluster, worst=worst)
+        return cluster if cluster.has_traced_load else self._with_figures(cluster)
+
+    def _worst_of_clients(self, start: float) -> WorstFigures:
+        """Return the errors of kvtop's own clients, and the outage if the window spans a fault.
+
+        A live window begins at the last fault, and `has_spikes` judges the stalls since then.
+        """
+        fault = last_fault(self._state)
+        if fault is None or not fault.cause or start >= fault.time - RECENT_SECONDS:
+            settled = client_intervals(self._state, max(start, self.settled_at()), inf)
+            return WorstFigures(failed_requests=sum(stats.errors for stats in settled))
+        intervals = client_intervals(self._state, start, inf)
+        return WorstFigures(
+            failed_requests=sum(stats.errors for stats in intervals),
+            slowest_request=max((stats.p999 or 0.0 for stats in intervals), default=0.0),
+        )
+
+    def _is_median_slow(self, store: StoreState) -> bool:
+        """Once slow, it stays so down to half of the limit, or two headlines would take turns."""
+        limit = SPIKE_SECONDS / 2 if self._was_median_slow else SPIKE_SECONDS
+        self._was_median_slow = store.times is not None and (store.times.route.p50 or 0.0) >= limit
+        return self._was_median_slow
+
+    def _with_figures(self, cluster: ClusterState) -> ClusterState:
+        state, seen = self._state, cluster.health.seen
+        now, changed_at = state.newest, state.cluster.leader_changed_at
+        since_new_leader = inf if changed_at is None else now - changed_at
+        # Writes that are pending across an election would make an estimate far too high.
+        is_steady = since_new_leader > RECENT_SECONDS and cluster.health.leader is not None
+        min_pending = MIN_PENDING_WRITES if is_steady else inf
+        costs = [
+            cost_of(half, min_pending / 2)
+            for half in zip(*(halves(state, name, now) for name in seen), strict=True)
+        ]
+        cost = cost_of([node_figures(state, name, now) for name in seen], min_pending)
+        if is_steady and (cost is None or cost.source is CostSource.TEST_READ):
+            cost = traced_cost(state) or cost
+        if cost is not None and cost.source is CostSource.TRACED and not any(costs):
+            costs = [cost, traced_cost(state, RECENT_SECONDS / 2)]
+        return replace(
+            cluster,
+            cost=cost,
+            lasting_cost_seconds=min(
+                (each.seconds if each else 0.0 for each in (*costs, cost)), default=0.0
+            ),
+            figures_at=lambda node, seconds_ago: node_figures(state, node, now - seconds_ago),
+            measured_seconds=now - state.info.started,
+            seconds_since_new_leader=since_new_leader,
+            old_leader=cluster.election and before_election(state, cluster.election),
+            host_halves=(self._host_until(now - RECENT_SECONDS / 2), self._host_until(now)),
+        )
+
+    def _host_until(self, end: float) -> HostMetrics:
+        newest_first = reversed(self._state.activity.machine)
+        recent = takewhile(lambda reading: reading.time > end - RECENT_SECONDS / 2, newest_first)
+        return HostMetrics([reading for reading in recent if reading.time <= end], own_cores=0.0)
+
+    def is_starting(self, now: float) -> bool:
+        """Return whether the slowest requests may be those that waited for the nodes to start."""
+        if self._state.info.watched:
+            return False
+        began_at = self._state.throughput.began_at or self._state.info.started
+        return now - began_at < _SECONDS_TO_START
+
+    def _saturated_host(self) -> SaturatedHost | None:
+        state = self._state
+        recent = list(islice(reversed(state.activity.machine), MIN_INTERVALS))
+        if not recent:
+            return None
+        busy_cores, cpus = fmean(each.busy_cores for each in recent), recent[0].cpus
+        if busy_cores <= _SATURATED_SHARE * cpus:
+            return None
+        own = cpu_cores(state, state.targets, recent[-1].time - recent[-1].interval) or 0.0
+        own += state.overhead.cpu_percent / 100 if state.overhead else 0.0
+        busiest = max(recent, key=lambda each: each.top_program_cores)
+        return SaturatedHost(cpus, max(0.0, busy_cores - own), busiest.top_program)
+
+    def client_impact(self, start: float, end: float) -> ClientImpact:
+        """Return how the stress clients fared in a time range."""
+        newest = self._state.throughput.last
+        if newest is None or not newest.target_rate:
+            return ClientImpact.THROUGHPUT
+        intervals = client_intervals(self._state, start, end)
+        self._had_latency_problem = has_latency_problem(intervals, self._had_latency_problem)
+        load = summarize_load(intervals, self._load)
+        health = assess_cluster(self._state)
+        if health is not None and health.condition is ClusterCondition.NO_QUORUM:
+            return ClientImpact.SPIKES  # No function keeps them from their rate.
+        if load is not None and load.is_overloaded:
+            return ClientImpact.THROUGHPUT
+        return ClientImpact.SPIKES if self._had_latency_problem else ClientImpact.NONE
+
+    def settled_at(self) -> float:
+        """Return when the effects of the last fault, election or change of load were over."""
+        fault = last_fault(self._state)
+        if fault is None:
+            return -inf
+        return fault.time + SETTLE_SECONDS if fault.cause else fault.time

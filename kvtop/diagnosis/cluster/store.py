@@ -1,0 +1,232 @@
+"""Where the time of a Put goes in kvtop's own Raft store, and what the last change did to it."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator
+from functools import cached_property
+from math import inf
+from statistics import median
+
+from msgspec import Struct
+
+from kvtop.analysis.changes import SETTLE_SECONDS, LastChange, last_change
+from kvtop.analysis.functions.app_frames import AppFunction
+from kvtop.analysis.functions.source_locations import SourceLocator
+from kvtop.analysis.requests.functions import FunctionFinder
+from kvtop.analysis.requests.routes import Route, Traffic, measure_traffic
+from kvtop.analysis.requests.stages import Phase
+from kvtop.analysis.requests.table import Reason, RouteTable
+from kvtop.analysis.requests.traces import MAX_REPORT_DELAY_SECONDS
+from kvtop.analysis.run_metrics import combined_rate, load_intervals
+from kvtop.model.events import GET, PUT, StallKind
+from kvtop.model.profile.ring import SampleFilter
+from kvtop.model.state.leadership import Election
+from kvtop.model.state.run_state import RunState
+
+MIN_EXAMINED_REQUESTS = 5
+"""Of one route, which takes about a second. Fewer do not show how its time is divided."""
+_MIN_SLOWDOWN = 1.5
+"""The latency of a steady cluster varies by less from one window to the next."""
+_MIN_CHANGE_OF_RATE = 1.15
+"""Its throughput varies far less, because the clients aim for a rate."""
+_SECONDS_FOR_RETRIES = 4.0
+"""After an election, a client may still try a leader that hangs: for 1 s, and then for 2 s."""
+
+
+class MainStall(Struct, frozen=True):
+    """The kind of stall that requests have waited for longest, in all of their phases together."""
+
+    kind: StallKind
+    share: float
+    process: str
+    """Empty unless one has nearly all the time."""
+    function: AppFunction | None
+    """Set if most of the stall is computing in it."""
+
+
+class SaturatedHost(Struct, frozen=True):
+    """A host whose CPUs are all busy."""
+
+    cpus: int
+    cores_of_others: float
+    """What is used by neither the cluster nor kvtop."""
+    busiest_other: str
+    """The name of a program; empty if unknown."""
+
+
+class StoreTimes:
+    """The operations of one time range. The outline is of Put, unless the clients only read."""
+
+    def __init__(
+        self,
+        traffic: Traffic,
+        route: Route,
+        functions: FunctionFinder,
+        writes_per_sync: float | None,
+    ) -> None:
+        self.traffic = traffic
+        self.route = route
+        self.writes_per_sync = writes_per_sync
+        self._functions = functions
+
+    @cached_property
+    def table(self) -> RouteTable:
+        """That of `route`, with functions."""
+        return self._functions.named(self.route.table)
+
+    @property
+    def is_explained(self) -> bool:
+        """Whether enough traces have arrived. They come up to a second after the latencies."""
+        table = self.route.table
+        unknown = sum(row.times.mean for row in table.rows if row.phase is Phase.UNKNOWN)
+        return table.observed_requests >= MIN_EXAMINED_REQUESTS and unknown < table.total.mean / 2
+
+    def main_stall(self, is_tail: bool) -> MainStall | None:
+        """Return that of the mean or of the slowest requests; None if none was reported."""
+        by_kind = defaultdict[StallKind, list[Reason]](list)
+        for reason in (reason for row in self.table.rows for reason in row.reasons):
+            if reason.stall is not None:
+                by_kind[reason.stall].append(reason)
+        seconds = {kind: sum(each.times.of(is_tail) for each in by_kind[kind]) for kind in by_kind}
+        kind = max(seconds, key=seconds.__getitem__, default=None)
+        if kind is None or not seconds[kind]:
+            return None
+        largest = max(by_kind[kind], key=lambda reason: reason.times.of(is_tail))
+        share = seconds[kind] / self.table.total.of(is_tail)
+        return MainStall(kind, share, largest.process, main_function_of(largest))
+
+
+def main_function_of(reason: Reason) -> AppFunction | None:
+    """Return the function that has most of a reason's time."""
+    return reason.function if reason.share_of_function > 1 / 2 else None
+
+
+class BeforeChange(Struct, frozen=True):
+    """The steady time before the last fault or new load."""
+
+    cause: str
+    """It completes "before ...", as "the hotspot" does."""
+    before: StoreTimes
+
+
+class ElectionCost(Struct, frozen=True):
+    """What the clients measured from the loss of a leader until they had settled."""
+
+    min_seconds: float
+    """Half of the time without a leader."""
+    waited: int
+    """The requests that took at least that long."""
+    longest: float
+    failed: int
+
+
+class StoreState(Struct, frozen=True):
+    """What is known about the operations now. All is None for another store."""
+
+    times: StoreTimes | None = None
+    """Those of the time window; None while too little is known since a change."""
+    comparison: BeforeChange | None = None
+
+    @property
+    def slowed_by(self) -> str:
+        """The last change, if the operations have become clearly slower with it; or ""."""
+        if self.times is None or self.comparison is None:
+            return ""
+        is_slower = self.times.route.mean > _MIN_SLOWDOWN * self.comparison.before.route.mean
+        return self.comparison.cause if is_slower else ""
+
+    @property
+    def is_unaffected(self) -> bool:
+        """Whether latency and throughput before and after the last change are about the same."""
+        if self.times is None or self.comparison is None:
+            return False
+        means = self.times.route.mean, self.comparison.before.route.mean
+        rates = self.times.traffic.total.rate, self.comparison.before.traffic.total.rate
+        has_same_rate = max(rates) <= _MIN_CHANGE_OF_RATE * min(rates)
+        return has_same_rate and max(means) <= _MIN_SLOWDOWN * min(means)
+
+
+class StoreMonitor:
+    """Keeps the tables of one run's operations, which are too costly for every redraw."""
+
+    def __init__(self, state: RunState, locator: SourceLocator) -> None:
+        self._state = state
+        self._locator = locator
+        self._current: StoreTimes | None = None
+        self._before: tuple[object, StoreTimes | None] = None, None
+
+    def current_state(self, traffic: Traffic | None, start: float) -> StoreState:
+        """Return the state for the traffic of a window that begins at ``start``."""
+        if traffic is None:
+            return StoreState()
+        if self._current is None or self._current.traffic is not traffic:
+            self._current = self._times(traffic, start, inf)
+        times = self._current if self._current and self._current.is_explained else None
+        change = last_change(self._state)
+        before = self._times_before(change) if change else None
+        if change is None or before is None:
+            return StoreState(times)
+        if self._state.newest < change.time + SETTLE_SECONDS:
+            return StoreState(None, BeforeChange(change.cause, before))
+        if start < change.time:  # The user has chosen a window that mixes before and after.
+            return StoreState(times)
+        return StoreState(times, BeforeChange(change.cause, before))
+
+    def _times_before(self, change: LastChange) -> StoreTimes | None:
+        state, (start, end) = self._state, change.steady_before
+        is_complete = state.newest > end + MAX_REPORT_DELAY_SECONDS
+        revision = change, is_complete, state.table.generation
+        if revision != self._before[0]:
+            traffic = measure_traffic(state, start, end)
+            times = self._times(traffic, start, end) if traffic else None
+            self._before = revision, times if times and times.is_explained else None
+        return self._before[1]
+
+    def _times(self, traffic: Traffic, start: float, end: float) -> StoreTimes | None:
+        route = next(operations(traffic), None)
+        functions = FunctionFinder(self._state, SampleFilter(start), self._locator)
+        if route is None:
+            return None
+        return StoreTimes(traffic, route, functions, _writes_per_sync(self._state, start, end))
+
+
+def _writes_per_sync(state: RunState, start: float, end: float) -> float | None:
+    """Return how many Puts share an fdatasync on the median node, which completes a majority."""
+    intervals = load_intervals(state, start, end)
+    if not intervals:
+        return None
+    start, end = intervals[0].time - intervals[0].interval, intervals[-1].time
+    write_rate = sum(each.writes for each in intervals) / sum(each.interval for each in intervals)
+    rates = (combined_rate([calls], start, end) for calls in state.cluster.fdatasyncs.values())
+    sync_rates = [rate for rate in rates if rate]
+    return write_rate / median(sync_rates) if sync_rates else None
+
+
+def operations(traffic: Traffic) -> Iterator[Route]:
+    """Yield Put and Get, as far as there were any."""
+    return filter(None, map(traffic.route, (PUT, GET)))
+
+
+def election_cost(state: RunState, election: Election) -> ElectionCost | None:
+    """Return None for the first leader, and until the clients have reported."""
+    if election.leaderless_seconds is None:
+        return None
+    start, end = election.time - election.leaderless_seconds, election.time + _SECONDS_FOR_RETRIES
+    traffic = measure_traffic(state, start, end)
+    min_seconds = election.leaderless_seconds / 2
+    waited = traffic.total.histogram.count_from(min_seconds) if traffic else 0
+    intervals = state.throughput.intervals
+    failed = sum(each.errors for each in intervals if start <= each.time <= end)
+    if traffic is None or not (waited or failed):
+        return None
+    return ElectionCost(min_seconds, waited, traffic.total.max or inf, failed)
+
+
+def longest_election_timeout(state: RunState) -> float:
+    """Return the seconds after which any running follower has campaigned; infinite if unknown."""
+    *_, milliseconds = state.cluster_options.get("--election-timeout", ["inf"])
+    try:
+        return 2 * float(milliseconds) / 1000
+    except ValueError:
+        return inf

@@ -1,0 +1,1 @@
+"""The findings about a whole machine, for `kvtop -a`."""

@@ -1,0 +1,450 @@
+"""The Raft pane: the role, log position and cost of each node, and keys that inject faults."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from itertools import groupby
+from typing import Any, NamedTuple
+
+from msgspec import Struct
+from textual.strip import Strip
+from typing_extensions import override
+
+from kvtop.analysis.cluster.health import (
+    ClusterCondition,
+    ClusterHealth,
+    NodeProblem,
+    ProblemKind,
+    assess_cluster,
+)
+from kvtop.analysis.cluster.node_figures import NodeFigures, node_figures
+from kvtop.analysis.cluster.node_troubles import CpuShortage
+from kvtop.model.events import Health, NodeState, NodeStatus, Role
+from kvtop.model.state.history import RoleChange
+from kvtop.report.tables.nodes import database_text
+from kvtop.util.formatting import MISSING, duration_text, integer_text
+from kvtop.util.sanitize import safe_text
+from kvtop.widgets.charts import shown_seconds
+from kvtop.widgets.cluster.detail import detail_lines
+from kvtop.widgets.interfaces import RunViewer
+from kvtop.widgets.processes import TargetTable
+from kvtop.widgets.toolkit.border import Label, key_label, text_label, value_label
+from kvtop.widgets.toolkit.line import Span
+from kvtop.widgets.toolkit.plot import axis_length_text, time_span
+from kvtop.widgets.toolkit.table import Cell, ColumnLayout, Row, value_cell, widened
+from kvtop.widgets.tracks import cpu_text, rate_text
+from kvtop.workload.supervisor.protocol import (
+    Fault,
+    Heal,
+    Kill,
+    Partition,
+    Pause,
+    PlantHotspot,
+    RemoveHotspot,
+    Restart,
+    RestoreDisk,
+    Resume,
+    SlowDisk,
+)
+
+_MIN_LAG_TO_WARN = 1000
+"""In log entries. Nodes are polled in turn, so a smaller lag may be a polling artifact."""
+_MIN_LINES_FOR_DETAIL = 8
+"""Only a maximized pane has this many below its rows."""
+_REMEDY_KEYS = {
+    ProblemKind.DOWN: "x",
+    ProblemKind.PAUSED: "p",
+    ProblemKind.PARTITIONED: "n",
+    ProblemKind.SLOW_DISK: "d",
+}
+
+_COLUMNS_OF_OWN_STORE = (
+    ColumnLayout("commit", "commit", 9, rank=8),
+    ColumnLayout("term", "term", 4, rank=9),
+    ColumnLayout("cpu", "CPU", 4, rank=1),
+    ColumnLayout("trend", "", 10, rank=7, align_right=False, grow=1),
+    ColumnLayout("run_queue", "run queue", 9, rank=10),
+    ColumnLayout("fsync", "fsync p99", 9, rank=2),
+    ColumnLayout("rss", "RSS", 7, rank=4),
+)
+_COLUMNS_OF_FIGURES = (
+    ColumnLayout("requests", "req/s", 6, rank=2),
+    ColumnLayout("failures", "fail/s", 6, rank=2),
+    ColumnLayout("sync", "fsync", 7, rank=1),
+    ColumnLayout("slowest_sync", "slowest", 7, rank=2),
+    ColumnLayout("cpu", "CPU", 4, rank=1),
+    ColumnLayout("cpu_wait", "CPU wait", 8, rank=3),
+    ColumnLayout("ping", "ping", 7, rank=2),
+    ColumnLayout("late", "late", 4, rank=4),
+    ColumnLayout("database", "database", 13, rank=6),
+    ColumnLayout("rss", "RSS", 7, rank=8),
+    ColumnLayout("host", "host", 15, rank=9, align_right=False),
+)
+_CELL_OF_PROBLEM = {
+    ProblemKind.SLOW_DISK: "sync",
+    ProblemKind.DISK_STALL: "slowest_sync",
+    ProblemKind.FAR: "ping",
+    ProblemKind.FULL: "database",
+}
+
+
+class _Appearance(NamedTuple):
+    """How a node's state is shown: in its row, and as one cell of its history."""
+
+    name: str
+    symbol: str
+    style: str
+    history_cell: Span
+    urgency: int
+    """If one cell of the history covers several states, it shows the most urgent."""
+
+
+_LEADER = _Appearance("leader", "★", "good bold", ("━", "good"), 1)
+_FOLLOWER = _Appearance("follower", "●", "first", ("─", "muted"), 0)
+_CANDIDATE = _Appearance("candidate", "◆", "kernel bold", ("◆", "kernel"), 2)
+_PARTITIONED = _Appearance("cut off", "✕", "bad bold", ("╌", "bad"), 3)
+_STALE_LEADER = _Appearance("ex-leader", "?", "warn bold", ("━", "warn"), 1)
+_UNKNOWN_ROLE = _Appearance("up", "●", "dim", ("─", "faint"), 0)
+_APPEARANCE_BY_ROLE = {Role.LEADER: _LEADER, Role.FOLLOWER: _FOLLOWER, Role.CANDIDATE: _CANDIDATE}
+_APPEARANCE_BY_STATE = {
+    NodeState.STARTING: _Appearance("starting", "○", "dim", ("·", "dim"), 0),
+    NodeState.PAUSED: _Appearance("paused", "‖", "warn bold", ("·", "warn"), 3),
+    NodeState.DOWN: _Appearance("down", "✕", "bad bold", ("·", "bad"), 3),
+    NodeState.SILENT: _Appearance("no reply", "?", "bad bold", ("·", "bad"), 3),
+    NodeState.UNSEEN: _Appearance("unseen", "○", "dim", (" ", ""), 0),
+}
+
+
+def _appearance_of(status: NodeStatus | RoleChange) -> _Appearance:
+    if status.state is NodeState.UNSEEN and status.role in _APPEARANCE_BY_ROLE:
+        return _APPEARANCE_BY_ROLE[status.role]._replace(symbol="○", style="dim")
+    if status.state in _APPEARANCE_BY_STATE:
+        return _APPEARANCE_BY_STATE[status.state]
+    if status.partitioned:
+        return _PARTITIONED
+    return _APPEARANCE_BY_ROLE.get(status.role, _UNKNOWN_ROLE)
+
+
+def role_history(
+    changes: Sequence[RoleChange], now: float, seconds: float, width: int
+) -> list[Span]:
+    """Draw the roles that a node had in the last ``seconds``, oldest first."""
+    axis = time_span(now, seconds, width)
+    cells: list[_Appearance | None] = [None] * width
+    ends = [change.time for change in changes[1:]] + [now]
+    for change, end in zip(changes, ends, strict=False):
+        appearance = _appearance_of(change)
+        for column in range(max(0, axis.column(change.time)), min(width, axis.column(end) + 1)):
+            other = cells[column]
+            if other is None or appearance.urgency >= other.urgency:
+                cells[column] = appearance
+    spans = []
+    for cell, run in groupby(cells):
+        character, style = (" ", "") if cell is None else cell.history_cell
+        spans.append((character * len(list(run)), style))
+    return spans
+
+
+class FaultKey(Struct, frozen=True):
+    """What a key would do to a node now: inject a fault, or undo it."""
+
+    description: str
+    fault: Fault
+
+
+def _fault_key(key: str, node: NodeStatus) -> FaultKey:
+    name, is_down = node.name, node.state is NodeState.DOWN
+    match key:
+        case "h" if node.hotspot:
+            return FaultKey("remove hotspot", RemoveHotspot(name))
+        case "h":
+            return FaultKey("plant hotspot", PlantHotspot(name))
+        case "x" if not is_down:
+            return FaultKey("kill", Kill(name))
+        case "p" if node.state is NodeState.PAUSED:
+            return FaultKey("resume", Resume(name))
+        case "p":
+            return FaultKey("pause", Pause(name))
+        case "n" if node.partitioned:
+            return FaultKey("heal network", Heal(name))
+        case "n":
+            return FaultKey("cut network", Partition(name))
+        case "d" if node.disk_delay:
+            return FaultKey("restore disk", RestoreDisk(name))
+        case "d":
+            return FaultKey("slow disk", SlowDisk(name))
+        case _:
+            return FaultKey("restart", Restart(name))
+
+
+def _is_faulty(node: NodeStatus) -> bool:
+    return node.state is not NodeState.UP or node.partitioned or bool(node.disk_delay)
+
+
+class ClusterPane(TargetTable):
+    """One row for each node. The fault keys act on the selected one, whichever pane has the focus.
+
+    The cursor follows the leader until the user moves it. After a fault it stays on that node
+    until the fault is undone, so that the same key undoes it and does not hit the next leader.
+    """
+
+    NAME = "Raft"
+    COLLECTORS = ("supervisor", "cluster")
+    SORTABLE = False
+
+    def __init__(self, viewer: RunViewer) -> None:
+        super().__init__(viewer)
+        self._health: ClusterHealth | None = None
+        self._rows: dict[str, Row] = {}
+        """Made with the data and not when drawing, so that they stand still during a pause."""
+        self._history_seconds = shown_seconds(viewer)
+        self._user_moved_cursor = False
+
+    @property
+    def _selected(self) -> NodeStatus | None:
+        return self.state.cluster.nodes.get(self.chosen or "")
+
+    @override
+    def data_revision(self) -> object:
+        revisions = self.state.cluster.revision, self.state.processes.revision
+        return revisions, self.viewer.label, self.viewer.scope
+
+    @override
+    def update_data(self) -> None:
+        self._health = assess_cluster(self.state)
+        self.read_cpu_usage(self.state.cluster.nodes)
+        self._history_seconds = shown_seconds(self.viewer)
+        self._rows = {name: self._node_row(name) for name in self.state.cluster.nodes}
+        selected = self._selected  # None at first, and not the first row.
+        self.update_items(sorted(self._rows))
+        if not self._user_moved_cursor:
+            stays = selected is not None and _is_faulty(selected)
+            self.select(self.chosen if stays else self.state.cluster.leader or self.chosen)
+
+    @override
+    def rows_needed(self) -> int:
+        is_starting = not self.state.cluster.nodes and not self.state.info.watched
+        return 1 + self.viewer.session.config.nodes if is_starting else super().rows_needed()
+
+    @override
+    def move_cursor_to(self, index: int) -> None:
+        self._user_moved_cursor = True
+        super().move_cursor_to(index)
+
+    @override
+    def draw(self, width: int, height: int) -> list[Strip]:
+        lines = super().draw(width, height)
+        if (room := height - len(lines)) >= _MIN_LINES_FOR_DETAIL:
+            lines += map(self.line, detail_lines(self.state, width, room, self.style))
+        return lines
+
+    # The frame
+
+    @override
+    def status_labels(self) -> Sequence[Label]:
+        health = self._health
+        if health is None or health.condition is ClusterCondition.STARTING:
+            return []
+        style = "good" if health.available == health.total else "warn"
+        if health.condition is ClusterCondition.NO_QUORUM:
+            style = "bad"
+        labels = [value_label("quorum", f"{health.available}/{health.total}", f"{style} bold")]
+        if health.unseen or health.condition is ClusterCondition.UNKNOWN:
+            labels = [value_label("seen", f"{len(health.seen)}/{health.total}")]
+        if health.term is not None:
+            labels.append(value_label("term", integer_text(health.term)))
+        if health.commit is not None:
+            labels.append(value_label("commit", integer_text(health.commit)))
+        if self.state.has_routes:
+            requests = "requests" if self.state.info.watched else "Put and Get"
+            labels.append(key_label("P", requests, "screen.toggle_processes"))
+        return labels
+
+    @override
+    def footer_labels(self) -> Sequence[Label]:
+        node = self._selected
+        if node is None:
+            return []
+        labels = [
+            key_label(key, _fault_key(key, node).description, f"screen.fault({key!r})")
+            for key in ("x" if node.state is NodeState.DOWN else "xpnd")
+            if self.offers_fault(key)
+        ]
+        if labels:
+            labels.insert(0, text_label(f"{safe_text(node.name)}:", "bold"))
+        status = self.state.health("cluster")
+        if status.health is Health.OK and status.reason:  # It says how to see the other nodes.
+            labels.append(text_label(status.reason.removesuffix(".")))
+        return [*labels, self.filter_label()] if self.has_focus else labels
+
+    @property
+    def _node_to_open(self) -> str | None:
+        """The selected node if it has metrics, unless enter has to show all samples again."""
+        has_metrics = self.chosen in self.state.cluster.metrics
+        return self.chosen if has_metrics and self.chosen != self.viewer.label else None
+
+    @override
+    def filter_label(self) -> Label:
+        if self._node_to_open is None:
+            return super().filter_label()
+        return key_label("enter", "what differs", "app.open_selection")
+
+    @override
+    def open_selection(self) -> None:
+        if self._node_to_open is None:
+            super().open_selection()
+        else:
+            self.viewer.show_node(self._node_to_open)
+
+    # Faults
+
+    def fault_of(self, key: str) -> Fault | None:
+        """Return what a fault key would do now; None while there are no nodes."""
+        node = self._selected
+        if key == "h":  # There is one hotspot, wherever the cursor has gone since.
+            node = next((each for each in self.state.cluster.nodes.values() if each.hotspot), node)
+        return None if node is None else _fault_key(key, node).fault
+
+    def offers_fault(self, key: str) -> bool:
+        """Return whether this cluster supports the fault of a key."""
+        return type(self.fault_of(key)) in self.viewer.session.supported_faults
+
+    def invitation(self) -> str:
+        """Return a sentence that suggests the first faults to try; '' if they are not on offer."""
+        if not isinstance(self.fault_of("h"), PlantHotspot) or not self.offers_fault("h"):
+            return ""
+        victim = "the leader" if self.chosen == self.state.cluster.leader else self.chosen
+        return f"Press h to add a hotspot, x to kill {victim}, or T to tune"
+
+    def remedy(self, problems: Sequence[NodeProblem]) -> str:
+        """Return which keys end these problems, such as "press x"; '' if none does."""
+        undoable = [
+            problem
+            for problem in problems
+            if problem.kind is ProblemKind.DOWN or problem.injected
+            if problem.kind in _REMEDY_KEYS and self.offers_fault(_REMEDY_KEYS[problem.kind])
+        ]
+        if not undoable:
+            return ""
+        keys = " or ".join(dict.fromkeys(_REMEDY_KEYS[problem.kind] for problem in undoable))
+        if all(problem.node == self.chosen for problem in undoable):
+            return f"press {keys}"
+        return f"select it in the Raft pane, and press {keys}"
+
+    # Rows
+
+    @override
+    def columns(self) -> Sequence[ColumnLayout]:
+        name = ColumnLayout("name", "node", 5, align_right=False, clip_middle=True)
+        return [
+            ColumnLayout("symbol", "", 1, align_right=False),
+            widened(name, map(safe_text, self.items)),
+            ColumnLayout("role", "role", 10 if self._shows_figures else 9, align_right=False),
+            ColumnLayout("lag", "lag", 6, rank=1),
+            *(_COLUMNS_OF_FIGURES if self._shows_figures else _COLUMNS_OF_OWN_STORE),
+            ColumnLayout("keys", "keys", 7, rank=12),
+            ColumnLayout("pid", "PID", 7, rank=11),
+            ColumnLayout(
+                "history",
+                self._history_title(),
+                self._history_width(),
+                rank=7 if self._shows_figures else 3,
+                align_right=False,
+                grow=4,
+            ),
+        ]
+
+    @property
+    def _shows_figures(self) -> bool:
+        """Whether the nodes' own figures have to explain the load, because no trace does."""
+        return self.state.info.watched or bool(self.state.cluster.probes)
+
+    def _history_title(self) -> str:
+        return f"role, last {axis_length_text(self._history_seconds)}"
+
+    def _history_width(self) -> int:
+        return len(self._history_title()) if self._shows_figures else max(14, self.inner_width // 5)
+
+    @override
+    def row(self, item: str) -> Row:
+        return self._rows[item]
+
+    def _node_row(self, item: str) -> Row:
+        node = self.state.cluster.nodes[item]
+        is_paused = any(each.kind is ProblemKind.PAUSED for each in self._problems_of(node))
+        appearance = _APPEARANCE_BY_STATE[NodeState.PAUSED] if is_paused else _appearance_of(node)
+        if appearance is _LEADER and self.state.cluster.has_stale_role(item):
+            appearance = _STALE_LEADER
+        color = appearance.style.split()[0]
+        changes = list(self.state.cluster.role_history.get(item, ()))
+        history = partial(role_history, changes, self.state.newest, self._history_seconds)
+        usage = self.usage_cells(item, color)
+        if is_paused or node.state is NodeState.DOWN:
+            usage |= {"cpu": value_cell(cpu_text, None), "trend": Cell("")}
+        if self._shows_figures:
+            usage |= self._figure_cells(node, is_paused)
+        return usage | {
+            "symbol": Cell(appearance.symbol, color),
+            "role": Cell(_role_text(node, appearance), appearance.style),
+            "lag": _lag_cell(node),
+            "term": value_cell(integer_text, node.term, "dim"),
+            "commit": value_cell(integer_text, node.commit, "dim"),
+            "fsync": value_cell(
+                duration_text, node.fdatasync_p99, "warn bold" if node.disk_delay else ""
+            ),
+            "keys": value_cell(integer_text, node.keys, "dim"),
+            "pid": Cell(MISSING if node.pid is None else str(node.pid), "dim"),
+            "history": Cell("", draw=history),
+        }
+
+    def _problems_of(self, node: NodeStatus) -> list[NodeProblem]:
+        problems = self._health.problems if self._health else ()
+        return [each for each in problems if each.node == node.name]
+
+    def _figure_cells(self, node: NodeStatus, is_paused: bool) -> Row:
+        state = self.state
+        figures = NodeFigures() if is_paused else node_figures(state, node.name, state.newest)
+        accused = set(map(_accused_cell, self._problems_of(node)))
+        values: dict[str, tuple[Callable[[Any], str], float | None]] = {
+            "requests": (rate_text, figures.request_rate),
+            "sync": (duration_text, figures.sync_seconds),
+            "slowest_sync": (duration_text, figures.slowest_sync),
+            "cpu": (cpu_text, figures.cpu_cores),
+            "cpu_wait": (cpu_text, figures.runnable_threads),
+            "ping": (duration_text, figures.round_trip),
+            "late": (cpu_text, figures.late_share),
+        }
+        cells = {
+            key: value_cell(show, value, "warn bold" if key in accused else "")
+            for key, (show, value) in values.items()
+        }
+        is_full = "database" in accused
+        return cells | {
+            "failures": value_cell(
+                rate_text,
+                figures.failure_rate or None,
+                "bad bold" if figures.failure_rate else "dim",
+            ),
+            "database": Cell(database_text(node), "warn bold" if is_full else ""),
+            "host": Cell(safe_text(node.host or ("here" if node.pid else MISSING)), "dim"),
+        }
+
+
+def _accused_cell(problem: NodeProblem) -> str:
+    if problem.kind is ProblemKind.SHORT_OF_CPU:
+        return "late" if problem.shortage is CpuShortage.LATE_PINGS else "cpu_wait"
+    return _CELL_OF_PROBLEM.get(problem.kind, "")
+
+
+def _role_text(node: NodeStatus, appearance: _Appearance) -> str:
+    if node.state is NodeState.UNSEEN and node.error:
+        return "no contact"
+    return "learner" if node.is_learner and appearance.name == _FOLLOWER.name else appearance.name
+
+
+def _lag_cell(node: NodeStatus) -> Cell:
+    if _appearance_of(node) is _LEADER:
+        return Cell("")
+    is_behind = node.lag is not None and node.lag >= _MIN_LAG_TO_WARN
+    return value_cell(integer_text, node.lag, "warn" if is_behind else "dim")

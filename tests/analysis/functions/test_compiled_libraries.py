@@ -1,0 +1,125 @@
+"""What views and headlines make of libraries that are compiled into a program."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvtop.analysis.functions.details import function_in
+from kvtop.analysis.stacks.trim_stacks import StackTrimmer
+from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals
+from kvtop.analysis.wall_time.stack_traits import inspect_stack
+from kvtop.analysis.wall_time.thread_state import thread_state
+from kvtop.diagnosis.places import place_of
+from kvtop.model.events import KernelState, ThreadState
+from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.hotspots import leaves_of
+from kvtop.model.profile.labels import shorten
+from kvtop.model.profile.model import Profile
+from kvtop.model.profile.stacks import StackTable
+
+
+def frame_of(text: str) -> Frame:
+    """Derive a function's file from its name. A leading + marks it as inlined."""
+    name = text.removeprefix("+")
+    if name.startswith(("pthread_", "start_thread")):
+        return Frame(name, "libc.so.6", FrameKind.NATIVE)
+    library, has_scope, _ = name.replace("std::", "c++::").partition("::")
+    file = f"/usr/include/{library}/all.h" if has_scope else "/srv/shop.cpp"
+    file = "/srv/any.go" if "." in name else file
+    return Frame(name, "shop", FrameKind.NATIVE, file, 7, is_inlined=name != text)
+
+
+def one_sample(stack: str) -> tuple[StackTable, dict[int, int]]:
+    table = StackTable()
+    return table, {table.stack_id([table.intern(frame_of(text)) for text in stack.split()]): 1}
+
+
+def drawn(stack: str, all_frames: bool = False) -> str:
+    table, counts = one_sample(stack)
+    [trimmed] = StackTrimmer(table).trim(counts, all_frames)
+    return " ".join(frame.symbol for frame in table.resolved(trimmed))
+
+
+@pytest.mark.parametrize(
+    ("stack", "shown"),
+    [
+        ("rank +std::sort std::__introsort +std::_Comp +by_price", "rank std::sort by_price"),
+        ("add +std::push_back +std::emplace std::_M_grow", "add std::push_back std::_M_grow"),
+        ("start_thread std::thread::_State_impl::_M_run +std::__invoke +work", "work"),
+        ("serve +std::function::operator() std::_Function_handler::_M_invoke +get", "serve get"),
+    ],
+)
+def test_the_flamegraph_hides_the_standard_librarys_wrappers(stack: str, shown: str) -> None:
+    assert drawn(stack) == shown
+    assert drawn(stack, all_frames=True) == stack.replace("+", "")
+
+
+@pytest.mark.parametrize(
+    ("stack", "path"),
+    [
+        (
+            "main.reply encoding/json.Encode encoding/json.marshal compress/gzip.Write"
+            " compress/flate.NewWriter compress/flate.init",
+            "main.reply encoding/json.Encode compress/gzip.Write compress/flate.NewWriter",
+        ),
+        (
+            "audit log::info log::sink fmt::format fmt::parse fmt::write",
+            "audit log::info fmt::format fmt::write",
+        ),
+        ("load json::parse serde::visit json::key json::next", "load json::parse json::next"),
+        ("main json::parse json::key json::next", "main json::parse json::next"),
+    ],
+)
+def test_a_path_has_the_users_line_and_the_entry_of_each_library(stack: str, path: str) -> None:
+    place = place_of(*one_sample(stack))
+    assert place is not None
+    assert " ".join(function.symbol for function in place.functions) == path
+    assert (place.main.symbol, place.main.line) == (stack.split()[0], 7)
+
+
+@pytest.mark.parametrize(
+    "stack",
+    [
+        "work +asio::io_context::run asio::scheduler::do_run_one pthread_cond_wait",
+        "work tokio::block_on tokio::park std::sys::sync::condvar::futex::Condvar::wait",
+    ],
+)
+def test_a_compiled_library_may_wait_for_work_as_the_program_would(stack: str) -> None:
+    assert not inspect_stack(list(map(frame_of, stack.split())), lambda frame: None).in_library
+
+
+def test_a_librarys_condition_variable_is_not_a_lock() -> None:
+    call = Frame("leveldb::DBImpl::Write", "libleveldb.so.1", FrameKind.NATIVE)
+    frames = [frame_of("save"), call, frame_of("pthread_cond_wait")]
+    stack = inspect_stack(frames, lambda frame: None)
+    process = ProcessTotals("shop", 1, 1.0, {}, [])
+    state = thread_state(KernelState.FUTEX, stack, process, ThreadTotals(seconds=1.0))
+    assert state is ThreadState.THREAD
+
+
+def test_the_caller_of_a_callback_is_not_its_wrapper() -> None:
+    table, counts = one_sample("serve std::_Function_handler::_M_invoke +std::__invoke +get")
+    [caller] = function_in(table, counts, frame_of("get")).callers
+    assert caller.frame.symbol == "serve"
+
+
+def test_an_inlined_accessor_is_no_leaf_and_so_no_sign_of_a_debug_build() -> None:
+    profile = Profile.from_counts(*one_sample("sum +std::vector::size"))
+    assert [frame.symbol for frame in leaves_of(profile)] == ["sum"]
+
+
+@pytest.mark.parametrize(
+    ("symbol", "short"),
+    [
+        (
+            "<shop::orders::Checkout as core::future::future::Future>::poll",
+            "orders::Checkout::poll",
+        ),
+        ("serde::de::impls::<impl serde::Deserialize for Vec<T>>::deserialize", "Vec::deserialize"),
+        ("shop::compare_by_price_and_age::operator()", "compare_by_pr…::operator()"),
+        ("Raft::init::{lambda at line 1034}", "Raft::init::{lambda:1034}"),
+        ("nlohmann::json_abi_v3_11_2::parser<A>::key", "nlohmann::parser<A>::key"),
+    ],
+)
+def test_a_shortened_method_keeps_its_type(symbol: str, short: str) -> None:
+    assert shorten(symbol, 26) == short

@@ -1,0 +1,58 @@
+"""The functions that tables list, and their weights."""
+
+from __future__ import annotations
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from kvtop.analysis.functions.stacks import FunctionStacks
+from kvtop.analysis.functions.tables import listed_functions
+from kvtop.model.profile.frames import make_frame
+from tests.analysis.outline.stacks import package, profile_of
+from tests.analysis.profiles import python
+
+
+def test_a_function_of_a_package_takes_its_time_out_of_its_callers_row() -> None:
+    check = python("check")
+    profile = profile_of(
+        (70, [check, package("find")]), (10, [check, package("load")]), (20, [check])
+    )
+    table = profile.table
+    rows = listed_functions(table, profile.merged.counts)
+    assert [(row.symbol, row.self_share, row.total_share) for row in rows] == [
+        ("find", 0.7, 0.7),
+        ("check", 0.2, 1.0),
+        ("load", 0.1, 0.1),
+    ]
+
+
+@given(st.lists(st.dictionaries(st.integers(0, 3), st.integers(1, 3)), min_size=1))
+def test_running_sums_do_not_depend_on_earlier_windows(windows: list[dict[int, int]]) -> None:
+    early, late, load = python("check", line=3), python("check", line=4), package("load")
+    table = profile_of((1, [early]), (1, [late]), (1, [late, load]), (1, [load])).table
+    stacks = FunctionStacks(table)
+
+    *_, last = map(stacks.functions, windows)
+
+    assert set(last) == set(FunctionStacks(table).functions(windows[-1]))
+
+
+@pytest.mark.parametrize(
+    ("stack", "row"),
+    [
+        ("uv_run loop.so;read libc.so.6;ksys_read [kernel.kallsyms]", "read"),
+        ("_start python3.13;PyType_Ready libpython3.13.so.1.0", "PyType_Ready"),
+        ("PyType_Ready python3.11;[unknown] python3.11", "PyType_Ready"),
+        ("deflate libz.so.1;[unknown] libz.so.1", "deflate"),
+        ("qsort libc.so.6;[unknown] stripped", "[unknown]"),
+        ("kthread [kernel.kallsyms];kswapd [kernel.kallsyms]", "kswapd"),
+    ],
+)
+def test_a_stack_without_application_code_is_listed_as_a_function(stack: str, row: str) -> None:
+    frames = [make_frame(*frame.split()) for frame in stack.split(";")]
+    profile = profile_of((96, [python("check")]), (4, frames)).merged
+
+    rows = listed_functions(profile.table, profile.counts)
+
+    assert [(row.symbol, row.samples) for row in rows] == [("check", 96), (row, 4)]
