@@ -24,6 +24,7 @@ from kvtop.model.events import (
     ProcessActivity,
     ThreadInterval,
 )
+from kvtop.model.events.cluster import MIN_SLOW_SECONDS
 from kvtop.model.profile.scope import DEFAULT_WINDOW
 from kvtop.model.profile.series import Points
 from kvtop.model.state.run_state import RunState
@@ -233,6 +234,18 @@ def traced_cost(state: RunState, seconds: float = RECENT_SECONDS) -> Cost | None
         return None
     # The requests on an HTTP/2 connection that is older than kvtop have no known names.
     return Cost(slowest.mean, CostSource.TRACED, "" if slowest.is_port else slowest.name)
+
+
+def best_cost(of_nodes: Cost | None, traced: Cost | None) -> Cost | None:
+    """Choose between the results of `cost_of` and `traced_cost`.
+
+    A store's timer may cover only a part of a request: Vault's leaves out the audit log. So quick
+    writes are not quoted while the traced requests are slow.
+    """
+    if of_nodes is None or traced is None:
+        return of_nodes or traced
+    misses_delay = of_nodes.seconds < MIN_SLOW_SECONDS <= traced.seconds
+    return traced if misses_delay or of_nodes.source is CostSource.TEST_READ else of_nodes
 
 
 def _syncs(

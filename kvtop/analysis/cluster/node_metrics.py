@@ -54,3 +54,14 @@ def cluster_differences(state: RunState) -> list[MetricDifference]:
         for metrics in current_metrics(state).values()
         for difference in metrics.differences[:MAX_DIFFERENCES]  # A recording may be forged.
     )
+
+
+def other_nodes_with(state: RunState, difference: MetricDifference) -> list[str]:
+    """Return the other nodes on which the series of a difference has risen too."""
+    series = difference.metric, difference.labels
+    return [
+        name
+        for name, metrics in current_metrics(state).items()
+        if name != difference.node
+        and any((other.metric, other.labels) == series for other in metrics.differences)
+    ]

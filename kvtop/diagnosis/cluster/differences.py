@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from kvtop.analysis.cluster.node_metrics import cluster_differences
+from kvtop.analysis.cluster.node_metrics import cluster_differences, other_nodes_with
 from kvtop.diagnosis.cluster.state import ClusterState
 from kvtop.diagnosis.model import Finding, OutlineRow, Severity
 from kvtop.diagnosis.wording.differences import REFERENCE_TEXTS, series_text, values_text
@@ -37,16 +37,18 @@ def with_differences(
 
 def _with_rows(finding: Finding, state: RunState) -> Finding:
     differences = cluster_differences(state)[:_MAX_DIFFERENCES]
-    rows = [_row(difference) for difference in differences]
+    rows = [_row(difference, state) for difference in differences]
     if differences and not differences[0].is_symptom:
         rows[0] = replace(rows[0], is_essential=True)
     return replace(finding, outline=(*finding.outline, *rows)[:_MAX_ROWS])
 
 
-def _row(difference: MetricDifference) -> OutlineRow:
+def _row(difference: MetricDifference, state: RunState) -> OutlineRow:
     node = safe_text(difference.node)
     if difference.reference is Reference.BEFORE:
         where = f"meanwhile on {node}"
+        if others := other_nodes_with(state, difference):
+            where += f" and {len(others)} more"
     else:
         where = f"{node} against {REFERENCE_TEXTS[difference.reference]}"
     texts = (f"{where}: {series_text(difference)}",)

@@ -32,6 +32,9 @@ from kvtop.util.sanitize import safe_text
 
 _MIN_SECONDS_TO_STATE_COST = 0.008
 """A healthy cluster's writes and test reads take less."""
+_MIN_SHARE_OF_BUSIEST = 0.8
+"""A node with this share of the busiest node's CPU time is named too. All nodes apply each write,
+and which of them then uses most changes from second to second."""
 _MIN_FACTOR_OF_CHANGE = 2.0
 """A row shows an earlier value only if that was this much lower. Healthy figures swing by less."""
 _SECONDS_TO_LOOK_BACK = 240
@@ -84,6 +87,12 @@ class _Clients(Measured):
         busiest = max(self.cluster.health.seen, key=self.cores_of, default="")
         return busiest if busiest and self.cores_of(busiest) >= MIN_CORES_OF_BUSY_NODE else ""
 
+    @property
+    def busy_nodes(self) -> list[str]:
+        """The nodes that use about as much CPU time as `busy_node`, including that one."""
+        min_cores = _MIN_SHARE_OF_BUSIEST * self.cores_of(self.busy_node)
+        return sorted(node for node in self.cluster.health.seen if self.cores_of(node) >= min_cores)
+
     def cores_of(self, node: str) -> float:
         return self.cluster.figures_at(node, 0.0).cpu_cores or 0.0
 
@@ -124,11 +133,13 @@ def _unexplained(clients: _Clients) -> str:
 
 def _busy(clients: _Clients) -> str:
     assert clients.cost is not None
-    text = f"{words.cost_text(clients.cost)}: {clients.busy_node} is busy"
+    nodes = clients.busy_nodes
+    verb, whose = ("is", "its") if len(nodes) == 1 else ("are", f"{clients.busy_node}'s")
+    text = f"{words.cost_text(clients.cost)}: {listing(nodes)} {verb} busy"
     if (function := clients.function) is None:
         return text
     share = percent(function.self_share)
-    return f"{text}; {share} of its CPU time is in {function_location(function)}"
+    return f"{text}; {share} of {whose} CPU time is in {function_location(function)}"
 
 
 def _what_is_unknown(clients: _Clients) -> str:

@@ -28,6 +28,7 @@ from kvtop.analysis.cluster.node_figures import (
     Cost,
     CostSource,
     NodeFigures,
+    best_cost,
     cost_of,
     halves,
     node_figures,
@@ -243,8 +244,8 @@ class ClusterMonitor:
             for half in zip(*(halves(state, name, now) for name in seen), strict=True)
         ]
         cost = cost_of([node_figures(state, name, now) for name in seen], min_pending)
-        if is_steady and (cost is None or cost.source is CostSource.TEST_READ):
-            cost = traced_cost(state) or cost
+        if is_steady:
+            cost = best_cost(cost, traced_cost(state))
         if cost is not None and cost.source is CostSource.TRACED and not any(costs):
             costs = [cost, traced_cost(state, RECENT_SECONDS / 2)]
         return replace(

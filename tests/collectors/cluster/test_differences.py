@@ -297,3 +297,13 @@ async def test_a_counter_that_was_missing_from_a_page_has_not_started_from_zero(
     await store.run()
     store.n0.values[PUT] = total
     assert await store.run(STEP) == []
+
+
+async def test_the_time_of_an_event_is_no_difference() -> None:
+    store = Store()
+    store.n0.now += 1.8e9
+    store.n0.values |= {"last_compaction": 0, "process_start_time_seconds": 1.8e9}
+    await store.run(20, is_troubled=False)
+    store.n0.values["last_compaction"] = store.n0.now
+
+    assert await store.run() == []

@@ -28,7 +28,7 @@ def test_a_warning_lists_each_series_once_after_its_own_rows() -> None:
     own_rows = cluster.shown[0].outline
     report_logins(cluster)
     assert [(row.amount, row.text) for row in cluster.shown[0].outline[len(own_rows) :]] == [
-        ("0 → 17/s", "meanwhile on n1: calls_total Login"),
+        ("0 → 17/s", "meanwhile on n1 and 1 more: calls_total Login"),
         ("40 vs 1", "n0 against the other nodes: pending"),
     ]
 

@@ -153,6 +153,16 @@ def test_a_node_that_gets_much_cpu_time_is_busy_and_not_short(cluster: Watched) 
     assert cluster.headline_after() == "Writes take about 200 ms: n0 is busy"
 
 
+def test_nodes_that_are_about_equally_busy_are_all_named(cluster: Watched) -> None:
+    cluster.cores = 0.45
+    cluster.slow_writes()
+    for second in range(10):
+        cluster.nodes["n1"].status = {"cpu_seconds": 0.39 * second}
+        cluster.run(1)
+
+    assert cluster.shown[0].headline == "Writes take about 200 ms: n0 and n1 are busy"
+
+
 def test_a_busy_node_of_a_quick_cluster_is_no_finding(cluster: Watched) -> None:
     cluster.cores = 0.6
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from functools import cached_property
 from itertools import pairwise
+from math import isclose
 from typing import NamedTuple
 
 from kvtop.collectors.cluster import prometheus
@@ -16,6 +17,8 @@ _MIN_SECONDS_OF_RATE = 0.5
 """A rate over less time says little, and could be too large for a recording."""
 _SECONDS_BETWEEN_RARE_EVENTS = 600.0
 """What happens less often is unlikely to fall into a trouble by chance."""
+_TOLERANCE_OF_TIMESTAMP = 1e-6
+"""A value that differs from the Unix time by this share is within half an hour of it."""
 
 
 class DerivedSeries(NamedTuple):
@@ -49,6 +52,10 @@ class Scrape:
         """Return whether the page has the line of a counter or a gauge, with a usable value."""
         return (series.metric, series.labels) in self.page.values
 
+    def is_timestamp(self, value: float) -> bool:
+        """Return whether a gauge's value is a recent Unix time, which says when, not how much."""
+        return isclose(value, self._unix_time, rel_tol=_TOLERANCE_OF_TIMESTAMP)
+
     @property
     def uptime(self) -> float:
         """The age of the process in seconds, or 0 if that is unknown."""
@@ -68,6 +75,8 @@ def values_during(scrapes: Sequence[Scrape]) -> Values:
     values = _of_counters(first.page.values, last.page, seconds)
     for metric, labels in last.page.gauges:
         levels = [scrape.page.values.get((metric, labels), 0.0) for scrape in scrapes]
+        if last.is_timestamp(levels[-1]):
+            continue
         values[DerivedSeries(metric, labels, Derivation.LEVEL)] = min(levels[-2:])
         keeps_rising = all(earlier < later for earlier, later in pairwise(levels[-3:]))
         growth = max(0.0, levels[-1] - levels[0]) / seconds if keeps_rising else 0.0
