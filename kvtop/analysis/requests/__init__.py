@@ -1,15 +1,22 @@
-"""Explains where the time of requests goes. Each is a sequence of `stages`, whoever timed it.
+"""Explains where the time of a server's requests goes.
 
-For a server, whose requests the kernel has timed:
+A *route* is a kind of request, such as ``GET /users`` or one SQL statement. The latency of every
+traced request is counted in its route's histogram. In addition, the slowest requests and some
+typical ones are observed in detail, with what the scheduler did with their threads. Each of these
+is divided into *stages*: consecutive periods that have one cause each (see `stages`).
 
-1. `attribution` divides each request into stages. `observed` is its index of the kernel's report.
-2. `routes` adds up the latencies by route, and `table` divides them into rows.
-3. `functions` names the rows from stack samples.
+For a server whose requests the kernel has timed, the steps are:
+
+1. `attribution` divides each observed request into stages. `observed` indexes the observations for
+   it. `event_loops`, `overtaking` and `goroutines` handle threads that serve many requests at once.
+2. `routes` adds up the latencies by route. `table` divides a route's latency into rows, such as "on
+   a CPU" or "calling postgres", in the proportions of the stages.
+3. `functions` finds the function behind each row, from the stack samples taken during its stages.
 4. `slow_route` finds the slow route and its largest row, which `kvtop.diagnosis` then explains.
-5. `outline` turns the rows and their stacks into the outline of a finding.
+5. `outline` turns the rows and their stacks into the short tree that a finding shows.
 
-The clients and nodes of kvtop's own Raft store time its requests themselves. `traces` joins their
-reports into stages, in place of step 1. Its routes are Put and Get.
+The clients and nodes of kvtop's own Raft store time their requests themselves. `traces` joins their
+reports into stages, in place of step 1. The store's routes are Put and Get.
 
 Times are monotonic seconds. The wording is in `kvtop.diagnosis.wording`.
 """

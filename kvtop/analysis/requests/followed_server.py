@@ -1,4 +1,8 @@
-"""What is known of the server on this machine that a slow route mostly waits for."""
+"""Adds up the counters of the local server that a slow route mostly waits for.
+
+If the profiled program calls a server on the same machine, such as postgres, kvtop *follows* the
+calls and observes that server too. The diagnosis uses these totals to examine it.
+"""
 
 from __future__ import annotations
 
@@ -13,17 +17,20 @@ from kvtop.model.state.run_state import RunState
 def awaited_processes(
     state: RunState, route: SlowRoute, start: float, end: float
 ) -> list[ProcessTotals]:
-    """Return the followed processes behind a route's largest row, the most awaited first."""
+    """Return the totals of the server processes behind the largest part of a route's latency.
+
+    The process that the requests waited for longest comes first.
+    """
     processes = []
     for pid in route.server_pids:
         history = state.upstream_activity.processes.get(pid, ())
-        if readings := [each for each in history if start <= each.time <= end]:
+        if readings := [reading for reading in history if start <= reading.time <= end]:
             processes.append(_totals(readings))
     return processes
 
 
 def _totals(readings: Sequence[ProcessActivity]) -> ProcessTotals:
-    """Add up the counters. Without a timeline, it is unknown how the threads were blocked."""
+    """Add up one process's readings of /proc. They do not say how its threads were blocked."""
     threads: dict[int, ThreadTotals] = {}
     for reading in readings:
         for thread in reading.threads:

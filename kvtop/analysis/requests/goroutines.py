@@ -1,8 +1,22 @@
-"""What the kernel cannot see of a Go server: whose calls ``net/http`` makes, and waits for a mutex.
+"""Infers what the kernel cannot see of a Go server: whom a call is for, and waits for a mutex.
 
-The client of ``net/http`` writes and reads in two goroutines of the connection, so the kernel often
-finds no parent for a call, or a wrong one. Stacks show that handlers wait for such calls, but they
-are rare and do not say which request a goroutine serves. Only the times can.
+A *call* is a request that the server sends to another server, and its *parent* is the incoming
+request that the kernel's tracer attributes it to. The client of ``net/http`` writes and reads in
+two goroutines of the connection, so the tracer often finds no parent, or a wrong one. Snapshots of
+the goroutines' stacks show that handlers wait for such calls, but they are rare and do not say
+which request a goroutine serves. So `match_calls` goes by the times:
+
+    ms          0    10    20    30    40    50    60    70
+    request A   |----------------------------|
+    request B                    |-----------------------|
+    call 1           |-----|
+    call 2                             |----|
+
+Only A spans call 1, so that call is A's. Both span call 2, but A is answered within 1 ms of its
+response. So it is A's too, provided that requests of A's route usually end like that.
+
+A goroutine that waits leaves its thread idle, and its request is then called *parked*. `functions`
+asks `mutex_waits` and `may_have_run` what such requests were really doing.
 """
 
 from __future__ import annotations
@@ -20,19 +34,23 @@ from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.state.run_state import RunState
 
 MAX_SECONDS_TO_RESUME = 0.001
-"""From reading a response until the goroutine that waited for it acts. It usually takes 0.1 ms."""
+"""The longest time from reading a response until the goroutine that waited for it acts. It usually
+takes 0.1 ms."""
 MIN_SHARE_OF_HANDLERS = 0.9
-"""Of the goroutines that wait for a call. With less, a call may well be a background job's."""
+"""The share of the goroutines waiting for a call that must be request handlers, for calls to be
+matched by time. With less, a call may well be a background job's."""
 MIN_RESPONSES_AFTER_CALL, MIN_SHARE_AFTER_CALL = 3, 0.6
-"""Of a route's requests in one report. A few responses follow another request's call by chance."""
+"""How many of a route's requests, and what share, must be answered right after a call for that to
+be evidence. A few responses follow another request's call by chance."""
 MAX_PAIRS = 250_000
-"""Of a request and a call, per report. Comparing them takes about 20 ms."""
+"""The most pairs of a request and a call that are compared at once. That takes about 20 ms."""
 MIN_SNAPSHOTS, MIN_SHARE_OF_SNAPSHOTS = 3, 0.8
-"""That show a wait for a mutex. With fewer, the requests may also wait for something else."""
+"""How many snapshots of the goroutines, and what share, must show a wait for a mutex. With fewer,
+the requests may also wait for something else."""
 MAX_BUSY_SHARE_OF_WAIT = 0.8
 """If threads were runnable for less of a wait, its goroutine cannot have run throughout."""
 MAX_WAITS_EXAMINED = 3
-"""Per table, the longest ones. Each takes a query of the timeline."""
+"""How many of the longest waits `may_have_run` examines. Each takes a query of the timeline."""
 _ROOT = "runtime.goexit"
 _ROUND_TRIP = "net/http.(*persistConn).roundTrip"
 _IN_HTTP_CLIENT = re.compile(r"net/http\.\(\*(Client|Transport|bodyEOFSignal)\)")
@@ -50,15 +68,16 @@ def go_processes(state: RunState) -> dict[int, bool]:
                 is_calling = _ROUND_TRIP in traits(stack).callee_path
                 waiting[origin.pid][traits(stack).is_callback] += count if is_calling else 0
     return {
-        pid: own[True] > 0 and own[True] >= MIN_SHARE_OF_HANDLERS * own.total()
-        for pid, own in waiting.items()
+        pid: by_is_handler[True] > 0
+        and by_is_handler[True] >= MIN_SHARE_OF_HANDLERS * by_is_handler.total()
+        for pid, by_is_handler in waiting.items()
     }
 
 
 def match_calls(
     exchanges: Iterable[ObservedExchange],
 ) -> tuple[dict[int, ObservedExchange], set[int]]:
-    """Match the calls of one such process with its requests.
+    """Match the calls of one Go process with its requests, by their times.
 
     Return the request by a call's ID, and the IDs of the requests that may have further calls.
     """
@@ -67,27 +86,34 @@ def match_calls(
         (calls if exchange.is_call else requests).append(exchange)
     if len(requests) * len(calls) > MAX_PAIRS:
         return {}, {request.id for request in requests}
-    candidates = {call.id: [each for each in requests if _spans(each, call)] for call in calls}
+    candidates = {
+        call.id: [request for request in requests if _spans(request, call)] for call in calls
+    }
     owners, uncertain = _last_calls(calls, candidates), set[int]()
     for call in calls:
-        others = candidates[call.id]
-        if call.id in owners or any(each.id == call.parent for each in others):
+        spanning = candidates[call.id]
+        # The tracer's choice of a parent stands if the times allow it.
+        if call.id in owners or any(request.id == call.parent for request in spanning):
             continue
-        if len(others) == 1:
-            owners[call.id] = others[0]
+        if len(spanning) == 1:
+            owners[call.id] = spanning[0]
         else:
-            uncertain.update(each.id for each in others)
+            uncertain.update(request.id for request in spanning)
     return owners, uncertain
 
 
 def _spans(request: ObservedExchange, call: ObservedExchange) -> bool:
+    """Return whether a call was sent and answered between reading a request and answering it."""
     return request.read <= call.began and call.responded <= request.responded
 
 
 def _last_calls(
     calls: Sequence[ObservedExchange], candidates: dict[int, list[ObservedExchange]]
 ) -> dict[int, ObservedExchange]:
-    """Pair a call with the response that follows at once, if neither has another such partner."""
+    """Return by a call's ID the request that was answered right after it, if that is unambiguous.
+
+    ``candidates`` has the requests that span each call, by the call's ID.
+    """
     pairs = [
         (call, request)
         for call in calls
@@ -95,28 +121,39 @@ def _last_calls(
         if not call.is_unanswered and not request.is_unanswered
         if request.responded - max(call.read, call.ended) <= MAX_SECONDS_TO_RESUME
     ]
-    partners = Counter(each.id for pair in pairs for each in pair)
-    spanning = {each for own in candidates.values() for each in own if not each.is_unanswered}
-    of_route = Counter(request.name for request in spanning)
-    following = Counter(request.name for request in {request for _, request in pairs})
+    partners = Counter(exchange.id for pair in pairs for exchange in pair)
+    spanning = {
+        request
+        for requests in candidates.values()
+        for request in requests
+        if not request.is_unanswered
+    }
+    spanning_by_route = Counter(request.name for request in spanning)
+    paired_by_route = Counter(request.name for request in {request for _, request in pairs})
     return {
         call.id: request
         for call, request in pairs
         if partners[call.id] == partners[request.id] == 1
         # After a wait for a CPU, unrelated goroutines resume together.
-        if all(each.name == request.name for each in candidates[call.id] if each.id == call.parent)
-        if following[request.name] >= MIN_RESPONSES_AFTER_CALL
-        if following[request.name] >= MIN_SHARE_AFTER_CALL * of_route[request.name]
+        if all(
+            candidate.name == request.name
+            for candidate in candidates[call.id]
+            if candidate.id == call.parent
+        )
+        if paired_by_route[request.name] >= MIN_RESPONSES_AFTER_CALL
+        if paired_by_route[request.name] >= MIN_SHARE_AFTER_CALL * spanning_by_route[request.name]
     }
 
 
 def mutex_waits(
     state: RunState, pid: int, periods: Sequence[tuple[float, float]], has_all_calls: bool
 ) -> Counter[int]:
-    """Return the stacks in which parked requests wait for a mutex; none unless that is clear.
+    """Return the stacks in which parked requests wait for a mutex; empty unless that is clear.
 
-    It is clear in a snapshot in which all handlers do. Those in a call do not count if the calls
-    of these requests are known, because ``periods`` are then outside of them.
+    ``periods`` are the times in which the requests were parked. A snapshot does not say which
+    goroutine is theirs, so it is conclusive only if all handlers in it wait for a mutex. With
+    ``has_all_calls``, the periods are known to lie outside of the requests' calls, so handlers that
+    are in a call are ignored.
     """
     first, last = min(periods)[0], max(ended for _, ended in periods)
     snapshots = defaultdict[float, list[int]](list)
@@ -125,7 +162,7 @@ def mutex_waits(
             snapshots[time].append(stack)
     traits = timeline_of(state).traits
     times = _within(snapshots, periods)
-    clear = []
+    conclusive = []
     for time in times:
         stacks = [
             stack
@@ -134,10 +171,10 @@ def mutex_waits(
             if not (has_all_calls and _IN_HTTP_CLIENT.search(traits(stack).callee_path))
         ]
         if stacks and all(_IN_MUTEX.search(traits(stack).callee_path) for stack in stacks):
-            clear.append(stacks)
-    if len(clear) < max(MIN_SNAPSHOTS, MIN_SHARE_OF_SNAPSHOTS * len(times)):
+            conclusive.append(stacks)
+    if len(conclusive) < max(MIN_SNAPSHOTS, MIN_SHARE_OF_SNAPSHOTS * len(times)):
         return Counter()
-    return Counter(stack for stacks in clear for stack in stacks)
+    return Counter(stack for stacks in conclusive for stack in stacks)
 
 
 def may_have_run(state: RunState, parked: Iterable[Stage]) -> bool:
@@ -156,6 +193,6 @@ def may_have_run(state: RunState, parked: Iterable[Stage]) -> bool:
 
 
 def _within(times: Iterable[float], periods: Sequence[tuple[float, float]]) -> list[float]:
-    """Return the times at which more periods have begun than ended."""
+    """Return the times that lie within at least one of some periods, which may overlap."""
     starts, ends = sorted(start for start, _ in periods), sorted(end for _, end in periods)
     return [time for time in times if bisect_left(starts, time) > bisect_right(ends, time)]

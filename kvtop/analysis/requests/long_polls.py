@@ -1,4 +1,9 @@
-"""Settles which routes are long polls, from the collector's verdicts of single intervals."""
+"""Decides which routes are long polls, whose requests wait by design and so are not slow.
+
+The collector judges each route anew in every interval of about a second, and may be mistaken in
+one. So the intervals vote: a route that was a long poll in 8 of 10 is one in all 10. `routes` and
+`client_latency` leave such requests out of a server's latency.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +15,7 @@ from kvtop.model.events.requests import MIN_LONG_POLL_SECONDS
 
 
 def long_poll_routes(intervals: Iterable[ServedRequests]) -> set[str]:
-    """Return the routes that most intervals took for long polls. One interval may be mistaken."""
+    """Return the routes that were long polls in at least half of the intervals with long waits."""
     verdicts = defaultdict[str, list[bool]](list)
     for interval in intervals:
         for stats in interval.routes:
@@ -25,4 +30,5 @@ def are_long_polls(stats: RouteStats, routes: Collection[str]) -> bool:
 
 
 def _has_waits(stats: RouteStats) -> bool:
+    """Return whether a route had a request that is unanswered, or long enough for a long poll."""
     return stats.max_seconds >= MIN_LONG_POLL_SECONDS or bool(stats.unanswered_seconds)

@@ -1,4 +1,22 @@
-"""The outline of a route: its table's rows, with the stacks that say where each one is spent."""
+"""Turns a route's table into an outline: the short tree that shows where its latency goes.
+
+The table has measured *rows*, such as CPU time or one kind of call. A row's *reasons* say what the
+awaited thread or server did meanwhile, and the ``places`` of both are weights of sampled stacks.
+Each row's time is divided in the proportions of its stacks, and its reasons go below it. In
+schematic form, for a route of 100 ms:
+
+    60 ms  on CPU                   a row with 60 samples
+        40 ms  render               40 of these samples
+        20 ms  parse                the other 20
+    40 ms  calling postgres         a row with two reasons
+        30 ms  postgres on CPU
+        10 ms  postgres in fsync
+
+A `Portion` is such a share of time with its stack. `kvtop.analysis.outline.tree` arranges the
+portions into a tree, whose nodes are `Part` objects. The diagnosis uses `route_outline`, and a
+route's detailed table uses `outline_of_row`. If the server is a database, its routes are SQL
+statements, and `by_statement` divides its waits for locks among them.
+"""
 
 from __future__ import annotations
 
@@ -20,25 +38,25 @@ from kvtop.model.events import ThreadState
 from kvtop.model.profile.stacks import StackTable
 
 _MAX_STATEMENTS = 20
-"""Those with the most time come first. Each one costs a table."""
+"""How many of the statements with the most time are examined. Each needs a table of its own."""
 _TimesByStack = Mapping[int | None, Times]
 
 
 class ReasonOfRow(NamedTuple):
-    """What the other side did while requests waited in a row."""
+    """Identifies a node that says what the awaited thread or server did during a row."""
 
     row: Row
     reason: Reason
 
 
 class Statement(NamedTuple):
-    """What a database was asked to do."""
+    """Identifies a node that stands for one SQL statement of a database."""
 
     text: str
 
 
 class TaskWaits(NamedTuple):
-    """Where tasks wait during a row. The kernel sees only their idle thread."""
+    """The stacks in which coroutines wait during a row. The kernel sees only their idle thread."""
 
     row: Row
     doing: Doing
@@ -54,12 +72,15 @@ class TimedPart(Struct, frozen=True):
 
 
 def route_outline(table: StackTable, route: SlowRoute, tasks: TaskWaits | None = None) -> Outline:
-    """Return the outline of the mean request, or for a tail of the slowest ones, in seconds."""
+    """Return the outline of a route's mean request, with weights in seconds.
+
+    If only the tail of the route's latency is slow, the outline is that of its slowest requests.
+    """
     portions: list[Portion] = []
     insides = {}
     for row in route.table.rows:
         doing, places = Doing(_state_of(row), row), row.places
-        if _has_no_place(row):
+        if _has_irrelevant_stacks(row):
             places = {}
         elif row.cpu_samples is not None:
             places = row.cpu_samples.slowest if route.is_tail else row.cpu_samples.mean
@@ -67,10 +88,14 @@ def route_outline(table: StackTable, route: SlowRoute, tasks: TaskWaits | None =
             doing = tasks.doing if route.is_parked else doing
             places = _in_own_handlers(table, route, tasks.stacks)
         portions += spread_over(places, row.times.of(route.is_tail), doing)
-        if doing.about is row and _has_inside(row):
-            insides[doing] = _inside(row, route.is_tail)
+        if doing.about is row and _shows_reasons(row):
+            insides[doing] = _portions_of_reasons(row, route.is_tail)
     # The table has measured each kind of call. Samples would give their callers other numbers.
-    repeated = {each for each in insides if isinstance(each.about, Row) and each.about.is_repeated}
+    repeated = {
+        row_category
+        for row_category in insides
+        if isinstance(row_category.about, Row) and row_category.about.is_repeated
+    }
     return outline_by_doing(table, portions, insides, undivided=repeated)
 
 
@@ -82,70 +107,87 @@ def _in_own_handlers(
     The tasks are those of all routes. One that a handler has started is in no handler itself.
     """
     path_of = table.cached(application_path)
-    own = {path[0] for row in route.table.rows for path in map(path_of, row.stacks) if path}
+    own_handlers = {
+        path[0] for row in route.table.rows for path in map(path_of, row.stacks) if path
+    }
     return {
         stack: weight
         for stack, weight in tasks.items()
-        if not own or own.issuperset(path_of(stack)[:1])
+        if not own_handlers or own_handlers.issuperset(path_of(stack)[:1])
     }
 
 
 def outline_of_row(table: StackTable, row: Row, min_times: Times) -> TimedPart:
-    """Return a row with both of its times, divided by function or by what the other side did.
+    """Return the subtree of one row, with times for both the mean and the slowest requests.
 
-    A function gets a part if it has at least one of the ``min_times``.
+    The row is divided by function, or by what the awaited thread or server did. A function gets a
+    node if it reaches ``min_times`` in the mean or in the slowest requests.
     """
     doing = Doing(_state_of(row), row)
     if (samples := row.cpu_samples) is not None:
-        whole = _timed(table, doing, _spread(row.times, samples.mean, samples.slowest), min_times)
+        whole = _timed_tree(
+            table, doing, _times_by_stack(row.times, samples.mean, samples.slowest), min_times
+        )
         return _well_sampled(whole, row.times, samples.mean)
-    places = {} if _has_no_place(row) else row.places
-    whole = _timed(table, doing, _spread(row.times, places, places), min_times)
-    if not _has_inside(row) and row.phase is not Phase.SENDING:
+    places = {} if _has_irrelevant_stacks(row) else row.places
+    whole = _timed_tree(table, doing, _times_by_stack(row.times, places, places), min_times)
+    if not _shows_reasons(row) and row.phase is not Phase.SENDING:
         return whole
     inside = []
-    for reason in (each for each in row.reasons if any(each.times) and row.has_part_for(each)):
-        times = _spread(reason.times, _places_of(reason), _places_of(reason))
+    for reason in (
+        reason for reason in row.reasons if any(reason.times) and row.has_part_for(reason)
+    ):
+        times = _times_by_stack(reason.times, _places_of(reason), _places_of(reason))
         inside.append(
-            _timed(table, Doing(reason.state, ReasonOfRow(row, reason)), times, min_times)
+            _timed_tree(table, Doing(reason.state, ReasonOfRow(row, reason)), times, min_times)
         )
     return replace(whole, children=tuple(inside))
 
 
-def _spread(times: Times, mean: Mapping[int, int], slowest: Mapping[int, int]) -> _TimesByStack:
-    """Divide each of two times in the proportions of its own samples."""
-    in_mean, in_slowest = sum(mean.values()), sum(slowest.values())
-    if not in_mean or not in_slowest:
+def _times_by_stack(
+    times: Times, mean: Mapping[int, int], slowest: Mapping[int, int]
+) -> _TimesByStack:
+    """Divide the mean time by the ``mean`` samples, and the slowest by the ``slowest`` samples."""
+    mean_total, slowest_total = sum(mean.values()), sum(slowest.values())
+    if not mean_total or not slowest_total:
         return {None: times}
     return {
         stack: Times(
-            times.mean * count / in_mean,
-            times.slowest * slowest.get(stack, 0) / in_slowest,
+            times.mean * count / mean_total,
+            times.slowest * slowest.get(stack, 0) / slowest_total,
         )
         for stack, count in mean.items()
     }
 
 
-def _timed(table: StackTable, doing: Doing, by_stack: _TimesByStack, min_times: Times) -> TimedPart:
+def _timed_tree(
+    table: StackTable, doing: Doing, by_stack: _TimesByStack, min_times: Times
+) -> TimedPart:
+    """Build the tree of some stacks, and add up the mean and the slowest time of each node."""
+
     def timed_children(part: Part) -> tuple[TimedPart, ...]:
         return tuple(
-            TimedPart(child, sum_of(by_stack[s] for s in child.stacks), timed_children(child))
+            TimedPart(
+                child, sum_of(by_stack[stack] for stack in child.stacks), timed_children(child)
+            )
             for child in shown(part.children)
             if child.stacks
         )
 
     # A stack weighs as much as in the column to which it matters more.
-    portions = (Portion(times.share_of(min_times), s, doing) for s, times in by_stack.items())
+    portions = (
+        Portion(times.share_of(min_times), stack, doing) for stack, times in by_stack.items()
+    )
     whole = replace(as_one_part(table, portions, min_weight=1.0), doing=doing)
     return TimedPart(whole, sum_of(by_stack.values()), timed_children(whole))
 
 
-def _well_sampled(timed: TimedPart, of_row: Times, samples: Mapping[int, int]) -> TimedPart:
+def _well_sampled(timed: TimedPart, row_times: Times, samples: Mapping[int, int]) -> TimedPart:
     """Leave out the smaller parts of CPU time that have too few samples."""
     children = (
-        _well_sampled(child, of_row, samples)
+        _well_sampled(child, row_times, samples)
         for child in timed.children
-        if child.times.share_of(of_row) > MAX_MINOR_SHARE
+        if child.times.share_of(row_times) > MAX_MINOR_SHARE
         or sum(samples.get(stack, 0) for stack in child.part.stacks) >= MIN_SAMPLES
     )
     return replace(timed, children=tuple(children))
@@ -166,7 +208,10 @@ def blocked_statements(traffic: Traffic) -> dict[str, float]:
 
 
 def _blocked_share(statement: Route) -> float:
-    """Leave out the time that is not attributed: its share differs by chance between statements."""
+    """Return the share of a statement's attributed time in which it was blocked.
+
+    Unattributed time is left out, because its share differs by chance between statements.
+    """
     known = [row for row in statement.table.rows if row.phase is not Phase.UNKNOWN]
     blocked = sum(row.times.mean for row in known if _is_blocked(row))
     return blocked / sum(row.times.mean for row in known) if blocked else 0.0
@@ -180,14 +225,19 @@ def typical_lock_wait(statement: Route) -> float:
 
 
 def by_statement(portions: Sequence[Portion], traffic: Traffic | None) -> list[Portion]:
-    """Tell a database's waits for locks by their statements. Its user knows no C functions."""
-    locked = sum(each.weight for each in portions if each.doing.state is ThreadState.TRANSACTION)
-    statements = blocked_statements(traffic) if locked and traffic is not None else {}
+    """Divide a database's waits for locks by SQL statement instead of by stack.
+
+    The user of a database knows its statements, and not its C functions.
+    """
+    lock_weight = sum(
+        portion.weight for portion in portions if portion.doing.state is ThreadState.TRANSACTION
+    )
+    statements = blocked_statements(traffic) if lock_weight and traffic is not None else {}
     if not statements:
         return list(portions)
-    scale = locked / sum(statements.values())
+    scale = lock_weight / sum(statements.values())
     return [
-        *(each for each in portions if each.doing.state is not ThreadState.TRANSACTION),
+        *(portion for portion in portions if portion.doing.state is not ThreadState.TRANSACTION),
         *(
             Portion(scale * seconds, None, Doing(ThreadState.TRANSACTION, Statement(name)))
             for name, seconds in statements.items()
@@ -208,7 +258,8 @@ def described_state(part: Part) -> ThreadState | None:
     return part.state
 
 
-def _has_no_place(row: Row) -> bool:
+def _has_irrelevant_stacks(row: Row) -> bool:
+    """Return whether the stacks of a row would tell the user nothing about its cause."""
     if row.state is ThreadState.TRANSACTION and not row.hops:
         return True  # The user of a database knows statements, and no C functions.
     # For garbage collection, a thread stops wherever it happens to be.
@@ -220,7 +271,8 @@ def _places_of(reason: Reason) -> Mapping[int, int]:
     return {} if reason.is_between_calls else reason.places
 
 
-def _has_inside(row: Row) -> bool:
+def _shows_reasons(row: Row) -> bool:
+    """Return whether a row's reasons are shown below it."""
     return row.has_telling_reasons and row.phase is not Phase.AWAITING_TURN
 
 
@@ -229,6 +281,7 @@ def _is_blocked(row: Row) -> bool:
 
 
 def _state_of(row: Row) -> ThreadState:
+    """Return the thread state that stands for a row in an outline."""
     if row.phase is Phase.UNKNOWN:
         return ThreadState.UNOBSERVED
     if row.phase is Phase.SENDING:
@@ -236,7 +289,8 @@ def _state_of(row: Row) -> ThreadState:
     return row.state or ThreadState.UPSTREAM
 
 
-def _inside(row: Row, is_tail: bool) -> list[Portion]:
+def _portions_of_reasons(row: Row, is_tail: bool) -> list[Portion]:
+    """Return the portions below a row: the time of each reason, divided among its stacks."""
     portions = []
     for reason in row.reasons:
         doing = Doing(reason.state, ReasonOfRow(row, reason))

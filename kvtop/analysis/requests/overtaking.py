@@ -1,8 +1,16 @@
 """Leaves the time unattributed in which a flood of later requests overtakes one on its event loop.
 
-Such a request may wait for a timer, or compute a little in each turn of the loop. A loop that is
-never idle does not show which. Nor do the stacks: only a sample of a flood is recorded, so its work
-would seem to be done for the one request that is always open.
+    ms               0        20              60        100
+    the request      | open, its thread is on a CPU     |
+    later requests            | 20 responses  |
+    result           | own    | unattributed  | own     |
+
+During the flood, the request may wait for a timer, or compute a little in each turn of the loop. A
+loop that is never idle does not show which. Nor do the stacks: only a sample of a flood's requests
+is recorded, so their work would seem to be done for the one request that is always open.
+
+`attribution` applies this to the stages (periods with one cause) of each request that is read and
+answered by the same thread.
 """
 
 from __future__ import annotations
@@ -17,7 +25,8 @@ from kvtop.analysis.requests.stages import NO_OWNER, Phase, Stage, Work, measure
 from kvtop.model.events import ThreadState
 
 MIN_RESPONSES_OF_FLOOD, SECONDS_OF_FLOOD = 10, 0.05
-"""That is 200 a second. Of a flood that is sampled, a report still has about twice as many."""
+"""A flood is this many responses within this time, or 200 a second. If a flood is so large that it
+is sampled, about twice as many are still recorded."""
 
 
 def without_floods(
@@ -44,6 +53,7 @@ def without_floods(
 
 
 def _starts_and_ends_of_floods(responses: Sequence[float]) -> list[float]:
+    """Return the floods among sorted response times, as a flat list: start, end, start, end..."""
     bounds: list[float] = []
     for start, end in zip(responses, responses[MIN_RESPONSES_OF_FLOOD - 1 :], strict=False):
         if end - start > SECONDS_OF_FLOOD:
@@ -56,5 +66,6 @@ def _starts_and_ends_of_floods(responses: Sequence[float]) -> list[float]:
 
 
 def _is_computation_on(thread: int, stage: Stage) -> bool:
+    """Return whether a stage charges a request with a thread's CPU time or run-queue delay."""
     is_own = stage.phase is Phase.WORKING and stage.work.thread == thread
     return is_own and stage.work.state in (ThreadState.ON_CPU, ThreadState.RUNNABLE)

@@ -1,7 +1,12 @@
 """Chooses the reports whose requests are examined in a long time range.
 
-Examining a request takes over a millisecond, and ten minutes have thousands. A table divides each
+A *report* has the requests that were observed in detail during about one second. Examining a
+request takes over a millisecond, and ten minutes have thousands. A route's table divides each
 latency like the examined requests closest to it, so more of a common kind only reduce its noise.
+
+Of 600 reports with similar requests, `representative` keeps 64: the newest, and 63 from all over
+the range. It adds those with the three slowest requests of each route. If five reports contain one
+failed request each, it keeps all five too, because that kind of request is rare.
 """
 
 from __future__ import annotations
@@ -16,11 +21,13 @@ from kvtop.model.events import ObservedExchange
 from kvtop.model.state.history import KeptReport
 
 MIN_REPORTS = 64
-"""A range of up to a minute is examined whole. That gives a table's rows enough stack samples."""
+"""How many reports are examined at least, so that a range of up to a minute is examined whole. That
+gives the rows of a route's table enough stack samples."""
 MIN_REQUESTS_OF_KIND = 10
-"""So a rare route, error or stall is examined each time that it was observed."""
+"""How many requests of each `_kind` are examined at least. So a rare route, error or stall is
+examined each time that it was observed."""
 SLOWEST_OF_ROUTE = 3
-"""``--route`` prints so many."""
+"""How many of each route's slowest requests are always examined. ``--route`` prints that many."""
 
 
 def representative(reports: Sequence[KeptReport]) -> list[KeptReport]:
@@ -29,7 +36,7 @@ def representative(reports: Sequence[KeptReport]) -> list[KeptReport]:
         return list(reports)
     chosen, examined = {reports[-1]}, Counter[object]()
     # The order is arbitrary but fixed, so that a moving window keeps most of its choice.
-    for report in sorted(reports, key=lambda each: crc32(b"%f" % each.time)):
+    for report in sorted(reports, key=lambda report: crc32(b"%f" % report.time)):
         kinds = list(map(_kind, _answered(report)))
         is_rare = any(examined[kind] < MIN_REQUESTS_OF_KIND for kind in kinds)
         if is_rare or len(chosen) < MIN_REPORTS:
@@ -39,8 +46,8 @@ def representative(reports: Sequence[KeptReport]) -> list[KeptReport]:
     for report in reports:
         for request in _answered(report):
             by_route[request.name].append((request.seconds, report))
-    for timed in by_route.values():
-        chosen |= _largest(SLOWEST_OF_ROUTE, timed)
+    for latencies in by_route.values():
+        chosen |= _reports_of_slowest(SLOWEST_OF_ROUTE, latencies)
     return [report for report in reports if report in chosen]
 
 
@@ -50,26 +57,29 @@ def with_slowest(
     """Return the reports with the slowest requests of the wanted routes, and the newest one."""
     if len(reports) <= MIN_REPORTS:
         return list(reports)
-    timed = (
+    latencies = (
         (request.seconds, report)
         for report in reports
         for request in _answered(report)
         if is_wanted(request.name)
     )
-    chosen = {reports[-1], *_largest(count, timed)}
+    chosen = {reports[-1], *_reports_of_slowest(count, latencies)}
     return [report for report in reports if report in chosen]
 
 
 def _answered(report: KeptReport) -> list[ObservedExchange]:
-    """Unanswered requests count only in the newest report."""
+    """Return a report's answered requests. Unanswered ones count only in the newest report."""
     return [request for request in report.requests if not request.is_unanswered]
 
 
 def _kind(request: ObservedExchange) -> tuple[str, str, int]:
-    """Return its route, its status, and its latency to within a factor of two."""
+    """Return a request's route, its status, and its latency to within a factor of two."""
     _, exponent = frexp(request.seconds)
     return request.name, request.status, exponent
 
 
-def _largest(count: int, timed: Iterable[tuple[float, KeptReport]]) -> set[KeptReport]:
-    return {report for _, report in nlargest(count, timed, key=lambda pair: pair[0])}
+def _reports_of_slowest(
+    count: int, latencies: Iterable[tuple[float, KeptReport]]
+) -> set[KeptReport]:
+    """Return the reports that contain the ``count`` highest latencies."""
+    return {report for _, report in nlargest(count, latencies, key=lambda pair: pair[0])}

@@ -1,8 +1,22 @@
-"""Joins the traces of our Raft store's clients, leader and followers into requests.
+"""Joins what the clients and nodes of kvtop's own Raft store report into explained requests.
 
-Each process reports only its own view. A client knows when it sent a request and got the response.
-The leader knows when it received the batch with that request, reached a quorum and answered. All
-of them report when they were stalled. They share a clock, because they run on the same host.
+Each process regularly reports its own view, in a *trace*. A client knows when it sent a request and
+got the response. The leader knows when it received the batch with that request, reached a quorum
+and answered. All of them report their *stalls*, such as a garbage collection or an fdatasync. They
+share a clock, because they run on the same host. For a write of 30 ms:
+
+    ms         0           2      5             25     27        30
+    client     sent                                              has the response
+    leader                 received                    quorum
+    follower                      | fdatasync   |
+    phase      | TO_LEADER | REPLICATION               | APPLY   |
+
+The times of the client and the leader cut the request into phases. Each phase is then cut into
+*stages* by the stalls of the processes that it depends on. Here, replication has three stages, and
+the middle one charges 20 ms to the disk of the follower that completed the quorum.
+
+`store_requests` returns the same model as `attribution` does for other servers, so the same tables
+and views work for both.
 """
 
 from __future__ import annotations
@@ -35,9 +49,10 @@ from kvtop.model.state.run_state import RunState
 MAX_REPORT_DELAY_SECONDS = 3.0
 """Processes report their part of a request at most this much earlier or later than the client."""
 _RECENT_SYNC_SECONDS = 1.0
-"""A node's counters are polled more often, so they cover some of this time before any request."""
+"""How far before a request a node's mean fdatasync time is taken from. Its counters are polled more
+often, so they cover some of this time."""
 
-_STATES: dict[StallKind, ThreadState] = {
+_STATE_BY_STALL: dict[StallKind, ThreadState] = {
     ThreadState.STOPPED: ThreadState.STOPPED,
     ThreadState.RUNNABLE: ThreadState.RUNNABLE,
     ThreadState.DISK: ThreadState.DISK,
@@ -46,7 +61,7 @@ _STATES: dict[StallKind, ThreadState] = {
     StallCause.NETWORK: ThreadState.UPSTREAM,
     StallCause.HEARTBEAT: ThreadState.TIMER,
 }
-"""During any other stall, the event loop computes."""
+"""The thread state during each kind of stall. During any other kind, the event loop computes."""
 _PRECEDENCE = (
     # A process that cannot run also appears to wait for everything below.
     ThreadState.STOPPED,
@@ -66,18 +81,21 @@ _PRECEDENCE = (
 """Where the stalls of one resource overlap, the first of these is taken as the cause."""
 
 
-class _Part(Enum):
+class _Component(Enum):
+    """The parts of a process that can be stalled independently of each other."""
+
     EVENT_LOOP = auto()
     WORKER_THREAD = auto()
     NETWORK = auto()
     UNSENT_ENTRIES = auto()
+    """Log entries that the leader does not send until its next heartbeat."""
 
 
 class _Resource(Struct, frozen=True):
     """Something that a stage can wait for: one part of one process."""
 
     process: str
-    part: _Part
+    part: _Component
 
 
 class _BatchedRange(Struct, frozen=True):
@@ -102,7 +120,7 @@ class _Delay(Struct, frozen=True):
         return _Delay(self.kind, self.process, max(began, self.began), min(ended, self.ended))
 
 
-class _Timeline:
+class _DisjointDelays:
     """Delays that are in order and do not overlap."""
 
     def __init__(self, delays: Iterable[_Delay] = ()) -> None:
@@ -123,6 +141,7 @@ class _Timeline:
         return clipped
 
     def _fill_gaps(self, new: _Delay) -> None:
+        """Insert those parts of a delay that no existing delay covers."""
         position = new.began
         for existing in self.between(new.began, new.ended):
             if existing.began > position:
@@ -136,7 +155,8 @@ class _Timeline:
 
 
 _JOINED = WeakKeyDictionary[RunState, dict[tuple[str, float], list[Request]]]()
-"""By a client's label and the time of its report, once all other reports about it have arrived."""
+"""The cached requests of each client's trace, by its label and time. A trace is cached only once
+the other processes' reports about that time must have arrived."""
 
 
 def store_requests(state: RunState, start: float, end: float) -> list[Request]:
@@ -149,25 +169,32 @@ def store_requests(state: RunState, start: float, end: float) -> list[Request]:
         del joined[forgotten]
     latest = end + MAX_REPORT_DELAY_SECONDS
     reports = [trace for trace in traces if trace.requests and start <= trace.time <= latest]
-    requests = [each for trace in reports for each in joined.get((trace.label, trace.time), ())]
+    requests = [
+        request for trace in reports for request in joined.get((trace.label, trace.time), ())
+    ]
     if new := [trace for trace in reports if (trace.label, trace.time) not in joined]:
-        earliest = min(each.began for trace in new for each in trace.requests)
+        earliest = min(request.began for trace in new for request in trace.requests)
         first, last = earliest - MAX_REPORT_DELAY_SECONDS, new[-1].time + MAX_REPORT_DELAY_SECONDS
         pids = {target.label: target.pid for target in state.all_targets.values()}
         nearby = [trace for trace in traces if first <= trace.time <= last]
         index = TraceIndex(nearby, pids, state.cluster)
         for trace in new:
-            own = list(filter(None, (index.join(trace.label, each) for each in trace.requests)))
-            requests += own
+            of_trace = list(
+                filter(None, (index.join(trace.label, request) for request in trace.requests))
+            )
+            requests += of_trace
             if trace.time + MAX_REPORT_DELAY_SECONDS < traces[-1].time:
-                joined[trace.label, trace.time] = own
-    return _without_needless_gaps([each for each in requests if start <= each.ended <= end])
+                joined[trace.label, trace.time] = of_trace
+    return _without_redundant_untraced(
+        [request for request in requests if start <= request.ended <= end]
+    )
 
 
-def _without_needless_gaps(requests: Sequence[Request]) -> list[Request]:
-    """Leave out those that the leader has not traced, if it has traced one that was just as slow.
+def _without_redundant_untraced(requests: Sequence[Request]) -> list[Request]:
+    """Leave out each request that the leader has not traced, if it has traced one just as slow.
 
-    Where latencies are all alike, a client and the leader take different ones for the slowest.
+    Each process traces its slowest requests. Where latencies are all alike, a client and the leader
+    pick different ones, which would show up as unattributed time.
     """
     traced = defaultdict[str, list[float]](list)
     for request in requests:
@@ -190,7 +217,7 @@ class TraceIndex:
     def __init__(
         self, traces: Sequence[RequestTrace], pids: Mapping[str, int], cluster: ClusterHistory
     ) -> None:
-        """``pids`` are those of the processes, by label."""
+        """Index the traces of all processes. ``pids`` has the PID of each process by its label."""
         self._pids = pids
         self._cluster = cluster
         self._batches = _index_batches(traces)
@@ -232,6 +259,7 @@ class TraceIndex:
         return leader
 
     def _find_batch(self, request: ClientRequest) -> _BatchedRange | None:
+        """Return the batch in which a leader handled a request; None if that was not traced."""
         ranges = self._batches.get((request.port, request.write), [])
         index = bisect_right(ranges, request.number, key=lambda batched: batched.first)
         if index == 0:
@@ -245,17 +273,23 @@ class TraceIndex:
     def _before_last_attempt(
         self, client: str, leader: str, request: ClientRequest
     ) -> Iterator[Stage]:
+        """Return the stages from when a request was due until it was sent for the last time."""
         began, ended = span = request.began, request.sent_at
         if not request.retry_reason:
             # The client's previous request is under way meanwhile.
-            path = *_path_between(leader, client), _Resource(leader, _Part.UNSENT_ENTRIES)
+            path = *_path_between(leader, client), _Resource(leader, _Component.UNSENT_ENTRIES)
             return self._stages(Phase.BACKLOG, "", span, path)
         old_leader = self._leader_at(began)
-        has_election = any(began < each.ended and each.began < ended for each in self._elections)
+        has_election = any(
+            began < election.ended and election.began < ended for election in self._elections
+        )
         if has_election or old_leader != leader:
             # If nobody has stopped the old leader, these say why its heartbeats were missed.
-            lost = _Resource(old_leader, _Part.EVENT_LOOP), _Resource(old_leader, _Part.NETWORK)
-            return self._stages(Phase.NO_LEADER, "", span, lost)
+            of_old_leader = (
+                _Resource(old_leader, _Component.EVENT_LOOP),
+                _Resource(old_leader, _Component.NETWORK),
+            )
+            return self._stages(Phase.NO_LEADER, "", span, of_old_leader)
         return self._stages(Phase.RETRY, "", span, _path_between(leader, client))
 
     def _through_leader(
@@ -266,8 +300,8 @@ class TraceIndex:
         client_path = _path_between(leader, client)
         quorum_path = _path_between(voter, leader)
         if request.write:
-            quorum_path.insert(0, _Resource(voter, _Part.WORKER_THREAD))  # It calls fdatasync.
-            quorum_path.insert(0, _Resource(leader, _Part.UNSENT_ENTRIES))
+            quorum_path.insert(0, _Resource(voter, _Component.WORKER_THREAD))  # It calls fdatasync.
+            quorum_path.insert(0, _Resource(leader, _Component.UNSENT_ENTRIES))
         quorum = Phase.REPLICATION if request.write else Phase.READ_INDEX
         milestones = (
             (Phase.TO_LEADER, leader, batch.received_at, client_path),
@@ -311,9 +345,11 @@ class TraceIndex:
     ) -> Iterator[Stage]:
         """Divide a phase by the stalls of some resources. Earlier resources take precedence."""
         position, ended = span
-        delays = (each for resource in resources for each in self._stalls[resource].between(*span))
+        delays = (
+            delay for resource in resources for delay in self._stalls[resource].between(*span)
+        )
         waiting = Work(ThreadState.UPSTREAM, process)
-        for delay in _Timeline(delays).delays:
+        for delay in _DisjointDelays(delays).delays:
             if delay.began > position:
                 yield Stage(phase.value, process, position, delay.began, phase, waiting)
             name, work = f"{phase.value}: {STALL_NAMES[delay.kind]}", self._work_during(delay)
@@ -323,8 +359,12 @@ class TraceIndex:
             yield Stage(phase.value, process, position, ended, phase, waiting)
 
     def _work_during(self, delay: _Delay) -> Work:
-        """Name the thread only if it computes: other stacks would repeat what the stall says."""
-        state = _STATES.get(delay.kind, ThreadState.ON_CPU)
+        """Return what a process did during a stall.
+
+        The thread is named, so that its stacks are looked up, only if it computes. The stack of a
+        wait would just repeat what the stall says.
+        """
+        state = _STATE_BY_STALL.get(delay.kind, ThreadState.ON_CPU)
         pid = self._pids.get(delay.process, 0) if state is ThreadState.ON_CPU else 0
         return Work(state, delay.process, pid, thread=pid, stall=delay.kind)
 
@@ -332,10 +372,10 @@ class TraceIndex:
 def _path_between(server: str, caller: str) -> list[_Resource]:
     """Return the resources that a round trip between two processes depends on."""
     return [
-        _Resource(server, _Part.EVENT_LOOP),
-        _Resource(caller, _Part.EVENT_LOOP),
-        _Resource(server, _Part.NETWORK),
-        _Resource(caller, _Part.NETWORK),
+        _Resource(server, _Component.EVENT_LOOP),
+        _Resource(caller, _Component.EVENT_LOOP),
+        _Resource(server, _Component.NETWORK),
+        _Resource(caller, _Component.NETWORK),
     ]
 
 
@@ -351,23 +391,24 @@ def _index_batches(traces: Iterable[RequestTrace]) -> dict[tuple[int, bool], lis
     return index
 
 
-def _index_stalls(traces: Iterable[RequestTrace]) -> defaultdict[_Resource, _Timeline]:
+def _index_stalls(traces: Iterable[RequestTrace]) -> defaultdict[_Resource, _DisjointDelays]:
+    """Return the stalls of each resource, with overlaps resolved by `_PRECEDENCE`."""
     by_resource = defaultdict[_Resource, list[_Delay]](list)
     for trace in traces:
         for stall in trace.stalls:
             if stall.kind is not StallCause.NO_LEADER:
                 delay = _Delay(stall.kind, trace.label, stall.began, stall.ended)
-                by_resource[_Resource(trace.label, _stalled_part(stall))].append(delay)
-    timelines = defaultdict[_Resource, _Timeline](_Timeline)
+                by_resource[_Resource(trace.label, _stalled_component(stall))].append(delay)
+    timelines = defaultdict[_Resource, _DisjointDelays](_DisjointDelays)
     for resource, delays in by_resource.items():
         delays.sort(key=lambda delay: _PRECEDENCE.index(delay.kind))
-        timelines[resource] = _Timeline(delays)
+        timelines[resource] = _DisjointDelays(delays)
     return timelines
 
 
-def _stalled_part(stall: Stall) -> _Part:
+def _stalled_component(stall: Stall) -> _Component:
     if stall.kind is StallCause.NETWORK:
-        return _Part.NETWORK
+        return _Component.NETWORK
     if stall.kind is StallCause.HEARTBEAT:
-        return _Part.UNSENT_ENTRIES
-    return _Part.EVENT_LOOP if stall.on_event_loop else _Part.WORKER_THREAD
+        return _Component.UNSENT_ENTRIES
+    return _Component.EVENT_LOOP if stall.on_event_loop else _Component.WORKER_THREAD

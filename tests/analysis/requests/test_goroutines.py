@@ -55,7 +55,11 @@ def with_goroutines(scenario: Scenario, *stacks: Sequence[str]) -> Scenario:
 def call_names(served: Exchange, *others: Exchange) -> list[str] | None:
     report = observations_of(served, [waiting(SERVER, 1, 10, KernelState.EVENTS)], others)
     [explained] = Attributor(report, {SERVER: True}).requests()
-    return None if explained.calls is None else [each.hops[-1].request for each in explained.calls]
+    return (
+        None
+        if explained.calls is None
+        else [made_call.hops[-1].request for made_call in explained.calls]
+    )
 
 
 def exchange(number: int, began: float, ended: float, is_call: bool = False) -> ObservedExchange:
@@ -140,14 +144,20 @@ def test_a_call_belongs_to_the_request_that_responds_right_after_it() -> None:
 
 
 def test_a_response_right_after_a_call_overrules_the_kernels_parent() -> None:
-    exchanges = [each._replace(parent=3) if each.is_call else each for each in taking_turns(3)]
+    exchanges = [
+        exchange._replace(parent=3) if exchange.is_call else exchange
+        for exchange in taking_turns(3)
+    ]
 
     assert owners(exchanges) == {101: 1, 102: 2, 103: 3}
 
 
 def test_a_parent_of_another_route_keeps_its_call() -> None:
     parent = exchange(9, 0, 9)._replace(name="GET /other")
-    exchanges = [each._replace(parent=9) if each.is_call else each for each in taking_turns(3)]
+    exchanges = [
+        exchange._replace(parent=9) if exchange.is_call else exchange
+        for exchange in taking_turns(3)
+    ]
 
     assert owners([parent, *exchanges]) == {}
 

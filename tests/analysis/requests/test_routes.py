@@ -99,7 +99,9 @@ def test_a_fast_route_does_not_change_the_calls_per_request_of_another() -> None
 
     traffic = traffic_of(scenario)
 
-    calls = {each.name: sum(row.calls or 0 for row in each.table.rows) for each in traffic.routes}
+    calls = {
+        route.name: sum(row.calls or 0 for row in route.table.rows) for route in traffic.routes
+    }
     assert calls == pytest.approx({SLOW_ROUTE: 150, "GET /": 1})
 
 

@@ -30,7 +30,7 @@ def served(*requests: tuple[str, float, str]) -> RunState:
 
 def examined(state: RunState) -> list[tuple[str, float, str]]:
     requests = measured_requests(state, -inf, inf, representative)
-    return [(each.name, round(each.seconds, 3), each.status) for each in requests]
+    return [(selected.name, round(selected.seconds, 3), selected.status) for selected in requests]
 
 
 def test_a_short_range_is_examined_whole() -> None:
@@ -41,7 +41,7 @@ def test_a_long_range_is_sampled_all_over() -> None:
     requests = measured_requests(served(*[USUAL] * 500), -inf, inf, representative)
 
     assert MIN_REPORTS <= len(requests) < 100
-    assert {each.began // 100 for each in requests} == {0, 1, 2, 3, 4}
+    assert {selected.began // 100 for selected in requests} == {0, 1, 2, 3, 4}
 
 
 @pytest.mark.parametrize(

@@ -41,7 +41,7 @@ def histogram_of(latencies: Mapping[float, int]) -> Histogram:
 
 def table_of(*requests: Request, latencies: Mapping[float, int] | None = None) -> RouteTable:
     """By default, each of the requests stands for one."""
-    histogram = histogram_of(latencies or {each.seconds: 1 for each in requests})
+    histogram = histogram_of(latencies or {observed.seconds: 1 for observed in requests})
     return tabulate(requests, histogram, slow_seconds=0.05)
 
 

@@ -47,7 +47,7 @@ def milliseconds(request: Request | None) -> dict[str, int]:
     seconds = defaultdict[str, float](float)
     for stage in request.stages:
         seconds[f"{stage.name} {stage.process}".strip()] += stage.seconds
-    return {name: round(1000 * each) for name, each in seconds.items()}
+    return {name: round(1000 * duration) for name, duration in seconds.items()}
 
 
 def test_a_put_has_three_phases_that_add_up_to_its_latency() -> None:
