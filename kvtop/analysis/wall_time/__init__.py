@@ -1,17 +1,28 @@
-"""The steps by which `kvtop.analysis.timeline` turns observations into slices of thread time.
+"""Accounts for every second of every thread: on a CPU, held up by something, or idle.
 
-Once for each second of a process:
+`kvtop.analysis.timeline` runs these modules to turn scheduler events, counters and stack samples
+into *slices*. A slice is the total time that one thread spent in one state with one stack:
+
+    what the kernel saw   stack                      slice
+    2 s running           render                     2 s on CPU
+    3 s in recv           checkout > requests.post   3 s waiting for a response
+    5 s in futex          worker > Queue.get         5 s idle
+
+Once for each *span*, which is about one second of a process:
 
 1. `measured_time` takes each thread's time by kernel state from the best source.
 2. `wait_samples` joins stack samples with the waits in which they were taken.
-3. `accounts` puts the two together, and `running_totals` keeps running sums of the results.
+3. `accounts` combines the two into an *account*: a thread's seconds by kernel state and stack.
+   `running_totals` caches the accounts, and adds them up over a time range.
 
-For each query:
+For each query of a time range, starting in `process_time`:
 
-4. `attribution` gives stacks to the waits that no sample hit, and to CPU time.
+4. `attribution` gives stacks to the waits that no sample hit.
 5. `wait_classifier` names each wait, with the help of `stack_traits`. `thread_state` decides from
-   `process_totals` whether it is idle time.
-6. `background_threads` corrects those that only look active.
-7. `wakers`, `false_idle` and `task_waits` correct threads that only look idle.
-   `client_latency` tells them for how long traced requests kept clients waiting.
+   the counters in `process_totals` whether the wait is idle time.
+6. `background_threads` and `accept_lock` correct threads that only look held up.
+7. `wakers`, `false_idle`, `task_waits` and `sqlite_backoff` correct threads that only look idle.
+   `client_latency` measures for how long traced requests kept clients waiting.
+
+`breakdown` holds the resulting slices, and `rows` groups them for a table.
 """

@@ -1,7 +1,15 @@
 """Recognizes a pool whose workers take turns to wait for work, by holding a lock meanwhile.
 
-One worker holds the lock and waits in ``accept`` or for a queue. The others wait for the lock in
-the same function, and are as idle as it is.
+One worker, the *leader*, holds the lock and waits in ``accept`` or for a queue. The others wait for
+the lock in the same function, and are as idle as it is:
+
+    thread 1   serve > accept               10 s idle
+    thread 2   serve > pthread_mutex_lock   10 s waiting for a lock, corrected to idle
+    thread 3   serve > pthread_mutex_lock   10 s waiting for a lock, corrected to idle
+
+Otherwise, a server without any clients would seem to suffer from lock contention. The timeline
+applies this correction to its slices (a thread's time in one state with one stack), but only if
+these threads never ran and no client was kept waiting.
 """
 
 from __future__ import annotations
@@ -25,7 +33,11 @@ def with_accept_lock_waiters_idle(
     processes: Mapping[int, ProcessTotals],
     holders: Callable[[], Mapping[int, Holder]],
 ) -> list[Slice]:
-    """Return the slices of a time range, in which such waits for a lock are idle."""
+    """Return the slices of a time range, with the waits for an idle leader's lock marked as idle.
+
+    ``processes`` are by PID. ``holders`` finds who holds the lock that a thread waits for, by the
+    waiter's TID. It is called only if needed.
+    """
 
     def never_ran(piece: Slice) -> bool:
         thread = processes[piece.pid].threads.get(piece.tid)
@@ -34,26 +46,30 @@ def with_accept_lock_waiters_idle(
     waits = [piece for piece in slices if piece.state in _LOCKS and never_ran(piece)]
     if not waits or any(process.slow_request_share for process in processes.values()):
         return slices
-    by_waiter = holders()
-    idle = [each for each in slices if _awaits_work(each) and each.tid not in by_waiter]
+    holder_by_waiter = holders()
+    idle = [piece for piece in slices if _awaits_work(piece) and piece.tid not in holder_by_waiter]
     idle = list(filter(never_ran, idle))
-    functions = {each.traits.function.function for each in waits if each.traits.function}
+    functions = {piece.traits.function.function for piece in waits if piece.traits.function}
     leaders = {function: slices_within(table, function, idle) for function in functions}
     in_line = {
         piece
         for piece in waits
         if (frame := piece.traits.function) is not None
-        if _has_leader(leaders[frame.function], by_waiter.get(piece.tid))
+        if _has_leader(leaders[frame.function], holder_by_waiter.get(piece.tid))
     }
-    return [replace(each, state=ThreadState.IDLE) if each in in_line else each for each in slices]
+    return [
+        replace(piece, state=ThreadState.IDLE) if piece in in_line else piece for piece in slices
+    ]
 
 
 def _awaits_work(piece: Slice) -> bool:
+    """Return whether a slice is idle time other than a sleep or a wait for a child process."""
     is_idle = piece.state is ThreadState.IDLE
     return is_idle and not piece.is_sleep and piece.channel is not KernelState.CHILD
 
 
 def _has_leader(idle: Sequence[Slice], holder: Holder | None) -> bool:
+    """Return whether the lock's holder is among some idle threads. If unknown, any will do."""
     return any(
         holder is None or (piece.pid == holder.pid and holder.tid in (0, piece.tid))
         for piece in idle

@@ -1,4 +1,24 @@
-"""Accounts for one span of a process: the measured time of each thread, with the stacks seen."""
+"""Combines the measured time of a process's threads with the stacks that were sampled meanwhile.
+
+A *span* is about one second of a process. A thread's *account* lists its seconds in a span by
+kernel state, awaited object, waker and stack. Measurements decide how long a wait took, and samples
+only divide that time:
+
+    measured        samples in that state        entries of the account
+    0.4 s running                                0.4 s running
+    0.6 s futex     0.2 s in get, 0.1 s in put   0.4 s futex in get, 0.2 s futex in put
+
+Time is *traced* if the scheduler reported each change of state. For *untraced* time, counters give
+only the total of all waits, so the samples also decide the states. CPU time gets its stacks later,
+in `process_time`.
+
+Two shortcuts keep processes with many threads cheap. *Dormant* threads, which stay in one wait
+throughout a span, reuse a cached account. *Quiet* threads, which a collector has found not to stand
+out, are summed under the pseudo TID `QUIET_THREADS`. Threads that were never told apart are under
+`OTHER_THREADS`.
+
+The timeline calls `account_for`, and `running_totals` adds the results up.
+"""
 
 from __future__ import annotations
 
@@ -44,6 +64,7 @@ _STALLING_STATES = frozenset(
         KernelState.DISK,
     )
 )
+"""The waits that hold a thread up, whatever its stack is: for a lock, a disk or the kernel."""
 _ROUNDING_ERROR = 1e-10
 
 Key = TypeVar("Key")
@@ -52,10 +73,10 @@ _Cause = tuple[KernelState, WaitObject | None, int]
 
 
 class AccountEntry(NamedTuple):
-    """What a thread spent some of its time on."""
+    """One way in which a thread spent time. An account maps each such entry to seconds."""
 
     state: KernelState | None
-    """None for waits that were too short for any sample to hit them."""
+    """The kernel state; None for waits that were too short for any sample to hit them."""
     waits_on: WaitObject | None = None
     waker: int = 0
     stack: int | None = None
@@ -78,13 +99,14 @@ class ThreadAccount(Struct, eq=False):
     """The time of one thread. Accounts of different times, or of a pool's threads, can be added."""
 
     seconds: dict[AccountEntry, float] = field(default_factory=dict)
-    """They add up to the thread's lifetime."""
+    """The seconds of each entry. They add up to the thread's lifetime within the spans."""
     wait_samples: WaitSamples = field(default_factory=dict)
-    """From polls of /proc and from a runtime's sampler."""
+    """The waits that polls of /proc saw, or the sampler of a runtime such as Python, with its
+    stacks."""
     native_wait_samples: WaitSamples = field(default_factory=dict)
-    """The same with native stacks."""
+    """The sampled waits with native stacks in place of a runtime's."""
     dormant_seconds: float = 0.0
-    """The length of the spans in which it did not run at all."""
+    """The total length of the spans in which the thread did not run at all."""
 
     def add(self, other: ThreadAccount, factor: float = 1.0) -> None:
         """Add a multiple of another account. A negative ``factor`` subtracts it."""
@@ -101,13 +123,16 @@ class SpanAccount(Struct, eq=False):
 
     span: Span
     threads: dict[int, ThreadAccount] = field(default_factory=dict)
+    """The accounts by TID, except for those in ``dormant``."""
     dormant: dict[int, ThreadAccount] = field(default_factory=dict)
-    """The other threads, each in one wait throughout, with a shared account of one second of it."""
+    """By TID, for threads that were in one wait throughout: a shared account of one second of that
+    wait. It must be scaled by the span's length, and must not be modified."""
     untraced: dict[int, dict[AccountEntry, float]] = field(default_factory=dict)
-    """By TID: the proportions of the part of its account whose order in time is unknown."""
+    """By TID: the proportions of the thread's untraced entries, whose order in time is unknown."""
     seconds_of_passing_threads: float = 0.0
     """For how long threads existed that did not last through the span, or were not told apart."""
     has_stalled_thread: bool = False
+    """Whether a lock, a disk or the kernel held up some thread for nearly all of the span."""
 
 
 def divide(seconds: float, weights: Mapping[Key, float]) -> Iterator[tuple[Key, float]]:
@@ -119,9 +144,12 @@ def divide(seconds: float, weights: Mapping[Key, float]) -> Iterator[tuple[Key, 
 def account_for(
     state: RunState, process: ObservedProcess, span: Span, traits: TraitsOf, sums_quiet: bool
 ) -> SpanAccount:
-    """Return the account of a span. With ``sums_quiet``, its quiet threads share one."""
+    """Return the accounts of a span. With ``sums_quiet``, the quiet threads share one account."""
     samples = read_samples(state, process.pid, span)
-    threads = measure(process, span, {tid: each.cpu_seconds for tid, each in samples.items()})
+    threads = measure(
+        process, span, {tid: of_thread.cpu_seconds for tid, of_thread in samples.items()}
+    )
+    # A sampled thread without measured time of its own is one of those that are not told apart.
     for tid in samples.keys() - threads.keys():
         samples[OTHER_THREADS].extend(samples[tid])
 
@@ -162,6 +190,7 @@ def account_for(
 def _account_for_thread(
     measured: MeasuredTime, samples: ThreadSamples, traits: TraitsOf
 ) -> tuple[ThreadAccount, dict[AccountEntry, float]]:
+    """Return a thread's account, and separately the entries of its untraced time."""
     account = ThreadAccount()
     sampled = _add_wait_samples(account, measured, samples, traits)
     untraced = _untraced_entries(measured, sampled)
@@ -188,7 +217,7 @@ def _add_wait_samples(
 def _account_for_quiet_threads(
     threads: Iterable[tuple[MeasuredTime, ThreadSamples | None]], span: Span, traits: TraitsOf
 ) -> ThreadAccount:
-    """Add up their time by state. Those that a sample hit stand for those that none did."""
+    """Return one account for all quiet threads. Those that were sampled stand for the rest."""
     account, together = ThreadAccount(), MeasuredTime(span.start, span.end)
     traced: defaultdict[_Cause, float] = defaultdict(float)
     for measured, samples in threads:
@@ -212,7 +241,10 @@ def _account_for_quiet_threads(
 
 
 def _without_own_objects(wait_samples: WaitSamples) -> WaitSamples:
-    """Each thread of a pool may have its own futex, and sleep for another time."""
+    """Merge samples that differ only in their futex or timer.
+
+    Each thread of a pool may have its own futex, and sleep for a different time.
+    """
     merged: defaultdict[WaitSample, float] = defaultdict(float)
     for (state, waits_on, stack), seconds in wait_samples.items():
         shared = None if isinstance(waits_on, OnFutex | OnTimer) else waits_on
@@ -242,12 +274,14 @@ def _single_wait(measured: MeasuredTime, samples: ThreadSamples) -> _SingleWait 
 
 
 def _are_parts_of(wait: ThreadInterval, intervals: Iterable[ThreadInterval]) -> bool:
+    """Return whether all intervals have a wait's state and object, and no thread ended any."""
     cause = wait.state, wait.waits_on, 0
-    return all((each.state, each.waits_on, each.waker) == cause for each in intervals)
+    return all((part.state, part.waits_on, part.waker) == cause for part in intervals)
 
 
 @lru_cache(maxsize=4096)
 def _account_for_one_second(wait: _SingleWait) -> ThreadAccount:
+    """Return the account of one second in a wait. All threads in an equal wait share it."""
     wait_sample = WaitSample(wait.state, wait.sampled_object, wait.stack)
     entries = _traced_entries({(wait.state, wait.traced_object, 0): 1.0}, {wait_sample: 1.0})
     account = ThreadAccount(entries, {wait_sample: 1.0}, dormant_seconds=1.0)
@@ -257,6 +291,7 @@ def _account_for_one_second(wait: _SingleWait) -> ThreadAccount:
 
 
 def _traced_seconds(measured: MeasuredTime) -> dict[_Cause, float]:
+    """Add up a thread's traced intervals by state, awaited object and waker."""
     traced: defaultdict[_Cause, float] = defaultdict(float)
     for interval in measured.traced:
         waker = 0 if interval.state in NOT_BLOCKED else interval.waker
@@ -272,7 +307,7 @@ def _traced_entries(
         return {}
 
     waits = {(state, waits_on) for state, waits_on, _ in traced}
-    if all(seen.stack is None and seen[:2] in waits for seen in sampled):  # They add nothing.
+    if all(sample.stack is None and sample[:2] in waits for sample in sampled):  # They add nothing.
         return {AccountEntry(*key): seconds for key, seconds in traced.items() if seconds > 0}
 
     index, entries = WaitSampleIndex(sampled), defaultdict[AccountEntry, float](float)
@@ -292,13 +327,19 @@ def _traced_entries(
                 if wait_sample.state is state or wait_sample.state not in traced_states
             }
         elif not wait_samples:
+            # No sample names this object, so use those in which the sampler could not tell it.
             wait_samples = index.without_object(state)
-        for seen, part in divide(seconds, wait_samples or {WaitSample(state, waits_on, None): 1.0}):
-            entries[AccountEntry(seen.state, waits_on or seen.waits_on, waker, seen.stack)] += part
+        for sample, part in divide(
+            seconds, wait_samples or {WaitSample(state, waits_on, None): 1.0}
+        ):
+            entries[
+                AccountEntry(sample.state, waits_on or sample.waits_on, waker, sample.stack)
+            ] += part
     return dict(entries)
 
 
 def _untraced_entries(measured: MeasuredTime, sampled: WaitSamples) -> dict[AccountEntry, float]:
+    """Return the entries of a thread's untraced time, with its waits divided like the samples."""
     if not measured.untraced_seconds:
         return {}
     entries = {
@@ -306,9 +347,11 @@ def _untraced_entries(measured: MeasuredTime, sampled: WaitSamples) -> dict[Acco
         AccountEntry(KernelState.RUNNABLE): measured.run_queue_seconds,
     }
     blocked = measured.blocked_seconds
-    for seen, seconds in divide(blocked, sampled):
-        entries[AccountEntry(seen.state, seen.waits_on, stack=seen.stack)] = seconds
+    for sample, seconds in divide(blocked, sampled):
+        entries[AccountEntry(sample.state, sample.waits_on, stack=sample.stack)] = seconds
     if not sampled:
+        # If samples only ever found the thread running, or it mostly wanted a CPU, its waits were
+        # too short to be hit. Otherwise, nothing was watching it.
         was_busy = bool(measured.sampled) or blocked < measured.untraced_seconds / 2
         entries[AccountEntry(None if was_busy else KernelState.UNOBSERVED)] = blocked
     return {entry: seconds for entry, seconds in entries.items() if seconds > _ROUNDING_ERROR}
@@ -317,6 +360,7 @@ def _untraced_entries(measured: MeasuredTime, sampled: WaitSamples) -> dict[Acco
 def _add_weights(
     total: dict[Key, float], weights: Mapping[Key, float], factor: float = 1.0
 ) -> None:
+    """Add a multiple of ``weights`` to ``total``, and drop the keys that are left with nothing."""
     for key, weight in weights.items():
         value = total.get(key, 0.0) + factor * weight
         if value > _ROUNDING_ERROR:

@@ -1,7 +1,16 @@
-"""Completes a thread's account of a time range from what was seen of that thread in that range.
+"""Gives states and stacks to the waits of a thread that no sample hit.
 
-A thread that blocks for 1 ms in every second is rarely sampled while it does. Those waits get the
-stacks of the samples that did find it in the same state and on the same object, or else none.
+The input is a thread's *account* of a whole time range: its seconds by kernel state, awaited
+object, waker and stack. Each such combination is an *entry*. Accounts are made second by second,
+and a thread that blocks for 10 ms in every second is rarely sampled while it does. So most of its
+waits have no stack. They get the stacks of the samples that did find the same thread in the same
+state, on the same object if possible:
+
+    without a stack   samples in the whole range       result
+    0.6 s in fsync    two in save, and one in rotate   0.4 s in save, 0.2 s in rotate
+    0.1 s asleep      none                             0.1 s without a stack
+
+`process_time` first calls `with_known_states`, and then `StackFinder.waits`.
 """
 
 from __future__ import annotations
@@ -27,47 +36,52 @@ MIN_SHARE_WITH_WAKER = 0.005
 
 A thread of a pool is woken by every other one, and some threads wait on a new futex every time.
 """
-_MARGIN = 1.25
-"""The two are sampled apart, so a small overlap may be a sampling error."""
+_SAMPLING_ERROR_FACTOR = 1.25
+"""The factor by which a stack's time must exceed that of all other states to prove its state.
+Stacks and states are sampled separately, so a small excess may be a sampling error."""
 
 
 def with_known_states(account: ThreadAccount) -> dict[AccountEntry, float]:
-    """Return an account's seconds, with its unsampled waits divided like the sampled ones."""
+    """Return an account's entries, with waits of unknown state divided like the sampled waits."""
     entries = _without_small_details(account)
     if unsampled := entries.pop(AccountEntry(None), 0.0):
-        seen = {key: value for key, value in account.wait_samples.items() if key.state is not None}
+        sampled = {
+            key: value for key, value in account.wait_samples.items() if key.state is not None
+        }
         unobserved = {WaitSample(KernelState.UNOBSERVED, None, None): 1.0}
-        for wait_sample, seconds in divide(unsampled, seen or unobserved):
+        for wait_sample, seconds in divide(unsampled, sampled or unobserved):
             entry = AccountEntry(wait_sample.state, wait_sample.waits_on, stack=wait_sample.stack)
             entries[entry] = entries.get(entry, 0.0) + seconds
     return entries
 
 
 def _without_small_details(account: ThreadAccount) -> dict[AccountEntry, float]:
+    """Return an account's entries, with the tiny ones merged (see `MIN_SHARE_WITH_WAKER`)."""
     min_seconds = MIN_SHARE_WITH_WAKER * sum(account.seconds.values())
     objects = (wait_sample.waits_on for wait_sample in account.wait_samples)
-    sampled = {each.address for each in objects if isinstance(each, OnFutex)}
+    sampled_futexes = {awaited.address for awaited in objects if isinstance(awaited, OnFutex)}
     entries: dict[AccountEntry, float] = {}
     for entry, seconds in account.seconds.items():
         if seconds < min_seconds:
             state, waits_on, _, stack = entry
-            is_unsampled = isinstance(waits_on, OnFutex) and waits_on.address not in sampled
+            is_unsampled = isinstance(waits_on, OnFutex) and waits_on.address not in sampled_futexes
             entry = AccountEntry(state, None if is_unsampled else waits_on, 0, stack)
         entries[entry] = entries.get(entry, 0.0) + seconds
     return entries
 
 
 class StackFinder(Struct, dict=True):
-    """Finds the stacks of one thread's entries."""
+    """Finds stacks for one thread's waits, among the samples of that thread."""
 
     entries: Mapping[AccountEntry, float]
     wait_samples: WaitSamples
     traits: TraitsOf
     missed_seconds: float = 0.0
-    """For how long the sampler of these stacks was not running. They say nothing about then."""
+    """For how long the stack sampler was not running. That much of the waits stays without a
+    stack."""
 
     def waits(self) -> Iterator[tuple[AccountEntry, float]]:
-        """Yield the thread's waits, each with a stack if one is known."""
+        """Yield the entry and the seconds of each of the thread's waits, with a stack if known."""
         stackless = {}
         for entry, seconds in self.entries.items():
             if entry.state in NOT_BLOCKED:
@@ -80,10 +94,10 @@ class StackFinder(Struct, dict=True):
         for entry, seconds in stackless.items():
             wait_samples = self._wait_samples_of(entry)
             covered = covered_share * seconds if wait_samples else 0.0
-            for seen, part in divide(covered, wait_samples):
+            for sample, part in divide(covered, wait_samples):
                 yield (
                     AccountEntry(
-                        seen.state or entry.state, entry.waits_on, entry.waker, seen.stack
+                        sample.state or entry.state, entry.waits_on, entry.waker, sample.stack
                     ),
                     part,
                 )
@@ -98,6 +112,7 @@ class StackFinder(Struct, dict=True):
         return WaitSampleIndex(with_stack)
 
     def _wait_samples_of(self, entry: AccountEntry) -> WaitSamples:
+        """Return the samples that stand for a wait: those on its object, or else in its state."""
         state, waits_on = entry.state, entry.waits_on
         assert state is not None
         if waits_on is not None and (same_object := self._index.of_wait(state, waits_on)):
@@ -113,8 +128,9 @@ class StackFinder(Struct, dict=True):
     def _stateless_stacks(self) -> Mapping[KernelState | None, WaitSamples]:
         """The stacks that were sampled without a state, by the state that they must have had.
 
-        A runtime's blocking call names it. Any other stack is known to have had a state only if
-        the two together take more time than those calls leave, so that they must overlap.
+        A stack that ends in a known blocking call, such as ``Thread.sleep``, has a state of that
+        call. These stacks are assigned first. Any other stack gets a state only if it has too much
+        time to fit into what remains of the other states (see `_certain_part`).
         """
         stateless = self._index.of_state(None, None)
         if not stateless:
@@ -125,32 +141,42 @@ class StackFinder(Struct, dict=True):
             if entry.state not in NOT_BLOCKED and entry.stack is None:
                 seconds[entry.state] += value
 
-        left, unnamed = dict(seconds), {}
+        unassigned, unnamed = dict(seconds), {}
         for wait_sample, part in divide(sum(seconds.values()), stateless):
             states = self.traits(wait_sample.stack).blocks_in
             if not states:
                 unnamed[wait_sample] = stateless[wait_sample]
             # The call's usual state comes first, and gets whatever the others have no room for.
-            seen, weight = (
-                [state for state in states if state in left],
+            possible_states, weight = (
+                [state for state in states if state in unassigned],
                 stateless[wait_sample] / part,
             )
-            for state in seen:
-                if taken := min(part, left[state]):
+            for state in possible_states:
+                if taken := min(part, unassigned[state]):
                     by_state[state][wait_sample] = weight * taken
-                    left[state] -= taken
+                    unassigned[state] -= taken
                     part -= taken
-            if seen and part:
-                by_state[seen[0]][wait_sample] = (
-                    by_state[seen[0]].get(wait_sample, 0.0) + weight * part
+            if possible_states and part:
+                by_state[possible_states[0]][wait_sample] = (
+                    by_state[possible_states[0]].get(wait_sample, 0.0) + weight * part
                 )
-        for other, value in left.items():
+        for remaining_state, value in unassigned.items():
             if value:
-                by_state[other] |= _certain_part(unnamed, value / sum(left.values()))
+                by_state[remaining_state] |= _certain_part(
+                    unnamed, value / sum(unassigned.values())
+                )
         return by_state
 
 
 def _certain_part(stacks: WaitSamples, share_of_state: float) -> WaitSamples:
-    """Return what is left of each stack even if all time in other states was spent in it."""
+    """Return what is left of each stack even if all time in other states was spent in it.
+
+    If a state has 80% of 10 s, the other states have 2 s. A stack with 9 s must then have spent 7 s
+    in this state, whereas a stack with 1 s may never have been in it.
+    """
     elsewhere = (1 - share_of_state) * sum(stacks.values())
-    return {key: value - elsewhere for key, value in stacks.items() if value > _MARGIN * elsewhere}
+    return {
+        key: value - elsewhere
+        for key, value in stacks.items()
+        if value > _SAMPLING_ERROR_FACTOR * elsewhere
+    }

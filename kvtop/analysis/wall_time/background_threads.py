@@ -1,7 +1,16 @@
 """Finds the threads of a server that sleep between chores of their own, such as a pool's reaper.
 
-Their stacks can look like that of a request handler. But a handler also waits for its next request,
-or else is seen in the requests that it serves.
+A sleep in a request handler delays a client, and the stack of a background thread can look just
+like a handler's. But a handler also waits for its next request, or else is seen in the requests
+that it serves. Over 10 s in which no request took more than 0.2 s:
+
+    thread   asleep   seen in a request   result
+    11       9.9 s    no                  a background thread, whose sleep is idle time
+    12       9.5 s    yes                 a handler
+    13       4.0 s    no                  may be a handler
+
+The timeline applies this correction to its *slices*: a thread's time in one state with one stack. A
+*report* has the requests that were observed in detail during about one second.
 """
 
 from __future__ import annotations
@@ -16,7 +25,8 @@ from kvtop.model.events import OTHER_THREADS, ThreadState
 from kvtop.model.state.history import KeptReport
 
 MIN_SHARE_ASLEEP = 0.9
-"""Of a thread's time. One that sleeps less may wait for requests in the rest."""
+"""The share of its time that a background thread sleeps at least. A thread that sleeps less may
+wait for requests in the rest."""
 
 
 def background_threads(
@@ -33,14 +43,15 @@ def background_threads(
     ]
     if not sleepers:
         return set()
+    # Unless all requests are traced, only polls of the sockets show whether clients waited.
     if process.traced_waits is None:
         tids = {thread.tid for thread in sleepers if _outsleeps_clients(thread, process)}
     else:
         tids = _unseen_in(reports, sleepers)
-    # Few requests are observed, so one thread of a pool stands for all that sleep in its place.
-    of_requests = {piece.stack for piece in sleeps if piece.tid not in tids}
-    of_requests.discard(None)
-    return tids - {piece.tid for piece in sleeps if piece.stack in of_requests}
+    # Few requests are observed, so a thread that sleeps in the same stack as a handler is one too.
+    handler_stacks = {piece.stack for piece in sleeps if piece.tid not in tids}
+    handler_stacks.discard(None)
+    return tids - {piece.tid for piece in sleeps if piece.stack in handler_stacks}
 
 
 def with_sleeps_idle(slices: Iterable[Slice], tids: Set[int]) -> list[Slice]:
@@ -66,7 +77,11 @@ def _unseen_in(reports: Sequence[KeptReport], threads: Sequence[ThreadTotals]) -
     """Return the threads that no request depended on, and that clearly outlived every request."""
     awaited = {tid for report in reports for tid in report.tids}
     longest = max((report.longest for report in reports), default=0.0)
-    return {each.tid for each in threads if each.tid not in awaited and longest < each.seconds / 2}
+    return {
+        thread.tid
+        for thread in threads
+        if thread.tid not in awaited and longest < thread.seconds / 2
+    }
 
 
 def _outsleeps_clients(thread: ThreadTotals, process: ProcessTotals) -> bool:

@@ -1,7 +1,16 @@
-"""Finds the call in which a stack blocks, and in which kernel states it does.
+"""Finds the call in which a stack blocks, and the kernel states that this call can be in.
 
 An old thread dump, a suspended task and a stack from perf come without the system call, but their
-innermost frames name it. The application's own functions and source text say nothing here.
+innermost frames name it:
+
+    the stack ends in              the thread is in
+    clock_nanosleep (libc)         a sleep
+    pthread_mutex_lock (libc)      a wait for a lock
+    pipe_read (kernel)             a read from a child process, or some other read
+
+Only functions of the kernel, of runtimes and of libraries count. The names of the application's own
+functions, whose origin is `CodeOrigin.ENTRY_POINT` or higher, prove nothing. All stacks here start
+at the root. `stack_traits` keeps the results for each stack.
 """
 
 from __future__ import annotations
@@ -26,7 +35,7 @@ from kvtop.model.profile.languages.language import (
 _MAX_FRAMES_BELOW_QUEUE_PUT = 9
 """``Queue.put`` blocks within a few calls. Further out, it is only a caller of something else."""
 _MAX_FRAMES_OF_NATIVE_WAIT = 24
-"""Covers the path from a libc wrapper through the kernel to the scheduler."""
+"""How many innermost frames are searched: enough for the path from libc to the scheduler."""
 
 # The first pattern that matches wins.
 _BY_LIBC_SYMBOL: dict[re.Pattern[str], KernelStates] = {
@@ -64,21 +73,23 @@ _LOCK_METHOD = re.compile(
 def is_raw_call(frames: Sequence[Frame]) -> bool:
     """Return whether a native stack enters the kernel through no primitive that kvtop knows.
 
-    It calls syscall(2) itself, or it is of a stripped static program.
+    Either the program calls syscall(2) itself, or it is static and stripped. A wait on a futex may
+    then be for a lock just as well as for work.
     """
-    user = [frame for frame in frames if frame.kind is not FrameKind.KERNEL]
-    if not user or any(map(is_in_runtime, user)):
+    user_frames = [frame for frame in frames if frame.kind is not FrameKind.KERNEL]
+    if not user_frames or any(map(is_in_runtime, user_frames)):
         return False
-    if all(frame.kind is FrameKind.UNKNOWN or frame == TRUNCATED_FRAME for frame in user):
-        return not any(map(is_in_c_library, user))
-    return user[-1].symbol == "syscall" and not any(
-        _WAITS_FOR_SIGNAL.search(frame.symbol) for frame in user
+    if all(frame.kind is FrameKind.UNKNOWN or frame == TRUNCATED_FRAME for frame in user_frames):
+        return not any(map(is_in_c_library, user_frames))
+    return user_frames[-1].symbol == "syscall" and not any(
+        _WAITS_FOR_SIGNAL.search(frame.symbol) for frame in user_frames
     )
 
 
 def states_of_blocking_call(frames: Sequence[Frame]) -> KernelStates:
     """Return the states of the call that a stack ends in, or () if it ends in no known one."""
     states = _states_of_innermost_call(frames)
+    # A library may build its locks on the same primitive as its conditions, as Java's does.
     if states in (FUTEX_WAITS, CONDITION_WAITS) and _is_in_lock_method(frames):
         return LOCK_WAITS
     return states
@@ -95,6 +106,7 @@ def _is_in_lock_method(frames: Sequence[Frame]) -> bool:
 
 
 def _states_of_innermost_call(frames: Sequence[Frame]) -> KernelStates:
+    """Look a stack's end up among its language's calls, then libc's, and then the kernel's."""
     if not frames:
         return ()
     if frames[-1].kind is FrameKind.MANAGED:
@@ -112,7 +124,7 @@ def _states_of_innermost_call(frames: Sequence[Frame]) -> KernelStates:
 
 
 def _parks_itself(frames: Sequence[Frame]) -> bool:
-    """Return whether a stack ends in the application, a timed park, and its blocking call."""
+    """Return whether the application itself calls a timed park, which amounts to a sleep."""
     match frames:
         case [*_, caller, park, _] if park in language_of(park).waits.timed_parks:
             return code_origin(caller) >= CodeOrigin.ENTRY_POINT
@@ -121,6 +133,7 @@ def _parks_itself(frames: Sequence[Frame]) -> bool:
 
 @lru_cache(maxsize=16384)
 def _states_in_language(frame: Frame) -> KernelStates:
+    """Return the states of a frame that its language lists as a blocking call, or else ()."""
     if code_origin(frame) >= CodeOrigin.ENTRY_POINT:
         return ()
     calls = language_of(frame).waits.blocking_calls
@@ -140,6 +153,7 @@ def is_in_queue_put(frames: Sequence[Frame]) -> bool:
 
 
 def _look_up(table: dict[re.Pattern[str], KernelStates], frames: Sequence[Frame]) -> KernelStates:
+    """Return the states of a table's first pattern that matches any frame, or else ()."""
     matching = [pattern for frame in frames for pattern in _patterns_of(frame.symbol)]
     if not matching:
         return ()

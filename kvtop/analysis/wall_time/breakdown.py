@@ -1,4 +1,12 @@
-"""The wall-time breakdown of a run: every second of every thread, by state and stack."""
+"""The wall-time breakdown of a run: every second of every thread, by state and stack.
+
+A breakdown consists of *slices*, each the total time of one thread in one state with one stack.
+Four threads that are watched for 10 s have slices that add up to 40 s. The timeline makes the
+breakdown, and the diagnosis and the exporters read it.
+
+Two pseudo TIDs stand for groups: `OTHER_THREADS` for threads that are not told apart, and
+`QUIET_THREADS` for those that do not stand out and so are only summed.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +23,8 @@ from kvtop.analysis.wall_time.slices import Slice, concurrent_threads, total_sec
 from kvtop.model.events import OTHER_THREADS, QUIET_THREADS, ThreadState
 
 MIN_UNOBSERVED_SHARE = 0.05
-"""The last moments before a thread's next sample are always unobserved."""
+"""The share of unobserved time from which on the user is told about it. The last moments before a
+thread's next sample are always unobserved."""
 
 
 class Breakdown(Struct, frozen=True, dict=True):
@@ -24,7 +33,7 @@ class Breakdown(Struct, frozen=True, dict=True):
     seconds: float = 0.0
     """The sum of the lifetimes of all threads."""
     slices: tuple[Slice, ...] = ()
-    """They add up to `seconds`."""
+    """The slices of all threads, idle ones included. They add up to `seconds`."""
 
     @property
     def active(self) -> tuple[Slice, ...]:
@@ -41,14 +50,14 @@ class Breakdown(Struct, frozen=True, dict=True):
     @property
     def quiet_threads(self) -> int:
         """The mean number of threads that are only summed."""
-        quiet = (each for each in self.slices if each.tid == QUIET_THREADS)
-        return round(concurrent_threads(each for each in quiet if not each.state.is_active))
+        quiet = (piece for piece in self.slices if piece.tid == QUIET_THREADS)
+        return round(concurrent_threads(piece for piece in quiet if not piece.state.is_active))
 
     @property
     def unobserved_note(self) -> str:
-        """Says how much of the time is unknown, and so is in no table; "" if hardly any is."""
+        """A note on how much of the time is unknown, and so in no table; "" if hardly any is."""
         unknown = total_seconds(
-            each for each in self.slices if each.state is ThreadState.UNOBSERVED
+            piece for piece in self.slices if piece.state is ThreadState.UNOBSERVED
         )
         share = unknown / (self.seconds or 1.0)
         return f"{share:.0%} of thread time not observed" if share >= MIN_UNOBSERVED_SHARE else ""
@@ -57,7 +66,12 @@ class Breakdown(Struct, frozen=True, dict=True):
 def correct_thread_counts(
     slices: Iterable[Slice], process: ProcessTotals, longest_lifetime: float
 ) -> list[Slice]:
-    """Make `Slice.thread_count` the number of threads that are involved at the same time."""
+    """Make `Slice.thread_count` the number of threads that are involved at the same time.
+
+    If a group of 100 threads is active for a total of 20 s within 10 s, its active slices count as
+    2 threads. ``longest_lifetime`` is the measured seconds of the longest-lived process. In a
+    process that lived half as long, each thread counts half.
+    """
     corrected = list[Slice]()
     active_by_pool: dict[int, list[Slice]] = {OTHER_THREADS: [], QUIET_THREADS: []}
     for piece in slices:

@@ -1,4 +1,19 @@
-"""Measures for how long the clients of each process waited, from its traced requests."""
+"""Measures for how long the clients of each process waited, from its traced requests.
+
+The result tells `false_idle` whether a server that looks idle is keeping clients waiting. The
+latency histograms count all requests, but say neither which process served them nor how they
+overlapped. The few requests that were observed in detail show both:
+
+    s           0     0.5     1     1.5
+    request A   |-------------|
+    request B         |-------------|
+
+These 2 s of latency cover 1.5 s of wall time. If the histograms have 4 s of slow requests within 10
+s of tracing, clients are estimated to have waited for 3 s, which is a share of 0.3.
+
+A request is slow from `SLOW_SECONDS` on. An *exchange* is a request that a process served, or a
+*call* that it made to another server.
+"""
 
 from __future__ import annotations
 
@@ -19,9 +34,9 @@ class ClientWaits(Struct, frozen=True):
     """Shares of the wall time of one process, from 0 to 1."""
 
     slow_request_share: float = 0.0
-    """At least one of its slow requests was in progress."""
+    """The share of time in which at least one slow request was in progress in the process."""
     upstream_share: float = 0.0
-    """At least one of these waited for a call."""
+    """The share of time in which at least one slow request waited for a call to another server."""
 
 
 def traced_client_waits(state: RunState, start: float, end: float) -> dict[int, ClientWaits] | None:
@@ -31,17 +46,20 @@ def traced_client_waits(state: RunState, start: float, end: float) -> dict[int, 
     in detail tell which process had them, and how much they overlap.
     """
     intervals = [
-        each for each in state.served.items if each.time > start and each.time - each.interval < end
+        interval
+        for interval in state.served.items
+        if interval.time > start and interval.time - interval.interval < end
     ]
     traced_seconds = sum(interval.traced_seconds for interval in intervals)
     if not state.serves_requests or traced_seconds <= 0:
         return None
+    # Requests on a multiplexed connection, as in HTTP/2, cannot be timed.
     if any(interval.multiplexed for interval in intervals):
         return None
 
     requests, calls = _observed_in_detail(state, intervals[0].time, intervals[-1].time)
     # A request that one process passes on to another is counted only once.
-    observed_seconds = sum(each.seconds for each in requests if not each.parent)
+    observed_seconds = sum(request.seconds for request in requests if not request.parent)
     if not observed_seconds:
         return {}
     share_per_second = _seconds_of_slow_requests(intervals) / observed_seconds / traced_seconds
@@ -55,6 +73,7 @@ def traced_client_waits(state: RunState, start: float, end: float) -> dict[int, 
 
 
 def _seconds_of_slow_requests(intervals: Sequence[ServedRequests]) -> float:
+    """Return the total latency of the slow and the unanswered requests, without long polls."""
     long_polls, seconds = long_poll_routes(intervals), 0.0
     for interval in intervals:
         for stats in interval.routes:
@@ -80,13 +99,13 @@ def _observed_in_detail(
     calls: list[ObservedExchange] = []
     for report in reports:
         slow = {
-            each.id: each
-            for each in report.exchanges
-            if not each.is_call and each.seconds >= SLOW_SECONDS
-            if not each.is_unanswered or report is reports[-1]
+            request.id: request
+            for request in report.exchanges
+            if not request.is_call and request.seconds >= SLOW_SECONDS
+            if not request.is_unanswered or report is reports[-1]
         }
         requests += slow.values()
-        calls += (each for each in report.exchanges if each.is_call and each.parent in slow)
+        calls += (call for call in report.exchanges if call.is_call and call.parent in slow)
     return requests, calls
 
 

@@ -1,9 +1,21 @@
 """Finds the waits of threads that look idle although somebody is waiting for them.
 
 An asynchronous web server sits in epoll both when it has no requests and when all of its requests
-wait for a database. If its clients wait for 60% of the time, and no other thread accounts for
-that, then 60% of its idle time is really a wait. How long they wait is measured where requests are
-traced, and only otherwise taken from polls (`ProcessTotals.slow_request_share`).
+wait for a database:
+
+    s            0                        6           10
+    its thread   | epoll                              |
+    clients      | wait for responses     |
+    database     | owes a response        |
+    result       | waits for a response   | idle      |
+
+The clients wait for 60% of the time, and neither CPU time nor another thread accounts for that. So
+60% of the idle time is a *hidden wait*. Only such shares are compared, and not exact times. How
+long clients wait is measured where requests are traced, and is otherwise estimated from polls of
+the sockets (`ProcessTotals.slow_request_share`).
+
+The timeline applies this correction to each process's *slices*: a thread's time in one state with
+one stack. A slice's ``channel`` is its class of system call. *Upstream* means a called server.
 """
 
 from __future__ import annotations
@@ -23,7 +35,8 @@ from kvtop.model.profile.code_origin import CodeOrigin
 from kvtop.model.profile.languages.language import CONDITION_WAITS
 
 MIN_RELIABLE_SLOW_REQUEST_SHARE = 0.7
-"""A smaller share rests on few polls, so CPU time alone may be enough to account for it."""
+"""If clients wait for a smaller share of the time, that figure rests on few polls, so CPU time
+alone may be enough to account for it."""
 MAX_BLOCKED_SHARE_OF_EVENT_LOOP = 0.1
 """A thread that is visibly blocked for longer handles one request at a time, and hides nothing."""
 MIN_SPAWNS_PER_SECOND_OF_LAUNCHER = 0.5
@@ -53,21 +66,25 @@ class RevealedSlices(NamedTuple):
     event_loop: list[Slice]
     """The time in epoll, which the loop's tasks may explain further."""
     other: list[Slice]
+    """All remaining slices, idle or not."""
 
 
 def reveal_hidden_waits(
     process: ProcessTotals, slices: Sequence[Slice], background_tids: Set[int]
 ) -> RevealedSlices:
-    """Split each idle slice of a process into a hidden wait and the time that is truly idle."""
+    """Split each idle slice of a process into a hidden wait and the time that is truly idle.
+
+    ``background_tids`` are threads that no request waits for. Their idle time stays as it is.
+    """
     blocked = [
         piece for piece in slices if piece.state.is_active and piece.state not in _NOT_BLOCKED
     ]
     is_explained = _explains_slow_requests(process, total_seconds(blocked))
-    hide_nothing = _find_synchronous_threads(process, blocked) | background_tids
+    exempt_tids = _find_synchronous_threads(process, blocked) | background_tids
 
     revealed = RevealedSlices([], [])
     for piece in slices:
-        if piece.state is not ThreadState.IDLE or piece.tid in hide_nothing:
+        if piece.state is not ThreadState.IDLE or piece.tid in exempt_tids:
             revealed.other.append(piece)
             continue
         hidden = _TRULY_IDLE if is_explained else _find_hidden_wait(piece, process)
@@ -107,6 +124,7 @@ def _find_synchronous_threads(process: ProcessTotals, blocked: Sequence[Slice]) 
 
 
 def _split(idle: Slice, hidden: HiddenWait) -> Iterator[Slice]:
+    """Divide an idle slice into its hidden wait and the rest, leaving out an empty part."""
     wait = replace(idle, state=hidden.state, seconds=hidden.share * idle.seconds)
     if hidden.state is ThreadState.CHILD and idle.traits.origin is CodeOrigin.LIBRARY:
         wait = wait.without_stack()  # A library's loop is not to blame for what its children do.
@@ -115,6 +133,8 @@ def _split(idle: Slice, hidden: HiddenWait) -> Iterator[Slice]:
 
 
 def _find_hidden_wait(idle: Slice, process: ProcessTotals) -> HiddenWait:
+    """Return what an idle slice may really be waiting for, judging by its system call."""
+    # Idle workers wait on conditions. `wakers` finds the handlers that do so too.
     if idle.channel in CONDITION_WAITS and not idle.traits.sleeps:
         return _TRULY_IDLE
     thread = process.threads[idle.tid]
@@ -166,8 +186,10 @@ def _find_hidden_wait_of_loop(
     has_function = stack.function is not None
     if has_function and stack.awaits_work:
         return _TRULY_IDLE
+    # A program without clients is itself the one that waits for the responses.
     if process.upstream_wait_share and not process.is_server:
         return HiddenWait(ThreadState.UPSTREAM, process.upstream_wait_share)
+    # Calls to other servers account for most of the clients' wait.
     if process.upstream_wait_share > MIN_UPSTREAM_COVERAGE * share:
         return HiddenWait(ThreadState.UPSTREAM, share)
     if has_function and not stack.in_event_loop:
@@ -179,6 +201,7 @@ def _find_hidden_wait_of_loop(
 
 
 def _handles_requests(process: ProcessTotals, thread: ThreadTotals) -> bool:
+    """Return whether a thread is busy enough to be a server's event loop, and not a helper."""
     if not process.receives_requests:
         return False
     busiest = max(other.cpu_seconds for other in process.threads.values())

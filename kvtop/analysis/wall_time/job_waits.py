@@ -1,6 +1,11 @@
 """Recognizes the stacks of workers that wait for their next job.
 
-Such a thread is blocked, often on a socket or a lock, but nothing is delayed by it.
+Such a thread is blocked, often on a socket or a lock, but nothing is delayed by it. For example,
+``work > Redis.blpop > recv`` is idle, whereas ``work > Redis.get > recv`` waits for a response.
+
+The evidence is the names of library functions: those that each language lists in its `Waits`, and
+some that are common to all. *Managed* frames are those that a runtime such as Python names itself.
+Frames are ordered from the root. `stack_traits` combines these tests.
 """
 
 from __future__ import annotations
@@ -14,7 +19,8 @@ from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.languages import language_of
 
 _MAX_FRAMES_OF_FINAL_WAIT = 3
-"""Such a wait blocks within two further calls, as ``Queue.get`` does in ``Condition.wait``."""
+"""How many innermost frames `ends_in_job_wait` searches. A wait for a job blocks within two further
+calls, as ``Queue.get`` does in ``Condition.wait``."""
 
 _BLOCKING_REDIS_READ = re.compile(r"(.*\.)?(b[lrz]\w*(pop|move)|xread)\w*")
 _TAKES_JOB = re.compile(
@@ -23,7 +29,7 @@ _TAKES_JOB = re.compile(
     r"|(.*\.)?(listen|get_message|notifies|drain_events"
     r"|\w*(consum|dequeue|subscri)\w*|receive(_?messages?)?|take)"
 )
-"""What libraries call such functions in any language."""
+"""Matches the names that libraries in any language give to functions that wait for a job."""
 _READS_FROM_PARENT = re.compile(r"BaseProcess\.run>[^>]+>_ConnectionBase\.recv")
 """Matches the call path of a multiprocessing worker that reads its next job from a pipe."""
 
@@ -82,4 +88,5 @@ def _awaits_job(frame: Frame) -> bool:
 
 @lru_cache(maxsize=16384)
 def _is_final_job_wait(frame: Frame) -> bool:
+    """Return whether a function means a wait for a job if it is among the innermost frames."""
     return frame in language_of(frame).waits.final_job_waits

@@ -1,6 +1,16 @@
 """Finds the library functions that an application function is calling.
 
 They let a finding say that ``checkout`` waits in ``requests.post``, and not merely that it waits.
+`find_library_frames` takes the frames below the function, and `name_calls` keeps those that a
+reader would recognize:
+
+    checkout          the application's function
+    post              kept, as requests.post
+    Session.request   kept, as requests.Session.request
+    _send             left out, because it is private
+
+`stack_traits` keeps the results for each stack. *Managed* frames are those that a runtime such as
+Python names itself, as opposed to native ones.
 """
 
 from __future__ import annotations
@@ -106,6 +116,7 @@ def _is_private_or_generic(frame: Frame) -> bool:
 
 @lru_cache(maxsize=16384)
 def _is_wait_primitive(frame: Frame) -> bool:
+    """Return whether a frame only says that the thread waits, as ``nanosleep`` does."""
     if frame.is_inlined and _CPP_LOCK.match(frame.symbol):
         return True
     return is_pause(frame) or _NATIVE_WAIT_PRIMITIVE.fullmatch(frame.symbol) is not None
@@ -134,6 +145,7 @@ def _is_pool_checkout(frame: Frame) -> bool:
 
 @lru_cache(maxsize=16384)
 def _is_managed_library(frame: Frame) -> bool:
+    """Return whether a managed frame is a library's. Of a runtime's own, only semaphores count."""
     if frame.kind is not FrameKind.MANAGED:
         return False
     if code_origin(frame) >= CodeOrigin.ENTRY_POINT:

@@ -1,8 +1,20 @@
-"""Measures the time of a process's threads by kernel state, for about a second at a time.
+"""Measures the time of a process's threads by kernel state, for one *span* of about a second.
 
-Traced intervals count where they exist. For the rest of a thread's life, the kernel's counters give
-the time on a CPU and in the run queue, or perf's samples do if the thread has no counters. What
-then remains is blocked time, which only samples can divide further.
+*Traced* intervals, in which the scheduler reported each change of state, count where they exist.
+For the rest of a thread's life, the counters in /proc give the time on a CPU and in the run queue,
+or perf's samples do if the thread has no counters. What then remains is blocked time. For a thread
+that was traced for 0.4 s of one second:
+
+                  counters   traced   so in the untraced 0.6 s
+    on a CPU      0.3 s      0.1 s    0.2 s
+    run queue     0.1 s      0.0 s    0.1 s
+    blocked                  0.3 s    0.3 s
+
+`accounts` then divides the untraced blocked time by the *sampled* intervals, in which a poll saw
+the thread's state at one moment.
+
+A *reading* is one poll of the process's counters. It has those of the *listed* threads one by one,
+and may have a sum for the *unlisted* ones under the pseudo TID `OTHER_THREADS`.
 """
 
 from __future__ import annotations
@@ -41,9 +53,11 @@ class MeasuredTime(Struct):
     traced: list[ThreadInterval] = field(default_factory=list)
     sampled: list[ThreadInterval] = field(default_factory=list)
     untraced_seconds: float = 0.0
+    """The time from ``start`` to ``end`` that no traced interval covers."""
     cpu_seconds: float = 0.0
-    """A part of `untraced_seconds`, and so is `run_queue_seconds`."""
+    """The part of `untraced_seconds` in which the thread was on a CPU."""
     run_queue_seconds: float = 0.0
+    """The part of `untraced_seconds` in which the thread waited for a CPU."""
 
     @property
     def blocked_seconds(self) -> float:
@@ -51,7 +65,7 @@ class MeasuredTime(Struct):
         return self.untraced_seconds - self.cpu_seconds - self.run_queue_seconds
 
     def seconds_of(self, interval: ThreadInterval) -> float:
-        """Return the seconds of an interval that count here."""
+        """Return the seconds of an interval that lie between ``start`` and ``end``."""
         return seconds_within(interval, self.start, self.end)
 
     def seconds_in(self, state: KernelState, intervals: Iterable[ThreadInterval]) -> float:
@@ -88,7 +102,7 @@ def measure(
     """
     reading = span.reading
     counters = {thread.tid: thread for thread in reading.threads} if reading else {}
-    share = (span.end - span.start) / reading.interval if reading else 0.0
+    share_of_reading = (span.end - span.start) / reading.interval if reading else 0.0
 
     listed, unlisted = {}, {}
     for thread in process.threads_between(span.start, span.end):
@@ -97,6 +111,8 @@ def measure(
             listed[thread.tid] = measured
             was_awake = counted.cpu_seconds or counted.run_queue_seconds
             if reading is not None and measured.untraced_seconds and was_awake:
+                # The counters cover the whole reading, traced time included. Scale them to this
+                # span, and subtract what the traced intervals already account for.
                 counted_life = min(reading.interval, reading.time - thread.start)
                 part = (measured.end - measured.start) / counted_life
                 running = measured.seconds_in(KernelState.RUNNING, measured.traced)
@@ -117,28 +133,36 @@ def measure(
 
     cpu = _untraced_cpu_seconds(unlisted, listed, sampled_cpu_seconds)
     delay_per_cpu_second = 0.0
+    # The unlisted threads' total CPU time is known, so samples only divide it among them.
     if pool is not None:
         traced = sum(
-            each.seconds_in(KernelState.RUNNING, each.traced) for each in unlisted.values()
+            measured.seconds_in(KernelState.RUNNING, measured.traced)
+            for measured in unlisted.values()
         )
         if cpu or not traced:
-            cpu = _scaled(cpu or _seen_running(unlisted), share * pool.cpu_seconds - traced)
+            cpu = _scaled(
+                cpu or _seen_running(unlisted), share_of_reading * pool.cpu_seconds - traced
+            )
         delay_per_cpu_second = pool.run_queue_seconds / (pool.cpu_seconds or 1.0)
     elif reading is not None and cpu:
+        # The samples cannot claim more than the process used beyond its listed threads.
         total = reading.cpu.user_seconds + reading.cpu.system_seconds
-        room = share * (total - sum(thread.cpu_seconds for thread in reading.threads))
-        cpu = _scaled(cpu, min(room, sum(cpu.values())))
+        unlisted_cpu_seconds = share_of_reading * (
+            total - sum(thread.cpu_seconds for thread in reading.threads)
+        )
+        cpu = _scaled(cpu, min(unlisted_cpu_seconds, sum(cpu.values())))
     for tid, measured in unlisted.items():
-        _estimate(measured, cpu.get(tid, 0.0), delay_per_cpu_second)
+        _set_estimated_times(measured, cpu.get(tid, 0.0), delay_per_cpu_second)
 
     # A sample can stand for more time than its thread lived: that of threads which no sample hit.
     unclaimed = sum(cpu.values()) - sum(measured.cpu_seconds for measured in unlisted.values())
     others.untraced_seconds = max(others.untraced_seconds, unclaimed)
-    _estimate(others, unclaimed, delay_per_cpu_second)
+    _set_estimated_times(others, unclaimed, delay_per_cpu_second)
     return listed | unlisted | {OTHER_THREADS: others}
 
 
 def _observed_time(thread: ObservedThread, span: Span, thread_end: float) -> MeasuredTime:
+    """Collect a thread's intervals in a span, and compute how much of its time is untraced."""
     start, end = max(span.start, thread.start), min(span.end, thread_end)
     sampled = thread.overlapping(
         Precision.SAMPLED, start + RESOLUTION_SECONDS, end - RESOLUTION_SECONDS
@@ -171,20 +195,29 @@ def _untraced_cpu_seconds(
 
 
 def _seen_running(threads: Mapping[int, MeasuredTime]) -> dict[int, float]:
+    """Return by TID the seconds for which polls found a thread running."""
     return {
-        tid: each.seconds_in(KernelState.RUNNING, each.sampled) for tid, each in threads.items()
+        tid: measured.seconds_in(KernelState.RUNNING, measured.sampled)
+        for tid, measured in threads.items()
     }
 
 
 def _scaled(weights: Mapping[int, float], seconds: float) -> dict[int, float]:
+    """Divide seconds among TIDs by weight. Without any weight, `OTHER_THREADS` gets them all."""
     total, seconds = sum(weights.values()), max(0.0, seconds)
     if not total:
         return {OTHER_THREADS: seconds}
     return {tid: seconds * weight / total for tid, weight in weights.items()}
 
 
-def _estimate(measured: MeasuredTime, cpu_seconds: float, delay_per_cpu_second: float) -> None:
-    """Complete a thread without counters. /proc calls a thread in the run queue "running" too."""
+def _set_estimated_times(
+    measured: MeasuredTime, cpu_seconds: float, delay_per_cpu_second: float
+) -> None:
+    """Set the CPU time of a thread without counters, and estimate its run-queue delay.
+
+    /proc calls a thread in the run queue "running" too. So if polls found the thread running for
+    longer than its CPU time, the difference is run-queue delay.
+    """
     delay = delay_per_cpu_second * cpu_seconds
     if cpu_seconds and not measured.traced:
         delay = max(delay, measured.seconds_in(KernelState.RUNNING, measured.sampled) - cpu_seconds)

@@ -1,4 +1,9 @@
-"""Condenses a wall-time breakdown into table rows, one for each function and thread state."""
+"""Condenses a wall-time breakdown into table rows, one for each function and thread state.
+
+The input is *slices*: the time of one thread in one state with one stack. If two threads wait for a
+lock in ``checkout`` for 3 s each, whoever called it, they become one row of 6 s and two threads.
+The dashboard and the text and JSON reports show these rows.
+"""
 
 from __future__ import annotations
 
@@ -46,6 +51,7 @@ def breakdown_rows(slices: Collection[Slice]) -> list[BreakdownRow]:
     total = total_seconds(slices) or 1.0
     rows = []
     for (_, other, state), group in groups.items():
+        # The frames of a group differ in their lines. The one with the most time comes first.
         frame = next(iter(seconds_by(group, lambda piece: piece.traits.function)))
         function = None if frame is None else AppFunction(frame.function, frame.file, frame.line)
         seconds = total_seconds(group)
@@ -62,6 +68,7 @@ def _source_function(frame: Frame) -> Frame:
 
 
 def _describe_other_code(piece: Slice) -> str:
+    """Return the label for a slice whose stack has no application or library function."""
     if piece.stack is None and piece.state is not ThreadState.ON_CPU:
         return ""  # No stack was recorded for this wait.
     return piece.traits.runtime_name or UNSYMBOLIZED_CODE

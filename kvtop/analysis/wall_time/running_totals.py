@@ -1,4 +1,16 @@
-"""Keeps the account of each second of a process, so that a window is a running sum."""
+"""Caches the account of each second of a process, so that a moving window is a running sum.
+
+A *span* is about one second of a process, usually the time between two *readings* of its counters.
+Its *account* has each thread's seconds by state and stack. On every refresh, the timeline needs the
+sum of the accounts in a window that has hardly moved:
+
+    span           1  2  3  ...  30  31
+    last window    |--------------|
+    this window       |---------------|
+
+So span 31 is added to the last sum and span 1 is subtracted, which takes two steps instead of 30.
+`spans_of` cuts a time range into spans, and `RunningTotals` keeps their accounts and sums.
+"""
 
 from __future__ import annotations
 
@@ -14,24 +26,31 @@ from kvtop.analysis.wall_time.measured_time import RESOLUTION_SECONDS, Span
 from kvtop.model.events import ProcessActivity
 
 _MAX_RUNNING_SUMS = 3
-"""One each for the diagnosis, the current screen and an exporter."""
+"""How many windows keep a sum: one each for the diagnosis, the current screen and an exporter."""
 _MIN_SPANS_OF_RUNNING_SUM = 4
-"""Fewer are added up anew, so that they do not displace the sum of a long window."""
+"""A window of fewer spans is added up anew, so that it does not displace the sum of a long one."""
 _MAX_UNUSED_THREAD_ACCOUNTS = 1000
-"""Of spans that no running sum holds. Each takes 1 to 3 kB."""
+"""How many accounts of threads stay cached for spans in no running sum. Each takes 1 to 3 kB."""
 _DORMANT_THREADS_PER_ACCOUNT = 16
-"""So many take as much memory."""
+"""How many dormant threads take as much memory as one account. Such a thread stays in one wait
+throughout a span, and only refers to a shared account."""
 _MAX_SPANS_WITHOUT_READING = 600
-"""A longer time without readings gets longer spans. A recording can claim to last for years."""
+"""Into about how many spans a time without readings is cut at most. A longer time gets longer
+spans, because a recording can claim to last for years."""
 
 
 class _RunningSum(Struct, eq=False):
+    """The spans of one window, and the sum of their accounts by TID."""
+
     parts: set[SpanAccount] = field(default_factory=set)
     threads: dict[int, ThreadAccount] = field(default_factory=dict)
 
     def move_to(self, parts: Sequence[SpanAccount]) -> None:
+        """Make this the sum of ``parts``, by adding the new spans and subtracting the old ones."""
         changes = [(part, 1) for part in parts if part not in self.parts]
         changes += [(part, -1) for part in self.parts.difference(parts)]
+        # A thread that stays in one wait has the same account of one second in every span. So its
+        # seconds are summed first, and that account is added only once.
         dormant_seconds: defaultdict[tuple[int, ThreadAccount], float] = defaultdict(float)
         for part, sign in changes:
             for tid, account in part.threads.items():
@@ -52,7 +71,7 @@ class _RunningSum(Struct, eq=False):
 
 
 class RunningTotals:
-    """The accounts of one process."""
+    """The cached accounts of one process's spans, and their sums over the latest windows."""
 
     def __init__(self, account_for: Callable[[Span], SpanAccount]) -> None:
         self._account_for = account_for
@@ -62,7 +81,7 @@ class RunningTotals:
     def keep_only(self, start: float, end: float) -> None:
         """Forget the spans that end outside of a range: they are too old, or have new data."""
         self._accounts = {
-            key: each for key, each in self._accounts.items() if start < key[1] <= end
+            key: account for key, account in self._accounts.items() if start < key[1] <= end
         }
 
     def account(self, span: Span) -> SpanAccount:
@@ -81,7 +100,8 @@ class RunningTotals:
     def total(self, parts: Sequence[SpanAccount]) -> dict[int, ThreadAccount]:
         """Return the sum of some accounts by TID. It is valid until the next call."""
         wanted = set(parts)
-        nearest = min(self._sums, key=lambda each: len(each.parts ^ wanted), default=None)
+        nearest = min(self._sums, key=lambda candidate: len(candidate.parts ^ wanted), default=None)
+        # Reuse the most similar sum only if that takes less than half the steps of starting anew.
         if nearest is not None and len(nearest.parts ^ wanted) < len(wanted) / 2:
             self._sums.remove(nearest)
         else:
@@ -89,12 +109,13 @@ class RunningTotals:
         if len(parts) >= _MIN_SPANS_OF_RUNNING_SUM:
             self._sums.append(nearest)
         nearest.move_to(parts)
-        self._make_room()
+        self._evict_unused_accounts()
         return nearest.threads
 
-    def _make_room(self) -> None:
-        in_use = {part for each in self._sums for part in each.parts}
-        unused = {key: each for key, each in self._accounts.items() if each not in in_use}
+    def _evict_unused_accounts(self) -> None:
+        """Drop the oldest accounts that no running sum holds, until the rest fit their limit."""
+        in_use = {part for running_sum in self._sums for part in running_sum.parts}
+        unused = {key: account for key, account in self._accounts.items() if account not in in_use}
         size = sum(map(_size, unused.values()))
         for key in sorted(unused):
             if size > _MAX_UNUSED_THREAD_ACCOUNTS:
@@ -102,6 +123,7 @@ class RunningTotals:
 
 
 def _size(account: SpanAccount) -> float:
+    """Return the memory that a span's account takes, in units of one thread's account."""
     return len(account.threads) + len(account.dormant) / _DORMANT_THREADS_PER_ACCOUNT
 
 
@@ -136,6 +158,7 @@ def spans_of(
 
 
 def _whole_seconds(start: float, end: float, min_seconds: int) -> Iterator[Span]:
+    """Cut a time without readings into spans, at whole seconds."""
     if end - start > RESOLUTION_SECONDS:
         step = max(min_seconds, ceil((end - start) / _MAX_SPANS_WITHOUT_READING))
         first_cut = (floor(start / min_seconds) + 1) * min_seconds

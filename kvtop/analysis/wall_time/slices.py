@@ -1,4 +1,10 @@
-"""The unit of a wall-time breakdown, and functions that aggregate it."""
+"""Defines the slice, which is the unit of a wall-time breakdown, and functions that add slices up.
+
+A slice is a total, and not a contiguous period: a thread that waits 100 times for 20 ms in the same
+way and with the same stack has one slice of 2 s. The slices of a thread add up to its lifetime
+within the queried range. `kvtop.analysis.timeline` makes them, and the tables and the diagnosis
+read them. A variable for one is called ``piece``, because ``slice`` is a builtin.
+"""
 
 from __future__ import annotations
 
@@ -24,18 +30,20 @@ class Slice(Struct, frozen=True):
     tid: int
     """`OTHER_THREADS` or `QUIET_THREADS` if the slice stands for several threads."""
     thread_count: float
-    """The mean number of threads that it stands for; below 1 for a short-lived thread."""
+    """The mean number of threads that the slice stands for; below 1 for a short-lived thread."""
     state: ThreadState
+    """What the time means to the program, such as waiting for a lock, or being idle."""
     seconds: float
     stack: int | None = None
     """The stack's ID, or None if no stack was recorded."""
     traits: StackTraits = StackTraits()
+    """What the stack implies, such as its innermost application function."""
     channel: KernelState = KernelState.RUNNING
     """The kind of system call that the thread was blocked in."""
     task_count: float = 0.0
     """If an event loop waits for its tasks: their mean number. The stack is then theirs."""
     waits_on: WaitObject | None = None
-    """None unless it was seen for these very waits."""
+    """The futex, socket, file, child or timer; None unless it was seen for these very waits."""
     waker: int = 0
     """The thread that ended these waits; 0 for a timer or a device, or if it was not seen."""
 

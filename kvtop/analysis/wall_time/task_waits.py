@@ -1,7 +1,21 @@
-"""Attributes the idle time of an event loop to its asyncio tasks or goroutines.
+"""Attributes the idle time of an event loop to its *tasks*: asyncio tasks or goroutines.
 
-The time is divided among the tasks that delay something. If nine tasks wait for a lock and one for
-a server, 10 s in epoll become 9 s of waiting for the lock and 1 s of waiting for a response.
+While all tasks are suspended, the thread's own stack shows only epoll. Samples of the tasks' stacks
+show what they wait for, so the time is divided among the tasks that delay something. For 10 s in
+epoll, throughout which clients wait:
+
+    tasks   suspended in          result
+    9       a lock                9 s waiting for a lock
+    1       a call to a server    1 s waiting for a response
+    1       a heartbeat's sleep   nothing, because it delays nobody
+
+If clients waited for only half of the time, the first two would get half as much, and 5 s would
+stay idle.
+
+The timeline passes in the loop's *slices* (a thread's time in one state with one stack), and gets
+back slices with the tasks' stacks and the same total. Before that, `false_idle` has estimated from
+the sockets alone how much of the loop's time is a *hidden wait* and not idle. That estimate is used
+for tasks whose stacks show nothing but a future.
 """
 
 from __future__ import annotations
@@ -41,6 +55,7 @@ MAX_UPSTREAM_SHARE_OF_SUBSCRIBER = 0.1
 
 _BACKOFF = re.compile(r"retry|backoff|limit", re.IGNORECASE)
 _WAITS_INSIDE_POOL = "Queue.get", "wait_for", "Condition.wait"
+"""The calls in which a task waits for a pool to have a free connection."""
 _STREAMING_STATES = ThreadState.SLEEP, ThreadState.OUTPUT, ThreadState.QUEUE, ThreadState.CHILD
 """If no client waits, a request handler in one of these states is streaming events."""
 _MILLITASKS_PER_TASK = 1000
@@ -95,7 +110,10 @@ def attribute_to_tasks(
 
 
 def _spread_over_threads(tasks: Sequence[Slice], loop_slices: Sequence[Slice]) -> list[Slice]:
-    """Give each thread back the time that the tasks take from it. Go's take turns in the loop."""
+    """Divide the tasks' slices among the loop's threads, so that each thread keeps its total.
+
+    There are several such threads in Go, where they take turns to wait in epoll.
+    """
     total = total_seconds(loop_slices)
     by_thread = seconds_by(loop_slices, lambda piece: piece.tid)
     return [
@@ -145,6 +163,7 @@ def _summarize_hidden_waits(loop_slices: Iterable[Slice], seconds: float) -> Hid
 
 
 def _distribute(seconds: float, tasks: Sequence[Slice]) -> list[Slice]:
+    """Divide seconds among slices in proportion to their numbers of tasks."""
     total = concurrent_tasks(tasks)
     return [replace(task, seconds=seconds * task.task_count / total) for task in tasks]
 
@@ -153,7 +172,10 @@ def _distribute(seconds: float, tasks: Sequence[Slice]) -> list[Slice]:
 
 
 def classify_task(stack: StackTraits, process: ProcessTotals) -> ThreadState:
-    """Return a task's state. TASK means a bare future, event or channel: work or idleness."""
+    """Return what a suspended task waits for.
+
+    `ThreadState.TASK` means a bare future, event or channel, which may be a delay or idle time.
+    """
     if stack.awaits_thread:
         return ThreadState.IDLE  # That thread has slices of its own.
     for pattern, state in stack.waits.task_states.items():
@@ -174,6 +196,7 @@ def classify_task(stack: StackTraits, process: ProcessTotals) -> ThreadState:
 
 
 def _sleep_delays_work(stack: StackTraits, process: ProcessTotals) -> bool:
+    """Return whether a task's sleep is a library's backoff, or is inside a request handler."""
     if stack.is_client or (stack.in_library and _BACKOFF.search(stack.callee_path)):
         return True
     return process.is_server and stack.is_callback
@@ -201,7 +224,7 @@ def _is_standing_by(task: TaskStack, state: ThreadState, process: ProcessTotals)
 
 
 def _has_visible_upstream_traffic(process: ProcessTotals) -> bool:
-    """Return whether its calls use TCP. Otherwise, pending ones could not have been seen."""
+    """Return whether a process's calls use TCP. Otherwise, pending ones cannot have been seen."""
     if process.sends_requests:
         return True
     return any(interval.outbound.bytes_received for interval in process.intervals)
@@ -215,11 +238,13 @@ def _assign_blame(
 ) -> _Blame | None:
     """Choose the tasks that get the loop's waiting time; None if it should stay with the loop."""
     blocked = [task for task in tasks if task.state not in (ThreadState.IDLE, ThreadState.TASK)]
+    # If clients are kept waiting, the length of their wait decides how much time is blamed.
     if process.slow_request_share >= MIN_SLOW_REQUEST_SHARE:
         if concurrent_tasks(blocked) >= MIN_TASKS_TO_EXPLAIN_CLIENTS:
             return _Blame(blocked, unexplained_wait_share(process))
         return _blame_likely_requests(tasks, hidden)
 
+    # Hardly any client waits, so the blame depends on how much the tasks themselves are blocked.
     if process.is_server:
         blocked = [task for task in blocked if not _is_streaming(task)]
     if blocked:
@@ -274,6 +299,7 @@ def _highest_blocked_share(blocked: Iterable[Slice], tasks: Iterable[Slice]) -> 
 
 
 def _millitasks_by_function(tasks: Iterable[Slice]) -> Counter[Frame | None]:
+    """Return the mean number of tasks, in thousandths, by their outermost function."""
     counts = Counter[Frame | None]()
     for task in tasks:
         counts[task.traits.outermost_function] += round(_MILLITASKS_PER_TASK * task.task_count)

@@ -1,8 +1,18 @@
 """Decides whether a blocked thread is idle, or waits for something that delays its work.
 
-`wait_classifier` says what a wait is for, but not whether anybody minds. A thread that reads from a
-socket may be waiting for a database's response, or for its next request. The stack and the
-process's counters decide between the two.
+`wait_classifier` says what a wait is for, but not whether anybody minds. The stack and the
+process's counters decide that:
+
+    wait            evidence                                         result
+    socket read     a handler has called a database                  waits for a response
+    socket read     a worker asks a job queue for its next job       idle
+    sleep           it is in a server's request handler              sleeps
+    sleep           a plain loop that computes for 40% of its time   sleeps
+    sleep           a plain loop that computes for 1% of its time    idle
+
+A wait's ``channel`` is its class of system call, and `StackTraits` are the facts that its stack
+implies. `process_time` calls `thread_state` for each combination of these in each thread. Later
+steps correct the result where other threads or waiting clients prove it wrong.
 """
 
 from __future__ import annotations
@@ -22,7 +32,8 @@ from kvtop.model.profile.languages.language import (
 )
 
 MIN_BUSY_SHARE = 0.3
-"""A thread that works for less of its time is a daemon with periodic tasks."""
+"""The share of its time that a thread must compute for its sleeps to count as delays. A thread that
+works less is a daemon with periodic tasks."""
 MIN_SPAWNS_PER_SECOND = 3.0
 """Starting processes at this rate is part of a program's work, and not supervision."""
 MIN_CORES_OF_WORKING_CHILDREN = 0.05
@@ -30,7 +41,8 @@ MIN_CORES_OF_WORKING_CHILDREN = 0.05
 MIN_SHARE_OF_SECONDS_WITH_SPAWN = 0.3
 """A program that starts a process this regularly runs commands, even if they use no CPU."""
 MIN_SHARE_OF_DORMANT_THREAD = 0.99
-"""Of its time, in seconds in which it did not run at all. The rest allows for rounding."""
+"""The share of a dormant thread's lifetime that lies in seconds in which it did not run at all. It
+is below 1 to allow for rounding."""
 
 
 def thread_state(
@@ -63,7 +75,7 @@ def is_dormant(thread: ThreadTotals) -> bool:
 def _delays_work(
     state: ThreadState, wait: WaitEvidence, process: ProcessTotals, thread: ThreadTotals
 ) -> bool:
-    """``state`` is the name that `classify_wait` has given to ``wait``."""
+    """Return whether a wait holds up work. ``state`` is its name from `classify_wait`."""
     stack = wait.stack
     if state is ThreadState.SLEEP:
         return _sleep_delays_work(stack, process, thread)
@@ -82,7 +94,7 @@ def _delays_work(
 
 
 def _hides_its_purpose(wait: WaitEvidence) -> bool:
-    """Return whether a wait that shows no sign of delaying work could not show one either."""
+    """Return whether a wait would look the same if it did delay work, so that it is unknown."""
     stack = wait.stack
     if stack.function is not None and stack.awaits_work:
         return False
@@ -94,8 +106,9 @@ def _hides_its_purpose(wait: WaitEvidence) -> bool:
 
 
 def _may_be_standing_by(state: ThreadState, wait: WaitEvidence) -> bool:
-    """Return whether a wait that never ends is as likely that for a signal or a notification."""
+    """Return whether a wait that never ends may well be for a signal or a notification."""
     stack = wait.stack
+    # A thread in the middle of a request or a job is stuck, and not standing by.
     if stack.is_callback or stack.in_worker or stack.in_event_loop:
         return False
     if state in (ThreadState.THREAD, ThreadState.WAITING):
@@ -129,11 +142,13 @@ def _is_idle_worker(stack: StackTraits) -> bool:
 
 
 def _reads_next_request(stack: StackTraits, process: ProcessTotals) -> bool:
+    """Return whether a read from a socket waits for new work, and not for a response."""
     runs_no_handler = stack.origin is CodeOrigin.LIBRARY and not stack.in_request
     return stack.awaits_work or (process.is_server and runs_no_handler)
 
 
 def _child_delays_work(stack: StackTraits, process: ProcessTotals) -> bool:
+    """Distinguish waiting for a command's result from supervising long-lived children."""
     blocks_event_loop = stack.in_event_loop and stack.function is not None
     if blocks_event_loop or spawns_frequently(process):
         return True
@@ -162,6 +177,7 @@ def is_unknown_futex_wait(state: ThreadState, channel: KernelState) -> bool:
 
 
 def _futex_delays_work(state: ThreadState, stack: StackTraits) -> bool:
+    """Distinguish a wait for a lock, a result or queue space from a worker's wait for a job."""
     if state is ThreadState.QUEUE or stack.enters_monitor:
         return True
     if _is_idle_worker(stack):

@@ -53,6 +53,7 @@ _UNAMBIGUOUS_STATES = {
     KernelState.STOPPED: ThreadState.STOPPED,
     KernelState.UNOBSERVED: ThreadState.UNOBSERVED,
 }
+"""The kernel states that name a wait by themselves, whatever its stack is."""
 
 
 class WaitEvidence(Struct, frozen=True):
@@ -61,7 +62,9 @@ class WaitEvidence(Struct, frozen=True):
     channel: KernelState
     """The class of the system call."""
     waits_on: WaitObject | None = None
+    """The futex, socket, file, child or timer that the thread waited on."""
     stack: StackTraits = StackTraits()
+    """What the thread's stack implies, such as the blocking call that it ends in."""
     waker: int = 0
     """The TID of the thread that ended the wait."""
     has_timed_out: bool = False
@@ -99,7 +102,10 @@ def classify_wait(wait: WaitEvidence) -> ThreadState:
 
 
 def waits_for_mutex(stack: StackTraits) -> bool:
-    """Return False for a condition or a semaphore, on which a thread may also wait for work."""
+    """Return whether a stack that is blocked on a futex is taking a mutex.
+
+    The result is False for a condition or a semaphore, on which a thread may also wait for work.
+    """
     # Ruby may poll while it waits for a mutex.
     states = tuple(state for state in stack.blocks_in if state not in _POLLS)
     return states == LOCK_WAITS or blocks_in_builtin(stack)
@@ -136,9 +142,11 @@ def _purpose_of_futex(wait: WaitEvidence) -> ThreadState | None:
 
 
 def _takes_lock(wait: WaitEvidence) -> bool:
+    """Return whether a wait on a futex is for one of the program's locks."""
     stack = wait.stack
     if not blocks_in_builtin(stack):
         return waits_for_mutex(stack)
+    # Python's locks have no frame, but neither has the GIL, which is awaited with a timeout.
     may_be_gil = wait.channel is KernelState.FUTEX_TIMED and wait.waits_on is None
     return stack.origin >= CodeOrigin.ENTRY_POINT and not stack.awaits_work and not may_be_gil
 
@@ -155,6 +163,7 @@ def _purpose_of_other_call(wait: WaitEvidence) -> ThreadState | None:
 
 
 def _reads_response(wait: WaitEvidence) -> bool:
+    """Return whether a read or a poll waits for the response of a server that the thread called."""
     stack, is_poll = wait.stack, wait.channel is KernelState.POLL
     is_on_socket = KernelState.PEER in stack.blocks_in or isinstance(wait.waits_on, OnSocket)
     managed_code_reads = stack.is_managed and is_on_socket

@@ -1,4 +1,21 @@
-"""Joins stack samples with the waits in which they were taken, by thread and time."""
+"""Joins stack samples with the waits in which they were taken, by thread and time.
+
+Stacks and thread states are recorded separately. A state comes as an *interval*, which is either
+*sampled* (a poll saw it) or *traced* (the scheduler reported its start and end). Like a sampled
+interval, a stack sample stands for the time before it:
+
+    ms                 0         10        20        30
+    stack samples                A                   B     each stands for 10 ms
+    sampled interval   | futex   |
+    traced interval                   | fsync             |
+
+A has the same end and length as the sampled interval, so the two were read together, and
+`sampled_waits` pairs them. B has no such *twin*, so `join_with_trace` looks up the traced interval
+around it. The result is 10 ms of futex in A, and 10 ms of fsync in B.
+
+`accounts` uses these weights to divide the measured waits of a *span*, which is about one second of
+a process. A wait's *object* is the futex, socket, file, child or timer that it is on.
+"""
 
 from __future__ import annotations
 
@@ -40,13 +57,14 @@ _REFINEMENTS = {
 _END = attrgetter("end")
 
 TraitsOf = Callable[[int | None], StackTraits]
+"""Returns what a stack implies about its thread, given the stack's ID or None for no stack."""
 
 
 class WaitSample(NamedTuple):
     """What was seen of a thread at one moment."""
 
     state: KernelState | None
-    """None for a stack that was sampled while nothing reported the state."""
+    """The kernel state; None for a stack that was sampled while nothing reported the state."""
     waits_on: WaitObject | None
     stack: int | None
 
@@ -56,6 +74,8 @@ WaitSamples = dict[WaitSample, float]
 
 
 class _Sample(Struct, frozen=True):
+    """A stack that was read at ``time``, and stands for the ``seconds`` before that."""
+
     time: float
     seconds: float
     stack: int
@@ -68,10 +88,12 @@ class ThreadSamples(Struct):
     """The samples of one thread in one span."""
 
     cpu_seconds: float = 0.0
+    """The CPU time that perf's samples of the thread stand for."""
     runtime: list[_Sample] = field(default_factory=list)
-    """From a runtime's sampler, while the thread was not running."""
+    """The stacks from the sampler of a runtime, such as Python, while the thread was not
+    running."""
     blocked: list[_Sample] = field(default_factory=list)
-    """The native stacks of its waits."""
+    """The native stacks of the thread's waits."""
 
     def extend(self, other: ThreadSamples) -> None:
         """Add the stacks of another thread."""
@@ -83,6 +105,7 @@ def read_samples(state: RunState, pid: int, span: Span) -> defaultdict[int, Thre
     """Return the samples that stand for some of a span, by TID."""
     threads: defaultdict[int, ThreadSamples] = defaultdict(ThreadSamples)
     frequency = state.pipeline.frequency if state.pipeline else 0
+    # perf may sample several events that measure CPU time. Only the first one seen is counted.
     time_event = None
     for origin, _, period, _ in state.ring.rows(pid, span.start, span.end):
         if time_event is None and is_cpu_time(origin.event):
@@ -96,6 +119,7 @@ def read_samples(state: RunState, pid: int, span: Span) -> defaultdict[int, Thre
 
     horizon = span.end + MAX_SECONDS_PER_SAMPLE
     rows = list(state.runtime_samples.rows(pid, span.start, horizon))
+    # A runtime's sampler reports a running thread under both events. Such a sample is no wait.
     running = {
         (origin.tid, time, stack) for origin, time, _, stack in rows if origin.event == ON_CPU
     }
@@ -145,7 +169,11 @@ def _index_of_twin(intervals: Sequence[ThreadInterval], sample: _Sample) -> int 
 def join_with_trace(
     measured: MeasuredTime, samples: Iterable[_Sample], traits: TraitsOf
 ) -> WaitSamples:
-    """Give each stack the traced wait that contains its time, if there is just one kind of it."""
+    """Give each stack the state of the traced wait that contains its time.
+
+    Short waits are reported as sums over a common range, so several intervals may contain that
+    time. Unless the stack's blocking call narrows them down to one state, the sample gets none.
+    """
     wait_samples: defaultdict[WaitSample, float] = defaultdict(float)
     for sample in samples:
         seconds = sample.seconds_within(measured)
@@ -184,7 +212,11 @@ class WaitSampleIndex:
         """Return the samples with the same object and state, or a refinement of that state."""
         states = state, *_REFINEMENTS.get(state, ())
         if waits_on is None:
-            return {key: value for each in states for key, value in self._by_state[each].items()}
+            return {
+                key: value
+                for candidate in states
+                for key, value in self._by_state[candidate].items()
+            }
         return {
             key: value
             for key, value in self._by_object[_identity(waits_on)].items()
@@ -210,4 +242,5 @@ class WaitSampleIndex:
 
 
 def _identity(waits_on: WaitObject | None) -> WaitObject | None:
+    """Return an object in comparable form. Only some collectors know a socket peer's program."""
     return OnSocket(waits_on.address) if isinstance(waits_on, OnSocket) else waits_on

@@ -1,4 +1,20 @@
-"""Finds what a thread did while the threads that it woke were waiting for it."""
+"""Finds what a thread did while the threads that it woke were waiting for it.
+
+The thread that ends a wait, its *waker*, is usually the one that was awaited, such as the holder of
+a lock. The scheduler's *intervals* show what the waker did in the meantime:
+
+    ms         0          20                 100
+    thread 1   | waits for a lock            |   woken by thread 2
+    thread 2   | on CPU   | sleeps           |
+
+Input and output are *slices*: a thread's total time in one state with one stack. If thread 1 has a
+slice of 5 s of such waits, `WakerSearch.during` returns thread 2's slices with 1 s on a CPU and 4 s
+asleep. These shares are estimated from a sample of the waits.
+
+The timeline also uses this to correct two kinds of slices that look idle. A *pause* is a sleep that
+seemed to delay nobody, until another thread turns out to wait for it, as above. A *handoff* is a
+request handler's wait on a condition for another thread's result.
+"""
 
 from __future__ import annotations
 
@@ -19,17 +35,19 @@ from kvtop.model.state.history import KeptReport
 from kvtop.model.state.threads import ThreadHistory
 
 MAX_EXAMINED_WAITS = 100
-"""So many waits, spread evenly over the waiting time, give shares to within about five points."""
+"""How many waits are sampled. Spread evenly over the waiting time, they give shares to within about
+five percentage points."""
 MIN_KNOWN_SHARE = 0.25
-"""What wakers did during less of a wait does not stand for all of it."""
+"""The share of a wait for which the wakers' activity must be known to stand for all of it."""
 MAX_RELAYS = 2
-"""A result may pass through a queue or two on its way to the thread that waits for it."""
+"""How many threads that only pass a result on are looked past. A result may go through a queue or
+two on its way to the thread that waits for it."""
 _WAITS_FOR_INPUT = KernelState.EVENTS, KernelState.POLL, KernelState.OTHER
 _WAITS_FOR_THREAD = ThreadState.LOCK, ThreadState.CONNECTION, ThreadState.QUEUE, ThreadState.THREAD
 
 
 class WakerSearch(Struct, frozen=True):
-    """Looks at the traced intervals of one time range."""
+    """Matches waits with the activity of their wakers, in the traced intervals of a time range."""
 
     history: ThreadHistory
     start: float
@@ -87,9 +105,9 @@ class WakerSearch(Struct, frozen=True):
                 yield from group
 
     def _are_within_requests(self, waits: Sequence[Slice], reports: Sequence[KeptReport]) -> bool:
-        """Return whether some lie between a thread's reading a request and its answering it."""
+        """Return whether any wait lies between its thread's reading a request and answering it."""
         requests = defaultdict[int, list[ObservedExchange]](list)
-        for request in (each for report in reports for each in report.requests):
+        for request in (request for report in reports for request in report.requests):
             if request.first_thread == request.last_thread:
                 requests[request.last_thread].append(request)
         return any(
@@ -99,6 +117,7 @@ class WakerSearch(Struct, frozen=True):
         )
 
     def _have_busy_wakers(self, waits: Sequence[Slice], slices: Sequence[Slice]) -> bool:
+        """Return whether the wakers mostly worked, were held up or slept during some waits."""
         wakers = self.during(waits, slices)
         delaying = (piece for piece in wakers if piece.state.is_active or _is_pause(piece))
         # Where short waits are summed up, only a part of the overlap is certain.
@@ -108,7 +127,11 @@ class WakerSearch(Struct, frozen=True):
     def _overlaps(
         self, waits: Collection[Slice], slices: Iterable[Slice]
     ) -> Iterator[tuple[Slice, float]]:
-        """Look past wakers that only relay: they waited on a condition for yet another thread."""
+        """Yield each slice of the wakers with the seconds of ``waits`` that it accounts for.
+
+        A waker that was itself idle on a condition, until yet another thread woke it, has only
+        relayed the result. Its time is passed on to that thread, up to `MAX_RELAYS` times.
+        """
         slices = list(slices)
         waiters = {0, *(piece.tid for piece in waits if piece.channel in CONDITION_WAITS)}
         overlaps = defaultdict[Slice, float](float)
@@ -126,19 +149,26 @@ class WakerSearch(Struct, frozen=True):
     def _direct_overlaps(
         self, waits: Collection[Slice], slices: Iterable[Slice]
     ) -> Iterator[tuple[Slice, float]]:
+        """Yield each slice of the immediate wakers with the seconds of ``waits`` that it overlaps.
+
+        Intervals have times but no stacks, and slices have stacks but no times. So the intervals
+        give the share of each state of a waker, which is then divided among its slices in that
+        state.
+        """
         woken = [piece for piece in waits if piece.waker]
         examined = _evenly_spread(_joined(self._intervals_of(woken)))
         if not examined:
             return
-        groups = defaultdict[tuple[int, int], list[Slice]](list)
+        slices_by_thread = defaultdict[tuple[int, int], list[Slice]](list)
         for piece in slices:
-            groups[piece.pid, piece.tid].append(piece)
+            slices_by_thread[piece.pid, piece.tid].append(piece)
 
         shares = defaultdict[tuple[int, int, KernelState, object], float](float)
         for wait in examined:
             if (waker := self.history.by_tid.get(wait.waker)) is not None:
                 tid = waker.tid
-                if (waker.pid, tid) not in groups:
+                if (waker.pid, tid) not in slices_by_thread:
+                    # The waker has no slices of its own, but is summed under a pseudo TID.
                     tid = self.history.processes[waker.pid].group_of(tid)
                 for other in _joined(traced_intervals(waker, wait.start, wait.end)):
                     share = _certain_overlap(wait, other) / wait.seconds / len(examined)
@@ -146,10 +176,12 @@ class WakerSearch(Struct, frozen=True):
 
         overlaps, waited = defaultdict[Slice, float](float), total_seconds(woken)
         for (pid, tid, state, waits_on), share in shares.items():
-            in_state = [piece for piece in groups[pid, tid] if piece.channel is state]
-            same = [piece for piece in in_state if waits_on in (None, piece.waits_on)] or in_state
-            if share and (total := total_seconds(same)):
-                for piece in same:
+            in_state = [piece for piece in slices_by_thread[pid, tid] if piece.channel is state]
+            matching = [
+                piece for piece in in_state if waits_on in (None, piece.waits_on)
+            ] or in_state
+            if share and (total := total_seconds(matching)):
+                for piece in matching:
                     overlaps[piece] += waited * share * piece.seconds / total
         yield from overlaps.items()
 
@@ -161,10 +193,11 @@ class WakerSearch(Struct, frozen=True):
             threads = self.history.processes[pid].threads
             for thread in [threads[tid]] if tid in threads else threads.values():
                 intervals += [
-                    each
-                    for each in traced_intervals(thread, self.start, self.end)
-                    if each.waker
-                    if (each.waker, each.waits_on) in wanted or (each.waker, each.state) in wanted
+                    interval
+                    for interval in traced_intervals(thread, self.start, self.end)
+                    if interval.waker
+                    if (interval.waker, interval.waits_on) in wanted
+                    or (interval.waker, interval.state) in wanted
                 ]
         return intervals
 
@@ -176,6 +209,7 @@ def may_await_result(channel: KernelState, stack: StackTraits) -> bool:
 
 
 def _is_pause(piece: Slice) -> bool:
+    """Return whether a slice is a sleep that counts as idle, but is no known wait for a job."""
     return piece.state is ThreadState.IDLE and piece.is_sleep and not piece.traits.awaits_work
 
 
@@ -223,10 +257,13 @@ def _evenly_spread(waits: Sequence[ThreadInterval]) -> list[ThreadInterval]:
 
 
 def _certain_overlap(first: ThreadInterval, second: ThreadInterval) -> float:
-    """Return for how long two threads must both have been in these states.
+    """Return for how many seconds two intervals of different threads must have overlapped.
 
-    An interval that sums up many short waits does not say when in its range they were.
+    An interval that sums up many short waits does not say when in its range they were. If two such
+    sums fill 8 ms and 7 ms of the same 10 ms, they overlap for at least 5 ms.
     """
     common = min(first.end, second.end) - max(first.start, second.start)
-    elsewhere = sum(each.end - each.start - each.seconds for each in (first, second))
+    elsewhere = sum(
+        interval.end - interval.start - interval.seconds for interval in (first, second)
+    )
     return max(0.0, common - elsewhere)

@@ -108,8 +108,8 @@ def test_on_cpu_slices_add_up_to_the_schedulers_cpu_time(program: RecordedProgra
     threads = [
         thread
         for process in program.processes
-        for each in process.intervals
-        for thread in each.threads
+        for interval in process.intervals
+        for thread in interval.threads
     ]
     on_cpu = [piece for piece in program.breakdown.slices if piece.state is ThreadState.ON_CPU]
 
