@@ -8,6 +8,7 @@ made from the rows.
 from __future__ import annotations
 
 import operator
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
 from functools import cached_property
 from math import inf
@@ -27,6 +28,15 @@ _COMPARISONS: dict[str, Callable[[Any, Any], bool]] = {
     "one of": lambda value, choices: value in choices,
     "is": lambda value, wanted: bool(value) is wanted,
 }
+
+
+class GroupedFacts(ABC):
+    """Facts with so many measurements that they are divided among several objects."""
+
+    @property
+    @abstractmethod
+    def groups(self) -> tuple[object, ...]:
+        """The objects that have the measurements, each of a different class."""
 
 
 class Condition(Struct, frozen=True):
@@ -54,8 +64,17 @@ class Condition(Struct, frozen=True):
 
     def check(self, facts: object) -> Check:
         """Take the measurement, and compare it."""
-        value = getattr(facts, self.name)
+        value = getattr(self._owner_in(facts), self.name)
         return Check(self.text, value_text(value), _COMPARISONS[self.comparison](value, self.limit))
+
+    def _owner_in(self, facts: object) -> object:
+        """Return the object that has the measurement: the facts, or one of their groups."""
+        if not isinstance(facts, GroupedFacts):
+            return facts
+        for group in facts.groups:
+            if getattr(type(group), self.name, None) is self.measurement:
+                return group
+        raise AttributeError(f"No group of {type(facts).__name__} measures {self.name}")
 
 
 def at_least(measurement: Measurement, limit: float, reason: str) -> Condition:

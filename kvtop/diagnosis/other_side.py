@@ -21,7 +21,7 @@ from kvtop.analysis.wall_time.slices import (
     seconds_by,
     total_seconds,
 )
-from kvtop.diagnosis.causes import Cause
+from kvtop.diagnosis.causes.cause import Cause
 from kvtop.diagnosis.metrics import command_name
 from kvtop.diagnosis.places import place_of
 from kvtop.diagnosis.snapshot import Snapshot
@@ -86,7 +86,9 @@ def _inside_of_row(cause: Cause) -> Clause | None:
         return None  # Neither who nor where is known.
     if cause.phase is Phase.QUEUED and cause.work is not cause.part and cause.place is not None:
         return None  # It is the cause itself.
-    if reason.native is not None and (cause.known_work or not is_all_the_work(reason.native)):
+    if reason.native is not None and (
+        cause.stacks.known_work or not is_all_the_work(reason.native)
+    ):
         reason = replace(reason, native=None)  # A label says that, or it is only a part.
     is_named = largest.function is not None and not (reason.hops or reason.is_garbage_collection)
     blamed = largest.function.frame if largest.function and is_named else None

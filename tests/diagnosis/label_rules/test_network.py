@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from kvtop.diagnosis.causes import cause_of
+from kvtop.diagnosis.causes.selection import cause_of
 from kvtop.diagnosis.decision_table import Trace
 from kvtop.diagnosis.label_rules import LABEL_RULES
 from kvtop.diagnosis.model import Kind

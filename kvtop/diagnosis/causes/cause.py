@@ -1,0 +1,331 @@
+"""Describes the part of a program's time that stands out: its thread state and its functions.
+
+A subject is what somebody waits for: a command's run, the requests of a slow route (such as ``GET
+/orders``), or the program's work. Its outline is the tree of where that time goes, and `selection`
+has picked one node, or part, of it. `label_rules` tests the resulting `Cause`, and
+`subject_findings` puts it into words.
+
+The part that takes the time is not always the one that explains it:
+
+    100 ms  mean request of GET /orders
+    ├ 80 ms  waiting for a worker                    Cause.part
+    │ └ 75 ms  the worker is on CPU in build_csv     Cause.work
+    └ 20 ms  on CPU in list_orders
+
+Here the `phase` is QUEUED, but the `state` is ON_CPU and the `place` is ``build_csv``.
+
+A route's latency is divided into rows, such as the 80 ms above. A row's reasons say what the
+awaited thread did meanwhile, and hops are calls to other servers. A slice is the time that one
+thread spent in one state with one stack.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from functools import cached_property
+
+from msgspec.structs import replace
+
+from kvtop.analysis.command.time_breakdown import InChildren
+from kvtop.analysis.functions.app_frames import AppFunction
+from kvtop.analysis.outline.call_paths import call_path
+from kvtop.analysis.outline.causes import main_function
+from kvtop.analysis.outline.model import COMPUTING, Doing, Part, walk
+from kvtop.analysis.outline.tree import MIN_SHARE_OF_CHAIN
+from kvtop.analysis.requests.outline import (
+    ReasonOfRow,
+)
+from kvtop.analysis.requests.stages import PARKED_STATES, Phase
+from kvtop.analysis.requests.table import Reason, Row
+from kvtop.analysis.wall_time.slices import Slice, majority, microseconds_by_stack
+from kvtop.diagnosis.causes.code import CauseCode
+from kvtop.diagnosis.causes.counters import CauseCounters
+from kvtop.diagnosis.causes.database import CauseDatabase
+from kvtop.diagnosis.causes.network import CauseNetwork
+from kvtop.diagnosis.causes.stacks import CauseStacks
+from kvtop.diagnosis.decision_table import GroupedFacts
+from kvtop.diagnosis.metrics import ProgramMetrics
+from kvtop.diagnosis.places import Place, place_of
+from kvtop.diagnosis.snapshot import Snapshot
+from kvtop.diagnosis.subjects import Subject
+from kvtop.model.events import ThreadState
+
+BLOCKING_STATES = (
+    ThreadState.SLEEP,
+    ThreadState.UPSTREAM,
+    ThreadState.DISK,
+    ThreadState.CHILD,
+    ThreadState.OUTPUT,
+)
+"""The states of a thread that is in a blocking call, as opposed to waiting for another thread."""
+_WITHOUT_WORK = *PARKED_STATES, ThreadState.TASK, ThreadState.UNOBSERVED
+"""The states in which a thread was not seen to do anything for a request."""
+_EXPLAINED_WAITS = ThreadState.SLEEP, ThreadState.LOCK, ThreadState.CONNECTION
+"""The waits that explain a request's latency by themselves, even without a known function."""
+
+
+class Cause(GroupedFacts):
+    """The part of a subject's time that stands out. Each property is computed on first use."""
+
+    def __init__(
+        self, snapshot: Snapshot, subject: Subject, part: Part, is_part: bool = True
+    ) -> None:
+        """Describe ``part``. ``is_part`` is False if it was made up because nothing stands out."""
+        self.snapshot = snapshot
+        self.subject = subject
+        self.part = part
+        self._is_part = is_part
+        self._table = snapshot.profile.table
+
+    @cached_property
+    def stands_out(self) -> bool:
+        """Whether the time is in one thing. The kernel, or code without names, counts as one."""
+        return self._is_part or self.code.is_in_kernel or self.code.unnamed_code is not None
+
+    @cached_property
+    def row(self) -> Row | None:
+        """The row of the route's latency that has the cause; None for other subjects."""
+        about = self.part.doing.about if self.part.doing else None
+        route = self.subject.route if self.subject.is_of_requests else None
+        if isinstance(about, Row):
+            return about
+        return route.row if route else None
+
+    @cached_property
+    def phase(self) -> Phase | None:
+        """What the requests do in `row`, such as queuing or calling; None without a row."""
+        return self.row.phase if self.row else None
+
+    @cached_property
+    def reason(self) -> Reason | None:
+        """What the thread that the requests finally depend on did for most of `row`'s time."""
+        route = self.subject.route
+        return self.row.main_reason(route.is_tail) if self.row and route else None
+
+    @cached_property
+    def work(self) -> Part:
+        """The part whose stacks explain the cause. Usually that is the cause's own part.
+
+        For queued requests, it is what the worker did meanwhile. For a wait for the global
+        interpreter lock (GIL), it is the CPU time of the threads that hold the lock.
+        """
+        if self.part.state is ThreadState.GIL:
+            return self._holding_the_gil() or self.part
+        if self.phase is not Phase.QUEUED:
+            return self.part
+        meanwhile = [child for child in self.part.children if _reason_of(child)]
+        largest = max(meanwhile, key=lambda child: child.weight, default=None)
+        if largest is None:
+            return self.part
+        if (reason := _reason_of(largest)) is not None and reason.hops:
+            return self._as_own_call(largest)
+        if not largest.stacks:
+            return self.part
+        return _merged([child for child in meanwhile if _has_end_of(largest, child)], largest)
+
+    def _as_own_call(self, waiting: Part) -> Part:
+        """Give a worker's wait for a server the program's own stacks, in place of that server's."""
+        calls = (piece for piece in self.snapshot.work if piece.state is ThreadState.UPSTREAM)
+        doing, stacks = Doing(ThreadState.UPSTREAM), microseconds_by_stack(calls)
+        function = main_function(self._table, stacks, doing)
+        return Part(waiting.weight, doing, (), function=function, stacks=stacks)
+
+    @cached_property
+    def state(self) -> ThreadState:
+        """The thread state of `work`. A mixture of states counts as on CPU."""
+        if self.part.doing and isinstance(self.part.doing.about, InChildren):
+            return ThreadState.CHILD
+        return self.work.state or ThreadState.ON_CPU
+
+    def _holding_the_gil(self) -> Part | None:
+        """Return the CPU time of the function that waits for the GIL, if it has most CPU time.
+
+        The threads in that function then wait for each other. Otherwise the result is None.
+        """
+        on_cpu = [piece for piece in self.snapshot.work if piece.state is ThreadState.ON_CPU]
+        inside = self._within(self.part.function, on_cpu)
+        if not majority(on_cpu, set(inside).__contains__):
+            return None
+        return replace(self.part, doing=COMPUTING, stacks=microseconds_by_stack(inside))
+
+    @cached_property
+    def place(self) -> Place | None:
+        """The short call path that names `work` in a headline; None if no function can be named."""
+        work = self.work
+        if not self._is_part or self.state is ThreadState.TRANSACTION:
+            return None  # The user of a database knows statements, and no C functions.
+        is_unnamed = (
+            self.state is not ThreadState.ON_CPU or self.code.unnamed_code or self.code.is_in_kernel
+        )
+        if work.function is None and is_unnamed:
+            return None
+        blamed = work.function and work.function.frame
+        # The headline will give the number and the time of all calls, so it may name only functions
+        # that nearly all of the calls come from.
+        if self.has_all_calls:
+            place = place_of(self._table, work.stacks, blamed, True, MIN_SHARE_OF_CHAIN)
+            return place and replace(place, shares=(1.0,) * len(place.shares))
+        place = place_of(self._table, work.stacks, blamed, self.state is not ThreadState.ON_CPU)
+        # The functions by which the outline names a route's row stand for all of that row.
+        named = self.around_work.chain if self.subject.is_of_requests else ()
+        given = {function.frame for function in named}
+        return place and place.measured_in(self._table, self.around_work.stacks, given)
+
+    @cached_property
+    def has_all_calls(self) -> bool:
+        """Whether the cause is a whole row of repeated calls, so that the row's count applies."""
+        row = self.row
+        return row is not None and row.is_repeated and self.part is self.around_work
+
+    @cached_property
+    def around_work(self) -> Part:
+        """The outermost ancestor of `work` that spends its time in the same way, or else `work`.
+
+        The outer functions of `place` may have more time than `work`. This part has all of it.
+        """
+        work = self.work
+        alike = (part for part in walk(self.subject.outline.parts) if part.doing == work.doing)
+        return next(
+            (
+                part
+                for part in alike
+                if any(descendant is work for descendant in walk(part.children))
+            ),
+            work,
+        )
+
+    @cached_property
+    def waits_as_task(self) -> bool:
+        """Whether a request is a coroutine or goroutine that waits while its thread is idle."""
+        about = self.part.doing.about if self.part.doing else None
+        return self.row is not None and not isinstance(about, Row)
+
+    @cached_property
+    def has_function(self) -> bool:
+        """Whether the time of `work` belongs to a function of the application or of a package."""
+        return self.work.function is not None
+
+    @cached_property
+    def slices(self) -> list[Slice]:
+        """The time that the program's threads spent in the cause's state and function."""
+        in_state = [piece for piece in self.snapshot.work if piece.state is self.state]
+        return self._within(self.work.function, in_state)
+
+    def _within(self, function: AppFunction | None, slices: Sequence[Slice]) -> list[Slice]:
+        """Return the slices that have ``function`` on their stack; all of them if it is None."""
+        return list(slices) if function is None else self.snapshot.stacks.within(function, slices)
+
+    @cached_property
+    def program(self) -> ProgramMetrics:
+        """The counters of the processes that may explain the cause.
+
+        For a wait for a server, only the waiting processes count. The others may call other
+        servers.
+        """
+        pids = {piece.pid for piece in self.slices}
+        is_call = self.state is ThreadState.UPSTREAM and pids
+        return self.snapshot.program.only(pids) if is_call else self.snapshot.program
+
+    @cached_property
+    def is_typical(self) -> bool:
+        """Whether counters of the whole program describe the cause.
+
+        They do not if the cause is that of the tail latency, which only a few requests have.
+        """
+        route = self.subject.route
+        return route is None or not (route.is_tail and self.subject.is_of_requests)
+
+    @cached_property
+    def is_unexplained(self) -> bool:
+        """Whether the cause is a wait of unknown purpose, or one that may be by design.
+
+        Examples are a request that no thread works on, a command that reads its input, and a main
+        loop that sleeps between its rounds.
+        """
+        if self.row is not None:
+            # In an unknown protocol, a thread may write only when there is something to say.
+            may_be_no_request = self.subject.route is not None and self.subject.route.is_unparsed
+            if may_be_no_request and self.reason and self.reason.state in _WITHOUT_WORK:
+                return True
+            if self.row.hops or self.row.behind or self.part.state in _EXPLAINED_WAITS:
+                return False
+            reason = self.reason
+            return reason is not None and reason.state in _WITHOUT_WORK and not reason.function
+        if self.state in (ThreadState.WAITING, ThreadState.INPUT, ThreadState.KERNEL):
+            return True
+        if self.state is not ThreadState.SLEEP or self.subject.run is not None:
+            return False
+        # A sleep in the application's outermost function is taken for the pace of its main loop.
+        return not any(call_path(self._table, stack).callers_of_owner for stack in self.part.stacks)
+
+    @cached_property
+    def waits_for_collector(self) -> bool:
+        """Whether the requests stand still during garbage collections."""
+        return self.reason is not None and self.reason.is_garbage_collection
+
+    # The groups of measurements
+
+    @property
+    def groups(self) -> tuple[object, ...]:
+        """The objects whose measurements a label rule may test."""
+        return self, self.stacks, self.code, self.counters, self.network, self.database
+
+    @cached_property
+    def stacks(self) -> CauseStacks:
+        """What the functions on the cause's stacks reveal, such as garbage collection."""
+        has_most_time = self.work.weight > self.subject.outline.working / 2
+        return CauseStacks(
+            self.snapshot,
+            self.work,
+            self.state,
+            self.slices,
+            self.row,
+            self.is_typical,
+            has_most_time,
+        )
+
+    @cached_property
+    def code(self) -> CauseCode:
+        """Whose code runs, if the cause is in no function of the application."""
+        return CauseCode(self.snapshot, self.state, self.slices, self.has_function)
+
+    @cached_property
+    def counters(self) -> CauseCounters:
+        """The program's use of CPUs, I/O, threads and child processes."""
+        about = self.part.doing.about if self.part.doing else None
+        commands = about if self.subject.run is not None and isinstance(about, InChildren) else None
+        return CauseCounters(self.snapshot, self.program, commands)
+
+    @cached_property
+    def network(self) -> CauseNetwork:
+        """The calls to other servers, and the responses to clients."""
+        request_rate, route = self.snapshot.request_rate, self.subject.route
+        return CauseNetwork(self.program, request_rate, route, self.row, self.phase, self.reason)
+
+    @cached_property
+    def database(self) -> CauseDatabase:
+        """The queries that the program runs or waits for, and their lock waits."""
+        return CauseDatabase(self.program, self.snapshot.traffic, self.part, self.row)
+
+
+def _reason_of(part: Part) -> Reason | None:
+    """Return what an awaited thread did, if that is what the part stands for."""
+    about = part.doing.about if part.doing else None
+    return about.reason if isinstance(about, ReasonOfRow) else None
+
+
+def _has_end_of(other: Part, part: Part) -> bool:
+    """Return whether ``part`` is ``other``, or passes through the last function of ``other``."""
+    return part is other or any(function.frame == other.end for function in part.chain)
+
+
+def _merged(parts: Sequence[Part], largest: Part) -> Part:
+    """Return one part for the same function in several states, such as writing and flushing."""
+    weight, stacks = sum(part.weight for part in parts), Counter[int]()
+    for part in parts:
+        stacks.update(
+            {stack: round(count * part.weight / weight) for stack, count in part.stacks.items()}
+        )
+    function = largest.chain[-1] if len(parts) > 1 else largest.function
+    return replace(largest, weight=weight, stacks=stacks, function=function)

@@ -1,0 +1,139 @@
+"""Rates and shares of a whole program that may explain a cause: CPU, I/O, threads and children.
+
+A cause is the part of a program's time that stands out. Its stacks may show only that ``write`` is
+hot. The kernel's counters add that there are 400,000 calls per CPU second with 12 bytes each, which
+lets a rule in `label_rules` say "unbuffered I/O". All values cover the diagnosed time range.
+"""
+
+from __future__ import annotations
+
+from functools import cached_property
+
+from msgspec import Struct
+
+from kvtop.analysis.command.time_breakdown import InChildren
+from kvtop.analysis.functions.native_work import GARBAGE_COLLECTION, share_of
+from kvtop.analysis.wall_time.slices import Slice, waiter_count
+from kvtop.diagnosis.decision_table import ratio
+from kvtop.diagnosis.metrics import ProgramMetrics
+from kvtop.diagnosis.snapshot import Snapshot
+from kvtop.model.events import KernelState, ThreadState
+from kvtop.model.profile.runtime_frames import COLLECTOR_THREADS
+
+_MAX_SECONDS_OF_SMALL_TASK = 0.1
+"""Starting a process takes a few milliseconds, which does not matter if it then runs longer."""
+
+
+class CauseCounters(Struct, frozen=True, dict=True):
+    """The measurements that come from the counters of the processes behind one cause."""
+
+    snapshot: Snapshot
+    program: ProgramMetrics
+    child_commands: InChildren | None
+    """The child processes that a finished command waited for, if that wait is the cause."""
+
+    @cached_property
+    def cores(self) -> float:
+        """The mean number of cores that the program uses."""
+        return self.program.cpu_cores
+
+    @cached_property
+    def share_of_collector_threads(self) -> float:
+        """The share of the program's CPU time in the garbage collector, in any thread."""
+        threads = self.program.cpu_share_of_threads(COLLECTOR_THREADS)
+        return max(threads, share_of(self.snapshot.profile, GARBAGE_COLLECTION))
+
+    @cached_property
+    def kernel_share(self) -> float:
+        """The share of the program's CPU time that is spent in the kernel."""
+        return ratio(self.program.kernel_cores, self.cores)
+
+    @cached_property
+    def io_calls_per_cpu_second(self) -> float:
+        """The number of read and write system calls per second of CPU time."""
+        return ratio(self.program.io_calls_per_second, self.cores) if self.cores else 0.0
+
+    @cached_property
+    def bytes_per_io_call(self) -> float:
+        """The mean size of a read or write."""
+        return ratio(self.program.io_bytes_per_second, self.program.io_calls_per_second)
+
+    @cached_property
+    def io_calls_per_request(self) -> float:
+        """The reads and writes per served request; infinite unless all requests are traced."""
+        return ratio(self.program.io_calls_per_second, self.snapshot.request_rate)
+
+    @cached_property
+    def io_bytes_per_request(self) -> float:
+        """The bytes read and written per served request; infinite unless all are traced."""
+        return ratio(self.program.io_bytes_per_second, self.snapshot.request_rate)
+
+    @cached_property
+    def has_untraced_clients(self) -> bool:
+        """Whether the program receives requests whose number is unknown."""
+        has_clients = any(process.receives_requests for process in self.program.processes)
+        return has_clients and not self.snapshot.request_rate
+
+    @cached_property
+    def threads_started(self) -> float:
+        """How many threads the program has started in all."""
+        return self.program.total(lambda interval: interval.threads_started)
+
+    @cached_property
+    def threads_per_second(self) -> float:
+        """How many threads the program starts per second of wall time."""
+        return self.program.threads_started_per_second
+
+    @cached_property
+    def threads_per_cpu_second(self) -> float:
+        """How many threads the program starts per second of its CPU time."""
+        return ratio(self.threads_per_second, self.cores)
+
+    @cached_property
+    def processes_started(self) -> float:
+        """How many processes the program has started in all."""
+        return self.program.total(lambda interval: interval.child_processes.started)
+
+    @cached_property
+    def processes_per_second(self) -> float:
+        """How many processes the program starts per second of wall time."""
+        return self.program.processes_started_per_second
+
+    @cached_property
+    def processes_per_cpu_second(self) -> float:
+        """How many processes the program starts per second of its CPU time."""
+        return ratio(self.processes_per_second, self.cores)
+
+    @cached_property
+    def has_slow_children(self) -> bool:
+        """Whether the children take their time for their own work, and not for their start."""
+        commands = self.child_commands
+        return self.snapshot.children.function is not None or (
+            commands is not None
+            and commands.lifetime_seconds > _MAX_SECONDS_OF_SMALL_TASK * len(commands.spans)
+        )
+
+    @cached_property
+    def _gil_waits(self) -> list[Slice]:
+        return [piece for piece in self.snapshot.work if piece.state is ThreadState.GIL]
+
+    @cached_property
+    def gil_waiters(self) -> int:
+        """The number of threads that wait for the global interpreter lock."""
+        return waiter_count(self._gil_waits) if self._gil_waits else 0
+
+    @cached_property
+    def share_of_gil_waits(self) -> float:
+        """The share of their wall time that the `gil_waiters` spend waiting for that lock."""
+        return self.snapshot.program.share_of_thread_time(self._gil_waits)
+
+    @cached_property
+    def share_of_flushes(self) -> float:
+        """The share of the program's disk wait time that is in flushes, such as fsync."""
+        flushes, others = map(self.program.seconds_in, (KernelState.SYNC, KernelState.DISK))
+        return ratio(flushes, flushes + others)
+
+    @cached_property
+    def disk_read_rate(self) -> float:
+        """The bytes per second that the program reads from block devices."""
+        return self.program.disk_read_bytes_per_second

@@ -1,0 +1,79 @@
+"""Finds the database queries behind a cause, and measures their waits for locks.
+
+A cause is the part of a program's time that stands out. The program may be the client of a
+database, or the database itself. Periodic polls find the current query of either. If a database's
+requests are traced, each SQL statement is also a `Route`, with a rate and latencies. The rules in
+`label_rules` use both to quote a query, and to tell a hot row from a long transaction.
+"""
+
+from __future__ import annotations
+
+from functools import cached_property
+
+from msgspec import Struct
+
+from kvtop.analysis.outline.model import Part
+from kvtop.analysis.requests.outline import (
+    Statement,
+    blocked_statements,
+    typical_lock_wait,
+)
+from kvtop.analysis.requests.routes import Route, Traffic
+from kvtop.analysis.requests.table import Row
+from kvtop.diagnosis.metrics import ProgramMetrics
+
+
+class CauseDatabase(Struct, frozen=True, dict=True):
+    """The measurements of the queries behind one cause. An unknown query is ""."""
+
+    program: ProgramMetrics
+    traffic: Traffic | None
+    """The traced requests that the program has served; None if none were traced."""
+    part: Part
+    """The cause's node in the outline, the tree of where the time goes."""
+    row: Row | None
+    """For slow requests: the component of their latency that has the cause."""
+
+    @cached_property
+    def share_of_blocked_query(self) -> float:
+        """The share of the polled queries that were waiting for a lock."""
+        return self.program.blocked_query_share
+
+    @cached_property
+    def awaited_query(self) -> str:
+        """The query that polls found the program waiting for.
+
+        It is empty for traced requests, because their outline shows the query already.
+        """
+        return "" if self.row else self.program.query
+
+    @cached_property
+    def executed_query(self) -> str:
+        """The query that the program runs, if it is a database."""
+        return self.program.executing_query
+
+    @cached_property
+    def blocked_statement(self) -> Route | None:
+        """The traced statement that is the cause, or else the one that waits longest for locks."""
+        traffic, doing = self.traffic, self.part.doing
+        if traffic is None:
+            return None
+        if doing is not None and isinstance(doing.about, Statement):
+            return traffic.route(doing.about.text)
+        return traffic.route(next(iter(blocked_statements(traffic)), ""))
+
+    @cached_property
+    def statement(self) -> str:
+        """The text of `blocked_statement`, or else of the blocked query that polls have found."""
+        statement = self.blocked_statement
+        return statement.name if statement else self.program.blocked_query
+
+    @cached_property
+    def rate_of_blocked_statement(self) -> float:
+        """How often `blocked_statement` runs per second."""
+        return self.blocked_statement.rate if self.blocked_statement else 0.0
+
+    @cached_property
+    def typical_lock_wait(self) -> float:
+        """The seconds for which `blocked_statement` typically waits for a lock."""
+        return typical_lock_wait(self.blocked_statement) if self.blocked_statement else 0.0

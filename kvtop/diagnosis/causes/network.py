@@ -1,0 +1,120 @@
+"""Measures the calls to other servers, and the responses to clients, that belong to a cause.
+
+A cause is the part of a program's time that stands out. The rules in `label_rules` use these
+measurements to recognize N+1 queries, large results or timeouts. There are two sources. Traced
+requests give numbers per request, which are 0 if the cause is not one of requests. Periodic polls
+of the program's sockets give rougher numbers for any program.
+"""
+
+from __future__ import annotations
+
+from functools import cached_property
+
+from msgspec import Struct
+
+from kvtop.analysis.requests.slow_route import SlowRoute
+from kvtop.analysis.requests.stages import Phase
+from kvtop.analysis.requests.table import Reason, Row
+from kvtop.diagnosis.decision_table import ratio
+from kvtop.diagnosis.metrics import ProgramMetrics
+from kvtop.util.connections import DNS_PORT_SUFFIX
+
+
+class CauseNetwork(Struct, frozen=True, dict=True):
+    """The measurements of the network traffic behind one cause."""
+
+    program: ProgramMetrics
+    request_rate: float
+    """The requests that the program serves per second; 0 unless all of them are traced."""
+    route: SlowRoute | None
+    """The slow requests, such as those of ``GET /orders``, if there are any."""
+    row: Row | None
+    """The component of their latency that has the cause. Its hops are calls to other servers."""
+    phase: Phase | None
+    """What the requests do during `row`, such as queuing or calling."""
+    reason: Reason | None
+    """What the thread that the requests depend on did for most of `row`'s time."""
+
+    @cached_property
+    def is_in_other_server(self) -> bool:
+        """Whether the requests spend the cause's time in a server that the program calls."""
+        return self.row is not None and bool(self.row.hops)
+
+    @cached_property
+    def calls(self) -> float:
+        """How many calls each request makes in `row`; 0 unless the cause is calling a server."""
+        return (self.row.calls or 0.0) if self.row and self.phase is Phase.CALLING else 0.0
+
+    @cached_property
+    def writes(self) -> float:
+        """How many writes send one response; 0 unless the cause is sending responses."""
+        return self.row.writes if self.row and self.phase is Phase.SENDING else 0.0
+
+    @cached_property
+    def workers(self) -> int:
+        """The number of threads that work on the route's requests; 0 if that is unknown."""
+        return self.route.workers if self.route else 0
+
+    @cached_property
+    def workers_call_server(self) -> bool:
+        """Whether requests queue in this program while its workers wait for another server."""
+        is_queued = self.phase is Phase.QUEUED and self.row is not None and not self.row.hops
+        return is_queued and self.reason is not None and bool(self.reason.hops)
+
+    @cached_property
+    def overlap_of_calls(self) -> float:
+        """The summed duration of a request's calls, divided by the time in which any is in flight.
+
+        Four calls of 10 ms give 1 if they are made one after the other, and 4 if all at once.
+        """
+        return ratio(self.row.call_seconds, self.row.times.mean) if self.row else 0.0
+
+    @cached_property
+    def largest_call(self) -> Row | None:
+        """The call with the largest response. Parsing that may take longer than waiting for it."""
+        route = self.route
+        if route is None or self.row is None:
+            return None
+        rows = [self.row] if self.row.hops else route.table.rows
+        calls = (row for row in rows if row.phase is Phase.CALLING and len(row.hops) == 1)
+        return max(calls, key=lambda row: row.call_bytes, default=None)
+
+    @cached_property
+    def response_bytes(self) -> float:
+        """The bytes that the `largest_call` fetches per request."""
+        return self.largest_call.call_bytes if self.largest_call else 0.0
+
+    @cached_property
+    def connections_per_second(self) -> float:
+        """How many connections the program opens per second.
+
+        Polls miss brief connections. If traced requests spend their time connecting, each request
+        is taken to open one.
+        """
+        if self.phase is Phase.CONNECTING:
+            return self.request_rate
+        return self.program.new_connections_per_second
+
+    @cached_property
+    def is_delayed_by_nagle(self) -> bool:
+        """Whether most polls of the sockets found a small segment that was held back."""
+        return any(process.is_delayed_by_nagle for process in self.program.processes)
+
+    @cached_property
+    def waits_for_name_server(self) -> bool:
+        """Whether the awaited server has the port of DNS."""
+        return self.program.peer.endswith(DNS_PORT_SUFFIX)
+
+    @cached_property
+    def intervals_with_timeouts(self) -> int:
+        """The number of readings, about one per second, in which a call got no response."""
+        return self.program.intervals_with_timeouts
+
+    @cached_property
+    def share_of_same_concurrency(self) -> float:
+        """The share of readings that found the most common number of calls in flight.
+
+        It is meant for batch jobs, and so is 0 if the program's own clients wait.
+        """
+        calls = self.program.upstream_calls
+        return calls.steady_share if calls and not calls.waiting_clients and not self.row else 0.0

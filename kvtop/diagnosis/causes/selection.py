@@ -1,0 +1,83 @@
+"""Picks the one part of a program's time that the headline will be about.
+
+The input is a subject: what somebody waits for (a command's run, the requests of a slow route, or
+the program's work), with its outline, the tree of where that time goes. The nodes of the tree are
+called parts. `verdict` gets the chosen part as a `Cause`. For example:
+
+    10 s  a command's run
+    ├ 4.5 s  waiting for input in read_job
+    ├ 4.0 s  on CPU in render
+    └ 1.5 s  other
+
+The parts that stand out are tried in order of size. A wait for input may be by design, so it is
+passed over unless it has more than half of the time. The cause is therefore ``render``.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+
+from kvtop.analysis.outline.causes import causes
+from kvtop.analysis.outline.model import Doing, Outline, Part, walk
+from kvtop.analysis.wall_time.slices import microseconds_by_stack
+from kvtop.diagnosis.causes.cause import Cause
+from kvtop.diagnosis.snapshot import Snapshot
+from kvtop.diagnosis.subjects import Subject
+from kvtop.model.events import ThreadState
+
+
+def cause_of(snapshot: Snapshot, subject: Subject) -> Cause | None:
+    """Return the part of a subject that stands out most; None if the subject has no time at all.
+
+    If nothing stands out, the cause of a route is its largest part. That of any other subject is
+    all time in the most common thread state.
+    """
+    outline = subject.outline
+    candidates = subject.run.causes if subject.run is not None else causes(outline)
+    if not subject.is_in_seconds:
+        candidates = [part for part in candidates if not _is_supervisors_wait(part, outline)]
+        # A handler's wait for another thread goes first, because it tells both halves: the wait
+        # says who suffers, and `other_side` adds what the awaited thread does.
+        candidates = sorted(candidates, key=lambda part: part.state is not ThreadState.THREAD)
+    for part in candidates:
+        cause = Cause(snapshot, subject, _widened(part, outline))
+        # A wait that may be by design does not overrule what was measured beside it.
+        if not cause.is_unexplained or part.weight > outline.total / 2:
+            return cause
+    if not outline.total:
+        return None
+    if subject.is_of_requests and outline.parts:
+        return Cause(snapshot, subject, max(outline.parts, key=lambda part: part.weight))
+    return Cause(snapshot, subject, _all_in_main_state(snapshot, outline), is_part=False)
+
+
+def _all_in_main_state(snapshot: Snapshot, outline: Outline) -> Part:
+    """Make up a part with all time in the largest thread state. Mixed time counts as on CPU."""
+    weights = defaultdict[ThreadState, float](float)
+    for part in outline.parts:
+        weights[part.state or ThreadState.ON_CPU] += part.weight
+    weights[ThreadState.ON_CPU] += outline.total - sum(weights.values())
+    state = max(weights, key=weights.__getitem__)
+    stacks = microseconds_by_stack(piece for piece in snapshot.work if piece.state is state)
+    return Part(weights[state], Doing(state), (), stacks=stacks)
+
+
+def _is_supervisors_wait(part: Part, outline: Outline) -> bool:
+    """Return whether a part is a wait outside of any named function, with at most half of the time.
+
+    Such a part is taken for a few supervising threads that wait for those that do the work.
+    """
+    is_wait = part.state not in (None, ThreadState.ON_CPU, ThreadState.TRANSACTION)
+    return is_wait and part.function is None and part.weight <= outline.total / 2
+
+
+def _widened(cause: Part, outline: Outline) -> Part:
+    """Replace a part that has less than half of the working time by its parent, repeatedly.
+
+    The parent must stand out too, spend its time in the same way, and be a chain of several calls.
+    """
+    for part in walk(outline.parts):
+        is_same_work = part.stands_out and len(part.chain) > 1 and part.doing == cause.doing
+        if is_same_work and cause in part.children and cause.weight < outline.working / 2:
+            return _widened(part, outline)
+    return cause

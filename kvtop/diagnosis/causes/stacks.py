@@ -1,0 +1,184 @@
+"""Recognizes kinds of work by the functions on the stacks of a cause.
+
+A cause is the part of a program's time that stands out. If 120 of its 200 samples have ``memcpy``
+or ``malloc`` on their stack, `share_of_copying` is 0.6. The rules in `label_rules` compare such
+measurements with their limits. All shares are between 0 and 1.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Sequence
+from functools import cached_property
+
+from msgspec import Struct
+
+from kvtop.analysis.functions.native_work import GARBAGE_COLLECTION, NativeWork, recognize, share_of
+from kvtop.analysis.outline.model import IMPORTING, Part
+from kvtop.analysis.requests.stages import Phase
+from kvtop.analysis.requests.table import Row
+from kvtop.analysis.wall_time.slices import Slice
+from kvtop.analysis.wall_time.sqlite_backoff import is_sqlite_backoff
+from kvtop.analysis.wall_time.stack_traits import StackTraits
+from kvtop.diagnosis.decision_table import ratio
+from kvtop.diagnosis.snapshot import Snapshot
+from kvtop.model.events import ThreadState
+from kvtop.model.profile.code_origin import is_in_extension_module, is_in_runtime
+from kvtop.model.profile.frames import Frame
+from kvtop.model.profile.hotspots import leaves_of, share_with, system_calls
+from kvtop.model.profile.model import Profile
+
+_COPYING = (
+    r"_*(GI_|libc_|int_|[jtm][eci]_)*([mc]alloc|realloc|free|mem(cpy|move))\w*"
+    r"|operator (new|delete).*|runtime\.(mallocgc|memmove|growslice)"
+)
+"""Matches the functions that allocate, free or copy memory in C, C++ and Go."""
+_PAGE_FAULT = "asm_exc_page_fault|el0_da"  # x86-64 and arm64
+_SYSCALL_ENTRY = "do_syscall_64|el0_svc"
+_ALWAYS_INLINED = re.compile(
+    r"<?(std|core|alloc|__gnu_cxx)::.*::"
+    r"(operator\W+|begin|end|size|deref|index|next|add|sqrt|precondition_check)"
+)
+"""Matches trivial functions of the C++ and Rust libraries, which an optimized build inlines."""
+_DATABASE_CALL = re.compile(r"\.(execute\w*|commit)\b")
+
+
+class CauseStacks(Struct, frozen=True, dict=True):
+    """The measurements that come from the stacks of one cause."""
+
+    snapshot: Snapshot
+    work: Part
+    """The node of the tree of time (the outline) whose stacks explain the cause."""
+    state: ThreadState
+    slices: Sequence[Slice]
+    """The time of each thread in the cause's state and function."""
+    row: Row | None
+    """For slow requests: the component of their latency that has the cause, such as a queue."""
+    is_typical: bool
+    """False if the cause concerns only the few slowest requests."""
+    has_most_time: bool
+    """Whether `work` has over half of the outline's time, not counting run-queue delay."""
+
+    @cached_property
+    def _traits(self) -> StackTraits:
+        """What the cause's most common stack says, such as that it is in an event loop."""
+        most_common = Counter(self.work.stacks).most_common(1)
+        return self.snapshot.stacks.timeline.traits(most_common[0][0] if most_common else None)
+
+    @cached_property
+    def _samples(self) -> Profile:
+        return Profile.from_counts(self.snapshot.profile.table, self.work.stacks)
+
+    @cached_property
+    def _native_samples(self) -> Profile:
+        """The cause's samples, with native frames if possible.
+
+        Stacks that were read from a runtime such as CPython have no native frames. If the cause has
+        most of the time, all of perf's samples of the same threads stand in for them.
+        """
+        has_native_leaves = any(not frame.language for frame in leaves_of(self._samples))
+        is_most = self.has_most_time and self.is_typical
+        if has_native_leaves or not is_most:
+            return self._samples
+        tids, by_thread = (
+            {piece.tid for piece in self.slices},
+            self.snapshot.profile.counts_by_thread,
+        )
+        own = {origin: counts for origin, counts in by_thread.items() if origin.tid in tids}
+        return Profile(self.snapshot.profile.table, counts_by_thread=own)
+
+    @cached_property
+    def known_work(self) -> NativeWork | None:
+        """The largest activity that library functions reveal, such as compression or a table scan.
+
+        For slow requests, it may be the activity of another process that they wait for.
+        """
+        if self.row is None or (self.row.phase is Phase.QUEUED and not self.row.hops):
+            is_on_cpu = self.state is ThreadState.ON_CPU
+            return recognize(self._native_samples) if is_on_cpu else None
+        is_tail = not self.is_typical
+        working = (
+            reason for reason in self.row.reasons if reason.state is not ThreadState.RUNNABLE
+        )
+        main = max(working, key=lambda reason: reason.times.of(is_tail), default=None)
+        return main.native if main else None
+
+    @cached_property
+    def share_of_known_work(self) -> float:
+        """The share of the CPU time that is `known_work`. Stacks without names may hide more."""
+        return self.known_work.share if self.known_work else 0.0
+
+    @cached_property
+    def share_of_collector(self) -> float:
+        """The share of the cause's samples in the garbage collector."""
+        return share_of(self._native_samples, GARBAGE_COLLECTION)
+
+    @cached_property
+    def share_of_copying(self) -> float:
+        """The share of the cause's samples that allocate, free or copy memory."""
+        return share_with(self._native_samples, _COPYING)
+
+    @cached_property
+    def share_of_page_faults(self) -> float:
+        """The share of the cause's samples in the kernel's page fault handler."""
+        return share_with(self._native_samples, _PAGE_FAULT)
+
+    @cached_property
+    def share_of_system_calls(self) -> float:
+        """The share of the cause's samples inside system calls."""
+        return share_with(self._native_samples, _SYSCALL_ENTRY)
+
+    @cached_property
+    def system_calls(self) -> list[str]:
+        """The names of the system calls with the most samples."""
+        return list(system_calls(self._native_samples))
+
+    @cached_property
+    def uninlined_functions(self) -> list[Frame]:
+        """The sampled functions of C++ and Rust that any optimizer would have inlined."""
+        leaves = leaves_of(self._native_samples)
+        # A runtime such as V8 is so large that some of these are left even in a release build.
+        has_runtime = self.work.function is not None and bool(self.work.function.frame.language)
+        trivial = (frame for frame in leaves if _ALWAYS_INLINED.fullmatch(frame.symbol))
+        return [
+            frame
+            for frame in trivial
+            if (is_in_extension_module(frame) if has_runtime else not is_in_runtime(frame))
+        ]
+
+    @cached_property
+    def uninlined_count(self) -> int:
+        """The number of `uninlined_functions`."""
+        return len(self.uninlined_functions)
+
+    @cached_property
+    def share_of_uninlined(self) -> float:
+        """The share of the cause's samples that is self time of `uninlined_functions`."""
+        leaves = leaves_of(self._native_samples)
+        return ratio(sum(leaves[frame] for frame in self.uninlined_functions), leaves.total())
+
+    @cached_property
+    def is_importing(self) -> bool:
+        """Whether most of the cause's time is spent while a module is being imported."""
+        return self.work.imported is not None or self.work.doing == IMPORTING
+
+    @cached_property
+    def in_event_loop(self) -> bool:
+        """Whether an event loop has called the cause's function, and so blocks when that does."""
+        return self.work.function is not None and self._traits.in_event_loop
+
+    @cached_property
+    def connects(self) -> bool:
+        """Whether the cause's time goes to opening connections."""
+        is_connecting = self.row is not None and self.row.phase is Phase.CONNECTING
+        return is_connecting or self._traits.connects
+
+    @cached_property
+    def is_in_busy_handler(self) -> bool:
+        """Whether a sleep looks like SQLite's busy handler, which retries a locked database.
+
+        It does if it is inside a database call, or lasts for the times that SQLite backs off.
+        """
+        is_in_call = any(map(_DATABASE_CALL.search, self._traits.calls))
+        return (self._traits.in_library and is_in_call) or is_sqlite_backoff(self.slices)
