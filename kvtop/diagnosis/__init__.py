@@ -1,17 +1,22 @@
 """Explains why a program is slow, from what was observed.
 
-A diagnosis is these steps, and nothing goes back:
+The result is a list of findings. Each has a headline, often an outline (a short tree of where the
+time goes), and at most one recommendation. A diagnosis takes these steps, in this order:
 
-1. `snapshot` collects everything that may be read.
-2. `subjects` outlines what somebody waits for, and `impact` says whether that is a problem.
-3. `causes` picks the part that stands out. `places` names it by a path, and `other_side` says
-   what a lock's holder, a server or a child did meanwhile.
-4. The first of the `label_rules` that applies names its work, and may give advice.
-5. `limits` are checked for each process and the host, and `searches` look for hangs and leaks.
-6. `verdict` puts all that in a fixed order, and `subject_findings` and `summary` choose the words.
+1. `snapshot` collects the measurements of one time range.
+2. `subjects` makes the outline of what somebody waits for: a command's run, slow requests, or the
+   program's work. `impact` says whether that is a problem.
+3. `causes` picks the part of the outline that stands out. `places` names it by a short call path,
+   and `other_side` says what a lock's holder, a server or a child did meanwhile.
+4. The first of the `label_rules` that applies names the kind of work, such as "N+1 queries", and
+   may give advice.
+5. `limits` checks each process and the host for exhausted resources, and `searches` looks for hangs
+   and leaks.
+6. `verdict` puts the findings in a fixed order. `subject_findings` and `summary` choose the words.
 
-`analyzer` does this every few seconds. `diagnoser` is the entry point: it finishes the
-`finding_templates` on each call, so that their numbers are those of the panes.
+`analyzer` does this every few seconds. `diagnoser` is the entry point: on each call, it fills the
+latest numbers into the `finding_templates`, so that they agree with the dashboard's panes.
+`machine` and `cluster` have the rules for a whole machine and for a Raft cluster.
 
 The package reads only the run's state, never /proc or a source file, so a replay gets the same
 diagnosis as the live run. CONTRIBUTING.md shows how to add a rule.

@@ -1,4 +1,8 @@
-"""Everything that the diagnosis can say, for docs/diagnosis.md and the corpus's coverage."""
+"""Lists every rule of the diagnosis, with its ID and its description.
+
+The reference documentation is generated from these lists. The tests use them to check that each
+rule is reported for some recording in corpus/. A diagnosis itself does not read them.
+"""
 
 from __future__ import annotations
 
@@ -16,20 +20,21 @@ from kvtop.diagnosis.summary import SUMMARIES
 from kvtop.diagnosis.waiters import Wait
 from kvtop.diagnosis.wording.phrases import activity
 
-_OF_FINDINGS: Mapping[str, Sequence[Row[Any]]] = {
+_TABLES_WITH_FINDINGS: Mapping[str, Sequence[Row[Any]]] = {
     "Known kinds of work": LABEL_RULES,
     "Limits": LIMITS,
     "Limits of a machine and its services": MACHINE_ROWS,
     "Limits of a cluster": CLUSTER_ROWS,
 }
+"""The tables whose IDs appear in findings. The others only decide whether there is a problem."""
 TABLES: Mapping[str, Sequence[Row[Any]]] = {
     "When the program's work is a problem": AWAITED,
     "When a route is a problem": (*SLOW, ORDINARY),
-    **_OF_FINDINGS,
+    **_TABLES_WITH_FINDINGS,
 }
-"""By title."""
+"""All decision tables, by title."""
 DESCRIPTIONS: Mapping[str, Mapping[str, str]] = {
-    **{title: {row.id: row.about for row in rows} for title, rows in _OF_FINDINGS.items()},
+    **{title: {row.id: row.about for row in rows} for title, rows in _TABLES_WITH_FINDINGS.items()},
     "Other causes": {
         **{id_: f"The cause {activity(Wait(state))}." for state, (id_, _) in UNLABELED.items()},
         SLOW_ENDPOINT[0]: "Requests queue, or wait for another server or a CPU.",
@@ -42,7 +47,7 @@ DESCRIPTIONS: Mapping[str, Mapping[str, str]] = {
         "machine-load": "How much of a machine's CPUs, memory and busiest disk is in use.",
     },
 }
-"""By title: a sentence for each ID."""
+"""A sentence for each rule ID, grouped by the title of its section in the documentation."""
 
 RULE_IDS = frozenset[str]().union(*DESCRIPTIONS.values())
 """All values of `Finding.rule_id`."""

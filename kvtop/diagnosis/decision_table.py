@@ -1,8 +1,18 @@
-"""Tables of rows that apply if all of their conditions hold, and the record of applying them.
+"""The form in which the rules of the diagnosis are written: tables of rows with conditions.
 
-A row is about some facts: an object whose measurements are `functools.cached_property`, so that
-each is computed at most once, and only if a row gets as far as asking for it. ``--explain`` is
-made from the rows.
+A row applies if all of its conditions hold. A condition compares one measurement with a limit. The
+measurements belong to an object that is called the facts, such as a process or a host. They are
+`functools.cached_property`, so each is computed at most once, and only if a row gets as far as
+asking for it. For example, the row "cpu-steal" has these conditions:
+
+    at_least(Host.stolen_share, 0.1, "A few percent are normal in any cloud.")
+    at_least(Host.stolen_cores, 0.1, "On an idle host, the share is noise.")
+
+A `Trace` applies rows and records each comparison, which ``--explain`` then prints:
+
+    cpu-steal: no match
+      yes  stolen_share at least 0.1: measured 0.2
+      no   stolen_cores at least 0.1: measured 0.04
 """
 
 from __future__ import annotations
@@ -40,7 +50,7 @@ class GroupedFacts(ABC):
 
 
 class Condition(Struct, frozen=True):
-    """One measurement against a value."""
+    """The comparison of one measurement with a limit."""
 
     measurement: Measurement
     comparison: str
@@ -50,12 +60,12 @@ class Condition(Struct, frozen=True):
 
     @property
     def name(self) -> str:
-        """That of the measurement."""
+        """The name of the measured property, which ``--explain`` prints."""
         return cast("cached_property[object]", self.measurement).attrname or ""
 
     @property
     def text(self) -> str:
-        """Such as ``calls at least 10``."""
+        """The condition in words, such as ``calls at least 10``."""
         if self.comparison == "is":
             return self.name if self.limit else f"not {self.name}"
         if self.comparison == "one of":
@@ -103,25 +113,29 @@ def lacks(measurement: Measurement) -> Condition:
 
 
 def nothing(facts: object) -> str:
-    """Stand for a text that a row does not have."""
+    """Return "". This is the default for a text that a row does not have."""
     return ""
 
 
 class Row(Struct, Generic[Facts], frozen=True):
-    """Something that kvtop can say beyond where the time goes."""
+    """One rule: its conditions, and the texts that a finding gets if all of them hold."""
 
     id: str
-    """Stable across releases: scripts match on it in JSON output."""
+    """The rule's ID. It is stable across releases, because scripts match on it in JSON output."""
     about: str
     """One sentence for the documentation."""
     when: tuple[Condition, ...]
     says: Callable[[Facts], str] = nothing
+    """Returns the rule's part of the headline."""
     advice: str | Callable[[Facts], str] = ""
-    """An imperative in lower case. Following it must cure a case of the corpus, or name a tool."""
+    """The recommendation, as an imperative in lower case.
+
+    Following it must cure a recorded case in corpus/, or else it must name a tool.
+    """
     detail: Callable[[Facts], str] = nothing
-    """Further measurements, in full sentences."""
+    """Returns further measurements, in full sentences."""
     kind: Kind | None = None
-    """None leaves it to what the row is about."""
+    """The category of the finding. With None, it follows from the thread state of the cause."""
 
     def advice_for(self, facts: Facts) -> str:
         """Return the advice."""
@@ -134,7 +148,10 @@ class Trace(Struct):
     results: list[RowResult] = field(default_factory=list)
 
     def applies(self, row: Row[Facts], facts: Facts, subject: str = "") -> bool:
-        """Check a row's conditions in their order, up to the first that fails."""
+        """Check a row's conditions in their order, up to the first that fails.
+
+        ``subject`` names the facts in ``--explain``: a function, a route or a process.
+        """
         checks = []
         for condition in row.when:
             checks.append(condition.check(facts))

@@ -1,4 +1,13 @@
-"""The output of ``--explain``: the measurements of every row that was tried."""
+"""Formats the output of ``--explain``, which shows why each rule did or did not apply.
+
+A rule is a row of a decision table. Its conditions are listed up to the first that failed:
+
+    fsync [commit]: no match
+      yes  state is disk: measured disk
+      no   share_of_flushes at least 0.5: measured 0.2
+
+The brackets have the function, route or process that the rule was applied to.
+"""
 
 from __future__ import annotations
 

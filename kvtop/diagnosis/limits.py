@@ -1,4 +1,14 @@
-"""The limits: rows that are checked for each process, for the host and for each route."""
+"""The rules about exhausted resources, such as a CPU quota, a Java heap or file descriptors.
+
+Such a rule is called a limit. `verdict` has them checked for each process, for the host, and for
+each route (one kind of request). Every limit that applies makes a finding of its own. For example,
+a process that is throttled in 40% of its cgroup's periods, with 0.3 threads runnable on average,
+meets both conditions of "cpu-throttled", and gets "CPU throttled at a limit of 0.5 cores".
+
+The arguments of a `Limit` are its ID, its description, its conditions, the headline, the advice,
+the detail and the kind. The last argument of a numeric condition is the reason for its threshold.
+The measurements are defined in `resources`.
+"""
 
 from __future__ import annotations
 
@@ -25,9 +35,14 @@ from kvtop.util.formatting import rounded_number, size_text
 RAISE_CPU_LIMIT = "raise the limit (docker --cpus, CPUQuota=)"
 RAISE_MEMORY_LIMIT = "raise the limit (docker --memory, MemoryMax=)"
 MIN_THROTTLED = 0.1, "Short bursts are throttled now and then in any container."
+"""The share of throttled periods from which a CPU quota is reported, and the reason."""
 MIN_SWAP_INS = 100, "Idle programs that wake up read back a few pages."
+"""The pages per second from which swapping is reported, and the reason."""
 MIN_SHARE_OF_NEIGHBOR = 0.2
-"""Of the host's CPUs. Stopping a smaller program would not help much."""
+"""The share of the host's CPUs above which another program is named.
+
+Stopping a smaller program would not help much.
+"""
 
 _COME_FIRST = frozenset(
     {
@@ -41,7 +56,10 @@ _COME_FIRST = frozenset(
         "php-recompiling",
     }
 )
-"""These make every function slow or fail, so the time's place is only their symptom."""
+"""The IDs of the limits that go before the finding about where the time goes.
+
+They make every function slow or fail, so a hot function is only their symptom.
+"""
 
 
 def _full_collections(process: Process) -> str:
@@ -53,6 +71,10 @@ def _full_collections(process: Process) -> str:
 
 
 def _cost_of_quota(process: Process) -> str:
+    """Return the detail for throttling.
+
+    It has a number only if no other finding shows the delay.
+    """
     used_up = "The cgroup uses up its CPU quota"
     snapshot = process.snapshot
     is_in_outline = snapshot.slow_route or snapshot.is_followed or snapshot.ran_to_exit
@@ -62,7 +84,7 @@ def _cost_of_quota(process: Process) -> str:
     return f"{used_up}, and a thread waits for a CPU {share} of the time."
 
 
-def _neighbor(host: HostOfProgram) -> str:
+def _neighbor_sentence(host: HostOfProgram) -> str:
     name, share = host.metrics.busiest_neighbor()
     if not name or share <= MIN_SHARE_OF_NEIGHBOR:
         return ""
@@ -93,7 +115,7 @@ _HEAP_FULL: Limit[Process] = Limit(
     Kind.GC,
 )
 
-_OF_PROCESS: tuple[Limit[Process], ...] = (
+_PROCESS_LIMITS: tuple[Limit[Process], ...] = (
     Limit(
         "file-limit",
         "A process has as many open files as RLIMIT_NOFILE allows.",
@@ -181,7 +203,7 @@ _OF_PROCESS: tuple[Limit[Process], ...] = (
     ),
 )
 
-_OF_GROWTH: tuple[Limit[Process], ...] = (
+_GROWTH_LIMITS: tuple[Limit[Process], ...] = (
     Limit(
         "thread-leak",
         "The number of threads grows steadily.",
@@ -210,7 +232,11 @@ _OF_GROWTH: tuple[Limit[Process], ...] = (
         Kind.FILES,
     ),
 )
-"""Growth takes long to show, so these also look at the time before the last change."""
+"""The leaks of threads and files.
+
+Growth takes long to show. If a change of load has restarted the time window, these limits are also
+checked with the readings from before it.
+"""
 
 _COLLECTOR_OF_SERVER: Limit[Process] = Limit(
     "garbage-collection",
@@ -254,13 +280,13 @@ CPU_STEAL: Limit[Host] = Limit(
     lambda host: "The hypervisor withholds CPU time from this virtual machine.",
     Kind.STEAL,
 )
-"""As it is for a whole machine, where any program may suffer."""
+"""The rule for a whole machine. For a single program, `_HOST_LIMITS` adds a condition."""
 
 _MIN_RUN_QUEUE_SHARE = 0.3, "Shorter delays are normal on a shared host."
 _PROGRAM_COMPUTES = at_least(
     HostOfProgram.cores_of_program, MIN_BUSY_SHARE, "A program that hardly computes loses little."
 )
-_OF_HOST: tuple[Limit[HostOfProgram], ...] = (
+_HOST_LIMITS: tuple[Limit[HostOfProgram], ...] = (
     Limit(
         "swapping",
         "The host is out of memory and reads pages back from swap.",
@@ -292,7 +318,7 @@ _OF_HOST: tuple[Limit[HostOfProgram], ...] = (
             f"the program waits for a CPU {percent(host.run_queue_share)} of the time"
         ),
         "stop or move the other workloads, or give the host more CPUs",
-        _neighbor,
+        _neighbor_sentence,
         Kind.CPU_WAIT,
         view=View.RUN_QUEUE,
     ),
@@ -338,12 +364,13 @@ _FAILING_ROUTE: Limit[Responses] = Limit(
 )
 
 LIMITS: tuple[Row[Any], ...] = (
-    *_OF_PROCESS,
-    *_OF_GROWTH,
+    *_PROCESS_LIMITS,
+    *_GROWTH_LIMITS,
     _COLLECTOR_OF_SERVER,
-    *_OF_HOST,
+    *_HOST_LIMITS,
     _FAILING_ROUTE,
 )
+"""All limits of a program, for the catalog. The findings about processes keep this order."""
 
 
 def comes_first(finding: Finding) -> bool:
@@ -357,32 +384,36 @@ def process_limits(snapshot: Snapshot, trace: Trace) -> list[Finding]:
     There is one finding for each resource. Processes often share a limit, such as their cgroup's,
     and then the busiest of them is named.
     """
-    found: dict[Kind, Finding] = {}
-    for totals in sorted(snapshot.program.processes, key=lambda each: each.cpu_cores, reverse=True):
+    findings_by_kind: dict[Kind, Finding] = {}
+    for totals in sorted(
+        snapshot.program.processes, key=lambda process: process.cpu_cores, reverse=True
+    ):
         if totals.pid in snapshot.pids_out_of_memory:
             continue  # Its last seconds went to reclaiming memory.
-        findings = check_limits((*_OF_PROCESS, *_OF_GROWTH), Process(snapshot, totals), trace)
+        findings = check_limits(
+            (*_PROCESS_LIMITS, *_GROWTH_LIMITS), Process(snapshot, totals), trace
+        )
         if longer := snapshot.across_changes.get(totals.pid):
-            findings += check_limits(_OF_GROWTH, Process(snapshot, longer), trace)
+            findings += check_limits(_GROWTH_LIMITS, Process(snapshot, longer), trace)
         for finding in findings:
-            found.setdefault(finding.kind, finding)
+            findings_by_kind.setdefault(finding.kind, finding)
     order = [limit.id for limit in LIMITS]
-    return sorted(found.values(), key=lambda finding: order.index(finding.rule_id))
+    return sorted(findings_by_kind.values(), key=lambda finding: order.index(finding.rule_id))
 
 
 def host_limits(snapshot: Snapshot, trace: Trace, run: RunAccount | None = None) -> list[Finding]:
     """Return what the host lacks. It is a problem only if somebody waits for the program.
 
-    ``run`` is the account of a command that has ended.
+    ``run`` has the times of a command that has ended.
     """
-    return check_limits(_OF_HOST, HostOfProgram(snapshot, run), trace)
+    return check_limits(_HOST_LIMITS, HostOfProgram(snapshot, run), trace)
 
 
 def failing_routes(snapshot: Snapshot, trace: Trace) -> list[Finding]:
     """Return a finding for each route that mostly fails, the worst first."""
     if snapshot.traffic is None:
         return []
-    routes = (each for each in snapshot.traffic.routes if each.errors and not each.is_long_poll)
+    routes = (route for route in snapshot.traffic.routes if route.errors and not route.is_long_poll)
     return [
         finding
         for route in sorted(routes, key=lambda route: route.error_share, reverse=True)
@@ -399,7 +430,7 @@ def followed_server_limits(snapshot: Snapshot, route: SlowRoute, trace: Trace) -
         return []
     findings = process_limits(server, trace)
     # A full heap says why the collector is busy.
-    if route.waits_for_computation and not any(each.kind is Kind.GC for each in findings):
+    if route.waits_for_computation and not any(finding.kind is Kind.GC for finding in findings):
         process = Process(server, server.program.processes[0])
         findings += check_limits([_COLLECTOR_OF_SERVER], process, trace)
     findings += [loop.finding for loop in find_busy_loops(server)]

@@ -1,6 +1,9 @@
 """The kernel's counters for a program and its host, under the names that rules use.
 
-All values cover the time range of one diagnosis. Rates are per second of wall time.
+The collectors read /proc and poll the sockets, and report an interval about once a second for each
+process and for the host. The classes here add up the intervals of one diagnosed time range. A
+program is all profiled processes together, and an upstream is a server that it calls. Rates are per
+second of wall time, and shares are between 0 and 1.
 """
 
 from __future__ import annotations
@@ -18,11 +21,18 @@ from kvtop.diagnosis.decision_table import ratio
 from kvtop.model.events import KernelState, MachineActivity, ProcessActivity
 
 MIN_INTERVALS_WITH_UPSTREAM_CALLS = 5
-"""A single poll often finds fewer connections in use than there usually are."""
+"""The intervals needed to say how many calls are in flight.
+
+A single poll often finds fewer connections in use than there usually are.
+"""
 _MAX_LASTING_OWN_CORES = 0.25
-"""kvtop needs more only while a session starts, and then it is what fills the CPUs."""
+"""The most cores that are set aside for kvtop itself.
+
+It needs more only while a session starts, and then it is what fills the CPUs.
+"""
 
 Metric = Callable[[ProcessActivity], float | None]
+"""Reads one counter from an interval of a process. None means that it is unknown."""
 
 
 def command_name(label: str) -> str:
@@ -37,7 +47,7 @@ class UpstreamCalls(Struct, frozen=True, dict=True):
 
     @property
     def waiting_clients(self) -> float:
-        """The median number of its own clients that waited at the same time."""
+        """The median number of the program's own clients that waited at the same time."""
         return median(interval.inbound.slow_clients for interval in self.intervals)
 
     @cached_property
@@ -54,7 +64,7 @@ class UpstreamCalls(Struct, frozen=True, dict=True):
 
 
 class ProgramMetrics(Struct, frozen=True, dict=True):
-    """The sum over one or more processes."""
+    """The counters of one or more processes, added up."""
 
     processes: tuple[ProcessTotals, ...]
 
@@ -103,7 +113,7 @@ class ProgramMetrics(Struct, frozen=True, dict=True):
 
     @cached_property
     def overall_cpu_cores(self) -> float:
-        """Its CPU time per second, as in top.
+        """The program's CPU time per second, as in top.
 
         Unlike in `cpu_cores`, two processes that ran one after the other count as one.
         """
@@ -228,13 +238,15 @@ class ProgramMetrics(Struct, frozen=True, dict=True):
 
     @cached_property
     def lock_holder(self) -> str:
-        """Who most often held the file lock or row lock that it waited for; empty if unknown."""
+        """Who most often held the file or row lock that the program waited for; "" if unknown."""
         return most_common_name(interval.lock_holder for interval in self.intervals)
 
     @property
     def is_deadlocked(self) -> bool:
         """Whether `lock_holder` was waiting for a lock itself."""
-        waits = (each for each in self.intervals if each.lock_holder == self.lock_holder)
+        waits = (
+            interval for interval in self.intervals if interval.lock_holder == self.lock_holder
+        )
         return any(interval.is_deadlocked for interval in waits)
 
     @property
@@ -259,7 +271,7 @@ def cores_without_kvtop(cpus: int, own_cores: float) -> float:
 
 
 class HostMetrics(Struct, frozen=True):
-    """Means over the whole host."""
+    """The counters of the whole host, as means over the time range."""
 
     intervals: Sequence[MachineActivity]
     own_cores: float

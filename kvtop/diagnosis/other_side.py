@@ -1,4 +1,20 @@
-"""What was on the other side of a wait: a lock's holder, a worker, a server or a child."""
+"""Finds what the other side of a wait did: a lock's holder, a worker, a server or a child.
+
+The input is a cause, the part of a program's time that stands out. If it is a wait, the result is
+the second clause of the headline, for `subject_findings`. For example:
+
+    ms         0                              80
+    thread 1   | waits for a lock in pay      | woken by thread 2
+    thread 2   | waits for the disk in save   |
+
+If the scheduler was traced, the wake-up identifies thread 2, and the clause is "the holder waits
+for disk I/O in save". Otherwise it is known only that thread 2 did so for long enough, and the
+clause begins with "meanwhile another thread". For traced requests and for a command's children, the
+other side is read from the nodes (parts) below the cause in the outline, the tree of time.
+
+A slice is the time that one thread spent in one state with one stack. A task is a coroutine or a
+goroutine. A place is the short call path by which a headline names some stacks.
+"""
 
 from __future__ import annotations
 
@@ -44,14 +60,19 @@ MIN_SHARE_OF_OTHER_SIDE = 0.3
 
 def other_side(cause: Cause) -> Clause | None:
     """Return what somebody else was seen to do while a cause waited."""
+    # The first clause says "waiting for garbage collection" already.
     if cause.waits_for_collector and cause.phase is Phase.BLOCKED:
         return None
     if cause.row is not None and cause.row.has_telling_reasons and not cause.waits_as_task:
         return _inside_of_row(cause)
     if cause.state is ThreadState.CHILD:
-        return _children(cause.snapshot) if cause.subject.run is None else _inside_of_child(cause)
+        return (
+            _activity_of_children(cause.snapshot)
+            if cause.subject.run is None
+            else _inside_of_child(cause)
+        )
     if cause.state in _ENDED_BY_A_THREAD and cause.slices:
-        return _waker(cause) or _meanwhile(cause)
+        return _activity_of_wakers(cause) or _concurrent_activity(cause)
     return None
 
 
@@ -68,11 +89,13 @@ def wait_in(snapshot: Snapshot, state: ThreadState, slices: Collection[Slice]) -
     if majority(slices, lambda piece: piece.channel is KernelState.PEER):
         return Wait(state)
     # An event loop waits on all of its sockets. These are the ones that owed it a response.
-    return Wait(state, most_common_name(each.outbound.upstream for each in program.intervals))
+    return Wait(
+        state, most_common_name(interval.outbound.upstream for interval in program.intervals)
+    )
 
 
 def _inside_of_row(cause: Cause) -> Clause | None:
-    """Return the part of a route's outline below a call, a queue or a lock."""
+    """Return the largest thing that was done while requests waited in a call, a queue or a lock."""
     known = (part for part in cause.part.children if part.state is not ThreadState.UNOBSERVED)
     largest = max(known, key=lambda part: part.weight, default=None)
     if largest is None or largest.weight < MIN_SHARE_OF_OTHER_SIDE * cause.part.weight:
@@ -106,11 +129,11 @@ def _inside_of_child(cause: Cause) -> Clause | None:
         return None
     blamed = part.function.frame if part.function else None
     place = place_of(table, part.stacks, blamed)
-    computing = [each for each in inside.parts if each.state is ThreadState.ON_CPU]
+    computing = [child for child in inside.parts if child.state is ThreadState.ON_CPU]
     seconds = part.weight * place.shares[0] if place else 0.0
-    if seconds <= sum(each.weight for each in computing) / 2:
+    if seconds <= sum(child.weight for child in computing) / 2:
         library = _library_with_most(table, computing)
-        named = {each.frame.object for each in place.functions} if place else set()
+        named = {function.frame.object for function in place.functions} if place else set()
         if library is not None and library not in named:
             return Clause(f"most of its CPU time is in {object_name(library)}")
     if place is not None and place.main.frame == part.end:
@@ -134,8 +157,8 @@ def _library_with_most(table: StackTable, parts: Sequence[Part]) -> str | None:
     return next((name for name in seconds if ".so" in name and seconds[name] > half), None)
 
 
-def _children(snapshot: Snapshot) -> Clause | None:
-    """Return what the children run, and the function of those that are too brief for a row."""
+def _activity_of_children(snapshot: Snapshot) -> Clause | None:
+    """Say which commands the children run, and in which function the short-lived ones are."""
     children = snapshot.children
     commands = children.commands or sorted(set(map(command_name, snapshot.child_labels)))
     if not commands:
@@ -145,7 +168,7 @@ def _children(snapshot: Snapshot) -> Clause | None:
     return Clause(f"the children run {listing(commands)}", place)
 
 
-def _waker(cause: Cause) -> Clause | None:
+def _activity_of_wakers(cause: Cause) -> Clause | None:
     """Return what the threads that ended the waits did during them, if the scheduler was traced."""
     snapshot, waits = cause.snapshot, cause.slices
     if any(piece.task_count for piece in waits):
@@ -159,14 +182,17 @@ def _waker(cause: Cause) -> Clause | None:
     if total_seconds(delaying) <= total_seconds(own_turn) / 2:
         return None
     who = "the holder" if cause.state in LOCK_STATES else "another thread"
-    return _doing(snapshot, who, delaying)
+    return _main_activity_clause(snapshot, who, delaying)
 
 
-def _meanwhile(cause: Cause) -> Clause | None:
-    """Return what other threads did in the same function, or else anywhere. That is no proof."""
+def _concurrent_activity(cause: Cause) -> Clause | None:
+    """Return what other threads did in the waiting function, or else anywhere in the program.
+
+    That does not prove that they held the lock, so the clause says only "meanwhile".
+    """
     snapshot, waits, function = cause.snapshot, cause.slices, cause.work.function
     longest_wait = max(seconds_by(waits, lambda piece: piece.tid).values())
-    # Tasks share their thread's time.
+    # Tasks share their thread's time, so the holder has only one task's part of it.
     tasks = sum(piece.task_count for piece in waits)
     enough = MIN_SHARE_OF_OTHER_SIDE * longest_wait / max(1.0, tasks)
     waiters = {piece.tid for piece in waits}
@@ -185,17 +211,21 @@ def _meanwhile(cause: Cause) -> Clause | None:
             and not (tasks and piece.state is ThreadState.ON_CPU)
         ]
         if others and total_seconds(others) >= enough:
-            return _doing(snapshot, f"meanwhile another {'task' if tasks else 'thread'}", others)
+            return _main_activity_clause(
+                snapshot, f"meanwhile another {'task' if tasks else 'thread'}", others
+            )
     return None
 
 
 def _may_delay_others(piece: Slice) -> bool:
+    """Return whether a thread works, blocks or sleeps, and does not queue for a lock or a CPU."""
     if piece.state in (*LOCK_STATES, ThreadState.RUNNABLE):
         return False
     return piece.state.is_active or piece.is_sleep
 
 
-def _doing(snapshot: Snapshot, who: str, work: Sequence[Slice]) -> Clause:
+def _main_activity_clause(snapshot: Snapshot, who: str, work: Sequence[Slice]) -> Clause:
+    """Say that ``who`` is in the most common state of some slices, and in which function."""
     state, table = main_state(work), snapshot.profile.table
     slices = [piece for piece in work if piece.state is state]
     wait = wait_in(snapshot, ThreadState.SLEEP if state is ThreadState.IDLE else state, slices)

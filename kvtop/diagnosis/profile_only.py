@@ -1,4 +1,9 @@
-"""The diagnosis of a profile that has stacks but no other measurements, such as a folded file."""
+"""The diagnosis of a profile that has stacks but no other measurements, such as a folded file.
+
+Without thread states, counters or requests, no rule can run. What is left is to build the outline
+(the short tree of where the time goes), and to name the call path that stands out in it: "build_csv
+(slow.py:17) uses 57% of CPU time". If none does, the result is only a summary.
+"""
 
 from __future__ import annotations
 
@@ -10,14 +15,14 @@ from kvtop.diagnosis.finding_templates import FindingTemplate, Panes
 from kvtop.diagnosis.label_rules import FLAT_PROFILE, UNLABELED
 from kvtop.diagnosis.model import Diagnosis, Finding, Severity
 from kvtop.diagnosis.places import place_of
-from kvtop.diagnosis.subject_findings import Statement
+from kvtop.diagnosis.subject_findings import CauseDescription
 from kvtop.diagnosis.subjects import Subject
 from kvtop.diagnosis.summary import event_hotspot
 from kvtop.model.events import ThreadState
 from kvtop.model.profile.model import Profile
 
 MIN_SAMPLES = 50
-"""With fewer, a share of 30% is uncertain by more than 12 points."""
+"""The samples needed for a diagnosis. With fewer, a share of 30% is uncertain by over 12 points."""
 _TOO_FEW = Diagnosis(pending=f"A diagnosis needs at least {MIN_SAMPLES} samples")
 
 
@@ -33,12 +38,14 @@ def diagnose_profile(profile: Profile, samples: int | None, is_cpu_time: bool) -
     place = None
     if cause is not None and cause.function is not None:
         place = place_of(profile.table, cause.stacks, cause.function.frame)
-    statement = Statement(Subject(outline), cause if place else None, place=place)
+    description = CauseDescription(Subject(outline), cause if place else None, place=place)
     rule_id, kind = UNLABELED[ThreadState.ON_CPU] if place else FLAT_PROFILE
     unworded = Finding(rule_id, kind, Severity.WARNING, "")
     cpu = CpuFunctions(tuple(listed_functions(profile.table, profile.counts)), profile)
     panes = Panes(lambda: cpu, lambda: outline, quantity="CPU time" if is_cpu_time else "the time")
-    finding = FindingTemplate(unworded, statement.headline, statement.outline, place).finish(panes)
+    finding = FindingTemplate(unworded, description.headline, description.outline, place).finish(
+        panes
+    )
     return Diagnosis((finding,)) if place else Diagnosis(summary=finding)
 
 

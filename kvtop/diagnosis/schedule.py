@@ -1,4 +1,14 @@
-"""Decides when the rules run again. They are the most expensive thing that kvtop repeats."""
+"""Decides when the rules of the diagnosis run again. Nothing that kvtop repeats costs more.
+
+One run of the rules is called an analysis. After a change, such as a new load, the user waits for
+an answer, so the pause between analyses starts short. With one reading of /proc per second:
+
+    seconds since the change   1  2  4  8   10  12  14   19  24 ...
+    pause                      doubles      2 s          5 s
+
+The pauses of 2 s are around the time at which a leak can first be confirmed. In a live run,
+expensive analyses stretch the pause up to 15 s. `diagnoser` has a schedule for each time window.
+"""
 
 from __future__ import annotations
 
@@ -9,21 +19,24 @@ from kvtop.model.state.run_state import RunState
 from kvtop.util.scheduler import Job
 
 SECONDS_BETWEEN_ANALYSES = 5.0
-"""Between them, findings take their numbers from the tables of the panes."""
+"""The usual pause. During it, findings take their numbers from the tables of the panes."""
 SECONDS_BETWEEN_MACHINE_ANALYSES = 2.0
 """The rules for a whole machine are cheaper, and new causes appear at any time."""
 MAX_SECONDS_BETWEEN_ANALYSES = 15.0
-"""For a target that makes the rules expensive. It is half of the default time window."""
-_MAX_REST_PER_SECOND_UNCHANGED = 0.5
+"""The longest pause, for a target that makes the rules expensive: half of the default window."""
+_MAX_PAUSE_PER_SECOND_UNCHANGED = 0.5
 """Rules need some seconds of a new load: look 1, 2, 4 and 8 seconds after a change."""
 _MAX_CPU_SHARE_AFTER_CHANGE = 0.1
-"""Of a core. A target whose load changes every second must not keep the rules running."""
+"""The share of a core that the extra analyses after a change may use.
+
+A target whose load changes every second must not keep the rules running.
+"""
 _SECONDS_TO_CONFIRM_LEAK, _SECONDS_BETWEEN_LOOKS_AT_LEAK = (8.0, 15.0), 2.0
 """A leak is reported once it has lasted for 10 s. The next regular look would be after 16."""
 
 
 class AnalysisSchedule:
-    """The times of the analyses of one scope, on the clock of the run's readings."""
+    """The times at which one time window is analyzed, on the clock of the run's readings."""
 
     def __init__(self, state: RunState, is_live: bool, changed_at: float) -> None:
         """Run the rules more often soon after ``changed_at``, when the window started.
@@ -40,17 +53,20 @@ class AnalysisSchedule:
         self._changed_at = changed_at
 
     def is_due(self, is_first: bool) -> bool:
-        """Return whether to analyze now. Until the ``is_first`` diagnosis, every reading counts."""
+        """Return whether to analyze now.
+
+        ``is_first`` says that there is no full result yet. Every new reading is then analyzed.
+        """
         last_reading = self._state.activity.last_time
         if last_reading <= self._analyzed_until or is_first:
             return last_reading != self._analyzed_until  # A replay may also have gone back.
         # Readings may be far apart. To wait for the next one could double the interval.
         now = max(last_reading, self._state.newest) if self._is_live else last_reading
-        rest = _MAX_REST_PER_SECOND_UNCHANGED * max(0.0, now - self._changed_at)
+        pause = _MAX_PAUSE_PER_SECOND_UNCHANGED * max(0.0, now - self._changed_at)
         earliest, latest = _SECONDS_TO_CONFIRM_LEAK
         if earliest <= now - self._changed_at <= latest:
-            rest = _SECONDS_BETWEEN_LOOKS_AT_LEAK
-        interval = self._rules.shortened_interval(rest, _MAX_CPU_SHARE_AFTER_CHANGE)
+            pause = _SECONDS_BETWEEN_LOOKS_AT_LEAK
+        interval = self._rules.shortened_interval(pause, _MAX_CPU_SHARE_AFTER_CHANGE)
         return now - self._analyzed_until >= interval
 
     def analyzing(self) -> AbstractContextManager[None]:

@@ -1,4 +1,14 @@
-"""Everything that the diagnosis may read about one time range."""
+"""Collects everything that the rules may read about one program during one time range.
+
+`analyzer` calls `take_snapshot` with the state of the run, and passes the `Snapshot` to the rules.
+It joins four sources: the counters from /proc, perf's CPU samples, the wall time of the threads,
+and the traced requests.
+
+Wall time comes as slices: the time that one thread spent in one state with one stack. A target is a
+process that kvtop watches, and the program is all targets together. A route is one kind of request,
+such as ``GET /orders``. A followed server is another local program that the requests wait for, and
+that kvtop therefore samples too.
+"""
 
 from __future__ import annotations
 
@@ -55,9 +65,12 @@ MIN_SHARE_OF_CHILD_COMMAND = 0.1
 MIN_SHARE_OF_STARTS = 0.1
 """A program that fewer of the child processes run is not why so many are started."""
 MAX_CHILD_COMMANDS = 3
-"""More names would not fit into a headline."""
+"""How many commands of child processes are named. More would not fit into a headline."""
 MAX_AGE_OF_CENSUS = 600.0
-"""Seconds. Objects are counted after each 3 MB of growth, which takes this long at 5 kB/s."""
+"""The seconds for which a count of a process's heap objects stays valid.
+
+Objects are counted after each 3 MB of growth, which takes this long at 5 kB/s.
+"""
 
 
 class StackQueries(Struct, frozen=True):
@@ -92,13 +105,14 @@ class ShortLivedChildren(Struct, frozen=True):
     """The child processes that exit too soon to have metrics of their own."""
 
     commands: tuple[str, ...]
+    """The programs that the children run, those with the most CPU time first."""
     function: AppFunction | None
-    """The application function that they spend most of their time in."""
+    """The application function that the children spend most of their time in."""
     profile: Profile
     most_started: tuple[str, ...] = ()
     """The programs by their number of processes, whereas `commands` goes by CPU time."""
     stacks: Mapping[int, int] = {}
-    """Their wall time, in which `function` was found."""
+    """The children's wall time by stack ID, in which `function` was found."""
 
 
 class EventSamples(Struct, frozen=True):
@@ -106,9 +120,9 @@ class EventSamples(Struct, frozen=True):
 
     event: str
     native: Profile
-    """With perf's own stacks."""
+    """The samples with perf's own stacks."""
     named: Profile
-    """With a runtime's function names where they are known."""
+    """The samples with a runtime's function names, where those are known."""
 
 
 class Snapshot(Struct, frozen=True, dict=True):
@@ -140,27 +154,31 @@ class Snapshot(Struct, frozen=True, dict=True):
     """Set if the user has chosen an event that is not time. ``profile`` is empty then."""
     exited_pids: frozenset[int] = frozenset()
     pids_out_of_memory: frozenset[int] = frozenset()
-    """Those of them that were killed for lack of memory."""
+    """The processes that were killed for lack of memory."""
     child_labels: tuple[str, ...] = ()
     """The targets that are children of other targets."""
     main_pid: int = 0
     """The first target that is no child of another."""
     object_growth: Mapping[int, ObjectGrowth] = {}
-    """By PID: the latest census of each process that has had one lately."""
+    """The latest count of growing heap objects, by PID, for the processes that have one."""
     ran_to_exit: bool = False
     """Whether the program is a command that has ended by itself."""
     other_slices: Sequence[Slice] = ()
     """The time of the processes that are too young or too short-lived to be in ``program``."""
     short_workers: frozenset[int] = frozenset()
-    """Those of them that were forked to run the program's own code, and have exited."""
+    """The PIDs that were forked to run the program's own code, without exec, and have exited."""
     across_changes: Mapping[int, ProcessTotals] = {}
-    """By PID: the processes with the readings of a full window, if a change has cut it short."""
+    """The processes with the readings of a full time window, by PID.
+
+    A change, such as a new load, restarts the window, but a leak takes long to show. This is empty
+    unless the window was cut short in that way.
+    """
     whole_history: Callable[[ProcessTotals], ProcessTotals | None] = lambda process: None
     """Returns a process with all of its readings that are kept; None if there are no more."""
     followed_server: Callable[[SlowRoute], Snapshot | None] = lambda route: None
     """Returns the snapshot of the server that a route mostly waits for, if that was followed."""
     is_followed: bool = False
-    """Whether it is such a snapshot. It has counters and CPU samples, but no threads' waits."""
+    """Whether this is the snapshot of a followed server: counters and CPU samples, but no waits."""
 
     @property
     def whole_breakdown(self) -> Breakdown:
@@ -259,7 +277,9 @@ def take_snapshot(
         awaited = awaited_processes(state, route, start, end)
         if not awaited:
             return None
-        samples = upstream_profile(state, replace(span, pids=frozenset(p.pid for p in awaited)))
+        samples = upstream_profile(
+            state, replace(span, pids=frozenset(server.pid for server in awaited))
+        )
         return Snapshot(
             program=ProgramMetrics(tuple(awaited)),
             host=host,
@@ -278,7 +298,7 @@ def take_snapshot(
     slices = stacks.timeline.slices(span)
     functions = FunctionFinder(state, span, stacks.locator, slices)
     own_slices = tuple(piece for piece in slices if piece.pid in pids)
-    forks = (thread for thread in stacks.timeline.threads(span) if thread.tid == thread.pid)
+    main_threads = (thread for thread in stacks.timeline.threads(span) if thread.tid == thread.pid)
     own_cores = [
         own.cpu_percent / 100 for own in state.overhead_history if start <= own.time <= end
     ]
@@ -292,7 +312,9 @@ def take_snapshot(
         breakdown=Breakdown(total_seconds(own_slices), own_slices),
         other_slices=[piece for piece in slices if piece.pid not in pids],
         short_workers=frozenset(
-            each.pid for each in forks if not each.command and each.creator and each.end <= end
+            thread.pid
+            for thread in main_threads
+            if not thread.command and thread.creator and thread.end <= end
         ),
         span=span,
         profile=profile,
@@ -307,13 +329,17 @@ def take_snapshot(
         has_left_out_processes=state.health(TARGETS).health is Health.DEGRADED,
         other_event=other_event,
         exited_pids=pids - {target.pid for target in state.targets.values()},
-        pids_out_of_memory=frozenset(each.pid for each in oom_victims(state, start, end)),
-        child_labels=tuple(each.label for each in state.targets.values() if each.parent in pids),
-        main_pid=next((each.pid for each in state.targets.values() if each.parent not in pids), 0),
+        pids_out_of_memory=frozenset(victim.pid for victim in oom_victims(state, start, end)),
+        child_labels=tuple(
+            target.label for target in state.targets.values() if target.parent in pids
+        ),
+        main_pid=next(
+            (target.pid for target in state.targets.values() if target.parent not in pids), 0
+        ),
         object_growth={
-            each.pid: each
-            for each in state.object_growth.items
-            if start - MAX_AGE_OF_CENSUS <= each.time <= end
+            census.pid: census
+            for census in state.object_growth.items
+            if start - MAX_AGE_OF_CENSUS <= census.time <= end
         },
         followed_server=followed_server,
         ran_to_exit=state.command_exit is not None,
@@ -356,5 +382,6 @@ def _program_of(process: ObservedThread) -> str:
 
 
 def _most_common(counts: Counter[str], min_share: float) -> tuple[str, ...]:
+    """Return the few most common names that each have at least ``min_share`` of the total."""
     largest = counts.most_common(MAX_CHILD_COMMANDS)
     return tuple(name for name, count in largest if count >= min_share * counts.total())

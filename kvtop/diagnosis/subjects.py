@@ -1,4 +1,16 @@
-"""What somebody waits for: a command's run, a slow route, or else the program's work."""
+"""Builds the subject of a diagnosis: the time that somebody waits for, and where it goes.
+
+There are three kinds of subject:
+
+- The run of a command that has ended, from its start to its exit.
+- The requests of a slow route, such as ``GET /orders``. The time is that of a mean request.
+- The program's work: all time in which its threads run or are blocked, but not idle.
+
+Each has an outline, a short tree that divides its time by thread state and function. `verdict`
+builds the subjects from a snapshot of the measurements, and then looks for a cause in them. A
+request's phases are steps such as queuing, working and sending. ``route.row`` is the main component
+of a route's latency, and its hops are calls to other servers.
+"""
 
 from __future__ import annotations
 
@@ -22,14 +34,15 @@ class Subject(Struct, frozen=True):
 
     outline: Outline
     run: RunAccount | None = None
+    """Where the run time went, if the subject is a command that has ended."""
     route: SlowRoute | None = None
-    """The requests that make its title."""
+    """The slow requests that the headline begins with, if any."""
     is_of_requests: bool = False
     """Whether the outline is that of the route's requests. Otherwise it is the program's."""
 
     @property
     def is_in_seconds(self) -> bool:
-        """Whether the outline's weights are seconds that somebody has waited."""
+        """Whether the outline is of elapsed time, as opposed to a sum over concurrent threads."""
         return self.run is not None or self.is_of_requests
 
 
@@ -43,8 +56,12 @@ def work_of(snapshot: Snapshot) -> Subject:
 
 
 def requests_of(snapshot: Snapshot, route: SlowRoute, work: Subject) -> Subject:
-    """Return a route's requests. Where their phases are a guess, the program's work says more."""
-    # That also tells a database's waits for locks by their statements, if the route is none.
+    """Return the subject for a slow route.
+
+    If its phases are a guess, it gets ``work``'s outline.
+    """
+    # If a database's lock waits belong to no single route, the outline of the program's work is
+    # better too, because it divides them by SQL statement.
     is_locked = route.row.state is ThreadState.TRANSACTION and not route.name and not route.row.hops
     if is_locked or has_guessed_phases(snapshot, route):
         return Subject(work.outline, route=route)
@@ -53,7 +70,11 @@ def requests_of(snapshot: Snapshot, route: SlowRoute, work: Subject) -> Subject:
 
 
 def has_guessed_phases(snapshot: Snapshot, route: SlowRoute) -> bool:
-    """Without a parser, kvtop knows when bytes come and go, but not which are one response."""
+    """Return whether the main phase of a route's requests is unknown or unreliable.
+
+    Without a parser for the protocol, a route is just a port. kvtop then knows when bytes come and
+    go, but not which of them are one response.
+    """
     assert snapshot.traffic is not None
     measured = snapshot.traffic.route(route.name) or snapshot.traffic.routes[0]
     if route.row.phase is Phase.UNKNOWN:
@@ -62,7 +83,10 @@ def has_guessed_phases(snapshot: Snapshot, route: SlowRoute) -> bool:
 
 
 def _task_waits(snapshot: Snapshot, route: SlowRoute) -> TaskWaits | None:
-    """Return where tasks wait. The kernel sees only their idle thread."""
+    """Return the stacks of the coroutines or goroutines that wait as a route's requests do.
+
+    The kernel sees only their idle thread, so tracing finds no function for such a wait.
+    """
     tasks = [piece for piece in snapshot.work if piece.task_count]
     if route.row.phase in (Phase.CALLING, Phase.CONNECTING):
         tasks = [piece for piece in tasks if piece.state is ThreadState.UPSTREAM]

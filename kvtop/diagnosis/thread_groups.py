@@ -1,4 +1,14 @@
-"""Where threads and tasks wait, in groups of those that wait alike, as ``kvtop dump`` has them."""
+"""Groups the threads and tasks that wait alike, so that a finding needs one sentence for each.
+
+Threads are alike if they are in the same application function and the same state. Tasks (coroutines
+and goroutines) get groups of their own. For example:
+
+    thread 11   pay    lock    ┐ 2 threads in pay (shop.py:9) wait for a lock.
+    thread 12   pay    lock    ┘
+    thread 13   save   sleep     Thread 13 in save (shop.py:20) sleeps.
+
+The findings about hangs and about idle programs use these sentences as their detail.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +33,7 @@ class Waiters(Struct, frozen=True):
 
     function: AppFunction | None
     wait: Wait
-    """Its counterpart is left out unless all of them have the same one."""
+    """What the group waits for. The other party is left out unless all have the same one."""
     count: int
     names: tuple[str, ...]
     """Each thread's ID, with its name if it has one of its own. Empty for tasks."""
@@ -33,10 +43,11 @@ class Waiters(Struct, frozen=True):
     def sentence(self, names_process: bool) -> str:
         """Return a sentence such as ``2 threads in pay (shop.py:9) wait for a lock``."""
         place = "" if self.function is None else function_location(self.function)
-        doing = _in_plural(activity(self.wait)) if self.count > 1 else activity(self.wait)
-        return f"{self._who(names_process)}{optional(' in ', place)} {doing}."
+        predicate = _in_plural(activity(self.wait)) if self.count > 1 else activity(self.wait)
+        return f"{self._who(names_process)}{optional(' in ', place)} {predicate}."
 
     def _who(self, names_process: bool) -> str:
+        """Return the subject of the sentence, with the process if ``names_process`` is set."""
         counted = plural(self.count, "thread" if self.names else "task")
         if len(self.processes) > 1:
             processes = plural(len(self.processes), "process", "processes")
@@ -48,9 +59,9 @@ class Waiters(Struct, frozen=True):
 
 
 def watched_seconds(snapshot: Snapshot) -> float:
-    """Return how much of the window the processes' readings cover."""
+    """Return how many seconds of the diagnosed time window the readings of /proc cover."""
     readings = snapshot.program.intervals
-    first = min((each.time - each.interval for each in readings), default=0.0)
+    first = min((reading.time - reading.interval for reading in readings), default=0.0)
     return _last_reading(snapshot) - max(first, snapshot.span.start or first)
 
 
@@ -59,15 +70,15 @@ def latest_stacks(snapshot: Snapshot, seconds: float) -> list[ThreadStack]:
     end = _last_reading(snapshot)
     span = replace(snapshot.span, start=end - seconds, end=end)
     stacks = thread_stacks(snapshot.stacks.timeline, span)
-    return [each for each in stacks if each.pid not in snapshot.exited_pids]
+    return [stack for stack in stacks if stack.pid not in snapshot.exited_pids]
 
 
 def _last_reading(snapshot: Snapshot) -> float:
-    return max((each.time for each in snapshot.program.intervals), default=0.0)
+    return max((reading.time for reading in snapshot.program.intervals), default=0.0)
 
 
-def grouped(snapshot: Snapshot, stacks: Iterable[ThreadStack]) -> tuple[Waiters, ...]:
-    """Return the groups in the order of their first members."""
+def group_waiters(snapshot: Snapshot, stacks: Iterable[ThreadStack]) -> tuple[Waiters, ...]:
+    """Group threads and tasks by function and state, in the order of the groups' first members."""
     groups = defaultdict[object, list[ThreadStack]](list)
     for stack in stacks:
         groups[stack.traits.function, wait_of(stack).state, stack.is_task].append(stack)
@@ -78,15 +89,15 @@ def _waiters(snapshot: Snapshot, group: Sequence[ThreadStack]) -> Waiters:
     first, waits = group[0], set(map(wait_of, group))
     function = None
     if (frame := first.traits.function) is not None and first.stack is not None:
-        found = AppFunction(frame.function, frame.file, frame.line)
-        function = snapshot.stacks.locator.with_line(found, {first.stack: 1})
+        unlocated = AppFunction(frame.function, frame.file, frame.line)
+        function = snapshot.stacks.locator.with_line(unlocated, {first.stack: 1})
     return Waiters(
         function,
         wait_of(first) if len(waits) == 1 else Wait(wait_of(first).state),
-        sum(each.count for each in group),
-        tuple(_name_of(each) for each in group if not each.is_task),
-        tuple(dict.fromkeys(each.process.label for each in group)),
-        are_main_threads=all(each.tid == each.pid for each in group),
+        sum(stack.count for stack in group),
+        tuple(_name_of(stack) for stack in group if not stack.is_task),
+        tuple(dict.fromkeys(stack.process.label for stack in group)),
+        are_main_threads=all(stack.tid == stack.pid for stack in group),
     )
 
 
@@ -95,6 +106,7 @@ def _name_of(thread: ThreadStack) -> str:
 
 
 def _in_plural(predicate: str) -> str:
+    """Turn "waits for a lock" into "wait for a lock", and "is idle" into "are idle"."""
     verb, _, rest = predicate.partition(" ")
     rest = rest.replace("its child", "the child").replace("its ", "their ")
     return f"{'are' if verb == 'is' else verb.removesuffix('s')} {rest}".rstrip()

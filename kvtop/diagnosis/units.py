@@ -1,4 +1,4 @@
-"""The percentages in findings."""
+"""Formats the percentages in findings, so that all of them are rounded alike."""
 
 from __future__ import annotations
 

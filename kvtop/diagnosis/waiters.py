@@ -1,4 +1,9 @@
-"""Says what a thread waits on."""
+"""Says what one thread waits for, and who is on the other side of that wait.
+
+The input is a thread's current stack, with the system call that it is in (its channel) and whoever
+holds what it waits for. The result is a `Wait`, such as a lock and "thread 4211". ``kvtop dump``
+and the findings about hangs put that into words.
+"""
 
 from __future__ import annotations
 
@@ -9,6 +14,7 @@ from kvtop.analysis.threads.stacks import ThreadStack
 from kvtop.model.events import KernelState, OnChild, OnFile, OnSocket, ThreadState
 
 GONE = "a thread that is gone"
+"""The counterpart of a wait for a lock whose holder no longer exists."""
 
 
 class Wait(Struct, frozen=True):
@@ -16,7 +22,7 @@ class Wait(Struct, frozen=True):
 
     state: ThreadState
     counterpart: str = ""
-    """The server that owes a response, or the process that holds a file lock."""
+    """The awaited server, file, child, thread or lock holder, as it is printed; "" if unknown."""
 
 
 def wait_of(stack: ThreadStack) -> Wait:
@@ -39,6 +45,10 @@ def wait_of(stack: ThreadStack) -> Wait:
 
 
 def _state_of(stack: ThreadStack) -> ThreadState:
+    """Return a thread's state, with a more specific one in place of IDLE where that is known.
+
+    A wait for a child or a sleep may count as idle time in a profile, but it matters in a hang.
+    """
     if stack.state is not ThreadState.IDLE:
         return stack.state
     if stack.channel is KernelState.CHILD:

@@ -28,7 +28,7 @@ def snapshot_of(scenario: Scenario) -> Snapshot:
     state = scenario.state
     stacks = StackQueries(timeline_of(state), state.table, SourceLocator(state))
     span = SampleFilter(*SCOPE.bounds(state.activity.last_time))
-    processes = [each for each in stacks.timeline.processes(span) if each.intervals]
+    processes = [process for process in stacks.timeline.processes(span) if process.intervals]
     return take_snapshot(state, stacks, processes, span, traffic_in(state, SCOPE))
 
 

@@ -45,7 +45,7 @@ def serve(
     for second in seconds:
         routes = [route("GET /", fast_seconds, fast)] if fast else []
         if second in slow_seconds:
-            latency = sum(each.seconds for each in parts)
+            latency = sum(part.seconds for part in parts)
             routes.append(route(name, latency, slow_per_second, errors=errors_per_second))
             scenario.event(observed(name, parts, second - 1.0, time=second))
         scenario.event(ServedRequests(second, 1.0, 1.0, tuple(routes)))

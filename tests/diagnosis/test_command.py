@@ -368,7 +368,7 @@ def test_a_delay_by_kvtop_is_shown_as_such_and_is_no_finding() -> None:
     run = CommandRun("app").waits(3, KernelState.RUNNABLE).runs(1, WORK)
     run.kvtop_seconds = 6
     assert run.parts() == {BY_KVTOP: 3, WORK_ROW: 1}
-    assert [each.headline for each in run.diagnose().findings] == [
+    assert [finding.headline for finding in run.diagnose().findings] == [
         f"app took 4 s: 1 s in {WORK_ROW}"
     ]
 

@@ -36,9 +36,11 @@ def test_without_enough_data_the_reason_is_given() -> None:
 
 
 def test_every_limit_of_a_row_has_a_reason() -> None:
-    conditions = (each for rows in TABLES.values() for row in rows for each in row.when)
-    numeric = (each for each in conditions if each.comparison in ("at least", "at most"))
-    assert [each.text for each in numeric if not each.reason] == []
+    conditions = (condition for rows in TABLES.values() for row in rows for condition in row.when)
+    numeric = (
+        condition for condition in conditions if condition.comparison in ("at least", "at most")
+    )
+    assert [condition.text for condition in numeric if not condition.reason] == []
 
 
 ONLY_STATED = (

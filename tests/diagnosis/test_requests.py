@@ -208,7 +208,7 @@ def test_requests_without_any_response_are_reported_with_their_age() -> None:
 @pytest.mark.parametrize(("seconds", "expected"), [(0.022, True), (0.018, False)])
 def test_a_tail_begins_at_twenty_milliseconds(seconds: float, expected: bool) -> None:
     scenario = serve(indexing(), Doing(KernelState.RUNNING, seconds), fast=99)
-    assert [each.route for each in scenario.diagnose().findings] == (
+    assert [finding.route for finding in scenario.diagnose().findings] == (
         [SLOW_ROUTE] if expected else []
     )
 
@@ -216,7 +216,7 @@ def test_a_tail_begins_at_twenty_milliseconds(seconds: float, expected: bool) ->
 @pytest.mark.parametrize(("median", "expected"), [(0.011, True), (0.013, False)])
 def test_a_tail_is_five_times_the_median(median: float, expected: bool) -> None:
     scenario = serve(indexing(), COMPUTING, fast=99, fast_seconds=median)
-    assert [each.route for each in scenario.diagnose().findings] == (
+    assert [finding.route for finding in scenario.diagnose().findings] == (
         [SLOW_ROUTE] if expected else []
     )
 

@@ -49,7 +49,7 @@ def test_the_row_of_the_cause_has_its_whole_chain_of_calls() -> None:
     steps = [package(f"step{number}", "table/group.py") for number in range(8)]
     scenario = cpu_bound().cpu_samples(700, app("report", 9), *steps).cpu_samples(300, app("load"))
 
-    assert " → ".join(each.symbol for each in steps) in scenario.first.outline[1].text
+    assert " → ".join(step.symbol for step in steps) in scenario.first.outline[1].text
 
 
 def test_a_go_method_is_named_with_the_one_that_asked_its_package_for_the_work() -> None:

@@ -1,4 +1,16 @@
-"""The limits of a whole machine (`kvtop -a`): which resource is scarce, and who uses it."""
+"""The rules for a whole machine (`kvtop -a`): which resource is scarce, and who uses it.
+
+`analyzer` passes the machine's mean counters for a time range, and gets findings and a summary. A
+service is a group of processes that is listed as one, such as nginx with its workers. Suppose that
+a disk is busy 80% of the time, which is over the limit of 50%, and reads 100 MB/s:
+
+    one service reads 90 MB/s     backup (PID 812) reads 90 MB/s
+    none has more than half       The disk sda is busy 80% of the time
+
+The module has, in this order, a class with the measurements of each resource, the texts, the rules,
+and the functions that apply them. The arguments of a `Limit` are its ID, its description, its
+conditions, the headline, the advice, the detail and the kind.
+"""
 
 from __future__ import annotations
 
@@ -30,9 +42,12 @@ from kvtop.model.events import ServiceActivity
 from kvtop.util.formatting import listing, plural, rounded_number, significant, size_text
 
 MIN_SECONDS_OF_SERVICE = 3.5
-"""Every program is busy while it starts."""
+"""How long a service must be measured before it is judged. Every program is busy at its start."""
 MIN_CORES_OF_ANY_CAUSE = 0.001
-"""Touching a megabyte of new memory per second takes about this much."""
+"""A service that uses fewer cores is not examined, not even for a leak.
+
+Touching a megabyte of new memory per second takes about this much.
+"""
 MIN_SHARE_OF_MAIN_USER = 0.5
 """A service is named as the user of a disk or a link if it moves more than this share."""
 MIN_CORES_WORTH_NAMING = 0.02
@@ -40,9 +55,12 @@ MIN_CORES_WORTH_NAMING = 0.02
 URGENT_SECONDS = 60.0
 """A machine that runs out of memory this soon has no worse problem."""
 SATURATED_SHARE = 0.9
-"""Of the CPUs. From here on, threads queue for one."""
+"""The utilization from which the CPUs count as saturated, because threads queue for one."""
 MIN_SHARE_OF_LARGE_SERVICE = 0.3
-"""Of the CPUs. Stopping a smaller service would not help much."""
+"""The share of saturated CPUs from which one service is blamed.
+
+Stopping a smaller service would not help much.
+"""
 
 
 class _Machine(Measured):
@@ -68,7 +86,7 @@ class _Machine(Measured):
 
     @cached_property
     def utilization_by_others(self) -> float:
-        """The share of the CPU time that kvtop leaves in the long run, which is in use."""
+        """The utilization of the CPUs, with kvtop's own use taken out of the load and capacity."""
         machine = self.machine
         available = cores_without_kvtop(machine.cpus, machine.own_cores)
         return ratio(machine.busy_cores - machine.own_cores, available)
@@ -99,17 +117,21 @@ class _Service(_Machine):
 
     @cached_property
     def share_of_busiest_thread(self) -> float:
-        """The time in which that thread had or wanted a CPU."""
+        """The share of the time in which the service's busiest thread had or wanted a CPU."""
         return self.activity.busiest_thread_share
 
     @cached_property
     def share_of_exited_processes(self) -> float:
+        """The share of the service's CPU time that was used by processes which have exited."""
         return ratio(self.activity.exited_cores, self.cores)
 
     @cached_property
     def has_own_start_rate(self) -> bool:
-        """Without perf, only the rate of the whole machine is known, which includes threads."""
-        return any(each.start_rate for each in self.machine.services)
+        """Whether process starts are counted per service.
+
+        Without perf, only the rate of the whole machine is known, which includes threads.
+        """
+        return any(service.start_rate for service in self.machine.services)
 
     @cached_property
     def starts_per_second(self) -> float:
@@ -117,7 +139,7 @@ class _Service(_Machine):
 
 
 class _BusyService(_Service):
-    """One whose own code is what keeps it busy."""
+    """A service that its own code keeps busy, so that the headline names its hottest function."""
 
     @property
     def function_in_headline(self) -> AppFunction | None:
@@ -133,7 +155,7 @@ class _ServiceMemory(_Machine):
 
     @cached_property
     def steady_growth(self) -> float:
-        """In bytes per second: fast growth in the last seconds, or slow growth in the window."""
+        """The bytes per second by which the service's memory grows like a leak; otherwise 0."""
         activity, is_server = self.activity, bool(self.activity.service.ports)
         for intervals in filter(None, (self.snapshot.intervals, self.snapshot.across_changes)):
             points = private_memory_over_time(intervals, self.pid)
@@ -147,7 +169,7 @@ class _ServiceMemory(_Machine):
 
     @cached_property
     def fills_heap(self) -> bool:
-        """Whether it grows until its heap is full, as a JVM does."""
+        """Whether the service has a runtime that grows until its heap is full, as a JVM does."""
         return self.snapshot.fills_heap(self.activity)
 
     @property
@@ -156,6 +178,7 @@ class _ServiceMemory(_Machine):
 
     @property
     def seconds_left(self) -> float:
+        """The time until the service's growth would use up the machine's memory."""
         return ratio(self.available_bytes, self.steady_growth)
 
 
@@ -176,9 +199,9 @@ class _Disk(_Machine):
 
     def __init__(self, snapshot: MachineSnapshot) -> None:
         machine = snapshot.machine
-        user = max(machine.services, key=lambda each: each.disk_rate, default=None)
-        least = MIN_SHARE_OF_MAIN_USER * (machine.disk_read_rate + machine.disk_write_rate)
-        super().__init__(snapshot, user if user and user.disk_rate > least else None)
+        user = max(machine.services, key=lambda service: service.disk_rate, default=None)
+        min_rate = MIN_SHARE_OF_MAIN_USER * (machine.disk_read_rate + machine.disk_write_rate)
+        super().__init__(snapshot, user if user and user.disk_rate > min_rate else None)
 
     @cached_property
     def function(self) -> AppFunction | None:
@@ -199,13 +222,13 @@ class _Link(_Machine):
     def __init__(self, snapshot: MachineSnapshot) -> None:
         machine = snapshot.machine
         self.rate = max(machine.receive_rate, machine.send_rate)
-        user = max(machine.services, key=lambda each: each.tcp_rate, default=None)
-        least = MIN_SHARE_OF_MAIN_USER * self.rate
-        super().__init__(snapshot, user if user and user.tcp_rate > least else None)
+        user = max(machine.services, key=lambda service: service.tcp_rate, default=None)
+        min_rate = MIN_SHARE_OF_MAIN_USER * self.rate
+        super().__init__(snapshot, user if user and user.tcp_rate > min_rate else None)
 
     @cached_property
     def share_of_link(self) -> float:
-        """It is 0 if the speed of the links is unknown."""
+        """The share of the links' speed that is in use; 0 if that speed is unknown."""
         return self.rate / self.machine.link_rate if self.machine.link_rate else 0.0
 
 
@@ -214,7 +237,7 @@ class _Cpus(_Machine):
 
     @cached_property
     def busiest(self) -> ServiceActivity | None:
-        return max(self.machine.services, key=lambda each: each.cpu_cores, default=None)
+        return max(self.machine.services, key=lambda service: service.cpu_cores, default=None)
 
     @cached_property
     def share_of_busiest_service(self) -> float:
@@ -233,7 +256,7 @@ def _attach_to(service: _Machine) -> str:
     return f"attach to it (enter, or kvtop {service.pid})"
 
 
-def _quota(service: _Service) -> str:
+def _quota_detail(service: _Service) -> str:
     container, quota = service.activity.service.container, service.activity.quota_cores
     owner = f"Its container {container}" if container else "Its cgroup"
     return join_sentences(
@@ -242,7 +265,7 @@ def _quota(service: _Service) -> str:
     )
 
 
-def _storm(service: _Service) -> str:
+def _storm_headline(service: _Service) -> str:
     if service.has_own_start_rate:
         return f"starts {_starts(service)} processes per second"
     return f"uses {_cores(service)} on short-lived processes"
@@ -318,11 +341,12 @@ def _link_traffic(link: _Link) -> str:
 
 
 def _users_of_cpus(cpus: _Cpus) -> str:
+    """Say what uses the CPUs when no single service has a large part of them."""
     machine, busiest = cpus.machine, cpus.busiest
     name = service_label(ServiceName.of(busiest)) if busiest else ""
     cores = busiest.cpu_cores if busiest else 0.0
     detail = f"The busiest service{optional(', ', name, ',')} uses {cores:.1f} cores."
-    listed = sum(each.cpu_cores for each in machine.services)
+    listed = sum(service.cpu_cores for service in machine.services)
     if (unlisted := machine.busy_cores - machine.own_cores - listed) > cores:
         detail += (
             f" {unlisted:.1f} cores go to interrupts, steal time, "
@@ -348,7 +372,7 @@ _THROTTLED: Limit[_Service] = Limit(
     (at_least(_Service.share_of_throttled_periods, *MIN_THROTTLED),),
     lambda service: "is throttled at its CPU limit",
     RAISE_CPU_LIMIT,
-    _quota,
+    _quota_detail,
     Kind.CPU_LIMIT,
     view=View.FLAMEGRAPH,
 )
@@ -360,7 +384,7 @@ _PROCESS_STORM: Limit[_Service] = Limit(
         at_least(_Service.share_of_exited_processes, 0.5, "Otherwise lasting ones do the work."),
         at_least(_Service.starts_per_second, 50, "A build starts fewer, and they do real work."),
     ),
-    _storm,
+    _storm_headline,
     "handle many items in one process, instead of starting one for each",
     _storm_detail,
     Kind.PROCESSES,
@@ -419,7 +443,7 @@ _SWAP_INS: Limit[_Memory] = Limit(
     _memory_in_use,
     Kind.SWAP,
 )
-_OF_LINK: tuple[Limit[_Link], ...] = (
+_LINK_LIMITS: tuple[Limit[_Link], ...] = (
     Limit(
         "link-saturated",
         "The network interfaces carry nearly as much as their links can, mostly for one service.",
@@ -439,7 +463,7 @@ _OF_LINK: tuple[Limit[_Link], ...] = (
         Kind.NETWORK,
     ),
 )
-_OF_DISK: tuple[Limit[_Disk], ...] = (
+_DISK_LIMITS: tuple[Limit[_Disk], ...] = (
     Limit(
         "disk-busy",
         "One service keeps a disk busy for most of the time.",
@@ -485,8 +509,8 @@ _CPUS_SATURATED: Limit[_Cpus] = Limit(
 MACHINE_ROWS: tuple[Row[Any], ...] = (
     _MEMORY_FULL,
     _SWAP_INS,
-    *_OF_LINK,
-    *_OF_DISK,
+    *_LINK_LIMITS,
+    *_DISK_LIMITS,
     _THROTTLED,
     _PROCESS_STORM,
     _BUSY_THREAD,
@@ -495,27 +519,28 @@ MACHINE_ROWS: tuple[Row[Any], ...] = (
     _MEMORY_GROWTH,
     _CPUS_SATURATED,
 )
+"""All rules for a machine, for the documentation."""
 
 
 def machine_findings(snapshot: MachineSnapshot, trace: Trace) -> list[Finding]:
     """Return which resources are scarce and which services use them, the worst first."""
-    of_cpu_time: list[Finding] = []
+    cpu_findings: list[Finding] = []
     urgent_leaks: list[Finding] = []
     other_leaks: list[Finding] = []
     for activity in snapshot.machine.services:
         is_active = activity.cpu_cores >= MIN_CORES_OF_ANY_CAUSE or activity.throttled_share
         if is_active and snapshot.seconds_of(activity) >= MIN_SECONDS_OF_SERVICE:
-            of_cpu_time += _cpu_time_of(snapshot, activity, trace)
+            cpu_findings += _cpu_findings_of(snapshot, activity, trace)
             memory = _ServiceMemory(snapshot, activity)
             for leak in check_limits([_MEMORY_GROWTH], memory, trace):
                 (urgent_leaks if memory.seconds_left < URGENT_SECONDS else other_leaks).append(leak)
-    throttled = [each for each in of_cpu_time if each.kind is Kind.CPU_LIMIT]
-    busy = [each for each in of_cpu_time if each.kind is not Kind.CPU_LIMIT]
+    throttled = [finding for finding in cpu_findings if finding.kind is Kind.CPU_LIMIT]
+    busy = [finding for finding in cpu_findings if finding.kind is not Kind.CPU_LIMIT]
     return [
         *urgent_leaks,
-        *_memory_of(snapshot, trace),
-        *check_limits(_OF_LINK, _Link(snapshot), trace),
-        *check_limits(_OF_DISK, _Disk(snapshot), trace),
+        *_memory_findings(snapshot, trace),
+        *check_limits(_LINK_LIMITS, _Link(snapshot), trace),
+        *check_limits(_DISK_LIMITS, _Disk(snapshot), trace),
         *throttled,
         *busy,
         *check_limits([CPU_STEAL], Host(snapshot.host), trace),
@@ -524,10 +549,13 @@ def machine_findings(snapshot: MachineSnapshot, trace: Trace) -> list[Finding]:
     ]
 
 
-def _cpu_time_of(
+def _cpu_findings_of(
     snapshot: MachineSnapshot, activity: ServiceActivity, trace: Trace
 ) -> list[Finding]:
-    """Return at most one finding: the first says why the others would apply."""
+    """Return at most one finding about a service's CPU time.
+
+    Throttling and a storm of processes go first, because they explain why the service looks busy.
+    """
     service = _Service(snapshot, activity)
     return (
         check_limits([_THROTTLED], service, trace)
@@ -536,9 +564,9 @@ def _cpu_time_of(
     )
 
 
-def _memory_of(snapshot: MachineSnapshot, trace: Trace) -> list[Finding]:
-    """Name the largest service only while memory is full."""
-    largest = max(snapshot.machine.services, key=lambda each: each.memory, default=None)
+def _memory_findings(snapshot: MachineSnapshot, trace: Trace) -> list[Finding]:
+    """Report full memory with the largest service, or else swapping without blaming anybody."""
+    largest = max(snapshot.machine.services, key=lambda service: service.memory, default=None)
     full = check_limits([_MEMORY_FULL], _Memory(snapshot, largest), trace)
     return full or check_limits([_SWAP_INS], _Memory(snapshot), trace)
 

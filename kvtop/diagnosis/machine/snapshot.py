@@ -1,4 +1,10 @@
-"""Everything that rules may read about a whole machine and its services during one time range."""
+"""Everything that rules may read about a whole machine and its services during one time range.
+
+`analyzer` makes a `MachineSnapshot` for ``kvtop -a``, and `machine.limits` tests it. It has the
+means of the periodic readings, and looks up in perf's samples which function of a service is
+responsible. A service is a group of processes that is listed as one, such as nginx with its
+workers. An activity is the counters of the machine or of a service over some time.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +29,7 @@ from kvtop.model.profile.scope import shown_event_other_than_time
 from kvtop.model.state.run_state import RunState
 
 MIN_SECONDS_IN_DISK_WAITS = 0.3
-"""That is about 30 samples, which tell which function waits."""
+"""The disk wait time that is needed to tell which function waits. It is about 30 samples."""
 
 
 class ServiceName(NamedTuple):
@@ -45,23 +51,26 @@ class MachineSnapshot(Struct, frozen=True, dict=True):
     state: RunState
     stacks: StackQueries
     intervals: Sequence[MachineActivity]
-    """Those that the means are of. There is at least one."""
+    """The readings in the time range. There is at least one."""
     across_changes: Sequence[MachineActivity]
-    """Those of a full window, if a change has cut it short. Growth takes long to show."""
+    """The readings of a full window, if a change of load has restarted it; otherwise empty.
+
+    They are for memory growth, which takes long to show.
+    """
 
     @cached_property
     def machine(self) -> MachineActivity:
-        """The means, with all services, the busiest first."""
+        """The mean of the readings, with all services, the busiest first."""
         return services.mean_activity(self.state, self.intervals)
 
     @property
     def host(self) -> HostMetrics:
-        """The same means, as the rules for a program's host read them."""
+        """The mean of the readings, in the form that the rules for a program's host read."""
         return HostMetrics([self.machine], self.machine.own_cores)
 
     @property
     def span(self) -> SampleFilter:
-        """Selects the samples of the same time."""
+        """The filter that selects the samples of the snapshot's time range."""
         return SampleFilter(self.machine.time - self.machine.interval, self.machine.time)
 
     def seconds_of(self, activity: ServiceActivity) -> float:
@@ -69,7 +78,7 @@ class MachineSnapshot(Struct, frozen=True, dict=True):
         return services.seconds_measured(self.state, self.machine, activity.service.pid)
 
     def hottest_function(self, activity: ServiceActivity) -> AppFunction | None:
-        """Return the function that stands out in a service's CPU time. Its shares are of that."""
+        """Return the function that stands out in a service's CPU time, with its share of that."""
         counts = services.stacks_of(activity, self._stacks_by_process)
         function = services.hottest_function(self.state.table, counts)
         return function and self.stacks.locator.with_line(function, counts)
@@ -92,9 +101,9 @@ class MachineSnapshot(Struct, frozen=True, dict=True):
         pids = frozenset(
             pid
             for interval in self.intervals
-            for each in interval.services
-            if each.service.pid == activity.service.pid
-            for pid in each.brief_pids
+            for reading in interval.services
+            if reading.service.pid == activity.service.pid
+            for pid in reading.brief_pids
         )
         samples = Counter[str]()
         profile = profile_of(self.state, replace(self.span, pids=pids), Measure.NATIVE)
@@ -102,13 +111,16 @@ class MachineSnapshot(Struct, frozen=True, dict=True):
             if not thread.comm.startswith(":"):  # perf has missed the name.
                 samples[thread.comm] += sum(counts.values())
         enough = MIN_SHARE_OF_CHILD_COMMAND * samples.total()
-        return tuple(name for name, n in samples.most_common(MAX_CHILD_COMMANDS) if n >= enough)
+        return tuple(
+            name for name, count in samples.most_common(MAX_CHILD_COMMANDS) if count >= enough
+        )
 
     def _span_of(self, activity: ServiceActivity) -> SampleFilter:
         return replace(self.span, pids=frozenset(activity.service.pids))
 
     @cached_property
     def _stacks_by_process(self) -> Mapping[int, list[Mapping[int, int]]]:
+        """The CPU samples by PID, as counts by stack ID; empty if perf samples another event."""
         if shown_event_other_than_time(self.state.perf):
             return {}
         return services.stacks_by_process(profile_of(self.state, self.span))

@@ -1,4 +1,8 @@
-"""The findings that take a search through threads, samples or events, and so are no rows."""
+"""Finds hangs, busy loops, memory leaks, crashes and forgotten transactions.
+
+Most rules of the diagnosis are rows of a table, which compare measurements with limits. These
+problems take a search through threads, samples or events, so each has a module of ordinary code.
+"""
 
 SEARCHES = {
     "process-crashed": (
@@ -20,4 +24,4 @@ SEARCHES = {
     ),
     "memory-growth": "The private resident memory of a process grows steadily.",
 }
-"""What each finds, by its ID."""
+"""The description of each search's finding, by rule ID, for the documentation."""

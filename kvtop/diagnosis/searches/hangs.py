@@ -1,6 +1,16 @@
-"""Finds threads that stand still in the middle of their work.
+"""Reports threads that stand still in the middle of their work, for at least 5 s.
 
-It names the end of their chain of waits. That is a deadlock only if every link of a cycle was read.
+`analysis.threads.hangs` follows who waits for whom. This module chooses the time to examine, and
+writes the finding for `verdict`. The headline names the end of the chain of waits:
+
+    threads 11, 12 in pay ── lock ──> thread 13 in fetch ── socket ──> 10.0.0.5:80
+    the waiters                       the end
+
+    Stuck: fetch (shop.py:30) waits for a response from 10.0.0.5:80
+
+The waiters are listed in the detail. A hang is called a deadlock only if every link of a cycle was
+read, and all threads of the cycle are then its ends. Tasks (coroutines and goroutines) are treated
+like threads. An outline is the tree of where the time goes, below a headline.
 """
 
 from __future__ import annotations
@@ -22,7 +32,7 @@ from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thread_groups import (
     MAX_SENTENCES_ABOUT_THREADS,
     Waiters,
-    grouped,
+    group_waiters,
     latest_stacks,
     watched_seconds,
 )
@@ -42,7 +52,7 @@ from kvtop.model.profile.request_labels import shorten_request
 from kvtop.util.formatting import listing, plural
 
 MIN_SECONDS = 5.0
-"""A shorter wait may be that for a slow response."""
+"""How long threads must stand still to count as stuck. A shorter wait may be a slow response."""
 MAX_THREADS_TO_LIST = 4
 _EACH_OTHER = "wait for each other"
 
@@ -52,7 +62,7 @@ class Hang(Struct, frozen=True):
 
     finding: Finding
     functions: frozenset[Frame]
-    """All on their stacks."""
+    """All functions on the stacks of the stuck threads."""
 
     @property
     def template(self) -> FindingTemplate:
@@ -60,7 +70,7 @@ class Hang(Struct, frozen=True):
         return FindingTemplate(self.finding, outline=self._rows)
 
     def _rows(self, panes: Panes, headline: str) -> tuple[OutlineRow, ...]:
-        """Return none if the stuck threads count as idle, so that the outline is of other work."""
+        """Return the outline, unless the stuck threads count as idle and so are not in it."""
         outline = panes.active_outline()
         waits = (part for part in walk(outline.parts) if part.state in WAITS_DURING_WORK)
         if next(waits, None) is None:
@@ -76,73 +86,77 @@ def find_hang(snapshot: Snapshot) -> Hang | None:
         return None
     for seconds in dict.fromkeys((window, half)):
         stacks = latest_stacks(snapshot, seconds)
-        found = hangs.find_hangs(stacks)
+        chains = hangs.find_hangs(stacks)
         if snapshot.has_left_out_processes:  # One of those may be working on the result.
-            found = [each for each in found if each.awaited is not Awaited.RESULT]
-        if found:
-            return _described(snapshot, found, stacks, seconds)
+            chains = [chain for chain in chains if chain.awaited is not Awaited.RESULT]
+        if chains:
+            return _describe_hang(snapshot, chains, stacks, seconds)
     return None
 
 
-def _described(
-    snapshot: Snapshot, found: Sequence[hangs.Hang], stacks: Sequence[ThreadStack], seconds: float
+def _describe_hang(
+    snapshot: Snapshot, chains: Sequence[hangs.Hang], stacks: Sequence[ThreadStack], seconds: float
 ) -> Hang:
-    first, *rest = found
-    others = [*first.waiters, *(each for hang in rest for each in (*hang.ends, *hang.waiters))]
-    others = [each for each in dict.fromkeys(others) if each not in first.ends]
-    pids, holder = {each.pid for each in stacks}, first.ends[0].holder
-    ends, behind = grouped(snapshot, first.ends), grouped(snapshot, others)
+    """Make one finding of all chains of waits. The end of the first chain gets the headline."""
+    first, *rest = chains
+    others = [*first.waiters, *(thread for hang in rest for thread in (*hang.ends, *hang.waiters))]
+    others = [thread for thread in dict.fromkeys(others) if thread not in first.ends]
+    pids, holder = {thread.pid for thread in stacks}, first.ends[0].holder
+    ends, behind = group_waiters(snapshot, first.ends), group_waiters(snapshot, others)
     if first.awaited is not None:
         ends = tuple(replace(end, wait=Wait(ThreadState.THREAD, first.awaited)) for end in ends)
-        behind = tuple(map(_not_idle, behind))
+        behind = tuple(map(_as_waiting_for_thread, behind))
     stuck = Stuck(
         ends,
         behind,
         first.is_deadlock,
         seconds,
-        has_anything_run=any(each.process.cpu_cores for each in stacks),
+        has_anything_run=any(thread.process.cpu_cores for thread in stacks),
         has_several_processes=len(pids) > 1,
         outside_pid=holder.pid if holder is not None and holder.pid not in pids else 0,
         awaited=first.awaited,
     )
-    client = snapshot.program.only({each.pid for each in first.ends})
+    client = snapshot.program.only({thread.pid for thread in first.ends})
     if ends[0].wait.state is ThreadState.UPSTREAM and client.lock_holder and client.blocked_query:
         query = shorten_request(client.blocked_query, MAX_REQUEST_LENGTH)
         blocked = f'"{query}" waits for a lock held by {client.lock_holder}'
         stuck = replace(stuck, blocked_query=blocked, unblocking=unblocking_advice(client))
     table = snapshot.profile.table
-    known = {each.stack for each in (*first.ends, *others) if each.stack is not None}
-    frames = (table.frame(frame) for stack in known for frame in table.frames(stack))
+    stack_ids = {thread.stack for thread in (*first.ends, *others) if thread.stack is not None}
+    frames = (table.frame(frame) for stack in stack_ids for frame in table.frames(stack))
     return Hang(stuck.finding(), frozenset(frame.function for frame in frames))
 
 
-def _not_idle(group: Waiters) -> Waiters:
+def _as_waiting_for_thread(group: Waiters) -> Waiters:
+    """Keep a group that is stuck behind a missing result from being called idle."""
     is_idle = group.wait.state is ThreadState.IDLE
     return replace(group, wait=Wait(ThreadState.THREAD)) if is_idle else group
 
 
 class Stuck(Struct, frozen=True):
-    """The words for a hang."""
+    """The facts about a hang, and the methods that put them into words."""
 
     ends: tuple[Waiters, ...]
+    """The groups of threads at the end of the chain of waits, or in the cycle of a deadlock."""
     others: tuple[Waiters, ...]
-    """Those that wait for the ends come first, and then whichever others are stuck."""
+    """The other stuck groups. Those that wait for the ends come first."""
     is_deadlock: bool
     seconds: float
-    """For how long they are known not to have run."""
+    """For how long the stuck threads are known not to have run."""
     has_anything_run: bool
     has_several_processes: bool
     outside_pid: int
     """The process that the end waits for, if kvtop does not watch it."""
     awaited: Awaited | None = None
+    """What the ends wait for if it has no known holder, such as a result or an initialization."""
     blocked_query: str = ""
     """What the end's query waits for in the database, if that is a lock."""
     unblocking: str = ""
-    """The advice for that."""
+    """The advice that would end the wait of `blocked_query`."""
 
     def finding(self) -> Finding:
         """Name the end of the chain in the headline, and the other threads in the detail."""
-        headline = self._deadlock() if self.is_deadlock else self._hang()
+        headline = self._deadlock_headline() if self.is_deadlock else self._hang_headline()
         return make_finding(
             "stuck",
             Kind.HANG,
@@ -156,65 +170,65 @@ class Stuck(Struct, frozen=True):
 
     @property
     def _ends_by_interest(self) -> list[Waiters]:
-        """A parent that waits for its child is what can be changed, and the child is not."""
+        """The ends, with a parent that waits for its child first: that is the code to change."""
         return sorted(self.ends, key=lambda end: end.wait.state is not ThreadState.CHILD)
 
     def _detail(self, headline: str) -> str:
         """Say what the headline leaves out."""
-        told = [end for end in self.ends if self._is_told(end, headline)]
-        ends = (end for end in self._ends_by_interest if end not in told)
-        sentences = [self._other_side(told), self._identities(told)]
-        sentences += (each.sentence(self.has_several_processes) for each in (*ends, *self.others))
+        ends_in_headline = [end for end in self.ends if self._is_in_headline(end, headline)]
+        ends = (end for end in self._ends_by_interest if end not in ends_in_headline)
+        sentences = [self._other_side(ends_in_headline), self._identities(ends_in_headline)]
+        sentences += (group.sentence(self.has_several_processes) for group in (*ends, *self.others))
         sentences = list(filter(None, sentences))[:MAX_SENTENCES_ABOUT_THREADS]
         subject = "This has lasted" if self.has_anything_run else "Nothing has run"
         duration = f"{subject} for at least {int(self.seconds)} s."
         return join_sentences(*sentences, duration)
 
-    def _deadlock(self) -> str:
+    def _deadlock_headline(self) -> str:
         first, *_ = self._ends_by_interest
         states, count = {end.wait.state for end in self.ends}, sum(end.count for end in self.ends)
         if count == 1:
             own = "a lock that it holds" if first.wait.state is ThreadState.LOCK else "itself"
-            return f"Deadlock: {_subject(first)} waits for {own}"
+            return f"Deadlock: {_name_of(first)} waits for {own}"
         if states == {ThreadState.CHILD, ThreadState.OUTPUT} and count == len(states):
             return (
-                f"Deadlock: {_subject(first)} waits for a child that is blocked on an unread pipe"
+                f"Deadlock: {_name_of(first)} waits for a child that is blocked on an unread pipe"
             )
         is_one_process = len({name for end in self.ends for name in end.processes}) == 1
         who = f"{count} {'threads' if is_one_process else 'processes'}"
         are_located = all(end.function for end in self.ends)
-        where = listing(list(dict.fromkeys(map(_subject, self.ends)))) if are_located else ""
+        where = listing(list(dict.fromkeys(map(_name_of, self.ends)))) if are_located else ""
         return f"Deadlock: {who} {_EACH_OTHER}{optional(' in ', where)}"
 
-    def _hang(self) -> str:
+    def _hang_headline(self) -> str:
         end = self.ends[0]
         if end.wait.state in WAITS_DURING_WORK or self.awaited is not None:
             return (
-                f"Stuck: {_subject(end)} {activity(end.wait)}{optional('; ', self.blocked_query)}"
+                f"Stuck: {_name_of(end)} {activity(end.wait)}{optional('; ', self.blocked_query)}"
             )
-        return f"Stuck behind {_subject(end)}, which {activity(end.wait)}"
+        return f"Stuck behind {_name_of(end)}, which {activity(end.wait)}"
 
-    def _is_told(self, end: Waiters, headline: str) -> bool:
+    def _is_in_headline(self, end: Waiters, headline: str) -> bool:
         """Return whether a headline says where some threads are, or all that is known of them."""
         if end.function is None:
             return activity(end.wait) in headline
-        differ = len({each.wait.state for each in self.ends}) > 1
-        return _subject(end) in headline and not (differ and _EACH_OTHER in headline)
+        differ = len({other.wait.state for other in self.ends}) > 1
+        return _name_of(end) in headline and not (differ and _EACH_OTHER in headline)
 
-    def _other_side(self, told: Sequence[Waiters]) -> str:
+    def _other_side(self, ends_in_headline: Sequence[Waiters]) -> str:
         """Say what is missing at the end of the chain."""
         if self.awaited is Awaited.INITIALIZATION:
             return ""
         if self.awaited is not None:
             return "No thread is working on a task."
-        wait = told[0].wait if told and not self.is_deadlock else None
+        wait = ends_in_headline[0].wait if ends_in_headline and not self.is_deadlock else None
         if wait is not None and wait.state is ThreadState.LOCK and not wait.counterpart:
             return "The lock's holder is unknown."
         return ""
 
     def _identities(self, ends: Sequence[Waiters]) -> str:
         """Say which threads a headline is about, unless there is only one."""
-        count, names = sum(end.count for end in ends), [each for end in ends for each in end.names]
+        count, names = sum(end.count for end in ends), [name for end in ends for name in end.names]
         if not ends or (count == 1 and not self.others and not self.has_several_processes):
             return ""
         if not names or count > MAX_THREADS_TO_LIST:
@@ -249,11 +263,15 @@ class Stuck(Struct, frozen=True):
 
 
 def _may_hang(snapshot: Snapshot, seconds: float) -> bool:
-    """Return False for most programs, at little cost."""
+    """Return whether any thread or task has a suspicious wait for half of ``seconds``.
+
+    This cheap test spares most programs the full search.
+    """
     latest = (process.intervals[-1] for process in snapshot.program.processes)
     is_quiet = all(
-        each.cpu.user_seconds + each.cpu.system_seconds <= MAX_CORES_OF_IDLE_RUNTIME * each.interval
-        for each in latest
+        reading.cpu.user_seconds + reading.cpu.system_seconds
+        <= MAX_CORES_OF_IDLE_RUNTIME * reading.interval
+        for reading in latest
     )
     # A pseudo TID adds up the short waits of up to thousands of threads, and never counts as still.
     may_be_still = (
@@ -278,5 +296,6 @@ def _may_hang(snapshot: Snapshot, seconds: float) -> bool:
     )
 
 
-def _subject(group: Waiters) -> str:
+def _name_of(group: Waiters) -> str:
+    """Return what a headline calls a group of threads: its function, or else its process."""
     return function_location(group.function) if group.function else group.processes[0]

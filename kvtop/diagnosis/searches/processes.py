@@ -1,4 +1,9 @@
-"""Finds the processes that have crashed or are stopped. Neither is a measurement over time."""
+"""Reports processes that have crashed, were killed for lack of memory, or are stopped.
+
+These are events and present states, and need no measuring over time. So `diagnoser` asks on every
+refresh, and puts a finding such as "worker crashed with SIGSEGV" before all others. A target is a
+process that kvtop watches. A scope is the moving time window, or the fixed range, that is shown.
+"""
 
 from __future__ import annotations
 
@@ -27,13 +32,17 @@ from kvtop.util.sanitize import safe_text
 
 def latest_crash(state: RunState, scope: Scope) -> Finding | None:
     """Return the finding about the latest crash in a scope, if there is one."""
-    # A crash changes the load, so the window soon starts after it.
+    # A crash changes the load, and that restarts the window. Ignore the restart, or the crash would
+    # soon be out of sight.
     start, _ = replace(scope, since=None).span(-inf, state.sampled_until)
     end = inf if scope.range is None else scope.range.end
-    # Other processes often end because of these, such as the rest of a container.
+    # OOM kills go first. Other processes, such as the rest of a container, often end because of
+    # them.
     if victims := oom_victims(state, start, end):
         return _out_of_memory(state, victims)
-    crashes = [each for each in state.markers.items if each.signal and start <= each.time < end]
+    crashes = [
+        marker for marker in state.markers.items if marker.signal and start <= marker.time < end
+    ]
     if not crashes:
         return None
     crash = as_at_exit(state, crashes[-1])
@@ -54,11 +63,17 @@ def latest_crash(state: RunState, scope: Scope) -> Finding | None:
 
 
 def _out_of_memory(state: RunState, victims: list[OomVictim]) -> Finding:
-    """Describe the latest one whose limit is known. A cgroup may have all of its others killed."""
-    with_limit = [each for each in victims if each.kill and each.kill.limit]
+    """Describe the latest OOM kill whose memory limit is known, or else the latest of all.
+
+    After one kill at its limit, a cgroup may have all of its other processes killed too. A victim
+    has no ``kill`` if the kernel's log does not confirm it, and the headline then says "probably".
+    """
+    with_limit = [victim for victim in victims if victim.kill and victim.kill.limit]
     victim = (with_limit or victims)[-1]
     label, kill = victim.label, victim.kill
-    censuses = (each for each in reversed(state.object_growth.items) if each.pid == victim.pid)
+    censuses = (
+        census for census in reversed(state.object_growth.items) if census.pid == victim.pid
+    )
     readings, objects = readings_before_exit(state, victim.pid), next(censuses, None)
     detail = rise_until_exit(readings, objects)
     if kill is None:
@@ -97,7 +112,10 @@ def end_of_program(state: RunState, scope: Scope) -> str:
 
 
 def with_exit_status(finding: Finding, state: RunState, scope: Scope) -> Finding:
-    """Begin a headline with how the command has failed. Its times are then not those of its job."""
+    """Begin a headline with the exit status or the signal, if the profiled command has failed.
+
+    The measured times are then not those of its real job.
+    """
     run = state.command_exit
     if run is None or not run.exit_status or scope.range is not None:
         return finding

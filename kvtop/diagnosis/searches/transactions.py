@@ -1,7 +1,8 @@
 """Finds the sessions of a database that are idle in an old transaction.
 
 Such a session keeps its locks, and the old versions of rows that other sessions must then skip.
-Whether anybody suffers from that is not observed, so it is stated and is no warning.
+Whether anybody suffers from that is not observed, so it is no warning: `verdict` only adds a
+sentence to another finding. Each session is one process of the database, as in PostgreSQL.
 """
 
 from __future__ import annotations
@@ -15,9 +16,13 @@ from kvtop.model.events import ProcessActivity
 
 
 def idle_transactions(snapshot: Snapshot) -> str:
-    """Return a sentence about those sessions; empty if there are none."""
-    living = (each for each in snapshot.program.processes if each.pid not in snapshot.exited_pids)
-    ages = {each.pid: age for each in living if (age := _idle_seconds(each)) >= MIN_SECONDS}
+    """Return a sentence about the sessions that are idle in an old transaction; "" without any."""
+    living = (
+        process for process in snapshot.program.processes if process.pid not in snapshot.exited_pids
+    )
+    ages = {
+        process.pid: age for process in living if (age := _idle_seconds(process)) >= MIN_SECONDS
+    }
     if not ages:
         return ""
     oldest = max(ages, key=ages.__getitem__)
@@ -29,9 +34,12 @@ def idle_transactions(snapshot: Snapshot) -> str:
 
 
 def _idle_seconds(process: ProcessTotals) -> float:
-    return sum(each.interval for each in takewhile(_was_idle, reversed(process.intervals)))
+    """Return for how long a session has been idle in a transaction, up to its latest reading."""
+    return sum(reading.interval for reading in takewhile(_was_idle, reversed(process.intervals)))
 
 
 def _was_idle(reading: ProcessActivity) -> bool:
     # A session that has not run is still in the same transaction.
-    return reading.is_idle_in_transaction and not any(each.cpu_seconds for each in reading.threads)
+    return reading.is_idle_in_transaction and not any(
+        thread.cpu_seconds for thread in reading.threads
+    )

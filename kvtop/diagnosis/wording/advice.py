@@ -1,4 +1,4 @@
-"""What the recommendations of several rules share."""
+"""The recommendations that several rules share, which kvtop prints after "Try: "."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from kvtop.diagnosis.metrics import ProgramMetrics
 from kvtop.model.profile.code_origin import CodeOrigin, code_origin
 
 SET_NODELAY = "set TCP_NODELAY, or send each message with a single write"
+"""The advice for delays from Nagle's algorithm, in a client or in a server."""
 
 
 def is_editable(function: AppFunction) -> bool:

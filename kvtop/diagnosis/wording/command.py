@@ -1,4 +1,7 @@
-"""The words for the child commands of a run."""
+"""Names the child processes that a profiled command has waited for, within a given width.
+
+Headlines and the rows below them use texts such as ``120 commands like gcc … parser.c``.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +9,7 @@ from kvtop.analysis.command.time_breakdown import InChildren
 from kvtop.util.sanitize import safe_text
 
 MAX_COMMAND_LENGTH = 56
+"""The characters that a headline or a row has for a child's command line."""
 
 
 def commands_text(children: InChildren, width: int) -> str:
@@ -15,7 +19,7 @@ def commands_text(children: InChildren, width: int) -> str:
 
 
 def _fitted_command(command: str, width: int) -> str:
-    """Shorten a command line. Its options go first, and its last operands stay."""
+    """Shorten a command line by dropping its options, its directories and its first operands."""
     if len(command) <= width:
         return command
     program, *arguments = command.split() or [""]

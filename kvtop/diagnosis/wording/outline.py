@@ -1,4 +1,21 @@
-"""The rows of an outline, as every view shows them."""
+"""Turns an outline, the short tree of where some time goes, into the rows that views print.
+
+Each node of an outline is a part. It has a weight (its time), a category such as "on CPU" or a wait
+for one server, and a chain: the calls that nearly all of its time passes through. For example:
+
+    100%  active time
+     60%  ├ on CPU in handle → export (shop.py:17) → json.dumps
+     25%  ├ waiting for a lock in pay (shop.py:40)
+     15%  └ other
+
+A chain can have dozens of functions, so most of this module ranks them. Each row gets several
+texts, which drop the least important function one at a time, and a view takes the longest that
+fits. The second row above shrinks to "on CPU in export (shop.py:17) → json.dumps", then to "on CPU
+in export (shop.py:17)", and finally to "on CPU".
+
+A chain's main function is its last one outside of the standard and system libraries. A `Row`,
+unlike an `OutlineRow`, is an input: one component of the latency of some requests.
+"""
 
 from __future__ import annotations
 
@@ -46,11 +63,14 @@ from kvtop.util.formatting import duration_text
 from kvtop.util.sanitize import safe_text
 
 _MAX_STATEMENT_LENGTH = 46
-"""It leaves room in its row for what the statement waits for."""
+"""The characters of an SQL statement in a row. That leaves room for what it waits for."""
 MAX_FUNCTIONS_IN_ROW = 4
 _MAX_FUNCTIONS_IN_CHAIN = 12
-"""They fill about four printed lines. Those further out are how a framework dispatches."""
-_NOT_OF_PROGRAM = ThreadState.RUNNABLE, ThreadState.UNOBSERVED
+"""The most functions of a chain that is shown whole, which fill about four printed lines.
+
+Those further out are how a framework dispatches.
+"""
+_STATES_WITHOUT_FUNCTION = ThreadState.RUNNABLE, ThreadState.UNOBSERVED
 
 Locate = Callable[[AppFunction, Mapping[int, int]], AppFunction]
 """Returns a function with its file and line, as far as known now, given the stacks of its part."""
@@ -62,14 +82,14 @@ class OutlineWriter(Struct, frozen=True):
     outline: Outline
     locate: Locate
     is_in_seconds: bool = False
-    """Whether its weights are seconds that somebody has waited. Otherwise only shares are shown."""
+    """Whether the weights are seconds that somebody has waited. Otherwise shares are shown."""
     max_request_length: int = MAX_REQUEST_LENGTH
     max_functions: int = MAX_FUNCTIONS_IN_ROW
     culprits: Set[Frame] = frozenset()
     """The functions of the headline. The rows that lead to them have their whole chain of calls."""
 
     def rows(self, total: str) -> tuple[OutlineRow, ...]:
-        """Return the rows, below one that says what the ``total`` is, unless that is empty."""
+        """Return all rows. ``total`` is the text of the root row; with "", there is no such row."""
         parts, rest = _by_weight(self.outline.parts), self.outline.rest
         if not parts:
             return ()
@@ -78,9 +98,10 @@ class OutlineWriter(Struct, frozen=True):
         working = [
             part
             for part in parts
-            if part.state not in _NOT_OF_PROGRAM and part.doing != COLLECTING_GARBAGE
+            if part.state not in _STATES_WITHOUT_FUNCTION and part.doing != COLLECTING_GARBAGE
         ]
         only_computes = all(part.doing == COMPUTING and part.chain for part in working)
+        # If all work is computing, "on CPU in" before each function would say nothing.
         implied = COMPUTING if only_computes else None
         indent = "" if total else None
         rows += self._rows_of(parts, implied, indent, has_more=has_rest)
@@ -91,6 +112,11 @@ class OutlineWriter(Struct, frozen=True):
     def _rows_of(
         self, parts: Sequence[Part], implied: Doing | None, indent: str | None, has_more: bool
     ) -> Iterator[OutlineRow]:
+        """Yield the rows of some sibling parts and of their descendants.
+
+        ``indent`` is None for top-level rows without a root, which get no tree lines. ``has_more``
+        says that the row "other" will follow them.
+        """
         for part in parts:
             is_last = part is parts[-1] and not has_more
             branch = "" if indent is None else indent + ("└ " if is_last else "├ ")
@@ -101,9 +127,12 @@ class OutlineWriter(Struct, frozen=True):
             yield from self._rows_of(children, part.doing, below, has_more=False)
 
     def describe(self, part: Part, implied: Doing | None) -> tuple[list[str], AppFunction | None]:
-        """Return a part's texts, without a doing that its parent says, and its function."""
+        """Return a part's texts, longest first, and the function that its row opens.
+
+        The texts leave out the category ``implied``, which the parent's row states already.
+        """
         chain = self._located_chain(part)
-        named = [for_all_of(part, function) for function in chain]
+        named = [without_ambiguous_line(part, function) for function in chain]
         texts = self._texts(part, named, None if part.doing == implied else part.doing)
         return texts, _function_to_open(chain)
 
@@ -121,6 +150,7 @@ class OutlineWriter(Struct, frozen=True):
         )
 
     def _located_chain(self, part: Part) -> list[AppFunction]:
+        """Return the functions that may be named for a part, with source lines where shown."""
         chain = list(part.chain[-1:] if part.calls_back else part.chain)
         for index in _located_indices(chain):
             chain[index] = self.locate(chain[index], part.stacks)
@@ -140,19 +170,25 @@ class OutlineWriter(Struct, frozen=True):
         return [*(f"{phrase}{link}{path}" for path in paths), phrase]
 
     def _leads_to_culprit(self, part: Part) -> bool:
-        """Return False also for the framework above a culprit of the application."""
+        """Return whether a part, or one below it, has a function that the headline names.
+
+        If the headline names application code, only the part itself counts. The parts above it are
+        a framework.
+        """
         parts = [part] if any(map(is_application, self.culprits)) else walk([part])
-        return any(function.frame in self.culprits for each in parts for function in each.chain)
+        return any(
+            function.frame in self.culprits for candidate in parts for function in candidate.chain
+        )
 
     def phrase(self, doing: Doing, part: Part) -> tuple[str, str]:
-        """Return what is done, and the words that lead from that to a function."""
+        """Return the words for a category of time, and those that link them to a function."""
         match doing.about:
             case Row() as row:
                 is_call = row.phase in (Phase.CALLING, Phase.CONNECTING) or bool(row.hops)
                 # The number of a row's calls is not known for a part of it.
                 is_below = any(
-                    each.doing == doing and any(child is part for child in each.children)
-                    for each in walk(self.outline.parts)
+                    parent.doing == doing and any(child is part for child in parent.children)
+                    for parent in walk(self.outline.parts)
                 )
                 phrase = row_phrase(row, not is_below, self.max_request_length)
                 return phrase, ", from " if is_call else " in "
@@ -174,7 +210,7 @@ class OutlineWriter(Struct, frozen=True):
         return waiting_text(doing.state, str(doing.about or "")), " in "
 
 
-def for_all_of(part: Part, function: AppFunction) -> AppFunction:
+def without_ambiguous_line(part: Part, function: AppFunction) -> AppFunction:
     """Return a function without its line, if a part's calls or waits come from several."""
     if _children_with_own_lines(part) and function.frame == part.chain[-1].frame:
         return function._replace(line=0)
@@ -214,18 +250,24 @@ def _by_weight(parts: Sequence[Part]) -> list[Part]:
     return sorted(shown(parts), key=lambda part: part.weight, reverse=True)
 
 
-def _last(chain: Sequence[AppFunction], matches: Callable[[AppFunction], bool]) -> list[int]:
+def _last_index(chain: Sequence[AppFunction], matches: Callable[[AppFunction], bool]) -> list[int]:
+    """Return a list with the index of the last function that matches; empty if none does."""
     return [index for index, function in enumerate(chain) if matches(function)][-1:]
 
 
 def _main_index(chain: Sequence[AppFunction]) -> list[int]:
-    """Return the last function of the application or of a package, or else the last call."""
-    return _last(chain, lambda each: not is_call(each.frame)) or _last(chain, bool)
+    """Return a list with the index of a chain's main function, or else of its last function."""
+    return _last_index(chain, lambda function: not is_call(function.frame)) or _last_index(
+        chain, bool
+    )
 
 
 def _located_indices(chain: Sequence[AppFunction]) -> set[int]:
-    """Return the application's last line, the last function, and a call into a native library."""
-    own = _last(chain, lambda each: is_application(each.frame))
+    """Return the indices of the functions that are printed with their line or library.
+
+    They are the application's last function, the main one, and a final call into a system library.
+    """
+    own = _last_index(chain, lambda function: is_application(function.frame))
     ends_in_system = chain and code_origin(chain[-1].frame) is CodeOrigin.SYSTEM
     native = [len(chain) - 1] if ends_in_system else []
     return {*own, *_main_index(chain), *native}
@@ -237,14 +279,14 @@ def _whole_chain(chain: Sequence[AppFunction]) -> list[int]:
     A library of C++ or Rust has dozens of layers, so only the calls that enter it are named.
     """
     [main] = _main_index(chain)
-    last_own = max(_last(chain, lambda each: is_application(each.frame)), default=0)
-    telling = [
+    last_own = max(_last_index(chain, lambda function: is_application(function.frame)), default=0)
+    informative = [
         index
         for index, function in enumerate(chain[: main + 1])
         if is_application(function.frame) or (index >= last_own and not _is_layer(function.frame))
         if _is_caller(chain, index, main) and not _only_passes_on(function.frame)
     ]
-    return telling[-_MAX_FUNCTIONS_IN_CHAIN:]
+    return informative[-_MAX_FUNCTIONS_IN_CHAIN:]
 
 
 def _is_layer(frame: Frame) -> bool:
@@ -259,11 +301,15 @@ def _only_passes_on(frame: Frame) -> bool:
 
 
 def _by_importance(chain: Sequence[AppFunction], calls_server: bool) -> list[int]:
-    """Order a chain's indices: who asked and what did it come first, and then the way between."""
+    """Return the indices of a chain's functions that are worth naming, the most important first.
+
+    The application's last function and the main function lead. Then come the call below the main
+    function, the calls that enter and leave the libraries in between, and the nearest callers.
+    """
     if not chain:
         return []
     [main] = _main_index(chain)
-    own = _last(chain, lambda each: is_application(each.frame))
+    own = _last_index(chain, lambda function: is_application(function.frame))
     last, first_call = len(chain) - 1, min(main + 1, len(chain) - 1)
     # In a standard library, the call that was written says more than its helpers.
     calls = [first_call] if chain[last].frame.language or "::" in chain[last].symbol else [last]
@@ -283,7 +329,10 @@ def _by_importance(chain: Sequence[AppFunction], calls_server: bool) -> list[int
 
 
 def _is_caller(chain: Sequence[AppFunction], index: int, main: int) -> bool:
-    """Return False for a framework above the application, and for ``main``, which says nothing."""
+    """Return whether the function at ``index`` is worth naming as a caller of that at ``main``.
+
+    A framework above the application is not, and neither is a program's entry point.
+    """
     if is_application(chain[main].frame) and not is_application(chain[index].frame):
         return False
     return chain[index].symbol.replace("::", ".").rpartition(".")[2] not in (
@@ -294,5 +343,8 @@ def _is_caller(chain: Sequence[AppFunction], index: int, main: int) -> bool:
 
 
 def _function_to_open(chain: Sequence[AppFunction]) -> AppFunction | None:
-    indices = _last(chain, lambda each: is_application(each.frame)) or _main_index(chain)
+    """Return the function that enter opens: the application's last, or else the main function."""
+    indices = _last_index(chain, lambda function: is_application(function.frame)) or _main_index(
+        chain
+    )
     return next((chain[index] for index in indices), None)

@@ -1,4 +1,8 @@
-"""The phrases that describe a function and what it does, for all findings."""
+"""The small phrases that all findings share, so that one thing is always worded alike.
+
+They name a function (``build_csv (slow.py:11)``), say what a thread does ("waits for a lock" in a
+sentence, "waiting for a lock" in a row), format amounts, and join texts that may be empty.
+"""
 
 from __future__ import annotations
 
@@ -22,14 +26,14 @@ from kvtop.util.sanitize import safe_text
 
 NOTHING_STANDS_OUT = "No single part stands out"
 MIN_UNNAMED_SHARE_TO_MENTION = 0.05
-"""Less is within the sampling error."""
+"""The share of samples without a known function that is mentioned. Less is sampling error."""
 
 UNKNOWN_FUTEX_WAIT = "waits on a futex, for a lock or for work"
 UNPARSED_DETAIL = "kvtop does not know this protocol, so it times from a read to the next write."
 NAGLE_DETAIL = "The kernel holds back each small segment until a delayed ACK arrives."
 
 _PREDICATES = {ThreadState.ON_CPU: "runs on the CPU", ThreadState.IDLE: "is idle"}
-"""The values of all other states are predicates already."""
+"""The predicates for the thread states whose enum value is not one already."""
 _WITH_COUNTERPART = {
     ThreadState.UPSTREAM: "waits for a response from {}",
     ThreadState.OUTPUT: "waits for its output to be read by {}",
@@ -38,12 +42,14 @@ _WITH_COUNTERPART = {
     ThreadState.THREAD: "waits for {}",
     ThreadState.DISK: "waits for disk I/O on {}",
 }
+"""The predicates for waits whose other party is known. Locks get "held by" instead."""
 _WAITING = {
     ThreadState.SLEEP: "sleeping",
     ThreadState.WAITING: "waiting",
     ThreadState.KERNEL: "blocked in the kernel",
     ThreadState.STOPPED: "stopped",
 }
+"""The participles for the states in which replacing "waits" by "waiting" does not give one."""
 
 
 def function_name(function: AppFunction) -> str:
@@ -66,6 +72,7 @@ def function_name(function: AppFunction) -> str:
 
 
 def _is_body_of_installed_module(frame: Frame) -> bool:
+    """Return whether a frame is the top level of a package's module, which runs on its import."""
     is_body = strip_arguments(frame.symbol).endswith("<module>") and is_package_code(frame)
     return is_body and not frame.file.endswith("/__main__.py")
 
@@ -117,7 +124,7 @@ def traced_text(traced_share: float) -> str:
 
 
 def handshakes_text(seconds_per_request: float) -> str:
-    """Say what a latency leaves out."""
+    """Return the clause about the time of TLS handshakes, which a request's latency leaves out."""
     return f"plus {duration_text(seconds_per_request)} per request in TLS handshakes"
 
 
@@ -140,5 +147,5 @@ def query_sentence(query: str) -> str:
 
 
 def join_sentences(*sentences: str) -> str:
-    """Join those that are not empty."""
+    """Join sentences with spaces, and skip the empty ones."""
     return " ".join(filter(None, sentences))

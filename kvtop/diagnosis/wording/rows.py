@@ -1,4 +1,14 @@
-"""The wording for the rows of a route's table, in outlines and headlines."""
+"""Puts the components of a request's latency into words, for headlines, trees and tables.
+
+The latency of a route (one kind of request) is divided into rows. A row has a phase, such as queued
+or calling, and its hops are the calls to other servers during which it happens. A row's reasons say
+what the awaited thread or server did meanwhile. A row with 150 calls per request reads:
+
+    row_title       SELECT ?                          in a table
+    row_phrase      150 × "SELECT ?" in postgres      in the outline, the tree below a headline
+    call_phrase     in 150 × "SELECT ?" in postgres   in a headline
+    reason_phrase   postgres is on CPU                below the row
+"""
 
 from __future__ import annotations
 
@@ -13,6 +23,7 @@ from kvtop.model.profile.request_labels import is_sql, shorten_request
 from kvtop.util.formatting import plural
 
 MAX_REQUEST_LENGTH = 72
+"""The characters to which a route or a query is shortened."""
 _MAX_REQUEST_LENGTH_IN_HEADLINE = 48
 _STORE_ROWS = {
     Phase.BACKLOG: "queued in the client",
@@ -24,6 +35,7 @@ _STORE_ROWS = {
     Phase.APPLY: "apply and reply",
     Phase.READ: "read and reply",
 }
+"""The titles of the phases that only the requests of kvtop's own Raft store have."""
 _STALLS: dict[StallKind, str] = {
     ThreadState.DISK: "fdatasync",
     ThreadState.RUNNABLE: "waiting for a CPU",
@@ -38,6 +50,7 @@ _STALLS: dict[StallKind, str] = {
     StallCause.NETWORK: "TCP retransmits",
     StallCause.HEARTBEAT: "waiting for the next heartbeat",
 }
+"""The words for what can hold up a node of kvtop's own Raft store."""
 
 
 def row_title(row: Row) -> str:
@@ -81,7 +94,10 @@ def call_phrase(row: Row, with_count: bool) -> str:
 
 
 def row_phrase(row: Row, with_count: bool, max_length: int = MAX_REQUEST_LENGTH) -> str:
-    """Return what a row is in an outline, without its function. ``max_length`` is a request's."""
+    """Return a row's text in an outline, without its function.
+
+    ``with_count`` adds the number of repeated calls, and ``max_length`` limits a quoted request.
+    """
     reason = row.main_reason()
     if row.phase is Phase.CALLING:
         if with_count and row.is_repeated and not row.hops[-1].request:
@@ -108,25 +124,26 @@ def reason_phrase(row: Row, reason: Reason) -> str:
         return stall_phrase(reason.stall, reason.process)
     if row.phase is Phase.REPLICATION:
         return "AppendEntries and its reply"
-    doing = _reason_text(reason)
+    activity = _reason_text(reason)
     if reason.is_between_calls:
-        return f"between the calls, {doing}"
+        return f"between the calls, {activity}"
     if row.hops and not reason.hops and not reason.is_unexplained_call:
-        return f"{reason.process} is {doing}"
+        return f"{reason.process} is {activity}"
     if reason.state is ThreadState.SLEEP and row.may_await_poller:
         return "cause unknown: a thread seems to poll"
     if row.phase is Phase.QUEUED:
-        return f"the worker is {doing}"
-    return f"another thread is {doing}" if row.phase is Phase.BLOCKED else doing
+        return f"the worker is {activity}"
+    return f"another thread is {activity}" if row.phase is Phase.BLOCKED else activity
 
 
 def stall_phrase(kind: StallKind, process: str) -> str:
-    """Return ``fdatasync on node2``. Some stalls are the same, whichever process they hit."""
+    """Return ``fdatasync on node2``. A wait for a CPU or for a heartbeat names no process."""
     is_of_process = kind not in (ThreadState.RUNNABLE, StallCause.HEARTBEAT)
     return _STALLS[kind] + (optional(" on ", process) if is_of_process else "")
 
 
 def _blocked_text(row: Row) -> str:
+    """Return the title of a row in which requests wait for another thread, or for their turn."""
     reason = row.main_reason()
     if reason is not None and row.phase is Phase.AWAITING_TURN:
         return f"waiting for its turn to call {reason.process}"
@@ -140,7 +157,10 @@ def _blocked_text(row: Row) -> str:
 
 
 def waits_for_other_session(row: Row) -> bool:
-    """Return whether a query waits for a thread that has its own client, unlike a helper."""
+    """Return whether a query waits for another session of the database, which implies a lock.
+
+    Unlike a helper thread, another session works on other requests or waits for its own client.
+    """
     reason = row.main_reason()
     if row.phase is not Phase.BLOCKED or not row.hops or not is_query(row) or reason is None:
         return False

@@ -1,4 +1,7 @@
-"""The phrases that the findings about a machine and about its services share."""
+"""The phrases that the findings about a whole machine (``kvtop -a``) share.
+
+A service is a group of processes that is listed as one, such as nginx with its workers.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ def service_label(service: ServiceName) -> str:
 
 
 def service_headline(service: ServiceName, predicate: str, function: AppFunction | None) -> str:
-    """Name the service, the function and the container."""
+    """Return a text like ``nginx (PID 80) uses 1.0 of 2 cores, in f (a.c:3) (container web)``."""
     place = f", in {function_location(function)}" if function else ""
     container = optional(" (container ", service.container, ")")
     return f"{service_label(service)} {predicate}{place}{container}"

@@ -97,7 +97,7 @@ def test_sequential_calls_need_four_per_request(calls: int, expected: bool) -> N
 
 @pytest.mark.parametrize(("call_seconds", "expected"), [(1.29, True), (1.31, False)])
 def test_calls_that_overlap_are_not_sequential(call_seconds: float, expected: bool) -> None:
-    [rule] = (each for each in LABEL_RULES if each.id == "sequential-calls")
+    [rule] = (rule for rule in LABEL_RULES if rule.id == "sequential-calls")
     snapshot = snapshot_of(calling_server(5))
     assert snapshot.slow_route is not None
     cause = cause_of(snapshot, requests_of(snapshot, snapshot.slow_route, work_of(snapshot)))

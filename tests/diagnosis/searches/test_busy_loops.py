@@ -67,4 +67,4 @@ def test_a_fiber_whose_sleep_never_blocks_is_named_instead_of_its_scheduler() ->
 def test_a_spinning_thread_is_found_beside_one_that_serves() -> None:
     scenario = Scenario().process(RUNNING, RUNNING, cpu=1.0, **SERVER)
     scenario.cpu_samples(500, *NATIVE_READ).cpu_samples(500, "tick shop", EPOLL, tid=PID + 1)
-    assert [each.tids for each in find_busy_loops(snapshot_of(scenario))] == [{PID + 1}]
+    assert [loop.tids for loop in find_busy_loops(snapshot_of(scenario))] == [{PID + 1}]
