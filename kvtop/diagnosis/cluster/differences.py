@@ -1,4 +1,13 @@
-"""Lists what differs in a store's own metrics below a cluster's first warning, of any rule."""
+"""Adds a store's unusual metrics to the first warning about its cluster, as hints.
+
+A store such as etcd exports metrics of its own. A difference is one whose value on some node is far
+from its earlier value, or from that on the other nodes. `diagnoser` has up to three appended to the
+outline, the rows below a headline:
+
+    0 → 17/s  meanwhile on n1: calls_total Login
+
+The rows claim no cause. kvtop's own store gets none, because its traced requests say more.
+"""
 
 from __future__ import annotations
 
@@ -15,9 +24,9 @@ from kvtop.model.state.run_state import RunState
 from kvtop.util.sanitize import safe_text
 
 _MAX_DIFFERENCES = 3
-"""A dashboard has no room for more. Enter on a node shows them."""
+"""How many metrics are listed. A dashboard has no room for more, but enter on a node shows them."""
 _MAX_ROWS = 8
-"""Of any outline, as the JSON schema promises."""
+"""The most rows that any outline may have, as the JSON schema promises."""
 
 
 def with_differences(
@@ -27,7 +36,7 @@ def with_differences(
     result = list(findings)
     if cluster.has_traced_load:
         return result, summary
-    warning = next((found for found in findings if found.severity is not Severity.INFO), None)
+    warning = next((finding for finding in findings if finding.severity is not Severity.INFO), None)
     if warning is not None:
         result[result.index(warning)] = _with_rows(warning, state)
     elif summary is not None and cluster.is_slow:
@@ -38,6 +47,7 @@ def with_differences(
 def _with_rows(finding: Finding, state: RunState) -> Finding:
     differences = cluster_differences(state)[:_MAX_DIFFERENCES]
     rows = [_row(difference, state) for difference in differences]
+    # A small screen keeps the first metric, unless it is only a symptom of the slowness.
     if differences and not differences[0].is_symptom:
         rows[0] = replace(rows[0], is_essential=True)
     return replace(finding, outline=(*finding.outline, *rows)[:_MAX_ROWS])

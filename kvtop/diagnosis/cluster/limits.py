@@ -1,7 +1,19 @@
-"""The limits of a replicated store: its nodes, its leader, and how it copes with its load.
+"""The rules for a Raft cluster: its quorum, its nodes, its leader, and how it copes with load.
 
-`kvtop.analysis.cluster.health` and `kvtop.analysis.cluster.client_load` assess these, and have the
-thresholds for that. The rows decide what is reported.
+`kvtop.analysis.cluster` has already assessed each node and the clients' load. The rules here decide
+what is reported, and in which order. `diagnoser` applies them to the current `ClusterState` on
+every refresh. For three nodes, of which n1 leads:
+
+    n3 is paused           warning    Follower n3 paused; quorum holds with 2 of 3 nodes
+    n2 and n3 are paused   critical   NO QUORUM: n2 paused, n3 paused
+
+The module has, in this order, the classes with the measurements, the texts, the rules, and the
+functions that build the findings and the summary. The arguments of a `Limit` (a rule) are its ID,
+its description, its conditions, the headline, the advice, the detail and the kind.
+
+A watched cluster ran before kvtop came. Otherwise kvtop has started it, and loads it with stress
+clients. kvtop's own store traces its requests, and reports the stalls that hold them up, such as an
+fdatasync. An outline is the rows below a headline.
 """
 
 from __future__ import annotations
@@ -51,13 +63,19 @@ from kvtop.util.formatting import duration_text, listing, rounded_number
 from kvtop.workload.supervisor.protocol import MAX_BACKLOG_SECONDS
 
 _MIN_SHARE_OF_NEIGHBORS = 0.25
-"""Of a saturated host's CPUs. With less, the cluster mostly competes with itself and with kvtop."""
+"""The share of a saturated host's CPUs that other programs must use to be blamed.
+
+With less, the cluster mostly competes with itself and with kvtop.
+"""
 _MIN_SHARE_OF_MAIN_STALL = 0.5
-"""Of the requests' time. With less, it is one of several reasons why they are slow."""
+"""The share of the requests' time from which one kind of stall is their cause.
+
+With less, it is one of several reasons why they are slow.
+"""
 
 
 class _Cluster(Measured):
-    """The nodes together."""
+    """The measurements of the cluster as a whole: its quorum, its leader and its last election."""
 
     def __init__(self, health: ClusterHealth) -> None:
         self.health = health
@@ -76,7 +94,7 @@ class _Cluster(Measured):
 
     @cached_property
     def has_nodes_that_are_known_to_be_out(self) -> bool:
-        return any(each.kind is not ProblemKind.UNREACHABLE for each in self.health.problems)
+        return any(problem.kind is not ProblemKind.UNREACHABLE for problem in self.health.problems)
 
     @cached_property
     def has_missing_nodes(self) -> bool:
@@ -84,7 +102,7 @@ class _Cluster(Measured):
 
     @cached_property
     def previous_leader(self) -> str | None:
-        """The one that the last election replaced, unless a current problem accounts for that."""
+        """The leader that the last election replaced, unless a current problem explains that."""
         health = self.health
         if health.election is None or any(map(health.election_that_replaced, health.problems)):
             return None
@@ -106,7 +124,7 @@ class _Cluster(Measured):
 
 
 class _Quorum(_Cluster):
-    """The nodes together, with those that are missing."""
+    """The cluster as a whole, for the findings that list all nodes which cannot vote."""
 
     def __init__(self, health: ClusterHealth) -> None:
         super().__init__(health)
@@ -127,7 +145,7 @@ class _TroubledNode(_Cluster):
 
     @property
     def has_caused_outage(self) -> bool:
-        """Whether the election that its loss has caused still goes on."""
+        """Whether the node cannot vote, and the cluster is still electing a leader."""
         return self.condition is ClusterCondition.ELECTING and self.problem.kind.loses_vote
 
 
@@ -136,7 +154,7 @@ class _SlowDisks(_Cluster):
 
     def __init__(self, health: ClusterHealth) -> None:
         super().__init__(health)
-        slow = (each for each in health.problems if each.kind is ProblemKind.SLOW_DISK)
+        slow = (problem for problem in health.problems if problem.kind is ProblemKind.SLOW_DISK)
         self.node_problems = tuple(slow)
 
     @cached_property
@@ -174,12 +192,12 @@ class _RestartedNode(_Cluster):
 
     @property
     def is_leader(self) -> bool:
-        """A node that leads now was elected after its restart."""
+        """Whether the node leads now, which means that it was elected after its restart."""
         return self.health.leader == self.label
 
 
 class _Load(_Cluster):
-    """How the cluster copes with its clients, and the function that it points to."""
+    """How the cluster copes with its clients, and the hottest function of its nodes."""
 
     def __init__(self, cluster: ClusterState, hottest: NodeFunction | None) -> None:
         super().__init__(cluster.health)
@@ -196,6 +214,7 @@ class _Load(_Cluster):
 
     @cached_property
     def is_full_load(self) -> bool:
+        """Whether the stress clients send as fast as they can, without a target rate."""
         return self.load is not None and not self.load.target_rate
 
     @cached_property
@@ -215,7 +234,8 @@ class _Operations(Measured):
     def __init__(self, cluster: ClusterState, times: StoreTimes) -> None:
         self._cluster, self.times = cluster, times
         self.label = self.route = times.route.name
-        # If a change has slowed the mean, that is compared with the time before.
+        # Describe the slowest requests only if the others are fine. If a change has slowed the
+        # mean, that is compared with the time before.
         self.is_tail = not cluster.is_median_slow and not cluster.store.slowed_by
         stall = times.main_stall(self.is_tail)
         self.stall = stall if stall and stall.share >= MIN_SHARE_OF_CAUSE else None
@@ -229,8 +249,8 @@ class _Operations(Measured):
         # Nodes report only long waits for a CPU, and on a saturated host most are short.
         if stall is None or stall.kind is ThreadState.RUNNABLE:
             return host
-        is_telling = stall.function is not None or stall.share >= _MIN_SHARE_OF_MAIN_STALL
-        return None if is_telling else host
+        stall_explains_more = stall.function is not None or stall.share >= _MIN_SHARE_OF_MAIN_STALL
+        return None if stall_explains_more else host
 
     @cached_property
     def are_slow(self) -> bool:
@@ -261,7 +281,7 @@ class _Operations(Measured):
 
     @property
     def detail(self) -> str:
-        """The outline of the slowest requests has no before and after."""
+        """The effect of the last change, if the outline is of the tail and so cannot show it."""
         return store_words.change_sentence(self._cluster.store) if self.is_tail else ""
 
     def headline(self, says: str) -> str:
@@ -270,7 +290,10 @@ class _Operations(Measured):
 
 
 def _node_limit(rule_id: str, kind: ProblemKind, about: str) -> Limit[_TroubledNode]:
-    """Without a quorum, the finding about that lists the node."""
+    """Return the rule for one kind of problem of a node.
+
+    It needs a quorum, because otherwise the finding about the lost quorum lists the node.
+    """
     return Limit(
         rule_id,
         about,
@@ -309,17 +332,20 @@ def _restart(node: _RestartedNode) -> str:
     return f"{'' if node.is_leader else 'Follower '}{node.label} restarted and rejoined the cluster"
 
 
-def _uses(hottest: NodeFunction) -> str:
+def _cpu_share_text(hottest: NodeFunction) -> str:
     return f"uses {percent(hottest.share_of_all)} of CPU time, most on {hottest.node}"
 
 
 def _hotspot(load: _Load) -> str:
     assert load.hottest is not None
-    return f"{function_location(load.hottest.function)} {_uses(load.hottest)}"
+    return f"{function_location(load.hottest.function)} {_cpu_share_text(load.hottest)}"
 
 
 def _hotspot_limit(*when: Condition) -> Limit[_Load]:
-    """Nodes that wait for each other never look saturated, so only the share can tell."""
+    """Return a rule that reports a node's hottest function under some conditions.
+
+    Nodes that wait for each other never look saturated, so only the function's share can tell.
+    """
     return Limit(
         "cluster-hotspot",
         "One function uses much of a node's CPU time.",
@@ -333,7 +359,7 @@ def _hotspot_limit(*when: Condition) -> Limit[_Load]:
 
 
 def _overload(load: _Load) -> str:
-    """Leave the rate that it reaches to the chart."""
+    """Return the headline for a missed target rate. The chart shows the rate that is reached."""
     assert load.load is not None
     return f"Overloaded: the cluster cannot keep up with {load.load.target_rate:,.0f} ops/s"
 
@@ -347,7 +373,7 @@ def _overload_advice(load: _Load) -> str:
 def _overload_detail(load: _Load) -> str:
     hottest = load.hottest
     return join_sentences(
-        f"{function_location(hottest.function)} {_uses(hottest)}." if hottest else "",
+        f"{function_location(hottest.function)} {_cpu_share_text(hottest)}." if hottest else "",
         "The host's CPUs are saturated." if load.is_host_saturated else "",
         f"Latency includes up to {duration_text(MAX_BACKLOG_SECONDS)} of client backlog.",
     )
@@ -393,7 +419,7 @@ _QUORUM: tuple[Limit[_Quorum], ...] = (
         lambda cluster: "No node answers kvtop, so the state of the cluster is unknown",
         _advice_without_answer,
         detail=lambda cluster: join_sentences(
-            *(f"{each.reason}." for each in cluster.node_problems[:1])
+            *(f"{problem.reason}." for problem in cluster.node_problems[:1])
         ),
         kind=Kind.CLUSTER,
     ),
@@ -539,7 +565,7 @@ CLUSTER_ROWS: tuple[Row[Any], ...] = (
     *_RESTARTS,
     _OVERLOADED,
 )
-"""In the order of their findings."""
+"""All rules for a cluster, in the order of their findings, for the documentation."""
 
 
 def cluster_findings(cluster: ClusterState, trace: Trace) -> list[Finding]:
@@ -547,10 +573,11 @@ def cluster_findings(cluster: ClusterState, trace: Trace) -> list[Finding]:
     health = cluster.health
     nodes = [_TroubledNode(health, problem) for problem in health.problems]
     findings = check_limits(_QUORUM, _Quorum(health), trace)
+    # "No node answers" covers all nodes, so none needs a finding of its own.
     if health.condition is ClusterCondition.UNKNOWN and findings:
         nodes = []
     for limit in _NODES:
-        findings += [each for node in nodes for each in check_limits([limit], node, trace)]
+        findings += [finding for node in nodes for finding in check_limits([limit], node, trace)]
     if cluster.has_traced_load or any(
         problem.injected for problem in _SlowDisks(health).node_problems
     ):
@@ -562,7 +589,7 @@ def cluster_findings(cluster: ClusterState, trace: Trace) -> list[Finding]:
     hot = [] if is_named else check_limits(_HOTSPOT, _Load(cluster, cluster.hottest), trace)
     # A hot function comes before the lag that it causes, and before slowness that names none.
     findings += slow + hot if any(finding.function for finding in slow) else hot + slow
-    findings += [each for node in nodes for each in check_limits([_LAGGING], node, trace)]
+    findings += [finding for node in nodes for finding in check_limits([_LAGGING], node, trace)]
     findings += check_limits([_NEW_LEADER], _Cluster(health), trace)
     findings += check_limits([_UNSEEN_ELECTION], _Election(cluster), trace)
     for name in health.restarted:
@@ -579,20 +606,21 @@ def _with_old_leader(findings: list[Finding], cluster: ClusterState) -> list[Fin
     if old is None:
         return findings
 
-    def tells_election(finding: Finding) -> bool:
+    def mentions_election(finding: Finding) -> bool:
         replaced = map(health.election_that_replaced, finding.node_problems)
         return finding.rule_id == _NEW_LEADER.id or any(replaced)
 
-    first = next(filter(tells_election, findings), None)
+    first = next(filter(mentions_election, findings), None)
     if first is None:
         return findings
-    told = first
+    extended = first
     if not any(problem.stall for problem in first.node_problems):
-        told = replace(first, detail=join_sentences(last_seconds_sentence(old), first.detail))
-    return [told if finding is first else finding for finding in findings]
+        extended = replace(first, detail=join_sentences(last_seconds_sentence(old), first.detail))
+    return [extended if finding is first else finding for finding in findings]
 
 
 def _slow_operations(cluster: ClusterState, trace: Trace) -> list[Finding]:
+    """Return the finding about slow requests to kvtop's own store, with their phases."""
     if cluster.store.times is None or cluster.health.leader is None:
         return []
     operations = _Operations(cluster, cluster.store.times)
@@ -634,7 +662,11 @@ def with_outline(finding: Finding, cluster: ClusterState) -> Finding:
 
 
 def cluster_summary(cluster: ClusterState) -> Finding | None:
-    """Return the summary of a cluster that keeps up, or whose operations are explained."""
+    """Return the cluster's summary, such as "Healthy: 500 ops/s, p50 2 ms, p99 9 ms".
+
+    The result is None if a cluster that kvtop has started is in trouble, and no traces explain its
+    requests. The caller then uses the summary of the local processes.
+    """
     health, store = cluster.health, cluster.store
     is_healthy = health.condition is ClusterCondition.HEALTHY
     is_overloaded = cluster.load_verdict is LoadVerdict.OVERLOADED
@@ -650,7 +682,7 @@ def cluster_summary(cluster: ClusterState) -> Finding | None:
     rule_id = "cluster-healthy" if is_healthy and not is_overloaded else "serving"
     if store.times is not None:
         is_fine = is_healthy and cluster.load_verdict is None
-        headline = _operations(store.times.traffic, cluster.load if is_fine else None)
+        headline = _operations_headline(store.times.traffic, cluster.load if is_fine else None)
         headline += optional(". ", worst_text(cluster.worst))
         if store.is_unaffected:
             detail = "The change has no clear effect at this load."
@@ -659,14 +691,14 @@ def cluster_summary(cluster: ClusterState) -> Finding | None:
     elif cluster.is_unused:
         headline = "Idle: no requests yet"
     elif cluster.load is None and cluster.totals is not None and cluster.is_watched:
-        headline = _counted_load(cluster, cluster.totals)
+        headline = _counted_load_headline(cluster, cluster.totals)
     elif cluster.load is None or cluster.totals is None:
-        headline = _judged(cluster, leads)
+        headline = _with_health_verdict(cluster, leads)
         detail = words.availability(health)
     elif cluster.load_verdict is not None and not cluster.load.is_slow:
-        headline = _counted_load(cluster, cluster.totals)
+        headline = _counted_load_headline(cluster, cluster.totals)
     else:
-        headline = _throughput(cluster.load, cluster.totals)
+        headline = _throughput_headline(cluster.load, cluster.totals)
     view = View.TIMELINE if cluster.load is None else View.SLOW_REQUESTS
     summary = make_finding(
         rule_id, Kind.SUMMARY, headline, detail, severity=Severity.INFO, view=view
@@ -675,6 +707,7 @@ def cluster_summary(cluster: ClusterState) -> Finding | None:
 
 
 def _summary_in_trouble(cluster: ClusterState) -> Finding:
+    """Say who leads a cluster that is not healthy, or that several nodes claim to."""
     health, totals = cluster.health, cluster.totals
     headline = f"{health.leader} leads" if health.leader else "No leader is known"
     if health.leader and health.rivals:
@@ -690,19 +723,22 @@ def _summary_in_trouble(cluster: ClusterState) -> Finding:
     )
 
 
-def _counted_load(cluster: ClusterState, totals: ClientLoad) -> str:
-    """Give what the nodes of a cluster count, whose clients are not kvtop's."""
+def _counted_load_headline(cluster: ClusterState, totals: ClientLoad) -> str:
+    """Return the rate and the latency of requests, or the rate of commits if none were timed."""
     text = f"{rounded_number(totals.rate)} commits/s"
     if totals.p50 is not None and totals.p99 is not None:
         latencies = f"p50 {duration_text(totals.p50)}, p99 {duration_text(totals.p99)}"
         text = f"{rounded_number(totals.rate)} ops/s, {latencies}"
     elif cluster.cost is not None:
         text = f"{text}. {cost_text(cluster.cost)}"
-    return _judged(cluster, text)
+    return _with_health_verdict(cluster, text)
 
 
-def _judged(cluster: ClusterState, figures: str) -> str:
-    """Call some figures healthy, or else add the bad figure that they lack."""
+def _with_health_verdict(cluster: ClusterState, figures: str) -> str:
+    """Put "Healthy" before some figures, or else append what speaks against that.
+
+    If kvtop does not see all nodes, it says only "No problem seen".
+    """
     if cluster.load_verdict is LoadVerdict.UNTIMED:
         untimed = f"{figures}; request latency is unknown"
         return f"No problem seen: {untimed}" if cluster.health.unseen else untimed
@@ -711,7 +747,7 @@ def _judged(cluster: ClusterState, figures: str) -> str:
     return f"{'No problem seen' if cluster.health.unseen else 'Healthy'}: {figures}"
 
 
-def _operations(traffic: Traffic, healthy_load: LoadSummary | None) -> str:
+def _operations_headline(traffic: Traffic, healthy_load: LoadSummary | None) -> str:
     text = f"{rounded_number(traffic.total.rate)} ops/s. {store_words.latencies_text(traffic)}"
     return text if healthy_load is None else f"Healthy{_at_load(healthy_load)}: {text}"
 
@@ -720,7 +756,7 @@ def _at_load(load: LoadSummary) -> str:
     return "" if load.target_rate else " at full load"
 
 
-def _throughput(load: LoadSummary, totals: ClientLoad) -> str:
+def _throughput_headline(load: LoadSummary, totals: ClientLoad) -> str:
     """Give the clients' totals, for a store that does not trace its requests."""
     verdict = f"Slow{_at_load(load)}, cause unknown" if load.is_slow else f"Healthy{_at_load(load)}"
     text = f"{verdict}: {totals.rate:,.0f} ops/s"

@@ -1,7 +1,16 @@
-"""The findings about a cluster that is slow, or refuses writes, and whose load is not traced.
+"""Explains why a cluster is slow, or refuses writes, when its requests are not traced.
 
-`kvtop.analysis.cluster.node_troubles` has the thresholds that tell the causes apart. A headline
-gives the cost, the nodes and the cause, and its outline what each figure was before.
+That is so for any store but kvtop's own. `kvtop.analysis.cluster.node_troubles` has already given
+each node its trouble, if any, from its figures: measurements such as sync times and pings. This
+module makes one finding for all nodes with the same trouble, for `cluster.limits`:
+
+    Writes take about 220 ms: the leader n1 has a slow disk
+    2 ms → 110 ms  one fdatasync on n1
+
+The headline begins with the cost, which is the best available measure of the clients' latency. It
+may come from a test read, a small request that kvtop sends itself. The rows below, the outline,
+show the evidence with its earlier value. If the cluster stays slow although no node has a trouble,
+the busy nodes are named, or else the cause is called unknown.
 """
 
 from __future__ import annotations
@@ -31,33 +40,35 @@ from kvtop.util.formatting import duration_text, listing, percent_text, size_tex
 from kvtop.util.sanitize import safe_text
 
 _MIN_SECONDS_TO_STATE_COST = 0.008
-"""A healthy cluster's writes and test reads take less."""
+"""The latency from which a headline states it. A healthy cluster's writes and reads take less."""
 _MIN_SHARE_OF_BUSIEST = 0.8
 """A node with this share of the busiest node's CPU time is named too. All nodes apply each write,
 and which of them then uses most changes from second to second."""
 _MIN_FACTOR_OF_CHANGE = 2.0
 """A row shows an earlier value only if that was this much lower. Healthy figures swing by less."""
 _SECONDS_TO_LOOK_BACK = 240
-"""For that earlier value. A node's last 300 readings are kept."""
+"""How far back a figure's earlier value is looked for. A node's last 300 readings are kept."""
 _MAX_ROWS = 8
-"""The test read, and one row for each member of the largest usual cluster."""
-OF_OWN_WORK = Kind.CPU, Kind.GC, Kind.GIL, Kind.LOCK
+"""The rows of an outline: the test read, and one for each member of the largest usual cluster."""
+OWN_WORK_KINDS = Kind.CPU, Kind.GC, Kind.GIL, Kind.LOCK
 """The kinds of finding that are about what a node computes, and not what it waits for."""
-_OF_NETWORK = Kind.PACKETS, Kind.NAGLE
-_OF_CPU_SHORTAGE = Kind.CPU_LIMIT, Kind.CPU_WAIT
+_NETWORK_KINDS = Kind.PACKETS, Kind.NAGLE
+_CPU_SHORTAGE_KINDS = Kind.CPU_LIMIT, Kind.CPU_WAIT
 
 
 class _SlowNodes(Measured):
-    """The nodes that have the same trouble."""
+    """The nodes that have the same trouble. Only the first such group states the latency."""
 
     def __init__(
         self, cluster: ClusterState, problems: Sequence[NodeProblem], is_first: bool
     ) -> None:
         self.health, self.node_problems = cluster.health, tuple(problems)
         self.label = problems[0].node
-        is_felt = cluster.cost is not None and cluster.cost.seconds >= _MIN_SECONDS_TO_STATE_COST
+        is_noticeable = (
+            cluster.cost is not None and cluster.cost.seconds >= _MIN_SECONDS_TO_STATE_COST
+        )
         # A stall is remembered for longer than the clients feel it.
-        self.cost = cluster.cost if is_first and is_felt and not problems[0].stall else None
+        self.cost = cluster.cost if is_first and is_noticeable and not problems[0].stall else None
 
     @cached_property
     def trouble(self) -> ProblemKind:
@@ -68,7 +79,7 @@ class _SlowNodes(Measured):
 
 
 class _Clients(Measured):
-    """What the clients of a cluster feel, when no node has a trouble that explains it."""
+    """The latency of a cluster's clients, for when no node has a trouble that explains it."""
 
     def __init__(self, cluster: ClusterState) -> None:
         self.cluster = cluster
@@ -79,6 +90,7 @@ class _Clients(Measured):
 
     @cached_property
     def lasting_latency(self) -> float:
+        """The latency that has held throughout the last few seconds, in seconds."""
         return self.cluster.lasting_cost_seconds
 
     @cached_property
@@ -102,7 +114,7 @@ class _Clients(Measured):
         return hottest.function if hottest and hottest.node == self.busy_node else None
 
 
-def _limit(rule_id: str, kind: ProblemKind, about: str) -> Limit[_SlowNodes]:
+def _trouble_limit(rule_id: str, kind: ProblemKind, about: str) -> Limit[_SlowNodes]:
     return Limit(
         rule_id,
         about,
@@ -162,19 +174,25 @@ _TROUBLES: tuple[Limit[_SlowNodes], ...] = (
         Kind.CLUSTER,
         Severity.CRITICAL,
     ),
-    _limit(
+    _trouble_limit(
         "node-short-of-cpu",
         ProblemKind.SHORT_OF_CPU,
         "The kernel makes a node wait for a CPU, or a node on another host answers pings late.",
     ),
-    _limit(
+    _trouble_limit(
         "node-slow-disk",
         ProblemKind.SLOW_DISK,
         "A node's fdatasync calls are persistently slow, and not for lack of a CPU.",
     ),
-    _limit("node-disk-stall", ProblemKind.DISK_STALL, "One fdatasync of a node took very long."),
-    _limit("large-reads", ProblemKind.LARGE_READS, "A node keeps sending megabytes for few reads."),
-    _limit("node-far", ProblemKind.FAR, "Even the fastest ping to a node on another host is slow."),
+    _trouble_limit(
+        "node-disk-stall", ProblemKind.DISK_STALL, "One fdatasync of a node took very long."
+    ),
+    _trouble_limit(
+        "large-reads", ProblemKind.LARGE_READS, "A node keeps sending megabytes for few reads."
+    ),
+    _trouble_limit(
+        "node-far", ProblemKind.FAR, "Even the fastest ping to a node on another host is slow."
+    ),
 )
 _KEEPS_BEING_SLOW = (
     holds(_Clients.cost),
@@ -216,14 +234,19 @@ def slow_node_findings(cluster: ClusterState, trace: Trace) -> list[Finding]:
             groups[problem.kind, problem.shortage].append(problem)
 
     def can_be_bypassed(problems: list[NodeProblem]) -> bool:
-        has_leader = any(each.is_leader or each.kind is ProblemKind.FULL for each in problems)
+        """Return whether the leader and a majority can commit without these nodes."""
+        has_leader = any(
+            problem.is_leader or problem.kind is ProblemKind.FULL for problem in problems
+        )
         return not has_leader and health.total - len(problems) >= health.majority
 
     findings: list[Finding] = []
     for problems in sorted(groups.values(), key=can_be_bypassed):
         nodes = _SlowNodes(cluster, problems, is_first=not findings)
-        found = check_limits(_TROUBLES, nodes, trace)
-        findings += [replace(each, outline=_outline(cluster, nodes)) for each in found]
+        group_findings = check_limits(_TROUBLES, nodes, trace)
+        findings += [
+            replace(finding, outline=_outline(cluster, nodes)) for finding in group_findings
+        ]
     return [*findings, *loss] or _busy_node(cluster, trace)
 
 
@@ -239,53 +262,71 @@ def _packet_loss(cluster: ClusterState, trace: Trace) -> list[Finding]:
 
 
 def _busy_node(cluster: ClusterState, trace: Trace) -> list[Finding]:
+    """Return the finding that blames a slow cluster on its busiest nodes, if that applies."""
     clients = _Clients(cluster)
-    found = check_limits([_BUSY], clients, trace)
-    if not found:
+    findings = check_limits([_BUSY], clients, trace)
+    if not findings:
         return []
 
     def cores(seconds_ago: float) -> float | None:
         return cluster.figures_at(clients.busy_node, seconds_ago).cpu_cores
 
     row = _row(cores, lambda used: percent_text(used, 0), f"CPU of {clients.busy_node}")
-    return [replace(finding, outline=(row,) if row else ()) for finding in found]
+    return [replace(finding, outline=(row,) if row else ()) for finding in findings]
 
 
 def beside_cluster_findings(
-    of_processes: Sequence[Finding],
-    of_cluster: Sequence[Finding],
+    process_findings: Sequence[Finding],
+    cluster_findings: Sequence[Finding],
     cluster: ClusterState,
     trace: Trace,
 ) -> list[Finding]:
-    """Return the findings about the local processes that add something to those of the cluster."""
+    """Return the findings about the local processes that add something to those of the cluster.
+
+    If the cluster is slow and neither list has a warning, "the cause is unknown" is put first.
+    """
     if cluster.has_traced_load:
-        return list(of_processes)
+        return list(process_findings)
     kinds = {problem.kind for problem in cluster.health.problems}
     causes = {kind for kind in kinds if kind.is_slowdown} - {ProblemKind.LARGE_READS}
-    is_busy = any(finding.rule_id == _BUSY.id and finding.function for finding in of_cluster)
-    if any(finding.rule_id == PACKET_LOSS.id for finding in of_cluster):
+    is_busy = any(finding.rule_id == _BUSY.id and finding.function for finding in cluster_findings)
+    if any(finding.rule_id == PACKET_LOSS.id for finding in cluster_findings):
         # Data that waits behind a lost segment looks as if Nagle's algorithm held it back.
-        of_processes = [finding for finding in of_processes if finding.kind not in _OF_NETWORK]
+        process_findings = [
+            finding for finding in process_findings if finding.kind not in _NETWORK_KINDS
+        ]
     if causes or is_busy or _uses_little_cpu(cluster):
         # Where a node spends its little CPU time explains nothing, least of all beside a cause.
-        of_processes = [each for each in of_processes if each.kind not in OF_OWN_WORK]
-    of_processes = [each for each in of_processes if each.function or each.kind not in OF_OWN_WORK]
+        process_findings = [
+            finding for finding in process_findings if finding.kind not in OWN_WORK_KINDS
+        ]
+    process_findings = [
+        finding
+        for finding in process_findings
+        if finding.function or finding.kind not in OWN_WORK_KINDS
+    ]
     if ProblemKind.SHORT_OF_CPU in kinds:
-        of_processes = [each for each in of_processes if each.kind not in _OF_CPU_SHORTAGE]
-    warnings = [each for each in (*of_cluster, *of_processes) if each.severity is not Severity.INFO]
+        process_findings = [
+            finding for finding in process_findings if finding.kind not in _CPU_SHORTAGE_KINDS
+        ]
+    warnings = [
+        finding
+        for finding in (*cluster_findings, *process_findings)
+        if finding.severity is not Severity.INFO
+    ]
     if warnings or cluster.load is not None:
-        return list(of_processes)
-    return [*check_limits([_UNEXPLAINED], _Clients(cluster), trace), *of_processes]
+        return list(process_findings)
+    return [*check_limits([_UNEXPLAINED], _Clients(cluster), trace), *process_findings]
 
 
 def _uses_little_cpu(cluster: ClusterState) -> bool:
     cores = (cluster.figures_at(name, 0.0).cpu_cores for name in cluster.health.seen)
-    measured = [each for each in cores if each is not None]
+    measured = [node_cores for node_cores in cores if node_cores is not None]
     return bool(measured) and max(measured) < MIN_CORES_OF_BUSY_NODE
 
 
 def _outline(cluster: ClusterState, nodes: _SlowNodes) -> tuple[OutlineRow, ...]:
-    """List the measurements. They are no parts of a whole, so they form no tree."""
+    """Return the rows with the evidence. They are no parts of a whole, so they form no tree."""
     if nodes.trouble is ProblemKind.FULL:
         return ()
     rows = [_evidence_row(cluster, problem) for problem in nodes.node_problems]
@@ -315,7 +356,11 @@ def _evidence_row(cluster: ClusterState, problem: NodeProblem) -> OutlineRow | N
 def _row(
     value_at: Callable[[float], float | None], show: Callable[[float], str], text: str
 ) -> OutlineRow | None:
-    """Return a figure, after what it was when it was last much lower."""
+    """Return a row such as "2 ms → 110 ms"; None if the figure is unknown now.
+
+    ``value_at`` gives the figure some seconds ago, and ``show`` formats it. The earlier value is
+    from the last time when the figure was at most half as high. Without one, there is no arrow.
+    """
     now = value_at(0.0)
     if now is None:
         return None
@@ -327,7 +372,7 @@ def _row(
         if before * _MIN_FACTOR_OF_CHANGE <= now:
             # That time range may still have the first seconds of the trouble.
             earlier = (value_at(seconds_ago + more) for more in range(1, 2 * step + 1))
-            before = min([before, *(each for each in earlier if each is not None)])
+            before = min([before, *(value for value in earlier if value is not None)])
             amount = f"{show(before)} → {amount}"
             break
     return OutlineRow(amount, "", (safe_text(text),), is_measurement=True)

@@ -1,4 +1,17 @@
-"""Follows the current state of a cluster, which outranks anything in the time window."""
+"""Collects the current state of a Raft cluster, which the rules in `cluster.limits` test.
+
+A lost leader must show at once, so `diagnoser` asks the `ClusterMonitor` for a new `ClusterState`
+on every refresh. It has the health of the nodes, and how the clients fare. The latter is known in
+one of two ways:
+
+- If kvtop has started the cluster, its own stress clients report their rate and latency, the load.
+  After a fault, such as a killed node, their reports are ignored until they have settled.
+- A watched cluster ran before kvtop came, and has its own clients. Their latency, the cost, comes
+  from the nodes' figures (their periodic measurements), or from kvtop's test reads.
+
+A cost counts as lasting only as far as both halves of the last few seconds show it. With 3 ms in
+one half and 400 ms in the other, the lasting cost is 3 ms, so a single spike is no slow cluster.
+"""
 
 from __future__ import annotations
 
@@ -60,23 +73,37 @@ from kvtop.model.state.leadership import Election
 from kvtop.model.state.run_state import RunState
 
 _SECONDS_TO_START = 10.0
-"""Of load. kvtop's own start competes with the cluster for about as long."""
+"""For how many seconds of load a new cluster counts as starting.
+
+kvtop's own start competes with the cluster for about as long.
+"""
 _SECONDS_TO_JUDGE = 5.0
-"""Before that, too few pings and readings have arrived for every trouble to show."""
+"""How long a watched cluster is measured before it may be called healthy.
+
+Before that, too few pings and readings have arrived for every trouble to show.
+"""
 _SATURATED_SHARE = 0.95
-"""Of the host's CPU time. From here on, nodes and clients wait for a CPU."""
+"""The utilization of the host's CPUs above which nodes and clients wait for a CPU."""
 
 
 class ClientImpact(Enum):
     """What kvtop's stress clients experienced, and so which findings are problems."""
 
     NONE = "none"
-    """They were served well. Neither the hottest function nor the slowest request matters."""
+    """The clients were served well.
+
+    Neither the hottest function nor the slowest request matters.
+    """
     SPIKES = "spikes"
-    """They reached their target rate but saw stalls, or there is no quorum. The causes of slow
-    requests matter."""
+    """The clients reached their target rate but saw stalls, or there is no quorum.
+
+    The causes of slow requests matter.
+    """
     THROUGHPUT = "throughput"
-    """They missed their target rate, have none, or are not kvtop's. Every use of time matters."""
+    """The clients missed their target rate, have none, or are not kvtop's.
+
+    Every use of time matters.
+    """
 
 
 class ClusterState(Struct, frozen=True):
@@ -84,7 +111,7 @@ class ClusterState(Struct, frozen=True):
 
     health: ClusterHealth
     load: LoadSummary | None
-    """None without kvtop's stress clients, and just after a fault."""
+    """How kvtop's stress clients fare; None without them, and just after a fault."""
     is_settling: bool = False
     """Whether `load` is missing because of a fault or a new load."""
     hottest: NodeFunction | None = None
@@ -93,35 +120,38 @@ class ClusterState(Struct, frozen=True):
     totals: ClientLoad | None = None
     """What the clients measured in the time window."""
     is_unused: bool = False
-    """Whether its requests are counted, and there has been none."""
+    """Whether the cluster's requests are counted, and there has been none."""
     has_spikes: bool = False
-    """Whether they keep seeing stalls, although most requests may be quick."""
+    """Whether the stress clients keep seeing stalls, although most requests may be quick."""
     store: StoreState = StoreState()
+    """Where the time of requests goes, if the cluster is kvtop's own store."""
     is_median_slow: bool = False
-    """Whether most of its operations are slow, and not only the slowest ones."""
+    """Whether most of the store's operations are slow, and not only the slowest ones."""
     election: Election | None = None
-    """The last one that replaced a leader."""
+    """The last election that replaced a leader."""
     has_changed_since_election: bool = False
+    """Whether there was a fault or a new load after `election`."""
     election_cost: ElectionCost | None = None
     longest_election_timeout: float = inf
     is_watched: bool = False
-    """Whether it was running before kvtop came."""
+    """Whether the cluster was running before kvtop came."""
     has_traced_load: bool = False
     cost: Cost | None = None
-    """How long clients wait. This and the following are only for a load that is not traced."""
+    """How long clients wait; None if that is unknown, or if the load is traced."""
     lasting_cost_seconds: float = 0.0
-    """The lowest of the recent time and of its two halves."""
+    """The lowest of `cost` and of the costs in the two halves of its time range."""
     figures_at: Callable[[str, float], NodeFigures] = lambda node, seconds_ago: NodeFigures()
+    """Returns a node's measurements as of some seconds ago. They are empty for a traced load."""
     measured_seconds: float = inf
-    """Since the run began."""
+    """The time since the run began; infinite for a traced load."""
     seconds_since_new_leader: float = inf
-    """By the nodes' own count, which may be all that is known of an election."""
+    """The time since a node counted a new leader, which may be all that is known of an election."""
     old_leader: LastSeconds | None = None
     """What was wrong with the leader that `election` replaced."""
     worst: WorstFigures = WorstFigures()
-    """Of the time window."""
+    """The failures and the longest delays in the time window."""
     host_halves: tuple[HostMetrics, ...] = ()
-    """This host, in each half of the recent time."""
+    """This host's counters in each half of the last few seconds; empty for a traced load."""
 
     @property
     def is_slow(self) -> bool:
@@ -227,12 +257,16 @@ class ClusterMonitor:
         )
 
     def _is_median_slow(self, store: StoreState) -> bool:
-        """Once slow, it stays so down to half of the limit, or two headlines would take turns."""
+        """Return whether the store's median latency is high.
+
+        Once it is, it stays so down to half of the limit. Otherwise two headlines would take turns.
+        """
         limit = SPIKE_SECONDS / 2 if self._was_median_slow else SPIKE_SECONDS
         self._was_median_slow = store.times is not None and (store.times.route.p50 or 0.0) >= limit
         return self._was_median_slow
 
     def _with_figures(self, cluster: ClusterState) -> ClusterState:
+        """Add what the nodes' own measurements say, for a cluster whose load is not traced."""
         state, seen = self._state, cluster.health.seen
         now, changed_at = state.newest, state.cluster.leader_changed_at
         since_new_leader = inf if changed_at is None else now - changed_at
@@ -252,7 +286,7 @@ class ClusterMonitor:
             cluster,
             cost=cost,
             lasting_cost_seconds=min(
-                (each.seconds if each else 0.0 for each in (*costs, cost)), default=0.0
+                (estimate.seconds if estimate else 0.0 for estimate in (*costs, cost)), default=0.0
             ),
             figures_at=lambda node, seconds_ago: node_figures(state, node, now - seconds_ago),
             measured_seconds=now - state.info.started,
@@ -262,6 +296,7 @@ class ClusterMonitor:
         )
 
     def _host_until(self, end: float) -> HostMetrics:
+        """Return the host's counters for the half of `RECENT_SECONDS` that precedes ``end``."""
         newest_first = reversed(self._state.activity.machine)
         recent = takewhile(lambda reading: reading.time > end - RECENT_SECONDS / 2, newest_first)
         return HostMetrics([reading for reading in recent if reading.time <= end], own_cores=0.0)
@@ -274,16 +309,17 @@ class ClusterMonitor:
         return now - began_at < _SECONDS_TO_START
 
     def _saturated_host(self) -> SaturatedHost | None:
+        """Return how much other programs use of the host's CPUs, if those are all busy."""
         state = self._state
         recent = list(islice(reversed(state.activity.machine), MIN_INTERVALS))
         if not recent:
             return None
-        busy_cores, cpus = fmean(each.busy_cores for each in recent), recent[0].cpus
+        busy_cores, cpus = fmean(reading.busy_cores for reading in recent), recent[0].cpus
         if busy_cores <= _SATURATED_SHARE * cpus:
             return None
         own = cpu_cores(state, state.targets, recent[-1].time - recent[-1].interval) or 0.0
         own += state.overhead.cpu_percent / 100 if state.overhead else 0.0
-        busiest = max(recent, key=lambda each: each.top_program_cores)
+        busiest = max(recent, key=lambda reading: reading.top_program_cores)
         return SaturatedHost(cpus, max(0.0, busy_cores - own), busiest.top_program)
 
     def client_impact(self, start: float, end: float) -> ClientImpact:

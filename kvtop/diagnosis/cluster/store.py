@@ -1,4 +1,17 @@
-"""Where the time of a Put goes in kvtop's own Raft store, and what the last change did to it."""
+"""Measures where a Put's time goes in kvtop's own Raft store, and what the last change did.
+
+The store traces some of its requests. Their latency is divided into a table with a row for each
+phase, such as replication. A row's reasons name the stalls in it, such as an fdatasync or a garbage
+collection. Traffic is all requests of a time range, and its routes are Put and Get.
+
+A change is a fault or a new load. `StoreMonitor` keeps one table from before it, and one since:
+
+    | steady: a Put takes 3 ms | a disk is slowed | a Put takes 40 ms, 32 ms of it in fdatasync |
+      StoreState.comparison                         StoreState.times
+
+Here the main stall is fdatasync, with a share of 0.8. The mean has risen more than 1.5 times, so
+`slowed_by` names the change. `cluster.limits` and `wording.store` make a finding of that.
+"""
 
 from __future__ import annotations
 
@@ -25,13 +38,19 @@ from kvtop.model.state.leadership import Election
 from kvtop.model.state.run_state import RunState
 
 MIN_EXAMINED_REQUESTS = 5
-"""Of one route, which takes about a second. Fewer do not show how its time is divided."""
+"""The traced requests that are needed to divide a route's latency. They take about a second."""
 _MIN_SLOWDOWN = 1.5
-"""The latency of a steady cluster varies by less from one window to the next."""
+"""The factor by which the mean latency must change to count.
+
+That of a steady cluster varies by less from one window to the next.
+"""
 _MIN_CHANGE_OF_RATE = 1.15
-"""Its throughput varies far less, because the clients aim for a rate."""
+"""The factor by which throughput must change to count. It is small, as clients aim for a rate."""
 _SECONDS_FOR_RETRIES = 4.0
-"""After an election, a client may still try a leader that hangs: for 1 s, and then for 2 s."""
+"""For how long after an election slow requests are charged to it.
+
+A client may still try a leader that hangs: for 1 s, and then for 2 s.
+"""
 
 
 class MainStall(Struct, frozen=True):
@@ -39,10 +58,11 @@ class MainStall(Struct, frozen=True):
 
     kind: StallKind
     share: float
+    """The stall's share of the requests' latency."""
     process: str
-    """Empty unless one has nearly all the time."""
+    """The process that stalled; empty unless one has nearly all of the stall's time."""
     function: AppFunction | None
-    """Set if most of the stall is computing in it."""
+    """The function in which most of the stall is spent computing, if there is one."""
 
 
 class SaturatedHost(Struct, frozen=True):
@@ -50,13 +70,13 @@ class SaturatedHost(Struct, frozen=True):
 
     cpus: int
     cores_of_others: float
-    """What is used by neither the cluster nor kvtop."""
+    """The cores that are used by programs other than the cluster and kvtop."""
     busiest_other: str
-    """The name of a program; empty if unknown."""
+    """The name of the busiest of those other programs; empty if unknown."""
 
 
 class StoreTimes:
-    """The operations of one time range. The outline is of Put, unless the clients only read."""
+    """The requests of one time range. ``route`` is Put, or Get if the clients only read."""
 
     def __init__(
         self,
@@ -72,7 +92,7 @@ class StoreTimes:
 
     @cached_property
     def table(self) -> RouteTable:
-        """That of `route`, with functions."""
+        """The latency of `route` by phase, with the names of the functions filled in."""
         return self._functions.named(self.route.table)
 
     @property
@@ -83,12 +103,14 @@ class StoreTimes:
         return table.observed_requests >= MIN_EXAMINED_REQUESTS and unknown < table.total.mean / 2
 
     def main_stall(self, is_tail: bool) -> MainStall | None:
-        """Return that of the mean or of the slowest requests; None if none was reported."""
+        """Return the largest kind of stall, in the slowest requests if ``is_tail``; or None."""
         by_kind = defaultdict[StallKind, list[Reason]](list)
         for reason in (reason for row in self.table.rows for reason in row.reasons):
             if reason.stall is not None:
                 by_kind[reason.stall].append(reason)
-        seconds = {kind: sum(each.times.of(is_tail) for each in by_kind[kind]) for kind in by_kind}
+        seconds = {
+            kind: sum(reason.times.of(is_tail) for reason in by_kind[kind]) for kind in by_kind
+        }
         kind = max(seconds, key=seconds.__getitem__, default=None)
         if kind is None or not seconds[kind]:
             return None
@@ -106,7 +128,7 @@ class BeforeChange(Struct, frozen=True):
     """The steady time before the last fault or new load."""
 
     cause: str
-    """It completes "before ...", as "the hotspot" does."""
+    """The name of the change, such as "the hotspot". It reads well after "before"."""
     before: StoreTimes
 
 
@@ -116,16 +138,17 @@ class ElectionCost(Struct, frozen=True):
     min_seconds: float
     """Half of the time without a leader."""
     waited: int
-    """The requests that took at least that long."""
+    """The number of requests that took at least `min_seconds`."""
     longest: float
+    """The latency of the slowest request, in seconds."""
     failed: int
 
 
 class StoreState(Struct, frozen=True):
-    """What is known about the operations now. All is None for another store."""
+    """The latency of the store now, and before the last change. Other stores have neither."""
 
     times: StoreTimes | None = None
-    """Those of the time window; None while too little is known since a change."""
+    """The requests of the time window; None while too little is known since a change."""
     comparison: BeforeChange | None = None
 
     @property
@@ -174,6 +197,10 @@ class StoreMonitor:
         return StoreState(times, BeforeChange(change.cause, before))
 
     def _times_before(self, change: LastChange) -> StoreTimes | None:
+        """Return the requests of the steady time before a change, if enough were traced.
+
+        The result is cached, and computed once more when the last late traces must have arrived.
+        """
         state, (start, end) = self._state, change.steady_before
         is_complete = state.newest > end + MAX_REPORT_DELAY_SECONDS
         revision = change, is_complete, state.table.generation
@@ -197,7 +224,9 @@ def _writes_per_sync(state: RunState, start: float, end: float) -> float | None:
     if not intervals:
         return None
     start, end = intervals[0].time - intervals[0].interval, intervals[-1].time
-    write_rate = sum(each.writes for each in intervals) / sum(each.interval for each in intervals)
+    write_rate = sum(stats.writes for stats in intervals) / sum(
+        stats.interval for stats in intervals
+    )
     rates = (combined_rate([calls], start, end) for calls in state.cluster.fdatasyncs.values())
     sync_rates = [rate for rate in rates if rate]
     return write_rate / median(sync_rates) if sync_rates else None
@@ -209,7 +238,10 @@ def operations(traffic: Traffic) -> Iterator[Route]:
 
 
 def election_cost(state: RunState, election: Election) -> ElectionCost | None:
-    """Return None for the first leader, and until the clients have reported."""
+    """Count the requests that an election has delayed or made fail.
+
+    The result is None for the first leader, and until the clients have reported such a request.
+    """
     if election.leaderless_seconds is None:
         return None
     start, end = election.time - election.leaderless_seconds, election.time + _SECONDS_FOR_RETRIES
@@ -217,7 +249,7 @@ def election_cost(state: RunState, election: Election) -> ElectionCost | None:
     min_seconds = election.leaderless_seconds / 2
     waited = traffic.total.histogram.count_from(min_seconds) if traffic else 0
     intervals = state.throughput.intervals
-    failed = sum(each.errors for each in intervals if start <= each.time <= end)
+    failed = sum(stats.errors for stats in intervals if start <= stats.time <= end)
     if traffic is None or not (waited or failed):
         return None
     return ElectionCost(min_seconds, waited, traffic.total.max or inf, failed)

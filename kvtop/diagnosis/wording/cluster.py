@@ -1,4 +1,14 @@
-"""The words for the state of a cluster and of its nodes."""
+"""The words for the state of a Raft cluster and of its nodes, for the rules in `cluster.limits`.
+
+The inputs are the cluster's assessed health and a node's problem. A finding has three texts:
+
+    node_headline   Follower n3 paused; quorum holds with 2 of 3 nodes
+    node_detail     The cluster cannot lose another node.
+    node_advice     resume n3 with kill -CONT 4211
+
+The detail avoids repeating the headline. A problem is injected if the user has caused it through
+kvtop. A node is unseen if kvtop knows of it only through the other nodes.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +65,7 @@ def missing_nodes(health: ClusterHealth) -> tuple[NodeProblem, ...]:
 
 def is_only_view_of_minority(health: ClusterHealth) -> bool:
     """Return whether the nodes that cannot be reached are enough for a quorum of their own."""
-    unreachable = sum(each.kind is ProblemKind.UNREACHABLE for each in health.problems)
+    unreachable = sum(problem.kind is ProblemKind.UNREACHABLE for problem in health.problems)
     return bool(health.seen) and unreachable >= health.majority
 
 
@@ -63,7 +73,7 @@ def no_quorum_headline(health: ClusterHealth) -> str:
     """Name the nodes that are missing from the quorum."""
     lost = missing_nodes(health)
     if is_only_view_of_minority(health):
-        names = listing([each.node for each in lost])
+        names = listing([problem.node for problem in lost])
         seen = f"{listing(health.seen)} {'has' if len(health.seen) == 1 else 'have'} no quorum"
         return f"{seen}: {names} cannot be reached"
     return "NO QUORUM: " + ", ".join(map(_what_happened, lost))
@@ -78,8 +88,10 @@ def no_quorum_detail(health: ClusterHealth) -> str:
         f"{health.majority} needed."
     )
     headline = no_quorum_headline(health)
-    untold = (problem for problem in missing_nodes(health) if problem.reason not in headline)
-    return join_sentences(count, *map(_reason, untold))
+    not_in_headline = (
+        problem for problem in missing_nodes(health) if problem.reason not in headline
+    )
+    return join_sentences(count, *map(_reason, not_in_headline))
 
 
 def node_headline(problem: NodeProblem, health: ClusterHealth) -> str:
@@ -95,6 +107,7 @@ def node_detail(problem: NodeProblem, health: ClusterHealth) -> str:
 
 
 def _role(is_leader: bool, health: ClusterHealth) -> str:
+    """Return "Leader" or "Follower", or "Node" if the cluster has never had a leader."""
     if is_leader:
         return "Leader"
     has_had_leader = health.election is not None or health.leader is not None
@@ -110,12 +123,14 @@ def _state(problem: NodeProblem) -> str:
 
 
 def _what_happened(problem: NodeProblem) -> str:
+    """Return how a node has ended if that is known, or else its state, such as "n3 paused"."""
     if problem.kind is ProblemKind.DOWN and problem.reason:
         return problem.reason
     return _state(problem)
 
 
 def _reason(problem: NodeProblem) -> str:
+    """Return the sentence with the reported reason for a node's problem."""
     reason = problem.reason.rstrip(".")
     if problem.is_unseen:
         return f"{reason}: it is down or cut off."
@@ -141,6 +156,7 @@ def _consequence(problem: NodeProblem, health: ClusterHealth) -> str:
 
 
 def _impact(problem: NodeProblem, health: ClusterHealth) -> str:
+    """Return the sentence about what a node's problem means for the cluster."""
     if problem.lag is not None:
         return _lag(problem.lag)
     if health.condition is ClusterCondition.UNKNOWN:
@@ -166,10 +182,12 @@ def slow_disks_headline(problems: Sequence[NodeProblem], health: ClusterHealth) 
     who = f"{listing([problem.node for problem in problems])} have slow disks"
     if len(problems) == 1:
         who = f"{_role(problems[0].is_leader, health)} {_state(problems[0])}"
-    seconds = [each.fdatasync_seconds for each in problems if each.fdatasync_seconds is not None]
+    seconds = [
+        problem.fdatasync_seconds for problem in problems if problem.fdatasync_seconds is not None
+    ]
     if len(seconds) < len(problems):
         return who
-    least, most = (duration_text(significant(each, 1)) for each in (min(seconds), max(seconds)))
+    least, most = (duration_text(significant(bound, 1)) for bound in (min(seconds), max(seconds)))
     takes = f"about {most}" if least == most else f"{least} to {most}"
     return f"{who}: fdatasync takes {takes}"
 
@@ -198,6 +216,7 @@ def availability(health: ClusterHealth) -> str:
 
 
 def _margin(health: ClusterHealth) -> str:
+    """Return the sentence about whether the cluster can lose a further node."""
     if health.available > health.majority:
         return f"A quorum needs {health.majority}."
     if health.available == health.total:
@@ -207,8 +226,8 @@ def _margin(health: ClusterHealth) -> str:
 
 def node_advice(problem: NodeProblem, *alike: NodeProblem) -> str:
     """Return what would end a node's problem, and that of others where the same would help."""
-    cured = (each for each in (problem, *alike) if each.injected == problem.injected)
-    node = listing([each.node for each in cured])
+    cured = (other for other in (problem, *alike) if other.injected == problem.injected)
+    node = listing([other.node for other in cured])
     match problem.kind:
         case ProblemKind.DOWN:
             return f"restart {node}"

@@ -1,4 +1,9 @@
-"""The words for a series of a store's own metrics that differs. None of them claims a cause."""
+"""The words for an unusual value among the metrics that a store such as etcd exports.
+
+A series is a metric with its labels, as in Prometheus. It differs if its value on one node is far
+from a reference: its earlier value, its long-run mean, or its value on the other nodes. Findings
+and the views of a node print that as "0 → 17/s" and "calls_total Login", and claim no cause.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +37,10 @@ def series_text(difference: MetricDifference) -> str:
 
 
 def fitted_series_text(difference: MetricDifference, width: int) -> str:
-    """Keep the end of the name and the first label, which say most: "…started_total Login"."""
+    """Return a series in at most ``width`` characters, such as "…started_total Login".
+
+    The end of the name and the first label are kept, because they say most.
+    """
     essence = series_text(replace(difference, labels=difference.labels[:1]))
     if len(essence) > width:
         return f"…{essence[len(essence) - width + 1 :]}"
@@ -40,6 +48,7 @@ def fitted_series_text(difference: MetricDifference, width: int) -> str:
 
 
 def _label_text(name: str, value: str) -> str:
+    """Return a label's value, with its name if the value says nothing alone, as in ``code=5``."""
     speaks_for_itself = value[0].isalpha() and value not in ("true", "false", "unknown")
     return value if speaks_for_itself else f"{name}={value}"
 

@@ -1,4 +1,14 @@
-"""The words for what slows a cluster whose requests kvtop does not trace, and for what it costs."""
+"""The words for what slows a cluster whose requests kvtop does not trace, such as etcd.
+
+`cluster.slow_nodes` passes the problems of all nodes that are slow for the same reason:
+
+    headline   Writes take about 220 ms: the leader n1 has a slow disk
+    evidence   one fdatasync on n1
+    advice     move the leadership to another node, and find out what else writes to the disk of n1
+
+The cost is the clients' latency, and its wording says how it is known. A test read is a small
+request that kvtop sends itself. A node's figures are its recent measurements.
+"""
 
 from __future__ import annotations
 
@@ -91,12 +101,14 @@ def headline(problems: Sequence[NodeProblem], health: ClusterHealth, cost: Cost 
     cause = _cause(problems, health)
     if cost is not None:
         return f"{cost_text(cost)}: {cause}"
+    # A node's name keeps its case, even at the start of a headline.
     return cause if cause.startswith(problems[0].node) else cause[0].upper() + cause[1:]
 
 
 def _cause(problems: Sequence[NodeProblem], health: ClusterHealth) -> str:
+    """Return the clause that names the nodes and their problem, starting in lower case."""
     first, is_one = problems[0], len(problems) == 1
-    who = names = listing([each.node for each in problems])
+    who = names = listing([problem.node for problem in problems])
     if is_one and health.leader is not None:
         who = f"the {'leader' if first.is_leader else 'follower'} {who}"
     is_are = "is" if is_one else "are"
@@ -124,7 +136,9 @@ def _cause(problems: Sequence[NodeProblem], health: ClusterHealth) -> str:
         case ProblemKind.LARGE_READS:
             return f"{who} {is_are} busy with large reads"
         case _:
-            seconds = duration_text(significant(max(_round_trip(each) for each in problems), 2))
+            seconds = duration_text(
+                significant(max(_round_trip(problem) for problem in problems), 2)
+            )
             return f"the network is slow, with a round trip of {seconds} to {names}"
 
 
@@ -133,14 +147,14 @@ def _round_trip(problem: NodeProblem) -> float:
 
 
 def detail(problems: Sequence[NodeProblem], health: ClusterHealth) -> str:
-    """Say what else is known, and what cannot be."""
+    """Return the sentences after the headline: whom the problem delays, or what is uncertain."""
     first = problems[0]
     if first.kind is ProblemKind.LARGE_READS:
         return "This traffic includes watches and backups."
     if stalls := [problem.stall for problem in problems if problem.stall]:
         return f"That was {max(1.0, health.time - max(stalls).seen_at):.0f} s ago."
     if first.shortage is CpuShortage.LATE_PINGS:
-        has_slow_syncs = any(each.fdatasync_seconds for each in problems)
+        has_slow_syncs = any(problem.fdatasync_seconds for problem in problems)
         disk = (
             "Its syncs are slow too, from the lack of CPU or from a slow disk. "
             if has_slow_syncs
@@ -149,12 +163,12 @@ def detail(problems: Sequence[NodeProblem], health: ClusterHealth) -> str:
         return f"{disk}Packet loss would also make pings late."
     if first.kind is not ProblemKind.SLOW_DISK:
         return ""
-    slow = {each.node for each in health.problems}
+    slow = {problem.node for problem in health.problems}
     if health.total - len(slow) < health.majority:
         return "Every majority includes a slow node, so every write waits."
-    if any(each.is_leader for each in problems) or health.unseen:
+    if any(problem.is_leader for problem in problems) or health.unseen:
         return ""
-    has_clients = any(each.figures.request_rate for each in problems)
+    has_clients = any(problem.figures.request_rate for problem in problems)
     return join_sentences(
         "The other nodes form a majority, so writes commit without this disk.",
         "The clients of a slow node still wait for it." if has_clients else "",
@@ -164,7 +178,7 @@ def detail(problems: Sequence[NodeProblem], health: ClusterHealth) -> str:
 def advice(problems: Sequence[NodeProblem], health: ClusterHealth) -> str:
     """Return what would help. None of it makes the store less durable."""
     first = problems[0]
-    names = listing([each.node for each in problems])
+    names = listing([problem.node for problem in problems])
     match first.kind:
         case ProblemKind.SLOW_DISK | ProblemKind.DISK_STALL:
             can_move = first.is_leader and len(health.problems) == 1 and health.total > 1
@@ -179,7 +193,9 @@ def advice(problems: Sequence[NodeProblem], health: ClusterHealth) -> str:
         case ProblemKind.SHORT_OF_CPU if first.shortage is CpuShortage.RUN_QUEUE:
             return "run kvtop -a, which lists the programs that use the CPUs"
         case ProblemKind.SHORT_OF_CPU:
-            hosts = listing(list(dict.fromkeys(each.host for each in problems if each.host)))
+            hosts = listing(
+                list(dict.fromkeys(problem.host for problem in problems if problem.host))
+            )
             return f"run kvtop on {hosts}" if hosts else f"run kvtop as root beside {names}"
         case ProblemKind.LARGE_READS:
             return f"find the client that reads so much from {names}, and have it ask for less"
@@ -188,11 +204,14 @@ def advice(problems: Sequence[NodeProblem], health: ClusterHealth) -> str:
 
 
 class Evidence(Struct, frozen=True):
-    """The figure that shows a node's problem."""
+    """How to print the measurement that shows a node's problem, in a row below the headline."""
 
     read: Callable[[NodeFigures], float | None]
+    """Picks the value from a node's measurements."""
     show: Callable[[float], str]
+    """Formats the value with its unit."""
     text: str
+    """The words that follow the value."""
 
 
 def evidence(problem: NodeProblem) -> Evidence:
@@ -201,7 +220,7 @@ def evidence(problem: NodeProblem) -> Evidence:
     match problem.kind:
         case ProblemKind.SLOW_DISK:
             return Evidence(
-                lambda each: each.sync_seconds, duration_text, f"one fdatasync on {node}"
+                lambda figures: figures.sync_seconds, duration_text, f"one fdatasync on {node}"
             )
         case ProblemKind.DISK_STALL:
             return Evidence(
@@ -209,17 +228,21 @@ def evidence(problem: NodeProblem) -> Evidence:
             )
         case ProblemKind.SHORT_OF_CPU if problem.shortage is CpuShortage.LATE_PINGS:
             return Evidence(
-                lambda each: each.late_share, percent, f"of the pings to {node} are late"
+                lambda figures: figures.late_share, percent, f"of the pings to {node} are late"
             )
         case ProblemKind.SHORT_OF_CPU:
             return Evidence(
-                lambda each: each.runnable_threads,
+                lambda figures: figures.runnable_threads,
                 lambda threads: percent_text(threads, 0),
                 f"CPU wait of {node}, added up over its threads",
             )
         case ProblemKind.LARGE_READS:
             reads = rounded_number(problem.figures.read_rate or 0.0)
             text = f"from {node} to its clients, for {reads} reads a second"
-            return Evidence(lambda each: each.send_rate, lambda rate: f"{size_text(rate)}/s", text)
+            return Evidence(
+                lambda figures: figures.send_rate, lambda rate: f"{size_text(rate)}/s", text
+            )
         case _:
-            return Evidence(lambda each: each.round_trip, duration_text, f"fastest ping to {node}")
+            return Evidence(
+                lambda figures: figures.round_trip, duration_text, f"fastest ping to {node}"
+            )

@@ -1,4 +1,19 @@
-"""The words and the outlines for the operations and the elections of kvtop's own Raft store."""
+"""The words for the requests and the elections of kvtop's own Raft store, for `cluster.limits`.
+
+Most of this module prints the outline, the tree below a headline. It lists a request's phases in
+their order, and below each phase the stalls that held it up. After a change, such as a fault, there
+is a column for the time before and one for the time since. Rows are matched across the columns by
+their path, which is shown on the right:
+
+    4 ms → 40 ms  mean Put before → after ...            ()
+    1 ms →  1 ms  ├ reaching the leader and queuing      (TO_LEADER,)
+    2 ms → 38 ms  ├ replication to a majority            (REPLICATION,)
+    1 ms → 37 ms  │ ├ fdatasync on node2                 (REPLICATION, DISK)
+    1 ms →  1 ms  │ └ AppendEntries and its reply        (REPLICATION, None)
+    1 ms →  1 ms  └ apply and reply                      (APPLY,)
+
+``is_tail`` selects the mean of the slowest requests instead of the mean of all.
+"""
 
 from __future__ import annotations
 
@@ -31,9 +46,11 @@ from kvtop.util.formatting import duration_text, plural, rounded_number, slowest
 from kvtop.util.sanitize import safe_text
 
 _EXCEPTIONAL_PHASES = Phase.BACKLOG, Phase.NO_LEADER, Phase.RETRY, Phase.UNKNOWN
-"""Most requests skip these, so they get a row only if they are large."""
+"""The phases that most requests skip. They get a row only if they are large."""
 _STEPS_OF_REPLICATION = StallCause.HEARTBEAT, ThreadState.DISK, None
+"""The parts of replication that get a row however small they are. None is the round trip."""
 _ROWS_OF_SYNC = (Phase.REPLICATION, ThreadState.DISK), (ThreadState.DISK,)
+"""The paths of the rows for fdatasync, which also say how many writes share one call."""
 _ADVICE: dict[StallKind, str] = {
     ThreadState.DISK: "use a faster disk, or find out what else writes to it",
     ThreadState.RUNNABLE: "stop other programs, or add CPUs; kvtop -a lists them",
@@ -83,6 +100,8 @@ def stall_advice(kind: StallKind) -> str:
 
 
 class _Line(Struct, frozen=True):
+    """One row of the outline, with its time in one column."""
+
     text: str
     seconds: float
     function: AppFunction | None = None
@@ -90,7 +109,10 @@ class _Line(Struct, frozen=True):
 
 
 _Lines = dict[tuple[Hashable, ...], _Line]
-"""By their path: none for the total, a phase or stall for a row, and both for a part of a phase."""
+"""One column of the outline, by path.
+
+The path is () for the total, (phase,) or (stall,) for a row, and (phase, stall) below a phase.
+"""
 
 
 def operation_rows(
@@ -105,18 +127,18 @@ def operation_rows(
     if times is None and comparison is None:
         return ()
     before = comparison.before if comparison else None
-    columns = [each for each in (before, times) if each is not None]
+    columns = [period for period in (before, times) if period is not None]
     if is_tail:
         columns = columns[-1:]  # The slowest of two periods are no fair comparison.
-    lines = [_lines_of(each, is_tail) for each in columns]
+    lines = [_lines_of(period, is_tail) for period in columns]
     if blamed is not None:
         lines = [_with_own_row(blamed, column) for column in lines]
     paths = _shown_paths(lines)
-    amounts = [[duration_text(_seconds(each, path)) for path in paths] for each in lines]
+    amounts = [[duration_text(_seconds(column, path)) for path in paths] for column in lines]
     widths = [max(map(len, column)) for column in amounts]
     rows = []
     for index, path in enumerate(paths):
-        line = next(each[path] for each in reversed(lines) if path in each)
+        line = next(column[path] for column in reversed(lines) if path in column)
         seconds = _seconds(lines[-1], path)
         cells = (column[index].rjust(width) for column, width in zip(amounts, widths, strict=True))
         texts = [line.text] if path else _total_texts(store, columns, is_tail)
@@ -140,7 +162,7 @@ def operation_rows(
 
 def _sharing_text(columns: Sequence[StoreTimes]) -> str:
     """Return what group commit achieves, as in ``12 → 1 writes per sync``; "" if unknown."""
-    counts = [each.writes_per_sync for each in columns if each.writes_per_sync]
+    counts = [times.writes_per_sync for times in columns if times.writes_per_sync]
     if len(counts) < len(columns):
         return ""
     text = " → ".join(rounded_number(round(count, 1)) for count in counts)
@@ -148,6 +170,7 @@ def _sharing_text(columns: Sequence[StoreTimes]) -> str:
 
 
 def _lines_of(times: StoreTimes, is_tail: bool) -> _Lines:
+    """Return the column for one time range: the total, the phases and their parts."""
     table = times.table
     lines: _Lines = {(): _Line("", table.total.slowest if is_tail else times.route.mean)}
     for row in table.rows:
@@ -197,12 +220,17 @@ def _in_order(columns: Sequence[_Lines]) -> Iterator[tuple[Hashable, ...]]:
 
 
 def _shown_paths(columns: Sequence[_Lines]) -> list[tuple[Hashable, ...]]:
-    """Leave out the smallest parts if there are too many. A request has at most seven phases."""
+    """Return the paths that get a row, in order. If there are too many, the smallest parts go.
+
+    Phases need not be dropped, because a request has at most seven.
+    """
 
     def share(path: tuple[Hashable, ...]) -> float:
         return max(_seconds(lines, path) / lines[()].seconds for lines in columns)
 
-    paths = [path for path in _in_order(columns) if any(_is_shown(path, each) for each in columns)]
+    paths = [
+        path for path in _in_order(columns) if any(_is_shown(path, lines) for lines in columns)
+    ]
     parts = sorted((path for path in paths if len(path) > 1), key=share)
     hidden = parts[: max(0, len(paths) - 1 - MAX_PARTS)]
     return [path for path in paths if path not in hidden]
@@ -216,7 +244,8 @@ def _is_shown(path: tuple[Hashable, ...], lines: _Lines) -> bool:
 
 
 def _branch(path: tuple[Hashable, ...], later: Sequence[tuple[Hashable, ...]]) -> str:
-    has_more_phases = any(len(each) == 1 for each in later)
+    """Return the lines of the tree before a row, given the paths of the rows after it."""
+    has_more_phases = any(len(later_path) == 1 for later_path in later)
     if not path:
         return ""
     if len(path) == 1:
@@ -226,6 +255,7 @@ def _branch(path: tuple[Hashable, ...], later: Sequence[tuple[Hashable, ...]]) -
 
 
 def _total_texts(store: StoreState, columns: Sequence[StoreTimes], is_tail: bool) -> list[str]:
+    """Return the texts of the outline's first row, the longest form first."""
     last = columns[-1]
     mean = f"mean {last.route.name}"
     if is_tail:
@@ -234,7 +264,7 @@ def _total_texts(store: StoreState, columns: Sequence[StoreTimes], is_tail: bool
         return [mean]
     if store.times is None:
         return [f"{mean} before {store.comparison.cause}"]
-    rates = " → ".join(rounded_number(each.traffic.total.rate) for each in columns)
+    rates = " → ".join(rounded_number(times.traffic.total.rate) for times in columns)
     titles = f"{mean} before → after {store.comparison.cause}", f"{mean} before → after"
     return [f"{title}; {rates} ops/s" for title in titles]
 

@@ -130,7 +130,9 @@ def test_large_reads_explain_late_pings(cluster: Watched) -> None:
     cluster.nodes["n1"].sent_bytes, cluster.nodes["n1"].pings = 27_000_000, LATE_PINGS
     cluster.run()
 
-    assert [each.headline for each in cluster.shown] == ["The leader n1 is busy with large reads"]
+    assert [finding.headline for finding in cluster.shown] == [
+        "The leader n1 is busy with large reads"
+    ]
 
 
 def test_one_large_read_is_no_finding(cluster: Watched) -> None:
@@ -162,7 +164,7 @@ def test_of_two_troubles_the_one_that_delays_everybody_has_the_cost(cluster: Wat
     cluster.slow_writes()
     cluster.run()
 
-    assert [each.headline for each in cluster.shown] == [
+    assert [finding.headline for finding in cluster.shown] == [
         "Writes take about 200 ms: the leader n1 has a slow disk",
         "The follower n2 is probably short of CPU",
     ]
