@@ -8,7 +8,7 @@ asking for it. For example, the row "cpu-steal" has these conditions:
     at_least(Host.stolen_share, 0.1, "A few percent are normal in any cloud.")
     at_least(Host.stolen_cores, 0.1, "On an idle host, the share is noise.")
 
-A `Trace` applies rows and records each comparison, which ``--explain`` then prints:
+A `RuleLog` applies rows and records each comparison, which ``--explain`` then prints:
 
     cpu-steal: no match
       yes  stolen_share at least 0.1: measured 0.2
@@ -142,7 +142,7 @@ class Row(Struct, Generic[Facts], frozen=True):
         return self.advice if isinstance(self.advice, str) else self.advice(facts)
 
 
-class Trace(Struct):
+class RuleLog(Struct):
     """Applies rows, and keeps the results for ``--explain``."""
 
     results: list[RowResult] = field(default_factory=list)

@@ -20,7 +20,7 @@ from kvtop.analysis.command.time_breakdown import RunAccount
 from kvtop.analysis.functions.native_work import COMPILING_PHP
 from kvtop.analysis.requests.slow_route import SlowRoute
 from kvtop.analysis.wall_time.thread_state import MIN_BUSY_SHARE
-from kvtop.diagnosis.decision_table import Row, Trace, at_least, holds, lacks, ratio
+from kvtop.diagnosis.decision_table import Row, RuleLog, at_least, holds, lacks, ratio
 from kvtop.diagnosis.findings import Limit, check_limits
 from kvtop.diagnosis.model import Finding, Kind, Severity, View
 from kvtop.diagnosis.resources import Host, HostOfProgram, Process, Responses
@@ -378,7 +378,7 @@ def comes_first(finding: Finding) -> bool:
     return finding.rule_id in _COME_FIRST
 
 
-def process_limits(snapshot: Snapshot, trace: Trace) -> list[Finding]:
+def process_limits(snapshot: Snapshot, rule_log: RuleLog) -> list[Finding]:
     """Return the limits that processes have reached or are heading for, the worst first.
 
     There is one finding for each resource. Processes often share a limit, such as their cgroup's,
@@ -391,25 +391,27 @@ def process_limits(snapshot: Snapshot, trace: Trace) -> list[Finding]:
         if totals.pid in snapshot.pids_out_of_memory:
             continue  # Its last seconds went to reclaiming memory.
         findings = check_limits(
-            (*_PROCESS_LIMITS, *_GROWTH_LIMITS), Process(snapshot, totals), trace
+            (*_PROCESS_LIMITS, *_GROWTH_LIMITS), Process(snapshot, totals), rule_log
         )
         if longer := snapshot.across_changes.get(totals.pid):
-            findings += check_limits(_GROWTH_LIMITS, Process(snapshot, longer), trace)
+            findings += check_limits(_GROWTH_LIMITS, Process(snapshot, longer), rule_log)
         for finding in findings:
             findings_by_kind.setdefault(finding.kind, finding)
     order = [limit.id for limit in LIMITS]
     return sorted(findings_by_kind.values(), key=lambda finding: order.index(finding.rule_id))
 
 
-def host_limits(snapshot: Snapshot, trace: Trace, run: RunAccount | None = None) -> list[Finding]:
+def host_limits(
+    snapshot: Snapshot, rule_log: RuleLog, run: RunAccount | None = None
+) -> list[Finding]:
     """Return what the host lacks. It is a problem only if somebody waits for the program.
 
     ``run`` has the times of a command that has ended.
     """
-    return check_limits(_HOST_LIMITS, HostOfProgram(snapshot, run), trace)
+    return check_limits(_HOST_LIMITS, HostOfProgram(snapshot, run), rule_log)
 
 
-def failing_routes(snapshot: Snapshot, trace: Trace) -> list[Finding]:
+def failing_routes(snapshot: Snapshot, rule_log: RuleLog) -> list[Finding]:
     """Return a finding for each route that mostly fails, the worst first."""
     if snapshot.traffic is None:
         return []
@@ -418,21 +420,23 @@ def failing_routes(snapshot: Snapshot, trace: Trace) -> list[Finding]:
         finding
         for route in sorted(routes, key=lambda route: route.error_share, reverse=True)
         for finding in check_limits(
-            [_FAILING_ROUTE], Responses(route, snapshot.traffic.requests), trace
+            [_FAILING_ROUTE], Responses(route, snapshot.traffic.requests), rule_log
         )
     ]
 
 
-def followed_server_limits(snapshot: Snapshot, route: SlowRoute, trace: Trace) -> list[Finding]:
+def followed_server_limits(
+    snapshot: Snapshot, route: SlowRoute, rule_log: RuleLog
+) -> list[Finding]:
     """Return what is wrong with the processes of the server that a route mostly waits for."""
     server = snapshot.followed_server(route)
     if server is None:
         return []
-    findings = process_limits(server, trace)
+    findings = process_limits(server, rule_log)
     # A full heap says why the collector is busy.
     if route.waits_for_computation and not any(finding.kind is Kind.GC for finding in findings):
         process = Process(server, server.program.processes[0])
-        findings += check_limits([_COLLECTOR_OF_SERVER], process, trace)
+        findings += check_limits([_COLLECTOR_OF_SERVER], process, rule_log)
     findings += [loop.finding for loop in find_busy_loops(server)]
     findings += find_leaks(server)
     # No other view shows that server.

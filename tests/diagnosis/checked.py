@@ -7,7 +7,7 @@ from typing import Any
 from kvtop.analysis.functions.source_locations import SourceLocator
 from kvtop.analysis.requests.routes import traffic_in
 from kvtop.analysis.timeline import timeline_of
-from kvtop.diagnosis.decision_table import Trace
+from kvtop.diagnosis.decision_table import RuleLog
 from kvtop.diagnosis.limits import LIMITS, failing_routes, host_limits, process_limits
 from kvtop.diagnosis.model import Finding
 from kvtop.diagnosis.searches import SEARCHES
@@ -32,14 +32,14 @@ def snapshot_of(scenario: Scenario) -> Snapshot:
     return take_snapshot(state, stacks, processes, span, traffic_in(state, SCOPE))
 
 
-def found(scenario: Scenario, rule_id: str) -> Finding | None:
+def finding_of(scenario: Scenario, rule_id: str) -> Finding | None:
     """Return what a limit or a search says about the processes, the host or the routes."""
     assert rule_id in {*SEARCHES, *(limit.id for limit in LIMITS)}
-    snapshot, trace = snapshot_of(scenario), Trace()
+    snapshot, rule_log = snapshot_of(scenario), RuleLog()
     findings = [
-        *process_limits(snapshot, trace),
-        *host_limits(snapshot, trace),
-        *failing_routes(snapshot, trace),
+        *process_limits(snapshot, rule_log),
+        *host_limits(snapshot, rule_log),
+        *failing_routes(snapshot, rule_log),
         *find_leaks(snapshot),
         *(loop.finding for loop in find_busy_loops(snapshot)),
     ]
@@ -47,10 +47,10 @@ def found(scenario: Scenario, rule_id: str) -> Finding | None:
 
 
 def matches(scenario: Scenario, rule_id: str) -> bool:
-    return found(scenario, rule_id) is not None
+    return finding_of(scenario, rule_id) is not None
 
 
-def said(scenario: Scenario, rule_id: str) -> str:
+def sentences_of(scenario: Scenario, rule_id: str) -> str:
     """Return the headline and the detail; empty if nothing is found."""
-    finding = found(scenario, rule_id)
+    finding = finding_of(scenario, rule_id)
     return finding.sentences if finding else ""

@@ -15,9 +15,11 @@ CRASH = FindingTemplate(make_finding("crash", Kind.CRASH, "crash", severity=Seve
 
 
 @pytest.mark.parametrize(
-    ("found", "headline"),
+    ("problems", "headline"),
     [([BUSY_HOST, HOTSPOT], HOTSPOT), ([CRASH, HOTSPOT], CRASH), ([BUSY_HOST], BUSY_HOST)],
     ids=["as serious", "more serious", "no longer true"],
 )
-def test_what_follows_a_headline(found: list[FindingTemplate], headline: FindingTemplate) -> None:
-    assert Verdict(found).after(Verdict([HOTSPOT])).problems[0] is headline
+def test_what_follows_a_headline(
+    problems: list[FindingTemplate], headline: FindingTemplate
+) -> None:
+    assert Verdict(problems).after(Verdict([HOTSPOT])).problems[0] is headline

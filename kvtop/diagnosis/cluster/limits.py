@@ -43,7 +43,7 @@ from kvtop.diagnosis.cluster.store import SaturatedHost, StoreTimes
 from kvtop.diagnosis.decision_table import (
     Condition,
     Row,
-    Trace,
+    RuleLog,
     at_least,
     at_most,
     holds,
@@ -568,36 +568,36 @@ CLUSTER_ROWS: tuple[Row[Any], ...] = (
 """All rules for a cluster, in the order of their findings, for the documentation."""
 
 
-def cluster_findings(cluster: ClusterState, trace: Trace) -> list[Finding]:
+def cluster_findings(cluster: ClusterState, rule_log: RuleLog) -> list[Finding]:
     """Return what is wrong with a cluster right now, the worst first."""
     health = cluster.health
     nodes = [_TroubledNode(health, problem) for problem in health.problems]
-    findings = check_limits(_QUORUM, _Quorum(health), trace)
+    findings = check_limits(_QUORUM, _Quorum(health), rule_log)
     # "No node answers" covers all nodes, so none needs a finding of its own.
     if health.condition is ClusterCondition.UNKNOWN and findings:
         nodes = []
     for limit in _NODES:
-        findings += [finding for node in nodes for finding in check_limits([limit], node, trace)]
+        findings += [finding for node in nodes for finding in check_limits([limit], node, rule_log)]
     if cluster.has_traced_load or any(
         problem.injected for problem in _SlowDisks(health).node_problems
     ):
-        findings += check_limits([_SLOW_DISKS], _SlowDisks(health), trace)
+        findings += check_limits([_SLOW_DISKS], _SlowDisks(health), rule_log)
     else:
-        findings += slow_node_findings(cluster, trace)
-    slow = _slow_operations(cluster, trace)
+        findings += slow_node_findings(cluster, rule_log)
+    slow = _slow_operations(cluster, rule_log)
     is_named = any(finding.function for finding in findings)
-    hot = [] if is_named else check_limits(_HOTSPOT, _Load(cluster, cluster.hottest), trace)
+    hot = [] if is_named else check_limits(_HOTSPOT, _Load(cluster, cluster.hottest), rule_log)
     # A hot function comes before the lag that it causes, and before slowness that names none.
     findings += slow + hot if any(finding.function for finding in slow) else hot + slow
-    findings += [finding for node in nodes for finding in check_limits([_LAGGING], node, trace)]
-    findings += check_limits([_NEW_LEADER], _Cluster(health), trace)
-    findings += check_limits([_UNSEEN_ELECTION], _Election(cluster), trace)
+    findings += [finding for node in nodes for finding in check_limits([_LAGGING], node, rule_log)]
+    findings += check_limits([_NEW_LEADER], _Cluster(health), rule_log)
+    findings += check_limits([_UNSEEN_ELECTION], _Election(cluster), rule_log)
     for name in health.restarted:
-        findings += check_limits(_RESTARTS, _RestartedNode(health, name), trace)
+        findings += check_limits(_RESTARTS, _RestartedNode(health, name), rule_log)
     findings = _with_old_leader(findings, cluster)
     is_cause_named = any(finding.function for finding in findings)
     load = _Load(cluster, None if is_cause_named else _cause_of_load(cluster))
-    return findings + check_limits([_OVERLOADED], load, trace)
+    return findings + check_limits([_OVERLOADED], load, rule_log)
 
 
 def _with_old_leader(findings: list[Finding], cluster: ClusterState) -> list[Finding]:
@@ -619,7 +619,7 @@ def _with_old_leader(findings: list[Finding], cluster: ClusterState) -> list[Fin
     return [extended if finding is first else finding for finding in findings]
 
 
-def _slow_operations(cluster: ClusterState, trace: Trace) -> list[Finding]:
+def _slow_operations(cluster: ClusterState, rule_log: RuleLog) -> list[Finding]:
     """Return the finding about slow requests to kvtop's own store, with their phases."""
     if cluster.store.times is None or cluster.health.leader is None:
         return []
@@ -631,7 +631,7 @@ def _slow_operations(cluster: ClusterState, trace: Trace) -> list[Finding]:
         replace(
             finding, outline=store_words.operation_rows(cluster.store, operations.is_tail, blamed)
         )
-        for finding in check_limits(_SLOW_OPERATIONS, operations, trace)
+        for finding in check_limits(_SLOW_OPERATIONS, operations, rule_log)
     ]
 
 

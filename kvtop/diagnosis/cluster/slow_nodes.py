@@ -27,7 +27,7 @@ from kvtop.analysis.cluster.node_figures import RECENT_SECONDS, Cost, test_read_
 from kvtop.analysis.cluster.node_troubles import MIN_CORES_OF_BUSY_NODE, CpuShortage
 from kvtop.analysis.functions.app_frames import AppFunction
 from kvtop.diagnosis.cluster.state import ClusterState
-from kvtop.diagnosis.decision_table import Row, Trace, at_least, holds, one_of
+from kvtop.diagnosis.decision_table import Row, RuleLog, at_least, holds, one_of
 from kvtop.diagnosis.findings import Limit, Measured, check_limits
 from kvtop.diagnosis.limits import PACKET_LOSS
 from kvtop.diagnosis.model import Finding, Kind, OutlineRow, Severity
@@ -220,13 +220,13 @@ _UNEXPLAINED: Limit[_Clients] = Limit(
 SLOW_NODE_ROWS: tuple[Row[Any], ...] = (*_TROUBLES, _BUSY, _UNEXPLAINED)
 
 
-def slow_node_findings(cluster: ClusterState, trace: Trace) -> list[Finding]:
+def slow_node_findings(cluster: ClusterState, rule_log: RuleLog) -> list[Finding]:
     """Return a finding for each trouble. The one that delays all clients comes first."""
     health = cluster.health
     if health.condition is ClusterCondition.NO_QUORUM:
         return []
     groups = defaultdict[object, list[NodeProblem]](list)
-    loss = _packet_loss(cluster, trace)
+    loss = _packet_loss(cluster, rule_log)
     for problem in health.problems:
         if loss and problem.shortage is CpuShortage.LATE_PINGS:
             continue  # The loss was measured, and explains those pings.
@@ -243,28 +243,28 @@ def slow_node_findings(cluster: ClusterState, trace: Trace) -> list[Finding]:
     findings: list[Finding] = []
     for problems in sorted(groups.values(), key=can_be_bypassed):
         nodes = _SlowNodes(cluster, problems, is_first=not findings)
-        group_findings = check_limits(_TROUBLES, nodes, trace)
+        group_findings = check_limits(_TROUBLES, nodes, rule_log)
         findings += [
             replace(finding, outline=_outline(cluster, nodes)) for finding in group_findings
         ]
-    return [*findings, *loss] or _busy_node(cluster, trace)
+    return [*findings, *loss] or _busy_node(cluster, rule_log)
 
 
-def _packet_loss(cluster: ClusterState, trace: Trace) -> list[Finding]:
+def _packet_loss(cluster: ClusterState, rule_log: RuleLog) -> list[Finding]:
     """Report this host's retransmissions if they last, and requests are slow."""
     has_dead_connections = cluster.health.available < cluster.health.total
     if has_dead_connections or not cluster.is_slow or not cluster.host_halves:
         return []
     earlier, newest = (
-        check_limits([PACKET_LOSS], Host(half), trace) for half in cluster.host_halves
+        check_limits([PACKET_LOSS], Host(half), rule_log) for half in cluster.host_halves
     )
     return newest if earlier else []
 
 
-def _busy_node(cluster: ClusterState, trace: Trace) -> list[Finding]:
+def _busy_node(cluster: ClusterState, rule_log: RuleLog) -> list[Finding]:
     """Return the finding that blames a slow cluster on its busiest nodes, if that applies."""
     clients = _Clients(cluster)
-    findings = check_limits([_BUSY], clients, trace)
+    findings = check_limits([_BUSY], clients, rule_log)
     if not findings:
         return []
 
@@ -279,7 +279,7 @@ def beside_cluster_findings(
     process_findings: Sequence[Finding],
     cluster_findings: Sequence[Finding],
     cluster: ClusterState,
-    trace: Trace,
+    rule_log: RuleLog,
 ) -> list[Finding]:
     """Return the findings about the local processes that add something to those of the cluster.
 
@@ -316,7 +316,7 @@ def beside_cluster_findings(
     ]
     if warnings or cluster.load is not None:
         return list(process_findings)
-    return [*check_limits([_UNEXPLAINED], _Clients(cluster), trace), *process_findings]
+    return [*check_limits([_UNEXPLAINED], _Clients(cluster), rule_log), *process_findings]
 
 
 def _uses_little_cpu(cluster: ClusterState) -> bool:

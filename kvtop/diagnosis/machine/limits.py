@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from kvtop.analysis.functions.app_frames import AppFunction
 from kvtop.analysis.memory.trend import memory_trend
 from kvtop.analysis.services import private_memory_over_time
-from kvtop.diagnosis.decision_table import Row, Trace, at_least, at_most, holds, lacks, ratio
+from kvtop.diagnosis.decision_table import Row, RuleLog, at_least, at_most, holds, lacks, ratio
 from kvtop.diagnosis.findings import Limit, Measured, check_limits, make_finding
 from kvtop.diagnosis.limits import CPU_STEAL, MIN_SWAP_INS, MIN_THROTTLED, RAISE_CPU_LIMIT
 from kvtop.diagnosis.machine.snapshot import MachineSnapshot, ServiceName
@@ -522,7 +522,7 @@ MACHINE_ROWS: tuple[Row[Any], ...] = (
 """All rules for a machine, for the documentation."""
 
 
-def machine_findings(snapshot: MachineSnapshot, trace: Trace) -> list[Finding]:
+def machine_findings(snapshot: MachineSnapshot, rule_log: RuleLog) -> list[Finding]:
     """Return which resources are scarce and which services use them, the worst first."""
     cpu_findings: list[Finding] = []
     urgent_leaks: list[Finding] = []
@@ -530,27 +530,27 @@ def machine_findings(snapshot: MachineSnapshot, trace: Trace) -> list[Finding]:
     for activity in snapshot.machine.services:
         is_active = activity.cpu_cores >= MIN_CORES_OF_ANY_CAUSE or activity.throttled_share
         if is_active and snapshot.seconds_of(activity) >= MIN_SECONDS_OF_SERVICE:
-            cpu_findings += _cpu_findings_of(snapshot, activity, trace)
+            cpu_findings += _cpu_findings_of(snapshot, activity, rule_log)
             memory = _ServiceMemory(snapshot, activity)
-            for leak in check_limits([_MEMORY_GROWTH], memory, trace):
+            for leak in check_limits([_MEMORY_GROWTH], memory, rule_log):
                 (urgent_leaks if memory.seconds_left < URGENT_SECONDS else other_leaks).append(leak)
     throttled = [finding for finding in cpu_findings if finding.kind is Kind.CPU_LIMIT]
     busy = [finding for finding in cpu_findings if finding.kind is not Kind.CPU_LIMIT]
     return [
         *urgent_leaks,
-        *_memory_findings(snapshot, trace),
-        *check_limits(_LINK_LIMITS, _Link(snapshot), trace),
-        *check_limits(_DISK_LIMITS, _Disk(snapshot), trace),
+        *_memory_findings(snapshot, rule_log),
+        *check_limits(_LINK_LIMITS, _Link(snapshot), rule_log),
+        *check_limits(_DISK_LIMITS, _Disk(snapshot), rule_log),
         *throttled,
         *busy,
-        *check_limits([CPU_STEAL], Host(snapshot.host), trace),
+        *check_limits([CPU_STEAL], Host(snapshot.host), rule_log),
         *other_leaks,
-        *([] if busy else check_limits([_CPUS_SATURATED], _Cpus(snapshot), trace)),
+        *([] if busy else check_limits([_CPUS_SATURATED], _Cpus(snapshot), rule_log)),
     ]
 
 
 def _cpu_findings_of(
-    snapshot: MachineSnapshot, activity: ServiceActivity, trace: Trace
+    snapshot: MachineSnapshot, activity: ServiceActivity, rule_log: RuleLog
 ) -> list[Finding]:
     """Return at most one finding about a service's CPU time.
 
@@ -558,17 +558,17 @@ def _cpu_findings_of(
     """
     service = _Service(snapshot, activity)
     return (
-        check_limits([_THROTTLED], service, trace)
-        or check_limits([_PROCESS_STORM], service, trace)
-        or check_limits((_BUSY_THREAD, _LARGE_SERVICE), _BusyService(snapshot, activity), trace)
+        check_limits([_THROTTLED], service, rule_log)
+        or check_limits([_PROCESS_STORM], service, rule_log)
+        or check_limits((_BUSY_THREAD, _LARGE_SERVICE), _BusyService(snapshot, activity), rule_log)
     )
 
 
-def _memory_findings(snapshot: MachineSnapshot, trace: Trace) -> list[Finding]:
+def _memory_findings(snapshot: MachineSnapshot, rule_log: RuleLog) -> list[Finding]:
     """Report full memory with the largest service, or else swapping without blaming anybody."""
     largest = max(snapshot.machine.services, key=lambda service: service.memory, default=None)
-    full = check_limits([_MEMORY_FULL], _Memory(snapshot, largest), trace)
-    return full or check_limits([_SWAP_INS], _Memory(snapshot), trace)
+    full = check_limits([_MEMORY_FULL], _Memory(snapshot, largest), rule_log)
+    return full or check_limits([_SWAP_INS], _Memory(snapshot), rule_log)
 
 
 def machine_summary(snapshot: MachineSnapshot, is_within_limits: bool) -> Finding:

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from kvtop.diagnosis.causes.selection import cause_of
-from kvtop.diagnosis.decision_table import Trace
+from kvtop.diagnosis.decision_table import RuleLog
 from kvtop.diagnosis.label_rules import LABEL_RULES
 from kvtop.diagnosis.model import Kind
 from kvtop.diagnosis.subjects import requests_of, work_of
@@ -104,7 +104,7 @@ def test_calls_that_overlap_are_not_sequential(call_seconds: float, expected: bo
     assert cause is not None and cause.row is not None
     cause.row = replace(cause.row, call_seconds=call_seconds * cause.row.times.mean)
 
-    assert Trace().applies(rule, cause) is expected
+    assert RuleLog().applies(rule, cause) is expected
 
 
 def test_packets_are_not_counted_as_calls() -> None:

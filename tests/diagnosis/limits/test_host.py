@@ -12,7 +12,7 @@ from kvtop.model.events import (
     MachineActivity,
     Overhead,
 )
-from tests.diagnosis.checked import found, matches, said
+from tests.diagnosis.checked import finding_of, matches, sentences_of
 from tests.diagnosis.scenario import (
     RUNNING,
     Scenario,
@@ -66,7 +66,9 @@ def test_saturation_needs_a_long_run_queue_delay(runnable: float, expected: bool
 
 @pytest.mark.parametrize(("cores", "expected"), [(0.42, True), (0.38, False)])
 def test_only_a_large_neighbor_is_named(cores: float, expected: bool) -> None:
-    finding = found(starved(top_program="mysqld", top_program_cores=cores), "host-cpu-saturated")
+    finding = finding_of(
+        starved(top_program="mysqld", top_program_cores=cores), "host-cpu-saturated"
+    )
     assert finding is not None and ("mysqld" in finding.detail) is expected
 
 
@@ -84,7 +86,7 @@ def test_the_delay_of_short_lived_threads_is_not_saturation() -> None:
 
 @pytest.mark.parametrize(("stolen", "expected"), [(0.21, True), (0.19, False)])
 def test_steal_must_be_a_tenth_of_the_cpu_time(stolen: float, expected: bool) -> None:
-    text = said(client(steal_cores=stolen), "cpu-steal")
+    text = sentences_of(client(steal_cores=stolen), "cpu-steal")
     assert text.startswith(f"CPU steal time is {percent(stolen / 2)}") if expected else not text
 
 
@@ -100,7 +102,7 @@ def test_steal_matters_only_to_a_program_that_computes(cpu: float, expected: boo
 
 @pytest.mark.parametrize(("pages", "expected"), [(100, True), (99, False)])
 def test_swapping_needs_a_minimum_rate(pages: int, expected: bool) -> None:
-    text = said(client(swap_in_rate=pages), "swapping")
+    text = sentences_of(client(swap_in_rate=pages), "swapping")
     assert "100 pages per second" in text if expected else not text
 
 
@@ -111,7 +113,7 @@ def test_packet_loss_needs_a_minimum_rate(retransmits: float, expected: bool) ->
 
 @pytest.mark.parametrize(("segments", "expected"), [(590, True), (610, False)])
 def test_packet_loss_needs_a_minimum_share(segments: int, expected: bool) -> None:
-    text = said(client(retransmit_rate=12, segment_rate=segments), "packet-loss")
+    text = sentences_of(client(retransmit_rate=12, segment_rate=segments), "packet-loss")
     assert "2% of all segments. 12 segments" in text if expected else not text
 
 

@@ -8,11 +8,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.diagnosis.decision_table import Trace
+from kvtop.diagnosis.decision_table import RuleLog
 from kvtop.diagnosis.limits import host_limits, process_limits
 from kvtop.diagnosis.searches.memory import rise_of_memory
 from kvtop.model.profile.scope import Scope, WindowStart
-from tests.diagnosis.checked import MB, matches, said, sleeper, snapshot_of
+from tests.diagnosis.checked import MB, matches, sentences_of, sleeper, snapshot_of
 from tests.diagnosis.scenario import (
     IN_EPOLL,
     PID,
@@ -67,13 +67,15 @@ def test_nagle_must_delay_half_of_the_responses(delayed_polls: int, expected: bo
 
 @pytest.mark.parametrize(("rate", "expected"), [(1.1, True), (0.9, False)])
 def test_dropped_connections_need_a_minimum_rate(rate: float, expected: bool) -> None:
-    text = said(Scenario().process(IN_EPOLL, dropped_connections=rate), "listen-backlog-full")
+    text = sentences_of(
+        Scenario().process(IN_EPOLL, dropped_connections=rate), "listen-backlog-full"
+    )
     assert "1.1 connections dropped" in text if expected else not text
 
 
 @pytest.mark.parametrize(("faults", "expected"), [(200, True), (199, False)])
 def test_a_full_cgroup_must_cause_major_faults(faults: int, expected: bool) -> None:
-    text = said(sleeper(major_faults=faults, reached_limit=100 * MB), "memory-limit")
+    text = sentences_of(sleeper(major_faults=faults, reached_limit=100 * MB), "memory-limit")
     assert "100 MB reached. The process rereads 200 " in text if expected else not text
 
 
@@ -173,7 +175,7 @@ def test_processes_that_share_a_limit_get_one_finding_about_the_busiest() -> Non
     throttled: dict[str, Any] = {"runnable": 0.3, "throttled_seconds": 0.5, "quota_cores": 1}
     scenario = sleeper(**throttled).process(RUNNING, cpu=0.5, pid=9, label="worker", **throttled)
 
-    [finding] = process_limits(snapshot_of(scenario), Trace())
+    [finding] = process_limits(snapshot_of(scenario), RuleLog())
 
     assert (finding.headline, finding.pid) == ("worker: CPU throttled at a limit of 1 core", 9)
 
@@ -186,7 +188,7 @@ def test_a_file_leak_that_has_reached_the_limit_is_one_finding() -> None:
 
 def test_a_command_that_ends_before_its_first_reading_has_no_limits() -> None:
     snapshot = snapshot_of(Scenario(busy_cores=2.0))
-    assert process_limits(snapshot, Trace()) + host_limits(snapshot, Trace()) == []
+    assert process_limits(snapshot, RuleLog()) + host_limits(snapshot, RuleLog()) == []
     assert rise_of_memory(snapshot) == ""
 
 

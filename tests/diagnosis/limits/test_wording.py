@@ -29,7 +29,7 @@ from kvtop.diagnosis.cluster.limits import (
     cluster_summary,
 )
 from kvtop.diagnosis.cluster.state import ClusterState
-from kvtop.diagnosis.decision_table import Trace
+from kvtop.diagnosis.decision_table import RuleLog
 from kvtop.diagnosis.findings import make_finding
 from kvtop.diagnosis.limits import LIMITS, followed_server_limits
 from kvtop.diagnosis.machine.limits import MACHINE_ROWS
@@ -56,7 +56,7 @@ from kvtop.model.events import (
     ThreadState,
 )
 from kvtop.model.state.leadership import Election
-from tests.diagnosis.checked import MB, found, sleeper, snapshot_of
+from tests.diagnosis.checked import MB, finding_of, sleeper, snapshot_of
 from tests.diagnosis.limits.test_failing_routes import failing_with
 from tests.diagnosis.limits.test_followed_server import COLLECTING, front
 from tests.diagnosis.limits.test_heap import jvm
@@ -122,7 +122,7 @@ def of_searches() -> Iterator[Finding | None]:
         full.event(kill)
         yield latest_crash(full.state, SCOPE)
     for call in EPOLL, "usleep libc.so.6", "__sched_yield libc.so.6", "clock_gettime libc.so.6":
-        yield found(loop(0.8, call), "busy-polling")
+        yield finding_of(loop(0.8, call), "busy-polling")
     for leaking in (
         sleeper(growth=LEAK),
         sleeper(growth=LEAK, headroom=840 * MB, nearest_limit=MemoryLimit.CGROUP),
@@ -130,27 +130,27 @@ def of_searches() -> Iterator[Finding | None]:
         counted(SESSIONS),
         counted(replace(SESSIONS, bytes_per_second=3 * MB)).cpu_samples(9, app("main")),
     ):
-        yield found(leaking, "memory-growth")
+        yield finding_of(leaking, "memory-growth")
 
 
 def of_program() -> Iterator[Finding | None]:
-    yield found(sleeper(open_files=1024, max_open_files=1024), "file-limit")
-    yield found(jvm(), "heap-full")
-    yield found(sleeper(major_faults=6400, reached_limit=100 * MB), "memory-limit")
-    yield found(sleeper(runnable=0.6, throttled_seconds=0.8, quota_cores=0.2), "cpu-throttled")
-    yield found(php_server(0.85, 0.5), "php-recompiling")
-    yield found(Scenario().process(IN_EPOLL, polls=10, nagle_delays=9), "nagle-responses")
-    yield found(sleeper(dropped_connections=30), "listen-backlog-full")
-    yield found(sleeper(growth={"thread_count": 18}), "thread-leak")
-    yield found(sleeper(growth={"open_files": 24}), "file-leak")
-    yield found(client(swap_in_rate=2836), "swapping")
-    yield found(starved(top_program="mysqld", top_program_cores=0.9), "host-cpu-saturated")
-    yield found(client(steal_cores=0.8), "cpu-steal")
-    yield found(client(retransmit_rate=12), "packet-loss")
-    yield found(failing_with("503"), "failing-endpoint")
+    yield finding_of(sleeper(open_files=1024, max_open_files=1024), "file-limit")
+    yield finding_of(jvm(), "heap-full")
+    yield finding_of(sleeper(major_faults=6400, reached_limit=100 * MB), "memory-limit")
+    yield finding_of(sleeper(runnable=0.6, throttled_seconds=0.8, quota_cores=0.2), "cpu-throttled")
+    yield finding_of(php_server(0.85, 0.5), "php-recompiling")
+    yield finding_of(Scenario().process(IN_EPOLL, polls=10, nagle_delays=9), "nagle-responses")
+    yield finding_of(sleeper(dropped_connections=30), "listen-backlog-full")
+    yield finding_of(sleeper(growth={"thread_count": 18}), "thread-leak")
+    yield finding_of(sleeper(growth={"open_files": 24}), "file-leak")
+    yield finding_of(client(swap_in_rate=2836), "swapping")
+    yield finding_of(starved(top_program="mysqld", top_program_cores=0.9), "host-cpu-saturated")
+    yield finding_of(client(steal_cores=0.8), "cpu-steal")
+    yield finding_of(client(retransmit_rate=12), "packet-loss")
+    yield finding_of(failing_with("503"), "failing-endpoint")
     snapshot = snapshot_of(front(threads=COLLECTING))
     assert snapshot.slow_route is not None
-    yield from followed_server_limits(snapshot, snapshot.slow_route, Trace())
+    yield from followed_server_limits(snapshot, snapshot.slow_route, RuleLog())
 
 
 def of_cluster() -> Iterator[Finding | None]:
@@ -173,10 +173,10 @@ def of_cluster() -> Iterator[Finding | None]:
         replace(healthy, election=election),
         replace(healthy, election=election, restarted=("node0", "node1")),
     ):
-        yield from cluster_findings(ClusterState(health, None, has_traced_load=True), Trace())
+        yield from cluster_findings(ClusterState(health, None, has_traced_load=True), RuleLog())
     hottest = NodeFunction("node2", AppFunction(app("sell", 0), "shop.py", 4, self_share=0.62), 0.4)
     overloaded = ClusterState(healthy, LoadSummary(10_000, is_overloaded=True), hottest=hottest)
-    yield from cluster_findings(overloaded, Trace())
+    yield from cluster_findings(overloaded, RuleLog())
     slow_disk = TracedCluster()
     slow_disk.change(MarkerKind.SLOW_DISK, "disk slowed", fdatasync=0.06)
     yield slow_disk.diagnosis().findings[0]

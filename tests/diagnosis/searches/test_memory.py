@@ -19,7 +19,7 @@ from kvtop.model.events import (
     TypeGrowth,
 )
 from kvtop.model.profile.frames import Frame
-from tests.diagnosis.checked import MB, found, matches, sleeper, snapshot_of
+from tests.diagnosis.checked import MB, finding_of, matches, sleeper, snapshot_of
 from tests.diagnosis.scenario import (
     PID,
     RUNNING,
@@ -44,7 +44,7 @@ def with_megabytes(size_at: Callable[[int], float]) -> Scenario:
 
 
 def leak_of(scenario: Scenario) -> Finding:
-    finding = found(scenario, "memory-growth")
+    finding = finding_of(scenario, "memory-growth")
     assert finding is not None
     return finding
 
