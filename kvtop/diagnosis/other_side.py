@@ -100,9 +100,9 @@ def _inside_of_row(cause: Cause) -> Clause | None:
     largest = max(known, key=lambda part: part.weight, default=None)
     if largest is None or largest.weight < MIN_SHARE_OF_OTHER_SIDE * cause.part.weight:
         return None
-    if largest.doing is None or not isinstance(largest.doing.about, ReasonOfRow):
+    if largest.category is None or not isinstance(largest.category.about, ReasonOfRow):
         return None
-    row, reason = largest.doing.about
+    row, reason = largest.category.about
     if reason.is_between_calls:
         return None
     if reason.process == UNNAMED_PROCESS and largest.function is None:

@@ -17,7 +17,7 @@ from __future__ import annotations
 from msgspec import Struct
 
 from kvtop.analysis.command.time_breakdown import RunAccount
-from kvtop.analysis.outline.model import Doing, Outline, portions_in
+from kvtop.analysis.outline.model import Outline, TimeCategory, portions_in
 from kvtop.analysis.outline.tree import outline_of
 from kvtop.analysis.requests.outline import TaskWaits, by_statement, route_outline
 from kvtop.analysis.requests.slow_route import SlowRoute
@@ -98,4 +98,4 @@ def _task_waits(snapshot: Snapshot, route: SlowRoute) -> TaskWaits | None:
         return None
     state = main_state(tasks)
     stacks = microseconds_by_stack(piece for piece in tasks if piece.state is state)
-    return TaskWaits(route.row, Doing(state), stacks)
+    return TaskWaits(route.row, TimeCategory(state), stacks)

@@ -11,9 +11,9 @@ from kvtop.analysis.outline.call_paths import is_call
 from kvtop.analysis.outline.model import (
     COMPUTING,
     IMPORTING,
-    Doing,
     Outline,
     Part,
+    TimeCategory,
     portions_of,
     shown,
     walk,
@@ -28,7 +28,7 @@ from kvtop.model.profile.stacks import StackTable
 def causes(outline: Outline) -> list[Part]:
     """Return the parts that stand out, the largest first. None means that the time is spread."""
     found = [_responsible_for(each, outline) for each in _causes(outline.parts, outline.working)]
-    distinct = {(part.doing, part.chain, part.weight): part for part in found}.values()
+    distinct = {(part.category, part.chain, part.weight): part for part in found}.values()
     return sorted(distinct, key=lambda part: part.weight, reverse=True)
 
 
@@ -56,10 +56,10 @@ def is_spread_out(outline: Outline) -> bool:
 
 
 def main_function(
-    table: StackTable, counts: Mapping[int, int], doing: Doing = COMPUTING
+    table: StackTable, counts: Mapping[int, int], category: TimeCategory = COMPUTING
 ) -> AppFunction | None:
     """Return the function of the first cause in some stack counts, with its share of them."""
-    outline = outline_of(table, portions_of(counts, doing))
+    outline = outline_of(table, portions_of(counts, category))
     return next((part.function for part in causes(outline)), None)
 
 
@@ -70,7 +70,7 @@ def _causes(parts: Iterable[Part], whole: float) -> Iterator[Part]:
             continue
         is_wait = part.state not in (None, ThreadState.ON_CPU)
         # What the other side of a wait does is no cause in this program.
-        own = (child for child in part.children if not is_wait or child.doing == part.doing)
+        own = (child for child in part.children if not is_wait or child.category == part.category)
         deeper = list(_causes(own, whole))
         if part.stands_out and deeper and _is_more_of_the_same(part, deeper[0]):
             deeper = []
@@ -88,7 +88,7 @@ def _responsible_for(cause: Part, outline: Outline) -> Part:
     In a large program, a helper with a quarter of the time says less than the step that calls it.
     The outermost part around it is only how the program is started.
     """
-    if cause.function is None or cause.doing != COMPUTING:
+    if cause.function is None or cause.category != COMPUTING:
         return cause
     around = [part for part in walk(outline.parts) if part.chain and _contains(part, cause)]
     large = (step for step in reversed(around[1:]) if step.weight > outline.working / 2)
@@ -108,9 +108,9 @@ def _can_be_named(function: AppFunction) -> bool:
 
 def _is_more_of_the_same(part: Part, child: Part) -> bool:
     """Return whether a child only says which library call or which imports a part consists of."""
-    if part.doing != child.doing:
+    if part.category != child.category:
         return False
-    if part.doing == IMPORTING and not child.is_in_function:
+    if part.category == IMPORTING and not child.is_in_function:
         return True
     if part.function is None or child.function is None:
         return False

@@ -16,7 +16,7 @@ from kvtop.model.events import OnSocket, ThreadState
 from kvtop.model.profile.frames import Frame
 
 
-class Doing(NamedTuple):
+class TimeCategory(NamedTuple):
     """A way to spend time."""
 
     state: ThreadState
@@ -24,10 +24,10 @@ class Doing(NamedTuple):
     """What tells it from others in its state: a server, a row of a route, a child command."""
 
 
-COMPUTING = Doing(ThreadState.ON_CPU)
-IMPORTING = Doing(ThreadState.ON_CPU, "imports")
-DELAYED_BY_KVTOP = Doing(ThreadState.RUNNABLE, "kvtop")
-COLLECTING_GARBAGE = Doing(ThreadState.ON_CPU, "garbage")
+COMPUTING = TimeCategory(ThreadState.ON_CPU)
+IMPORTING = TimeCategory(ThreadState.ON_CPU, "imports")
+DELAYED_BY_KVTOP = TimeCategory(ThreadState.RUNNABLE, "kvtop")
+COLLECTING_GARBAGE = TimeCategory(ThreadState.ON_CPU, "garbage")
 """It has a part only for what is left over. Otherwise it counts for the function that allocates."""
 
 
@@ -36,14 +36,14 @@ class Portion(NamedTuple):
 
     weight: float
     stack: int | None = None
-    doing: Doing = COMPUTING
+    category: TimeCategory = COMPUTING
     samples: float = inf
     """How many samples it rests on; infinite if it was timed, or if they were not counted."""
 
 
-def portions_of(counts: Mapping[int, float], doing: Doing = COMPUTING) -> list[Portion]:
+def portions_of(counts: Mapping[int, float], category: TimeCategory = COMPUTING) -> list[Portion]:
     """Return a portion for each stack of some counts."""
-    return [Portion(weight, stack, doing) for stack, weight in counts.items()]
+    return [Portion(weight, stack, category) for stack, weight in counts.items()]
 
 
 def portions_in(slices: Iterable[Slice]) -> list[Portion]:
@@ -53,7 +53,7 @@ def portions_in(slices: Iterable[Slice]) -> list[Portion]:
         has_place = piece.state not in (ThreadState.RUNNABLE, ThreadState.UNOBSERVED)
         groups[piece.stack if has_place else None, piece.state].append(piece)
     return [
-        Portion(total_seconds(group), stack, Doing(state, _peer_of(state, group)))
+        Portion(total_seconds(group), stack, TimeCategory(state, _peer_of(state, group)))
         for (stack, state), group in groups.items()
     ]
 
@@ -68,20 +68,24 @@ def _peer_of(state: ThreadState, slices: Iterable[Slice]) -> str | None:
     return socket.peer if isinstance(socket, OnSocket) else None
 
 
-def spread_over(counts: Mapping[int, float], weight: float, doing: Doing) -> list[Portion]:
+def spread_over(
+    counts: Mapping[int, float], weight: float, category: TimeCategory
+) -> list[Portion]:
     """Divide a weight in the proportions of some counts. Without any, it has no stack."""
     total = sum(counts.values())
     if not total:
-        return [Portion(weight, None, doing)]
-    return [Portion(weight * count / total, stack, doing, count) for stack, count in counts.items()]
+        return [Portion(weight, None, category)]
+    return [
+        Portion(weight * count / total, stack, category, count) for stack, count in counts.items()
+    ]
 
 
 class Part(Struct, frozen=True):
-    """The time of its parent that has one ``doing``, or is in the last function of its chain."""
+    """The time of its parent that has one ``category``, or is in the last function of its chain."""
 
     weight: float
     """It includes that of its children."""
-    doing: Doing | None
+    category: TimeCategory | None
     """None if it is a mixture."""
     chain: tuple[AppFunction, ...]
     """The functions below its parent's that nearly all of its time is in, outermost first."""
@@ -109,8 +113,8 @@ class Part(Struct, frozen=True):
 
     @property
     def state(self) -> ThreadState | None:
-        """That of its doing."""
-        return None if self.doing is None else self.doing.state
+        """That of its category."""
+        return None if self.category is None else self.category.state
 
     @property
     def end(self) -> Frame | None:

@@ -26,8 +26,8 @@ from typing import NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvtop.analysis.outline.model import Doing, Outline, Part, Portion, shown, spread_over
-from kvtop.analysis.outline.tree import as_one_part, outline_by_doing
+from kvtop.analysis.outline.model import Outline, Part, Portion, TimeCategory, shown, spread_over
+from kvtop.analysis.outline.tree import as_one_part, outline_by_category
 from kvtop.analysis.requests.functions import MAX_MINOR_SHARE, application_path
 from kvtop.analysis.requests.routes import Route, Traffic
 from kvtop.analysis.requests.samples import MIN_SAMPLES
@@ -59,7 +59,7 @@ class TaskWaits(NamedTuple):
     """The stacks in which coroutines wait during a row. The kernel sees only their idle thread."""
 
     row: Row
-    doing: Doing
+    category: TimeCategory
     stacks: Mapping[int, int]
 
 
@@ -79,24 +79,24 @@ def route_outline(table: StackTable, route: SlowRoute, tasks: TaskWaits | None =
     portions: list[Portion] = []
     insides = {}
     for row in route.table.rows:
-        doing, places = Doing(_state_of(row), row), row.places
+        category, places = TimeCategory(_state_of(row), row), row.places
         if _has_irrelevant_stacks(row):
             places = {}
         elif row.cpu_samples is not None:
             places = row.cpu_samples.slowest if route.is_tail else row.cpu_samples.mean
         elif tasks is not None and row is tasks.row and not row.function:
-            doing = tasks.doing if route.is_parked else doing
+            category = tasks.category if route.is_parked else category
             places = _in_own_handlers(table, route, tasks.stacks)
-        portions += spread_over(places, row.times.of(route.is_tail), doing)
-        if doing.about is row and _shows_reasons(row):
-            insides[doing] = _portions_of_reasons(row, route.is_tail)
+        portions += spread_over(places, row.times.of(route.is_tail), category)
+        if category.about is row and _shows_reasons(row):
+            insides[category] = _portions_of_reasons(row, route.is_tail)
     # The table has measured each kind of call. Samples would give their callers other numbers.
     repeated = {
         row_category
         for row_category in insides
         if isinstance(row_category.about, Row) and row_category.about.is_repeated
     }
-    return outline_by_doing(table, portions, insides, undivided=repeated)
+    return outline_by_category(table, portions, insides, undivided=repeated)
 
 
 def _in_own_handlers(
@@ -123,14 +123,14 @@ def outline_of_row(table: StackTable, row: Row, min_times: Times) -> TimedPart:
     The row is divided by function, or by what the awaited thread or server did. A function gets a
     node if it reaches ``min_times`` in the mean or in the slowest requests.
     """
-    doing = Doing(_state_of(row), row)
+    category = TimeCategory(_state_of(row), row)
     if (samples := row.cpu_samples) is not None:
         whole = _timed_tree(
-            table, doing, _times_by_stack(row.times, samples.mean, samples.slowest), min_times
+            table, category, _times_by_stack(row.times, samples.mean, samples.slowest), min_times
         )
         return _well_sampled(whole, row.times, samples.mean)
     places = {} if _has_irrelevant_stacks(row) else row.places
-    whole = _timed_tree(table, doing, _times_by_stack(row.times, places, places), min_times)
+    whole = _timed_tree(table, category, _times_by_stack(row.times, places, places), min_times)
     if not _shows_reasons(row) and row.phase is not Phase.SENDING:
         return whole
     inside = []
@@ -139,7 +139,9 @@ def outline_of_row(table: StackTable, row: Row, min_times: Times) -> TimedPart:
     ):
         times = _times_by_stack(reason.times, _places_of(reason), _places_of(reason))
         inside.append(
-            _timed_tree(table, Doing(reason.state, ReasonOfRow(row, reason)), times, min_times)
+            _timed_tree(
+                table, TimeCategory(reason.state, ReasonOfRow(row, reason)), times, min_times
+            )
         )
     return replace(whole, children=tuple(inside))
 
@@ -161,7 +163,7 @@ def _times_by_stack(
 
 
 def _timed_tree(
-    table: StackTable, doing: Doing, by_stack: _TimesByStack, min_times: Times
+    table: StackTable, category: TimeCategory, by_stack: _TimesByStack, min_times: Times
 ) -> TimedPart:
     """Build the tree of some stacks, and add up the mean and the slowest time of each node."""
 
@@ -176,9 +178,9 @@ def _timed_tree(
 
     # A stack weighs as much as in the column to which it matters more.
     portions = (
-        Portion(times.share_of(min_times), stack, doing) for stack, times in by_stack.items()
+        Portion(times.share_of(min_times), stack, category) for stack, times in by_stack.items()
     )
-    whole = replace(as_one_part(table, portions, min_weight=1.0), doing=doing)
+    whole = replace(as_one_part(table, portions, min_weight=1.0), category=category)
     return TimedPart(whole, sum_of(by_stack.values()), timed_children(whole))
 
 
@@ -230,16 +232,16 @@ def by_statement(portions: Sequence[Portion], traffic: Traffic | None) -> list[P
     The user of a database knows its statements, and not its C functions.
     """
     lock_weight = sum(
-        portion.weight for portion in portions if portion.doing.state is ThreadState.TRANSACTION
+        portion.weight for portion in portions if portion.category.state is ThreadState.TRANSACTION
     )
     statements = blocked_statements(traffic) if lock_weight and traffic is not None else {}
     if not statements:
         return list(portions)
     scale = lock_weight / sum(statements.values())
     return [
-        *(portion for portion in portions if portion.doing.state is not ThreadState.TRANSACTION),
+        *(portion for portion in portions if portion.category.state is not ThreadState.TRANSACTION),
         *(
-            Portion(scale * seconds, None, Doing(ThreadState.TRANSACTION, Statement(name)))
+            Portion(scale * seconds, None, TimeCategory(ThreadState.TRANSACTION, Statement(name)))
             for name, seconds in statements.items()
         ),
     ]
@@ -250,7 +252,7 @@ def described_state(part: Part) -> ThreadState | None:
 
     For "the worker is waiting for postgres", that is the worker's, whatever postgres does.
     """
-    match part.doing.about if part.doing else None:
+    match part.category.about if part.category else None:
         case ReasonOfRow(_, reason) if reason.hops:
             return ThreadState.UPSTREAM
         case Row() as row if not row.hops:
@@ -293,6 +295,6 @@ def _portions_of_reasons(row: Row, is_tail: bool) -> list[Portion]:
     """Return the portions below a row: the time of each reason, divided among its stacks."""
     portions = []
     for reason in row.reasons:
-        doing = Doing(reason.state, ReasonOfRow(row, reason))
-        portions += spread_over(_places_of(reason), reason.times.of(is_tail), doing)
+        category = TimeCategory(reason.state, ReasonOfRow(row, reason))
+        portions += spread_over(_places_of(reason), reason.times.of(is_tail), category)
     return portions

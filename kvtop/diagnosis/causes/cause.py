@@ -31,7 +31,7 @@ from kvtop.analysis.command.time_breakdown import InChildren
 from kvtop.analysis.functions.app_frames import AppFunction
 from kvtop.analysis.outline.call_paths import call_path
 from kvtop.analysis.outline.causes import main_function
-from kvtop.analysis.outline.model import COMPUTING, Doing, Part, walk
+from kvtop.analysis.outline.model import COMPUTING, Part, TimeCategory, walk
 from kvtop.analysis.outline.tree import MIN_SHARE_OF_CHAIN
 from kvtop.analysis.requests.outline import (
     ReasonOfRow,
@@ -86,7 +86,7 @@ class Cause(GroupedFacts):
     @cached_property
     def row(self) -> Row | None:
         """The row of the route's latency that has the cause; None for other subjects."""
-        about = self.part.doing.about if self.part.doing else None
+        about = self.part.category.about if self.part.category else None
         route = self.subject.route if self.subject.is_of_requests else None
         if isinstance(about, Row):
             return about
@@ -127,14 +127,14 @@ class Cause(GroupedFacts):
     def _as_own_call(self, waiting: Part) -> Part:
         """Give a worker's wait for a server the program's own stacks, in place of that server's."""
         calls = (piece for piece in self.snapshot.work if piece.state is ThreadState.UPSTREAM)
-        doing, stacks = Doing(ThreadState.UPSTREAM), microseconds_by_stack(calls)
-        function = main_function(self._table, stacks, doing)
-        return Part(waiting.weight, doing, (), function=function, stacks=stacks)
+        category, stacks = TimeCategory(ThreadState.UPSTREAM), microseconds_by_stack(calls)
+        function = main_function(self._table, stacks, category)
+        return Part(waiting.weight, category, (), function=function, stacks=stacks)
 
     @cached_property
     def state(self) -> ThreadState:
         """The thread state of `work`. A mixture of states counts as on CPU."""
-        if self.part.doing and isinstance(self.part.doing.about, InChildren):
+        if self.part.category and isinstance(self.part.category.about, InChildren):
             return ThreadState.CHILD
         return self.work.state or ThreadState.ON_CPU
 
@@ -147,7 +147,7 @@ class Cause(GroupedFacts):
         inside = self._within(self.part.function, on_cpu)
         if not majority(on_cpu, set(inside).__contains__):
             return None
-        return replace(self.part, doing=COMPUTING, stacks=microseconds_by_stack(inside))
+        return replace(self.part, category=COMPUTING, stacks=microseconds_by_stack(inside))
 
     @cached_property
     def place(self) -> Place | None:
@@ -185,7 +185,9 @@ class Cause(GroupedFacts):
         The outer functions of `place` may have more time than `work`. This part has all of it.
         """
         work = self.work
-        alike = (part for part in walk(self.subject.outline.parts) if part.doing == work.doing)
+        alike = (
+            part for part in walk(self.subject.outline.parts) if part.category == work.category
+        )
         return next(
             (
                 part
@@ -198,7 +200,7 @@ class Cause(GroupedFacts):
     @cached_property
     def waits_as_task(self) -> bool:
         """Whether a request is a coroutine or goroutine that waits while its thread is idle."""
-        about = self.part.doing.about if self.part.doing else None
+        about = self.part.category.about if self.part.category else None
         return self.row is not None and not isinstance(about, Row)
 
     @cached_property
@@ -293,7 +295,7 @@ class Cause(GroupedFacts):
     @cached_property
     def counters(self) -> CauseCounters:
         """The program's use of CPUs, I/O, threads and child processes."""
-        about = self.part.doing.about if self.part.doing else None
+        about = self.part.category.about if self.part.category else None
         commands = about if self.subject.run is not None and isinstance(about, InChildren) else None
         return CauseCounters(self.snapshot, self.program, commands)
 
@@ -311,7 +313,7 @@ class Cause(GroupedFacts):
 
 def _reason_of(part: Part) -> Reason | None:
     """Return what an awaited thread did, if that is what the part stands for."""
-    about = part.doing.about if part.doing else None
+    about = part.category.about if part.category else None
     return about.reason if isinstance(about, ReasonOfRow) else None
 
 

@@ -55,11 +55,11 @@ class CauseDatabase(Struct, frozen=True, dict=True):
     @cached_property
     def blocked_statement(self) -> Route | None:
         """The traced statement that is the cause, or else the one that waits longest for locks."""
-        traffic, doing = self.traffic, self.part.doing
+        traffic, category = self.traffic, self.part.category
         if traffic is None:
             return None
-        if doing is not None and isinstance(doing.about, Statement):
-            return traffic.route(doing.about.text)
+        if category is not None and isinstance(category.about, Statement):
+            return traffic.route(category.about.text)
         return traffic.route(next(iter(blocked_statements(traffic)), ""))
 
     @cached_property

@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections import defaultdict
 
 from kvtop.analysis.outline.causes import causes
-from kvtop.analysis.outline.model import Doing, Outline, Part, walk
+from kvtop.analysis.outline.model import Outline, Part, TimeCategory, walk
 from kvtop.analysis.wall_time.slices import microseconds_by_stack
 from kvtop.diagnosis.causes.cause import Cause
 from kvtop.diagnosis.snapshot import Snapshot
@@ -59,7 +59,7 @@ def _all_in_main_state(snapshot: Snapshot, outline: Outline) -> Part:
     weights[ThreadState.ON_CPU] += outline.total - sum(weights.values())
     state = max(weights, key=weights.__getitem__)
     stacks = microseconds_by_stack(piece for piece in snapshot.work if piece.state is state)
-    return Part(weights[state], Doing(state), (), stacks=stacks)
+    return Part(weights[state], TimeCategory(state), (), stacks=stacks)
 
 
 def _is_supervisors_wait(part: Part, outline: Outline) -> bool:
@@ -77,7 +77,7 @@ def _widened(cause: Part, outline: Outline) -> Part:
     The parent must stand out too, spend its time in the same way, and be a chain of several calls.
     """
     for part in walk(outline.parts):
-        is_same_work = part.stands_out and len(part.chain) > 1 and part.doing == cause.doing
+        is_same_work = part.stands_out and len(part.chain) > 1 and part.category == cause.category
         if is_same_work and cause in part.children and cause.weight < outline.working / 2:
             return _widened(part, outline)
     return cause

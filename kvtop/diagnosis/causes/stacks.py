@@ -161,7 +161,7 @@ class CauseStacks(Struct, frozen=True, dict=True):
     @cached_property
     def is_importing(self) -> bool:
         """Whether most of the cause's time is spent while a module is being imported."""
-        return self.work.imported is not None or self.work.doing == IMPORTING
+        return self.work.imported is not None or self.work.category == IMPORTING
 
     @cached_property
     def in_event_loop(self) -> bool:

@@ -39,9 +39,9 @@ from kvtop.analysis.outline.model import (
     COMPUTING,
     DELAYED_BY_KVTOP,
     IMPORTING,
-    Doing,
     Outline,
     Part,
+    TimeCategory,
     shown,
     walk,
 )
@@ -98,9 +98,9 @@ class OutlineWriter(Struct, frozen=True):
         working = [
             part
             for part in parts
-            if part.state not in _STATES_WITHOUT_FUNCTION and part.doing != COLLECTING_GARBAGE
+            if part.state not in _STATES_WITHOUT_FUNCTION and part.category != COLLECTING_GARBAGE
         ]
-        only_computes = all(part.doing == COMPUTING and part.chain for part in working)
+        only_computes = all(part.category == COMPUTING and part.chain for part in working)
         # If all work is computing, "on CPU in" before each function would say nothing.
         implied = COMPUTING if only_computes else None
         indent = "" if total else None
@@ -110,7 +110,11 @@ class OutlineWriter(Struct, frozen=True):
         return tuple(rows)
 
     def _rows_of(
-        self, parts: Sequence[Part], implied: Doing | None, indent: str | None, has_more: bool
+        self,
+        parts: Sequence[Part],
+        implied: TimeCategory | None,
+        indent: str | None,
+        has_more: bool,
     ) -> Iterator[OutlineRow]:
         """Yield the rows of some sibling parts and of their descendants.
 
@@ -124,16 +128,18 @@ class OutlineWriter(Struct, frozen=True):
             yield replace(row, state=described_state(part))
             below = "" if indent is None else indent + ("  " if is_last else "│ ")
             children = _by_weight(_children_with_own_lines(part) or part.children)
-            yield from self._rows_of(children, part.doing, below, has_more=False)
+            yield from self._rows_of(children, part.category, below, has_more=False)
 
-    def describe(self, part: Part, implied: Doing | None) -> tuple[list[str], AppFunction | None]:
+    def describe(
+        self, part: Part, implied: TimeCategory | None
+    ) -> tuple[list[str], AppFunction | None]:
         """Return a part's texts, longest first, and the function that its row opens.
 
         The texts leave out the category ``implied``, which the parent's row states already.
         """
         chain = self._located_chain(part)
         named = [without_ambiguous_line(part, function) for function in chain]
-        texts = self._texts(part, named, None if part.doing == implied else part.doing)
+        texts = self._texts(part, named, None if part.category == implied else part.category)
         return texts, _function_to_open(chain)
 
     def _row(
@@ -156,9 +162,11 @@ class OutlineWriter(Struct, frozen=True):
             chain[index] = self.locate(chain[index], part.stacks)
         return chain
 
-    def _texts(self, part: Part, chain: Sequence[AppFunction], doing: Doing | None) -> list[str]:
+    def _texts(
+        self, part: Part, chain: Sequence[AppFunction], category: TimeCategory | None
+    ) -> list[str]:
         """Return a part's text in ever shorter forms."""
-        phrase, link = ("", "") if doing is None else self.phrase(doing, part)
+        phrase, link = ("", "") if category is None else self.phrase(category, part)
         indices = _by_importance(chain, part.state is ThreadState.UPSTREAM)[: self.max_functions]
         paths = [_path(chain, indices[:count]) for count in range(len(indices), 0, -1)]
         if chain and self._leads_to_culprit(part):
@@ -180,14 +188,14 @@ class OutlineWriter(Struct, frozen=True):
             function.frame in self.culprits for candidate in parts for function in candidate.chain
         )
 
-    def phrase(self, doing: Doing, part: Part) -> tuple[str, str]:
+    def phrase(self, category: TimeCategory, part: Part) -> tuple[str, str]:
         """Return the words for a category of time, and those that link them to a function."""
-        match doing.about:
+        match category.about:
             case Row() as row:
                 is_call = row.phase in (Phase.CALLING, Phase.CONNECTING) or bool(row.hops)
                 # The number of a row's calls is not known for a part of it.
                 is_below = any(
-                    parent.doing == doing and any(child is part for child in parent.children)
+                    parent.category == category and any(child is part for child in parent.children)
                     for parent in walk(self.outline.parts)
                 )
                 phrase = row_phrase(row, not is_below, self.max_request_length)
@@ -196,25 +204,25 @@ class OutlineWriter(Struct, frozen=True):
                 return reason_phrase(row, reason), " in "
             case Statement(text):
                 statement = shorten_request(text, _MAX_STATEMENT_LENGTH)
-                return f'"{statement}" {waiting_text(doing.state)}', ""
+                return f'"{statement}" {waiting_text(category.state)}', ""
             case InChildren() as commands:
                 return commands_text(commands, MAX_COMMAND_LENGTH), ""
-        if doing == COLLECTING_GARBAGE:
+        if category == COLLECTING_GARBAGE:
             return "collecting garbage", ""
-        if doing == DELAYED_BY_KVTOP:
+        if category == DELAYED_BY_KVTOP:
             return "waiting for a CPU that kvtop used (an estimate)", ""
-        if doing == IMPORTING:
+        if category == IMPORTING:
             return "importing modules", ": "
-        if doing.state is ThreadState.ON_CPU:
+        if category.state is ThreadState.ON_CPU:
             return "on CPU", " in "
-        return waiting_text(doing.state, str(doing.about or "")), " in "
+        return waiting_text(category.state, str(category.about or "")), " in "
 
 
 def without_ambiguous_line(part: Part, function: AppFunction) -> AppFunction:
     """Return a function without its line, if a part's calls or waits come from several."""
     if _children_with_own_lines(part) and function.frame == part.chain[-1].frame:
         return function._replace(line=0)
-    about = part.doing.about if part.doing else None
+    about = part.category.about if part.category else None
     is_spread = isinstance(about, Row) and function.frame in about.on_several_lines
     return function._replace(line=0) if is_spread else function
 
@@ -225,7 +233,7 @@ def _children_with_own_lines(part: Part) -> list[Part]:
     If ``lookup`` waits for a lock at line 12 and computes at line 16, neither line may stand above
     both rows. The result is empty if they agree.
     """
-    if not part.chain or part.doing is not None:
+    if not part.chain or part.category is not None:
         return []
     children, lines = [], set()
     for child in shown(part.children):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvtop.analysis.outline.causes import causes, is_spread_out
-from kvtop.analysis.outline.model import Doing, Portion, portions_of
+from kvtop.analysis.outline.model import Portion, TimeCategory, portions_of
 from kvtop.analysis.outline.tree import outline_of
 from kvtop.model.events import ThreadState
 from kvtop.model.profile.frames import Frame
@@ -82,7 +82,10 @@ def test_a_cause_needs_a_fifth_of_the_time(share: int, expected: list[str]) -> N
 
 def test_time_in_the_run_queue_neither_is_a_cause_nor_hides_one() -> None:
     profile = profile_of((5, [python("fill")]))
-    portions = [*portions_of(profile.merged.counts), Portion(95, None, Doing(ThreadState.RUNNABLE))]
+    portions = [
+        *portions_of(profile.merged.counts),
+        Portion(95, None, TimeCategory(ThreadState.RUNNABLE)),
+    ]
     assert [part.weight for part in causes(outline_of(profile.table, portions))] == [5]
 
 

@@ -10,15 +10,15 @@ from hypothesis import strategies as st
 
 from kvtop.analysis.outline.model import (
     COMPUTING,
-    Doing,
     Outline,
     Part,
     Portion,
+    TimeCategory,
     portions_of,
     shown,
     walk,
 )
-from kvtop.analysis.outline.tree import outline_by_doing, outline_of, remeasured
+from kvtop.analysis.outline.tree import outline_by_category, outline_of, remeasured
 from kvtop.diagnosis.wording.outline import OutlineWriter
 from kvtop.model.events import ThreadState
 from kvtop.model.profile.frames import Frame, make_frame
@@ -53,7 +53,7 @@ def test_a_wait_and_a_computation_in_one_function_have_their_own_lines() -> None
     found = outline_for(
         [
             (6, [python("lookup", line=16)], COMPUTING),
-            (4, [python("lookup", line=12)], Doing(ThreadState.LOCK)),
+            (4, [python("lookup", line=12)], TimeCategory(ThreadState.LOCK)),
         ]
     )
     assert [text for _, _, text in rows(found)][1:] == [
@@ -107,20 +107,20 @@ def test_the_smallest_parts_make_room_for_the_rest() -> None:
 
 
 def test_what_the_other_side_of_a_wait_does_divides_that_wait() -> None:
-    profile, query = profile_of((1, ["scan db"])), Doing(ThreadState.UPSTREAM, "db")
-    inside = [*portions_of(profile.merged.counts), Portion(3, None, Doing(ThreadState.DISK))]
-    [part] = outline_by_doing(profile.table, [Portion(8, None, query)], {query: inside}).parts
+    profile, query = profile_of((1, ["scan db"])), TimeCategory(ThreadState.UPSTREAM, "db")
+    inside = [*portions_of(profile.merged.counts), Portion(3, None, TimeCategory(ThreadState.DISK))]
+    [part] = outline_by_category(profile.table, [Portion(8, None, query)], {query: inside}).parts
     children = [(child.state, names(child), child.weight) for child in part.children]
     assert children == [(ThreadState.ON_CPU, ["scan"], 2), (ThreadState.DISK, [], 6)]
 
 
 def test_a_wait_keeps_its_row_above_what_its_other_side_does() -> None:
     steps = [(115, [python(f"step_{number}")]) for number in range(6)]
-    profile, query = profile_of(*steps), Doing(ThreadState.UPSTREAM, "db")
+    profile, query = profile_of(*steps), TimeCategory(ThreadState.UPSTREAM, "db")
     portions = [*portions_of(profile.merged.counts), Portion(310, None, query)]
-    inside = [Portion(1, None, Doing(ThreadState.DISK))]
-    found = outline_by_doing(profile.table, portions, {query: inside})
-    assert query in [part.doing for part in shown(found.parts)]
+    inside = [Portion(1, None, TimeCategory(ThreadState.DISK))]
+    found = outline_by_category(profile.table, portions, {query: inside})
+    assert query in [part.category for part in shown(found.parts)]
 
 
 def test_a_function_that_stands_out_keeps_its_row_longer_than_its_callee() -> None:
@@ -133,19 +133,21 @@ def test_no_time_has_an_empty_outline() -> None:
     assert outline() == Outline()
 
 
-Profile = Sequence[tuple[int, Sequence[Frame], Doing]]
+Profile = Sequence[tuple[int, Sequence[Frame], TimeCategory]]
 OWN = st.sampled_from([python(f"own_{number}", line=3) for number in range(9)])
 FUNCTIONS = OWN | st.sampled_from([package(f"installed_{number}") for number in range(4)])
 CALLS = st.sampled_from(
     [python("dumps", f"{STDLIB}/json/__init__.py"), make_frame("memcpy", "libc.so.6")]
 )
-DOINGS = st.just(COMPUTING) | st.builds(
-    Doing, st.sampled_from([ThreadState.LOCK, ThreadState.DISK, ThreadState.RUNNABLE]), st.none()
+CATEGORIES = st.just(COMPUTING) | st.builds(
+    TimeCategory,
+    st.sampled_from([ThreadState.LOCK, ThreadState.DISK, ThreadState.RUNNABLE]),
+    st.none(),
 )
 
 
 def profiles(stacks: st.SearchStrategy[list[Frame]]) -> st.SearchStrategy[Profile]:
-    return st.lists(st.tuples(st.integers(1, 20), stacks, DOINGS), min_size=1, max_size=16)
+    return st.lists(st.tuples(st.integers(1, 20), stacks, CATEGORIES), min_size=1, max_size=16)
 
 
 PROFILES = profiles(st.lists(FUNCTIONS | CALLS, max_size=6))
@@ -155,7 +157,9 @@ def portions(table: StackTable, profile: Profile, above: Sequence[Frame] = ()) -
     def stack_id(frames: Sequence[Frame]) -> int | None:
         return table.stack_id([table.intern(frame) for frame in frames]) if frames else None
 
-    return [Portion(weight, stack_id([*above, *stack]), doing) for weight, stack, doing in profile]
+    return [
+        Portion(weight, stack_id([*above, *stack]), category) for weight, stack, category in profile
+    ]
 
 
 def outline_for(profile: Profile, above: Sequence[Frame] = ()) -> Outline:
@@ -198,7 +202,9 @@ def test_remeasuring_the_same_time_changes_nothing(profile: Profile) -> None:
 def test_functions_that_only_pass_the_time_on_change_nothing(
     frame: Callable[[str], Frame], profile: Profile
 ) -> None:
-    handled = [(weight, [python("handle"), *stack], doing) for weight, stack, doing in profile]
+    handled = [
+        (weight, [python("handle"), *stack], category) for weight, stack, category in profile
+    ]
     middleware = [frame(f"middleware_{number}") for number in range(10)]
     assert rows(outline_for(handled, middleware)) == rows(outline_for(handled))
 
@@ -227,7 +233,10 @@ def test_garbage_collection_is_measured_again_like_any_part() -> None:
 def test_a_small_sleep_is_not_hidden_in_other() -> None:
     profile = profile_of((80, [python("render")]), *spread(12))
     pause = profile.table.stack_id([profile.table.intern(python("pause", line=3))])
-    portions = [*portions_of(profile.merged.counts), Portion(8, pause, Doing(ThreadState.SLEEP))]
+    portions = [
+        *portions_of(profile.merged.counts),
+        Portion(8, pause, TimeCategory(ThreadState.SLEEP)),
+    ]
     found = rows(outline_of(profile.table, portions))
     assert ("8%", "├ ", "sleeping in pause (shop.py:3)") in found
 

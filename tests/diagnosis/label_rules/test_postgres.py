@@ -132,11 +132,11 @@ def test_the_outline_of_a_database_divides_its_lock_waits_by_statement() -> None
     scenario = Scenario().process({KernelState.TRANSACTION: 20}, **SERVER)
     serve(scenario, behind_other_session(0.6), name="DELETE FROM cart")
     serve(scenario, behind_other_session(0.2), name="UPDATE stock")
-    waiting = model.Portion(8, None, model.Doing(ThreadState.TRANSACTION))
+    waiting = model.Portion(8, None, model.TimeCategory(ThreadState.TRANSACTION))
 
     portions = by_statement([waiting], measure_traffic(scenario.state, 0.0, inf))
 
-    weights = {portion.doing.about: portion.weight for portion in portions}
+    weights = {portion.category.about: portion.weight for portion in portions}
     expected = {Statement("DELETE FROM cart"): 6, Statement("UPDATE stock"): 2}
     assert weights == pytest.approx(expected, rel=0.05)
 
