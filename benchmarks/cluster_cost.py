@@ -71,7 +71,10 @@ def measure(rate: int, rounds: int, seconds: float) -> None:
                 added.append([new - old for new, old in zip(watched, alone[-1], strict=True)])
         stop.set()
         writer.join()
-    busiest, *costs = (max(map(median, zip(*each, strict=True))) for each in (alone, remote, local))
+    busiest, *costs = (
+        max(map(median, zip(*cores_by_round, strict=True)))
+        for cores_by_round in (alone, remote, local)
+    )
     print(f"| {rate} | {busiest:.1%} | {costs[0]:+.1%} | {costs[1]:+.1%} |")
 
 

@@ -67,7 +67,7 @@ def run_round(clients: int, start_seconds: float, seconds: float) -> Round:
 def summarize(clients: int, rounds: Sequence[Round]) -> Line:
     """Return the medians over the rounds, with their ranges."""
     unwatched, *kept = zip(*rounds, strict=True)
-    texts = (f"{median(each):.2f} ({min(each):.2f} to {max(each):.2f})" for each in kept)
+    texts = (f"{median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})" for ratios in kept)
     shares = dict(zip(Round._fields[1:], texts, strict=True))
     return {"clients": clients, "unwatched_(req/s)": median(unwatched), **shares}
 

@@ -47,8 +47,10 @@ def violations(report: Report) -> Iterator[str]:
 
 def the_printed_headline_is_that_of_the_json(report: Report) -> Iterator[str]:
     printed = "".join(report["printed"].split())
-    headlines = (each["headline"] for each in _shown(report))
-    return (each for each in headlines if printed and "".join(each.split()) not in printed)
+    headlines = (finding["headline"] for finding in _shown(report))
+    return (
+        headline for headline in headlines if printed and "".join(headline.split()) not in printed
+    )
 
 
 def the_number_of_a_headline_is_in_a_row(report: Report) -> Iterator[str]:
@@ -66,13 +68,15 @@ def the_number_of_a_headline_is_in_a_row(report: Report) -> Iterator[str]:
             value, step = float(number), 10 ** -len(number.partition(".")[2])
             step = 0.1 if value < 10 and unit != "%" else step
             amounts = (row["share" if unit == "%" else "seconds"] or 0 for row in rows)
-            if all(abs(each / _UNITS[unit] - value) > step / 2 + 0.03 * value for each in amounts):
+            if all(
+                abs(amount / _UNITS[unit] - value) > step / 2 + 0.03 * value for amount in amounts
+            ):
                 yield f"{number}{unit} of {headline}"
 
 
 def children_fit_their_parent(report: Report) -> Iterator[str]:
     for amount, children in _families(report):
-        if sum(each for _, each in children) > 1.01 * amount:
+        if sum(child_amount for _, child_amount in children) > 1.01 * amount:
             yield f"{amount:.3g} < {children}"
 
 
@@ -80,10 +84,10 @@ def one_label_is_one_thing(report: Report) -> Iterator[str]:
     for _, children in _families(report):
         counts = Counter(text for text, _ in children)
         yield from (f"twice: {text}" for text, count in counts.items() if count > 1)
-    routes = [each["name"] for each in _routes(report)]
+    routes = [route["name"] for route in _routes(report)]
     for label in re.findall(r"^(?:\d\. )?(\S.*….*?) takes ", report["printed"], re.MULTILINE):
         pattern = ".*".join(map(re.escape, label.split("…")))
-        if sum(bool(re.fullmatch(pattern, each)) for each in routes) > 1:
+        if sum(bool(re.fullmatch(pattern, route)) for route in routes) > 1:
             yield f"fits several routes: {label}"
 
 
@@ -100,8 +104,8 @@ def nobody_waits_for_an_idle_thread(report: Report) -> Iterator[str]:
 
 def a_warning_mentions_the_run_queue_if_that_is_most(report: Report) -> Iterator[str]:
     is_said = any(
-        each["kind"] in ("cpu-wait", "cpu-limit", "steal") or _NO_CPU.search(each["headline"])
-        for each in report["findings"]
+        finding["kind"] in ("cpu-wait", "cpu-limit", "steal") or _NO_CPU.search(finding["headline"])
+        for finding in report["findings"]
     )
     for headline, rows in _outlined(report) if report["findings"] and not is_said else ():
         own = (row for row in rows if row["depth"] <= 1)  # Deeper rows are of the other side.
@@ -135,8 +139,8 @@ def a_warning_about_a_response_rests_on_a_stack(report: Report) -> Iterator[str]
     for row in report["wall_time"][:1]:
         is_unseen = not row["function"] and not row["other"] and row["share"] > 0.5
         if is_unseen and row["state"] == ThreadState.UPSTREAM and not tables(report):
-            warnings = (each for each in report["findings"] if each["outline"])
-            yield from (each["headline"] for each in warnings)
+            warnings = (finding for finding in report["findings"] if finding["outline"])
+            yield from (finding["headline"] for finding in warnings)
 
 
 INVARIANTS: tuple[Callable[[Report], Iterator[str]], ...] = (
@@ -167,16 +171,16 @@ def _shown(report: Report) -> list[Json]:
 
 def _outlined(report: Report) -> Iterator[tuple[str, list[Json]]]:
     """Yield each headline that claims a cause, with its rows."""
-    for each in _shown(report):
-        if each["outline"] and each["rule"] != "serving":
-            yield each["headline"], each["outline"]
+    for finding in _shown(report):
+        if finding["outline"] and finding["rule"] != "serving":
+            yield finding["headline"], finding["outline"]
 
 
 def _families(report: Report) -> Iterator[Family]:
     def of_table(parent: Json, children: list[Json]) -> Iterator[Family]:
-        yield parent["mean"], [(each["text"], each["mean"]) for each in children]
-        for each in children:
-            yield from of_table(each, each["parts"])
+        yield parent["mean"], [(child["text"], child["mean"]) for child in children]
+        for child in children:
+            yield from of_table(child, child["parts"])
 
     for table in tables(report):
         yield from of_table(table, table["rows"])
@@ -192,7 +196,7 @@ def _families(report: Report) -> Iterator[Family]:
 
 def _seconds_in(report: Report, matches: Callable[[Json], bool]) -> float:
     """Return the time of all requests in some rows of their tables."""
-    counts = {each["name"]: each["count"] for each in _routes(report)}
+    counts = {route["name"]: route["count"] for route in _routes(report)}
     return sum(
         counts.get(table["route"], 0) * row["mean"]
         for table in tables(report)

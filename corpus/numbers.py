@@ -121,7 +121,7 @@ def _wrong_run_times(statement: dict[str, Any], wall_seconds: float) -> Iterator
         return
     if not wall_seconds / ROUNDING <= _seconds(*took.groups()) <= wall_seconds * ROUNDING:
         yield f"the command took {wall_seconds:.3g} s: {headline}"
-    parts = [_seconds(*each) for each in re.findall(_DURATION, headline[took.end() :])]
+    parts = [_seconds(*duration) for duration in re.findall(_DURATION, headline[took.end() :])]
     parts += [row["seconds"] or 0 for row in statement["outline"]]
     if max(parts, default=0) > wall_seconds * ROUNDING:
         yield f"a part is longer than the command's {wall_seconds:.3g} s: {statement['text']}"

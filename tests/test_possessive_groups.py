@@ -53,7 +53,7 @@ def test_an_affected_pattern_is_recognized(pattern: str, expected: bool) -> None
 @pytest.mark.parametrize("module", MODULES)
 def test_a_group_that_repeats_possessively_is_atomic(module: str) -> None:
     constants = list(vars(importlib.import_module(module)).values())
-    patterns = [each for each in nested(constants) if isinstance(each, re.Pattern)]
+    patterns = [constant for constant in nested(constants) if isinstance(constant, re.Pattern)]
 
     assert patterns
     assert list(filter(is_affected, patterns)) == []

@@ -29,7 +29,9 @@ def without_other_plugins(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def failures(pytester: pytest.Pytester, code: str) -> list[str]:
     pytester.makepyfile(f"import os, pytest, socket, subprocess, time\n{code}")
-    return [each.longreprtext for each in pytester.inline_run(plugins=[unmarked]).getfailures()]
+    return [
+        failure.longreprtext for failure in pytester.inline_run(plugins=[unmarked]).getfailures()
+    ]
 
 
 @pytest.mark.parametrize("what", VIOLATIONS)

@@ -72,8 +72,8 @@ def _dump_of(config: Config, reader: ReaderClient) -> tuple[Dump, list[str]]:
         raise NoTargetError(f"{error}.") from None
     thread_dump = take_thread_dump(targets, reader)
     dump = Dump.of_thread_dump(thread_dump)
-    in_cycles = (each for group in dump.groups if group.is_deadlocked for each in group.members)
-    if any(each.holder and not each.holder.tid for each in in_cycles):
+    in_cycles = (member for group in dump.groups if group.is_deadlocked for member in group.members)
+    if any(member.holder and not member.holder.tid for member in in_cycles):
         thread_dump = take_thread_dump(targets, reader, _SECONDS_TO_CONFIRM_CYCLE)
         dump = Dump.of_thread_dump(thread_dump)
     return dump, [*warnings, *thread_dump.notes]

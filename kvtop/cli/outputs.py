@@ -18,7 +18,9 @@ from kvtop.util.sanitize import safe_text
 _DOCUMENTS = (OutputFormat.HTML, OutputFormat.MARKDOWN)
 _FORMATS_BY_COMMAND = {
     "report": _DOCUMENTS,
-    "flame": tuple(each for each in OutputFormat if each not in _DOCUMENTS),
+    "flame": tuple(
+        output_format for output_format in OutputFormat if output_format not in _DOCUMENTS
+    ),
 }
 """The first format is the command's default."""
 _FOR_TERMINALS = (*_DOCUMENTS, OutputFormat.FOLDED)

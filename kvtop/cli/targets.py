@@ -94,7 +94,7 @@ def parse_with_target(
         if takes_command and after and not _PIDS_OR_PORTS.fullmatch(word):
             _reject_program_arguments(parser, before, word, after)
     flags = (word.partition("=")[0] for word in options)
-    if flag := next((each for each in flags if each in _NAMING_OPTIONS), None):
+    if flag := next((given_flag for given_flag in flags if given_flag in _NAMING_OPTIONS), None):
         raise UsageError(
             f"{flag} needs a recording; make one with --once -o run.kvtop, "
             f"and then run kvtop run.kvtop {flag} NAME."

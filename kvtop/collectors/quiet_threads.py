@@ -180,7 +180,9 @@ class QuietWatch:
                 case ProcessActivity():
                     standing_out += _busy_in(event)
                 case RuntimeSampleBatch() | WaitBatch() if has_valid_stacks:
-                    standing_out += (each.tid for each in event.samples if self._has_moved(each))
+                    standing_out += (
+                        sample.tid for sample in event.samples if self._has_moved(sample)
+                    )
         for tid in standing_out:
             self._habits[tid].stood_out_at = now
 

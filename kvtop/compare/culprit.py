@@ -62,7 +62,11 @@ def find_culprit(
     by_frame = {table.frame(function.frame_id): function for function in named}
     path = [by_frame[frame] for frame in main_path(outline) if frame in by_frame]
     for candidates in changed, named:
-        ids = {each.frame_id for each in candidates if direction * each.total_time.delta > 0}
+        ids = {
+            candidate.frame_id
+            for candidate in candidates
+            if direction * candidate.total_time.delta > 0
+        }
         if ends := [index for index, function in enumerate(path) if function.frame_id in ids]:
             callers = tuple(path[: ends[-1]][-_MAX_CALLERS:])
             return Culprit(path[ends[-1]], callers, outline, is_established=candidates is changed)

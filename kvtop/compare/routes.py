@@ -245,8 +245,8 @@ def _rows_on_both_sides(
         old, new = (
             replace(
                 cost,
-                seconds=mean(side, key, lambda each: each.seconds),
-                calls=mean(side, key, lambda each: each.calls),
+                seconds=mean(side, key, lambda run_cost: run_cost.seconds),
+                calls=mean(side, key, lambda run_cost: run_cost.calls),
             )
             for side in (before, after)
         )

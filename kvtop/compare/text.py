@@ -211,10 +211,17 @@ def _function_table(comparison: Comparison, max_functions: int) -> Iterator[Bloc
     """Yield the largest significant changes of self time, and one line for all other functions."""
     changes = [(function, function.by(Attribution.SELF)) for function in comparison.functions]
     sampled = [(function, change) for function, change in changes if change.samples]
-    significant = [each for each in sampled if each[1].significant(comparison.alpha)]
-    significant.sort(key=lambda each: -abs(each[1].delta))
+    significant = [
+        function_and_change
+        for function_and_change in sampled
+        if function_and_change[1].significant(comparison.alpha)
+    ]
+    significant.sort(key=lambda function_and_change: -abs(function_and_change[1].delta))
     unit = rate_unit(comparison)
-    if rows := [_function_row(*each, unit.scale) for each in significant[:max_functions]]:
+    if rows := [
+        _function_row(*function_and_change, unit.scale)
+        for function_and_change in significant[:max_functions]
+    ]:
         columns = number_columns("Before", "After", "Change", "Share")
         columns += code_columns("Function") + text_columns("Location")
         yield Table(columns, rows, f"Self time ({unit.heading})")

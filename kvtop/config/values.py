@@ -191,7 +191,7 @@ class Endpoint(NamedTuple):
 def endpoints(text: str) -> tuple[Endpoint, ...]:
     """Parse ``[https://]HOST:PORT,...``, dropping duplicates."""
     parts = [part.strip() for part in text.split(",")]
-    addresses = {each[1:]: each for each in map(_endpoint, filter(None, parts))}
+    addresses = {endpoint[1:]: endpoint for endpoint in map(_endpoint, filter(None, parts))}
     if not addresses:
         raise InvalidValue("must be HOST:PORT,..., for example 10.0.0.1:2379")
     return tuple(addresses.values())

@@ -96,7 +96,9 @@ def are_limits_hidden(pid: int) -> bool:
     paths = _cgroup_paths(pid)
     if paths.get("cpu", paths.get("", "/")) == "/":
         return False
-    return not any((each / "cgroup.procs").exists() for each in _cgroup_directories(pid, "cpu"))
+    return not any(
+        (directory / "cgroup.procs").exists() for directory in _cgroup_directories(pid, "cpu")
+    )
 
 
 def is_frozen(pid: int) -> bool:

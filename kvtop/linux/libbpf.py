@@ -141,10 +141,10 @@ class BpfObject:
 
     def _share_maps(self, owner: BpfObject) -> int:
         """Return 0, or a negated errno."""
-        each = 0
-        while each := _next_map(self._library, self._object, each):
-            fd = owner._map_fd(self._library.bpf_map__name(each).decode())
-            if code := self._library.bpf_map__reuse_fd(each, fd):
+        bpf_map = 0
+        while bpf_map := _next_map(self._library, self._object, bpf_map):
+            fd = owner._map_fd(self._library.bpf_map__name(bpf_map).decode())
+            if code := self._library.bpf_map__reuse_fd(bpf_map, fd):
                 return int(code)
         return 0
 

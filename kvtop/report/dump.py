@@ -116,7 +116,7 @@ class Dump:
         """Leave out the kernel, which only root sees, and the interpreter's own calls."""
         functions = () if stack is None else self._functions_of(stack)
         hidden = FrameKind.KERNEL, FrameKind.INTERPRETER
-        return tuple(each for each in functions if each.frame.kind not in hidden)
+        return tuple(function for function in functions if function.frame.kind not in hidden)
 
     def _group(self) -> list[StackGroup]:
         hangs = find_hangs(self._stacks)
@@ -124,15 +124,20 @@ class Dump:
         in_cycles = {end for hang in hangs if hang.is_deadlock for end in hang.ends}
         functions = {stack: self._functions(stack) for stack in {s.stack for s in self._stacks}}
         alike = defaultdict[object, list[ThreadStack]](list)
-        for each in self._stacks:
-            wait = wait_of(each)
+        for thread_or_task in self._stacks:
+            wait = wait_of(thread_or_task)
             doing = (
                 wait.state,
                 bool(wait.counterpart),
-                is_unknown_futex_wait(wait.state, each.channel),
+                is_unknown_futex_wait(wait.state, thread_or_task.channel),
             )
-            key = functions[each.stack], doing, each.is_task, ranks.get(each)
-            alike[key].append(each)
+            key = (
+                functions[thread_or_task.stack],
+                doing,
+                thread_or_task.is_task,
+                ranks.get(thread_or_task),
+            )
+            alike[key].append(thread_or_task)
 
         def group_of(members: list[ThreadStack]) -> StackGroup:
             first = members[0]
@@ -150,12 +155,12 @@ class Dump:
     @property
     def headline(self) -> str:
         """What was seen. So short a look cannot tell a hang from a long wait, but for a cycle."""
-        threads = [each for each in self._stacks if not each.is_task]
+        threads = [stack for stack in self._stacks if not stack.is_task]
         if not threads:
             return "No thread was observed."
-        running = sum(each.has_run for each in threads)
-        tasks = sum(each.count for each in self._stacks if each.is_task)
-        processes = len({each.pid for each in threads})
+        running = sum(thread.has_run for thread in threads)
+        tasks = sum(stack.count for stack in self._stacks if stack.is_task)
+        processes = len({thread.pid for thread in threads})
         ran = f"{running or 'None'} of {len(threads):,} threads ran"
         if len(threads) == 1:
             ran = "The only thread ran" if running else "The only thread did not run"
@@ -181,9 +186,9 @@ class Dump:
 
     def _rows(self, group: StackGroup) -> list[tuple[str, str, str]]:
         """Return the name, place and source of each call. Only one line of source is quoted."""
-        known = [each for each in group.functions if not _is_cut(each)]
+        known = [candidate for candidate in group.functions if not _is_cut(candidate)]
         shown = list(_without_plumbing(known, group.state is ThreadState.IDLE))
-        quoted = next((each for each in shown if _is_application(each)), None)
+        quoted = next((candidate for candidate in shown if _is_application(candidate)), None)
         rows = []
         for function in shown:
             source = function is quoted and self._source_line(function.file, function.line)
@@ -234,11 +239,11 @@ def _heading(group: StackGroup) -> str:
     """Return ``2 threads (81, 82) of shop(80): each waits for a lock held by thread 83``."""
     members, first = group.members, group.members[0]
     subject = plural(group.count, "task" if first.is_task else "thread")
-    if not first.is_task and any(each.tid != each.pid for each in members):
-        names = (f"{each.own_name} {each.tid}".lstrip() for each in members)
+    if not first.is_task and any(member.tid != member.pid for member in members):
+        names = (f"{member.own_name} {member.tid}".lstrip() for member in members)
         subject += f" ({_listed(names)})"
-    processes = _listed(each.process.label for each in members)
-    counterparts = _listed(wait_of(each).counterpart for each in members)
+    processes = _listed(member.process.label for member in members)
+    counterparts = _listed(wait_of(member).counterpart for member in members)
     predicate = activity(Wait(group.state, counterparts))
     if is_unknown_futex_wait(group.state, first.channel):
         predicate = f"waits for {counterparts}" if counterparts else UNKNOWN_FUTEX_WAIT
@@ -272,14 +277,16 @@ def _without_plumbing(functions: Sequence[AppFunction], is_idle: bool) -> Iterat
 
     A stack that has only the rest is kept whole, except that of a runtime's idle thread.
     """
-    runs = groupby(functions, lambda each: _is_application(each) or is_package_code(each.frame))
+    runs = groupby(
+        functions, lambda function: _is_application(function) or is_package_code(function.frame)
+    )
     for index, (is_own, run) in enumerate(runs):
         calls = list(run)
         is_whole_stack = len(calls) == len(functions)
         if is_own or (is_whole_stack and not is_idle):
             yield from calls
         elif is_whole_stack:
-            telling = [each for each in calls if not is_in_c_library(each.frame)]
+            telling = [call for call in calls if not is_in_c_library(call.frame)]
             yield from (telling or calls)[:_MAX_ROWS_OF_IDLE_RUNTIME]
         elif index == 0:
             yield next(filter(_says_what_it_does, reversed(calls)), calls[0])

@@ -74,7 +74,10 @@ class LoadedProgram:
 
     def exporter_of(self, symbol: str) -> DynamicSymbols | None:
         """Return the first object that exports a symbol."""
-        return next((each for each in self.objects() if each.address_of(symbol)), None)
+        return next(
+            (loaded_object for loaded_object in self.objects() if loaded_object.address_of(symbol)),
+            None,
+        )
 
 
 @runtime_checkable

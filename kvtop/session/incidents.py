@@ -98,7 +98,11 @@ def _processes(state: RunState, since: float) -> list[ProcessTotals]:
     end = machine[-1].time
     start = min(since, end - _AVERAGING_SECONDS)
     totals = timeline_of(state).processes(SampleFilter(start, end))
-    return [each for each in totals if each.intervals and each.seconds >= _MIN_PROCESS_SECONDS]
+    return [
+        process
+        for process in totals
+        if process.intervals and process.seconds >= _MIN_PROCESS_SECONDS
+    ]
 
 
 def _cpu(state: RunState, since: float) -> MetricValue | None:
@@ -176,7 +180,7 @@ def _exits(state: RunState, since: float) -> MetricValue | None:
 def _troubled_nodes(state: RunState, since: float) -> MetricValue | None:
     health = assess_cluster(state)
     problems = health.problems if health else ()
-    texts = sorted(f"{each.node} ({each.kind.replace('-', ' ')})" for each in problems)
+    texts = sorted(f"{problem.node} ({problem.kind.replace('-', ' ')})" for problem in problems)
     return MetricValue(len(texts), f"trouble on {listing(texts)}") if texts else None
 
 
@@ -255,7 +259,11 @@ class Incident(Struct):
 
     def without_exits(self) -> Incident:
         """Return a copy that lacks the condition ``exit``."""
-        others = {each: value for each, value in self.worst.items() if each.read is not _exits}
+        others = {
+            condition: value
+            for condition, value in self.worst.items()
+            if condition.read is not _exits
+        }
         return replace(self, worst=others)
 
     def add(self, condition: IncidentCondition, reading: MetricValue) -> None:

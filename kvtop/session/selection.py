@@ -63,7 +63,9 @@ def select_targets(config: Config, warn: Callable[[str], None]) -> SelectedTarge
         family += (pid for pid in all_children if pid not in strangers)
     prior_children = (replace(child, is_prior_child=True) for child in found[:room])
     targets = *selected, *prior_children
-    return SelectedTargets(targets, strangers, tuple(set(family) - {each.pid for each in targets}))
+    return SelectedTargets(
+        targets, strangers, tuple(set(family) - {target.pid for target in targets})
+    )
 
 
 def cluster_targets(names_by_pid: Mapping[int, str], given: Sequence[int]) -> tuple[Target, ...]:

@@ -94,10 +94,18 @@ class MappedScripts:
             for script, source_map in self._by_script.copy().items()
             if source_map is not None
         ]
-        own = (each.content(path) for by, reader, each in maps if (by, reader) == (pid, context))
+        own = (
+            source_map.content(path)
+            for by, reader, source_map in maps
+            if (by, reader) == (pid, context)
+        )
         content = next(filter(None, own), None)
-        maps_of_others = {(reader, each) for _, reader, each in maps if reader in others}
-        have_read = {reader for reader, each in maps_of_others if each.content(path) == content}
+        maps_of_others = {
+            (reader, source_map) for _, reader, source_map in maps if reader in others
+        }
+        have_read = {
+            reader for reader, source_map in maps_of_others if source_map.content(path) == content
+        }
         return content if others <= have_read else None
 
     def _decide(self, script: Script, source_map: SourceMap | None) -> SourceMap | None:

@@ -120,7 +120,7 @@ class SourceMap:
             raise SourceMapError(str(error)) from None
         tables = self._positions, self._segments, *self._paths, *self._names
         texts = self._script, *self._contents.values()
-        self.size = sum(text.size for text in texts) + sum(getsizeof(each) for each in tables)
+        self.size = sum(text.size for text in texts) + sum(getsizeof(table) for table in tables)
         """About how many bytes of memory it takes."""
 
     def original(self, function: ScriptFunction) -> ScriptFunction:
@@ -166,7 +166,10 @@ class SourceMap:
         else:
             match = script.match_before(_NAME_BEFORE, start)
             matches = [match] if match else []
-        return max((each.start("name") for each in matches if each["name"] == name), default=None)
+        return max(
+            (candidate.start("name") for candidate in matches if candidate["name"] == name),
+            default=None,
+        )
 
     def _declared_name(self, start: int) -> str:
         """Return the name in the source. A minifier drops it if the function is used only once."""

@@ -69,10 +69,10 @@ def find_services(
         for word in words
     ]
     return ProcessSelection(
-        tuple(pid for each in found for pid in each.pids),
-        container=",".join(each.container for each in found if each.container),
-        unit=",".join(each.unit for each in found if each.unit),
-        sockets=frozenset(listening for each in found for listening in each.sockets),
+        tuple(pid for selection in found for pid in selection.pids),
+        container=",".join(selection.container for selection in found if selection.container),
+        unit=",".join(selection.unit for selection in found if selection.unit),
+        sockets=frozenset(listening for selection in found for listening in selection.sockets),
     )
 
 
@@ -108,7 +108,9 @@ def _select(
 def _select_all(
     name: str, finder: ServiceFinder, services: Sequence[Service], owners: FirstOwners
 ) -> ProcessSelection | None:
-    matches = [each for each in _called(name, finder, services) if owners.allows(name, each.pid)]
+    matches = [
+        service for service in _called(name, finder, services) if owners.allows(name, service.pid)
+    ]
     # A script such as etcd.py answers to the name too, but only where the store itself is missing.
     stores = [
         service
@@ -119,7 +121,7 @@ def _select_all(
     if len({user_of(service.pid) for service in matches}) != 1:
         return None
     owners.remember(name, [service.pid for service in matches])
-    return ProcessSelection(tuple(pid for each in matches for pid in selection_of(each).pids))
+    return ProcessSelection(tuple(pid for service in matches for pid in selection_of(service).pids))
 
 
 def _select_by_name(
@@ -162,7 +164,12 @@ def _select_by_port(
     network = proc_link("self/ns/net")
     if all(pid in forwarders or proc_link(f"{pid}/ns/net") != network for pid in matches):
         if inner_ports := _behind_published(port, finder, services):
-            matches = {pid: each for each in services for pid in each.pids if pid in inner_ports}
+            matches = {
+                pid: candidate
+                for candidate in services
+                for pid in candidate.pids
+                if pid in inner_ports
+            }
         elif forwarders:
             choices = [service for service in services if service.container and service.ports]
             holder = matches[min(forwarders)].name
@@ -256,7 +263,10 @@ def _listening_on(
         elif holders and not port.addresses:
             in_containers[holders[0]] = service
     held = {
-        each for service in ours.values() for pid in service.pids for each in finder.sockets_of(pid)
+        listening
+        for service in ours.values()
+        for pid in service.pids
+        for listening in finder.sockets_of(pid)
     }
     hidden = [
         s for s in filter(port.accepts, listening_sockets(os.getpid()).values()) if s not in held

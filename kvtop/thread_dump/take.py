@@ -91,15 +91,17 @@ def _read_holders(processes: Sequence[ProcessThreads], sockets: Sockets, seconds
     threads = [thread for process in processes for thread in process.threads]
     still_until = time.monotonic() + seconds
     for _ in range(1 if seconds else _ATTEMPTS_FOR_HOLDERS):
-        waits = {each.tid: wait for each in threads if (wait := each.lasting_wait())}
+        waits = {thread.tid: wait for thread in threads if (wait := thread.lasting_wait())}
         found = [*HolderSearch(sockets).of(waits.values())]
         found += (holder for process in processes for holder in process.lock_owners())
         holders = {holder.waiter: holder for holder in found if holder.waiter in waits}
         time.sleep(max(0.0, still_until - time.monotonic()))
-        for each in threads:
-            each.seen.is_still = each.tid in waits and each.lasting_wait() == waits[each.tid]
-            each.seen.holder = holders.get(each.tid) if each.seen.is_still else None
-        if all(each.seen.is_still for each in threads if each.tid in holders):
+        for watched in threads:
+            watched.seen.is_still = (
+                watched.tid in waits and watched.lasting_wait() == waits[watched.tid]
+            )
+            watched.seen.holder = holders.get(watched.tid) if watched.seen.is_still else None
+        if all(thread.seen.is_still for thread in threads if thread.tid in holders):
             return
 
 
@@ -122,14 +124,16 @@ def _may_have_tasks(process: ProcessThreads) -> bool:
     task = live_task(process.pid)
     if process.runtime is not PYTHON:
         return is_go_program(process.pid, proc_link(f"{task}/exe"))
-    files = (proc_link(f"{task}/fd/{each}") for each in descriptors(task, MAX_DESCRIPTORS) or ())
+    files = (proc_link(f"{task}/fd/{fd}") for fd in descriptors(task, MAX_DESCRIPTORS) or ())
     return "anon_inode:[eventpoll]" in files
 
 
 def _name_stacks(processes: Sequence[ProcessThreads], deadline: float) -> list[str]:
     """Give each thread its frames, and return notes."""
     threads = [(thread, process.runtime) for process in processes for thread in process.threads]
-    names = NativeNames({each.native_stack for each, _ in threads if each.native_stack}, deadline)
+    names = NativeNames(
+        {owner.native_stack for owner, _ in threads if owner.native_stack}, deadline
+    )
     for thread, runtime in threads:
         if thread.native_stack is not None:
             thread.seen.stack = names.of(thread.native_stack)

@@ -121,7 +121,9 @@ class ProcessThreads:
                 copies.enter_context(closing(thread))
             while pending and time.monotonic() < min(retry_until, deadline):
                 pending = [
-                    each for each in pending if time.monotonic() > deadline or not self._try(each)
+                    unread
+                    for unread in pending
+                    if time.monotonic() > deadline or not self._try(unread)
                 ]
                 retry_until = min(retry_until, time.monotonic() + _SECONDS_TO_RETRY)
                 time.sleep(_SECONDS_BETWEEN_ATTEMPTS if pending else 0)
@@ -131,11 +133,11 @@ class ProcessThreads:
     def lock_owners(self) -> list[Holder]:
         """Return who holds the runtime's own locks that threads wait for."""
         futexes = {
-            each.inner_tid: each.wait.waits_on.address
-            for each in self.threads
-            if each.runtime_stack and isinstance(each.wait.waits_on, OnFutex)
+            thread.inner_tid: thread.wait.waits_on.address
+            for thread in self.threads
+            if thread.runtime_stack and isinstance(thread.wait.waits_on, OnFutex)
         }
-        tids = {each.inner_tid: each.tid for each in self.threads}
+        tids = {thread.inner_tid: thread.tid for thread in self.threads}
         owners = self._ask(AskOwners(self.pid, futexes, list(tids))).owners if futexes else {}
         return [
             Holder(tids[waiter], self.pid, tids[owner])
@@ -146,7 +148,9 @@ class ProcessThreads:
     def _attach(self) -> None:
         with Memory(self.pid) as memory, FileIO(f"/proc/{live_task(self.pid)}/maps") as maps:
             answer = self._reader.ask(AskRuntime(self.pid), [maps.fileno(), memory.fileno()])
-        self.runtime = next((each for each in RUNTIMES if each.name == answer.runtime), None)
+        self.runtime = next(
+            (runtime for runtime in RUNTIMES if runtime.name == answer.runtime), None
+        )
         if answer.problem or answer.is_inconsistent:
             self._give_up_runtime(answer.problem or "its runtime has not started")
 

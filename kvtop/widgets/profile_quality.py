@@ -102,7 +102,7 @@ class ProfileQuality:
         ):
             return safe_text(status.reason, 300)
         if stale := state.stale_collectors:
-            return safe_text(" ".join(each.reason for each in stale), 300)
+            return safe_text(" ".join(collector.reason for collector in stale), 300)
         for runtime in STATUS_NAMES:
             if state.health(runtime).health is Health.UNAVAILABLE:
                 return safe_text(state.health(runtime).reason, 300)

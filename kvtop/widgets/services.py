@@ -133,11 +133,11 @@ class ServicesPane(LiveTable[ServiceActivity]):
 
     def _note_columns(self, activities: Sequence[ServiceActivity]) -> None:
         has_value = {
-            "network": any(each.tcp_rate >= _MIN_SHOWN_RATE for each in activities),
-            "starts": any(each.start_rate >= 1 for each in activities),
-            "throttled": any(each.throttled_share for each in activities),
-            "container": any(each.service.container for each in activities),
-            "unit": any(each.service.unit for each in activities),
+            "network": any(activity.tcp_rate >= _MIN_SHOWN_RATE for activity in activities),
+            "starts": any(activity.start_rate >= 1 for activity in activities),
+            "throttled": any(activity.throttled_share for activity in activities),
+            "container": any(activity.service.container for activity in activities),
+            "unit": any(activity.service.unit for activity in activities),
         }
         self._seen_columns |= {key for key in has_value if has_value[key]}
 

@@ -98,7 +98,9 @@ def test_the_page_on_recordings_quotes_real_output(ask: Ask, options: tuple[str,
 
 def test_a_function_has_the_share_of_the_table_of_functions(ask: Ask) -> None:
     functions = json.loads(ask("session-store", "--json", "--full"))["profile"]["functions"]
-    (percent,) = (each["total_percent"] for each in functions if each["symbol"] == "render")
+    (percent,) = (
+        function["total_percent"] for function in functions if function["symbol"] == "render"
+    )
 
     assert f"total {percent:.1f}%" in ask("session-store", "--function", "render")
 

@@ -182,7 +182,9 @@ def test_a_runtime_that_appears_unexpectedly_is_sampled_too(tmp_path: Path) -> N
 def test_the_hooks_for_requests_are_loaded_only_to_measure_requests() -> None:
     def loaded_programs() -> int:
         with os.scandir("/proc/self/fd") as descriptors:
-            return [Path(each).readlink().name for each in descriptors].count("anon_inode:bpf-prog")
+            return [Path(descriptor).readlink().name for descriptor in descriptors].count(
+                "anon_inode:bpf-prog"
+            )
 
     before = loaded_programs()
     with closing(Tracer()) as tracer:

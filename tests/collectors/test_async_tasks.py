@@ -271,7 +271,9 @@ async def test_only_a_blocking_redis_command_gets_a_frame(tmp_path: Path) -> Non
 
         def calls() -> dict[str, TaskStack]:
             stacks = read_task_stacks(pid, reader)
-            reads = {each[0].symbol: each for each in stacks if "StreamReader" in each[-1].symbol}
+            reads = {
+                stack[0].symbol: stack for stack in stacks if "StreamReader" in stack[-1].symbol
+            }
             return reads if reads.keys() == {"first", "second"} else {}
 
         stacks = await until(calls)

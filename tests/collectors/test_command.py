@@ -370,7 +370,9 @@ asyncio.run(main())
 
     with psutil.Popen([sys.executable, "-c", owner, mode]) as kvtop:
         try:
-            await until(lambda: [each.name() for each in kvtop.children(True)].count("sleep") == 2)
+            await until(
+                lambda: [child.name() for child in kvtop.children(True)].count("sleep") == 2
+            )
             descendants = kvtop.children(recursive=True)
         finally:
             kvtop.kill()

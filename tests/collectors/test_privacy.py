@@ -56,7 +56,7 @@ def while_queued(privacy: Privacy, database_slice: bytes, *others: Exchange) -> 
 
 def awaited_work(report: RequestObservations) -> Work:
     [served] = Attributor(report).requests()
-    stage = max(served.stages, key=lambda each: each.seconds)
+    stage = max(served.stages, key=lambda candidate: candidate.seconds)
     assert stage.hops[0].request == "own"
     return stage.work
 
@@ -122,10 +122,10 @@ def test_only_the_times_of_another_clients_request_are_recorded() -> None:
 
     report = while_queued(annas_view(), running(DATABASE, 1, 4), ahead, onward)
 
-    foreign = [each for each in report.exchanges if each.name not in ("GET /", "own")]
-    assert [(each.status, each.response_bytes, each.response_parts) for each in foreign] == [
-        ("", 0, 1)
-    ] * 2
+    foreign = [exchange for exchange in report.exchanges if exchange.name not in ("GET /", "own")]
+    assert [
+        (exchange.status, exchange.response_bytes, exchange.response_parts) for exchange in foreign
+    ] == [("", 0, 1)] * 2
 
 
 @pytest.mark.live

@@ -205,7 +205,9 @@ def test_each_of_many_processes_keeps_its_readings() -> None:
     for second, pid in product((1.0, 2.0), range(1, MAX_LISTED + 1)):
         scenario.event(ProcessActivity(second, 1.0, "shop", pid))
 
-    assert [len(each) for each in scenario.state.activity.processes.values()] == [2] * MAX_LISTED
+    assert [len(history) for history in scenario.state.activity.processes.values()] == [
+        2
+    ] * MAX_LISTED
 
 
 def test_a_sum_of_processes_includes_one_that_was_read_before_its_start() -> None:

@@ -39,5 +39,5 @@ async def test_a_report_needs_no_source_of_a_library_that_the_application_calls(
         collector.note_samples([StackSample(1.0, pid, pid, "shop", "cpu-clock", 1, stack_id)])
         await collector.wait_until_idle(60)
 
-    files = {each.file for each in of_kind(events, SourceExcerpt)}
+    files = {excerpt.file for excerpt in of_kind(events, SourceExcerpt)}
     assert files == {str(tmp_path / name) for name in expected}

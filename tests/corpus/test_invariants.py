@@ -66,8 +66,8 @@ def findings_of(state: RunState) -> list[Finding]:
 
 def verdict_of(findings: Iterable[Finding]) -> list[object]:
     return [
-        (each.rule_id, each.function and (each.function.symbol, each.function.line))
-        for each in findings
+        (finding.rule_id, finding.function and (finding.function.symbol, finding.function.line))
+        for finding in findings
     ]
 
 
@@ -93,7 +93,10 @@ def test_the_states_of_a_thread_add_up_to_its_lifetime(run: Run) -> None:
     for thread in threads:
         seconds = max(0.0, run.state.threads.processes[thread.pid].end_of(thread) - thread.start)
         lifetime = pytest.approx(seconds, rel=0.01, abs=0.001)
-        assert sum(each.seconds for each in timeline.intervals(thread.tid, -inf, inf)) == lifetime
+        assert (
+            sum(interval.seconds for interval in timeline.intervals(thread.tid, -inf, inf))
+            == lifetime
+        )
         assert sliced.get(thread.tid, 0.0) == lifetime
 
 
@@ -103,7 +106,7 @@ def kernel_counts(state: RunState) -> Iterator[tuple[SampleFilter, float]]:
         yield SampleFilter(), ended.user_seconds + ended.system_seconds
         return
     for pid, readings in state.activity.processes.items():
-        counted = sum(each.cpu.user_seconds + each.cpu.system_seconds for each in readings)
+        counted = sum(reading.cpu.user_seconds + reading.cpu.system_seconds for reading in readings)
         span = readings[0].time - readings[0].interval, readings[-1].time
         yield SampleFilter(*span, pids=frozenset([pid])), counted
 

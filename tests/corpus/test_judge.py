@@ -45,7 +45,7 @@ def report(*findings: dict[str, Any], summary: dict[str, Any] | None = None) -> 
 def with_table(*rows: tuple[str, str]) -> Report:
     """Return a right report with a table of GET /ping. A row is its phase and its text."""
     lines = [{"phase": phase, "text": text, "mean": 0.0, "parts": []} for phase, text in rows]
-    table = {"route": "GET /ping", "mean": 0.0, "rows": [each | {"file": None} for each in lines]}
+    table = {"route": "GET /ping", "mean": 0.0, "rows": [line | {"file": None} for line in lines]}
     return report(RIGHT) | {"requests": {"tables": [table], "routes": []}}
 
 

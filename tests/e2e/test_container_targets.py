@@ -67,7 +67,9 @@ def test_a_paused_container_is_said_to_be_paused(host: ContainerHost) -> None:
 
     report = json.loads(host.run(*KVTOP, "--once", "--json", "--duration=3", "web").stdout)
 
-    assert [each["headline"].partition(" ")[2] for each in report["findings"]] == ["is paused"]
+    assert [finding["headline"].partition(" ")[2] for finding in report["findings"]] == [
+        "is paused"
+    ]
 
 
 def test_a_dump_does_not_take_a_paused_container_for_a_slow_disk(host: ContainerHost) -> None:

@@ -56,7 +56,11 @@ def sampled_event(counters: Counters) -> str:
 
 def shares(report: Report) -> dict[str, float]:
     functions = report["profile"]["functions"]
-    return {each["symbol"]: each["self_percent"] for each in functions if each["symbol"] in SHARES}
+    return {
+        function["symbol"]: function["self_percent"]
+        for function in functions
+        if function["symbol"] in SHARES
+    }
 
 
 def has_enough_samples(reports: list[Report]) -> bool:
@@ -68,7 +72,7 @@ def test_an_attached_program_has_its_hot_line_and_all_samples(
 ) -> None:
     def is_diagnosed(reports: list[Report]) -> bool:
         headlines = [finding["headline"] for finding in reports[-1]["findings"]]
-        return has_enough_samples(reports) and any(HOT_LINE in each for each in headlines)
+        return has_enough_samples(reports) and any(HOT_LINE in headline for headline in headlines)
 
     with processes((str(program), "300")) as (process,):
         report = reports_until(is_diagnosed, "--attach", str(process.pid))[-1]
@@ -113,13 +117,13 @@ def test_stat_without_counters_has_only_the_software_events(
 
 def test_the_demo_is_sampled_and_counted(counters: Counters) -> None:
     def is_complete(reports: list[Report]) -> bool:
-        counted = {each["label"] for each in reports[-1]["counters"] if each["value"]}
+        counted = {counter["label"] for counter in reports[-1]["counters"] if counter["value"]}
         return has_enough_samples(reports) and {"node0", "node1", "node2"} <= counted
 
     report = reports_until(is_complete)[-1]
 
     assert list(report["profile"]["events"]) == [sampled_event(counters)]
-    counted = {each["event"] for each in report["counters"] if each["value"]}
+    counted = {counter["event"] for counter in report["counters"] if counter["value"]}
     assert counted & HARDWARE_EVENTS == (set() if counters is Counters.NONE else HARDWARE_EVENTS)
 
 

@@ -91,7 +91,7 @@ async def test_attaching_to_the_store_shows_its_nodes_and_requests(
 
 
 async def test_the_server_on_the_machine_screen_leads_to_its_cluster(server: int) -> None:
-    service = next(each for each in ServiceFinder().scan() if server in each.pids)
+    service = next(candidate for candidate in ServiceFinder().scan() if server in candidate.pids)
 
     async with started(service_session(make_session(config("-a")), service)) as session:
         assert session.state.info.has_cluster

@@ -146,7 +146,9 @@ def test_a_running_thread_has_a_stack_and_equal_workers_are_one_group() -> None:
 def test_the_tasks_of_a_blocked_event_loop_are_listed() -> None:
     groups = dump_of(sys.executable, "-c", BLOCKED_LOOP)["groups"]
 
-    consumers = [(each["kind"], each["count"]) for each in groups if "consume" in functions(each)]
+    consumers = [
+        (group["kind"], group["count"]) for group in groups if "consume" in functions(group)
+    ]
     assert consumers == [("task", 5)]
 
 
@@ -154,14 +156,14 @@ def test_a_native_deadlock_has_names_and_lines(tmp_path: Path) -> None:
     dump = dump_of(built(tmp_path / "bank.c", DEADLOCK, "gcc", "-g", "-pthread"))
 
     assert dump["headline"].startswith("Deadlock. None of 2 threads ran")
-    places = {(each["function"], each["line"]) for g in dump["groups"] for each in g["stack"]}
+    places = {(frame["function"], frame["line"]) for g in dump["groups"] for frame in g["stack"]}
     assert places >= {("refund", 6), ("main", 9)}
 
 
 def test_goroutines_are_tasks_and_their_threads_are_elsewhere(tmp_path: Path) -> None:
     dump = dump_of(built(tmp_path / "pool.go", GOROUTINES, "go", "build"))
 
-    in_program = [each for each in dump["groups"] if "main." in "".join(functions(each))]
+    in_program = [group for group in dump["groups"] if "main." in "".join(functions(group))]
     assert {group["kind"] for group in in_program} == {"task"}
     assert dump["notes"] == ["Only a random 2,000 of the goroutines are read."]
 
@@ -239,7 +241,11 @@ def test_a_stack_says_whether_it_is_incomplete(
         file.write_text(source)
         command = [*runner, str(file)]
 
-    (group,) = (each for each in dump_of(*command)["groups"] if "dive" in "".join(functions(each)))
+    (group,) = (
+        candidate
+        for candidate in dump_of(*command)["groups"]
+        if "dive" in "".join(functions(candidate))
+    )
 
     assert group["incomplete"] is is_incomplete
 

@@ -78,7 +78,9 @@ def test_a_route_is_not_charged_with_other_work(kind: str, reporters: int, tmp_p
     with started(server, kind) as (pid, port), started(clients, port, str(reporters)):
         report = json.loads(kvtop("-p", str(pid), "--once", "--json", "--duration", "8").stdout)
 
-    [table] = (each for each in report["requests"]["tables"] if each["route"] == "GET /ping")
+    [table] = (
+        candidate for candidate in report["requests"]["tables"] if candidate["route"] == "GET /ping"
+    )
     assert "crunch" in json.dumps(table)
     assert list(foreign_work({"GET /ping": "crunch"}, report)) == []
 

@@ -46,7 +46,7 @@ def test_enter_leads_to_the_source_line_and_escape_leaves_no_helper(tmp_path: Pa
     ):
         terminal.wait_for(r"planted\.py .* crunch")
         deadline = time.monotonic() + 30
-        while not any("runtime_sampler.helper" in each for each in helpers_of(terminal)):
+        while not any("runtime_sampler.helper" in command for command in helpers_of(terminal)):
             assert time.monotonic() < deadline
             time.sleep(0.2)
         helpers = len(helpers_of(terminal))

@@ -31,7 +31,9 @@ def test_a_leak_is_reported_with_its_holder_its_rate_and_the_memory_left() -> No
         finally:
             leak.kill()
 
-    (finding,) = (each for each in json.loads(output)["findings"] if each["kind"] == "memory")
+    (finding,) = (
+        candidate for candidate in json.loads(output)["findings"] if candidate["kind"] == "memory"
+    )
     assert re.fullmatch(
         r"bytes objects grow by \d+ a second, in the list kept", finding["headline"]
     )

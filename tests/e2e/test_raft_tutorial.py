@@ -57,7 +57,9 @@ class Demo:
     async def headline(self, text: str) -> str:
         def find() -> str | None:
             findings = self._run.session.diagnosis(self._run.scope).shown
-            return next((each.headline for each in findings[:1] if text in each.headline), None)
+            return next(
+                (finding.headline for finding in findings[:1] if text in finding.headline), None
+            )
 
         return await self.until(find)
 

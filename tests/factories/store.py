@@ -102,7 +102,7 @@ class TracedCluster(FakeCluster):
 def _stats(name: str, seconds: float, count: int, others: list[float]) -> RouteStats:
     histogram = Histogram()
     histogram.add(seconds, count)
-    for each in others:
-        histogram.add(each)
+    for other_seconds in others:
+        histogram.add(other_seconds)
     buckets = tuple(histogram.buckets.items())
     return RouteStats(name, buckets, histogram.maximum, min_seconds=histogram.minimum)

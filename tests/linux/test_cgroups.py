@@ -129,7 +129,14 @@ def test_the_limit_of_a_parent_cgroup_applies() -> None:
 @pytest.mark.live
 def test_a_frozen_cgroup_of_version_2_is_detected() -> None:
     tops = Path("/sys/fs/cgroup"), Path("/sys/fs/cgroup/unified")
-    top = next((each for each in tops if os.access(each / "cgroup.subtree_control", os.W_OK)), None)
+    top = next(
+        (
+            directory
+            for directory in tops
+            if os.access(directory / "cgroup.subtree_control", os.W_OK)
+        ),
+        None,
+    )
     if top is None:
         pytest.skip("cannot create a cgroup here")
     group = top / f"kvtop-frozen-{os.getpid()}"

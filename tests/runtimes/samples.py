@@ -39,7 +39,9 @@ class RuntimeSamples:
         if isinstance(event, RuntimeSampleBatch):
             self._samples += event.samples
         elif isinstance(event, ThreadObservations):
-            self._intervals |= {(each.tid, each.end): each for each in event.intervals}
+            self._intervals |= {
+                (interval.tid, interval.end): interval for interval in event.intervals
+            }
         elif isinstance(event, CollectorStatus):
             self.statuses.append(event)
         elif isinstance(event, WaitHolders):

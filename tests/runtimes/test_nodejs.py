@@ -68,7 +68,8 @@ async def test_a_blocked_stack_comes_with_its_system_call() -> None:
         async with running(RuntimeDriver(samples.table, [node.pid]), samples.emit):
             await until(
                 lambda: (
-                    KernelState.EVENTS in [each.state for each in samples.intervals_in("uv_run")]
+                    KernelState.EVENTS
+                    in [interval.state for interval in samples.intervals_in("uv_run")]
                 )
             )
 

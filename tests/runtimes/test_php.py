@@ -87,10 +87,10 @@ async def test_a_thread_of_a_library_does_not_borrow_the_stack(php: str, tmp_pat
     command = ["env", f"LD_PRELOAD={library}", php, "-n", "-r", "sleep(600);"]
 
     async with sampling(command) as (process, samples):
-        await until(lambda: [each for each in samples.of(ON_CPU) if each.tid != process.pid])
+        await until(lambda: [sample for sample in samples.of(ON_CPU) if sample.tid != process.pid])
         await until(lambda: samples.in_function(WALL_CLOCK, "sleep"))
 
-    assert {each.tid for each in samples.in_function(WALL_CLOCK, "sleep")} == {process.pid}
+    assert {sample.tid for sample in samples.in_function(WALL_CLOCK, "sleep")} == {process.pid}
 
 
 KINDS_OF_CALLS = """class Cart {

@@ -81,7 +81,7 @@ async def test_threads_run_wait_for_the_gvl_or_wait_for_something_else(ruby: str
 
     def callers_of_compute() -> set[tuple[str, int]]:
         frames = (
-            samples.frames(each)[-2] for each in samples.in_function(ON_CPU, "Object#compute")
+            samples.frames(sample)[-2] for sample in samples.in_function(ON_CPU, "Object#compute")
         )
         return {(frame.symbol, frame.line) for frame in frames}
 

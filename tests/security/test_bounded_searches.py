@@ -108,7 +108,9 @@ def test_a_port_is_found_beside_a_strangers_descriptors(listener: socket.socket)
     finder = services.ServiceFinder()
     finder.scan()
     assert finder.may_lack_ports
-    assert listener.getsockname()[1] in {each.port for each in finder.sockets_of(os.getpid())}
+    assert listener.getsockname()[1] in {
+        listening.port for listening in finder.sockets_of(os.getpid())
+    }
 
 
 @pytest.mark.live
@@ -182,7 +184,9 @@ def test_many_peers_do_not_each_cause_a_search(monkeypatch: pytest.MonkeyPatch) 
 async def wait_for_status(text: str) -> None:
     events: list[Event] = []
     async with running(ActivityCollector([target_of(os.getpid())]), events.append):
-        await until(lambda: any(text in each.reason for each in of_kind(events, CollectorStatus)))
+        await until(
+            lambda: any(text in status.reason for status in of_kind(events, CollectorStatus))
+        )
 
 
 @pytest.mark.live

@@ -43,7 +43,9 @@ def mapped_file() -> Iterator[tuple[int, int]]:
     """Provide a PID, and the address of two pages on an unknown mount. Only the first is in RAM."""
     with processes([sys.executable, "-c", MAPS_A_FILE]) as (program,):
         read_line(program)
-        (mapping,) = (each for each in read_mappings(program.pid) if "unmounted" in each.file)
+        (mapping,) = (
+            candidate for candidate in read_mappings(program.pid) if "unmounted" in candidate.file
+        )
         yield program.pid, mapping.start
 
 

@@ -196,7 +196,7 @@ def test_a_readers_pause_is_its_own_time_inside_tls(tmp_path: Path) -> None:
         wait_until_quiet(server)
         pause = pause_then_read(server, client, get("/large"))
 
-        request = max(measured(tracer), key=lambda each: each.response_bytes)
+        request = max(measured(tracer), key=lambda exchange: exchange.response_bytes)
 
     assert request.client_seconds > pause.seconds
 
@@ -272,7 +272,7 @@ def test_the_rest_of_a_blocked_response_is_not_the_answer_to_the_next_request() 
     ):
         pause_then_read(server, client, get("/large"), get("/small"))
 
-        assert [each.name for each in measured(tracer)] == ["GET /large"]
+        assert [exchange.name for exchange in measured(tracer)] == ["GET /large"]
 
 
 def get_stream(stream: int, path: str) -> bytes:
@@ -290,7 +290,7 @@ def test_a_client_that_leaves_a_full_connection_has_abandoned_no_stream(tmp_path
             time.sleep(MIN_ABANDONED_SECONDS)
         wait_until_quiet(server)
 
-        assert [each.name for each in measured(tracer)] == ["GET /large"]
+        assert [exchange.name for exchange in measured(tracer)] == ["GET /large"]
 
 
 @needs_nginx

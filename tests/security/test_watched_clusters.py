@@ -55,7 +55,7 @@ LEADER = sized(b'{"role": "leader"}')
 def posing_as_member(port: int, *sockets: socket.socket) -> Iterator[int]:
     """Yield the PID of a process that names a port in its command line, and holds these sockets."""
     command = [sys.executable, "-Sc", "print(flush=True); input()", "--port", str(port)]
-    fds = [each.fileno() for each in sockets]
+    fds = [sock.fileno() for sock in sockets]
     pipe = subprocess.PIPE
     with subprocess.Popen(command, stdin=pipe, stdout=pipe, pass_fds=fds) as process:
         try:
@@ -246,7 +246,7 @@ async def test_an_idle_cluster_commits_nothing_and_gets_no_signal(tmp_path: Path
         before = etcd.metric(0, "etcd_server_proposals_committed_total")
         async with started(make_session(config("-p", etcd.pid))) as session:
             probes = session.state.cluster.probes
-            await until(lambda: sum(len(each.test_reads) for each in probes.get("n0", ())) >= 3)
+            await until(lambda: sum(len(probe.test_reads) for probe in probes.get("n0", ())) >= 3)
 
             with pytest.raises(FaultError, match="does not touch it"):
                 session.inject(Kill("n0"))

@@ -14,7 +14,9 @@ from tests.collectors.helpers import processes
 def test_an_address_is_still_found_in_a_mapping_that_perf_has_reported() -> None:
     with processes([sys.executable, "-uc", "print(); input()"]) as (program,):
         assert program.stdout is not None and program.stdout.readline()
-        mapping = next(each for each in read_mappings(program.pid) if each.file.startswith("/"))
+        mapping = next(
+            candidate for candidate in read_mappings(program.pid) if candidate.file.startswith("/")
+        )
     reported, length = ReportedMappings(), mapping.end - mapping.start
     reported.add(mapping.file, CodeMapping(program.pid, mapping.start, length, mapping.offset))
     symbols = ObjectSymbols(mappings=reported)

@@ -74,7 +74,7 @@ def test_every_kind_of_function_that_esbuild_minified_is_restored(tmp_path: Path
 
     functions = [ScriptFunction(*json.loads(line)) for line in output.splitlines()]
 
-    assert {each.name: each.line for each in map(source_map.original, functions)} == {
+    assert {original.name: original.line for original in map(source_map.original, functions)} == {
         "declared": 2,
         "awaited": 3,
         "generated": 4,

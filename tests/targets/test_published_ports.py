@@ -20,7 +20,7 @@ def test_a_port_of_the_host_leads_to_that_of_the_container(
     ports: str, expected: list[tuple[str, int]]
 ) -> None:
     found = parse_ports(f"0cde77f41644 {ports}\n", 8080)
-    assert [(str(each.address), each.inner_port) for each in found] == expected
+    assert [(str(published.address), published.inner_port) for published in found] == expected
 
 
 @given(st.text("0123456789abcdef.:[], -"))

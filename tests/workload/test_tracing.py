@@ -181,8 +181,8 @@ async def test_an_operation_delayed_by_the_previous_one_records_when_it_was_sent
 def test_processes_pick_their_typical_rows_at_the_same_times() -> None:
     times = [step / 100 for step in range(100, 300)]
     early, late = TypicalRows(1), TypicalRows(1)
-    of_early = [each for each in times if early.picks(each)]
-    _, *of_late = (each for each in times[37:] if late.picks(each))
+    of_early = [began for began in times if early.picks(began)]
+    _, *of_late = (began for began in times[37:] if late.picks(began))
     assert of_late and of_late == of_early[-len(of_late) :]
 
 

@@ -290,7 +290,11 @@ class Tracer:
         exchanges += self._decode_streams(frames, reading, now)
         for exchange in self._templates.apply(self._statements.apply(exchanges)):
             (reading.unanswered if exchange.is_unanswered else reading.exchanges).append(exchange)
-        served = (each for each in reading.exchanges if not each.is_call and each.hop == 0)
+        served = (
+            candidate
+            for candidate in reading.exchanges
+            if not candidate.is_call and candidate.hop == 0
+        )
         reading.renamed_routes = self._templates.renamed_routes(served)
         reading.renamed_routes |= self._statements.renamed_routes()
         del reading.slices[:-MAX_SLICES_PER_READING]

@@ -124,20 +124,24 @@ class ClusterCollector(StatusReporter):
     @property
     def title(self) -> str:
         """A heading such as "etcd 3.5.16"."""
-        versions = {each.figures.version for each in self._members.values() if each.figures}
+        versions = {member.figures.version for member in self._members.values() if member.figures}
         return f"{self.description.title} {', '.join(sorted(versions - {''}))}".strip()
 
     @property
     def is_gone(self) -> bool:
         """Whether all processes have ended, and no address is left at which one could return."""
-        return all(each.pid is None and each.address is None for each in self._members.values())
+        return all(
+            member.pid is None and member.address is None for member in self._members.values()
+        )
 
     async def find_client_ports(self) -> bool:
         """Update what `is_of_client` knows. Returns whether any client's requests can be traced."""
         if "request_histogram" in self.description.figures:
             return False  # The store times them itself.
-        local = [each for each in self._members.values() if each.pid and each.has_all_pages]
-        plain = [each.address for each in local if each.address and each.address.tls is None]
+        local = [member for member in self._members.values() if member.pid and member.has_all_pages]
+        plain = [
+            member.address for member in local if member.address and member.address.tls is None
+        ]
         self._client_ports = frozenset(f"{PORT_PREFIX}{address.port}" for address in plain)
         if plain:
             pids = list(self.membership.names_by_pid)
@@ -158,7 +162,10 @@ class ClusterCollector(StatusReporter):
             *description.test_reads,
             *filter(None, [description.ping]),
         )
-        return any(request.name == f"{each.method} {each.path.partition('?')[0]}" for each in own)
+        return any(
+            request.name == f"{own_request.method} {own_request.path.partition('?')[0]}"
+            for own_request in own
+        )
 
     # Polling
 
@@ -199,8 +206,8 @@ class ClusterCollector(StatusReporter):
     def _interval(self) -> float:
         now = time.monotonic()
         silent = {member.name for member, seconds in self._silent_seconds.items() if seconds}
-        statuses = (each for each in self._emitted.values() if each.name not in silent)
-        if any(each.role is Role.LEADER or each.leader == UNSEEN_LEADER for each in statuses):
+        statuses = (status for status in self._emitted.values() if status.name not in silent)
+        if any(status.role is Role.LEADER or status.leader == UNSEEN_LEADER for status in statuses):
             self._led_at = now
         elif self._led_at is not None and now - self._led_at < _MAX_SECONDS_OF_ELECTION:
             return _INTERVAL_IN_ELECTION
@@ -221,7 +228,7 @@ class ClusterCollector(StatusReporter):
         await self._read_logs(emit)
         self._count_silence()
         finished = self._finished_readings()
-        unread = [each for each in self._members.values() if not self._is_answering(each)]
+        unread = [node for node in self._members.values() if not self._is_answering(node)]
         members = list(self._members.values()) if self._roles else [*finished, *unread]
         self._emit_statuses(list(dict.fromkeys(members)), emit)
         for member in self._members.values():
@@ -266,7 +273,7 @@ class ClusterCollector(StatusReporter):
                 emit(NodeStatus(time.monotonic(), name, None, NodeState.REMOVED))
             await asyncio.sleep(_SECONDS_BETWEEN_SEARCHES)
             searches += 1
-            is_any_down = any(each.state is NodeState.DOWN for each in self._members.values())
+            is_any_down = any(member.state is NodeState.DOWN for member in self._members.values())
             if is_any_down or searches % _SEARCHES_WHILE_ALL_RUN == 0:
                 for name in await membership.search():
                     emit(Marker(time.monotonic(), MarkerKind.RESTART, f"{name} restarted", name))
@@ -337,16 +344,18 @@ class ClusterCollector(StatusReporter):
     def _has_been_replaced(self, member: Member) -> bool:
         """Return whether it led when it was last read, and another has said since that it leads."""
         others = self._members.values()
-        return member.leads and any(each.leads and each.read_at > member.read_at for each in others)
+        return member.leads and any(
+            other.leads and other.read_at > member.read_at for other in others
+        )
 
     def _emit_statuses(self, members: Sequence[Member], emit: Emit) -> None:
         # The followers say who leads, which the status of an unseen member needs.
         answering = list(filter(self._is_answering, members))
-        for member in (*answering, *(each for each in members if each not in answering)):
+        for member in (*answering, *(other for other in members if other not in answering)):
             self._emitted[member.name] = self._status_of(member)
         commit = _commit_of_leader(list(self._emitted.values()))
         # An election is timed from the old leader's last response, so its status comes first.
-        for member in sorted(members, key=lambda each: (each in answering, each.name)):
+        for member in sorted(members, key=lambda node: (node in answering, node.name)):
             status = self._emitted[member.name]
             if commit is not None and status.commit is not None:
                 status = replace(status, lag=max(0, commit - status.commit))
@@ -390,7 +399,7 @@ class ClusterCollector(StatusReporter):
         if named := self.membership.called(figures.leader):
             return named.name
         readings = self._answering_figures()
-        leaders = [name for name, each in readings.items() if each.role is Role.LEADER]
+        leaders = [name for name, reading in readings.items() if reading.role is Role.LEADER]
         if leaders and figures.role in (Role.LEADER, Role.FOLLOWER):
             return max(leaders, key=lambda name: readings[name].term or 0)
         may_be_unseen = not self._is_started and self._roles is None
@@ -398,23 +407,28 @@ class ClusterCollector(StatusReporter):
 
     def _answering_figures(self) -> dict[str, Figures]:
         members = filter(self._is_answering, self._members.values())
-        return {each.name: each.figures for each in members if each.figures is not None}
+        return {member.name: member.figures for member in members if member.figures is not None}
 
     def _as_others_see_it(self, status: NodeStatus, member: Member) -> NodeStatus:
         status = replace(status, state=NodeState.UNSEEN)
         readings = self._answering_figures()
         contact = {
-            name: each.peers.get(member.id, False) for name, each in readings.items() if each.peers
+            name: reading.peers.get(member.id, False)
+            for name, reading in readings.items()
+            if reading.peers
         }
         if member.id and contact and not any(contact.values()):
             verb = "has" if len(contact) == 1 else "have"
             return replace(status, error=f"{listing(sorted(contact))} {verb} no contact with it")
-        leaders = {self._leader_of(each) for each in readings.values()} - {None, UNSEEN_LEADER}
+        leaders = {self._leader_of(reading) for reading in readings.values()} - {
+            None,
+            UNSEEN_LEADER,
+        }
         if len(leaders) != 1:
             return status
         (leader,) = leaders
         role = Role.LEADER if leader == member.name else Role.FOLLOWER
-        terms = (each.term for each in readings.values() if each.term is not None)
+        terms = (reading.term for reading in readings.values() if reading.term is not None)
         return replace(status, role=role, leader=leader, term=max(terms, default=None))
 
     def _report_health(self, emit: Emit) -> None:
@@ -475,7 +489,7 @@ class ClusterCollector(StatusReporter):
         """Name the selectors of the user's own description that have found nothing on any node."""
         if self.description.is_shipped or not (readings := self._answering_figures().values()):
             return ""
-        found = set[str]().union(*(each.found for each in readings))
+        found = set[str]().union(*(reading.found for reading in readings))
         missing = [name for name in self.description.figures if name not in found | OFTEN_ABSENT]
         if not missing:
             return ""
@@ -485,10 +499,10 @@ class ClusterCollector(StatusReporter):
         for member in self._members.values():
             if member.denies_pages and member.address is not None:
                 return f"For all figures, {token_advice(self.description, member.address)}."
-        if not any(each.state is NodeState.UNSEEN and not each.error for each in statuses):
+        if not any(status.state is NodeState.UNSEEN and not status.error for status in statuses):
             return ""
         readings = self._answering_figures().values()
-        urls = [entry.url for each in readings for entry in each.members]
+        urls = [entry.url for reading in readings for entry in reading.members]
         needs_tls = not urls or any(url.startswith("https:") for url in urls)
         if needs_tls and not self.membership.certificates:
             return f"To see the other nodes, give {FLAGS}, or list them with --endpoints."
@@ -501,8 +515,10 @@ def _error_text(member: Member) -> str:
 
 def _commit_of_leader(statuses: Sequence[NodeStatus]) -> int | None:
     """Return the commit index of the leader of the highest term."""
-    leaders = [each for each in statuses if each.role is Role.LEADER and not each.partitioned]
-    return max(leaders, key=lambda each: each.term or 0).commit if leaders else None
+    leaders = [
+        status for status in statuses if status.role is Role.LEADER and not status.partitioned
+    ]
+    return max(leaders, key=lambda leader: leader.term or 0).commit if leaders else None
 
 
 def _with_figures(

@@ -210,7 +210,7 @@ def _describe(path: Path, settings: Settings) -> Description:
         figures={name: _sources(name, settings) for name in settings.figures},
         ping=_request("ping", settings.ping) if settings.ping else None,
         test_reads=tuple(
-            _request("test_read", each.request, each.is_counted) for each in settings.test_read
+            _request("test_read", read.request, read.is_counted) for read in settings.test_read
         ),
         log={key: _pattern(key, text) for key, text in settings.log.items() if key != "file"},
     )

@@ -153,12 +153,16 @@ def connections_between(pids: Collection[int]) -> frozenset[int]:
     found: set[int] = set()
     for netlink in filter(None, map(open_netlink, pids)):
         with closing(netlink), suppress(OSError, TooManySocketsError):
-            connections = [each for each in all_connections(netlink) if each.inode in own]
-            ends = {(_plain(each.local), _plain(each.peer)) for each in connections}
+            connections = [
+                connection for connection in all_connections(netlink) if connection.inode in own
+            ]
+            ends = {
+                (_plain(connection.local), _plain(connection.peer)) for connection in connections
+            }
             found |= {
-                each.inode
-                for each in connections
-                if (_plain(each.peer), _plain(each.local)) in ends
+                connection.inode
+                for connection in connections
+                if (_plain(connection.peer), _plain(connection.local)) in ends
             }
     return frozenset(found)
 

@@ -72,11 +72,13 @@ class Membership:
     @property
     def names_by_pid(self) -> dict[int, str]:
         """The members that run on this machine now."""
-        return {each.pid: name for name, each in self.members.items() if each.pid is not None}
+        return {member.pid: name for name, member in self.members.items() if member.pid is not None}
 
     def called(self, id_or_name: str) -> Member | None:
         """Return the member with an ID, or else with that name."""
-        by_id = (each for each in self.members.values() if id_or_name and each.id == id_or_name)
+        by_id = (
+            member for member in self.members.values() if id_or_name and member.id == id_or_name
+        )
         return next(by_id, None) or self.members.get(id_or_name)
 
     # At the start
@@ -93,9 +95,14 @@ class Membership:
             )
             added.append(member)
         await asyncio.gather(*map(_first_reading, added), *map(_locate, added))
-        listed = [entry for each in added if each.figures for entry in each.figures.members]
+        listed = [
+            entry for newcomer in added if newcomer.figures for entry in newcomer.figures.members
+        ]
         for member in added:
-            entry = next((each for each in listed if _is_listed_as(member, each)), None)
+            entry = next(
+                (listed_entry for listed_entry in listed if _is_listed_as(member, listed_entry)),
+                None,
+            )
             member.id = member.id or (entry.id if entry else "")
             if member.figures and not self._is_same_cluster(member.figures):
                 self.strangers.append(member)
@@ -109,7 +116,7 @@ class Membership:
         commands = await asyncio.to_thread(_without_forks, read_command_lines(pids))
         await self._match_endpoints(commands)
         tried = await self._try(commands)
-        for member in sorted(tried, key=lambda each: each.figures is None):
+        for member in sorted(tried, key=lambda candidate: candidate.figures is None):
             if not member.is_no_member and not self._adopt(member, is_selected=True):
                 self.strangers.append(member)
         return tried
@@ -120,7 +127,7 @@ class Membership:
         """Adopt the cluster's other local processes. Returns the members that have restarted."""
         self._owners.follow_user_changes()
         commands = await asyncio.to_thread(self._candidates)
-        down = [name for name, each in self.members.items() if each.state is NodeState.DOWN]
+        down = [name for name, member in self.members.items() if member.state is NodeState.DOWN]
         await self._match_endpoints(commands)
         # Until a member is known to run here, a process with the same name may be anybody's.
         own = (item for item in commands.items() if user_of(item[0]) in self._users)
@@ -153,11 +160,13 @@ class Membership:
     async def follow_reports(self) -> list[str]:
         """Add the members that others know of. Returns the names of those that were removed."""
         readings = [
-            each.figures for each in self.members.values() if each.figures and not each.error
+            member.figures
+            for member in self.members.values()
+            if member.figures and not member.error
         ]
         lists = sorted(
-            (each for each in readings if each.members),
-            key=lambda each: each.role is not Role.LEADER,
+            (reading for reading in readings if reading.members),
+            key=lambda reading: reading.role is not Role.LEADER,
         )
         if not lists:
             for figures in readings:
@@ -168,8 +177,8 @@ class Membership:
         listed = {entry.id for figures in lists for entry in figures.members}
         removed = [
             name
-            for name, each in self.members.items()
-            if each.id and each.id not in listed and not (each.figures and not each.error)
+            for name, member in self.members.items()
+            if member.id and member.id not in listed and not (member.figures and not member.error)
         ]
         for name in removed:
             self.members.pop(name).close()
@@ -181,7 +190,7 @@ class Membership:
             member = namesake
         if member is None:
             # One that has not said who it is may be this one.
-            unidentified = any(not each.id for each in self.members.values())
+            unidentified = any(not known.id for known in self.members.values())
             if unidentified and len(self.members) >= size:
                 return
             member = Member(self.description)
@@ -258,7 +267,9 @@ class Membership:
                 member.local_tls, member.local_token = self._local_tls, self._local_token
                 member.set_process(pid, NodeState.UP)
                 tried.append(member)
-        await asyncio.gather(*(_first_reading(each) for each in tried if each.can_be_read))
+        await asyncio.gather(
+            *(_first_reading(candidate) for candidate in tried if candidate.can_be_read)
+        )
         return tried
 
     def _adopt(self, new: Member, is_selected: bool) -> bool:
@@ -275,7 +286,7 @@ class Membership:
         if known is None:
             is_vouched_for = is_selected or bool(figures.known_ids & self._known_ids())
             # One that knows no peers can at least be compared with a member that has answered.
-            is_comparable = not figures.id or any(each.id for each in self.members.values())
+            is_comparable = not figures.id or any(member.id for member in self.members.values())
             if not is_vouched_for and (figures.known_ids - {figures.id} or not is_comparable):
                 return False
             self._give_process(new, new.pid)
@@ -296,8 +307,8 @@ class Membership:
         return True
 
     def _is_same_cluster(self, figures: Figures) -> bool:
-        readings = [each.figures for each in self.members.values() if each.figures]
-        clusters = {each.cluster for each in readings} - {""}
+        readings = [member.figures for member in self.members.values() if member.figures]
+        clusters = {reading.cluster for reading in readings} - {""}
         if figures.cluster and clusters:
             return figures.cluster in clusters
         known = self._known_ids()
@@ -305,9 +316,9 @@ class Membership:
         return not (tells_peers and figures.id and known) or bool(figures.known_ids & known)
 
     def _known_ids(self) -> set[str]:
-        readings = (each.figures for each in self.members.values() if each.figures)
-        own = {each.id for each in self.members.values() if each.id}
-        return own.union(*(each.known_ids for each in readings))
+        readings = (member.figures for member in self.members.values() if member.figures)
+        own = {member.id for member in self.members.values() if member.id}
+        return own.union(*(reading.known_ids for reading in readings))
 
     def _give_process(self, member: Member, pid: int) -> None:
         if member.state is NodeState.DOWN:

@@ -248,8 +248,8 @@ class _Page:
             with suppress(ValueError):
                 self._document = response.json()
             return
-        sources = (each for sources in description.figures.values() for each in sources)
-        names = {each.metric.name for each in sources if each.page == name and each.metric}
+        sources = (source for sources in description.figures.values() for source in sources)
+        names = {source.metric.name for source in sources if source.page == name and source.metric}
         self._metrics = prometheus.parse(response.body.decode(errors="replace"), names)
 
     def select(self, source: Source) -> Any:

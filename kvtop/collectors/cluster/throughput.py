@@ -27,19 +27,21 @@ class ThroughputCounter:
     def count(self, members: Sequence[Member]) -> StressStats | None:
         """Return what is new in the answering members, once most have been read again."""
         counted_at = self._counted_at or -inf
-        if 2 * sum(each.read_at > counted_at for each in members) < max(1, len(members)):
+        if 2 * sum(member.read_at > counted_at for member in members) < max(1, len(members)):
             return None
-        readings = {(each.name, each.pid): each.figures for each in members if each.figures}
+        readings = {
+            (member.name, member.pid): member.figures for member in members if member.figures
+        }
         previous, self._previous = self._previous, readings
         pairs = [(previous[key], figures) for key, figures in readings.items() if key in previous]
         timed = [(old, new) for old, new in pairs if new.request_histogram]
         if not timed and all(figures.commit is None for figures in readings.values()):
             return None
-        now = max(each.read_at for each in members)
+        now = max(member.read_at for member in members)
         began, self._counted_at = self._counted_at, now
         if began is None:
             return None
-        if not any(each.request_histogram for each in readings.values()):
+        if not any(reading.request_histogram for reading in readings.values()):
             commits = _new_commits(pairs, now - began)
             return None if commits is None else self._stats(now, now - began, commits)
         reads = sum(max(0, (new.reads or 0) - (old.reads or 0)) for old, new in timed)

@@ -22,7 +22,11 @@ def find_obsolete(old: Sequence[Record], recent: Sequence[Record]) -> Iterator[R
     """Yield the unneeded ones of the records that are older than every sample."""
     ended = _ended_threads(old, recent)
     ended -= _needed_by_others(ended, [*old, *recent])
-    symbols = {each.data[_KERNEL_ADDRESS]: each for each in old if each.type == pipe.KSYMBOL}
+    symbols = {
+        old_record.data[_KERNEL_ADDRESS]: old_record
+        for old_record in old
+        if old_record.type == pipe.KSYMBOL
+    }
     for record in old:
         match record.type:
             case pipe.FORK | pipe.EXIT | pipe.COMM:

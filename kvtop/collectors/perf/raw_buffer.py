@@ -204,7 +204,7 @@ class RawSampleBuffer:
 
     def _forget_metadata(self, records: Iterable[Record]) -> None:
         forgotten = set(map(id, records))
-        self._metadata = [each for each in self._metadata if id(each[1]) not in forgotten]
+        self._metadata = [entry for entry in self._metadata if id(entry[1]) not in forgotten]
         self._metadata_bytes = sum(len(record.data) for _, record in self._metadata)
 
 

@@ -109,12 +109,16 @@ def _read_interfaces() -> dict[str, _Interface]:
     except OSError:
         return {}
     interfaces = {
-        name: _Interface(each.bytes_recv, each.bytes_sent)
-        for name, each in counters.items()
+        name: _Interface(traffic.bytes_recv, traffic.bytes_sent)
+        for name, traffic in counters.items()
         if name != "lo"
     }
-    real = {name: each for name, each in interfaces.items() if _is_hardware("class/net", name)}
-    return real or {name: each for name, each in interfaces.items() if not _is_bridge_port(name)}
+    real = {
+        name: interface for name, interface in interfaces.items() if _is_hardware("class/net", name)
+    }
+    return real or {
+        name: interface for name, interface in interfaces.items() if not _is_bridge_port(name)
+    }
 
 
 def _is_bridge_port(interface: str) -> bool:

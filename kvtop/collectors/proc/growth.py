@@ -61,8 +61,8 @@ class GrowthWatch:
 
     def keep_only(self, pids: Collection[int]) -> None:
         """Forget all other processes."""
-        self._earlier = {pid: each for pid, each in self._earlier.items() if pid in pids}
-        self._smallest = {pid: each for pid, each in self._smallest.items() if pid in pids}
+        self._earlier = {pid: reading for pid, reading in self._earlier.items() if pid in pids}
+        self._smallest = {pid: reading for pid, reading in self._smallest.items() if pid in pids}
         self._growing.intersection_update(pids)
 
 

@@ -74,16 +74,18 @@ class HolderSearch:
     def of(self, waits: Collection[LastingWait]) -> tuple[Holder, ...]:
         """Return the holders that are known."""
         found = self._found = {
-            each: self._found[each]
-            for each in waits
-            if each in self._found and each.wait.state not in _CHANGING_OWNERS
+            lasting: self._found[lasting]
+            for lasting in waits
+            if lasting in self._found and lasting.wait.state not in _CHANGING_OWNERS
         }
-        new = [each for each in waits if each not in found]
-        found.update((each, self._server(each)) for each in new if _is_on_server(each))
-        others = [each for each in new if not _is_on_server(each)]
+        new = [lasting for lasting in waits if lasting not in found]
+        found.update((lasting, self._server(lasting)) for lasting in new if _is_on_server(lasting))
+        others = [lasting for lasting in new if not _is_on_server(lasting)]
         if others and (searched := self._scan.poll(others)):
             # A late result may be about waits that have ended.
-            found.update((each, searched.result[each]) for each in searched.result.keys() & others)
+            found.update(
+                (lasting, searched.result[lasting]) for lasting in searched.result.keys() & others
+            )
         return tuple(filter(None, map(found.get, waits)))
 
     def _server(self, lasting: LastingWait) -> Holder | None:
@@ -98,7 +100,7 @@ def _is_on_server(lasting: LastingWait) -> bool:
 
 def _find_holders(waits: list[LastingWait]) -> dict[LastingWait, Holder | None]:
     lookup = _Lookup()
-    return {each: lookup.holder(each) for each in waits}
+    return {lasting: lookup.holder(lasting) for lasting in waits}
 
 
 def _process_holder(tid: int, pid: int) -> Holder | None:

@@ -158,7 +158,9 @@ class ProcessTable:
             if pid not in self.processes or self.processes[pid].stat.started != stat.started
         }
         for pid in gone:
-            heir = next((each for each in ancestors(pid, stats.get) if each not in gone), 0)
+            heir = next(
+                (ancestor for ancestor in ancestors(pid, stats.get) if ancestor not in gone), 0
+            )
             total = previous[pid].total
             inherited = total._replace(cpu_seconds=0.0, exited_cpu_seconds=total.all_cpu_seconds)
             charged[heir] = charged[heir].plus(inherited)

@@ -451,7 +451,9 @@ class _Namespace:
         """Return whether Nagle's algorithm delays any connection on these ports."""
         if ports not in self._nagle_by_ports:
             served = (connection for connection in self.table.values() if connection.port in ports)
-            self._nagle_by_ports[ports] = any(each.is_delayed_by_nagle for each in served)
+            self._nagle_by_ports[ports] = any(
+                connection.is_delayed_by_nagle for connection in served
+            )
         return self._nagle_by_ports[ports]
 
     def server_ends(self, inodes: Iterable[int], address: str) -> list[Connection]:

@@ -137,9 +137,9 @@ class ThreadSampler:
         """
         now = time.monotonic()
         due = [
-            each
-            for each in self._threads.values()
-            if each.due_at <= now and each.tid not in skipped
+            thread
+            for thread in self._threads.values()
+            if thread.due_at <= now and thread.tid not in skipped
         ]
         new = [thread for thread in due if not thread.counters]
         active = [thread for thread in due if thread.counters and not thread.is_idle]
@@ -153,7 +153,9 @@ class ThreadSampler:
 
     def catch_up(self, interval: float, is_last: bool, postponed: Collection[int]) -> None:
         """Sample the idle threads but for ``postponed``, or at the end of a run, all of them."""
-        own = (each for each in self._threads.values() if each.tid not in self.runtime_threads)
+        own = (
+            thread for thread in self._threads.values() if thread.tid not in self.runtime_threads
+        )
         due = (
             thread for thread in own if is_last or (thread.is_idle and thread.tid not in postponed)
         )
@@ -313,8 +315,8 @@ def _has_news(thread: _Thread) -> bool:
     """Return whether a thread was seen in another state or stack than it was last reported in."""
     last = thread.reported
     return last is None or any(
-        each.wait.state is not last.wait.state or each.callchain != last.callchain
-        for each in thread.samples
+        sample.wait.state is not last.wait.state or sample.callchain != last.callchain
+        for sample in thread.samples
     )
 
 

@@ -98,8 +98,10 @@ class ExchangeIndex:
     def answered_within(self, request: Exchange) -> Iterator[Exchange]:
         """Yield the requests that a request's thread got and answered while it had that one."""
         later = self._by_thread.ending_from(request.last_thread, request.read)
-        ended = takewhile(lambda each: each.ended < request.responded, later)
-        return (each for each in ended if not each.is_call and each.began > request.read)
+        ended = takewhile(lambda exchange: exchange.ended < request.responded, later)
+        return (
+            exchange for exchange in ended if not exchange.is_call and exchange.began > request.read
+        )
 
     def other_end(self, call: Exchange) -> Exchange | None:
         """Return the request that a call was for the server, if that server is watched."""
@@ -110,7 +112,11 @@ class ExchangeIndex:
 
     def on_thread(self, thread: int, began: float, ended: float) -> Iterator[Exchange]:
         """Yield the requests that a thread answered and the calls that it read, during a range."""
-        return (each for each in self._by_thread.ending_from(thread, began) if each.began < ended)
+        return (
+            exchange
+            for exchange in self._by_thread.ending_from(thread, began)
+            if exchange.began < ended
+        )
 
 
 def _overlap(first: Exchange, second: Exchange) -> float:

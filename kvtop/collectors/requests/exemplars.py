@@ -61,18 +61,20 @@ class Excerpt:
     def _add_overtakers(self, request: Exchange) -> None:
         """Add a sample of the later requests that its thread answered first, however short."""
         sample = {
-            each.ended // _SECONDS_PER_OVERTAKER: each
-            for each in self._index.answered_within(request)
+            overtaker.ended // _SECONDS_PER_OVERTAKER: overtaker
+            for overtaker in self._index.answered_within(request)
         }
         room = max(0, MAX_SIZE - self.size)
-        self._exchanges.update({each.id: each for each in islice(sample.values(), room)})
+        self._exchanges.update(
+            {overtaker.id: overtaker for overtaker in islice(sample.values(), room)}
+        )
 
     def _add_orphans(self, request: Exchange) -> None:
         """Add the calls that may be a request's, and the other requests whose they may be."""
         for call in islice(self._index.orphans_during(request), MAX_ORPHANS):
             if self.size < MAX_SIZE:
                 around = islice(self._index.requests_around(call), MAX_REQUESTS_AROUND_ORPHAN)
-                self._exchanges.update({each.id: each for each in (call, *around)})
+                self._exchanges.update({exchange.id: exchange for exchange in (call, *around)})
 
     def _add_request(self, request: Exchange, hops: int) -> None:
         if not self._expands(request):
@@ -154,8 +156,10 @@ class Excerpt:
         numbers = {number: index for index, number in enumerate(sorted(self._exchanges), 1)}
         exchanges = tuple(self._observed(self._exchanges[number], numbers) for number in numbers)
         intervals = privacy.intervals(_without_overlaps(self._intervals))
-        threads = {(each.pid, each.tid) for each in intervals}
-        threads |= {(pid, pid) for pid, _ in threads} | {(each.pid, each.pid) for each in exchanges}
+        threads = {(interval.pid, interval.tid) for interval in intervals}
+        threads |= {(pid, pid) for pid, _ in threads} | {
+            (exchange.pid, exchange.pid) for exchange in exchanges
+        }
         names = tuple(NamedThread(tid, thread_name(pid, tid)) for pid, tid in sorted(threads))
         requests = tuple(numbers[number] for number in self._requests if number in numbers)
         return RequestObservations(time, requests, exchanges, intervals, names)

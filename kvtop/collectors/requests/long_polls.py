@@ -78,7 +78,7 @@ class LongPollDetector:
             return False
         verdicts: Sequence[_Verdict] = self._verdicts.get(request.name, ())
         if _is_answered(request):
-            verdicts = [each for each in verdicts if each.is_of_answered] or verdicts
+            verdicts = [verdict for verdict in verdicts if verdict.is_of_answered] or verdicts
         return bool(verdicts) and _has_majority(verdicts)
 
     def observe(self, requests: Sequence[Exchange]) -> None:
@@ -179,8 +179,12 @@ class LongPollDetector:
         start, end = max(wait.start, request.read), min(wait.end, request.responded)
         if not wait.waker or end - start < MAX_SECONDS_AFTER_EVENT:
             return True
-        served = (each for each in self._index.on_thread(wait.waker, start, end) if each != request)
-        if any(each.seconds > (end - start) / 2 for each in served):
+        served = (
+            exchange
+            for exchange in self._index.on_thread(wait.waker, start, end)
+            if exchange != request
+        )
+        if any(exchange.seconds > (end - start) / 2 for exchange in served):
             return False
         intervals = self._recent.overlapping(wait.waker, start, end)
         idle = list(filter(_is_at_rest, intervals))

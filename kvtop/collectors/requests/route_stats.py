@@ -71,7 +71,9 @@ def with_scales(
 
     def mean_scale(name: str) -> float:
         own = [request for request in answered if request.name == name]
-        return fmean([scale_at(each.read) for each in own], [each.weight for each in own])
+        return fmean(
+            [scale_at(request.read) for request in own], [request.weight for request in own]
+        )
 
     return tuple(
         replace(route, scale=mean_scale(route.name)) if route.name in names else route
@@ -109,5 +111,7 @@ def _route_stats(name: str, is_long_poll: bool, requests: Sequence[Exchange]) ->
         abandoned=sum(request.is_abandoned for request in requests),
         unanswered_seconds=tuple(request.seconds for request in requests if request.is_unanswered),
         is_long_poll=is_long_poll,
-        errors=min(histogram.count, round(sum(each.weight for each in requests if each.is_error))),
+        errors=min(
+            histogram.count, round(sum(served.weight for served in requests if served.is_error))
+        ),
     )

@@ -194,7 +194,7 @@ class _Connection:
 
     def take_ended(self) -> list[_Stream]:
         """Return the streams that have ended, and forget responses to unknown requests."""
-        self.open = {number: each for number, each in self.open.items() if each.opening}
+        self.open = {number: stream for number, stream in self.open.items() if stream.opening}
         ended, self._over = self._over, []
         return ended
 
@@ -202,7 +202,9 @@ class _Connection:
         """Yield the streams whose client waits for the first byte of a response."""
         if self._is_confirmed:
             streams = self.open.values()
-            yield from (each for each in streams if each.is_request_complete and not each.responded)
+            yield from (
+                stream for stream in streams if stream.is_request_complete and not stream.responded
+            )
 
     def _on_client_frame(self, frame: Http2Frame, raw: RawFrames, time: float) -> None:
         if frame.type == http2.HEADERS and frame.stream > self._last_number:
@@ -356,7 +358,7 @@ class Streams:
         for data in records:
             by_connection[data[_CONNECTION_KEY]].append(data)
         self._connections = {
-            key: each for key, each in self._connections.items() if key in by_connection
+            key: known for key, known in self._connections.items() if key in by_connection
         }
         reading, listed = StreamReading(), []
         for key in sorted(by_connection, key=lambda key: sum(map(len, by_connection[key]))):

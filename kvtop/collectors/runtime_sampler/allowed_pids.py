@@ -28,10 +28,10 @@ _MAX_MEMBERS = 8192  # The sampler follows 1,024 processes at a time.
 
 def descends_from(pid: int, roots: Container[int]) -> bool:
     """Return whether a process is one of ``roots``, or below one without kvtop in between."""
-    for each in (pid, *ancestors(pid)):
-        if each in roots:
+    for ancestor in (pid, *ancestors(pid)):
+        if ancestor in roots:
             return True
-        if each == os.getpid():  # A shell that kvtop is attached to may have started kvtop.
+        if ancestor == os.getpid():  # A shell that kvtop is attached to may have started kvtop.
             break
     return False
 

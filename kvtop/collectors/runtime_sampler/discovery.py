@@ -105,7 +105,9 @@ class ProcessTree:
         """Why processes with a runtime are not sampled, or not fully."""
         problems = [process.problem for process in self._processes.values() if process.problem]
         hindered = (process for process in self.sampled.values() if process.problem)
-        return problems + [Problem(each.runtime.name, each.pid, each.problem) for each in hindered]
+        return problems + [
+            Problem(process.runtime.name, process.pid, process.problem) for process in hindered
+        ]
 
     @property
     def skipped(self) -> int:

@@ -150,6 +150,6 @@ class SamplerReport(NamedTuple):
             *((at.pid, at.line, at.column) for at in report.locations),
             (code.supplier for code in report.parsed_code),
         )
-        if any(type(each) is not int for each in integers):
+        if any(type(number) is not int for number in integers):
             raise ValueError("the sampler's report is malformed")
         return report

@@ -232,7 +232,11 @@ class Sampler:
         seconds, cpu_before = _MAX_INTERVALS_PER_SAMPLE * self._interval, time.thread_time()
         processes = list(self._tree.sampled.values())
         random.shuffle(processes)  # The last ones lose samples if the sampler is preempted.
-        costs = {each: 0.0 for each in processes if each.excess_cpu_seconds < _BURST_CPU_SECONDS}
+        costs = {
+            candidate: 0.0
+            for candidate in processes
+            if candidate.excess_cpu_seconds < _BURST_CPU_SECONDS
+        }
         for process in costs:
             this_round = Round(time.monotonic(), seconds, wakeup, self._quiet)
             costs[process] += self._cost_of(process, partial(process.sample, this_round))
@@ -271,14 +275,18 @@ class Sampler:
 
     @property
     def _has_polled_process(self) -> bool:
-        return any(isinstance(each, PolledProcess) for each in self._tree.sampled.values())
+        return any(isinstance(process, PolledProcess) for process in self._tree.sampled.values())
 
     @property
     def _polled_for_cpu_time(self) -> list[PolledProcess]:
         """The processes whose CPU time only polling can name."""
-        polled = (each for each in self._tree.sampled.values() if isinstance(each, PolledProcess))
+        polled = (
+            process for process in self._tree.sampled.values() if isinstance(process, PolledProcess)
+        )
         return [
-            each for each in polled if not self._kernel_reads_frames or each.kernel_layout is None
+            process
+            for process in polled
+            if not self._kernel_reads_frames or process.kernel_layout is None
         ]
 
     def _next_round(self, now: float) -> float:
@@ -332,7 +340,13 @@ class Sampler:
             problems=tree.problems,
             skipped_processes=tree.skipped,
             interval=self._interval if self._has_polled_process else period,
-            caveats=sorted({(each.runtime.name, each.caveat) for each in processes if each.caveat}),
+            caveats=sorted(
+                {
+                    (candidate.runtime.name, candidate.caveat)
+                    for candidate in processes
+                    if candidate.caveat
+                }
+            ),
             interpreter_locks=[
                 (process.pid, address)
                 for process in processes

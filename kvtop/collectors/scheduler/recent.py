@@ -53,7 +53,10 @@ class RecentIntervals:
         """Return the seconds in which each thread of a process had or wanted a CPU in a range."""
         latest = {tid: history[-1][1] for tid, history in self._slices.items()} | self._in_progress
         return {
-            tid: sum(busy_seconds(each, start, end) for each in self._slices_in(tid, start, end))
+            tid: sum(
+                busy_seconds(time_slice, start, end)
+                for time_slice in self._slices_in(tid, start, end)
+            )
             for tid, data in latest.items()
             if slice_range(data)[0] == pid
         }

@@ -29,7 +29,9 @@ class BreakdownReader:
         slices: list[Slice] = []
         for pid, history in histories.items():
             since = self._read_until[pid]
-            until = next((each.time for each in reversed(history) if each.time <= end), since)
+            until = next(
+                (reading.time for reading in reversed(history) if reading.time <= end), since
+            )
             self._read_until[pid] = max(since, until)
             if until > since and history[-1].label not in stopped:
                 slices += timeline.slices(SampleFilter(since, until, pids=frozenset([pid])))

@@ -114,8 +114,8 @@ class LazyTree:
     def tails(self, node: int) -> Iterator[tuple[bytes, int]]:
         """Yield the packed frames from a node on, and the weight, for each of its stacks."""
         offset = max(0, self.depth[node] - 1) * _BYTES_PER_FRAME
-        for each in self.stacks[node]:
-            yield self._paths[each][offset:], self.weight_of(range(each, each + 1))
+        for stack in self.stacks[node]:
+            yield self._paths[stack][offset:], self.weight_of(range(stack, stack + 1))
 
     def _position(self, frame_id: int) -> tuple[object, ...]:
         """Put groups in the order given, and functions in name order."""
@@ -174,12 +174,16 @@ class LazyTree:
     @cached_property
     def frame_ids(self) -> dict[Frame, int]:
         """The ID of every frame below the root."""
-        return {self._frame(each): each for each in set(_frame_ids(b"".join(self._paths)))}
+        return {
+            self._frame(frame_id): frame_id for frame_id in set(_frame_ids(b"".join(self._paths)))
+        }
 
     def weight_below(self, node: int, frame_ids: Set[int]) -> int:
         """Return the weight of the stacks that have one of some frames below a node."""
         before = self._weight_before
-        return sum(before[each + 1] - before[each] for each in self._stacks_with(node, frame_ids))
+        return sum(
+            before[stack + 1] - before[stack] for stack in self._stacks_with(node, frame_ids)
+        )
 
     def heaviest_below(self, node: int, frame_ids: Set[int]) -> int | None:
         """Return the heaviest descendant that has one of some frames; of equal ones the first."""
@@ -201,7 +205,7 @@ class LazyTree:
         stacks: Iterable[int] = self.stacks[node]
         if len(frame_ids) == 1:  # Rules out most stacks without unpacking them.
             packed_frame = pack(list(frame_ids))
-            stacks = (each for each in stacks if packed_frame in paths[each])
+            stacks = (stack for stack in stacks if packed_frame in paths[stack])
         return [one for one in stacks if not frame_ids.isdisjoint(_frame_ids(paths[one])[depth:])]
 
     def call_count(self, frame_id: int) -> int:

@@ -359,7 +359,9 @@ class SampleRing:
             if len(self._accepted_by_filter) >= _MAX_CACHED_FILTERS:
                 self._accepted_by_filter = {}
             origins = self._origins.items()
-            self._accepted_by_filter[filter] = {key: filter.accepts(each) for key, each in origins}
+            self._accepted_by_filter[filter] = {
+                key: filter.accepts(origin) for key, origin in origins
+            }
         return self._accepted_by_filter[filter]
 
     def _for_shown_event(self, filter: SampleFilter) -> SampleFilter:

@@ -124,7 +124,9 @@ def call_tree(
     # and sliced apart afterwards.
     packed_stacks = [table.packed(stack) for counts in groups.values() for stack in counts]
     frame_ids = array(FRAME_CODE, b"".join(packed_stacks))
-    frames_by_id = {each: table.display_frame(table.frame(each)) for each in set(frame_ids)}
+    frames_by_id = {
+        distinct_id: table.display_frame(table.frame(distinct_id)) for distinct_id in set(frame_ids)
+    }
     group_frames = {name: group_frame(name) for name in groups if name}
     frames = [*dict.fromkeys(group_frames.values())]
     frames += sorted(set(frames_by_id.values()).difference(frames), key=NAME_ORDER)

@@ -460,7 +460,7 @@ class ClusterHistory(Struct):
     def leader(self) -> str | None:
         """The name of the live, unpartitioned leader with the highest term, or None."""
         up = [
-            each for each in self.nodes.values() if each.state in (NodeState.UP, NodeState.UNSEEN)
+            node for node in self.nodes.values() if node.state in (NodeState.UP, NodeState.UNSEEN)
         ]
         leaders = [node for node in up if node.role is Role.LEADER and not node.partitioned]
         return self.newest_of(leaders).name if leaders else None

@@ -68,7 +68,7 @@ class ObservedThread(Struct):
     @property
     def interval_lists(self) -> list[IntervalList]:
         """One for each precision with which it has been observed."""
-        return [each for each in (self._traced, self._sampled) if each is not None]
+        return [intervals for intervals in (self._traced, self._sampled) if intervals is not None]
 
     def overlapping(self, precision: Precision, start: float, end: float) -> list[ThreadInterval]:
         """Return the intervals that lie at least partly in a time range, ordered by their ends."""
@@ -199,7 +199,9 @@ class ThreadHistory:
     def note_samples(self, samples: Iterable[StackSample], periods_are_time: bool) -> None:
         """Take note that samples have arrived, which say something about the time before them."""
         scale = 1e-9 if periods_are_time else 0.0
-        self.note_change(min((each.time - scale * each.period for each in samples), default=inf))
+        self.note_change(
+            min((sample.time - scale * sample.period for sample in samples), default=inf)
+        )
 
     def note_change(self, time: float) -> None:
         """Take note that more is known about the threads from a time on."""

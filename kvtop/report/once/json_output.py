@@ -208,7 +208,7 @@ def _stress(stats: StressStats) -> dict[str, Any]:
 
 def _requests(requests: RequestSummary, is_full: bool) -> dict[str, Any]:
     # Each of the store's tables has all phases of Raft, which is much for the short form.
-    is_of_store = {each.name for each in requests.tables} == {PUT, GET}
+    is_of_store = {table.name for table in requests.tables} == {PUT, GET}
     tables = requests.tables[:1] if is_of_store and not is_full else requests.tables
     content: dict[str, Any] = {
         "total": _route(requests.total) if requests.total else None,

@@ -26,12 +26,12 @@ def is_name_of(given: str, name: str) -> bool:
 def unknown_name(kind: str, name: str, known: Iterable[str]) -> UsageError:
     """Return the error that lists the closest names. ``known`` has the most important first."""
     name = safe_text(name, _MAX_NAME_LENGTH)
-    names = list(dict.fromkeys(safe_text(each, _MAX_NAME_LENGTH) for each in known))
+    names = list(dict.fromkeys(safe_text(known_name, _MAX_NAME_LENGTH) for known_name in known))
     if not names:
         return UsageError(f"the recording has no {kind}s; see what it has with --once.")
-    containing = [each for each in names if name.lower() in each.lower()]
+    containing = [known_name for known_name in names if name.lower() in known_name.lower()]
     similar = get_close_matches(name, names[:_MAX_CANDIDATES], _MAX_SUGGESTIONS)
     closest = list(dict.fromkeys(containing + similar))
-    listed = "".join(f"\n  {each}" for each in (closest or names)[:_MAX_SUGGESTIONS])
+    listed = "".join(f"\n  {suggestion}" for suggestion in (closest or names)[:_MAX_SUGGESTIONS])
     heading = "The closest are" if closest else "Those with the most time are"
     return UsageError(f"the recording has no {kind} {name!r}. {heading}:{listed}")

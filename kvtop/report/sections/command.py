@@ -15,8 +15,8 @@ _BAR_CELLS = 20
 def children_blocks(account: RunAccount) -> Iterator[Block]:
     """Yield the commands as they started, if several take most of the run."""
     if account.is_mostly_children and len(account.children) > 1:
-        children = sorted(account.children, key=lambda each: min(each.spans))
-        rows = [[_time_bar(each, account.seconds), _name(each)] for each in children]
+        children = sorted(account.children, key=lambda child: min(child.spans))
+        rows = [[_time_bar(child, account.seconds), _name(child)] for child in children]
         yield Table(code_columns("When it ran") + text_columns(""), rows)
 
 

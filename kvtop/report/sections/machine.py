@@ -22,7 +22,9 @@ def machine_blocks(machine: MachineActivity) -> Iterator[Block]:
     if services:
         largest = max(services, key=lambda activity: activity.memory)
         writer = max(services, key=lambda activity: activity.disk_rate)
-        shown += [each for each in dict.fromkeys((largest, writer)) if each not in shown]
+        shown += [
+            activity for activity in dict.fromkeys((largest, writer)) if activity not in shown
+        ]
     columns = [
         *text_columns("Service"),
         *number_columns("PID", "Procs", "CPU", "Memory", "Disk/s"),

@@ -116,7 +116,11 @@ def _processes(state: RunState) -> list[Block]:
     """Return the processes, except for nodes whose row would only repeat their PID."""
     nodes = state.cluster.nodes
     targets = sorted(
-        (each for each in state.all_targets.values() if each.command or each.label not in nodes),
+        (
+            target
+            for target in state.all_targets.values()
+            if target.command or target.label not in nodes
+        ),
         key=lambda target: (target.role is Role.CLIENT, target.label, target.pid),
     )
     if not targets:

@@ -68,7 +68,7 @@ def bars(request: Request, functions: FunctionFinder | None = None) -> list[Bar]
         if seconds < _MIN_SHARE_OF_BAR * request.seconds:
             short_seconds += seconds
             continue
-        spans = tuple((each.began - request.began, each.ended - request.began) for each in stages)
+        spans = tuple((part.began - request.began, part.ended - request.began) for part in stages)
         rows.append(Bar(name, process, seconds, spans))
         if functions is not None and (place := _place_of(stages, functions)):
             rows.append(place)

@@ -31,7 +31,7 @@ class NativeFrames:
     def __init__(self, vm: Vm, machine: Machine, libraries: Iterable[DynamicSymbols]) -> None:
         self._vm = vm
         self._machine = machine
-        self._libraries = [range(each.start, each.variables.stop) for each in libraries]
+        self._libraries = [range(library.start, library.variables.stop) for library in libraries]
         self._tables: dict[int, CallFrames] = {}
         self._rules = BoundedDict[int, FrameRule | None](_MAX_CACHED_RULES)
 

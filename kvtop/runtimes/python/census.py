@@ -156,7 +156,7 @@ def _find_pools(maps: bytes, pagemap: PageMap) -> Generator[float, None, _Pools]
 def _count_objects(objects: Objects, pools: _Pools, stride: int) -> Generator[float, None, _Count]:
     """Estimate from the first blocks of each pool. Pools that stay as they are cancel out."""
     count = _Count(pools.time, Counter(), Counter())
-    samples = (each[-each.start % stride :: stride] for each in pools.numbers)
+    samples = (numbers[-numbers.start % stride :: stride] for numbers in pools.numbers)
     for number in chain.from_iterable(samples):
         yield 0.0
         data = objects.memory.at(number * _POOL_BYTES, _POOL_SAMPLE_BYTES)
@@ -210,7 +210,7 @@ def _find_containers(
     add(map(_Reference, _modules(objects)))
     # Only instances of classes, because a container would get no name.
     local = filter(None, map(objects.at, variables))
-    add(_Reference(each.address) for each in local if not each.type.builtin)
+    add(_Reference(instance.address) for instance in local if not instance.type.builtin)
     for _ in range(_MAX_VISITS):
         if not (queue or code):
             break
@@ -266,15 +266,17 @@ def _growing_containers(
             grown.append(
                 ((objects.length(found) - length) / (monotonic() - time), reference, found)
             )
-    grown.sort(key=lambda each: each[0], reverse=True)
+    grown.sort(key=lambda growth: growth[0], reverse=True)
     rows: list[dict[str, Any]] = []
     for per_second, reference, found in grown[:_MAX_MEASURED_CONTAINERS]:
         entries = objects.last_entries(found, _RECENT_ENTRIES)[:_MEASURED_ENTRIES]
         direct = list(filter(None, map(objects.at, chain(*entries[:1]))))
-        if any(each.type.builtin == WEAK_REFERENCE for each in direct):
+        if any(referent.type.builtin == WEAK_REFERENCE for referent in direct):
             continue  # It keeps nothing.
         # A limit frees only what nothing else keeps.
-        is_shared = any(1 < each.references <= _MAX_REFERENCES_TO_OWN for each in direct[-1:])
+        is_shared = any(
+            1 < referent.references <= _MAX_REFERENCES_TO_OWN for referent in direct[-1:]
+        )
         item_type, entry_bytes = yield from _measure_entries(objects, entries)
         rows.append(
             {
@@ -299,7 +301,7 @@ def _measure_entries(
     for entry in entries:
         own = yield from _objects_of(objects, entry)
         # A tuple, such as the key of a cache, only wraps what is of interest.
-        items = [each for each in own if each.type.name != TUPLE] or own
+        items = [owned for owned in own if owned.type.name != TUPLE] or own
         item_type = item_type or (items[0].type.name if items else "")
         sizes.append(sum(map(objects.bytes_of, own)))
         visited += len(own)

@@ -61,10 +61,10 @@ class LockSearch:
         """Return the object on a value stack that a futex belongs to. Stale slots do no harm."""
         mutex = self._memory.number(futex - _MUTEX_BEFORE_SEMAPHORE)
         for value in filter(None, self._values.slots(*frame[:2])):
-            for each in (value, self._values.member(value, METHOD_SELF)):
-                has_mutex = each + self._interpreter.layout.object_size == mutex
-                if has_mutex or self._values.member(each, _SEMAPHORE) == futex:
-                    return each
+            for candidate in (value, self._values.member(value, METHOD_SELF)):
+                has_mutex = candidate + self._interpreter.layout.object_size == mutex
+                if has_mutex or self._values.member(candidate, _SEMAPHORE) == futex:
+                    return candidate
         return 0
 
     @cached_property

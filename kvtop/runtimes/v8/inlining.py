@@ -176,7 +176,11 @@ class Inlining:
         return _Code(self._only(by_type, _ARRAYS), self._only(by_type, _BYTE_ARRAYS), size)
 
     def _only(self, by_type: dict[int, list[int]], types: tuple[str, ...]) -> int:
-        found = [pointer for each in self._numbers_of(types) for pointer in by_type.get(each, ())]
+        found = [
+            pointer
+            for type_number in self._numbers_of(types)
+            for pointer in by_type.get(type_number, ())
+        ]
         if len(found) != 1:
             raise _UnknownLayoutError
         return found[0]

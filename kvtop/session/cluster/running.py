@@ -74,7 +74,9 @@ async def find_cluster(config: Config) -> ClusterCollector | None:
         failures.append((membership, tried))
     if config.names_store or config.endpoints:
         # Only etcd is tried with etcdctl's variables, which may be what is wrong.
-        raise _nothing_found(*max(failures, key=lambda each: bool(each[0].certificates)), config)
+        raise _nothing_found(
+            *max(failures, key=lambda failure: bool(failure[0].certificates)), config
+        )
     return None
 
 
@@ -147,7 +149,7 @@ def _is_worth_watching(membership: Membership, config: Config) -> bool:
     """Return whether there is a cluster. A local member that is silent may just be paused."""
     members = membership.members.values()
     if config.endpoints:
-        return any(each.figures is not None for each in members)
+        return any(member.figures is not None for member in members)
     return bool(members)
 
 
@@ -170,20 +172,22 @@ def _check_certificates(tried: Sequence[Member]) -> None:
     from kvtop.collectors.cluster.certificates import FLAGS
     from kvtop.util.http_client import TlsError
 
-    refusals = [each.error for each in tried if isinstance(each.error, TlsError)]
-    if refusals and not any(each.figures for each in tried):
+    refusals = [member.error for member in tried if isinstance(member.error, TlsError)]
+    if refusals and not any(member.figures for member in tried):
         raise UsageError(f"{refusals[0]}: give {FLAGS} as for the store's own client.")
 
 
 def _check_one_cluster(membership: Membership) -> None:
     if not membership.strangers:
         return
-    if addresses := [str(each.address) for each in membership.strangers if each.pid is None]:
+    if addresses := [
+        str(stranger.address) for stranger in membership.strangers if stranger.pid is None
+    ]:
         raise UsageError(
             f"--endpoints are not all members of one cluster; leave out {listing(addresses)}."
         )
     first = ",".join(map(str, membership.names_by_pid))
-    others = listing([str(each.pid) for each in membership.strangers])
+    others = listing([str(stranger.pid) for stranger in membership.strangers])
     choice = f"-p {first}, or one of the others: {others}" if first else "--endpoints or a target"
     raise UsageError(f"these processes are not all members of one cluster; choose {choice}.")
 

@@ -174,7 +174,9 @@ class SupervisorProcess:
                 node_command=own.start,
                 client_command=own.client,
                 first=own.first,
-                log_patterns=tuple(each.pattern for each in description.log.values()),
+                log_patterns=tuple(
+                    user_pattern.pattern for user_pattern in description.log.values()
+                ),
             )
         )
 

@@ -303,7 +303,9 @@ class ClusterPane(TargetTable):
         """Return what a fault key would do now; None while there are no nodes."""
         node = self._selected
         if key == "h":  # There is one hotspot, wherever the cursor has gone since.
-            node = next((each for each in self.state.cluster.nodes.values() if each.hotspot), node)
+            node = next(
+                (other for other in self.state.cluster.nodes.values() if other.hotspot), node
+            )
         return None if node is None else _fault_key(key, node).fault
 
     def offers_fault(self, key: str) -> bool:
@@ -372,7 +374,7 @@ class ClusterPane(TargetTable):
 
     def _node_row(self, item: str) -> Row:
         node = self.state.cluster.nodes[item]
-        is_paused = any(each.kind is ProblemKind.PAUSED for each in self._problems_of(node))
+        is_paused = any(problem.kind is ProblemKind.PAUSED for problem in self._problems_of(node))
         appearance = _APPEARANCE_BY_STATE[NodeState.PAUSED] if is_paused else _appearance_of(node)
         if appearance is _LEADER and self.state.cluster.has_stale_role(item):
             appearance = _STALE_LEADER
@@ -400,7 +402,7 @@ class ClusterPane(TargetTable):
 
     def _problems_of(self, node: NodeStatus) -> list[NodeProblem]:
         problems = self._health.problems if self._health else ()
-        return [each for each in problems if each.node == node.name]
+        return [problem for problem in problems if problem.node == node.name]
 
     def _figure_cells(self, node: NodeStatus, is_paused: bool) -> Row:
         state = self.state

@@ -98,7 +98,7 @@ class RouteTablePane(LiveTable[_Line]):
         self.table = functions.named(route.table)
         self._summary, self._heading = route_row(route), route_title(route, self.table)
         self._shown = shown_table(self.table, functions, _MAX_ROWS, previous=self._shown)
-        self.update_items([_Line(*each) for each in self._shown.lines()])
+        self.update_items([_Line(*line) for line in self._shown.lines()])
 
     def _find_route(self) -> Route | None:
         traffic = self._viewer.session.traffic(self._viewer.scope)
@@ -114,7 +114,7 @@ class RouteTablePane(LiveTable[_Line]):
         numbers = [mean, slowest]
         if self.inner_width >= _MIN_WIDTH_FOR_BARS:
             numbers.append(bar)
-        room = self.inner_width - sum(each.width + COLUMN_GAP for each in numbers)
+        room = self.inner_width - sum(column.width + COLUMN_GAP for column in numbers)
         return [*numbers, replace(title, width=max(title.width, room))]
 
     @property

@@ -122,9 +122,11 @@ class RoutesPane(LiveTable[RouteRow]):
     def columns(self) -> Sequence[ColumnLayout]:
         name, *others = self.COLUMNS
         if self._has_had_errors:  # A narrow pane shows them in place of the median.
-            others = [replace(each, rank=4) if each.key == "p50" else each for each in others]
+            others = [
+                replace(column, rank=4) if column.key == "p50" else column for column in others
+            ]
         else:
-            others = [each for each in others if each.key != "errors"]
+            others = [column for column in others if column.key != "errors"]
         room = min(int(_MAX_NAME_SHARE * self.inner_width), self.inner_width - _RESERVED_WIDTH)
         width = min(self._name_width, room)
         return [replace(name, width=max(name.width, width)), *others]

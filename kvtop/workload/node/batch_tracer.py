@@ -79,7 +79,9 @@ class BatchTracer:
 
     def note_messages(self, messages: Sequence[RaftMessage]) -> None:
         """End that wait if entries are sent."""
-        if self._held_back_since and any(isinstance(each, AppendEntries) for each in messages):
+        if self._held_back_since and any(
+            isinstance(message, AppendEntries) for message in messages
+        ):
             self.tracer.record_wait_for_heartbeat(self._held_back_since, time.monotonic())
             self._held_back_since = None
 

@@ -114,8 +114,8 @@ def test_every_script_has_an_invocation() -> None:
 @pytest.mark.parametrize(
     "invocation",
     [
-        pytest.param(each, marks=pytest.mark.alone if each.needs_free_cpu else ())
-        for each in INVOCATIONS
+        pytest.param(case, marks=pytest.mark.alone if case.needs_free_cpu else ())
+        for case in INVOCATIONS
     ],
     ids=lambda invocation: invocation.script,
 )

@@ -139,8 +139,8 @@ def test_each_half_of_a_pause_is_extrapolated_from_the_nearer_capture(machine: M
 
     middles = [(ended + began) / 2 for (_, ended), (began, _) in pairwise(machine.captures)]
     served = machine.served[:-1]  # No capture follows the last pause.
-    assert [each.time for each in served] == pytest.approx(middles)
-    assert [each.time - each.interval for each in served[1:]] == pytest.approx(middles[:-1])
+    assert [report.time for report in served] == pytest.approx(middles)
+    assert [report.time - report.interval for report in served[1:]] == pytest.approx(middles[:-1])
 
 
 @pytest.mark.usefixtures("equal_pauses")

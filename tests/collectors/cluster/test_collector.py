@@ -34,7 +34,7 @@ pytestmark = pytest.mark.live
 
 
 def newest_answers(events: list[Event]) -> dict[str, NodeStatus]:
-    return {each.name: each for each in of_kind(events, NodeStatus) if each.lag is not None}
+    return {status.name: status for status in of_kind(events, NodeStatus) if status.lag is not None}
 
 
 def started_collector() -> ClusterCollector:

@@ -144,7 +144,9 @@ async def test_collector_shows_a_hint_until_a_leader_is_found(
 
     async def next_reason(health: Health) -> str:
         def matching(events: list[Event]) -> list[CollectorStatus]:
-            return [each for each in of_kind(events, CollectorStatus) if each.health is health]
+            return [
+                status for status in of_kind(events, CollectorStatus) if status.health is health
+            ]
 
         return matching(await collect(collector, lambda events: bool(matching(events))))[0].reason
 

@@ -82,7 +82,7 @@ async def test_a_selected_process_of_another_cluster_is_a_stranger(tmp_path: Pat
     with FakeMember(tmp_path, "a") as a, FakeMember(tmp_path, "c", cluster="another") as c:
         await membership.add_processes([a.pid, c.pid])
 
-        assert [each.pid for each in membership.strangers] == [c.pid]
+        assert [stranger.pid for stranger in membership.strangers] == [c.pid]
 
 
 @pytest.mark.live
@@ -226,10 +226,10 @@ async def test_a_silent_leader_is_not_shown_beside_its_successor(tmp_path: Path)
         old.process.send_signal(signal.SIGSTOP)
 
         def elect_later(events: list[Event]) -> bool:
-            of_new = [each for each in of_kind(events, NodeStatus) if each.name == "b"]
+            of_new = [status for status in of_kind(events, NodeStatus) if status.name == "b"]
             if len(of_new) == 2:
                 new.say(role="leader")
-            return any(each.role is Role.LEADER for each in of_new)
+            return any(status.role is Role.LEADER for status in of_new)
 
         events = await collect(collector, elect_later)
         old.process.kill()

@@ -18,7 +18,7 @@ def chosen(current: int, busy_cores: list[float]) -> set[int]:
     """Return the choices after each second of some load."""
     choice = FrequencyChoice(99, current)
     seconds = range(1, len(busy_cores) + 1)
-    return {choice.update(each, current * sum(busy_cores[:each])) for each in seconds}
+    return {choice.update(second, current * sum(busy_cores[:second])) for second in seconds}
 
 
 def test_a_few_busy_cores_keep_the_usual_frequency() -> None:

@@ -69,8 +69,12 @@ def test_the_buffer_levels_off_on_a_server_with_a_thread_for_each_request() -> N
     buffer, sizes = RawSampleBuffer(), []
     for second in range(30 * 60):
         for tid in range(1000 + 10 * second, 1010 + 10 * second):
-            for each in fork(tid, second), mapping(b"//anon", pipe.MISC_DATA), exit_of(tid, second):
-                buffer.keep(each, second)
+            for perf_record in (
+                fork(tid, second),
+                mapping(b"//anon", pipe.MISC_DATA),
+                exit_of(tid, second),
+            ):
+                buffer.keep(perf_record, second)
         buffer.keep(record(pipe.SAMPLE, bytes(8)), second)
         sizes.append(buffer.size)
     assert max(sizes[12 * 60 :]) < 1.05 * max(sizes[: 12 * 60])

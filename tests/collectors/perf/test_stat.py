@@ -309,10 +309,12 @@ async def test_perf_counts_very_many_threads_only_for_a_chosen_event(
         stat = PerfStat([Target("node0", program.pid, Role.OTHER)], 0.1, counted)
         events: list[Event] = []
         async with running(stat, events.append):
-            await until(lambda: any(each.value for each in of_kind(events, CounterReading)))
+            await until(lambda: any(reading.value for reading in of_kind(events, CounterReading)))
 
             assert bool(stat.child_pids) is uses_perf
-    known = {each.event for each in of_kind(events, CounterReading) if each.value is not None}
+    known = {
+        reading.event for reading in of_kind(events, CounterReading) if reading.value is not None
+    }
     assert uses_perf or known == {"task-clock"}
 
 

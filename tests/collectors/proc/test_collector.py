@@ -104,11 +104,15 @@ async def test_a_running_process_is_distinguished_from_a_sleeping_one() -> None:
     busy = [interval for interval in intervals if interval.pid == spinner.pid]
     idle = [interval for interval in intervals if interval.pid == sleeper.pid]
     assert (
-        most_common_channel(each for each in intervals.sampled if each.pid == spinner.pid)
+        most_common_channel(
+            interval for interval in intervals.sampled if interval.pid == spinner.pid
+        )
         is KernelState.RUNNING
     )
     assert (
-        most_common_channel(each for each in intervals.sampled if each.pid == sleeper.pid)
+        most_common_channel(
+            interval for interval in intervals.sampled if interval.pid == sleeper.pid
+        )
         is KernelState.SLEEP
     )
     busy_thread, idle_thread = busy[-1].threads[0], idle[-1].threads[0]
@@ -160,7 +164,9 @@ async def test_short_lived_threads_are_aggregated() -> None:
     others = [thread for interval in intervals for thread in interval.threads if thread.tid == 0]
     assert len(others) == 3
     assert (
-        most_common_channel(each for each in intervals.sampled if each.tid != each.pid)
+        most_common_channel(
+            interval for interval in intervals.sampled if interval.tid != interval.pid
+        )
         is KernelState.SLEEP
     )
     assert all(aggregate.thread_count <= 5 for aggregate in others)

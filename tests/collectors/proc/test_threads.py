@@ -112,7 +112,11 @@ async def test_threads_that_blocked_before_the_attach_have_whole_stacks(
             assert ";calls_sleeps;sleeps;" in await run.stack_with("sleeps")
 
     wait = run.waits_in("locks")[-1]
-    (interval,) = (each for each in run.intervals if (each.tid, each.end) == (wait.tid, wait.time))
+    (interval,) = (
+        candidate
+        for candidate in run.intervals
+        if (candidate.tid, candidate.end) == (wait.tid, wait.time)
+    )
     assert interval.state is KernelState.MUTEX
     assert interval.seconds == pytest.approx(wait.period / 1e9, abs=1e-9)
     assert not run.samples, "the stacks passed through perf script, but are no CPU samples"
@@ -189,7 +193,11 @@ async def test_a_udp_client_waits_for_a_reply_but_a_server_is_idle(
         read_line(program)
         async with polling(program.pid) as run:
             blocked = await until(
-                lambda: [each for each in run.intervals if each.state is not KernelState.RUNNING]
+                lambda: [
+                    interval
+                    for interval in run.intervals
+                    if interval.state is not KernelState.RUNNING
+                ]
             )
 
     assert (blocked[-1].state, blocked[-1].waits_on) == (expected, None)
@@ -204,9 +212,9 @@ async def test_polls_find_a_new_child_and_the_wait_for_it() -> None:
             send_line(shell, b"go")
             (child,) = await until(
                 lambda: {
-                    each.pid
-                    for each in of_kind(run.life_events, ThreadRename)
-                    if each.command == "cat -"
+                    rename.pid
+                    for rename in of_kind(run.life_events, ThreadRename)
+                    if rename.command == "cat -"
                 }
             )
             await until(lambda: OnChild(child) in [interval.waits_on for interval in run.intervals])
@@ -221,7 +229,7 @@ async def test_a_poll_in_the_middle_of_execve_does_not_lose_the_command(
     with processes(["sleep", "600"]) as (program,):
         async with polling(program.pid) as run:
             await until(
-                lambda: any(each.command for each in of_kind(run.life_events, ThreadRename))
+                lambda: any(rename.command for rename in of_kind(run.life_events, ThreadRename))
             )
 
 

@@ -179,7 +179,9 @@ def test_a_client_that_leaves_during_a_blocked_write_has_not_abandoned_its_reque
             time.sleep(MIN_UNANSWERED_SECONDS)
         server.exchange(get("/"))
 
-        [request] = (each for each in tracer.read().exchanges if each.name == "GET /large")
+        [request] = (
+            exchange for exchange in tracer.read().exchanges if exchange.name == "GET /large"
+        )
 
     assert not request.is_abandoned
     assert request.began + request.seconds < blocked
@@ -253,7 +255,9 @@ def calls_of_sampled_requests(exchanges: Sequence[Exchange]) -> Counter[tuple[st
     calls = defaultdict[int, list[str]](list)
     for exchange in exchanges:
         calls[exchange.parent].append(exchange.name)
-    requests = (each for each in exchanges if each.is_sampled and not each.is_call)
+    requests = (
+        candidate for candidate in exchanges if candidate.is_sampled and not candidate.is_call
+    )
     return Counter(tuple(calls[request.id]) for request in requests)
 
 

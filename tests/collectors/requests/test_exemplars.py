@@ -43,7 +43,11 @@ def test_a_followed_servers_request_refers_to_its_call_and_that_to_the_request()
 
     report = observations_of(served, [], [query, request(2, 3, pid=DATABASE, hop=1, message_id=7)])
 
-    assert [(each.id, each.parent) for each in report.exchanges] == [(1, 0), (2, 1), (3, 2)]
+    assert [(exchange.id, exchange.parent) for exchange in report.exchanges] == [
+        (1, 0),
+        (2, 1),
+        (3, 2),
+    ]
     assert dict(report.thread_names) == {SERVER: "server", DATABASE: "postgres"}
 
 
@@ -118,4 +122,6 @@ def test_a_fast_route_is_recorded_beside_one_that_uses_up_the_budget() -> None:
 
     [report] = observed_per_second(analyzer, [[*with_calls(0, 499), request(0.5, 0.501, "GET /a")]])
 
-    assert "GET /a" in {each.name for each in report.exchanges if each.id in report.requests}
+    assert "GET /a" in {
+        exchange.name for exchange in report.exchanges if exchange.id in report.requests
+    }

@@ -64,10 +64,10 @@ def test_overlapping_streams_are_timed_at_both_ends(
 
             exchanges = read_until(tracer, 8)
 
-    served = {each.name: each for each in exchanges if not each.is_call}
-    calls = {each.name: each for each in exchanges if each.is_call}
+    served = {exchange.name: exchange for exchange in exchanges if not exchange.is_call}
+    calls = {exchange.name: exchange for exchange in exchanges if exchange.is_call}
     for side in (served, calls):
-        errors = {name: each.is_error for name, each in side.items()}
+        errors = {name: exchange.is_error for name, exchange in side.items()}
         assert errors == {
             "GET /held": False,
             "GET /large": False,

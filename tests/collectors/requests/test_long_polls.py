@@ -30,7 +30,9 @@ WOKEN_BY_WORKER = waiting(SERVER, 10, 40, KernelState.FUTEX, WORKER)
 
 def after(slices: Sequence[bytes], *exchanges: Exchange) -> LongPollDetector:
     detector = LongPollDetector(index_of(exchanges), recent_of(slices))
-    detector.observe([each for each in exchanges if not each.is_call and not each.hop])
+    detector.observe(
+        [exchange for exchange in exchanges if not exchange.is_call and not exchange.hop]
+    )
     return detector
 
 

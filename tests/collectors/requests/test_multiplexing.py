@@ -49,7 +49,9 @@ def test_one_connection_does_not_blind_its_port(messages: list[Exchange]) -> Non
 
 @pytest.mark.parametrize("is_call", [False, True])
 def test_encrypted_transactions_are_measurable(is_call: bool) -> None:
-    begin_query_commit = [each._replace(is_call=is_call) for each in (SHORT_TLS, TLS, SHORT_TLS)]
+    begin_query_commit = [
+        exchange._replace(is_call=is_call) for exchange in (SHORT_TLS, TLS, SHORT_TLS)
+    ]
 
     assert all(map(after(*begin_query_commit * 50).is_measurable, begin_query_commit))
 

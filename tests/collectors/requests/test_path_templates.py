@@ -85,7 +85,7 @@ def test_routes_are_still_renamed_after_a_scan() -> None:
     templates = PathTemplates()
     label = route_label(b"GET", b"/users/ann")
     scan = (label._replace(name=f"GET /missing{n}") for n in range(MAX_REMEMBERED_ROUTES))
-    templates.renamed_routes(request(1, 2, label=each) for each in scan)
+    templates.renamed_routes(request(1, 2, label=scanned) for scanned in scan)
     templates.renamed_routes([request(1, 2, label=label)])
 
     routes(templates, (f"/users/{name}" for name in NAMES))

@@ -82,9 +82,11 @@ def test_replies_that_are_read_together_resume_their_own_requests(use_socket_hoo
 
         exchanges = loop.tracer.read(is_last=True).exchanges
 
-    routes = {each.id: each.name for each in exchanges}
+    routes = {exchange.id: exchange.name for exchange in exchanges}
     calls = Counter(
-        (routes[each.parent], each.name, each.status) for each in exchanges if each.is_call
+        (routes[exchange.parent], exchange.name, exchange.status)
+        for exchange in exchanges
+        if exchange.is_call
     )
     assert calls == {
         ("GET /GET/{id}", "GET", "OK"): 1,
@@ -101,5 +103,5 @@ def test_a_command_is_unanswered_until_its_own_reply() -> None:
 
         reading = loop.tracer.read()
 
-    assert [each.name for each in reading.exchanges if each.is_call] == ["GET"]
-    assert [each.name for each in reading.unanswered if each.is_call] == ["SET"]
+    assert [exchange.name for exchange in reading.exchanges if exchange.is_call] == ["GET"]
+    assert [exchange.name for exchange in reading.unanswered if exchange.is_call] == ["SET"]

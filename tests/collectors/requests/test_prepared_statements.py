@@ -55,7 +55,7 @@ def test_the_same_name_on_another_connection_may_be_another_statement(pid: int) 
     statements = after_a_look(pid)
     exchanges = [execution(pid, 0.0), execution(pid, time.monotonic(), connection=2)]
 
-    assert [each.name for each in statements.apply(exchanges)] == [TEXT, NAME]
+    assert [exchange.name for exchange in statements.apply(exchanges)] == [TEXT, NAME]
     assert statements.renamed_routes() == {}
 
 

@@ -101,7 +101,7 @@ class Peer:
 
 
 def timed(exchanges: list[Exchange]) -> list[tuple[str, float]]:
-    return [(each.name, round(each.seconds, 3)) for each in exchanges]
+    return [(exchange.name, round(exchange.seconds, 3)) for exchange in exchanges]
 
 
 def not_measurable(exchanges: list[Exchange]) -> tuple[str, ...]:
@@ -119,7 +119,7 @@ def test_each_response_is_paired_with_its_own_request(side: int) -> None:
     exchanges = peer.read()
 
     assert timed(exchanges) == [("GET /users/{id}", 0.5), ("GET /slow", 3)]
-    assert [each.status for each in exchanges] == ["200", "200"]
+    assert [exchange.status for exchange in exchanges] == ["200", "200"]
 
 
 @pytest.mark.parametrize(
@@ -158,7 +158,9 @@ def test_a_request_is_unanswered_until_its_response_begins() -> None:
 
     peer.server(4, ok(1))
 
-    assert [(each.id, each.is_unanswered) for each in peer.read()] == [(request.id, False)]
+    assert [(exchange.id, exchange.is_unanswered) for exchange in peer.read()] == [
+        (request.id, False)
+    ]
 
 
 def test_frames_sent_to_a_server_of_another_protocol_are_no_request() -> None:
@@ -177,7 +179,7 @@ def test_a_request_begins_once_its_client_has_finished_it() -> None:
     peer.client(9, data(1, END_STREAM))
     peer.server(10, trailers(1))
 
-    assert [each.seconds for each in peer.read()] == [pytest.approx(1)]
+    assert [exchange.seconds for exchange in peer.read()] == [pytest.approx(1)]
 
 
 @pytest.mark.parametrize("window", [0, 1], ids=["connection", "stream"])
@@ -266,7 +268,7 @@ def test_a_streaming_rpc_is_not_a_slow_request(request_flags: int) -> None:
 
     peer.server(3, data(1) + trailers(1))
 
-    assert [each.label.is_long_poll for each in peer.read()] == [True]
+    assert [exchange.label.is_long_poll for exchange in peer.read()] == [True]
 
 
 def test_a_client_cannot_make_a_route_a_long_poll() -> None:
@@ -274,7 +276,7 @@ def test_a_client_cannot_make_a_route_a_long_poll() -> None:
     peer.client(1, headers(1, GET + header_field(":path", "/a")))
     peer.server(2, ok(1))
 
-    assert [each.name for each in peer.read()] == ["port 80 (HTTP/2 stream)"]
+    assert [exchange.name for exchange in peer.read()] == ["port 80 (HTTP/2 stream)"]
 
 
 def test_an_rpc_is_named_even_if_its_content_type_is_unknown() -> None:
@@ -304,7 +306,7 @@ def test_a_client_that_gives_up_has_abandoned_its_requests() -> None:
     exchanges = peer.read()
 
     assert timed(exchanges) == [("GET /a", 1), ("GET /a", 2)]
-    assert all(each.is_abandoned for each in exchanges)
+    assert all(exchange.is_abandoned for exchange in exchanges)
 
 
 @pytest.mark.parametrize(("code", "is_error"), [(INTERNAL_ERROR, True), (CANCEL, False)])
@@ -313,7 +315,7 @@ def test_a_reset_is_an_error_if_the_server_has_failed(code: bytes, is_error: boo
     peer.client(1, get(1))
     peer.server(2, http2(RST_STREAM, 0, 1, code))
 
-    assert [each.is_error for each in peer.read()] == [is_error]
+    assert [exchange.is_error for exchange in peer.read()] == [is_error]
 
 
 def test_a_response_may_be_reported_before_its_call() -> None:
@@ -397,7 +399,7 @@ def test_fast_streams_are_sampled_but_all_are_counted() -> None:
 
     assert reading.responses == 2000
     assert len(reading.exchanges) < 300
-    assert sum(each.weight for each in reading.exchanges) == pytest.approx(2000, rel=0.2)
+    assert sum(exchange.weight for exchange in reading.exchanges) == pytest.approx(2000, rel=0.2)
 
 
 _BLOCKS = st.lists(

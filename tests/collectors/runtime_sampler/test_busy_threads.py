@@ -106,8 +106,8 @@ async def test_the_time_of_a_cpu_round_is_not_counted_again(
     await until(has_sampled_twice)
 
     of_busy = [sample for sample in samples if sample.tid == process.pid]
-    assert [each.seconds for each in of_busy if each.is_on_cpu] == pytest.approx([0.1, 0.2])
-    assert [each.seconds for each in of_busy if each.is_wall_clock] == pytest.approx([0.3])
+    assert [sample.seconds for sample in of_busy if sample.is_on_cpu] == pytest.approx([0.1, 0.2])
+    assert [sample.seconds for sample in of_busy if sample.is_wall_clock] == pytest.approx([0.3])
 
 
 def test_a_sample_out_of_turn_is_not_counted_again(

@@ -122,6 +122,6 @@ def ask(question: str, pid: int, tid: int, descriptor: int) -> tuple[list[object
         ours.shutdown(socket.SHUT_WR)
         serve(theirs)
         message, opened, _, _ = socket.recv_fds(ours, 1000, 1)
-    for each in opened:
-        os.close(each)
+    for received_fd in opened:
+        os.close(received_fd)
     return json.loads(message)[1], len(opened)

@@ -105,9 +105,11 @@ async def test_a_script_is_traced_from_its_exec_to_its_exit() -> None:
     assert short.command.startswith("/bin/true --password=")
     assert "x1" not in short.command
     assert (shell.wait_status, short.wait_status) == (3 << 8, 0)
-    [timer] = {each.waits_on for each in intervals(sleep, KernelState.SLEEP)}
+    [timer] = {interval.waits_on for interval in intervals(sleep, KernelState.SLEEP)}
     assert timer in (OnTimer(0.25), OnTimer(0.250000001)), "a newer sleep(1) adds a nanosecond"
-    waits = [(each.waits_on, each.waker) for each in intervals(shell, KernelState.CHILD)]
+    waits = [
+        (interval.waits_on, interval.waker) for interval in intervals(shell, KernelState.CHILD)
+    ]
     assert (OnChild(sleep.pid), sleep.tid) in waits
     assert seconds(sleep) == pytest.approx(intervals(sleep)[-1].end - sleep.start)
 
@@ -129,7 +131,9 @@ async def test_a_thread_in_a_frozen_cgroup_is_stopped(
     mounts: list[str], file: str, frozen: str, thawed: str
 ) -> None:
     tops = (Path("/sys/fs/cgroup", mount) for mount in mounts)
-    top = next((each for each in tops if os.access(each / "cgroup.procs", os.W_OK)), None)
+    top = next(
+        (directory for directory in tops if os.access(directory / "cgroup.procs", os.W_OK)), None
+    )
     if top is None:
         pytest.skip("cannot create such a cgroup here")
     group = top / f"kvtop-frozen-{os.getpid()}"
@@ -178,7 +182,9 @@ async def test_a_lock_has_its_address_and_the_thread_that_released_it() -> None:
         "lock = threading.Lock(); lock.acquire(); once_blocked(202, lock.release); lock.acquire()"
     )
 
-    waits = {(type(each.waits_on), each.waker) for each in intervals(main, KernelState.FUTEX)}
+    waits = {
+        (type(interval.waits_on), interval.waker) for interval in intervals(main, KernelState.FUTEX)
+    }
     assert (OnFutex, holder.tid) in waits
 
 
@@ -199,7 +205,7 @@ with subprocess.Popen(["dd", "if=/dev/zero", "of=/dev/null", "bs=1M", "count=1M"
     in_kernel.kill()
 """)
 
-    assert {each.waker for each in intervals(main, KernelState.SLEEP)} == {0}
+    assert {interval.waker for interval in intervals(main, KernelState.SLEEP)} == {0}
 
 
 CONNECTED = """
@@ -224,7 +230,9 @@ async def test_a_wait_for_a_client_has_no_peer() -> None:
         CONNECTED + "server.send(b'!'); once_blocked(45, lambda: client.send(b'?')); server.recv(1)"
     )
 
-    assert {each.waits_on for each in intervals(main, KernelState.OTHER)} == {OnFile("socket")}
+    assert {interval.waits_on for interval in intervals(main, KernelState.OTHER)} == {
+        OnFile("socket")
+    }
 
 
 @pytest.mark.parametrize(("side", "is_call"), [("client", True), ("server", False)])
@@ -267,8 +275,10 @@ async def test_the_kernel_sums_the_waits_of_a_quiet_thread() -> None:
     events: list[Event] = []
 
     def has_sum_without_timer() -> bool:
-        sleeps = (each for one in threads_in(events) for each in intervals(one, KernelState.SLEEP))
-        return any(each.waits_on is None and each.seconds > 0.5 for each in sleeps)
+        sleeps = (
+            interval for one in threads_in(events) for interval in intervals(one, KernelState.SLEEP)
+        )
+        return any(interval.waits_on is None and interval.seconds > 0.5 for interval in sleeps)
 
     with processes([sys.executable, "-ISc", code]) as (process,):
         read_line(process)

@@ -127,7 +127,7 @@ def test_after_the_burst_the_same_time_is_reported_in_fewer_intervals() -> None:
 def test_sums_keep_their_lock_and_waker() -> None:
     sums = fit([decoded(contending(1, 1000, wakers=2))], limit=6)
 
-    waits = {(each.waits_on, each.waker) for each in sums if each.state is FUTEX}
+    waits = {(interval.waits_on, interval.waker) for interval in sums if interval.state is FUTEX}
     assert waits == {(OnFutex(ADDRESS), 100), (OnFutex(ADDRESS), 101)}
 
 
@@ -135,8 +135,8 @@ def test_too_many_wakers_are_dropped_before_the_lock() -> None:
     sums = fit([decoded(contending(1, 1000, wakers=500))], limit=6)
 
     assert len(sums) <= 6
-    assert totals(each for each in sums if each.waits_on) == {FUTEX: 0.4}
-    assert max(each.seconds for each in sums if each.waker) == pytest.approx(0.0008)
+    assert totals(interval for interval in sums if interval.waits_on) == {FUTEX: 0.4}
+    assert max(interval.seconds for interval in sums if interval.waker) == pytest.approx(0.0008)
 
 
 def test_a_long_wait_among_short_ones_stays_exact() -> None:
@@ -144,7 +144,7 @@ def test_a_long_wait_among_short_ones_stays_exact() -> None:
 
     sums = fit([decoded([*contending(1, 1000), stall, *contending(2, 1000)])], limit=20)
 
-    assert [each for each in sums if each.state is KernelState.DISK] == decoded([stall])
+    assert [interval for interval in sums if interval.state is KernelState.DISK] == decoded([stall])
 
 
 def test_a_slow_sync_stays_exact_however_small_the_limit() -> None:
@@ -158,7 +158,7 @@ def test_a_slow_sync_stays_exact_however_small_the_limit() -> None:
 def test_no_sum_covers_a_pause() -> None:
     sums = fit([decoded([*contending(1, 100), *contending(1.06, 100)])], limit=1)
 
-    assert {(each.start, each.end) for each in sums} == {(1, 1.05), (1.06, 1.11)}
+    assert {(interval.start, interval.end) for interval in sums} == {(1, 1.05), (1.06, 1.11)}
 
 
 def settings_after(records: ThreadRecords, quiet_threads: int = 0) -> TracerSettings:

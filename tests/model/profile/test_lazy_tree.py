@@ -67,7 +67,7 @@ def test_a_search_finds_what_the_full_tree_has(
     lazy, full = trees
     nodes = nodes_of(lazy)
     start = data.draw(st.integers(0, len(full) - 1))
-    wanted = {each for each in lazy.frame_ids.values() if data.draw(st.booleans())}
+    wanted = {frame_id for frame_id in lazy.frame_ids.values() if data.draw(st.booleans())}
     found = [n for n in range(start + 1, full.ends[start]) if lazy.frame[nodes[n]] in wanted]
     within_found = {n for match in found for n in range(match, full.ends[match])}
 

@@ -29,7 +29,7 @@ Start = Callable[..., Jvm]
 EXACT = "-XX:+UnlockDiagnosticVMOptions", "-XX:+DebugNonSafepoints"
 TIERS = {"interpreter": "-Xint", "C1": "-XX:TieredStopAtLevel=1", "C2": "-XX:-TieredCompilation"}
 in_each_tier = pytest.mark.parametrize("tier", TIERS.values(), ids=TIERS)
-with_virtual_threads = pytest.mark.parametrize("version", [each for each in JDKS if each >= 21])
+with_virtual_threads = pytest.mark.parametrize("version", [jdk for jdk in JDKS if jdk >= 21])
 COMPUTING = [
     ("Scenes.compute", "price(call < WARM_UP_CALLS ? 10 : 100_000);"),
     ("Scenes.price", "sink = mix(sink, rounds);"),

@@ -127,7 +127,7 @@ def test_objects_are_counted_without_a_container(python: str) -> None:
         census = census_of(process)
 
     if is_countable(python):
-        rates = {each["name"]: each["per_second"] for each in census["types"]}
+        rates = {growth["name"]: growth["per_second"] for growth in census["types"]}
         assert rates["Session"] / rates["tuple"] == pytest.approx(2, rel=0.2)
         assert census["containers"] == []
 
@@ -176,8 +176,8 @@ def test_a_leak_is_found_without_building_page_tables_for_a_reservation(setup: s
         growth = page_table_kb(process.pid) - before
 
     assert growth < 100  # The leak itself takes about 20 kB.
-    assert "Session" in [each["name"] for each in census["types"]]
-    assert [each["name"] for each in census["containers"]] == ["SESSIONS"]
+    assert "Session" in [type_growth["name"] for type_growth in census["types"]]
+    assert [container["name"] for container in census["containers"]] == ["SESSIONS"]
 
 
 EVICT_CONSTANTS = """

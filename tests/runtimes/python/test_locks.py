@@ -137,7 +137,7 @@ a.acquire(); start(other, waiter)
 }
 
 with_lock_owners = pytest.mark.parametrize(
-    "python", [each for each in installed_pythons() if version_of(each) >= (3, 11)]
+    "python", [python for python in installed_pythons() if version_of(python) >= (3, 11)]
 )
 
 
@@ -220,10 +220,10 @@ async def test_forged_memory_raises_only_the_expected_error() -> None:
 
 def test_depths_are_those_that_the_disassembler_shows() -> None:
     methods = vars(threading.Thread).values()
-    for code in (each.__code__ for each in methods if isinstance(each, FunctionType)):
+    for code in (method.__code__ for method in methods if isinstance(method, FunctionType)):
         entries = dis.Bytecode(code).exception_entries  # type: ignore[attr-defined]
         for offset in range(0, len(code.co_code), 2):
-            depth = sum(each.depth for each in entries if each.start <= offset < each.end)
+            depth = sum(entry.depth for entry in entries if entry.start <= offset < entry.end)
             assert handler_depth(code.co_exceptiontable, offset) == depth
 
 

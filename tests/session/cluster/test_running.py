@@ -164,7 +164,7 @@ async def test_test_reads_do_not_count_as_the_clients(tmp_path: Path) -> None:
         async with started(make_session(config("-p", etcd.pid))) as session:
             state = session.state
             probes = state.cluster.probes
-            await until(lambda: sum(len(each.test_reads) for each in probes.get("n0", ())) >= 5)
+            await until(lambda: sum(len(probe.test_reads) for probe in probes.get("n0", ())) >= 5)
 
             assert (state.cluster.nodes["n0"].reads or 0) <= 1
             assert node_figures(state, "n0", state.newest).round_trip
@@ -179,9 +179,11 @@ async def test_only_the_clients_requests_are_traced(tmp_path: Path) -> None:
             client += 'u.urlopen(sys.argv[1], b\'{"key":"YQ=="}\').close(); time.sleep(0.05)'
             with processes([sys.executable, "-c", client, url]):
                 served = session.state.served.items
-                await until(lambda: sum(bool(each.routes) for each in served) >= 4)
+                await until(lambda: sum(bool(report.routes) for report in served) >= 4)
 
-            assert {route.name for each in served for route in each.routes} == {"POST /v3/kv/put"}
+            assert {route.name for report in served for route in report.routes} == {
+                "POST /v3/kv/put"
+            }
 
 
 def test_a_recording_has_the_members_and_their_figures(tmp_path: Path) -> None:

@@ -91,7 +91,9 @@ class Postgres(ProtocolDecoder):
             executed.append(label)  # Its Bind follows the bytes that were captured.
         if executed:
             # Drivers send the BEGIN of a transaction together with its first query.
-            label = next((each for each in executed if each.name != "BEGIN"), executed[0])
+            label = next(
+                (statement for statement in executed if statement.name != "BEGIN"), executed[0]
+            )
         else:
             label = sql.preparation_of(label) if label else sql.UNNAMED_QUERY
         if executed and unseen_bytes > _DESCRIBE_EXECUTE_AND_SYNC_BYTES:

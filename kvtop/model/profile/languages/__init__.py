@@ -35,13 +35,19 @@ def language_of(frame: FrameName) -> Language:
 @lru_cache(maxsize=4096)
 def language_of_file(file: str) -> Language:
     """Return the language that a source file's name shows."""
-    matches = (each for each in LANGUAGES.values() if re.search(each.source_files, file))
+    matches = (
+        language for language in LANGUAGES.values() if re.search(language.source_files, file)
+    )
     return next(matches, NO_LANGUAGE)
 
 
 def language_of_symbol(symbol: str, object_name: str) -> Language:
     """Return the language that the name of a function without a source file shows."""
-    matches = (each for each in LANGUAGES.values() if each.symbols.match(symbol, "", object_name))
+    matches = (
+        language
+        for language in LANGUAGES.values()
+        if language.symbols.match(symbol, "", object_name)
+    )
     return next(matches, NO_LANGUAGE)
 
 
@@ -49,6 +55,8 @@ def language_of_symbol(symbol: str, object_name: str) -> Language:
 def language_run_by(object_name: str) -> Language:
     """Return the language whose runtime an executable or a library belongs to."""
     matches = (
-        each for each in LANGUAGES.values() if re.fullmatch(each.native.objects, object_name)
+        language
+        for language in LANGUAGES.values()
+        if re.fullmatch(language.native.objects, object_name)
     )
     return next(matches, NO_LANGUAGE)

@@ -347,8 +347,12 @@ def damaged(messages: list[bytes]) -> st.SearchStrategy[bytes]:
     return st.builds(damage, st.sampled_from(messages), *places, st.binary(max_size=30))
 
 
-REQUESTS = [each[0] for each in EXCHANGES] + [execute(""), mysql_execute(0), mysql_prepare("DO 1")]
-RESPONSES = damaged([each[1] for each in EXCHANGES])
+REQUESTS = [exchange[0] for exchange in EXCHANGES] + [
+    execute(""),
+    mysql_execute(0),
+    mysql_prepare("DO 1"),
+]
+RESPONSES = damaged([exchange[1] for exchange in EXCHANGES])
 
 
 @given(
