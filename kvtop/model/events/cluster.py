@@ -1,4 +1,9 @@
-"""The status of a cluster's nodes, and the load that stress clients put on it."""
+"""The status of a cluster's nodes, and the load that stress clients put on it.
+
+A cluster is a replicated store, such as kvtop's own Raft store or etcd. The *stress clients* are
+kvtop's own load generators. Times are monotonic seconds, and durations are in seconds. A field is
+None if the store does not report it.
+"""
 
 from __future__ import annotations
 
@@ -19,37 +24,49 @@ class NodeState(StrEnum):
     SILENT = "silent"
     """The node does not respond. kvtop did not start it, so it cannot tell whether it is down."""
     UNSEEN = "unseen"
-    """kvtop knows of it, but has never read its status. It may be perfectly well."""
+    """kvtop knows of the node, but has never read its status. It may be perfectly well."""
     REMOVED = "removed"
-    """It is no longer a member. This is its last status."""
+    """The node is no longer a member. No further status follows."""
 
 
 UNSEEN_LEADER = "an unseen node"
-"""The leader of a follower that has one, but does not say which."""
+"""The value of `NodeStatus.leader` for a follower that has a leader, but does not say which."""
 MIN_SLOW_SECONDS = 0.05
-"""Ten times what a healthy cluster's writes and test reads take."""
+"""The latency from which a cluster is slow: ten times that of healthy writes and test reads."""
 
 
 class NodeStatus(Struct, frozen=True):
-    """The status that a Raft node reports, or what kvtop knows about one that is down or paused."""
+    """The status that a Raft node reports, or what kvtop knows about one that is down or paused.
+
+    The cluster collector emits one per node in each round of polling. That is once a second by
+    default, twice for kvtop's own store, and four times during an election.
+    """
 
     time: float
     name: str
     pid: int | None
+    """The node's process, or None if none is known on this machine."""
     state: NodeState
     role: Role = Role.UNKNOWN
     term: int | None = None
     leader: str | None = None
+    """The name of the node that this node takes for the leader."""
     commit: int | None = None
+    """The index of the last log entry that the node knows to be committed."""
     applied: int | None = None
+    """The index of the last log entry that the node has applied to its state machine."""
     last_index: int | None = None
+    """The index of the last entry in the node's log, committed or not."""
     lag: int | None = None
-    """Entries behind the leader's commit index."""
+    """The number of entries by which the node is behind the leader's commit index."""
     fdatasync_p99: float | None = None
+    """The 99th percentile of the node's recent fdatasync calls, in seconds."""
     fdatasyncs: int | None = None
     """The cumulative number of fdatasync calls."""
     keys: int | None = None
+    """The number of keys in the store."""
     error: str = ""
+    """Why the status could not be read, or a failure that the node reports; empty if neither."""
     db_size: int | None = None
     """The size of the database file in bytes, for stores that have one (etcd)."""
     fdatasync_buckets: tuple[tuple[int, int], ...] = ()
@@ -65,36 +82,43 @@ class NodeStatus(Struct, frozen=True):
     hotspot: bool = False
     """Whether kvtop has planted a hotspot in the node. The diagnosis does not read this."""
     campaign_seconds: float | None = None
-    """For a leader: from its election timeout until it was elected."""
+    """For a leader, the time from its election timeout until it was elected."""
     first_commit_seconds: float | None = None
-    """For a leader: from its election until it had committed an entry, and so could serve."""
+    """For a leader, the time from its election until its first commit, after which it can serve."""
     host: str = ""
-    """Where it runs, if that is known to be another machine."""
+    """Where the node runs, if that is known to be another machine."""
     is_learner: bool = False
+    """Whether the node receives the log, but has no vote."""
     silent_seconds: float | None = None
-    """For a node that does not respond: since its last response."""
+    """For a node that does not respond, the time since its last response."""
     alarm: str = ""
-    """A problem that it reports, but that does not keep it from voting."""
+    """A problem that the node reports, but that does not keep it from voting."""
     db_limit: int | None = None
-    """The `db_size` from which on it refuses writes."""
+    """The `db_size` in bytes from which the node refuses writes."""
     mean_fdatasync: float | None = None
-    """The recent mean duration, for a store that does not count its calls."""
+    """The recent mean duration of fdatasync, for a store that does not count its calls."""
     pending_writes: int | None = None
-    """The writes of its own clients that wait for their commit right now."""
+    """The number of writes by the node's clients that wait for their commit right now."""
     writes: int | None = None
-    """This and the following are cumulative. They count only its own clients, without kvtop."""
+    """The cumulative number of writes by the clients that are connected to this node."""
     write_seconds: float | None = None
+    """The cumulative latency of the ``writes``, by the node's own clock."""
     reads: int | None = None
+    """The cumulative number of reads by the node's clients, without kvtop's test reads."""
     refused_writes: int | None = None
+    """The cumulative number of writes that the node has refused."""
     sent_bytes: int | None = None
+    """The cumulative number of bytes that the node has sent to its clients."""
     cpu_seconds: float | None = None
+    """The cumulative CPU time that the node reports for itself."""
     leader_changes: int | None = None
+    """The cumulative number of changes of the leader that the node has seen."""
     failed_requests: int | None = None
-    """Cumulative: the requests that it has answered with an error of its own."""
+    """The cumulative number of requests that the node has answered with an error of its own."""
     slowest_sync: float | None = None
-    """The least that the slowest fdatasync since the previous status can have taken."""
+    """A lower bound on the duration of the slowest fdatasync since the previous status."""
     denies_access: bool = False
-    """Whether `error` is that it wants a token, or a better one."""
+    """Whether `error` says that the node needs an access token, or rejects the one it got."""
 
     @property
     def has_answered(self) -> bool:
@@ -104,30 +128,38 @@ class NodeStatus(Struct, frozen=True):
 
 
 class NodeProbes(Struct, frozen=True):
-    """How long kvtop's own requests to a node took, in seconds, since the previous event."""
+    """How long kvtop's own requests to a node took, in seconds, since the previous event.
+
+    The cluster collector emits one per probed node after a round of polling, about once a second.
+    """
 
     time: float
     name: str
     pings: tuple[float, ...] = ()
-    """Requests that need neither the node's disk nor its peers."""
+    """The durations of requests that need neither the node's disk nor its peers."""
     test_reads: tuple[float, ...] = ()
-    """Linearizable reads, which need a majority."""
+    """The durations of successful linearizable reads, which need a majority of the nodes."""
     failed_reads: int = 0
     """The number of test reads that timed out, or got a server's error."""
 
 
 class ClusterSettings(Struct, frozen=True):
-    """The options that would start a cluster and its clients as they run from this time on."""
+    """The options that would start a cluster and its clients as they run from this time on.
+
+    The session emits this when it starts a cluster, and when the user changes its load or tuning.
+    """
 
     time: float
     options: tuple[tuple[str, str], ...]
-    """Each flag with its value."""
+    """Each command-line flag with its value, such as ``("--nodes", "3")``."""
 
 
 class StressStats(Struct, frozen=True):
-    """The totals of all stress clients in one interval. Latencies are of successful operations.
+    """The totals of all stress clients in the ``interval`` seconds before ``time``.
 
-    With no ``clients``, the load is somebody else's, and it was measured at the server.
+    The supervisor of a cluster that kvtop started reports them twice a second. With no ``clients``,
+    the load is somebody else's, and was measured at the server: the cluster collector derives it
+    from the nodes' counters as it polls them. Latencies are of successful operations.
     """
 
     time: float
@@ -137,11 +169,15 @@ class StressStats(Struct, frozen=True):
     reads: int
     writes: int
     p50: float | None
+    """The median latency in seconds, or None if none was measured."""
     p99: float | None
     p999: float | None
+    """The 99.9th percentile of the latency, in seconds."""
     clients: int
     total_operations: int
+    """The cumulative number of operations, whereas ``operations`` covers only this interval."""
     total_errors: int
+    """The cumulative number of errors."""
     target_rate: float | None = None
     """Operations per second that the clients aim for: 0 for unlimited, None if unknown."""
     buckets: tuple[tuple[int, int], ...] = ()

@@ -1,7 +1,18 @@
 """Observations of single requests: their messages, and what the threads behind them did.
 
-They hold no conclusion. `kvtop.analysis.requests.attribution` divides each request's time, so a
-change to it also applies to existing recordings.
+An *exchange* is a message with its response: a *request* that a process served, or a *call* that it
+made to another server. Both have the same four times, but in a different order:
+
+    a request   began          read          responded          ended
+                | in a queue   | is handled  | is being sent    |
+
+    a call      began               responded                 read
+                | the server works  | the response is unread  |
+
+A called server on this machine is *followed* if kvtop traces its requests too.
+
+The events hold no conclusion. `kvtop.analysis.requests.attribution` divides each request's time,
+so a change to it also applies to existing recordings.
 """
 
 from __future__ import annotations
@@ -13,20 +24,22 @@ from msgspec import Struct
 from kvtop.model.events.threads import ThreadInterval
 
 MIN_SECONDS_TO_FOLLOW = 0.0005
-"""What lies behind a shorter wait or call is not recorded. Threads report such waits as sums."""
+"""The shortest wait or call for which the other side's activity is recorded. Threads report shorter
+waits only as sums."""
 DATABASE_ERROR = "error"
 """The status of any failed query or command. It does not say whose fault that was."""
 MAX_HOPS = 4
 """The longest chain of calls that is recorded."""
 MAX_WAKERS = 5
-"""The longest chain of threads that is recorded. A JVM needs four to reach its collector."""
+"""The longest recorded chain of threads that woke each other. A JVM needs four to reach its garbage
+collector."""
 
 
 class ObservedExchange(NamedTuple):
     """A request that a process served, or a call that it made. Times are monotonic seconds."""
 
     id: int
-    """Positive, and unique within its report."""
+    """A positive number that is unique within one `RequestObservations`."""
     is_call: bool
     pid: int
     first_thread: int
@@ -40,31 +53,34 @@ class ObservedExchange(NamedTuple):
     responded: float
     """When the first byte of the response was sent, or arrived."""
     ended: float
-    """The same for its last byte."""
+    """When the last byte of the response was sent, or arrived."""
     endpoint: str
     """For a request "port 80", for a call "10.0.0.5:80", and for either "Unix socket"."""
     name: str
     """The route, command or query. A call has none if its protocol is encrypted or unknown."""
     parent: int = 0
-    """The exchange that it was for: a call's request, or the call that a followed server got."""
+    """The ID of the exchange that caused this one, or 0. For a call, that is the request that it
+    was made for. For a followed server's request, it is the caller's call."""
     previous: int = 0
-    """The call whose response the thread had read last, when it sent this call or this response."""
+    """The ID of the call whose response the thread had read last when it sent this call or this
+    response, or 0."""
     messages: int = 1
     """For a call: how many pipelined commands or queries it carries."""
     connecting: float | None = None
+    """When connecting began; None unless the call was the first on a new TCP connection."""
     connected: float | None = None
-    """Both are None unless the call was the first on a new TCP connection."""
+    """When the connection was established; None if ``connecting`` is."""
     is_handshake: bool = False
-    """Whether it only sets up a connection, as TLS and the login to a database do."""
+    """Whether the exchange only sets up a connection, as TLS and the login to a database do."""
     status: str = ""
-    """Such as "200"; empty if unknown."""
+    """The status of the response, such as "200" or `DATABASE_ERROR`; empty if unknown."""
     response_parts: int = 1
     """The number of writes or reads that the response took."""
     response_bytes: int = 0
     client_seconds: float = 0.0
     """The part of the time of sending the response in which the client set the pace."""
     is_unanswered: bool = False
-    """Whether it is still in progress. Then ``ended`` is the time at which it was seen."""
+    """Whether the exchange is still in progress. Then ``ended`` is when it was last seen."""
     has_all_calls: bool = True
     """For a request: False if short calls were left out, by sampling or for lack of room."""
 
@@ -82,14 +98,17 @@ class NamedThread(NamedTuple):
 
 
 class RequestObservations(Struct, frozen=True):
-    """All that was seen of the slowest requests of one interval, and of some typical ones."""
+    """All that was seen of the slowest requests of one interval, and of some typical ones.
+
+    The BPF request tracer emits this about once a second while the profiled processes get requests.
+    """
 
     time: float
     requests: tuple[int, ...]
-    """The IDs of those requests. The other exchanges are there because these depended on them."""
+    """The IDs of the chosen requests. The other exchanges are those that they depended on."""
     exchanges: tuple[ObservedExchange, ...]
     intervals: tuple[ThreadInterval, ...]
-    """Those of one thread are in order, and each fills its range."""
+    """The states of the threads involved. Each thread's are in order, and none is a sum."""
     thread_names: tuple[NamedThread, ...] = ()
 
     @property

@@ -1,4 +1,7 @@
-"""Which objects a process accumulates. Events have names of types and attributes, but no values."""
+"""Which objects a process accumulates, as evidence for the diagnosis of a memory leak.
+
+The events have the names of types and attributes, but never the program's data.
+"""
 
 from __future__ import annotations
 
@@ -10,32 +13,41 @@ class TypeGrowth(Struct, frozen=True):
 
     name: str
     per_second: float
+    """The net number of objects gained per second."""
 
 
 class ContainerGrowth(Struct, frozen=True):
     """A dict, list, set, deque or cache that has become longer."""
 
     name: str
-    """Its global or attribute, as in "Store.by_id"; empty if that is no plain identifier."""
+    """The global or attribute that holds it, as in "Store.by_id"; empty if no plain identifier."""
     is_inside: bool
-    """Whether that is a container or a function that has this one in it."""
+    """Whether ``name`` refers to an outer container or a function that has this container in it."""
     type: str
     length: int
+    """The current number of entries."""
     max_length: int | None
+    """The limit on the number of entries, as a deque or a cache may have; otherwise None."""
     per_second: float
+    """The net number of entries gained per second."""
     item_type: str
-    """What a recent entry holds; empty if that is only shared objects."""
+    """The type of what a recent entry holds; empty if that is only shared objects."""
     bytes_per_second: float
-    """Estimated from that entry and the objects that belong to it."""
+    """The container's growth, estimated from a recent entry and the objects that belong to it."""
 
 
 class ObjectGrowth(Struct, frozen=True):
-    """The difference between two counts of a process's objects, some seconds apart."""
+    """The difference between two counts of a process's objects, some seconds apart.
+
+    The runtime sampler, which reads an interpreter's memory, emits this only for a process whose
+    memory grows, and at most every 20 s.
+    """
 
     time: float
     pid: int
     bytes_per_second: float
-    """Of all small objects. Buffers above 512 bytes and native memory are not counted."""
+    """The growth of all small objects, without buffers above 512 bytes and native memory."""
     types: tuple[TypeGrowth, ...]
+    """The types whose objects became more, sorted by bytes gained, largest first."""
     containers: tuple[ContainerGrowth, ...]
-    """Both have those first that gain most bytes."""
+    """The containers that grew, sorted by bytes per second, largest first."""

@@ -1,8 +1,11 @@
-"""The one name of a perf event, however perf or the user spells it.
+"""Gives a perf event one canonical name, however perf or the user spells it.
 
 A processor with several kinds of core has a performance monitoring unit (PMU) for each kind, and
 perf opens an event on all of them. Depending on its version, it then calls ``cycles:u``
 ``cpu_core/cycles:u/``, ``cpu_atom/cycles/u`` or ``armv8_cortex_a76/cycles/:u``.
+
+kvtop keeps the samples and counts of all three under ``cycles:u``. Aliases and the terms that only
+control sampling are removed too: ``cpu-cycles/period=1000/P`` becomes ``cycles``.
 """
 
 from __future__ import annotations
@@ -15,10 +18,11 @@ EVENT_MODIFIERS = re.compile(r":([ukhHGIpPSDWeb]+)$")
 """Matches the modifiers after an event name, such as ``:u`` in ``cycles:u`` (perf-list(1))."""
 
 _WITH_TERMS = re.compile(r"([\w.-]+)/([^/]+)/:?([a-zA-Z]*)")
+"""Matches ``PMU/terms/modifiers`` and ``event/terms/modifiers``."""
 _CORE_PMU = re.compile(r"cpu|cpu_(?:core|atom|lowpower)|armv\d_\w+|apple_\w+_pmu")
-"""As the kernel's drivers name them. Other PMUs have ``cycles`` too: those of a cache or a bus."""
+"""Matches the kernel's names for the PMUs of cores. Those of a cache or bus have ``cycles`` too."""
 _SAMPLING_TERMS = "period", "freq", "call-graph", "stack-size", "max-stack"
-"""These say how an event is sampled. Others, such as ``cmask``, change what it counts."""
+"""The terms that say how an event is sampled. Others, such as ``cmask``, change what it counts."""
 _ALIASES = {
     "cpu-cycles": "cycles",
     "branch-instructions": "branches",
@@ -32,14 +36,14 @@ _ALIASES = {
 
 
 class PerfEvent(Struct, frozen=True):
-    """What the spelling of an event says."""
+    """The parts of a perf event's name."""
 
     base: str
     """The name without modifiers, such as ``cycles``."""
     scope: str
-    """``:u`` if it counts only in user space, ``:k`` if only in the kernel, and otherwise ''."""
+    """``:u`` if the event counts only in user space, ``:k`` if only in the kernel, or else ''."""
     core_pmu: str
-    """The kind of core that it counts on, such as ``cpu_atom``, or '' if none is named."""
+    """The kind of core that the event counts on, such as ``cpu_atom``, or '' if none is named."""
 
     @property
     def name(self) -> str:

@@ -1,6 +1,10 @@
 """What processes, their threads and the machine did in one interval, according to /proc.
 
 Unless a field says otherwise, counts and seconds are the increase during the interval.
+
+``time`` is the end of the interval in monotonic seconds, and ``interval`` is its length. A *target*
+is a profiled process, and its ``label`` is a name such as "nginx(42)". *Polls* are looks at a
+process's sockets, threads or memory, of which an interval can have several.
 """
 
 from __future__ import annotations
@@ -16,7 +20,10 @@ FROZEN = "frozen"
 
 
 class ProcessUsage(Struct, frozen=True):
-    """The CPU and memory usage of a target, as top(1) would show it."""
+    """The CPU and memory usage of a target, as top(1) would show it.
+
+    The /proc collector emits one per live target, normally once a second.
+    """
 
     time: float
     label: str
@@ -24,8 +31,11 @@ class ProcessUsage(Struct, frozen=True):
     cpu_percent: float | None
     """Percent of one core since the previous reading, or None for the first reading."""
     rss: int
+    """The current resident set size in bytes."""
     threads: int
+    """The current number of threads."""
     status: str
+    """The state of the process, such as "stopped", or `FROZEN`."""
 
 
 class ThreadActivity(Struct, frozen=True):
@@ -37,7 +47,7 @@ class ThreadActivity(Struct, frozen=True):
 
     tid: int
     name: str
-    """Empty for a quiet thread, whose name is not read again."""
+    """The thread's name. It is empty for one of many idle threads, whose name is not read again."""
     cpu_seconds: float
     run_queue_seconds: float
     """The time spent runnable but waiting for a CPU."""
@@ -82,17 +92,18 @@ class MemoryActivity(Struct, frozen=True):
     headroom: int | None = None
     """The bytes left until ``nearest_limit``. It is read only while the process grows."""
     nearest_limit: MemoryLimit = MemoryLimit.HOST
+    """The limit that the process would reach first if it kept growing."""
     malloc_heap: int | None = None
     """The size of malloc's main heap, which brk(2) extends. It is read along with ``headroom``."""
     lowest_rss: int | None = None
-    """The least that polls found during the interval. They run only while ``rss`` changes."""
+    """The lowest ``rss`` that polls found in the interval. They run only while ``rss`` changes."""
 
 
 class HeapActivity(Struct, frozen=True):
     """The heap of a JVM, according to its performance counters."""
 
     old_bytes: int
-    """The least that any poll found in use in the old generation."""
+    """The fewest bytes in use in the old generation that any poll of the interval found."""
     max_old_bytes: int
     """The size to which the old generation may grow."""
     full_collections: int
@@ -108,7 +119,7 @@ class IoActivity(Struct, frozen=True):
     calls: int | None = None
     """Read and write system calls, on any kind of file descriptor."""
     total_bytes: int | None = None
-    """The bytes that these calls transferred."""
+    """The bytes that the read and write system calls transferred."""
     disk_read_bytes: int = 0
     """Bytes read from disk, as opposed to the page cache."""
     disk_written_bytes: int | None = None
@@ -123,7 +134,7 @@ class ChildActivity(Struct, frozen=True):
     """The child processes of a process."""
 
     started: int = 0
-    """New children. Without perf, most short-lived ones are missed."""
+    """The number of new children. Without perf, most short-lived ones are missed."""
     cpu_seconds: float = 0.0
     present_seconds: float = 0.0
     """The time in which the process had a child, estimated from polls while it was waiting."""
@@ -135,17 +146,17 @@ class InboundActivity(Struct, frozen=True):
     polls: int = 0
     """How many times kvtop polled the sockets. It stays 0 if the process does not listen."""
     polls_with_backlog: int = 0
-    """How many of these polls found unaccepted connections or unread requests."""
+    """How many of the ``polls`` found unaccepted connections or unread requests."""
     slow_clients: int = 0
     """The number of clients that were waiting for a slow response at the same time."""
     slow_latency: float = 0.0
-    """The mean number of seconds of those waits that had ended by the next poll, or 0."""
+    """The mean wait in seconds of the slow clients that were answered by the next poll, or 0."""
     packets_received: int = 0
-    """Data packets from clients. They show that it has some, but not how many requests."""
+    """Data packets from clients. They show that there are clients, but not how many requests."""
     dropped_connections: int = 0
     """Connections that did not fit into the accept queue."""
     has_unix_listener: bool = False
-    """Whether it listens on a Unix socket. Polls see nothing of the clients there."""
+    """Whether the process listens on a Unix socket. Polls see nothing of the clients there."""
 
 
 class OutboundActivity(Struct, frozen=True):
@@ -164,10 +175,10 @@ class OutboundActivity(Struct, frozen=True):
     pending_calls: int = 0
     """The number of connections that were waiting for ``upstream`` at the same time."""
     packets_sent: int = 0
-    """Data packets to servers. They show that it makes calls, but not how many."""
+    """Data packets to servers. They show that the process makes calls, but not how many."""
     bytes_received: int = 0
     new_connections: int = 0
-    """Most short-lived connections are missed, along with their packets."""
+    """The connections opened to servers. Most short-lived ones are missed, with their packets."""
     unresponsive_server: str = ""
     """A server that accepts no connections, or whose response the process stopped waiting for."""
     cannot_connect: bool = False
@@ -177,7 +188,11 @@ class OutboundActivity(Struct, frozen=True):
 
 
 class ProcessActivity(Struct, frozen=True):
-    """Everything that one process did in the ``interval`` seconds before ``time``."""
+    """Everything that one process did in the ``interval`` seconds before ``time``.
+
+    The /proc collector emits one per target, except for kvtop's own load generators. It does so
+    once a second, more often at the start, and as rarely as every 15 s if reading is expensive.
+    """
 
     time: float
     interval: float
@@ -186,6 +201,7 @@ class ProcessActivity(Struct, frozen=True):
     threads: tuple[ThreadActivity, ...] = ()
     """The busiest threads, followed by one entry for all others."""
     thread_count: int = 1
+    """The current number of threads."""
     threads_started: int | None = None
     """New threads, or None without perf."""
     cpu: CpuActivity = CpuActivity()
@@ -203,8 +219,9 @@ class ProcessActivity(Struct, frozen=True):
     is_deadlocked: bool = False
     """Whether `lock_holder` waits for a lock itself, as all other transactions do."""
     heap: HeapActivity | None = None
+    """The Java heap, or None unless the process is a JVM whose counters can be read."""
     is_idle_in_transaction: bool = False
-    """Whether it is a database's session whose client has left a transaction open, at ``time``."""
+    """Whether the process is a database session whose client has left a transaction open."""
 
     @property
     def run_queue_length(self) -> float:
@@ -213,7 +230,10 @@ class ProcessActivity(Struct, frozen=True):
 
 
 class UpstreamActivity(Struct, frozen=True):
-    """The counters of a process that is no target, but that the targets' slow requests wait for."""
+    """The counters of a process that is no target, but that the targets' slow requests wait for.
+
+    `kvtop.collectors.proc.upstreams` emits one per such process, every 1 to 10 s.
+    """
 
     time: float
     process: ProcessActivity
@@ -222,7 +242,8 @@ class UpstreamActivity(Struct, frozen=True):
 class MachineActivity(Struct, frozen=True):
     """The load on the whole machine in one interval. Rates are per second, and sizes in bytes.
 
-    The fields from ``memory_total`` on are measured only if the machine itself is the target.
+    The /proc collector emits this about once a second. If the machine itself is the target, the
+    machine collector does so instead. Only then are the fields from ``memory_total`` on measured.
     """
 
     time: float
@@ -236,6 +257,7 @@ class MachineActivity(Struct, frozen=True):
     It is looked up only while the CPUs are saturated.
     """
     top_program_cores: float = 0.0
+    """The mean number of CPUs that ``top_program`` used."""
     steal_cores: float = 0.0
     """CPUs that this virtual machine wanted but did not get from the hypervisor."""
     swap_in_rate: float = 0.0
@@ -249,31 +271,37 @@ class MachineActivity(Struct, frozen=True):
     iowait_cores: float = 0.0
     """CPUs that were idle while a thread waited for a disk. They are not busy."""
     fork_rate: float = 0.0
-    """New processes and threads."""
+    """New processes and threads per second."""
     context_switch_rate: float = 0.0
 
     memory_total: int = 0
     memory_used: int = 0
-    """What is not available to new programs, as free(1) counts it."""
+    """The bytes that are not available to new programs, as free(1) counts them."""
     memory_cached: int = 0
     swap_used: int = 0
     disk: str = ""
     """The name of the busiest disk."""
     disk_busy_share: float = 0.0
-    """For how much of the time that disk had a request: the %util of iostat(1)."""
+    """The share of the time (0..1) in which ``disk`` had a request: the %util of iostat(1)."""
     disk_read_rate: float = 0.0
+    """Bytes per second read from all disks."""
     disk_write_rate: float = 0.0
-    """Like ``disk_read_rate``, of all disks."""
+    """Bytes per second written to all disks."""
     receive_rate: float = 0.0
+    """Bytes per second received from the network."""
     send_rate: float = 0.0
+    """Bytes per second sent to the network."""
     link_rate: float = 0.0
-    """What the interfaces can carry in each direction; 0 if they do not tell."""
+    """The bytes per second that the interfaces can carry in each direction; 0 if unknown."""
     own_cores: float = 0.0
     """The part of ``busy_cores`` that kvtop and its helpers use. They belong to no service."""
     services: tuple[ServiceActivity, ...] = ()
-    """Those that were active, are new or have changed. All others were idle."""
+    """The services (programs with their workers) that were active, are new or have changed. All
+    others were idle."""
     ended_services: tuple[int, ...] = ()
+    """The main PIDs of the services that have ended since the previous event."""
     lists_all_services: bool = False
+    """Whether ``services`` includes the idle ones, so that any service not listed has ended."""
 
     @property
     def user_cores(self) -> float:
@@ -282,12 +310,16 @@ class MachineActivity(Struct, frozen=True):
 
 
 class Overhead(Struct, frozen=True):
-    """The resources that kvtop itself uses. Percentages are of one core."""
+    """The resources that kvtop itself uses. Percentages are of one core.
+
+    The /proc collector emits this along with `ProcessUsage`, normally once a second.
+    """
 
     time: float
     cpu_percent: float
     """The total, including perf and the runtime sampler."""
     rss: int
     perf_cpu_percent: float
+    """The part of ``cpu_percent`` that the perf processes use."""
     sampler_cpu_percent: float = 0.0
-    """The runtime sampler's share, averaged over the last minute."""
+    """The CPU use of the helper that reads runtimes' stacks, averaged over the last minute."""

@@ -1,4 +1,9 @@
-"""Stack samples, statistics about the streams that carry them, and counter readings."""
+"""Stack samples, statistics about the streams that carry them, and counter readings.
+
+Samples come from perf, and from *runtime samplers*, which read the stacks of a language such as
+Python or Java from the process. Both use `StackSample`, and the type of the batch tells them apart.
+A *target* is a profiled process. Points in time are monotonic seconds.
+"""
 
 from __future__ import annotations
 
@@ -55,6 +60,7 @@ class StackSample(NamedTuple):
     tid: int
     comm: str
     event: str
+    """The name of a perf event, or one of `WALL_CLOCK`, `ON_CPU`, `BLOCKED` and `TASKS`."""
     period: int
     """The event count that the sample stands for: nanoseconds for cpu-clock, cycles for cycles."""
     stack: int
@@ -62,7 +68,10 @@ class StackSample(NamedTuple):
 
 
 class SampleBatch(Struct, frozen=True):
-    """On-CPU samples from ``perf record``."""
+    """On-CPU samples from ``perf record``.
+
+    The perf collector emits a batch whenever it has parsed more output of ``perf script``.
+    """
 
     samples: tuple[StackSample, ...]
 
@@ -72,6 +81,9 @@ class RuntimeSampleBatch(Struct, frozen=True):
 
     A sample's ``period`` is the nanoseconds of the thread's time that it stands for. Sampling rates
     vary, so shares must be weighted by the period.
+
+    The runtime sampler emits a batch about five times a second. The collector of asynchronous tasks
+    emits one per poll, at most twice a second.
     """
 
     samples: tuple[StackSample, ...]
@@ -81,13 +93,20 @@ class WaitBatch(Struct, frozen=True):
     """Native stacks of blocked threads. Each stands for ``period`` nanoseconds up to ``time``.
 
     A long wait is reported in several consecutive samples.
+
+    The /proc collector finds the waits, and reports about once a second. Either it or the perf
+    collector emits the batch, once the addresses have been given names.
     """
 
     samples: tuple[StackSample, ...]
 
 
 class UpstreamBatch(Struct, frozen=True):
-    """Samples of the servers that the targets wait for, from perf and from runtimes."""
+    """Samples of the servers that the targets wait for, from perf and from runtimes.
+
+    `kvtop.session.upstreams` emits one in place of each batch from such a server's collectors, so
+    that these samples stay out of the targets' profiles.
+    """
 
     samples: tuple[StackSample, ...]
 
@@ -129,6 +148,7 @@ class StackIssue(Struct, frozen=True):
 
     kind: StackIssueKind
     object: str
+    """The binary, library or perf map that causes the problem."""
     samples: int
     """The number of affected samples since the stream started, or that of lost records."""
     cause: str
@@ -144,12 +164,15 @@ class StackIssue(Struct, frozen=True):
 
 
 class PipelineStats(Struct, frozen=True):
-    """The state of perf's sample stream. Counts are cumulative since the stream started."""
+    """The state of perf's sample stream. Counts are cumulative since the stream started.
+
+    The perf collector emits this once a second, and when the stream ends.
+    """
 
     time: float
     samples: int
     lost: int
-    """Records of any kind: samples, but also new mappings, threads and exits."""
+    """The number of lost records of any kind: samples, but also mappings, threads and exits."""
     truncated: int
     """Stacks that do not reach their thread's entry point."""
     unsymbolized: int
@@ -159,7 +182,9 @@ class PipelineStats(Struct, frozen=True):
     event: str
     """All sampled events in one string, for display."""
     frequency: int
+    """The sampling rate in Hz, unless ``period`` is set."""
     call_graph: str
+    """How stacks are unwound, as in perf's ``--call-graph``."""
     stack_issues: tuple[StackIssue, ...] = ()
     """The causes of bad stacks, most frequent first."""
     copied_bytes: int = 0
@@ -173,7 +198,7 @@ class PipelineStats(Struct, frozen=True):
     sampled_seconds: float = 0.0
     """For how long the current stream has been sampling."""
     records: int = 0
-    """Those of any kind that have arrived. It is 0 in older recordings."""
+    """The number of records of any kind that have arrived. It is 0 in older recordings."""
 
     @property
     def all_records(self) -> int:
@@ -187,15 +212,21 @@ class PipelineStats(Struct, frozen=True):
 
 
 class CounterReading(Struct, frozen=True):
-    """How often a perf event occurred for one target in one interval."""
+    """How often a perf event occurred for one target in one interval.
+
+    The ``perf stat`` collector emits one per target and event, by default twice a second.
+    """
 
     time: float
     interval: float
+    """The length of the interval in seconds. It ends at ``time``."""
     label: str
+    """The name of the target, such as "node0" or "nginx(42)"."""
     event: str
     value: float | None
     """The count (milliseconds for task-clock), or None if the event was not counted."""
     unit: str
+    """The unit as ``perf stat`` prints it, such as "msec"; empty for a plain count."""
     supported: bool = True
     """False if the machine does not have this event at all."""
     running: float = 1.0

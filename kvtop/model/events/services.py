@@ -1,11 +1,15 @@
-"""Services: the processes that a user thinks of as one program."""
+"""Services: the processes that a user thinks of as one program.
+
+These types are parts of `MachineActivity`. When kvtop watches a whole machine, the machine
+collector emits that about once a second.
+"""
 
 from __future__ import annotations
 
 from msgspec import Struct
 
 MACHINE_COLLECTOR = "machine"
-"""The collector that measures services. Its status says what this user may not see."""
+"""The name of the collector that measures services. Its status says what this user may not see."""
 
 
 class Service(Struct, frozen=True):
@@ -19,18 +23,18 @@ class Service(Struct, frozen=True):
     pid: int
     """The main process. It identifies the service."""
     pids: tuple[int, ...]
-    """All of its processes, the main one first."""
+    """All processes of the service, the main one first."""
     command: str = ""
     """The command line of the main process."""
     user: str = ""
     ports: tuple[int, ...] = ()
-    """The TCP ports on which it listens, as far as this user may see them."""
+    """The TCP ports on which the service listens, as far as kvtop's user may see them."""
     unit: str = ""
-    """Its systemd unit."""
+    """The service's systemd unit, if it has one."""
     container: str = ""
-    """The name of its container, or else the short ID."""
+    """The name of the service's container, or else the short ID; empty outside of a container."""
     started: float = 0.0
-    """Of the main process, in seconds since boot. It tells apart the users of one PID."""
+    """When the main process started, in seconds since boot. It reveals the reuse of a PID."""
 
 
 class ServiceActivity(Struct, frozen=True):
@@ -38,37 +42,41 @@ class ServiceActivity(Struct, frozen=True):
 
     service: Service
     memory: int = 0
-    """Resident now. What its processes share with each other counts only once."""
+    """The bytes that are resident now. What the service's processes share counts only once."""
     private_memory: int = 0
-    """The part that is neither shared nor backed by files."""
+    """The part of ``memory`` that is neither shared nor backed by files."""
     has_io: bool = True
-    """Whether this user may see its disk I/O and its sockets."""
+    """Whether kvtop's user may see the service's disk I/O and sockets."""
     cpu_cores: float = 0.0
+    """The mean number of CPUs that the service used."""
     exited_cores: float = 0.0
     """The part of ``cpu_cores`` that was used by processes which have exited."""
     busiest_thread_share: float = 0.0
-    """For how much of the time one thread ran or waited for a CPU. It is 0 below 0.1 cores."""
+    """The share of the time in which the busiest thread ran or waited for a CPU. It is 0 for a
+    service that uses less than 0.1 cores."""
     disk_read_rate: float = 0.0
     disk_write_rate: float = 0.0
-    """Writes count when they reach the page cache. Small ones are estimated."""
+    """Bytes written per second, counted at the page cache. Small writes are estimated."""
     tcp_rate: float = 0.0
-    """Bytes to and from other hosts. Short connections are missed."""
+    """Bytes per second to and from other hosts. Short connections are missed."""
     start_rate: float = 0.0
-    """New processes. They are seen only if perf samples the whole machine."""
+    """New processes per second. They are seen only if perf samples the whole machine."""
     throttled_share: float = 0.0
-    """The periods in which its cgroup ran out of quota, if it is the busiest service there."""
+    """The share of the periods in which the cgroup ran out of CPU quota. It is set only for the
+    busiest service of the cgroup."""
     quota_cores: float = 0.0
+    """The CPU quota of the service's cgroup, or 0 if none is known."""
     brief_pids: tuple[int, ...] = ()
-    """Its processes that perf has sampled, but that have exited."""
+    """The service's processes that perf has sampled, but that have exited."""
 
     @property
     def disk_rate(self) -> float:
-        """Reads and writes together."""
+        """The bytes per second of disk reads and writes together."""
         return self.disk_read_rate + self.disk_write_rate
 
     @property
     def is_idle(self) -> bool:
-        """Whether it used nothing but memory."""
+        """Whether the service used nothing but memory."""
         return not (
             self.cpu_cores or self.disk_rate or self.tcp_rate or self.start_rate or self.brief_pids
         )

@@ -1,4 +1,8 @@
-"""Events about the run itself: timeline markers, log lines and the health of data sources."""
+"""Events about the run itself: timeline markers, log lines and the health of data sources.
+
+A *collector* reads one data source, such as perf or /proc. A *target* is a profiled process. Times
+are monotonic seconds.
+"""
 
 from __future__ import annotations
 
@@ -7,6 +11,7 @@ from enum import StrEnum
 from msgspec import Struct
 
 ALL_EXITED = "Every profiled process has exited."
+"""The reason that a collector gives when it has no target left."""
 
 TARGETS = "targets"
 """The name of the collector that follows the targets. It is degraded if some are left out."""
@@ -26,14 +31,18 @@ class MarkerKind(StrEnum):
     NOTE = "note"
     PARTITION = "partition"
     HEAL = "heal"
+    """A network partition has ended."""
     SLOW_DISK = "slow disk"
     DISK_RESTORED = "disk restored"
     LOAD = "load"
+    """The rate of kvtop's load generators was changed."""
     HOTSPOT = "hotspot"
+    """kvtop has made a node of its own store waste CPU time in one function."""
     HOTSPOT_REMOVED = "hotspot removed"
     TUNING = "tuning"
+    """A setting of kvtop's own store was changed."""
     OOM_KILL = "oom kill"
-    """The host's count of such kills has risen as a target exited. Whom it hit is not known."""
+    """The host's count of OOM kills has risen as a target exited. Who was killed is not known."""
 
 
 class OomKill(Struct, frozen=True):
@@ -43,11 +52,15 @@ class OomKill(Struct, frozen=True):
     is_of_cgroup: bool
     """Whether a cgroup was at its limit. Otherwise the host had no memory left."""
     limit: int = 0
-    """That limit in bytes; 0 if unknown."""
+    """The cgroup's memory limit in bytes; 0 if unknown."""
 
 
 class Marker(Struct, frozen=True):
-    """Something that happened at one moment, shown on charts and in the timeline."""
+    """Something that happened at one moment, shown on charts and in the timeline.
+
+    Whoever notices or causes it emits the marker, once: the watcher of the targets for an exit, the
+    perf collector for a gap, and a cluster's supervisor for an injected fault, for example.
+    """
 
     time: float
     kind: MarkerKind
@@ -57,13 +70,18 @@ class Marker(Struct, frozen=True):
     signal: str = ""
     """The name of the fatal signal, if this is an OOM kill or the unexpected exit of a child."""
     oom_kill: OomKill | None = None
+    """What the kernel has logged, if the marker is for a process that the OOM killer ended."""
 
 
 class LogLine(Struct, frozen=True):
-    """A line of output from a target or from kvtop."""
+    """A line of output from a target or from kvtop.
+
+    Any collector, and the session itself, emits one whenever there is a line to log.
+    """
 
     time: float
     source: str
+    """The name of the target, or of the part of kvtop, that the line is from."""
     level: str
     """One of "debug", "info", "warning" and "error"."""
     text: str
@@ -75,9 +93,11 @@ class Health(StrEnum):
     STARTING = "starting"
     OK = "ok"
     DEGRADED = "degraded"
+    """The collector delivers data, but some is missing or of lower quality."""
     STALE = "stale"
-    """It has delivered nothing although it should have."""
+    """The collector has delivered nothing although it should have."""
     UNAVAILABLE = "unavailable"
+    """The collector cannot work. The run goes on without it."""
 
     @property
     def is_problem(self) -> bool:
@@ -86,7 +106,11 @@ class Health(StrEnum):
 
 
 class CollectorStatus(Struct, frozen=True):
-    """The health of a collector."""
+    """The health of a collector.
+
+    A collector emits this when it starts and when its health changes. The session does so for one
+    that has failed or gone silent. Each status replaces the collector's previous one.
+    """
 
     time: float
     collector: str
@@ -94,7 +118,7 @@ class CollectorStatus(Struct, frozen=True):
     reason: str = ""
     """What is wrong, unless the collector is healthy. Without a `fix`, it may also give advice."""
     fix: str = ""
-    """What to do about it: an imperative in lower case."""
+    """What the user can do about the problem, as an imperative in lower case."""
     truncated_in: str = ""
     """If the problem is that most stacks are truncated, the `StackIssue.object` to blame."""
 

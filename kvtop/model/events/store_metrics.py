@@ -1,4 +1,8 @@
-"""What stands out on the page of metrics that a cluster's member serves."""
+"""What stands out on the page of metrics that a cluster's member serves.
+
+A store such as etcd serves many Prometheus series. kvtop compares each with its own past and with
+the other members, and keeps only the *differences*: the series that are much higher than usual.
+"""
 
 from __future__ import annotations
 
@@ -7,9 +11,9 @@ from enum import StrEnum
 from msgspec import Struct
 
 MAX_DIFFERENCES = 12
-"""Of one member. With their help texts, they fill a screen."""
+"""The most differences that are kept for one member. With their help texts, they fill a screen."""
 MAX_METHODS = 64
-"""etcd has about 45."""
+"""The most RPC methods in `NodeMetrics.call_rates`. etcd has about 45."""
 
 
 class Derivation(StrEnum):
@@ -18,11 +22,11 @@ class Derivation(StrEnum):
     RATE = "rate"
     """A counter's increase per second."""
     GROWTH = "growth"
-    """The same for a gauge that keeps rising. Many gauges are really counters."""
+    """The increase per second of a gauge that keeps rising. Many gauges are really counters."""
     LEVEL = "level"
     """A gauge's value."""
     MEAN = "mean"
-    """Of the new observations of a histogram or a summary."""
+    """The mean of the new observations of a histogram or a summary."""
     TOTAL = "total"
     """The value of a counter whose events are too rare for a rate."""
 
@@ -31,8 +35,9 @@ class Reference(StrEnum):
     """What a series is compared with."""
 
     BEFORE = "before"
+    """The same series earlier in the run."""
     SINCE_START = "since_start"
-    """Its mean from the start of the process until kvtop first read it."""
+    """The mean of the series from the start of the process until kvtop first read it."""
     PEERS = "peers"
     """The highest value among the other members."""
 
@@ -42,30 +47,38 @@ class MetricDifference(Struct, frozen=True):
 
     metric: str
     labels: tuple[tuple[str, str], ...]
+    """The name and the value of each Prometheus label of the series."""
     measure: Derivation
     value: float
+    """The current number, derived from the series as ``measure`` says."""
     usual: float
+    """The number that ``value`` is compared with. ``reference`` says where it is from."""
     reference: Reference
     score: float
-    """Roughly how many times higher it is. It serves only for sorting."""
+    """Roughly how many times higher than usual the value is. It serves only for sorting."""
     is_symptom: bool = False
-    """Whether it measures waiting or failing, which any trouble raises."""
+    """Whether the series measures waiting or failing, which any problem raises."""
     help: str = ""
+    """The metric's HELP text on the page."""
     node: str = ""
 
     @property
     def rank(self) -> tuple[bool, float, int]:
-        """The key that sorts the most telling one first."""
+        """A sort key: possible causes before symptoms, and then the highest score first."""
         return self.is_symptom, -self.score, -len(self.labels)
 
 
 class NodeMetrics(Struct, frozen=True):
-    """One comparison of a node's metrics. It is made only during a trouble, or for a view."""
+    """One comparison of the metrics of the node called ``name``.
+
+    The cluster collector emits this about every two seconds, but only while the cluster has a
+    problem or a view shows the metrics.
+    """
 
     time: float
     name: str
     differences: tuple[MetricDifference, ...] = ()
-    """The most telling first."""
+    """The series that are much higher than usual, sorted by `MetricDifference.rank`."""
     call_rates: tuple[tuple[str, float], ...] = ()
     """The calls per second of each method, including those of kvtop."""
     is_compared: bool = True

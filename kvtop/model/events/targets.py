@@ -1,4 +1,7 @@
-"""The processes that kvtop profiles."""
+"""The *targets*, which are the processes that kvtop profiles, and the end of a command it ran.
+
+Points in time are monotonic seconds.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +17,7 @@ class Role(StrEnum):
     FOLLOWER = "follower"
     CANDIDATE = "candidate"
     CLIENT = "client"
+    """A stress client: one of kvtop's own load generators for a cluster."""
     OTHER = "other"
     UNKNOWN = "unknown"
 
@@ -26,20 +30,25 @@ class Target(Struct, frozen=True):
     pid: int
     role: Role
     command: str = ""
+    """The command line of the process, if it is known."""
     python_frames: bool = False
-    """Whether it names its Python functions to perf, under ``-X perf``."""
+    """Whether the process names its Python functions to perf, under ``-X perf``."""
     parent: int | None = None
-    """The target that this one descends from, and whose counters therefore include it."""
+    """The PID of the target that this one descends from, whose perf counters include it."""
     executable: str = ""
     """The program's file name, if it was started through a link with a different name."""
     started_as: str = ""
-    """The name of that link."""
+    """The name of the link through which ``executable`` was started, if there was one."""
     is_prior_child: bool = False
-    """Whether it descends from a selected process, and was running before kvtop attached."""
+    """Whether the process descends from a selected one, and was running before kvtop attached."""
 
 
 class TargetsChanged(Struct, frozen=True):
-    """The complete set of live targets, sent after a start, exit, restart or election."""
+    """The complete set of live targets, sent after a start, exit, restart or election.
+
+    It comes from whoever chooses the targets: the session at its start, and then the watcher of the
+    process tree, a cluster's supervisor, or the machine collector.
+    """
 
     time: float
     targets: tuple[Target, ...]
@@ -54,6 +63,8 @@ class TargetsChanged(Struct, frozen=True):
 class CommandExit(Struct, frozen=True):
     """The end of the command that kvtop started. There is none if kvtop stopped the command.
 
+    `kvtop.collectors.command` emits this once, when the command has exited.
+
     The CPU times are those that time(1) reports: of the command, and of all descendants that were
     waited for (wait4(2)).
     """
@@ -66,17 +77,19 @@ class CommandExit(Struct, frozen=True):
     user_seconds: float
     system_seconds: float
     cpus: int
-    """How many CPUs it was allowed to run on."""
+    """How many CPUs the command was allowed to run on."""
     signal: str = ""
     """The name of the signal that killed the command, or "" if it exited by itself."""
     peak_rss: int | None = None
-    """In bytes, of the largest process. None if it is below kvtop's own, which then hides it."""
+    """The peak resident bytes of the largest process. None if that is below kvtop's own, which then
+    hides it."""
     disk_read_bytes: int | None = None
     disk_written_bytes: int | None = None
     kvtop_seconds: float = 0.0
     """The CPU time of kvtop and its helpers during the run; 0 if that was not measured."""
     busy_seconds: float = 0.0
-    """The same for everything on the command's CPUs, the command and kvtop included."""
+    """The CPU time of everything on the command's CPUs during the run, the command and kvtop
+    included; 0 if that was not measured."""
 
     @property
     def wall_seconds(self) -> float:

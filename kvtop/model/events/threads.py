@@ -1,6 +1,15 @@
 """Observations of threads: when they lived, what state they were in, and what they waited for.
 
 They carry no stacks. A stack sample belongs to the interval of its thread that contains its time.
+
+Collectors report a `KernelState`, which is what they can see. The analysis later derives a
+`ThreadState`, which is what the time means, with the help of the stack:
+
+    KernelState   stack           ThreadState
+    FUTEX         Lock.acquire    LOCK
+    FUTEX         Queue.get       IDLE
+
+Points in time are monotonic seconds.
 """
 
 from __future__ import annotations
@@ -14,7 +23,7 @@ OTHER_THREADS = 0
 QUIET_THREADS = -1
 """The pseudo TID that stands for the sum of a process's `QuietThreads`."""
 _ROUNDING_SECONDS = 2e-6
-"""Recordings have whole microseconds."""
+"""The tolerance when durations are compared. Recordings have whole microseconds."""
 
 
 class KernelState(StrEnum):
@@ -22,7 +31,7 @@ class KernelState(StrEnum):
 
     RUNNING = "running"
     RUNNABLE = "runnable"
-    """It waits for a CPU."""
+    """The thread is in the run queue, waiting for a CPU."""
     MUTEX = "mutex"
     """A contended pthread mutex."""
     UNINTERRUPTIBLE = "uninterruptible"
@@ -32,7 +41,7 @@ class KernelState(StrEnum):
     FUTEX_TIMED = "futex with timeout"
     """A condition variable with a timeout."""
     GIL = "gil"
-    """A futex inside CPython's global interpreter lock. Only its sampler can tell."""
+    """A futex inside CPython's global interpreter lock. Only the Python sampler can tell."""
     SYNC = "sync"
     """fsync, fdatasync and similar calls."""
     DISK = "disk"
@@ -43,16 +52,17 @@ class KernelState(StrEnum):
     SLEEP = "sleep"
     FILE_LOCK = "file lock"
     CHILD = "child"
-    """The exit or the output of a child process."""
+    """A wait for the exit or the output of a child process."""
     PEER = "peer"
-    """A response on a connection that the process opened."""
+    """A wait for a response on a connection that the process opened."""
     PIPE = "pipe"
-    """Space in a full pipe or socket whose reader is slow."""
+    """A wait for space in a full pipe or socket whose reader is slow."""
     TRANSACTION = "transaction"
     """A database lock that another transaction holds."""
     STOPPED = "stopped"
-    """By a signal or a debugger."""
+    """The thread was stopped by a signal or a debugger."""
     OTHER = "other"
+    """Any other wait, such as in accept(2) or for input."""
     UNOBSERVED = "unobserved"
     """The thread existed, but nothing saw what it did."""
 
@@ -78,15 +88,15 @@ class ThreadState(StrEnum):
     CLIENT = "waits for one client while others queue"
     KERNEL = "is blocked in the kernel"
     INPUT = "waits for input"
-    """Unless a request or a command depends on it, a reading thread is idle."""
+    """The thread blocks in a read that a request or a command depends on. Other reads are idle."""
     TIMER = "waits for a timer"
-    """It waited for something else with a timeout, which was seen to run out."""
+    """The thread waited for something else with a timeout, which was seen to run out."""
     WAITING = "waits"
-    """Nothing shows what for."""
+    """The thread is held up, and nothing shows by what."""
     IDLE = "idle"
-    """It waits for work."""
+    """The thread waits for work, which delays nobody."""
     STOPPED = "is stopped"
-    """By a signal or a debugger."""
+    """The thread was stopped by a signal or a debugger."""
     UNOBSERVED = "not observed"
     """The thread existed, but nothing saw what it did."""
 
@@ -112,6 +122,7 @@ class OnFutex(Struct, frozen=True):
     """A wait on a lock, a condition variable or a semaphore."""
 
     address: int
+    """The virtual address of the futex word in the waiting process."""
 
 
 class OnSocket(Struct, frozen=True):
@@ -164,15 +175,15 @@ class ThreadInterval(Struct, frozen=True):
     state: KernelState
     precision: Precision
     waits_on: WaitObject | None = None
-    """None unless it was seen for this very wait."""
+    """The object of the wait. It is None unless it was seen for this very wait."""
     waker: int = 0
-    """The thread that ended the wait; 0 for a timer or a device, or if it was not seen."""
+    """The TID that ended the wait; 0 for a timer or a device, or if it was not seen."""
     longest_delay: float = 0.0
-    """The longest single wait for a CPU, in a traced, runnable interval."""
+    """The longest single wait for a CPU in seconds, in a traced, runnable interval."""
 
     @property
     def is_sum(self) -> bool:
-        """Whether it adds up several short periods, which fill only a part of its range."""
+        """Whether the interval adds up short periods, which fill only a part of its range."""
         return self.end - self.start - self.seconds > _ROUNDING_SECONDS
 
     @property
@@ -242,7 +253,12 @@ LifeEvent = ThreadStart | ThreadRename | ThreadExit
 
 
 class ThreadObservations(Struct, frozen=True):
-    """What one collector has seen of some threads since its previous report."""
+    """What one collector has seen of some threads since its previous report.
+
+    The BPF scheduler tracer (traced intervals) and the /proc collector (sampled intervals) emit
+    this about once a second. The runtime sampler emits it along with its stacks, and the perf
+    collector as it learns of starts, renames and exits.
+    """
 
     time: float
     intervals: tuple[ThreadInterval, ...] = ()
@@ -250,10 +266,16 @@ class ThreadObservations(Struct, frozen=True):
 
 
 class QuietThreads(Struct, frozen=True):
-    """The threads whose time is only summed from now on. None has stood out after ``since``."""
+    """The threads whose time is only summed from now on, to limit kvtop's overhead.
+
+    A thread is *quiet* while it is one of a crowd that idles in the same wait with the same stack.
+    `kvtop.collectors.quiet_threads` decides once a second. It emits this if the set has changed,
+    and repeats it every 10 s.
+    """
 
     time: float
     since: float
+    """The time since which none of these threads has stood out, by CPU use or by another wait."""
     tids: tuple[int, ...] = ()
     newly_blocked: int = 0
     """How many formerly quiet threads have just turned out to stay in a wait that delays work."""
@@ -265,15 +287,18 @@ class Holder(Struct, frozen=True):
     waiter: int
     """The TID of the thread that waits."""
     pid: int
-    """0 if the owner of a lock no longer exists."""
+    """The process of the holder; 0 if the owner of a lock no longer exists."""
     tid: int = 0
-    """0 if only the process is known."""
+    """The thread of the holder; 0 if only the process is known."""
     name: str = ""
     """The name of the process, which need not be a target."""
 
 
 class WaitHolders(Struct, frozen=True):
-    """The holders that were read for some threads that stay in one wait. It is repeated."""
+    """Who can end the waits of the threads that stay blocked.
+
+    The /proc collector and the runtime sampler emit this about once a second while the waits last.
+    """
 
     time: float
     holders: tuple[Holder, ...]

@@ -22,7 +22,10 @@ class TraceView(StrEnum):
 
     @property
     def has_collector(self) -> bool:
-        """Whether it is recorded only while it is open. Otherwise it reads the timeline."""
+        """Whether the view has its own perf recording, which runs only while the view is open.
+
+        The run-queue view is computed from the thread states that kvtop always collects.
+        """
         return self is not TraceView.RUN_QUEUE
 
 
@@ -52,7 +55,9 @@ class Latency(Struct, frozen=True):
     timed: int
     """The operations that have a duration."""
     total: float
+    """The sum of the durations of the ``timed`` operations, in seconds."""
     longest: float | None
+    """The longest duration in seconds, or None if no operation was timed."""
 
 
 class SyscallRow(Struct, frozen=True):
@@ -62,8 +67,9 @@ class SyscallRow(Struct, frozen=True):
     tid: int
     comm: str
     call: str
+    """The name of the system call."""
     file: str
-    """Empty if the call takes no file descriptor, or if the file is unknown."""
+    """The file of the call; empty if it takes no file descriptor, or if the file is unknown."""
     calls: Latency
     errors: tuple[tuple[str, int], ...]
     """The number of failures by errno name, such as EAGAIN."""
@@ -75,7 +81,9 @@ class LockRow(Struct, frozen=True):
     kind: str
     """For example "futex", "mutex", "rwsem read" or "spinlock"."""
     caller: str
+    """The function that asked for the lock."""
     object: str
+    """The binary or library that contains ``caller``."""
     pid: int
     comm: str
     waits: Latency
@@ -93,9 +101,10 @@ class QueueRow(Struct, frozen=True):
     wait_seconds: float
     """The time spent runnable but waiting for a CPU."""
     longest: float | None
-    """The longest single wait was at least this long. This is the only field that needs BPF."""
+    """A lower bound on the longest single wait, in seconds. It is None without BPF."""
     counted_wait_seconds: float = 0.0
-    """The waits before its ``timeslices``, which are counted only between two readings of /proc."""
+    """The run-queue time that belongs to the ``timeslices``, for computing a mean delay. Unlike
+    ``wait_seconds``, both cover only the time between readings of /proc."""
 
 
 class BlockRow(Struct, frozen=True):
@@ -107,7 +116,9 @@ class BlockRow(Struct, frozen=True):
     """The thread that issued the request: the writer, or a kernel thread on its behalf."""
     requests: Latency
     size: int
+    """The total size of the requests in bytes."""
     failed: int
+    """The number of requests that completed with an error."""
 
 
 class MemoryRow(Struct, frozen=True):
@@ -117,6 +128,7 @@ class MemoryRow(Struct, frozen=True):
     """Percent of the total weight of all samples."""
     samples: int
     access: str
+    """Where the data was found, as ``perf mem report`` names it, such as "L1 hit"."""
     symbol: str
     object: str
 
@@ -125,7 +137,11 @@ Row = SyscallRow | LockRow | QueueRow | BlockRow | MemoryRow
 
 
 class TraceReading(Struct, frozen=True):
-    """The current table of one trace view."""
+    """The current table of one trace view.
+
+    While a view is open, its collector emits this once a second, covering the last 10 s. The memory
+    view gets one after each recording of 2 s. The run-queue table is computed on demand instead.
+    """
 
     view: TraceView
     coverage: TraceCoverage
