@@ -1,5 +1,7 @@
-"""Explains the run time of a command that ran to its end.
+"""Explains the run time of a command (``kvtop -- COMMAND``) that ran to its end.
 
-`family` knows who started whom, `critical_path` finds the threads that the run was waiting for,
-and `account` makes an outline of their time.
+1. `family` builds the process tree, and groups the processes into child commands.
+2. `critical_path` finds the thread that the run was waiting for at each moment.
+3. `path_slices` adds stacks to that path.
+4. `account` summarizes the path as a short tree. `time_breakdown` has the types of the result.
 """

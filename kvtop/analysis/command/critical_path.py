@@ -1,5 +1,20 @@
 """Finds the critical path of a command: at each moment, the thread that the run was waiting for.
 
+Take a run of 10 s, in which the main thread joins a worker that runs a child process:
+
+    s        0        2        5                9        10
+    main     | on CPU | joins the worker        | on CPU |
+    worker            | on CPU | waitpid        |
+    child                      | on CPU         |
+    path     | main   | worker | child          | main   |
+
+The result is 3 s of the main thread, 3 s of the worker and 4 s of the child, each by state.
+`kvtop.analysis.command.path_slices` then adds the stacks.
+
+The input is the *family* (the command and its descendants; any other process is a *stranger*), each
+thread's *intervals* (periods in one kernel state, such as a futex wait), and its *slices* (totals
+by state and stack). Slices supply the *cause* of a wait, such as a lock or a join.
+
 The run is cut into short steps. Each step belongs to the main thread. The time in which a thread
 waits for another one is passed on to that one, and so on. The other thread is, in this order:
 
@@ -45,22 +60,26 @@ from kvtop.model.profile.code_origin import CodeOrigin
 from kvtop.model.state.threads import ObservedThread
 
 MAX_STEPS = 200
-"""The order of events within a step is lost, which moves at most 0.5% of the run each time."""
+"""The number of equal steps into which a run is cut. The order of events within a step is lost,
+which moves at most 0.5% of the run each time."""
 MAX_THREAD_STEPS = 400_000
-"""Bounds the work: a run with thousands of threads gets fewer steps."""
+"""The limit on threads times steps, so that a run with thousands of threads gets fewer steps."""
 MAX_UNCERTAIN_SHARE = 0.1
-"""A range with less time outside of its main state is as good as exact."""
+"""A polled time range is as good as exact if less than this share is outside of its main state."""
 MAX_CHAIN_LENGTH = 32
+"""The most threads in a chain in which each one waits for the next."""
 MAX_CANDIDATES = 16
 """A wait is offered to this many of the working threads, the busiest first."""
 MIN_SHARE_OF_STEP = 0.001
-"""A shorter wait is not followed any further."""
+"""A wait that is shorter than this share of a step is not followed any further."""
 MIN_SHARE_AWAITED_ALONE = 0.1
-"""A child that outlived its siblings by less of its life may just have been told to stop."""
+"""The share of its life by which a child must outlive its siblings to count as awaited alone. With
+less, it may just have been told to stop."""
 MIN_SHARE_OF_WORKING_THREADS = 0.5
-"""Threads that compute for less of a step do housekeeping, which no timed wait is polling for."""
+"""The share of a step for which threads must compute to count as working. With less, they do
+housekeeping, which no timed wait is polling for."""
 MAX_SHARE_OF_POLLING_SLEEP = 0.1
-"""One sleep that takes more of the run is a delay in its own right, whoever works meanwhile."""
+"""A single sleep above this share of the run is a delay in itself, whoever works meanwhile."""
 PROCESS_EXIT_SECONDS = 0.002
 """A thread that ends this close to its creator may have been killed instead of joined."""
 
@@ -79,6 +98,7 @@ _MAY_AWAIT_THREAD = (
     ThreadState.SLEEP,
     ThreadState.UNOBSERVED,
 )
+"""The causes of waits that may be passed on to another thread."""
 
 
 class _Dependency(Enum):
@@ -90,39 +110,50 @@ class _Dependency(Enum):
     CERTAIN = auto()
 
 
-class _Doing(Struct, frozen=True):
+class _Activity(Struct, frozen=True):
+    """A state of a thread, with all that decides whether its time is passed on, and to whom."""
+
     state: KernelState
     cause: ThreadState | None
+    """What the kernel state means according to the thread's slices; None if they lack it."""
     dependency: _Dependency
     awaited_tid: int
+    """The thread of the family that ended the wait, or the awaited child; 0 if unknown."""
     may_await_signal: bool
+    """Whether this is an unclassified wait on no known object, which may be for a signal."""
     may_have_unseen_waker: bool
-    """It is a timed wait on a condition, and polls cannot tell whether its timeout ran out."""
+    """Whether this is a timed wait on a condition that was only polled. Polls cannot tell whether
+    its timeout ran out or a thread ended it."""
     is_housekeeping: bool
-    """It is a timed wait on a condition with none of the application's code on its stack."""
+    """Whether this is a timed wait on a condition, without application code on its stack."""
 
 
 class ThreadOnPath(Struct):
     """The part of the run that one thread is responsible for."""
 
     start: float = inf
+    """The start of the first step in which the thread is on the path, in monotonic seconds."""
     end: float = -inf
+    """The end of the last step in which the thread is on the path."""
     seconds: defaultdict[tuple[KernelState, ThreadState | None], float] = field(
         default_factory=lambda: defaultdict(float)
     )
-    """By the observed state, and by its cause if the timeline knows one."""
+    """The thread's time on the path by kernel state, and by its cause if one is known."""
     childless_seconds: float = 0.0
-    """Further time, in which it still waited on a child's pipe although no child was alive."""
+    """Time beyond ``seconds``, in which the thread waited on a child's pipe with no child alive."""
 
 
 class _Step(Struct):
+    """A short time range of the run, with what each thread did in it."""
+
     start: float
     end: float
-    threads: dict[int, defaultdict[_Doing, float]] = field(default_factory=dict)
-    """The seconds of each thread that is alive, by TID."""
+    threads: dict[int, defaultdict[_Activity, float]] = field(default_factory=dict)
+    """The seconds of each live thread, by TID and activity."""
     taken: defaultdict[int, float] = field(default_factory=lambda: defaultdict(float))
-    """How many of them have been offered to the path already."""
+    """The seconds of each thread that have been offered to the path already, by TID."""
     computing: Sequence[int] = ()
+    """The TIDs of the threads that compute, the busiest first; empty if they do so only briefly."""
     occupied: Sequence[int] = ()
     """The threads that are not just waiting for another one."""
 
@@ -149,6 +180,7 @@ def critical_path(
 def _steps(
     timeline: Timeline, family: Family, slices: Mapping[int, Sequence[Slice]]
 ) -> list[_Step]:
+    """Cut the run into steps, and add each thread's intervals to the steps that they overlap."""
     start, end = family.root.start, family.root.end
     bounds = _step_bounds(family, timeline.intervals(family.root.pid, start, end))
     for since, until in sorted(set(_handovers(timeline, family))):
@@ -173,7 +205,7 @@ def _steps(
                 dependency = _Dependency.NONE
             may_await_signal = state is KernelState.OTHER and interval.waits_on is None
             is_on_condition = state is KernelState.FUTEX_TIMED and not sleeps
-            doing = _Doing(
+            activity = _Activity(
                 state,
                 cause,
                 dependency,
@@ -187,7 +219,9 @@ def _steps(
                 overlap = min(step.end, interval.end) - max(step.start, interval.start)
                 if overlap > 0:
                     seconds = step.threads.setdefault(tid, defaultdict(float))
-                    seconds[doing] += interval.seconds * overlap / (interval.end - interval.start)
+                    seconds[activity] += (
+                        interval.seconds * overlap / (interval.end - interval.start)
+                    )
     return steps
 
 
@@ -197,7 +231,9 @@ def _step_bounds(family: Family, of_main_thread: Sequence[ThreadInterval]) -> li
     count = max(1, min(MAX_STEPS, MAX_THREAD_STEPS // max(1, len(family.threads))))
     length = (end - start) / count
     bounds = {start + index * length for index in range(count)} | {end}
-    for (since, until), states in groupby(of_main_thread, lambda one: (one.start, one.end)):
+    for (since, until), states in groupby(
+        of_main_thread, lambda interval: (interval.start, interval.end)
+    ):
         uncertain_seconds = until - since - max(interval.seconds for interval in states)
         if uncertain_seconds > max(length, MAX_UNCERTAIN_SHARE * (until - since)):
             bounds = {time for time in bounds if not since < time < until} | {since, until}
@@ -216,7 +252,9 @@ def _handovers(timeline: Timeline, family: Family) -> Iterator[tuple[float, floa
     for worker in workers:
         intervals = timeline.intervals(worker.tid, root.start, root.end)
         polled = (interval for interval in intervals if interval.precision is Precision.SAMPLED)
-        for (since, until), group in groupby(polled, lambda one: (one.start, one.end)):
+        for (since, until), group in groupby(
+            polled, lambda interval: (interval.start, interval.end)
+        ):
             least = MAX_UNCERTAIN_SHARE * (until - since)
             states = {interval.state for interval in group if interval.seconds > least}
             has_start = bisect_right(starts, since) < bisect_left(starts, until)
@@ -234,7 +272,9 @@ class _Causes:
         observed = {interval.state for interval in intervals}
         self._longest: dict[object, tuple[KernelState, ThreadState | None]] = {}
         self._refined: tuple[KernelState, ThreadState | None] | None = None
-        longest_first = seconds_by(slices, lambda one: (one.channel, one.waits_on, one.state))
+        longest_first = seconds_by(
+            slices, lambda piece: (piece.channel, piece.waits_on, piece.state)
+        )
         for state, waits_on, cause in longest_first:
             for key in state, (state, waits_on), waits_on:
                 self._longest.setdefault(key, (state, cause))
@@ -257,7 +297,10 @@ class _Causes:
 
 
 def _with_wakers(intervals: Sequence[ThreadInterval]) -> Iterator[tuple[ThreadInterval, int]]:
-    """Give all parts of a long wait the waker of the last one."""
+    """Yield each interval with the TID that ended its wait, or 0, the newest interval first.
+
+    A long wait is reported in parts, of which only the last one knows the waker.
+    """
     following, waker = None, 0
     for interval in reversed(intervals):
         if interval.waker or following != (interval.end, interval.state, interval.waits_on):
@@ -267,8 +310,10 @@ def _with_wakers(intervals: Sequence[ThreadInterval]) -> Iterator[tuple[ThreadIn
 
 
 def _dependency(state: KernelState, cause: ThreadState | None, has_waker: bool) -> _Dependency:
+    """Judge whether a thread waits for another one. ``has_waker`` means one of the family."""
     if state in _COMPUTING:
         return _Dependency.NONE
+    # The server that has sent the response is itself a part of the command.
     if cause is ThreadState.UPSTREAM and has_waker:
         return _Dependency.CERTAIN
     if cause is not None and cause not in _MAY_AWAIT_THREAD:
@@ -290,16 +335,20 @@ def _abandoned(timeline: Timeline, family: Family, steps: Sequence[_Step]) -> se
 
     Their process outlived the command, was told to stop, or exited while they were computing.
     """
-    last_doings = {tid: doings for step in steps for tid, doings in step.threads.items()}
+    last_activities = {
+        tid: activities for step in steps for tid, activities in step.threads.items()
+    }
     abandoned = set()
-    for tid, doings in last_doings.items():
+    for tid, activities in last_activities.items():
         thread = family.threads[tid]
         main = family.threads.get(thread.pid, thread)
         if thread.pid != family.root.pid and _is_cut_off(main, family.root.end):
             abandoned.add(tid)
         elif thread is not main and abs(thread.end - main.end) < PROCESS_EXIT_SECONDS:
-            computing = sum(doings[doing] for doing in doings if doing.state in _COMPUTING)
-            was_working = computing >= MIN_SHARE_OF_WORKING_THREADS * sum(doings.values())
+            computing = sum(
+                activities[activity] for activity in activities if activity.state in _COMPUTING
+            )
+            was_working = computing >= MIN_SHARE_OF_WORKING_THREADS * sum(activities.values())
             if was_working and not _awaited_the_exit(timeline, thread):
                 abandoned.add(tid)
     return abandoned
@@ -315,6 +364,7 @@ def _awaited_the_exit(timeline: Timeline, thread: ObservedThread) -> bool:
 
 
 def _is_cut_off(process: ObservedThread, run_end: float) -> bool:
+    """Return whether a process outlived the command, or was ended by a signal such as SIGTERM."""
     if process.has_life_events and process.end > run_end:
         return True
     status = process.wait_status or 0
@@ -322,12 +372,13 @@ def _is_cut_off(process: ObservedThread, run_end: float) -> bool:
 
 
 def _rank_threads(step: _Step) -> None:
+    """Fill in a step's ``computing`` and ``occupied``: the candidates for unexplained waits."""
     computing, occupied = defaultdict[int, float](float), defaultdict[int, float](float)
-    for tid, doings in step.threads.items():
-        for doing, seconds in doings.items():
-            if doing.state in _COMPUTING:
+    for tid, activities in step.threads.items():
+        for activity, seconds in activities.items():
+            if activity.state in _COMPUTING:
                 computing[tid] += seconds
-            if doing.dependency is _Dependency.NONE or doing.state is KernelState.SLEEP:
+            if activity.dependency is _Dependency.NONE or activity.state is KernelState.SLEEP:
                 occupied[tid] += seconds
     if sum(computing.values()) >= MIN_SHARE_OF_WORKING_THREADS * (step.end - step.start):
         step.computing = sorted(computing, key=lambda tid: -computing[tid])[:MAX_CANDIDATES]
@@ -349,79 +400,83 @@ class _Walk:
         }
 
     def assign(
-        self, step: _Step, chain: tuple[int, ...], offered: float, wait: _Doing | None = None
+        self, step: _Step, chain: tuple[int, ...], offered: float, wait: _Activity | None = None
     ) -> float:
         """Offer seconds to the last of a chain of waiting threads. Return how many it explains.
 
         ``wait`` is that of the thread before it in the chain.
         """
         tid = chain[-1]
-        doings = {
-            doing: seconds
-            for doing, seconds in step.threads.get(tid, {}).items()
-            if doing.dependency is _Dependency.NONE or doing.awaited_tid not in chain[:-1]
+        # A wait for a thread earlier in the chain would only lead in a circle.
+        activities = {
+            activity: seconds
+            for activity, seconds in step.threads.get(tid, {}).items()
+            if activity.dependency is _Dependency.NONE or activity.awaited_tid not in chain[:-1]
         }
-        available = sum(doings.values())
+        available = sum(activities.values())
         taken = min(offered, available - step.taken[tid])
         if taken <= 0:
             return 0.0
         step.taken[tid] += taken
         explained = taken
-        for doing, seconds in doings.items():
-            rest = self._pass_on(step, chain, doing, taken * seconds / available)
-            if wait is not None and not _explains(doing, wait):
+        for activity, seconds in activities.items():
+            rest = self._pass_on(step, chain, activity, taken * seconds / available)
+            if wait is not None and not _explains(activity, wait):
                 explained -= rest
             elif rest > 0:
                 own = self.path[tid]
                 own.start, own.end = min(own.start, step.start), step.end
-                if doing.state is KernelState.CHILD and self._is_childless(tid, step):
+                if activity.state is KernelState.CHILD and self._is_childless(tid, step):
                     own.childless_seconds += rest
                 else:
-                    own.seconds[doing.state, doing.cause] += rest
+                    own.seconds[activity.state, activity.cause] += rest
         return explained
 
     def _is_childless(self, tid: int, step: _Step) -> bool:
         process = self._family.members[self._family.threads[tid].pid]
         return process.has_outlived_descendants(step.start, step.end)
 
-    def _pass_on(self, step: _Step, chain: tuple[int, ...], doing: _Doing, seconds: float) -> float:
-        """Return the seconds of a state that no other thread explains."""
-        if doing.dependency is _Dependency.NONE or len(chain) >= MAX_CHAIN_LENGTH:
+    def _pass_on(
+        self, step: _Step, chain: tuple[int, ...], activity: _Activity, seconds: float
+    ) -> float:
+        """Offer a wait to the threads that it may be for. Return the seconds that none explains."""
+        if activity.dependency is _Dependency.NONE or len(chain) >= MAX_CHAIN_LENGTH:
             return seconds
-        for other in self._awaited(step, chain[-1], doing):
+        for other in self._awaited(step, chain[-1], activity):
             if seconds < MIN_SHARE_OF_STEP * (step.end - step.start):
                 break
             if other in step.threads and other not in chain:
-                seconds -= self.assign(step, (*chain, other), seconds, doing)
+                seconds -= self.assign(step, (*chain, other), seconds, activity)
         return seconds
 
-    def _awaited(self, step: _Step, tid: int, doing: _Doing) -> Iterator[int]:
+    def _awaited(self, step: _Step, tid: int, activity: _Activity) -> Iterator[int]:
         """Yield the threads that a thread may be waiting for, the most likely first."""
-        if doing.dependency is _Dependency.POSSIBLE:
-            yield from self._possibly_awaited(step, tid, doing)
+        if activity.dependency is _Dependency.POSSIBLE:
+            yield from self._possibly_awaited(step, tid, activity)
             return
         joined = self._joined[tid]
-        if not doing.awaited_tid or doing.awaited_tid in joined:
+        if not activity.awaited_tid or activity.awaited_tid in joined:
             yield from self._stragglers[tid]
-        yield doing.awaited_tid
+        yield activity.awaited_tid
         yield from joined
         yield from step.computing
-        if doing.state is not KernelState.UNOBSERVED:
+        if activity.state is not KernelState.UNOBSERVED:
             yield from step.occupied
 
-    def _possibly_awaited(self, step: _Step, tid: int, doing: _Doing) -> Iterator[int]:
+    def _possibly_awaited(self, step: _Step, tid: int, activity: _Activity) -> Iterator[int]:
+        """Yield the candidates for a wait that a timer or another program may have ended too."""
         # Threads that were cut off together may well have been waiting for each other.
         unneeded = () if tid in self._abandoned else self._abandoned
-        is_sleep = doing.state is KernelState.SLEEP
+        is_sleep = activity.state is KernelState.SLEEP
         if not is_sleep:  # It may be waiting for SIGCHLD, like timeout(1) until it kills its child.
             for child in self._stragglers[tid]:
-                is_needed = doing.may_await_signal or child not in unneeded
+                is_needed = activity.may_await_signal or child not in unneeded
                 if is_needed and child in self._family.members:
                     yield child
         # A sleep command is not waiting for its siblings.
         if not is_sleep or self._family.created_by(tid):
             yield from (other for other in step.computing if other not in unneeded)
-        if doing.may_have_unseen_waker:
+        if activity.may_have_unseen_waker:
             # xz exits as soon as its worker has finished, which looks as if that was cut off.
             for other in step.computing:
                 thread = self._family.threads[other]
@@ -429,18 +484,21 @@ class _Walk:
                     yield other
 
 
-def _explains(doing: _Doing, wait: _Doing) -> bool:
+def _explains(activity: _Activity, wait: _Activity) -> bool:
     """Return whether what an awaited thread does says more than the wait for it.
 
     A worker that waits for its next job never does. Nor does an idle server loop, if the waiting
     thread shows which call it is held up in, such as ``server.shutdown()``. Nor does a thread such
     as a JVM's idle compiler, which is joined at the exit just like the workers of a pool.
     """
-    if doing.cause is not ThreadState.IDLE or doing.state in (KernelState.SLEEP, KernelState.CHILD):
+    if activity.cause is not ThreadState.IDLE or activity.state in (
+        KernelState.SLEEP,
+        KernelState.CHILD,
+    ):
         return True
-    if doing.is_housekeeping and wait.state in _FUTEXES:
+    if activity.is_housekeeping and wait.state in _FUTEXES:
         return False
-    return doing.state is not KernelState.FUTEX and wait.cause is not ThreadState.THREAD
+    return activity.state is not KernelState.FUTEX and wait.cause is not ThreadState.THREAD
 
 
 def _joined(family: Family, creator: ObservedThread) -> dict[int, ObservedThread]:

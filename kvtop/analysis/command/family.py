@@ -1,7 +1,19 @@
-"""The processes of a command, and the child commands that they belong to.
+"""Builds the process tree of a finished command, and groups its processes into child commands.
 
 A build runs ``cc1plus`` below ``g++`` below ``make`` below ``make``. Its author thinks of that as
 the command ``g++ -c parser.cpp``: the outermost process that does not just run other commands.
+
+    process                    its child command
+    make                       none, because it is the root
+      make -C src              itself; it is a runner, because it starts g++ twice
+        g++ -c parser.cpp      itself
+          cc1plus              g++ -c parser.cpp
+          as                   g++ -c parser.cpp
+        g++ -c lexer.cpp       itself
+
+The *root* is the process that kvtop started, and a *runner* is a process that is better explained
+by the commands that it starts. The input is the forks, execs and exits that were observed. The rest
+of this package uses the `Family` to charge the run time to command lines.
 """
 
 from __future__ import annotations
@@ -18,26 +30,28 @@ from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.state.threads import ObservedThread
 
 MIN_COMMANDS_OF_RUNNER = 4
-"""A compiler driver starts up to three: the compiler, the assembler and the linker."""
+"""A process that starts this many commands is a runner. A compiler driver starts up to three: the
+compiler, the assembler and the linker."""
 MIN_SHARE_BEFORE_EXEC = 0.2
-"""A program with less of its process's life only prepared the one that it executed."""
+"""A program with less than this share of its process's life only prepared the one it executed."""
 MIN_SECONDS_BEFORE_EXEC = 0.25
-"""On a busy host, even a wrapper such as env may wait for a CPU for nearly this long."""
+"""A program that executes another one sooner does not name its process. On a busy host, even a
+wrapper such as env may wait for a CPU for nearly this long."""
 
 
 @dataclass(eq=False, slots=True)
 class FamilyMember:
-    """A process of the command."""
+    """A process of the command. Its times are monotonic seconds, limited to the run."""
 
     pid: int
     start: float
     end: float
     command: str
-    """Its command line, or only its name if that was not seen."""
+    """The process's command line, or only its name if that was not seen."""
     parent: FamilyMember | None = field(default=None, repr=False)
     children: list[FamilyMember] = field(default_factory=list, repr=False)
     command_since: float = -inf
-    """When it last called execve(2), if that was seen."""
+    """When the process last called execve(2), if that was seen."""
 
     @property
     def program(self) -> str:
@@ -51,14 +65,14 @@ class FamilyMember:
 
     @property
     def is_fork(self) -> bool:
-        """Whether it still runs what its parent does, as a subshell or a pool's worker."""
+        """Whether the process still runs its parent's program, as a subshell or a worker does."""
         if self.parent is None or self.command != self.parent.command:
             return False
         # A shell may run a command, and later replace itself with the same one.
         return not self.start <= self.command_since < self.parent.command_since
 
     def has_outlived_descendants(self, start: float, end: float) -> bool:
-        """Return whether it had descendants before a time range, and has none during it."""
+        """Return whether the process had descendants before a time range, and none during it."""
         had_any, unvisited = False, list(self.children)
         while unvisited:
             member = unvisited.pop()
@@ -79,9 +93,9 @@ class Family:
         """``targets`` begins with the command itself, and ``threads`` are oldest first."""
         self.root = FamilyMember(targets[0].pid, run.started_at, run.time, targets[0].command)
         self.program = self.root.program
-        """As the user named it. `root` has what it became, such as a script's interpreter."""
+        """The program as the user named it. `root` has what it became, such as an interpreter."""
         self.members = {self.root.pid: self.root}
-        """By PID. A parent comes before its children."""
+        """The processes by PID. A parent comes before its children."""
         self._add_descendants({target.pid: target for target in targets}, threads)
         self.threads = {thread.tid: thread for thread in threads if thread.pid in self.members}
         self._created = defaultdict[int, list[ObservedThread]](list)
@@ -92,7 +106,7 @@ class Family:
 
     @property
     def samples(self) -> SampleFilter:
-        """Selects the run. It names each thread, so that the timeline merges none of them."""
+        """A filter for the run. It names each thread, so that the timeline merges none of them."""
         pids = frozenset(thread.pid for thread in self.threads.values())
         tids = frozenset([*self.threads, OTHER_THREADS])
         return SampleFilter(self.root.start, self.root.end, pids=pids, tids=tids)
@@ -102,7 +116,9 @@ class Family:
         """What the root replaced itself with after it had run other commands, as a shell does."""
         root = self.root
         children = (child for child in root.children if child.pid in self.commands)
-        if root.command_since < root.end and any(one.end <= root.command_since for one in children):
+        if root.command_since < root.end and any(
+            child.end <= root.command_since for child in children
+        ):
             return FamilyMember(root.pid, root.command_since, root.end, root.command)
         return None
 
@@ -114,7 +130,9 @@ class Family:
 
     def leave_out(self, pids: Collection[int]) -> None:
         """Keep processes off the critical path, so that their time counts for whoever waits."""
-        self.threads = {tid: one for tid, one in self.threads.items() if one.pid not in pids}
+        self.threads = {
+            tid: thread for tid, thread in self.threads.items() if thread.pid not in pids
+        }
 
     def created_by(self, tid: int) -> Sequence[ObservedThread]:
         """Return the threads and processes that a thread has started."""
@@ -123,6 +141,7 @@ class Family:
     def _add_descendants(
         self, targets: dict[int, Target], threads: Sequence[ObservedThread]
     ) -> None:
+        """Add each process below the root to ``members``, with its parent and command line."""
         by_tid = {thread.tid: thread for thread in threads}
         if (main := by_tid.get(self.root.pid)) and main.commands:
             # A poll of /proc reports the same command line again, which is no execve(2).
@@ -148,6 +167,7 @@ class Family:
             parent.children.append(self.members[thread.pid])
 
     def _creator_of(self, thread: ObservedThread) -> int:
+        """Return the TID that created a thread; if unseen, its main thread or parent process."""
         if thread.creator:
             return thread.creator
         if thread.tid != thread.pid:
@@ -170,6 +190,11 @@ def _main_command(process: ObservedThread, end: float, parent: FamilyMember) -> 
 
 
 def _child_commands(parents_first: Sequence[FamilyMember]) -> dict[int, FamilyMember]:
+    """Return the child command of each PID.
+
+    A process joins the command of its parent, unless that is the root or a runner. Then the process
+    is a command of its own, provided that it is more than a fork.
+    """
     runners = _runners(parents_first)
     commands: dict[int, FamilyMember] = {}
     for member in parents_first:
@@ -199,5 +224,6 @@ def _runners(parents_first: Sequence[FamilyMember]) -> set[FamilyMember]:
 
 
 def _are_many(commands: Iterable[FamilyMember]) -> bool:
+    """Return whether some commands make their parent a runner, by number or by repetition."""
     programs = [command.program for command in commands]
     return len(programs) >= MIN_COMMANDS_OF_RUNNER or len(set(programs)) < len(programs)

@@ -1,4 +1,15 @@
-"""Adds stacks to the critical path of a command."""
+"""Adds stacks to the critical path of a command.
+
+The *critical path* says for how long the run waited for each thread, by kernel state, but has no
+stacks. A *slice* is the time of one thread in one state with one stack, and its ``channel`` is the
+kernel state. The path's seconds are divided in the proportions of the matching slices:
+
+    on the path           the thread's slices      result
+    2 s running           3 s running in parse     1.5 s in parse
+                          1 s running in emit      0.5 s in emit
+
+The breakdown of a command's run time and the comparison of two commands both start here.
+"""
 
 from __future__ import annotations
 
@@ -16,11 +27,13 @@ from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.state.run_state import RunState
 
 MIN_SHARE_FOR_OWN_RANGE = 0.05
-"""A thread with less of the path gets the stacks of its whole life, which saves a query."""
+"""A thread with this share of the run gets the stacks from the time in which it was on the path.
+Any other gets the stacks of its whole life, which saves a query."""
 MIN_RUN_SECONDS = 1e-6
+"""A shorter run has no time that could be divided."""
 _FUTEXES = KernelState.FUTEX, KernelState.FUTEX_TIMED
 _STOP_SIGNALS = "SIGINT", "SIGTERM", "SIGKILL", "SIGHUP"
-"""Somebody stopped such a command, so its run time says nothing about its speed."""
+"""The signals by which somebody stops a command. Its run time then says nothing about its speed."""
 
 
 def finished_command(state: RunState) -> Family | None:
@@ -56,7 +69,7 @@ def path_slices(state: RunState, family: Family) -> list[Slice]:
 
 
 def _with_unlisted_threads(path: list[Slice], unlisted: Sequence[Slice]) -> list[Slice]:
-    """Explain open waits by the CPU time of threads that left nothing but samples.
+    """Replace joins and unobserved time by the CPU time of threads that left only samples.
 
     The timeline does not follow every thread of a process that has very many.
     """
@@ -82,7 +95,7 @@ def _slices_during(timeline: Timeline, pid: int, tid: int, part: ThreadOnPath) -
 def _with_stacks(
     pid: int, tid: int, part: ThreadOnPath, sources: Sequence[Sequence[Slice]]
 ) -> Iterator[Slice]:
-    """Spread the seconds of each state over its slices."""
+    """Yield a thread's time on the path as slices, with stacks from ``sources`` (best first)."""
     for (channel, cause), seconds in part.seconds.items():
         stackless = Slice(pid, tid, 1, cause or ThreadState.UNOBSERVED, seconds, channel=channel)
         yield from _spread(stackless, sources)

@@ -1,4 +1,9 @@
-"""Where the run time of a command went."""
+"""The types that say where the wall-clock time of a finished command went.
+
+`kvtop.analysis.command.account` computes a `RunAccount`, and the diagnosis puts it into words. Its
+core is an *outline*: a short tree whose nodes, the *parts*, divide the time of the critical path
+among functions, waits and child commands.
+"""
 
 from __future__ import annotations
 
@@ -11,24 +16,25 @@ from kvtop.analysis.outline.model import Outline, Part
 from kvtop.model.events import ThreadState
 
 MIN_NOTABLE_SECONDS = 0.03
-"""Nobody notices a shorter part, and it has hardly any samples."""
+"""The shortest part that can be blamed. Nobody notices less, and it has hardly any samples."""
 MIN_SAMPLES_TO_CALL_SPREAD = 20
-"""With fewer, a function may have most of the time and yet few of the samples."""
+"""The samples needed to say that no function stands out. With fewer, a function may have most of
+the time and yet few of the samples."""
 
 
 class InChildren(Struct, frozen=True):
     """Time in a child command, or in several that differ only in their operands."""
 
     seconds: float
-    """For how long the run waited for them."""
+    """For how long the run waited for these commands."""
     command: str
     """The command line of the one that the run waited for the longest."""
     spans: tuple[tuple[float, float], ...]
-    """When each one started and ended, in seconds since the start of the run."""
+    """When each command started and ended, in seconds since the start of the run."""
 
     @property
     def lifetime_seconds(self) -> float:
-        """How long they ran in total, whether or not the run was waiting for them."""
+        """How long the commands ran in total, whether or not the run was waiting for them."""
         return sum(end - start for start, end in self.spans)
 
 
@@ -37,12 +43,16 @@ class RunAccount(Struct, frozen=True, dict=True):
 
     program: str
     seconds: float
+    """The wall-clock time from execve(2) to the exit."""
     outline: Outline
-    """In seconds. What it says about a child command is an `InChildren`."""
+    """The division of the run time, in seconds. In the part for a child command, ``category.about``
+    is an `InChildren`."""
     samples: int = 0
+    """The number of stack samples of perf or of the runtime samplers, whichever took more."""
     cores_used: float = 0.0
+    """The command's CPU time per second of run time."""
     run_queue_seconds: float = 0.0
-    """For how long the critical path waited for a CPU, in child commands too, but not for kvtop."""
+    """The critical path's run-queue delay, in child commands too, without what kvtop caused."""
     children: tuple[InChildren, ...] = ()
     """The child commands that ran for a notable time, whether or not the run waited for them."""
     is_mostly_children: bool = False

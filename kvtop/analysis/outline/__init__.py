@@ -1,9 +1,13 @@
-"""The outline: one short tree that says where time goes, from who asked down to what did the work.
+"""Summarizes a profile as an *outline*: a tree of a few rows that says where the time goes.
+
+    60%  on CPU in checkout > render
+    30%  waits for a response in load_cart
+    10%  spread over many small things
 
 1. `call_paths` reduces each stack to the functions and library calls that an outline may name.
-2. `tree` builds the outline from portions of time, each with a stack and a state.
-3. `causes` says which of its parts stand out.
+2. `tree` builds the outline from *portions*: amounts of time, each with a stack and a thread state.
+3. `causes` picks the *parts* (the nodes of the tree) that a diagnosis should blame.
 
-A program, a route, a command and a comparison differ only in their portions. The wording is in
-`kvtop.diagnosis.wording.outline`.
+`model` has the types. The outlines of a program, a route, a command and a comparison differ only in
+their portions. The wording is in `kvtop.diagnosis.wording.outline`.
 """

@@ -1,4 +1,17 @@
-"""Says which parts of an outline explain its time. Nothing else picks a function to blame."""
+"""Picks the parts of an outline that explain its time. Nothing else picks a function to blame.
+
+An *outline* is a short tree that summarizes a profile, and a *part* is one of its nodes. A part
+*stands out* if it is one thing, such as one function or one wait. A *cause* is a part that stands
+out and has at least 20% of the working time, which is the time outside of the run queue:
+
+    75%  on CPU           passed over, because one cause below it has most of its time
+      60%  checkout       passed over for the same reason
+        45%  render       the first cause
+      15%  write_log      too small
+    25%  sleep in poll    the second cause
+
+The diagnosis and the comparison of two runs build their headlines from the first cause.
+"""
 
 from __future__ import annotations
 
@@ -26,9 +39,11 @@ from kvtop.model.profile.stacks import StackTable
 
 
 def causes(outline: Outline) -> list[Part]:
-    """Return the parts that stand out, the largest first. None means that the time is spread."""
-    found = [_responsible_for(each, outline) for each in _causes(outline.parts, outline.working)]
-    distinct = {(part.category, part.chain, part.weight): part for part in found}.values()
+    """Return the causes, the largest first. The list is empty if the time is spread thinly."""
+    responsible = [
+        _responsible_for(cause, outline) for cause in _causes(outline.parts, outline.working)
+    ]
+    distinct = {(part.category, part.chain, part.weight): part for part in responsible}.values()
     return sorted(distinct, key=lambda part: part.weight, reverse=True)
 
 
@@ -44,7 +59,7 @@ def main_path(outline: Outline) -> list[Frame]:
 
 
 def is_spread_out(outline: Outline) -> bool:
-    """Return whether no one thing takes most of the time. Without stacks, that is not known."""
+    """Return whether no one thing takes most of the time; False if there are no stacks to tell."""
     if not any(part.stacks for part in outline.parts):
         return False
     rows = list(shown(outline.parts))  # A function can be in several rows of a route.
@@ -63,15 +78,19 @@ def main_function(
     return next((part.function for part in causes(outline)), None)
 
 
-def _causes(parts: Iterable[Part], whole: float) -> Iterator[Part]:
-    """Prefer a deeper part, unless it is the smaller part of one that stands out."""
+def _causes(parts: Iterable[Part], working: float) -> Iterator[Part]:
+    """Yield the causes in and below some parts. ``working`` is the outline's working time.
+
+    A part that stands out is replaced by the causes below it only if one of them has most of its
+    time, or if they name a function and the part does not.
+    """
     for part in parts:
-        if part.weight < MIN_SHARE_OF_CAUSE * whole:
+        if part.weight < MIN_SHARE_OF_CAUSE * working:
             continue
         is_wait = part.state not in (None, ThreadState.ON_CPU)
         # What the other side of a wait does is no cause in this program.
         own = (child for child in part.children if not is_wait or child.category == part.category)
-        deeper = list(_causes(own, whole))
+        deeper = list(_causes(own, working))
         if part.stands_out and deeper and _is_more_of_the_same(part, deeper[0]):
             deeper = []
         has_most = any(child.weight > part.weight / 2 for child in deeper)
@@ -99,7 +118,7 @@ def _responsible_for(cause: Part, outline: Outline) -> Part:
 
 
 def _contains(part: Part, other: Part) -> bool:
-    return any(each is other for each in walk([part]))
+    return any(descendant is other for descendant in walk([part]))
 
 
 def _can_be_named(function: AppFunction) -> bool:

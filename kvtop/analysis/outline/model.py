@@ -1,4 +1,16 @@
-"""What an outline is made from, and what it consists of."""
+"""The types of an outline, which is a tree of a few rows that says where some time goes.
+
+The input is a list of `Portion`, each an amount of time with a stack and a `TimeCategory`.
+`kvtop.analysis.outline.tree` turns it into an `Outline`, whose nodes are of type `Part`:
+
+    weight   category                  chain
+    6.0      on CPU                    checkout > render
+      4.0    on CPU                      escape              (a child of the part above)
+    3.0      waits for a response      load_cart
+
+A part's *chain* is the functions that nearly all of its time passes through. The *owner* of a stack
+is the function that answers for it: the innermost one of the application, or else of a package.
+"""
 
 from __future__ import annotations
 
@@ -17,37 +29,51 @@ from kvtop.model.profile.frames import Frame
 
 
 class TimeCategory(NamedTuple):
-    """A way to spend time."""
+    """A thread state and its object, such as waiting for a response from postgres.
+
+    Each category with enough time gets its own rows in an outline.
+    """
 
     state: ThreadState
     about: Hashable = None
-    """What tells it from others in its state: a server, a row of a route, a child command."""
+    """What distinguishes categories with the same state: a server, a row of a route's latency
+    table, or a child command. None if the state says everything."""
 
 
 COMPUTING = TimeCategory(ThreadState.ON_CPU)
+"""Ordinary time on a CPU."""
 IMPORTING = TimeCategory(ThreadState.ON_CPU, "imports")
+"""CPU time in which a module is being imported."""
 DELAYED_BY_KVTOP = TimeCategory(ThreadState.RUNNABLE, "kvtop")
+"""The estimated run-queue delay that kvtop's own use of the CPUs has caused."""
 COLLECTING_GARBAGE = TimeCategory(ThreadState.ON_CPU, "garbage")
-"""It has a part only for what is left over. Otherwise it counts for the function that allocates."""
+"""CPU time in a garbage collector. Normally that counts for the function that allocates, so this
+category gets only the collections that no function's part has taken."""
 
 
 class Portion(NamedTuple):
-    """Some time, in any unit that all portions of an outline share."""
+    """An amount of time with one stack and one category: the input of an outline."""
 
     weight: float
+    """The time, in any unit that all portions of an outline share, such as seconds or samples."""
     stack: int | None = None
+    """An ID in the stack table, or None if the time belongs to no known stack."""
     category: TimeCategory = COMPUTING
     samples: float = inf
-    """How many samples it rests on; infinite if it was timed, or if they were not counted."""
+    """The number of samples behind the weight; infinite if the time was measured with a clock, or
+    if the samples were not counted. Too few samples name no function."""
 
 
 def portions_of(counts: Mapping[int, float], category: TimeCategory = COMPUTING) -> list[Portion]:
-    """Return a portion for each stack of some counts."""
+    """Return a portion for each entry of ``counts``, which maps stack IDs to weights."""
     return [Portion(weight, stack, category) for stack, weight in counts.items()]
 
 
 def portions_in(slices: Iterable[Slice]) -> list[Portion]:
-    """Return the seconds of some slices. A wait for a CPU belongs to no function."""
+    """Convert slices (a thread's time in one state with one stack) to portions in seconds.
+
+    Run-queue delay and unobserved time lose their stacks, because no function is to blame for them.
+    """
     groups = defaultdict[tuple[int | None, ThreadState], list[Slice]](list)
     for piece in slices:
         has_place = piece.state not in (ThreadState.RUNNABLE, ThreadState.UNOBSERVED)
@@ -59,7 +85,7 @@ def portions_in(slices: Iterable[Slice]) -> list[Portion]:
 
 
 def _peer_of(state: ThreadState, slices: Iterable[Slice]) -> str | None:
-    """Return the server that a place waits for, or the system call if nothing else is known."""
+    """Return the server that some slices wait for, or the system call of an unexplained wait."""
     if state is ThreadState.WAITING:
         return majority(slices, lambda piece: CALL_NAMES.get(piece.channel))
     if state is not ThreadState.UPSTREAM:
@@ -71,7 +97,10 @@ def _peer_of(state: ThreadState, slices: Iterable[Slice]) -> str | None:
 def spread_over(
     counts: Mapping[int, float], weight: float, category: TimeCategory
 ) -> list[Portion]:
-    """Divide a weight in the proportions of some counts. Without any, it has no stack."""
+    """Divide a weight among stacks in proportion to their sample counts.
+
+    Without any samples, the result is one portion without a stack.
+    """
     total = sum(counts.values())
     if not total:
         return [Portion(weight, None, category)]
@@ -81,52 +110,59 @@ def spread_over(
 
 
 class Part(Struct, frozen=True):
-    """The time of its parent that has one ``category``, or is in the last function of its chain."""
+    """A node of an outline.
+
+    A part has the time of its parent that is of its ``category`` and passes through the last
+    function of its ``chain``. Library calls at the end of a chain only describe that time.
+    """
 
     weight: float
-    """It includes that of its children."""
+    """The part's time, including that of its children, in the unit of the portions."""
     category: TimeCategory | None
-    """None if it is a mixture."""
+    """The category of the part's time, or None if the time is a mixture of several."""
     chain: tuple[AppFunction, ...]
-    """The functions below its parent's that nearly all of its time is in, outermost first."""
+    """The functions that nearly all of the part's time passes through, outermost first. They
+    continue the chain of the parent."""
     children: tuple[Part, ...] = ()
-    """They have no time in common. The first has all the time that matches it, and so on."""
+    """The subdivisions of the part, which have no time in common. Time that matches several
+    children belongs to the first of them."""
     function: AppFunction | None = None
-    """The function to name for it: the owner of most of its time, or else the last of its chain.
-
-    Its total share is what it has in this part, relative to the whole outline.
-    """
+    """The function to name for the part: the owner of most of its time, or else the last of its
+    chain. Its ``total_share`` is its time within this part, as a share of the whole outline."""
     is_in_function: bool = False
-    """Whether `function` is such an owner."""
+    """Whether a single function owns most of the part's time."""
     stands_out: bool = False
-    """Whether it is one thing, as opposed to scaffolding or a mixture of many small things."""
+    """Whether the part is one thing that can be blamed: a function, a loop, imports or a wait. A
+    caller of everything, or a mixture of many small things, does not stand out."""
     calls_back: bool = False
-    """Whether its chain ends in a framework, which passes the time on to the application."""
+    """Whether the chain ends in a framework, which passes the time on to the application."""
     is_remainder: bool = False
-    """Whether its chain's function has considerably more time, in the parts before it."""
+    """Whether the chain's last function has considerably more time, in earlier sibling parts."""
     imported: Frame | None = None
-    """The innermost module that is being imported for most of its time."""
+    """The innermost module that is being imported for most of the part's time."""
     is_shown: bool = True
-    """If not, its children take its place."""
+    """Whether the part gets a row. The children of a hidden part take its place."""
     stacks: Mapping[int, int] = {}
-    """Its weight on each stack, in millionths of the part."""
+    """The part's time by stack ID, in millionths of its weight."""
 
     @property
     def state(self) -> ThreadState | None:
-        """That of its category."""
+        """The thread state of the part's category, or None for a mixture."""
         return None if self.category is None else self.category.state
 
     @property
     def end(self) -> Frame | None:
-        """The last function of its chain."""
+        """The last function of the part's chain, or None if the chain is empty."""
         return self.chain[-1].frame if self.chain else None
 
 
 class Outline(Struct, frozen=True):
-    """Where some time goes. What no part has is spread thinly."""
+    """A tree that says where some time goes. Time in no part is spread over many small things."""
 
     total: float = 0.0
+    """The weight of all portions, whether or not they are in a part."""
     parts: tuple[Part, ...] = ()
+    """The top level of the tree."""
 
     @property
     def working(self) -> float:
