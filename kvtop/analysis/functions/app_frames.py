@@ -7,6 +7,13 @@ application function above it.
 A stack without application code falls back to its library functions, then to the runtime, and then
 to the system's libraries. A program that is itself an installed package therefore still gets
 function names.
+
+    samples   stack                                    function   self   total
+    6         main > checkout > json.loads > memmove   checkout   60%    100%
+    4         main > checkout > price                  price      40%    40%
+
+`AppFunction`, a row on the right, is also how tables and findings throughout kvtop refer to a
+function. *Stack counts* map the IDs of a `StackTable` to weights.
 """
 
 from __future__ import annotations
@@ -35,17 +42,17 @@ class AppFunction(NamedTuple):
     frame: Frame
     """The function, without a line."""
     file: str
-    """Empty if unknown."""
+    """The path of the function's source file; empty if unknown."""
     line: int
     """The line with the most samples; 0 if unknown."""
     self_share: float = 0.0
-    """Includes the callees that are not listed themselves."""
+    """The share of the function's self time, including callees that are not listed themselves."""
     total_share: float = 0.0
-    """Includes all callees."""
+    """The share of the function's time, including all callees."""
     samples: int = 0
     """The weight behind `self_share`."""
     within: str = ""
-    """For an anonymous function in an outline: the name of the function around it."""
+    """The name of the function around an anonymous one. Only the outline of a profile sets it."""
 
     @property
     def symbol(self) -> str:
@@ -113,7 +120,8 @@ def reduced_frames(table: StackTable, stack: int) -> list[Frame]:
         candidates = frames[max(dispatchers, default=0) :]
         return [frame for frame in candidates if code_origin(frame) >= CodeOrigin.ENTRY_POINT]
     if kept and highest_origin < CodeOrigin.LIBRARY:
-        # That is all there is of an interpreter's executable if its code is in a library.
+        # Do not cut the stack off at _start, which is all there is of an interpreter's executable
+        # if its code is in a library.
         if frames[kept[-1]].symbol != "_start":
             frames = frames[: kept[-1] + 1]
         return [frames[_innermost_named_in_user_space(frames)]]
@@ -126,7 +134,11 @@ def _classify(table: StackTable, frame_id: int) -> tuple[CodeOrigin, bool]:
 
 
 def _listed_calls(table: StackTable, stack: int) -> int:
-    """Leave out ``main`` and the like, unless there is nothing else, and outer recursive calls."""
+    """Return the ID of a stack with only the frames that get rows.
+
+    ``main`` and the like are left out unless there is nothing else, and so are the outer calls of a
+    recursion.
+    """
     frames = reduced_frames(table, stack)
     named = [frame for frame in frames if code_origin(frame) is not CodeOrigin.ENTRY_POINT]
     innermost_calls: dict[Frame, int] = {}

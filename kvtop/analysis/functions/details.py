@@ -1,4 +1,15 @@
-"""One function's time, callers, callees and lines, for its screen and for ``--function``."""
+"""One function's time, callers, callees and lines, for its screen and for ``--function``.
+
+For the function ``price``:
+
+    samples   stack
+    6         checkout > price, line 10 > tax       total 10, of which 4 are self time
+    3         checkout > price, line 12             callers: checkout 9, preview 1
+    1         preview > price, line 12              lines: 6 in line 10, 4 in line 12
+
+A function whose main state is a wait is measured in wall-clock time instead of CPU samples. One
+that the profiled processes never ran is looked up in the *upstream* servers that they call.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +41,7 @@ from kvtop.model.profile.stacks import StackTable, pack
 from kvtop.model.state.run_state import RunState
 
 _MIN_SECONDS_IN_STATE = 1e-6
-"""Less is a rounding error from dividing a wait among states."""
+"""A state with less time is left out. It is a rounding error from dividing a wait among states."""
 
 
 class Caller(Struct, frozen=True):
@@ -39,13 +50,14 @@ class Caller(Struct, frozen=True):
     frame: Frame
     weight: int
     callers: tuple[Frame, ...]
-    """The rest of that path, innermost first."""
+    """The rest of the heaviest call path, above ``frame``, innermost first."""
 
 
 class FunctionWeights(Struct, frozen=True):
     """The weights of one function in a profile."""
 
     total: int
+    """The weight of the stacks that contain the function."""
     profile_total: int
     """The weight of all stacks, with or without the function."""
     callers: list[Caller]
@@ -57,7 +69,9 @@ class FunctionDetails(Struct, frozen=True):
     """A function by CPU time, or by wall-clock time if it mostly waits."""
 
     weights: FunctionWeights = FunctionWeights(0, 0, [], {})
+    """The function's weights including its callees."""
     self_weights: FunctionWeights = FunctionWeights(0, 0, [], {})
+    """The function's weights in only those stacks that are its self time."""
     counts: Mapping[int, int] = {}
     """The stacks in which the function was looked for."""
     wait_seconds: Mapping[ThreadState, float] = {}
@@ -83,7 +97,12 @@ def function_details(
     within = slices_within(table, frame.function, timeline_of(state).slices(window))
     not_queued = (piece for piece in within if piece.state is not ThreadState.RUNNABLE)
     by_state = seconds_by(not_queued, lambda piece: piece.state)
-    wait_seconds = {each: time for each, time in by_state.items() if time >= _MIN_SECONDS_IN_STATE}
+    wait_seconds = {
+        thread_state: time
+        for thread_state, time in by_state.items()
+        if time >= _MIN_SECONDS_IN_STATE
+    }
+    # The states are sorted by time, so the first one is the function's main state.
     if next(iter(wait_seconds), ThreadState.ON_CPU) is ThreadState.ON_CPU:
         wait_seconds = {}
         counts = _cpu_counts(table, frame, sampled, all_frames)
@@ -132,7 +151,11 @@ def callees_of(
     for stack, weight in trimmed.items():
         frames = dict.fromkeys(table.frames(stack))  # A recursion is one frame.
         if function in frames:
-            kept = [each for each in frames if each == function or _is_named(table, each)]
+            kept = [
+                frame_id
+                for frame_id in frames
+                if frame_id == function or _is_named(table, frame_id)
+            ]
             named[table.packed_id(pack(kept))] += weight
     return neighbors(table, named, function).callees
 

@@ -4,6 +4,14 @@ A stack that contains ``filesort`` is sorting rows, whichever InnoDB function is
 Distributions strip their builds, so every activity lists exported functions or whole libraries.
 Stacks are often truncated, so it lists the functions that do the work as well as the entry points.
 The names in the runtimes of languages come from `kvtop.model.profile.languages`.
+
+    samples   stack                                   activity
+    50        ... > filesort > rr_sequential          sorting rows, which precedes scanning
+    20        (truncated) rr_sequential               sorting rows, like the scans with callers
+    30        ... > dispatch_command                  none
+
+For this profile, `recognize` returns "sorting rows" with a share of 0.7. The diagnosis uses it to
+describe programs such as databases, whose function names mean little to their users.
 """
 
 from __future__ import annotations
@@ -22,10 +30,11 @@ from kvtop.model.profile.languages.language import Compiler, RuntimeWork
 from kvtop.model.profile.model import Profile
 
 MIN_SHARE = 0.2
-"""An activity with fewer of the samples does not describe what a program is doing."""
+"""The share of the samples that an activity needs to describe what a program is doing."""
 
 _MAX_NAME_LENGTH = 200
-"""The target chooses its names, and some patterns take quadratic time."""
+"""Symbols are cut to this length. The target chooses them, and some patterns take quadratic
+time."""
 _VERSION_OR_PARAMETERS = re.compile(r"(?<=\w)[@(].*")
 """Matches the suffix of ``deflate@plt``, ``crypt_r@@XCRYPT_2.0`` and ``filesort(THD*)``."""
 
@@ -38,7 +47,7 @@ class NativeWork(Struct, frozen=True):
     share: float
     """The share of all samples, from 0 to 1."""
     recommendation: str
-    """An imperative in lower case, or empty."""
+    """What to do about the activity, as an imperative in lower case; empty if nothing is known."""
 
 
 class Activity(Struct, frozen=True, eq=False, dict=True):
@@ -46,7 +55,8 @@ class Activity(Struct, frozen=True, eq=False, dict=True):
 
     description: str
     recommendation: str = ""
-    """Only one that cures a case of the corpus, and misleads in none."""
+    """Advice for the user. It must cure one of the test programs in corpus/, and mislead in
+    none."""
     functions: tuple[str, ...] = ()
     """Regexes, one for each code base, that match a function's whole name."""
     libraries: tuple[str, ...] = ()
@@ -64,6 +74,7 @@ class Activity(Struct, frozen=True, eq=False, dict=True):
 
 
 def _in_runtimes(work: RuntimeWork) -> tuple[str, ...]:
+    """Return the regexes for the functions that do some work in each language's runtime."""
     runtimes = (language.native for language in LANGUAGES.values())
     return tuple(runtime.work[work] for runtime in runtimes if work in runtime.work)
 
@@ -245,8 +256,8 @@ ACTIVITIES = (
         libraries=(r"libcrypto|libssl|libgnutls|libnettle|libhogweed|libsodium",),
     ),
 )
-"""In order of precedence: a stack that shows several counts for the first, which says why the
-others happen. A sort that scans a table is sorting rows."""
+"""All activities in order of precedence. A stack that shows several counts for the first, which
+says why the others happen. A sort that scans a table is sorting rows."""
 
 
 def recognize(profile: Profile) -> NativeWork | None:
@@ -257,7 +268,7 @@ def recognize(profile: Profile) -> NativeWork | None:
     for stack, count in stacks.items():
         if not stack.tags:
             continue
-        activity = _most_telling(stack)
+        activity = _first_by_precedence(stack)
         if stack.is_truncated:
             activity = contexts.get(activity, activity)
         samples[activity] += count
@@ -284,7 +295,7 @@ def is_garbage_collector(frame: Frame) -> bool:
     return GARBAGE_COLLECTION in _activities_of(frame)
 
 
-def _most_telling(stack: StackTags[Activity]) -> Activity:
+def _first_by_precedence(stack: StackTags[Activity]) -> Activity:
     return min(stack.tags, key=ACTIVITIES.index)
 
 
@@ -296,7 +307,7 @@ def _usual_contexts(stacks: Mapping[StackTags[Activity], int]) -> dict[Activity,
     contexts = defaultdict[Activity, Counter[Activity]](Counter)
     for stack, count in stacks.items():
         for activity in stack.tags:
-            context = _most_telling(stack)
+            context = _first_by_precedence(stack)
             is_context_known = context is not activity or not stack.is_truncated
             if is_context_known:
                 contexts[activity][context] += count
@@ -307,6 +318,7 @@ def _usual_contexts(stacks: Mapping[StackTags[Activity], int]) -> dict[Activity,
 
 @lru_cache(maxsize=20_000)
 def _activities_of(frame: Frame) -> frozenset[Activity]:
+    """Return the activities that a frame shows. Those of all its frames are a stack's ``tags``."""
     if frame.kind is FrameKind.MANAGED:
         return frozenset()  # The application chose this name.
     symbol = strip_clone_suffix(frame.symbol[:_MAX_NAME_LENGTH])

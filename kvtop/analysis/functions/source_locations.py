@@ -4,6 +4,13 @@ Samples of runtimes and of compiled code have lines. Python functions that perf 
 (``-X perf``) have no lines at all, but their callee often identifies one: time in ``fdatasync``
 belongs to the only line of the function that calls ``fdatasync``. Failing that, they get the line
 in which the runtime's sampler has found them most often.
+
+    source                       samples
+    7  def save(self, data):
+    8      self.encode(data)     3  save > encode
+    9      os.fdatasync(fd)      7  save > os_fdatasync > fdatasync
+
+Line 9 has more than half of the time, so tables and findings show ``save`` with that line.
 """
 
 from __future__ import annotations
@@ -27,9 +34,11 @@ from kvtop.model.state.source_code import SourceIndex
 MIN_SHARE_OF_CALL_SITE = 0.5
 """A line with more than this share of its function's time is certainly the busiest one."""
 MAX_NATIVE_CALLEES = 3
-"""A Python call to C passes through a wrapper or two: ``os_fdatasync``, then ``fdatasync``."""
+"""How many native frames below a Python function are looked up in its source. A call to C passes
+through a wrapper or two: ``os_fdatasync``, then ``fdatasync``."""
 _MAX_FUNCTIONS_WITH_LINES = 20_000
-"""A program that generates code has ever new ones. The counts then start again."""
+"""Above this many functions, the counts of lines start again. A program that generates code has
+ever new functions."""
 _CALLED_NAME = re.compile(r"(\w+)\(")
 _DEFINITION = re.compile(r"\s*(async\s+)?def\s")
 _CallSite = tuple[int, int]
@@ -57,6 +66,7 @@ class SourceLocator:
         return [self._locate(function, lines) for function in functions]
 
     def _busiest_lines(self, functions: Set[Frame], weights: Mapping[int, int]) -> dict[Frame, int]:
+        """Return the line with the most weight in each compiled function; the lowest in a tie."""
         table = self._state.table
         ids, lines_of = set(map(table.intern, functions)), table.cached(_innermost_lines)
         by_site = Counter[_CallSite]()

@@ -3,6 +3,16 @@
 Those are the functions of the application and of installed packages, including compiled ones. Time
 in the standard library, the runtime and the kernel counts for the function that called them, and
 a comprehension or lambda counts for the function that contains it, if that one calls it.
+
+    frame                              reduced to
+    <module>, line 30                  <module>, line 30, an entry point
+    checkout, line 12                  checkout, line 13
+    checkout.<locals>.<genexpr>, 13
+    json.loads
+    memmove
+
+This sample is self time of ``checkout``. Each function that remains is a *step*. *Stack counts* map
+stack IDs to weights, and an *outline* is the short tree with which kvtop summarizes a profile.
 """
 
 from __future__ import annotations
@@ -39,6 +49,7 @@ class FunctionRole(IntEnum):
     ENTRY_POINT = auto()
     """``main`` or a script's top level. That it has all of the time says nothing."""
     IMPORT = auto()
+    """The top level of a module that is being imported."""
     FUNCTION = auto()
 
 
@@ -46,7 +57,7 @@ class StackStep(Struct, frozen=True):
     """A function on a stack."""
 
     function: int
-    """The ID of its frame without a line."""
+    """The ID of the function's frame without a line."""
     line: int
     role: FunctionRole
 
@@ -55,7 +66,7 @@ class Steps(Struct, frozen=True):
     """A stack, reduced to its functions."""
 
     calls: tuple[StackStep, ...]
-    """Outermost first. Never empty."""
+    """The stack's functions, outermost first, with each call of a recursion. Never empty."""
     distinct: dict[int, StackStep]
     """The innermost call of each function, in the order of their outermost calls."""
     innermost_depth: int
@@ -63,6 +74,8 @@ class Steps(Struct, frozen=True):
 
 
 class _Weights(Struct):
+    """The running sums of one function's weight: in total, as self time, and by line."""
+
     step: StackStep
     total: int = 0
     self_weight: int = 0
@@ -114,6 +127,10 @@ class FunctionStacks:
         return [*named, innermost.function]
 
     def _update_sums(self, counts: Mapping[int, int]) -> dict[int, _Weights]:
+        """Return the weights of the functions in ``counts``, by frame ID.
+
+        Only the difference from the previous counts is added, unless starting over is less work.
+        """
         self._drop_stale_ids()
         previous = self._summed_counts
         changed = {stack for stack, _ in counts.items() ^ previous.items()}
@@ -145,6 +162,7 @@ class FunctionStacks:
         )
 
     def _drop_stale_ids(self) -> None:
+        """Clear the caches if the table has freed stacks or renamed frames."""
         version = self._table.generation, self._table.rename_count
         if version != self._table_version:
             self._table_version = version
@@ -158,6 +176,7 @@ class FunctionStacks:
         return self._steps_by_stack[stack]
 
     def _reduce_stack(self, stack: int) -> Steps | None:
+        """Select a stack's functions, and merge comprehensions and wrappers into them."""
         frame_ids, frames = self._table.frames(stack), self._table.resolved(stack)
         calls: list[StackStep] = []
         previous, depth = None, 0
@@ -185,7 +204,7 @@ class FunctionStacks:
 
 @lru_cache(maxsize=2)
 def function_stacks(table: StackTable) -> FunctionStacks:
-    """Return the one that all views of a table share. Use it from the main thread only."""
+    """Return the instance that all views of a table share. Use it from the main thread only."""
     return FunctionStacks(table)
 
 
@@ -193,8 +212,9 @@ class _FrameInfo(Struct, frozen=True):
     is_dispatcher: bool
     is_library: bool
     role: FunctionRole | None
-    """None for the standard library, the runtime and the system."""
+    """The frame's role, or None for the standard library, the runtime and the system."""
     may_be_import: bool
+    """Whether the frame may be the top level of a module. Its caller decides that."""
 
 
 @lru_cache(maxsize=16384)
@@ -269,6 +289,7 @@ def _is_body_of(frame: Frame, caller: Frame) -> bool:
 
 
 def _add_weights(functions: dict[int, _Weights], stacks: Sequence[tuple[Steps, int]]) -> None:
+    """Add the weights of some stacks to their functions. A negative weight removes samples."""
     for steps, weight in stacks:
         innermost = steps.calls[-1].function
         for function_id, step in steps.distinct.items():

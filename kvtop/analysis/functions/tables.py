@@ -8,6 +8,14 @@ shows every frame. A table of functions shows the application and installed pack
 standard library, the runtime and the kernel counts for their caller. Those get rows only for the
 stacks that have nothing else. In a program without a runtime, the named functions of system
 libraries are shown too, such as ``deflate``. A function without a name never is.
+
+    stack                                  self time by function   by symbol
+    Python: save > gzip.write > deflate    save                    deflate
+    C:      save > deflate                 deflate                 deflate
+    C:      save > write > ksys_write      write                   ksys_write
+
+The table of CPU time is made from ``counts``, which map stack IDs to weights. The table of waits is
+made from *slices*, each the time of one thread in one state with one stack.
 """
 
 from __future__ import annotations
@@ -45,7 +53,7 @@ class CpuFunctions(Struct, frozen=True, dict=True):
     """The application's functions in the CPU samples of a time range."""
 
     functions: tuple[AppFunction, ...]
-    """Highest self share first."""
+    """The rows of the table, the highest self share first."""
     profile: Profile
 
     def find(self, frame: Frame) -> AppFunction | None:
@@ -72,8 +80,8 @@ class CpuFunctions(Struct, frozen=True, dict=True):
         row_and_call = self.profile.table.cached(_row_and_call)
         weights = defaultdict[Frame, Counter[str]](Counter)
         for stack, weight in self.profile.counts.items():
-            if found := row_and_call(stack):
-                row, call = found
+            if attribution := row_and_call(stack):
+                row, call = attribution
                 weights[row][call] += weight
         return weights
 
@@ -91,6 +99,7 @@ def listed_functions(table: StackTable, counts: Mapping[int, int]) -> list[AppFu
     rows = rows_of_all_frames(table, in_libraries, total)
     for function in program_functions(table, counts):
         if function.frame in passed_on:
+            # The system libraries that it calls have rows of their own, which take that self time.
             own = function.samples - passed_on[function.frame]
             rows.append(function._replace(samples=own, self_share=own / total))
         else:
@@ -143,7 +152,7 @@ def _row_and_call(table: StackTable, stack: int) -> tuple[Frame, str] | None:
         return None
     shown = table.cached(_shown_stack)(stack)
     frames = table.resolved(shown)[::-1]
-    own = next((each for each in frames if code_origin(each) > CodeOrigin.SYSTEM), None)
+    own = next((frame for frame in frames if code_origin(frame) > CodeOrigin.SYSTEM), None)
     if own is None:
         return None
     return frames[0], f"→ {call}" if own is frames[0] else f"from {strip_arguments(own.symbol)}"
@@ -169,6 +178,7 @@ def _system_part(table: StackTable, stack: int) -> tuple[int, Frame | None] | No
 
 
 def _shown_stack(table: StackTable, stack: int) -> int:
+    """Return the ID of the stack of those frames that have rows in a table of functions."""
     functions = function_stacks(table).function_ids(stack)
     if not functions:
         return _background_stack(table, stack)
@@ -197,7 +207,9 @@ def _background_stack(table: StackTable, stack: int) -> int:
     if calls := table.cached(_library_calls)(stack):
         return table.stack_id(calls)
     frames = (frame.function for frame in reduced_frames(table, stack))
-    named = (whole_object(each) if unsymbolized_address(each.symbol) else each for each in frames)
+    named = (
+        whole_object(frame) if unsymbolized_address(frame.symbol) else frame for frame in frames
+    )
     return table.packed_id(pack(list(map(table.intern, named))))
 
 

@@ -1,4 +1,9 @@
-"""The samples of each function over time, for the sparklines in perf top."""
+"""The samples of each function over time, for the sparklines in perf top.
+
+The shown time window is cut into *buckets*, one for each point of a sparkline. With a window of 30
+s and 10 buckets, the buckets at time 100 are 69 to 72, 72 to 75, and so on up to 99. The incomplete
+bucket from 99 on is left out. All but the newest are old enough to be cached.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +23,7 @@ from kvtop.model.profile.stacks import StackTable, remap_counts
 from kvtop.model.state.run_state import RunState
 
 SelfSamples = Mapping[Frame, int]
+"""The weight of each function's self time."""
 _MAX_DELIVERY_DELAY_SECONDS = 2.0
 """Samples arrive late and out of order, so a bucket that ended more recently may still grow."""
 
@@ -67,6 +73,7 @@ class FunctionTrends:
         return buckets
 
     def _count(self, time: TimeRange, selection: SampleFilter, raw: bool) -> SelfSamples | None:
+        """Return each function's self weight in one bucket, or None if nothing was sampling."""
         state = self._state
         if not state.sampled_seconds(time.start, time.end):
             return None

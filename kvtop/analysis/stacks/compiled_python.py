@@ -4,6 +4,14 @@ Compiled functions have no Python frame, so the sampler charges their time to th
 that called them. perf sees their names, but not that caller. The two samplers fire at different
 moments, so their stacks can be joined only where the shares prove it: if compiled code has 80% of
 perf's samples and one Python stack has 90% of the sampler's, then that stack is the caller.
+
+    the Python sampler     perf                       result
+    90  main > check       80  ... > infer_type       80  main > check > infer_type
+    10  main > load        20  the interpreter        10  main > check
+                                                      10  main > load
+
+The Python sampler is kvtop's reader of the interpreter's own frames. `merge_stacks` calls this
+module before it gives that sampler's stacks to perf's samples.
 """
 
 from __future__ import annotations
@@ -15,7 +23,8 @@ from kvtop.model.profile.code_origin import is_compiled_python
 from kvtop.model.profile.stacks import StackTable
 
 MIN_PROVEN_OVERLAP = 0.2
-"""The two shares must exceed 100% by this much, which sampling error alone does not explain."""
+"""By how much the shares of the compiled code and of its caller must together exceed 100%. Sampling
+error alone does not explain this much."""
 
 
 def with_compiled_functions(

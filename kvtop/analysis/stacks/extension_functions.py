@@ -1,8 +1,12 @@
 """Finds the native functions that run on behalf of extension modules, in perf's own stacks.
 
-A runtime's sampler stops at the Python or JavaScript function that calls an extension. perf sees
-what runs below it, but not that caller. So a comparison reports these functions beside its outline,
-with perf's own measurement, and not as a part of it.
+kvtop's sampler of Python or JavaScript stacks stops at the function that calls an extension. perf
+sees what runs below it, but not that caller. So the comparison of two commands lists these
+functions separately, with perf's own measurement.
+
+    _PyEval_EvalFrameDefault > array_matmul (NumPy) > dgemm_kernel (OpenBLAS) > memcpy (libc)
+
+This stack counts for ``dgemm_kernel``, the innermost function outside of libc and the interpreter.
 """
 
 from __future__ import annotations
@@ -33,7 +37,7 @@ class ExtensionFunction(NamedTuple):
 
 
 def extension_weights(table: StackTable, counts: Mapping[int, int]) -> Counter[ExtensionFunction]:
-    """Return the weight of the stacks in which each such function is the innermost one."""
+    """Return the self weight of each extension function. ``counts`` has weights by stack ID."""
     weights = Counter[ExtensionFunction]()
     innermost_function = table.cached(_innermost_function)
     for stack, weight in counts.items():
@@ -44,13 +48,14 @@ def extension_weights(table: StackTable, counts: Mapping[int, int]) -> Counter[E
 
 
 def _innermost_function(table: StackTable, stack: int) -> Frame | None:
+    """Return the function that a stack counts for; None unless it ends in an extension's work."""
     innermost = None
     is_in_extension = False
     for frame in map(table.frame, reversed(table.frames(stack))):
         if frame.kind is FrameKind.MANAGED or is_bytecode_loop(frame):
             break  # An extension further out has only called back, as an event loop does.
         if is_compiled_python(frame):
-            return None  # It is in the outline itself.
+            return None  # Code from Cython or mypyc is listed with the Python functions.
         if innermost is None and _is_worth_naming(frame):
             innermost = frame
         if is_in_extension_module(frame):

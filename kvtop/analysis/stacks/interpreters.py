@@ -1,4 +1,8 @@
-"""Recognizes a profile of an interpreter, and whether the functions that it runs have names."""
+"""Recognizes a profile of an interpreter, and whether the functions that it runs have names.
+
+An interpreter is known by the file name of its executable or library. The diagnosis uses this to
+explain a profile that shows only the interpreter's C functions, and none of the user's scripts.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +13,8 @@ from kvtop.model.profile.languages import LANGUAGES
 from kvtop.model.profile.model import Profile
 
 MIN_INTERPRETER_SHARE = 0.3
-"""Stacks that are truncated in a library never reach the interpreter, so a minority is enough."""
+"""The share of the samples that must have an interpreter on their stack. Stacks that are truncated
+in a library never reach the interpreter, so a minority is enough."""
 
 
 def find_interpreter(profile: Profile) -> KnownInterpreter | None:

@@ -1,5 +1,9 @@
 """Gives perf's samples the function names that a runtime sampler knows.
 
+A *runtime sampler* is kvtop's reader of a language's own stacks, such as Python's or Java's.
+`kvtop.analysis.cpu_profile` passes in perf's weights by thread (an `Origin`) and stack ID, and gets
+the same totals back on stacks with better names.
+
 A process whose Python frames BPF has read at each sample needs none of this, and is left alone.
 
 Otherwise, perf sees only the interpreter: ``_PyEval_EvalFrameDefault``. The runtime
@@ -44,9 +48,10 @@ from kvtop.model.state.threads import ThreadHistory
 _MAX_UNNAMED_SHARE = 0.1
 """Even with BPF or -X perf, a few stacks lack Python frames. Up to this share, all are kept."""
 _MIN_SAMPLED_SIBLINGS = 10
-"""Fewer short-lived threads or forks say too little about those that the runtime sampler missed."""
+"""How many sampled short-lived threads or forks it takes to stand for those that were missed."""
 _MAX_WEIGHT_IN_SIBLINGS = 5
-"""A process with this many times their mean CPU time was not missed for being short-lived."""
+"""A process with more than this many times the mean CPU time of its sampled siblings was not missed
+for being short-lived, so they do not stand for it."""
 _INTERPRETER_OBJECT = re.compile(
     r"perf-\d+\.map.*"
     + "".join(
@@ -55,7 +60,7 @@ _INTERPRETER_OBJECT = re.compile(
         if language.native.interprets
     )
 )
-"""Where perf sees a thread that runs code which it cannot name."""
+"""Matches the objects in which perf sees interpreted code: interpreters, extensions, perf maps."""
 _FROM_FIRST_DIGIT = re.compile(r"\d.*")
 
 ThreadId = tuple[int, int]
@@ -150,7 +155,10 @@ def _name_stacks(
     samples: SampleFilter,
     fallback: SampleFilter | None,
 ) -> RuntimeNaming:
-    """Replace those of the ``candidates`` in ``merged`` that lack names."""
+    """Replace the stacks of ``candidates`` that lack names, by changing ``merged`` in place.
+
+    Return how much of the weight was replaced, and on how many runtime samples that rests.
+    """
     table, runtime_samples = state.table, state.runtime_samples
     nanoseconds = runtime_threads(runtime_samples, samples, ON_CPU)
     counts = runtime_threads(runtime_samples, samples, ON_CPU, "samples")
@@ -165,7 +173,8 @@ def _name_stacks(
                 counts[thread] = other_counts[thread]
     sample_counts = {thread: stacks.total() for thread, stacks in counts.items()}
     if own_frames := _find_own_threads(table, candidates):
-        # A thread that has asked for their work is blocked meanwhile.
+        # A thread that has called System.gc(), say, is blocked while the runtime's threads work. So
+        # only its wall-clock samples show the call.
         waiting = runtime_threads(runtime_samples, samples, WALL_CLOCK)
         _label_own_threads(merged, table, own_frames, waiting)
     candidates = {origin: candidates[origin] for origin in candidates if origin not in own_frames}
@@ -239,7 +248,7 @@ def _label_own_threads(
 def _requests_for(
     table: StackTable, threads: StacksByThread, pid: int, own_threads: Frame
 ) -> dict[int, int]:
-    """Return the weights of a process's stacks that end in a request to those threads."""
+    """Return the weights of a process's stacks that ask the runtime's own threads for work."""
     calls = OWN_THREADS[own_threads].requested_by
     stacks = merge_counts(counts for (owner, _), counts in threads.items() if owner == pid)
     return {
@@ -388,15 +397,18 @@ def _is_interpreted(table: StackTable, stack: int) -> bool:
 
 
 def _is_without_language(table: StackTable, stack: int) -> bool:
+    """Return whether a stack is the placeholder for a thread with no frame of its language."""
     frames = table.frames(stack)
     return len(frames) == 1 and is_without_language(table.frame(frames[0]))
 
 
 def _runtimes_on(table: StackTable, stack: int) -> set[str]:
+    """Return the names of the languages whose runtimes have frames on a stack."""
     return {language_run_by(table.frame(frame).object).name for frame in table.frames(stack)}
 
 
 def _is_unnamed_bytecode(table: StackTable, stack: int) -> bool:
+    """Return whether a stack is in an interpreter's loop, without naming the function it runs."""
     return not table.has_managed_frames(stack) and _is_in_bytecode_loop(table, stack)
 
 

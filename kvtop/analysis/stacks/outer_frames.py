@@ -7,6 +7,9 @@ are known by their shape, in any language: they only pass their time on. With tw
     serve, middleware, checkout, render
 
 become ``checkout, price`` and ``checkout, render``. Below its new beginning, a stack is whole.
+
+The dashboard's live flamegraph uses this. A *tower* is a frame with everything that it calls, and
+its height is measured along the heaviest callees.
 """
 
 from __future__ import annotations
@@ -23,17 +26,18 @@ from kvtop.model.profile.stacks import StackTable
 from kvtop.model.profile.tree import ROOT, group_frame
 
 _MIN_SHARE_PASSED_ON = 0.8
-"""A frame whose heaviest callee has this much of its time looks like that callee's second row."""
+"""A frame only passes its time on if its heaviest callee has this share of it."""
 _MAX_SELF_SHARE = 0.1
-"""Of a frame's own total. With more, it does work of its own."""
+"""A frame whose self time is above this share of its total does work of its own, and stays."""
 _MARGIN_FOR_NOISE = 0.1
 """A frame that was cut stays so within this margin, or a live view would flip between layouts."""
 _MIN_SHARE_OF_TOWER = 0.005
-"""Of all time. A lighter tower has at most one cell, wherever it begins."""
+"""A tower below this share of all time is not cut. It is at most one cell wide anyway."""
 _CHAIN_OF_WRAPPERS = 5
-"""A frame above this many that pass their time on is a thread's entry, also in a higher pane."""
+"""A frame that leads to a chain of this many wrappers is a thread's entry, even in a tall pane."""
 _CUT_FRAMES = group_frame("[outer frames]")
-"""Has their self time. Under their own names, they would stand beside the functions they call."""
+"""The pseudo frame that gets the self time of the frames that were cut. Under their own names, they
+would stand beside the functions that they call."""
 
 
 class InnerStacks(NamedTuple):
@@ -68,6 +72,7 @@ def without_outer_frames(
 
 
 def _is_outer(tree: LazyTree, node: int, rows: int, was_cut: bool) -> bool:
+    """Return whether to cut a frame: its tower is too high, and it only leads to the work."""
     total = tree.total[node]
     if total < _MIN_SHARE_OF_TOWER * tree.total[ROOT]:
         return False
@@ -86,5 +91,5 @@ def _is_outer(tree: LazyTree, node: int, rows: int, was_cut: bool) -> bool:
     chain = callees[: min(rows, _CHAIN_OF_WRAPPERS)]
     totals = [total, *(tree.total[callee] for callee in chain)]
     passes_on, *callees_pass_on = (below >= min_share * above for above, below in pairwise(totals))
-    # The second is true of Java's Thread.run, which divides into the wrappers of several pools.
+    # Java's Thread.run divides its time among several pools, so only its callees pass theirs on.
     return passes_on or all(callees_pass_on)

@@ -2,6 +2,17 @@
 
 That is before it found the process, after it lost it, and whenever it was held up in between. The
 runtime's stacks say nothing about those times, so they must not be used to describe them.
+
+A *runtime sampler* is kvtop's reader of a language's own stacks, such as Python's. With a sample
+every 10 ms:
+
+    s                 0       1       2       3       4
+    perf              |||||||||||||||||||||||||||||||||
+    runtime sampler           |||||||||       |||||||||
+    gaps              0 to 0.98        2.01 to 2.99
+
+perf's samples in the gaps keep their native stacks (see `merge_stacks`). The timeline of thread
+states asks for the length of the gaps.
 """
 
 from __future__ import annotations
@@ -20,15 +31,16 @@ from kvtop.model.events import ON_CPU, WALL_CLOCK
 from kvtop.model.profile.ring import Origin, SampleFilter, SampleRing, Weight
 
 _SECONDS_COVERED_BEFORE_FIRST_SAMPLE = 0.02
-"""Two sampling intervals."""
+"""How far back a process's first runtime sample counts: two sampling intervals."""
 _SECONDS_COVERED_AFTER_LAST_SAMPLE = 1.0
-"""In a live run, the newest runtime samples may still be on their way."""
+"""For how long the last runtime sample counts. In a live run, newer ones may be on their way."""
 _MARGIN_SECONDS = 5.0
 """A sample this close to a time range shows that the sampler was running at the range's edge."""
 _MIN_GAP_SECONDS = 0.25
-"""On a busy machine, shorter delays are normal, and they hit all functions alike."""
+"""The shortest gap. On a busy machine, shorter delays are normal, and hit all functions alike."""
 _MIN_GAP_SPACINGS = 10
-"""With random sample times, only one interval in 1,000 exceeds this multiple of the median."""
+"""A gap must be this many times the median spacing of the samples. With random sample times, only
+one interval in 1,000 exceeds that."""
 _NEIGHBORS_FOR_SPACING = 10
 """Rates change during a run, so the usual spacing is that of this many samples on either side."""
 _NS_PER_SECOND = 1e9
@@ -121,6 +133,7 @@ def _pauses(periods: _Periods) -> Iterator[_Gap]:
 
 
 def _is_unusually_long(pause: _Gap, sample_times: Sequence[float]) -> bool:
+    """Return whether a pause is far longer than the median spacing of the samples around it."""
     low = max(0, bisect_right(sample_times, pause.start) - _NEIGHBORS_FOR_SPACING)
     high = bisect_left(sample_times, pause.end) + _NEIGHBORS_FOR_SPACING
     spacings = [later - earlier for earlier, later in pairwise(sample_times[low:high])]

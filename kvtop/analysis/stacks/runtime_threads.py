@@ -1,4 +1,8 @@
-"""Recognizes a runtime's own threads, such as its compilers, which run no code of its language."""
+"""Recognizes a runtime's own threads, such as its compilers, which run no code of its language.
+
+They are known by their names, such as a JVM's ``C2 CompilerThread0``. In a profile, one pseudo
+frame such as ``[JIT compiler]`` replaces all stacks of such a thread.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,7 @@ OWN_THREADS = {
     for language in LANGUAGES.values()
     for threads in language.native.own_threads
 }
-"""By the frame that stands for them."""
+"""The description of each kind of runtime thread, by the pseudo frame that stands for it."""
 
 
 @lru_cache(maxsize=4096)

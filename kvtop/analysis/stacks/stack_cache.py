@@ -1,4 +1,8 @@
-"""A cache for values that are computed from a stack and from the source code of its frames."""
+"""A cache for values that are computed from a stack and from the source code of its frames.
+
+The timeline uses it for what a stack reveals about a wait, and the source locator for call sites.
+Both read source lines, which may arrive later than the stack does.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,7 @@ Value = TypeVar("Value")
 Source = TypeVar("Source")
 
 MAX_STACKS = 50_000
-"""Several minutes of a program whose stacks rarely repeat."""
+"""The size above which the cache is cleared: minutes of a program whose stacks rarely repeat."""
 
 
 class StackCache(Generic[Value, Source]):
@@ -41,6 +45,7 @@ class StackCache(Generic[Value, Source]):
         self._values: dict[int, Value] = {}
         self._sources: dict[Frame, Source] = {}
         self._stacks_by_frame: dict[Frame, set[int]] = defaultdict(set)
+        """The stacks whose values depend on the source of each frame."""
         self._rename_count = state.table.rename_count
         self._generation = state.table.generation
         self._sources_revision = state.sources.revision
@@ -60,6 +65,7 @@ class StackCache(Generic[Value, Source]):
         return self._values[stack]
 
     def _drop_stale_values(self) -> None:
+        """Drop what is out of date after frames were renamed, stacks freed, or source arrived."""
         state = self._state
         if state.table.rename_count != self._rename_count or len(self._values) > MAX_STACKS:
             self._rename_count = state.table.rename_count
@@ -79,6 +85,7 @@ class StackCache(Generic[Value, Source]):
                     self._values.pop(stack, None)
 
     def _forget_dropped_stacks(self) -> None:
+        """Forget the stacks that the table has freed, and the sources that only they needed."""
         table = self._state.table
         self._values = {stack: value for stack, value in self._values.items() if stack in table}
         kept = set(self._values)

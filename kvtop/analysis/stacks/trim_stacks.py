@@ -1,4 +1,4 @@
-"""Trim stacks for display in a flamegraph.
+"""Trims stacks for display in a flamegraph. Their weights stay the same.
 
 A raw stack starts with frames that every sample shares, and has interpreter frames between any two
 Python functions. Trimming removes those and keeps what the application's code led to::
@@ -7,6 +7,9 @@ Python functions. Trimming removes those and keeps what the application's code l
     entry_SYSCALL_64, do_syscall_64, __x64_sys_sendto, tcp_sendmsg
 
 becomes ``handle, Reply.__init__, send, __x64_sys_sendto, tcp_sendmsg``.
+
+A *managed* frame is a function of a language with a runtime, such as Python. *Plumbing* is the
+frames that only pass a call on, such as ``slot_tp_init`` and ``do_syscall_64`` above.
 """
 
 from __future__ import annotations
@@ -47,26 +50,32 @@ _OBJECT_PROTOCOL = re.compile(r"_?Py\w+|slot_\w+|\w+_(dealloc|getattro)|initiali
 
 
 class _FrameInfo(Struct, frozen=True):
+    """What trimming needs to know about a frame. It is computed once for each frame."""
+
     function_id: int
     """The ID of the same frame without its line number."""
     kind: FrameKind
     owner: CodeOrigin
+    """Whose code the frame is. In ascending order: the system's, the runtime's, a library's, an
+    entry point such as ``main``, or the application's."""
     is_dispatcher: bool
-    """Whether it is an event loop or the entry point of a thread."""
+    """Whether the frame is an event loop or the entry point of a thread."""
     is_startup: bool
-    """Whether it only starts the program or dispatches callbacks."""
+    """Whether the frame only starts the program or dispatches callbacks."""
     is_interpreter_call: bool
     is_eval_loop: bool
     is_in_cpython: bool
     is_object_protocol: bool
-    """Whether it is a CPython function that bytecode calls implicitly, such as PyObject_GetAttr."""
+    """Whether bytecode calls this CPython function implicitly, as it does PyObject_GetAttr."""
     is_import_machinery: bool
     is_kernel_entry: bool
     is_call_adapter: bool
+    """Whether the frame only forwards a call, as std::function and V8's trampolines do."""
     is_standard: bool
-    """Whether its source is in the standard library of C++ or Rust."""
+    """Whether the frame's source is in the standard library of C++ or Rust."""
     is_inlined: bool
     has_only_address: bool
+    """Whether the frame has no symbol, and is named by its address."""
     object: str
 
 
@@ -97,6 +106,7 @@ class StackTrimmer:
         return result
 
     def _drop_stale_ids(self) -> None:
+        """Clear the caches if the table has freed stacks or renamed frames."""
         version = self._table.generation, self._table.rename_count
         if version != self._table_version:
             self._table_version = version

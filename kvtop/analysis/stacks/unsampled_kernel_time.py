@@ -3,6 +3,15 @@
 Without it, a function that has half of the samples of a program that is mostly in system calls
 would seem to use half of its CPU time. The amount is the system time that the kernel reports for
 each process. Which functions entered the kernel is unknown, so it is one stack of one frame.
+
+For a process with 1 s of user time and 3 s of system time in /proc:
+
+    stack        sampled by cpu-clock:u   result
+    parse        0.5 s, 50%               0.5 s, 12.5%
+    emit         0.5 s, 50%               0.5 s, 12.5%
+    the kernel                            3.0 s, 75%
+
+`kvtop.analysis.cpu_profile` applies this to every event of CPU time that ends in ``:u``.
 """
 
 from __future__ import annotations
@@ -77,8 +86,8 @@ def _kernel_weights(
     times: list[CpuActivity | CommandExit] = [reading.cpu for reading in readings]
     if not times and command is not None:
         times = [command]
-    user_seconds = max(_TICK_SECONDS, sum(each.user_seconds for each in times))
-    system_seconds = sum(each.system_seconds for each in times)
+    user_seconds = max(_TICK_SECONDS, sum(cpu.user_seconds for cpu in times))
+    system_seconds = sum(cpu.system_seconds for cpu in times)
     weight_per_second = sum(user_weights.values()) / user_seconds
 
     cpu_seconds = defaultdict[int, float](float)

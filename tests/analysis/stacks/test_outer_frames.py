@@ -17,7 +17,7 @@ def shortened(*profiles: dict[str, int], rows: int = 2) -> dict[str, int]:
     for profile in profiles:
         counts = {stack(table, *names.split()): weight for names, weight in profile.items()}
         inner, cut = without_outer_frames(table, counts, rows, cut)
-    return {" ".join(symbols_of(table, each)): weight for each, weight in inner.items()}
+    return {" ".join(symbols_of(table, stack)): weight for stack, weight in inner.items()}
 
 
 def test_stacks_that_fit_are_unchanged() -> None:

@@ -147,4 +147,4 @@ def test_only_all_frames_show_addresses(all_frames: bool, names: list[str]) -> N
 
     [shown] = StackTrimmer(table).trim({stack: 1}, all_frames)
 
-    assert [table.frame(each).symbol for each in table.frames(shown)] == names
+    assert [table.frame(frame_id).symbol for frame_id in table.frames(shown)] == names
