@@ -1,6 +1,10 @@
-"""Assesses how well a cluster serves kvtop's stress clients.
+"""Assesses how well a cluster serves the stress clients, which are kvtop's own load generators.
 
-A verdict depends on the previous one, so that noise does not change it.
+The input is the clients' periodic reports, and the diagnosis uses the verdicts. Each verdict has
+hysteresis, so that noise does not change it. With a target of 1,000 operations per second:
+
+    rate         950   880   950   980
+    overloaded   no    yes   yes   no       it begins below 90%, and ends at 97%
 """
 
 from __future__ import annotations
@@ -16,10 +20,12 @@ from kvtop.model.events.cluster import MIN_SLOW_SECONDS
 from kvtop.model.state.run_state import RunState
 
 MIN_INTERVALS = 3
-"""The median of three ignores one bad interval, such as the first after the clients connect."""
+"""The fewest reports to judge by. The median of three ignores one bad interval, such as the first
+after the clients connect."""
 MIN_SHARE_OF_TARGET = 0.9
+"""A cluster becomes overloaded when it serves less than this share of the target rate."""
 RECOVERED_SHARE_OF_TARGET = 0.97
-"""Below the first share of the target rate a cluster is overloaded, until it reaches the second."""
+"""An overloaded cluster has recovered when it reaches this share of the target rate."""
 RECOVERED_SLOW_SECONDS = 0.025
 """A cluster is slow from a typical p99 of `MIN_SLOW_SECONDS` on, until that falls below this,
 which is still ten times that of a healthy local cluster."""
@@ -27,8 +33,9 @@ which is still ten times that of a healthy local cluster."""
 SPIKE_SECONDS = 0.025
 """An interval with a higher p99 has a spike. Scheduling noise on a desktop stays below it."""
 MIN_SPIKE_SHARE = 0.2
+"""Latency spikes become a problem when this share of the intervals has one."""
 RECOVERED_SPIKE_SHARE = 0.05
-"""Spikes matter from the first share of intervals on, until they fall below the second."""
+"""Latency spikes stop being a problem when less than this share of the intervals has one."""
 MIN_STALL_SECONDS = 0.2
 """A stall of this length matters even if it happens once: it is close to an election timeout."""
 
@@ -37,9 +44,11 @@ class LoadSummary(Struct, frozen=True):
     """Whether the stress clients get their throughput, and a low latency."""
 
     target_rate: float
-    """Operations per second; 0 is unlimited."""
+    """The operations per second that the clients aim for; 0 is unlimited."""
     is_overloaded: bool
+    """Whether the throughput stays below the target rate."""
     is_slow: bool = False
+    """Whether the p99 latency of a typical interval is too high."""
 
 
 def client_intervals(state: RunState, start: float, end: float) -> list[StressStats]:
@@ -79,6 +88,7 @@ def _mean_rate(intervals: Sequence[StressStats]) -> float:
 
 
 def _typical_p99(intervals: Sequence[StressStats]) -> float:
+    """Return the median p99 in seconds, or 0 without any. ``intervals`` are newest first."""
     p99s = [stats.p99 for stats in intervals if stats.p99 is not None]
     if not p99s:
         return 0.0

@@ -1,5 +1,18 @@
 """Assesses the current condition of a Raft cluster from the newest status of its nodes.
 
+Each node is first checked for an *outage*, such as being down or partitioned. The remaining nodes
+are checked for *slowdowns*, such as a slow disk. The condition follows from who is left:
+
+    node0      node1                 node2      condition
+    leader     follower              follower   healthy
+    leader     follower, slow disk   follower   degraded
+    down       candidate             follower   electing
+    down       paused                follower   no quorum
+
+A *watched* cluster is one that kvtop did not start, so a node that does not answer may still be
+well. A *test read* is a linearizable read that kvtop sends to a node. A *marker* is a note on the
+run's timeline, such as a kill. The load is *traced* if kvtop's own store reports single requests.
+
 `assess_cluster` is pure. It reads the run state, and takes the time of the newest status as the
 present, so a replay gives the same result. The diagnosis has the wording.
 """
@@ -25,20 +38,23 @@ from kvtop.model.state.run_state import RunState
 from kvtop.model.state.sync_history import Sync
 
 MIN_LAG_SECONDS = 5.0
-"""A follower is always a little behind, and a store's log may report its commit index late."""
+"""A follower lags if it lacks an entry that was committed this long ago. A follower is always a
+little behind, and a store's log may report its commit index late."""
 MIN_TREND_SECONDS = 2.0
 """A follower that has just rejoined needs about this long to show its pace."""
 LAG_HISTORY_SECONDS = 60.0
-"""Bounds the work per call. A longer lag is reported as this long."""
+"""How far back a lag is measured, to bound the work. A longer lag is reported as this long."""
 MIN_ISOLATION_SECONDS = 1.5
-"""A connected node hears of a leader within a heartbeat. This allows for three status polls."""
+"""A node counts as partitioned once it has not known the leader for this long. A connected node
+hears of a leader within a heartbeat. This allows for three status polls."""
 STALE_LEADER_SECONDS = 3.0
-"""Followers name a lost leader until their election timeout ends: up to 2 s in etcd."""
+"""For how long a node's idea of the leader may be out of date. Followers name a lost leader until
+their election timeout ends: up to 2 s in etcd."""
 PROGRESS_SECONDS = 1.0
 """Work that completed this recently shows that the cluster has a quorum."""
 MIN_VOTERS_TO_SURVIVE_FAILURE = 3
 RECENT_RESTART_SECONDS = 10.0
-"""A restart is over in about a second, which is too short to read about it."""
+"""For how long a restart is mentioned. It is over in about a second, too soon to read about it."""
 
 
 class ClusterCondition(StrEnum):
@@ -61,22 +77,26 @@ class ProblemKind(StrEnum):
     DOWN = "down"
     PAUSED = "paused"
     PARTITIONED = "partitioned"
-    """It answers kvtop, but has no contact with the leader."""
+    """The node answers kvtop, but has no contact with the leader."""
     UNREACHABLE = "unreachable"
-    """Its status port does not answer, or the nodes that kvtop sees have no contact with it."""
+    """The node's status port does not answer, or the nodes that kvtop sees cannot reach it."""
     NOT_SERVING = "not-serving"
-    """It reports its status, but kvtop's test reads fail."""
+    """The node reports its status, but kvtop's test reads fail."""
     FAILED = "failed"
-    """It reports an error of its own, such as a full disk."""
+    """The node reports an error of its own, such as a full disk."""
     RESTARTING = "restarting"
     FULL = "full"
-    """Its database has reached its limit, so it refuses writes."""
+    """The node's database has reached its limit, so it refuses writes."""
     ALARM = "alarm"
+    """The node reports a problem that does not keep it from voting."""
     SHORT_OF_CPU = "short-of-cpu"
     SLOW_DISK = "slow-disk"
     DISK_STALL = "disk-stall"
+    """A single fdatasync took very long, whereas on a slow disk they typically do."""
     LARGE_READS = "large-reads"
+    """The node keeps sending its clients much data for few reads."""
     FAR = "far"
+    """The network round trip to the node is long."""
     LAGGING = "lagging"
 
     @property
@@ -107,7 +127,7 @@ class LagTrend(StrEnum):
     GROWING = "growing"
     SHRINKING = "shrinking"
     UNKNOWN = "unknown"
-    """It has been a follower for less than `MIN_TREND_SECONDS`."""
+    """The node has been a follower for less than `MIN_TREND_SECONDS`."""
 
 
 class Lag(Struct, frozen=True):
@@ -120,14 +140,14 @@ class Lag(Struct, frozen=True):
 
 
 class NodeProblem(Struct, frozen=True):
-    """A problem of one node."""
+    """A problem of one node. Some fields are set only for the kinds that they name."""
 
     node: str
     kind: ProblemKind
     is_leader: bool = False
     """Whether the node leads, or did when the problem began."""
     injected: bool = False
-    """Whether kvtop injected it. Known for pauses, partitions and slow disks."""
+    """Whether kvtop injected the problem. This is known for pauses, partitions and slow disks."""
     reason: str = ""
     """DOWN: how the process ended, if known. UNREACHABLE, FAILED, ALARM: the error."""
     pid: int | None = None
@@ -135,23 +155,23 @@ class NodeProblem(Struct, frozen=True):
     fdatasync_seconds: float | None = None
     """SLOW_DISK: the typical duration; None until the slowdown has been measured."""
     stall: Sync | None = None
-    """DISK_STALL: the longest one."""
+    """DISK_STALL: the longest fdatasync."""
     lag: Lag | None = None
     """LAGGING: how far the node is behind."""
     shortage: CpuShortage | None = None
-    """SHORT_OF_CPU: how that is known."""
+    """SHORT_OF_CPU: the evidence for the shortage."""
     figures: NodeFigures = NodeFigures()
-    """For a node that votes, unless the load is traced."""
+    """The node's recent rates and latencies. They are empty for outages, lag and traced load."""
     db_limit: int | None = None
-    """FULL: in bytes."""
+    """FULL: the limit of the database's size, in bytes."""
     is_role_known: bool = True
-    """False if it was missing before kvtop could tell whether it led."""
+    """False if the node was missing before kvtop could tell whether it led."""
     host: str = ""
-    """Where it runs, if that is another machine."""
+    """Where the node runs, if that is another machine."""
     is_unseen: bool = False
-    """UNREACHABLE: whether only its peers say so."""
+    """UNREACHABLE: whether kvtop has never read the node, and only its peers report it missing."""
     denies_access: bool = False
-    """UNREACHABLE: whether it wants a token, or a better one."""
+    """UNREACHABLE: whether the node asks for an access token, or rejects the one it got."""
 
 
 class ClusterHealth(Struct, frozen=True):
@@ -161,19 +181,21 @@ class ClusterHealth(Struct, frozen=True):
     """The time of the newest status."""
     condition: ClusterCondition
     available: int
-    """The nodes that can vote and store entries now."""
+    """The number of nodes that can vote and store entries now."""
     total: int
+    """The number of voting members, which leaves out learners."""
     leader: str | None
     term: int | None
     commit: int | None
+    """The highest commit index that any node has reported."""
     problems: tuple[NodeProblem, ...] = ()
-    """The most severe first."""
+    """The problems of all nodes, the most severe first."""
     election: Election | None = None
-    """The latest one. Its ``previous_leader`` is None if kvtop has only seen one leader."""
+    """The latest election. Its ``previous_leader`` is None if kvtop has only seen one leader."""
     restarted: tuple[str, ...] = ()
     """The nodes without a problem that were restarted within `RECENT_RESTART_SECONDS`."""
     unseen: int = 0
-    """Those of the ``available`` nodes of which kvtop knows only from the others."""
+    """How many of the ``available`` nodes kvtop knows only from the reports of the others."""
     seen: tuple[str, ...] = ()
     """The nodes that answer."""
     rivals: tuple[str, ...] = ()
@@ -279,14 +301,16 @@ def _latest_marker(state: RunState, node: str, kinds: Collection[MarkerKind]) ->
 def _classify(
     state: RunState, problems: Sequence[NodeProblem], leader: str | None, now: float
 ) -> ClusterCondition:
+    """Return the cluster's condition, from the votes that are lost and whether a node leads."""
     cluster = state.cluster
     voters = {name for name, node in cluster.nodes.items() if not node.is_learner}
-    lost = [each for each in problems if each.kind.loses_vote and each.node in voters]
+    lost = [problem for problem in problems if problem.kind.loses_vote and problem.node in voters]
     lost = [problem for problem in lost if not _only_fails_reads(problem)]  # It may still vote.
     only_unreachable = {problem.kind for problem in lost} == {ProblemKind.UNREACHABLE}
     if only_unreachable and _is_making_progress(state, now):
         return ClusterCondition.DEGRADED  # The nodes work, although kvtop cannot reach them.
     known_lost = sum(problem.kind is not ProblemKind.UNREACHABLE for problem in lost)
+    # That kvtop cannot reach the nodes of a watched cluster does not prove that the quorum is lost.
     if state.info.watched and known_lost < len(voters) / 2:
         if not any(node.has_answered for node in cluster.nodes.values()):
             return ClusterCondition.UNKNOWN
@@ -332,12 +356,16 @@ def _find_leader(cluster: ClusterHistory, available: Iterable[NodeStatus]) -> No
 def _find_rivals(
     cluster: ClusterHistory, available: Iterable[NodeStatus], leader: NodeStatus | None
 ) -> tuple[str, ...]:
-    """Wait for several readings, because a node's role and term may come from two pages."""
+    """Return the other nodes that keep claiming to lead in the leader's term.
+
+    The claim must last for several readings, because a node's role and term may come from two
+    status pages that were read at different moments.
+    """
     if leader is None or leader.term is None:
         return ()
 
     def seconds_together(node: NodeStatus) -> float:
-        began = max(cluster.role_history[each.name][-1].time for each in (node, leader))
+        began = max(cluster.role_history[claimant.name][-1].time for claimant in (node, leader))
         return min(node.time, leader.time) - began
 
     others = (node for node in available if node is not leader and node.role is Role.LEADER)
@@ -348,7 +376,10 @@ def _find_rivals(
 
 
 def _find_unreplaced(cluster: ClusterHistory) -> tuple[str, ...]:
-    """Consul removes a dead server within seconds, which does not make its cluster healthy."""
+    """Return the removed members, if too few voters are left to survive a failure.
+
+    Consul removes a dead server within seconds, which does not make its cluster healthy.
+    """
     if sum(not node.is_learner for node in cluster.nodes.values()) >= MIN_VOTERS_TO_SURVIVE_FAILURE:
         return ()
     return tuple(sorted(cluster.role_history.keys() - cluster.nodes.keys()))
@@ -385,6 +416,7 @@ def _find_recent_restarts(
 
 
 def _find_outage(state: RunState, node: NodeStatus) -> NodeProblem | None:
+    """Return a node's outage, if it has one, with whether it led when it was last connected."""
     problem = _classify_outage(state, node)
     last_connected = state.cluster.last_connected.get(node.name)
     if problem is None:
@@ -395,6 +427,7 @@ def _find_outage(state: RunState, node: NodeStatus) -> NodeProblem | None:
 
 
 def _classify_outage(state: RunState, node: NodeStatus) -> NodeProblem | None:
+    """Return why a node is out of service, or None if it is not. Known causes are tried first."""
     name = node.name
     if node.state is NodeState.DOWN:
         ended = _latest_marker(state, name, (MarkerKind.KILL, MarkerKind.EXIT))
@@ -407,6 +440,7 @@ def _classify_outage(state: RunState, node: NodeStatus) -> NodeProblem | None:
     if node.state is NodeState.STARTING:
         is_first_start = _latest_marker(state, name, (MarkerKind.RESTART,)) is None
         return None if is_first_start else NodeProblem(name, ProblemKind.RESTARTING)
+    # A node that its CPU quota keeps from answering is reported as a slowdown instead.
     if node.state is NodeState.SILENT and _is_starved(state, node):
         return None
     if node.error:
@@ -435,15 +469,21 @@ def _is_stopped(state: RunState, node: NodeStatus) -> bool:
 
 def _is_starved(state: RunState, node: NodeStatus) -> bool:
     """Return whether the kernel knows that a silent node is only waiting for a CPU."""
-    both = halves(state, node.name, state.newest)
-    return node_troubles.cpu_shortage(state, node, both, has_slow_syncs=True) is CpuShortage.QUOTA
+    both_halves = halves(state, node.name, state.newest)
+    return (
+        node_troubles.cpu_shortage(state, node, both_halves, has_slow_syncs=True)
+        is CpuShortage.QUOTA
+    )
 
 
 def _is_leader_short_of_cpu(state: RunState) -> bool:
-    """Its heartbeats are then late, and a follower loses it without any fault of the network."""
+    """Return whether the leader does not get the CPU time that it needs.
+
+    Its heartbeats are then late, and a follower loses it without any fault of the network.
+    """
     leader = state.cluster.nodes.get(state.cluster.leader or "")
     troubles = () if leader is None else _troubles(state, leader)
-    return any(each.kind is ProblemKind.SHORT_OF_CPU for each in troubles)
+    return any(problem.kind is ProblemKind.SHORT_OF_CPU for problem in troubles)
 
 
 def _is_isolated(cluster: ClusterHistory, node: NodeStatus) -> bool:
@@ -461,8 +501,10 @@ def _is_isolated(cluster: ClusterHistory, node: NodeStatus) -> bool:
 def _find_slowdowns(
     state: RunState, node: NodeStatus, leader: NodeStatus | None
 ) -> list[NodeProblem]:
+    """Return the problems of a node that votes. Lag is reported only if nothing else is wrong."""
     problems = [
-        replace(each, is_leader=node is leader, host=node.host) for each in _troubles(state, node)
+        replace(problem, is_leader=node is leader, host=node.host)
+        for problem in _troubles(state, node)
     ]
     if problems or leader is None or node is leader:
         return problems
@@ -471,6 +513,10 @@ def _find_slowdowns(
 
 
 def _troubles(state: RunState, node: NodeStatus) -> Iterator[NodeProblem]:
+    """Yield a node's problems with its database, CPU, disk, reads and distance.
+
+    With a traced load or an injected disk delay, only the disk is checked.
+    """
     name, slow_sync = node.name, node_troubles.slow_sync_seconds(state.cluster, node)
     if state.has_traced_load or node.disk_delay:
         # An idle node makes no fdatasync calls, so an injected delay cannot always be measured.
@@ -480,22 +526,26 @@ def _troubles(state: RunState, node: NodeStatus) -> Iterator[NodeProblem]:
                 name, ProblemKind.SLOW_DISK, injected=is_injected, fdatasync_seconds=slow_sync
             )
         return
-    figures, both = node_figures(state, name, state.newest), halves(state, name, state.newest)
+    figures, both_halves = (
+        node_figures(state, name, state.newest),
+        halves(state, name, state.newest),
+    )
     problem = partial(NodeProblem, name, figures=figures)
-    if slow_sync is None and node_troubles.has_lasting_slow_syncs(state, node, both):
+    if slow_sync is None and node_troubles.has_lasting_slow_syncs(state, node, both_halves):
         slow_sync = figures.sync_seconds
     if slow_sync is not None and _is_one_stall(state, name, figures):
         slow_sync = None
-    shortage = node_troubles.cpu_shortage(state, node, both, slow_sync is not None)
-    has_large_reads = node_troubles.serves_large_reads(both)
+    shortage = node_troubles.cpu_shortage(state, node, both_halves, slow_sync is not None)
+    has_large_reads = node_troubles.serves_large_reads(both_halves)
     if node_troubles.is_full(node, figures):
         yield problem(ProblemKind.FULL, db_limit=node.db_limit)
     elif node.alarm:
         yield problem(ProblemKind.ALARM, reason=node.alarm)
     # The threads of a busy node queue behind each other, which makes its pings late too.
-    is_busy = has_large_reads or node_troubles.is_busy(both)
+    is_busy = has_large_reads or node_troubles.is_busy(both_halves)
     if shortage is CpuShortage.QUOTA or (shortage and not is_busy):
         yield problem(ProblemKind.SHORT_OF_CPU, shortage=shortage, fdatasync_seconds=slow_sync)
+    # A lack of CPU time makes syncs look slow too, so then the kernel must confirm the disk.
     if slow_sync is not None and (shortage is None or node_troubles.waits_for_disk(state, node)):
         yield problem(ProblemKind.SLOW_DISK, fdatasync_seconds=slow_sync)
     elif stall := node_incidents.disk_stall(
@@ -530,13 +580,13 @@ def _measure_lag(cluster: ClusterHistory, node: NodeStatus, leader: NodeStatus) 
 
 
 def _lag_trend(cluster: ClusterHistory, node: NodeStatus, leader: NodeStatus) -> LagTrend:
-    """Compare the progress of the two. A follower's pace before it rejoined says nothing."""
+    """Compare a follower's recent commits with the leader's, but only since it has rejoined."""
     since = max(node.time - MIN_LAG_SECONDS, cluster.role_history[node.name][-1].time)
     if node.time - since < MIN_TREND_SECONDS:
         return LagTrend.UNKNOWN
     progress, leader_progress = (
-        (each.commit or 0) - (cluster.commits[each.name].value_at(since) or 0)
-        for each in (node, leader)
+        (status.commit or 0) - (cluster.commits[status.name].value_at(since) or 0)
+        for status in (node, leader)
     )
     if not progress:
         return LagTrend.STUCK

@@ -2,6 +2,17 @@
 
 The Raft pane, the reports and the diagnosis all quote these. Durations are in seconds, rates are
 per second, and None means that a figure was not measured.
+
+A *status*, or reading, has the cumulative counters that a node reports. *Probes* are kvtop's own
+requests: *pings*, which need neither the disk nor a peer, and linearizable *test reads*. For a node
+on this machine, the kernel's counters and scheduler traces are used too.
+
+    status at   writes   write_seconds   fdatasyncs   fdatasync_seconds
+    10 s        1,000    5.0             500          1.0
+    16 s        1,600    17.0            800          4.0
+
+This node has 100 writes per second. A sync takes 10 ms, and syncs take half of the time. The
+*cost*, which is how long a client waits, is 12 s for 600 writes, or 20 ms.
 """
 
 from __future__ import annotations
@@ -30,21 +41,28 @@ from kvtop.model.profile.series import Points
 from kvtop.model.state.run_state import RunState
 
 RECENT_SECONDS = 6.0
-"""Enough for six readings, and short enough to describe a trouble alone ten seconds into it."""
+"""The time that figures normally cover. It is enough for six readings, and short enough that ten
+seconds into a problem, the figures describe only the problem."""
 MIN_PENDING_WRITES = 20
-"""Summed over the readings. From here on, Little's law was within 40% of the clients' clocks."""
+"""The pending writes, summed over the readings, that are needed to estimate the latency from them.
+From here on, Little's law was within 40% of the clients' clocks."""
 _MAX_WRITE_PER_TEST_READ = 2.0
-"""Under all troubles that were tried, a write took 0.5 to 1.5 times as long as a test read."""
+"""An estimated write latency above this multiple of the slowest test read is rejected. Under all
+problems that were tried, a write took 0.5 to 1.5 times as long as a test read."""
 MIN_LATENESS_SECONDS = 0.01
 """A ping is late if it takes this much more than twice the fastest. Scheduling noise is less."""
 _MIN_LONG_WAIT_SECONDS = 0.02
-"""A healthy disk syncs in a few milliseconds."""
+"""A wait for a sync is long from this duration on. A healthy disk syncs in a few milliseconds."""
 _SHARE_OF_ONE_WAIT = 0.99
+"""A traced wait that fills this share of its time range is taken for one wait, and not for a
+sum."""
 MIN_SHARE_OF_LONG_WAITS = 0.5
-"""Of the time. A snapshot or a checkpoint has some long syncs too."""
+"""The share of the time that long syncs must take to show a slow disk. A snapshot or a checkpoint
+has some long syncs too."""
 _MIN_SHARE_OF_ROUTE = 0.1
-"""Of the traced requests. A rare route may be slow by nature."""
+"""The share of the traced requests that makes a route common. A rare one may be slow by nature."""
 _PINGS, _SECONDS_OF_PINGS = 20, 12.0
+"""How many of a node's newest pings are judged, and how many seconds old they may be."""
 _SECONDS_OF_ROUND = 0.5
 """The probes of a round are emitted within this time after its statuses."""
 
@@ -53,45 +71,49 @@ class NodeFigures(Struct, frozen=True):
     """What one node did in a time range."""
 
     request_rate: float | None = None
-    """The reads and writes of its own clients."""
+    """The reads and writes per second of the clients that are connected to this node."""
     read_rate: float | None = None
     write_rate: float | None = None
     refusal_rate: float | None = None
+    """The writes per second that the node refused."""
     failure_rate: float | None = None
-    """The requests that it answered with an error of its own."""
+    """The requests per second that the node answered with an error of its own."""
     send_rate: float | None = None
-    """Bytes to its clients."""
+    """The bytes per second that the node sent to its clients."""
     pending_writes: float | None = None
-    """The mean of its readings."""
+    """The mean number of writes that were waiting for their commit."""
     write_time: float | None = None
-    """The seconds per second that its writes took, by its own clock."""
+    """The total latency of the writes of one second, by the node's own clock."""
     readings: int = 0
+    """The number of statuses behind ``pending_writes``."""
     sync_seconds: float | None = None
-    """The duration of one fdatasync. By its own clock, that includes waits for a CPU."""
+    """The duration of one fdatasync. If the node timed it, that includes waits for a CPU."""
     sync_share: float | None = None
-    """The share of the time that those calls took."""
+    """The share of the time that the node spent in fdatasync."""
     slowest_sync: float | None = None
-    """A lower bound. It covers the dashboard's usual window, so that a stall is remembered."""
+    """A lower bound on the longest fdatasync. It covers the dashboard's usual time window, so that
+    a stall is remembered."""
     cpu_cores: float | None = None
-    """By the kernel's count, or else by its own."""
+    """The node's CPU use according to the kernel, or else to its own counter."""
     round_trip: float | None = None
-    """The fastest ping."""
+    """The duration of the fastest ping."""
     late_share: float | None = None
-    """Of the pings."""
+    """The share of the pings that took much longer than the fastest."""
     test_read: float | None = None
-    """The median."""
+    """The median duration of the test reads."""
     slowest_test_read: float | None = None
     has_stale_role: bool = False
-    """Whether it still says that it leads, although another node has replaced it."""
+    """Whether the node still says that it leads, although another node has replaced it."""
     runnable_threads: float | None = None
-    """The mean number that wait for a CPU. This and the following are the kernel's."""
+    """The mean number of threads that wait for a CPU. It is known only for a local node."""
     throttled_share: float = 0.0
-    """Of the periods of its CPU quota."""
+    """The share of the periods in which a local node's cgroup ran out of CPU quota."""
     quota_cores: float = 0.0
+    """The CPU quota of a local node's cgroup, or 0 if none is known."""
 
 
 class CostSource(StrEnum):
-    """How it is known what a trouble costs the clients, from the best source to the worst."""
+    """How the clients' latency is known, from the best source to the worst."""
 
     TIMED = "timed by the nodes"
     PENDING_WRITES = "estimated from pending writes"
@@ -105,6 +127,7 @@ class Cost(Struct, frozen=True):
     seconds: float
     source: CostSource
     route: str = ""
+    """The name of the traced requests, if they are the source and have one."""
 
 
 def node_figures(
@@ -118,41 +141,50 @@ def node_figures(
     is_silent = cluster.nodes[name].state is NodeState.SILENT and end >= cluster.nodes[name].time
     pings = [] if is_silent else newest_pings(state, name, end)
     test_reads = [
-        each for probes in probes_between(state, name, start, end) for each in probes.test_reads
+        duration
+        for probes in probes_between(state, name, start, end)
+        for duration in probes.test_reads
     ]
-    reads, writes = _rate(readings, lambda s: s.reads), _rate(readings, lambda s: s.writes)
+    reads, writes = (
+        _rate(readings, lambda status: status.reads),
+        _rate(readings, lambda status: status.writes),
+    )
     sync_seconds, sync_share = _syncs(state, name, readings, start, end)
-    pending = [each.pending_writes for each in readings[1:] if each.pending_writes is not None]
+    pending = [
+        status.pending_writes for status in readings[1:] if status.pending_writes is not None
+    ]
     activity = _activity(state, name, start, end)
-    measured = sum(each.interval for each in activity)
-    cpu_seconds = sum(each.cpu.user_seconds + each.cpu.system_seconds for each in activity)
+    measured = sum(usage.interval for usage in activity)
+    cpu_seconds = sum(usage.cpu.user_seconds + usage.cpu.system_seconds for usage in activity)
     # What a store times as one sync may be several to the kernel.
     slowest_sync = cluster.slowest_sync(name, end - DEFAULT_WINDOW, end)
     return NodeFigures(
         request_rate=None if reads is None and writes is None else (reads or 0) + (writes or 0),
         read_rate=reads,
         write_rate=writes,
-        refusal_rate=_rate(readings, lambda each: each.refused_writes),
+        refusal_rate=_rate(readings, lambda status: status.refused_writes),
         failure_rate=_rate(readings, lambda status: status.failed_requests),
-        send_rate=_rate(readings, lambda each: each.sent_bytes),
+        send_rate=_rate(readings, lambda status: status.sent_bytes),
         pending_writes=fmean(pending) if pending else None,
-        write_time=_rate(readings, lambda each: each.write_seconds),
+        write_time=_rate(readings, lambda status: status.write_seconds),
         readings=len(pending),
         sync_seconds=sync_seconds,
         sync_share=sync_share,
         slowest_sync=max(slowest_sync.seconds, sync_seconds or 0.0) if slowest_sync else None,
-        cpu_cores=cpu_seconds / measured if measured else _rate(readings, lambda s: s.cpu_seconds),
+        cpu_cores=cpu_seconds / measured
+        if measured
+        else _rate(readings, lambda status: status.cpu_seconds),
         round_trip=min(pings, default=None),
         late_share=late_share(pings) if pings else None,
         test_read=median(test_reads) if test_reads else None,
         slowest_test_read=max(test_reads, default=None),
         has_stale_role=cluster.has_stale_role(name),
         runnable_threads=(
-            sum(each.run_queue_length * each.interval for each in activity) / measured
+            sum(usage.run_queue_length * usage.interval for usage in activity) / measured
             if measured
             else None
         ),
-        throttled_share=sum(each.cpu.throttled_seconds for each in activity) / (measured or 1),
+        throttled_share=sum(usage.cpu.throttled_seconds for usage in activity) / (measured or 1),
         quota_cores=activity[-1].cpu.quota_cores if activity else 0.0,
     )
 
@@ -173,7 +205,7 @@ def halves(state: RunState, name: str, end: float) -> tuple[NodeFigures, NodeFig
 def newest_pings(state: RunState, name: str, end: float) -> list[float]:
     """Return a node's last pings before a time, oldest first. A slow node gets fewer per second."""
     probes = probes_between(state, name, end - _SECONDS_OF_PINGS, end)
-    return [seconds for each in probes for seconds in each.pings][-_PINGS:]
+    return [seconds for report in probes for seconds in report.pings][-_PINGS:]
 
 
 def late_share(pings: Sequence[float]) -> float:
@@ -184,9 +216,9 @@ def late_share(pings: Sequence[float]) -> float:
 
 def test_read_seconds(nodes: Iterable[NodeFigures]) -> float | None:
     """Return the mean test read of the nodes that have clients, or else of all."""
-    probed = [each for each in nodes if each.test_read is not None]
-    serving = [each for each in probed if each.request_rate] or probed
-    return fmean(each.test_read or 0.0 for each in serving) if serving else None
+    probed = [node for node in nodes if node.test_read is not None]
+    serving = [node for node in probed if node.request_rate] or probed
+    return fmean(node.test_read or 0.0 for node in serving) if serving else None
 
 
 def test_read_points(state: RunState, start: float) -> Points:
@@ -195,20 +227,20 @@ def test_read_points(state: RunState, start: float) -> Points:
     serving = [name for name in probes if node_figures(state, name, state.newest).request_rate]
     by_second = defaultdict[int, list[float]](list)
     for name in serving or probes:
-        for each in probes[name]:
-            if each.time >= start and each.test_reads:
-                by_second[round(each.time)] += each.test_reads
+        for report in probes[name]:
+            if report.time >= start and report.test_reads:
+                by_second[round(report.time)] += report.test_reads
     return [(min(second, state.newest), fmean(by_second[second])) for second in sorted(by_second)]
 
 
 def cost_of(nodes: Sequence[NodeFigures], min_pending: float = MIN_PENDING_WRITES) -> Cost | None:
     """Return how long the nodes' clients wait, by the best source that there is."""
-    if write_rate := sum(each.write_rate or 0.0 for each in nodes):
-        if write_time := sum(each.write_time or 0.0 for each in nodes):
+    if write_rate := sum(node.write_rate or 0.0 for node in nodes):
+        if write_time := sum(node.write_time or 0.0 for node in nodes):
             return Cost(write_time / write_rate, CostSource.TIMED)
         # Little's law: the mean number in a queue is their rate times their mean wait.
-        if sum((each.pending_writes or 0.0) * each.readings for each in nodes) >= min_pending:
-            pending = sum(each.pending_writes or 0.0 for each in nodes)
+        if sum((node.pending_writes or 0.0) * node.readings for node in nodes) >= min_pending:
+            pending = sum(node.pending_writes or 0.0 for node in nodes)
             if _fits_test_reads(pending / write_rate, nodes):
                 return Cost(pending / write_rate, CostSource.PENDING_WRITES)
     seconds = test_read_seconds(nodes)
@@ -227,9 +259,9 @@ def traced_cost(state: RunState, seconds: float = RECENT_SECONDS) -> Cost | None
     if traffic is None:
         return None
     min_count = max(1, _MIN_SHARE_OF_ROUTE * traffic.total.count)
-    routes = [each for each in traffic.routes if not each.is_long_poll]
-    common = [each for each in routes if each.count >= min_count]
-    slowest = max(common, key=lambda each: each.mean, default=None)
+    routes = [route for route in traffic.routes if not route.is_long_poll]
+    common = [route for route in routes if route.count >= min_count]
+    slowest = max(common, key=lambda route: route.mean, default=None)
     if slowest is None:
         return None
     # The requests on an HTTP/2 connection that is older than kvtop have no known names.
@@ -252,8 +284,8 @@ def _syncs(
     state: RunState, name: str, readings: Sequence[NodeStatus], start: float, end: float
 ) -> tuple[float | None, float | None]:
     """Return the duration of a sync, and the share of the time in syncs."""
-    calls = _rate(readings, lambda each: each.fdatasyncs)
-    share = _rate(readings, lambda each: each.fdatasync_seconds)
+    calls = _rate(readings, lambda status: status.fdatasyncs)
+    share = _rate(readings, lambda status: status.fdatasync_seconds)
     if calls is not None and share is not None:
         return share / calls if calls else None, share
     # A store's mean can be twenty seconds old, so the kernel overrules it.
@@ -266,13 +298,13 @@ class SyncWaits(Struct, frozen=True):
     """How long the kernel saw a node wait for its disk to sync. Waits for a CPU are apart."""
 
     share: float
-    """Of the time."""
+    """The share of the time that the node waited for syncs, from 0 to 1."""
     long_seconds: float | None
     """The long wait that a request typically meets, if such waits take much of the time."""
 
 
 def sync_waits(state: RunState, name: str, start: float, end: float) -> SyncWaits | None:
-    """Return None unless the scheduler of a node was traced."""
+    """Measure a node's waits for syncs in the scheduler's trace; None if it was not traced."""
     target = state.targets.get(name)
     process = state.threads.processes.get(target.pid) if target else None
     intervals = [
@@ -281,22 +313,22 @@ def sync_waits(state: RunState, name: str, start: float, end: float) -> SyncWait
         for interval in thread.overlapping(Precision.TRACED, start, end)
     ]
     # The tracer reports about once a second, so the newest time is still missing.
-    seconds = min(end, max((each.end for each in intervals), default=start)) - start
+    seconds = min(end, max((interval.end for interval in intervals), default=start)) - start
     if seconds <= 0:
         return None
-    syncs = [each for each in intervals if each.state is KernelState.SYNC]
+    syncs = [interval for interval in intervals if interval.state is KernelState.SYNC]
     # Short waits are reported in sums, which take only a part of their time range.
     long = [
-        each
-        for each in syncs
-        if each.seconds >= max(_MIN_LONG_WAIT_SECONDS, _SHARE_OF_ONE_WAIT * (each.end - each.start))
+        wait
+        for wait in syncs
+        if wait.seconds >= max(_MIN_LONG_WAIT_SECONDS, _SHARE_OF_ONE_WAIT * (wait.end - wait.start))
     ]
 
     def share_of(waits: Iterable[ThreadInterval]) -> float:
         within = (
-            each.seconds * (min(each.end, end) - max(each.start, start)) / (each.end - each.start)
-            for each in waits
-            if each.end > each.start
+            wait.seconds * (min(wait.end, end) - max(wait.start, start)) / (wait.end - wait.start)
+            for wait in waits
+            if wait.end > wait.start
         )
         return min(1.0, sum(within) / seconds)
 
@@ -304,30 +336,32 @@ def sync_waits(state: RunState, name: str, start: float, end: float) -> SyncWait
         return SyncWaits(share_of(syncs), None)
     single = [wait for wait in long if not wait.is_sum]
     durations = [wait.seconds for wait in single or long]
+    # A request is more likely to arrive during a longer wait, so each is weighted by its length.
     return SyncWaits(share_of(syncs), fmean(durations, weights=durations))
 
 
 def probes_between(state: RunState, name: str, start: float, end: float) -> list[NodeProbes]:
     """Return the probes of a node that were reported in a time range, oldest first."""
     newest_first = reversed(state.cluster.probes.get(name, ()))
-    recent = takewhile(lambda each: each.time > start, newest_first)
-    return [each for each in recent if each.time <= end + _SECONDS_OF_ROUND][::-1]
+    recent = takewhile(lambda report: report.time > start, newest_first)
+    return [report for report in recent if report.time <= end + _SECONDS_OF_ROUND][::-1]
 
 
 def _readings(history: Sequence[NodeStatus], start: float, end: float) -> list[NodeStatus]:
-    """Return those in a range, after the last one before it: a counter needs both its ends."""
-    found = []
+    """Return the statuses in a range and the last one before it: a rate needs both its ends."""
+    newest_first = []
     for status in reversed(history):
         if status.time <= end:
-            found.append(status)
+            newest_first.append(status)
         if status.time <= start:
             break
-    return found[::-1] if found and found[0].time > start else []
+    return newest_first[::-1] if newest_first and newest_first[0].time > start else []
 
 
 def _rate(
     readings: Sequence[NodeStatus], total: Callable[[NodeStatus], float | None]
 ) -> float | None:
+    """Return a counter's increase per second; None if it is missing or was reset."""
     if not readings[1:]:
         return None
     first, last = total(readings[0]), total(readings[-1])
@@ -338,7 +372,8 @@ def _rate(
 
 
 def _activity(state: RunState, name: str, start: float, end: float) -> list[ProcessActivity]:
+    """Return a local node's readings of /proc that overlap a time range, oldest first."""
     target = state.targets.get(name)
     newest_first = reversed(state.activity.processes.get(target.pid, ()) if target else ())
-    recent = takewhile(lambda each: each.time > start, newest_first)
-    return [each for each in recent if each.time - each.interval < end][::-1]
+    recent = takewhile(lambda usage: usage.time > start, newest_first)
+    return [usage for usage in recent if usage.time - usage.interval < end][::-1]

@@ -1,6 +1,10 @@
 """Finds the function that takes the most CPU time in any one node of a cluster.
 
 Shares of the whole cluster would hide it: a function that fills one of five nodes has about 20%.
+
+Each node is therefore judged by its own samples. If ``checksum`` has 60 of node1's 100 samples, and
+two other nodes have 100 each without it, the result is ``checksum`` with 60% of node1 and 20% of
+all. The diagnosis of clusters uses this to name a hotspot.
 """
 
 from __future__ import annotations
@@ -14,14 +18,16 @@ from kvtop.analysis.functions.trends import self_samples
 from kvtop.model.profile.model import Profile
 
 MIN_SHARE_OF_NODE = 0.2
-"""In a healthy node, sending to its peers and syncing its log each take up to about this much."""
+"""The share of a node's CPU time from which a function stands out. In a healthy node, sending to
+its peers and syncing its log each take up to about this much."""
 MIN_SAMPLES_OF_FUNCTION = 15
-"""A function with 15% of the time gets 15 of 50 samples in fewer than 1% of the cases. One that
-fills a node has them within a second."""
+"""The self samples that a function needs. A function with 15% of the time gets 15 of 50 samples in
+fewer than 1% of the cases. One that fills a node has them within a second."""
 MIN_RUNTIME_SAMPLES_OF_FUNCTION = 8
 """Where a runtime's sampler names the functions, the shares rest on its far fewer samples. A
 function with a fifth of the time gets eight of sixteen in fewer than 1% of the cases."""
 _MOSTLY = 0.5
+"""If a runtime's sampler has named more than this share of a profile, its sample count matters."""
 
 
 class NodeFunction(NamedTuple):
@@ -30,7 +36,7 @@ class NodeFunction(NamedTuple):
     node: str
     function: AppFunction
     share_of_all: float = 0.0
-    """Its self time in all processes, as perf top shows it."""
+    """The function's self time as a share of all processes, as perf top shows it."""
 
 
 def hottest_node_function(
@@ -38,7 +44,8 @@ def hottest_node_function(
 ) -> NodeFunction | None:
     """Return the function with the most self time in one node; None if none stands out.
 
-    Its shares are those of the node's table. That is made only if ``profile`` calls for it.
+    ``table_of`` builds the table of functions for a node, or for all processes if given None. It is
+    called only for the nodes in which ``profile`` shows a large function.
     """
     candidates = []
     for node in sorted(nodes):
@@ -54,13 +61,19 @@ def hottest_node_function(
     hottest = max(candidates, key=lambda candidate: candidate.function.samples, default=None)
     if hottest is None:
         return None
-    same = (each for each in table_of(None).functions if each.frame == hottest.function.frame)
-    return hottest._replace(share_of_all=sum(each.self_share for each in same))
+    same = (
+        function
+        for function in table_of(None).functions
+        if function.frame == hottest.function.frame
+    )
+    return hottest._replace(share_of_all=sum(function.self_share for function in same))
 
 
 def _largest_self_share(profile: Profile, node: str) -> float:
     threads = profile.counts_by_thread.items()
     own = Profile(
-        profile.table, profile.meta, {key: each for key, each in threads if key.label == node}
+        profile.table,
+        profile.meta,
+        {origin: counts for origin, counts in threads if origin.label == node},
     )
     return max(self_samples(own).values(), default=0) / (own.total or 1)

@@ -2,6 +2,15 @@
 
 A disk that stalls for 0.8 s once in ten seconds raises the mean sync from 1 ms to 2 ms, and yet
 delays every twelfth write.
+
+The evidence is each node's own counters, and kvtop's *probes* of it: *pings*, which need neither
+the disk nor a peer, and linearizable *test reads*. Pings tell a stalled disk from a stalled node:
+
+    slowest sync   pings meanwhile     conclusion
+    0.8 s          all about 1 ms      the disk stalled
+    0.8 s          one took 0.7 s      the whole node stood still, so the disk is not blamed
+
+The assessment of a cluster's health and the diagnosis use the results.
 """
 
 from __future__ import annotations
@@ -26,14 +35,17 @@ from kvtop.model.state.run_state import RunState
 from kvtop.model.state.sync_history import Sync
 
 MIN_DISK_STALL_SECONDS = 0.5
-"""Half of the usual election timeout, and the limit of etcd's own alert for its syncs."""
+"""A single sync of this length is a stall. It is half of the usual election timeout, and the limit
+of etcd's own alert for its syncs."""
 _MIN_FACTOR_OF_SLOWDOWN, _MIN_SECONDS_OF_SLOWDOWN = 3.0, 0.02
-"""A healthy cluster's test reads swing by a factor of two, and stay well below this time."""
+"""By what factor, and to how many seconds, test reads must rise to count as a slowdown. A healthy
+cluster's test reads swing by a factor of two, and stay well below this time."""
 _MIN_READS_FOR_QUARTILE = 4
 _SECONDS_UNTIL_READ = 1.0
 """A node's figures are read, and its probes reported, up to this long after the fact."""
 _SECONDS_TO_RECOVER = 2.0
-"""An election makes reads fail at healthy nodes too. Their next one follows within this time."""
+"""For how long after an election a failed test read is excused. An election makes reads fail at
+healthy nodes too, and their next read follows within this time."""
 
 
 def disk_stall(state: RunState, name: str, start: float, end: float) -> Sync | None:
@@ -47,7 +59,7 @@ def disk_stall(state: RunState, name: str, start: float, end: float) -> Sync | N
 def _kept_running_during(state: RunState, name: str, sync: Sync) -> bool:
     """Return False for a paused or starved node, whose clock makes any sync look slow."""
     if not any(probes.pings for probes in state.cluster.probes.get(name, ())):
-        return True  # Its description has no ping.
+        return True  # The cluster's description defines no ping, so nothing says otherwise.
     pings = _pings(state, name, sync.seen_at - sync.seconds - _SECONDS_UNTIL_READ, sync.seen_at)
     answered_each_second = len(pings) >= sync.seconds
     if not answered_each_second:
@@ -83,8 +95,9 @@ class LastSeconds(Struct, frozen=True):
     node: str
     stall: Sync | None = None
     was_throttled: bool = False
+    """Whether the leader's cgroup kept running out of CPU quota."""
     late_share: float | None = None
-    """Of its pings, if that was high."""
+    """The share of the leader's pings that were late; None unless that share was high."""
 
 
 def before_election(state: RunState, election: Election) -> LastSeconds | None:
@@ -140,8 +153,9 @@ class WorstFigures(Struct, frozen=True):
     """The worst that any node has shown in a time range. Durations are in seconds."""
 
     failed_requests: int = 0
+    """The number of the clients' requests that got a server error."""
     failed_reads: int = 0
-    """kvtop's test reads."""
+    """The number of kvtop's test reads that failed."""
     slowest_read: float = 0.0
     slowest_sync: float = 0.0
     slowest_request: float = 0.0
@@ -149,7 +163,7 @@ class WorstFigures(Struct, frozen=True):
 
     @property
     def longest_seconds(self) -> float:
-        """The longest of the three durations."""
+        """The duration of the slowest test read, sync or request."""
         return max(self.slowest_read, self.slowest_sync, self.slowest_request)
 
 

@@ -1,4 +1,10 @@
-"""Says when a store's own metrics are worth comparing, and merges the results of its nodes."""
+"""Says when a store's own metrics are worth comparing, and merges the results of its nodes.
+
+A store such as etcd serves a page of Prometheus metrics on each node. While `is_troubled` holds, a
+collector compares each series with its own past and with the other nodes, and reports those that
+are much higher as *differences*. If the same series is 40 times higher on node0 and 5 times higher
+on node1, `cluster_differences` lists it once, for node0, and `other_nodes_with` returns node1.
+"""
 
 from __future__ import annotations
 
@@ -17,13 +23,15 @@ from kvtop.model.metric_repetitions import without_repetitions
 from kvtop.model.state.run_state import RunState
 
 _MAX_AGE_SECONDS = 8.0
-"""Of a comparison. A node of which one page times out is read only every six seconds."""
+"""The age at which a comparison is out of date. A node of which one page times out is read only
+every six seconds."""
 
 
 def is_troubled(state: RunState) -> bool:
     """Return whether a node has a problem, or requests are slow or fail.
 
-    Unlike a finding, this does not wait for a trouble to last, so the rows are there in time.
+    Unlike the diagnosis, this does not wait for a problem to last, so that the comparison is ready
+    when the diagnosis needs it.
     """
     health = assess_cluster(state)
     if health is None:
@@ -48,7 +56,10 @@ def current_metrics(state: RunState) -> dict[str, NodeMetrics]:
 
 
 def cluster_differences(state: RunState) -> list[MetricDifference]:
-    """Return the most telling first. A series is listed only for the node where it rose most."""
+    """Return the differences of all nodes, the most informative first.
+
+    A series is listed only for the node where it rose most.
+    """
     return without_repetitions(
         difference
         for metrics in current_metrics(state).values()

@@ -2,6 +2,14 @@
 
 A store times a sync with the wall clock, so a node that is short of CPU reports slow syncs too. For
 a local node, the kernel says which it is. For another, pings do: they need a CPU, but no disk.
+
+    syncs    kvtop's pings of a remote node    conclusion
+    40 ms    all about 1 ms                    a slow disk
+    40 ms    half 1 ms, half 60 ms             short of CPU
+    2 ms     all about 30 ms                   far from the node on this machine
+
+Most tests take *halves*: the node's figures for each half of the last six seconds. What shows in
+both is no hiccup. `kvtop.analysis.cluster.health` combines the tests into a node's problems.
 """
 
 from __future__ import annotations
@@ -26,38 +34,50 @@ from kvtop.model.state.run_state import RunState
 MIN_SLOW_FDATASYNC_SECONDS = 0.025
 """etcd's documentation asks for a p99 below 10 ms, so a mean above this is clearly unhealthy."""
 MIN_LASTING_FDATASYNC_SECONDS = 0.01
-"""A mean above this is unhealthy too, once it has lasted."""
+"""A mean fdatasync of this length is unhealthy if it lasts through both halves."""
 MIN_SLOW_DISK_SECONDS = 1.0
+"""The total time that slow syncs must have taken to show a slow disk, and not just a stall."""
 MIN_SLOW_FDATASYNCS = 10
-"""A shorter slowdown, or one of fewer calls, is a stall: the slow-request analysis explains it."""
+"""The number of slow syncs that show a slow disk. Fewer are a stall, which the analysis of slow
+requests explains."""
 MIN_SYNC_SHARE = 0.15
-"""Of the time. An idle node's rare syncs are slower than a busy one's, and delay nobody."""
+"""The share of the time that mildly slow syncs must take to matter. An idle node's rare syncs are
+slower than a busy one's, and delay nobody."""
 DISK_HISTORY_SECONDS = 10.0
-"""Covers several readings, even of a node that is slow to respond."""
+"""How far back syncs are examined. It covers several readings, even of a node that is slow."""
 MIN_THROTTLED_SHARE = 0.1
-"""Short bursts are throttled now and then in any container."""
+"""The share of throttled periods from which a CPU quota is to blame. Short bursts are throttled now
+and then in any container."""
 MIN_RUNNABLE_IF_THROTTLED = 0.05
-"""An idle node in a throttled cgroup has only a busy neighbor."""
+"""The mean number of threads that must wait for a CPU for throttling to matter. An idle node in a
+throttled cgroup has only a busy neighbor."""
 MIN_RUNNABLE_THREADS = 0.5
-"""A healthy node on a small, busy host has a tenth or two."""
+"""The mean number of threads waiting for a CPU that shows a shortage without a quota. A healthy
+node on a small, busy host has a tenth or two."""
 MIN_CORES_OF_BUSY_NODE = 0.4
-"""With less, requests do not wait for a node's own work."""
+"""The CPU use from which a node is busy. With less, requests do not wait for its own work."""
 MIN_PINGS_PER_GROUP = 5
+"""The pings that the older and the newer half of a node's pings each need to be judged."""
 MIN_SECONDS_OF_FEW_PINGS = 2.0
-"""A node gets one ping at a time, so a very slow one gets few."""
+"""Fewer pings are enough if together they took this long. A node gets one ping at a time, so a very
+slow one gets few."""
 MAX_SPREAD_OF_DISTANCE = 1.5
-"""Of the typical ping over the fastest. Distance delays all pings alike."""
+"""The highest ratio of a far node's median ping to its fastest. Distance delays all pings alike."""
 MIN_LATE_SHARE = 0.3
-"""Under a CPU quota, half or more of the pings are late. On a busy but healthy host, few are."""
+"""The share of late pings from which a node answers late. Under a CPU quota, half or more of the
+pings are late. On a busy but healthy host, few are."""
 MIN_DISTANCE_SECONDS = 0.008
-"""Of a round trip. Between the data centers of one region, it is 1 to 2 ms."""
+"""The round trip from which a node is far. Between one region's data centers, it is 1 to 2 ms."""
 MIN_SEND_RATE = 3e6
+"""The bytes per second that a node must send to its clients for large reads to matter."""
 MIN_BYTES_PER_READ = 50e3
-"""Together they mean lists of thousands of keys, again and again."""
+"""The mean size of a large read. At `MIN_SEND_RATE`, that is thousands of keys, again and again."""
 FULL_SHARE = 0.9
-"""Of the database's limit. A store refuses the write that would take it over the limit."""
+"""The share of its size limit from which a database may be full. A store refuses the write that
+would take it over the limit."""
 
 Halves = tuple[NodeFigures, NodeFigures]
+"""A node's figures for the older and the newer half of the recent time."""
 
 
 class CpuShortage(StrEnum):
@@ -66,7 +86,8 @@ class CpuShortage(StrEnum):
     QUOTA = "quota"
     RUN_QUEUE = "run queue"
     LATE_PINGS = "late pings"
-    """The kernel's evidence is missing, and packet loss would look the same."""
+    """Many pings are late. The kernel's evidence is missing, and packet loss would look the
+    same."""
 
 
 def slow_sync_seconds(cluster: ClusterHistory, node: NodeStatus) -> float | None:
@@ -105,11 +126,11 @@ def has_lasting_slow_syncs(state: RunState, node: NodeStatus, halves: Halves) ->
         return False
     if newest is None and waits_for_disk(state, node):
         # Half of the time is too short to tell long waits from the sums of short ones.
-        return all((each.sync_share or 0.0) >= MIN_SHARE_OF_LONG_WAITS for each in halves)
+        return all((half.sync_share or 0.0) >= MIN_SHARE_OF_LONG_WAITS for half in halves)
     return all(
-        (each.sync_seconds or 0.0) >= MIN_LASTING_FDATASYNC_SECONDS
-        and (each.sync_share is None or each.sync_share >= MIN_SYNC_SHARE)
-        for each in halves
+        (half.sync_seconds or 0.0) >= MIN_LASTING_FDATASYNC_SECONDS
+        and (half.sync_share is None or half.sync_share >= MIN_SYNC_SHARE)
+        for half in halves
     )
 
 
@@ -122,7 +143,10 @@ def waits_for_disk(state: RunState, node: NodeStatus) -> bool:
 def cpu_shortage(
     state: RunState, node: NodeStatus, halves: Halves, has_slow_syncs: bool
 ) -> CpuShortage | None:
-    """Return the evidence that a node lacks CPU time. With slow syncs, the newest is enough."""
+    """Return the evidence that a node lacks CPU time, or None if there is none.
+
+    The shortage must show in both halves. If the node also has slow syncs, the newer one is enough.
+    """
     earlier, newest = _ping_groups(state, node.name)
     answers_late = _are_late(newest) and (has_slow_syncs or _are_late(earlier))
     # On a busy host, the kernel's counters are read less often than the node's pages.
@@ -130,8 +154,8 @@ def cpu_shortage(
     judged: tuple[NodeFigures, ...] = halves[:1]
     if is_current:
         judged = halves[-1:] if has_slow_syncs else halves
-    runnable = min(each.runnable_threads or 0.0 for each in judged)
-    throttled = min(each.throttled_share for each in judged)
+    runnable = min(half.runnable_threads or 0.0 for half in judged)
+    throttled = min(half.throttled_share for half in judged)
     if throttled >= MIN_THROTTLED_SHARE and runnable >= MIN_RUNNABLE_IF_THROTTLED:
         return CpuShortage.QUOTA
     # Without pings, a store's slow syncs are the only sign that the waits matter.
@@ -147,7 +171,10 @@ def is_busy(halves: Halves) -> bool:
 
 
 def _ping_groups(state: RunState, name: str) -> tuple[list[float], list[float]]:
-    """Return two groups. A new, constant delay makes at most one of them look late."""
+    """Return the older and the newer half of a node's pings; both empty if there are too few.
+
+    Lateness is judged within a group, so a new, constant delay makes at most one look late.
+    """
     pings = newest_pings(state, name, state.newest)
     size = len(pings) // 2
     are_enough = size >= MIN_PINGS_PER_GROUP or (
@@ -163,16 +190,19 @@ def _are_late(pings: list[float]) -> bool:
 def serves_large_reads(halves: Halves) -> bool:
     """Return whether a node keeps sending its clients much data for few reads."""
     return all(
-        (each.send_rate or 0.0) >= max(MIN_SEND_RATE, MIN_BYTES_PER_READ * (each.read_rate or 0.0))
-        and each.read_rate != 0
-        for each in halves
+        (half.send_rate or 0.0) >= max(MIN_SEND_RATE, MIN_BYTES_PER_READ * (half.read_rate or 0.0))
+        and half.read_rate != 0
+        for half in halves
     )
 
 
 def is_far(state: RunState, node: NodeStatus) -> bool:
-    """Return whether a node is far from the one on this machine. kvtop's own distance is moot."""
+    """Return whether a remote node is far from a node on this machine.
+
+    Without a local node, pings show only kvtop's own distance, which does not affect the cluster.
+    """
     nodes = state.cluster.nodes.values()
-    if not node.host or not any(each.pid is not None for each in nodes):
+    if not node.host or not any(member.pid is not None for member in nodes):
         return False
     groups = _ping_groups(state, node.name)
     return all(map(_are_evenly_slow, groups))
