@@ -1,1 +1,7 @@
-"""Derives meaning from measurements: pure functions of the run state, with no I/O or wording."""
+"""Derives meaning from measurements: pure functions of the run state, with no I/O or wording.
+
+The *run state* (`RunState`) holds the events that collectors have delivered, live or from a
+recording. This package turns them into profiles, timelines and tables, which the screens and
+reports show, and which `kvtop.diagnosis` judges. Start with `profiles` for stack samples, and with
+`timeline` for what threads did on and off a CPU.
+"""

@@ -1,8 +1,22 @@
-"""Finds the last change of a run. The time window starts again there.
+"""Finds the last change in a run's behavior, at which the dashboard's time window starts again.
 
-A metric has changed if all of its newest readings lie far outside the range of those since the last
-change. So what is noisy, or comes in bursts, is no change once it has been seen. A change that
-turns out to be a burst, a stall or a phase of a cycle is taken back.
+The *window* is the recent time that the tables and the diagnosis describe. If it reached back
+across a change, it would mix two behaviors. The session asks `ChangeTracker` where it starts.
+
+A change is either known or measured. A known one is a *fault*: an event in a cluster, such as a
+kill, an election or a new load, which left a *marker* on the run's timeline. A measured one is a
+metric whose newest readings all lie far outside the range of those since the last change:
+
+    second      1     2     3     4     5     6
+    CPU cores   0.2   0.3   0.2   0.6   0.9   1.0
+                `-- earlier --'         `- new -'
+
+Both new readings exceed 1.5 * 0.3 + 0.1, so the window starts at second 5, "since CPU use rose".
+Reading 4 is skipped, because the change may have come in the middle of it.
+
+What is noisy, or comes in bursts, widens the earlier range, and so is no change once it has been
+seen. The time between two changes is a *phase*. If the run returns to an earlier phase after a
+burst, after a stall or as part of a cycle, the changes in between are taken back.
 """
 
 from __future__ import annotations
@@ -25,27 +39,34 @@ from kvtop.model.state.run_state import RunState
 from kvtop.util.formatting import plural
 
 SETTLE_SECONDS = 2.0
-"""After a fault or its end, clients time out (1 s), find the leader and work off their backlog.
-For about as long after its own start, kvtop competes with the target."""
+"""For how long readings are ignored after a fault or its end. Clients time out (1 s), find the
+leader and work off their backlog. For about as long after its own start, kvtop competes with the
+target."""
 _SECONDS_TO_TAKE_EFFECT = 0.5
-"""A node finishes what it is doing, such as the last checksums of a hotspot that was removed."""
+"""The delay from a fault to the start of its window. A node first finishes what it is doing, such
+as the last checksums of a hotspot that was removed."""
 _SECONDS_OF_EFFECT = 10.0
 """What changes this soon after a fault is its effect. A new window would only lose the headline."""
 _SECONDS_OF_READING = 1.0
 """Most metrics are read this often, so a shorter time may have no reading."""
 _SHORTEST_WINDOW_SECONDS = 1.5
-"""It has a reading of each metric even if that is late, and yet soon shows a stopped cluster."""
+"""The minimum length of the window after a fault. Such a window has a reading of each metric even
+if that is late, and yet soon shows a stopped cluster."""
 _MIN_FACTOR = 1.5
+"""The factor by which a metric must rise or fall, in addition to its ``min_difference``."""
 _READINGS_OF_LEVEL = 1, 4
-"""A change lasts twice as long as the levels that it is compared with. A single reading may be an
-outlier, and the longer comparison finds a lasting change in a window that has seen bursts."""
+"""For how many readings an earlier value must have held to count as a *level*, in each of two
+comparisons. A change must last twice as long, because a single reading may be an outlier. The
+longer comparison finds a lasting change in a window that has seen bursts."""
 _MAX_SECONDS_OF_BURST = 4.5
-"""What is over this soon belongs to the time around it."""
+"""A phase that is over this soon is a burst, and belongs to the time around it."""
 _MIN_SECONDS_BETWEEN_READINGS = 0.75
-"""Most come once a second. Faster ones are thinned out, so that they count for as long."""
+"""Readings that come faster are thinned out, so that each one stands for about a second."""
 _SECONDS_KEPT = 2 * DEFAULT_WINDOW
+"""How far back readings are kept and compared."""
 _MIN_SAMPLES_PER_READING = 15
-"""With fewer, two seconds in a row differ from all others by chance."""
+"""The stack samples that a second needs for its profile to be compared. With fewer, two seconds in
+a row differ from all others by chance."""
 _MAX_SAMPLE_DELAY = 4.0
 """Seconds until perf has delivered a sample, on a saturated machine. It usually takes one."""
 
@@ -65,32 +86,35 @@ _CAUSES = {
     MarkerKind.HOTSPOT_REMOVED: "the hotspot ended",
     MarkerKind.TUNING: "setting {text}",
 }
+"""The markers that count as faults, with the words that follow "since" in the header."""
 
 
 class TrackedMetric(NamedTuple):
     """Something that is measured about once a second."""
 
     rise: str
-    """What the header calls it after "since"."""
+    """The words for a rise, which follow "since" in the dashboard's header."""
     fall: str
-    """Empty if a fall is no change."""
+    """The words for a fall; empty if a fall is no change."""
     min_difference: float
-    """Less is too small for any rule, however large the factor."""
+    """The smallest change, in the metric's unit. Less matters to no rule, whatever the factor."""
     is_pressure: bool = False
-    """Whether it is high while kvtop or the target starts."""
+    """Whether the metric is high while kvtop or the target starts, so that it must settle."""
     min_earlier_levels: int = 3
-    """Fewer do not show how much it varies."""
+    """How many earlier levels a comparison needs. Fewer do not show how much the metric varies."""
 
 
 REQUESTS = TrackedMetric("throughput rose", "throughput fell", 2.0, min_earlier_levels=1)
-"""People start their load generator right after kvtop."""
+"""Requests per second. One earlier level is enough, because people start their load generator right
+after kvtop."""
 CPU_CORES = TrackedMetric("CPU use rose", "CPU use fell", 0.1)
 LATENCY = TrackedMetric("latency rose", "latency fell", 0.002, is_pressure=True)
 RUN_QUEUE = TrackedMetric("CPU contention rose", "CPU contention fell", 0.3, is_pressure=True)
 MEMORY_GROWTH = TrackedMetric("memory began to grow", "", 1e6, is_pressure=True)
-"""Every heap stops growing at some time, and that changes nothing else."""
+"""Bytes gained per reading. A fall is no change: every heap stops growing at some time."""
 DISK_BUSY = TrackedMetric("disk use rose", "disk use fell", 0.1, is_pressure=True)
 SHARE_OF_PROFILE = TrackedMetric("the profile changed", "the profile changed", 0.2)
+"""The share of the CPU time that one function has, or one service of a whole machine."""
 
 _Reading = tuple[float, float]
 """The end of an interval, and its value."""
@@ -103,7 +127,9 @@ def last_fault(state: RunState) -> WindowStart | None:
     began_at = state.info.started if state.info.watched else state.throughput.began_at
     markers = [marker for marker in state.markers.items if marker.kind in _CAUSES]
     # Every run has a marker for its first leader, however long ago that was elected.
-    first_election = next((each for each in markers if each.kind is MarkerKind.ELECTION), None)
+    first_election = next(
+        (marker for marker in markers if marker.kind is MarkerKind.ELECTION), None
+    )
     for marker in reversed(markers):
         if marker is not first_election and (began_at or -inf) < marker.time:
             return WindowStart(marker.time, _cause(marker))
@@ -115,27 +141,34 @@ class LastChange(NamedTuple):
 
     time: float
     cause: str
-    """Of changes in quick succession, that of the first and the number of the others."""
+    """The words for the change. Several in quick succession read "the kill and 1 more change"."""
     steady_before: tuple[float, float]
-    """The last time range before it in which the effects of earlier ones were over."""
+    """The last time range before the change in which the effects of earlier changes were over."""
 
 
 def last_change(state: RunState) -> LastChange | None:
-    """Return None if there was none, or no steady time before it. An election is only an effect."""
+    """Return a cluster's last change, with a steady time before it to compare with.
+
+    Return None if either is missing. An election does not count, because it is only an effect.
+    """
     began_at = state.throughput.began_at or inf
     markers = [
-        each for each in state.markers.items if each.kind in _CAUSES and each.time > began_at
+        marker
+        for marker in state.markers.items
+        if marker.kind in _CAUSES and marker.time > began_at
     ]
-    last = next((each for each in markers[::-1] if each.kind is not MarkerKind.ELECTION), None)
+    last = next(
+        (marker for marker in markers[::-1] if marker.kind is not MarkerKind.ELECTION), None
+    )
     if last is None:
         return None
-    markers = [each for each in markers if each.time <= last.time]
-    starts = [began_at, *(each.time for each in markers[:-1])]
+    markers = [marker for marker in markers if marker.time <= last.time]
+    starts = [began_at, *(marker.time for marker in markers[:-1])]
     for earlier, marker in reversed(list(zip(starts, markers, strict=True))):
         start = max(earlier + SETTLE_SECONDS, marker.time - DEFAULT_WINDOW)
         if marker.time - start >= _SECONDS_OF_READING:
-            since = (each for each in markers if each.time >= marker.time)
-            first, *others = (each for each in since if each.kind is not MarkerKind.ELECTION)
+            since = (later for later in markers if later.time >= marker.time)
+            first, *others = (later for later in since if later.kind is not MarkerKind.ELECTION)
             more = f" and {plural(len(others), 'more change')}" if others else ""
             return LastChange(last.time, _cause(first) + more, (start, marker.time))
     return None
@@ -161,7 +194,7 @@ def change_between(metric: TrackedMetric, earlier: Sequence[float], new: Sequenc
 
 
 class ChangeTracker:
-    """Follows one run. It costs almost nothing, unless there is a new reading."""
+    """Tracks where one run's window starts. A call is cheap unless there is a new reading."""
 
     def __init__(self, state: RunState) -> None:
         self._state = state
@@ -169,10 +202,11 @@ class ChangeTracker:
         self._start_over(None)
 
     def _start_over(self, fault: WindowStart | None) -> None:
+        """Forget all measured changes. The new origin is a fault, or else the start of the run."""
         self._fault = fault
         self._origin = fault or WindowStart(self._state.info.started)
         self._changes: list[WindowStart] = []
-        """Those that were measured since the origin, oldest first. Each begins a phase."""
+        """The changes that were measured since the origin, oldest first. Each begins a phase."""
         self._readings = _Readings(self._state)
         self._compared_until = self._origin.time
 
@@ -197,13 +231,17 @@ class ChangeTracker:
         return self._changes[-1] if self._changes else self._fault
 
     def _look_for_blocked_worker(self) -> None:
-        """One worker among many shows in no sum. Where workers often block, it is no change."""
+        """Add a change if one of many idle workers has just become blocked.
+
+        One worker among many shows in no metric. Where workers often block, it is no change.
+        """
         before = self._worker_blocked_at
         self._worker_blocked_at = blocked_at = self._state.threads.quiet_thread_blocked_at
         if blocked_at > before + _SECONDS_KEPT:
             self._changes.append(WindowStart(blocked_at - _SECONDS_OF_READING, "a worker blocked"))
 
     def _compare(self, now: float) -> None:
+        """Look for a change as of ``now``, and either add it or return to an earlier phase."""
         start = self._changes[-1] if self._changes else self._origin
         change = self._find_change(start.time, now)
         if change is None:
@@ -220,6 +258,7 @@ class ChangeTracker:
             del self._changes[phase:]
 
     def _find_change(self, start: float, now: float) -> WindowStart | None:
+        """Return the change of the first metric whose newest readings differ from the earlier."""
         for metric, readings in self._series(start, now):
             for length in _READINGS_OF_LEVEL:
                 # The change may have come in the middle of the reading before the new ones.
@@ -232,9 +271,9 @@ class ChangeTracker:
         return None
 
     def _clean_start(self, changed_by: float) -> float:
-        """Leave out the count of requests that may have some of the time before a change."""
+        """Move a window's start past the report of requests that may straddle the change."""
         served = self._state.served.items
-        return next((each.time for each in served if each.time >= changed_by), changed_by)
+        return next((report.time for report in served if report.time >= changed_by), changed_by)
 
     def _resumed_phase(self, change: WindowStart, now: float) -> int | None:
         """Return how many changes to keep, if the run is just back in an earlier phase.
@@ -261,7 +300,7 @@ class ChangeTracker:
 
     def _was_stalled(self, start: float, end: float) -> bool:
         """Return whether requests waited and none was answered, for most of a time."""
-        intervals = [each for each in self._state.served.items if start < each.time < end]
+        intervals = [report for report in self._state.served.items if start < report.time < end]
         return 2 * sum(map(_is_stall, intervals)) > len(intervals)
 
     def _is_like(self, start: float, end: float, now: float) -> bool:
@@ -274,6 +313,7 @@ class ChangeTracker:
         return True
 
     def _series(self, start: float, end: float) -> Iterator[tuple[TrackedMetric, list[_Reading]]]:
+        """Yield each metric's readings in a time range, without those before it has settled."""
         settled_at = self._origin.time + SETTLE_SECONDS
         for metric, readings in self._readings.series():
             is_unsettled = metric.is_pressure or self._fault is not None
@@ -289,6 +329,7 @@ def _delivered_until(state: RunState) -> float:
 
 
 def _is_stall(served: ServedRequests) -> bool:
+    """Return whether requests were waiting in an interval, and none was answered."""
     routes = [route for route in served.routes if not route.is_long_poll]
     is_waiting = any(route.unanswered_seconds for route in routes)
     return is_waiting and not any(route.count for route in routes)
@@ -315,7 +356,7 @@ class _Readings:
         since = max(oldest, self._read_until - time_series.MAX_AGE_SECONDS)
         self._read_until = now
         for metric, points in _metrics(self._state, since):
-            readings = [each for each in self.of(metric) if each[0] > oldest]
+            readings = [reading for reading in self.of(metric) if reading[0] > oldest]
             for time, value in points:
                 is_new = not readings or time - readings[-1][0] >= _MIN_SECONDS_BETWEEN_READINGS
                 if value is not None and is_new:
@@ -341,13 +382,14 @@ class _Readings:
             yield SHARE_OF_PROFILE, [(time, shares.get(key, 0.0)) for time, shares in self._shares]
 
     def _add_shares(self, oldest: float) -> bool:
+        """Add the CPU shares of each newly completed second, and return whether there was one."""
         first = floor(max(oldest, self._counted_until))
         seconds = range(first, floor(_delivered_until(self._state)))
         for second in seconds:
             if shares := _shares_during(self._state, TimeRange(second, second + 1)):
                 self._shares.append((second + 1, shares))
             self._counted_until = second + 1
-        self._shares = [each for each in self._shares if each[0] > oldest]
+        self._shares = [reading for reading in self._shares if reading[0] > oldest]
         return bool(seconds)
 
 
@@ -355,12 +397,18 @@ def _metrics(state: RunState, start: float) -> Iterator[tuple[TrackedMetric, Poi
     yield REQUESTS, _request_rates(state, start)
     yield CPU_CORES, time_series.cpu_cores(state, start)
     # Without responses, the median is the age of the waiting requests, which only ever rises.
-    recent = takewhile(lambda each: each.time >= start, reversed(state.throughput.intervals))
-    yield LATENCY, [(each.time, each.p50) for each in recent if each.operations][::-1]
-    yield RUN_QUEUE, time_series.activity_metric(state, lambda each: each.run_queue_length, start)
+    recent = takewhile(lambda stats: stats.time >= start, reversed(state.throughput.intervals))
+    yield LATENCY, [(stats.time, stats.p50) for stats in recent if stats.operations][::-1]
+    yield (
+        RUN_QUEUE,
+        time_series.activity_metric(state, lambda process: process.run_queue_length, start),
+    )
     yield MEMORY_GROWTH, _growth(time_series.resident_bytes(state, start))
     if state.info.is_machine:
-        yield DISK_BUSY, time_series.machine_metric(state, lambda m: m.disk_busy_share, start)
+        yield (
+            DISK_BUSY,
+            time_series.machine_metric(state, lambda machine: machine.disk_busy_share, start),
+        )
 
 
 def _request_rates(state: RunState, start: float) -> Points:
@@ -369,8 +417,8 @@ def _request_rates(state: RunState, start: float) -> Points:
     if state.cluster.nodes:
         return rates  # They are the nodes' own counts, and not the traced requests.
     first_time = rates[0][0] if rates else inf
-    idle = (each for each in state.served.items if start <= each.time < first_time)
-    return [*((each.time, 0.0) for each in idle), *rates]
+    idle = (report for report in state.served.items if start <= report.time < first_time)
+    return [*((report.time, 0.0) for report in idle), *rates]
 
 
 def _growth(points: Points) -> Points:
@@ -379,11 +427,11 @@ def _growth(points: Points) -> Points:
 
 
 def _shares_during(state: RunState, time: TimeRange) -> dict[object, float]:
-    """Return the shares of the CPU time; {} if too little was measured."""
+    """Return each function's or service's share of the CPU time; {} if too little was measured."""
     weights: dict[object, float] = {}
     if state.info.is_machine:
         for interval in intervals_between(state, time.start, time.end)[-1:]:
-            weights = {each.service.pid: each.cpu_cores for each in interval.services}
+            weights = {activity.service.pid: activity.cpu_cores for activity in interval.services}
         is_enough = sum(weights.values()) >= CPU_CORES.min_difference
     else:
         profile = profile_of(state, SampleFilter(time.start, time.last))

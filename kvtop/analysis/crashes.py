@@ -1,7 +1,9 @@
-"""Completes the marker of a crash from the life of its process.
+"""Corrects the time and the process name in the marker of a crash, for the diagnosis and reports.
 
-The marker comes from a poll of /proc, which notices an exit late, and misses an execve(2) just
-before it.
+A *marker* is a note on the run's timeline. That of a crash comes from a poll of /proc, which
+notices an exit late, and misses an execve(2) just before it. The recorded exits and renames of
+threads are more exact. If ``sh`` executes ``server``, which crashes at 4.1 s, a marker for
+``sh(42)`` at 4.5 s becomes one for ``server(42)`` at 4.1 s.
 """
 
 from __future__ import annotations
@@ -30,6 +32,7 @@ def as_at_exit(state: RunState, marker: Marker) -> Marker:
 
 
 def _exited_main_thread(state: RunState, marker: Marker) -> ObservedThread | None:
+    """Return the main thread of the process that a marker names, if it had exited by then."""
     for pid, process in state.threads.processes.items():
         main = process.threads.get(pid)
         if main is None or main.end > marker.time:

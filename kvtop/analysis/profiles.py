@@ -1,4 +1,11 @@
-"""The query through which every view, report and export gets the stacks of a run."""
+"""The query through which every view, report and export gets the stacks of a run.
+
+`profile_of` takes the run state, a filter (a time range, and some processes or threads) and a
+`Measure`. It returns a `Profile`: the weight of each stack, by thread.
+
+The *targets* are the profiled processes. An *upstream* is a local server that they call, such as
+their database. Its samples are kept apart, so that they never count in the targets' profiles.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +30,7 @@ class Measure(Enum):
     CPU = auto()
     """The samples of the shown event, normally CPU time, with the best names that are known."""
     NATIVE = auto()
-    """The same samples with perf's own stacks, or those of the event that the filter selects."""
+    """The samples with perf's own stacks, or the samples of the event that the filter selects."""
     WALL = auto()
     """The time of the threads, on a CPU or not, from the timeline."""
     WAIT = auto()
@@ -39,7 +46,7 @@ def profile_of(
 ) -> Profile:
     """Return the profile of a time range, and of some processes or threads.
 
-    ``weight`` applies to the measures of samples. The others are always in nanoseconds.
+    ``weight`` applies to ``CPU`` and ``NATIVE``. The other measures are always in nanoseconds.
     """
     if measure in (Measure.WALL, Measure.WAIT):
         return wall_profile(state, samples, waits or WaitOptions(), measure is Measure.WAIT)

@@ -1,5 +1,9 @@
 """Aggregates throughput, latency and CPU use over a time range, the same way for every output.
 
+Reports, comparisons and the diagnosis of clusters get one number per metric from here. A *target*
+is a profiled process, and its *label* is its name, such as "node0". The *stress clients* are
+kvtop's own load generators for a cluster, which report their totals at regular intervals.
+
 Times are monotonic seconds. By default, the range is the whole run.
 """
 
@@ -24,6 +28,7 @@ class ClientLoad(Struct, frozen=True):
     """
 
     seconds: float
+    """The total length of the intervals that were added up."""
     operations: int
     errors: int
     reads: int
@@ -37,7 +42,7 @@ class ClientLoad(Struct, frozen=True):
     worst_p99: float | None
     """The highest p99 of any interval."""
     worst_at: float | None
-    """The end of that interval."""
+    """The end of the interval with the highest p99."""
 
     @property
     def rate(self) -> float:

@@ -1,4 +1,13 @@
-"""What a machine and its services used over a time range, and in which functions."""
+"""What a machine and its services used over a time range, and in which functions.
+
+This serves the views of a whole machine. A *service* is a main process with its workers, such as
+all of postgres, and is identified by the main PID. The input is `MachineActivity` events, one for
+each interval of about a second, which leave out the services that were idle:
+
+    second            1      2            3      4      mean
+    postgres, cores   0.8    not listed   0.4    0.4    0.4
+    backup, cores     not started yet     1.0    1.0    1.0
+"""
 
 from __future__ import annotations
 
@@ -20,16 +29,19 @@ from kvtop.model.profile.tree import Groups
 from kvtop.model.state.run_state import RunState
 
 MIN_SAMPLES_FOR_FUNCTION = 20
-"""With fewer, one stray sample moves a function's share by more than five points."""
+"""The samples that a service needs for its hottest function to be named. With fewer, one stray
+sample moves a function's share by more than five points."""
 _MACHINE_RATES = (
     *("busy_cores", "system_cores", "steal_cores", "iowait_cores", "own_cores"),
     *("fork_rate", "context_switch_rate", "swap_in_rate", "receive_rate", "send_rate"),
     *("disk_busy_share", "disk_read_rate", "disk_write_rate"),
 )
+"""The fields of `MachineActivity` that are averaged over time."""
 _SERVICE_RATES = (
     *("cpu_cores", "exited_cores", "busiest_thread_share", "throttled_share"),
     *("disk_read_rate", "disk_write_rate", "tcp_rate", "start_rate"),
 )
+"""The fields of `ServiceActivity` that are averaged over time."""
 
 
 def intervals_between(state: RunState, start: float, end: float) -> list[MachineActivity]:
@@ -61,7 +73,7 @@ def machine_means(state: RunState, start: float = -inf) -> MachineActivity | Non
 
 
 def seconds_measured(state: RunState, machine: MachineActivity, pid: int) -> float:
-    """Return for how much of an interval a service existed."""
+    """Return for how many seconds of an interval the service with this main PID existed."""
     since_start = machine.time - state.services.first_seen.get(pid, machine.time - machine.interval)
     return min(machine.interval, since_start)
 
@@ -69,6 +81,7 @@ def seconds_measured(state: RunState, machine: MachineActivity, pid: int) -> flo
 def _mean_services(
     state: RunState, intervals: Sequence[MachineActivity], seconds: float
 ) -> tuple[ServiceActivity, ...]:
+    """Return each running service with its mean rates, the busiest first."""
     last = intervals[-1]
     readings = defaultdict[int, list[tuple[ServiceActivity, float]]](list)
     for interval in intervals:
@@ -90,6 +103,7 @@ def _mean_services(
 
 
 def _means(weighted: Sequence[tuple[object, float]], names: Sequence[str]) -> dict[str, Any]:
+    """Return the weighted sum of each named field, from pairs of a reading and its weight."""
     return {
         name: sum((getattr(reading, name) * weight for reading, weight in weighted), 0.0)
         for name in names
@@ -107,7 +121,9 @@ def private_memory_over_time(
     """Return a service's private memory in each interval since it was first listed."""
     points: list[tuple[float, int]] = []
     for interval in intervals:
-        sizes = [each.private_memory for each in interval.services if each.service.pid == pid]
+        sizes = [
+            activity.private_memory for activity in interval.services if activity.service.pid == pid
+        ]
         if sizes or points:
             points.append((interval.time, sizes[0] if sizes else points[-1][1]))
     return points

@@ -3,6 +3,14 @@
 Every pane takes a metric from here, so that a table, a chart and the timeline show the same
 number for it. All functions return `Points` since ``start`` (monotonic seconds). ``label`` limits
 the result to one process; None means the whole target.
+
+`Points` are pairs of a time and a value, which is None where nothing was measured. Processes are
+read at different moments, so a reading counts until it is replaced or out of date:
+
+    second      1    2    3    4    5
+    process A   10   20   20   20   20
+    process B   5    5                     exits; its last reading expires at 4.5 s
+    sum         15   25   25   25   20
 """
 
 from __future__ import annotations
@@ -18,10 +26,12 @@ from kvtop.model.profile.series import Points, Series
 from kvtop.model.state.run_state import RunState
 
 MAX_AGE_SECONDS = 2.5
-"""Readings normally arrive once a second. An older one is of a process that has exited."""
+"""For how long a reading counts if readings arrive once a second, as they normally do. An older one
+is of a process that has exited."""
 MAX_SLOWED_AGE_SECONDS = 20.0
-"""The scheduler may have slowed the readings down, but not beyond this."""
+"""The longest that a reading counts, if kvtop has slowed its polling down to limit its overhead."""
 _MAX_GROWTH_OF_SPACING = 2.5
+"""A reading counts for this many times the spacing of the readings, within the two age limits."""
 _SAME_ROUND_SECONDS = 0.2
 """Readings of different processes that are this close belong to one round of polling."""
 _MS_PER_SECOND = 1000
@@ -104,7 +114,10 @@ def counter_rate(state: RunState, event: str, start: float, label: str | None = 
 
 
 def _until_stopped(state: RunState, label: str, rates: Points) -> Points:
-    """End the rates of a dead or paused node, or the last would fill a young window's sums."""
+    """End the rates of a dead or paused cluster node with None.
+
+    Otherwise its last rate would still count in the short time window that starts at the fault.
+    """
     node = state.cluster.nodes.get(label)
     if not rates or node is None or node.state not in (NodeState.DOWN, NodeState.PAUSED):
         return rates
@@ -193,6 +206,7 @@ def fdatasync_rate(state: RunState, start: float, label: str | None = None) -> P
 def _since(
     intervals: Sequence[_Activity], start: float, with_previous: bool = False
 ) -> list[_Activity]:
+    """Return the intervals that end from ``start`` on, and optionally the one before them."""
     recent = []
     for interval in reversed(intervals):
         if interval.time >= start or with_previous:
@@ -203,7 +217,10 @@ def _since(
 
 
 def _sum_series(all_series: Iterable[Series | None], start: float) -> Points:
-    """Include each one's reading before ``start``: they may take turns, seconds apart."""
+    """Add up some series from ``start`` on.
+
+    Each one's last reading before ``start`` counts too: processes may be read seconds apart.
+    """
     known = (series for series in all_series if series is not None)
     points = sum_points(series.since(start, with_previous=True) for series in known)
     return [point for point in points if point[0] >= start]

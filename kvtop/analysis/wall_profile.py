@@ -1,4 +1,14 @@
-"""Builds wall-clock and off-CPU profiles from the timeline, for `analysis.profiles`."""
+"""Builds wall-clock and off-CPU profiles from the timeline, for `analysis.profiles`.
+
+The timeline supplies *slices*: the time of one thread in one state with one stack. Each becomes a
+stack that is weighted in nanoseconds, with pseudo frames for what the real frames do not show:
+
+    slice                                  stack in the profile
+    2 s on CPU in render                   render               (left out of an off-CPU profile)
+    1 s runnable in render                 render > [waits for a CPU]
+    3 s waiting for a lock, no stack       [waits for a lock]
+    4 s idle in Queue.get                  left out, unless idle time is asked for
+"""
 
 from __future__ import annotations
 
@@ -26,8 +36,9 @@ class WaitOptions(Struct, frozen=True):
     """Selects how a profile shows waits."""
 
     includes_idle: bool = False
+    """Whether the time of idle, stopped and unobserved threads is included."""
     native: bool = False
-    """Whether they have native stacks, where recorded, instead of a runtime's."""
+    """Whether waits have native stacks, where recorded, instead of a runtime's."""
     shows_wakers: bool = False
     """Whether a wait ends in a frame for the thread that ended it, where that was seen."""
     includes_run_queue: bool = True
@@ -53,6 +64,7 @@ def wall_profile(
 
 
 def _shown_stack(state: RunState, piece: Slice, options: WaitOptions) -> int:
+    """Return the ID of a slice's stack, with any pseudo frames for its state and its waker."""
     table, added = state.table, []
     if piece.stack is None or piece.state is ThreadState.RUNNABLE:
         added.append(Frame(f"[{piece.state}]", "", FrameKind.GROUP))

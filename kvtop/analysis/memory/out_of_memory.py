@@ -1,4 +1,14 @@
-"""Finds the processes that have ended for lack of memory."""
+"""Finds the processes that the kernel's OOM killer has ended, for the diagnosis.
+
+A kill is certain if the kernel has logged it. Without the log, kvtop only knows that the host's
+count of OOM kills rose when a *target* (a profiled process) exited. Both arrive as *markers*, the
+notes on a run's timeline. An exited target is then a probable victim if it may have died of
+SIGKILL, and its last readings of /proc show that it was about to fill its cgroup:
+
+    reading        resident   left in the cgroup
+    last but one   400 MB     112 MB
+    last           480 MB      32 MB     another 80 MB would not have fit
+"""
 
 from __future__ import annotations
 
@@ -13,7 +23,8 @@ from kvtop.model.events import MarkerKind, MemoryLimit, OomKill, ProcessActivity
 from kvtop.model.state.run_state import RunState
 
 _MAX_HEADROOM_AT_LIMIT = 0.05
-"""Of the resident memory. Some of what counts as free cannot be evicted, such as running code."""
+"""A cgroup counts as full if its free memory is below this share of the process's resident memory.
+Some of what counts as free cannot be evicted, such as running code."""
 
 
 class OomVictim(Struct, frozen=True):
@@ -27,14 +38,16 @@ class OomVictim(Struct, frozen=True):
 
 
 def oom_victims(state: RunState, start: float, end: float) -> list[OomVictim]:
-    """Return those of a time range, the earliest first."""
+    """Return the processes that were killed in a time range, the earliest first."""
     markers = (as_at_exit(state, marker) for marker in state.markers.items if marker.oom_kill)
     logged = [
         OomVictim(marker.time, marker.label, kill.pid, kill)
         for marker in markers
         if (kill := marker.oom_kill)
     ]
-    victims = [each for each in logged or _probable_victims(state) if start <= each.time <= end]
+    victims = [
+        victim for victim in logged or _probable_victims(state) if start <= victim.time <= end
+    ]
     return sorted(victims, key=lambda victim: victim.time)
 
 
@@ -48,11 +61,12 @@ def readings_before_exit(state: RunState, pid: int) -> list[ProcessActivity]:
 
 def unlogged_kill_time(state: RunState) -> float | None:
     """Return when a target last exited after the kernel had killed some unknown process."""
-    times = (each.time for each in state.markers.items if each.kind is MarkerKind.OOM_KILL)
+    times = (marker.time for marker in state.markers.items if marker.kind is MarkerKind.OOM_KILL)
     return max(times, default=None)
 
 
 def _probable_victims(state: RunState) -> list[OomVictim]:
+    """Return the targets that exited at their cgroup's limit before an unlogged OOM kill."""
     if (killed_by := unlogged_kill_time(state)) is None:
         return []
     alive = {target.pid for target in state.targets.values()}
@@ -79,9 +93,12 @@ def _may_have_been_killed(state: RunState, pid: int) -> bool:
 
 def _ends_at_limit(readings: Sequence[ProcessActivity]) -> bool:
     """Return whether the cgroup was full, or would have been by the next reading."""
-    known = next((r.memory for r in reversed(readings) if r.memory.headroom is not None), None)
+    known = next(
+        (reading.memory for reading in reversed(readings) if reading.memory.headroom is not None),
+        None,
+    )
     if known is None or known.nearest_limit is not MemoryLimit.CGROUP:
         return False
-    sizes = [each.memory.rss for each in readings[-2:]]
+    sizes = [reading.memory.rss for reading in readings[-2:]]
     headroom = (known.headroom or 0) + known.rss - sizes[-1]
     return headroom <= sizes[-1] - sizes[0] + _MAX_HEADROOM_AT_LIMIT * sizes[-1]

@@ -1,6 +1,18 @@
 """Finds the stacks that touch new memory, from the page faults in perf's samples.
 
 The first write to a new page is a page fault. With ``-e page-faults``, every sample is one.
+
+In a language like Python, perf's stack may show only the interpreter. The function names come from
+a *runtime sampler*, which reads the thread's stack at other moments. A fault takes the stack of the
+nearest such sample, if that is within 5 ms:
+
+    ms                0      10     20     30     40
+    runtime samples   load   load   load   load   report
+    faults at           2   9    13     28     37
+
+``load`` was sampled just before two faults (2, 13) and just after two (9, 28), so it gets those
+four. ``report`` was seen only after a fault, and may merely follow the code that allocates. The
+fault at 37 ms therefore keeps perf's stack. `kvtop.analysis.cpu_profile` uses the result.
 """
 
 from __future__ import annotations
@@ -20,26 +32,30 @@ from kvtop.model.profile.stacks import StackTable
 from kvtop.model.state.run_state import RunState
 
 MAX_SECONDS_TO_RUNTIME_SAMPLE = 0.005
-"""Half of the runtime samplers' usual interval."""
+"""The longest distance from a fault to its sample: half of the runtime samplers' usual interval."""
 MAX_SECONDS_OF_INTERRUPTION = 0.025
-"""Two of those intervals and their jitter, so that one sample lies in between."""
+"""A function or wait is a brief interruption if the samples around it are this close. That is two
+sampling intervals and their jitter, so that one sample lies in between."""
 MAX_INTERRUPTIONS_PER_SAMPLE = 0.005
-"""It is low because a function can cause all faults in very little of the CPU time."""
+"""A thread with more brief interruptions per on-CPU sample is not matched by time. The limit is low
+because a function can cause all faults in very little of the CPU time."""
 MIN_MATCHES_PER_SIDE = 2
-"""A single sample on one side of the faults may just have been late."""
+"""How often a function must be sampled before a fault, and how often after one. A single sample on
+one side may just have been late."""
 MIN_SHARE_PER_SIDE = 0.2
-"""A function that causes the faults is sampled about as often before them as after them."""
+"""The share of a function's matches that must be on the rarer side of their faults. A function that
+causes the faults is sampled about as often before them as after them."""
 _PAGE_FAULT_EVENTS = ("page-faults", "minor-faults")
 
 _Function = tuple[str, str]
-"""A file and a name."""
+"""A function's source file and name."""
 
 
 class FaultStacks(Struct, frozen=True):
     """The stacks of sampled page faults."""
 
     by_origin: dict[Origin, dict[int, int]]
-    """The number of samples of each stack."""
+    """The number of samples, by thread and stack ID."""
     matched_by_time: int = 0
     """How many of the samples have the stack of a runtime's sampler instead of perf's."""
 

@@ -1,4 +1,17 @@
-"""Measures how the memory that a process keeps changes over time."""
+"""Measures how fast the memory that a process keeps grows, for the rules that find leaks.
+
+Temporary spikes are removed by taking the *floor*: the lowest size from each time on. The time
+range is then cut into four parts, each with its own rate:
+
+    s           0     10    20    30    40
+    size, MB    100   110   180   130   140
+    floor, MB   100   110   130   130   140
+    MB/s           1     2     0     1
+
+The trend is 1 MB/s, and the largest drop is 50 MB of a range of 80 MB. Normally the trend is the
+median rate. If the floor rises in steps with long pauses, as it does here, the trend is the mean
+rate, and the slowest part is ignored because it may lie between two steps.
+"""
 
 from __future__ import annotations
 
@@ -12,20 +25,21 @@ from msgspec import Struct
 PARTS = 4
 """The time range is cut into this many parts, so that growth that levels off is noticed."""
 MIN_SECONDS_BETWEEN_STEPS = 5.0
-"""A program that allocates all the time does not pause for this long."""
+"""The shortest pause between two steps. A program that allocates all the time pauses for less."""
 MIN_SECONDS_OF_STEPS = 20.0
-"""In less time, a pause is as likely one between two phases of a start."""
+"""The shortest time range in which steps are recognized. In less time, a pause may as well lie
+between two phases of the program's start."""
 MIN_SHARE_OF_STEP = 0.25
-"""Of the mean growth between two readings. Less is noise on level memory."""
+"""A rise below this share of the mean growth between two readings is noise, and no step."""
 
 
 class MemoryTrend(Struct, frozen=True):
     """The growth of a process's private resident memory, without its temporary spikes."""
 
     bytes_per_second: float = 0.0
-    """The median rate of the parts, or the mean rate if it grows in steps."""
+    """The median rate of the time range's parts, or the mean rate if memory grows in steps."""
     slowest_bytes_per_second: float = 0.0
-    """The rate of the part that grew least. One part may lie between two steps, and is left out."""
+    """The rate of the part that grew least, or of the second slowest if memory grows in steps."""
     largest_drop_share: float = 0.0
     """The most memory that was given back, as a share of the range from lowest to highest."""
 

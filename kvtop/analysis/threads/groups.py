@@ -1,4 +1,16 @@
-"""Groups threads into pools, and summarizes what each group did. It reads only the timeline."""
+"""Groups threads into pools, and summarizes what each group did, for the Threads pane.
+
+    thread               group
+    worker-1, busy       "worker", because the names differ only in a serial number
+    worker-2, idle       "worker"
+    flusher, busy        "flusher"
+    timer, idle          "idle", which gathers the threads of all pools that did nothing
+    signals, idle        "idle"
+
+Each group has a main activity, and a *track*: a strip of cells that shows its states over time.
+Both come from the run's timeline. The activity uses its *slices* (a thread's total time in one
+state with one stack), and the track its *intervals* (periods of a thread in one kernel state).
+"""
 
 from __future__ import annotations
 
@@ -28,14 +40,15 @@ from kvtop.model.profile.scope import TimeRange
 from kvtop.model.state.run_state import RunState
 
 MAX_IDLE_SHARE = 0.005
-"""A thread that works for less of its time would be shown with 0%."""
+"""A thread that works for less than this share of its time is idle. It would be shown with 0%."""
 MIN_SHARE_TO_DESCRIBE_WORK = 0.01
-"""Threads that work for less of the time have too few samples to say on what."""
+"""Threads that work for less than this share of the time have too few samples to say on what."""
 MAX_THREADS_IN_TRACK = 32
 """The track of a larger group is drawn from its busiest threads, to bound the cost."""
 MAX_SHORT_LIVED_THREADS_IN_TRACK = 2000
-"""Each has only a few intervals. Of more, the newest are drawn."""
+"""The most short-lived threads in a track; the newest are drawn. Each has only a few intervals."""
 _SERIAL_NUMBER = re.compile(r"[-_ #:/]{0,4}(?<!\d)\d++(?=\D*+$)")
+"""Matches the last number in a thread's name with its separator, such as ``-12``."""
 _PID_SUFFIX = re.compile(r"\(\d+\)$")
 
 
@@ -44,11 +57,12 @@ class ThreadGroup(Struct, frozen=True, dict=True):
 
     name: str
     process: str
-    """Its label; empty if the threads belong to several."""
+    """The label of the threads' process, such as "nginx(42)"; empty if they belong to several."""
     tids: tuple[int, ...]
-    """The busiest first."""
+    """The TIDs of the group's threads, the busiest first."""
     slices: Sequence[Slice]
     members: tuple[ThreadGroup, ...] = ()
+    """A group for each of the threads that were combined into this one."""
 
     @property
     def short_process(self) -> str:
@@ -67,7 +81,7 @@ class ThreadGroup(Struct, frozen=True, dict=True):
         return total_seconds(piece for piece in self.slices if piece.state is ThreadState.ON_CPU)
 
     def meaning_of(self, state: KernelState) -> ThreadState:
-        """Return what a kernel state, which is all that an interval has, mostly means here."""
+        """Return what a kernel state mostly means in this group: a futex may be a lock, or idle."""
         return self._meanings.get(state, ThreadState.UNOBSERVED)
 
     @cached_property
@@ -89,7 +103,7 @@ class MainActivity(Struct, frozen=True):
 
 
 class ThreadOverview:
-    """The threads of a time range."""
+    """Groups and describes the threads that a filter selects in a time range."""
 
     def __init__(self, state: RunState, filter: SampleFilter, locator: SourceLocator) -> None:
         self._state = state
@@ -123,7 +137,9 @@ class ThreadOverview:
     def part_of(self, group: ThreadGroup) -> ThreadGroup:
         """Return what the threads of another overview's group did in this one's range."""
         tids = set(group.tids)
-        return _combine(group.name, (one for one in self._threads if not tids.isdisjoint(one.tids)))
+        return _combine(
+            group.name, (thread for thread in self._threads if not tids.isdisjoint(thread.tids))
+        )
 
     def main_activity(self, group: ThreadGroup) -> MainActivity | None:
         """Return what a group mostly did; None if its threads did not exist."""
@@ -163,6 +179,7 @@ class ThreadOverview:
         return track
 
     def _single_threads(self, filter: SampleFilter) -> list[ThreadGroup]:
+        """Return a group for each thread. Threads that the timeline has merged share one group."""
         by_thread = defaultdict[tuple[int, int], list[Slice]](list)
         for piece in self._timeline.slices(filter):
             by_thread[piece.pid, piece.tid].append(piece)
@@ -204,6 +221,7 @@ class ThreadOverview:
         return self._locator.locate(functions[:1], counts)[0]
 
     def _counterpart(self, slices: Sequence[Slice]) -> str:
+        """Return the server that most of some waits were for, or the thread that ended them."""
         awaited = majority(slices, lambda piece: piece.waits_on)
         if isinstance(awaited, OnSocket):
             return awaited.peer
@@ -224,6 +242,7 @@ def _combine(name: str, threads: Iterable[ThreadGroup]) -> ThreadGroup:
 
 
 def _is_idle(thread: ThreadGroup) -> bool:
+    """Return whether a thread was mostly observed, and did next to nothing but wait for work."""
     seconds = seconds_by(thread.slices, lambda piece: piece.state)
     unobserved = seconds.pop(ThreadState.UNOBSERVED, 0.0)
     idle = seconds.pop(ThreadState.IDLE, 0.0)

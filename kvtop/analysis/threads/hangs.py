@@ -1,4 +1,20 @@
-"""Finds the threads that are stuck, and follows who waits for whom as far as that was observed."""
+"""Finds the threads that are stuck, and follows who waits for whom as far as that was observed.
+
+The input is one `ThreadStack` for each thread, and for each group of equal *tasks* (coroutines or
+goroutines). A thread is *still* if it stayed in one wait for the whole time range, and *stuck* if
+that wait is in the middle of some work. The *holder* of a wait is whoever can end it, such as a
+lock's owner. Following the holders gives chains:
+
+    A --lock--> B --lock--> C, in fsync        a hang with the end C, and the waiters A and B
+    D --lock--> E --lock--> D                  a deadlock with the ends D and E
+
+Two kinds of hang have no holders, and are recognized by their stacks: waits for a result that no
+worker is left to produce, and waits for a class whose initializer stands still.
+
+A stack's ``traits`` are what its frames reveal, its ``channel`` is its kernel state, and it is
+*managed* if it has a runtime's frames, such as Python's. The diagnosis and the thread dump use
+this.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +31,7 @@ from kvtop.model.events import KernelState, OnSocket, ThreadState
 from kvtop.model.profile.code_origin import CodeOrigin
 
 MAX_CHAIN_LENGTH = 64
+"""The most threads that are followed in one chain of waits."""
 WAITS_DURING_WORK = (
     ThreadState.DISK,
     ThreadState.FILE_LOCK,
@@ -29,11 +46,14 @@ WAITS_DURING_WORK = (
     ThreadState.THREAD,
     ThreadState.WAITING,
 )
-"""Those on the world outside come first: the others are more often their victims."""
+"""The states in which a thread can be stuck, the most likely root cause first. Waits for the world
+outside lead, because waits for locks and threads are more often their victims."""
 MAX_CORES_OF_IDLE_RUNTIME = 0.05
-"""The timers of an idle JVM use far less, but CPU time is counted in steps of 10 ms."""
+"""The most CPU use of a process that counts as idle. The timers of an idle JVM use far less, but
+CPU time is counted in steps of 10 ms."""
 _FUTEX_WAITS = KernelState.FUTEX, KernelState.FUTEX_TIMED
 _READS_STREAM = re.compile(r"\.(stream|iter_lines|watch)\b")
+"""Matches the calls with which a client library follows a stream, which may be silent for long."""
 
 
 class Awaited(StrEnum):
@@ -53,7 +73,7 @@ class Hang(Struct, frozen=True):
     """The other threads on the chains."""
     is_deadlock: bool = False
     awaited: Awaited | None = None
-    """Set if the state of the ends does not say what they wait for."""
+    """What the ``ends`` wait for, if their state does not say it."""
 
 
 def find_hangs(stacks: Sequence[ThreadStack]) -> list[Hang]:
@@ -68,25 +88,26 @@ def _without_worker(stacks: Sequence[ThreadStack]) -> Hang | None:
 
     A task was lost with its worker, or all workers wait for tasks that are queued behind them.
     """
-    waiting = [each for each in stacks if each.traits.awaits_result or each.traits.joins_thread]
-    if not waiting or not all(each.is_still and not each.is_task for each in waiting):
+    waiting = [stack for stack in stacks if stack.traits.awaits_result or stack.traits.joins_thread]
+    if not waiting or not all(stack.is_still and not stack.is_task for stack in waiting):
         return None
-    managed_pids = {each.pid for each in stacks if each.traits.is_managed}
-    others = [each for each in stacks if each not in waiting]
-    if not all(each.pid in managed_pids and _has_no_task(each) for each in others):
+    managed_pids = {stack.pid for stack in stacks if stack.traits.is_managed}
+    others = [stack for stack in stacks if stack not in waiting]
+    if not all(stack.pid in managed_pids and _has_no_task(stack) for stack in others):
         return None
-    awaits_processes = any(each.channel not in _FUTEX_WAITS for each in others)
+    awaits_processes = any(stack.channel not in _FUTEX_WAITS for stack in others)
     if awaits_processes and len(managed_pids) == 1:
         return None  # The workers are not watched.
     # A thread that has a task is nearer to the cause than the one that gave it the task.
-    waiting.sort(key=lambda each: (each.tid == each.pid, -each.traits.origin))
-    if ends := tuple(each for each in waiting if each.traits.awaits_result):
-        joining = tuple(each for each in waiting if each not in ends)
+    waiting.sort(key=lambda stack: (stack.tid == stack.pid, -stack.traits.origin))
+    if ends := tuple(stack for stack in waiting if stack.traits.awaits_result):
+        joining = tuple(stack for stack in waiting if stack not in ends)
         return Hang(ends, joining, awaited=Awaited.RESULT)
     return Hang(tuple(waiting), (), awaited=Awaited.THREAD)
 
 
 def _has_no_task(stack: ThreadStack) -> bool:
+    """Return whether a thread is out of work, so that it will produce no result."""
     if stack.traits.is_managed:
         return stack.is_still and stack.traits.is_without_task
     # A runtime's native threads wake up for their timers.
@@ -95,20 +116,21 @@ def _has_no_task(stack: ThreadStack) -> bool:
 
 def _behind_initializers(stacks: Sequence[ThreadStack]) -> list[Hang]:
     """Find threads that block outside of any blocking call, while an initializer stands still."""
-    still = [each for each in stacks if each.is_still and each.traits.is_managed]
-    initializers = [each for each in still if each.traits.in_initializer]
-    pids = {each.pid for each in initializers}
+    still = [stack for stack in stacks if stack.is_still and stack.traits.is_managed]
+    initializers = [stack for stack in still if stack.traits.in_initializer]
+    pids = {stack.pid for stack in initializers}
     blocked = [
-        each
-        for each in still
-        if each.pid in pids and each.channel is KernelState.FUTEX and not each.traits.blocks_in
+        stack
+        for stack in still
+        if stack.pid in pids and stack.channel is KernelState.FUTEX and not stack.traits.blocks_in
     ]
-    blocked.sort(key=lambda each: not each.traits.in_initializer)
-    others = tuple(each for each in initializers if each not in blocked)
+    blocked.sort(key=lambda stack: not stack.traits.in_initializer)
+    others = tuple(stack for stack in initializers if stack not in blocked)
     return [Hang(tuple(blocked), others, awaited=Awaited.INITIALIZATION)] if blocked else []
 
 
 def _chains_of_waits(stacks: Sequence[ThreadStack]) -> list[Hang]:
+    """Follow the holders from each still thread. Chains that end alike become one hang."""
     graph = _WaitGraph(stacks)
     chains = defaultdict[object, list[tuple[list[ThreadStack], list[ThreadStack]]]](list)
     for first in (stack for stack in stacks if stack.is_still):
@@ -124,8 +146,8 @@ def _chains_of_waits(stacks: Sequence[ThreadStack]) -> list[Hang]:
     for alike in chains.values():
         cycle = alike[0][1]
         ends = dict.fromkeys(cycle or (path[-1] for path, _ in alike))
-        waiters = dict.fromkeys(each for path, _ in alike for each in path if each not in ends)
-        waiters = dict.fromkeys(sorted(waiters, key=lambda each: not is_stuck(each)))
+        waiters = dict.fromkeys(stack for path, _ in alike for stack in path if stack not in ends)
+        waiters = dict.fromkeys(sorted(waiters, key=lambda stack: not is_stuck(stack)))
         hangs.append(Hang(tuple(ends), tuple(waiters), _is_deadlock(cycle, graph)))
     return sorted(hangs, key=_rank)
 
@@ -147,7 +169,10 @@ def is_stuck(stack: ThreadStack) -> bool:
 
 
 def _is_task_stuck(task: ThreadStack) -> bool:
-    """Idle programs have tasks that read from a connection, or offer the next item of a series."""
+    """Return whether a task that stands still is held up in the application's work.
+
+    Even idle programs have tasks that read from a connection, or offer the next item of a series.
+    """
     if task.traits.origin < CodeOrigin.ENTRY_POINT:
         return False
     if task.state is ThreadState.LOCK:
@@ -158,12 +183,12 @@ def _is_task_stuck(task: ThreadStack) -> bool:
 
 
 def _polls(stack: ThreadStack) -> bool:
-    """Return whether its process gives up its calls and starts over, as a long poll does."""
-    return any(each.outbound.unresponsive_server for each in stack.process.intervals)
+    """Return whether a thread's process gives up calls and starts over, as a long poll does."""
+    return any(reading.outbound.unresponsive_server for reading in stack.process.intervals)
 
 
 def _has_sent_request(stack: ThreadStack) -> bool:
-    """Return False for a subscriber.
+    """Return whether a thread that reads a socket is owed a response, unlike a subscriber.
 
     A Unix socket does not show who has sent last. Nor does one with TLS, whose server sends its
     session tickets after the request: there the client library says it, unless it reads a stream.
@@ -183,22 +208,23 @@ def _waits_for_mutex(stack: ThreadStack) -> bool:
 
 
 def _may_be_background(stack: ThreadStack) -> bool:
-    """Return whether it may be a server's helper, which waits for as long as nothing happens."""
+    """Return whether a thread may be a server's helper, which waits while nothing happens."""
     process = stack.process
     is_server = process.is_server or process.has_unix_listener
     return is_server and not _serves_somebody(stack) and not process.slow_request_share
 
 
 def _serves_somebody(stack: ThreadStack) -> bool:
+    """Return whether a stack is in a callback or a worker's job, or blocks an event loop."""
     blocks_loop = stack.traits.in_event_loop and not stack.is_task
     return stack.traits.is_callback or stack.traits.in_worker or blocks_loop
 
 
 def _is_deadlock(cycle: Sequence[ThreadStack], graph: _WaitGraph) -> bool:
     """Return False if a timeout, or a thread outside of the cycle, may end one of its waits."""
-    for each in cycle:
-        has_timeout = each.channel is KernelState.FUTEX_TIMED and not is_monitor(each.traits)
-        if has_timeout or each.state is ThreadState.UPSTREAM:
+    for stack in cycle:
+        has_timeout = stack.channel is KernelState.FUTEX_TIMED and not is_monitor(stack.traits)
+        if has_timeout or stack.state is ThreadState.UPSTREAM:
             return False
     # Any thread may release one of Python's locks, so programs use them as signals.
     is_signal = len(cycle) == 1 and cycle[0].traits.hides_builtins
@@ -207,16 +233,17 @@ def _is_deadlock(cycle: Sequence[ThreadStack], graph: _WaitGraph) -> bool:
 
 def _is_closed(cycle: Sequence[ThreadStack], graph: _WaitGraph) -> bool:
     """Return whether waits that look idle form a cycle, and no other thread could end one."""
-    processes = (each.process for each in cycle)
+    processes = (stack.process for stack in cycle)
     return bool(cycle) and all(
         not process.is_server and len(graph.threads_of(process.pid)) == 1 for process in processes
     )
 
 
 def _rank(hang: Hang) -> tuple[bool, int, int]:
+    """Return a sort key: deadlocks first, then by the state at the end, then the fewest threads."""
     end = hang.ends[0]
     order = WAITS_DURING_WORK.index(end.state) if is_stuck(end) else -1
-    return not hang.is_deadlock, order, sum(each.count for each in hang.ends)
+    return not hang.is_deadlock, order, sum(stack.count for stack in hang.ends)
 
 
 class _WaitGraph:
@@ -236,7 +263,9 @@ class _WaitGraph:
         """Return whether a full pipe's other end may be reading, too slowly to wake the writer."""
         is_writer = stack.state is ThreadState.OUTPUT and stack.holder is not None
         readers = self.threads_of(stack.holder.pid) if is_writer and stack.holder else []
-        return any(each.process.total(lambda one: one.io.total_bytes) for each in readers[:1])
+        return any(
+            reader.process.total(lambda reading: reading.io.total_bytes) for reader in readers[:1]
+        )
 
     def follow(self, first: ThreadStack) -> tuple[list[ThreadStack], list[ThreadStack]]:
         """Return the chain from a thread on, and the part of it that is a cycle."""
@@ -248,6 +277,7 @@ class _WaitGraph:
         return path, []
 
     def _awaited_by(self, stack: ThreadStack) -> ThreadStack | None:
+        """Return the next thread in a chain of waits, or None if the chain ends at ``stack``."""
         holder = stack.holder
         if holder is None:
             return None
@@ -256,10 +286,11 @@ class _WaitGraph:
             # What a joined thread does is of interest only if that is stuck as well.
             is_relevant = awaited is not None and (is_stuck(stack) or awaited.is_still)
             return awaited if is_relevant else None
+        # Only the holder's process is known, so one of its threads has to be chosen.
         is_peer = stack.state is ThreadState.UPSTREAM
         if is_peer and holder.pid == stack.pid:
             return None  # Its other threads are as likely to wait for this one.
-        others = [each for each in self.threads_of(holder.pid) if each is not stack]
+        others = [thread for thread in self.threads_of(holder.pid) if thread is not stack]
         for other in others:
             if is_stuck(other) or other.state is ThreadState.STOPPED:
                 return other

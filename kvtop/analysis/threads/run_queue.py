@@ -1,4 +1,9 @@
-"""The table of the run-queue view: how long each thread has waited for a CPU."""
+"""The table of the run-queue view: how long each thread has waited for a CPU.
+
+The table resembles that of ``perf sched latency``, but needs no recording of its own. The totals
+come from the run's timeline of thread states, the timeslices from schedstat in /proc, and the
+longest delays from the BPF scheduler tracer. The trace screen and the reports show it.
+"""
 
 from __future__ import annotations
 
@@ -30,11 +35,13 @@ def run_queue_table(state: RunState, start: float, end: float) -> TraceReading |
 
 
 def _rows(state: RunState, process: ProcessTotals, start: float, end: float) -> Iterator[QueueRow]:
+    """Yield a row for each thread of a process that ran or was runnable."""
     timeline = timeline_of(state)
     observed = state.threads.processes[process.pid]
     readings_by_tid = defaultdict[int, list[ThreadActivity]](list)
     for reading in process.intervals:
         for counters in reading.threads:
+            # The timeline merges short-lived or idle threads under a pseudo TID.
             tid = (
                 counters.tid if counters.tid in process.threads else observed.group_of(counters.tid)
             )

@@ -2,6 +2,15 @@
 
 Such a call costs next to nothing if it blocks. So if a thread that never blocks has many samples in
 them, they return at once. The names are those of libc, the kernel and Go's runtime.
+
+Each stack counts for its outermost call with a known name:
+
+    samples   stack                               use
+    70        run > epoll_wait > clock_gettime    POLL
+    20        run > recv                          TRANSFER
+    10        run                                 APPLICATION
+
+The diagnosis of busy loops judges the resulting shares, here 0.7, 0.2 and 0.1.
 """
 
 from __future__ import annotations
@@ -26,9 +35,9 @@ class CpuUse(StrEnum):
     CLOCK = "clock"
     FIBER_SWITCH = "fiber switch"
     TRANSFER = "transfer"
-    """It moves data, or hands work to another thread."""
+    """The sample is in a call that moves data, or that hands work to another thread."""
     APPLICATION = "application"
-    """It runs the application's own instructions."""
+    """The sample is in the application's own instructions."""
     OTHER = "other"
 
 
@@ -45,11 +54,13 @@ _PATTERNS = {
     use: re.compile(rf"(__\w+_sys_|_*(GI_+)?(libc_|vdso_)?)({names})(@.*|\.abi0)?")
     for use, names in _CALLS.items()
 }
+"""The names of `_CALLS` with their decorations, as in ``__x64_sys_poll`` and ``__GI___poll``."""
 
 
 class _Call(Struct, frozen=True):
     use: CpuUse
     depth: int
+    """The index of the call's frame, or the length of the stack if it has no known call."""
 
 
 def shares_by_use(table: StackTable, counts: Mapping[int, int]) -> defaultdict[CpuUse, float]:
@@ -71,6 +82,7 @@ def stacks_above(table: StackTable, counts: Mapping[int, int], use: CpuUse) -> d
 
 
 def _outermost_call(table: StackTable, stack: int) -> _Call:
+    """Classify a stack by its outermost known call, or else by whose code its leaf is."""
     frames = table.frames(stack)
     for depth, use in enumerate(map(table.cached(_use_of_frame), frames)):
         if use is not None:

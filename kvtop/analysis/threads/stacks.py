@@ -1,4 +1,15 @@
-"""Where each thread and each waiting task is, what it waits on, and whether it has run at all."""
+"""Reduces each thread to one stack and one state, as a thread dump shows it.
+
+The input is a thread dump, or the *slices* of a time range: a thread's total time in one state with
+one stack. The longest slice of the main state stands for the thread. Over 10 s:
+
+    thread   slices                                    result
+    1        7 s on CPU in parse, 3 s in recv          on CPU in parse
+    2        10 s waiting for a lock in save           waiting in save, and still
+
+A thread is *still* if it never left its wait. *Tasks*, which are suspended coroutines or
+goroutines, get one entry for each distinct stack. The search for hangs builds on these results.
+"""
 
 from __future__ import annotations
 
@@ -23,9 +34,11 @@ if TYPE_CHECKING:
     from kvtop.analysis.timeline import Timeline
 
 MIN_SHARE_OF_RANGE = 0.8
-"""Collectors begin one after the other. What was seen for this much of a range stands for it."""
+"""The share of a time range for which a thread must have been seen to count as still throughout. It
+is below 1 because collectors begin one after the other."""
 MAX_SHARE_OF_RETRY = 0.001
-"""A JVM's thread wakes up once a second to try a monitor again, and curl to check its timers."""
+"""The share of its time that a still thread may spend outside of its wait. A JVM's thread wakes up
+once a second to try a monitor again, and curl to check its timers."""
 
 
 class ThreadStack(Struct, frozen=True, eq=False):
@@ -33,29 +46,33 @@ class ThreadStack(Struct, frozen=True, eq=False):
 
     process: ProcessTotals
     tid: int
-    """A pseudo TID for threads that are not told apart, and 0 for tasks."""
+    """The thread's ID, a pseudo TID for threads that are not told apart, or 0 for tasks."""
     name: str
     state: ThreadState
     stack: int | None
     traits: StackTraits
+    """What the frames of the stack reveal, such as the library call that blocks."""
     channel: KernelState
+    """The state as the kernel saw it, such as a futex wait. ``state`` says what that means."""
     is_still: bool
-    """Whether it was in one and the same wait throughout."""
+    """Whether the thread or task was in one and the same wait throughout."""
     waits_on: WaitObject | None = None
     holder: Holder | None = None
-    """Who can end that wait. It is only known for a thread that is still."""
+    """Who can end the wait, such as a lock's owner. It is only known for a thread that is still."""
     count: int = 1
+    """The number of threads or tasks that this entry stands for."""
     is_task: bool = False
     has_run: bool = False
+    """Whether the thread was on a CPU or runnable at any time in the range."""
 
     @property
     def pid(self) -> int:
-        """That of its process."""
+        """The ID of the thread's process."""
         return self.process.pid
 
     @property
     def own_name(self) -> str:
-        """Its name; empty if that is only the name of its process."""
+        """The thread's name; empty if that is only the name of its process."""
         return "" if self.process.label.startswith(self.name) else self.name
 
 
@@ -93,7 +110,9 @@ def stacks_in_dump(thread_dump: ThreadDump) -> tuple[list[ThreadStack], list[See
         if stack not in ids:
             ids[stack], frames = len(ids), list(stack)
             traits.append(
-                inspect_stack(frames, lambda f: thread_dump.source_lines.get((f.file, f.line)))
+                inspect_stack(
+                    frames, lambda frame: thread_dump.source_lines.get((frame.file, frame.line))
+                )
             )
         return ids[stack]
 
@@ -102,15 +121,18 @@ def stacks_in_dump(thread_dump: ThreadDump) -> tuple[list[ThreadStack], list[See
         activity = seen.activity
         process = ProcessTotals(activity.label, activity.pid, thread_dump.seconds, {}, [activity])
         numbered = ((thread, id_of(thread.stack)) for thread in seen.threads)
-        threads = [_of_seen(process, thread, stack, traits[stack]) for thread, stack in numbered]
+        threads = [
+            _of_dumped_thread(process, thread, stack, traits[stack]) for thread, stack in numbered
+        ]
         tasks = ((id_of(task), False) for task in seen.tasks)
         stacks += [*threads, *_of_tasks(process, threads, tasks, traits.__getitem__)]
     return stacks, list(ids)
 
 
-def _of_seen(
+def _of_dumped_thread(
     process: ProcessTotals, thread: SeenThread, stack: int, traits: StackTraits
 ) -> ThreadStack:
+    """Classify the state of a thread from a thread dump."""
     totals = ThreadTotals(seconds=process.seconds)
     totals.dormant_seconds = 0.0 if thread.has_run else process.seconds
     state = thread_state(thread.state, traits, process, totals, thread.waits_on)
@@ -139,6 +161,8 @@ def _of_thread(
     holder: Holder | None,
     min_seconds: float,
 ) -> ThreadStack:
+    """Reduce a thread's slices to one entry. To be still, it must be seen for ``min_seconds``."""
+    # The slices of an event loop's wait may have the stacks of its tasks, which are listed apart.
     own = [piece for piece in slices if not piece.task_count] or [slices[0].without_stack()]
     observed = [piece for piece in own if piece.state is not ThreadState.UNOBSERVED] or own
     main = _main_slice(observed)
@@ -171,7 +195,10 @@ def _main_slice(slices: Sequence[Slice]) -> Slice:
     """Return the longest slice of the main state, with a runtime's stack if there is one."""
     state = next(iter(seconds_by(slices, _as_seen)))
     candidates = (piece for piece in slices if _as_seen(piece) is state)
-    return max(candidates, key=lambda p: (p.traits.is_managed, p.stack is not None, p.seconds))
+    return max(
+        candidates,
+        key=lambda piece: (piece.traits.is_managed, piece.stack is not None, piece.seconds),
+    )
 
 
 def _as_seen(piece: Slice) -> KernelState:
@@ -198,12 +225,13 @@ def _may_retry(process: ProcessTotals, wait: Slice) -> bool:
     """Return whether a wait is of a kind that wakes up now and then, although nothing happens."""
     is_tcp = isinstance(wait.waits_on, OnSocket) and ":" in wait.waits_on.peer
     if is_tcp and wait.channel is KernelState.POLL:
-        traffic = (each.outbound for each in process.intervals)
-        return not any(each.packets_sent or each.bytes_received for each in traffic)
+        traffic = (reading.outbound for reading in process.intervals)
+        return not any(outbound.packets_sent or outbound.bytes_received for outbound in traffic)
     return is_monitor(wait.traits)
 
 
 def _is_same_wait(piece: Slice, main: Slice) -> bool:
+    """Return whether a slice is consistent with a thread that never left the wait ``main``."""
     if piece.channel is KernelState.RUNNABLE:
         return True  # How long a retry waits for a CPU depends only on the machine.
     own, other = piece.traits, main.traits
@@ -222,6 +250,7 @@ def _of_tasks(
     """Count equal tasks. Each is given as its stack, and whether it is known not to have run."""
     loops = [thread for thread in threads if thread.channel is KernelState.EVENTS]
     is_loop_still = bool(loops) and all(loop.is_still for loop in loops)
+    # Python's tasks cannot have run if no event loop has woken up.
     counts = Counter(
         (stack, is_still or (is_loop_still and traits_of(stack).has_gil))
         for stack, is_still in tasks

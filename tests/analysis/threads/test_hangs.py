@@ -44,7 +44,7 @@ def calling(tid: int, process: ProcessTotals = JOB) -> ThreadStack:
 def first_hang(*stacks: ThreadStack) -> tuple[list[int], list[int], bool]:
     """Return the ends, the other waiters, and whether it is a deadlock."""
     hang = find_hangs(stacks)[0]
-    ends, waiters = ([each.tid for each in group] for group in (hang.ends, hang.waiters))
+    ends, waiters = ([stack.tid for stack in group] for group in (hang.ends, hang.waiters))
     return sorted(ends), sorted(waiters), hang.is_deadlock
 
 
