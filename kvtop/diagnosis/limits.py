@@ -28,11 +28,10 @@ from kvtop.diagnosis.searches.busy_loops import find_busy_loops
 from kvtop.diagnosis.searches.memory import find_leaks
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.units import percent
-from kvtop.diagnosis.wording.advice import SET_NODELAY
+from kvtop.diagnosis.wording.advice import RAISE_CPU_LIMIT, SET_NODELAY
 from kvtop.diagnosis.wording.phrases import NAGLE_DETAIL, cores_text, optional
 from kvtop.util.formatting import rounded_number, size_text
 
-RAISE_CPU_LIMIT = "raise the limit (docker --cpus, CPUQuota=)"
 RAISE_MEMORY_LIMIT = "raise the limit (docker --memory, MemoryMax=)"
 MIN_THROTTLED = 0.1, "Short bursts are throttled now and then in any container."
 """The share of throttled periods from which a CPU quota is reported, and the reason."""

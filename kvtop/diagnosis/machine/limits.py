@@ -24,13 +24,14 @@ from kvtop.analysis.memory.trend import memory_trend
 from kvtop.analysis.services import private_memory_over_time
 from kvtop.diagnosis.decision_table import Row, RuleLog, at_least, at_most, holds, lacks, ratio
 from kvtop.diagnosis.findings import Limit, Measured, check_limits, make_finding
-from kvtop.diagnosis.limits import CPU_STEAL, MIN_SWAP_INS, MIN_THROTTLED, RAISE_CPU_LIMIT
+from kvtop.diagnosis.limits import CPU_STEAL, MIN_SWAP_INS, MIN_THROTTLED
 from kvtop.diagnosis.machine.snapshot import MachineSnapshot, ServiceName
 from kvtop.diagnosis.metrics import cores_without_kvtop
 from kvtop.diagnosis.model import Finding, Kind, Severity, View
 from kvtop.diagnosis.resources import Host
 from kvtop.diagnosis.searches.memory import is_significant, is_steady
 from kvtop.diagnosis.units import percent
+from kvtop.diagnosis.wording.advice import RAISE_CPU_LIMIT
 from kvtop.diagnosis.wording.phrases import cores_text, join_sentences, optional
 from kvtop.diagnosis.wording.services import (
     rate_text,
