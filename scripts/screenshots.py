@@ -10,6 +10,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import re
+import subprocess
 from html import escape, unescape
 from math import inf
 from pathlib import Path
@@ -52,6 +53,8 @@ class Picture(NamedTuple):
     seconds_after_keys: float = 1.0
     case: str = ""
     """A corpus case, whose recording is shown instead of a live run and its real processes."""
+    build: str = ""
+    """A shell command that compiles the program."""
 
 
 PICTURES = {
@@ -60,6 +63,13 @@ PICTURES = {
     "no-quorum": Picture(Config(), keys=("tab", "home", "x", "down", "p"), seconds_after_keys=9.0),
     "flamegraph": Picture(Config(), keys=("f",), seconds_after_keys=2.0),
     "slow-program": Picture(Config(command=("python3", "examples/slow.py"))),
+    "cpp-flamegraph": Picture(
+        Config(command=("build/access_log",)),
+        size=(120, 28),
+        keys=("f",),
+        seconds_after_keys=2.0,
+        build="mkdir -p build && g++ -O2 -g -o build/access_log examples/access_log.cpp",
+    ),
     "machine": Picture(Config(), case="machine-python-hog"),
     "route": Picture(Config(), size=(120, 17), keys=("1", "enter"), case="redis-loop"),
     "tuning": Picture(Config(rate=100), keys=("T", "3"), seconds_after_keys=12.0),
@@ -165,6 +175,7 @@ def main() -> None:
     parser.add_argument("names", nargs="*", metavar="NAME", help=", ".join(PICTURES))
     arguments = parser.parse_args()
     for name in arguments.names or PICTURES:
+        subprocess.run(PICTURES[name].build, shell=True, check=True)
         svg = asyncio.run(take_screenshot(PICTURES[name], arguments.seconds))
         path = IMAGES / f"{name}.png"
         path.write_bytes(render_png(svg))
