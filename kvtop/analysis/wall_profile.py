@@ -28,7 +28,8 @@ from kvtop.model.profile.stacks import StackTable, merge_counts
 from kvtop.model.state.run_state import RunState
 
 MAX_SEPARATE_POOL_THREADS = 16
-"""More threads whose names differ only by a number would crowd a flamegraph, so they are merged."""
+"""A pool is the threads whose names differ only by numbers. A pool with more threads than this is
+shown as one thread, because it would crowd a flamegraph."""
 _FROM_CPU_SAMPLES = ThreadState.ON_CPU, ThreadState.RUNNABLE
 
 
@@ -38,19 +39,24 @@ class WaitOptions(Struct, frozen=True):
     includes_idle: bool = False
     """Whether the time of idle, stopped and unobserved threads is included."""
     native: bool = False
-    """Whether waits have native stacks, where recorded, instead of a runtime's."""
+    """Whether waits have native stacks, where recorded, instead of the stacks that a language's
+    runtime reports, such as Python's."""
     shows_wakers: bool = False
     """Whether a wait ends in a frame for the thread that ended it, where that was seen."""
     includes_run_queue: bool = True
+    """Whether the time in which threads waited for a CPU is included."""
 
 
 def wall_profile(
-    state: RunState, samples: SampleFilter, options: WaitOptions, waits_only: bool
+    state: RunState, sample_filter: SampleFilter, options: WaitOptions, waits_only: bool
 ) -> Profile:
-    """Return the nanoseconds of each stack. Time without a stack is named after its state."""
+    """Return the nanoseconds of each stack. Time without a stack is named after its state.
+
+    With ``waits_only``, time on a CPU is left out, which gives an off-CPU profile.
+    """
     timeline, table = timeline_of(state), state.table
     threads = defaultdict[tuple[int, int], dict[int, int]](dict)
-    for piece in timeline.slices(samples, options.native):
+    for piece in timeline.slices(sample_filter, options.native):
         if waits_only and piece.state is ThreadState.ON_CPU:
             continue
         if piece.state is ThreadState.RUNNABLE and not options.includes_run_queue:
@@ -72,14 +78,17 @@ def _shown_stack(state: RunState, piece: Slice, options: WaitOptions) -> int:
         waker = state.threads.by_tid.get(piece.waker)
         name = waker.name if waker and waker.name else "thread"
         added.append(Frame(f"woken by {name} ({piece.waker})", "", FrameKind.GROUP))
-    frames = () if piece.stack is None else _frames_like_waits(table, piece.stack, piece.state)
+    frames = () if piece.stack is None else _align_with_waits(table, piece.stack, piece.state)
     return table.stack_id([*frames, *map(table.intern, added)])
 
 
-def _frames_like_waits(table: StackTable, stack: int, state: ThreadState) -> Sequence[int]:
-    """Let a mixed stack begin at its first Python frame, as the polled stacks of waits do.
+def _align_with_waits(table: StackTable, stack: int, state: ThreadState) -> Sequence[int]:
+    """Return a stack's frame IDs, cut so that CPU samples line up with the stacks of waits.
 
-    Otherwise a function would be drawn twice. The native leaf counts only for time on a CPU.
+    The stack of a wait is read from the interpreter, and begins at a Python frame. A CPU sample in
+    which BPF has read Python's frames (`StackTable.has_lines`) begins with native frames such as
+    ``_start``. Those are removed, or a flamegraph would draw each Python function twice. For time
+    in the run queue, the native callees of the last Python frame are removed too.
     """
     frames = table.frames(stack)
     if state not in _FROM_CPU_SAMPLES or not table.cached(StackTable.has_lines)(stack):

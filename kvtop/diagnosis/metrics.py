@@ -4,6 +4,8 @@ The collectors read /proc and poll the sockets, and report an interval about onc
 process and for the host. The classes here add up the intervals of one diagnosed time range. A
 program is all profiled processes together, and an upstream is a server that it calls. Rates are per
 second of wall time, and shares are between 0 and 1.
+
+A *slice* is the total time that one thread spent in one state with one stack.
 """
 
 from __future__ import annotations

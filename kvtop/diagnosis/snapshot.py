@@ -8,6 +8,8 @@ Wall time comes as slices: the time that one thread spent in one state with one 
 process that kvtop watches, and the program is all targets together. A route is one kind of request,
 such as ``GET /orders``. A followed server is another local program that the requests wait for, and
 that kvtop therefore samples too.
+
+A *poll* is one of kvtop's periodic looks at a process's sockets.
 """
 
 from __future__ import annotations

@@ -15,6 +15,9 @@ run's timeline, such as a kill. The load is *traced* if kvtop's own store report
 
 `assess_cluster` is pure. It reads the run state, and takes the time of the newest status as the
 present, so a replay gives the same result. The diagnosis has the wording.
+
+The *store* is the key-value server that the nodes run, such as etcd. A *poll* is one of kvtop's
+periodic requests for a node's status.
 """
 
 from __future__ import annotations

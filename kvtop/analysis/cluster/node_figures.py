@@ -13,6 +13,8 @@ on this machine, the kernel's counters and scheduler traces are used too.
 
 This node has 100 writes per second. A sync takes 10 ms, and syncs take half of the time. The
 *cost*, which is how long a client waits, is 12 s for 600 writes, or 20 ms.
+
+The *store* is the key-value server that the nodes run, such as etcd.
 """
 
 from __future__ import annotations

@@ -10,6 +10,9 @@ a local node, the kernel says which it is. For another, pings do: they need a CP
 
 Most tests take *halves*: the node's figures for each half of the last six seconds. What shows in
 both is no hiccup. `kvtop.analysis.cluster.health` combines the tests into a node's problems.
+
+The *store* is the key-value server that the nodes run, such as etcd. A *poll* is one of kvtop's
+periodic requests for a node's status.
 """
 
 from __future__ import annotations

@@ -28,6 +28,8 @@ passed on to a thread whose work was abandoned, unless that thread may have ende
 
 No thread takes more of a step than it lived in it, so the path adds up to the run. A wait for a
 lock is not passed on, because the contention is what can be fixed.
+
+A thread is *polled* if kvtop only looks at its state periodically, instead of tracing each change.
 """
 
 from __future__ import annotations

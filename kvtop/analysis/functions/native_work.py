@@ -5,8 +5,10 @@ Distributions strip their builds, so every activity lists exported functions or 
 Stacks are often truncated, so it lists the functions that do the work as well as the entry points.
 The names in the runtimes of languages come from `kvtop.model.profile.languages`.
 
+In this profile of MySQL, ``rr_sequential`` is the function that scans a table:
+
     samples   stack                                   activity
-    50        ... > filesort > rr_sequential          sorting rows, which precedes scanning
+    50        ... > filesort > rr_sequential          sorting rows, which outranks scanning
     20        (truncated) rr_sequential               sorting rows, like the scans with callers
     30        ... > dispatch_command                  none
 
@@ -33,8 +35,8 @@ MIN_SHARE = 0.2
 """The share of the samples that an activity needs to describe what a program is doing."""
 
 _MAX_NAME_LENGTH = 200
-"""Symbols are cut to this length. The target chooses them, and some patterns take quadratic
-time."""
+"""Symbols are cut to this length. The profiled program chooses them, and some patterns take
+quadratic time."""
 _VERSION_OR_PARAMETERS = re.compile(r"(?<=\w)[@(].*")
 """Matches the suffix of ``deflate@plt``, ``crypt_r@@XCRYPT_2.0`` and ``filesort(THD*)``."""
 
@@ -55,8 +57,8 @@ class Activity(Struct, frozen=True, eq=False, dict=True):
 
     description: str
     recommendation: str = ""
-    """Advice for the user. It must cure one of the test programs in corpus/, and mislead in
-    none."""
+    """Advice for the user. Add advice only if following it fixes one of the test programs in
+    corpus/, and if it is wrong for none of them."""
     functions: tuple[str, ...] = ()
     """Regexes, one for each code base, that match a function's whole name."""
     libraries: tuple[str, ...] = ()
@@ -89,7 +91,7 @@ _COMPILING = {
     if (compiler := language.native.compiler)
 }
 
-# The activities that diagnosis rules measure have names.
+# These activities are constants, so that diagnosis rules can pass them to `share_of`.
 
 SORTING_ROWS = Activity(
     "sorting rows",
@@ -256,8 +258,9 @@ ACTIVITIES = (
         libraries=(r"libcrypto|libssl|libgnutls|libnettle|libhogweed|libsodium",),
     ),
 )
-"""All activities in order of precedence. A stack that shows several counts for the first, which
-says why the others happen. A sort that scans a table is sorting rows."""
+"""All activities in order of precedence. A stack that shows several activities counts for the one
+that is listed first, because that is the reason for the others. For example, a sort that scans a
+table is sorting rows."""
 
 
 def recognize(profile: Profile) -> NativeWork | None:

@@ -63,7 +63,9 @@ class _FrameInfo(Struct, frozen=True):
     is_startup: bool
     """Whether the frame only starts the program or dispatches callbacks."""
     is_interpreter_call: bool
+    """Whether the frame is part of CPython's machinery for calling a function."""
     is_eval_loop: bool
+    """Whether the frame is the native function in which an interpreter executes bytecode."""
     is_in_cpython: bool
     is_object_protocol: bool
     """Whether bytecode calls this CPython function implicitly, as it does PyObject_GetAttr."""
@@ -71,7 +73,7 @@ class _FrameInfo(Struct, frozen=True):
     is_kernel_entry: bool
     is_call_adapter: bool
     """Whether the frame only forwards a call, as std::function and V8's trampolines do."""
-    is_standard: bool
+    is_in_standard_library: bool
     """Whether the frame's source is in the standard library of C++ or Rust."""
     is_inlined: bool
     has_only_address: bool
@@ -122,9 +124,11 @@ class StackTrimmer:
         return self._table.packed_id(pack([frame.function_id for frame in frames]))
 
     def _without_addresses(self, frames: Sequence[_FrameInfo]) -> list[_FrameInfo]:
-        """Count a function that has only an address for its caller, if that is in its object.
+        """Remove or replace the frames that have an address instead of a symbol.
 
-        Otherwise the object stands for it: it may be a callback, or all of a stripped program.
+        Such a frame is dropped if its caller is in the same executable or library. Otherwise it is
+        replaced by a frame for that whole file, because it may be a callback, or all of a stripped
+        program.
         """
         kept: list[_FrameInfo] = []
         caller_object = None
@@ -159,7 +163,7 @@ class StackTrimmer:
             is_call_adapter=is_call_adapter(frame) or bool(_V8_ENTRY.fullmatch(frame.symbol)),
             is_kernel_entry=frame.kind is FrameKind.KERNEL
             and bool(_KERNEL_ENTRY.fullmatch(frame.symbol)),
-            is_standard=is_in_standard_library(frame),
+            is_in_standard_library=is_in_standard_library(frame),
             is_inlined=frame.is_inlined,
             has_only_address=unsymbolized_address(frame.symbol) is not None,
             object=frame.object,
@@ -179,7 +183,8 @@ def _trim(frames: Sequence[_FrameInfo]) -> list[_FrameInfo]:
     dispatchers = [index for index, frame in enumerate(frames) if frame.is_dispatcher]
     if dispatchers:
         frames = frames[dispatchers[-1] :]  # What started an event loop did not cause its work.
-    # A framework that calls the application stays, or its box would lack most of its total time.
+    # A framework that calls the application stays. Otherwise the flamegraph would show only a small
+    # part of the framework's total time.
     for index, frame in enumerate(frames):
         if frame.owner >= CodeOrigin.LIBRARY:
             return _without_plumbing(frames[index:])
@@ -196,10 +201,10 @@ def _without_standard_wrappers(frames: Sequence[_FrameInfo]) -> list[_FrameInfo]
         add > push_back > emplace_back (inlined) > _M_realloc_insert        drops emplace_back
         start_thread > _M_run > __invoke > work                             keeps none
     """
-    runs = [list(run) for _, run in groupby(frames, attrgetter("is_standard"))]
+    runs = [list(run) for _, run in groupby(frames, attrgetter("is_in_standard_library"))]
     kept: list[_FrameInfo] = []
     for run, following in zip_longest(runs, runs[1:]):
-        if not run[0].is_standard:
+        if not run[0].is_in_standard_library:
             kept += run
         elif following is None or following[0].owner < CodeOrigin.LIBRARY:
             kept += [run[0], *(frame for frame in run[1:] if not frame.is_inlined)]
@@ -209,7 +214,11 @@ def _without_standard_wrappers(frames: Sequence[_FrameInfo]) -> list[_FrameInfo]
 
 
 def _trim_runtime_stack(frames: Sequence[_FrameInfo]) -> list[_FrameInfo]:
-    """Trim a stack without application or library frames to its innermost runtime frame."""
+    """Trim a stack that has no application or library frames.
+
+    The callers of the innermost bytecode loop or start-up frame are removed, except that an event
+    loop may stay as the root. The other frames lose only their plumbing.
+    """
     anchors = [
         index
         for index, frame in enumerate(frames)
@@ -250,7 +259,11 @@ def _without_repeated_unknowns(frames: Sequence[_FrameInfo]) -> list[_FrameInfo]
 
 
 def _without_plumbing(frames: Sequence[_FrameInfo]) -> list[_FrameInfo]:
-    """Keep the first frame, the leaf, and those in between that do more than pass a call on."""
+    """Remove the frames that only pass a call on.
+
+    Interpreter frames and native frames that merely execute bytecode are removed even at the leaf,
+    so their time becomes their caller's self time. Of the rest, the root and the leaf stay.
+    """
     frames = [frame for frame in frames if frame.kind is not FrameKind.INTERPRETER]
     frames = _without_repeated_unknowns(_without_call_adapters(frames))
     last_managed = max(
@@ -261,12 +274,12 @@ def _without_plumbing(frames: Sequence[_FrameInfo]) -> list[_FrameInfo]:
         and frames[last_managed].kind is FrameKind.MANAGED
     ):
         frames = frames[: last_managed + 1]
-    last_owned = max(
+    last_of_application = max(
         (i for i, frame in enumerate(frames) if frame.owner >= CodeOrigin.ENTRY_POINT), default=0
     )
 
     def is_kept(index: int, frame: _FrameInfo) -> bool:
-        # Keeping the leaf keeps the self time of native functions the same as in perf report.
+        # The remaining leaf stays even if it is plumbing, so that it keeps its self time.
         if index in (0, last_managed, len(frames) - 1):
             return True
         if frame.is_kernel_entry or frame.is_interpreter_call or frame.is_import_machinery:
@@ -275,7 +288,7 @@ def _without_plumbing(frames: Sequence[_FrameInfo]) -> list[_FrameInfo]:
             return True
         if index < last_managed:
             return False  # CPython's C functions between two Python functions
-        if index < last_owned:
+        if index < last_of_application:
             return not (frame.is_startup or frame.owner is CodeOrigin.RUNTIME)
         return True
 

@@ -11,6 +11,9 @@ that it serves. Over 10 s in which no request took more than 0.2 s:
 
 The timeline applies this correction to its *slices*: a thread's time in one state with one stack. A
 *report* has the requests that were observed in detail during about one second.
+
+A *poll* is one of kvtop's periodic looks at a process's sockets. Where requests are not traced,
+polls give an estimate of how long clients waited.
 """
 
 from __future__ import annotations
@@ -32,7 +35,10 @@ wait for requests in the rest."""
 def background_threads(
     process: ProcessTotals, slices: Sequence[Slice], reports: Sequence[KeptReport]
 ) -> set[int]:
-    """Return the threads whose sleep no request waits for. ``reports`` are of the same range."""
+    """Return the threads whose sleep no request waits for.
+
+    ``slices`` and ``reports`` must cover the same time range.
+    """
     if not process.is_server:
         return set()
     sleeps = [piece for piece in slices if _may_be_pause(piece, process)]
@@ -45,7 +51,7 @@ def background_threads(
         return set()
     # Unless all requests are traced, only polls of the sockets show whether clients waited.
     if process.traced_waits is None:
-        tids = {thread.tid for thread in sleepers if _outsleeps_clients(thread, process)}
+        tids = {thread.tid for thread in sleepers if _sleeps_while_no_client_waits(thread, process)}
     else:
         tids = _unseen_in(reports, sleepers)
     # Few requests are observed, so a thread that sleeps in the same stack as a handler is one too.
@@ -55,7 +61,10 @@ def background_threads(
 
 
 def with_sleeps_idle(slices: Iterable[Slice], tids: Set[int]) -> list[Slice]:
-    """Make the sleeps of some threads idle. `wakers` reverts that if another thread waits."""
+    """Make the sleeps of some threads idle.
+
+    The module `wakers` reverts this for a sleep that another thread turns out to wait for.
+    """
     return [
         replace(piece, state=ThreadState.IDLE)
         if piece.tid in tids and piece.state is ThreadState.SLEEP
@@ -65,12 +74,17 @@ def with_sleeps_idle(slices: Iterable[Slice], tids: Set[int]) -> list[Slice]:
 
 
 def _may_be_pause(piece: Slice, process: ProcessTotals) -> bool:
-    """Return whether a slice is a sleep, and holds up no job, event loop or handshake."""
-    stack = piece.traits
-    if not piece.is_sleep or stack.in_worker or stack.in_event_loop or stack.in_handshake:
+    """Return whether a slice is a sleep that, judging by its stack, may delay nobody.
+
+    A sleep does delay somebody if it is inside a job from a job queue, a callback of an event loop,
+    or the handshake of a connection.
+    """
+    traits = piece.traits
+    if not piece.is_sleep or traits.in_worker or traits.in_event_loop or traits.in_handshake:
         return False
-    # A batch job that backs off may have a port too, for metrics or a debugger.
-    return process.receives_requests or not stack.in_library
+    # A process that listens but gets no requests may be a batch job with a port for metrics or a
+    # debugger. Its sleep inside a library may be a backoff, which delays the job.
+    return process.receives_requests or not traits.in_library
 
 
 def _unseen_in(reports: Sequence[KeptReport], threads: Sequence[ThreadTotals]) -> set[int]:
@@ -84,7 +98,7 @@ def _unseen_in(reports: Sequence[KeptReport], threads: Sequence[ThreadTotals]) -
     }
 
 
-def _outsleeps_clients(thread: ThreadTotals, process: ProcessTotals) -> bool:
+def _sleeps_while_no_client_waits(thread: ThreadTotals, process: ProcessTotals) -> bool:
     """Return whether a thread mostly slept while, according to polls, no client was waiting."""
     # Polls do not see a quick request, so only the seconds without any wake-up count.
     waiting = process.share_of_time(lambda interval: interval.inbound.slow_clients)

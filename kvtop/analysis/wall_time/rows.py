@@ -26,12 +26,13 @@ class BreakdownRow(Struct, frozen=True):
     """The time that threads spend in one function and one state."""
 
     function: AppFunction | None
-    """The innermost application function, with the line that takes the most time."""
+    """The innermost application function, or else the innermost library function, with the line
+    that takes the most time. None if the stacks have neither."""
     other: str
-    """Without a function: what runs instead, such as "the event loop". Empty if unknown."""
+    """The label of a row whose `function` is None, such as "the event loop". Empty if unknown."""
     state: ThreadState
     threads: int
-    """The number of threads or tasks involved."""
+    """The number of tasks (coroutines or goroutines) involved, or else of threads."""
     seconds: float
     share: float
     """The share of the time of all rows, from 0 to 1."""

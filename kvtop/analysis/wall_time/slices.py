@@ -28,7 +28,8 @@ class Slice(Struct, frozen=True):
 
     pid: int
     tid: int
-    """`OTHER_THREADS` or `QUIET_THREADS` if the slice stands for several threads."""
+    """The thread's ID. A slice of several threads has a pseudo TID: `OTHER_THREADS` for threads
+    that are not told apart, or `QUIET_THREADS` for a crowd that idles in the same wait."""
     thread_count: float
     """The mean number of threads that the slice stands for; below 1 for a short-lived thread."""
     state: ThreadState
@@ -39,11 +40,14 @@ class Slice(Struct, frozen=True):
     traits: StackTraits = StackTraits()
     """What the stack implies, such as its innermost application function."""
     channel: KernelState = KernelState.RUNNING
-    """The kind of system call that the thread was blocked in."""
+    """The kernel's view of the thread: running, runnable, or the kind of call that it was blocked
+    in. Compare the wait channel (wchan) in /proc."""
     task_count: float = 0.0
-    """If an event loop waits for its tasks: their mean number. The stack is then theirs."""
+    """The mean number of suspended tasks (coroutines or goroutines) that the slice stands for. If
+    it is not 0, the thread waits on behalf of these tasks, and `stack` is the tasks' stack."""
     waits_on: WaitObject | None = None
-    """The futex, socket, file, child or timer; None unless it was seen for these very waits."""
+    """The futex, socket, file, child or timer that the thread waited on. None unless it was
+    observed during this slice's own waits."""
     waker: int = 0
     """The thread that ended these waits; 0 for a timer or a device, or if it was not seen."""
 
@@ -130,7 +134,8 @@ def slices_within(table: StackTable, function: Frame, slices: Collection[Slice])
 def without_waits_for_children(slices: Collection[Slice]) -> list[Slice]:
     """Leave out the waits for child processes, if other processes' functions explain them.
 
-    Otherwise the same seconds would count twice.
+    The waits count as explained if the processes without such waits spend more than half as much
+    time in known functions. Keeping the waits would then count the same seconds twice.
     """
     waits = [piece for piece in slices if piece.state is ThreadState.CHILD]
     parents = {piece.pid for piece in waits}

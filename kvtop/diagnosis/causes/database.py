@@ -1,9 +1,11 @@
 """Finds the database queries behind a cause, and measures their waits for locks.
 
 A cause is the part of a program's time that stands out. The program may be the client of a
-database, or the database itself. Periodic polls find the current query of either. If a database's
-requests are traced, each SQL statement is also a `Route`, with a rate and latencies. The rules in
-`label_rules` use both to quote a query, and to tell a hot row from a long transaction.
+database, or the database itself. kvtop periodically looks up (*polls*) which query the client
+awaits or the database runs. If a database's requests are traced, each SQL statement is also a
+`Route`, with a rate and latencies. The rules in `label_rules` use both to quote a query, and to
+tell many short transactions that queue for the same table row from one long transaction that blocks
+the others.
 """
 
 from __future__ import annotations
@@ -32,7 +34,8 @@ class CauseDatabase(Struct, frozen=True, dict=True):
     part: Part
     """The cause's node in the outline, the tree of where the time goes."""
     row: Row | None
-    """For slow requests: the component of their latency that has the cause."""
+    """The row of the slow requests' latency breakdown in which the cause lies, such as their time
+    in a queue. None if the cause is not about traced requests."""
 
     @cached_property
     def share_of_blocked_query(self) -> float:
@@ -41,9 +44,10 @@ class CauseDatabase(Struct, frozen=True, dict=True):
 
     @cached_property
     def awaited_query(self) -> str:
-        """The query that polls found the program waiting for.
+        """The query that polls most often found the program waiting for or, in a database, running.
 
-        It is empty for traced requests, because their outline shows the query already.
+        It is empty if the cause is about traced requests, because their outline shows the query
+        already.
         """
         return "" if self.row else self.program.query
 
@@ -63,8 +67,11 @@ class CauseDatabase(Struct, frozen=True, dict=True):
         return traffic.route(next(iter(blocked_statements(traffic)), ""))
 
     @cached_property
-    def statement(self) -> str:
-        """The text of `blocked_statement`, or else of the blocked query that polls have found."""
+    def blocked_sql(self) -> str:
+        """The text of `blocked_statement`, or else of the blocked query that polls have found.
+
+        If polls found no holder of a lock, the query that they saw most often is taken as blocked.
+        """
         statement = self.blocked_statement
         return statement.name if statement else self.program.blocked_query
 

@@ -29,7 +29,8 @@ class CauseNetwork(Struct, frozen=True, dict=True):
     route: SlowRoute | None
     """The slow requests, such as those of ``GET /orders``, if there are any."""
     row: Row | None
-    """The component of their latency that has the cause. Its hops are calls to other servers."""
+    """The row of the slow requests' latency breakdown in which the cause lies. Its hops are calls
+    to other servers."""
     phase: Phase | None
     """What the requests do during `row`, such as queuing or calling."""
     reason: Reason | None

@@ -54,7 +54,8 @@ class CauseStacks(Struct, frozen=True, dict=True):
     slices: Sequence[Slice]
     """The time of each thread in the cause's state and function."""
     row: Row | None
-    """For slow requests: the component of their latency that has the cause, such as a queue."""
+    """The row of the slow requests' latency breakdown in which the cause lies, such as their time
+    in a queue. None if the cause is not about traced requests."""
     is_typical: bool
     """False if the cause concerns only the few slowest requests."""
     has_most_time: bool

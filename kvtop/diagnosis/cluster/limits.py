@@ -14,6 +14,8 @@ its description, its conditions, the headline, the advice, the detail and the ki
 A watched cluster ran before kvtop came. Otherwise kvtop has started it, and loads it with stress
 clients. kvtop's own store traces its requests, and reports the stalls that hold them up, such as an
 fdatasync. An outline is the rows below a headline.
+
+The *store* is the key-value server that the nodes run, such as etcd.
 """
 
 from __future__ import annotations
@@ -284,7 +286,7 @@ class _Operations(Measured):
         """The effect of the last change, if the outline is of the tail and so cannot show it."""
         return store_words.change_sentence(self._cluster.store) if self.is_tail else ""
 
-    def headline(self, says: str) -> str:
+    def headline(self, rule_text: str) -> str:
         cause, slowed_by = self.host or self.stall, self._cluster.store.slowed_by
         return store_words.slow_headline(self.times, self.is_tail, cause, slowed_by)
 

@@ -11,6 +11,8 @@ The headline begins with the cost, which is the best available measure of the cl
 may come from a test read, a small request that kvtop sends itself. The rows below, the outline,
 show the evidence with its earlier value. If the cluster stays slow although no node has a trouble,
 the busy nodes are named, or else the cause is called unknown.
+
+The *store* is the key-value server that the nodes run, such as etcd.
 """
 
 from __future__ import annotations
@@ -74,8 +76,8 @@ class _SlowNodes(Measured):
     def trouble(self) -> ProblemKind:
         return self.node_problems[0].kind
 
-    def headline(self, says: str) -> str:
-        return says or words.headline(self.node_problems, self.health, self.cost)
+    def headline(self, rule_text: str) -> str:
+        return rule_text or words.headline(self.node_problems, self.health, self.cost)
 
 
 class _Clients(Measured):

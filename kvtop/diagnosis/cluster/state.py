@@ -11,6 +11,8 @@ one of two ways:
 
 A cost counts as lasting only as far as both halves of the last few seconds show it. With 3 ms in
 one half and 400 ms in the other, the lasting cost is 3 ms, so a single spike is no slow cluster.
+
+The *store* is the key-value server that the nodes run, such as etcd.
 """
 
 from __future__ import annotations

@@ -72,10 +72,10 @@ class _Machine(Measured):
         if named is not None:
             self.label, self.pid = named.service.name, named.service.pid
 
-    def headline(self, says: str) -> str:
+    def headline(self, rule_text: str) -> str:
         if self.named is None:
-            return says
-        return service_headline(ServiceName.of(self.named), says, self.function_in_headline)
+            return rule_text
+        return service_headline(ServiceName.of(self.named), rule_text, self.function_in_headline)
 
     @property
     def function_in_headline(self) -> AppFunction | None:

@@ -1,8 +1,12 @@
-"""The words for an unusual value among the metrics that a store such as etcd exports.
+"""Formats an unusual value among the metrics that a key-value store such as etcd exports.
 
 A series is a metric with its labels, as in Prometheus. It differs if its value on one node is far
 from a reference: its earlier value, its long-run mean, or its value on the other nodes. Findings
-and the views of a node print that as "0 → 17/s" and "calls_total Login", and claim no cause.
+and the views of a node print such a difference without claiming that it is a cause.
+
+If ``calls_total{method="Login"}`` was constant and now rises by 17 a second, `series_text` returns
+"calls_total Login", and `values_text` returns "0 → 17/s". A difference's ``measure`` says how its
+values were derived from the series, here as a rate.
 """
 
 from __future__ import annotations
@@ -41,10 +45,10 @@ def fitted_series_text(difference: MetricDifference, width: int) -> str:
 
     The end of the name and the first label are kept, because they say most.
     """
-    essence = series_text(replace(difference, labels=difference.labels[:1]))
-    if len(essence) > width:
-        return f"…{essence[len(essence) - width + 1 :]}"
-    return essence if len(essence) == width else safe_text(series_text(difference), width)
+    shortest = series_text(replace(difference, labels=difference.labels[:1]))
+    if len(shortest) > width:
+        return f"…{shortest[len(shortest) - width + 1 :]}"
+    return shortest if len(shortest) == width else safe_text(series_text(difference), width)
 
 
 def _label_text(name: str, value: str) -> str:
