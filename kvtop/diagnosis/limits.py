@@ -1,9 +1,10 @@
 """The rules about exhausted resources, such as a CPU quota, a Java heap or file descriptors.
 
 Such a rule is called a limit. `verdict` has them checked for each process, for the host, and for
-each route (one kind of request). Every limit that applies makes a finding of its own. For example,
-a process that is throttled in 40% of its cgroup's periods, with 0.3 threads runnable on average,
-meets both conditions of "cpu-throttled", and gets "CPU throttled at a limit of 0.5 cores".
+each route (one kind of request). A limit that applies makes a finding, but all processes together
+get at most one for each resource. For example, a process that is throttled in 40% of its cgroup's
+periods, with 0.3 threads runnable on average, meets both conditions of "cpu-throttled", and gets
+"CPU throttled at a limit of 0.5 cores".
 
 The arguments of a `Limit` are its ID, its description, its conditions, the headline, the advice,
 the detail and the kind. The last argument of a numeric condition is the reason for its threshold.
@@ -57,7 +58,8 @@ _COME_FIRST = frozenset(
 )
 """The IDs of the limits that go before the finding about where the time goes.
 
-They make every function slow or fail, so a hot function is only their symptom.
+They make every function slow or fail, so a hot function may be only their symptom. `verdict` makes
+exceptions, such as for a finished command.
 """
 
 
@@ -72,7 +74,7 @@ def _full_collections(process: Process) -> str:
 def _cost_of_quota(process: Process) -> str:
     """Return the detail for throttling.
 
-    It has a number only if no other finding shows the delay.
+    It has no number if there is a slow route or a finished command, whose outline shows the delay.
     """
     used_up = "The cgroup uses up its CPU quota"
     snapshot = process.snapshot

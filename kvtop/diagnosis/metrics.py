@@ -117,7 +117,8 @@ class ProgramMetrics(Struct, frozen=True, dict=True):
     def overall_cpu_cores(self) -> float:
         """The program's CPU time per second, as in top.
 
-        Unlike in `cpu_cores`, two processes that ran one after the other count as one.
+        It divides by `seconds`, whereas `cpu_cores` adds up each process's mean over its own
+        lifetime, and so overstates processes that ran one after the other.
         """
         cpu_seconds = sum(process.cpu_seconds for process in self.processes)
         return ratio(cpu_seconds, self.seconds)
@@ -213,7 +214,7 @@ class ProgramMetrics(Struct, frozen=True, dict=True):
     def upstream_calls(self) -> UpstreamCalls | None:
         """The waits for other servers; None if too few were seen.
 
-        For a server, only those count during which its own clients waited.
+        For a server, an interval counts only if its own clients waited during it.
         """
         waiting = (interval for interval in self.intervals if interval.outbound.upstream)
         relevant = tuple(

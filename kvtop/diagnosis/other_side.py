@@ -225,7 +225,7 @@ def _may_delay_others(piece: Slice) -> bool:
 
 
 def _main_activity_clause(snapshot: Snapshot, who: str, work: Sequence[Slice]) -> Clause:
-    """Say that ``who`` is in the most common state of some slices, and in which function."""
+    """Say that ``who`` is in the state with the most time in some slices, and in which function."""
     state, table = main_state(work), snapshot.profile.table
     slices = [piece for piece in work if piece.state is state]
     wait = wait_in(snapshot, ThreadState.SLEEP if state is ThreadState.IDLE else state, slices)

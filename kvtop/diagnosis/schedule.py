@@ -1,4 +1,4 @@
-"""Decides when the rules of the diagnosis run again. Nothing that kvtop repeats costs more.
+"""Decides when the rules of the diagnosis run again. They are kvtop's costliest periodic work.
 
 One run of the rules is called an analysis. After a change, such as a new load, the user waits for
 an answer, so the pause between analyses starts short. With one reading of /proc per second:
@@ -6,8 +6,9 @@ an answer, so the pause between analyses starts short. With one reading of /proc
     seconds since the change   1  2  4  8   10  12  14   19  24 ...
     pause                      doubles      2 s          5 s
 
-The pauses of 2 s are around the time at which a leak can first be confirmed. In a live run,
-expensive analyses stretch the pause up to 15 s. `diagnoser` has a schedule for each time window.
+The pauses of 2 s are around the time at which a leak can first be confirmed. For a whole machine,
+the usual pause is 2 s. In a live run, expensive analyses stretch the pause up to 15 s. `diagnoser`
+has a schedule for each time window.
 """
 
 from __future__ import annotations
@@ -25,14 +26,17 @@ SECONDS_BETWEEN_MACHINE_ANALYSES = 2.0
 MAX_SECONDS_BETWEEN_ANALYSES = 15.0
 """The longest pause, for a target that makes the rules expensive: half of the default window."""
 _MAX_PAUSE_PER_SECOND_UNCHANGED = 0.5
-"""Rules need some seconds of a new load: look 1, 2, 4 and 8 seconds after a change."""
+"""The pause as a share of the time since a change. It gives analyses after 1, 2, 4 and 8 s."""
 _MAX_CPU_SHARE_AFTER_CHANGE = 0.1
 """The share of a core that the extra analyses after a change may use.
 
 A target whose load changes every second must not keep the rules running.
 """
 _SECONDS_TO_CONFIRM_LEAK, _SECONDS_BETWEEN_LOOKS_AT_LEAK = (8.0, 15.0), 2.0
-"""A leak is reported once it has lasted for 10 s. The next regular look would be after 16."""
+"""The seconds after a change between which analyses are frequent, and the pause during them.
+
+A fast leak is reported once it has lasted for 10 s, but the next regular analysis would be at 13 s.
+"""
 
 
 class AnalysisSchedule:

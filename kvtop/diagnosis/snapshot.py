@@ -109,7 +109,7 @@ class ShortLivedChildren(Struct, frozen=True):
     commands: tuple[str, ...]
     """The programs that the children run, those with the most CPU time first."""
     function: AppFunction | None
-    """The application function that the children spend most of their time in."""
+    """The application function that stands out in the children's wall time, if any."""
     profile: Profile
     most_started: tuple[str, ...] = ()
     """The programs by their number of processes, whereas `commands` goes by CPU time."""
@@ -190,7 +190,10 @@ class Snapshot(Struct, frozen=True, dict=True):
 
     @property
     def has_measured_requests(self) -> bool:
-        """Whether all requests were traced, so that polls of the sockets have nothing to add."""
+        """Whether requests were traced, and none are on multiplexed connections that hide them.
+
+        Tracing may still have covered only a part of the time.
+        """
         traffic = self.traffic
         return traffic is not None and bool(traffic.routes) and not traffic.multiplexed
 

@@ -3,7 +3,8 @@
 There are three kinds of subject:
 
 - The run of a command that has ended, from its start to its exit.
-- The requests of a slow route, such as ``GET /orders``. The time is that of a mean request.
+- The requests of a slow route, such as ``GET /orders``. The time is the mean of all of them, or
+  of the slowest ones if only the tail is slow.
 - The program's work: all time in which its threads run or are blocked, but not idle.
 
 Each has an outline, a short tree that divides its time by thread state and function. `verdict`

@@ -1,8 +1,8 @@
 """Says what one thread waits for, and who is on the other side of that wait.
 
-The input is a thread's current stack, with the system call that it is in (its channel) and whoever
-holds what it waits for. The result is a `Wait`, such as a lock and "thread 4211". ``kvtop dump``
-and the findings about hangs put that into words.
+The input is a thread's current stack, with the kind of wait that the kernel shows (its channel) and
+whoever holds what it waits for. The result is a `Wait`, such as a lock and "thread 4211". ``kvtop
+dump`` and the findings about hangs put that into words.
 """
 
 from __future__ import annotations

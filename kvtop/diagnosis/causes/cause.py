@@ -15,7 +15,7 @@ The part that takes the time is not always the one that explains it:
 Here the `phase` is QUEUED, but the `state` is ON_CPU and the `place` is ``build_csv``.
 
 A route's latency is divided into rows, such as the 80 ms above. A row's reasons say what the
-awaited thread did meanwhile, and hops are calls to other servers. A slice is the time that one
+awaited thread did meanwhile, and its hops are calls to other servers. A slice is the time that one
 thread spent in one state with one stack.
 """
 
@@ -99,7 +99,7 @@ class Cause(GroupedFacts):
 
     @cached_property
     def reason(self) -> Reason | None:
-        """What the thread that the requests finally depend on did for most of `row`'s time."""
+        """What the thread that the requests finally depend on did longest during `row`."""
         route = self.subject.route
         return self.row.main_reason(route.is_tail) if self.row and route else None
 
@@ -108,7 +108,8 @@ class Cause(GroupedFacts):
         """The part whose stacks explain the cause. Usually that is the cause's own part.
 
         For queued requests, it is what the worker did meanwhile. For a wait for the global
-        interpreter lock (GIL), it is the CPU time of the threads that hold the lock.
+        interpreter lock (GIL), it is the CPU time in the waiting function, if that function has
+        most of the CPU time.
         """
         if self.part.state is ThreadState.GIL:
             return self._holding_the_gil() or self.part

@@ -106,7 +106,11 @@ class CauseCounters(Struct, frozen=True, dict=True):
 
     @cached_property
     def has_slow_children(self) -> bool:
-        """Whether the children take their time for their own work, and not for their start."""
+        """Whether the children seem to spend their time on work, and not on starting.
+
+        They do if an application function stands out in them, or if they live over 0.1 s on
+        average.
+        """
         commands = self.child_commands
         return self.snapshot.children.function is not None or (
             commands is not None

@@ -34,7 +34,7 @@ class CauseNetwork(Struct, frozen=True, dict=True):
     phase: Phase | None
     """What the requests do during `row`, such as queuing or calling."""
     reason: Reason | None
-    """What the thread that the requests depend on did for most of `row`'s time."""
+    """What the thread that the requests depend on did longest during `row`."""
 
     @cached_property
     def is_in_other_server(self) -> bool:
@@ -98,7 +98,7 @@ class CauseNetwork(Struct, frozen=True, dict=True):
 
     @cached_property
     def is_delayed_by_nagle(self) -> bool:
-        """Whether most polls of the sockets found a small segment that was held back."""
+        """Whether at least half of some process's socket polls found a small segment held back."""
         return any(process.is_delayed_by_nagle for process in self.program.processes)
 
     @cached_property
@@ -115,7 +115,8 @@ class CauseNetwork(Struct, frozen=True, dict=True):
     def share_of_same_concurrency(self) -> float:
         """The share of readings that found the most common number of calls in flight.
 
-        It is meant for batch jobs, and so is 0 if the program's own clients wait.
+        It is meant for batch jobs, and so is 0 if the program's own clients wait, or if the cause
+        is about traced requests. It is also 0 with fewer than five such readings.
         """
         calls = self.program.upstream_calls
         return calls.steady_share if calls and not calls.waiting_clients and not self.row else 0.0

@@ -9,8 +9,9 @@ called parts. `verdict` gets the chosen part as a `Cause`. For example:
     ├ 4.0 s  on CPU in render
     └ 1.5 s  other
 
-The parts that stand out are tried in order of size. A wait for input may be by design, so it is
-passed over unless it has more than half of the time. The cause is therefore ``render``.
+The parts that stand out are tried in order of size, except that in the program's work, waits for
+another thread go first. A wait for input may be by design, so it is passed over unless it has more
+than half of the time. The cause is therefore ``render``.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Adds a store's unusual metrics to the first warning about its cluster, as hints.
+"""Adds a store's unusual metrics to the first warning, or to a slow cluster's summary, as hints.
 
 A store such as etcd exports metrics of its own. A difference is one whose value on some node is far
 from its earlier value, or from that on the other nodes. `diagnoser` has up to three appended to the
@@ -6,7 +6,8 @@ outline, the rows below a headline:
 
     0 → 17/s  meanwhile on n1: calls_total Login
 
-The rows claim no cause. kvtop's own store gets none, because its traced requests say more.
+The rows claim no cause. A cluster whose load kvtop generates and traces gets none, because the
+traces say more.
 """
 
 from __future__ import annotations

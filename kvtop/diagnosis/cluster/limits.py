@@ -152,7 +152,10 @@ class _TroubledNode(_Cluster):
 
 
 class _SlowDisks(_Cluster):
-    """The nodes whose worst problem is a slow disk. Only together do they delay a majority."""
+    """The nodes whose worst problem is a slow disk.
+
+    They share one finding, because their number decides whether a majority can commit without them.
+    """
 
     def __init__(self, health: ClusterHealth) -> None:
         super().__init__(health)
@@ -231,7 +234,7 @@ class _Load(_Cluster):
 
 
 class _Operations(Measured):
-    """The Puts to kvtop's own store, as its traces explain them."""
+    """The Puts to kvtop's own store (or the Gets, if clients only read), as traces explain them."""
 
     def __init__(self, cluster: ClusterState, times: StoreTimes) -> None:
         self._cluster, self.times = cluster, times

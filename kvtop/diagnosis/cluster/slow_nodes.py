@@ -7,10 +7,11 @@ module makes one finding for all nodes with the same trouble, for `cluster.limit
     Writes take about 220 ms: the leader n1 has a slow disk
     2 ms → 110 ms  one fdatasync on n1
 
-The headline begins with the cost, which is the best available measure of the clients' latency. It
-may come from a test read, a small request that kvtop sends itself. The rows below, the outline,
-show the evidence with its earlier value. If the cluster stays slow although no node has a trouble,
-the busy nodes are named, or else the cause is called unknown.
+The cost is the best available measure of the clients' latency. From 8 ms on, the first headline
+begins with it, unless that headline is about a past stall. The cost may come from a test read, a
+small request that kvtop sends itself. The rows below, the outline, show the evidence with its
+earlier value. If the cluster stays slow although no node has a trouble, the busy nodes are named,
+or else the cause is called unknown.
 
 The *store* is the key-value server that the nodes run, such as etcd.
 """
@@ -285,7 +286,8 @@ def beside_cluster_findings(
 ) -> list[Finding]:
     """Return the findings about the local processes that add something to those of the cluster.
 
-    If the cluster is slow and neither list has a warning, "the cause is unknown" is put first.
+    If the cluster stays slow and neither list has a warning, "the cause is unknown" is put first.
+    Under kvtop's own stress clients, the summary says that instead.
     """
     if cluster.has_traced_load:
         return list(process_findings)

@@ -102,7 +102,7 @@ class ClientImpact(Enum):
     The causes of slow requests matter.
     """
     THROUGHPUT = "throughput"
-    """The clients missed their target rate, have none, or are not kvtop's.
+    """The clients missed their target rate, have no target rate, or are not kvtop's.
 
     Every use of time matters.
     """
@@ -186,7 +186,7 @@ class ClusterState(Struct, frozen=True):
 
 
 class ClusterMonitor:
-    """Assesses one cluster again and again. Its state is for hysteresis and caching."""
+    """Assesses one cluster again and again. It keeps earlier results for hysteresis and caching."""
 
     def __init__(self, state: RunState, locator: SourceLocator) -> None:
         self._state = state

@@ -38,7 +38,7 @@ from kvtop.model.state.leadership import Election
 from kvtop.model.state.run_state import RunState
 
 MIN_EXAMINED_REQUESTS = 5
-"""The traced requests that are needed to divide a route's latency. They take about a second."""
+"""The number of traces needed to divide a route's latency. They arrive in about a second."""
 _MIN_SLOWDOWN = 1.5
 """The factor by which the mean latency must change to count.
 

@@ -45,7 +45,7 @@ from kvtop.util.formatting import listing, plural, rounded_number, significant, 
 MIN_SECONDS_OF_SERVICE = 3.5
 """How long a service must be measured before it is judged. Every program is busy at its start."""
 MIN_CORES_OF_ANY_CAUSE = 0.001
-"""A service that uses fewer cores is not examined, not even for a leak.
+"""A service that uses fewer cores, and is not throttled, is not examined, not even for a leak.
 
 Touching a megabyte of new memory per second takes about this much.
 """
@@ -87,7 +87,7 @@ class _Machine(Measured):
 
     @cached_property
     def utilization_by_others(self) -> float:
-        """The utilization of the CPUs, with kvtop's own use taken out of the load and capacity."""
+        """The CPUs' utilization without kvtop, for which up to a quarter of a core is set aside."""
         machine = self.machine
         available = cores_without_kvtop(machine.cpus, machine.own_cores)
         return ratio(machine.busy_cores - machine.own_cores, available)

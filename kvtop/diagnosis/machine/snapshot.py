@@ -97,7 +97,7 @@ class MachineSnapshot(Struct, frozen=True, dict=True):
         return any(language_run_by(name).native.fills_heap for name in profile.objects)
 
     def brief_programs(self, activity: ServiceActivity) -> tuple[str, ...]:
-        """Return what a service's exited processes ran, in the order of their CPU time."""
+        """Return up to three programs that a service's exited processes ran, the busiest first."""
         pids = frozenset(
             pid
             for interval in self.intervals

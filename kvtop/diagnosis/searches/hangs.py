@@ -79,7 +79,7 @@ class Hang(Struct, frozen=True):
 
 
 def find_hang(snapshot: Snapshot) -> Hang | None:
-    """Look for a hang in the whole window, and then in its later half."""
+    """Look for a hang in the whole window, and then in its later half, which is at least 5 s."""
     window = watched_seconds(snapshot)
     half = max(window / 2, MIN_SECONDS)
     if snapshot.ran_to_exit or window < MIN_SECONDS or not _may_hang(snapshot, half):

@@ -1,8 +1,9 @@
 """Reports processes that have crashed, were killed for lack of memory, or are stopped.
 
 These are events and present states, and need no measuring over time. So `diagnoser` asks on every
-refresh, and puts a finding such as "worker crashed with SIGSEGV" before all others. A target is a
-process that kvtop watches. A scope is the moving time window, or the fixed range, that is shown.
+refresh, and puts a finding such as "worker crashed with SIGSEGV" before those about the time
+window. A target is a process that kvtop watches. A scope is the moving time window, or the fixed
+range, that is shown.
 """
 
 from __future__ import annotations

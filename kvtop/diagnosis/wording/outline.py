@@ -13,8 +13,9 @@ texts, which drop the least important function one at a time, and a view takes t
 fits. The second row above shrinks to "on CPU in export (shop.py:17) → json.dumps", then to "on CPU
 in export (shop.py:17)", and finally to "on CPU".
 
-A chain's main function is its last one outside of the standard and system libraries. A `Row`,
-unlike an `OutlineRow`, is an input: one component of the latency of some requests.
+A chain's main function is its last one outside of the standard and system libraries, or else its
+last of all. A `Row`, unlike an `OutlineRow`, is an input: one component of the latency of some
+requests.
 """
 
 from __future__ import annotations

@@ -157,7 +157,7 @@ def _blocked_text(row: Row) -> str:
 
 
 def waits_for_other_session(row: Row) -> bool:
-    """Return whether a query waits for another session of the database, which implies a lock.
+    """Return whether a query seems to wait for another database session, and so for a lock.
 
     Unlike a helper thread, another session works on other requests or waits for its own client.
     """

@@ -118,7 +118,7 @@ The path is () for the total, (phase,) or (stall,) for a row, and (phase, stall)
 def operation_rows(
     store: StoreState, is_tail: bool = False, blamed: StallKind | None = None
 ) -> tuple[OutlineRow, ...]:
-    """Return an operation's phases in their order, each after its time before the last change.
+    """Return a row for each phase of an operation, with its time before and since the last change.
 
     A stall can delay every phase. The one that a headline has ``blamed`` is taken out of them, and
     comes first, so that one row has the headline's share.
