@@ -13,7 +13,8 @@ which request a goroutine serves. So `match_calls` goes by the times:
     call 2                             |----|
 
 Only A spans call 1, so that call is A's. Both span call 2, but A is answered within 1 ms of its
-response. So it is A's too, provided that requests of A's route usually end like that.
+response. So it is A's too, provided that most requests of A's route, and at least three, end like
+that.
 
 A goroutine that waits leaves its thread idle, and its request is then called *parked*. `functions`
 asks `mutex_waits` and `may_have_run` what such requests were really doing.
@@ -48,7 +49,8 @@ MIN_SNAPSHOTS, MIN_SHARE_OF_SNAPSHOTS = 3, 0.8
 """How many snapshots of the goroutines, and what share, must show a wait for a mutex. With fewer,
 the requests may also wait for something else."""
 MAX_BUSY_SHARE_OF_WAIT = 0.8
-"""If threads were runnable for less of a wait, its goroutine cannot have run throughout."""
+"""If a process's CPU time and run-queue delay add up to no more than this share of a wait, the
+request's goroutine cannot have run throughout."""
 MAX_WAITS_EXAMINED = 3
 """How many of the longest waits `may_have_run` examines. Each takes a query of the timeline."""
 _ROOT = "runtime.goexit"

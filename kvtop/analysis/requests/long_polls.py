@@ -1,7 +1,8 @@
 """Decides which routes are long polls, whose requests wait by design and so are not slow.
 
 The collector judges each route anew in every interval of about a second, and may be mistaken in
-one. So the intervals vote: a route that was a long poll in 8 of 10 is one in all 10. `routes` and
+one. So the intervals in which it had long waits vote: a route that was a long poll in 8 of 10 is
+one in all 10. A route that was one in only 2 remains one in just those 2. `routes` and
 `client_latency` leave such requests out of a server's latency.
 """
 

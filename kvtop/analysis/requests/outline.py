@@ -196,7 +196,7 @@ def _well_sampled(timed: TimedPart, row_times: Times, samples: Mapping[int, int]
 
 
 def blocked_statements(traffic: Traffic) -> dict[str, float]:
-    """Return for how many seconds each of a database's statements waited, the longest first."""
+    """Estimate the blocked seconds of a database's costliest statements, the longest first."""
     seconds = {
         route.name: route.histogram.total_seconds() * _blocked_share(route)
         for route in traffic.routes[:_MAX_STATEMENTS]

@@ -47,7 +47,7 @@ from kvtop.model.state.history import ClusterHistory
 from kvtop.model.state.run_state import RunState
 
 MAX_REPORT_DELAY_SECONDS = 3.0
-"""Processes report their part of a request at most this much earlier or later than the client."""
+"""How long before and after a client's requests the other processes' traces are searched."""
 _RECENT_SYNC_SECONDS = 1.0
 """How far before a request a node's mean fdatasync time is taken from. Its counters are polled more
 often, so they cover some of this time."""

@@ -101,8 +101,8 @@ class ThreadAccount(Struct, eq=False):
     seconds: dict[AccountEntry, float] = field(default_factory=dict)
     """The seconds of each entry. They add up to the thread's lifetime within the spans."""
     wait_samples: WaitSamples = field(default_factory=dict)
-    """The waits that polls of /proc saw, or the sampler of a runtime such as Python, with its
-    stacks."""
+    """The waits that were seen by polls of /proc or by the sampler of a runtime such as Python.
+    Only the latter have stacks."""
     native_wait_samples: WaitSamples = field(default_factory=dict)
     """The sampled waits with native stacks in place of a runtime's."""
     dormant_seconds: float = 0.0

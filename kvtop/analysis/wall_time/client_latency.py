@@ -8,8 +8,8 @@ overlapped. The few requests that were observed in detail show both:
     request A   |-------------|
     request B         |-------------|
 
-These 2 s of latency cover 1.5 s of wall time. If the histograms have 4 s of slow requests within 10
-s of tracing, clients are estimated to have waited for 3 s, which is a share of 0.3.
+These 2 s of latency cover 1.5 s of wall time. If 10 s of tracing found slow requests with a total
+latency of 4 s, clients are estimated to have waited for 3 s, which is a share of 0.3.
 
 A request is slow from `SLOW_SECONDS` on. An *exchange* is a request that a process served, or a
 *call* that it made to another server.
@@ -40,7 +40,7 @@ class ClientWaits(Struct, frozen=True):
 
 
 def traced_client_waits(state: RunState, start: float, end: float) -> dict[int, ClientWaits] | None:
-    """Return the waits by PID; None unless all requests of the range were traced.
+    """Return the waits by PID; None if nothing was traced, or some port could not be timed.
 
     The counts of all requests give the total, without long polls. The requests that were observed
     in detail tell which process had them, and how much they overlap.
@@ -53,7 +53,7 @@ def traced_client_waits(state: RunState, start: float, end: float) -> dict[int, 
     traced_seconds = sum(interval.traced_seconds for interval in intervals)
     if not state.serves_requests or traced_seconds <= 0:
         return None
-    # Requests on a multiplexed connection, as in HTTP/2, cannot be timed.
+    # These ports have multiplexed connections whose requests could not be timed.
     if any(interval.multiplexed for interval in intervals):
         return None
 

@@ -38,9 +38,10 @@ MIN_RELIABLE_SLOW_REQUEST_SHARE = 0.7
 """If clients wait for a smaller share of the time, that figure rests on few polls, so CPU time
 alone may be enough to account for it."""
 MAX_BLOCKED_SHARE_OF_EVENT_LOOP = 0.1
-"""A thread that is visibly blocked for longer handles one request at a time, and hides nothing."""
+"""A thread that is held up outside of an event loop for more than this share of its time is taken
+to handle one request at a time, and so to have no hidden waits."""
 MIN_SPAWNS_PER_SECOND_OF_LAUNCHER = 0.5
-"""An event loop that starts processes this often, and serves nobody, is waiting for them."""
+"""An event loop that starts processes this often, and serves nobody, may wait for them."""
 MIN_UPSTREAM_COVERAGE = 0.75
 """If upstream calls cover less of the clients' wait, requests wait for something else as well."""
 MIN_RELATIVE_CPU_OF_MAIN_LOOP = 0.1

@@ -45,7 +45,7 @@ from kvtop.model.profile.frames import Frame
 MIN_SLOW_REQUEST_SHARE = 0.1
 """If clients wait for this much of the time, the tasks are examined to find out why."""
 MIN_TASKS_TO_EXPLAIN_CLIENTS = 0.5
-"""A task that is blocked in fewer than half of the samples cannot be why clients keep waiting."""
+"""The mean number of blocked tasks that is needed to blame them for the clients' wait."""
 MAX_TASKS_OF_SINGLETON = 1.5
 """A mean number of tasks below this rounds to one: a background task, not a set of requests."""
 MAX_CORES_OF_IDLE_PROCESS = 0.005
@@ -277,7 +277,7 @@ def _tasks_on_futures(tasks: Iterable[Slice], hidden: HiddenWait) -> list[Slice]
 
 
 def _comes_and_goes(task: Slice) -> bool:
-    """Return whether the number of tasks with a stack varies. That of heartbeats is constant."""
+    """Return whether a stack has several tasks whose number varies, unlike that of heartbeats."""
     return task.task_count > MAX_TASKS_OF_SINGLETON and not task.task_count.is_integer()
 
 
@@ -288,7 +288,7 @@ def _is_streaming(task: Slice) -> bool:
 def _highest_blocked_share(blocked: Iterable[Slice], tasks: Iterable[Slice]) -> float:
     """Return the largest share of their time that the tasks of one function spend blocked.
 
-    If 30 tasks each make a brief call and then pause, one of them is nearly always in a call. The
+    If 30 tasks each spend 1 s in a call and then pause for 29 s, on average one is in a call. The
     program is still idle, because each task is blocked for only a thirtieth of its time.
     """
     totals = _millitasks_by_function(tasks)

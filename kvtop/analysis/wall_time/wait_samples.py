@@ -13,8 +13,9 @@ A has the same end and length as the sampled interval, so the two were read toge
 `sampled_waits` pairs them. B has no such *twin*, so `join_with_trace` looks up the traced interval
 around it. The result is 10 ms of futex in A, and 10 ms of fsync in B.
 
-`accounts` uses these weights to divide the measured waits of a *span*, which is about one second of
-a process. A wait's *object* is the futex, socket, file, child or timer that it is on.
+`accounts` uses the paired samples to divide the measured waits of a *span*, which is about one
+second of a process. `attribution` later uses both kinds for the waits that still lack a stack. A
+wait's *object* is the futex, socket, file, child or timer that it is on.
 """
 
 from __future__ import annotations

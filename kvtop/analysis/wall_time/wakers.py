@@ -56,7 +56,8 @@ class WakerSearch(Struct, frozen=True):
     def during(self, waits: Collection[Slice], slices: Iterable[Slice]) -> list[Slice]:
         """Return the ``slices`` of the wakers, each with the seconds of ``waits`` that it overlaps.
 
-        The result is empty if no waker was seen.
+        A waker that only relayed a result is replaced by its own waker. The result is empty if no
+        waker was seen.
         """
         return [replace(piece, seconds=seconds) for piece, seconds in self._overlaps(waits, slices)]
 

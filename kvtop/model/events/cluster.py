@@ -1,8 +1,8 @@
 """The status of a cluster's nodes, and the load that stress clients put on it.
 
 A cluster is a replicated store, such as kvtop's own Raft store or etcd. The *stress clients* are
-kvtop's own load generators. Times are monotonic seconds, and durations are in seconds. A field is
-None if the store does not report it.
+kvtop's own load generators. Times are monotonic seconds, and durations are in seconds. An optional
+field is None if the store does not report it.
 """
 
 from __future__ import annotations

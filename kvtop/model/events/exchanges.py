@@ -9,7 +9,8 @@ made to another server. Both have the same four times, but in a different order:
     a call      began               responded                 read
                 | the server works  | the response is unread  |
 
-A called server on this machine is *followed* if kvtop traces its requests too.
+A call has ``ended`` with the last byte of its response. A called server on this machine is
+*followed* if kvtop traces its requests too.
 
 The events hold no conclusion. `kvtop.analysis.requests.attribution` divides each request's time,
 so a change to it also applies to existing recordings.

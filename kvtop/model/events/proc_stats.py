@@ -144,7 +144,7 @@ class InboundActivity(Struct, frozen=True):
     """A process in its role as a server, as far as its sockets show."""
 
     polls: int = 0
-    """How many times kvtop polled the sockets. It stays 0 if the process does not listen."""
+    """How many times kvtop polled the sockets. It stays 0 without a listening TCP socket."""
     polls_with_backlog: int = 0
     """How many of the ``polls`` found unaccepted connections or unread requests."""
     slow_clients: int = 0

@@ -68,7 +68,7 @@ class StackSample(NamedTuple):
 
 
 class SampleBatch(Struct, frozen=True):
-    """On-CPU samples from ``perf record``.
+    """Samples from ``perf record``, of CPU time or of any other perf event.
 
     The perf collector emits a batch whenever it has parsed more output of ``perf script``.
     """

@@ -45,7 +45,7 @@ class KernelState(StrEnum):
     SYNC = "sync"
     """fsync, fdatasync and similar calls."""
     DISK = "disk"
-    """A disk read: of a file, a directory or a page of a mapped file."""
+    """An uninterruptible wait for I/O or on a regular file, such as a read, write or page fault."""
     EVENTS = "events"
     """epoll or select, where an idle event loop sleeps."""
     POLL = "poll"
@@ -98,7 +98,7 @@ class ThreadState(StrEnum):
     STOPPED = "is stopped"
     """The thread was stopped by a signal or a debugger."""
     UNOBSERVED = "not observed"
-    """The thread existed, but nothing saw what it did."""
+    """Nothing saw what the thread did, or its wait may equally be idle time or a delay."""
 
     @property
     def is_active(self) -> bool:
@@ -138,7 +138,7 @@ class OnSocket(Struct, frozen=True):
 
 
 class OnFile(Struct, frozen=True):
-    """A wait on a file, a pipe or a terminal."""
+    """A wait on a file, a pipe, a terminal, or a socket that the process did not connect."""
 
     name: str
 
