@@ -1,4 +1,4 @@
-"""Derives meaning from measurements: pure functions of the run state, with no I/O or wording.
+"""Derives meaning from measurements: it reads the run state, and does no I/O.
 
 The *run state* (`RunState`) holds the events that collectors have delivered, live or from a
 recording. This package turns them into profiles, timelines and tables, which the screens and

@@ -3,9 +3,10 @@
 The *window* is the recent time that the tables and the diagnosis describe. If it reached back
 across a change, it would mix two behaviors. The session asks `ChangeTracker` where it starts.
 
-A change is either known or measured. A known one is a *fault*: an event in a cluster, such as a
-kill, an election or a new load, which left a *marker* on the run's timeline. A measured one is a
-metric whose newest readings all lie far outside the range of those since the last change:
+A change is either known or measured. A known one is an idle worker that blocks, or a *fault*: an
+event in a cluster, such as a kill, an election or a new load, which left a *marker* on the run's
+timeline. A measured one is a metric whose newest readings all lie far outside the range of those
+since the last change:
 
     second      1     2     3     4     5     6
     CPU cores   0.2   0.3   0.2   0.6   0.9   1.0
@@ -121,7 +122,10 @@ _Reading = tuple[float, float]
 
 
 def last_fault(state: RunState) -> WindowStart | None:
-    """Return a cluster's last fault, election or new load, or else its load's start."""
+    """Return a cluster's last fault, election or new load.
+
+    Without one, return the start of the load, or of the run if kvtop did not start the cluster.
+    """
     if not state.cluster.nodes:
         return None
     began_at = state.info.started if state.info.watched else state.throughput.began_at
@@ -181,7 +185,7 @@ def _cause(marker: Marker) -> str:
 def change_between(metric: TrackedMetric, earlier: Sequence[float], new: Sequence[float]) -> str:
     """Return a metric's rise or fall if all new values are far from the earlier ones, or else "".
 
-    Only a level that the earlier ones held for half as many readings counts.
+    An earlier high or low counts only if it lasted for half as many readings as ``new`` has.
     """
     length = len(new) // 2
     levels = [earlier[start : start + length] for start in range(len(earlier) - length + 1)]
@@ -211,7 +215,10 @@ class ChangeTracker:
         self._compared_until = self._origin.time
 
     def latest(self) -> WindowStart | None:
-        """Return where the window starts; None if nothing has changed, or the run is over."""
+        """Return where the window starts; None if nothing has changed.
+
+        The result is also None once a run without a cluster is over.
+        """
         state, now = self._state, self._state.newest
         if state.ended is not None and not state.info.has_cluster:
             return None
@@ -278,8 +285,9 @@ class ChangeTracker:
     def _resumed_phase(self, change: WindowStart, now: float) -> int | None:
         """Return how many changes to keep, if the run is just back in an earlier phase.
 
-        The first return after a long phase is a change: nothing says yet that it will repeat. And
-        a load is no phase of the program, so whoever starts and stops one sees each of them.
+        The first return after a long phase is a change: nothing says yet that it will repeat.
+        Phases with different throughputs are no cycle, so a user who starts and stops a load sees
+        both changes.
         """
         phases = list(enumerate(pairwise([self._origin, *self._changes])))
         for number, (start, end) in reversed(phases):

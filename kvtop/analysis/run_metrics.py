@@ -22,7 +22,7 @@ from kvtop.model.state.run_state import RunState
 
 
 class ClientLoad(Struct, frozen=True):
-    """What the stress clients did in a time range. Latencies are in seconds.
+    """The load in a time range, measured by stress clients or at the server. Times are in seconds.
 
     The percentiles of several intervals cannot be merged, so each one here is their median.
     """
@@ -64,7 +64,7 @@ def load_intervals(state: RunState, start: float, end: float) -> list[StressStat
 
 
 def client_totals(state: RunState, start: float = -inf, end: float = inf) -> ClientLoad | None:
-    """Add up the stress clients' intervals that lie wholly in a range; None if there are none."""
+    """Add up the reports on the load that lie wholly in a range; None if there are none."""
     intervals = load_intervals(state, start, end)
     if not intervals:
         return None

@@ -53,7 +53,8 @@ def intervals_between(state: RunState, start: float, end: float) -> list[Machine
 def mean_activity(state: RunState, intervals: Sequence[MachineActivity]) -> MachineActivity:
     """Return one interval for several, with all services, the busiest first.
 
-    Rates are means, and sizes are the latest. A service's mean is over the time since it started.
+    Rates are means, and sizes are the latest. A service's mean leaves out the time before it was
+    first seen.
     """
     seconds = sum(interval.interval for interval in intervals)
     weighted = [(interval, interval.interval / seconds) for interval in intervals]

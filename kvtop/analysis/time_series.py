@@ -27,7 +27,7 @@ from kvtop.model.state.run_state import RunState
 
 MAX_AGE_SECONDS = 2.5
 """For how long a reading counts if readings arrive once a second, as they normally do. An older one
-is of a process that has exited."""
+is taken to be of a process that has exited."""
 MAX_SLOWED_AGE_SECONDS = 20.0
 """The longest that a reading counts, if kvtop has slowed its polling down to limit its overhead."""
 _MAX_GROWTH_OF_SPACING = 2.5

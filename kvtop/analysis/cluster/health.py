@@ -13,11 +13,10 @@ A *watched* cluster is one that kvtop did not start, so a node that does not ans
 well. A *test read* is a linearizable read that kvtop sends to a node. A *marker* is a note on the
 run's timeline, such as a kill. The load is *traced* if kvtop's own store reports single requests.
 
-`assess_cluster` is pure. It reads the run state, and takes the time of the newest status as the
-present, so a replay gives the same result. The diagnosis has the wording.
+`assess_cluster` takes the present time from the run's events and not from a clock, so a replay
+gives the same result. The diagnosis has the wording.
 
-The *store* is the key-value server that the nodes run, such as etcd. A *poll* is one of kvtop's
-periodic requests for a node's status.
+The *store* is the key-value server that the nodes run, such as etcd.
 """
 
 from __future__ import annotations
@@ -104,7 +103,7 @@ class ProblemKind(StrEnum):
 
     @property
     def loses_vote(self) -> bool:
-        """Whether such a node is missing from the quorum."""
+        """Whether such a node is out of service. For the quorum, NOT_SERVING is an exception."""
         return not self.is_slowdown and self not in (
             ProblemKind.FULL,
             ProblemKind.ALARM,
@@ -156,7 +155,7 @@ class NodeProblem(Struct, frozen=True):
     pid: int | None = None
     """PAUSED: the node's PID."""
     fdatasync_seconds: float | None = None
-    """SLOW_DISK: the typical duration; None until the slowdown has been measured."""
+    """SLOW_DISK, SHORT_OF_CPU: the typical duration of a sync; None unless measured as slow."""
     stall: Sync | None = None
     """DISK_STALL: the longest fdatasync."""
     lag: Lag | None = None
@@ -164,7 +163,8 @@ class NodeProblem(Struct, frozen=True):
     shortage: CpuShortage | None = None
     """SHORT_OF_CPU: the evidence for the shortage."""
     figures: NodeFigures = NodeFigures()
-    """The node's recent rates and latencies. They are empty for outages, lag and traced load."""
+    """The node's recent rates and latencies. They are empty for outages and lag, with a traced
+    load, and with an injected disk delay."""
     db_limit: int | None = None
     """FULL: the limit of the database's size, in bytes."""
     is_role_known: bool = True
@@ -471,7 +471,7 @@ def _is_stopped(state: RunState, node: NodeStatus) -> bool:
 
 
 def _is_starved(state: RunState, node: NodeStatus) -> bool:
-    """Return whether the kernel knows that a silent node is only waiting for a CPU."""
+    """Return whether the kernel shows that a silent node is throttled by its CPU quota."""
     both_halves = halves(state, node.name, state.newest)
     return (
         node_troubles.cpu_shortage(state, node, both_halves, has_slow_syncs=True)

@@ -192,7 +192,7 @@ def node_figures(
 
 
 def figures_by_node(state: RunState) -> dict[str, NodeFigures]:
-    """Return the recent figures of all nodes, unless traces explain the cluster's load."""
+    """Return the recent figures of all nodes; {} if kvtop started them and has no probes."""
     if not state.info.watched and not state.cluster.probes:
         return {}
     return {name: node_figures(state, name, state.newest) for name in sorted(state.cluster.nodes)}
@@ -297,7 +297,7 @@ def _syncs(
 
 
 class SyncWaits(Struct, frozen=True):
-    """How long the kernel saw a node wait for its disk to sync. Waits for a CPU are apart."""
+    """How long the kernel saw a node wait for its disk to sync. It excludes run-queue delay."""
 
     share: float
     """The share of the time that the node waited for syncs, from 0 to 1."""

@@ -1,6 +1,6 @@
 """Finds the function that takes the most CPU time in any one node of a cluster.
 
-Shares of the whole cluster would hide it: a function that fills one of five nodes has about 20%.
+Shares of the whole cluster would hide it: what fills one of five equally busy nodes has 20%.
 
 Each node is therefore judged by its own samples. If ``checksum`` has 60 of node1's 100 samples, and
 two other nodes have 100 each without it, the result is ``checksum`` with 60% of node1 and 20% of

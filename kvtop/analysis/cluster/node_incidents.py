@@ -1,7 +1,7 @@
 """Finds what a cluster's means hide: stalls, failures, and a leader's last seconds.
 
-A disk that stalls for 0.8 s once in ten seconds raises the mean sync from 1 ms to 2 ms, and yet
-delays every twelfth write.
+A disk that stalls for 0.8 s once in ten seconds raises the mean of 800 syncs from 1 ms to 2 ms, and
+yet delays every twelfth write.
 
 The evidence is each node's own counters, and kvtop's *probes* of it: *pings*, which need neither
 the disk nor a peer, and linearizable *test reads*. Pings tell a stalled disk from a stalled node:
@@ -127,7 +127,7 @@ class Slowdown(NamedTuple):
 def slowdown_of_reads(state: RunState) -> Slowdown | None:
     """Compare the newest test reads with the oldest that are kept; None unless far slower.
 
-    A cluster that goes from 4 ms to 30 ms has a trouble, although 30 ms is normal for another.
+    A cluster that goes from 4 ms to 30 ms has a problem, although 30 ms is normal for another.
     """
     probes = state.cluster.probes
 

@@ -23,8 +23,8 @@ from kvtop.model.metric_repetitions import without_repetitions
 from kvtop.model.state.run_state import RunState
 
 _MAX_AGE_SECONDS = 8.0
-"""The age at which a comparison is out of date. A node of which one page times out is read only
-every six seconds."""
+"""The age at which a comparison is out of date. If one of a node's pages times out, the node is
+read only every six seconds."""
 
 
 def is_troubled(state: RunState) -> bool:

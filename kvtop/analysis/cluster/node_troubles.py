@@ -149,6 +149,7 @@ def cpu_shortage(
     """Return the evidence that a node lacks CPU time, or None if there is none.
 
     The shortage must show in both halves. If the node also has slow syncs, the newer one is enough.
+    If the kernel's counters are missing for the newer half, those of the older one are used.
     """
     earlier, newest = _ping_groups(state, node.name)
     answers_late = _are_late(newest) and (has_slow_syncs or _are_late(earlier))
@@ -169,7 +170,7 @@ def cpu_shortage(
 
 
 def is_busy(halves: Halves) -> bool:
-    """Return whether a node uses so much CPU time that its threads mostly wait for each other."""
+    """Return whether a node uses so much CPU time that its threads may wait for each other."""
     return (halves[-1].cpu_cores or 0.0) >= MIN_CORES_OF_BUSY_NODE
 
 

@@ -15,8 +15,9 @@ The input is the *family* (the command and its descendants; any other process is
 thread's *intervals* (periods in one kernel state, such as a futex wait), and its *slices* (totals
 by state and stack). Slices supply the *cause* of a wait, such as a lock or a join.
 
-The run is cut into short steps. Each step belongs to the main thread. The time in which a thread
-waits for another one is passed on to that one, and so on. The other thread is, in this order:
+The run is cut into short steps. Each step starts out as the main thread's. The time in which a
+thread waits for another one is passed on to that one, and so on. The other thread is, in this
+order:
 
 1. a child whose exit it went on to wait for, even if it reaped smaller ones meanwhile;
 2. the thread that woke it;
@@ -62,8 +63,8 @@ from kvtop.model.profile.code_origin import CodeOrigin
 from kvtop.model.state.threads import ObservedThread
 
 MAX_STEPS = 200
-"""The number of equal steps into which a run is cut. The order of events within a step is lost,
-which moves at most 0.5% of the run each time."""
+"""The most equal steps into which a run is cut. The order of events within a step is lost. A step
+is normally 0.5% of the run, but steps are merged where polls leave the order unknown."""
 MAX_THREAD_STEPS = 400_000
 """The limit on threads times steps, so that a run with thousands of threads gets fewer steps."""
 MAX_UNCERTAIN_SHARE = 0.1
@@ -333,7 +334,7 @@ def _may_be_polling(sleep: ThreadInterval, run_seconds: float) -> bool:
 
 
 def _abandoned(timeline: Timeline, family: Family, steps: Sequence[_Step]) -> set[int]:
-    """Return the threads that did not get to finish their work, so that nobody can have needed it.
+    """Return the threads that seem not to have finished their work, so that nobody needed it.
 
     Their process outlived the command, was told to stop, or exited while they were computing.
     """

@@ -179,7 +179,7 @@ class Family:
 def _main_command(process: ObservedThread, end: float, parent: FamilyMember) -> str:
     """Return the first command line that a process had for long, or else its last one.
 
-    What a script executes is a part of the script, but not the other way around.
+    A script that works and then executes a tool keeps its own name. A brief wrapper does not.
     """
     forked = [(process.start, parent.command)] if process.creator else []
     min_seconds = max(MIN_SECONDS_BEFORE_EXEC, MIN_SHARE_BEFORE_EXEC * (end - process.start))

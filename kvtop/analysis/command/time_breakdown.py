@@ -52,7 +52,8 @@ class RunAccount(Struct, frozen=True, dict=True):
     cores_used: float = 0.0
     """The command's CPU time per second of run time."""
     run_queue_seconds: float = 0.0
-    """The critical path's run-queue delay, in child commands too, without what kvtop caused."""
+    """The critical path's run-queue delay, in child commands too, without the estimated part that
+    kvtop or the program's own threads caused."""
     children: tuple[InChildren, ...] = ()
     """The child commands that ran for a notable time, whether or not the run waited for them."""
     is_mostly_children: bool = False
@@ -74,7 +75,10 @@ class RunAccount(Struct, frozen=True, dict=True):
 
     @property
     def main_state(self) -> ThreadState | None:
-        """The state of the first cause, or else of the longest part; None for a mixture."""
+        """The state of the first cause, or else of the longest part; None for a mixture.
+
+        Run-queue delay is passed over.
+        """
         parts = [*self.causes, *sorted(self.outline.parts, key=lambda part: -part.weight)]
         states = (part.state for part in parts if part.state is not ThreadState.RUNNABLE)
         return next(states, None)

@@ -52,7 +52,7 @@ class AppFunction(NamedTuple):
     samples: int = 0
     """The weight behind `self_share`."""
     within: str = ""
-    """The name of the function around an anonymous one. Only the outline of a profile sets it."""
+    """For an anonymous function, its nearest named caller in the same file. Outlines set it."""
 
     @property
     def symbol(self) -> str:
@@ -67,7 +67,7 @@ class AppFunction(NamedTuple):
 
     @property
     def frame_with_line(self) -> Frame:
-        """The frame with its hottest line. In JavaScript, a frame has only its first one."""
+        """The frame with its hottest line. A JavaScript frame keeps its function's first line."""
         if self.line and (self.frame.kind is FrameKind.MANAGED or self.frame.is_compiled):
             return replace(self.frame, line=self.line)
         return self.frame

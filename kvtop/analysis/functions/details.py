@@ -8,7 +8,7 @@ For the function ``price``:
     1         preview > price, line 12              lines: 6 in line 10, 4 in line 12
 
 A function whose main state is a wait is measured in wall-clock time instead of CPU samples. One
-that the profiled processes never ran is looked up in the *upstream* servers that they call.
+that has no time in the profiled processes is looked up in the *upstream* servers that they call.
 """
 
 from __future__ import annotations
@@ -131,7 +131,10 @@ def function_details(
 def _cpu_counts(
     table: StackTable, frame: Frame, sampled: Callable[[Measure], Profile], all_frames: bool
 ) -> Mapping[int, int]:
-    """Return the stacks to search: perf's own if the function is only in those."""
+    """Return the stacks to search: those with a runtime's names, or perf's own.
+
+    perf's are used if the function has more weight in them, or with ``all_frames`` any weight.
+    """
     named = sampled(Measure.CPU).counts
     if frame.kind is FrameKind.MANAGED:
         return named

@@ -2,7 +2,8 @@
 
 Those are the functions of the application and of installed packages, including compiled ones. Time
 in the standard library, the runtime and the kernel counts for the function that called them, and
-a comprehension or lambda counts for the function that contains it, if that one calls it.
+a comprehension or lambda counts for the function that contains it, if that one calls it. A stack
+without such functions keeps those of the standard library.
 
     frame                              reduced to
     <module>, line 30                  <module>, line 30, an entry point

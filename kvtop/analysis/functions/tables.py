@@ -7,7 +7,7 @@ A stack's *self* time goes to the innermost of its frames that the table shows. 
 shows every frame. A table of functions shows the application and installed packages, so time in the
 standard library, the runtime and the kernel counts for their caller. Those get rows only for the
 stacks that have nothing else. In a program without a runtime, the named functions of system
-libraries are shown too, such as ``deflate``. A function without a name never is.
+libraries are shown too, such as ``deflate``. Code without a name gets at most one row per file.
 
     stack                                  self time by function   by symbol
     Python: save > gzip.write > deflate    save                    deflate

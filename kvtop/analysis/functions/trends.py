@@ -1,7 +1,7 @@
 """The samples of each function over time, for the sparklines in perf top.
 
-The shown time window is cut into *buckets*, one for each point of a sparkline. With a window of 30
-s and 10 buckets, the buckets at time 100 are 69 to 72, 72 to 75, and so on up to 99. The incomplete
+The shown time window is cut into *buckets*, one for each point of a sparkline. With 10 buckets in a
+window of 30 s, the buckets at time 100 are 69 to 72, 72 to 75, and so on up to 99. The incomplete
 bucket from 99 on is left out. All but the newest are old enough to be cached.
 """
 
@@ -46,7 +46,7 @@ class FunctionTrends:
         Args:
             scope: The time to divide.
             label: One process, or None for all.
-            raw: Whether a sample counts for its innermost frame, or for the application's.
+            raw: Whether a sample counts for its innermost frame, or for its row of perf top.
         """
         state = self._state
         selection = scope.filter(state.newest, label)

@@ -10,7 +10,7 @@ range is then cut into four parts, each with its own rate:
 
 The trend is 1 MB/s, and the largest drop is 50 MB of a range of 80 MB. Normally the trend is the
 median rate. If the floor rises in steps with long pauses, as it does here, the trend is the mean
-rate, and the slowest part is ignored because it may lie between two steps.
+rate. The second slowest part then counts as the slowest, because one may lie between two steps.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Picks the parts of an outline that explain its time. Nothing else picks a function to blame.
+"""Picks the parts of an outline that explain its time.
 
 An *outline* is a short tree that summarizes a profile, and a *part* is one of its nodes. A part
 *stands out* if it is one thing, such as one function or one wait. A *cause* is a part that stands
@@ -102,9 +102,9 @@ def _causes(parts: Iterable[Part], working: float) -> Iterator[Part]:
 
 
 def _responsible_for(cause: Part, outline: Outline) -> Part:
-    """Return the deepest step with most of the time, if the cause is only a helper of that.
+    """Return the deepest caller with most of the time if the cause is its helper, or the cause.
 
-    In a large program, a helper with a quarter of the time says less than the step that calls it.
+    In a large program, a helper with a quarter of the time says less than its caller.
     The outermost part around it is only how the program is started.
     """
     if cause.function is None or cause.category != COMPUTING:

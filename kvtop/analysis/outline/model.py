@@ -10,8 +10,6 @@ The input is a list of `Portion`, each an amount of time with a stack and a `Tim
 
 A part's *chain* is the functions that nearly all of its time passes through. The *owner* of a stack
 is the function that answers for it: the innermost one of the application, or else of a package.
-
-A *slice* is the total time that one thread spent in one state with one stack.
 """
 
 from __future__ import annotations

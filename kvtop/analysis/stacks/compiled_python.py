@@ -3,7 +3,8 @@
 Compiled functions have no Python frame, so the sampler charges their time to the Python function
 that called them. perf sees their names, but not that caller. The two samplers fire at different
 moments, so their stacks can be joined only where the shares prove it: if compiled code has 80% of
-perf's samples and one Python stack has 90% of the sampler's, then that stack is the caller.
+perf's samples and one Python stack has 90% of the sampler's, then that stack is in compiled code
+for at least 70% of all the time. It is taken for the only caller.
 
     the Python sampler     perf                       result
     90  main > check       80  ... > infer_type       80  main > check > infer_type

@@ -261,7 +261,7 @@ def _requests_for(
 def _replace_stacks(
     merged: CountsByThread, table: StackTable, native: CountsByThread, named: Mapping[int, int]
 ) -> None:
-    """Move the weight of some of perf's stacks to other stacks, in the proportions of those."""
+    """Move the weight of some of perf's stacks to the ``named`` ones, in their proportions."""
     weights = [sum(counts.values()) for counts in native.values()]
     for origin, new_counts in zip(native, _distribute(table, named, weights), strict=True):
         untouched = Counter(merged[origin]) - Counter(native[origin])
@@ -294,7 +294,7 @@ def _find_replacements(
     ``sample_counts`` has the number of runtime samples of each thread. The runtime sampler misses
     most short-lived threads, such as those of a thread-per-request server. Their stacks are
     replaced together, by those of the short-lived threads that it did sample, if those are many,
-    have the same name, and used no more CPU time.
+    have the same name up to its first digit, and used no more CPU time than the busiest missed one.
     """
     sampled_pids = {pid for pid, _ in sample_counts}
     threads = defaultdict[ThreadId, CountsByThread](dict)
@@ -344,8 +344,8 @@ def _missed_processes(
 ) -> Iterator[_Replacement]:
     """Yield the processes that lived between two rounds of the sampler, with those like them.
 
-    Those are short-lived too, have the same name, are no larger, and were sampled from their
-    start, as forks are.
+    The sampled processes that stand for them are short-lived too, have the same name, are no
+    larger, and were sampled from their start, as forks are.
     """
     sampled_pids = {pid for pid, _ in sample_counts}
     missed, sampled = defaultdict[str, CountsByThread](dict), defaultdict[str, list[Origin]](list)

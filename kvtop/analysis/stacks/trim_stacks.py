@@ -74,7 +74,7 @@ class _FrameInfo(Struct, frozen=True):
     is_call_adapter: bool
     """Whether the frame only forwards a call, as std::function and V8's trampolines do."""
     is_in_standard_library: bool
-    """Whether the frame's source is in the standard library of C++ or Rust."""
+    """Whether the frame's source is in the standard library of C, C++ or Rust."""
     is_inlined: bool
     has_only_address: bool
     """Whether the frame has no symbol, and is named by its address."""

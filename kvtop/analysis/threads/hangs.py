@@ -57,7 +57,7 @@ _READS_STREAM = re.compile(r"\.(stream|iter_lines|watch)\b")
 
 
 class Awaited(StrEnum):
-    """What a thread waits for although the kernel cannot tell its wait from that for work."""
+    """What a thread waits for, where the kernel sees only a wait like that of an idle worker."""
 
     RESULT = "a result"
     THREAD = "another thread"
@@ -221,7 +221,7 @@ def _serves_somebody(stack: ThreadStack) -> bool:
 
 
 def _is_deadlock(cycle: Sequence[ThreadStack], graph: _WaitGraph) -> bool:
-    """Return False if a timeout, or a thread outside of the cycle, may end one of its waits."""
+    """Return whether there is a cycle, which no timeout or outside thread may end."""
     for stack in cycle:
         has_timeout = stack.channel is KernelState.FUTEX_TIMED and not is_monitor(stack.traits)
         if has_timeout or stack.state is ThreadState.UPSTREAM:

@@ -1,7 +1,8 @@
 """Reduces each thread to one stack and one state, as a thread dump shows it.
 
 The input is a thread dump, or the *slices* of a time range: a thread's total time in one state with
-one stack. The longest slice of the main state stands for the thread. Over 10 s:
+one stack. The longest slice of the main kernel state stands for the thread, except that one with a
+runtime's stack, or with any stack, is preferred. Over 10 s:
 
     thread   slices                                    result
     1        7 s on CPU in parse, 3 s in recv          on CPU in parse
@@ -209,7 +210,7 @@ def _as_seen(piece: Slice) -> KernelState:
 def _has_run(
     process: ProcessTotals, thread: ThreadTotals, slices: Iterable[Slice], main: Slice
 ) -> bool:
-    """Return whether a thread was seen outside of its wait, or has used any CPU time."""
+    """Return whether a thread was seen outside of its wait, or ran other than to retry it."""
     if thread.cpu_demand_seconds and not _may_retry(process, main):
         return True
     elsewhere = (piece for piece in slices if not _is_same_wait(piece, main))
