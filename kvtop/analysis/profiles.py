@@ -15,7 +15,7 @@ from functools import lru_cache
 
 from msgspec.structs import replace
 
-from kvtop.analysis.cpu_profile import cpu_profile, native_profile, with_count_of_stacks
+from kvtop.analysis.cpu_profile import cpu_profile, native_profile, scaled_to_observed_stacks
 from kvtop.analysis.wall_profile import WaitOptions, wall_profile
 from kvtop.model.events import WALL_CLOCK, is_cpu_time
 from kvtop.model.profile.model import Profile
@@ -83,4 +83,4 @@ def _sampled_profile(
     if measure is Measure.NATIVE:
         return native_profile(state, samples, weight)
     profile = cpu_profile(state, samples, weight)
-    return with_count_of_stacks(profile) if weight == "samples" else profile
+    return scaled_to_observed_stacks(profile) if weight == "samples" else profile

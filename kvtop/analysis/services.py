@@ -51,7 +51,7 @@ def intervals_between(state: RunState, start: float, end: float) -> list[Machine
 
 
 def mean_activity(state: RunState, intervals: Sequence[MachineActivity]) -> MachineActivity:
-    """Return one interval for several, with all services, the busiest first.
+    """Merge intervals into one, which lists the services that still run, the busiest first.
 
     Rates are means, and sizes are the latest. A service's mean leaves out the time before it was
     first seen.
@@ -63,7 +63,7 @@ def mean_activity(state: RunState, intervals: Sequence[MachineActivity]) -> Mach
         interval=seconds,
         disk=max(intervals, key=lambda interval: interval.disk_busy_share).disk,
         services=_mean_services(state, intervals, seconds),
-        **_means(weighted, _MACHINE_RATES),
+        **_weighted_sums(weighted, _MACHINE_RATES),
     )
 
 
@@ -99,11 +99,15 @@ def _mean_services(
             weighted = [(activity, length / lifetime) for activity, length in own]
             quota = max((activity.quota_cores for activity, _ in own), default=0.0)
             newest = own[-1][0] if own else latest
-            services.append(replace(newest, quota_cores=quota, **_means(weighted, _SERVICE_RATES)))
+            services.append(
+                replace(newest, quota_cores=quota, **_weighted_sums(weighted, _SERVICE_RATES))
+            )
     return tuple(sorted(services, key=_prominence, reverse=True))
 
 
-def _means(weighted: Sequence[tuple[object, float]], names: Sequence[str]) -> dict[str, Any]:
+def _weighted_sums(
+    weighted: Sequence[tuple[object, float]], names: Sequence[str]
+) -> dict[str, Any]:
     """Return the weighted sum of each named field, from pairs of a reading and its weight."""
     return {
         name: sum((getattr(reading, name) * weight for reading, weight in weighted), 0.0)
@@ -131,12 +135,18 @@ def private_memory_over_time(
 
 
 def service_name(state: RunState, thread: Origin) -> str:
-    """Return the service of a sampled thread; its own name if it exited before that was known."""
+    """Return the name of a sampled thread's service, or its comm if the service is unknown.
+
+    The service is unknown if the process exited before kvtop could assign it to one.
+    """
     return state.services.name_of(thread.pid) or (thread.comm if thread.pid > 0 else "kernel")
 
 
 def grouped(state: RunState, profile: Profile, split: Split) -> Groups:
-    """Return the stack counts of each group. The commands of a whole machine are its services."""
+    """Divide a profile into groups of threads, and return the stack counts of each group.
+
+    When the whole machine is profiled, `Split.COMMAND` groups by service instead of by comm.
+    """
     if split is not Split.COMMAND or not state.info.is_machine:
         return profile.groups(split)
     threads = defaultdict[str, list[Mapping[int, int]]](list)

@@ -3,6 +3,9 @@
 Without thread states, counters or requests, no rule can run. What is left is to build the outline
 (the short tree of where the time goes), and to name the call path that stands out in it: "build_csv
 (slow.py:17) uses 57% of CPU time". If none does, the result is only a summary.
+
+The *cause* is the node of the outline that stands out, and its *place* is that call path. A
+finding's text is filled in from `Panes`, normally the data on the dashboard, and here the profile.
 """
 
 from __future__ import annotations
@@ -40,12 +43,12 @@ def diagnose_profile(profile: Profile, samples: int | None, is_cpu_time: bool) -
         place = place_of(profile.table, cause.stacks, cause.function.frame)
     description = CauseDescription(Subject(outline), cause if place else None, place=place)
     rule_id, kind = UNLABELED[ThreadState.ON_CPU] if place else FLAT_PROFILE
-    unworded = Finding(rule_id, kind, Severity.WARNING, "")
+    finding_without_text = Finding(rule_id, kind, Severity.WARNING, "")
     cpu = CpuFunctions(tuple(listed_functions(profile.table, profile.counts)), profile)
     panes = Panes(lambda: cpu, lambda: outline, quantity="CPU time" if is_cpu_time else "the time")
-    finding = FindingTemplate(unworded, description.headline, description.outline, place).finish(
-        panes
-    )
+    finding = FindingTemplate(
+        finding_without_text, description.headline, description.outline, place
+    ).finish(panes)
     return Diagnosis((finding,)) if place else Diagnosis(summary=finding)
 
 

@@ -4,6 +4,9 @@ A store such as etcd serves a page of Prometheus metrics on each node. While `is
 collector compares each series with its own past and with the other nodes, and reports those that
 are much higher as *differences*. If the same series is 40 times higher on node0 and 5 times higher
 on node1, `cluster_differences` lists it once, for node0, and `other_nodes_with` returns node1.
+
+A *test read* is a linearizable read that kvtop itself sends to a node. A *cost* is the clients'
+latency, measured or estimated.
 """
 
 from __future__ import annotations
@@ -23,15 +26,16 @@ from kvtop.model.metric_repetitions import without_repetitions
 from kvtop.model.state.run_state import RunState
 
 _MAX_AGE_SECONDS = 8.0
-"""The age at which a comparison is out of date. If one of a node's pages times out, the node is
-read only every six seconds."""
+"""The age at which a comparison is out of date. If one of the URLs that kvtop polls on a node
+times out, that node is read only every six seconds."""
 
 
 def is_troubled(state: RunState) -> bool:
     """Return whether a node has a problem, or requests are slow or fail.
 
     Unlike the diagnosis, this does not wait for a problem to last, so that the comparison is ready
-    when the diagnosis needs it.
+    when the diagnosis needs it. It looks at half of the usual time range, and so needs only half
+    of the usual number of pending writes to estimate a latency.
     """
     health = assess_cluster(state)
     if health is None:
@@ -58,12 +62,14 @@ def current_metrics(state: RunState) -> dict[str, NodeMetrics]:
 def cluster_differences(state: RunState) -> list[MetricDifference]:
     """Return the differences of all nodes, the most informative first.
 
-    A series is listed only for the node where it rose most.
+    A series is listed only once, normally for the node where it rose most. Of several series that
+    count the same events, only the clearest is kept.
     """
     return without_repetitions(
         difference
         for metrics in current_metrics(state).values()
-        for difference in metrics.differences[:MAX_DIFFERENCES]  # A recording may be forged.
+        # The collector keeps to this limit, but a replayed file is untrusted and may exceed it.
+        for difference in metrics.differences[:MAX_DIFFERENCES]
     )
 
 

@@ -10,6 +10,9 @@
 Each group has a main activity, and a *track*: a strip of cells that shows its states over time.
 Both come from the run's timeline. The activity uses its *slices* (a thread's total time in one
 state with one stack), and the track its *intervals* (periods of a thread in one kernel state).
+
+Two pseudo TIDs stand for several threads: `OTHER_THREADS` for threads that are not told apart, and
+`QUIET_THREADS` for a crowd that idles in the same wait.
 """
 
 from __future__ import annotations

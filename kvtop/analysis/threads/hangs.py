@@ -14,6 +14,8 @@ worker is left to produce, and waits for a class whose initializer stands still.
 A stack's ``traits`` are what its frames reveal, its ``channel`` is its kernel state, and it is
 *managed* if it has a runtime's frames, such as Python's. The diagnosis and the thread dump use
 this.
+
+A *long poll* is a request that waits for news on purpose, such as Redis's BLPOP.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Measures for how long the clients of each process waited, from its traced requests.
 
-The result tells `false_idle` whether a server that looks idle is keeping clients waiting. The
+The module `false_idle` uses the result to find servers that look idle while clients wait. The
 latency histograms count all requests, but say neither which process served them nor how they
 overlapped. The few requests that were observed in detail show both:
 
@@ -11,8 +11,9 @@ overlapped. The few requests that were observed in detail show both:
 These 2 s of latency cover 1.5 s of wall time. If 10 s of tracing found slow requests with a total
 latency of 4 s, clients are estimated to have waited for 3 s, which is a share of 0.3.
 
-A request is slow from `SLOW_SECONDS` on. An *exchange* is a request that a process served, or a
-*call* that it made to another server.
+A request is slow if it takes at least `SLOW_SECONDS` (50 ms). A *long poll* is a request that waits
+for news on purpose, such as Redis's BLPOP. An *exchange* is either a request that a process served,
+or a *call* that it made to another server. A *report* is one batch of exchanges observed in detail.
 """
 
 from __future__ import annotations
@@ -43,7 +44,8 @@ def traced_client_waits(state: RunState, start: float, end: float) -> dict[int, 
     """Return the waits by PID; None if nothing was traced, or some port could not be timed.
 
     The counts of all requests give the total, without long polls. The requests that were observed
-    in detail tell which process had them, and how much they overlap.
+    in detail tell which process had them, and how much they overlap. If none of those was slow,
+    the result is empty.
     """
     intervals = [
         interval
@@ -62,11 +64,14 @@ def traced_client_waits(state: RunState, start: float, end: float) -> dict[int, 
     observed_seconds = sum(request.seconds for request in requests if not request.parent)
     if not observed_seconds:
         return {}
-    share_per_second = _seconds_of_slow_requests(intervals) / observed_seconds / traced_seconds
+    share_per_observed_second = (
+        _seconds_of_slow_requests(intervals) / observed_seconds / traced_seconds
+    )
     calling = _covered_seconds(calls)
     return {
         pid: ClientWaits(
-            min(1.0, share_per_second * seconds), min(1.0, share_per_second * calling.get(pid, 0.0))
+            min(1.0, share_per_observed_second * seconds),
+            min(1.0, share_per_observed_second * calling.get(pid, 0.0)),
         )
         for pid, seconds in _covered_seconds(requests).items()
     }

@@ -16,6 +16,9 @@ the sockets (`ProcessTotals.slow_request_share`).
 
 The timeline applies this correction to each process's *slices*: a thread's time in one state with
 one stack. A slice's ``channel`` is its class of system call. *Upstream* means a called server.
+
+Two pseudo TIDs stand for several threads: `OTHER_THREADS` for threads that are not told apart, and
+`QUIET_THREADS` for a crowd that idles in the same wait.
 """
 
 from __future__ import annotations

@@ -40,22 +40,31 @@ def join_symbols(frames: Iterable[Frame]) -> str:
 
 
 def ends_in_job_wait(managed_frames: Sequence[Frame]) -> bool:
-    """Return whether a stack ends in a library function that waits for work or for a worker."""
+    """Return whether a stack ends in a library function that waits for a job.
+
+    The other side counts too: a library function that waits for one of its workers.
+    """
     for frame in reversed(managed_frames[-_MAX_FRAMES_OF_FINAL_WAIT:]):
         if code_origin(frame) >= CodeOrigin.ENTRY_POINT:
-            break
+            break  # This is the application's code. Only the library calls that it makes count.
         if _is_final_job_wait(frame):
             return True
     return _READS_FROM_PARENT.search(join_symbols(managed_frames)) is not None
 
 
 def is_idle_in_library(libraries: Iterable[Frame]) -> bool:
-    """Return whether the library frames below a function take a job or wait until one is due."""
+    """Return whether one of some library functions takes a job, or waits until one is due.
+
+    ``libraries`` are the library frames that the innermost application function has called.
+    """
     return any(map(_awaits_job, libraries))
 
 
 def is_job_wait(frame: Frame) -> bool:
-    """Return whether a function is known to wait for a job, also as a copy in the program."""
+    """Return whether a function is on its language's list of functions that wait for a job.
+
+    The frame may be application code, because a program may contain its own copy of a library.
+    """
     return frame in language_of(frame).waits.job_waits
 
 

@@ -56,7 +56,7 @@ _PRIVATE_OR_GENERIC = re.compile(r"(.*\.)?(<\w+>|_?wrap\w*|inner|_?call\w*|__cal
 
 
 def find_library_frames(frames: Sequence[Frame], function_index: int) -> list[Frame]:
-    """Return the library frames below the function at an index of a stack, outermost first."""
+    """Return the library frames that the function at an index has called, outermost first."""
     callees = frames[function_index + 1 :]
     if frames[function_index].kind is FrameKind.MANAGED:
         return [frame for frame in callees if _is_managed_library(frame)]

@@ -17,6 +17,8 @@ Here the `phase` is QUEUED, but the `state` is ON_CPU and the `place` is ``build
 A route's latency is divided into rows, such as the 80 ms above. A row's reasons say what the
 awaited thread did meanwhile, and its hops are calls to other servers. A slice is the time that one
 thread spent in one state with one stack.
+
+The *program's work* is all time in which its threads run or are blocked, but are not idle.
 """
 
 from __future__ import annotations

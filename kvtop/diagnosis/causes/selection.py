@@ -12,6 +12,8 @@ called parts. `verdict` gets the chosen part as a `Cause`. For example:
 The parts that stand out are tried in order of size, except that in the program's work, waits for
 another thread go first. A wait for input may be by design, so it is passed over unless it has more
 than half of the time. The cause is therefore ``render``.
+
+The *program's work* is all time in which its threads run or are blocked, but are not idle.
 """
 
 from __future__ import annotations

@@ -16,6 +16,8 @@ clients. kvtop's own store traces its requests, and reports the stalls that hold
 fdatasync. An outline is the rows below a headline.
 
 The *store* is the key-value server that the nodes run, such as etcd.
+
+A *test read* is a linearizable read that kvtop itself sends to a node.
 """
 
 from __future__ import annotations

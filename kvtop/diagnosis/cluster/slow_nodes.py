@@ -1,4 +1,4 @@
-"""Explains why a cluster is slow, or refuses writes, when its requests are not traced.
+"""Explains why a cluster is slow, or refuses writes, when the store does not trace itself.
 
 That is so for any store but kvtop's own. `kvtop.analysis.cluster.node_troubles` has already given
 each node its trouble, if any, from its figures: measurements such as sync times and pings. This

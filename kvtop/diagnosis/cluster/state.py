@@ -7,12 +7,15 @@ one of two ways:
 - If kvtop has started the cluster, its own stress clients report their rate and latency, the load.
   After a fault, such as a killed node, their reports are ignored until they have settled.
 - A watched cluster ran before kvtop came, and has its own clients. Their latency, the cost, comes
-  from the nodes' figures (their periodic measurements), or from kvtop's test reads.
+  from the nodes' figures (their periodic measurements), from kvtop's test reads, or from the
+  requests that kvtop traces at local nodes.
 
 A cost counts as lasting only as far as both halves of the last few seconds show it. With 3 ms in
 one half and 400 ms in the other, the lasting cost is 3 ms, so a single spike is no slow cluster.
 
 The *store* is the key-value server that the nodes run, such as etcd.
+
+A *test read* is a linearizable read that kvtop itself sends to a node.
 """
 
 from __future__ import annotations

@@ -1,13 +1,14 @@
-"""The words for what slows a cluster whose requests kvtop does not trace, such as etcd.
+"""The words for what slows a cluster of any store but kvtop's own, such as etcd.
 
-`cluster.slow_nodes` passes the problems of all nodes that are slow for the same reason:
+`kvtop.diagnosis.cluster.slow_nodes` passes the problems of all nodes that are slow for one reason:
 
     headline   Writes take about 220 ms: the leader n1 has a slow disk
-    evidence   one fdatasync on n1
+    evidence   110 ms  one fdatasync on n1
     advice     move the leadership to another node, and find out what else writes to the disk of n1
 
 The cost is the clients' latency, and its wording says how it is known. A test read is a small
-request that kvtop sends itself. A node's figures are its recent measurements.
+request that kvtop sends itself. A node's figures are its recent measurements. A ping is a request
+that needs neither the disk nor a peer. It is late if it takes much longer than the fastest one.
 """
 
 from __future__ import annotations
@@ -106,7 +107,7 @@ def headline(problems: Sequence[NodeProblem], health: ClusterHealth, cost: Cost 
 
 
 def _cause(problems: Sequence[NodeProblem], health: ClusterHealth) -> str:
-    """Return the clause that names the nodes and their problem, starting in lower case."""
+    """Return the clause that names the nodes and their problem, without capitalizing it."""
     first, is_one = problems[0], len(problems) == 1
     who = names = listing([problem.node for problem in problems])
     if is_one and health.leader is not None:
@@ -147,7 +148,7 @@ def _round_trip(problem: NodeProblem) -> float:
 
 
 def detail(problems: Sequence[NodeProblem], health: ClusterHealth) -> str:
-    """Return the sentences after the headline: whom the problem delays, or what is uncertain."""
+    """Return the text after the headline: who is delayed, when a stall was, or what is unsure."""
     first = problems[0]
     if first.kind is ProblemKind.LARGE_READS:
         return "This traffic includes watches and backups."

@@ -3,6 +3,8 @@
 A cluster is a replicated store, such as kvtop's own Raft store or etcd. The *stress clients* are
 kvtop's own load generators. Times are monotonic seconds, and durations are in seconds. An optional
 field is None if the store does not report it.
+
+A *test read* is a linearizable read that kvtop itself sends to a node.
 """
 
 from __future__ import annotations

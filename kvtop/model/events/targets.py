@@ -20,6 +20,7 @@ class Role(StrEnum):
     """A stress client: one of kvtop's own load generators for a cluster."""
     OTHER = "other"
     UNKNOWN = "unknown"
+    """A node of a cluster whose role kvtop has not learned."""
 
 
 class Target(Struct, frozen=True):
@@ -34,13 +35,15 @@ class Target(Struct, frozen=True):
     python_frames: bool = False
     """Whether the process names its Python functions to perf, under ``-X perf``."""
     parent: int | None = None
-    """The PID of the target that this one descends from, whose perf counters include it."""
+    """The PID of the target that this process descends from. That ancestor's perf counters include
+    this process."""
     executable: str = ""
     """The program's file name, if it was started through a link with a different name."""
     started_as: str = ""
     """The name of the link through which ``executable`` was started, if there was one."""
     is_prior_child: bool = False
-    """Whether the process descends from a selected one, and was running before kvtop attached."""
+    """Whether the process descends from one that the user chose to attach to, and was already
+    running when kvtop attached."""
 
 
 class TargetsChanged(Struct, frozen=True):
@@ -81,8 +84,8 @@ class CommandExit(Struct, frozen=True):
     signal: str = ""
     """The name of the signal that killed the command, or "" if it exited by itself."""
     peak_rss: int | None = None
-    """The peak resident bytes of the largest process. None if that is below kvtop's own, which then
-    hides it."""
+    """The peak resident bytes of the largest process. ru_maxrss survives execve(2), so it starts at
+    a value left by kvtop. None if the command never exceeded that value."""
     disk_read_bytes: int | None = None
     disk_written_bytes: int | None = None
     kvtop_seconds: float = 0.0
