@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
+import re
 import xml.etree.ElementTree as ET
 
+import pytest
 from hypothesis import given, settings
 
-from kvtop.formats.svg.diff import DiffMeta, write_svg_diff
+from kvtop.formats.svg.diff import DiffMeta, write_svg_delta, write_svg_diff
 from kvtop.model.profile.diff import Side, color_level
 from kvtop.model.profile.model import ProfileMeta
 from kvtop.model.profile.stacks import StackTable
@@ -129,3 +131,30 @@ def test_weights_and_colors_match_the_terminal_and_read_back_as_deltas(
     assert frames_of(table, read_back) == frames_of(
         table, {stack_id: n for stack_id, n in deltas.items() if n}
     )
+
+
+@pytest.mark.parametrize(("sampling", "factors"), [(0.5, ["2"]), (1.01, []), (2.0, ["0.5"])])
+def test_the_footer_mentions_a_notably_different_sampling_frequency(
+    sampling: float, factors: list[str]
+) -> None:
+    text = write_svg_diff({}, {}, StackTable(), META, DiffMeta(sampling=sampling))
+
+    notes = " ".join(embedded_profile(text)["notes"])
+    assert re.findall(r"after was sampled (\S+) times as often", notes) == factors
+
+
+def test_the_legend_calls_pale_boxes_unchanged_if_the_noise_is_unknown() -> None:
+    text = write_svg_diff({}, {}, StackTable(), ProfileMeta("waits", unit="ms"), TIMED)
+
+    assert dict(embedded_profile(text)["diff"]["legend"])["same"] == "unchanged"
+
+
+def test_the_boxes_of_a_delta_profile_show_their_net_change() -> None:
+    table = StackTable()
+    deltas = {stack(table, "main", "grows"): 5, stack(table, "main", "shrinks"): -5}
+
+    styles = boxes(write_svg_delta({"": deltas}, table, META))
+
+    assert styles["grows"] == ("more3", "+5 samples")
+    assert styles["shrinks"] == ("less3", "-5 samples")
+    assert styles["main"] == ("same", "0 samples")

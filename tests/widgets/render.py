@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from rich.style import Style
 from textual.app import App
 from textual.widget import Widget
 
@@ -24,3 +25,16 @@ def widget_text(widget: Widget) -> str:
     region = widget.region
     lines = screen_lines(widget.app)[region.y : region.bottom]
     return "\n".join(line[region.x : region.right].rstrip() for line in lines)
+
+
+def position_of(app: App[Any], text: str) -> tuple[int, int]:
+    """Return the column and the line where a text first appears on the screen."""
+    for y, line in enumerate(screen_lines(app)):
+        if text in line:
+            return line.index(text), y
+    raise AssertionError(f"{text!r} is not on the screen:\n{screen_text(app)}")
+
+
+def style_of(app: App[Any], text: str) -> Style:
+    """Return the style of the cell where a text first appears on the screen."""
+    return app.screen.get_style_at(*position_of(app, text))

@@ -19,10 +19,12 @@ from kvtop.model.events import (
 )
 from kvtop.model.profile.scope import Scope, TimeRange, WindowStart
 from kvtop.model.state.run_state import RunState
+from kvtop.widgets.perf_stat import PerfStatPane, finished_command
 from tests.app.run import Run
 from tests.factories.activity import process_activity
 from tests.factories.run import START, make_state
-from tests.widgets.render import widget_text
+from tests.widgets.app import WidgetApp
+from tests.widgets.render import position_of, widget_text
 
 
 def state_with_targets(*labels: str, has_cluster: bool = False) -> RunState:
@@ -174,3 +176,33 @@ async def test_the_totals_include_counts_that_arrive_after_the_exit(tmp_path: Pa
         count(state, "a", "page-faults", 23, second=2)
 
         assert re.search(r"page-faults +123", await run.text())
+
+
+def test_a_command_has_no_totals_while_a_target_still_runs(tmp_path: Path) -> None:
+    state = state_with_targets("daemon")
+    state.apply(CommandExit(START + 3, START, 0, 1.4, 0.1, 2))
+
+    assert finished_command(Run(tmp_path, state=state).app.shown) is None
+
+
+async def test_the_border_names_an_unsupported_event(tmp_path: Path) -> None:
+    state = state_with_targets("a")
+    state.apply(CounterReading(START + 1, 1.0, "a", "branches", None, "", supported=False))
+    pane = PerfStatPane(Run(tmp_path, state=state).app.shown)
+    async with WidgetApp(pane).run_test() as pilot:
+        await pilot.pause()
+
+        assert "not supported: branches" in widget_text(pane)
+
+
+async def test_a_click_on_a_title_does_not_sort_the_counters(tmp_path: Path) -> None:
+    state = state_with_targets("a", "b")
+    count(state, "a", "cycles", 400)
+    count(state, "b", "cycles", 600)
+    pane = PerfStatPane(Run(tmp_path, state=state).app.shown)
+    async with WidgetApp(pane).run_test() as pilot:
+        await pilot.pause()
+
+        await pilot.click(offset=position_of(pilot.app, "all"))
+
+        assert pane.sort_key is None

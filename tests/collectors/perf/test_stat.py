@@ -107,6 +107,20 @@ def test_the_cycles_of_a_cache_are_not_added_to_those_of_the_cores() -> None:
     assert values == {"cycles": 7, "arm_dsu_0/cycles/": 9}
 
 
+def test_a_line_without_running_times_counts_as_not_multiplexed() -> None:
+    (reading,) = parse(b"0.5;7;;cycles\n", 1000)
+    assert (reading.value, reading.running) == (7, 1)
+
+
+def test_counters_that_ran_on_no_kind_of_core_add_up_to_zero() -> None:
+    (reading,) = parse(cycles_on_two_kinds("0;0;0.00", "0;0;0.00"), 1000)
+    assert (reading.value, reading.running) == (0, 0)
+
+
+def test_an_interval_without_a_duration_gives_no_reading() -> None:
+    assert parse(b"0.0;7;;cycles;1;100.00;;\n", 1000) == []
+
+
 def test_unsupported_counters_have_no_value() -> None:
     text = (FIXTURES / "perf_stat_virtual.recorded.csv").read_bytes()
     readings = {r.event: r for r in parse(text, len(text))}

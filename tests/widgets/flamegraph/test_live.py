@@ -160,3 +160,14 @@ async def test_the_graph_follows_the_selected_target(tmp_path: Path) -> None:
         graph.refresh_data()
 
         assert 0 < graph.state.tree.total[ROOT] < all_targets
+
+
+async def test_highlighting_a_function_without_a_box_ends_the_last_highlight(
+    tmp_path: Path,
+) -> None:
+    state = state_with_long_trunk()
+    async with shown(Run(tmp_path, state=state), height=14) as (graph, _):
+        for name in "parse", "never_sampled":
+            graph.highlight(state.table.frame(state.table.frame_id(name, "/bin/x")))
+
+        assert graph.selected_function is None

@@ -6,14 +6,15 @@ import re
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
+from textual.color import Color
 from textual.pilot import Pilot
 
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.stacks import StackTable
 from kvtop.widgets.flamegraph.widget import Flamegraph
-from tests.factories.stacks import nodes_of
+from tests.factories.stacks import nodes_of, stack
 from tests.widgets.app import WidgetApp
-from tests.widgets.render import screen_text, widget_text
+from tests.widgets.render import position_of, screen_text, style_of, widget_text
 
 
 def small_profile() -> tuple[StackTable, dict[int, int]]:
@@ -217,9 +218,9 @@ async def test_markup_and_control_characters_in_names_are_shown_literally() -> N
 async def test_search_matches_waker_frames_but_not_group_headings() -> None:
     harness = Harness()
     waker = harness.table.intern(Frame("woken by node0", "thread 7", FrameKind.GROUP))
-    stack = harness.table.stack_id([harness.table.frame_id("epoll_wait", "/bin/x"), waker])
+    woken = harness.table.stack_id([harness.table.frame_id("epoll_wait", "/bin/x"), waker])
     async with harness.app.run_test(size=(80, 24)):
-        harness.graph.set_groups({"node0": {stack: 3}, "node1": {stack: 1}})
+        harness.graph.set_groups({"node0": {woken: 3}, "node1": {woken: 1}})
         harness.graph.search(re.compile("node0"))
         state = harness.graph.state
         matches = [state.tree.names(node) for node in nodes_of(state.tree) if state.matches(node)]
@@ -257,3 +258,56 @@ async def test_the_footer_shows_the_source_location_of_a_compiled_function() -> 
         assert "/src/main.cc:12" in widget_text(harness.graph)
         await pilot.press("down")
         assert "/src/" not in widget_text(harness.graph)
+
+
+async def test_a_click_in_a_scrolled_graph_zooms_to_the_frame_under_the_pointer() -> None:
+    async with showing_small_profile() as (harness, pilot):
+        harness.load({stack(harness.table, *(f"level{depth}" for depth in range(60))): 1})
+        await pilot.pause()
+        await pilot.press("end")
+        assert harness.graph.scroll_offset.y > 0
+
+        await pilot.click(offset=position_of(harness.app, "level50"))
+
+        assert harness.zoomed == "level50"
+
+
+async def test_a_click_to_the_right_of_the_stacks_title_does_nothing() -> None:
+    async with showing_small_profile() as (harness, pilot):
+        x, y = position_of(harness.app, "heaviest stack")
+
+        await pilot.click(offset=(x + 20, y))
+
+        assert harness.selected == "all"
+
+
+async def test_the_stack_highlights_only_the_selected_frame() -> None:
+    async with showing_small_profile() as (harness, pilot):
+        await pilot.press("down", "down")
+
+        highlighted = []
+        for name in "main", "alpha", "leaf":
+            x, y = position_of(harness.app, f"% {name}")
+            if harness.app.screen.get_style_at(x + len("% "), y).bold:
+                highlighted.append(name)
+        assert highlighted == ["alpha"]
+
+
+def brightness_of(harness: Harness, name: str) -> float:
+    return Color.from_rich_color(style_of(harness.app, name).bgcolor).brightness
+
+
+async def test_the_callers_of_a_zoomed_frame_fade() -> None:
+    async with showing_small_profile() as (harness, pilot):
+        before = brightness_of(harness, "main")
+
+        await pilot.click(offset=position_of(harness.app, "beta"))
+
+        assert brightness_of(harness, "main") < before
+
+
+async def test_the_footer_says_that_a_function_is_called_on_other_paths_too() -> None:
+    async with showing_small_profile() as (harness, pilot):
+        await pilot.hover(offset=position_of(harness.app, "leaf"))
+
+        assert "on one of 2 paths" in widget_text(harness.graph)

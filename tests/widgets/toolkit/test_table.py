@@ -12,7 +12,7 @@ from kvtop.util.formatting import integer_text
 from kvtop.widgets.toolkit.table import Cell, ColumnLayout, LiveTable, Row, fit_columns, value_cell
 from tests.factories.run import make_state
 from tests.widgets.app import WidgetApp
-from tests.widgets.render import widget_text
+from tests.widgets.render import position_of, widget_text
 
 
 class Table(LiveTable[tuple[str, float]]):
@@ -125,3 +125,14 @@ async def test_a_column_stays_when_its_values_go() -> None:
         table.update_items([("a", 0), ("b", 0)])
 
         assert table.fitting_columns() == columns
+
+
+async def test_a_click_in_a_scrolled_table_selects_the_row_under_the_pointer() -> None:
+    table = Table(make_state())
+    async with WidgetApp(table).run_test(size=(40, 8)) as pilot:
+        table.show(**{f"row{n}": 100.0 - n for n in range(30)})
+        await pilot.press("end")
+
+        await pilot.click(offset=position_of(pilot.app, "row27"))
+
+        assert table.chosen[0] == "row27"

@@ -1,0 +1,115 @@
+"""The perf top pane by itself: its numbers, sorting, filter and tabs."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+
+from kvtop.model.events import KernelState, Overhead, SampleBatch, StackSample
+from kvtop.widgets.perf_top import Mode, PerfTopPane, _SteadyWidth
+from tests.app.run import Run
+from tests.diagnosis.scenario import PID, SCOPE, SECONDS, Scenario, cpu_bound
+from tests.diagnosis.stacks import app
+from tests.factories.stacks import stack
+from tests.widgets.app import WidgetApp
+from tests.widgets.render import style_of, widget_text
+
+
+def with_samples(**counts: int) -> Scenario:
+    """Return a program whose ``main`` only calls functions with these sample counts."""
+    scenario = cpu_bound()
+    for name, count in counts.items():
+        scenario.cpu_samples(count, app("main"), app(name))
+    return scenario
+
+
+@asynccontextmanager
+async def shown(scenario: Scenario, directory: Path, width: int = 80) -> AsyncIterator[PerfTopPane]:
+    viewer = Run(directory, "--attach", str(PID), state=scenario.state).app.shown
+    viewer.scope = SCOPE
+    pane = PerfTopPane(viewer)
+    async with WidgetApp(pane).run_test(size=(width, 12)) as pilot:
+        await pilot.pause()
+        yield pane
+
+
+def names_in(pane: PerfTopPane) -> list[str]:
+    return [row.frame.symbol for row in pane.shown]
+
+
+async def test_only_small_shares_have_a_decimal(tmp_path: Path) -> None:
+    async with shown(with_samples(send=95, parse=5), tmp_path) as pane:
+        assert [pane.row(row)["self"].text for row in pane.shown] == ["95%", "5.0%"]
+
+
+async def test_barely_enough_samples_do_not_switch_back_to_counts(tmp_path: Path) -> None:
+    async with shown(with_samples(send=10), tmp_path) as pane:
+        for _ in range(2):
+            pane.update_data()
+
+            assert pane.row(pane.shown[0])["self"].text == "100%"
+
+
+async def test_functions_can_be_sorted_by_name(tmp_path: Path) -> None:
+    async with shown(with_samples(send=50, accept=30, parse=20), tmp_path) as pane:
+        pane.sort_by("name")
+
+        assert names_in(pane) == ["accept", "parse", "send"]
+
+
+async def test_a_filter_keeps_the_matching_functions(tmp_path: Path) -> None:
+    async with shown(with_samples(send=60, parse=40), tmp_path) as pane:
+        pane.set_filter(re.compile("pars"))
+
+        assert names_in(pane) == ["parse"]
+
+
+async def test_only_the_shown_tab_is_bold(tmp_path: Path) -> None:
+    async with shown(with_samples(send=10), tmp_path) as pane:
+        assert [mode for mode in Mode if style_of(pane.app, mode).bold] == [Mode.FUNCTIONS]
+
+
+async def test_a_narrow_pane_makes_room_for_the_main_call(tmp_path: Path) -> None:
+    scenario = cpu_bound().cpu_samples(100, app("send_reply"), "write libc.so.6")
+    async with shown(scenario, tmp_path, width=46) as pane:
+        assert "send_reply → write" in widget_text(pane)
+
+
+async def test_the_border_names_an_event_that_is_not_cpu_time(tmp_path: Path) -> None:
+    scenario = cpu_bound()
+    sample = StackSample(5.0, PID, PID, "shop", "page-faults", 1, stack(scenario.state.table, "f"))
+    async with shown(scenario.event(SampleBatch((sample,) * 20)), tmp_path) as pane:
+        assert "20 samples of page-faults" in widget_text(pane)
+
+
+@pytest.mark.parametrize(("waiting", "mode"), [(0.45, Mode.FUNCTIONS), (0.8, Mode.WAITS)])
+async def test_the_pane_opens_with_waits_only_if_they_take_most_of_the_time(
+    tmp_path: Path, waiting: float, mode: Mode
+) -> None:
+    scenario = Scenario().process({}, cpu=1 - waiting).cpu_samples(300, app("put", 8))
+    scenario.traced(0, waiting, KernelState.MUTEX).traced(waiting, 1, KernelState.RUNNING)
+    scenario.waits(waiting, KernelState.MUTEX, app("put", 8))
+    async with shown(scenario.event(Overhead(SECONDS, 0.0, 0.0, 0)), tmp_path) as pane:
+        assert pane.mode is mode
+
+
+def test_a_column_shrinks_only_long_after_its_width_was_last_needed() -> None:
+    width = _SteadyWidth()
+    for now in 0, 10:
+        width.fit(["long name"], now)
+
+    assert [width.fit(["f"], now) for now in (20, 30)] == [9, 1]
+
+
+async def test_a_filter_finds_a_function_beyond_the_last_row(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvtop.widgets.perf_top._MAX_ROWS", 1)
+    async with shown(with_samples(send=60, parse=40), tmp_path) as pane:
+        pane.set_filter(re.compile("parse"))
+
+        assert names_in(pane) == ["parse"]
