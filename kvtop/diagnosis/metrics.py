@@ -170,11 +170,6 @@ class ProgramMetrics(Struct, frozen=True, dict=True):
         return any(process.is_server for process in self.processes)
 
     @property
-    def waiting_clients(self) -> float:
-        """The mean number of clients that wait for a slow response."""
-        return self.rate(lambda interval: interval.inbound.slow_clients * interval.interval)
-
-    @property
     def slow_latencies(self) -> list[float]:
         """The mean latency of slow requests, in seconds, for each interval that had some."""
         return [
