@@ -31,7 +31,7 @@ from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.state.history import ObservedRequests
 from kvtop.model.state.run_state import RunState
 from kvtop.model.state.threads import ThreadHistory
-from tests.factories.observed import Doing, observed
+from tests.factories.observed import InState, observed
 from tests.factories.run import START, make_state
 from tests.factories.server import route
 from tests.factories.stacks import stack
@@ -73,7 +73,7 @@ def waits(tid: int, start: float, count: int) -> tuple[ThreadInterval, ...]:
 
 
 def report_at(time: float, steps: int = 1) -> RequestObservations:
-    parts = [Doing(KernelState.RUNNING, 0.001), Doing(KernelState.SLEEP, 0.004)] * steps
+    parts = [InState(KernelState.RUNNING, 0.001), InState(KernelState.SLEEP, 0.004)] * steps
     return observed("GET /", parts, time - 0.5, time=time)
 
 

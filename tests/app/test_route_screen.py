@@ -23,7 +23,7 @@ from kvtop.widgets.key_bar import KeyBar
 from tests.app.run import Run
 from tests.diagnosis.scenario import PID, SECONDS, Scenario, proxy
 from tests.diagnosis.served import serve
-from tests.factories.observed import Calling, Doing, Queued
+from tests.factories.observed import Calling, InState, Queued
 from tests.factories.server import ITEMS, LONG_POLL, ORDERS, served, server_state
 from tests.factories.shop import QUERY, Shop
 
@@ -86,7 +86,7 @@ async def test_a_long_query_leaves_room_for_its_location(tmp_path: Path) -> None
 
 async def test_a_narrow_screen_wraps_what_the_worker_does(tmp_path: Path) -> None:
     queued = Queued("GET /export/customers", Calling(Hop("db:5432", 0, QUERY), seconds=0.2))
-    state = serve(Scenario(), queued, Doing(KernelState.RUNNING, 0.01)).state
+    state = serve(Scenario(), queued, InState(KernelState.RUNNING, 0.01)).state
     async with opened(tmp_path, state, size=(80, 24)) as run:
         words = " ".join((await run.text()).replace("│", "").split())
 

@@ -40,7 +40,7 @@ from kvtop.model.profile.stacks import StackTable
 from kvtop.report.schemas import DIFF
 from tests.diagnosis.served import route
 from tests.factories.observed import OTHER_THREAD as WORKER
-from tests.factories.observed import PID, Doing, WaitingFor, observed
+from tests.factories.observed import PID, InState, WaitingFor, observed
 from tests.factories.recordings import META, STARTED, write
 from tests.schemas import parse_valid
 
@@ -147,7 +147,7 @@ class Command:
         if not self.acceptor:
             return []
         seconds = sum(self.waits.values())
-        wait = WaitingFor("python", Doing(KernelState.EVENTS, seconds))
+        wait = WaitingFor("python", InState(KernelState.EVENTS, seconds))
         began = STARTED + sum(self.cpu.values())
         return [
             observed("GET /", [wait], began, time=end, server=Hop("python", PID)),

@@ -61,14 +61,14 @@ from tests.diagnosis.stacks import (
 from tests.factories.observed import (
     OTHER_THREAD,
     Calling,
-    Doing,
+    InState,
     Part,
     Queued,
     WaitingFor,
     observed,
 )
 
-COMPUTING = Doing(KernelState.RUNNING, 0.06)
+COMPUTING = InState(KernelState.RUNNING, 0.06)
 PHP, DATABASE = Hop("php-fpm", 41, SLOW_ROUTE), Hop("mariadbd", 88, "SELECT ?")
 REMOTE = Hop("10.0.0.5:80", 0)
 
@@ -123,7 +123,7 @@ def test_the_headline_has_the_share_of_the_function_that_it_names() -> None:
 
 
 def test_work_that_is_only_a_part_of_the_cpu_time_does_not_stand_for_all_of_it() -> None:
-    scenario = serve(light_server(), Calling(DATABASE, Doing(KernelState.RUNNING, 0.25)))
+    scenario = serve(light_server(), Calling(DATABASE, InState(KernelState.RUNNING, 0.25)))
     sorting, other = (
         samples(scenario, "cpu-clock", [at], make_frame(name, "mariadbd"), pid=DATABASE.pid)
         for at, name in [(0.1, "filesort"), (0.2, "send_result")]
@@ -135,7 +135,7 @@ def test_work_that_is_only_a_part_of_the_cpu_time_does_not_stand_for_all_of_it()
 
 def test_a_chain_ends_with_what_the_last_server_does() -> None:
     scenario = serve(
-        light_server(), Calling(PHP, Calling(DATABASE, Doing(KernelState.RUNNING, 0.25)))
+        light_server(), Calling(PHP, Calling(DATABASE, InState(KernelState.RUNNING, 0.25)))
     )
     sorting = samples(
         scenario, "cpu-clock", [0.1], make_frame("filesort", "mariadbd"), pid=DATABASE.pid
@@ -181,8 +181,8 @@ def test_a_stop_at_a_safepoint_is_not_called_a_lock() -> None:
 def test_the_route_that_holds_up_others_is_named_instead_of_its_victims() -> None:
     scenario = serve(indexing(), COMPUTING, fast=99)
     queued = [
-        Queued(SLOW_ROUTE, Doing(KernelState.RUNNING, 0.05)),
-        Doing(KernelState.RUNNING, 0.001),
+        Queued(SLOW_ROUTE, InState(KernelState.RUNNING, 0.05)),
+        InState(KernelState.RUNNING, 0.001),
     ]
     for second in range(1, scenario.seconds):
         for _ in range(3):
@@ -195,7 +195,7 @@ def test_the_route_that_holds_up_others_is_named_instead_of_its_victims() -> Non
 
 def test_requests_without_any_response_are_reported_with_their_age() -> None:
     scenario = light_server()
-    stuck = observed(SLOW_ROUTE, [Doing(KernelState.FUTEX, 11.0)], 19.0, is_unanswered=True)
+    stuck = observed(SLOW_ROUTE, [InState(KernelState.FUTEX, 11.0)], 19.0, is_unanswered=True)
     waiting = RouteStats(SLOW_ROUTE, (), 0.0, unanswered_seconds=(11.0, 9.0))
     scenario.event(stuck)
     scenario.event(ServedRequests(30.0, 1.0, 1.0, (waiting,)))
@@ -207,7 +207,7 @@ def test_requests_without_any_response_are_reported_with_their_age() -> None:
 
 @pytest.mark.parametrize(("seconds", "expected"), [(0.022, True), (0.018, False)])
 def test_a_tail_begins_at_twenty_milliseconds(seconds: float, expected: bool) -> None:
-    scenario = serve(indexing(), Doing(KernelState.RUNNING, seconds), fast=99)
+    scenario = serve(indexing(), InState(KernelState.RUNNING, seconds), fast=99)
     assert [finding.route for finding in scenario.diagnose().findings] == (
         [SLOW_ROUTE] if expected else []
     )
@@ -234,7 +234,7 @@ def test_a_rare_stall_counts_at_a_hundred_times_the_median(median: float, expect
 
 @pytest.mark.parametrize(("fast", "expected"), [(30, True), (35, False)])
 def test_run_queue_delay_must_affect_more_requests(fast: int, expected: bool) -> None:
-    scenario = serve(light_server(), Doing(KernelState.RUNNABLE, 0.06), fast=fast)
+    scenario = serve(light_server(), InState(KernelState.RUNNABLE, 0.06), fast=fast)
     assert scenario.matches("slow-requests") is expected
 
 
@@ -249,7 +249,7 @@ def test_a_route_whose_slow_requests_always_overlap_is_no_hiccup() -> None:
     for second in range(1, scenario.seconds + 1):
         routes = route("GET /", 0.002, 50), route(SLOW_ROUTE, 0.3, 20)
         for began in (0.0, 0.25, 0.5, 0.75):
-            waiting = [Doing(KernelState.DISK, 0.3)]
+            waiting = [InState(KernelState.DISK, 0.3)]
             scenario.event(observed(SLOW_ROUTE, waiting, second - 1 + began, time=second))
         scenario.event(ServedRequests(second, 1.0, 1.0, routes))
 
@@ -264,14 +264,14 @@ def test_a_few_slow_requests_are_not_a_problem(count: int, expected: bool) -> No
 
 @pytest.mark.parametrize(("seconds", "expected"), [(1.0, True), (0.9, False)])
 def test_a_single_stall_counts_from_one_second(seconds: float, expected: bool) -> None:
-    scenario = serve(light_server(), Doing(KernelState.DISK, seconds), fast=99, slow_in=[5])
+    scenario = serve(light_server(), InState(KernelState.DISK, seconds), fast=99, slow_in=[5])
     assert scenario.matches("slow-requests") is expected
 
 
 def test_a_specific_rule_explains_the_slow_route() -> None:
     scenario = Scenario().process({KernelState.PEER: 14, KernelState.EVENTS: 6}, **SERVER)
     scenario.wall_samples(700, *EVENT_LOOP, app("handle", 8), app("charge_card", 4))
-    serve(scenario.wall_samples(300, *EVENT_LOOP, SELECT), Doing(KernelState.PEER, 0.7))
+    serve(scenario.wall_samples(300, *EVENT_LOOP, SELECT), InState(KernelState.PEER, 0.7))
 
     assert scenario.rule_ids == ["event-loop-blocked"]
     assert SLOW_ROUTE in scenario.first.headline
@@ -309,7 +309,7 @@ def test_a_summary_says_so_if_it_knows_only_a_part_of_the_requests() -> None:
 
 def test_an_ordinary_slow_route_is_a_summary_with_its_outline_and_no_warning() -> None:
     scenario = serve(
-        light_server(), Doing(KernelState.RUNNING, 0.08), Calling(REMOTE, seconds=0.04)
+        light_server(), InState(KernelState.RUNNING, 0.08), Calling(REMOTE, seconds=0.04)
     )
     for step in range(10):
         during = samples(scenario, ON_CPU, [0.004 + 0.008 * step], app("show"), app(f"step_{step}"))
@@ -418,20 +418,20 @@ def test_a_server_is_no_longer_called_idle_once_its_first_requests_show() -> Non
 @pytest.mark.parametrize(("cpu", "expected"), [(0.11, True), (0.09, False)])
 def test_the_cpu_time_of_a_light_server_does_not_explain_waits(cpu: float, expected: bool) -> None:
     scenario = Scenario().process(RUNNING, cpu=cpu, **SERVER).cpu_samples(900, "parse shop")
-    serve(scenario, Doing(KernelState.RUNNING, 0.4), fast=99, slow_in=[5], slow_per_second=50)
+    serve(scenario, InState(KernelState.RUNNING, 0.4), fast=99, slow_in=[5], slow_per_second=50)
 
     assert ("cpu-hotspot" in scenario.rule_ids) is expected
 
 
 def test_one_burst_in_the_run_queue_is_not_blamed_on_the_hottest_function() -> None:
     scenario = Scenario().process(RUNNING, cpu=0.2, **SERVER).cpu_samples(900, "parse shop")
-    serve(scenario, Doing(KernelState.RUNNABLE, 0.4), fast=99, slow_in=[5], slow_per_second=50)
+    serve(scenario, InState(KernelState.RUNNABLE, 0.4), fast=99, slow_in=[5], slow_per_second=50)
 
     assert scenario.rule_ids == []
 
 
 def test_a_wait_for_an_idle_thread_is_no_warning_if_the_protocol_is_unknown() -> None:
-    wait = WaitingFor("publisher", Doing(KernelState.EVENTS, 0.4))
+    wait = WaitingFor("publisher", InState(KernelState.EVENTS, 0.4))
     scenario = light_server().waits(0.39, KernelState.MUTEX, app("deliver", 4))
     serve(scenario, wait, name="port 5672")
 
@@ -449,7 +449,7 @@ def test_the_rate_beside_a_port_that_is_not_measurable_is_not_the_servers() -> N
 
 
 def test_a_route_uses_no_more_cpu_time_than_its_program() -> None:
-    scenario = serve(light_server(), Doing(KernelState.RUNNING, 0.0002), slow_per_second=1000)
+    scenario = serve(light_server(), InState(KernelState.RUNNING, 0.0002), slow_per_second=1000)
     traffic = served_traffic(scenario.state)
     assert traffic is not None
 
@@ -461,12 +461,12 @@ def test_a_route_uses_no_more_cpu_time_than_its_program() -> None:
 def test_the_hottest_function_does_not_explain_a_routes_run_queue_delay() -> None:
     scenario = Scenario().process(RUNNING, cpu=0.5, **SERVER).cpu_samples(900, "parse shop")
 
-    assert serve(scenario, Doing(KernelState.RUNNABLE, 0.4)).rule_ids == ["slow-endpoint"]
+    assert serve(scenario, InState(KernelState.RUNNABLE, 0.4)).rule_ids == ["slow-endpoint"]
 
 
 def test_the_stacks_of_tasks_explain_a_tail_in_which_no_thread_works() -> None:
     scenario = async_server().tasks(14, AIOHTTP, app("handle", 8), asyncio_call("sleep"))
-    serve(scenario, Doing(KernelState.EVENTS, 0.3), fast=99)
+    serve(scenario, InState(KernelState.EVENTS, 0.3), fast=99)
 
     assert scenario.first.function is not None and scenario.first.function.symbol == "handle"
     assert SLOW_ROUTE in scenario.first.headline
@@ -477,7 +477,7 @@ POLLING = package("next_connection", "server/loop.py"), SELECT
 
 def held_by_idle_thread(scenario: Scenario, *stack: Frame) -> Scenario:
     """Let every request wait for another thread, which is idle in this stack."""
-    serve(scenario, WaitingFor("shop", Doing(KernelState.EVENTS, 0.5)))
+    serve(scenario, WaitingFor("shop", InState(KernelState.EVENTS, 0.5)))
     idle = (
         sample._replace(tid=OTHER_THREAD) for sample in samples(scenario, WALL_CLOCK, [0.2], *stack)
     )
@@ -495,7 +495,7 @@ def test_an_idle_thread_in_the_standard_library_alone_is_not_named() -> None:
 
 def test_compiled_handlers_that_share_a_wait_for_another_thread_are_all_named() -> None:
     scenario = Scenario().process({KernelState.FUTEX: 20}, cpu=0.05, **SERVER)
-    serve(scenario, WaitingFor("shop", Doing(KernelState.SLEEP, 0.5)))
+    serve(scenario, WaitingFor("shop", InState(KernelState.SLEEP, 0.5)))
     for count, handler in ((500, "Store::put"), (400, "Store::get")):
         scenario.off_cpu_samples(count, "main shop", f"{handler} shop", "sem_wait libc.so.6")
 
@@ -503,7 +503,7 @@ def test_compiled_handlers_that_share_a_wait_for_another_thread_are_all_named() 
 
 
 def test_the_stack_of_an_event_loop_does_not_explain_its_own_timers() -> None:
-    scenario = serve(light_server(), Doing(KernelState.EVENTS, 0.5))
+    scenario = serve(light_server(), InState(KernelState.EVENTS, 0.5))
     scenario.event(RuntimeSampleBatch(samples(scenario, WALL_CLOCK, [0.2], *POLLING)))
     assert slow_route(scenario).function is None
 
@@ -540,14 +540,16 @@ def test_a_route_under_the_threshold_is_explained_but_is_no_problem() -> None:
 def test_a_large_result_explains_the_cpu_time_that_follows_it(size: int, expected: bool) -> None:
     scenario = Scenario().process(RUNNING, cpu=0.9, **SERVER).cpu_samples(900, "parse shop")
     serve(
-        scenario, Calling(QUERY, seconds=0.02, response_bytes=size), Doing(KernelState.RUNNING, 0.8)
+        scenario,
+        Calling(QUERY, seconds=0.02, response_bytes=size),
+        InState(KernelState.RUNNING, 0.8),
     )
 
     assert scenario.headline.endswith(f"fetching 1 MB from {QUERY.server}") is expected
 
 
 STATES = st.sampled_from(list(KernelState))
-DOING = st.builds(Doing, STATES, st.just(0.4))
+DOING = st.builds(InState, STATES, st.just(0.4))
 WORK = DOING | st.builds(Calling, st.just(DATABASE), DOING) | st.just(Calling(QUERY, seconds=0.4))
 
 
@@ -571,7 +573,7 @@ def test_a_slow_route_is_reported_even_if_the_polls_saw_something_else(
 
 
 def test_the_wait_for_a_cpu_between_repeated_calls_does_not_hide_them() -> None:
-    query = Doing(KernelState.RUNNABLE, 0.002), Calling(REMOTE, seconds=0.001)
+    query = InState(KernelState.RUNNABLE, 0.002), Calling(REMOTE, seconds=0.001)
 
     assert serve(light_server(), *query * 30).rule_ids == ["n-plus-one"]
 
@@ -582,10 +584,10 @@ def test_the_wait_for_a_cpu_between_repeated_calls_does_not_hide_them() -> None:
 def test_a_shortage_of_cpus_is_a_problem_only_while_it_lasts(
     slow_in: range, expected: list[str]
 ) -> None:
-    starved = Doing(KernelState.RUNNABLE, 0.06)
+    starved = InState(KernelState.RUNNABLE, 0.06)
     scenario = serve(light_server(), starved, fast=90, slow_in=slow_in, slow_per_second=20)
     for second in range(scenario.seconds):
-        scenario.event(observed("GET /", [Doing(KernelState.RUNNING, 0.002)], second + 0.5))
+        scenario.event(observed("GET /", [InState(KernelState.RUNNING, 0.002)], second + 0.5))
 
     assert scenario.rule_ids == expected
 
@@ -604,15 +606,15 @@ def test_a_slow_route_that_fails_gets_both_findings() -> None:
 def test_the_programs_hot_function_is_not_given_as_the_cause_of_an_unexplained_route() -> None:
     server = cpu_bound(**SERVER).cpu_samples(900, app("crunch"))
 
-    headline = serve(server, Doing(KernelState.UNOBSERVED, 0.3)).first.headline
+    headline = serve(server, InState(KernelState.UNOBSERVED, 0.3)).first.headline
 
     assert "ms for an unknown reason. crunch" in headline
 
 
 def test_nothing_is_said_about_a_worker_that_was_not_traced() -> None:
-    queued = Queued("GET /report", Doing(KernelState.UNOBSERVED, 0.3))
+    queued = Queued("GET /report", InState(KernelState.UNOBSERVED, 0.3))
 
-    finding = serve(light_server(), queued, Doing(KernelState.RUNNING, 0.01)).first
+    finding = serve(light_server(), queued, InState(KernelState.RUNNING, 0.01)).first
 
     assert "queued behind GET /report" in finding.headline
     assert "not traced" not in finding.headline + finding.detail
@@ -623,7 +625,7 @@ def test_a_busy_host_does_not_displace_a_large_cause_of_a_route(
     computes: float, first: Kind
 ) -> None:
     scenario = Scenario(busy_cores=2.0).process(RUNNING, cpu=0.2, runnable=0.3, **SERVER)
-    serve(scenario, Doing(KernelState.RUNNING, computes), Doing(KernelState.RUNNABLE, 0.25))
+    serve(scenario, InState(KernelState.RUNNING, computes), InState(KernelState.RUNNABLE, 0.25))
     during = samples(scenario, ON_CPU, [0.01, 0.02], app("handle", 2), app("localize", 9))
     scenario.event(RuntimeSampleBatch(tuple(during)))
 
@@ -636,7 +638,7 @@ def test_a_busy_host_does_not_displace_a_large_cause_of_a_route(
 )
 def test_a_wait_for_a_cpu_comes_before_a_smaller_cause(computes: float, shares: str) -> None:
     scenario = Scenario().process(RUNNING, cpu=0.2, runnable=0.3, **SERVER)
-    serve(scenario, Doing(KernelState.RUNNING, computes), Doing(KernelState.RUNNABLE, 0.25))
+    serve(scenario, InState(KernelState.RUNNING, computes), InState(KernelState.RUNNABLE, 0.25))
     during = samples(scenario, ON_CPU, [0.01, 0.02], app("handle", 2), app("localize", 9))
     scenario.event(RuntimeSampleBatch(tuple(during)))
 

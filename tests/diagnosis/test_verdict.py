@@ -9,7 +9,7 @@ from kvtop.model.profile.scope import Scope
 from tests.diagnosis.scenario import IN_EPOLL, RUNNING, SLOW_CLIENTS, Scenario
 from tests.diagnosis.served import SLOW_ROUTE, light_server, serve
 from tests.diagnosis.stacks import EVENT_LOOP, app
-from tests.factories.observed import Doing
+from tests.factories.observed import InState
 
 RECENT = Scope(4.5)
 
@@ -29,7 +29,7 @@ def test_a_starved_program_is_not_blocked_where_it_happens_to_stand() -> None:
 
 
 def test_a_parked_request_is_stated_and_is_no_warning() -> None:
-    diagnosis = serve(light_server(), Doing(KernelState.EVENTS, 2.0), fast=99).diagnose()
+    diagnosis = serve(light_server(), InState(KernelState.EVENTS, 2.0), fast=99).diagnose()
 
     assert not diagnosis.findings and diagnosis.summary is not None
     assert diagnosis.summary.headline.startswith(f"{SLOW_ROUTE} takes 2 s: 100% waiting")

@@ -27,7 +27,7 @@ from kvtop.model.events import (
     WaitBatch,
 )
 from kvtop.model.profile.stacks import StackTable
-from tests.factories.observed import Doing, observed
+from tests.factories.observed import InState, observed
 from tests.factories.recordings import STARTED
 from tests.factories.stacks import stack
 
@@ -56,7 +56,7 @@ def mixed_events(table: StackTable) -> list[Event]:
         TargetsChanged(STARTED, (Target("node0", PID, Role.OTHER),)),
         WaitBatch((wait(1.0, 0.25), wait(1.5, 0.6))),
         ThreadObservations(asleep.end, (asleep,)),
-        observed("GET /", [Doing(KernelState.RUNNING, 0.25)], STARTED + 0.25),
+        observed("GET /", [InState(KernelState.RUNNING, 0.25)], STARTED + 0.25),
         RequestTrace(now, "node0", requests, (batch,), (stall,)),
         Marker(now, MarkerKind.ELECTION, "node1 leads", "node1"),
         StressStats(now, 1.0, 500, 1, 400, 100, 0.001, 0.01, None, 8, 500, 1),

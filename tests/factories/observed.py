@@ -22,7 +22,7 @@ OTHER_THREAD = 8
 
 
 @dataclass(frozen=True)
-class Doing:
+class InState:
     """The request's own thread is in one state."""
 
     state: KernelState
@@ -47,7 +47,7 @@ class WaitingFor:
     """The request's thread waits until `OTHER_THREAD` has done something."""
 
     thread_name: str
-    work: Doing | Calling
+    work: InState | Calling
 
     @property
     def seconds(self) -> float:
@@ -59,7 +59,7 @@ class Queued:
     """The request is not read while its thread serves another one. This must be the first part."""
 
     behind: str
-    work: Doing | Calling
+    work: InState | Calling
 
     @property
     def seconds(self) -> float:
@@ -74,7 +74,7 @@ class AwaitingTurn:
     seconds: float
 
 
-Part = Doing | Calling | WaitingFor | Queued | AwaitingTurn
+Part = InState | Calling | WaitingFor | Queued | AwaitingTurn
 
 
 def observed(
@@ -130,7 +130,7 @@ class _Report:
             self.intervals.append(interval)
 
         match part:
-            case Doing():
+            case InState():
                 spend(part.state)
             case Calling():
                 spend(KernelState.PEER)

@@ -15,7 +15,7 @@ from kvtop.model.events import (
 )
 from kvtop.model.state.run_state import RunState
 from kvtop.util.histogram import Histogram
-from tests.factories.observed import Calling, Doing, observed
+from tests.factories.observed import Calling, InState, observed
 from tests.factories.recordings import META, RUN
 from tests.factories.run import START, filled
 
@@ -50,8 +50,8 @@ def served(
         yield ServedRequests(end, 1.0, traced_share, tuple(routes), multiplexed)
         if ORDERS in routes:
             began = end - ORDERS.max_seconds
-            computing = Doing(KernelState.RUNNING, ORDERS.max_seconds / 10)
-            query = Calling(POSTGRES, Doing(KernelState.RUNNING, ORDERS.max_seconds * 0.9))
+            computing = InState(KernelState.RUNNING, ORDERS.max_seconds / 10)
+            query = Calling(POSTGRES, InState(KernelState.RUNNING, ORDERS.max_seconds * 0.9))
             yield observed(ORDERS.name, [computing, query], began, time=end)
 
 

@@ -27,7 +27,7 @@ from kvtop.model.events import (
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.stacks import StackTable
 from kvtop.model.state.run_state import RunState
-from tests.factories.observed import PID, Calling, Doing, Part, observed
+from tests.factories.observed import PID, Calling, InState, Part, observed
 from tests.factories.recordings import STARTED, write
 from tests.factories.run import START, filled
 from tests.factories.server import META_OF_SERVER, route
@@ -77,9 +77,9 @@ class Shop:
             query_seconds = self.query_seconds * (1 + rng.uniform(-self.noise, self.noise))
             query = Calling(Hop(self.database, 0, self.query), seconds=query_seconds)
             parts: list[Part] = [query] * self.queries
-            parts.append(Doing(KernelState.RUNNING, self.render_seconds))
+            parts.append(InState(KernelState.RUNNING, self.render_seconds))
             if self.run_queue_seconds:
-                parts.append(Doing(KernelState.RUNNABLE, self.run_queue_seconds))
+                parts.append(InState(KernelState.RUNNABLE, self.run_queue_seconds))
             stats = route(BOOKS, REQUESTS_PER_SECOND, sum(part.seconds for part in parts))
             yield SampleBatch((StackSample(began, PID, PID, "shop", "cpu-clock", 1, native),))
             yield self._samples(table, began, self.queries * query_seconds)

@@ -13,13 +13,13 @@ from kvtop.report.tables.route_table import RequestSummary
 from kvtop.report.tables.routes import route_rows, total_row
 from kvtop.report.text import write_text
 from tests.diagnosis.served import light_server, serve
-from tests.factories.observed import Doing
+from tests.factories.observed import InState
 
 
 @pytest.mark.parametrize("seconds", [0.002, 0.9], ids=["healthy", "slow"])
 @pytest.mark.parametrize("other_rate", [0, 7], ids=["one route", "two routes"])
 def test_the_total_rate_is_given_once(seconds: float, other_rate: int) -> None:
-    work = Doing(KernelState.SYNC, seconds)
+    work = InState(KernelState.SYNC, seconds)
     state = serve(light_server(), work, slow_per_second=37 - other_rate, fast=other_rate).state
     diagnosis, traffic = Diagnoser(state, is_final=True).diagnosis(WHOLE_RUN), served_traffic(state)
     assert traffic is not None

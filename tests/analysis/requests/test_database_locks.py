@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from kvtop.analysis.requests.attribution import Attributor
 from kvtop.model.events import Hop, KernelState, RequestObservations, ThreadState
-from tests.factories.observed import OTHER_THREAD, PID, Calling, Doing, observed
+from tests.factories.observed import OTHER_THREAD, PID, Calling, InState, observed
 
 UPDATE = "UPDATE stock SET n = ?"
 DATABASE = 20
@@ -20,8 +20,10 @@ def woken_by_other_thread(report: RequestObservations) -> RequestObservations:
 
 def with_other_thread(name: str, state: KernelState, has_client: bool) -> RequestObservations:
     """Return a request that waits for a second, until a thread that was running wakes it."""
-    report = woken_by_other_thread(observed(name, [Doing(state, 1.0)], 5.0))
-    other = observed("COMMIT", [Doing(KernelState.RUNNING, 1.0)], 5.0, server=Hop("", OTHER_THREAD))
+    report = woken_by_other_thread(observed(name, [InState(state, 1.0)], 5.0))
+    other = observed(
+        "COMMIT", [InState(KernelState.RUNNING, 1.0)], 5.0, server=Hop("", OTHER_THREAD)
+    )
     commit = [other.exchanges[0]._replace(id=9)] if has_client else []
     exchanges, intervals = (*report.exchanges, *commit), report.intervals + other.intervals
     return replace(report, exchanges=exchanges, intervals=intervals)
@@ -42,7 +44,7 @@ def test_another_session_ends_the_wait_for_a_lock(state: KernelState, expected: 
 
 
 def test_every_step_in_a_locks_queue_is_a_wait_for_that_lock() -> None:
-    waits = [Doing(KernelState.EVENTS, 1.0), Doing(KernelState.EVENTS, 0.5)]
+    waits = [InState(KernelState.EVENTS, 1.0), InState(KernelState.EVENTS, 0.5)]
     only_the_last_has_a_waker = woken_by_other_thread(observed(UPDATE, waits, 5.0))
     assert waits_for_transaction(only_the_last_has_a_waker, PID)
 
@@ -60,12 +62,12 @@ def test_an_http_request_has_no_transaction() -> None:
 def test_a_followed_server_must_confirm_a_lock_whose_holder_was_not_traced(
     blocked_pid: int, expected: bool
 ) -> None:
-    query = Calling(Hop("postgres", DATABASE, UPDATE), Doing(KernelState.EVENTS, 1.0))
+    query = Calling(Hop("postgres", DATABASE, UPDATE), InState(KernelState.EVENTS, 1.0))
     report = woken_by_other_thread(observed("GET /", [query], 5.0))
     assert waits_for_transaction(report, blocked_pid) is expected
 
 
 @pytest.mark.parametrize("is_unanswered", [True, False])
 def test_a_wait_without_a_waker_is_a_timer_unless_it_goes_on(is_unanswered: bool) -> None:
-    report = observed(UPDATE, [Doing(KernelState.EVENTS, 1.0)], 5.0, is_unanswered=is_unanswered)
+    report = observed(UPDATE, [InState(KernelState.EVENTS, 1.0)], 5.0, is_unanswered=is_unanswered)
     assert waits_for_transaction(report, PID) is is_unanswered

@@ -20,7 +20,7 @@ from kvtop.report.tables.route_table import TableLine, shown_table
 from tests.diagnosis.scenario import Scenario
 from tests.diagnosis.served import serve
 from tests.diagnosis.stacks import FLASK, SOCKET_READ, app
-from tests.factories.observed import OTHER_THREAD, Calling, Doing, WaitingFor
+from tests.factories.observed import OTHER_THREAD, Calling, InState, WaitingFor
 
 QUERY, TAX = Hop("10.0.0.5:5432", 0, "SELECT ?"), Hop("10.0.0.6:80", 0, "GET /v1/tax")
 
@@ -77,7 +77,7 @@ def test_the_handler_is_where_the_framework_enters_the_application() -> None:
 
 
 def test_a_wait_and_its_holders_work_have_their_own_functions() -> None:
-    scenario = serve(Scenario(), WaitingFor("worker", Doing(KernelState.SLEEP, 0.3)))
+    scenario = serve(Scenario(), WaitingFor("worker", InState(KernelState.SLEEP, 0.3)))
     scenario.waits(0.29, KernelState.FUTEX, app("sell", 4))
     scenario.waits(0.29, KernelState.SLEEP, app("refresh", 8), tid=OTHER_THREAD)
 
@@ -90,7 +90,7 @@ RUBY_SLEEP = managed_frame("nap", "/srv/shop.rb", 3), managed_frame("Kernel#slee
 
 
 def test_a_timed_wait_in_a_languages_sleep_is_a_sleep() -> None:
-    scenario = serve(Scenario(), Doing(KernelState.FUTEX_TIMED, 0.3))
+    scenario = serve(Scenario(), InState(KernelState.FUTEX_TIMED, 0.3))
     scenario.waits(0.29, KernelState.FUTEX_TIMED, *RUBY_SLEEP)
 
     [row] = named_table(scenario).rows
@@ -99,7 +99,7 @@ def test_a_timed_wait_in_a_languages_sleep_is_a_sleep() -> None:
 
 
 def test_a_holder_that_is_in_a_languages_sleep_is_not_idle() -> None:
-    scenario = serve(Scenario(), WaitingFor("worker", Doing(KernelState.FUTEX_TIMED, 0.3)))
+    scenario = serve(Scenario(), WaitingFor("worker", InState(KernelState.FUTEX_TIMED, 0.3)))
     scenario.waits(0.29, KernelState.FUTEX_TIMED, *RUBY_SLEEP, tid=OTHER_THREAD)
 
     [row] = named_table(scenario).rows
@@ -108,7 +108,7 @@ def test_a_holder_that_is_in_a_languages_sleep_is_not_idle() -> None:
 
 
 def test_cpu_time_is_divided_among_functions() -> None:
-    scenario = serve(Scenario(), Doing(KernelState.RUNNING, 1.0))
+    scenario = serve(Scenario(), InState(KernelState.RUNNING, 1.0))
     scenario.wall_samples(300, app("render", 4)).wall_samples(100, app("parse", 9))
 
     row = shown_row(scenario.state, named_table(scenario))
@@ -119,7 +119,7 @@ def test_cpu_time_is_divided_among_functions() -> None:
 
 @pytest.mark.parametrize(("count", "expected"), [(10, ("render", 4)), (9, None)])
 def test_a_few_samples_name_no_function(count: int, expected: tuple[str, int] | None) -> None:
-    scenario = serve(Scenario(seconds=count), Doing(KernelState.RUNNING, 0.5))
+    scenario = serve(Scenario(seconds=count), InState(KernelState.RUNNING, 0.5))
 
     [row] = named_table(scenario.waits(0.25, KernelState.RUNNING, app("render", 4))).rows
 
@@ -127,7 +127,7 @@ def test_a_few_samples_name_no_function(count: int, expected: tuple[str, int] | 
 
 
 def with_three_functions(samples_of_each: int) -> Scenario:
-    scenario = serve(Scenario(seconds=samples_of_each), Doing(KernelState.RUNNING, 0.9))
+    scenario = serve(Scenario(seconds=samples_of_each), InState(KernelState.RUNNING, 0.9))
     for name in ("parse", "check", "render"):
         scenario.waits(0.25, KernelState.RUNNING, app(name, 4))
     return scenario
@@ -148,7 +148,7 @@ def test_a_smaller_part_of_the_cpu_time_needs_enough_samples_of_its_own(
 def test_a_few_cpu_samples_of_one_request_name_a_function_only_if_they_agree(
     other: str, expected: tuple[str, int] | None
 ) -> None:
-    scenario = serve(Scenario(seconds=1), Doing(KernelState.RUNNING, 0.9))
+    scenario = serve(Scenario(seconds=1), InState(KernelState.RUNNING, 0.9))
     for name in ("render", "render", other):
         scenario.waits(0.25, KernelState.RUNNING, app(name, 4))
     [request] = measured_requests(scenario.state, 0.0, inf)
@@ -167,8 +167,8 @@ def test_a_line_of_the_table_does_not_give_all_cpu_time_to_a_function_with_a_par
 
 
 def test_an_idle_thread_does_not_give_its_function_to_the_waits_of_another() -> None:
-    of_other = WaitingFor("postmaster", Doing(KernelState.EVENTS, 0.001))
-    scenario = serve(Scenario(), of_other, Doing(KernelState.EVENTS, 0.003))
+    of_other = WaitingFor("postmaster", InState(KernelState.EVENTS, 0.001))
+    scenario = serve(Scenario(), of_other, InState(KernelState.EVENTS, 0.003))
     scenario.waits(0.9, KernelState.EVENTS, app("accept_clients", 3), tid=OTHER_THREAD)
     scenario.waits(0.1, KernelState.EVENTS, app("await_workers", 8))
     table = named_table(scenario)

@@ -30,7 +30,7 @@ from tests.collectors.requests.synthetic import SERVER, WORKER, call, observatio
 from tests.collectors.scheduler.synthetic import raw_slice, waiting
 from tests.diagnosis.scenario import PID, RUNNING, Scenario
 from tests.diagnosis.served import serve
-from tests.factories.observed import AwaitingTurn, Calling, Doing
+from tests.factories.observed import AwaitingTurn, Calling, InState
 
 HANDLER = "runtime.goexit", "net/http.(*conn).serve", "main.refresh"
 ROUND_TRIP = "net/http.(*Client).do", "net/http.(*persistConn).roundTrip", "runtime.gopark"
@@ -78,7 +78,7 @@ def owners(exchanges: Sequence[ObservedExchange]) -> dict[int, int]:
 
 
 def parked_row(*stacks: Sequence[str]) -> tuple[str, Row]:
-    state = with_goroutines(serve(Scenario(), Doing(KernelState.EVENTS, 0.3)), *stacks).state
+    state = with_goroutines(serve(Scenario(), InState(KernelState.EVENTS, 0.3)), *stacks).state
     traffic = measure_traffic(state, 0.0, inf)
     assert traffic is not None
     table = FunctionFinder(state, SampleFilter()).named(traffic.routes[0].table)
@@ -181,7 +181,7 @@ def test_parked_requests_wait_for_a_lock_if_all_handlers_outside_of_calls_do() -
 
 def test_the_turn_for_a_call_is_part_of_the_wait_for_the_mutex_around_it() -> None:
     api = Hop("10.0.0.6:80", 0, "GET /v1/accounts")
-    parts = AwaitingTurn(api, 0.2), Calling(api, seconds=0.1), Doing(KernelState.EVENTS, 0.3)
+    parts = AwaitingTurn(api, 0.2), Calling(api, seconds=0.1), InState(KernelState.EVENTS, 0.3)
     state = with_goroutines(serve(Scenario(), *parts), LOCKING).state
     traffic = measure_traffic(state, 0.0, inf)
     assert traffic is not None
@@ -201,7 +201,7 @@ def test_a_request_that_may_be_the_sleeping_one_does_not_wait_for_a_lock() -> No
 def test_only_a_goroutine_may_have_run_elsewhere_while_its_process_computed(
     stack: Sequence[str], phase: Phase
 ) -> None:
-    scenario = serve(Scenario().process(RUNNING, cpu=1.0), Doing(KernelState.EVENTS, 0.3))
+    scenario = serve(Scenario().process(RUNNING, cpu=1.0), InState(KernelState.EVENTS, 0.3))
     state = with_goroutines(scenario, stack).state
     traffic = measure_traffic(state, 0.0, inf)
     assert traffic is not None

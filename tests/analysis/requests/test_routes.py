@@ -15,7 +15,7 @@ from kvtop.model.events import (
 from kvtop.model.events.requests import MIN_LONG_POLL_SECONDS
 from tests.diagnosis.scenario import Scenario
 from tests.diagnosis.served import SLOW_ROUTE, route, serve
-from tests.factories.observed import Calling, Doing, Queued, observed
+from tests.factories.observed import Calling, InState, Queued, observed
 
 
 def traffic_of(scenario: Scenario) -> Traffic:
@@ -49,9 +49,9 @@ def test_an_unanswered_request_counts_once_with_its_latest_age() -> None:
 
 
 def test_waiting_for_a_cpu_is_told_from_waiting_for_a_worker() -> None:
-    queued = Queued("GET /", Doing(KernelState.RUNNING, 0.06))
+    queued = Queued("GET /", InState(KernelState.RUNNING, 0.06))
 
-    [orders] = traffic_of(serve(Scenario(), queued, Doing(KernelState.RUNNABLE, 0.04))).routes
+    [orders] = traffic_of(serve(Scenario(), queued, InState(KernelState.RUNNABLE, 0.04))).routes
 
     assert dict(orders.time_shares) == pytest.approx(
         {"waiting for a worker": 0.6, "waiting for a CPU": 0.4}
@@ -61,9 +61,9 @@ def test_waiting_for_a_cpu_is_told_from_waiting_for_a_worker() -> None:
 def test_the_time_of_a_route_is_divided_among_servers_cpu_and_queues() -> None:
     scenario = serve(
         Scenario(),
-        Queued("GET /", Doing(KernelState.RUNNING, 0.01)),
-        Doing(KernelState.RUNNING, 0.03),
-        Calling(Hop("postgres", 9), Doing(KernelState.DISK, 0.06)),
+        Queued("GET /", InState(KernelState.RUNNING, 0.01)),
+        InState(KernelState.RUNNING, 0.03),
+        Calling(Hop("postgres", 9), InState(KernelState.DISK, 0.06)),
     )
 
     [orders] = traffic_of(scenario).routes
@@ -95,7 +95,7 @@ def test_only_requests_that_the_collector_examines_count_as_long_polls(
 def test_a_fast_route_does_not_change_the_calls_per_request_of_another() -> None:
     query = Calling(Hop("10.0.0.5:5432", 0, "SELECT ?"), seconds=0.001)
     scenario = serve(Scenario(), *[query] * 150, fast=1000)
-    scenario.event(observed("GET /", [query, Doing(KernelState.RUNNING, 0.001)], began=29.5))
+    scenario.event(observed("GET /", [query, InState(KernelState.RUNNING, 0.001)], began=29.5))
 
     traffic = traffic_of(scenario)
 
@@ -108,7 +108,7 @@ def test_a_fast_route_does_not_change_the_calls_per_request_of_another() -> None
 def test_a_request_that_was_observed_while_it_was_unanswered_is_explained_once() -> None:
     scenario = Scenario()
     for second in (1.0, 2.0, 3.0):
-        sleeping = [Doing(KernelState.SLEEP, second)]
+        sleeping = [InState(KernelState.SLEEP, second)]
         scenario.event(observed("GET /", sleeping, began=0.0, is_unanswered=second < 3))
         scenario.event(ServedRequests(second, 1.0, 1.0))
 
@@ -121,7 +121,7 @@ def test_requests_from_before_a_template_was_learned_count_for_it() -> None:
         "GET /users/{id}/lists/old",
         "GET /users/{id}/lists/{id}",
     )
-    scenario = Scenario().event(observed(first, [Doing(KernelState.RUNNING, 0.01)], began=0.5))
+    scenario = Scenario().event(observed(first, [InState(KernelState.RUNNING, 0.01)], began=0.5))
     scenario.event(ServedRequests(1.0, 1.0, 1.0, (route(first, 0.01, 1),)))
     for second, (old, new) in enumerate([(first, partial), (partial, template)], 2):
         routes = (route(new, 0.01, 1),)
@@ -160,7 +160,7 @@ def test_a_request_from_before_the_next_server_was_traced_does_not_lower_its_cal
 
 def test_an_unanswered_request_does_not_lower_the_calls_per_request() -> None:
     scenario = serve(Scenario(), QUERY, QUERY, QUERY)
-    parts = [QUERY, Doing(KernelState.RUNNING, 0.04)]
+    parts = [QUERY, InState(KernelState.RUNNING, 0.04)]
     scenario.event(observed(SLOW_ROUTE, parts, began=29.95, is_unanswered=True))
 
     assert queries_per_request(scenario) == pytest.approx(3)

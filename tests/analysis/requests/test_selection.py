@@ -14,7 +14,7 @@ from kvtop.analysis.requests.attribution import (
 from kvtop.analysis.requests.selection import MIN_REPORTS, representative
 from kvtop.model.events import KernelState
 from kvtop.model.state.run_state import RunState
-from tests.factories.observed import Doing, observed
+from tests.factories.observed import InState, observed
 from tests.factories.run import make_state
 
 USUAL = "GET /", 0.02, "200"
@@ -24,7 +24,7 @@ def served(*requests: tuple[str, float, str]) -> RunState:
     """Return a run with a report for each route, latency and status."""
     state = make_state()
     for second, (name, seconds, status) in enumerate(requests):
-        state.apply(observed(name, [Doing(KernelState.RUNNING, seconds)], second, status=status))
+        state.apply(observed(name, [InState(KernelState.RUNNING, seconds)], second, status=status))
     return state
 
 

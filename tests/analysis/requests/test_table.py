@@ -15,7 +15,7 @@ from kvtop.analysis.requests.table import RouteTable, Row, tabulate
 from kvtop.diagnosis.wording.rows import row_title
 from kvtop.model.events import Hop, KernelState, ThreadState
 from kvtop.util.histogram import GROWTH, Histogram
-from tests.factories.observed import Calling, Doing, Part, Queued, WaitingFor, observed
+from tests.factories.observed import Calling, InState, Part, Queued, WaitingFor, observed
 
 BUCKET_ERROR = GROWTH**0.5 - 1 + 1e-6
 AUTHOR = Hop("10.0.0.5:5432", 0, "SELECT * FROM author")
@@ -28,8 +28,8 @@ def request(*parts: Part, **fields: Any) -> Request:
     return result
 
 
-def computing(seconds: float) -> Doing:
-    return Doing(KernelState.RUNNING, seconds)
+def computing(seconds: float) -> InState:
+    return InState(KernelState.RUNNING, seconds)
 
 
 def histogram_of(latencies: Mapping[float, int]) -> Histogram:
@@ -55,7 +55,7 @@ def row_in(table: RouteTable, state: ThreadState) -> Row:
 
 
 SECONDS = st.integers(1, 20_000).map(lambda count: count / 1e4)
-DOING = st.builds(Doing, st.sampled_from(list(KernelState)), SECONDS)
+DOING = st.builds(InState, st.sampled_from(list(KernelState)), SECONDS)
 WORK = st.one_of(
     DOING,
     st.builds(Calling, st.sampled_from([AUTHOR, BOOK, TAX]), seconds=SECONDS),
@@ -89,7 +89,7 @@ def test_the_rows_add_up_to_the_mean_latency_of_all_requests(
 
 
 def test_a_waterfall_names_an_idle_thread_as_the_table_does() -> None:
-    idle = request(Doing(KernelState.EVENTS, 0.1))
+    idle = request(InState(KernelState.EVENTS, 0.1))
     table = table_of(idle)
 
     assert idle.stages[0].name == row_title(table.rows[0]) == "waiting (epoll or select)"
@@ -100,7 +100,7 @@ def test_a_route_without_requests_has_no_rows() -> None:
 
 
 def test_that_mostly_slow_requests_are_observed_does_not_bias_the_mean() -> None:
-    slow = [request(Doing(KernelState.DISK, 0.5)) for _ in range(10)]
+    slow = [request(InState(KernelState.DISK, 0.5)) for _ in range(10)]
 
     table = table_of(*slow, request(computing(0.01)), latencies={0.01: 990, 0.5: 10})
 
@@ -167,7 +167,7 @@ def test_queueing_is_kept_apart_from_the_work_of_the_request_in_front() -> None:
 
 
 def test_the_time_of_a_slow_client_is_in_no_row() -> None:
-    blocked = Doing(KernelState.PIPE, 5.0)
+    blocked = InState(KernelState.PIPE, 5.0)
     slowly_read = request(computing(0.01), blocked, responded=1.01, client_seconds=5.0)
 
     [row] = table_of(slowly_read, latencies={0.01: 1}).rows
@@ -186,7 +186,7 @@ def test_sending_has_a_row_if_a_response_takes_many_writes(writes: int, phase: P
 def test_calls_share_a_row_before_and_after_their_server_is_followed() -> None:
     unknown, followed = Hop("127.0.0.1:5432", 0, "SELECT ?"), Hop("postgres", 88, "SELECT ?")
     early = request(Calling(unknown, seconds=0.1))
-    late = request(Calling(followed, Doing(KernelState.RUNNING, 0.1), endpoint=unknown.server))
+    late = request(Calling(followed, InState(KernelState.RUNNING, 0.1), endpoint=unknown.server))
 
     [row] = table_of(early, late).rows
 

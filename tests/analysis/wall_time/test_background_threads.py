@@ -17,7 +17,7 @@ from kvtop.model.state.history import KeptReport
 from tests.diagnosis.scenario import PID, SERVER, SLEEPING, Scenario
 from tests.diagnosis.stacks import FLASK, app, stdlib
 from tests.factories.activity import process_activity
-from tests.factories.observed import Doing, observed
+from tests.factories.observed import InState, observed
 
 SECONDS = 10.0
 HANDLER, SLEEPER = 8, 9
@@ -41,7 +41,7 @@ def sleep(tid: int = SLEEPER, share: float = 1.0, **traits: Any) -> Slice:
 
 
 def request_on(tid: int, seconds: float = 0.1) -> list[KeptReport]:
-    parts = [Doing(KernelState.SLEEP, seconds)]
+    parts = [InState(KernelState.SLEEP, seconds)]
     return [KeptReport(observed("GET /", parts, 0.0, server=Hop("shop", tid)))]
 
 

@@ -28,7 +28,7 @@ from tests.diagnosis.stacks import (
     app,
     package,
 )
-from tests.factories.observed import Calling, Doing, Queued
+from tests.factories.observed import Calling, InState, Queued
 
 
 def test_a_sleep_in_a_library_names_the_call_that_was_written() -> None:
@@ -127,7 +127,7 @@ def test_workers_are_not_called_busy_unless_a_queue_was_measured() -> None:
 def test_a_headline_gives_the_whole_queue_before_the_part_that_it_explains() -> None:
     call = Calling(Hop(PEER, 0, "SELECT ?"), seconds=0.1)
     behind_call = Queued(SLOW_ROUTE, call)
-    behind_delay = Queued(SLOW_ROUTE, Doing(KernelState.RUNNABLE, 0.1))
+    behind_delay = Queued(SLOW_ROUTE, InState(KernelState.RUNNABLE, 0.1))
     scenario = blocked(KernelState.PEER, HTTP_POST, **SERVER)
     serve(scenario, behind_call, behind_call, behind_call, behind_delay, call)
 

@@ -31,7 +31,7 @@ from tests.diagnosis.stacks import (
     app,
     java,
 )
-from tests.factories.observed import Doing, WaitingFor
+from tests.factories.observed import InState, WaitingFor
 
 QUERY = "delete from cart"
 
@@ -88,7 +88,7 @@ def test_a_transaction_lock_is_a_problem_even_if_its_holder_is_unknown() -> None
 
 
 def behind_other_session(seconds: float) -> WaitingFor:
-    return WaitingFor("postgres", Doing(KernelState.EVENTS, seconds))
+    return WaitingFor("postgres", InState(KernelState.EVENTS, seconds))
 
 
 def test_a_databases_lock_wait_is_told_by_its_statement_and_not_by_its_functions() -> None:
@@ -119,7 +119,7 @@ def test_short_transactions_that_queue_for_a_row_cannot_commit_sooner(
 
 def test_a_statement_of_which_less_was_observed_is_not_taken_to_wait_less() -> None:
     scenario = Scenario().process({KernelState.TRANSACTION: 20}, **SERVER)
-    unobserved = Doing(KernelState.UNOBSERVED, 0.5)
+    unobserved = InState(KernelState.UNOBSERVED, 0.5)
     serve(scenario, behind_other_session(0.3), unobserved, name="UPDATE branch")
     serve(scenario, behind_other_session(0.5), name="UPDATE teller")
 

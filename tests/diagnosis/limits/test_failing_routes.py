@@ -7,9 +7,9 @@ import pytest
 from kvtop.model.events import KernelState
 from tests.diagnosis.scenario import Scenario
 from tests.diagnosis.served import SLOW_ROUTE, light_server, serve
-from tests.factories.observed import Doing, observed
+from tests.factories.observed import InState, observed
 
-QUICK = Doing(KernelState.RUNNING, 0.002)
+QUICK = InState(KernelState.RUNNING, 0.002)
 
 
 @pytest.mark.parametrize(("errors", "expected"), [(5, ["failing-endpoint"]), (4, [])])

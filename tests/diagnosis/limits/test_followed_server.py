@@ -19,7 +19,7 @@ from kvtop.model.events import (
 from kvtop.model.profile.frames import make_frame
 from tests.diagnosis.scenario import Scenario
 from tests.diagnosis.served import SLOW_ROUTE, light_server, serve
-from tests.factories.observed import Calling, Doing
+from tests.factories.observed import Calling, InState
 
 BACK = Hop("back", 88, "GET /stock")
 COLLECTING = (ThreadActivity(89, "GC Thread#0", 0.9, 0.0, 9),)
@@ -29,7 +29,7 @@ def front(
     state: KernelState = KernelState.RUNNING, pid: int = BACK.pid, **counters: Any
 ) -> Scenario:
     """Return a server whose requests wait for `BACK`. The process ``pid`` has these counters."""
-    scenario = serve(light_server(), Calling(BACK, Doing(state, 0.25)))
+    scenario = serve(light_server(), Calling(BACK, InState(state, 0.25)))
     for second in range(1, scenario.seconds + 1):
         activity = ProcessActivity(second, 1.0, BACK.server, pid, **counters)
         scenario.event(UpstreamActivity(second, activity))

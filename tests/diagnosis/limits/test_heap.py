@@ -15,7 +15,7 @@ from tests.diagnosis.scenario import (
     with_share,
 )
 from tests.diagnosis.served import light_server, serve
-from tests.factories.observed import Doing, WaitingFor
+from tests.factories.observed import InState, WaitingFor
 
 
 def jvm(used: int = 99, collections: int = 11, pause_seconds: float = 0.9) -> Scenario:
@@ -35,7 +35,7 @@ def test_a_full_heap_costs_much_of_the_time(seconds: float, expected: bool) -> N
 
 
 def test_short_pauses_of_a_full_heap_count_if_slow_requests_wait_for_them() -> None:
-    waiting = WaitingFor("GC Thread#0", Doing(KernelState.RUNNING, 0.08))
+    waiting = WaitingFor("GC Thread#0", InState(KernelState.RUNNING, 0.08))
     assert matches(serve(jvm(pause_seconds=0.08), waiting, fast=99), "heap-full")
 
 
@@ -65,5 +65,5 @@ def test_a_heap_that_one_collection_has_emptied_is_not_full() -> None:
 
 def test_a_full_heap_comes_before_the_requests_that_wait_for_the_collector() -> None:
     server = light_server(heap=HeapActivity(99, 100, 11, 0.9))
-    waiting = WaitingFor("GC Thread#0", Doing(KernelState.RUNNING, 0.25))
+    waiting = WaitingFor("GC Thread#0", InState(KernelState.RUNNING, 0.25))
     assert_only_the_full_heap_has_advice(serve(server, waiting, fast=99))

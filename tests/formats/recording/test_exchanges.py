@@ -31,14 +31,14 @@ from kvtop.model.events import (
 from kvtop.model.profile.stacks import StackTable
 from tests.diagnosis.scenario import Scenario
 from tests.diagnosis.served import route
-from tests.factories.observed import PID, Calling, Doing, WaitingFor, observed
+from tests.factories.observed import PID, Calling, InState, WaitingFor, observed
 
 POSTGRES = Hop("postgres", 88, "SELECT ?")
 REPORT = observed(
     "GET /",
     [
-        WaitingFor("worker", Doing(KernelState.RUNNING, 0.25)),
-        Calling(POSTGRES, Doing(KernelState.DISK, 0.5), connecting=10.125, connected=10.25),
+        WaitingFor("worker", InState(KernelState.RUNNING, 0.25)),
+        Calling(POSTGRES, InState(KernelState.DISK, 0.5), connecting=10.125, connected=10.25),
     ],
     began=10.0,
     status="200",
@@ -62,7 +62,7 @@ def test_a_report_is_read_as_written() -> None:
 
 
 def test_a_repeated_query_takes_a_few_bytes() -> None:
-    queries = [Calling(POSTGRES, Doing(KernelState.RUNNING, n / 1e6)) for n in range(100, 1100)]
+    queries = [Calling(POSTGRES, InState(KernelState.RUNNING, n / 1e6)) for n in range(100, 1100)]
 
     line = encode_requests(observed("GET /", queries, began=10.0))
 

@@ -9,13 +9,13 @@ from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.model.events import Hop, KernelState
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.report.tables.waterfall import bars, lines, longest_step
-from tests.factories.observed import Calling, Doing, Part, observed
+from tests.factories.observed import Calling, InState, Part, observed
 from tests.factories.shop import QUERY, Shop
 
 
 def test_recurring_steps_share_a_row_and_tiny_ones_are_summed() -> None:
     query = Calling(Hop("db:5432", 0, "SELECT ?"), seconds=0.01)
-    step: list[Part] = [Doing(KernelState.RUNNING, 0.00001), query]
+    step: list[Part] = [InState(KernelState.RUNNING, 0.00001), query]
     (request,) = Attributor(observed("GET /", step * 3, began=5.0)).requests()
 
     rows = bars(request)
@@ -29,8 +29,8 @@ def test_recurring_steps_share_a_row_and_tiny_ones_are_summed() -> None:
 
 def test_many_short_calls_outweigh_one_longer_stage() -> None:
     query = Calling(Hop("db:5432", 0, "SELECT ?"), seconds=0.01)
-    step: list[Part] = [query, Doing(KernelState.RUNNABLE, 0.001)]
-    report = observed("GET /", [*step * 5, Doing(KernelState.RUNNING, 0.03)], began=5.0)
+    step: list[Part] = [query, InState(KernelState.RUNNABLE, 0.001)]
+    report = observed("GET /", [*step * 5, InState(KernelState.RUNNING, 0.03)], began=5.0)
 
     name, seconds = longest_step(*Attributor(report).requests())
 
