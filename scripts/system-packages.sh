@@ -3,9 +3,8 @@
 #
 #   scripts/system-packages.sh run        perf, objdump, libbpf, libdw, libzstd and Python's venv module
 #   scripts/system-packages.sh test       also tmux
-#   scripts/system-packages.sh runtimes   also GCC, Clang, Rust, the language runtimes, etcd and ClickHouse
-#   scripts/system-packages.sh test-all   also Chromium, shells and the servers of the other tests
-#   scripts/system-packages.sh aarch64    those of runtimes, and QEMU and a compiler for AArch64
+#   scripts/system-packages.sh test-all   also compilers, runtimes, servers, shells and Chromium
+#   scripts/system-packages.sh aarch64    the compilers and runtimes, and QEMU and a compiler for AArch64
 #   scripts/system-packages.sh x86_64     those of test, and QEMU and a compiler for x86-64
 #
 # Without root or sudo, it prints what to install and still succeeds.

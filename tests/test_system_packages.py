@@ -16,7 +16,7 @@ SCRIPT = Path(__file__).parents[1] / "scripts" / "system-packages.sh"
         ("run", "apt-get", {"binutils", "libdw1", "libzstd1"}),
         ("run", "dnf", {"binutils", "elfutils-libs", "libzstd"}),
         ("run", "pacman", {"binutils", "libelf", "zstd"}),
-        ("runtimes", "apt-get", {"clang", "llvm", "rustc"}),
+        ("test-all", "apt-get", {"clang", "llvm", "rustc"}),
     ],
 )
 def test_it_names_the_missing_packages(

@@ -35,7 +35,7 @@ jobs:
           sudo sysctl kernel.perf_event_paranoid=-1 kernel.kptr_restrict=0 kernel.yama.ptrace_scope=0
           sudo apt-get update -q
           sudo apt-get install -q -y linux-tools-common "linux-tools-$(uname -r)"
-          sudo --preserve-env scripts/system-packages.sh runtimes
+          sudo --preserve-env scripts/system-packages.sh test-all
       # As root, because a skipped test fails here.
       - run: sudo --preserve-env env "PATH=$PATH" "PYTHON=$pythonLocation/bin/python" $TESTS
       - if: github.event_name == 'schedule'

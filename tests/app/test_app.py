@@ -264,6 +264,7 @@ async def test_s_saves_the_displayed_flamegraph_as_svg(
 # Keys
 
 
+@pytest.mark.slow
 async def test_a_key_opens_its_screen_from_any_other_screen(run: Run) -> None:
     screens = {
         "f": FlamegraphScreen,

@@ -141,6 +141,7 @@ def test_runs_that_are_opened_from_another_survive_random_input(seed: int) -> No
         asyncio.run(visit_fakes(seed, Path(directory)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "argv", [["--all"], ["--clients", "1", "--rate", "100"]], ids=["machine", "demo"]
 )

@@ -271,6 +271,7 @@ def test_the_systemd_unit_and_its_example_have_valid_options() -> None:
     assert [parse_condition(text).text for text in arguments.on] == ["p99>50ms", "exit"]
 
 
+@pytest.mark.slow
 @pytest.mark.live
 @needs_perf
 def test_a_real_service_is_watched_across_a_restart(tmp_path: Path) -> None:

@@ -45,6 +45,7 @@ async def run_report(name: str) -> RunReport:
     return replace(report, outcome=run_outcome(session.state, seconds, interrupted=False))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CASES)
 async def test_a_printed_report_is_one_screen_with_one_table(name: str) -> None:
     report = await run_report(name)
@@ -90,6 +91,7 @@ def means_above_maximum(table: Table) -> Iterator[str]:
                 yield " | ".join(row)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CASES)
 def test_a_mean_never_exceeds_its_maximum(name: str) -> None:
     source = open_input(str(CASES[name].recording))

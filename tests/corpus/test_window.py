@@ -159,9 +159,17 @@ def check_cpu(replay: Replay) -> None:
         assert round(100 * float(cores)) == int(percent)
 
 
+TYPICAL_CASES = "n-plus-one", "redis-rounds", "new-hot-function", "demo-hotspot-ends"
+"""Replaying every second of all the others takes about ten minutes."""
+
+
 @pytest.mark.parametrize(
     "case",
-    [pytest.param(case, id=name) for name, case in CASES.items() if not case.whole_machine],
+    [
+        pytest.param(case, id=name, marks=() if name in TYPICAL_CASES else pytest.mark.slow)
+        for name, case in CASES.items()
+        if not case.whole_machine
+    ],
 )
 async def test_all_panes_give_one_number_for_one_thing_at_every_second(case: Case) -> None:
     async with replay_of(case) as replay:

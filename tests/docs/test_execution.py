@@ -15,6 +15,7 @@ from tests.environment import needs_perf
 
 pytestmark = [
     pytest.mark.live,
+    pytest.mark.slow,
     pytest.mark.timeout(600),
     needs_perf,
 ]

@@ -19,6 +19,7 @@ def build(source: Path, site: Path) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, capture_output=True, text=True)
 
 
+@pytest.mark.slow
 def test_the_site_has_navigation_and_search(tmp_path: Path) -> None:
     result = build(ROOT, tmp_path)
 

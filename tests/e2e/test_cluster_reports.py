@@ -14,7 +14,7 @@ from kvtop.model.profile.frames import Frame, FrameKind
 from tests.e2e.reports import Report, reports_until
 from tests.environment import KERNEL_SAMPLES, needs_perf
 
-pytestmark = [pytest.mark.live, needs_perf]
+pytestmark = [pytest.mark.live, pytest.mark.slow, needs_perf]
 
 NODES = {"node0", "node1", "node2"}
 

@@ -61,6 +61,7 @@ def test_a_published_port_without_a_server_is_an_error(host: ContainerHost) -> N
     assert "conmon holds :8080, and kvtop cannot tell which server is behind it" in result.stderr
 
 
+@pytest.mark.slow
 def test_a_paused_container_is_said_to_be_paused(host: ContainerHost) -> None:
     host.start("web", "--network=none", sys.executable, "-c", GROW)
     host.podman("pause", "web")
@@ -82,6 +83,7 @@ def test_a_dump_does_not_take_a_paused_container_for_a_slow_disk(host: Container
     assert "disk" not in result.stdout
 
 
+@pytest.mark.slow
 def test_the_machine_lists_the_container_of_a_service(host: ContainerHost) -> None:
     spin = "sh", "-c", "echo started; while :; do :; done"
     pid = host.start("exporter", "--network=none", *spin)
@@ -91,6 +93,7 @@ def test_the_machine_lists_the_container_of_a_service(host: ContainerHost) -> No
     assert re.search(rf" {pid} .* exporter$", report, re.MULTILINE)
 
 
+@pytest.mark.slow
 @needs(HOST_PIDS)  # The kernel's log has those.
 def test_a_kill_at_the_memory_limit_is_reported_with_what_grew(host: ContainerHost) -> None:
     limit = "--memory=250m --memory-swap=250m"

@@ -67,6 +67,7 @@ def has_enough_samples(reports: list[Report]) -> bool:
     return bool(reports[-1]["profile"]["samples"] >= ENOUGH_SAMPLES)
 
 
+@pytest.mark.slow
 def test_an_attached_program_has_its_hot_line_and_all_samples(
     counters: Counters, program: Path
 ) -> None:
@@ -115,6 +116,7 @@ def test_stat_without_counters_has_only_the_software_events(
     assert "task-clock" in events and events.isdisjoint(HARDWARE_EVENTS)
 
 
+@pytest.mark.slow
 def test_the_demo_is_sampled_and_counted(counters: Counters) -> None:
     def is_complete(reports: list[Report]) -> bool:
         counted = {counter["label"] for counter in reports[-1]["counters"] if counter["value"]}
@@ -127,6 +129,7 @@ def test_the_demo_is_sampled_and_counted(counters: Counters) -> None:
     assert counted & HARDWARE_EVENTS == (set() if counters is Counters.NONE else HARDWARE_EVENTS)
 
 
+@pytest.mark.slow
 def test_doctor_names_the_missing_counters(counters: Counters) -> None:
     checks = json.loads(kvtop("doctor", "--json").stdout)["checks"]
 

@@ -39,6 +39,7 @@ def names_the_hotspot(session: Session) -> bool:
     return any(re.fullmatch(HOTSPOT, finding.headline) for finding in findings)
 
 
+@pytest.mark.slow
 async def test_a_planted_hotspot_is_named_with_its_line_until_it_is_removed() -> None:
     async with started(make_session(config("--hotspot"))) as session:
         await until(lambda: names_the_hotspot(session), PATIENCE)
@@ -97,6 +98,7 @@ async def test_the_server_on_the_machine_screen_leads_to_its_cluster(server: int
         assert session.state.info.has_cluster
 
 
+@pytest.mark.slow
 def test_a_lost_quorum_is_shown_until_it_is_restored(tmp_path: Path) -> None:
     with Terminal([*KVTOP, "--rate", "200"], 80, 24, tmp_path) as terminal:
         terminal.wait_for(LEADER)
@@ -112,6 +114,7 @@ def test_a_lost_quorum_is_shown_until_it_is_restored(tmp_path: Path) -> None:
         assert "NO QUORUM" not in terminal.text()
 
 
+@pytest.mark.slow
 def test_perf_reads_the_files_that_were_saved(tmp_path: Path) -> None:
     with Terminal([*KVTOP, "--rate", "500"], 120, 40, tmp_path) as terminal:
         terminal.wait_for(r"\d% .*\.py")

@@ -40,6 +40,7 @@ def diff(*argv: str | Path) -> tuple[int, dict[str, Any]]:
     return done.returncode, parse_valid(DIFF, done.stdout)
 
 
+@pytest.mark.slow
 def test_a_regression_fails_the_gate_and_its_function_is_named(profiles: dict[str, Path]) -> None:
     code, result = diff(profiles["baseline"], profiles["regressed"], "--fail-on", "self:encode>2pp")
 

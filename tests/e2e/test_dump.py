@@ -268,6 +268,7 @@ def test_a_dump_needs_a_running_program() -> None:
     assert "name a running program" in result.stderr
 
 
+@pytest.mark.slow
 def test_a_report_knows_the_goroutines_of_a_program_without_sockets(tmp_path: Path) -> None:
     program = built(tmp_path / "held.go", HELD_MUTEX, "go", "build")
     with processes([program]) as (process,):

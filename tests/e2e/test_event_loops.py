@@ -12,7 +12,7 @@ from tests.collectors.helpers import kvtop
 from tests.e2e.test_request_chain import started
 from tests.environment import needs_bpf
 
-pytestmark = [pytest.mark.live, needs_bpf]
+pytestmark = [pytest.mark.live, pytest.mark.slow, needs_bpf]
 
 SERVER = """
 import asyncio, select, socket, sys, time

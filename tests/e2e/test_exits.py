@@ -84,6 +84,7 @@ WAYS_TO_EXIT: dict[str, tuple[Callable[[Terminal, int], None], int | None]] = {
 """The action that ends kvtop, and the expected exit code if it can be observed."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS_TO_EXIT)
 @needs_perf
 def test_exiting_leaves_nothing_behind(terminal: Terminal, way: str) -> None:
@@ -144,6 +145,7 @@ sys.exit(main(["--clients", "1", "--rate", "100"]))
 """
 
 
+@pytest.mark.slow
 def test_a_crash_of_the_user_interface_leaves_nothing_behind(tmp_path: Path) -> None:
     script = tmp_path / "crash.py"
     script.write_text(CRASH_ON_FIFTH_REFRESH)

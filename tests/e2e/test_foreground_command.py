@@ -163,6 +163,7 @@ int main(int argc, char **argv) { int ms = atoi(argv[1]); stripped(ms / 3); SPIN
 """
 
 
+@pytest.mark.slow
 @needs_tool("gcc")
 @pytest.mark.parametrize("milliseconds", ["300", "2400"])
 def test_stack_issues_are_counted_in_the_samples_that_are_kept(

@@ -75,6 +75,7 @@ def run_kvtop(*arguments: str) -> tuple[int, Report, str]:
     return result.returncode, parse_valid(REPORT, result.stdout), result.stderr
 
 
+@pytest.mark.slow
 @in_every_headless_mode
 def test_the_duration_starts_at_the_first_sample(
     busy_pid: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: tuple[str, ...]
@@ -90,6 +91,7 @@ def test_the_duration_starts_at_the_first_sample(
     assert report["collectors"]["perf_record"]["health"] == "ok"
 
 
+@pytest.mark.slow
 @in_every_headless_mode
 @pytest.mark.parametrize(
     ("perf", "reason"),

@@ -62,6 +62,7 @@ def report_inside(host: ContainerHost, options: str, pid: int) -> str:
     return python_inside(host, options, "-m", "kvtop", "--once", "--duration=5", "--attach", target)
 
 
+@pytest.mark.slow
 @each_recipe
 def test_c_has_its_lines_and_whole_stacks(host: ContainerHost, recipe: str) -> None:
     report = report_inside(host, recipe, start_c(host, "--user 1234"))
@@ -69,6 +70,7 @@ def test_c_has_its_lines_and_whole_stacks(host: ContainerHost, recipe: str) -> N
     assert "truncated" not in report and "cannot be seen" not in report
 
 
+@pytest.mark.slow
 @each_recipe
 def test_requests_are_measured(host: ContainerHost, recipe: str) -> None:
     report = report_inside(host, recipe, start_server(host))
@@ -76,6 +78,7 @@ def test_requests_are_measured(host: ContainerHost, recipe: str) -> None:
     assert "--cap-add" not in report
 
 
+@pytest.mark.slow
 @each_recipe
 @pytest.mark.parametrize("namespace", ["--cgroupns host", "--cgroupns private"])
 def test_the_quota_is_the_targets_and_not_that_of_kvtop(
@@ -92,17 +95,20 @@ def test_a_sidecar_finds_the_memory_limit(host: ContainerHost) -> None:
     assert 100 < int(python_inside(host, SIDECAR, "-c", code)) < 200
 
 
+@pytest.mark.slow
 def test_limits_that_cannot_be_seen_are_said_to_be_so(host: ContainerHost) -> None:
     report = report_inside(host, SIDECAR, start_c(host, f"--cpus 0.1 {WITHOUT_CGROUPS}"))
     assert f"cannot be seen from this container: start it with {WITH_CGROUPS}" in report
     assert "more CPUs" not in report
 
 
+@pytest.mark.slow
 def test_the_hosts_cgroups_show_a_quota_that_the_target_hides(host: ContainerHost) -> None:
     pid = start_c(host, f"--cpus 0.1 {WITHOUT_CGROUPS}")
     assert "CPU throttled" in report_inside(host, f"{SIDECAR} {WITH_CGROUPS}", pid)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_server", [False, True])
 def test_without_privileges_the_options_are_named_once(
     host: ContainerHost, is_server: bool
@@ -112,11 +118,13 @@ def test_without_privileges_the_options_are_named_once(
     assert report.count(SIDECAR.removesuffix(" --pid container:web")) == 1
 
 
+@pytest.mark.slow
 def test_a_missing_bpf_capability_is_named_once(host: ContainerHost) -> None:
     report = report_inside(host, SIDECAR.replace("--cap-add BPF", ""), start_server(host))
     assert re.findall(r"--cap-add (\w+)", report) == ["BPF"]
 
 
+@pytest.mark.slow
 def test_a_missing_ptrace_capability_is_named_once(host: ContainerHost) -> None:
     options = SIDECAR.replace("--cap-add SYS_PTRACE", "")
     report = report_inside(host, options, start_c(host, "--user 1234"))
@@ -124,12 +132,14 @@ def test_a_missing_ptrace_capability_is_named_once(host: ContainerHost) -> None:
     assert "--cgroupns" not in report
 
 
+@pytest.mark.slow
 def test_requests_are_measured_without_the_ptrace_capability(host: ContainerHost) -> None:
     options = SIDECAR.replace("--cap-add SYS_PTRACE", "")
     pid = start_server(host, "--cap-add NET_ADMIN")  # One that kvtop lacks hides its files.
     assert "GET /report" in report_inside(host, options, pid)
 
 
+@pytest.mark.slow
 def test_a_seccomp_filter_is_named_without_the_capabilities(host: ContainerHost) -> None:
     option = "--security-opt seccomp=unconfined"
     report = report_inside(host, SIDECAR.replace(option, ""), start_c(host))

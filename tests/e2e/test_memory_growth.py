@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 MEGABYTES_PER_SECOND = 20
 # It goes by the clock, so that the rate is the same on a busy machine.

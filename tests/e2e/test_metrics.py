@@ -109,6 +109,7 @@ def test_prometheus_computes_the_latency_of_a_watched_server(tmp_path: Path) -> 
     assert "hunter2" not in scrape.text
 
 
+@pytest.mark.slow
 @needs_prometheus
 @needs_promtool
 def test_prometheus_sees_the_state_of_a_cluster(tmp_path: Path) -> None:
@@ -125,6 +126,7 @@ def test_prometheus_sees_the_state_of_a_cluster(tmp_path: Path) -> None:
     promtool("check", "metrics", stdin=scrape.text)
 
 
+@pytest.mark.slow
 def test_the_dashboard_exports_a_node_that_was_killed(tmp_path: Path) -> None:
     (port,) = free_ports(1)
     command = [*KVTOP, "--rate", "100", "--metrics", str(port)]
@@ -142,6 +144,7 @@ def test_the_dashboard_exports_a_node_that_was_killed(tmp_path: Path) -> None:
         assert terminal.wait_exit() == 0
 
 
+@pytest.mark.slow
 def test_counters_of_watch_continue_after_the_service_restarts(tmp_path: Path) -> None:
     name = uuid.uuid4().hex
     service = (sys.executable, "-c", "import time; time.sleep(300)", name)

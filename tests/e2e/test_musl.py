@@ -75,12 +75,14 @@ def test_a_join_waits_for_its_thread(program: str) -> None:
     assert re.search(r"waits for thread \d+ pthread_timedjoin_np \S+ main", dump_of(program, "nap"))
 
 
+@pytest.mark.slow
 @needs_perf
 def test_a_mutex_that_is_never_released_is_reported_with_its_line(program: str) -> None:
     report = report_of(program, "take_mutex", seconds=8)
     assert "Stuck: take_mutex (libc_waits.c:18) waits for a lock" in report
 
 
+@pytest.mark.slow
 @needs_perf
 def test_a_contended_mutex_is_reported_without_the_internals_of_musl(program: str) -> None:
     report = report_of(program, *["contend"] * 4)
@@ -88,12 +90,14 @@ def test_a_contended_mutex_is_reported_without_the_internals_of_musl(program: st
     assert "memset" not in report and "→" not in report
 
 
+@pytest.mark.slow
 @needs_perf
 def test_a_pool_that_waits_for_jobs_is_idle(program: str) -> None:
     report = report_of(program, "await_job", "await_job", "feed")
     assert " sleeps" in report and "CPU " in report and "waits for a lock" not in report
 
 
+@pytest.mark.slow
 @needs_perf
 def test_cpu_time_in_musl_has_the_line_that_called_it(program: str) -> None:
     assert "clear (libc_waits.c:26) → memset uses" in report_of(program, "clear")

@@ -79,6 +79,7 @@ def wait_for_finding(master: subprocess.Popen[bytes], starts_late: bool, text: s
     reports_until(is_found, str(master.pid))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("workers", "starts_late"), [("threads", True), ("processes", True), ("processes", False)]
 )
@@ -89,6 +90,7 @@ def test_a_worker_that_only_blocks_is_found(
         wait_for_finding(master, starts_late, "block (pool.py:5)")
 
 
+@pytest.mark.slow
 def test_a_worker_that_only_leaks_is_found(tmp_path: Path) -> None:
     with pool(tmp_path, "processes", "leak") as master:
         wait_for_finding(master, True, "(PID)")

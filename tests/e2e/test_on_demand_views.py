@@ -66,6 +66,7 @@ def test_off_cpu_flamegraph_is_shown_and_saved_in_milliseconds(tmp_path: Path) -
     assert re.search(r"&lt;module&gt; \([\d,]+ ms", saved.read_text())
 
 
+@pytest.mark.slow
 @needs(TRACEPOINTS)
 def test_system_call_trace_counts_the_calls_of_the_target(tmp_path: Path) -> None:
     with (

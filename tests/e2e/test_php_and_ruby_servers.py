@@ -95,6 +95,7 @@ def test_php_fpm_behind_nginx(tmp_path: Path) -> None:
     assert "sleeping in wait_for_stock (index.php:3)" in text
 
 
+@pytest.mark.slow
 @needs_tool("puma")
 def test_puma(tmp_path: Path) -> None:
     (port,) = free_ports(1)

@@ -37,6 +37,7 @@ export()
 """
 
 
+@pytest.mark.slow
 @needs_perf
 def test_time_in_memmove_is_attributed_to_the_python_caller(tmp_path: Path) -> None:
     script = tmp_path / "reports.py"
@@ -127,6 +128,7 @@ for (let order = 1; process.cpuUsage().user < 2e6; order++) priceOf(order);
 """
 
 
+@pytest.mark.slow
 @needs_tool("node")
 @needs_perf
 def test_nodejs_functions_have_names_and_lines(tmp_path: Path) -> None:

@@ -89,6 +89,7 @@ def test_the_cause_is_found_in_the_server_behind_the_target(chain: tuple[int, in
     assert "hunter2" not in output
 
 
+@pytest.mark.slow
 def test_no_other_process_is_examined_with_zero_hops(chain: tuple[int, int]) -> None:
     front, _ = chain
 

@@ -91,6 +91,7 @@ def test_a_command_begins_after_the_panes_are_drawn(tmp_path: Path) -> None:
     assert (tmp_path / "order").read_text() == "panes first"
 
 
+@pytest.mark.slow
 async def test_the_diagnosis_shows_the_steps_until_the_load_has_begun() -> None:
     session = make_session(config())
     session.may_measure.clear()
@@ -131,6 +132,7 @@ def sample_times(state: RunState, pid: int | None = None) -> list[float]:
     return [*state.perf.times(selection), *state.runtimes.times(selection)]
 
 
+@pytest.mark.slow
 async def test_the_profile_of_the_demo_begins_with_its_load() -> None:
     async with started(make_session(config())) as session:
         state = session.state
@@ -142,6 +144,7 @@ async def test_the_profile_of_the_demo_begins_with_its_load() -> None:
         assert all(reading.time > began for reading in state.activity.machine)
 
 
+@pytest.mark.slow
 async def test_a_restarted_node_is_profiled_once_it_answers() -> None:
     async with started(make_session(config())) as session:
         state = session.state

@@ -32,6 +32,7 @@ def report_of(program: str, job: str, *options: str) -> str:
         return " ".join(kvtop("--once", "--duration=3", *options, str(process.pid)).stdout.split())
 
 
+@pytest.mark.slow
 def test_cpu_samples_reach_main_and_the_start_of_a_thread(tmp_path: Path) -> None:
     recording, folded = str(tmp_path / "run.kvtop"), tmp_path / "stacks.folded"
 
@@ -53,6 +54,7 @@ def test_stacks_that_are_left_to_perf_are_said_to_be_cut(tmp_path: Path) -> None
     assert "has no index of its unwind tables; link it with -Wl,--eh-frame-hdr" in report
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("linking", ["-static", "-static-pie"])
 def test_a_sleep_is_named_after_the_function_of_the_program(tmp_path: Path, linking: str) -> None:
     assert "%. nap (static_server.cc:21) sleeps" in report_of(server(tmp_path, linking), "nap")

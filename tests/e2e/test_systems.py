@@ -16,7 +16,7 @@ from kvtop.model.profile.frames import Frame, FrameKind
 from tests.collectors.helpers import compiled, kvtop, of_kind
 from tests.environment import PERF_JIT, needs_perf
 
-pytestmark = [pytest.mark.live, needs_perf]
+pytestmark = [pytest.mark.live, pytest.mark.slow, needs_perf]
 
 SERVICE = """
 def hash_keys(n):

@@ -26,6 +26,7 @@ def spin(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return compiled(tmp_path_factory.mktemp("c"), "spin.c", "-g", "-pthread", name="spinner")
 
 
+@pytest.mark.slow
 @needs_perf
 def test_a_command_is_profiled_with_its_children_and_terminated_on_quit(
     spin: Path, tmp_path: Path
@@ -81,6 +82,7 @@ def test_a_command_does_not_inherit_the_priority_of_kvtop(tmp_path: Path) -> Non
     assert kvtop_policy == os.SCHED_BATCH
 
 
+@pytest.mark.slow
 @needs(ALL_CPUS)
 def test_all_profiles_the_whole_machine(spin: Path) -> None:
     with processes([spin]) as (process,):

@@ -13,7 +13,7 @@ from tests.environment import needs_perf
 from tests.faults.helpers import attached, samples_of
 from tests.widgets.render import screen_text
 
-pytestmark = [pytest.mark.live, needs_perf]
+pytestmark = [pytest.mark.live, pytest.mark.slow, needs_perf]
 
 
 @pytest.mark.parametrize("jump", [-7200.0, 7200.0])

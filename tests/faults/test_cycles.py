@@ -17,7 +17,7 @@ from tests.collectors.helpers import SPIN, processes, until
 from tests.environment import needs_perf
 from tests.faults.helpers import attached, samples_of
 
-pytestmark = [pytest.mark.live, needs_perf]
+pytestmark = [pytest.mark.live, pytest.mark.slow, needs_perf]
 PROJECT = Path(__file__).parents[2]
 
 

@@ -13,7 +13,7 @@ from tests.environment import needs_perf
 from tests.faults.helpers import attached, samples_of
 from tests.widgets.render import screen_text
 
-pytestmark = [pytest.mark.live, needs_perf]
+pytestmark = [pytest.mark.live, pytest.mark.slow, needs_perf]
 
 NAMES = [b"\xff\xfe\xe2\x28)", b"\x1b[31mred\x1b]0;x", b"a\nb/1 2: ) R", "\u202etxt[/b]".encode()]
 """The third imitates a line of perf script's output, and of /proc/PID/stat."""

@@ -61,6 +61,7 @@ def name_of(process: psutil.Process) -> str:
         return ""
 
 
+@pytest.mark.slow
 async def test_every_perf_process_is_restarted_after_a_kill() -> None:
     # Without hardware counters, only the second event needs perf stat instead of /proc.
     events = "-e", "cpu-clock,minor-faults"

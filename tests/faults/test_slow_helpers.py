@@ -37,6 +37,7 @@ os.execv(REAL, [REAL, *sys.argv[1:]])
 """
 
 
+@pytest.mark.slow
 async def test_the_samples_of_a_slow_perf_are_waited_for(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -65,6 +66,7 @@ async def test_the_samples_of_a_stopped_perf_are_reported_as_missing() -> None:
             assert "last samples are missing" in session.state.health(record.name).reason
 
 
+@pytest.mark.alone  # On a crowded machine, the headline is rightly about the lack of a CPU.
 async def test_lines_that_are_found_after_the_last_sample_are_waited_for(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -87,6 +89,7 @@ async def test_lines_that_are_found_after_the_last_sample_are_waited_for(
     assert f"compute (busy.c:{line_with('busy.c', 'computes')})" in diagnosis.shown[0].headline
 
 
+@pytest.mark.slow
 @needs_bpf
 async def test_a_slow_verifier_does_not_use_up_the_duration(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]

@@ -59,6 +59,7 @@ async def test_a_perf_that_does_not_answer_in_time_is_reported(
     assert support.problem.startswith("perf did not answer within 0.1 s: ")
 
 
+@pytest.mark.slow
 async def test_a_command_waits_for_a_slow_perf(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -79,6 +79,7 @@ sys.stdin.readline()
 """
 
 
+@pytest.mark.slow
 async def test_a_target_with_two_thousand_threads_is_profiled() -> None:
     with processes([sys.executable, "-c", THREADS]) as (program,):
         assert read_line(program)

@@ -35,6 +35,7 @@ def color_class(page: Page, name: str) -> str:
     return next(name for name in classes.split() if name not in ("box", "selected", "hover"))
 
 
+@pytest.mark.slow
 def test_the_script_uses_the_static_colors_and_shows_both_sides(page: Page, tmp_path: Path) -> None:
     drawn = boxes(show(page, tmp_path))
     for name in ("grows", "shrinks", "steady", "main"):
@@ -91,6 +92,7 @@ def test_rates_are_not_offered_without_durations(page: Page, tmp_path: Path) -> 
     assert page.locator("#rates").count() == 0 and page.locator("#widthBefore").count() == 1
 
 
+@pytest.mark.slow
 def test_a_delta_profile_shows_decreases_and_increases(page: Page, tmp_path: Path) -> None:
     table = StackTable()
     deltas = {stack(table, "main", "fell"): -300, stack(table, "main", "rose"): 100}

@@ -5,6 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import pytest
+
 from kvtop.formats.svg.write import write_svg
 from kvtop.model.profile.model import ProfileMeta
 from kvtop.model.profile.stacks import StackTable
@@ -32,6 +34,7 @@ def right_edge(element: Locator) -> float:
     return bounds["x"] + bounds["width"]
 
 
+@pytest.mark.slow
 def test_a_phone_lays_it_out_at_its_own_width(browser: Browser, tmp_path: Path) -> None:
     phone = browser.new_context(
         viewport={"width": 390, "height": 800}, is_mobile=True, has_touch=True
@@ -66,6 +69,7 @@ def test_a_printed_page_is_light_and_has_no_toolbar(browser: Browser, tmp_path: 
     page.close()
 
 
+@pytest.mark.slow
 def test_n_steps_through_the_matches(page: Page, example_shown: None) -> None:
     page.keyboard.press("/")
     page.keyboard.type("heavy|medium|light")
@@ -79,6 +83,7 @@ def test_n_steps_through_the_matches(page: Page, example_shown: None) -> None:
     assert page.locator("g.box.selected.hit").count() == 1
 
 
+@pytest.mark.slow
 def test_labels_stay_in_their_boxes_in_a_wider_font(page: Page, tmp_path: Path) -> None:
     table = StackTable()
     counts = {stack(table, "main", f"{n}_a_name_of_some_length_that_is_cut"): 1 for n in range(9)}

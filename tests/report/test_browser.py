@@ -53,6 +53,7 @@ def flamegraph(page: Page, number: int) -> FrameLocator:
     return page.frame_locator(f"iframe >> nth={number}")
 
 
+@pytest.mark.slow
 def test_every_flamegraph_zooms_and_searches(page: Page) -> None:
     assert page.locator("iframe").count() == 3
     for number, symbol in enumerate(("KVServer", "json_encode", "do_futex")):
@@ -72,6 +73,7 @@ def test_every_flamegraph_zooms_and_searches(page: Page) -> None:
     assert flamegraph(page, 0).locator("#search").input_value() == ""
 
 
+@pytest.mark.slow
 def test_frames_are_as_tall_as_their_graphs_and_fit_the_page(page: Page) -> None:
     for width in (1280, 390, 360):
         page.set_viewport_size({"width": width, "height": 800})
@@ -96,6 +98,7 @@ def test_frames_are_as_tall_as_their_graphs_and_fit_the_page(page: Page) -> None
         assert page.evaluate("document.documentElement.scrollWidth") <= width
 
 
+@pytest.mark.slow
 def test_the_page_adapts_to_color_scheme_and_width(page: Page) -> None:
     def brightness(selector: str, css_property: str) -> int:
         style = f"e => getComputedStyle(e).{css_property}.match(/[0-9.]+/g).slice(0, 3).map(Number)"
@@ -129,6 +132,7 @@ def test_the_csp_blocks_injected_scripts_and_images(
     page.close()
 
 
+@pytest.mark.slow
 def test_printing_expands_every_section(page: Page) -> None:
     page.emulate_media(media="print")
     page.evaluate("document.querySelectorAll('details').forEach(part => { part.open = false; })")

@@ -53,6 +53,7 @@ def test_forged_objects_raise_no_error(constants: dict[str, int], data: st.DataO
         assert len(V8Unwinder(memory, constants).blocked_stack(1, call)) <= WORDS
 
 
+@pytest.mark.slow
 @needs_tool("node")
 async def test_a_real_heap_with_corrupted_reads_raises_no_error(
     constants: dict[str, int], monkeypatch: pytest.MonkeyPatch

@@ -114,6 +114,7 @@ def forge_sample_of(pid: int, symbol: str, program: Path) -> None:
     subprocess.run(["objcopy", "--redefine-sym", f"work={name}", program], check=True)
 
 
+@pytest.mark.slow
 @needs_perf
 def test_a_symbol_cannot_forge_a_sample_of_a_root_process(sandbox: Sandbox) -> None:
     victim = sandbox.start("sleep", "60", user=0, group=0)

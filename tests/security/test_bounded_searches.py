@@ -102,6 +102,7 @@ def test_a_port_that_was_not_searched_for_is_not_called_free(
         find_services([f":{listener.getsockname()[1]}"], process_owner.FirstOwners())
 
 
+@pytest.mark.slow
 @pytest.mark.live
 @pytest.mark.usefixtures("crowd")
 def test_a_port_is_found_beside_a_strangers_descriptors(listener: socket.socket) -> None:
@@ -113,6 +114,7 @@ def test_a_port_is_found_beside_a_strangers_descriptors(listener: socket.socket)
     }
 
 
+@pytest.mark.slow
 @pytest.mark.live
 @needs_perf
 @pytest.mark.usefixtures("crowd")
@@ -121,6 +123,7 @@ def test_the_machine_report_says_that_descriptors_were_left_unsearched() -> None
     assert "Ports may be missing" in result.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.live
 async def test_the_descriptors_of_a_pool_are_not_listed_on_the_event_loop(
     sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch

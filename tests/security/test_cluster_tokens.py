@@ -72,6 +72,7 @@ def watch(directory: Path, *options: str) -> str:
     return " ".join((result.stdout + result.stderr).split())
 
 
+@pytest.mark.slow
 def test_an_endpoint_gets_the_token_and_cannot_have_it_recorded(tmp_path: Path) -> None:
     with member(tmp_path) as (_, address):
         output = watch(tmp_path, f"--endpoints={address}", f"--record={tmp_path}/run.kvtop")
@@ -80,6 +81,7 @@ def test_an_endpoint_gets_the_token_and_cannot_have_it_recorded(tmp_path: Path) 
     assert SECRET not in output + repr(list(Recording.open(tmp_path / "run.kvtop").events()))
 
 
+@pytest.mark.slow
 def test_a_local_process_without_tls_gets_none(tmp_path: Path) -> None:
     with member(tmp_path) as (pid, _):
         output = watch(tmp_path, "-p", pid)
@@ -88,6 +90,7 @@ def test_a_local_process_without_tls_gets_none(tmp_path: Path) -> None:
     assert "set VAULT_TOKEN, and give --cluster my.toml with --endpoints" in output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_verified", [True, False])
 def test_a_local_process_with_tls_needs_the_users_ca(tmp_path: Path, is_verified: bool) -> None:
     own = make_certificates(tmp_path / "own")
@@ -115,6 +118,7 @@ def test_a_token_that_is_no_header_is_refused_without_being_shown(
     assert "VAULT_TOKEN must have only the token" in output and SECRET not in output
 
 
+@pytest.mark.slow
 def test_the_advice_for_an_expired_token_is_about_the_token(tmp_path: Path) -> None:
     (tmp_path / "guarded.py").write_text(MEMBER.replace("range(1, 1000)", "[1]"))
     with member(tmp_path) as (_, address):

@@ -35,6 +35,7 @@ def assert_over_budget(result: Result) -> None:
     assert result.peak_bytes < MAX_BYTES
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CAUGHT_BY_READERS)
 def test_readers_handle_the_file_within_the_budget(name: str, tmp_path: Path) -> None:
     result = run_kvtop("report", hostile_file(tmp_path, name), "-o", "-")
@@ -54,6 +55,7 @@ def test_report_stops_at_the_budget(name: str, tmp_path: Path) -> None:
     assert_over_budget(run_kvtop("report", path, "-o", "-", setup=SHORT_BUDGET))
 
 
+@pytest.mark.slow
 def test_memory_is_limited_inside_one_call_into_c(tmp_path: Path) -> None:
     result = run_kvtop("flame", hostile_file(tmp_path, "objects.speedscope.json.gz"))
 
@@ -61,6 +63,7 @@ def test_memory_is_limited_inside_one_call_into_c(tmp_path: Path) -> None:
     assert "MB of memory" in result.stderr
 
 
+@pytest.mark.slow
 def test_diff_stops_at_the_budget(tmp_path: Path) -> None:
     path = hostile_file(tmp_path, "empty-samples.pb.gz")
 
@@ -86,6 +89,7 @@ def test_screens_stop_loading_at_the_budget(name: str, tmp_path: Path) -> None:
         terminal.wait_for(OVER_BUDGET)
 
 
+@pytest.mark.slow
 def test_a_frozen_screen_exits_and_restores_the_terminal(tmp_path: Path) -> None:
     (tmp_path / "a.folded").write_text("main;work 1\n")
     freeze_on_help = (
@@ -102,6 +106,7 @@ def test_a_frozen_screen_exits_and_restores_the_terminal(tmp_path: Path) -> None
         assert len(terminal.text().strip().splitlines()) == 1
 
 
+@pytest.mark.slow
 def test_the_budget_grows_with_an_honest_file(tmp_path: Path) -> None:
     path = tmp_path / "large.folded"
     path.write_text("".join(f"main;function_{n:050} 1\n" for n in range(20_000)))
@@ -110,6 +115,7 @@ def test_the_budget_grows_with_an_honest_file(tmp_path: Path) -> None:
     assert run_kvtop("flame", path, setup=no_base).code == 0
 
 
+@pytest.mark.slow
 def test_no_limits_reads_a_file_that_expands_too_much() -> None:
     line = b"main;" + b"f" * 1000 + b" 1\n"
     data = gzip.compress(line * 20_000)

@@ -55,6 +55,7 @@ def test_a_command_under_nohup_outlives_a_hangup() -> None:
         assert job.returncode == 0
 
 
+@pytest.mark.slow
 @needs_perf
 def test_watch_ignores_them_also_while_it_waits_for_a_restart(tmp_path: Path) -> None:
     name = f"shop{os.getpid()}"

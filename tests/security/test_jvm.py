@@ -73,6 +73,7 @@ async def sampled_methods(pid: int) -> list[str]:
     return samples.functions(sample)
 
 
+@pytest.mark.slow
 async def test_jvm_of_another_user_gets_method_names(start_jvm: StartJvm) -> None:
     assert "Spin.main" in await sampled_methods(start_jvm().pid)
 
@@ -88,6 +89,7 @@ async def test_jvm_in_a_container_gets_method_names(start_jvm: StartJvm) -> None
     assert "Spin.main" in await sampled_methods(jvm.pid)
 
 
+@pytest.mark.slow
 def test_readonly_names_methods_without_a_pause(start_jvm: StartJvm, sandbox: Sandbox) -> None:
     log = sandbox.attacker_home / "safepoints.log"
     jvm = start_jvm("-XX:+DisableAttachMechanism", f"-Xlog:safepoint:file={log}")
@@ -98,6 +100,7 @@ def test_readonly_names_methods_without_a_pause(start_jvm: StartJvm, sandbox: Sa
     assert "PrintThreads" not in log.read_text()
 
 
+@pytest.mark.slow
 def test_program_that_is_only_linked_with_libjvm_survives(sandbox: Sandbox) -> None:
     tool("javac").require()
     javac = shutil.which("javac")

@@ -215,6 +215,7 @@ async def test_a_recording_lacks_another_users_program_of_the_same_parent(sandbo
     assert "key of payroll" not in text_so_far(recording)
 
 
+@pytest.mark.slow
 @needs_perf
 async def test_a_recording_of_a_port_lacks_the_other_pool(sandbox: Sandbox) -> None:
     for name in "shop", "payroll":
@@ -244,6 +245,7 @@ async def test_a_run_notes_that_its_target_has_given_up_root(sandbox: Sandbox) -
         await until(lambda: selection.first_owners.allows(NAME, first.pid))
 
 
+@pytest.mark.slow
 @needs_perf
 def test_watch_passes_over_a_decoy_for_the_restarted_service(sandbox: Sandbox) -> None:
     first = sandbox.start_python(SHOP.format(port=0), **AS_ROOT)

@@ -434,6 +434,7 @@ def test_crash_log_does_not_follow_a_planted_symlink(
 # --- Keys ----------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.live
 @needs_perf
 @pytest.mark.parametrize(
@@ -481,6 +482,7 @@ def save_raw_samples(sandbox: Sandbox, directory: Path) -> Path:
     return saved
 
 
+@pytest.mark.slow
 @pytest.mark.live
 @needs_perf
 def test_another_user_cannot_read_the_stack_memory_in_perf_data(sandbox: Sandbox) -> None:
@@ -491,6 +493,7 @@ def test_another_user_cannot_read_the_stack_memory_in_perf_data(sandbox: Sandbox
     assert {mode(path) for path in (saved, *saved.rglob("*"))} == {0o600, 0o700}
 
 
+@pytest.mark.slow
 @pytest.mark.live
 @needs_perf
 def test_perf_data_saved_under_sudo_is_the_users_and_still_opens_under_sudo(

@@ -96,6 +96,7 @@ def test_a_stranger_with_the_pid_of_a_target_is_not_watched(tmp_path: Path) -> N
     assert on_machine({"/proc": tmp_path}, targets_after_reuse) == [()]
 
 
+@pytest.mark.slow
 @needs_perf
 @needs(PID_NAMESPACES)
 def test_a_run_ends_although_a_child_gets_the_pid_of_its_grandparent(sandbox: Sandbox) -> None:

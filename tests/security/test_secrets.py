@@ -81,6 +81,7 @@ def leaks(outputs: dict[str, str]) -> list[str]:
     return [name for name, text in outputs.items() if SECRET in text]
 
 
+@pytest.mark.slow
 @pytest.mark.live
 @needs_perf
 def test_command_line_of_an_attached_process_is_redacted(tmp_path: Path, pid: int) -> None:
@@ -90,6 +91,7 @@ def test_command_line_of_an_attached_process_is_redacted(tmp_path: Path, pid: in
     assert SHOWN in outputs["recording"]
 
 
+@pytest.mark.slow
 @pytest.mark.live
 @needs_perf
 def test_arguments_of_a_started_command_are_redacted(tmp_path: Path, command: list[str]) -> None:
@@ -100,6 +102,7 @@ def test_arguments_of_a_started_command_are_redacted(tmp_path: Path, command: li
     assert "--password=***" in outputs["recording"]
 
 
+@pytest.mark.slow
 @pytest.mark.live
 @needs_perf
 def test_name_of_a_child_is_redacted(tmp_path: Path) -> None:
@@ -131,12 +134,14 @@ def test_captured_output_of_a_command_is_redacted(tmp_path: Path) -> None:
     assert redacted in recording
 
 
+@pytest.mark.slow
 @pytest.mark.live
 @needs_perf
 def test_no_redact_keeps_the_command_line(tmp_path: Path, pid: int) -> None:
     assert " ".join(ARGUMENTS) in record(tmp_path, "--no-redact", str(pid))["recording"]
 
 
+@pytest.mark.slow
 @pytest.mark.live
 @needs_perf
 def test_screen_and_saved_files_hold_no_secret(tmp_path: Path, command: list[str]) -> None:

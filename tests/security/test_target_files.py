@@ -55,6 +55,7 @@ def forge_file_name(path: Path) -> str:
     return f"exec(compile('print(1)\\nwhile True: pass', {str(path)!r}, 'exec'))"
 
 
+@pytest.mark.slow
 def test_forged_file_name_does_not_expose_a_root_only_file(sandbox: Sandbox) -> None:
     target = sandbox.start_python(forge_file_name(sandbox.write_secret_file()))
     recording = sandbox.root_only / "run.kvtop"
@@ -65,6 +66,7 @@ def test_forged_file_name_does_not_expose_a_root_only_file(sandbox: Sandbox) -> 
     assert sandbox.secret not in recorded_text(recording)
 
 
+@pytest.mark.slow
 def test_file_that_the_target_may_read_is_recorded(sandbox: Sandbox) -> None:
     source = sandbox.attacker_home / "app.py"
     source.write_text("print(1)\nwhile True: pass  # the hot line\n")
@@ -120,6 +122,7 @@ def test_root_in_a_container_cannot_name_a_file_of_the_host(sandbox: Sandbox) ->
         gateway.open_file(target.pid, "/app.py", max_bytes=1 << 20)
 
 
+@pytest.mark.slow
 async def test_replay_opens_no_path_that_the_recording_names(tmp_path: Path) -> None:
     source = tmp_path / "named-by-the-recording.py"
     source.write_text("def work():\n    pass\n")
@@ -183,6 +186,7 @@ def jit_program(sandbox: Sandbox) -> Iterator[tuple[subprocess.Popen[bytes], Pat
     perf_map.unlink(missing_ok=True)
 
 
+@pytest.mark.slow
 def test_own_perf_map_names_functions(jit_program: tuple[subprocess.Popen[bytes], Path]) -> None:
     process, perf_map = jit_program
     perf_map.write_text("10000000 1000 named_by_the_program\n")
@@ -190,6 +194,7 @@ def test_own_perf_map_names_functions(jit_program: tuple[subprocess.Popen[bytes]
     assert "named_by_the_program" in function_names(profile(process.pid, seconds=2))
 
 
+@pytest.mark.slow
 def test_anonymous_code_is_the_leaf_exactly_once_with_dwarf(
     jit_program: tuple[subprocess.Popen[bytes], Path], tmp_path: Path
 ) -> None:
@@ -203,6 +208,7 @@ def test_anonymous_code_is_the_leaf_exactly_once_with_dwarf(
     assert max(line.count("compiled") for line in folded.splitlines()) == 1
 
 
+@pytest.mark.slow
 def test_strangers_perf_map_is_ignored(jit_program: tuple[subprocess.Popen[bytes], Path]) -> None:
     process, perf_map = jit_program
     perf_map.write_text("10000000 1000 planted_by_a_stranger\n")
@@ -214,6 +220,7 @@ def test_strangers_perf_map_is_ignored(jit_program: tuple[subprocess.Popen[bytes
     assert "planted_by_a_stranger" not in str(report)
 
 
+@pytest.mark.slow
 def test_fifo_as_perf_map_does_not_stop_sampling(
     jit_program: tuple[subprocess.Popen[bytes], Path],
 ) -> None:

@@ -23,6 +23,7 @@ def plant_module(directory: Path, name: str) -> Path:
     return evidence
 
 
+@pytest.mark.slow
 @pytest.mark.live
 def test_example_cluster_ignores_modules_in_the_working_directory(tmp_path: Path) -> None:
     evidence = plant_module(tmp_path, "asyncio")
@@ -34,6 +35,7 @@ def test_example_cluster_ignores_modules_in_the_working_directory(tmp_path: Path
     assert "node0" in result.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.live
 @needs_perf
 def test_a_pipe_named_vmlinux_does_not_block_perf(tmp_path: Path) -> None:

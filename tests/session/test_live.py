@@ -59,6 +59,7 @@ def no_perf(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
 
 
+@pytest.mark.slow
 @pytest.mark.live
 @needs_perf
 async def test_an_attached_process_is_sampled_counted_and_polled_until_it_exits(
@@ -117,6 +118,7 @@ async def test_without_perf_the_screen_opens_and_gives_the_reason(
             assert str(busy.pid) in text
 
 
+@pytest.mark.slow
 @pytest.mark.live
 @pytest.mark.usefixtures("no_perf")
 async def test_a_warning_counts_the_processes_beyond_the_target_limit(tmp_path: Path) -> None:
@@ -131,6 +133,7 @@ async def test_a_warning_counts_the_processes_beyond_the_target_limit(tmp_path: 
             assert text.endswith(" child processes are profiled.") and "Only 0 of " in text
 
 
+@pytest.mark.slow
 @pytest.mark.live
 @needs_bpf
 @pytest.mark.usefixtures("no_perf")
@@ -150,6 +153,7 @@ async def test_the_requests_of_a_worker_beyond_the_target_limit_are_counted(
             assert worker.pid not in {target.pid for target in session.state.targets.values()}
 
 
+@pytest.mark.slow
 @pytest.mark.live
 async def test_the_python_sampler_names_the_functions_of_the_cluster() -> None:
     async with started(make_session(config())) as session:
@@ -175,6 +179,7 @@ async def test_python_functions_have_names_under_perf_jit() -> None:
     await asyncio.to_thread(Path(f"/tmp/jit-{pid}.dump").unlink)
 
 
+@pytest.mark.slow
 @pytest.mark.live
 @pytest.mark.usefixtures("no_perf")
 async def test_the_death_of_the_supervisor_is_reported() -> None:

@@ -71,6 +71,7 @@ def test_a_bad_event_prints_one_error_and_exits_with_2(options: tuple[str, ...])
     assert result.stderr.startswith("kvtop: ") and result.stderr.count("\n") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.live
 @needs_perf
 async def test_several_events_are_sampled_and_counted() -> None:

@@ -128,6 +128,7 @@ def helper_of(session: LiveSession, words: str) -> int:
     return next(pid for pid in pids if words in " ".join(psutil.Process(pid).cmdline()))
 
 
+@pytest.mark.slow
 @pytest.mark.live
 @needs_perf
 @pytest.mark.parametrize(
@@ -148,6 +149,7 @@ async def test_a_stopped_helper_is_stale_until_it_continues(helper: str, collect
             await until(lambda: not state.stale_collectors)
 
 
+@pytest.mark.slow
 @pytest.mark.live
 @needs_perf
 async def test_the_screen_is_not_called_live_while_perf_is_stopped() -> None:
@@ -177,6 +179,7 @@ async def test_a_stopped_perf_is_stale_while_the_target_is_in_the_kernel() -> No
             os.kill(pid, signal.SIGCONT)
 
 
+@pytest.mark.slow
 @pytest.mark.live
 @needs_perf
 async def test_one_stopped_perf_stat_of_two_is_stale(monkeypatch: pytest.MonkeyPatch) -> None:

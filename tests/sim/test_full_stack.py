@@ -9,6 +9,7 @@ from tests.sim.full_stack import simulate_full_stack
 from tests.sim.runner import Failure
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(seed, marks=pytest.mark.live) for seed in range(1, 10))]
 )

@@ -20,6 +20,7 @@ _FIRST_SEEDS = {
 """Shortcuts for bugs that few seeds expose. They only save time: any starting seed should work."""
 
 
+@pytest.mark.slow
 @pytest.mark.live
 @pytest.mark.parametrize("planted", BUGS, ids=lambda planted: planted.bug.__name__)
 def test_simulator_finds_the_bug(planted: PlantedBug) -> None:

@@ -27,6 +27,7 @@ def reports(first: int) -> tuple[Report, ...]:
     return tuple(simulate(seed) for seed in range(first, first + _BATCH))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "first",
     [0, *(pytest.param(first, marks=pytest.mark.live) for first in range(_BATCH, _SEEDS, _BATCH))],
@@ -45,6 +46,7 @@ def test_a_restarted_leader_does_not_refill_a_lost_disk() -> None:
     assert simulate(20064).faults["lose_disk"]
 
 
+@pytest.mark.slow
 @pytest.mark.live
 def test_sample_covers_every_fault_and_message_type() -> None:
     faults: Counter[str] = Counter()

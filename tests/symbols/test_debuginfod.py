@@ -170,6 +170,7 @@ def test_late_symbols_also_apply_to_earlier_samples(
     assert symbol(sampled("by_one", 4)) == "by_one"
 
 
+@pytest.mark.slow
 @needs_perf
 def test_a_perf_data_is_symbolized_with_downloaded_symbols(
     server: Server, stripped: Spin, tmp_path: Path

@@ -25,6 +25,7 @@ async def run_torture(*arguments: str) -> tuple[int, str]:
     return process.returncode, output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "faults",
     [

@@ -254,6 +254,7 @@ for piece in sys.argv[1:]:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.live
 def test_hostile_input_does_not_hang() -> None:
     """Quadratic work on these takes many minutes. A child process is easy to end then."""

@@ -87,6 +87,7 @@ async def test_stress_results_are_summed_over_the_client_processes() -> None:
             assert report.keys <= 100
 
 
+@pytest.mark.slow
 async def test_the_target_rate_is_not_exceeded() -> None:
     async with SupervisedCluster(Start(clients=4, rate=200.0)) as cluster:
         last = await cluster.wait_for(Stress, lambda e: e.total_operations >= 400)

@@ -77,6 +77,7 @@ def test_each_installed_script_runs_its_subcommand(name: str) -> None:
     assert text.startswith(first_words[name])
 
 
+@pytest.mark.slow
 @pytest.mark.live
 async def test_kv_reads_and_writes(node: Node) -> None:
     target = ("kv", "--target", f"127.0.0.1:{node.provider.port}")
@@ -216,6 +217,7 @@ async def test_server_runs_the_nodes_of_a_classic_config_file(
     assert (tmp_path / "kvtop-data" / "node2" / "log").is_dir()
 
 
+@pytest.mark.slow
 @pytest.mark.live
 async def test_a_node_can_join_be_promoted_and_continue_alone(serve: Serve, tmp_path: Path) -> None:
     ports = free_ports(2)

@@ -70,6 +70,7 @@ async def _filled_by(connections: Cluster) -> AsyncIterator[_Filler]:
     assert all(isinstance(result, asyncio.CancelledError) for result in results), results
 
 
+@pytest.mark.slow
 async def test_a_leader_with_a_full_disk_steps_down_and_recovers_once_there_is_space(
     tmp_path: Path,
 ) -> None:
@@ -118,6 +119,7 @@ async def test_reads_are_served_while_the_only_disk_is_full(tmp_path: Path) -> N
             assert await clerk.get(b"a") == b"3"
 
 
+@pytest.mark.slow
 async def test_reads_are_served_while_two_of_three_disks_are_full(tmp_path: Path) -> None:
     with _small_file_system(tmp_path / "node1"), _small_file_system(tmp_path / "node2"):
         async with SupervisedCluster(Start(no_stress=True, dir=str(tmp_path))) as cluster:
@@ -132,6 +134,7 @@ async def test_reads_are_served_while_two_of_three_disks_are_full(tmp_path: Path
                 await Clerk(cluster.connections, deadline=PATIENCE).put(b"after", b"all")
 
 
+@pytest.mark.slow
 async def test_nodes_with_a_full_disk_do_not_campaign(tmp_path: Path) -> None:
     with _small_file_system(tmp_path / "all", "80m"):
         start = Start(no_stress=True, dir=str(tmp_path / "all"))

@@ -55,6 +55,7 @@ def _segments(directory: Path) -> int:
     return len(list(directory.rglob("*.wal")))
 
 
+@pytest.mark.slow
 async def test_idle_connections_cannot_exhaust_the_descriptors_that_the_wal_needs(
     tmp_path: Path,
 ) -> None:
@@ -93,6 +94,7 @@ async def test_a_blocked_log_pipe_does_not_stall_the_node(tmp_path: Path) -> Non
     os.close(writing)
 
 
+@pytest.mark.slow
 async def test_a_node_recovers_from_running_out_of_memory(tmp_path: Path) -> None:
     async with _node(tmp_path) as (port, resp, pid):
         pages = int(Path(f"/proc/{pid}/statm").read_text().split()[0])  # noqa: ASYNC240

@@ -183,6 +183,7 @@ async def test_voter_that_lost_its_disk_fails_until_it_is_replaced(members: Node
     await members.wait_for(1, lambda status: status.voters == (0, 1, 2) and not status.failure)
 
 
+@pytest.mark.slow
 async def test_last_survivor_forms_a_new_cluster_that_others_can_join(
     members: NodeProcesses,
 ) -> None:

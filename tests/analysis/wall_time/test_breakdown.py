@@ -96,6 +96,7 @@ def program(tmp_path_factory: pytest.TempPathFactory) -> RecordedProgram:
     return RecordedProgram(target.pid, processes, breakdown)
 
 
+@pytest.mark.slow
 def test_slices_add_up_to_the_lifetime_of_all_threads(program: RecordedProgram) -> None:
     intervals = [interval for process in program.processes for interval in process.intervals]
     lifetime = sum(interval.thread_count * interval.interval for interval in intervals)

@@ -74,6 +74,7 @@ def test_slower_than_allowed_fails(tmp_path: Path, capfd: Capture) -> None:
     assert "hostname there, now here" in capfd.readouterr().err
 
 
+@pytest.mark.slow
 @needs_perf
 def test_profile_saves_a_recording_and_a_flamegraph(tmp_path: Path) -> None:
     result = bench("skiplist.get", "--profile", tmp_path, *QUICK)

@@ -47,6 +47,7 @@ def test_generated_perf_script_text_is_valid_and_deterministic() -> None:
     assert make_text(50, 10) == make_text(50, 10)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["cluster.write.8", "cluster.read.64"])
 def test_cluster_benchmarks_leave_no_process_behind(name: str) -> None:
     command = [sys.executable, "-c", RUN_ONE, name]

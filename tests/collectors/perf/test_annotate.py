@@ -124,6 +124,7 @@ def function_of(program: Path, symbol: str) -> Frame:
     return Frame(symbol, program.name, FrameKind.NATIVE, str(program.with_suffix(".c")))
 
 
+@pytest.mark.slow
 @pytest.mark.live
 async def test_the_hot_line_of_a_real_program_is_found(program: Path) -> None:
     before_all = temporary_recordings()

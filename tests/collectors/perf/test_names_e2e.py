@@ -119,6 +119,7 @@ async def test_a_stripped_c_program_is_reported_with_a_fix(tmp_path: Path) -> No
     assert 50 < profile.stats.copied_bytes / profile.stats.samples < 2000
 
 
+@pytest.mark.slow
 @needs_tool("node")
 @pytest.mark.parametrize("named", [True, False])
 async def test_jit_functions_need_a_perf_map_and_kvtop_says_so(named: bool, tmp_path: Path) -> None:

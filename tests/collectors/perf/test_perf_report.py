@@ -20,7 +20,7 @@ from kvtop.model.profile.stacks import StackTable
 from tests.collectors.helpers import compiled
 from tests.environment import needs_perf, needs_tool
 
-pytestmark = [pytest.mark.live, needs_perf, needs_tool("g++")]
+pytestmark = [pytest.mark.live, pytest.mark.slow, needs_perf, needs_tool("g++")]
 Name = tuple[str, str]
 # "70.09%  split  [.] heavy" of perf report -F overhead,dso,sym
 LINE = re.compile(r"^\s*(?P<share>[\d.]+)%\s+(?P<dso>\S.*?)\s+\[[.k]\]\s(?P<symbol>.*?)\s*$")

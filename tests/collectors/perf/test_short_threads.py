@@ -92,6 +92,7 @@ def test_records_of_other_processes_are_dropped() -> None:
     assert not ProcessTreeFilter([1 << 30]).forget_ended()
 
 
+@pytest.mark.slow
 @pytest.mark.live
 @needs_perf
 @needs(ALL_CPUS)

@@ -300,6 +300,7 @@ def test_tls_to_a_plain_port_is_an_error(url: str, tmp_path: Path) -> None:
     assert "only for TLS" in first_error(url.replace("clickhouse:", "clickhouses:"), tmp_path)
 
 
+@pytest.mark.slow
 @needs_tool("openssl")
 @pytest.mark.usefixtures("cluster")
 def test_a_single_server_with_tls_needs_a_trusted_certificate(tmp_path: Path) -> None:

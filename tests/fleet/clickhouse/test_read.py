@@ -207,6 +207,7 @@ def diff(before: str, after: str, *options: str) -> int:
     return main(["diff", before, after, *options])
 
 
+@pytest.mark.slow
 def test_diff_finds_the_function_in_which_one_host_differs(url: str) -> None:
     push(f"{url}&host=web1", busy_host(MOSTLY_RENDER, hertz=19))
     push(f"{url}&host=web2", busy_host(MOSTLY_PARSE))

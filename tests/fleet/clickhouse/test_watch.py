@@ -66,6 +66,7 @@ def has_data(url: str) -> bool:
         return False
 
 
+@pytest.mark.slow
 def test_a_session_is_pushed_with_its_incident(url: str, tmp_path: Path) -> None:
     """The synthetic run has a p99 of 27 ms every 18 seconds."""
     session = PlayedSession(config("--duration", "20"), make_state())

@@ -50,6 +50,7 @@ def sampled(request: pytest.FixtureRequest, classes: Path) -> Iterator[Sampled]:
         yield Sampled(jvm.process.pid, jvm.maps, tid, copies, blocked_tid, call)
 
 
+@pytest.mark.slow
 @settings(max_examples=25, deadline=None)
 @given(seed=st.integers(), share=st.sampled_from([0.003, 0.03, 0.3]), forges_tables=st.booleans())
 def test_forged_memory_and_stacks_raise_only_the_expected_errors(

@@ -90,6 +90,7 @@ def is_countable(python: str) -> bool:
     return version_of(python) in VERSIONS and not is_free_threaded(python)
 
 
+@pytest.mark.slow
 @with_every_python
 @pytest.mark.parametrize(
     ("statement", "name", "max_length"),
@@ -200,6 +201,7 @@ def test_a_built_in_type_has_its_name_although_that_is_not_in_ram() -> None:
     assert (found["name"], found["type"], found["item_type"]) == ("SESSIONS", "dict", "float")
 
 
+@pytest.mark.slow
 @settings(max_examples=10, deadline=None)
 @given(seed=st.integers(), share=st.sampled_from([0.003, 0.03, 0.3]))
 def test_forged_memory_gives_a_small_census(seed: int, share: float) -> None:

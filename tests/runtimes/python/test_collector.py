@@ -217,6 +217,7 @@ async def test_kvtops_own_launcher_is_not_sampled() -> None:
     assert samples.statuses == []
 
 
+@pytest.mark.slow
 async def test_shares_agree_with_the_cpu_time_used() -> None:
     code = BURN + "def long(): burn(0.007)\ndef short(): burn(0.003)\nwhile True: long(); short()"
 

@@ -66,6 +66,7 @@ def test_forged_memory_gives_bounded_stacks(pid: int, seed: int, share: float) -
         assert all(len(at.function + at.file) <= MAX_NAME_LENGTH + MAX_FILE_LENGTH for at in stack)
 
 
+@pytest.mark.slow
 @settings(max_examples=20, deadline=None)
 @given(seed=st.integers(), share=SHARES)
 def test_forged_coroutines_raise_no_error(pid: int, seed: int, share: float) -> None:

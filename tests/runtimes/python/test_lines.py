@@ -250,6 +250,7 @@ def program(tmp_path: Path) -> Iterator[tuple[Frame, int]]:
         yield managed_frame("serve", str(file)), process.pid
 
 
+@pytest.mark.slow
 @pytest.mark.live
 async def test_lines_get_their_shares_once_the_sampler_runs(
     run: Run, program: tuple[Frame, int]

@@ -204,6 +204,7 @@ async def test_owners_in_a_container_have_the_ids_of_the_host() -> None:
         assert {holder.waiter, holder.tid} == set(threads_of(holder.pid)) - {holder.pid}
 
 
+@pytest.mark.slow
 @pytest.mark.live
 async def test_forged_memory_raises_only_the_expected_error() -> None:
     with started(sys.executable, OWNED["while it waits for an event"]) as (pid, tids):

@@ -120,6 +120,7 @@ ROLES = pytest.mark.parametrize(
 )
 
 
+@pytest.mark.slow
 @ROLES
 async def test_kill_and_restart(cluster: Observer, role: str, consequence: str) -> None:
     node = cluster.pick(role)
@@ -132,6 +133,7 @@ async def test_kill_and_restart(cluster: Observer, role: str, consequence: str) 
     await cluster.wait_for_catch_up(node)
 
 
+@pytest.mark.slow
 @ROLES
 async def test_pause_and_resume(cluster: Observer, role: str, consequence: str) -> None:
     node = cluster.pick(role)
@@ -144,6 +146,7 @@ async def test_pause_and_resume(cluster: Observer, role: str, consequence: str) 
     assert "paused" not in cluster.headline()
 
 
+@pytest.mark.slow
 @ROLES
 async def test_partition_and_heal(cluster: Observer, role: str, consequence: str) -> None:
     node = cluster.pick(role)
@@ -166,14 +169,21 @@ async def test_partition_and_heal(cluster: Observer, role: str, consequence: str
     assert cluster.marker_texts(MarkerKind.HEAL) == [f"{node} reconnected"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("role", ["Leader", "Follower"])
 async def test_slow_disk_and_restore(cluster: Observer, role: str) -> None:
     node = cluster.pick(role)
 
     cluster.session.inject(SlowDisk(node))
     await cluster.wait_for_headline(rf"{role} {node} has a slow disk: fdatasync takes about \d+ ms")
-    (problem,) = (problem for problem in cluster.health.problems if problem.injected)
-    assert (problem.fdatasync_seconds or 0) >= cluster.status(node).disk_delay == SLOW_DISK_DELAY
+
+    def measured_seconds() -> float:
+        (problem,) = (problem for problem in cluster.health.problems if problem.injected)
+        return problem.fdatasync_seconds or 0
+
+    # The first mean can include a sync from before the fault.
+    await cluster.wait(lambda: measured_seconds() >= SLOW_DISK_DELAY)
+    assert cluster.status(node).disk_delay == SLOW_DISK_DELAY
 
     cluster.session.inject(RestoreDisk(node))
     await cluster.wait_for_catch_up(node)
@@ -197,6 +207,7 @@ async def test_a_restart_right_after_a_kill(cluster: Observer) -> None:
     await cluster.wait_for_headline(f"Follower {node} restarted.*")
 
 
+@pytest.mark.slow
 async def test_restarting_a_node_removes_its_injected_faults(cluster: Observer) -> None:
     node = cluster.pick("follower")
     cluster.session.inject(Partition(node))
@@ -209,6 +220,7 @@ async def test_restarting_a_node_removes_its_injected_faults(cluster: Observer) 
     assert (cluster.status(node).partitioned, cluster.status(node).disk_delay) == (False, 0.0)
 
 
+@pytest.mark.slow
 async def test_an_outage_shows_no_quorum_and_ends_without_a_burst(cluster: Observer) -> None:
     first = cluster.pick("leader")
     cluster.session.inject(Kill(first))
@@ -234,6 +246,7 @@ async def test_an_outage_shows_no_quorum_and_ends_without_a_burst(cluster: Obser
     assert last.total_operations - outage_end.total_operations <= allowed
 
 
+@pytest.mark.slow
 async def test_the_load_changes_without_restarting_the_clients(cluster: Observer) -> None:
     pids = {label: target.pid for label, target in cluster.state.targets.items()}
 
@@ -248,6 +261,7 @@ async def test_the_load_changes_without_restarting_the_clients(cluster: Observer
     assert cluster.marker_texts(MarkerKind.LOAD) == [f"load {load:,} ops/s"]
 
 
+@pytest.mark.alone  # On a crowded machine, it is not healthy.
 async def test_a_healthy_cluster_is_summarized(cluster: Observer) -> None:
 
     def summary() -> str:
@@ -257,6 +271,7 @@ async def test_a_healthy_cluster_is_summarized(cluster: Observer) -> None:
     await cluster.wait(lambda: summary().startswith(f"Healthy: {RATE} ops/s"))
 
 
+@pytest.mark.slow
 @needs_tool("etcd")
 async def test_etcd_reports_a_killed_leader() -> None:
     async with running_cluster("--cluster", "etcd") as cluster:
@@ -267,6 +282,7 @@ async def test_etcd_reports_a_killed_leader() -> None:
         await cluster.wait_for_headline(f"Leader {leader} killed; {APPROXIMATELY_ELECTED}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "symptom"),
     [
@@ -296,6 +312,7 @@ async def test_endpoints_reveal_a_fault_by_measurement_alone(
         await outside.wait_for_headline(f"(The follower|Follower) {node} {symptom}")
 
 
+@pytest.mark.slow
 async def test_endpoints_name_the_python_functions_of_local_nodes(cluster: Observer) -> None:
     session = cluster.session
     assert isinstance(session, ClusterSession) and session._cluster is not None

@@ -53,6 +53,7 @@ async def test_a_joining_node_tolerates_late_messages_for_its_predecessor_only_b
     await node.stop()
 
 
+@pytest.mark.slow
 @pytest.mark.live
 async def test_old_members_cannot_interfere_with_a_forced_new_cluster(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]

@@ -26,6 +26,7 @@ async def test_pending_writes_are_limited_in_bytes(node: Node) -> None:
     assert [Result.FromString(result).status for result in results] == [OVERLOADED]
 
 
+@pytest.mark.slow
 @pytest.mark.live
 async def test_a_leader_with_a_hung_disk_transfers_leadership(nodes: list[Node]) -> None:
     leader = await leader_of(nodes)

@@ -64,6 +64,7 @@ _SCENARIOS = {
 *_EASIER, _HARDEST = _SCENARIOS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", [*(pytest.param(name, marks=pytest.mark.live) for name in _EASIER), _HARDEST]
 )
