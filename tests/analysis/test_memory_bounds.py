@@ -111,6 +111,7 @@ def test_a_run_that_has_ended_is_not_counted_as_retained() -> None:
     assert timeline() is None
 
 
+@pytest.mark.live
 def test_no_more_objects_are_retained_after_thirty_minutes_than_after_twelve(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

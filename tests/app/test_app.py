@@ -64,8 +64,6 @@ from tests.factories.run import START, filled, make_state
 from tests.widgets import golden
 from tests.widgets.conftest import _utc as _utc
 
-pytestmark = pytest.mark.live
-
 SIZE = (120, 40)
 SIZES = [(80, 24), (120, 40), (200, 50)]
 
@@ -78,6 +76,7 @@ def run(tmp_path: Path) -> Run:
 # Common tasks, using only the keys that the footer shows
 
 
+@pytest.mark.live
 async def test_enter_leads_from_the_diagnosis_to_the_hot_line_and_its_callers(
     tmp_path: Path, pid: int
 ) -> None:
@@ -109,6 +108,7 @@ async def test_enter_leads_from_the_diagnosis_to_the_hot_line_and_its_callers(
         assert run.app.screen is run.app.shown.dashboard
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(
     ("channel", "size"), [(KernelState.MUTEX, (80, 24)), (KernelState.SYNC, (200, 50))]
 )
@@ -140,6 +140,7 @@ async def test_the_source_of_a_blocked_function_shows_wall_time_per_line(
         assert re.search(r"▶ +90.0% +9000 +9 +text = ''", text)
 
 
+@pytest.mark.live
 async def test_private_source_is_shown_after_the_function_stops_running(
     tmp_path: Path, pid: int
 ) -> None:
@@ -154,6 +155,7 @@ async def test_private_source_is_shown_after_the_function_stops_running(
     assert "def build():" in listing.files[0].lines
 
 
+@pytest.mark.live
 async def test_r_shows_what_the_slowest_requests_waited_for(run: Run) -> None:
     async with run.app.run_test(size=SIZE) as run.pilot:
         text = await run.press("r")
@@ -164,6 +166,7 @@ async def test_r_shows_what_the_slowest_requests_waited_for(run: Run) -> None:
         assert "Slowest requests" in await run.press("escape")
 
 
+@pytest.mark.live
 async def test_r_leads_with_the_cause_that_the_dashboard_names(run: Run) -> None:
     healthy = run.session.diagnosis(run.app.shown.scope)
     assert healthy.summary is not None
@@ -175,6 +178,7 @@ async def test_r_leads_with_the_cause_that_the_dashboard_names(run: Run) -> None
         assert cause.headline in await run.press("r")
 
 
+@pytest.mark.live
 async def test_the_waterfall_gives_way_to_the_table_when_no_request_is_left(run: Run) -> None:
     async with run.app.run_test(size=SIZE) as run.pilot:
         await run.press("r", "enter")
@@ -189,6 +193,7 @@ async def test_the_waterfall_gives_way_to_the_table_when_no_request_is_left(run:
         assert run.app.screen is run.app.shown.dashboard
 
 
+@pytest.mark.live
 async def test_the_requests_screen_repeats_the_diagnosis_of_the_dashboard(tmp_path: Path) -> None:
     state = filled(has_cluster=False)
     state.apply(CollectorStatus(state.newest, REQUEST_TRACER, Health.UNAVAILABLE, "No BPF."))
@@ -203,6 +208,7 @@ async def test_the_requests_screen_repeats_the_diagnosis_of_the_dashboard(tmp_pa
         assert finding.headline in text and "Press w to see" in text
 
 
+@pytest.mark.live
 async def test_a_time_selected_on_the_timeline_applies_to_every_screen(run: Run) -> None:
     state = run.session.state
     # The window around this marker ends after the newest sample.
@@ -230,6 +236,7 @@ async def test_a_time_selected_on_the_timeline_applies_to_every_screen(run: Run)
         assert run.app.shown.scope.range is None
 
 
+@pytest.mark.live
 async def test_a_digit_on_the_timeline_jumps_back_that_many_minutes(tmp_path: Path) -> None:
     run = Run(tmp_path, state=filled(300))
     async with run.app.run_test(size=(80, 24)) as run.pilot:
@@ -264,6 +271,7 @@ async def test_s_saves_the_displayed_flamegraph_as_svg(
 # Keys
 
 
+@pytest.mark.live
 @pytest.mark.slow
 async def test_a_key_opens_its_screen_from_any_other_screen(run: Run) -> None:
     screens = {
@@ -296,6 +304,7 @@ def classes_with_keys() -> Iterator[type[HasKeys]]:
             yield cls
 
 
+@pytest.mark.live
 def test_a_letter_means_the_same_everywhere() -> None:
     meanings: dict[str, set[str]] = {}
     for cls in classes_with_keys():
@@ -309,10 +318,12 @@ def test_a_letter_means_the_same_everywhere() -> None:
     assert {name for name, texts in meanings.items() if len(texts) > 1} <= {"g", "d", "n", "v"}
 
 
+@pytest.mark.live
 def test_every_global_key_has_a_footer_label_and_a_help_text() -> None:
     assert all(key.footer and key.text for key in KEYS)
 
 
+@pytest.mark.live
 async def test_the_run_queue_view_needs_no_collector(run: Run) -> None:
     end = run.app.shown.state.newest
     times = end - 1, end, 1.0
@@ -325,6 +336,7 @@ async def test_the_run_queue_view_needs_no_collector(run: Run) -> None:
         assert run.session.collectors.tools == []
 
 
+@pytest.mark.live
 async def test_the_command_list_finds_and_runs_a_command(run: Run) -> None:
     async with run.app.run_test(size=SIZE) as run.pilot:
         text = await run.press("question_mark")
@@ -338,6 +350,7 @@ async def test_the_command_list_finds_and_runs_a_command(run: Run) -> None:
         assert run.session.collectors.tools == [TraceView.LOCKS, None]
 
 
+@pytest.mark.live
 def test_every_key_is_bound_to_an_existing_action() -> None:
     """Textual silently ignores an unknown action, and no type checker reads action strings."""
     for cls in classes_with_keys():
@@ -347,6 +360,7 @@ def test_every_key_is_bound_to_an_existing_action() -> None:
                 assert callable(getattr(KvtopApp if owner else cls, f"action_{name}")), action
 
 
+@pytest.mark.live
 async def test_every_global_action_has_a_visible_effect(run: Run) -> None:
     run.session.collectors.refusal = "This target has no tasks."
     async with run.app.run_test(size=SIZE) as run.pilot:
@@ -361,6 +375,7 @@ async def test_every_global_action_has_a_visible_effect(run: Run) -> None:
                     await run.press("escape")
 
 
+@pytest.mark.live
 async def test_screens_ignore_new_data_while_paused(run: Run) -> None:
     async with run.app.run_test(size=SIZE) as run.pilot:
         before = (await run.press("space")).replace("PAUSED", "")
@@ -377,6 +392,7 @@ async def test_screens_ignore_new_data_while_paused(run: Run) -> None:
         assert run.app.shown.scope.range is None and "PAUSED" not in await run.text()
 
 
+@pytest.mark.live
 async def test_pausing_changes_nothing_but_the_footer(run: Run) -> None:
     async with run.app.run_test(size=SIZE) as run.pilot:
         *before, _ = (await run.text()).splitlines()
@@ -390,11 +406,13 @@ async def test_pausing_changes_nothing_but_the_footer(run: Run) -> None:
     assert [line.split()[2] for line in changed] == ["Flamegraph"], "it is no longer live"
 
 
+@pytest.mark.live
 async def test_a_fault_key_ends_a_pause(run: Run) -> None:
     async with run.app.run_test(size=SIZE) as run.pilot:
         assert "PAUSED" not in await run.press("space", "x")
 
 
+@pytest.mark.live
 async def test_a_change_hurries_the_collectors_once(run: Run) -> None:
     state, collectors = run.session.state, run.session.collectors
     async with run.app.run_test(size=SIZE) as run.pilot:
@@ -408,6 +426,7 @@ async def test_a_change_hurries_the_collectors_once(run: Run) -> None:
     assert collectors.hurried == before + 1
 
 
+@pytest.mark.live
 async def test_the_header_of_a_small_terminal_says_since_when(run: Run) -> None:
     state = run.session.state
     state.apply(Marker(state.newest - 5.5, MarkerKind.HOTSPOT_REMOVED, "hotspot removed", "node0"))
@@ -415,6 +434,7 @@ async def test_the_header_of_a_small_terminal_says_since_when(run: Run) -> None:
         assert "last 5 s, since the hotspot ended" in (await run.text()).splitlines()[0]
 
 
+@pytest.mark.live
 async def test_the_panes_cover_all_of_a_finished_command(tmp_path: Path) -> None:
     state = filled(has_cluster=False)
     run = Run(tmp_path, "--attach", "1", state=state)
@@ -427,6 +447,7 @@ async def test_the_panes_cover_all_of_a_finished_command(tmp_path: Path) -> None
     assert f"{len(state.perf):,} samples" in text
 
 
+@pytest.mark.live
 async def test_a_longer_window_reaches_across_the_last_change(run: Run) -> None:
     state = run.session.state
     state.apply(Marker(state.newest - 5.5, MarkerKind.HOTSPOT, "node0 hotspot planted", "node0"))
@@ -438,6 +459,7 @@ async def test_a_longer_window_reaches_across_the_last_change(run: Run) -> None:
         assert "since the hotspot" not in await run.text()
 
 
+@pytest.mark.live
 async def test_a_narrow_footer_says_how_to_quit_while_recording(run: Run) -> None:
     async with run.app.run_test(size=(80, 24)) as run.pilot:
         footer = (await run.press("R")).splitlines()[-1]
@@ -445,6 +467,7 @@ async def test_a_narrow_footer_says_how_to_quit_while_recording(run: Run) -> Non
         assert "? help  q quit" in footer and "REC" in footer
 
 
+@pytest.mark.live
 async def test_a_recording_includes_the_samples_from_before_it_started(run: Run) -> None:
     async with run.app.run_test(size=SIZE) as run.pilot:
         assert "REC" in await run.press("R")
@@ -466,6 +489,7 @@ async def test_capital_s_saves_perf_data_and_the_files_derived_from_it(run: Run)
 # Quitting
 
 
+@pytest.mark.live
 @pytest.mark.parametrize("yes", ["y", "q"])
 async def test_quitting_needs_confirmation_if_it_terminates_a_command(run: Run, yes: str) -> None:
     run.session.config = dataclasses.replace(run.session.config, command=("python3", "app.py"))
@@ -479,6 +503,7 @@ async def test_quitting_needs_confirmation_if_it_terminates_a_command(run: Run, 
         assert run.app.return_code == 0
 
 
+@pytest.mark.live
 async def test_quitting_needs_no_confirmation_without_a_command(run: Run) -> None:
     async with run.app.run_test(size=SIZE) as run.pilot:
         await run.pilot.press("f", "q")
@@ -489,6 +514,7 @@ async def test_quitting_needs_no_confirmation_without_a_command(run: Run) -> Non
 # Screens
 
 
+@pytest.mark.live
 async def test_selecting_a_node_filters_all_screens_until_escape(run: Run) -> None:
     app = run.app
     async with app.run_test(size=SIZE) as run.pilot:
@@ -531,6 +557,7 @@ async def test_the_flamegraph_can_be_grouped_by_process(run: Run) -> None:
         assert "by process" in text and all(f"node{n}" in text for n in range(3))
 
 
+@pytest.mark.live
 async def test_d_steps_through_comparisons_and_escape_ends_them(run: Run) -> None:
     async with run.app.run_test(size=SIZE) as run.pilot:
         await run.press("f", "b")
@@ -541,6 +568,7 @@ async def test_d_steps_through_comparisons_and_escape_ends_them(run: Run) -> Non
         assert "Flamegraph · CPU" in text and isinstance(run.app.screen, FlamegraphScreen)
 
 
+@pytest.mark.live
 async def test_a_baseline_includes_the_stacks_of_the_runtime_sampler(run: Run) -> None:
     state = run.session.state
     table = state.table
@@ -556,6 +584,7 @@ async def test_a_baseline_includes_the_stacks_of_the_runtime_sampler(run: Run) -
         assert python in run.app.shown.baseline.side.counts
 
 
+@pytest.mark.live
 async def test_escape_clears_the_search_then_the_zoom_then_closes_the_screen(run: Run) -> None:
     async with run.app.run_test(size=SIZE) as run.pilot:
         assert "/Skip" in await run.press("slash", *"Skip", "enter")
@@ -575,6 +604,7 @@ async def test_escape_clears_the_search_then_the_zoom_then_closes_the_screen(run
         assert run.app.screen is run.app.shown.dashboard
 
 
+@pytest.mark.live
 async def test_next_event_switches_events_only_if_several_were_sampled(run: Run) -> None:
     state = run.session.state
     async with run.app.run_test(size=SIZE) as run.pilot:
@@ -587,6 +617,7 @@ async def test_next_event_switches_events_only_if_several_were_sampled(run: Run)
         assert "1 sample of page-faults" in await run.text()
 
 
+@pytest.mark.live
 @pytest.mark.parametrize("size", SIZES, ids=lambda size: f"{size[0]}x{size[1]}")
 @pytest.mark.parametrize(("key", "name"), [("f", "flamegraph"), ("t", "time"), ("r", "requests")])
 async def test_snapshot_of_a_screen(
@@ -600,6 +631,7 @@ async def test_snapshot_of_a_screen(
         assert text.splitlines()[-1].endswith("q quit") or size[0] == 200
 
 
+@pytest.mark.live
 async def test_a_tiny_terminal_shows_the_essentials_and_survives_resizing(run: Run) -> None:
     async with run.app.run_test(size=(40, 10)) as run.pilot:
         text = await run.text()
@@ -611,6 +643,7 @@ async def test_a_tiny_terminal_shows_the_essentials_and_survives_resizing(run: R
             assert "append_entries" in await run.text()
 
 
+@pytest.mark.live
 async def test_the_last_metrics_stay_on_screen_after_the_target_exits(tmp_path: Path) -> None:
     state = filled(has_cluster=False)
     run = Run(tmp_path, "--attach", "1", state=state)
@@ -625,6 +658,7 @@ async def test_the_last_metrics_stay_on_screen_after_the_target_exits(tmp_path: 
             assert "append_entries" in text
 
 
+@pytest.mark.live
 async def test_the_application_exits_after_the_duration(tmp_path: Path) -> None:
     run = Run(tmp_path, "--duration", "0.1", state=make_state())
     async with run.app.run_test(size=SIZE) as run.pilot:
@@ -636,6 +670,7 @@ async def test_the_application_exits_after_the_duration(tmp_path: Path) -> None:
     assert run.app.return_code == 0
 
 
+@pytest.mark.live
 def test_only_the_dashboard_is_imported_at_start_up() -> None:
     code = "import sys, kvtop.app.app; print(*sys.modules)"
     result = subprocess.run(
@@ -646,6 +681,7 @@ def test_only_the_dashboard_is_imported_at_start_up() -> None:
     assert not {f"kvtop.app.screens.{name}" for name in SCREENS.values()} & set(loaded)
 
 
+@pytest.mark.live
 async def test_every_screen_opens_before_there_is_any_data(tmp_path: Path) -> None:
     state = make_state(has_cluster=False)
     state.apply(MachineActivity(START, 1.0, 0.1, 2))

@@ -38,8 +38,6 @@ from tests.widgets import golden
 from tests.widgets.conftest import _utc as _utc
 from tests.widgets.render import screen_text, widget_text
 
-pytestmark = pytest.mark.live
-
 SIZE = (120, 40)
 SIZES = [(80, 24), (120, 40), (200, 50)]
 PANES = [
@@ -114,6 +112,7 @@ async def test_a_target_without_requests_charts_cpu_and_memory(service: Run) -> 
         assert re.search(r"2 CPU.*3 Memory", await service.text())
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(("key", "title"), PANES)
 async def test_a_number_maximizes_its_pane(cluster: Run, key: str, title: str) -> None:
     async with cluster.app.run_test(size=(80, 24)) as cluster.pilot:
@@ -146,6 +145,7 @@ def plot_and_axis(chart: Widget) -> tuple[str, str]:
     return lowest[8:-2], axis
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(("seconds", "length"), [(6.5, "-6 s"), (35.5, "-35 s"), (150, "-2 min")])
 async def test_the_time_axis_grows_with_the_run(
     tmp_path: Path, seconds: float, length: str
@@ -218,6 +218,7 @@ async def test_a_paused_node_has_no_cpu_usage(cluster: Run) -> None:
     assert not re.search("[%▁-█]", row)
 
 
+@pytest.mark.live
 @pytest.mark.parametrize("name", ["trace", "lock", "mem", "sched", "annotate"])
 async def test_the_help_knows_the_commands_of_perf(cluster: Run, name: str) -> None:
     async with cluster.app.run_test(size=SIZE):
@@ -286,6 +287,7 @@ async def test_perf_top_names_the_call_with_most_of_the_self_time(
     assert ("reply → write" in await perf_top_of(scenario, tmp_path, SIZE)) is expected
 
 
+@pytest.mark.live
 async def test_enter_opens_the_source_of_the_hottest_function(cluster: Run) -> None:
     async with cluster.app.run_test(size=SIZE) as cluster.pilot:
         await cluster.press("4", "enter")
@@ -295,6 +297,7 @@ async def test_enter_opens_the_source_of_the_hottest_function(cluster: Run) -> N
         assert cluster.app.screen.frame == hottest.frame
 
 
+@pytest.mark.live
 async def test_the_function_screen_shows_the_self_time_of_perf_top(cluster: Run) -> None:
     async with cluster.app.run_test(size=SIZE) as cluster.pilot:
         await cluster.text()
@@ -361,6 +364,7 @@ async def test_one_key_injects_a_fault_into_the_leader(cluster: Run, key: str, f
     assert cluster.session.faults == [f"{fault} node1"]
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(
     ("key", "effect", "hint", "undo"),
     [
@@ -400,6 +404,7 @@ async def test_readonly_does_not_plant_a_hotspot(tmp_path: Path) -> None:
     assert not run.session.faults
 
 
+@pytest.mark.live
 @pytest.mark.parametrize("size", [(50, 16), *SIZES], ids=size_id)
 async def test_a_pane_has_the_same_number_at_every_size(
     cluster: Run, size: tuple[int, int]
@@ -439,6 +444,7 @@ async def test_the_cursor_stays_on_a_node_that_the_user_selected(cluster: Run) -
         assert "node2:  x kill" in await cluster.text()
 
 
+@pytest.mark.live
 @pytest.mark.parametrize("pane", [key for key, _ in PANES])
 async def test_the_fault_keys_work_in_every_pane(cluster: Run, pane: str) -> None:
     async with cluster.app.run_test(size=(80, 24)) as cluster.pilot:
@@ -448,6 +454,7 @@ async def test_the_fault_keys_work_in_every_pane(cluster: Run, pane: str) -> Non
     assert cluster.session.faults == [f"{fault} node1" for fault in faults]
 
 
+@pytest.mark.live
 async def test_n_selects_the_next_match_while_the_flamegraph_is_searched(cluster: Run) -> None:
     async with cluster.app.run_test(size=SIZE) as cluster.pilot:
         await cluster.press("6", "slash", *"flush", "enter")
@@ -501,6 +508,7 @@ async def test_the_suggestion_takes_no_row_from_the_outline(tmp_path: Path) -> N
     assert "└ AppendEntries and its reply" in text
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(
     ("node", "advice"),
     [
@@ -518,6 +526,7 @@ async def test_the_advice_to_restart_a_node_names_its_key(
         assert advice in await cluster.text()
 
 
+@pytest.mark.live
 async def test_enter_opens_the_finding_of_a_cluster(cluster: Run) -> None:
     shown = cluster.app.shown
     hottest = cluster.session.cpu_functions(shown.scope).functions[0]
@@ -529,6 +538,7 @@ async def test_enter_opens_the_finding_of_a_cluster(cluster: Run) -> None:
         assert isinstance(cluster.app.screen, FunctionScreen) and shown.label is None
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(("answer", "faults"), [("enter", []), ("y", ["kill node1"])])
 async def test_a_cluster_with_the_users_data_needs_a_confirmation(
     tmp_path: Path, answer: str, faults: list[str]

@@ -16,8 +16,6 @@ from tests.diagnosis.scenario import Scenario, cpu_bound
 from tests.diagnosis.stacks import app, package
 from tests.widgets.render import widget_text
 
-pytestmark = pytest.mark.live
-
 SMALL, LARGE = (80, 24), (200, 50)
 
 
@@ -79,6 +77,7 @@ async def test_the_rest_is_not_shown_in_place_of_a_smaller_row(tmp_path: Path) -
         assert rows_of(run)[-2:] == ["13%  │ └ tax (shop.py:20)", "20%  └ audit (shop.py:40)"]
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(
     ("keys", "function"),
     [
@@ -98,11 +97,13 @@ async def test_enter_opens_the_function_of_the_selected_row(
         assert text.startswith(f"╭ {function} ")
 
 
+@pytest.mark.live
 async def test_enter_opens_the_headlines_function_even_if_rows_do_not_fit(tmp_path: Path) -> None:
     async with dashboard(shop(), tmp_path, SMALL) as run:
         assert (await run.press("enter")).startswith("╭ price ")
 
 
+@pytest.mark.live
 async def test_the_cursor_stays_on_its_function_when_the_rows_change_places(tmp_path: Path) -> None:
     scenario = shop()
     async with dashboard(scenario, tmp_path, LARGE) as run:
@@ -114,6 +115,7 @@ async def test_the_cursor_stays_on_its_function_when_the_rows_change_places(tmp_
         assert (await run.press("enter")).startswith("╭ audit ")
 
 
+@pytest.mark.live
 async def test_enter_right_after_maximizing_opens_the_function(tmp_path: Path) -> None:
     async with dashboard(shop(), tmp_path, SMALL) as run:
         screen = run.app.shown.dashboard
@@ -123,6 +125,7 @@ async def test_enter_right_after_maximizing_opens_the_function(tmp_path: Path) -
         assert (await run.text()).startswith("╭ price ")
 
 
+@pytest.mark.live
 async def test_enter_on_the_headline_of_a_whole_outline_opens_its_function(tmp_path: Path) -> None:
     async with dashboard(shop(), tmp_path, LARGE) as run:
         assert (await run.press("enter")).startswith("╭ price ")
@@ -135,6 +138,7 @@ async def test_a_finding_about_a_function_without_source_offers_its_callers(tmp_
         assert "enter callers" in pane_text(run)
 
 
+@pytest.mark.live
 async def test_the_headline_takes_over_from_a_selected_row_that_no_longer_fits(
     tmp_path: Path,
 ) -> None:

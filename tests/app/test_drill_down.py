@@ -6,15 +6,11 @@ import asyncio
 import threading
 from pathlib import Path
 
-import pytest
-
 from kvtop.app.screens.flamegraph import FlamegraphScreen
 from kvtop.model.profile.frames import Frame, FrameKind
 from tests.app.run import Run
 from tests.factories.run import filled, make_state
 from tests.factories.session import FakeSession
-
-pytestmark = pytest.mark.live
 
 
 async def test_escape_while_a_run_starts_ends_that_one_and_not_the_shown_one(

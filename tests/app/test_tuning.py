@@ -13,8 +13,6 @@ from kvtop.workload.tuning import OFF, Tuning
 from tests.app.run import Run
 from tests.factories.session import config
 
-pytestmark = pytest.mark.live
-
 SIZE = 80, 24
 
 

@@ -14,8 +14,6 @@ from tests.app.run import Run
 from tests.factories.store_metrics import report_logins, slow_cluster
 from tests.factories.watched_cluster import Watched
 
-pytestmark = pytest.mark.live
-
 SIZES = [(80, 24), (120, 40)]
 
 

@@ -9,6 +9,7 @@ import gzip
 from collections import Counter
 from typing import Any
 
+import pytest
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory, unknown_fields
 from hypothesis import given
 from hypothesis import strategies as st
@@ -88,6 +89,7 @@ def paths(profile: Any) -> Counter[tuple[str, ...]]:
     return weights
 
 
+@pytest.mark.live
 @given(STACKS, STACKS, st.integers(0, 2**62))
 def test_all_stacks_are_written_with_their_weight_and_group(
     ungrouped: Stacks, grouped: Stacks, large_weight: int

@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping, Sequence
 
+import pytest
+
 from kvtop.model.events import Holder, KernelState, OnFutex, WaitHolders
 from kvtop.model.profile.frames import TRUNCATED_FRAME, Frame, make_frame
 from kvtop.model.profile.ring import SampleFilter
@@ -102,6 +104,7 @@ def test_json_follows_its_schema_and_has_every_frame_and_holder() -> None:
     assert waiter["members"][0]["holder_tid"] == PID + 1
 
 
+@pytest.mark.live
 def test_the_text_is_printable_and_bounded() -> None:
     hostile = [app(f"\x1b[2J{depth}{'x' * 500}") for depth in range(100)]
     others = [(KernelState.FUTEX, (app(f"work{n}"), POOL[1][1])) for n in range(150)]

@@ -185,6 +185,7 @@ def test_each_role_has_a_table_of_hot_functions(report: Report) -> None:
     assert table(report, "more-functions", f"clients: {clients:,} samples")
 
 
+@pytest.mark.live
 def test_findings_equal_those_of_the_live_ui(report: Report, tmp_path: Path) -> None:
     state = make_state(has_cluster=False)
     events = list(play(state, START, START + 30))
@@ -326,6 +327,7 @@ def test_a_program_that_never_ran_gets_no_charts_or_tables_of_zeros() -> None:
     assert isinstance(usage, Table) and "Peak RSS" in headings(usage)
 
 
+@pytest.mark.live
 def test_a_column_of_dashes_is_left_out() -> None:
     assert "Downtime" not in headings(table(corpus_report("demo"), "target", "Nodes"))
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -79,6 +80,7 @@ def overview_of(state: RunState) -> ThreadOverview:
     return ThreadOverview(state, ALL_SAMPLES, SourceLocator(state))
 
 
+@pytest.mark.live
 @given(st.lists(events, min_size=2, max_size=6))
 def test_every_view_survives(forged: list[Event]) -> None:
     run = CommandRun("./shop").runs(0.5, app("load")).waits(3.5, KernelState.UNOBSERVED)

@@ -47,6 +47,7 @@ def opened_in(source: str) -> Iterator[str]:
             yield file
 
 
+@pytest.mark.live
 def test_no_collector_opens_a_targets_file_by_itself() -> None:
     opened = {
         (str(module.relative_to(COLLECTORS)), file)

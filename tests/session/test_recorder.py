@@ -66,6 +66,7 @@ def advance(state: RunState, start: float, end: float) -> None:
         state.apply(event)
 
 
+@pytest.mark.live
 async def test_a_recording_from_the_start_restores_the_same_state(tmp_path: Path) -> None:
     """The state derives election markers itself, so they must not be duplicated by a replay."""
     state = make_state()
@@ -88,6 +89,7 @@ async def test_a_recording_from_the_start_restores_the_same_state(tmp_path: Path
     assert recorder.current is None
 
 
+@pytest.mark.live
 async def test_a_late_recording_has_the_history_and_each_new_event_once(tmp_path: Path) -> None:
     state = make_state()
     recorder = Recorder(state, config())
@@ -103,6 +105,7 @@ async def test_a_late_recording_has_the_history_and_each_new_event_once(tmp_path
     assert_same_state(Recording.open(tmp_path / "a.kvtop").load_state(), state)
 
 
+@pytest.mark.live
 async def test_history_keeps_the_targets_and_nodes_after_their_events_expire(
     tmp_path: Path,
 ) -> None:

@@ -98,7 +98,6 @@ def test_a_process_with_coroutines_is_not_taken_for_go() -> None:
     assert go_processes(with_goroutines(Scenario(), ("handle", "sleep")).state) == {}
 
 
-@pytest.mark.live
 @pytest.mark.parametrize(
     ("served", "other"),
     [
@@ -121,12 +120,10 @@ def test_a_sleeping_goroutine_does_not_wait_for_another_request(
     assert not stage.work.behind
 
 
-@pytest.mark.live
 def test_a_call_belongs_to_the_only_request_in_progress() -> None:
     assert call_names(request(2, 5), call(3, 4, "own", **ELSEWHERE)) == ["own"]
 
 
-@pytest.mark.live
 def test_a_parent_that_has_been_answered_does_not_keep_a_call() -> None:
     earlier = request(1, 1.5)
     own = call(3, 4, "own", parent=earlier.id, **ELSEWHERE)
@@ -134,7 +131,6 @@ def test_a_parent_that_has_been_answered_does_not_keep_a_call() -> None:
     assert call_names(request(2, 5), earlier, own) == ["own"]
 
 
-@pytest.mark.live
 def test_calls_are_not_counted_if_one_may_be_another_requests() -> None:
     assert call_names(request(2, 5), request(2, 6, **ELSEWHERE), call(3, 4, **ELSEWHERE)) is None
 

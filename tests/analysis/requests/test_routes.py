@@ -92,6 +92,7 @@ def test_only_requests_that_the_collector_examines_count_as_long_polls(
     assert traffic_of(scenario).total.count == ordinary
 
 
+@pytest.mark.live
 def test_a_fast_route_does_not_change_the_calls_per_request_of_another() -> None:
     query = Calling(Hop("10.0.0.5:5432", 0, "SELECT ?"), seconds=0.001)
     scenario = serve(Scenario(), *[query] * 150, fast=1000)

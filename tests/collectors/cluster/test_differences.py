@@ -238,6 +238,7 @@ _LINES = st.one_of(
 )
 
 
+@pytest.mark.live
 @given(st.lists(st.tuples(st.lists(_LINES), st.booleans()), max_size=6))
 def test_whatever_the_pages_say_can_be_recorded(pages: list[tuple[list[str], bool]]) -> None:
     store = Store(2)

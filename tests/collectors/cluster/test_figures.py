@@ -141,6 +141,7 @@ _DOCUMENTS = st.recursive(
 )
 
 
+@pytest.mark.live
 @given(st.sampled_from(SHIPPED), _DOCUMENTS)
 def test_no_document_raises(store: str, document: object) -> None:
     figures(store, **dict.fromkeys(DESCRIPTIONS[store].pages, document))

@@ -231,6 +231,7 @@ def test_padding_leaves_no_trace_in_the_samples() -> None:
         assert parser.malformed == 0 and parser._unfinished == b""
 
 
+@pytest.mark.live
 def test_the_text_of_deep_stacks_is_not_kept() -> None:
     def text(stack: int) -> bytes:
         lines = "\n".join(

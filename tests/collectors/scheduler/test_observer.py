@@ -111,6 +111,7 @@ def test_an_argument_that_was_cut_off_is_left_out() -> None:
     assert decode_life_events(data) == (ThreadRename(0, TID, TID, "psql", "psql"),)
 
 
+@pytest.mark.live
 def test_after_the_burst_the_same_time_is_reported_in_fewer_intervals() -> None:
     observer = ThreadObserver(0)
 

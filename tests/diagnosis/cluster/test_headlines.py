@@ -167,6 +167,7 @@ def test_an_outage_is_forgotten_while_it_is_still_in_the_time_window() -> None:
     assert headline(cluster).startswith("Healthy")
 
 
+@pytest.mark.live
 def test_the_verdict_stays_the_same_while_latency_and_rate_are_noisy() -> None:
     cluster, noise = FakeCluster(), random.Random(1)
     diagnoser = Diagnoser(cluster.state)

@@ -155,6 +155,7 @@ def test_counters_continue_in_the_next_session() -> None:
     assert scrape.total(f"{REQUESTS}_count") == 2 * ITEMS.count
 
 
+@pytest.mark.live
 @settings(max_examples=20)  # Parsing the scrapes is slow.
 @given(
     st.lists(

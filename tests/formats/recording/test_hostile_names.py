@@ -36,6 +36,7 @@ def round_trip(frames: list[Frame], path: Path) -> list[Frame]:
     return list(map(recording.table.frame, recording.table.frames(batch.samples[0].stack)))
 
 
+@pytest.mark.live
 def test_a_deep_stack_of_long_repetitive_names_is_read_back(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -44,6 +44,7 @@ from tests.factories.recordings import (
 )
 
 
+@pytest.mark.live
 @pytest.mark.parametrize("event_class", EVENT_CLASSES, ids=lambda event_class: event_class.__name__)
 @given(data=st.data())
 @settings(max_examples=settings().max_examples // 4, suppress_health_check=[HealthCheck.too_slow])

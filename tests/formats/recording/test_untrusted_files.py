@@ -85,6 +85,7 @@ def test_header_with_an_invalid_field_is_rejected(
         Recording.open(path)
 
 
+@pytest.mark.live
 @given(lines=st.lists(crafted_lines, max_size=12))
 @settings(max_examples=settings().max_examples * 2)
 def test_crafted_lines_after_a_valid_header_do_not_raise(

@@ -71,6 +71,7 @@ def changed_functions(before: Counter[int], after: Counter[int]) -> list[int]:
     ]
 
 
+@pytest.mark.live
 def test_a_short_sample_of_a_steady_program_rarely_shows_a_change() -> None:
     rng = random.Random(3)
     comparisons = 40

@@ -227,6 +227,7 @@ def test_sampled_time_excludes_the_gaps_between_streams(state: RunState) -> None
     )
 
 
+@pytest.mark.live
 def test_usage_and_labels_of_exited_processes_are_bounded(state: RunState) -> None:
     main = Target("db(1)", 1, Role.OTHER)
     for time in range(6000):

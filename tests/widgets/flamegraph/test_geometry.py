@@ -50,6 +50,7 @@ async def test_siblings_are_in_name_order_and_as_wide_as_their_share(
     assert (beta - alpha, gamma - beta) == pytest.approx(weights[:2], abs=1)  # whole cells
 
 
+@pytest.mark.live
 async def test_view_scrolls_to_follow_the_selection_down_a_deep_stack() -> None:
     deep_stack = tuple(f"level{depth}" for depth in range(200))
 
