@@ -159,4 +159,5 @@ def test_the_oom_kill_of_a_command_is_the_headline(machine: Machine, work: Path)
 
     report = run(machine, work, limit("memory.max", "100M") + script)
 
-    assert "killed at its memory limit" in headline(report)
+    # The short report on a command has no line with the time. It follows the command's own output.
+    assert "killed at its memory limit" in report.removeprefix("ready\n").splitlines()[0]
