@@ -134,6 +134,7 @@ async def visit_fakes(seed: int, directory: Path) -> None:
         await send_inputs(KvtopApp(FakeSession(options, filled())), seed)
 
 
+@pytest.mark.slow
 @few_examples
 @given(seed=st.integers(0, 2**32))
 def test_runs_that_are_opened_from_another_survive_random_input(seed: int) -> None:

@@ -71,6 +71,7 @@ def test_a_pipe_gets_no_bar(monkeypatch: pytest.MonkeyPatch) -> None:
     assert lines.empty()
 
 
+@pytest.mark.slow
 def test_a_query_diagnoses_once_and_examines_only_some_reports(tmp_path: Path) -> None:
     stretch(SHORT_RECORDING, tmp_path / "long.kvtop", 160)
 

@@ -42,6 +42,7 @@ def test_once_prints_the_headline_of_a_live_run(ask: Ask) -> None:
     assert "\nGET /books takes 219 ms: 93% in a loop with 151 calls" in ask("n-plus-one", "--once")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("option", ["--once", "--json"])
 @pytest.mark.parametrize(
     "line",

@@ -137,6 +137,7 @@ def renamed(event: Event) -> Event:
     return event
 
 
+@pytest.mark.slow
 def test_the_verdict_does_not_depend_on_names_in_the_source(run: Run) -> None:
     findings = findings_of(state_of(run.recording, map(renamed, run.events)))
 
@@ -161,6 +162,7 @@ def with_idle_threads(run: Run) -> Iterator[Event]:
         yield event
 
 
+@pytest.mark.slow
 def test_the_verdict_does_not_change_with_forty_idle_threads(run: Run) -> None:
     findings = findings_of(state_of(run.recording, with_idle_threads(run)))
 

@@ -53,6 +53,7 @@ async def test_the_samples_of_a_slow_perf_are_waited_for(
             assert samples_of(session)
 
 
+@pytest.mark.slow
 async def test_the_samples_of_a_stopped_perf_are_reported_as_missing() -> None:
     with processes(BUSY) as (busy,):
         async with attached(busy.pid) as session:

@@ -159,6 +159,7 @@ def all_readings(rendered: dict[str, Any]) -> dict[Key, list[Reading]]:
     return result
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", RUNS.values(), ids=list(RUNS))
 async def test_all_outputs_agree(path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     rendered = await outputs(path, capsys)

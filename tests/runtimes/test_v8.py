@@ -34,6 +34,7 @@ def constants() -> Iterator[dict[str, int]]:
             yield debugger_constants(LoadedProgram(memory, proc_bytes(f"{node.pid}/maps")))
 
 
+@pytest.mark.slow
 @needs_tool("node")
 @given(data=st.data())
 def test_forged_objects_raise_no_error(constants: dict[str, int], data: st.DataObject) -> None:

@@ -70,6 +70,7 @@ def test_diff_stops_at_the_budget(tmp_path: Path) -> None:
     assert_over_budget(run_kvtop("diff", path, path, setup=SHORT_BUDGET))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["empty-samples.pb.gz", "backwards.kvtop"])
 def test_standard_input_has_the_same_budget(name: str) -> None:
     assert_over_budget(run_kvtop("flame", stdin=CAUGHT_BY_BUDGET[name](), setup=SHORT_BUDGET))

@@ -25,6 +25,7 @@ call([renamed(str(number) + chr(0x1D44E) * 190) for number in range({DEPTH})])
 """
 
 
+@pytest.mark.slow
 def test_the_exit_of_a_python_with_huge_names_is_reported(sandbox: Sandbox) -> None:
     target, data = sandbox.start_python(WAIT_BELOW_LONG_NAMES), sandbox.root_only
     command = [*KVTOP, "watch", "--on", "exit", "--output-dir", str(data), str(target.pid)]

@@ -164,6 +164,7 @@ async def test_the_screen_is_not_called_live_while_perf_is_stopped() -> None:
             os.kill(pid, signal.SIGCONT)
 
 
+@pytest.mark.slow
 @pytest.mark.live
 @needs_perf
 @needs(KERNEL_SAMPLES)

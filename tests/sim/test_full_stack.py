@@ -19,6 +19,7 @@ def test_history_is_linearizable(seed: int) -> None:
     assert sum(not operation.is_pending for operation in history) > 100
 
 
+@pytest.mark.slow
 @pytest.mark.live
 def test_seed_replays_exactly() -> None:
     assert simulate_full_stack(3) == simulate_full_stack(3)

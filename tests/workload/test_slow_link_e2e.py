@@ -27,6 +27,7 @@ async def _write_large_value() -> None:
         await Clerk(cluster.connections, deadline=40).put(b"large", bytes(MAX_VALUE_BYTES))
 
 
+@pytest.mark.slow
 @pytest.mark.live
 @needs(Feature("permission to slow a link with tc", lambda: succeeds(*IN_OWN_NETWORK, SLOW_LINK)))
 def test_a_large_value_does_not_depose_the_leader() -> None:

@@ -120,6 +120,7 @@ async def test_a_silent_node_has_no_metrics_and_a_paused_one_is_not_polled() -> 
     server.close()
 
 
+@pytest.mark.slow
 async def test_a_node_is_not_blamed_for_a_timeout_while_kvtop_was_stalled() -> None:
     body = json.dumps(report("node0", "leader", 100).to_json()).encode()
     polls = 0

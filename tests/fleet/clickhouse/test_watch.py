@@ -136,6 +136,7 @@ def test_real_hosts_at_99_and_19_hz_count_by_their_cpu_time(url: str, tmp_path: 
     assert seconds == pytest.approx([cpu_seconds, cpu_seconds, 2 * cpu_seconds], rel=0.25)
 
 
+@pytest.mark.slow
 def test_the_password_reaches_neither_the_command_nor_any_file(url: str, tmp_path: Path) -> None:
     environment, directory = tmp_path / "environment", tmp_path / "watch"
 

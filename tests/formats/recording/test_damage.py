@@ -68,6 +68,7 @@ def test_a_file_counts_as_cut_off_only_once_its_writer_is_gone(tmp_path: Path) -
     assert read(path).warning.startswith("The recording was cut off")
 
 
+@pytest.mark.slow
 def test_truncation_at_any_byte_leaves_a_prefix_and_a_warning(tmp_path: Path) -> None:
     path = tmp_path / "run.kvtop"
     header_size = write_several_members(path)

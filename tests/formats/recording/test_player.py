@@ -77,6 +77,7 @@ def assert_matches_live_run(player: Player, time: float) -> None:
     assert replayed.pipeline == expected.pipeline
 
 
+@pytest.mark.slow
 def test_seeking_in_any_order_reproduces_the_live_state(recording_path: Path) -> None:
     player = Player(Recording.open(recording_path))
     state = player.state

@@ -72,6 +72,7 @@ def test_interning_again_in_a_new_generation_keeps_the_id() -> None:
         assert stack(table, "_start", "main") == stack_id
 
 
+@pytest.mark.slow
 @pytest.mark.live
 def test_the_table_stays_bounded_over_a_long_run() -> None:
     table = StackTable()

@@ -19,6 +19,7 @@ from tests.runtimes.samples import RuntimeSamples
 pytestmark = pytest.mark.live
 
 
+@pytest.mark.slow
 @needs_perf
 async def test_running_and_waiting_threads_have_their_own_stacks(classes: Path) -> None:
     samples = RuntimeSamples()

@@ -155,6 +155,7 @@ def test_data_that_only_the_newest_entries_have_is_no_growth() -> None:
     assert found["bytes_per_second"] / found["per_second"] < 1000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "setup",
     [

@@ -86,6 +86,7 @@ def test_a_script_that_is_named_after_the_store_is_not_selected_with_it(tmp_path
     assert int(etcd.pid) in pids and namesake.pid not in pids
 
 
+@pytest.mark.slow
 async def test_members_of_two_clusters_are_refused(tmp_path: Path) -> None:
     with running_etcd(tmp_path / "a") as first, running_etcd(tmp_path / "b") as second:
         session = make_session(config("-p", f"{first.pid},{second.pid}"))
@@ -111,6 +112,7 @@ async def test_certificates_add_the_remote_members(
             assert list(session.state.targets) == ["n0"]
 
 
+@pytest.mark.slow
 @needs_tool("openssl")
 async def test_on_the_plain_port_the_other_members_are_unseen(tmp_path: Path) -> None:
     with running_etcd(tmp_path, make_certificates(tmp_path)) as etcd:
@@ -132,6 +134,7 @@ async def test_a_member_that_its_peers_have_lost_is_reported(tmp_path: Path) -> 
             await until(lambda: "n2 is out of contact" in headline(session))
 
 
+@pytest.mark.slow
 async def test_the_only_member_that_is_seen_does_not_speak_for_the_cluster(tmp_path: Path) -> None:
     with running_etcd(tmp_path) as etcd:
         async with started(make_session(config("-p", etcd.pid))) as session:
@@ -144,6 +147,7 @@ async def test_the_only_member_that_is_seen_does_not_speak_for_the_cluster(tmp_p
             assert health is not None and health.condition is ClusterCondition.UNKNOWN
 
 
+@pytest.mark.slow
 async def test_a_restarted_member_is_profiled_again(tmp_path: Path) -> None:
     with running_etcd(tmp_path, are_all_local=True) as etcd:
         async with started(make_session(config("-p", etcd.pid))) as session:
@@ -159,6 +163,7 @@ async def test_a_restarted_member_is_profiled_again(tmp_path: Path) -> None:
             await until(lambda: nodes["n1"].role is not Role.UNKNOWN and nodes["n1"].pid == pid)
 
 
+@pytest.mark.slow
 async def test_test_reads_do_not_count_as_the_clients(tmp_path: Path) -> None:
     with running_etcd(tmp_path) as etcd:
         async with started(make_session(config("-p", etcd.pid))) as session:
@@ -170,6 +175,7 @@ async def test_test_reads_do_not_count_as_the_clients(tmp_path: Path) -> None:
             assert node_figures(state, "n0", state.newest).round_trip
 
 
+@pytest.mark.slow
 @needs(BPF)
 async def test_only_the_clients_requests_are_traced(tmp_path: Path) -> None:
     with running_etcd(tmp_path, are_all_local=True) as etcd:
@@ -186,6 +192,7 @@ async def test_only_the_clients_requests_are_traced(tmp_path: Path) -> None:
             }
 
 
+@pytest.mark.slow
 def test_a_recording_has_the_members_and_their_figures(tmp_path: Path) -> None:
     recording = tmp_path / "etcd.kvtop"
     with running_etcd(tmp_path, are_all_local=True) as etcd:
@@ -206,11 +213,13 @@ async def test_endpoints_of_two_clusters_are_refused(tmp_path: Path) -> None:
             await find_cluster(config("--endpoints", endpoints))
 
 
+@pytest.mark.slow
 async def test_tls_to_a_plain_port_gets_the_fix(tmp_path: Path) -> None:
     with running_etcd(tmp_path) as etcd, pytest.raises(UsageError, match="write http://"):
         await find_cluster(config("--endpoints", f"https://{etcd.endpoint()}"))
 
 
+@pytest.mark.slow
 def test_a_report_on_remote_members_alone_succeeds(tmp_path: Path) -> None:
     with running_etcd(tmp_path) as etcd:
         etcd.processes[0].kill()

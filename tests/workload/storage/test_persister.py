@@ -427,6 +427,7 @@ def test_a_lost_snapshot_is_refused(tmp_path: Path) -> None:
         _reopen(tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.live
 def test_a_snapshot_of_more_than_two_gibibytes_is_read_whole(tmp_path: Path) -> None:
     size = (2 << 30) + 5
