@@ -300,6 +300,14 @@ async def test_a_counter_that_was_missing_from_a_page_has_not_started_from_zero(
     assert await store.run(STEP) == []
 
 
+async def test_a_counter_that_was_missing_before_the_trouble_is_no_rare_event() -> None:
+    store = await calm_store(backups_total=500)
+    del store.n0.values["backups_total"]
+    await store.run(20, is_troubled=False)
+    store.n0.values["backups_total"] = 500
+    assert await store.run() == []
+
+
 async def test_the_time_of_an_event_is_no_difference() -> None:
     store = Store()
     store.n0.now += 1.8e9

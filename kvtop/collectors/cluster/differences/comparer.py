@@ -14,12 +14,14 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Collection, Mapping, Sequence
 from math import inf
+from typing import TypeVar
 
 from msgspec.structs import replace
 
 from kvtop.collectors.cluster.description import Description
 from kvtop.collectors.cluster.differences import ranking
 from kvtop.collectors.cluster.differences.series import (
+    DerivedSeries,
     Scrape,
     Values,
     rare_events,
@@ -51,6 +53,8 @@ _MAX_LABELS, _MAX_NAME_LENGTH, _MAX_LABEL_LENGTH, _MAX_HELP_LENGTH = 6, 100, 60,
 _FIGURES_OF_RAFT = "role", "has_leader", "leader_changes", "is_learner", "commit", "applied"
 """The screen has these already, and they tell nothing about the clients."""
 
+_Change = TypeVar("_Change")
+
 
 class ScrapeHistory:
     """The pages that are kept of one member."""
@@ -80,15 +84,21 @@ class ScrapeHistory:
                 self._long_before.append(self.before)
 
     def recent_values(self) -> Values:
-        """Return the values of the recent scrapes, without the series that are back from a gap.
+        """Return the values between the first of the recent scrapes and the last."""
+        return self._without_gaps(values_during(list(self.recent)), self.recent[0])
 
-        Such a counter would pass for new, and its whole total for the increase of a few seconds.
+    def _without_gaps(
+        self, changes: Mapping[DerivedSeries, _Change], start: Scrape
+    ) -> dict[DerivedSeries, _Change]:
+        """Leave out the series that ``start`` lacks, although an older page had them.
+
+        Such a counter would pass for new, and its whole total for the increase since ``start``.
         """
         older = self.first, *(self.before or ())
         return {
-            series: value
-            for series, value in values_during(list(self.recent)).items()
-            if self.recent[0].has(series) or not any(scrape.has(series) for scrape in older)
+            series: change
+            for series, change in changes.items()
+            if start.has(series) or not any(scrape.has(series) for scrape in older)
         }
 
     def differences(self, now: Values, peers: Sequence[Values]) -> list[MetricDifference]:
@@ -101,7 +111,8 @@ class ScrapeHistory:
         if all(found.is_symptom for found in risen):
             risen += _risen_since(self._long_before[0], now)
         listed = {(found.metric, found.labels) for found in risen}
-        rare = ranking.happened(rare_events(self.before[-1], self.recent[-1]))
+        start = self.before[-1]
+        rare = ranking.happened(self._without_gaps(rare_events(start, self.recent[-1]), start))
         return [*risen, *(found for found in rare if (found.metric, found.labels) not in listed)]
 
     def call_rates(self) -> tuple[tuple[str, float], ...]:
