@@ -211,6 +211,20 @@ async def test_an_oversized_message_is_dropped_and_later_ones_arrive() -> None:
     assert other.startswith("short is not running")
 
 
+@pytest.mark.live
+async def test_a_message_that_does_not_decode_is_reported() -> None:
+    events: list[Event] = []
+    run = SupervisorProcess(events.append, lambda member: None)
+    await run.spawn()
+    try:
+        run._process.stdout.feed_data(b'{"event": "unknown"}\n')
+        await until(lambda: bool(events))
+    finally:
+        await run.stop()
+    (text,) = (event.text for event in events if isinstance(event, LogLine))
+    assert text.startswith("Dropped a message")
+
+
 class Flaky:
     """A collector that fails twice before it works."""
 

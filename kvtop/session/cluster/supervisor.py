@@ -213,14 +213,21 @@ class SupervisorProcess:
             try:
                 line = await process.stdout.readline()
             except ValueError:  # It is longer than the pipe's limit.
-                text = "Dropped a message from the cluster that is larger than 1 MiB."
-                self._emit(LogLine(time.monotonic(), "supervisor", "warning", text))
+                self._report_dropped("it is larger than 1 MiB")
                 continue
-            with contextlib.suppress(protocol.ProtocolError):
+            if not line:
+                break
+            try:
                 self._handle(protocol.event_from_json(line))
+            except protocol.ProtocolError as error:
+                self._report_dropped(str(error))
         self.exited.set()
         if not self._stopping:
             self._report_unexpected_exit()
+
+    def _report_dropped(self, reason: str) -> None:
+        text = f"Dropped a message from the cluster: {reason}."
+        self._emit(LogLine(time.monotonic(), "supervisor", "warning", text))
 
     async def _read_errors(self, process: asyncio.subprocess.Process) -> None:
         assert process.stderr is not None
