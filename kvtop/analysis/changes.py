@@ -18,6 +18,9 @@ Reading 4 is skipped, because the change may have come in the middle of it.
 What is noisy, or comes in bursts, widens the earlier range, and so is no change once it has been
 seen. The time between two changes is a *phase*. If the run returns to an earlier phase after a
 burst, after a stall or as part of a cycle, the changes in between are taken back.
+
+`last_change` does not affect the window. It finds a steady time before a fault, with which the
+diagnosis compares the present.
 """
 
 from __future__ import annotations
@@ -47,7 +50,7 @@ _SECONDS_TO_TAKE_EFFECT = 0.5
 """The delay from a fault to the start of its window. A node first finishes what it is doing, such
 as the last checksums of a hotspot that was removed."""
 _SECONDS_OF_EFFECT = 10.0
-"""What changes this soon after a fault is its effect. A new window would only lose the headline."""
+"""What changes this soon after a fault is its effect. The window stays "since" the fault."""
 _SECONDS_OF_READING = 1.0
 """Most metrics are read this often, so a shorter time may have no reading."""
 _SHORTEST_WINDOW_SECONDS = 1.5
@@ -274,10 +277,10 @@ class ChangeTracker:
                     continue
                 if cause := change_between(metric, _values(earlier), _values(new)):
                     end_of_first, _ = new[0]
-                    return WindowStart(self._clean_start(end_of_first), cause)
+                    return WindowStart(self._start_after_mixed_report(end_of_first), cause)
         return None
 
-    def _clean_start(self, changed_by: float) -> float:
+    def _start_after_mixed_report(self, changed_by: float) -> float:
         """Move a window's start past the report of requests that may straddle the change."""
         served = self._state.served.items
         return next((report.time for report in served if report.time >= changed_by), changed_by)
@@ -295,7 +298,7 @@ class ChangeTracker:
             is_recent = number > 0 and change.time - start.time <= DEFAULT_WINDOW
             is_cycle = is_recent and self._is_same_load(start.time, end.time, change.time)
             is_excursion = was_burst or is_cycle or self._was_stalled(end.time, change.time)
-            if is_excursion and self._is_like(start.time, end.time, now):
+            if is_excursion and self._resembles_phase(start.time, end.time, now):
                 return number
         return None
 
@@ -311,7 +314,7 @@ class ChangeTracker:
         intervals = [report for report in self._state.served.items if start < report.time < end]
         return 2 * sum(map(_is_stall, intervals)) > len(intervals)
 
-    def _is_like(self, start: float, end: float, now: float) -> bool:
+    def _resembles_phase(self, start: float, end: float, now: float) -> bool:
         """Return whether the newest readings of all metrics would be no change to a phase."""
         for metric, readings in self._series(start, now):
             # Its last two readings may have some of the next phase.

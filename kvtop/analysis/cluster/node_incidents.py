@@ -10,6 +10,8 @@ the disk nor a peer, and linearizable *test reads*. Pings tell a stalled disk fr
     0.8 s          all about 1 ms      the disk stalled
     0.8 s          one took 0.7 s      the whole node stood still, so the disk is not blamed
 
+A ping is *late* if it takes more than twice as long as the fastest one, plus a margin.
+
 The assessment of a cluster's health and the diagnosis use the results.
 """
 
@@ -41,7 +43,7 @@ _MIN_FACTOR_OF_SLOWDOWN, _MIN_SECONDS_OF_SLOWDOWN = 3.0, 0.02
 """By what factor, and to how many seconds, test reads must rise to count as a slowdown. A healthy
 cluster's test reads swing by a factor of two, and stay well below this time."""
 _MIN_READS_FOR_QUARTILE = 4
-_SECONDS_UNTIL_READ = 1.0
+_REPORT_DELAY_SECONDS = 1.0
 """A node's figures are read, and its probes reported, up to this long after the fact."""
 _SECONDS_TO_RECOVER = 2.0
 """For how long after an election a failed test read is excused. An election makes reads fail at
@@ -60,7 +62,7 @@ def _kept_running_during(state: RunState, name: str, sync: Sync) -> bool:
     """Return False for a paused or starved node, whose clock makes any sync look slow."""
     if not any(probes.pings for probes in state.cluster.probes.get(name, ())):
         return True  # The cluster's description defines no ping, so nothing says otherwise.
-    pings = _pings(state, name, sync.seen_at - sync.seconds - _SECONDS_UNTIL_READ, sync.seen_at)
+    pings = _pings(state, name, sync.seen_at - sync.seconds - _REPORT_DELAY_SECONDS, sync.seen_at)
     answered_each_second = len(pings) >= sync.seconds
     if not answered_each_second:
         return False
@@ -82,7 +84,7 @@ def fails_test_reads(state: RunState, node: NodeStatus) -> bool:
     reads = [probe for probe in probes if probe.test_reads or probe.failed_reads]
     if not reads or reads[-1].test_reads:
         return False
-    # A node that hangs counts an election late, so its count matters only if kvtop saw none.
+    # Prefer the election that kvtop saw: a node that hangs reports the change of leader late.
     election, changed_at = cluster.leadership.election, cluster.leader_changed_at
     if election is not None and election.previous_leader is not None:
         changed_at = election.time
@@ -143,7 +145,7 @@ def slowdown_of_reads(state: RunState) -> Slowdown | None:
     now = quartile_from(state.newest - RECENT_SECONDS)
     if now is None or now < _MIN_SECONDS_OF_SLOWDOWN:
         return None
-    before = quartile_from(min(kept[0].time for kept in probes.values()) - _SECONDS_UNTIL_READ)
+    before = quartile_from(min(kept[0].time for kept in probes.values()) - _REPORT_DELAY_SECONDS)
     if before is None or now < _MIN_FACTOR_OF_SLOWDOWN * before:
         return None
     return Slowdown(before, now)
@@ -176,11 +178,11 @@ def worst_figures(state: RunState, start: float, traffic: Traffic | None) -> Wor
     probes = [probe for name in cluster.nodes for probe in probes_between(state, name, start, now)]
     syncs = filter(None, (cluster.slowest_sync(name, start, now) for name in cluster.nodes))
     routes = [route for route in traffic.routes if not route.is_long_poll] if traffic else []
-    counted = sum(_failures_since(state, name, start) for name in cluster.nodes)
+    failures_at_nodes = sum(_failures_since(state, name, start) for name in cluster.nodes)
     requests = [route.histogram.maximum for route in routes]
     requests += [_slowest_write_since(state, name, start) for name in cluster.nodes]
     return WorstFigures(
-        failed_requests=max(counted, round(traffic.total.errors) if traffic else 0),
+        failed_requests=max(failures_at_nodes, round(traffic.total.errors) if traffic else 0),
         failed_reads=sum(probe.failed_reads for probe in probes),
         slowest_read=max((read for probe in probes for read in probe.test_reads), default=0.0),
         slowest_request=max(requests, default=0.0),
@@ -193,7 +195,7 @@ def _failures_since(state: RunState, name: str, start: float) -> int:
     totals = [
         status.failed_requests
         for status in state.cluster.readings.get(name, ())
-        if status.time >= start - _SECONDS_UNTIL_READ and status.failed_requests is not None
+        if status.time >= start - _REPORT_DELAY_SECONDS and status.failed_requests is not None
     ]
     # Step by step, because a restart resets the total.
     return sum(max(0, later - earlier) for earlier, later in pairwise(totals))

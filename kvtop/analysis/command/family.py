@@ -12,8 +12,11 @@ the command ``g++ -c parser.cpp``: the outermost process that does not just run 
         g++ -c lexer.cpp       itself
 
 The *root* is the process that kvtop started, and a *runner* is a process that is better explained
-by the commands that it starts. The input is the forks, execs and exits that were observed. The rest
-of this package uses the `Family` to charge the run time to command lines.
+by the commands that it starts: it starts at least four, or one program twice, or another runner.
+A runner is a child command too, but the commands below it are not merged into it.
+
+The input is the forks, execs and exits that were observed. The rest of this package uses the
+`Family` to charge the run time to command lines.
 """
 
 from __future__ import annotations
@@ -51,7 +54,7 @@ class FamilyMember:
     parent: FamilyMember | None = field(default=None, repr=False)
     children: list[FamilyMember] = field(default_factory=list, repr=False)
     command_since: float = -inf
-    """When the process last called execve(2), if that was seen."""
+    """When its latest command line was seen: first for the root, last for any other process."""
 
     @property
     def program(self) -> str:
@@ -144,7 +147,7 @@ class Family:
         """Add each process below the root to ``members``, with its parent and command line."""
         by_tid = {thread.tid: thread for thread in threads}
         if (main := by_tid.get(self.root.pid)) and main.commands:
-            # A poll of /proc reports the same command line again, which is no execve(2).
+            # Take the first sighting: polls of /proc repeat a command line without an execve(2).
             self.root.command_since, _ = main.commands[-1]
             self.root.command = main.command
         for thread in threads:
@@ -213,7 +216,7 @@ def _runners(parents_first: Sequence[FamilyMember]) -> set[FamilyMember]:
     runners: set[FamilyMember] = set()
     for member in reversed(parents_first):
         started = [child for child in member.children if not child.is_fork]
-        if _are_many(started) or not runners.isdisjoint(member.children):
+        if _are_many_or_repeated(started) or not runners.isdisjoint(member.children):
             runners.add(member)
     # What a wrapper such as time or timeout starts takes the place of the root.
     wrapper = parents_first[0]
@@ -223,7 +226,7 @@ def _runners(parents_first: Sequence[FamilyMember]) -> set[FamilyMember]:
     return runners
 
 
-def _are_many(commands: Iterable[FamilyMember]) -> bool:
+def _are_many_or_repeated(commands: Iterable[FamilyMember]) -> bool:
     """Return whether some commands make their parent a runner, by number or by repetition."""
     programs = [command.program for command in commands]
     return len(programs) >= MIN_COMMANDS_OF_RUNNER or len(set(programs)) < len(programs)

@@ -2,7 +2,8 @@
 
 `kvtop.analysis.command.account` computes a `RunAccount`, and the diagnosis puts it into words. Its
 core is an *outline*: a short tree whose nodes, the *parts*, divide the time of the critical path
-among functions, waits and child commands.
+among functions, waits and child commands. The *critical path* is the chain of work and waits,
+across threads and processes, that the exit had to wait for.
 """
 
 from __future__ import annotations
@@ -55,11 +56,14 @@ class RunAccount(Struct, frozen=True, dict=True):
     """The critical path's run-queue delay, in child commands too, without the estimated part that
     kvtop or the program's own threads caused."""
     children: tuple[InChildren, ...] = ()
-    """The child commands that ran for a notable time, whether or not the run waited for them."""
+    """The longest few child commands of notable length, whether or not the run waited for them."""
     is_mostly_children: bool = False
     """Whether child commands take most of the time, as in a build or a shell script."""
     is_mostly_idle: bool = False
-    """Whether the program mostly waits as a server does between two requests."""
+    """Whether the program mostly waits as a server does between two requests.
+
+    Only its own time counts, without child commands and run-queue delay. Sleeps are not such waits.
+    """
     child_pids: frozenset[int] = frozenset()
     """The processes that count as child commands, so that their functions are of no interest."""
 
@@ -75,9 +79,10 @@ class RunAccount(Struct, frozen=True, dict=True):
 
     @property
     def main_state(self) -> ThreadState | None:
-        """The state of the first cause, or else of the longest part; None for a mixture.
+        """The state of the first cause, or else of the longest part.
 
-        Run-queue delay is passed over.
+        Parts that are run-queue delay are skipped. It is None if no part is left, or if the chosen
+        part mixes several states.
         """
         parts = [*self.causes, *sorted(self.outline.parts, key=lambda part: -part.weight)]
         states = (part.state for part in parts if part.state is not ThreadState.RUNNABLE)

@@ -5,7 +5,7 @@ Samples of runtimes and of compiled code have lines. Python functions that perf 
 belongs to the only line of the function that calls ``fdatasync``. Failing that, they get the line
 in which the runtime's sampler has found them most often.
 
-    source                       samples
+    source                       samples, and their stack (caller > callee)
     7  def save(self, data):
     8      self.encode(data)     3  save > encode
     9      os.fdatasync(fd)      7  save > os_fdatasync > fdatasync
@@ -42,7 +42,7 @@ ever new functions."""
 _CALLED_NAME = re.compile(r"(\w+)\(")
 _DEFINITION = re.compile(r"\s*(async\s+)?def\s")
 _CallSite = tuple[int, int]
-"""A frame ID and a line."""
+"""A frame ID and a line number, which is 0 if it is unknown."""
 
 
 class SourceLocator:
@@ -62,10 +62,12 @@ class SourceLocator:
         if any(frame.kind is FrameKind.MANAGED for frame in lacking):
             lines |= self._busiest_call_sites(weights)
         if compiled := {frame for frame in lacking if frame.is_compiled}:
-            lines |= self._busiest_lines(compiled, weights)
+            lines |= self._busiest_compiled_lines(compiled, weights)
         return [self._locate(function, lines) for function in functions]
 
-    def _busiest_lines(self, functions: Set[Frame], weights: Mapping[int, int]) -> dict[Frame, int]:
+    def _busiest_compiled_lines(
+        self, functions: Set[Frame], weights: Mapping[int, int]
+    ) -> dict[Frame, int]:
         """Return the line with the most weight in each compiled function; the lowest in a tie."""
         table = self._state.table
         ids, lines_of = set(map(table.intern, functions)), table.cached(_innermost_lines)

@@ -1,9 +1,14 @@
 """Decides which routes are long polls, whose requests wait by design and so are not slow.
 
-The collector judges each route anew in every interval of about a second, and may be mistaken in
-one. So the intervals in which it had long waits vote: a route that was a long poll in 8 of 10 is
-one in all 10. A route that was one in only 2 remains one in just those 2. `routes` and
-`client_latency` leave such requests out of a server's latency.
+The collector judges each route anew in every interval of about a second, and can be wrong. So
+a vote is taken among the intervals in which the route had a *long wait*: a request that was
+unanswered, or took at least 0.1 s. The vote only ever adds long polls:
+
+    judged a long poll in    treated as a long poll in
+    8 of 10 intervals        all 10
+    2 of 10 intervals        only those 2
+
+`routes` and `client_latency` leave such requests out of a server's latency.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Recognizes a runtime's own threads, such as its compilers, which run no code of its language.
 
 They are known by their names, such as a JVM's ``C2 CompilerThread0``. In a profile, one pseudo
-frame such as ``[JIT compiler]`` replaces all stacks of such a thread.
+frame such as ``[JIT compiler]`` replaces all stacks of such a thread. If the application asked for
+the work, as with ``System.gc()``, that frame is put below the calls that asked.
 """
 
 from __future__ import annotations
@@ -22,5 +23,9 @@ OWN_THREADS = {
 
 @lru_cache(maxsize=4096)
 def own_thread_frames(thread_name: str) -> tuple[Frame, ...]:
-    """Return the frame that stands for a thread of this name, in each runtime that has one."""
+    """Return the frame that stands for a thread of this name, in each runtime that has one.
+
+    These are only candidates, because any program can name its threads so. The caller must check
+    that the thread's stacks show that runtime.
+    """
     return tuple(frame for frame, own in OWN_THREADS.items() if re.match(own.names, thread_name))

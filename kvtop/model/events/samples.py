@@ -13,7 +13,8 @@ from typing import NamedTuple
 from msgspec import Struct
 
 ENOUGH_SAMPLES = 200
-"""The fewest samples to draw conclusions from: 30% of 200 has a 95% interval of ±6 points."""
+"""The fewest samples to draw conclusions from: with 200, a function's share of 30% has a 95%
+confidence interval of ±6 percentage points."""
 
 TASK_CLOCK = "task-clock"
 """The perf event for CPU time. ``perf stat`` reports it in milliseconds."""
@@ -33,7 +34,7 @@ SOURCE_LINES = "source_lines"
 """The name of the collector that finds the lines of compiled functions."""
 
 TASKS = "tasks"
-"""The event name of samples of an event loop: each poll yields one sample per suspended task.
+"""The event name of samples of an event loop: each reading yields one sample per suspended task.
 
 Its period is the nanoseconds for which that task is known not to have run.
 """
@@ -150,7 +151,7 @@ class StackIssue(Struct, frozen=True):
     object: str
     """The binary, library or perf map that causes the problem."""
     samples: int
-    """The number of affected samples since the stream started, or that of lost records."""
+    """The number of affected samples since the stream started, or of records for `LOST`."""
     cause: str
     hint: str
     """What the user can do about it, if anything."""
