@@ -7,6 +7,7 @@ from kvtop.analysis.time_series import (
     fdatasync_rate,
     latest,
     process_cpu_cores,
+    resident_bytes,
     sum_points,
 )
 from kvtop.model.events import (
@@ -109,3 +110,13 @@ def test_the_last_syncs_of_a_paused_node_do_not_go_on() -> None:
     state.apply(NodeStatus(START + 5, "idle", 2, NodeState.UP, fdatasyncs=0))
 
     assert fdatasync_rate(state, START)[-1] == (START + 5, 0)
+
+
+def test_the_memory_of_an_exited_child_is_not_added_to_that_of_the_next() -> None:
+    state = make_state(has_cluster=False)
+    for pid in 1, 2, 3:
+        child = Target(f"cc({pid})", pid, Role.OTHER)
+        state.apply(TargetsChanged(START + pid, (child,)))
+        state.apply(ProcessUsage(START + pid, child.label, pid, 0.0, 6000, 1, "running"))
+
+    assert [size for _, size in resident_bytes(state, START)] == [6000, 6000, 6000]

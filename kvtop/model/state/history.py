@@ -414,6 +414,11 @@ class ProcessHistory(Struct):
         self.usage_over_time[usage.label].add(usage)
         self.revision += 1
 
+    def add_exit(self, label: str, time: float) -> None:
+        """End a target's resident size, or a sum would add it to that of its successor."""
+        if label in self.usage_over_time:
+            self.usage_over_time[label].rss.append(time, None)
+
     def forget_exited(self, live_labels: Collection[str], before: float) -> None:
         """Drop the usage of the processes that exited before a given time."""
         for label, usage in list(self.usage.items()):
