@@ -2,7 +2,7 @@
 
 The standard library's server, and that of prometheus-client, start a thread for each connection
 and have no timeout. Here, clients are untrusted and compete with the program's real work. So
-connections are accepted at a limited rate, and each is read only a few times.
+the number of connections is limited, and each is read only a few times.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _MAX_READS_PER_REQUEST = 16
 """A program sends its request at once. Even a person with netcat needs only a few lines."""
 _READ_BYTES = 64 << 10
 """More than is parsed: to close with bytes unread would reset the connection, and the response."""
-_SECONDS_BETWEEN_ACCEPTS = 0.01
+_SECONDS_AFTER_FAILED_ACCEPT = 0.01
 _CONNECTION_SECONDS = 10.0
 """Prometheus's default scrape timeout."""
 
@@ -52,13 +52,20 @@ def text_response(status: HTTPStatus, line: str) -> bytes:
 class HttpServer:
     """Serves pages from `start` until `stop`. It refuses the requests of other sites' web pages."""
 
-    def __init__(self, page: Callable[[bytes], bytes], own_names: Collection[str] | None) -> None:
+    def __init__(
+        self,
+        page: Callable[[bytes], bytes],
+        own_names: Collection[str] | None,
+        seconds_between_accepts: float = 0.0,
+    ) -> None:
         """``page`` returns the complete response for a path, such as ``b"/status"``.
 
         ``own_names`` are the DNS names that the Host header may have. None allows any.
+        ``seconds_between_accepts`` bounds the cost of a flood, but all clients wait behind it.
         """
         self._page = page
         self._own_names = own_names
+        self._seconds_between_accepts = seconds_between_accepts
         self._listeners: list[socket.socket] = []
         self._accepting: list[asyncio.Task[None]] = []
         self._connections: dict[asyncio.Task[None], None] = {}
@@ -91,10 +98,13 @@ class HttpServer:
     async def _accept_forever(self, listener: socket.socket) -> None:
         listener.setblocking(False)
         while True:
-            with suppress(OSError):  # The client has gone, or descriptors have run out.
+            try:
                 connection, _ = await asyncio.get_running_loop().sock_accept(listener)
+            except OSError:  # The client has gone, or descriptors have run out.
+                await asyncio.sleep(_SECONDS_AFTER_FAILED_ACCEPT)
+            else:
                 self._admit(connection)
-            await asyncio.sleep(_SECONDS_BETWEEN_ACCEPTS)
+                await asyncio.sleep(self._seconds_between_accepts)
 
     def _admit(self, connection: socket.socket) -> None:
         if len(self._connections) >= MAX_CONNECTIONS:

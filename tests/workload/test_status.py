@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import select
+import socket
 from collections.abc import AsyncIterator
 
 import pytest
@@ -61,6 +63,19 @@ def test_json_that_is_not_a_report_is_rejected(data: object) -> None:
 )
 async def test_bad_requests_are_refused(node: Node, request_bytes: bytes, status: bytes) -> None:
     assert status in (await exchange(node, request_bytes, port=node.status.port)).split(b"\r\n")[0]
+
+
+@pytest.mark.live
+async def test_a_burst_of_connections_is_accepted_without_pauses(node: Node) -> None:
+    address, burst = ("127.0.0.1", node.status.port), 100
+    for _ in range(burst):
+        socket.create_connection(address).close()
+    with socket.create_connection(address) as client:
+        client.sendall(b"GET /status HTTP/1.0\r\n\r\n")
+        for _ in range(10 * burst):  # Turns of the event loop, so the machine's speed is no matter.
+            await asyncio.sleep(0)
+        answered, _, _ = select.select([client], [], [], 0)
+    assert answered
 
 
 @pytest.fixture
