@@ -343,5 +343,5 @@ def _from_json(line: str | bytes, tag: str, kinds: UnionType) -> Any:
     # msgspec's own JSON parser refuses the surrogates that stand for a path's bytes outside UTF-8.
     try:
         return convert(json.loads(line), kinds)
-    except (ValueError, ValidationError) as error:
+    except (ValueError, ValidationError, RecursionError) as error:
         raise ProtocolError(f"not a valid {tag} line: {error}") from None

@@ -70,3 +70,8 @@ def test_a_field_of_the_wrong_type_is_refused() -> None:
 def test_a_directory_whose_name_is_not_utf8_is_passed_on() -> None:
     start = protocol.Start(dir="/data/\udcff")
     assert protocol.command_from_json(protocol.to_json(start)) == start
+
+
+def test_deeply_nested_json_is_refused() -> None:
+    with pytest.raises(protocol.ProtocolError):
+        protocol.command_from_json("[" * 100_000)
