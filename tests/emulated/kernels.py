@@ -100,7 +100,8 @@ def test_a_slow_route_is_named_with_its_line(machine: Machine, work: Path) -> No
 
 @pytest.mark.parametrize("machine", WITHOUT_TRACING)
 def test_a_slow_route_has_its_line_without_tracing(machine: Machine, work: Path) -> None:
-    report = run(machine, work, SERVER + CLIENT + attach("--duration 3"))
+    # About one poll a second counts, and only two in five find that the client has waited 100 ms.
+    report = run(machine, work, SERVER + CLIENT + attach("--duration 15"))
 
     assert COUNT_STOCK in headline(report)
     assert re.search(r"Requests are not measured: [^.]* Linux 5\.15", unwrapped(report))
