@@ -33,11 +33,13 @@ which is still ten times that of a healthy local cluster."""
 SPIKE_SECONDS = 0.025
 """An interval with a higher p99 has a spike. Scheduling noise on a desktop stays below it."""
 MIN_SPIKE_SHARE = 0.2
-"""Latency spikes become a problem when this share of the intervals has one."""
+"""Latency spikes become a problem when this share of the intervals has one, and at least
+`MIN_INTERVALS` of them."""
 RECOVERED_SPIKE_SHARE = 0.05
 """Latency spikes stop being a problem when less than this share of the intervals has one."""
 MIN_STALL_SECONDS = 0.2
-"""A stall of this length matters even if it happens once: it is close to an election timeout."""
+"""A p99.9 of this length is a stall, which matters even in a single interval: it is close to an
+election timeout."""
 
 
 class LoadSummary(Struct, frozen=True):
@@ -60,7 +62,10 @@ def client_intervals(state: RunState, start: float, end: float) -> list[StressSt
 def summarize_load(
     intervals: Sequence[StressStats], previous: LoadSummary | None = None
 ) -> LoadSummary | None:
-    """Summarize the intervals that have the newest target rate; None if there are too few."""
+    """Summarize the intervals that have the newest target rate; None if there are too few.
+
+    ``intervals`` are newest first. ``previous`` is the last result, for the hysteresis.
+    """
     target = intervals[0].target_rate if intervals else None
     intervals = [stats for stats in intervals if stats.target_rate == target]
     if target is None or len(intervals) < MIN_INTERVALS:

@@ -65,7 +65,8 @@ class ClusterCondition(StrEnum):
     STARTING = "starting"
     HEALTHY = "healthy"
     DEGRADED = "degraded"
-    """The cluster serves requests, but a node has a problem."""
+    """The cluster serves requests, but a node has a problem, several claim to lead, or removals
+    have left too few members to survive a failure."""
     ELECTING = "electing"
     """A majority of the nodes is available, but none of them leads."""
     NO_QUORUM = "no quorum"
@@ -184,7 +185,8 @@ class ClusterHealth(Struct, frozen=True):
     """The time of the newest status."""
     condition: ClusterCondition
     available: int
-    """The number of nodes that can vote and store entries now."""
+    """The number of voters that have started and have no outage. That leaves out a NOT_SERVING
+    node, although ``condition`` counts its vote."""
     total: int
     """The number of voting members, which leaves out learners."""
     leader: str | None
@@ -340,7 +342,7 @@ def _has_begun(state: RunState) -> bool:
 
 
 def _is_making_progress(state: RunState, now: float) -> bool:
-    """Return whether clients were served, or a commit index advanced, just now."""
+    """Return whether clients were just served or, without a fresh report, commits advanced."""
     since = now - PROGRESS_SECONDS
     stress = state.throughput.last
     if stress is not None and stress.time >= since:

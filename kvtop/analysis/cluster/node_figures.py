@@ -98,7 +98,7 @@ class NodeFigures(Struct, frozen=True):
     cpu_cores: float | None = None
     """The node's CPU use according to the kernel, or else to its own counter."""
     round_trip: float | None = None
-    """The duration of the fastest ping."""
+    """The duration of the fastest of the `newest_pings`, which may be older than the time range."""
     late_share: float | None = None
     """The share of the pings that took much longer than the fastest."""
     test_read: float | None = None
@@ -290,7 +290,7 @@ def _syncs(
     share = _rate(readings, lambda status: status.fdatasync_seconds)
     if calls is not None and share is not None:
         return share / calls if calls else None, share
-    # A store's mean can be twenty seconds old, so the kernel overrules it.
+    # A store's mean can be twenty seconds old, so long waits that the kernel saw overrule it.
     own_mean = readings[-1].mean_fdatasync if readings else None
     waits = sync_waits(state, name, start, end)
     return (own_mean, None) if waits is None else (waits.long_seconds or own_mean, waits.share)

@@ -18,8 +18,8 @@ from kvtop.analysis.functions.trends import self_samples
 from kvtop.model.profile.model import Profile
 
 MIN_SHARE_OF_NODE = 0.2
-"""The share of a node's CPU time from which a function stands out. In a healthy node, sending to
-its peers and syncing its log each take up to about this much."""
+"""A node is examined if any function, even the system's, has this share of its CPU time. In a
+healthy node, sending to its peers and syncing its log each take up to about this much."""
 MIN_SAMPLES_OF_FUNCTION = 15
 """The self samples that a function needs. A function with 15% of the time gets 15 of 50 samples in
 fewer than 1% of the cases. One that fills a node has them within a second."""
@@ -45,7 +45,8 @@ def hottest_node_function(
     """Return the function with the most self time in one node; None if none stands out.
 
     ``table_of`` builds the table of functions for a node, or for all processes if given None. It is
-    called only for the nodes in which ``profile`` shows a large function.
+    called only for the nodes in which ``profile`` shows a large function. Functions of the runtime
+    and the system are never returned, so the result may have less than `MIN_SHARE_OF_NODE`.
     """
     candidates = []
     for node in sorted(nodes):

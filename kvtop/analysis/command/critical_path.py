@@ -26,6 +26,7 @@ order:
 
 A wait on a pipe that a stranger ended is not passed on. A wait that a timer may have ended is not
 passed on to a thread whose work was abandoned, unless that thread may have ended the wait unseen.
+A sleep is passed on only if it is a short one of a main thread, which may be polling its workers.
 
 No thread takes more of a step than it lived in it, so the path adds up to the run. A wait for a
 lock is not passed on, because the contention is what can be fixed.
