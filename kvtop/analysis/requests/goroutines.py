@@ -13,8 +13,8 @@ which request a goroutine serves. So `match_calls` goes by the times:
     call 2                             |----|
 
 Only A spans call 1, so that call is A's. Both span call 2, but A is answered within 1 ms of its
-response. So it is A's too, provided that most requests of A's route, and at least three, end like
-that.
+response. So it is A's too, provided that 60% of the requests of A's route that span a call, and at
+least three, end like that.
 
 A goroutine that waits leaves its thread idle, and its request is then called *parked*. `functions`
 asks `mutex_waits` and `may_have_run` what such requests were really doing.

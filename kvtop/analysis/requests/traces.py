@@ -194,7 +194,7 @@ def _without_redundant_untraced(requests: Sequence[Request]) -> list[Request]:
     """Leave out each request that the leader has not traced, if it has traced one just as slow.
 
     Each process traces its slowest requests. Where latencies are all alike, a client and the leader
-    pick different ones, which would show up as unattributed time.
+    pick different ones, which would show up as unattributed time. A retried request is always kept.
     """
     traced = defaultdict[str, list[float]](list)
     for request in requests:
