@@ -21,6 +21,7 @@ class NodeState(StrEnum):
 
     STARTING = "starting"
     UP = "up"
+    """The node responds. One that kvtop has started also stays up while it is silent."""
     PAUSED = "paused"
     DOWN = "down"
     SILENT = "silent"
@@ -142,7 +143,7 @@ class NodeProbes(Struct, frozen=True):
     test_reads: tuple[float, ...] = ()
     """The durations of successful linearizable reads, which need a majority of the nodes."""
     failed_reads: int = 0
-    """The number of test reads that timed out, or got a server's error."""
+    """The number of test reads that got no response, or the HTTP status 429 or 5xx."""
 
 
 class ClusterSettings(Struct, frozen=True):
@@ -161,7 +162,8 @@ class StressStats(Struct, frozen=True):
 
     The supervisor of a cluster that kvtop started reports them twice a second. With no ``clients``,
     the load is somebody else's, and was measured at the server: the cluster collector derives it
-    from the nodes' counters as it polls them. Latencies are of successful operations.
+    from the nodes' counters as it polls them. It counts no errors. The stress clients' latencies
+    are of successful operations.
     """
 
     time: float

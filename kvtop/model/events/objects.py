@@ -27,7 +27,8 @@ class ContainerGrowth(Struct, frozen=True):
     length: int
     """The current number of entries."""
     max_length: int | None
-    """The limit on the number of entries, as a deque or a cache may have; otherwise None."""
+    """The limit on the number of entries, as a deque or a cache may have. None without one, and
+    also if something else keeps the entries alive, so that the limit frees nothing."""
     per_second: float
     """The net number of entries gained per second."""
     item_type: str
@@ -48,6 +49,6 @@ class ObjectGrowth(Struct, frozen=True):
     bytes_per_second: float
     """The growth of all small objects, without buffers above 512 bytes and native memory."""
     types: tuple[TypeGrowth, ...]
-    """The types whose objects became more, sorted by bytes gained, largest first."""
+    """The types with a notable part of the gained bytes, sorted by those bytes, largest first."""
     containers: tuple[ContainerGrowth, ...]
-    """The containers that grew, sorted by bytes per second, largest first."""
+    """The few containers that grew most, sorted by bytes per second, largest first."""

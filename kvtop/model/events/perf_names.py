@@ -52,7 +52,7 @@ class PerfEvent(Struct, frozen=True):
 
 
 def parse_event(spelling: str) -> PerfEvent:
-    """Take one event apart. Raw codes and the events of other PMUs keep their PMU and terms."""
+    """Take one event apart. ``cpu/event=0x3c/u`` and events of non-core PMUs are left whole."""
     base, modifiers = _split_modifiers(spelling)
     core_pmu = ""
     if match := _WITH_TERMS.fullmatch(spelling):

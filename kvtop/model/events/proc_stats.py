@@ -84,19 +84,23 @@ class MemoryActivity(Struct, frozen=True):
     """The memory of a process, and the memory pressure in its cgroup."""
 
     rss: int = 0
-    """Current resident bytes, excluding shared memory."""
+    """The current resident bytes without shared memory and mapped files, unlike
+    `ProcessUsage.rss`."""
     major_faults: int = 0
     """Pages that had to be read from disk again because the cgroup is at its memory limit."""
     reached_limit: int = 0
-    """The cgroup's memory limit in bytes if it is nearly reached, otherwise 0."""
+    """The cgroup's memory limit in bytes if it is nearly reached, otherwise 0. It is read only
+    after an interval in which the process had major faults."""
     headroom: int | None = None
-    """The bytes left until ``nearest_limit``. It is read only while the process grows."""
+    """The bytes left until ``nearest_limit``. It is read only if ``rss`` has grown by at least 500
+    kB in the interval."""
     nearest_limit: MemoryLimit = MemoryLimit.HOST
     """The limit that the process would reach first if it kept growing."""
     malloc_heap: int | None = None
     """The size of malloc's main heap, which brk(2) extends. It is read along with ``headroom``."""
     lowest_rss: int | None = None
-    """The lowest ``rss`` that polls found in the interval. They run only while ``rss`` changes."""
+    """The lowest ``rss`` that polls found in the interval. None unless ``rss`` changed by at least
+    500 kB in the previous interval."""
 
 
 class HeapActivity(Struct, frozen=True):
@@ -144,7 +148,8 @@ class InboundActivity(Struct, frozen=True):
     """A process in its role as a server, as far as its sockets show."""
 
     polls: int = 0
-    """How many times kvtop polled the sockets. It stays 0 without a listening TCP socket."""
+    """How many times kvtop polled the sockets. It stays 0 unless the process listens on a TCP port,
+    or has a connection on a port that is listened on, as a forked worker does."""
     polls_with_backlog: int = 0
     """How many of the ``polls`` found unaccepted connections or unread requests."""
     slow_clients: int = 0
@@ -170,7 +175,7 @@ class OutboundActivity(Struct, frozen=True):
     upstream: str = ""
     """The server that the process waited for while its own slow clients were waiting.
 
-    For a process without clients, this is the server that it is waiting for now.
+    For a process that serves no TCP port, this is the server that it is waiting for now.
     """
     pending_calls: int = 0
     """The number of connections that were waiting for ``upstream`` at the same time."""
@@ -191,7 +196,8 @@ class ProcessActivity(Struct, frozen=True):
     """Everything that one process did in the ``interval`` seconds before ``time``.
 
     The /proc collector emits one per target, except for kvtop's own load generators. It does so
-    once a second, more often at the start, and as rarely as every 15 s if reading is expensive.
+    once a second, more often at the start, and as rarely as every 15 s if reading is expensive. A
+    process that has only `QuietThreads` is normally read every 10 s.
     """
 
     time: float
@@ -199,7 +205,7 @@ class ProcessActivity(Struct, frozen=True):
     label: str
     pid: int
     threads: tuple[ThreadActivity, ...] = ()
-    """The busiest threads, followed by one entry for all others."""
+    """Up to 1,000 threads, the busiest first, and then one entry for the others, if any."""
     thread_count: int = 1
     """The current number of threads."""
     threads_started: int | None = None
@@ -242,28 +248,30 @@ class UpstreamActivity(Struct, frozen=True):
 class MachineActivity(Struct, frozen=True):
     """The load on the whole machine in one interval. Rates are per second, and sizes in bytes.
 
-    The /proc collector emits this about once a second. If the machine itself is the target, the
-    machine collector does so instead. Only then are the fields from ``memory_total`` on measured.
+    The /proc collector emits this along with `ProcessActivity`, normally once a second. If the
+    machine itself is the target, the machine collector does so instead. Only then are the fields
+    from ``memory_total`` on measured.
     """
 
     time: float
     interval: float
     busy_cores: float
-    """The mean number of CPUs in use."""
+    """The mean number of CPUs in use, including ``steal_cores``."""
     cpus: int
     top_program: str = ""
-    """The busiest program other than the targets, as "name" or "name(pid)".
+    """The busiest program other than the targets and kvtop, as "name" or "name(pid)".
 
-    It is looked up only while the CPUs are saturated.
+    It is looked up every 8 s while the CPUs are over 90% busy, and never by the machine collector.
     """
     top_program_cores: float = 0.0
-    """The mean number of CPUs that ``top_program`` used."""
+    """The mean number of CPUs that ``top_program`` used between the last two lookups."""
     steal_cores: float = 0.0
     """CPUs that this virtual machine wanted but did not get from the hypervisor."""
     swap_in_rate: float = 0.0
     """Pages per second read back from swap."""
     retransmit_rate: float = 0.0
-    """TCP segments per second retransmitted in the targets' network namespace."""
+    """TCP segments per second retransmitted in the first target's network namespace. The machine
+    collector leaves this and ``segment_rate`` at 0."""
     segment_rate: float = 0.0
     """TCP segments per second sent for the first time."""
     system_cores: float = 0.0
@@ -320,6 +328,6 @@ class Overhead(Struct, frozen=True):
     """The total, including perf and the runtime sampler."""
     rss: int
     perf_cpu_percent: float
-    """The part of ``cpu_percent`` that the perf processes use."""
+    """The part of ``cpu_percent`` that perf and all other helpers but the runtime sampler use."""
     sampler_cpu_percent: float = 0.0
     """The CPU use of the helper that reads runtimes' stacks, averaged over the last minute."""

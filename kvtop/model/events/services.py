@@ -13,9 +13,9 @@ MACHINE_COLLECTOR = "machine"
 
 
 class Service(Struct, frozen=True):
-    """A main process with its workers and helpers. Every process belongs to exactly one service.
+    """A main process with its workers and helpers. No process belongs to two services.
 
-    Strings are sanitized and redacted.
+    kvtop and its helpers belong to none. Strings are sanitized and redacted.
     """
 
     name: str
@@ -42,7 +42,8 @@ class ServiceActivity(Struct, frozen=True):
 
     service: Service
     memory: int = 0
-    """The bytes that are resident now. What the service's processes share counts only once."""
+    """An estimate of the resident bytes: ``private_memory``, plus the shared and file-backed memory
+    of the one process that has most of that."""
     private_memory: int = 0
     """The part of ``memory`` that is neither shared nor backed by files."""
     has_io: bool = True
@@ -52,20 +53,22 @@ class ServiceActivity(Struct, frozen=True):
     exited_cores: float = 0.0
     """The part of ``cpu_cores`` that was used by processes which have exited."""
     busiest_thread_share: float = 0.0
-    """The share of the time in which the busiest thread ran or waited for a CPU. It is 0 for a
-    service that uses less than 0.1 cores."""
+    """The share of the time in which the busiest thread ran or waited for a CPU. Only processes
+    that use at least 0.1 cores are examined, up to 500 threads on the whole machine. Without such a
+    process, it is 0."""
     disk_read_rate: float = 0.0
     disk_write_rate: float = 0.0
     """Bytes written per second, counted at the page cache. Small writes are estimated."""
     tcp_rate: float = 0.0
-    """Bytes per second to and from other hosts. Short connections are missed."""
+    """Bytes per second to and from other hosts. Short connections are missed, and it is 0 while the
+    machine's traffic is under 100 kB/s."""
     start_rate: float = 0.0
     """New processes per second. They are seen only if perf samples the whole machine."""
     throttled_share: float = 0.0
     """The share of the periods in which the cgroup ran out of CPU quota. It is set only for the
     busiest service of the cgroup."""
     quota_cores: float = 0.0
-    """The CPU quota of the service's cgroup, or 0 if none is known."""
+    """The CPU quota of the cgroup, if it has one and this is its busiest service; otherwise 0."""
     brief_pids: tuple[int, ...] = ()
     """The service's processes that perf has sampled, but that have exited."""
 

@@ -68,7 +68,8 @@ class Marker(Struct, frozen=True):
     label: str = ""
     """The target concerned, or "" for the whole run."""
     signal: str = ""
-    """The name of the fatal signal, if this is an OOM kill or the unexpected exit of a child."""
+    """The name of the fatal signal, in the `EXIT` marker of an OOM victim or of a child that ended
+    unexpectedly. An `OOM_KILL` marker has neither this nor ``oom_kill``."""
     oom_kill: OomKill | None = None
     """What the kernel has logged, if the marker is for a process that the OOM killer ended."""
 
@@ -116,7 +117,8 @@ class CollectorStatus(Struct, frozen=True):
     collector: str
     health: Health
     reason: str = ""
-    """What is wrong, unless the collector is healthy. Without a `fix`, it may also give advice."""
+    """What is wrong, or a note from a healthy collector. Without a `fix`, it may also give
+    advice."""
     fix: str = ""
     """What the user can do about the problem, as an imperative in lower case."""
     truncated_in: str = ""

@@ -1,7 +1,9 @@
 """What stands out on the page of metrics that a cluster's member serves.
 
-A store such as etcd serves many Prometheus series. kvtop compares each with its own past and with
-the other members, and keeps only the *differences*: the series that are much higher than usual.
+A store such as etcd serves many Prometheus series. kvtop compares each with its own values in a
+calm time. If it has seen none, it compares with the other members and with the mean since the
+process started. It keeps only the *differences*: the series that are much higher than usual, and
+the counters of rare events that have risen at all.
 """
 
 from __future__ import annotations
@@ -57,7 +59,8 @@ class MetricDifference(Struct, frozen=True):
     score: float
     """Roughly how many times higher than usual the value is. It serves only for sorting."""
     is_symptom: bool = False
-    """Whether the series measures waiting or failing, which any problem raises."""
+    """Whether the series measures waiting or failing, which any problem raises, or the traffic
+    between members."""
     help: str = ""
     """The metric's HELP text on the page."""
     node: str = ""

@@ -30,37 +30,39 @@ class KernelState(StrEnum):
     """What the kernel does with a thread, or the class of system call that it is blocked in."""
 
     RUNNING = "running"
+    """The thread is on a CPU. In a sampled interval, it may as well be in the run queue, because
+    /proc does not tell the two apart."""
     RUNNABLE = "runnable"
     """The thread is in the run queue, waiting for a CPU."""
     MUTEX = "mutex"
-    """A contended pthread mutex."""
+    """A contended mutex, as of pthreads or Rust, judging by the arguments of futex(2)."""
     UNINTERRUPTIBLE = "uninterruptible"
     """A sleep inside the kernel (state D) that is not for a disk."""
     FUTEX = "futex"
     """A condition variable or semaphore without a timeout: idle workers, and Python's locks."""
     FUTEX_TIMED = "futex with timeout"
-    """A condition variable with a timeout."""
+    """A futex wait with a timeout, usually on a condition variable."""
     GIL = "gil"
-    """A futex inside CPython's global interpreter lock. Only the Python sampler can tell."""
+    """A futex of CPython's or Ruby's global lock. Only the runtime sampler knows which that is."""
     SYNC = "sync"
     """fsync, fdatasync and similar calls."""
     DISK = "disk"
     """An uninterruptible wait for I/O or on a regular file, such as a read, write or page fault."""
     EVENTS = "events"
-    """epoll or select, where an idle event loop sleeps."""
+    """epoll, select or io_uring_enter, where an idle event loop sleeps."""
     POLL = "poll"
     SLEEP = "sleep"
     FILE_LOCK = "file lock"
     CHILD = "child"
     """A wait for the exit or the output of a child process."""
     PEER = "peer"
-    """A wait for a response on a connection that the process opened."""
+    """A wait for a response on a connection that the process opened, or in connect(2)."""
     PIPE = "pipe"
     """A wait for space in a full pipe or socket whose reader is slow."""
     TRANSACTION = "transaction"
     """A database lock that another transaction holds."""
     STOPPED = "stopped"
-    """The thread was stopped by a signal or a debugger."""
+    """The thread was stopped by a signal or a debugger, or its cgroup is frozen."""
     OTHER = "other"
     """Any other wait, such as in accept(2) or for input."""
     UNOBSERVED = "unobserved"
@@ -96,7 +98,7 @@ class ThreadState(StrEnum):
     IDLE = "idle"
     """The thread waits for work, which delays nobody."""
     STOPPED = "is stopped"
-    """The thread was stopped by a signal or a debugger."""
+    """The thread was stopped by a signal or a debugger, or its cgroup is frozen."""
     UNOBSERVED = "not observed"
     """Nothing saw what the thread did, or its wait may equally be idle time or a delay."""
 
@@ -269,8 +271,8 @@ class QuietThreads(Struct, frozen=True):
     """The threads whose time is only summed from now on, to limit kvtop's overhead.
 
     A thread is *quiet* while it is one of a crowd that idles in the same wait with the same stack.
-    `kvtop.collectors.quiet_threads` decides once a second. It emits this if the set has changed,
-    and repeats it every 10 s.
+    `kvtop.collectors.quiet_threads` decides once a second. It emits this if the set has changed or
+    threads are newly blocked, and repeats it every 10 s while any thread is quiet.
     """
 
     time: float
@@ -291,7 +293,7 @@ class Holder(Struct, frozen=True):
     tid: int = 0
     """The thread of the holder; 0 if only the process is known."""
     name: str = ""
-    """The name of the process, which need not be a target."""
+    """The name of the process, which need not be a target. It may be empty if `tid` is known."""
 
 
 class WaitHolders(Struct, frozen=True):
