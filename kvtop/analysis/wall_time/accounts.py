@@ -130,7 +130,8 @@ class SpanAccount(Struct, eq=False):
     untraced: dict[int, dict[AccountEntry, float]] = field(default_factory=dict)
     """By TID: the proportions of the thread's untraced entries, whose order in time is unknown."""
     seconds_of_passing_threads: float = 0.0
-    """For how long threads existed that did not last through the span, or were not told apart."""
+    """For how long threads existed that did not last through the span, or were not told apart. It
+    is the sum of their lifetimes, but at most the span's length."""
     has_stalled_thread: bool = False
     """Whether a lock, a disk or the kernel held up some thread for nearly all of the span."""
 

@@ -42,6 +42,7 @@ from kvtop.model.events import (
 from kvtop.model.state.run_state import RunState
 
 NOT_BLOCKED = frozenset((KernelState.RUNNING, KernelState.RUNNABLE, KernelState.UNOBSERVED))
+"""The states in which a thread is not known to be blocked."""
 MAX_SECONDS_PER_SAMPLE = 2.0
 """A sample stands for the time before it, so a span also needs those that follow this closely."""
 _TOLERANCE_SECONDS = 2e-4
@@ -210,7 +211,10 @@ class WaitSampleIndex:
             self._by_object[_identity(wait_sample.waits_on)][wait_sample] = seconds
 
     def of_wait(self, state: KernelState, waits_on: WaitObject | None) -> WaitSamples:
-        """Return the samples with the same object and state, or a refinement of that state."""
+        """Return the samples with the same object and state, or a refinement of that state.
+
+        If ``waits_on`` is None, samples with any object match.
+        """
         states = state, *_REFINEMENTS.get(state, ())
         if waits_on is None:
             return {
@@ -229,7 +233,7 @@ class WaitSampleIndex:
         return {key: value for key, value in self._by_object[None].items() if key.state is state}
 
     def of_state(self, state: KernelState | None, waits_on: WaitObject | None) -> WaitSamples:
-        """Return the samples with the same state.
+        """Return the samples with the same state. For a socket, leave out those on other objects.
 
         One line may wait on a new futex, timer or child each time, but hardly on a new peer.
         """
