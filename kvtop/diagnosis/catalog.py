@@ -50,4 +50,4 @@ DESCRIPTIONS: Mapping[str, Mapping[str, str]] = {
 """A sentence for each rule ID, grouped by the title of its section in the documentation."""
 
 RULE_IDS = frozenset[str]().union(*DESCRIPTIONS.values())
-"""All values of `Finding.rule_id`."""
+"""All values of `Finding.rule_id` in a diagnosis. A comparison of two runs has its own."""

@@ -74,7 +74,8 @@ def _full_collections(process: Process) -> str:
 def _cost_of_quota(process: Process) -> str:
     """Return the detail for throttling.
 
-    It has no number if there is a slow route or a finished command, whose outline shows the delay.
+    It has no number for a slow route, a server that such a route calls, or a finished command.
+    Their tree of where the time goes already shows the delay.
     """
     used_up = "The cgroup uses up its CPU quota"
     snapshot = process.snapshot

@@ -166,7 +166,7 @@ class ProgramMetrics(Struct, frozen=True, dict=True):
 
     @property
     def is_server(self) -> bool:
-        """Whether any process listens on a TCP socket."""
+        """Whether any process listens on a TCP port, or has a client's connection on one."""
         return any(process.is_server for process in self.processes)
 
     @property
@@ -193,7 +193,7 @@ class ProgramMetrics(Struct, frozen=True, dict=True):
 
     @cached_property
     def peer(self) -> str:
-        """The server that threads were blocked on most often; empty if there is none."""
+        """The server that most intervals name as awaited, or else as sending most data; or ""."""
         return most_common_name(interval.outbound.peer for interval in self.intervals)
 
     @property

@@ -133,7 +133,7 @@ class Snapshot(Struct, frozen=True, dict=True):
     program: ProgramMetrics
     host: HostMetrics
     breakdown: Breakdown
-    """Every second of every thread, by state and stack."""
+    """Every second of every thread of ``program``, by state and stack. See `other_slices` too."""
     span: SampleFilter
     profile: Profile
     """The CPU samples, with native and kernel frames."""
@@ -199,14 +199,17 @@ class Snapshot(Struct, frozen=True, dict=True):
 
     @property
     def request_rate(self) -> float:
-        """The requests per second of all processes together; 0 unless all were measured."""
+        """The requests per second of all processes together; 0 without `has_measured_requests`.
+
+        It is an estimate if tracing covered only a part of the time.
+        """
         if self.traffic is None or not self.has_measured_requests:
             return 0.0
         return self.traffic.total.rate
 
     @cached_property
     def slow_route(self) -> SlowRoute | None:
-        """The slow ones among the measured requests, however few they are."""
+        """The route to blame for the slow requests, however few they are; None without any."""
         if self.traffic is None or self.route_functions is None:
             return None
         return find_slow_route(self.traffic, self.route_functions)

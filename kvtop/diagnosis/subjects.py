@@ -39,7 +39,7 @@ class Subject(Struct, frozen=True):
     route: SlowRoute | None = None
     """The slow requests that the headline begins with, if any."""
     is_of_requests: bool = False
-    """Whether the outline is that of the route's requests. Otherwise it is the program's."""
+    """Whether the outline is of the route's requests, and not of a run or the program's work."""
 
     @property
     def is_in_seconds(self) -> bool:

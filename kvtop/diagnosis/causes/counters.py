@@ -60,12 +60,12 @@ class CauseCounters(Struct, frozen=True, dict=True):
 
     @cached_property
     def io_calls_per_request(self) -> float:
-        """The reads and writes per served request; infinite unless all requests are traced."""
+        """The reads and writes per served request; infinite if the request rate is unknown."""
         return ratio(self.program.io_calls_per_second, self.snapshot.request_rate)
 
     @cached_property
     def io_bytes_per_request(self) -> float:
-        """The bytes read and written per served request; infinite unless all are traced."""
+        """The bytes read and written per request; infinite if the request rate is unknown."""
         return ratio(self.program.io_bytes_per_second, self.snapshot.request_rate)
 
     @cached_property

@@ -25,7 +25,8 @@ class CauseNetwork(Struct, frozen=True, dict=True):
 
     program: ProgramMetrics
     request_rate: float
-    """The requests that the program serves per second; 0 unless all of them are traced."""
+    """The requests that the program serves per second; 0 if none were traced, or if multiplexed
+    connections hide some."""
     route: SlowRoute | None
     """The slow requests, such as those of ``GET /orders``, if there are any."""
     row: Row | None
@@ -108,7 +109,7 @@ class CauseNetwork(Struct, frozen=True, dict=True):
 
     @cached_property
     def intervals_with_timeouts(self) -> int:
-        """The number of readings, about one per second, in which a call got no response."""
+        """The readings, one per process and second, in which the awaited server did not respond."""
         return self.program.intervals_with_timeouts
 
     @cached_property

@@ -1,8 +1,8 @@
 """Adds a store's unusual metrics to the first warning, or to a slow cluster's summary, as hints.
 
 A store such as etcd exports metrics of its own. A difference is one whose value on some node is far
-from its earlier value, or from that on the other nodes. `diagnoser` has up to three appended to the
-outline, the rows below a headline:
+above its earlier value, or above that on the other nodes. `diagnoser` has up to three appended to
+the outline, the rows below a headline:
 
     0 → 17/s  meanwhile on n1: calls_total Login
 

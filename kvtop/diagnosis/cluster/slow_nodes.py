@@ -10,8 +10,8 @@ module makes one finding for all nodes with the same trouble, for `cluster.limit
 The cost is the best available measure of the clients' latency. From 8 ms on, the first headline
 begins with it, unless that headline is about a past stall. The cost may come from a test read, a
 small request that kvtop sends itself. The rows below, the outline, show the evidence with its
-earlier value. If the cluster stays slow although no node has a trouble, the busy nodes are named,
-or else the cause is called unknown.
+earlier value. If the cluster stays slow although no node has a trouble and this host loses no
+packets, the busy nodes are named, or else the cause is called unknown.
 
 The *store* is the key-value server that the nodes run, such as etcd.
 """

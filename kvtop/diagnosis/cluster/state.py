@@ -10,6 +10,8 @@ one of two ways:
   from the nodes' figures (their periodic measurements), from kvtop's test reads, or from the
   requests that kvtop traces at local nodes.
 
+A started cluster has a cost too, unless its store traces the requests itself.
+
 A cost counts as lasting only as far as both halves of the last few seconds show it. With 3 ms in
 one half and 400 ms in the other, the lasting cost is 3 ms, so a single spike is no slow cluster.
 
@@ -125,9 +127,11 @@ class ClusterState(Struct, frozen=True):
     totals: ClientLoad | None = None
     """What the clients measured in the time window."""
     is_unused: bool = False
-    """Whether the cluster's requests are counted, and there has been none."""
+    """Whether the cluster's requests are counted and there has been none, nor any probe of
+    kvtop's."""
     has_spikes: bool = False
-    """Whether the stress clients keep seeing stalls, although most requests may be quick."""
+    """Whether the stress clients have a target rate, and either there is no quorum, or they reach
+    it but saw a long stall or frequent spikes. False while the cluster starts."""
     store: StoreState = StoreState()
     """Where the time of requests goes, if the cluster is kvtop's own store."""
     is_median_slow: bool = False
@@ -141,6 +145,7 @@ class ClusterState(Struct, frozen=True):
     is_watched: bool = False
     """Whether the cluster was running before kvtop came."""
     has_traced_load: bool = False
+    """Whether the cluster is kvtop's own store, which traces the stress clients' requests."""
     cost: Cost | None = None
     """How long clients wait; None if that is unknown, or if the load is traced."""
     lasting_cost_seconds: float = 0.0

@@ -32,7 +32,7 @@ from kvtop.util.sanitize import safe_text
 
 
 def latest_crash(state: RunState, scope: Scope) -> Finding | None:
-    """Return the finding about the latest crash in a scope, if there is one."""
+    """Return the finding about an OOM kill in a scope, or else about its latest crash, or None."""
     # A crash changes the load, and that restarts the window. Ignore the restart, or the crash would
     # soon be out of sight.
     start, _ = replace(scope, since=None).span(-inf, state.sampled_until)
