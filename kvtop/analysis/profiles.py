@@ -47,6 +47,8 @@ def profile_of(
     """Return the profile of a time range, and of some processes or threads.
 
     ``weight`` applies to ``CPU`` and ``NATIVE``. The other measures are always in nanoseconds.
+    A ``CPU`` profile in samples may have fewer than perf took: if 70 stacks of a runtime's sampler
+    have named all of perf's 900 samples, its total is 70.
     """
     if measure in (Measure.WALL, Measure.WAIT):
         return wall_profile(state, samples, waits or WaitOptions(), measure is Measure.WAIT)

@@ -102,7 +102,7 @@ def cpu_cores(
 def own_cpu_cores(
     state: RunState, labels: Collection[str], start: float = -inf, end: float = inf
 ) -> float | None:
-    """Return the mean of some targets' readings from /proc, which leave out child processes."""
+    """Return the mean cores that some targets use together by /proc, without child processes."""
     histories = state.processes.usage_over_time
     readings = {
         label: [(time, percent) for time, percent in history.cpu.since(start) if time <= end]

@@ -1,7 +1,7 @@
 """Metrics over time, added up over the processes that a view shows.
 
 Every pane takes a metric from here, so that a table, a chart and the timeline show the same
-number for it. All functions return `Points` since ``start`` (monotonic seconds). ``label`` limits
+number for it. Each metric comes as `Points` since ``start`` (monotonic seconds). ``label`` limits
 the result to one process; None means the whole target.
 
 `Points` are pairs of a time and a value, which is None where nothing was measured. Processes are
@@ -149,7 +149,10 @@ def process_cpu_cores(state: RunState, start: float, label: str) -> Points:
 
 
 def resident_bytes(state: RunState, start: float, label: str | None = None) -> Points:
-    """Return the sum of the resident set sizes. Shared pages count once for each process."""
+    """Return the sum of the resident set sizes. Shared pages count once for each process.
+
+    If the target is the whole machine and there is no ``label``, it is the machine's used memory.
+    """
     if state.info.is_machine and label is None:
         return machine_metric(state, lambda machine: machine.memory_used, start)
     if state.command_exit is not None:  # Before that, the process was kvtop's launcher.

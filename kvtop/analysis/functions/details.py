@@ -75,7 +75,8 @@ class FunctionDetails(Struct, frozen=True):
     counts: Mapping[int, int] = {}
     """The stacks in which the function was looked for."""
     wait_seconds: Mapping[ThreadState, float] = {}
-    """Seconds by thread state; empty if the function mostly runs on the CPU."""
+    """Seconds by thread state, with CPU time but without run-queue delay, the longest first. It is
+    empty if no wait exceeds the CPU time."""
     upstream: Measure | None = None
     """What was measured of a function that was seen only in a server that the target calls."""
 

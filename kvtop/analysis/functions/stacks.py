@@ -3,7 +3,8 @@
 Those are the functions of the application and of installed packages, including compiled ones. Time
 in the standard library, the runtime and the kernel counts for the function that called them, and
 a comprehension or lambda counts for the function that contains it, if that one calls it. A stack
-without such functions keeps those of the standard library.
+without such functions keeps those of the standard library. The callers of an event loop are
+dropped, because they only started it.
 
     frame                              reduced to
     <module>, line 30                  <module>, line 30, an entry point
@@ -71,7 +72,8 @@ class Steps(Struct, frozen=True):
     distinct: dict[int, StackStep]
     """The innermost call of each function, in the order of their outermost calls."""
     innermost_depth: int
-    """The index of the innermost call's frame on the original stack."""
+    """The index of the innermost call's frame on the original stack, or that of the last
+    comprehension or lambda that was merged into it."""
 
 
 class _Weights(Struct):

@@ -31,6 +31,7 @@ class OomVictim(Struct, frozen=True):
     """A process that the OOM killer has ended, certainly or probably."""
 
     time: float
+    """When it exited or, for a probable victim, when it was last read in /proc."""
     label: str
     pid: int
     kill: OomKill | None = None
@@ -38,7 +39,10 @@ class OomVictim(Struct, frozen=True):
 
 
 def oom_victims(state: RunState, start: float, end: float) -> list[OomVictim]:
-    """Return the processes that were killed in a time range, the earliest first."""
+    """Return the processes that were killed in a time range, the earliest first.
+
+    Probable victims are looked for only if the run has no logged kill, in the range or not.
+    """
     markers = (as_at_exit(state, marker) for marker in state.markers.items if marker.oom_kill)
     logged = [
         OomVictim(marker.time, marker.label, kill.pid, kill)
@@ -66,7 +70,7 @@ def unlogged_kill_time(state: RunState) -> float | None:
 
 
 def _probable_victims(state: RunState) -> list[OomVictim]:
-    """Return the targets that exited at their cgroup's limit before an unlogged OOM kill."""
+    """Return the targets that had exited at their cgroup's limit by `unlogged_kill_time`."""
     if (killed_by := unlogged_kill_time(state)) is None:
         return []
     alive = {target.pid for target in state.targets.values()}

@@ -10,6 +10,9 @@ out and has at least 20% of the working time, which is the time outside of the r
       15%  write_log      too small
     25%  sleep in poll    the second cause
 
+A cause on the CPU that is only a helper gives way to a caller with most of the working time, even
+if that caller does not stand out.
+
 The diagnosis and the comparison of two runs build their headlines from the first cause.
 """
 

@@ -1,1 +1,1 @@
-"""Completes and shortens single stacks, before they are added up into a profile."""
+"""Adds a runtime's names and unsampled kernel time to a profile, and shortens its stacks."""

@@ -15,6 +15,7 @@ so each gets a single frame such as ``[JIT compiler]``.
 
 A thread that the runtime sampler missed keeps perf's stacks. Only short-lived threads or forks,
 which it cannot sample one by one, count as one population: those that it hit stand for the rest.
+perf's stacks also stay for the times in which that sampler took no samples of their process.
 
 The two samplers fire at different moments, so a Python stack is not joined with a native one.
 `kvtop.analysis.stacks.compiled_python` describes the one exception. Page faults do not follow CPU
@@ -423,7 +424,7 @@ def _distribute(
 
     {a: 2, b: 1} and the amounts 7 and 3 yield {a: 6, b: 1} and {b: 3}: the stacks are laid end to
     end on a line of length 10, which is then cut at 7. Rounding errors go to the next stack in
-    sort order, so that no function gains or loses more than 1.
+    sort order, so that no call path gains or loses more than 1.
     """
     stacks = sorted(counts, key=table.packed)
     length, total = sum(amounts), sum(counts.values())

@@ -8,6 +8,9 @@ are known by their shape, in any language: they only pass their time on. With tw
 
 become ``checkout, price`` and ``checkout, render``. Below its new beginning, a stack is whole.
 
+Whose code it is overrides the shape: a library's frame that leads to the application is cut even if
+it divides its time, and the application's last function always stays.
+
 The dashboard's live flamegraph uses this. A *tower* is a frame with everything that it calls, and
 its height is measured along the heaviest callees.
 """

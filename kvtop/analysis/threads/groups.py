@@ -62,7 +62,8 @@ class ThreadGroup(Struct, frozen=True, dict=True):
     process: str
     """The label of the threads' process, such as "nginx(42)"; empty if they belong to several."""
     tids: tuple[int, ...]
-    """The TIDs of the group's threads, the busiest first."""
+    """The TIDs of the group's threads, the most active first. Those that share a pseudo TID are
+    newest first."""
     slices: Sequence[Slice]
     members: tuple[ThreadGroup, ...] = ()
     """A group for each of the threads that were combined into this one."""
@@ -117,7 +118,7 @@ class ThreadOverview:
         self.everything = _combine("all threads", self._threads)
 
     def groups(self) -> list[ThreadGroup]:
-        """Return the pools and other threads, the busiest first, and then one for the idle ones.
+        """Return the pools and other threads, the most CPU time first, and then the idle ones.
 
         The threads of a pool have the same process and name, apart from a serial number. Main
         threads of the same program are a pool of processes.

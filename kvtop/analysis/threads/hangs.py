@@ -79,7 +79,10 @@ class Hang(Struct, frozen=True):
 
 
 def find_hangs(stacks: Sequence[ThreadStack]) -> list[Hang]:
-    """Return the hangs, the most likely cause of the others first."""
+    """Return the hangs, the most likely cause of the others first.
+
+    Only the first kind that is found is returned: waits without a worker, chains, or initializers.
+    """
     if hang := _without_worker(stacks):
         return [hang]
     return _chains_of_waits(stacks) or _behind_initializers(stacks)
@@ -242,7 +245,10 @@ def _is_closed(cycle: Sequence[ThreadStack], graph: _WaitGraph) -> bool:
 
 
 def _rank(hang: Hang) -> tuple[bool, int, int]:
-    """Return a sort key: deadlocks first, then by the state at the end, then the fewest threads."""
+    """Return a sort key: deadlocks first, then by the state at the end, then the fewest threads.
+
+    An end that is not stuck itself, such as a holder that computes, comes before any that is.
+    """
     end = hang.ends[0]
     order = WAITS_DURING_WORK.index(end.state) if is_stuck(end) else -1
     return not hang.is_deadlock, order, sum(stack.count for stack in hang.ends)

@@ -20,9 +20,11 @@ For each query of a time range, starting in `process_time`:
 4. `attribution` gives stacks to the waits that no sample hit.
 5. `wait_classifier` names each wait, with the help of `stack_traits`. `thread_state` decides from
    the counters in `process_totals` whether the wait is idle time.
-6. `background_threads` corrects threads that only look held up, as `accept_lock` does after step 7.
-7. `wakers`, `false_idle`, `task_waits` and `sqlite_backoff` correct threads that only look idle.
-   `client_latency` measures for how long traced requests kept clients waiting.
+6. `sqlite_backoff` finds the sleeps that are waits for a locked database.
+7. `background_threads` corrects threads that only look held up, as `accept_lock` does after step 8.
+8. `wakers`, `false_idle` and `task_waits` correct threads that only look idle.
+
+Before step 4, `client_latency` measures for how long traced requests kept clients waiting.
 
 `breakdown` holds the resulting slices, and `rows` groups them for a table.
 """
