@@ -193,7 +193,10 @@ class ProgramMetrics(Struct, frozen=True, dict=True):
 
     @cached_property
     def peer(self) -> str:
-        """The server that most intervals name as awaited, or else as sending most data; or ""."""
+        """The server that most intervals name; empty if there is none.
+
+        An interval names the server that threads waited for, or else the one that sent most data.
+        """
         return most_common_name(interval.outbound.peer for interval in self.intervals)
 
     @property

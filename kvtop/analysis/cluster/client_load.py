@@ -28,7 +28,7 @@ RECOVERED_SHARE_OF_TARGET = 0.97
 """An overloaded cluster has recovered when it reaches this share of the target rate."""
 RECOVERED_SLOW_SECONDS = 0.025
 """A cluster is slow from a typical p99 of `MIN_SLOW_SECONDS` on, until that falls below this,
-which is still ten times that of a healthy local cluster."""
+which is still far above that of a healthy local cluster."""
 
 SPIKE_SECONDS = 0.025
 """An interval with a higher p99 has a spike. Scheduling noise on a desktop stays below it."""

@@ -8,9 +8,9 @@ innermost frames name it:
     pthread_mutex_lock (libc)      a wait for a lock
     pipe_read (kernel)             a read from a child process, or some other read
 
-Only functions of the kernel, of runtimes and of libraries count. The names of the application's own
-functions, whose origin is `CodeOrigin.ENTRY_POINT` or higher, prove nothing. All stacks here start
-at the root. `stack_traits` keeps the results for each stack.
+Only functions of the kernel, of runtimes and of libraries name a state. The names of the
+application's own functions, whose origin is `CodeOrigin.ENTRY_POINT` or higher, prove nothing. All
+stacks here start at the root. `stack_traits` keeps the results for each stack.
 """
 
 from __future__ import annotations
@@ -75,6 +75,9 @@ def is_raw_call(frames: Sequence[Frame]) -> bool:
 
     Either the program calls syscall(2) itself, or it is static and stripped. A wait on a futex may
     then be for a lock just as well as for work.
+
+    A primitive is recognized by a word such as "park" or "event" in any frame, whoever owns it. So
+    an application's ``handle_event`` is mistaken for one.
     """
     user_frames = [frame for frame in frames if frame.kind is not FrameKind.KERNEL]
     if not user_frames or any(map(is_in_runtime, user_frames)):

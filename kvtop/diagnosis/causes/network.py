@@ -109,7 +109,10 @@ class CauseNetwork(Struct, frozen=True, dict=True):
 
     @cached_property
     def intervals_with_timeouts(self) -> int:
-        """The readings, one per process and second, in which the awaited server did not respond."""
+        """The number of readings in which the awaited server did not respond.
+
+        Each process is read about once a second.
+        """
         return self.program.intervals_with_timeouts
 
     @cached_property

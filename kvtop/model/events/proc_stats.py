@@ -92,8 +92,8 @@ class MemoryActivity(Struct, frozen=True):
     """The cgroup's memory limit in bytes if it is nearly reached, otherwise 0. It is read only
     after an interval in which the process had major faults."""
     headroom: int | None = None
-    """The bytes left until ``nearest_limit``. It is read only if ``rss`` has grown by at least 500
-    kB in the interval."""
+    """The bytes left until ``nearest_limit``. It is read only if ``rss`` has grown by at least
+    500 kB in the interval."""
     nearest_limit: MemoryLimit = MemoryLimit.HOST
     """The limit that the process would reach first if it kept growing."""
     malloc_heap: int | None = None
@@ -140,6 +140,8 @@ class ChildActivity(Struct, frozen=True):
     started: int = 0
     """The number of new children. Without perf, most short-lived ones are missed."""
     cpu_seconds: float = 0.0
+    """The CPU time of the known children's main threads, plus all that the children reaped in this
+    interval have ever used. So a child that lived for several intervals counts up to twice."""
     present_seconds: float = 0.0
     """The time in which the process had a child, estimated from polls while it was waiting."""
 
