@@ -1,8 +1,8 @@
-"""Aggregates throughput, latency and CPU use over a time range, the same way for every output.
+"""Aggregates throughput, latency and CPU use over a time range.
 
-Reports, comparisons and the diagnosis of clusters get one number per metric from here. A *target*
-is a profiled process, and its *label* is its name, such as "node0". The *stress clients* are
-kvtop's own load generators for a cluster, which report their totals at regular intervals.
+Reports, comparisons and the diagnosis of clusters share these functions. A *target* is a profiled
+process, and its *label* is its name, such as "node0". The *stress clients* are kvtop's own load
+generators for a cluster, which report their totals at regular intervals.
 
 Times are monotonic seconds. By default, the range is the whole run.
 """
@@ -24,13 +24,15 @@ from kvtop.model.state.run_state import RunState
 class ClientLoad(Struct, frozen=True):
     """The load in a time range, measured by stress clients or at the server. Times are in seconds.
 
-    The percentiles of several intervals cannot be merged, so each one here is their median.
+    The percentiles of several intervals cannot be merged, so each one here is their median. For a
+    traced server, `routes.measure_traffic` has the percentiles of all requests together.
     """
 
     seconds: float
     """The total length of the intervals that were added up."""
     operations: int
     errors: int
+    """For a traced server, these are the abandoned requests, and not its error responses."""
     reads: int
     writes: int
     min_rate: float

@@ -27,8 +27,8 @@ from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.state.run_state import RunState
 
 MIN_SHARE_FOR_OWN_RANGE = 0.05
-"""A thread with this share of the run gets the stacks from the time in which it was on the path.
-Any other gets the stacks of its whole life, which saves a query."""
+"""A thread with this share of the run gets the stacks from between its first and its last moment on
+the path. Any other gets the stacks of its whole life, which saves a query."""
 MIN_RUN_SECONDS = 1e-6
 """A shorter run has no time that could be divided."""
 _FUTEXES = KernelState.FUTEX, KernelState.FUTEX_TIMED
@@ -100,7 +100,7 @@ def _with_stacks(
         stackless = Slice(pid, tid, 1, cause or ThreadState.UNOBSERVED, seconds, channel=channel)
         yield from _spread(stackless, sources)
     if part.childless_seconds:
-        # It is like a read from any other pipe.
+        # With no child alive, a wait on a child's pipe is a wait for input.
         read = Slice(
             pid, tid, 1, ThreadState.INPUT, part.childless_seconds, channel=KernelState.CHILD
         )
@@ -112,7 +112,9 @@ def _spread(stackless: Slice, sources: Sequence[Sequence[Slice]]) -> list[Slice]
     channel = stackless.channel
     for source in sources:
         matching = [piece for piece in source if piece.channel is channel and piece.seconds > 0]
-        if channel in _FUTEXES:  # Joins have been passed on, but locks have not.
+        # The path gives a join's time to the awaited thread, but keeps a lock's. Both are futex
+        # waits, so only the thread's state tells their stacks apart.
+        if channel in _FUTEXES:
             matching = [piece for piece in matching if piece.state is stackless.state] or matching
         if matching:
             return scaled_to(stackless.seconds, matching)

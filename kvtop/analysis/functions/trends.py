@@ -1,4 +1,4 @@
-"""The samples of each function over time, for the sparklines in perf top.
+"""The samples of each function over time, for the sparklines in kvtop's perf top pane.
 
 The shown time window is cut into *buckets*, one for each point of a sparkline. With 10 buckets in a
 window of 30 s, the buckets at time 100 are 69 to 72, 72 to 75, and so on up to 99. The incomplete
@@ -46,7 +46,8 @@ class FunctionTrends:
         Args:
             scope: The time to divide.
             label: One process, or None for all.
-            raw: Whether a sample counts for its innermost frame, or for its row of perf top.
+            raw: Whether a sample counts for its innermost frame, or for the innermost one that
+                the pane shows, which may be in a library.
         """
         state = self._state
         selection = scope.filter(state.newest, label)
@@ -85,7 +86,7 @@ class FunctionTrends:
 
 
 def self_samples(profile: Profile, raw: bool = False) -> SelfSamples:
-    """Count each sample for its row of perf top, or if ``raw`` for its innermost frame."""
+    """Count each sample for its innermost frame that the pane shows, or if ``raw`` for its leaf."""
     table, counts = profile.table, profile.counts
     if not raw:
         counts = remap_counts(counts, shown_stacks(table, counts))

@@ -70,6 +70,7 @@ def _awaits_work(piece: Slice) -> bool:
 
 def _has_leader(idle: Sequence[Slice], holder: Holder | None) -> bool:
     """Return whether the lock's holder is among some idle threads. If unknown, any will do."""
+    # A holder's TID is 0 if only its process is known.
     return any(
         holder is None or (piece.pid == holder.pid and holder.tid in (0, piece.tid))
         for piece in idle

@@ -8,9 +8,13 @@ innermost frames name it:
     pthread_mutex_lock (libc)      a wait for a lock
     pipe_read (kernel)             a read from a child process, or some other read
 
+Where the system call is known, the frames still tell a lock from a condition or a sleep.
+
 Only functions of the kernel, of runtimes and of libraries name a state. The names of the
-application's own functions, whose origin is `CodeOrigin.ENTRY_POINT` or higher, prove nothing. All
-stacks here start at the root. `stack_traits` keeps the results for each stack.
+application's own functions, whose origin is `CodeOrigin.ENTRY_POINT` or higher, prove nothing. The
+exception is libc's names, such as ``nanosleep``, which count in any object.
+
+All stacks here start at the root. `stack_traits` keeps the results for each stack.
 """
 
 from __future__ import annotations
@@ -48,7 +52,7 @@ _BY_KERNEL_SYMBOL: dict[re.Pattern[str], KernelStates] = {
     re.compile(r"(hrtimer|do)_nanosleep|common_nsleep\w*"): (KernelState.SLEEP,),
     re.compile(r"ep_poll|do_epoll_wait|do_select|io_cqring_wait"): (
         KernelState.EVENTS,
-        KernelState.TRANSACTION,
+        KernelState.TRANSACTION,  # PostgreSQL waits for another transaction's lock in epoll.
     ),
     re.compile(r"do_sys_poll|do_poll"): POLL_WAITS,
     re.compile(r"do_wait|kernel_wait4"): (KernelState.CHILD,),
@@ -90,7 +94,7 @@ def is_raw_call(frames: Sequence[Frame]) -> bool:
 
 
 def states_of_blocking_call(frames: Sequence[Frame]) -> KernelStates:
-    """Return the states of the call that a stack ends in, or () if it ends in no known one."""
+    """Return the possible states of the call that a stack ends in, the usual one first, or ()."""
     states = _states_of_innermost_call(frames)
     # A library may build its locks on the same primitive as its conditions, as Java's does.
     if states in (FUTEX_WAITS, CONDITION_WAITS) and _is_in_lock_method(frames):
@@ -129,6 +133,7 @@ def _states_of_innermost_call(frames: Sequence[Frame]) -> KernelStates:
 def _parks_itself(frames: Sequence[Frame]) -> bool:
     """Return whether the application itself calls a timed park, which amounts to a sleep."""
     match frames:
+        # As in: caller > LockSupport.parkNanos > Unsafe.park
         case [*_, caller, park, _] if park in language_of(park).waits.timed_parks:
             return code_origin(caller) >= CodeOrigin.ENTRY_POINT
     return False

@@ -73,7 +73,7 @@ class Cause(GroupedFacts):
     def __init__(
         self, snapshot: Snapshot, subject: Subject, part: Part, is_part: bool = True
     ) -> None:
-        """Describe ``part``. ``is_part`` is False if it was made up because nothing stands out."""
+        """Describe ``part``. ``is_part`` is False if it was made up because none was chosen."""
         self.snapshot = snapshot
         self.subject = subject
         self.part = part
@@ -203,6 +203,7 @@ class Cause(GroupedFacts):
     @cached_property
     def waits_as_task(self) -> bool:
         """Whether a request is a coroutine or goroutine that waits while its thread is idle."""
+        # A route's outline gives such a wait a category of its own, in place of the row's.
         about = self.part.category.about if self.part.category else None
         return self.row is not None and not isinstance(about, Row)
 
@@ -329,6 +330,7 @@ def _merged(parts: Sequence[Part], largest: Part) -> Part:
     """Return one part for the same function in several states, such as writing and flushing."""
     weight, stacks = sum(part.weight for part in parts), Counter[int]()
     for part in parts:
+        # A part's stack counts are shares of its own weight, so they are rescaled to the sum.
         stacks.update(
             {stack: round(count * part.weight / weight) for stack, count in part.stacks.items()}
         )

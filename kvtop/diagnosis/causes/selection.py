@@ -9,9 +9,12 @@ called parts. `verdict` gets the chosen part as a `Cause`. For example:
     ├ 4.0 s  on CPU in render
     └ 1.5 s  other
 
-The parts that stand out are tried in order of size, except that in the program's work, waits for
-another thread go first. A wait for input may be by design, so it is passed over unless it has more
-than half of the time. The cause is therefore ``render``.
+A part *stands out* if it is one thing, such as one function or one wait. It is a candidate if it
+also has at least 20% of the *working time*, which is the time outside of the run queue.
+
+The candidates are tried in order of size, except that in the program's work, waits for another
+thread go first. A wait for input may be by design, so it is passed over unless it has more than
+half of the time. The cause is therefore ``render``.
 
 The *program's work* is all time in which its threads run or are blocked, but are not idle.
 """
@@ -32,12 +35,12 @@ from kvtop.model.events import ThreadState
 def cause_of(snapshot: Snapshot, subject: Subject) -> Cause | None:
     """Return the part of a subject that stands out most; None if the subject has no time at all.
 
-    If nothing stands out, the cause of a route is its largest part. That of any other subject is
-    all time in the most common thread state.
+    If no candidate is chosen, the cause of a route is its largest part. That of any other subject
+    is all time in the most common thread state.
     """
     outline = subject.outline
     candidates = subject.run.causes if subject.run is not None else causes(outline)
-    if not subject.is_in_seconds:
+    if not subject.is_in_seconds:  # The outline is the program's work, summed over its threads.
         candidates = [part for part in candidates if not _is_supervisors_wait(part, outline)]
         # A handler's wait for another thread goes first, because it tells both halves: the wait
         # says who suffers, and `other_side` adds what the awaited thread does.
