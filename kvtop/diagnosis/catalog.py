@@ -1,7 +1,8 @@
 """Lists every rule of the diagnosis, with its ID and its description.
 
-The reference documentation is generated from these lists. The tests use them to check that each
-rule is reported for some recording in corpus/. A diagnosis itself does not read them.
+scripts/reference_docs.py generates the tables in docs/diagnosis.md from `DESCRIPTIONS`. The tests
+check that each ID is reported for some recording in corpus/, or is a listed exception. A diagnosis
+itself does not read this module, so listing a rule here does not make it run.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ TABLES: Mapping[str, Sequence[Row[Any]]] = {
     "When a route is a problem": (*SLOW, ORDINARY),
     **_TABLES_WITH_FINDINGS,
 }
-"""All decision tables, by title."""
+"""All decision tables, by title. Each row is a rule that applies if all its conditions hold."""
 DESCRIPTIONS: Mapping[str, Mapping[str, str]] = {
     **{title: {row.id: row.about for row in rows} for title, rows in _TABLES_WITH_FINDINGS.items()},
     "Other causes": {
@@ -47,7 +48,11 @@ DESCRIPTIONS: Mapping[str, Mapping[str, str]] = {
         "machine-load": "How much of a machine's CPUs, memory and busiest disk is in use.",
     },
 }
-"""A sentence for each rule ID, grouped by the title of its section in the documentation."""
+"""A sentence for each rule ID, grouped by the title of its section in the documentation.
+
+If several rows of a table share an ID, only the last one's sentence is kept. An ID may also appear
+in more than one section.
+"""
 
 RULE_IDS = frozenset[str]().union(*DESCRIPTIONS.values())
 """All values of `Finding.rule_id` in a diagnosis. A comparison of two runs has its own."""

@@ -34,12 +34,17 @@ class Subject(Struct, frozen=True):
     """Some time, and where it goes. Without a run or a route, it is the program's work."""
 
     outline: Outline
+    """The tree of weights in which a cause is looked for. It is put into words later."""
     run: RunAccount | None = None
     """Where the run time went, if the subject is a command that has ended."""
     route: SlowRoute | None = None
     """The slow requests that the headline begins with, if any."""
     is_of_requests: bool = False
-    """Whether the outline is of the route's requests, and not of a run or the program's work."""
+    """Whether the outline is of the route's requests, and not of a run or the program's work.
+
+    It can be False although `route` is set. The headline then begins with the route, but the cause
+    is looked for in the program's work.
+    """
 
     @property
     def is_in_seconds(self) -> bool:
@@ -50,7 +55,8 @@ class Subject(Struct, frozen=True):
 def work_of(snapshot: Snapshot) -> Subject:
     """Return the time in which the program's threads run or are blocked."""
     work = snapshot.work
-    if snapshot.other_event is not None:  # Its CPU time has no stacks.
+    # While perf samples an event other than time, such as cache misses, CPU time has no stacks.
+    if snapshot.other_event is not None:
         work = [piece for piece in work if piece.state is not ThreadState.ON_CPU]
     portions = by_statement(portions_in(work), snapshot.traffic)
     return Subject(outline_of(snapshot.profile.table, portions))
@@ -59,7 +65,9 @@ def work_of(snapshot: Snapshot) -> Subject:
 def requests_of(snapshot: Snapshot, route: SlowRoute, work: Subject) -> Subject:
     """Return the subject for a slow route.
 
-    If its phases are a guess, it gets ``work``'s outline.
+    If its phases are a guess, it gets the outline of ``work``, the result of `work_of`.
+    ``route.name`` is empty if the slow requests have many routes, or if the route is just the
+    server's only port.
     """
     # If a database's lock waits belong to no single route, the outline of the program's work is
     # better too, because it divides them by SQL statement.
@@ -86,7 +94,8 @@ def has_guessed_phases(snapshot: Snapshot, route: SlowRoute) -> bool:
 def _task_waits(snapshot: Snapshot, route: SlowRoute) -> TaskWaits | None:
     """Return the stacks of the coroutines or goroutines that wait as a route's requests do.
 
-    The kernel sees only their idle thread, so tracing finds no function for such a wait.
+    The kernel sees only their idle thread, so tracing finds no function for such a wait. A route
+    whose requests wait in this way is called parked.
     """
     tasks = [piece for piece in snapshot.work if piece.task_count]
     if route.row.phase in (Phase.CALLING, Phase.CONNECTING):

@@ -3,8 +3,12 @@
 Those are the functions of the application and of installed packages, including compiled ones. Time
 in the standard library, the runtime and the kernel counts for the function that called them, and
 a comprehension or lambda counts for the function that contains it, if that one calls it. A stack
-without such functions keeps those of the standard library. The callers of an event loop are
-dropped, because they only started it.
+without such functions keeps those of the standard library. The callers of the innermost
+*dispatcher*, an event loop or a thread's entry point, are dropped, because they only started it.
+
+`code_origin` tells whose code a frame is. A versioned library such as libz.so.1 is system code, and
+so is an extension module unless Cython or mypyc compiled the function. Their time counts for the
+caller too. An unversioned libshop.so is taken to be part of the application. Outermost frame first:
 
     frame                              reduced to
     <module>, line 30                  <module>, line 30, an entry point
@@ -214,6 +218,7 @@ def function_stacks(table: StackTable) -> FunctionStacks:
 class _FrameInfo(Struct, frozen=True):
     is_dispatcher: bool
     is_library: bool
+    """Whether the frame is in the language's standard library or in an installed package."""
     role: FunctionRole | None
     """The frame's role, or None for the standard library, the runtime and the system."""
     may_be_import: bool
@@ -222,6 +227,8 @@ class _FrameInfo(Struct, frozen=True):
 
 @lru_cache(maxsize=16384)
 def _inspect(frame: Frame) -> _FrameInfo:
+    # Origins ascend from SYSTEM through RUNTIME, LIBRARY and ENTRY_POINT to APPLICATION.
+    # A placeholder, such as [libc], stands for many functions.
     origin = CodeOrigin.SYSTEM if is_placeholder(frame) else code_origin(frame)
     role = None
     if origin >= CodeOrigin.ENTRY_POINT or is_package_code(frame):
@@ -239,8 +246,8 @@ def _inspect(frame: Frame) -> _FrameInfo:
 def _select_frames(frames: Sequence[Frame]) -> list[tuple[int, FunctionRole]]:
     """Return the depth and role of each frame that is one of the functions.
 
-    Frames above an event loop only started it. The standard library counts only on a stack that
-    has nothing else.
+    Depth 0 is the outermost frame. The callers of the innermost dispatcher are skipped. The
+    standard library counts only on a stack that has nothing else, or as a module being imported.
     """
     infos = [_inspect(frame) for frame in frames]
     start = max((depth for depth, info in enumerate(infos) if info.is_dispatcher), default=0)

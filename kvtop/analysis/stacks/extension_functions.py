@@ -7,6 +7,8 @@ functions separately, with perf's own measurement.
     _PyEval_EvalFrameDefault > array_matmul (NumPy) > dgemm_kernel (OpenBLAS) > memcpy (libc)
 
 This stack counts for ``dgemm_kernel``, the innermost function outside of libc and the interpreter.
+Time in the kernel and in code without symbols also counts for the caller. A stack is left out if it
+has no extension module, or if the extension has only called back into interpreted code.
 """
 
 from __future__ import annotations
@@ -33,7 +35,9 @@ class ExtensionFunction(NamedTuple):
     """A function of an extension module, or of a library that one calls."""
 
     name: str
+    """The function's shortened symbol, without arguments or a suffix such as ``_avx2``."""
     object: str
+    """The binary or library that contains the function."""
 
 
 def extension_weights(table: StackTable, counts: Mapping[int, int]) -> Counter[ExtensionFunction]:

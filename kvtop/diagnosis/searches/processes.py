@@ -4,6 +4,11 @@ These are events and present states, and need no measuring over time. So `diagno
 refresh, and puts a finding such as "worker crashed with SIGSEGV" before those about the time
 window. A target is a process that kvtop watches. A scope is the moving time window, or the fixed
 range, that is shown.
+
+A crash is read from a marker, a note on the run's timeline, that names a fatal signal. The
+collector `target_watch` writes those for OOM victims and for child processes that die unexpectedly.
+Signals that ask a process to end, such as SIGTERM and SIGINT, do not count. The end of the program
+itself is added to another finding, by `end_of_program` or `with_exit_status`.
 """
 
 from __future__ import annotations
@@ -33,8 +38,8 @@ from kvtop.util.sanitize import safe_text
 
 def latest_crash(state: RunState, scope: Scope) -> Finding | None:
     """Return the finding about an OOM kill in a scope, or else about its latest crash, or None."""
-    # A crash changes the load, and that restarts the window. Ignore the restart, or the crash would
-    # soon be out of sight.
+    # A crash changes the load, and that restarts the window at ``scope.since``. Ignore the restart,
+    # or the crash would soon be out of sight.
     start, _ = replace(scope, since=None).span(-inf, state.sampled_until)
     end = inf if scope.range is None else scope.range.end
     # OOM kills go first. Other processes, such as the rest of a container, often end because of
@@ -72,6 +77,7 @@ def _out_of_memory(state: RunState, victims: list[OomVictim]) -> Finding:
     with_limit = [victim for victim in victims if victim.kill and victim.kill.limit]
     victim = (with_limit or victims)[-1]
     label, kill = victim.label, victim.kill
+    # A census tells which Python objects a process accumulates. Take the victim's latest.
     censuses = (
         census for census in reversed(state.object_growth.items) if census.pid == victim.pid
     )
@@ -100,7 +106,11 @@ def _out_of_memory(state: RunState, victims: list[OomVictim]) -> Finding:
 
 
 def end_of_program(state: RunState, scope: Scope) -> str:
-    """Return a sentence if all attached processes have exited. A command has its exit status."""
+    """Return a sentence for the summary if all processes that kvtop attached to have exited.
+
+    The result is "" for a command that kvtop started, whose failure `with_exit_status` reports.
+    It is also "" for a fixed range, a cluster and a whole machine.
+    """
     if state.targets_exited_at == inf or state.command_exit or scope.range is not None:
         return ""
     if not state.all_targets or state.info.has_cluster or state.info.is_machine:

@@ -1,4 +1,8 @@
-"""Which objects a process accumulates, as evidence for the diagnosis of a memory leak.
+"""Which objects a Python process accumulates, as evidence for the diagnosis of a memory leak.
+
+`kvtop.runtimes.python.census` measures this from outside the process. It estimates the numbers by
+type from a sample of pymalloc's pools, and finds containers by following references from modules
+and running functions. The findings about leaks and OOM kills use the result to say what grew.
 
 The events have the names of types and attributes, but never the program's data.
 """
@@ -22,7 +26,10 @@ class ContainerGrowth(Struct, frozen=True):
     name: str
     """The global or attribute that holds it, as in "Store.by_id"; empty if no plain identifier."""
     is_inside: bool
-    """Whether ``name`` refers to an outer container or a function that has this container in it."""
+    """Whether ``name`` refers to an outer container or a function that has this container in it.
+
+    For a growing list at ``GROUPS[key]``, this is True and ``name`` is "GROUPS".
+    """
     type: str
     length: int
     """The current number of entries."""
@@ -32,9 +39,12 @@ class ContainerGrowth(Struct, frozen=True):
     per_second: float
     """The net number of entries gained per second."""
     item_type: str
-    """The type of what a recent entry holds; empty if that is only shared objects."""
+    """The type of what a recent entry holds; empty if that is only shared objects.
+
+    An object counts as shared if it has many references, as None does.
+    """
     bytes_per_second: float
-    """The container's growth, estimated from a recent entry and the objects that belong to it."""
+    """The container's growth, estimated from recent entries and the objects that belong to them."""
 
 
 class ObjectGrowth(Struct, frozen=True):

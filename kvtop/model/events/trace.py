@@ -1,7 +1,8 @@
 """The tables of the trace views: system calls, locks, run queue, block I/O and memory accesses.
 
 A trace collector periodically emits a `TraceReading` that summarizes its last few seconds and
-replaces the previous one.
+replaces the previous one on the screen. Readings may overlap, so they must not be added up. Reports
+use the newest of the non-empty readings that cover the most time, which need not be the last one.
 """
 
 from __future__ import annotations
@@ -33,12 +34,13 @@ class TraceCoverage(Struct, frozen=True):
     """How much was traced for a reading. To limit its overhead, perf traces intermittently."""
 
     time: float
+    """When the reading was made, or the end of its time range, on the monotonic clock."""
     seconds: float
     """The traced time that the rows summarize."""
     share: float
     """The traced share of wall time, 0..1."""
     event_rate: float
-    """Events per traced second."""
+    """Events per traced second. A collector measures this only since its previous reading."""
     lost: int
     """Events that the kernel has dropped since the trace started."""
 
@@ -103,8 +105,11 @@ class QueueRow(Struct, frozen=True):
     longest: float | None
     """A lower bound on the longest single wait, in seconds. It is None without BPF."""
     counted_wait_seconds: float = 0.0
-    """The run-queue time that belongs to the ``timeslices``, for computing a mean delay. Unlike
-    ``wait_seconds``, both cover only the time between readings of /proc."""
+    """The run-queue time that belongs to the ``timeslices``, for computing a mean delay.
+
+    This and ``timeslices`` come from schedstat, and cover only the time between readings of /proc.
+    ``wait_seconds`` comes from the timeline of thread states, and may cover more.
+    """
 
 
 class BlockRow(Struct, frozen=True):
