@@ -30,7 +30,8 @@ class Measure(Enum):
     CPU = auto()
     """The samples of the shown event, normally CPU time, with the best names that are known."""
     NATIVE = auto()
-    """The samples with perf's own stacks, or the samples of the event that the filter selects."""
+    """The stacks as they were sampled. They are perf's, unless the filter selects an event of a
+    runtime's sampler, which reads the stacks of a language such as Python."""
     WALL = auto()
     """The time of the threads, on a CPU or not, from the timeline."""
     WAIT = auto()
@@ -47,8 +48,9 @@ def profile_of(
     """Return the profile of a time range, and of some processes or threads.
 
     ``weight`` applies to ``CPU`` and ``NATIVE``. The other measures are always in nanoseconds.
-    A ``CPU`` profile in samples may have fewer than perf took: if 70 stacks of a runtime's sampler
-    have named all of perf's 900 samples, its total is 70.
+
+    A ``CPU`` profile in samples is scaled down to the number of stacks that its names rest on. If
+    perf's 900 samples got all their names from 70 stacks of a runtime's sampler, the total is 70.
     """
     if measure in (Measure.WALL, Measure.WAIT):
         return wall_profile(state, samples, waits or WaitOptions(), measure is Measure.WAIT)

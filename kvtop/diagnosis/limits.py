@@ -8,7 +8,8 @@ periods, with 0.3 threads runnable on average, meets both conditions of "cpu-thr
 
 The arguments of a `Limit` are its ID, its description, its conditions, the headline, the advice,
 the detail and the kind. The last argument of a numeric condition is the reason for its threshold.
-The measurements are defined in `resources`.
+The measurements are defined in `resources`. Limits with the same ID are alternatives, and the first
+one that applies makes the finding.
 """
 
 from __future__ import annotations
@@ -381,10 +382,10 @@ def comes_first(finding: Finding) -> bool:
 
 
 def process_limits(snapshot: Snapshot, rule_log: RuleLog) -> list[Finding]:
-    """Return the limits that processes have reached or are heading for, the worst first.
+    """Return the limits that processes have reached or are heading for, in the order of `LIMITS`.
 
-    There is one finding for each resource. Processes often share a limit, such as their cgroup's,
-    and then the busiest of them is named.
+    There is at most one finding of each `Kind`. Processes often share a limit, such as their
+    cgroup's, and then the busiest of them is named.
     """
     findings_by_kind: dict[Kind, Finding] = {}
     for totals in sorted(
@@ -406,8 +407,9 @@ def process_limits(snapshot: Snapshot, rule_log: RuleLog) -> list[Finding]:
 def host_limits(
     snapshot: Snapshot, rule_log: RuleLog, run: RunAccount | None = None
 ) -> list[Finding]:
-    """Return what the host lacks. It is a problem only if somebody waits for the program.
+    """Return a finding for each resource that the host lacks.
 
+    Such a lack is a problem only if somebody waits for the program, which the caller must check.
     ``run`` has the times of a command that has ended.
     """
     return check_limits(_HOST_LIMITS, HostOfProgram(snapshot, run), rule_log)

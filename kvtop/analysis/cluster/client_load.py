@@ -5,6 +5,9 @@ hysteresis, so that noise does not change it. With a target of 1,000 operations 
 
     rate         950   880   950   980
     overloaded   no    yes   yes   no       it begins below 90%, and ends at 97%
+
+Each rate in this example sums up several reports. An *interval* is one report, which covers all
+clients for about half a second.
 """
 
 from __future__ import annotations
@@ -107,7 +110,8 @@ def has_latency_problem(intervals: Sequence[StressStats], had_problem: bool) -> 
     """Return whether the clients saw a long stall or frequent spikes.
 
     Some requests are always the slowest. Without this test, the diagnosis of a healthy cluster
-    would follow every hiccup of the machine.
+    would follow every hiccup of the machine. ``had_problem`` is the last result, for the
+    hysteresis.
     """
     if any((stats.p999 or 0.0) >= MIN_STALL_SECONDS for stats in intervals):
         return True

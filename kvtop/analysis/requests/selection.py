@@ -1,8 +1,10 @@
 """Chooses the reports whose requests are examined in a long time range.
 
 A *report* has the requests that were observed in detail during about one second. Examining a
-request takes over a millisecond, and ten minutes have thousands. A route's table divides each
-latency like the examined requests closest to it, so more of a common kind only reduce its noise.
+request takes over a millisecond, and ten minutes have thousands.
+
+Leaving out common requests does not bias a route's table. The table takes all latencies from a
+histogram, and uses the examined requests only to divide similar latencies among their causes.
 
 Of 600 reports with similar requests, `representative` keeps 64: the newest, and 63 from all over
 the range. It adds those with the three slowest requests of each route. If five reports contain one
@@ -54,7 +56,11 @@ def representative(reports: Sequence[KeptReport]) -> list[KeptReport]:
 def with_slowest(
     reports: Sequence[KeptReport], count: int, is_wanted: Callable[[str], bool]
 ) -> list[KeptReport]:
-    """Return the reports with the slowest requests of the wanted routes, and the newest one."""
+    """Return the reports with the slowest requests of the wanted routes, and the newest one.
+
+    ``count`` is the number of requests for all wanted routes together. If there are no more than
+    `MIN_REPORTS` reports, all are returned.
+    """
     if len(reports) <= MIN_REPORTS:
         return list(reports)
     latencies = (

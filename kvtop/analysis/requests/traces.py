@@ -318,9 +318,10 @@ class TraceIndex:
     def _with_sync(self, stages: list[Stage], voter: str) -> list[Stage]:
         """Return the stages of a replication, with an estimated fdatasync if none was traced.
 
-        Every write waits for a sync, but a node traces only its slowest and a few typical ones.
-        It counts all of them. So their mean is put into the middle of the longest unexplained
-        stage, as far as it fits.
+        ``voter`` is the node whose acknowledgment completed the quorum. Every write waits for a
+        sync, but a node traces only its slowest and a few typical ones. Its counters cover all
+        syncs, so their mean is put into the middle of the longest unexplained stage, as far as it
+        fits.
         """
         unexplained = [stage for stage in stages if stage.work.stall is None]
         if not unexplained or any(stage.work.stall is ThreadState.DISK for stage in stages):
@@ -343,7 +344,10 @@ class TraceIndex:
     def _stages(
         self, phase: Phase, process: str, span: tuple[float, float], resources: Iterable[_Resource]
     ) -> Iterator[Stage]:
-        """Divide a phase by the stalls of some resources. Earlier resources take precedence."""
+        """Divide a phase by the stalls of some resources. Earlier resources take precedence.
+
+        The time without a stall counts as a wait for a response from ``process``.
+        """
         position, ended = span
         delays = (
             delay for resource in resources for delay in self._stalls[resource].between(*span)
@@ -361,8 +365,8 @@ class TraceIndex:
     def _work_during(self, delay: _Delay) -> Work:
         """Return what a process did during a stall.
 
-        The thread is named, so that its stacks are looked up, only if it computes. The stack of a
-        wait would just repeat what the stall says.
+        If the process computes, the result names its main thread, so that this thread's stacks are
+        looked up. A wait gets no thread, because its stack would just repeat what the stall says.
         """
         state = _STATE_BY_STALL.get(delay.kind, ThreadState.ON_CPU)
         pid = self._pids.get(delay.process, 0) if state is ThreadState.ON_CPU else 0

@@ -28,7 +28,10 @@ def find_interpreter(profile: Profile) -> KnownInterpreter | None:
 
 
 def has_named_functions(interpreter: KnownInterpreter, profile: Profile) -> bool:
-    """Return whether the run has frames of the interpreter's language."""
+    """Return whether the run has frames of the interpreter's language.
+
+    The whole stack table counts, including stacks that have no samples in ``profile``.
+    """
     languages = profile.table.managed_languages()
     return any(LANGUAGES[name].title == interpreter.language for name in languages)
 

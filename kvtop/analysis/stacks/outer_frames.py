@@ -37,7 +37,8 @@ _MARGIN_FOR_NOISE = 0.1
 _MIN_SHARE_OF_TOWER = 0.005
 """A tower below this share of all time is not cut. It is at most one cell wide anyway."""
 _CHAIN_OF_WRAPPERS = 5
-"""A frame that leads to a chain of this many wrappers is a thread's entry, even in a tall pane."""
+"""The most levels of callees that are examined below a frame that divides its time, however tall
+the pane is. If each only passes its time on to the next, the frame counts as a thread's entry."""
 _CUT_FRAMES = group_frame("[outer frames]")
 """The pseudo frame that gets the self time of the frames that were cut. Under their own names, they
 would stand beside the functions that they call."""
@@ -55,7 +56,8 @@ def without_outer_frames(
 ) -> InnerStacks:
     """Shorten the towers that are higher than ``rows``. The total weight stays the same.
 
-    ``cut_before`` is from the last result of a live view.
+    ``cut_before`` is the `InnerStacks.cut` of a live view's previous refresh. Those frames are cut
+    more readily, so that the layout stays steady.
     """
     tree = LazyTree({"": counts}, table)
     inner, cut = Counter[int](), set[Frame]()
@@ -85,6 +87,7 @@ def _is_outer(tree: LazyTree, node: int, rows: int, was_cut: bool) -> bool:
     margin = _MARGIN_FOR_NOISE if was_cut else 0.0
     if tree.weight_of(tree.self_stacks(node)) > (_MAX_SELF_SHARE + margin) * total:
         return False
+    # Categories are ordered: the application is lowest, followed by libraries and the kernel.
     own_category = category(tree.frame_at(node))
     best_below = min(category(tree.frame_at(callee)) for callee in callees)
     if best_below != own_category:

@@ -65,7 +65,11 @@ class StackCache(Generic[Value, Source]):
         return self._values[stack]
 
     def _drop_stale_values(self) -> None:
-        """Drop what is out of date after frames were renamed, stacks freed, or source arrived."""
+        """Drop the values that are out of date.
+
+        The table's ``rename_count`` changes when late debug information has altered stacks, and its
+        ``generation`` when it has freed stacks. The sources' ``revision`` changes with new code.
+        """
         state = self._state
         if state.table.rename_count != self._rename_count or len(self._values) > MAX_STACKS:
             self._rename_count = state.table.rename_count

@@ -91,6 +91,7 @@ class ThreadGroup(Struct, frozen=True, dict=True):
     @cached_property
     def _meanings(self) -> dict[KernelState, ThreadState]:
         pairs = seconds_by(self.slices, lambda piece: (piece.channel, _shown_state(piece)))
+        # The pairs come longest first, so reversing them lets each kernel state's longest one win.
         return dict(reversed(pairs)) | {
             KernelState.RUNNING: ThreadState.ON_CPU,
             KernelState.RUNNABLE: ThreadState.RUNNABLE,
@@ -183,7 +184,7 @@ class ThreadOverview:
         return track
 
     def _single_threads(self, filter: SampleFilter) -> list[ThreadGroup]:
-        """Return a group for each thread. Threads that the timeline has merged share one group."""
+        """Return a group for each thread. The threads behind a pseudo TID share one group."""
         by_thread = defaultdict[tuple[int, int], list[Slice]](list)
         for piece in self._timeline.slices(filter):
             by_thread[piece.pid, piece.tid].append(piece)

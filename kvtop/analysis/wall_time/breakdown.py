@@ -68,9 +68,9 @@ def correct_thread_counts(
 ) -> list[Slice]:
     """Make `Slice.thread_count` the number of threads that are involved at the same time.
 
-    If a group of 100 threads is active for a total of 20 s within 10 s, its active slices count as
-    2 threads. ``longest_lifetime`` is the measured seconds of the longest-lived process. In a
-    process that lived half as long, each thread counts half.
+    If the 100 threads behind a pseudo TID are active for a total of 20 s within 10 s, their active
+    slices count as 2 threads. ``longest_lifetime`` is the measured seconds of the longest-lived
+    process. In a process that lived half as long, each thread counts half.
     """
     corrected = list[Slice]()
     active_by_pool: dict[int, list[Slice]] = {OTHER_THREADS: [], QUIET_THREADS: []}

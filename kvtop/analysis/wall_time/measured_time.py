@@ -126,6 +126,8 @@ def measure(
 
     others = MeasuredTime(span.start, span.end)
     others.sampled = process.others.overlapping(Precision.SAMPLED, span.start, span.end)
+    # The reading's count of unlisted threads gives their lifetime, if polls saw them as a group or
+    # nothing else tells of them. A collector of starts and exits would report them one by one.
     knows_lives = any(process.threads[tid].has_life_events for tid in listed)
     pool = counters.get(OTHER_THREADS)
     if pool is not None and (others.sampled or not (unlisted or knows_lives)):
@@ -154,7 +156,8 @@ def measure(
     for tid, measured in unlisted.items():
         _set_estimated_times(measured, cpu.get(tid, 0.0), delay_per_cpu_second)
 
-    # A sample can stand for more time than its thread lived: that of threads which no sample hit.
+    # A sample can stand for more time than its thread lived. The excess belongs to threads that no
+    # sample hit, so `OTHER_THREADS` gets it.
     unclaimed = sum(cpu.values()) - sum(measured.cpu_seconds for measured in unlisted.values())
     others.untraced_seconds = max(others.untraced_seconds, unclaimed)
     _set_estimated_times(others, unclaimed, delay_per_cpu_second)

@@ -13,7 +13,8 @@ small request that kvtop sends itself. The rows below, the outline, show the evi
 earlier value. If the cluster stays slow although no node has a trouble and this host loses no
 packets, the busy nodes are named, or else the cause is called unknown.
 
-The *store* is the key-value server that the nodes run, such as etcd.
+The *store* is the key-value server that the nodes run, such as etcd. A node is *seen* if it answers
+kvtop, and *unseen* if kvtop knows it only from the reports of the others.
 """
 
 from __future__ import annotations
@@ -254,7 +255,11 @@ def slow_node_findings(cluster: ClusterState, rule_log: RuleLog) -> list[Finding
 
 
 def _packet_loss(cluster: ClusterState, rule_log: RuleLog) -> list[Finding]:
-    """Report this host's retransmissions if they last, and requests are slow."""
+    """Report this host's retransmissions if they last, and requests are slow.
+
+    They must show in both halves of the last few seconds. Nothing is reported while a node is
+    unavailable, because the connections to it retransmit too.
+    """
     has_dead_connections = cluster.health.available < cluster.health.total
     if has_dead_connections or not cluster.is_slow or not cluster.host_halves:
         return []
@@ -287,7 +292,8 @@ def beside_cluster_findings(
     """Return the findings about the local processes that add something to those of the cluster.
 
     If the cluster stays slow and neither list has a warning, "the cause is unknown" is put first.
-    Under kvtop's own stress clients, the summary says that instead.
+    Under kvtop's own stress clients, the summary says that instead. For kvtop's own store, which
+    traces its load, the findings are returned unchanged.
     """
     if cluster.has_traced_load:
         return list(process_findings)

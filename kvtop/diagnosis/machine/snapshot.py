@@ -53,9 +53,10 @@ class MachineSnapshot(Struct, frozen=True, dict=True):
     intervals: Sequence[MachineActivity]
     """The readings in the time range. There is at least one."""
     across_changes: Sequence[MachineActivity]
-    """The readings of a full window, if a change of load has restarted it; otherwise empty.
+    """The readings of a full time window, including those from before a change of load.
 
-    They are for memory growth, which takes long to show.
+    Such a change restarts the window of `intervals`, but memory growth takes long to show. This
+    field is empty unless the window was cut short in that way.
     """
 
     @cached_property

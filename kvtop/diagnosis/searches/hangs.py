@@ -8,9 +8,10 @@ writes the finding for `verdict`. The headline names the end of the chain of wai
 
     Stuck: fetch (shop.py:30) waits for a response from 10.0.0.5:80
 
-The waiters are listed in the detail. A hang is called a deadlock only if every link of a cycle was
-read, and all threads of the cycle are then its ends. Tasks (coroutines and goroutines) are treated
-like threads. An outline is the tree of where the time goes, below a headline.
+The waiters are listed in the detail. A hang is called a deadlock only if kvtop has seen whom each
+thread of a cycle waits for. All threads of the cycle are then its ends. Tasks (coroutines and
+goroutines) are treated like threads. An outline is the tree of where the time goes, below a
+headline.
 """
 
 from __future__ import annotations
@@ -58,7 +59,7 @@ _EACH_OTHER = "wait for each other"
 
 
 class Hang(Struct, frozen=True):
-    """Threads or tasks that are stuck."""
+    """The finding about all stuck threads and tasks. A `hangs.Hang` is only one chain of waits."""
 
     finding: Finding
     functions: frozenset[Frame]
@@ -87,7 +88,7 @@ def find_hang(snapshot: Snapshot) -> Hang | None:
     for seconds in dict.fromkeys((window, half)):
         stacks = latest_stacks(snapshot, seconds)
         chains = hangs.find_hangs(stacks)
-        if snapshot.has_left_out_processes:  # One of those may be working on the result.
+        if snapshot.has_left_out_processes:  # An unwatched process may be working on the result.
             chains = [chain for chain in chains if chain.awaited is not Awaited.RESULT]
         if chains:
             return _describe_hang(snapshot, chains, stacks, seconds)
@@ -227,7 +228,7 @@ class Stuck(Struct, frozen=True):
         return ""
 
     def _identities(self, ends: Sequence[Waiters]) -> str:
-        """Say which threads a headline is about, unless there is only one."""
+        """Say which threads a headline is about, unless a lone process has just one stuck."""
         count, names = sum(end.count for end in ends), [name for end in ends for name in end.names]
         if not ends or (count == 1 and not self.others and not self.has_several_processes):
             return ""

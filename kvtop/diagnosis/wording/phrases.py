@@ -55,8 +55,8 @@ _WAITING = {
 def function_name(function: AppFunction) -> str:
     """Return a function's name without arguments, at a readable length.
 
-    An anonymous function is named with its owner: ``<lambda> in sort_rows``. One of a standard
-    library has its module: ``json.loads``.
+    An anonymous function is named with the function around it: ``<lambda> in sort_rows``. A
+    function of a standard library is named with its module: ``json.loads``.
     """
     frame = function.frame
     if frame.kind is FrameKind.UNKNOWN and frame.object:

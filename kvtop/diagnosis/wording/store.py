@@ -12,6 +12,9 @@ their path, which is shown on the right:
     1 ms →  1 ms  │ └ AppendEntries and its reply        (REPLICATION, None)
     1 ms →  1 ms  └ apply and reply                      (APPLY,)
 
+A *stall* is a period in which a thread of the store could not make progress, as during a garbage
+collection. In a path, None stands for the time of a phase that no stall explains.
+
 ``is_tail`` selects the mean of the slowest requests instead of the mean of all.
 """
 
@@ -70,7 +73,11 @@ def latencies_text(traffic: Traffic) -> str:
 def slow_headline(
     times: StoreTimes, is_tail: bool, cause: MainStall | SaturatedHost | None, slowed_by: str
 ) -> str:
-    """Say how slow an operation is, and why: a stall, a saturated host, or else the last change."""
+    """Say how slow an operation is, and why: a stall, a saturated host, or else the last change.
+
+    ``slowed_by`` names the last change if operations became clearly slower with it. Otherwise it
+    is empty.
+    """
     table, name = times.table, times.route.name
     title = f"A {name} takes {duration_text(times.route.mean)}"
     if is_tail:
@@ -244,7 +251,7 @@ def _is_shown(path: tuple[Hashable, ...], lines: _Lines) -> bool:
 
 
 def _branch(path: tuple[Hashable, ...], later: Sequence[tuple[Hashable, ...]]) -> str:
-    """Return the lines of the tree before a row, given the paths of the rows after it."""
+    """Return a row's prefix, such as ``│ ├``, given the paths of the rows after it."""
     has_more_phases = any(len(later_path) == 1 for later_path in later)
     if not path:
         return ""
@@ -255,7 +262,7 @@ def _branch(path: tuple[Hashable, ...], later: Sequence[tuple[Hashable, ...]]) -
 
 
 def _total_texts(store: StoreState, columns: Sequence[StoreTimes], is_tail: bool) -> list[str]:
-    """Return the texts of the outline's first row, the longest form first."""
+    """Return alternative texts for the outline's first row, the longest first."""
     last = columns[-1]
     mean = f"mean {last.route.name}"
     if is_tail:

@@ -99,7 +99,7 @@ class NamedThread(NamedTuple):
 
 
 class RequestObservations(Struct, frozen=True):
-    """All that was seen of the slowest requests of one interval, and of some typical ones.
+    """All that was seen of the slowest requests of about a second, and of some typical ones.
 
     The BPF request tracer emits this about once a second while the profiled processes get requests.
     """
@@ -109,7 +109,8 @@ class RequestObservations(Struct, frozen=True):
     """The IDs of the chosen requests. The other exchanges are those that they depended on."""
     exchanges: tuple[ObservedExchange, ...]
     intervals: tuple[ThreadInterval, ...]
-    """The states of the threads involved. Each thread's are in order, and none is a sum."""
+    """The states of the threads involved. Each thread's intervals are in the order of time, and
+    each is one unbroken period, so `ThreadInterval.is_sum` is False."""
     thread_names: tuple[NamedThread, ...] = ()
 
     @property

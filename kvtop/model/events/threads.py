@@ -51,6 +51,7 @@ class KernelState(StrEnum):
     EVENTS = "events"
     """epoll, select or io_uring_enter, where an idle event loop sleeps."""
     POLL = "poll"
+    """A wait in poll(2), unless the polled file shows more, as for `PEER` and `CHILD`."""
     SLEEP = "sleep"
     FILE_LOCK = "file lock"
     CHILD = "child"
@@ -87,6 +88,7 @@ class ThreadState(StrEnum):
     THREAD = "waits for another thread"
     SLEEP = "sleeps"
     TASK = "waits for a timer or another task"
+    """A task is a coroutine or a goroutine. Its wait may be a delay or idle time."""
     CLIENT = "waits for one client while others queue"
     KERNEL = "is blocked in the kernel"
     INPUT = "waits for input"
@@ -192,6 +194,7 @@ class ThreadInterval(Struct, frozen=True):
     def is_on_futex(self) -> bool:
         """Whether the thread is in futex(2), be it for a lock, for a condition or for work."""
         if self.state is KernelState.MUTEX:
+            # Version 3.0 recorded uninterruptible sleeps as MUTEX too, but without a futex.
             return isinstance(self.waits_on, OnFutex)
         return self.state in (KernelState.FUTEX, KernelState.FUTEX_TIMED)
 
@@ -212,7 +215,11 @@ class ThreadInterval(Struct, frozen=True):
 
 
 def with_range(interval: ThreadInterval, start: float, end: float) -> ThreadInterval:
-    """Return an interval like this one that fills another range."""
+    """Return an interval like this one that fills another range.
+
+    If the range differs, ``seconds`` becomes its whole length even for a sum, and ``longest_delay``
+    is lost.
+    """
     if start == interval.start and end == interval.end:
         return interval
     cause = interval.state, interval.precision, interval.waits_on, interval.waker
