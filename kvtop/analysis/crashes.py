@@ -25,6 +25,7 @@ def as_at_exit(state: RunState, marker: Marker) -> Marker:
     threads = state.threads.processes[main.pid].threads.values()
     exited_at = max(thread.end for thread in threads if thread.end <= marker.time)
     label = marker.label
+    # A thread has a command only if its execve(2) was seen.
     if main.command and main.name:
         label = default_label(safe_text(main.name), main.pid)
     text = marker.text.replace(marker.label, label, 1)

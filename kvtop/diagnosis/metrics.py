@@ -30,7 +30,7 @@ A single poll often finds fewer connections in use than there usually are.
 _MAX_LASTING_OWN_CORES = 0.25
 """The most cores that are set aside for kvtop itself.
 
-It needs more only while a session starts, and then it is what fills the CPUs.
+kvtop needs more only while a session starts, and then kvtop itself is what fills the CPUs.
 """
 
 Metric = Callable[[ProcessActivity], float | None]
@@ -244,7 +244,7 @@ class ProgramMetrics(Struct, frozen=True, dict=True):
 
     @property
     def is_deadlocked(self) -> bool:
-        """Whether `lock_holder` was waiting for a lock itself."""
+        """Whether all active database sessions were blocked during some wait for `lock_holder`."""
         waits = (
             interval for interval in self.intervals if interval.lock_holder == self.lock_holder
         )
@@ -252,7 +252,7 @@ class ProgramMetrics(Struct, frozen=True, dict=True):
 
     @property
     def blocked_query(self) -> str:
-        """The query that waited for `lock_holder`, or else `query`."""
+        """The query that most often waited for any lock, or `query` if no holder is known."""
         if not self.lock_holder:
             return self.query
         return most_common_name(

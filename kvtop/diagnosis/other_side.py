@@ -108,11 +108,14 @@ def _inside_of_row(cause: Cause) -> Clause | None:
     if reason.process == UNNAMED_PROCESS and largest.function is None:
         return None  # Neither who nor where is known.
     if cause.phase is Phase.QUEUED and cause.work is not cause.part and cause.place is not None:
-        return None  # It is the cause itself.
+        # For queued requests, the first clause names the worker's function already.
+        return None
     if reason.native is not None and (
         cause.stacks.known_work or not is_all_the_work(reason.native)
     ):
-        reason = replace(reason, native=None)  # A label says that, or it is only a part.
+        # Leave out a native activity, such as compression, if the cause's label can name it or if
+        # it is only a part of the CPU time.
+        reason = replace(reason, native=None)
     is_named = largest.function is not None and not (reason.hops or reason.is_garbage_collection)
     blamed = largest.function.frame if largest.function and is_named else None
     is_wait = reason.state is not ThreadState.ON_CPU
@@ -122,7 +125,11 @@ def _inside_of_row(cause: Cause) -> Clause | None:
 
 
 def _inside_of_child(cause: Cause) -> Clause | None:
-    """Return the place that stands out most in a child command, or a library that has more."""
+    """Say where a child command computes; None unless its largest cause is on the CPU.
+
+    If that place has at most half of the child's CPU time, and another shared library has more than
+    half, the library is named instead.
+    """
     table, inside = cause.snapshot.profile.table, Outline(cause.part.weight, cause.part.children)
     part = next(iter(causes(inside)), None)
     if part is None or part.state is not ThreadState.ON_CPU:
@@ -137,7 +144,9 @@ def _inside_of_child(cause: Cause) -> Clause | None:
         if library is not None and library not in named:
             return Clause(f"most of its CPU time is in {object_name(library)}")
     if place is not None and place.main.frame == part.end:
-        seconds = part.weight  # That is its row, which takes in a few stray samples.
+        # Quote the same time as the function's row in the outline, which includes a few samples
+        # from outside of the function.
+        seconds = part.weight
     return Clause(f"{duration_text(seconds)} of that is", place) if place else None
 
 

@@ -138,7 +138,7 @@ class Snapshot(Struct, frozen=True, dict=True):
     profile: Profile
     """The CPU samples, with native and kernel frames."""
     named_profile: Callable[[], Profile]
-    """Returns the samples with a runtime's function names. It has some even without perf."""
+    """Returns the CPU samples with a runtime's function names, which can exist without perf."""
     children: ShortLivedChildren
     stack_issues: Sequence[StackIssue]
     stacks: StackQueries
@@ -176,7 +176,8 @@ class Snapshot(Struct, frozen=True, dict=True):
     unless the window was cut short in that way.
     """
     whole_history: Callable[[ProcessTotals], ProcessTotals | None] = lambda process: None
-    """Returns a process with all of its readings that are kept; None if there are no more."""
+    """Returns a process with all of its readings that are kept, including older ones. It returns
+    None if the process has them all already, and always for a cluster or a fixed time range."""
     followed_server: Callable[[SlowRoute], Snapshot | None] = lambda route: None
     """Returns the snapshot of the server that a route mostly waits for, if that was followed."""
     is_followed: bool = False
@@ -230,8 +231,9 @@ class Snapshot(Struct, frozen=True, dict=True):
     def work(self) -> Sequence[Slice]:
         """The slices among which causes are found: time on a CPU or blocked.
 
-        Run-queue delay belongs to no function, and the host rules report it. Overhead is left out
-        as well, unless there is almost nothing else.
+        Run-queue delay belongs to no function, and the host rules report it. Side effects of the
+        program's work, such as an event loop's own CPU time, are left out as well, unless there is
+        almost nothing else.
         """
         active = [
             piece for piece in self.breakdown.active if piece.state is not ThreadState.RUNNABLE

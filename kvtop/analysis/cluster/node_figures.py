@@ -47,7 +47,7 @@ RECENT_SECONDS = 6.0
 seconds into a problem, the figures describe only the problem."""
 MIN_PENDING_WRITES = 20
 """The pending writes, summed over the readings, that are needed to estimate the latency from them.
-From here on, Little's law was within 40% of the clients' clocks."""
+With this many, the estimate by Little's law was within 40% of what the clients measured."""
 _MAX_WRITE_PER_TEST_READ = 2.0
 """An estimated write latency above this multiple of the slowest test read is rejected. Under all
 problems that were tried, a write took 0.5 to 1.5 times as long as a test read."""
@@ -85,7 +85,8 @@ class NodeFigures(Struct, frozen=True):
     pending_writes: float | None = None
     """The mean number of writes that were waiting for their commit."""
     write_time: float | None = None
-    """The total latency of the writes of one second, by the node's own clock."""
+    """The summed latency of the writes, in seconds per second, as the node has timed them. Dividing
+    it by ``write_rate`` gives the mean latency."""
     readings: int = 0
     """The number of statuses behind ``pending_writes``."""
     sync_seconds: float | None = None
@@ -236,7 +237,11 @@ def test_read_points(state: RunState, start: float) -> Points:
 
 
 def cost_of(nodes: Sequence[NodeFigures], min_pending: float = MIN_PENDING_WRITES) -> Cost | None:
-    """Return how long the nodes' clients wait, by the best source that there is."""
+    """Return how long the nodes' clients wait, by the best source that there is.
+
+    The latency is estimated from pending writes only if their sum over all readings and nodes
+    reaches ``min_pending``. Traced requests are not considered here, but in `best_cost`.
+    """
     if write_rate := sum(node.write_rate or 0.0 for node in nodes):
         if write_time := sum(node.write_time or 0.0 for node in nodes):
             return Cost(write_time / write_rate, CostSource.TIMED)

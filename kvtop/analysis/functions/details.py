@@ -9,6 +9,9 @@ For the function ``price``:
 
 A function whose main state is a wait is measured in wall-clock time instead of CPU samples. One
 that has no time in the profiled processes is looked up in the *upstream* servers that they call.
+
+``all_frames`` is the user's choice to see library, kernel and interpreter frames as well as the
+application's.
 """
 
 from __future__ import annotations
@@ -73,12 +76,13 @@ class FunctionDetails(Struct, frozen=True):
     self_weights: FunctionWeights = FunctionWeights(0, 0, [], {})
     """The function's weights in only those stacks that are its self time."""
     counts: Mapping[int, int] = {}
-    """The stacks in which the function was looked for."""
+    """The weights by stack ID of the whole profile in which the function was looked for."""
     wait_seconds: Mapping[ThreadState, float] = {}
     """Seconds by thread state, with CPU time but without run-queue delay, the longest first. It is
     empty if no wait exceeds the CPU time."""
     upstream: Measure | None = None
-    """What was measured of a function that was seen only in a server that the target calls."""
+    """Whether the weights are of CPU or wall-clock time, if they come from an upstream server. It
+    is None if they come from the profiled processes."""
 
     @property
     def unit(self) -> str:

@@ -104,5 +104,6 @@ def _ends_at_limit(readings: Sequence[ProcessActivity]) -> bool:
     if known is None or known.nearest_limit is not MemoryLimit.CGROUP:
         return False
     sizes = [reading.memory.rss for reading in readings[-2:]]
+    # The headroom may be from an earlier reading, so the growth since then is taken off.
     headroom = (known.headroom or 0) + known.rss - sizes[-1]
     return headroom <= sizes[-1] - sizes[0] + _MAX_HEADROOM_AT_LIMIT * sizes[-1]

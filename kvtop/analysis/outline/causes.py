@@ -14,6 +14,9 @@ A cause on the CPU that is only a helper gives way to a caller with most of the 
 if that caller does not stand out.
 
 The diagnosis and the comparison of two runs build their headlines from the first cause.
+
+A part's ``chain`` has the functions that nearly all of its time passes through, and its ``end`` is
+the innermost of them.
 """
 
 from __future__ import annotations
@@ -107,8 +110,9 @@ def _causes(parts: Iterable[Part], working: float) -> Iterator[Part]:
 def _responsible_for(cause: Part, outline: Outline) -> Part:
     """Return the deepest caller with most of the time if the cause is its helper, or the cause.
 
-    In a large program, a helper with a quarter of the time says less than its caller.
-    The outermost part around it is only how the program is started.
+    A cause is a helper if its function has at most half as much time as that caller. In a large
+    program, such a helper says less than its caller. The outermost caller is never chosen, because
+    it only shows how the program is started.
     """
     if cause.function is None or cause.category != COMPUTING:
         return cause

@@ -32,7 +32,7 @@ from kvtop.model.profile.stacks import StackTable
 from kvtop.model.state.run_state import RunState
 
 _TICK_SECONDS = 0.01
-"""The resolution of the times in /proc. A process with a sample may be reported with none."""
+"""The resolution of the times in /proc, which may report no user time for a sampled process."""
 
 
 def kernel_stack(table: StackTable) -> int:
@@ -63,7 +63,7 @@ def with_kernel_time(
 
 
 def _covering(readings: Sequence[ProcessActivity], samples: SampleFilter) -> list[ProcessActivity]:
-    """Return the readings that overlap the time of some samples, or else the last one before."""
+    """Return the readings that overlap a filter's time range, or else the nearest reading."""
 
     def index_at(time: float) -> int:
         return bisect_left(readings, time, hi=max(0, len(readings) - 1), key=attrgetter("time"))
@@ -80,8 +80,8 @@ def _kernel_weights(
 ) -> dict[Origin, int]:
     """Divide a process's system time among its threads, by the CPU time that their samples lack.
 
-    A thread that was too short-lived for a reading is taken to be like its process, and such a
-    process like its whole command.
+    A thread that was too short-lived for a reading is given its process's ratio of system time to
+    user time. A process without any reading is given the ratio of the whole command.
     """
     times: list[CpuActivity | CommandExit] = [reading.cpu for reading in readings]
     if not times and command is not None:

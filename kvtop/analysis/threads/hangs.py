@@ -9,7 +9,8 @@ lock's owner. Following the holders gives chains:
     D --lock--> E --lock--> D                  a deadlock with the ends D and E
 
 Two kinds of hang have no holders, and are recognized by their stacks: waits for a result that no
-worker is left to produce, and waits for a class whose initializer stands still.
+worker is left to produce, and waits for a class whose initializer stands still. Where workers are
+concerned, as in `_has_no_task`, a task is a job in a pool, and not a coroutine.
 
 A stack's ``traits`` are what its frames reveal, its ``channel`` is its kernel state, and it is
 *managed* if it has a runtime's frames, such as Python's. The diagnosis and the thread dump use
@@ -72,7 +73,8 @@ class Hang(Struct, frozen=True):
     ends: tuple[ThreadStack, ...]
     """The members of a cycle in their order, or else the threads at which the chains end."""
     waiters: tuple[ThreadStack, ...]
-    """The other threads on the chains."""
+    """The other threads on the chains. With `Awaited.INITIALIZATION`, these are instead the threads
+    that stand still in an initializer, and for which the ``ends`` may be waiting."""
     is_deadlock: bool = False
     awaited: Awaited | None = None
     """What the ``ends`` wait for, if their state does not say it."""
@@ -188,7 +190,10 @@ def _is_task_stuck(task: ThreadStack) -> bool:
 
 
 def _polls(stack: ThreadStack) -> bool:
-    """Return whether a thread's process gives up calls and starts over, as a long poll does."""
+    """Return whether a thread's process gives up calls and starts over, as a long poll does.
+
+    The result is also True if one of the process's servers accepts no connections.
+    """
     return any(reading.outbound.unresponsive_server for reading in stack.process.intervals)
 
 
@@ -268,7 +273,10 @@ class _WaitGraph:
         return self._by_pid.get(pid, [])
 
     def has_reader(self, stack: ThreadStack) -> bool:
-        """Return whether a full pipe's other end may be reading, too slowly to wake the writer."""
+        """Return whether a full pipe's other end may be reading, too slowly to wake the writer.
+
+        Any bytes that the process at the other end has read or written count, on whichever file.
+        """
         is_writer = stack.state is ThreadState.OUTPUT and stack.holder is not None
         readers = self.threads_of(stack.holder.pid) if is_writer and stack.holder else []
         return any(

@@ -47,10 +47,11 @@ class ThreadStack(Struct, frozen=True, eq=False):
 
     process: ProcessTotals
     tid: int
-    """The thread's ID, a pseudo TID for threads that are not told apart, or 0 for tasks."""
+    """The thread's ID. It is 0 or negative for threads that are not told apart, and 0 for tasks."""
     name: str
     state: ThreadState
     stack: int | None
+    """An ID in the run's stack table, or an index into the list that `stacks_in_dump` returns."""
     traits: StackTraits
     """What the frames of the stack reveal, such as the library call that blocks."""
     channel: KernelState
@@ -203,7 +204,10 @@ def _main_slice(slices: Sequence[Slice]) -> Slice:
 
 
 def _as_seen(piece: Slice) -> KernelState:
-    """Count a wait for a CPU as running: only that has a stack."""
+    """Return a slice's kernel state, with a wait for a CPU counted as running.
+
+    Run-queue delay has no stack, so a running slice has to stand for it.
+    """
     return KernelState.RUNNING if piece.channel is KernelState.RUNNABLE else piece.channel
 
 

@@ -12,6 +12,10 @@ each piece of evidence adds to the name:
     nothing                                  unknown: it is "waiting (futex)"
 
 Whether a wait delays any work is a separate question, which `thread_state` answers.
+
+A stack's ``blocks_in`` lists the kernel states that its blocking call can be in. Comparing it with
+a tuple such as `LOCK_WAITS` therefore asks which kind of call the stack ends in. The order counts:
+a primitive that serves both locks and conditions has the same states in another order.
 """
 
 from __future__ import annotations
@@ -170,7 +174,8 @@ def _reads_response(wait: WaitEvidence) -> bool:
     client_library_reads = stack.is_client and is_poll
     if not (managed_code_reads or client_library_reads):
         return False
-    # A read is a wait for a response only if the thread has sent a request before.
+    # A read is a wait for a response only if the thread has sent a request before. The evidence
+    # does not include that, so each of these traits of the stack is taken as a sign of it.
     application_polls = is_poll and stack.origin is CodeOrigin.APPLICATION
     calls_server = stack.blocks_in == SERVER_CALL_WAITS
     return any((stack.in_library, stack.in_event_loop, calls_server, application_polls))

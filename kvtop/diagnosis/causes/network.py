@@ -73,7 +73,11 @@ class CauseNetwork(Struct, frozen=True, dict=True):
 
     @cached_property
     def largest_call(self) -> Row | None:
-        """The call with the largest response. Parsing that may take longer than waiting for it."""
+        """The row of the program's direct calls that fetches the most bytes per request.
+
+        If the cause lies in a call, only its own row is considered. Otherwise all of the route's
+        rows are, because parsing a response may take longer than waiting for it.
+        """
         route = self.route
         if route is None or self.row is None:
             return None
@@ -120,7 +124,7 @@ class CauseNetwork(Struct, frozen=True, dict=True):
         """The share of readings that found the most common number of calls in flight.
 
         It is meant for batch jobs, and so is 0 if the program's own clients wait, or if the cause
-        is about traced requests. It is also 0 with fewer than five such readings.
+        is about traced requests. It is also 0 if fewer than five readings found a call in flight.
         """
         calls = self.program.upstream_calls
         return calls.steady_share if calls and not calls.waiting_clients and not self.row else 0.0

@@ -49,7 +49,8 @@ class CauseStacks(Struct, frozen=True, dict=True):
 
     snapshot: Snapshot
     work: Part
-    """The node of the tree of time (the outline) whose stacks explain the cause."""
+    """The node of the tree of time (the outline) whose stacks explain the cause. It is usually the
+    cause's own node, but for queued requests it is what the worker did meanwhile."""
     state: ThreadState
     slices: Sequence[Slice]
     """The time of each thread in the cause's state and function."""

@@ -10,10 +10,14 @@ one of two ways:
   from the nodes' figures (their periodic measurements), from kvtop's test reads, or from the
   requests that kvtop traces at local nodes.
 
-A started cluster has a cost too, unless its store traces the requests itself.
+A cluster that kvtop has started has a cost too, unless it has a *traced load*: kvtop's own store
+and clients then trace the requests themselves.
 
 A cost counts as lasting only as far as both halves of the last few seconds show it. With 3 ms in
 one half and 400 ms in the other, the lasting cost is 3 ms, so a single spike is no slow cluster.
+
+`last_fault` counts an election or a new load as a fault too. If there was no fault, it returns the
+start of the load or of the run, with an empty ``cause``.
 
 The *store* is the key-value server that the nodes run, such as etcd.
 
@@ -141,7 +145,9 @@ class ClusterState(Struct, frozen=True):
     has_changed_since_election: bool = False
     """Whether there was a fault or a new load after `election`."""
     election_cost: ElectionCost | None = None
+    """What the clients measured from the loss of the leader until they had settled."""
     longest_election_timeout: float = inf
+    """The seconds after which any running follower has campaigned; infinite if unknown."""
     is_watched: bool = False
     """Whether the cluster was running before kvtop came."""
     has_traced_load: bool = False
@@ -333,7 +339,10 @@ class ClusterMonitor:
         return SaturatedHost(cpus, max(0.0, busy_cores - own), busiest.top_program)
 
     def client_impact(self, start: float, end: float) -> ClientImpact:
-        """Return how the stress clients fared in a time range."""
+        """Return how the stress clients fared in a time range.
+
+        Each call updates the hysteresis for latency problems, and so can affect the next result.
+        """
         newest = self._state.throughput.last
         if newest is None or not newest.target_rate:
             return ClientImpact.THROUGHPUT

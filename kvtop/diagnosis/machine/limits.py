@@ -9,7 +9,8 @@ a disk is busy 80% of the time, which is over the limit of 50%, and reads 100 MB
 
 The module has, in this order, a class with the measurements of each resource, the texts, the rules,
 and the functions that apply them. The arguments of a `Limit` are its ID, its description, its
-conditions, the headline, the advice, the detail and the kind.
+conditions, the headline, the advice, the detail and the kind. The sentence in a condition such as
+`at_least` is the reason for its threshold. Of the rules that share an ID, the first to apply wins.
 """
 
 from __future__ import annotations
@@ -87,7 +88,11 @@ class _Machine(Measured):
 
     @cached_property
     def utilization_by_others(self) -> float:
-        """The CPUs' utilization without kvtop, for which up to a quarter of a core is set aside."""
+        """The CPUs' utilization by everything but kvtop.
+
+        All of kvtop's CPU use is taken off the busy cores, but at most a quarter of a core is taken
+        off the available ones.
+        """
         machine = self.machine
         available = cores_without_kvtop(machine.cpus, machine.own_cores)
         return ratio(machine.busy_cores - machine.own_cores, available)
@@ -573,7 +578,10 @@ def _memory_findings(snapshot: MachineSnapshot, rule_log: RuleLog) -> list[Findi
 
 
 def machine_summary(snapshot: MachineSnapshot, is_within_limits: bool) -> Finding:
-    """Return how much of the machine's CPUs, memory and busiest disk is in use."""
+    """Return how much of the machine's CPUs, memory and busiest disk is in use.
+
+    ``is_within_limits`` says that `machine_findings` has found nothing.
+    """
     machine = snapshot.machine
     cpu_share = ratio(machine.busy_cores, machine.cpus)
     memory_share = ratio(machine.memory_used, machine.memory_total)

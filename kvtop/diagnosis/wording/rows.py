@@ -119,7 +119,7 @@ def row_phrase(row: Row, with_count: bool, max_length: int = MAX_REQUEST_LENGTH)
 
 
 def reason_phrase(row: Row, reason: Reason) -> str:
-    """Return what the other side of a row does, without its function."""
+    """Return what the awaited thread or server does during a row, without its function."""
     if reason.stall is not None:
         return stall_phrase(reason.stall, reason.process)
     if row.phase is Phase.REPLICATION:

@@ -155,7 +155,7 @@ class InboundActivity(Struct, frozen=True):
     polls_with_backlog: int = 0
     """How many of the ``polls`` found unaccepted connections or unread requests."""
     slow_clients: int = 0
-    """The number of clients that were waiting for a slow response at the same time."""
+    """The number of clients that, at the same time, had waited at least 50 ms for a response."""
     slow_latency: float = 0.0
     """The mean wait in seconds of the slow clients that were answered by the next poll, or 0."""
     packets_received: int = 0
@@ -199,7 +199,8 @@ class ProcessActivity(Struct, frozen=True):
 
     The /proc collector emits one per target, except for kvtop's own load generators. It does so
     once a second, more often at the start, and as rarely as every 15 s if reading is expensive. A
-    process that has only `QuietThreads` is normally read every 10 s.
+    process that has only `QuietThreads`, which idle in the same wait as many others, is normally
+    read every 10 s.
     """
 
     time: float
@@ -225,7 +226,7 @@ class ProcessActivity(Struct, frozen=True):
     lock_holder: str = ""
     """The holder of the file lock or transaction that a thread waits for: ``rsync (PID 12)``."""
     is_deadlocked: bool = False
-    """Whether `lock_holder` waits for a lock itself, as all other transactions do."""
+    """Whether the database has several active sessions, and all of them wait for a lock."""
     heap: HeapActivity | None = None
     """The Java heap, or None unless the process is a JVM whose counters can be read."""
     is_idle_in_transaction: bool = False

@@ -1,9 +1,9 @@
 """What stands out on the page of metrics that a cluster's member serves.
 
-A store such as etcd serves many Prometheus series. kvtop compares each with its own values in a
-calm time. If it has seen none, it compares with the other members and with the mean since the
-process started. It keeps only the *differences*: the series that are much higher than usual, and
-the counters of rare events that have risen at all.
+A store such as etcd serves many Prometheus series. kvtop compares each series with the values that
+it had in a calm time. If kvtop has seen no calm time, it compares with the other members and with
+the mean since the process started. It keeps only the *differences*: the series that are much higher
+than usual, and the counters of rare events that have risen at all.
 """
 
 from __future__ import annotations
