@@ -16,6 +16,7 @@ import pytest
 ALLOWED_REASONS = {
     # The version of Python
     "needs Python 3.13 with -X perf_jit",
+    "needs the offsets that Python publishes since 3.13",
     "the polling sampler reads this version",
     # The hardware, and how the kernel was built and configured
     "this machine counts cycles",
