@@ -77,6 +77,7 @@ def _sum_of_valid(readings: Iterable[tuple[float | None, float]], now: float) ->
 def _expiry_times(points: Points) -> list[float]:
     """Return when each reading is out of date, judging by how often readings came then."""
     times = [time for time, _ in points]
+    # The spacing is measured to the previous reading. The first reading uses the next one.
     neighbors = (times[1:2] or times) + times[:-1]
     ages = [_MAX_GROWTH_OF_SPACING * abs(spacing) for spacing in map(sub, times, neighbors)]
     return [

@@ -104,7 +104,10 @@ class ProblemKind(StrEnum):
 
     @property
     def loses_vote(self) -> bool:
-        """Whether such a node is out of service. For the quorum, NOT_SERVING is an exception."""
+        """Whether such a node is out of service.
+
+        This is true for NOT_SERVING too, although `_classify` still counts that node's vote.
+        """
         return not self.is_slowdown and self not in (
             ProblemKind.FULL,
             ProblemKind.ALARM,
@@ -393,7 +396,10 @@ def _find_unreplaced(cluster: ClusterHistory) -> tuple[str, ...]:
 def _find_unwatched_leader(
     cluster: ClusterHistory, available: Iterable[NodeStatus], now: float
 ) -> str | None:
-    """Return the leader that followers name, if kvtop has no status of it."""
+    """Return the leader that followers name, if kvtop has no status of it.
+
+    "Unwatched" refers to that one node, and not to whether kvtop started the cluster.
+    """
     last_seen_at = cluster.leadership.last_seen_at
     if last_seen_at is not None and now - last_seen_at < STALE_LEADER_SECONDS:
         return None
@@ -473,7 +479,11 @@ def _is_stopped(state: RunState, node: NodeStatus) -> bool:
 
 
 def _is_starved(state: RunState, node: NodeStatus) -> bool:
-    """Return whether the kernel shows that a silent node is throttled by its CPU quota."""
+    """Return whether the kernel shows that a silent node is throttled by its CPU quota.
+
+    ``has_slow_syncs`` is set although no sync was measured. Its effect is that throttling in the
+    newer half of the last few seconds is enough.
+    """
     both_halves = halves(state, node.name, state.newest)
     return (
         node_troubles.cpu_shortage(state, node, both_halves, has_slow_syncs=True)
@@ -564,7 +574,7 @@ def _troubles(state: RunState, node: NodeStatus) -> Iterator[NodeProblem]:
 
 
 def _is_one_stall(state: RunState, name: str, figures: NodeFigures) -> bool:
-    """Return whether a single sync has most of the recent time in syncs, and so makes the mean."""
+    """Return whether a single sync has most of the recent time in syncs, and skews the mean."""
     stall = node_incidents.disk_stall(state, name, state.newest - RECENT_SECONDS, state.newest)
     return stall is not None and stall.seconds > (figures.sync_share or 1.0) * RECENT_SECONDS / 2
 

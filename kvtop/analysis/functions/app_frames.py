@@ -2,7 +2,7 @@
 
 An application function is one from the program's source files. Time in the interpreter, the
 standard library, installed packages, system libraries or the kernel counts for the nearest
-application function above it.
+application function among its callers.
 
 A stack without application code falls back to its library functions, then to the runtime, and then
 to the system's libraries. A program that is itself an installed package therefore still gets
@@ -11,6 +11,9 @@ function names.
     samples   stack                                    function   self   total
     6         main > checkout > json.loads > memmove   checkout   60%    100%
     4         main > checkout > price                  price      40%    40%
+
+``main`` has no row here because it is an *entry point*: application code whose name says little,
+like ``<module>`` or a lambda. It gets a row only for stacks with no other application function.
 
 `AppFunction`, a row on the right, is also how tables and findings throughout kvtop refer to a
 function. *Stack counts* map the IDs of a `StackTable` to weights.

@@ -74,6 +74,7 @@ def _grows_in_steps(times: Sequence[float], floors: Sequence[int]) -> bool:
     """Return whether growth has resumed after a long pause, and has not paused for longer since.
 
     That is how a runtime's heap grows, and a program that keeps something of each large job.
+    The flat time before the first rise must not be longer than that pause either.
     """
     seconds = times[-1] - times[0]
     if seconds < MIN_SECONDS_OF_STEPS:

@@ -37,7 +37,7 @@ class TimeCategory(NamedTuple):
     state: ThreadState
     about: Hashable = None
     """What distinguishes categories with the same state: a server, a row of a route's latency
-    table, or a child command. None if the state says everything."""
+    table, a child command, or a tag such as "imports". None if the state says everything."""
 
 
 COMPUTING = TimeCategory(ThreadState.ON_CPU)

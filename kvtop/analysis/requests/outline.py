@@ -90,7 +90,8 @@ def route_outline(table: StackTable, route: SlowRoute, tasks: TaskWaits | None =
         portions += spread_over(places, row.times.of(route.is_tail), category)
         if category.about is row and _shows_reasons(row):
             insides[category] = _portions_of_reasons(row, route.is_tail)
-    # The table has measured each kind of call. Samples would give their callers other numbers.
+    # A call that each request makes several times is not divided among the functions that make it.
+    # The table has measured each kind of call, and numbers from samples would disagree with it.
     repeated = {
         row_category
         for row_category in insides
@@ -102,9 +103,11 @@ def route_outline(table: StackTable, route: SlowRoute, tasks: TaskWaits | None =
 def _in_own_handlers(
     table: StackTable, route: SlowRoute, tasks: Mapping[int, int]
 ) -> Mapping[int, int]:
-    """Leave out the tasks in handlers that the route's samples, if it has any, do not show.
+    """Return the stacks that may belong to a route, out of the ``tasks`` of all routes.
 
-    The tasks are those of all routes. One that a handler has started is in no handler itself.
+    A handler is the first application function that other code, such as a framework, has called.
+    A task is kept if the route's samples show its handler, or if it is in no handler, like a task
+    that a handler has started. All tasks are kept if the route's samples show no handler.
     """
     path_of = table.cached(application_path)
     own_handlers = {
@@ -176,7 +179,8 @@ def _timed_tree(
             if child.stacks
         )
 
-    # A stack weighs as much as in the column to which it matters more.
+    # A stack's weight is its time as a multiple of `min_times`, in the mean or in the slowest
+    # requests, whichever multiple is larger. The threshold for a node is therefore 1.
     portions = (
         Portion(times.share_of(min_times), stack, category) for stack, times in by_stack.items()
     )

@@ -47,7 +47,8 @@ from kvtop.model.state.run_state import RunState
 from kvtop.model.state.threads import ThreadHistory
 
 _MAX_UNNAMED_SHARE = 0.1
-"""Even with BPF or -X perf, a few stacks lack Python frames. Up to this share, all are kept."""
+"""Even with BPF or ``python -X perf``, a few of perf's stacks lack Python frames. Up to this share
+of such stacks, a process or thread keeps perf's stacks, and its runtime samples are not used."""
 _MIN_SAMPLED_SIBLINGS = 10
 """How many sampled short-lived threads or forks it takes to stand for those that were missed."""
 _MAX_WEIGHT_IN_SIBLINGS = 5
@@ -87,7 +88,7 @@ def with_runtime_names(
     """Name the stacks that perf ``measured`` for a filter. Each thread's total stays the same.
 
     In a short time range, the runtime sampler may see a thread only while it waits. The runtime
-    samples that match ``fallback`` then name that thread's CPU time.
+    samples that match ``fallback``, a filter for another range, then name that thread's CPU time.
     """
     table, runtime_samples = state.table, state.runtime_samples
     complete, incomplete = _split_by_completeness(table, measured)
@@ -124,7 +125,10 @@ def _split_by_coverage(
 def _split_by_completeness(
     table: StackTable, measured: CountsByThread
 ) -> tuple[CountsByThread, CountsByThread]:
-    """Return the threads of the processes whose frames BPF has read, and all other threads."""
+    """Return the threads of the processes whose frames BPF has read, and all other threads.
+
+    Line numbers tell them apart: in perf's stacks, Python frames have lines only if BPF read them.
+    """
     has_lines, is_unnamed = table.cached(StackTable.has_lines), table.cached(_is_unnamed_bytecode)
     named, unnamed = Counter[int](), Counter[int]()
     for origin, counts in measured.items():
@@ -345,8 +349,8 @@ def _missed_processes(
 ) -> Iterator[_Replacement]:
     """Yield the processes that lived between two rounds of the sampler, with those like them.
 
-    The sampled processes that stand for them are short-lived too, have the same name, are no
-    larger, and were sampled from their start, as forks are.
+    The sampled processes that stand for them are short-lived too, have the same name, used no
+    more CPU time than the busiest missed one, and were sampled from their start, as forks are.
     """
     sampled_pids = {pid for pid, _ in sample_counts}
     missed, sampled = defaultdict[str, CountsByThread](dict), defaultdict[str, list[Origin]](list)

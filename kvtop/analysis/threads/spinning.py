@@ -96,7 +96,8 @@ def _use_of_frame(table: StackTable, frame_id: int) -> CpuUse | None:
     if frame.is_script:
         return None
     use = next((use for use, pattern in _PATTERNS.items() if pattern.fullmatch(frame.symbol)), None)
-    # A fiber library replaces libc's sleeps. A program's `select` or `poll` may be anything.
+    # An application's own function called `select` or `poll` may do anything, so its name is
+    # ignored. Sleeps are the exception, because a fiber library replaces libc's with its own.
     if use is not CpuUse.SLEEP and code_origin(frame) is CodeOrigin.APPLICATION:
         return None
     return use

@@ -79,6 +79,7 @@ class AccountEntry(NamedTuple):
     """The kernel state; None for waits that were too short for any sample to hit them."""
     waits_on: WaitObject | None = None
     waker: int = 0
+    """The TID of the thread that ended the wait, or 0 if none is known."""
     stack: int | None = None
 
 
@@ -234,6 +235,8 @@ def _account_for_quiet_threads(
     sampled = {key: value for key, value in account.wait_samples.items() if key.state is not None}
     account.seconds = _traced_entries(traced, sampled)
     untraced = _untraced_entries(together, sampled)
+    # If no quiet thread was sampled in this span, their waits get the state None, not UNOBSERVED.
+    # `attribution.with_known_states` then divides them like the samples of the whole time range.
     untraced[AccountEntry(None)] = untraced.get(AccountEntry(None), 0.0) + untraced.pop(
         AccountEntry(KernelState.UNOBSERVED), 0.0
     )

@@ -141,6 +141,8 @@ class StackFinder(Struct, dict=True):
             if entry.state not in NOT_BLOCKED and entry.stack is None:
                 seconds[entry.state] += value
 
+        # `part` is in measured seconds, and `weight` converts those back to sampled seconds.
+        # `unnamed` collects the stacks that end in no known blocking call.
         unassigned, unnamed = dict(seconds), {}
         for wait_sample, part in divide(sum(seconds.values()), stateless):
             states = self.traits(wait_sample.stack).blocks_in

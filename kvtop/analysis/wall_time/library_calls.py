@@ -128,7 +128,10 @@ def _is_native_library(frame: Frame) -> bool:
 
 
 def may_be_in_builtin(frame: Frame) -> bool:
-    """Return whether a function without a callee may be in one that has no frame."""
+    """Return whether a stack that ends in this frame may really be inside a C function.
+
+    In languages such as Python, C functions have no frames, so the stack ends in their caller.
+    """
     return frame.kind is FrameKind.MANAGED and language_of(frame).hides_builtins
 
 

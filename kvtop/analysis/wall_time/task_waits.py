@@ -16,6 +16,9 @@ The timeline passes in the loop's *slices* (a thread's time in one state with on
 back slices with the tasks' stacks and the same total. Before that, `false_idle` has estimated from
 the sockets alone how much of the loop's time is a *hidden wait* and not idle. That estimate is used
 for tasks whose stacks show nothing but a future.
+
+A task is taken for a request handler if a library or a server has called its application code
+(`StackTraits.is_callback`). Other tasks are *background* tasks.
 """
 
 from __future__ import annotations
@@ -236,7 +239,11 @@ def _has_visible_upstream_traffic(process: ProcessTotals) -> bool:
 def _assign_blame(
     tasks: Sequence[Slice], process: ProcessTotals, hidden: HiddenWait
 ) -> _Blame | None:
-    """Choose the tasks that get the loop's waiting time; None if it should stay with the loop."""
+    """Choose the tasks that get the loop's waiting time; None if it should stay with the loop.
+
+    A blame without tasks differs from None. It gives the time to the idle tasks, if there are any,
+    and so overrules the hidden wait that the sockets suggested.
+    """
     blocked = [task for task in tasks if task.state not in (ThreadState.IDLE, ThreadState.TASK)]
     # If clients are kept waiting, the length of their wait decides how much time is blamed.
     if process.slow_request_share >= MIN_SLOW_REQUEST_SHARE:
@@ -251,7 +258,7 @@ def _assign_blame(
         return _Blame(blocked, _highest_blocked_share(blocked, tasks))
     polls_for_jobs = any(task.traits.is_client and task.traits.awaits_work for task in tasks)
     if polls_for_jobs and hidden.state is ThreadState.UPSTREAM:
-        return _Blame([], 0.0)  # That is the pending call which the sockets show.
+        return _Blame([], 0.0)  # The pending call that the sockets show is only the poll for jobs.
     on_futures = _tasks_on_futures(tasks, hidden)
     return _Blame(on_futures, hidden.share * concurrent_tasks(on_futures) / concurrent_tasks(tasks))
 
@@ -277,7 +284,10 @@ def _tasks_on_futures(tasks: Iterable[Slice], hidden: HiddenWait) -> list[Slice]
 
 
 def _comes_and_goes(task: Slice) -> bool:
-    """Return whether a stack has several tasks whose number varies, unlike that of heartbeats."""
+    """Return whether a stack has several tasks whose number varies, unlike that of heartbeats.
+
+    The count is a mean over samples, so a fraction proves that the number has varied.
+    """
     return task.task_count > MAX_TASKS_OF_SINGLETON and not task.task_count.is_integer()
 
 

@@ -235,7 +235,8 @@ class WaitSampleIndex:
     def of_state(self, state: KernelState | None, waits_on: WaitObject | None) -> WaitSamples:
         """Return the samples with the same state. For a socket, leave out those on other objects.
 
-        One line may wait on a new futex, timer or child each time, but hardly on a new peer.
+        The same line of code may wait on a new futex, timer or child each time, so the stacks of
+        other objects are a fair guess. A wait for another peer is probably in different code.
         """
         wait_samples = self._by_state[state]
         if not isinstance(waits_on, OnSocket):

@@ -25,7 +25,8 @@ from kvtop.model.state.run_state import RunState
 from kvtop.util.sanitize import safe_text
 
 _MAX_DIFFERENCES = 3
-"""How many metrics are listed. A dashboard has no room for more, but enter on a node shows them."""
+"""How many metrics are listed. The dashboard has no room for more, but the user can press Enter
+on a node to see its metrics."""
 _MAX_ROWS = 8
 """The most rows that any outline may have, as the JSON schema promises."""
 
@@ -33,7 +34,10 @@ _MAX_ROWS = 8
 def with_differences(
     findings: Sequence[Finding], summary: Finding | None, cluster: ClusterState, state: RunState
 ) -> tuple[list[Finding], Finding | None]:
-    """Add rows to the first warning, or else to a summary that calls the cluster slow."""
+    """Add rows to the first warning, or else to a summary that calls the cluster slow.
+
+    A critical finding counts as a warning here.
+    """
     result = list(findings)
     if cluster.has_traced_load:
         return result, summary

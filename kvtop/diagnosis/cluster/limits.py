@@ -136,7 +136,7 @@ class _Quorum(_Cluster):
 
 
 class _TroubledNode(_Cluster):
-    """A node with its worst problem."""
+    """One problem of a node. A node with several problems is checked once for each of them."""
 
     def __init__(self, health: ClusterHealth, problem: NodeProblem) -> None:
         super().__init__(health)
@@ -154,7 +154,7 @@ class _TroubledNode(_Cluster):
 
 
 class _SlowDisks(_Cluster):
-    """The nodes whose worst problem is a slow disk.
+    """The nodes that have a slow disk.
 
     They share one finding, because their number decides whether a majority can commit without them.
     """
@@ -170,7 +170,7 @@ class _SlowDisks(_Cluster):
 
 
 class _Election(_Cluster):
-    """An election of which kvtop knows only because a node has counted it."""
+    """An election of which kvtop knows only because a node's count of leader changes rose."""
 
     def __init__(self, cluster: ClusterState) -> None:
         super().__init__(cluster.health)
@@ -182,6 +182,7 @@ class _Election(_Cluster):
 
     @cached_property
     def knows_both_leaders(self) -> bool:
+        """Whether kvtop has itself seen one leader replace another recently."""
         election = self._cluster.election
         return election is not None and self.seconds_since_election <= 2 * RECENT_RESTART_SECONDS
 
@@ -608,7 +609,7 @@ def cluster_findings(cluster: ClusterState, rule_log: RuleLog) -> list[Finding]:
 
 
 def _with_old_leader(findings: list[Finding], cluster: ClusterState) -> list[Finding]:
-    """Say what happened to a leader in the first finding about its loss."""
+    """Add what was wrong with the replaced leader to the first finding about that election."""
     old, health = cluster.old_leader, cluster.health
     if old is None:
         return findings
@@ -621,6 +622,7 @@ def _with_old_leader(findings: list[Finding], cluster: ClusterState) -> list[Fin
     if first is None:
         return findings
     extended = first
+    # A finding about a stalled disk already says what was wrong.
     if not any(problem.stall for problem in first.node_problems):
         extended = replace(first, detail=join_sentences(last_seconds_sentence(old), first.detail))
     return [extended if finding is first else finding for finding in findings]
@@ -643,7 +645,7 @@ def _slow_operations(cluster: ClusterState, rule_log: RuleLog) -> list[Finding]:
 
 
 def _cause_of_load(cluster: ClusterState) -> NodeFunction | None:
-    """Return the hottest function, unless it is small and a lack of CPUs explains more."""
+    """Return the hottest function, unless its share is small and the host is saturated."""
     hottest = cluster.hottest
     is_small = hottest is not None and hottest.function.self_share < MIN_SHARE_OF_CAUSE
     return None if is_small and cluster.saturated_host else hottest

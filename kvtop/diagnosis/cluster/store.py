@@ -60,9 +60,10 @@ class MainStall(Struct, frozen=True):
     share: float
     """The stall's share of the requests' latency."""
     process: str
-    """The process that stalled; empty unless one has nearly all of the stall's time."""
+    """The process that stalled, according to the largest reason with this kind of stall. It is
+    empty unless one process has nearly all of that reason's time."""
     function: AppFunction | None
-    """The function in which most of the stall is spent computing, if there is one."""
+    """The function in which most of that largest reason's time is spent, if there is one."""
 
 
 class SaturatedHost(Struct, frozen=True):
@@ -256,7 +257,10 @@ def election_cost(state: RunState, election: Election) -> ElectionCost | None:
 
 
 def longest_election_timeout(state: RunState) -> float:
-    """Return the seconds after which any running follower has campaigned; infinite if unknown."""
+    """Return the seconds after which any running follower has campaigned; infinite if unknown.
+
+    Each node picks a random timeout between the configured one and twice that.
+    """
     *_, milliseconds = state.cluster_options.get("--election-timeout", ["inf"])
     try:
         return 2 * float(milliseconds) / 1000

@@ -104,6 +104,7 @@ def node_headline(problem: NodeProblem, health: ClusterHealth) -> str:
 
 def node_detail(problem: NodeProblem, health: ClusterHealth) -> str:
     """Say what a node's problem means for the cluster."""
+    # An empty reason is part of any headline, so it gets no sentence either.
     reason = "" if problem.reason in node_headline(problem, health) else _reason(problem)
     return join_sentences(reason, _impact(problem, health))
 
@@ -227,7 +228,11 @@ def _margin(health: ClusterHealth) -> str:
 
 
 def node_advice(problem: NodeProblem, *alike: NodeProblem) -> str:
-    """Return what would end a node's problem, and that of others where the same would help."""
+    """Return what would end a node's problem, and that of others where the same would help.
+
+    ``alike`` must have the same kind as ``problem``. Their nodes are named too if they agree with
+    ``problem`` on whether they were injected.
+    """
     cured = (other for other in (problem, *alike) if other.injected == problem.injected)
     node = listing([other.node for other in cured])
     match problem.kind:

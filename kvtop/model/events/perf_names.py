@@ -20,7 +20,10 @@ EVENT_MODIFIERS = re.compile(r":([ukhHGIpPSDWeb]+)$")
 _WITH_TERMS = re.compile(r"([\w.-]+)/([^/]+)/:?([a-zA-Z]*)")
 """Matches ``PMU/terms/modifiers`` and ``event/terms/modifiers``."""
 _CORE_PMU = re.compile(r"cpu|cpu_(?:core|atom|lowpower)|armv\d_\w+|apple_\w+_pmu")
-"""Matches the kernel's names for the PMUs of cores. Those of a cache or bus have ``cycles`` too."""
+"""Matches the kernel's names for the PMUs of cores.
+
+Other PMUs stay in an event's name, because the ``cycles`` of a cache or bus are a different event.
+"""
 _SAMPLING_TERMS = "period", "freq", "call-graph", "stack-size", "max-stack"
 """The terms that say how an event is sampled. Others, such as ``cmask``, change what it counts."""
 _ALIASES = {
