@@ -26,7 +26,8 @@ SECONDS_BETWEEN_MACHINE_ANALYSES = 2.0
 MAX_SECONDS_BETWEEN_ANALYSES = 15.0
 """The longest pause, for a target that makes the rules expensive: half of the default window."""
 _MAX_PAUSE_PER_SECOND_UNCHANGED = 0.5
-"""The pause as a share of the time since a change. It gives analyses after 1, 2, 4 and 8 s."""
+"""The pause as a share of the time from a change to the end of that pause. It gives analyses after
+1, 2, 4 and 8 s."""
 _MAX_CPU_SHARE_AFTER_CHANGE = 0.1
 """The share of a core that the extra analyses after a change may use.
 

@@ -36,7 +36,7 @@ class NodeFunction(NamedTuple):
     node: str
     function: AppFunction
     share_of_all: float = 0.0
-    """The function's self time as a share of all processes, as perf top shows it."""
+    """The function's self share of the CPU time of all processes, as in kvtop's perf top pane."""
 
 
 def hottest_node_function(

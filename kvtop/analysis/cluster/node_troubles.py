@@ -12,7 +12,8 @@ Most tests take *halves*: the node's figures for each half of the last six secon
 both is no hiccup. `kvtop.analysis.cluster.health` combines the tests into a node's problems.
 
 The *store* is the key-value server that the nodes run, such as etcd. A *poll* is one of kvtop's
-periodic requests for a node's status.
+periodic requests for a node's status. A ping is *late* if it takes over 10 ms more than twice the
+fastest ping of its group.
 """
 
 from __future__ import annotations
@@ -128,7 +129,8 @@ def has_lasting_slow_syncs(state: RunState, node: NodeStatus, halves: Halves) ->
     if newest is not None and newest < MIN_LASTING_FDATASYNC_SECONDS / 2:
         return False
     if newest is None and waits_for_disk(state, node):
-        # Half of the time is too short to tell long waits from the sums of short ones.
+        # The store has counted no syncs, but the kernel saw long ones. A single half is too short
+        # to tell long waits from sums of short ones, so each is judged by its time in all syncs.
         return all((half.sync_share or 0.0) >= MIN_SHARE_OF_LONG_WAITS for half in halves)
     return all(
         (half.sync_seconds or 0.0) >= MIN_LASTING_FDATASYNC_SECONDS
@@ -153,7 +155,7 @@ def cpu_shortage(
     """
     earlier, newest = _ping_groups(state, node.name)
     answers_late = _are_late(newest) and (has_slow_syncs or _are_late(earlier))
-    # On a busy host, the kernel's counters are read less often than the node's pages.
+    # On a busy host, the kernel's counters are read less often than the node's status.
     is_current = halves[-1].runnable_threads is not None
     judged: tuple[NodeFigures, ...] = halves[:1]
     if is_current:
@@ -177,7 +179,8 @@ def is_busy(halves: Halves) -> bool:
 def _ping_groups(state: RunState, name: str) -> tuple[list[float], list[float]]:
     """Return the older and the newer half of a node's pings; both empty if there are too few.
 
-    Lateness is judged within a group, so a new, constant delay makes at most one look late.
+    Unlike `Halves`, these groups are divided by count and not by time. Lateness is judged within a
+    group, so a new, constant delay makes at most one group look late.
     """
     pings = newest_pings(state, name, state.newest)
     size = len(pings) // 2

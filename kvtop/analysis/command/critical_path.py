@@ -19,13 +19,14 @@ The run is cut into short steps. Each step starts out as the main thread's. The 
 thread waits for another one is passed on to that one, and so on. The other thread is, in this
 order:
 
-1. a child whose exit it went on to wait for, even if it reaped smaller ones meanwhile;
+1. a *straggler*: a child whose exit it went on to wait for, even if it reaped others meanwhile;
 2. the thread that woke it;
 3. the child that exited next;
 4. a thread that was working meanwhile.
 
 A wait on a pipe that a stranger ended is not passed on. A wait that a timer may have ended is not
 passed on to a thread whose work was abandoned, unless that thread may have ended the wait unseen.
+Work is *abandoned* if its process outlived the command, was told to stop, or exited in its midst.
 A sleep is passed on only if it is a short one of a main thread, which may be polling its workers.
 
 No thread takes more of a step than it lived in it, so the path adds up to the run. A wait for a
@@ -144,7 +145,8 @@ class ThreadOnPath(Struct):
     )
     """The thread's time on the path by kernel state, and by its cause if one is known."""
     childless_seconds: float = 0.0
-    """Time beyond ``seconds``, in which the thread waited on a child's pipe with no child alive."""
+    """The time on the path in which the thread waited on a child's pipe with no child alive. It is
+    not included in ``seconds``."""
 
 
 class _Step(Struct):
@@ -165,7 +167,10 @@ class _Step(Struct):
 def critical_path(
     timeline: Timeline, family: Family, slices: Mapping[int, Sequence[Slice]]
 ) -> dict[int, ThreadOnPath]:
-    """Return the path by TID. Time that it lacks was not observed. ``slices`` are by TID."""
+    """Return each thread's part of the critical path, by TID. ``slices`` are by TID too.
+
+    If the parts add up to less than the run, the rest was not observed.
+    """
     cpu_seconds = {
         tid: total_seconds(piece for piece in slices.get(tid, ()) if piece.channel in _COMPUTING)
         for tid in family.threads
@@ -519,7 +524,8 @@ def _joined(family: Family, creator: ObservedThread) -> dict[int, ObservedThread
 def _stragglers(joined: dict[int, ObservedThread], cpu_seconds: Mapping[int, float]) -> list[int]:
     """Return the children that held their creator up from their start on. They do not overlap.
 
-    Of children that end together, as in a pipeline, it is the first, or a clearly busier one.
+    Of children that end together, as in a pipeline, the straggler is the one that exited first,
+    unless another was clearly busier.
     """
     by_exit = list(joined.values())
     stragglers, together, explained_since = [], [], inf

@@ -67,7 +67,8 @@ class CpuFunctions(Struct, frozen=True, dict=True):
     def main_call(self, frame: Frame) -> str:
         """Return the call that has most of a function's self time, or ''.
 
-        That is "→ write" for one that it makes, and "from flush" for a system library's function.
+        For a function of the program, the text names its callee, as in "→ write". For a function of
+        a system library, it names the caller in the program, as in "from flush".
         """
         row, calls = self.find(frame), self._weights_of_calls.get(frame)
         if row is None or not calls:
@@ -108,7 +109,7 @@ def listed_functions(table: StackTable, counts: Mapping[int, int]) -> list[AppFu
 
 
 def program_functions(table: StackTable, counts: Mapping[int, int]) -> list[AppFunction]:
-    """Return the program's functions, whose self shares here include all system libraries."""
+    """Return the program's functions. Time in a system library is its caller's self time here."""
     return [
         function
         for function in function_stacks(table).functions(counts)
@@ -223,7 +224,7 @@ def located_rows(slices: Collection[Slice], locator: SourceLocator) -> list[Brea
 
 
 def wait_functions(slices: Iterable[Slice], locator: SourceLocator) -> tuple[BreakdownRow, ...]:
-    """Return the off-CPU ones among the `located_rows` of the active time, the longest first."""
+    """Return the rows of the waits that delay work, with their source lines, the longest first."""
     rows = breakdown_rows([piece for piece in slices if piece.state.is_active])
     return tuple(_located(row, locator) for row in rows if row.state is not ThreadState.ON_CPU)
 

@@ -16,8 +16,8 @@ Only A spans call 1, so that call is A's. Both span call 2, but A is answered wi
 response. So it is A's too, provided that 60% of the requests of A's route that span a call, and at
 least three, end like that.
 
-A goroutine that waits leaves its thread idle, and its request is then called *parked*. `functions`
-asks `mutex_waits` and `may_have_run` what such requests were really doing.
+A goroutine that waits leaves its thread idle, and its request is then called *parked*.
+`mutex_waits` and `may_have_run` tell what such requests were really doing.
 """
 
 from __future__ import annotations
@@ -81,7 +81,9 @@ def match_calls(
 ) -> tuple[dict[int, ObservedExchange], set[int]]:
     """Match the calls of one Go process with its requests, by their times.
 
-    Return the request by a call's ID, and the IDs of the requests that may have further calls.
+    The first result maps a call's ID to its request. A call that it lacks keeps the parent that the
+    tracer chose. The second result has the IDs of the requests that may have made a call which
+    could not be matched.
     """
     requests, calls = list[ObservedExchange](), list[ObservedExchange]()
     for exchange in exchanges:
@@ -136,7 +138,8 @@ def _last_calls(
         call.id: request
         for call, request in pairs
         if partners[call.id] == partners[request.id] == 1
-        # After a wait for a CPU, unrelated goroutines resume together.
+        # After a wait for a CPU, unrelated goroutines resume together. So the times do not overrule
+        # a parent that spans the call and has another route.
         if all(
             candidate.name == request.name
             for candidate in candidates[call.id]

@@ -1,4 +1,4 @@
-"""Leaves the time unattributed in which a flood of later requests overtakes one on its event loop.
+"""Leaves a request's time unattributed while its event loop answers a flood of later requests.
 
     ms               0        20              60        100
     the request      | open, its thread is on a CPU     |
@@ -25,8 +25,8 @@ from kvtop.analysis.requests.stages import NO_OWNER, Phase, Stage, Work, measure
 from kvtop.model.events import ThreadState
 
 MIN_RESPONSES_OF_FLOOD, SECONDS_OF_FLOOD = 10, 0.05
-"""A flood is this many responses within this time, or 200 a second. If a flood is so large that it
-is sampled, about twice as many are still recorded."""
+"""A flood is this many responses within this time, or 200 a second. The collector's sample of a
+flood keeps one response per 2 ms, which is still well above this rate."""
 
 
 def without_floods(

@@ -33,7 +33,8 @@ def with_compiled_functions(
 ) -> Counter[int]:
     """Return the sampler's stack weights, with compiled functions below their caller.
 
-    ``native`` has perf's stack weights for the same threads and time. The total stays the same.
+    ``named`` has the Python sampler's weights by stack ID, and ``native`` has perf's for the same
+    threads and time. The result has the same total as ``named``.
     """
     compiled = Counter[tuple[int, ...]]()
     compiled_frames_of = table.cached(_compiled_frames_at_leaf)

@@ -57,7 +57,10 @@ class _Gap(Struct, frozen=True):
 def uncovered_samples(
     perf_samples: SampleRing, runtime_samples: SampleRing, samples: SampleFilter, weight: Weight
 ) -> dict[Origin, Counter[int]]:
-    """Count perf's stacks from the times that a process's runtime samples do not cover."""
+    """Count perf's stacks from the times that a process's runtime samples do not cover.
+
+    A process without any runtime samples in or near the time range is left out.
+    """
     sampled = runtime_samples.periods(_with_margin(samples))
     gaps_by_pid = {}
     for pid, measured in perf_samples.periods(samples).items():

@@ -68,7 +68,8 @@ class RevealedSlices(NamedTuple):
     """All slices of a process, after its hidden waits have been given their true state."""
 
     event_loop: list[Slice]
-    """The time in epoll, which the loop's tasks may explain further."""
+    """The time in epoll or a similar call that looked idle, whether or not it hides a wait. The
+    loop's tasks may explain it further. Background and synchronous threads are left out."""
     other: list[Slice]
     """All remaining slices, idle or not."""
 

@@ -55,7 +55,8 @@ def thread_state(
 ) -> ThreadState:
     """Return the name of a thread's wait if that delays work, and otherwise `ThreadState.IDLE`.
 
-    The result is `ThreadState.UNOBSERVED` where the evidence fits both.
+    The result is `ThreadState.UNOBSERVED` where the evidence fits both. ``waker`` is the TID of the
+    thread that ended the wait, or 0 if none was seen.
     """
     calls_servers = bool(process.sends_requests or process.upstream_wait_share)
     wait = WaitEvidence(channel, waits_on, stack, waker, calls_servers=calls_servers)
@@ -68,7 +69,7 @@ def thread_state(
 
 
 def is_dormant(thread: ThreadTotals) -> bool:
-    """Return whether a thread has not run at all."""
+    """Return whether a thread has not run at all in the time range of its totals."""
     return thread.dormant_seconds >= MIN_SHARE_OF_DORMANT_THREAD * thread.seconds
 
 
@@ -100,7 +101,8 @@ def _hides_its_purpose(wait: WaitEvidence) -> bool:
         return False
     if wait.call in CONDITION_WAITS:
         return stack.is_raw_call
-    # If Python code polls by itself, only the file could tell a response from new work.
+    # If Python code polls by itself, only the polled file descriptor could tell whether it waits
+    # for a response or for new work.
     is_python_application = stack.hides_builtins and stack.origin is CodeOrigin.APPLICATION
     return wait.call is KernelState.POLL and is_python_application and not stack.callee_path
 

@@ -11,6 +11,9 @@ Input and output are *slices*: a thread's total time in one state with one stack
 slice of 5 s of such waits, `WakerSearch.during` returns thread 2's slices with 1 s on a CPU and 4 s
 asleep. These shares are estimated from a sample of the waits.
 
+If a thread changes its state too often to report each change, its short waits are *summed up* in
+one interval, which does not say when they were. Only an overlap that is certain then counts.
+
 The timeline also uses this to correct two kinds of slices that look idle. A *pause* is a sleep that
 seemed to delay nobody, until another thread turns out to wait for it, as above. A *handoff* is a
 request handler's wait on a condition for another thread's result.
@@ -64,7 +67,11 @@ class WakerSearch(Struct, frozen=True):
     def reveal_awaited_threads(
         self, process: ProcessTotals, slices: list[Slice], reports: Sequence[KeptReport]
     ) -> list[Slice]:
-        """Correct the idle time of request handlers that wait for a thread, and of such threads."""
+        """Correct the idle time of request handlers that wait for a thread, and of such threads.
+
+        The result has all of ``slices``, with handoffs as waits for a thread, and awaited pauses as
+        sleeps. ``reports`` have the requests that were traced in the time range.
+        """
         handoffs = set(self._handoffs(process, slices, reports))
         if handoffs:
             slices = [

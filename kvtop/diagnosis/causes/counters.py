@@ -76,7 +76,7 @@ class CauseCounters(Struct, frozen=True, dict=True):
 
     @cached_property
     def threads_started(self) -> float:
-        """How many threads the program has started in all."""
+        """How many threads the program has started in the diagnosed time range."""
         return self.program.total(lambda interval: interval.threads_started)
 
     @cached_property
@@ -91,7 +91,7 @@ class CauseCounters(Struct, frozen=True, dict=True):
 
     @cached_property
     def processes_started(self) -> float:
-        """How many processes the program has started in all."""
+        """How many processes the program has started in the diagnosed time range."""
         return self.program.total(lambda interval: interval.child_processes.started)
 
     @cached_property

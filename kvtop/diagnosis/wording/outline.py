@@ -10,7 +10,7 @@ for one server, and a chain: the calls that nearly all of its time passes throug
 
 A chain can have dozens of functions, so most of this module ranks them. Each row gets several
 texts, which drop the least important function one at a time, and a view takes the longest that
-fits. The second row above shrinks to "on CPU in export (shop.py:17) → json.dumps", then to "on CPU
+fits. The row with 60% shrinks to "on CPU in export (shop.py:17) → json.dumps", then to "on CPU
 in export (shop.py:17)", and finally to "on CPU".
 
 A chain's main function is its last one outside of the standard and system libraries, or else its
@@ -220,7 +220,7 @@ class OutlineWriter(Struct, frozen=True):
 
 
 def without_ambiguous_line(part: Part, function: AppFunction) -> AppFunction:
-    """Return a function without its line, if a part's calls or waits come from several."""
+    """Return a function without its line, if a part's calls or waits come from several lines."""
     if _children_with_own_lines(part) and function.frame == part.chain[-1].frame:
         return function._replace(line=0)
     about = part.category.about if part.category else None
@@ -352,7 +352,7 @@ def _is_caller(chain: Sequence[AppFunction], index: int, main: int) -> bool:
 
 
 def _function_to_open(chain: Sequence[AppFunction]) -> AppFunction | None:
-    """Return the function that enter opens: the application's last, or else the main function."""
+    """Return what the enter key opens: the application's last function, or else the main one."""
     indices = _last_index(chain, lambda function: is_application(function.frame)) or _main_index(
         chain
     )

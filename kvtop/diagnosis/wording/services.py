@@ -31,7 +31,7 @@ def rate_text(bytes_per_second: float) -> str:
 
 
 def share_sentence(function: AppFunction | None, whole: str) -> str:
-    """Say which share of ``whole`` a function has, if one is known."""
+    """Say which share of ``whole``, such as "its CPU time", a function has, if one is known."""
     if function is None:
         return ""
     # A runtime's functions are read only once its process is among the busiest.

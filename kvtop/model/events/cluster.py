@@ -160,10 +160,11 @@ class ClusterSettings(Struct, frozen=True):
 class StressStats(Struct, frozen=True):
     """The totals of all stress clients in the ``interval`` seconds before ``time``.
 
-    The supervisor of a cluster that kvtop started reports them twice a second. With no ``clients``,
-    the load is somebody else's, and was measured at the server: the cluster collector derives it
-    from the nodes' counters as it polls them. It counts no errors. The stress clients' latencies
-    are of successful operations.
+    The supervisor of a cluster that kvtop started reports them twice a second. The stress clients'
+    latencies are of successful operations.
+
+    If ``clients`` is 0, the load is somebody else's, and was measured at the server: the cluster
+    collector derives it from the nodes' counters as it polls them. ``errors`` is then always 0.
     """
 
     time: float

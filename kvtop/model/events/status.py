@@ -122,7 +122,7 @@ class CollectorStatus(Struct, frozen=True):
     fix: str = ""
     """What the user can do about the problem, as an imperative in lower case."""
     truncated_in: str = ""
-    """If the problem is that most stacks are truncated, the `StackIssue.object` to blame."""
+    """If the problem is that most stacks are truncated, the binary or library to blame."""
 
     @property
     def text(self) -> str:
