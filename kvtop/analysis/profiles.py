@@ -28,12 +28,14 @@ class Measure(Enum):
     """What the weights of a profile stand for."""
 
     CPU = auto()
-    """The samples of the shown event, normally CPU time, with the best names that are known."""
+    """The samples of the shown event, normally CPU time. Normally perf supplies the weights, and a
+    runtime's sampler the names that perf cannot see, such as those of Python functions."""
     NATIVE = auto()
     """The stacks as they were sampled. They are perf's, unless the filter selects an event of a
     runtime's sampler, which reads the stacks of a language such as Python."""
     WALL = auto()
-    """The time of the threads, on a CPU or not, from the timeline."""
+    """The time in which threads run or are held up. The time of idle, stopped and unobserved
+    threads is left out, unless `WaitOptions.includes_idle` is set."""
     WAIT = auto()
     """The part of `WALL` that is not on a CPU."""
 
@@ -47,7 +49,8 @@ def profile_of(
 ) -> Profile:
     """Return the profile of a time range, and of some processes or threads.
 
-    ``weight`` applies to ``CPU`` and ``NATIVE``. The other measures are always in nanoseconds.
+    ``weight`` is the unit of ``CPU`` and ``NATIVE``: samples, or the sum of their periods. ``WALL``
+    and ``WAIT`` are always in nanoseconds, and only they use the options in ``waits``.
 
     A ``CPU`` profile in samples is scaled down to the number of stacks that its names rest on. If
     perf's 900 samples got all their names from 70 stacks of a runtime's sampler, the total is 70.
@@ -60,7 +63,8 @@ def profile_of(
 def upstream_counts(state: RunState, samples: SampleFilter) -> Mapping[int, int]:
     """Return the wall-clock samples of the servers that the targets call, by stack.
 
-    A long wait is sampled less often, so the samples are divided in the proportions of their time.
+    They come from a runtime's sampler, which samples a long wait less often. So each stack's count
+    is made proportional to its time, and the total stays the number of samples taken.
     """
     ring, wall_clock = state.upstream_samples, replace(samples, events=frozenset([WALL_CLOCK]))
     count = ring.period_counts(wall_clock).total()

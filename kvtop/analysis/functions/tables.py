@@ -3,11 +3,14 @@
 Screens, ``--once`` and the diagnosis all take their percentages from these two tables, so that one
 thing never has two numbers.
 
-A stack's *self* time goes to the innermost of its frames that the table shows. A table of symbols
-shows every frame. A table of functions shows the application and installed packages, so time in the
-standard library, the runtime and the kernel counts for their caller. Those get rows only for the
-stacks that have nothing else. In a program without a runtime, the named functions of system
-libraries are shown too, such as ``deflate``. Code without a name gets at most one row per file.
+CPU time can be listed by function or by symbol. A stack's *self* time goes to the innermost of its
+frames that the table shows, and a row's ``samples`` is that self time.
+
+A table of symbols shows every frame. A table of functions shows the application and installed
+packages, so time in the standard library, the runtime and the kernel counts for their caller. Those
+get rows only for the stacks that have nothing else. In a stack without a language runtime, as in C,
+C++ or Rust, the named functions of system libraries are shown too, such as ``deflate``. Code
+without a name gets at most one row per file.
 
     stack                                  self time by function   by symbol
     Python: save > gzip.write > deflate    save                    deflate
@@ -65,7 +68,7 @@ class CpuFunctions(Struct, frozen=True, dict=True):
         return {function.frame: function for function in self.functions}
 
     def main_call(self, frame: Frame) -> str:
-        """Return the call that has most of a function's self time, or ''.
+        """Return the call into a system library that has over half of a row's self time, or ''.
 
         For a function of the program, the text names its callee, as in "→ write". For a function of
         a system library, it names the caller in the program, as in "from flush".
@@ -224,7 +227,10 @@ def located_rows(slices: Collection[Slice], locator: SourceLocator) -> list[Brea
 
 
 def wait_functions(slices: Iterable[Slice], locator: SourceLocator) -> tuple[BreakdownRow, ...]:
-    """Return the rows of the waits that delay work, with their source lines, the longest first."""
+    """Return the rows of the waits that delay work, with their source lines, the longest first.
+
+    Their shares are of all active time, which includes the time on a CPU.
+    """
     rows = breakdown_rows([piece for piece in slices if piece.state.is_active])
     return tuple(_located(row, locator) for row in rows if row.state is not ThreadState.ON_CPU)
 

@@ -27,15 +27,17 @@ class BreakdownRow(Struct, frozen=True):
 
     function: AppFunction | None
     """The innermost application function, or else the innermost library function, with the line
-    that takes the most time. None if the stacks have neither."""
+    that takes the most time. None if the stacks have neither. Its own shares are left at 0."""
     other: str
     """The label of a row whose `function` is None, such as "the event loop". Empty if unknown."""
     state: ThreadState
     threads: int
-    """The number of tasks (coroutines or goroutines) involved, or else of threads."""
+    """How many of the tasks (coroutines or goroutines) involved, or else of the threads, exist at a
+    time on average; at least 1. A hundred short-lived threads in succession count as one."""
     seconds: float
     share: float
-    """The share of the time of all rows, from 0 to 1."""
+    """The share of all slices given to `breakdown_rows`, from 0 to 1. A table of waits drops the
+    rows on a CPU afterwards, so its shares need not add up to 1."""
     slices: Sequence[Slice]
 
 
@@ -62,7 +64,10 @@ def breakdown_rows(slices: Collection[Slice]) -> list[BreakdownRow]:
 
 
 def _source_function(frame: Frame) -> Frame:
-    """Return what all instances of a template have in common. Their rows would look the same."""
+    """Return a frame without its line, and for compiled code with a source file without arguments.
+
+    The instances of a C++ template would otherwise get several rows that look the same.
+    """
     if not (frame.is_compiled and frame.file):
         return frame.function
     return replace(frame.function, symbol=strip_arguments(frame.symbol))

@@ -11,6 +11,10 @@ Input and output are *slices*: a thread's total time in one state with one stack
 slice of 5 s of such waits, `WakerSearch.during` returns thread 2's slices with 1 s on a CPU and 4 s
 asleep. These shares are estimated from a sample of the waits.
 
+A slice's ``state`` is what its time means, such as idle. Its ``channel`` is what the kernel saw,
+such as a futex wait, and corresponds to an interval's ``state``. In both, ``waits_on`` is the
+particular futex, socket or other object, and ``waker`` is a TID, or 0 if no waker was seen.
+
 If a thread changes its state too often to report each change, its short waits are *summed up* in
 one interval, which does not say when they were. Only an overlap that is certain then counts.
 
@@ -60,7 +64,8 @@ class WakerSearch(Struct, frozen=True):
         """Return the ``slices`` of the wakers, each with the seconds of ``waits`` that it overlaps.
 
         A waker that only relayed a result is replaced by its own waker. The result is empty if no
-        waker was seen.
+        waker was seen. The seconds are those of the waiters: if five threads wait for one sleep of
+        1 s, its slice gets 5 s.
         """
         return [replace(piece, seconds=seconds) for piece, seconds in self._overlaps(waits, slices)]
 
@@ -96,8 +101,9 @@ class WakerSearch(Struct, frozen=True):
     ) -> Iterator[Slice]:
         """Yield the waits on a condition that are part of handling a request.
 
-        An idle worker waits on a condition too. But a handler gets its work from a socket instead,
-        and has a traced request meanwhile, or is woken by a thread that was not waiting for work.
+        An idle worker waits on a condition too. But a handler gets its work from a socket, so its
+        thread must also have a wait that may be for input, as in epoll, poll or read. The waits of
+        one function then all count if one lies within a traced request, or if the wakers were busy.
         """
         if not process.receives_requests:
             return
@@ -141,6 +147,7 @@ class WakerSearch(Struct, frozen=True):
         relayed the result. Its time is passed on to that thread, up to `MAX_RELAYS` times.
         """
         slices = list(slices)
+        # A thread is no relay if it has no known waker (0), or if one of these waiters woke it.
         waiters = {0, *(piece.tid for piece in waits if piece.channel in CONDITION_WAITS)}
         overlaps = defaultdict[Slice, float](float)
         for relays_left in reversed(range(MAX_RELAYS + 1)):
@@ -176,7 +183,7 @@ class WakerSearch(Struct, frozen=True):
             if (waker := self.history.by_tid.get(wait.waker)) is not None:
                 tid = waker.tid
                 if (waker.pid, tid) not in slices_by_thread:
-                    # The waker has no slices of its own, but is summed under a pseudo TID.
+                    # The waker has no slices of its own, but shares those of a group of threads.
                     tid = self.history.processes[waker.pid].group_of(tid)
                 for other in _joined(traced_intervals(waker, wait.start, wait.end)):
                     share = _certain_overlap(wait, other) / wait.seconds / len(examined)

@@ -9,8 +9,8 @@ made to another server. Both have the same four times, but in a different order:
     a call      began               responded                 read
                 | the server works  | the response is unread  |
 
-A call has ``ended`` with the last byte of its response. A called server on this machine is
-*followed* if kvtop traces its requests too.
+A call has ``ended`` with the arrival of its response's last byte, which may be before or after
+``read``. A called server on this machine is *followed* if kvtop traces its requests too.
 
 The events hold no conclusion. `kvtop.analysis.requests.attribution` divides each request's time,
 so a change to it also applies to existing recordings.
@@ -60,11 +60,12 @@ class ObservedExchange(NamedTuple):
     name: str
     """The route, command or query. A call has none if its protocol is encrypted or unknown."""
     parent: int = 0
-    """The ID of the exchange that caused this one, or 0. For a call, that is the request that it
-    was made for. For a followed server's request, it is the caller's call."""
+    """The ID of the exchange that caused this one, or 0. For a call, that is the tracer's guess at
+    the request that it was made for, which `kvtop.analysis.requests.observed` checks. For a
+    followed server's request, it is the caller's call."""
     previous: int = 0
     """The ID of the call whose response the thread had read last when it sent this call or this
-    response, or 0."""
+    response, or 0. These links lead back through a request's calls even if they have no parent."""
     messages: int = 1
     """For a call: how many pipelined commands or queries it carries."""
     connecting: float | None = None
@@ -81,7 +82,8 @@ class ObservedExchange(NamedTuple):
     client_seconds: float = 0.0
     """The part of the time of sending the response in which the client set the pace."""
     is_unanswered: bool = False
-    """Whether the exchange is still in progress. Then ``ended`` is when it was last seen."""
+    """Whether the response has not begun. Then ``responded``, ``ended`` and a call's ``read`` are
+    when the exchange was last seen."""
     has_all_calls: bool = True
     """For a request: False if short calls were left out, by sampling or for lack of room."""
 
