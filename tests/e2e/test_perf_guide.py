@@ -15,6 +15,7 @@ from typing import IO
 
 import pytest
 
+from kvtop.workload.node.limits import MAX_SHARED_WRITE_BYTES
 from kvtop.workload.supervisor.plan import free_ports
 from tests.environment import KERNEL_SAMPLES, needs, needs_perf
 
@@ -132,9 +133,11 @@ def diagnose_the_stress_test(shell: Shell) -> None:
 
 def gate_a_regression(shell: Shell) -> None:
     """Part 5, and the analysis report of part 1."""
-    # As long as the manual says. The checksum adds only a third to the cost of a slow cluster,
-    # which then batches more, and shorter runs cannot tell that from the machine's own variation.
-    record = "kvtop --once --duration 60 --rate 200 --mix 0:100 --record"
+    # The checksum runs once per log entry, so a cluster evades it by batching small writes. Whether
+    # its Puts are then slow, or it misses a fixed rate, depends on the machine, and so does the
+    # advice. A value of this size gets its own entry: a Put waits for every client's checksum.
+    load = f"--rate 0 --clients 16 --mix 0:100 --keys 10 --value-size {MAX_SHARED_WRITE_BYTES + 1}"
+    record = f"kvtop --once --duration 60 {load} --record"
     shell.run(f"{record} clean.kvtop")
     shell.run(f"{record} planted.kvtop --hotspot")
     shell.run("kvtop diff clean.kvtop planted.kvtop --fail-on 'cpu/op>5%'", expected_exit_code=1)
