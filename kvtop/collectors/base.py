@@ -7,7 +7,7 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 
 from kvtop.collectors.perf.errors import PerfFailure
-from kvtop.linux.procfs import process_exists
+from kvtop.linux.procfs import can_be_sampled
 from kvtop.model.events import ALL_EXITED, CollectorStatus, Emit, Health
 
 MAX_FAILURES_IN_A_ROW = 3
@@ -64,13 +64,13 @@ class RestartingCollector(StatusReporter):
         failures = 0
         while failures < MAX_FAILURES_IN_A_ROW:
             self._changed.clear()
-            alive = tuple(pid for pid in self._pids if process_exists(pid))
+            alive = tuple(pid for pid in self._pids if can_be_sampled(pid))
             if not alive and not system_wide:
                 self._report(emit, Health.UNAVAILABLE, ALL_EXITED)
                 await self._changed.wait()
                 continue
             failure = await record(alive)
-            if failure is None or self._changed.is_set() or not all(map(process_exists, alive)):
+            if failure is None or self._changed.is_set() or not all(map(can_be_sampled, alive)):
                 failures = 0
                 continue
             failures = MAX_FAILURES_IN_A_ROW if failure.is_permanent else failures + 1
