@@ -361,11 +361,16 @@ struct listing {
 	int left;
 };
 
-static long list_exchange(void *map, u64 *socket, struct exchange *exchange, struct listing *listing)
+// If this were on the stack, the verifier of Linux 6.18.44 would check the loop once for each value
+// of `left`, and reject the program as too complex.
+MAP(listings, ARRAY, 1, u32, struct listing);
+
+static long list_exchange(void *map, u64 *socket, struct exchange *exchange, void *unused)
 {
 	struct settings *config = only_entry(&settings);
+	struct listing *listing = only_entry(&listings);
 
-	if (!config)
+	if (!config || !listing)
 		return 1;
 	struct sock *sk = (void *)*socket;
 	// No hook sees a Unix socket being closed.
@@ -404,8 +409,12 @@ static long list_exchange(void *map, u64 *socket, struct exchange *exchange, str
 SEC("raw_tp")
 int list_exchanges(void *context)
 {
-	struct listing listing = {bpf_ktime_get_ns(), MAX_LISTED_EXCHANGES};
+	struct listing *listing = only_entry(&listings);
 
-	bpf_for_each_map_elem(&latest, list_exchange, &listing, 0);
+	if (!listing)
+		return 0;
+	listing->now = bpf_ktime_get_ns();
+	listing->left = MAX_LISTED_EXCHANGES;
+	bpf_for_each_map_elem(&latest, list_exchange, 0, 0);
 	return 0;
 }
