@@ -11,6 +11,7 @@ import re
 import socket
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import closing, suppress
+from itertools import pairwise
 
 from kvtop.collectors.cluster.description import Settings
 from kvtop.linux.process_owner import user_of, within_budget
@@ -40,7 +41,7 @@ _SEARCH_CPU_SECONDS = 0.1
 def option_values(command: Sequence[str], option: str) -> list[str]:
     """Return the values of ``-option x`` and ``--option=x``. Go accepts either number of dashes."""
     values = []
-    for word, following in zip(command, [*command[1:], ""], strict=True):
+    for word, following in pairwise([*command, ""]):
         name, equals, value = word.partition("=")
         if name.lstrip("-") == option.lstrip("-") and name.startswith("-") == option.startswith(
             "-"

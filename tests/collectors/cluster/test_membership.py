@@ -56,6 +56,10 @@ def test_an_option_is_found_in_each_spelling(words: str) -> None:
     assert option_values(["etcd", "name", *words.split()], "--name") == ["a"]
 
 
+def test_the_empty_command_line_of_an_exited_process_has_no_options() -> None:
+    assert option_values([], "--name") == []
+
+
 @pytest.mark.parametrize(("value", "name"), [("2", "node2"), ("db-1", "db-1"), ("../x", "")])
 def test_a_name_from_a_command_line_is_no_path(value: str, name: str) -> None:
     assert name_in(["server", "--id", value], Settings(name_option="--id")) == name
