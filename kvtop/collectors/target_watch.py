@@ -94,6 +94,15 @@ class _Child(Struct):
         return default_label(self.name, self.pid)
 
 
+class _Worker(Struct, frozen=True):
+    """What it takes to judge a worker's wait status, which may arrive long after its exit."""
+
+    label: str
+    is_helper: bool
+    listed_at: float
+    """The time of the last poll that began with it as a worker, in monotonic seconds."""
+
+
 class TargetWatch:
     """Emits TargetsChanged and log lines when processes start or exit, and a marker for exits.
 
@@ -141,8 +150,9 @@ class TargetWatch:
         """Several sources may report one exit."""
         self._children = BoundedDict[int, _Child](_MAX_CHILDREN)
         """The newest ones, by PID."""
-        self._workers: dict[int, Target] = {}
-        """Those that were alive at the start of the previous poll."""
+        self._workers = BoundedDict[int, _Worker](_MAX_CHILDREN)
+        """The newest ones, alive or not, by PID."""
+        self._statuses_read_at = -math.inf
         self._helpers: set[int] = set()
         self._sampled: set[int] = set()
         self._is_full = self._warned_full = False
@@ -160,12 +170,19 @@ class TargetWatch:
                 continue
             self._has_news = True
             match event:
-                case ThreadStart() if event.creator:
-                    self._children[event.pid] = _Child(event.pid, safe_text(event.name))
+                case ThreadStart():
+                    self._add_start(event)
                 case ThreadRename() if event.pid in self._children:
                     self._children[event.pid].name = safe_text(event.name)
                 case ThreadExit():
                     self._add_exit(event)
+
+    def _add_start(self, event: ThreadStart) -> None:
+        worker = self._workers.get(event.pid)
+        if worker is not None and event.time > worker.listed_at:
+            del self._workers[event.pid]  # Its PID has a new owner.
+        if event.creator:
+            self._children[event.pid] = _Child(event.pid, safe_text(event.name))
 
     def _add_exit(self, event: ThreadExit) -> None:
         if event.pid in self._children:
@@ -316,7 +333,7 @@ class TargetWatch:
         workers = {pid for pid, t in self._alive.items() if self._is_worker(t, self._alive)}
         programs = set(map(_program, self._alive.keys() - workers))
         now = time.clock_gettime(time.CLOCK_BOOTTIME)
-        self._helpers &= workers | self._workers.keys()
+        self._helpers &= workers
         for pid in workers:
             program = _program(pid)
             if program in programs:
@@ -328,23 +345,35 @@ class TargetWatch:
                     self._helpers.discard(pid)
 
     def _report_failures(self, before: dict[int, Target], emit: Emit) -> None:
-        # The status arrives just after /proc shows the exit, so it may be one poll late.
-        earlier = self._workers
-        self._workers = {pid: t for pid, t in before.items() if self._is_worker(t, before)}
-        workers = earlier | self._workers
+        """Report the wait statuses that have arrived since the previous poll.
+
+        `FailedExits` has those of the whole machine, just after /proc shows the exit. So a status
+        is a worker's for one more poll, and after that it is a stranger's. Life events are only of
+        watched processes, so they count however late they are. Inside a container, perf announces
+        an exit without a status, and the tracer's status may follow several polls later.
+        """
+        previous_poll, self._statuses_read_at = self._statuses_read_at, time.monotonic()
+        self._remember_workers(before, self._statuses_read_at)
         observed, self._observed_failures = self._observed_failures, {}
         statuses = self._failed_exits.read() | observed
         self._report_oom_kills(before, emit)  # It has the reason for any SIGKILL among those.
         for pid, status in statuses.items():
             is_crash = os.WTERMSIG(status) in _CRASH_SIGNALS
-            if pid in workers:
-                is_notable = is_crash or pid not in self._helpers
-            else:
-                is_notable = is_crash and pid in observed and pid not in before
-            if is_notable and (label := self._label_of(pid, workers)):
-                self._report_failure(label, pid, status, emit)
+            is_unlisted_descendant = pid in observed and pid not in before
+            if worker := self._workers.get(pid):
+                is_its_status = worker.listed_at >= previous_poll or is_unlisted_descendant
+                if is_its_status and (is_crash or not worker.is_helper):
+                    self._report_failure(worker.label, pid, status, emit)
+            elif is_crash and is_unlisted_descendant and pid in self._children:
+                self._report_failure(self._children[pid].label, pid, status, emit)
         for child in self._children.values():
             child.owns_pid = not child.has_exited
+
+    def _remember_workers(self, targets: dict[int, Target], now: float) -> None:
+        for pid, target in targets.items():
+            if self._is_worker(target, targets):
+                self._workers[pid] = _Worker(target.label, pid in self._helpers, now)
+                self._workers.move_to_end(pid)
 
     def _report_oom_kills(self, targets: dict[int, Target], emit: Emit) -> None:
         for kill in self._oom_kills.read():

@@ -9,6 +9,7 @@ import socket
 import subprocess
 import sys
 import threading
+import time
 import uuid
 from collections.abc import Iterator
 from contextlib import AbstractAsyncContextManager, suppress
@@ -22,6 +23,7 @@ from kvtop.collectors import target_watch
 from kvtop.collectors.oom_kills import OomKills
 from kvtop.collectors.proc.machine_collector import MachineCollector
 from kvtop.collectors.target_watch import MAX_LISTED, TargetWatch
+from kvtop.linux.exit_events import FailedExits
 from kvtop.model.events import (
     Event,
     LogLine,
@@ -344,3 +346,64 @@ def test_an_oom_kill_is_a_childs_only_while_it_has_that_pid(
     watched.watch.report_exits(watched.events.append)
 
     assert len(of_kind(watched.events, Marker)) == markers
+
+
+@pytest.mark.live
+def test_a_brief_childs_crash_is_reported_after_an_exit_without_a_status() -> None:
+    watched = Watched([target_of(os.getpid())])
+    child = 1 << 22
+    start = ThreadStart(1.0, child, child, "convert", os.getpid())
+    watched.watch.add_life_events([start, ThreadExit(1.1, child, child)])
+    watched.watch.report_exits(watched.events.append)
+
+    watched.watch.add_life_events([ThreadExit(1.1, child, child, signal.SIGABRT)])
+    watched.watch.report_exits(watched.events.append)
+
+    assert [marker.signal for marker in of_kind(watched.events, Marker)] == ["SIGABRT"]
+
+
+def watch_until_a_worker_is_long_gone() -> tuple[Watched, int]:
+    """Return a watch that has polled three times since a worker's exit, and that worker's PID."""
+    with processes(SPIN) as (worker,):
+        watched = Watched([target_of(os.getpid()), target_of(worker.pid)])
+        worker.kill()
+        worker.wait()
+    for _poll in range(3):
+        watched.watch.report_exits(watched.events.append)
+    return watched, worker.pid
+
+
+@pytest.mark.live
+def test_a_workers_failure_is_reported_however_late_its_life_events_arrive() -> None:
+    forked_at = time.monotonic()
+    watched, pid = watch_until_a_worker_is_long_gone()
+
+    start = ThreadStart(forked_at, pid, pid, "python", os.getpid())
+    watched.watch.add_life_events([start, ThreadExit(forked_at, pid, pid, signal.SIGKILL)])
+    watched.watch.report_exits(watched.events.append)
+
+    assert [marker.signal for marker in of_kind(watched.events, Marker)] == ["SIGKILL"]
+
+
+@pytest.mark.live
+def test_a_worker_does_not_get_the_status_of_a_later_child_with_its_pid() -> None:
+    watched, pid = watch_until_a_worker_is_long_gone()
+    forked_at = time.monotonic()
+
+    start = ThreadStart(forked_at, pid, pid, "grep", os.getpid())
+    watched.watch.add_life_events([start, ThreadExit(forked_at, pid, pid, signal.SIGKILL)])
+    watched.watch.report_exits(watched.events.append)
+
+    assert not of_kind(watched.events, Marker)
+
+
+@pytest.mark.live
+def test_a_worker_does_not_get_the_status_of_a_later_stranger_with_its_pid(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    watched, pid = watch_until_a_worker_is_long_gone()
+
+    monkeypatch.setattr(FailedExits, "read", lambda self: {pid: signal.SIGSEGV})
+    watched.watch.report_exits(watched.events.append)
+
+    assert not of_kind(watched.events, Marker)
