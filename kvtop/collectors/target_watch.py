@@ -215,7 +215,7 @@ class TargetWatch:
                 self._selection.first_owners.follow_user_changes()
                 self._oom_kills.poll_count(time.monotonic())
                 self._add_members()
-                if self._table_scan.is_pending or creation.should_scan(time.monotonic()):
+                if self._should_scan(creation):
                     may_have_new_matches = self._selection.is_rule
                     self._add_descendants(job)
                 any_root = next((pid for pid, t in self._alive.items() if t.parent is None), None)
@@ -230,6 +230,13 @@ class TargetWatch:
                         self._update_known(before, emit)
                     # An event may precede what /proc and the kernel's exit status show.
                     self._has_news = self._alive != before
+
+    def _should_scan(self, creation: TaskCreationWatch) -> bool:
+        """Return whether there may be a descendant to add: a new one, or one that had no room."""
+        if self._is_full and len(self._alive) < MAX_LISTED:
+            self._is_full = False
+            return True
+        return self._table_scan.is_pending or creation.should_scan(time.monotonic())
 
     def _add_members(self) -> None:
         names = self._members() if self._members else {}
