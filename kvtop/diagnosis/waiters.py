@@ -3,6 +3,9 @@
 The input is a thread's current stack, with the kind of wait that the kernel shows (its channel) and
 whoever holds what it waits for. The result is a `Wait`, such as a lock and "thread 4211". ``kvtop
 dump`` and the findings about hangs put that into words.
+
+The *holder* is whoever can end the wait: a lock's owner, a joined thread, or the other end of a
+pipe. Its TID is 0 if only its process is known, and its PID is 0 if it no longer exists.
 """
 
 from __future__ import annotations
@@ -22,11 +25,11 @@ class Wait(Struct, frozen=True):
 
     state: ThreadState
     counterpart: str = ""
-    """The awaited server, file, child, thread or lock holder, as it is printed; "" if unknown."""
+    """The awaited server, file, child, result or holder, as it is printed; "" if unknown."""
 
 
 def wait_of(stack: ThreadStack) -> Wait:
-    """Return what a thread waits on, also if that counts as idle time."""
+    """Return what a thread waits on, even if that counts as idle time."""
     holder, state = stack.holder, _state_of(stack)
     match stack.waits_on:
         case OnSocket(peer) if state in (ThreadState.UPSTREAM, ThreadState.OUTPUT):

@@ -1,7 +1,8 @@
 """Assesses the current condition of a Raft cluster from the newest status of its nodes.
 
-Each node is first checked for an *outage*, such as being down or partitioned. The remaining nodes
-are checked for *slowdowns*, such as a slow disk. The condition follows from who is left:
+Each node is first checked for an *outage*, such as being down or partitioned. The nodes that still
+vote are checked for lesser problems: a full database, lag, or a *slowdown* such as a slow disk. The
+condition follows from who is left:
 
     node0      node1                 node2      condition
     leader     follower              follower   healthy
@@ -11,10 +12,11 @@ are checked for *slowdowns*, such as a slow disk. The condition follows from who
 
 A *watched* cluster is one that kvtop did not start, so a node that does not answer may still be
 well. A *test read* is a linearizable read that kvtop sends to a node. A *marker* is a note on the
-run's timeline, such as a kill. The load is *traced* if kvtop's own store reports single requests.
+run's timeline, such as a kill. The load is *traced* if kvtop's own store times each request.
+A SILENT node has stopped answering, whereas the status of an UNSEEN one has never been read.
 
 `assess_cluster` takes the present time from the run's events and not from a clock, so a replay
-gives the same result. The diagnosis has the wording.
+gives the same result. The package `diagnosis.cluster` puts that result into words.
 
 The *store* is the key-value server that the nodes run, such as etcd.
 """
@@ -56,7 +58,7 @@ PROGRESS_SECONDS = 1.0
 """Work that completed this recently shows that the cluster has a quorum."""
 MIN_VOTERS_TO_SURVIVE_FAILURE = 3
 RECENT_RESTART_SECONDS = 10.0
-"""For how long a restart is mentioned. It is over in about a second, too soon to read about it."""
+"""For how long a restart is mentioned. It takes only a second, so users would miss it."""
 
 
 class ClusterCondition(StrEnum):
@@ -68,7 +70,7 @@ class ClusterCondition(StrEnum):
     """The cluster serves requests, but a node has a problem, several claim to lead, or removals
     have left too few members to survive a failure."""
     ELECTING = "electing"
-    """A majority of the nodes is available, but none of them leads."""
+    """A majority of the nodes can vote, but none of them leads."""
     NO_QUORUM = "no quorum"
     UNKNOWN = "unknown"
     """No node answers, but the cluster may be well."""
@@ -95,7 +97,7 @@ class ProblemKind(StrEnum):
     SHORT_OF_CPU = "short-of-cpu"
     SLOW_DISK = "slow-disk"
     DISK_STALL = "disk-stall"
-    """A single fdatasync took very long, whereas on a slow disk they typically do."""
+    """One fdatasync took very long. With SLOW_DISK, it is the typical one that is slow."""
     LARGE_READS = "large-reads"
     """The node keeps sending its clients much data for few reads."""
     FAR = "far"
@@ -174,7 +176,7 @@ class NodeProblem(Struct, frozen=True):
     is_role_known: bool = True
     """False if the node was missing before kvtop could tell whether it led."""
     host: str = ""
-    """Where the node runs, if that is another machine."""
+    """Where the node runs, if that is another machine. It is empty for outages and lag."""
     is_unseen: bool = False
     """UNREACHABLE: whether kvtop has never read the node, and only its peers report it missing."""
     denies_access: bool = False
@@ -255,17 +257,17 @@ def _assess(state: RunState) -> ClusterHealth:
     # A leader whose reads fail goes on leading until the others replace it.
     still_vote = [cluster.nodes[outage.node] for outage in outages if _only_fails_reads(outage)]
     leader = _find_leader(cluster, [*available, *still_vote])
-    slowdowns = [
+    lesser_problems = [
         problem
         for node in (*available, *still_vote)
-        for problem in _find_slowdowns(state, node, leader)
+        for problem in _find_lesser_problems(state, node, leader)
     ]
     voters = [node for node in available if not node.is_learner]
     problems = sorted(
-        outages + slowdowns, key=lambda problem: list(ProblemKind).index(problem.kind)
+        outages + lesser_problems, key=lambda problem: list(ProblemKind).index(problem.kind)
     )
 
-    leader_name = leader.name if leader else _find_unwatched_leader(cluster, available, now)
+    leader_name = leader.name if leader else _find_unseen_leader(cluster, available, now)
     condition = _classify(state, problems, leader_name, now)
     rivals, removed = _find_rivals(cluster, available, leader), _find_unreplaced(cluster)
     if (rivals or removed) and condition is ClusterCondition.HEALTHY:
@@ -366,8 +368,8 @@ def _find_rivals(
 ) -> tuple[str, ...]:
     """Return the other nodes that keep claiming to lead in the leader's term.
 
-    The claim must last for several readings, because a node's role and term may come from two
-    status pages that were read at different moments.
+    The claim must last for `STALE_LEADER_SECONDS`, because a node's role and term may come from
+    two status pages that were read at different moments.
     """
     if leader is None or leader.term is None:
         return ()
@@ -393,20 +395,17 @@ def _find_unreplaced(cluster: ClusterHistory) -> tuple[str, ...]:
     return tuple(sorted(cluster.role_history.keys() - cluster.nodes.keys()))
 
 
-def _find_unwatched_leader(
+def _find_unseen_leader(
     cluster: ClusterHistory, available: Iterable[NodeStatus], now: float
 ) -> str | None:
-    """Return the leader that followers name, if kvtop has no status of it.
-
-    "Unwatched" refers to that one node, and not to whether kvtop started the cluster.
-    """
+    """Return the leader that followers name, if kvtop has no status of it."""
     last_seen_at = cluster.leadership.last_seen_at
     if last_seen_at is not None and now - last_seen_at < STALE_LEADER_SECONDS:
         return None
     for node in available:
         named = cluster.nodes.get(node.leader or "")
-        is_unwatched = named is None or (named.state is NodeState.UNSEEN and not named.error)
-        if node.role is Role.FOLLOWER and node.leader and is_unwatched:
+        is_unseen = named is None or (named.state is NodeState.UNSEEN and not named.error)
+        if node.role is Role.FOLLOWER and node.leader and is_unseen:
             return node.leader
     return None
 
@@ -423,7 +422,7 @@ def _find_recent_restarts(
     return tuple(sorted(restarted - {problem.node for problem in problems}))
 
 
-# ---- nodes that are missing from the quorum -----------------------------------------------------
+# ---- nodes that are out of service --------------------------------------------------------------
 
 
 def _find_outage(state: RunState, node: NodeStatus) -> NodeProblem | None:
@@ -510,10 +509,10 @@ def _is_isolated(cluster: ClusterHistory, node: NodeStatus) -> bool:
     return node.time - max(led_since, leaderless_since) >= MIN_ISOLATION_SECONDS
 
 
-# ---- nodes that vote, but are slow --------------------------------------------------------------
+# ---- nodes that vote, but have a problem --------------------------------------------------------
 
 
-def _find_slowdowns(
+def _find_lesser_problems(
     state: RunState, node: NodeStatus, leader: NodeStatus | None
 ) -> list[NodeProblem]:
     """Return the problems of a node that votes. Lag is reported only if nothing else is wrong."""

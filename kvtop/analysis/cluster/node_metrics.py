@@ -27,15 +27,15 @@ from kvtop.model.state.run_state import RunState
 
 _MAX_AGE_SECONDS = 8.0
 """The age at which a comparison is out of date. If one of the URLs that kvtop polls on a node
-times out, that node is read only every six seconds."""
+times out, that node is read only every six seconds, so this is a little longer."""
 
 
 def is_troubled(state: RunState) -> bool:
     """Return whether a node has a problem, or requests are slow or fail.
 
     Unlike the diagnosis, this does not wait for a problem to last, so that the comparison is ready
-    when the diagnosis needs it. It looks at half of the usual time range, and so needs only half
-    of the usual number of pending writes to estimate a latency.
+    when the diagnosis needs it. So it looks at only half of `RECENT_SECONDS`. A store without a
+    timer has its latency estimated from its pending writes, of which half as many are enough here.
     """
     health = assess_cluster(state)
     if health is None:

@@ -2,7 +2,8 @@
 
 The shown time window is cut into *buckets*, one for each point of a sparkline. With 10 buckets in a
 window of 30 s, the buckets at time 100 are 69 to 72, 72 to 75, and so on up to 99. The incomplete
-bucket from 99 on is left out. All but the newest are old enough to be cached.
+bucket from 99 on is left out. A bucket is cached 2 s after its end, when no more of its samples
+are expected.
 """
 
 from __future__ import annotations
@@ -23,15 +24,15 @@ from kvtop.model.profile.stacks import StackTable, remap_counts
 from kvtop.model.state.run_state import RunState
 
 SelfSamples = Mapping[Frame, int]
-"""The weight of each function's self time."""
+"""Each function's self time: in samples, or in a bucket multiplied by perf's sample period."""
 _MAX_DELIVERY_DELAY_SECONDS = 2.0
 """Samples arrive late and out of order, so a bucket that ended more recently may still grow."""
 
 
 class FunctionTrends:
-    """Divides the shown time into buckets, and sums the periods of self samples by function.
+    """Divides the shown time into buckets, and sums each function's self time in them.
 
-    Buckets are aligned to multiples of their length, so each is counted once and then only shifts.
+    Buckets are aligned to multiples of their length, so a finished one stays valid as time passes.
     """
 
     def __init__(self, state: RunState, bucket_count: int) -> None:
@@ -46,8 +47,8 @@ class FunctionTrends:
         Args:
             scope: The time to divide.
             label: One process, or None for all.
-            raw: Whether a sample counts for its innermost frame, or for the innermost one that
-                the pane shows, which may be in a library.
+            raw: If set, a sample counts for its innermost frame. Otherwise it counts for the
+                innermost one that the pane shows, which may be in a library.
         """
         state = self._state
         selection = scope.filter(state.newest, label)

@@ -56,7 +56,10 @@ def oom_victims(state: RunState, start: float, end: float) -> list[OomVictim]:
 
 
 def readings_before_exit(state: RunState, pid: int) -> list[ProcessActivity]:
-    """Return the readings of a process, without a last one from while its memory was freed."""
+    """Return the readings of a process. If it shrank in the last one, that one is left out.
+
+    That reading was probably taken during the exit, while the kernel freed the memory.
+    """
     readings = list(state.activity.processes.get(pid, ()))
     if len(readings) > 1 and readings[-1].memory.rss < readings[-2].memory.rss:
         readings.pop()
@@ -70,8 +73,8 @@ def unlogged_kill_time(state: RunState) -> float | None:
 
 
 def _probable_victims(state: RunState) -> list[OomVictim]:
-    """Return the targets that had exited at their cgroup's limit by `unlogged_kill_time`."""
-    if (killed_by := unlogged_kill_time(state)) is None:
+    """Return the targets that exited at their cgroup's limit, up to `unlogged_kill_time`."""
+    if (kill_time := unlogged_kill_time(state)) is None:
         return []
     alive = {target.pid for target in state.targets.values()}
     last_readings = (readings[-1] for readings in state.activity.processes.values())
@@ -79,13 +82,17 @@ def _probable_victims(state: RunState) -> list[OomVictim]:
         OomVictim(last.time, last.label, last.pid)
         for last in last_readings
         if last.pid not in alive and (last.label, last.pid) in state.all_targets
-        if last.time <= killed_by and _may_have_been_killed(state, last.pid)
+        if last.time <= kill_time and _may_have_been_killed(state, last.pid)
         if _ends_at_limit(readings_before_exit(state, last.pid))
     ]
 
 
 def _may_have_been_killed(state: RunState, pid: int) -> bool:
-    """Return False if a process is known to have ended in another way than by SIGKILL."""
+    """Return False if a process is known to have ended in another way than by SIGKILL.
+
+    If kvtop has started a command, that is the first target. If it succeeded, none of its processes
+    is taken for a victim.
+    """
     _, first_pid = next(iter(state.all_targets))
     if state.command_exit is not None and (pid == first_pid or state.command_succeeded):
         return state.command_exit.signal == "SIGKILL"

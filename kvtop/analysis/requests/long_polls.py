@@ -1,14 +1,15 @@
 """Decides which routes are long polls, whose requests wait by design and so are not slow.
 
-The collector judges each route anew in every interval of about a second, and can be wrong. So
-a vote is taken among the intervals in which the route had a *long wait*: a request that was
-unanswered, or took at least 0.1 s. The vote only ever adds long polls:
+`collectors.requests.long_polls` judges each route anew in every interval of about a second, and can
+be wrong. So a vote is taken among the intervals in which the route had a *long wait*: a request
+that was unanswered, or took at least 0.1 s. An interval that was judged a long poll stays one,
+whatever the vote. For a route with ten such intervals:
 
     judged a long poll in    treated as a long poll in
     8 of 10 intervals        all 10
     2 of 10 intervals        only those 2
 
-`routes` and `client_latency` leave such requests out of a server's latency.
+The modules `routes` and `client_latency` leave such requests out of a server's latency.
 """
 
 from __future__ import annotations
@@ -31,7 +32,10 @@ def long_poll_routes(intervals: Iterable[ServedRequests]) -> set[str]:
 
 
 def are_long_polls(stats: RouteStats, routes: Collection[str]) -> bool:
-    """Return whether some requests wait by design. ``routes`` is from `long_poll_routes`."""
+    """Return whether a route's requests in one interval wait by design.
+
+    ``routes`` is the result of `long_poll_routes`.
+    """
     return stats.is_long_poll or (stats.name in routes and _has_waits(stats))
 
 

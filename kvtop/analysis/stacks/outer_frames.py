@@ -1,15 +1,16 @@
 """Cuts the outer frames off stacks, so that a flamegraph of a few rows begins where they differ.
 
 A server's stacks begin with a thread's entry point, a framework and its middleware. These frames
-are known by their shape, in any language: they only pass their time on. With two rows, ::
+can be recognized in any language, because they pass their time on to one callee. With two rows, ::
 
     serve, middleware, checkout, price
     serve, middleware, checkout, render
 
-become ``checkout, price`` and ``checkout, render``. Below its new beginning, a stack is whole.
+become ``checkout, price`` and ``checkout, render``. No frame is removed from the middle of a stack.
 
-Whose code it is overrides the shape: a library's frame that leads to the application is cut even if
-it divides its time, and the application's last function always stays.
+A library's frame whose heaviest path leads to the application is cut even if it divides its time
+among several callees, and the application's last function stays. So does any frame that has much
+self time, or whose tower already fits.
 
 The dashboard's live flamegraph uses this. A *tower* is a frame with everything that it calls, and
 its height is measured along the heaviest callees.
@@ -33,7 +34,8 @@ _MIN_SHARE_PASSED_ON = 0.8
 _MAX_SELF_SHARE = 0.1
 """A frame whose self time is above this share of its total does work of its own, and stays."""
 _MARGIN_FOR_NOISE = 0.1
-"""A frame that was cut stays so within this margin, or a live view would flip between layouts."""
+"""The two shares above are relaxed by this much for a frame that the previous refresh has cut.
+Otherwise a live view would flip between layouts."""
 _MIN_SHARE_OF_TOWER = 0.005
 """A tower below this share of all time is not cut. It is at most one cell wide anyway."""
 _CHAIN_OF_WRAPPERS = 5

@@ -1,16 +1,16 @@
-"""Gives states and stacks to the waits of a thread that no sample hit.
+"""Gives states and stacks to those waits of a thread in which no sample was taken.
 
 The input is a thread's *account* of a whole time range: its seconds by kernel state, awaited
-object, waker and stack. Each such combination is an *entry*. Accounts are made second by second,
-and a thread that blocks for 10 ms in every second is rarely sampled while it does. So most of its
-waits have no stack. They get the stacks of the samples that did find the same thread in the same
-state, on the same object if possible:
+object, waker and stack. Each such combination is an *entry*. At first, a wait gets a stack only
+from a sample of the same second. But a thread that blocks for 10 ms in every second is rarely
+sampled while it does, so most of its waits have no stack. They now get the stacks of the samples
+that did find the same thread in the same state, on the same object if possible:
 
     without a stack   samples in the whole range       result
     0.6 s in fsync    two in save, and one in rotate   0.4 s in save, 0.2 s in rotate
     0.1 s asleep      none                             0.1 s without a stack
 
-`process_time` first calls `with_known_states`, and then `StackFinder.waits`.
+The module `process_time` first calls `with_known_states`, and then `StackFinder.waits`.
 """
 
 from __future__ import annotations
@@ -77,8 +77,8 @@ class StackFinder(Struct, dict=True):
     wait_samples: WaitSamples
     traits: TraitsOf
     missed_seconds: float = 0.0
-    """For how long the stack sampler was not running. That much of the waits stays without a
-    stack."""
+    """For how long the stack sampler was not running. At least that much of the waits stays without
+    a stack."""
 
     def waits(self) -> Iterator[tuple[AccountEntry, float]]:
         """Yield the entry and the seconds of each of the thread's waits, with a stack if known."""
@@ -128,9 +128,10 @@ class StackFinder(Struct, dict=True):
     def _stateless_stacks(self) -> Mapping[KernelState | None, WaitSamples]:
         """The stacks that were sampled without a state, by the state that they must have had.
 
-        A stack that ends in a known blocking call, such as ``Thread.sleep``, has a state of that
-        call. These stacks are assigned first. Any other stack gets a state only if it has too much
-        time to fit into what remains of the other states (see `_certain_part`).
+        A stack that ends in a known blocking call, such as ``Thread.sleep``, must have been in
+        a state that this call can cause. These stacks are assigned first. Any other stack gets a
+        state only if it has too much time to fit into what remains of the other states (see
+        `_certain_part`).
         """
         stateless = self._index.of_state(None, None)
         if not stateless:
@@ -141,13 +142,13 @@ class StackFinder(Struct, dict=True):
             if entry.state not in NOT_BLOCKED and entry.stack is None:
                 seconds[entry.state] += value
 
-        # `part` is in measured seconds, and `weight` converts those back to sampled seconds.
-        # `unnamed` collects the stacks that end in no known blocking call.
-        unassigned, unnamed = dict(seconds), {}
+        # `part` is a stack's share of the seconds of these waits. `weight` converts such seconds
+        # back to those that its samples stand for.
+        unassigned, without_known_call = dict(seconds), {}
         for wait_sample, part in divide(sum(seconds.values()), stateless):
             states = self.traits(wait_sample.stack).blocks_in
             if not states:
-                unnamed[wait_sample] = stateless[wait_sample]
+                without_known_call[wait_sample] = stateless[wait_sample]
             # The call's usual state comes first, and gets whatever the others have no room for.
             possible_states, weight = (
                 [state for state in states if state in unassigned],
@@ -165,7 +166,7 @@ class StackFinder(Struct, dict=True):
         for remaining_state, value in unassigned.items():
             if value:
                 by_state[remaining_state] |= _certain_part(
-                    unnamed, value / sum(unassigned.values())
+                    without_known_call, value / sum(unassigned.values())
                 )
         return by_state
 
@@ -174,7 +175,8 @@ def _certain_part(stacks: WaitSamples, share_of_state: float) -> WaitSamples:
     """Return what is left of each stack even if all time in other states was spent in it.
 
     If a state has 80% of 10 s, the other states have 2 s. A stack with 9 s must then have spent 7 s
-    in this state, whereas a stack with 1 s may never have been in it.
+    in this state, whereas a stack with 1 s may never have been in it. A stack needs over 2.5 s
+    to count at all, because of `_SAMPLING_ERROR_FACTOR`.
     """
     elsewhere = (1 - share_of_state) * sum(stacks.values())
     return {

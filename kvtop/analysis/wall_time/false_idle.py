@@ -9,10 +9,12 @@ wait for a database:
     database     | owes a response        |
     result       | waits for a response   | idle      |
 
-The clients wait for 60% of the time, and neither CPU time nor another thread accounts for that. So
-60% of the idle time is a *hidden wait*. Only such shares are compared, and not exact times. How
-long clients wait is measured where requests are traced, and is otherwise estimated from polls of
-the sockets (`ProcessTotals.slow_request_share`).
+The clients wait for 60% of the time, and the process wants no CPU time, which would be subtracted.
+So 60% of the idle time is a *hidden wait*. Only such shares are compared, and not exact times. If
+the visible waits of its threads cover half of the clients' wait, there is no hidden wait at all.
+
+`ProcessTotals.slow_request_share` is the share of the time in which clients wait. It is measured
+where requests are traced, and is otherwise estimated from periodic readings of the sockets.
 
 The timeline applies this correction to each process's *slices*: a thread's time in one state with
 one stack. A slice's ``channel`` is its class of system call. *Upstream* means a called server.
@@ -38,15 +40,15 @@ from kvtop.model.profile.code_origin import CodeOrigin
 from kvtop.model.profile.languages.language import CONDITION_WAITS
 
 MIN_RELIABLE_SLOW_REQUEST_SHARE = 0.7
-"""If clients wait for a smaller share of the time, that figure rests on few polls, so CPU time
-alone may be enough to account for it."""
+"""If clients wait for a smaller share of the time, that figure rests on few readings. Less evidence
+then rules out a hidden wait: CPU time counts toward the half that has to be covered."""
 MAX_BLOCKED_SHARE_OF_EVENT_LOOP = 0.1
 """A thread that is held up outside of an event loop for more than this share of its time is taken
 to handle one request at a time, and so to have no hidden waits."""
 MIN_SPAWNS_PER_SECOND_OF_LAUNCHER = 0.5
 """An event loop that starts processes this often, and serves nobody, may wait for them."""
 MIN_UPSTREAM_COVERAGE = 0.75
-"""If upstream calls cover less of the clients' wait, requests wait for something else as well."""
+"""Upstream calls get the whole hidden wait if they cover more of it than this, and else none."""
 MIN_RELATIVE_CPU_OF_MAIN_LOOP = 0.1
 """A loop with less CPU time, relative to the busiest thread, is a helper thread of the runtime."""
 
@@ -99,9 +101,9 @@ def reveal_hidden_waits(
 
 
 def unexplained_wait_share(process: ProcessTotals, idle_share: float = 1.0) -> float:
-    """Return the part of the idle time in which clients wait although no CPU time is wanted.
+    """Return the part of the idle time in which clients wait, while no thread runs or could run.
 
-    ``idle_share`` is the idle time as a share of the wall time.
+    ``idle_share`` is the share of the wall time in which the thread neither ran nor was runnable.
     """
     unexplained = process.slow_request_share - process.cpu_cores - process.runnable_threads
     return min(1.0, max(0.0, unexplained) / idle_share) if idle_share > 0 else 0.0
@@ -201,7 +203,7 @@ def _find_hidden_wait_of_loop(
         return _TRULY_IDLE
     if not _handles_requests(process, thread):
         return _TRULY_IDLE
-    # Node.js waits for child processes in a nested event loop.
+    # A loop that keeps starting children is taken to wait for them, as that of Node.js does.
     return HiddenWait(ThreadState.CHILD if spawns_frequently(process) else ThreadState.TASK, share)
 
 

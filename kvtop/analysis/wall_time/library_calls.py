@@ -7,10 +7,10 @@ reader would recognize:
     checkout          the application's function
     post              kept, as requests.post
     Session.request   kept, as requests.Session.request
-    _send             left out, because it is private
+    _send             left out, because its whole name begins with an underscore
 
-`stack_traits` keeps the results for each stack. *Managed* frames are those that a runtime such as
-Python names itself, as opposed to native ones.
+The module `stack_traits` stores the results for each stack. *Managed* frames are those that a
+runtime such as Python names itself, as opposed to native ones.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ _POOL_CHECKOUT = re.compile(
 )
 _DOTTED_CALL = re.compile(r"([A-Za-z_][\w.]*\.[A-Za-z_]\w*)\(")
 
-# These five patterns match calls that add nothing to "the function waits".
+# These five patterns match calls that would tell a reader nothing: plain waits, and wrappers.
 _WAIT_CALL = re.compile(r".*\b(sleep|acquire|wait|join|get_\w+_loop)")
 _NATIVE_WAIT_PRIMITIVE = re.compile(
     # glibc
@@ -68,19 +68,22 @@ def find_library_frames(frames: Sequence[Frame], function_index: int) -> list[Fr
 def name_calls(libraries: Iterable[Frame]) -> tuple[str, ...]:
     """Return the qualified names of the library frames that a reader would recognize."""
     calls = [frame for frame in libraries if not _is_decorator(frame)]
-    # The first call is what the application wrote, so it is kept whatever its name.
+    # The first call is what the application wrote, so it is kept even if private or generic.
     inner = [frame for frame in calls[1:] if not _is_private_or_generic(frame)]
     return tuple(dict.fromkeys(map(call_name, [*calls[:1], *inner])))
 
 
 def first_call_in_line(line: str) -> str:
-    """Return ``db.execute`` for the source line ``rows = db.execute(query)``, or "" if none."""
+    """Return ``db.execute`` for the source line ``rows = db.execute(query)``, or "" if none.
+
+    Only a call with a dot in its name counts.
+    """
     match = _DOTTED_CALL.search(line)
     return match[1] if match else ""
 
 
 def name_call_in_line(line: str) -> tuple[str, ...]:
-    """Return the call in a source line, unless it merely waits, as ``lock.acquire`` does.
+    """Return the call in a source line, unless its name suggests a wait, like ``lock.acquire``.
 
     Functions of C extensions have no Python frame, so only the source line can name them.
     """

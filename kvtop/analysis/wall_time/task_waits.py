@@ -9,13 +9,14 @@ epoll, throughout which clients wait:
     1       a call to a server    1 s waiting for a response
     1       a heartbeat's sleep   nothing, because it delays nobody
 
-If clients waited for only half of the time, the first two would get half as much, and 5 s would
-stay idle.
+If clients waited for only half of the time, the first two would get half as much. The other 5 s
+would be idle time, with the heartbeat's stack.
 
 The timeline passes in the loop's *slices* (a thread's time in one state with one stack), and gets
 back slices with the tasks' stacks and the same total. Before that, `false_idle` has estimated from
 the sockets alone how much of the loop's time is a *hidden wait* and not idle. That estimate is used
-for tasks whose stacks show nothing but a future.
+for tasks whose stacks do not show whether they delay anybody: those that sleep, and those that
+await a *bare future*, one with no known lock, pool or client around it.
 
 A task is taken for a request handler if a library or a server has called its application code
 (`StackTraits.is_callback`). Other tasks are *background* tasks.
@@ -46,7 +47,7 @@ from kvtop.model.profile.code_origin import CodeOrigin
 from kvtop.model.profile.frames import Frame
 
 MIN_SLOW_REQUEST_SHARE = 0.1
-"""If clients wait for this much of the time, the tasks are examined to find out why."""
+"""If clients wait for this much of the time, their wait decides how much time the tasks get."""
 MIN_TASKS_TO_EXPLAIN_CLIENTS = 0.5
 """The mean number of blocked tasks that is needed to blame them for the clients' wait."""
 MAX_TASKS_OF_SINGLETON = 1.5
@@ -85,7 +86,7 @@ def attribute_to_tasks(
 ) -> list[Slice]:
     """Divide the time that a process spends in epoll among its tasks.
 
-    ``loop_slices`` are returned unchanged if the tasks do not explain them.
+    ``loop_slices`` are returned unchanged if no task gets any time, either as a wait or as idle.
     """
     tasks = _make_task_slices(loop_slices, task_stacks, process)
     if not tasks:
@@ -212,7 +213,7 @@ def _is_standing_by(task: TaskStack, state: ThreadState, process: ProcessTotals)
     is_process_idle = process.cpu_cores < MAX_CORES_OF_IDLE_PROCESS
     match state:
         case ThreadState.QUEUE:
-            # A single producer that works ahead. If its consumer is slow, that is reported.
+            # A single producer that works ahead. A slow consumer has its own stack to show that.
             return task.task_count < MAX_TASKS_OF_SINGLETON
         case ThreadState.LOCK:
             return is_process_idle and "Semaphore" in task.traits.callee_path
@@ -227,7 +228,7 @@ def _is_standing_by(task: TaskStack, state: ThreadState, process: ProcessTotals)
 
 
 def _has_visible_upstream_traffic(process: ProcessTotals) -> bool:
-    """Return whether a process's calls use TCP. Otherwise, pending ones cannot have been seen."""
+    """Return whether traffic to a server was seen, so that a pending call would have shown too."""
     if process.sends_requests:
         return True
     return any(interval.outbound.bytes_received for interval in process.intervals)
@@ -241,8 +242,8 @@ def _assign_blame(
 ) -> _Blame | None:
     """Choose the tasks that get the loop's waiting time; None if it should stay with the loop.
 
-    A blame without tasks differs from None. It gives the time to the idle tasks, if there are any,
-    and so overrules the hidden wait that the sockets suggested.
+    The result may also have no tasks. All time then goes to the idle tasks, if there are any, which
+    overrules the hidden wait that the sockets suggested.
     """
     blocked = [task for task in tasks if task.state not in (ThreadState.IDLE, ThreadState.TASK)]
     # If clients are kept waiting, the length of their wait decides how much time is blamed.
@@ -264,7 +265,7 @@ def _assign_blame(
 
 
 def _blame_likely_requests(tasks: Sequence[Slice], hidden: HiddenWait) -> _Blame | None:
-    """Find the tasks that clients wait for, although none of them is visibly blocked."""
+    """Find the tasks that clients wait for, although too few are visibly blocked for that."""
     if not hidden.share:
         return _Blame([], 0.0)
     requests = [task for task in _tasks_on_futures(tasks, hidden) if task.traits.is_callback]

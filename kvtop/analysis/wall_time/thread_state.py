@@ -13,6 +13,10 @@ process's counters decide that:
 A wait's ``channel`` is its class of system call, and `StackTraits` are the facts that its stack
 implies. `process_time` calls `thread_state` for each combination of these in each thread. Later
 steps correct the result where other threads or waiting clients prove it wrong.
+
+``wait.call`` is the channel, corrected where a runtime polls in place of the usual call. PEER is a
+read of a response, EVENTS is epoll or select, POLL is poll(2), and OTHER is any other wait. The
+state THREAD is a wait for another thread, and WAITING is one whose object is unknown.
 """
 
 from __future__ import annotations
@@ -32,8 +36,8 @@ from kvtop.model.profile.languages.language import (
 )
 
 MIN_BUSY_SHARE = 0.3
-"""The share of its time that a thread must compute for its sleeps to count as delays. A thread that
-works less is a daemon with periodic tasks."""
+"""A thread's sleeps count as delays, wherever they are, if it computes for this share of its time.
+Time in the run queue is left out. One that works less may be a daemon with periodic tasks."""
 MIN_SPAWNS_PER_SECOND = 3.0
 """Starting processes at this rate is part of a program's work, and not supervision."""
 MIN_CORES_OF_WORKING_CHILDREN = 0.05
@@ -41,8 +45,8 @@ MIN_CORES_OF_WORKING_CHILDREN = 0.05
 MIN_SHARE_OF_SECONDS_WITH_SPAWN = 0.3
 """A program that starts a process this regularly runs commands, even if they use no CPU."""
 MIN_SHARE_OF_DORMANT_THREAD = 0.99
-"""The share of a dormant thread's lifetime that lies in seconds in which it did not run at all. It
-is below 1 to allow for rounding."""
+"""A thread is dormant if it did not run at all in this share of the time range, which is measured
+in intervals of about a second. It is below 1 to allow for rounding."""
 
 
 def thread_state(
@@ -95,7 +99,7 @@ def _delays_work(
 
 
 def _hides_its_purpose(wait: WaitEvidence) -> bool:
-    """Return whether a wait would look the same if it did delay work, so that it is unknown."""
+    """Return whether the evidence cannot tell an idle wait from one that delays work."""
     stack = wait.stack
     if stack.function is not None and stack.awaits_work:
         return False
@@ -139,7 +143,7 @@ def _spawns_regularly(process: ProcessTotals) -> bool:
 
 
 def _is_idle_worker(stack: StackTraits) -> bool:
-    """Return whether a thread waits for its next job, or runs nothing but runtime code."""
+    """Return whether a thread waits for its next job, or is in no known function."""
     return stack.awaits_work or stack.function is None
 
 
@@ -156,7 +160,7 @@ def _child_delays_work(stack: StackTraits, process: ProcessTotals) -> bool:
         return True
     if stack.origin < CodeOrigin.LIBRARY:
         return False
-    # A thread that joins long-lived workers is idle however busy they are.
+    # A thread that only supervises long-lived workers is idle however busy they are.
     return _spawns_regularly(process) if stack.awaits_work else has_working_children(process)
 
 
@@ -185,6 +189,7 @@ def _futex_delays_work(state: ThreadState, stack: StackTraits) -> bool:
     if _is_idle_worker(stack):
         return False
     if state in (ThreadState.THREAD, ThreadState.WAITING):
-        # A program's own workers wait on a bare condition. A library's caller awaits its return.
+        # A program's own workers wait for jobs on a condition variable, with no library in between.
+        # A thread that is blocked inside a library is waiting for that call to return.
         return stack.awaits_result or (stack.in_library and not blocks_in_builtin(stack))
     return True

@@ -1,8 +1,8 @@
 """Adds a store's unusual metrics to the first warning, or to a slow cluster's summary, as hints.
 
 A store such as etcd exports metrics of its own. A difference is one whose value on some node is far
-above its earlier value, or above that on the other nodes. `diagnoser` has up to three appended to
-the outline, the rows below a headline:
+above its earlier value, or above its value on the other nodes. This module appends up to three to
+the outline, the rows below a headline. Here the series of ``calls_total`` for Login has risen:
 
     0 → 17/s  meanwhile on n1: calls_total Login
 
@@ -52,7 +52,8 @@ def with_differences(
 def _with_rows(finding: Finding, state: RunState) -> Finding:
     differences = cluster_differences(state)[:_MAX_DIFFERENCES]
     rows = [_row(difference, state) for difference in differences]
-    # A small screen keeps the first metric, unless it is only a symptom of the slowness.
+    # A small screen drops an essential row last. A symptom is a metric that any slowness raises,
+    # such as a latency, so it adds little to the headline.
     if differences and not differences[0].is_symptom:
         rows[0] = replace(rows[0], is_essential=True)
     return replace(finding, outline=(*finding.outline, *rows)[:_MAX_ROWS])

@@ -6,7 +6,8 @@ and the views of a node print such a difference without claiming that it is a ca
 
 If ``calls_total{method="Login"}`` was constant and now rises by 17 a second, `series_text` returns
 "calls_total Login", and `values_text` returns "0 → 17/s". A difference's ``measure`` says how its
-values were derived from the series, here as a rate.
+values were derived from the series, here as a rate. A mean or a growth is named before the metric,
+as in "mean of request_seconds".
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ REFERENCE_TEXTS = {
     Reference.SINCE_START: "its long-run mean",
     Reference.PEERS: "the other nodes",
 }
+"""How findings and views name what a value is compared with."""
 
 
 def values_text(difference: MetricDifference) -> str:
@@ -48,6 +50,7 @@ def fitted_series_text(difference: MetricDifference, width: int) -> str:
     shortest = series_text(replace(difference, labels=difference.labels[:1]))
     if len(shortest) > width:
         return f"…{shortest[len(shortest) - width + 1 :]}"
+    # If that just fits, an ellipsis for the other labels would cut into the first.
     return shortest if len(shortest) == width else safe_text(series_text(difference), width)
 
 
