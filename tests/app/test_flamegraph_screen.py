@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 from textual.widgets import Input
 
 from kvtop.app.screens.flamegraph import FlamegraphScreen
@@ -352,6 +353,16 @@ async def test_python_and_perf_frames_are_shown_but_not_joined(tmp_path: Path) -
         python, native = widget_text(screen.flamegraph), widget_text(screen.native)
         assert "build_csv" in python and "memmove" not in python
         assert "memmove" in native and "build_csv" not in native
+
+
+async def test_a_refresh_may_come_before_the_screen_has_its_panes(tmp_path: Path) -> None:
+    async with dashboard(tmp_path, python_without_perf_support()) as run:
+        shown = run.app.shown
+        shown.open_named("flamegraph")
+
+        shown.set_scope(replace(shown.scope, all_frames=True))
+
+        assert "memmove" in await run.press()
 
 
 @pytest.mark.parametrize("keys", ["", "6"])

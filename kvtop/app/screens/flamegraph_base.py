@@ -141,7 +141,8 @@ class GraphScreen(ProfileScreen):
     def set_visible(self, graph: Flamegraph, visible: bool) -> None:
         """Show or hide a graph. Mounting it only when it is first shown opens the screen faster."""
         graph.display = visible
-        if visible and graph.parent is None:
+        # A refresh may come before `compose`. Then `on_mount` rebuilds the graphs, and mounts it.
+        if visible and graph.parent is None and self._tables.is_attached:
             self.mount(graph, before=self._tables)
 
     def on_resize(self, event: events.Resize) -> None:
