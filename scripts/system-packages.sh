@@ -107,6 +107,7 @@ if [ "$mode" = test-all ]; then
     want fish fish fish fish
     want zopfli zopfli zopfli zopfli
     [ -d /usr/include/nlohmann ] || want nlohmann-json nlohmann-json3-dev json-devel nlohmann-json
+    [ -f /usr/include/bpf/bpf_helpers.h ] || want libbpf-headers libbpf-dev libbpf-devel libbpf
     want_if_packaged puma puma
     want podman "podman netavark iptables nftables" podman podman
     want runc runc runc runc
