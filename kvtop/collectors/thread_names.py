@@ -8,6 +8,7 @@ from math import inf
 
 from kvtop.collectors.perf.pipe import COMM, FORK, Record
 from kvtop.linux.procfs import arguments, proc_text
+from kvtop.model.events.proc_stats import MAX_AGE_OF_THREAD_NAME
 from kvtop.util import redact
 from kvtop.util.process_names import safe_name
 from kvtop.util.sanitize import safe_text
@@ -30,7 +31,7 @@ def read_command(pid: int) -> str:
 class ThreadNames:
     """Thread names by thread ID. A name is read from /proc again after ``seconds``."""
 
-    def __init__(self, seconds: float = 5.0) -> None:
+    def __init__(self, seconds: float = MAX_AGE_OF_THREAD_NAME) -> None:
         self._seconds = seconds
         self._known: dict[int, tuple[str, float]] = {}
         """The name of each thread, and when it was learned."""

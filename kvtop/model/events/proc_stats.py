@@ -17,6 +17,8 @@ from kvtop.model.events.services import ServiceActivity
 
 FROZEN = "frozen"
 """The status of a process in a frozen cgroup, which /proc does not tell."""
+MAX_AGE_OF_THREAD_NAME = 5.0
+"""The seconds for which a collector uses a thread's name before it reads /proc again."""
 
 
 class ProcessUsage(Struct, frozen=True):
@@ -47,7 +49,8 @@ class ThreadActivity(Struct, frozen=True):
 
     tid: int
     name: str
-    """The thread's name. It is empty for one of many idle threads, whose name is not read again."""
+    """The thread's name, as read at most `MAX_AGE_OF_THREAD_NAME` ago. It is empty for one of many
+    idle threads, whose name is not read again."""
     cpu_seconds: float
     run_queue_seconds: float
     """The time spent runnable but waiting for a CPU."""

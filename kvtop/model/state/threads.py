@@ -25,6 +25,7 @@ from kvtop.model.events import (
     ThreadRename,
     ThreadStart,
 )
+from kvtop.model.events.proc_stats import MAX_AGE_OF_THREAD_NAME
 from kvtop.model.state.intervals import IntervalList
 
 MAX_INTERVALS = 200_000
@@ -50,6 +51,7 @@ class ObservedThread(Struct):
     end: float = inf
     """Infinity unless its exit was seen. See `ObservedProcess.end_of`."""
     name: str = ""
+    name_seen_at: float = -inf
     command: str = ""
     """The command line of its latest execve(2), if one was seen."""
     command_seen_at: float = -inf
@@ -176,7 +178,8 @@ class ThreadHistory:
         self._see(reading.pid, OTHER_THREADS, start, reading.time)
         for counters in reading.threads:
             thread = self._see(reading.pid, counters.tid, start, reading.time)
-            thread.name = counters.name or thread.name
+            if counters.name:
+                _note_name(thread, counters.name, reading.time - MAX_AGE_OF_THREAD_NAME)
         self.note_change(start)
         self._keep_bounds(reading.time)
 
@@ -254,7 +257,7 @@ class ThreadHistory:
                 if event.creator and not thread.creator:
                     thread.creator, thread.start = event.creator, event.time
             case ThreadRename():
-                thread.name = event.name
+                _note_name(thread, event.name, event.time)
                 if event.command:
                     _note_command(thread, event)
             case ThreadExit() if event.time >= thread.command_seen_at:
@@ -303,10 +306,16 @@ def _reuses_tid(start: ThreadStart, known: ObservedThread) -> bool:
     return start.time > known.end + (0.0 if start.creator else _MAX_SECONDS_AS_ZOMBIE)
 
 
+def _note_name(thread: ObservedThread, name: str, seen_at: float) -> None:
+    """Keep the name that was seen last. Collectors report with different delays."""
+    if seen_at >= thread.name_seen_at:
+        thread.name, thread.name_seen_at = name, seen_at
+
+
 def _note_command(thread: ObservedThread, event: ThreadRename) -> None:
     """If another thread calls execve(2), the main thread exits, and that one takes its place."""
-    thread.command = event.command
-    thread.command_seen_at = max(thread.command_seen_at, event.time)
+    if event.time >= thread.command_seen_at:
+        thread.command, thread.command_seen_at = event.command, event.time
     if event.time > thread.end:
         thread.end, thread.wait_status = inf, None
     seen = sorted([*thread.commands, (event.time, event.command)])

@@ -8,6 +8,8 @@ from kvtop.model.events import (
     KernelState,
     LifeEvent,
     Precision,
+    ProcessActivity,
+    ThreadActivity,
     ThreadExit,
     ThreadInterval,
     ThreadObservations,
@@ -27,6 +29,11 @@ def add_wait(history: ThreadHistory, start: float, end: float, waker: int = 0) -
 
 def add_events(history: ThreadHistory, *events: LifeEvent) -> None:
     history.add(ThreadObservations(events[-1].time, life_events=events))
+
+
+def add_reading(history: ThreadHistory, time: float, name: str) -> None:
+    counters = ThreadActivity(PID, name, cpu_seconds=1.0, run_queue_seconds=0.0, timeslices=1)
+    history.add_reading(ProcessActivity(time, 1.0, "shop(7)", PID, (counters,)))
 
 
 def waits(history: ThreadHistory, start: float = -inf, end: float = inf) -> list[ThreadInterval]:
@@ -102,3 +109,26 @@ def test_a_process_lives_on_after_an_exec_from_another_thread() -> None:
     add_events(history, ThreadRename(2.001, PID, PID, "shop", "./shop"))
     add_events(history, ThreadExit(2, PID, PID))  # from a second collector
     assert (history.by_tid[PID].start, history.by_tid[PID].end) == (1, inf)
+
+
+def test_an_earlier_exec_that_is_reported_later_changes_neither_name_nor_command() -> None:
+    history = ThreadHistory(60)
+    add_events(history, ThreadRename(2, PID, PID, "python3", "python3 shop.py"))
+    add_events(history, ThreadRename(1, PID, PID, "bash", "bash start.sh"))
+    thread = history.by_tid[PID]
+    assert (thread.name, thread.command) == ("python3", "python3 shop.py")
+
+
+def test_a_reading_with_a_cached_name_does_not_undo_a_rename() -> None:
+    history = ThreadHistory(60)
+    add_reading(history, 1, "bash")
+    add_events(history, ThreadRename(1.5, PID, PID, "python3"))
+    add_reading(history, 2, "bash")
+    assert history.by_tid[PID].name == "python3"
+
+
+def test_a_reading_gives_the_name_of_a_later_rename_that_nobody_reported() -> None:
+    history = ThreadHistory(60)
+    add_events(history, ThreadRename(1.5, PID, PID, "python3"))
+    add_reading(history, 30, "worker")
+    assert history.by_tid[PID].name == "worker"
