@@ -279,6 +279,12 @@ def test_waiting_for_a_cpu_on_a_busy_host_comes_after_the_cause() -> None:
     assert headline == f"app took 4 s: 1 s in {WORK_ROW}, 3 s without a CPU"
 
 
+def test_a_long_command_line_loses_its_options_and_directories() -> None:
+    command = "cc1plus -quiet -O2 -fasynchronous-unwind-tables src/parser.cpp -dumpdir build/ a.s"
+    run = CommandRun("make").waits(5, CHILD, waker=20).process(20, command).runs(5)
+    assert run.diagnose().findings[0].headline == "make took 5 s: 5 s in cc1plus … parser.cpp a.s"
+
+
 def with_crashed_child(label: str) -> CommandRun:
     """Return a run whose child python3 aborts after 1 s, which a poll notices 0.5 s later."""
     run = CommandRun("sh job.sh").waits(1, CHILD).waits(2, SLEEP).process(20, "python3").runs(1)

@@ -23,7 +23,8 @@ def _fitted_command(command: str, width: int) -> str:
     if len(command) <= width:
         return command
     program, *arguments = command.split() or [""]
-    operands = [word.rpartition("/")[2] for word in arguments if not word.startswith("-")]
+    names = (word.rpartition("/")[2] for word in arguments if not word.startswith("-"))
+    operands = [name for name in names if name]
     while len(operands) > 1 and len(" ".join([program, "…", *operands])) > width:
         del operands[0]
     return safe_text(" ".join([program, "…", *operands]), max(width, 1))
