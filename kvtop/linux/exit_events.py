@@ -1,7 +1,7 @@
 """Learns how processes ended that are not kvtop's children, from the kernel's process connector.
 
-It works only in the initial PID, user and network namespaces, and before Linux 6.6 it needs
-CAP_NET_ADMIN. Sources: linux/connector.h and linux/cn_proc.h.
+It works only in the initial PID, user and network namespaces. It needs CAP_NET_ADMIN before Linux
+6.6, and on some later kernels too. Sources: linux/connector.h and linux/cn_proc.h.
 """
 
 from __future__ import annotations
