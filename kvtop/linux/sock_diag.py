@@ -57,7 +57,7 @@ _RECEIVE_BYTES = 1 << 18
 # linux/inet_diag.h: attribute types, and the members of struct inet_diag_msg
 _INET_DIAG_INFO = 2
 _INET_DIAG_SKMEMINFO = 7
-_SK_MEMINFO_DROPS_OFFSET = 32
+_SK_MEMINFO_WMEM_ALLOC_OFFSET, _SK_MEMINFO_DROPS_OFFSET = 8, 32
 _FAMILY, _STATE, _RETRANS = 0, 1, 3
 _SOCKET_ID = slice(4, 52)
 _SOURCE_PORT, _DESTINATION_PORT = slice(4, 6), slice(6, 8)
@@ -100,12 +100,15 @@ class TcpInfo(NamedTuple):
     last_data_sent: int  # milliseconds ago
     last_data_recv: int  # milliseconds ago
     last_ack_recv: int  # milliseconds ago
+    snd_cwnd: int  # segments that may be in flight
+    total_retrans: int  # segments
     bytes_acked: int
     bytes_received: int
     segs_out: int  # including ACKs without data
     notsent_bytes: int  # written by the application, not yet sent
     data_segs_in: int
     data_segs_out: int
+    dsack_dups: int  # retransmitted segments that the peer had already
 
 
 _TCP_INFO_MEMBERS = {  # offset and struct format
@@ -114,12 +117,15 @@ _TCP_INFO_MEMBERS = {  # offset and struct format
     "last_data_sent": (44, "I"),
     "last_data_recv": (52, "I"),
     "last_ack_recv": (56, "I"),
+    "snd_cwnd": (80, "I"),
+    "total_retrans": (100, "I"),
     "bytes_acked": (120, "Q"),
     "bytes_received": (128, "Q"),
     "segs_out": (136, "I"),
     "notsent_bytes": (144, "I"),
     "data_segs_in": (152, "I"),
     "data_segs_out": (156, "I"),
+    "dsack_dups": (216, "I"),
 }
 
 
@@ -286,12 +292,35 @@ class Connection:
 
         It keeps a partial segment until all earlier data is acknowledged. With delayed ACKs on the
         other side, that adds up to 40 ms to each response.
+
+        Data also waits on a full link, but there the congestion window is used up, or earlier
+        packets have not left this host.
         """
         info = self.tcp_info
         if info is None:
             return False
         has_partial_segment = 0 < info.notsent_bytes < info.snd_mss
-        return has_partial_segment and info.unacked > 0
+        has_room = info.unacked < info.snd_cwnd and not self._memory_in_device_queue
+        return has_partial_segment and info.unacked > 0 and has_room
+
+    @property
+    def unacknowledged_bytes(self) -> int:
+        """What the process has written, and the other host has not confirmed. A SYN counts as 1."""
+        return self._u32(_WQUEUE)
+
+    @property
+    def unsent_bytes(self) -> int:
+        """What has not left this host, because the network or the receiver has no room for it."""
+        info = self.tcp_info
+        if info is None or self.is_delayed_by_nagle:
+            return 0
+        return min(self.unacknowledged_bytes, info.notsent_bytes + self._memory_in_device_queue)
+
+    @property
+    def _memory_in_device_queue(self) -> int:
+        """The size of the packets that TCP has passed on, and the interface has yet to send."""
+        offset = self._attribute_offset(_INET_DIAG_SKMEMINFO)
+        return self._u32(offset + _SK_MEMINFO_WMEM_ALLOC_OFFSET) if offset else 0
 
     @property
     def waits_for_peer(self) -> bool:
