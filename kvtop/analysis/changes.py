@@ -131,7 +131,7 @@ def last_fault(state: RunState) -> WindowStart | None:
     """
     if not state.cluster.nodes:
         return None
-    began_at = state.info.started if state.info.watched else state.throughput.began_at
+    began_at = state.throughput.began_at if state.info.starts_cluster else state.info.started
     markers = [marker for marker in state.markers.items if marker.kind in _CAUSES]
     # Every run has a marker for its first leader, however long ago that was elected.
     first_election = next(
@@ -425,7 +425,7 @@ def _metrics(state: RunState, start: float) -> Iterator[tuple[TrackedMetric, Poi
 def _request_rates(state: RunState, start: float) -> Points:
     """Return the throughput, which for a server was measured as 0 before its first request."""
     rates = state.throughput.rate.since(start)
-    if state.cluster.nodes:
+    if state.info.has_cluster:
         return rates  # They are the nodes' own counts, and not the traced requests.
     first_time = rates[0][0] if rates else inf
     idle = (report for report in state.served.items if start <= report.time < first_time)

@@ -21,6 +21,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Collection, Sequence
 from dataclasses import replace
+from statistics import median_low
 
 from kvtop.analysis.outline.call_paths import call_path
 from kvtop.analysis.outline.causes import causes, main_function
@@ -28,6 +29,7 @@ from kvtop.analysis.outline.model import Outline, Part
 from kvtop.analysis.requests.observed import UNNAMED_PROCESS
 from kvtop.analysis.requests.outline import ReasonOfRow
 from kvtop.analysis.requests.stages import Phase
+from kvtop.analysis.requests.table import outlasts_one_sleep
 from kvtop.analysis.wall_time.process_totals import most_common_name
 from kvtop.analysis.wall_time.slices import (
     Slice,
@@ -43,7 +45,7 @@ from kvtop.diagnosis.places import place_of
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.waiters import Wait
 from kvtop.diagnosis.wording.headlines import Clause
-from kvtop.diagnosis.wording.phrases import activity
+from kvtop.diagnosis.wording.phrases import activity, optional
 from kvtop.diagnosis.wording.rows import is_all_the_work, reason_phrase
 from kvtop.model.events import KernelState, OnSocket, ThreadState
 from kvtop.model.profile.code_origin import is_in_c_library
@@ -190,6 +192,8 @@ def _activity_of_wakers(cause: Cause) -> Clause | None:
     delaying = list(filter(_may_delay_others, own_turn))
     if total_seconds(delaying) <= total_seconds(own_turn) / 2:
         return None
+    if snapshot.program.is_server and _may_poll(cause, delaying):
+        return _unknown_cause(snapshot)
     who = "the holder" if cause.state in LOCK_STATES else "another thread"
     return _main_activity_clause(snapshot, who, delaying)
 
@@ -220,10 +224,33 @@ def _concurrent_activity(cause: Cause) -> Clause | None:
             and not (tasks and piece.state is ThreadState.ON_CPU)
         ]
         if others and total_seconds(others) >= enough:
+            if _may_poll(cause, others):
+                return _unknown_cause(snapshot)
             return _main_activity_clause(
                 snapshot, f"meanwhile another {'task' if tasks else 'thread'}", others
             )
     return None
+
+
+def _may_poll(cause: Cause, others: Sequence[Slice]) -> bool:
+    """Return whether a result is awaited from a sleeping thread, maybe for several of its sleeps.
+
+    Only the tracer tells how long one wait and one sleep are.
+    """
+    state, snapshot = main_state(others), cause.snapshot
+    if cause.state is not ThreadState.THREAD or state not in (ThreadState.SLEEP, ThreadState.IDLE):
+        return False
+    asleep = [piece for piece in others if piece.state is state]
+    waits, sleeps = (
+        snapshot.stacks.timeline.wait_lengths(snapshot.span, slices)
+        for slices in (cause.slices, asleep)
+    )
+    return not (waits and sleeps) or outlasts_one_sleep(median_low(waits), sleeps)
+
+
+def _unknown_cause(snapshot: Snapshot) -> Clause:
+    fix = snapshot.why_untraced.fix if snapshot.why_untraced else ""
+    return Clause(f"cause unknown{optional(': to see more, ', fix)}")
 
 
 def _may_delay_others(piece: Slice) -> bool:

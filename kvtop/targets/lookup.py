@@ -16,6 +16,7 @@ from kvtop.linux.process_owner import ROOT, FirstOwners, user_of
 from kvtop.linux.procfs import proc_link, read_stat
 from kvtop.model.events import Service
 from kvtop.targets.attach import AttachError, user_name
+from kvtop.targets.peers import are_one_cluster
 from kvtop.targets.published_ports import FORWARDERS, published_as
 from kvtop.targets.rules import CONTAINER_ID, ProcessSelection, members_of
 from kvtop.targets.services import ServiceFinder, selection_of
@@ -57,7 +58,8 @@ def find_services(
 ) -> ProcessSelection:
     """Return what attaches to the service of each name or port. Raises AttachError.
 
-    A name in ``clusters`` stands for all services that have it, if they are one user's.
+    A name in ``clusters`` stands for all services that have it, if they are one user's. So does
+    the name of services that are each other's peers.
     """
     if not words:
         return ProcessSelection()
@@ -140,6 +142,9 @@ def _select_by_name(
         if hint := other_processes_hint():  # Only the host knows the other names.
             problem = f"no running program is called {shown}{hint}"
         raise UnclearService(word, problem, choices)
+    is_cluster = len(matches) > 1 and are_one_cluster([match.pids for match in matches.values()])
+    if is_cluster and (cluster := _select_all(word, finder, services, owners)):
+        return cluster
     several = f"running programs are called {shown}"
     if group.container and members and matches.keys().isdisjoint(members):
         matches |= {service.pid: service for service in services if service.pid in members}

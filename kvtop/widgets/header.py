@@ -98,6 +98,8 @@ class Header(Pane, can_focus=False):
         session = self._viewer.session
         health = assess_cluster(self.state)
         diagnosis = session.diagnosis(self._viewer.scope)
+        if health is not None and not health.has_roles and (session.ended or not health.problems):
+            health = None  # Too little is known of it to call it healthy.
         if health is not None and session.steps:
             return [_Item(*_CLUSTER_BADGES[ClusterCondition.STARTING])]
         if health is not None:

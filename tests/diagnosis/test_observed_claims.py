@@ -70,6 +70,17 @@ def test_a_sleeping_thread_that_a_handler_waits_for_is_not_idle() -> None:
     assert other_side(scenario) == "another thread sleeps in apply (shop.py:1)"
 
 
+def test_a_thread_that_sleeps_several_times_in_one_wait_is_not_blamed() -> None:
+    scenario = Scenario().process({}, {}, packets_received=40, **SLOW_CLIENTS)
+    scenario.traced(0, 0.1, KernelState.EVENTS)
+    scenario.traced(0.1, 1, KernelState.FUTEX, waits_on=FUTEX, waker=OTHER)
+    for start in 0, 0.25, 0.5, 0.75:
+        scenario.traced(start, start + 0.24, KernelState.SLEEP, OTHER)
+    scenario.waits(1, KernelState.FUTEX, app("put"), CONDITION_WAIT, on=FUTEX)
+    scenario.waits(1, KernelState.SLEEP, app("apply"), tid=OTHER)
+    assert other_side(scenario) == "cause unknown"
+
+
 def test_a_worker_that_an_idle_listener_wakes_is_idle() -> None:
     active = handler_woken_by(KernelState.OTHER).diagnose().breakdown.active
     assert ThreadState.THREAD not in {piece.state for piece in active}

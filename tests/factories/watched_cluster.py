@@ -12,10 +12,12 @@ from kvtop.diagnosis.model import Finding
 from kvtop.model.events import (
     UNSEEN_LEADER,
     CpuActivity,
+    Link,
     MachineActivity,
     NodeProbes,
     NodeState,
     NodeStatus,
+    PeerLinks,
     ProcessActivity,
     Role,
     StressStats,
@@ -55,6 +57,7 @@ class Watched:
         self.nodes = {name: Node() for name in ("n0", "n1", "n2")}
         self.run_queue, self.throttled = 0.02, 0.0
         self.cores, self.retransmits = 0.1, 0
+        self.links: tuple[Link, ...] = ()
         self.now, self.commits = START, 90
         self._totals = {name: NodeStatus(START, name, None, NodeState.UP) for name in self.nodes}
         self.state.apply(TargetsChanged(START, (Target("n0", PID, Role.UNKNOWN),)))
@@ -72,6 +75,7 @@ class Watched:
                 self.state.apply(replace(host, retransmit_rate=self.retransmits))
             for name, node in self.nodes.items():
                 self._report(name, node)
+            self.state.apply(PeerLinks(self.now, 1.0, self.links))
             stats = StressStats(self.now, 1.0, self.commits, 0, 0, 0, None, None, None, 0, 90, 0)
             self.state.apply(replace(stats, counts_commits=True))
 

@@ -32,9 +32,10 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from kvtop.analysis.cluster import node_incidents, node_troubles
+from kvtop.analysis.cluster.links import LinkFigures, hangs, troubled_links
 from kvtop.analysis.cluster.node_figures import RECENT_SECONDS, NodeFigures, halves, node_figures
 from kvtop.analysis.cluster.node_troubles import CpuShortage
-from kvtop.model.events import Marker, MarkerKind, NodeState, NodeStatus, Role
+from kvtop.model.events import FROZEN, Marker, MarkerKind, NodeState, NodeStatus, Role
 from kvtop.model.profile.scope import DEFAULT_WINDOW
 from kvtop.model.state.history import ClusterHistory
 from kvtop.model.state.leadership import Election
@@ -81,6 +82,8 @@ class ProblemKind(StrEnum):
 
     DOWN = "down"
     PAUSED = "paused"
+    HUNG = "hung"
+    """The node's process exists, but neither reads its peers' messages nor sends any."""
     PARTITIONED = "partitioned"
     """The node answers kvtop, but has no contact with the leader."""
     UNREACHABLE = "unreachable"
@@ -100,6 +103,8 @@ class ProblemKind(StrEnum):
     """One fdatasync took very long. With SLOW_DISK, it is the typical one that is slow."""
     LARGE_READS = "large-reads"
     """The node keeps sending its clients much data for few reads."""
+    BAD_LINKS = "bad-links"
+    """Some links between members have a `LinkTrouble`, and this node has the most of them."""
     FAR = "far"
     """The network round trip to the node is long."""
     LAGGING = "lagging"
@@ -123,6 +128,7 @@ class ProblemKind(StrEnum):
             ProblemKind.SHORT_OF_CPU,
             ProblemKind.SLOW_DISK,
             ProblemKind.LARGE_READS,
+            ProblemKind.BAD_LINKS,
             ProblemKind.FAR,
             ProblemKind.DISK_STALL,
         )
@@ -159,7 +165,11 @@ class NodeProblem(Struct, frozen=True):
     reason: str = ""
     """DOWN: how the process ended, if known. UNREACHABLE, FAILED, ALARM: the error."""
     pid: int | None = None
-    """PAUSED: the node's PID."""
+    """PAUSED, HUNG: the node's PID."""
+    is_frozen: bool = False
+    """PAUSED: whether its cgroup is frozen, so that no signal would resume it."""
+    links: tuple[LinkFigures, ...] = ()
+    """BAD_LINKS: those links, which all have the same trouble."""
     fdatasync_seconds: float | None = None
     """SLOW_DISK, SHORT_OF_CPU: the typical duration of a sync; None unless measured as slow."""
     stall: Sync | None = None
@@ -212,6 +222,8 @@ class ClusterHealth(Struct, frozen=True):
     """The other nodes that keep saying that they lead in the leader's term, which Raft forbids."""
     removed: tuple[str, ...] = ()
     """The former members, if too few are left to survive a failure."""
+    has_roles: bool = True
+    """False without a description. It is then unknown whether the cluster needs a majority."""
 
     @property
     def majority(self) -> int:
@@ -262,6 +274,10 @@ def _assess(state: RunState) -> ClusterHealth:
         for node in (*available, *still_vote)
         for problem in _find_lesser_problems(state, node, leader)
     ]
+    lesser_problems += (
+        NodeProblem(name, ProblemKind.BAD_LINKS, cluster.nodes[name] is leader, links=links)
+        for name, links in troubled_links(state, missing - {node.name for node in still_vote})
+    )
     voters = [node for node in available if not node.is_learner]
     problems = sorted(
         outages + lesser_problems, key=lambda problem: list(ProblemKind).index(problem.kind)
@@ -287,6 +303,7 @@ def _assess(state: RunState) -> ClusterHealth:
         restarted=_find_recent_restarts(state, problems, now),
         rivals=rivals,
         removed=removed,
+        has_roles=not cluster.is_undescribed,
     )
 
 
@@ -313,6 +330,8 @@ def _classify(
 ) -> ClusterCondition:
     """Return the cluster's condition, from the votes that are lost and whether a node leads."""
     cluster = state.cluster
+    if cluster.is_undescribed:
+        return ClusterCondition.DEGRADED if problems else ClusterCondition.HEALTHY
     voters = {name for name, node in cluster.nodes.items() if not node.is_learner}
     lost = [problem for problem in problems if problem.kind.loses_vote and problem.node in voters]
     lost = [problem for problem in lost if not _only_fails_reads(problem)]  # It may still vote.
@@ -390,7 +409,8 @@ def _find_unreplaced(cluster: ClusterHistory) -> tuple[str, ...]:
 
     Consul removes a dead server within seconds, which does not make its cluster healthy.
     """
-    if sum(not node.is_learner for node in cluster.nodes.values()) >= MIN_VOTERS_TO_SURVIVE_FAILURE:
+    voters = sum(not node.is_learner for node in cluster.nodes.values())
+    if voters >= MIN_VOTERS_TO_SURVIVE_FAILURE or cluster.is_undescribed:
         return ()
     return tuple(sorted(cluster.role_history.keys() - cluster.nodes.keys()))
 
@@ -443,8 +463,10 @@ def _classify_outage(state: RunState, node: NodeStatus) -> NodeProblem | None:
         ended = _latest_marker(state, name, (MarkerKind.KILL, MarkerKind.EXIT))
         return NodeProblem(name, ProblemKind.DOWN, reason=ended.text if ended else "")
     injected_pause = node.state is NodeState.PAUSED
-    if injected_pause or _is_stopped(state, node):
+    if injected_pause or _process_status(state, node) == "stopped":
         return NodeProblem(name, ProblemKind.PAUSED, injected=injected_pause, pid=node.pid)
+    if _process_status(state, node) == FROZEN:
+        return NodeProblem(name, ProblemKind.PAUSED, pid=node.pid, is_frozen=True)
     if node.partitioned:
         return NodeProblem(name, ProblemKind.PARTITIONED, injected=True)
     if node.state is NodeState.STARTING:
@@ -453,6 +475,9 @@ def _classify_outage(state: RunState, node: NodeStatus) -> NodeProblem | None:
     # A node that its CPU quota keeps from answering is reported as a slowdown instead.
     if node.state is NodeState.SILENT and _is_starved(state, node):
         return None
+    # A stalled disk or a lack of CPU time says more than that the node hangs.
+    if hangs(state, name) and not any(_troubles(state, node)):
+        return NodeProblem(name, ProblemKind.HUNG, pid=node.pid)
     if node.error:
         kind = ProblemKind.FAILED if node.has_answered else ProblemKind.UNREACHABLE
         is_unseen = node.state is NodeState.UNSEEN
@@ -468,13 +493,13 @@ def _classify_outage(state: RunState, node: NodeStatus) -> NodeProblem | None:
     return None
 
 
-def _is_stopped(state: RunState, node: NodeStatus) -> bool:
-    """Return whether /proc shows that somebody else has sent the node SIGSTOP."""
+def _process_status(state: RunState, node: NodeStatus) -> str:
+    """Return what /proc shows, such as "stopped" after SIGSTOP; "" if that is out of date."""
     usage = state.processes.usage.get(node.name)
-    if usage is None or usage.status != "stopped" or usage.pid != node.pid:
-        return False
+    if usage is None or usage.pid != node.pid:
+        return ""
     resumed = _latest_marker(state, node.name, (MarkerKind.RESUME,))
-    return resumed is None or resumed.time < usage.time
+    return usage.status if resumed is None or resumed.time < usage.time else ""
 
 
 def _is_starved(state: RunState, node: NodeStatus) -> bool:

@@ -192,9 +192,14 @@ def node_figures(
     )
 
 
+def shows_figures(state: RunState) -> bool:
+    """Return whether the nodes' figures have to explain the load, as in any store but the demo."""
+    return not state.info.starts_load or bool(state.cluster.probes)
+
+
 def figures_by_node(state: RunState) -> dict[str, NodeFigures]:
-    """Return the recent figures of all nodes; {} if kvtop started them and has no probes."""
-    if not state.info.watched and not state.cluster.probes:
+    """Return the recent figures of all nodes; {} unless it `shows_figures`."""
+    if not shows_figures(state):
         return {}
     return {name: node_figures(state, name, state.newest) for name in sorted(state.cluster.nodes)}
 

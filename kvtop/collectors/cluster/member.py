@@ -63,6 +63,8 @@ class Member:
         self.is_learner = False
         self.host = ""
         """Where it runs, if that is another machine."""
+        self.ip_addresses: set[str] = set()
+        """Those of its host, as far as the user or another member has given them."""
         self.is_named_by_user = False
         self.faults = Faults()
         self.local_tls: ssl.SSLContext | None = None
@@ -108,11 +110,6 @@ class Member:
             self._reader = (
                 None if address is None else PageReader(self._description, address, self.budget)
             )
-
-    @property
-    def has_all_pages(self) -> bool:
-        """Whether its address is the one for clients, and not only for metrics."""
-        return self._reader is not None and self._reader.has_all_pages
 
     @property
     def denies_pages(self) -> bool:

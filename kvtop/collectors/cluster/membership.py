@@ -21,7 +21,12 @@ from kvtop.collectors.cluster.catalog import runs_one_of
 from kvtop.collectors.cluster.certificates import Certificates
 from kvtop.collectors.cluster.description import Description
 from kvtop.collectors.cluster.figures import MAX_MEMBERS, Figures, ListedMember
-from kvtop.collectors.cluster.local_ports import accepting_process, is_this_machine, name_in
+from kvtop.collectors.cluster.local_ports import (
+    accepting_process,
+    ip_addresses,
+    is_this_machine,
+    name_in,
+)
 from kvtop.collectors.cluster.member import Member
 from kvtop.collectors.cluster.pages import Address
 from kvtop.linux.command_lines import read_command_lines
@@ -198,6 +203,7 @@ class Membership:
             if not self._add(member, entry.name):
                 return
         member.id = entry.id
+        member.ip_addresses = member.ip_addresses or _listed_addresses(entry.url)
         if member.figures is None:
             member.is_learner = entry.is_learner
         if member.pid is None and member.state is NodeState.UP and member.address is None:
@@ -358,6 +364,16 @@ async def _locate(member: Member) -> None:
         async with asyncio.timeout(_SECONDS_FOR_FIRST_READING):
             if await asyncio.to_thread(is_this_machine, address.host):
                 member.host = ""
+            else:
+                member.ip_addresses = await asyncio.to_thread(ip_addresses, address.host, True)
+
+
+def _listed_addresses(url: str) -> set[str]:
+    """Return the IP address in a URL or in ``HOST:PORT``. A member's word causes no DNS query."""
+    with suppress(ValueError):
+        if host := urlsplit(url if "//" in url else f"//{url}").hostname:
+            return ip_addresses(host, may_look_up=False)
+    return set()
 
 
 def _is_listed_as(member: Member, entry: ListedMember) -> bool:

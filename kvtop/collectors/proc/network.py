@@ -198,7 +198,8 @@ class NetworkMonitor:
     def _refresh_files(self, now: float) -> None:
         """List the process's sockets as often as the CPU budget allows, and find its ports."""
         if now >= self._files_due_at and (listed := self._files_scan.poll(self._pid)):
-            self.open_files, self._inodes = listed.result
+            self.open_files, inodes = listed.result
+            self._inodes = inodes.difference(self._sockets.of_peers())
             self._files_due_at = now + listed.cpu_seconds / self._sockets.budget
         is_due = now - self._ports_read_at >= _PORTS_INTERVAL
         if is_due:

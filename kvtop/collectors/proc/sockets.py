@@ -15,7 +15,7 @@ import re
 import socket
 import time
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from itertools import islice
 from math import inf
@@ -116,7 +116,11 @@ class _Program(Struct, frozen=True):
 class Sockets:
     """A cached view of the sockets of processes, including those in containers."""
 
-    def __init__(self, budget: float = _HIGH_CPU_BUDGET) -> None:
+    def __init__(
+        self, budget: float = _HIGH_CPU_BUDGET, of_peers: Callable[[], Iterable[int]] = tuple
+    ) -> None:
+        self.of_peers = of_peers
+        """Returns the inodes of the connections within a cluster, which are no client's."""
         self.budget = budget
         """The share of one core that refreshing a socket table may take."""
         self._namespaces_by_inode: dict[int, _Namespace] = {}

@@ -20,7 +20,7 @@ def with_stand_ins(measurable: Sequence[Exchange], has_multiplexed_front: bool) 
         return list(measurable)
     exchanges = []
     for exchange in measurable:
-        if exchange.is_call and exchange.hop == 0 and exchange.label.has_path:
+        if exchange.is_call and exchange.hop == 0 and exchange.label.has_path and not exchange.peer:
             request = _request_around(exchange)
             exchanges += [request, exchange._replace(parent=request.id, previous=0)]
         else:

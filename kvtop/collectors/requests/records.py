@@ -122,6 +122,8 @@ class Exchange(NamedTuple):
     is_unanswered: bool = False
     spans_pause: bool = False
     """Whether tracing has paused since it was read or sent."""
+    peer: str = ""
+    """For a call to another member of the process's cluster: the name of that member."""
 
     @property
     def seconds(self) -> float:

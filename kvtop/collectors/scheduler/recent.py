@@ -6,6 +6,7 @@ from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from functools import lru_cache
+from math import inf
 from operator import itemgetter
 
 from kvtop.collectors.scheduler.records import busy_seconds, decode_slice, slice_range
@@ -51,15 +52,24 @@ class RecentIntervals:
 
     def busy_threads(self, pid: int, start: float, end: float) -> dict[int, float]:
         """Return the seconds in which each thread of a process had or wanted a CPU in a range."""
-        latest = {tid: history[-1][1] for tid, history in self._slices.items()} | self._in_progress
         return {
             tid: sum(
                 busy_seconds(time_slice, start, end)
                 for time_slice in self._slices_in(tid, start, end)
             )
-            for tid, data in latest.items()
-            if slice_range(data)[0] == pid
+            for tid in self._threads_since(pid, -inf)
         }
+
+    def of_process(self, pid: int, start: float, end: float) -> Iterator[ThreadInterval]:
+        """Yield the intervals of all threads of a process that overlap a time range."""
+        for tid in self._threads_since(pid, start):
+            yield from self.overlapping(tid, start, end)
+
+    def _threads_since(self, pid: int, start: float) -> list[int]:
+        last_slices = {tid: history[-1] for tid, history in self._slices.items()}
+        latest = {tid: data for tid, (end, data) in last_slices.items() if end > start}
+        latest |= self._in_progress
+        return [tid for tid, data in latest.items() if slice_range(data)[0] == pid]
 
     def _slices_in(self, tid: int, start: float, end: float) -> Iterator[bytes]:
         history = self._slices.get(tid, [])

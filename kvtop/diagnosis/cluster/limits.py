@@ -444,7 +444,10 @@ _QUORUM: tuple[Limit[_Quorum], ...] = (
 )
 _NODES = (
     _node_limit("node-down", ProblemKind.DOWN, "A node's process has ended."),
-    _node_limit("node-paused", ProblemKind.PAUSED, "A signal has stopped a node."),
+    _node_limit("node-paused", ProblemKind.PAUSED, "A signal or the freezer has stopped a node."),
+    _node_limit(
+        "node-hung", ProblemKind.HUNG, "A node neither reads its peers' messages nor sends any."
+    ),
     _node_limit(
         "node-partitioned", ProblemKind.PARTITIONED, "A node has no contact with the leader."
     ),
@@ -477,7 +480,7 @@ _HOTSPOT = (
             _Load.self_share_of_hottest_function,
             0.5,
             "It then costs more than the node's other work.",
-        )
+        ),
     ),
     _hotspot_limit(
         holds(_Load.is_full_load),
@@ -593,8 +596,13 @@ def cluster_findings(cluster: ClusterState, rule_log: RuleLog) -> list[Finding]:
     else:
         findings += slow_node_findings(cluster, rule_log)
     slow = _slow_operations(cluster, rule_log)
-    is_named = any(finding.function for finding in findings)
-    hot = [] if is_named else check_limits(_HOTSPOT, _Load(cluster, cluster.hottest), rule_log)
+    is_named = cluster.is_explained or any(finding.function for finding in findings)
+    # Without a description, the rules for any program decide whether a hot function matters.
+    hot = (
+        []
+        if is_named or not health.has_roles
+        else check_limits(_HOTSPOT, _Load(cluster, cluster.hottest), rule_log)
+    )
     # A hot function comes before the lag that it causes, and before slowness that names none.
     findings += slow + hot if any(finding.function for finding in slow) else hot + slow
     findings += [finding for node in nodes for finding in check_limits([_LAGGING], node, rule_log)]
@@ -674,9 +682,12 @@ def cluster_summary(cluster: ClusterState) -> Finding | None:
     """Return the cluster's summary, such as "Healthy: 500 ops/s, p50 2 ms, p99 9 ms".
 
     The result is None if a cluster that kvtop has started is in trouble, and no traces explain its
-    requests. The caller then uses the summary of the local processes.
+    requests, or if the cluster has no description. The caller then uses the summary of the local
+    processes.
     """
     health, store = cluster.health, cluster.store
+    if not health.has_roles:
+        return None
     is_healthy = health.condition is ClusterCondition.HEALTHY
     is_overloaded = cluster.load_verdict is LoadVerdict.OVERLOADED
     if health.rivals or (cluster.is_watched and not is_healthy):

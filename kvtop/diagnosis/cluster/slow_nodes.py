@@ -33,10 +33,13 @@ from kvtop.analysis.functions.app_frames import AppFunction
 from kvtop.diagnosis.cluster.state import ClusterState
 from kvtop.diagnosis.decision_table import Row, RuleLog, at_least, holds, one_of
 from kvtop.diagnosis.findings import Limit, Measured, check_limits
+from kvtop.diagnosis.label_rules import LATE_REPLICATION
 from kvtop.diagnosis.limits import PACKET_LOSS
 from kvtop.diagnosis.model import Finding, Kind, OutlineRow, Severity
 from kvtop.diagnosis.resources import Host
+from kvtop.diagnosis.searches.busy_loops import BUSY_LOOP
 from kvtop.diagnosis.units import percent
+from kvtop.diagnosis.wording import links as link_words
 from kvtop.diagnosis.wording import slow_nodes as words
 from kvtop.diagnosis.wording.phrases import function_location, join_sentences
 from kvtop.model.events.cluster import MIN_SLOW_SECONDS
@@ -195,6 +198,11 @@ _TROUBLES: tuple[Limit[_SlowNodes], ...] = (
         "large-reads", ProblemKind.LARGE_READS, "A node keeps sending megabytes for few reads."
     ),
     _trouble_limit(
+        "bad-links",
+        ProblemKind.BAD_LINKS,
+        "A link between two members is full, loses packets, or delivers nothing.",
+    ),
+    _trouble_limit(
         "node-far", ProblemKind.FAR, "Even the fastest ping to a node on another host is slow."
     ),
 )
@@ -216,7 +224,9 @@ _UNEXPLAINED: Limit[_Clients] = Limit(
     _KEEPS_BEING_SLOW,
     _unexplained,
     lambda clients: (
-        "run kvtop on the host of each other node" if clients.cluster.health.unseen else ""
+        "run kvtop on the host of each other node"
+        if clients.cluster.health.unseen
+        else clients.cluster.how_to_trace
     ),
     _what_is_unknown,
     Kind.CLUSTER,
@@ -230,12 +240,16 @@ def slow_node_findings(cluster: ClusterState, rule_log: RuleLog) -> list[Finding
     if health.condition is ClusterCondition.NO_QUORUM:
         return []
     groups = defaultdict[object, list[NodeProblem]](list)
-    loss = _packet_loss(cluster, rule_log)
+    has_bad_links = any(problem.links for problem in health.problems)
+    loss = [] if has_bad_links else _packet_loss(cluster, rule_log)
     for problem in health.problems:
-        if loss and problem.shortage is CpuShortage.LATE_PINGS:
-            continue  # The loss was measured, and explains those pings.
+        is_from_pings = problem.shortage is CpuShortage.LATE_PINGS
+        if (loss and is_from_pings) or (
+            has_bad_links and (is_from_pings or problem.kind is ProblemKind.FAR)
+        ):
+            continue  # What was measured of the network explains those pings.
         if problem.kind.is_slowdown or problem.kind is ProblemKind.FULL:
-            groups[problem.kind, problem.shortage].append(problem)
+            groups[problem.kind, problem.shortage, problem.links].append(problem)
 
     def can_be_bypassed(problems: list[NodeProblem]) -> bool:
         """Return whether the leader and a majority can commit without these nodes."""
@@ -272,7 +286,7 @@ def _packet_loss(cluster: ClusterState, rule_log: RuleLog) -> list[Finding]:
 def _busy_node(cluster: ClusterState, rule_log: RuleLog) -> list[Finding]:
     """Return the finding that blames a slow cluster on its busiest nodes, if that applies."""
     clients = _Clients(cluster)
-    findings = check_limits([_BUSY], clients, rule_log)
+    findings = [] if cluster.is_explained else check_limits([_BUSY], clients, rule_log)
     if not findings:
         return []
 
@@ -281,6 +295,11 @@ def _busy_node(cluster: ClusterState, rule_log: RuleLog) -> list[Finding]:
 
     row = _row(cores, lambda used: percent_text(used, 0), f"CPU of {clients.busy_node}")
     return [replace(finding, outline=(row,) if row else ()) for finding in findings]
+
+
+def explains_load(finding: Finding) -> bool:
+    """Return whether a finding about the processes makes `ClusterState.is_explained` true."""
+    return finding.explains_requests or finding.rule_id == BUSY_LOOP
 
 
 def beside_cluster_findings(
@@ -300,21 +319,24 @@ def beside_cluster_findings(
     kinds = {problem.kind for problem in cluster.health.problems}
     causes = {kind for kind in kinds if kind.is_slowdown} - {ProblemKind.LARGE_READS}
     is_busy = any(finding.rule_id == _BUSY.id and finding.function for finding in cluster_findings)
-    if any(finding.rule_id == PACKET_LOSS.id for finding in cluster_findings):
+    has_loss = any(finding.rule_id == PACKET_LOSS.id for finding in cluster_findings)
+    if has_loss or ProblemKind.BAD_LINKS in kinds:
         # Data that waits behind a lost segment looks as if Nagle's algorithm held it back.
         process_findings = [
             finding for finding in process_findings if finding.kind not in _NETWORK_KINDS
         ]
-    if causes or is_busy or _uses_little_cpu(cluster):
+
+    def adds_something(finding: Finding) -> bool:
+        if finding.rule_id in (BUSY_LOOP, LATE_REPLICATION.id):
+            return True  # These are faults of the program, whatever its machines lack.
+        if finding.explains_requests:
+            return not (causes or has_loss)
+        if finding.kind not in OWN_WORK_KINDS:
+            return True
         # Where a node spends its little CPU time explains nothing, least of all beside a cause.
-        process_findings = [
-            finding for finding in process_findings if finding.kind not in OWN_WORK_KINDS
-        ]
-    process_findings = [
-        finding
-        for finding in process_findings
-        if finding.function or finding.kind not in OWN_WORK_KINDS
-    ]
+        return bool(finding.function) and not (causes or is_busy or _uses_little_cpu(cluster))
+
+    process_findings = list(filter(adds_something, process_findings))
     if ProblemKind.SHORT_OF_CPU in kinds:
         process_findings = [
             finding for finding in process_findings if finding.kind not in _CPU_SHORTAGE_KINDS
@@ -324,6 +346,10 @@ def beside_cluster_findings(
         for finding in (*cluster_findings, *process_findings)
         if finding.severity is not Severity.INFO
     ]
+    if cluster.how_to_trace and {finding.rule_id for finding in warnings} == {BUSY_LOOP}:
+        # Or the spin would pass for the reason why requests are slow.
+        note = f"What requests wait for is unknown: to see more, {cluster.how_to_trace}."
+        process_findings[0] = process_findings[0].with_note(note)
     if warnings or cluster.load is not None:
         return list(process_findings)
     return [*check_limits([_UNEXPLAINED], _Clients(cluster), rule_log), *process_findings]
@@ -339,7 +365,8 @@ def _outline(cluster: ClusterState, nodes: _SlowNodes) -> tuple[OutlineRow, ...]
     """Return the rows with the evidence. They are no parts of a whole, so they form no tree."""
     if nodes.trouble is ProblemKind.FULL:
         return ()
-    rows = [_evidence_row(cluster, problem) for problem in nodes.node_problems]
+    rows: list[OutlineRow | None] = list(map(link_words.evidence, nodes.node_problems[0].links))
+    rows = rows or [_evidence_row(cluster, problem) for problem in nodes.node_problems]
     if nodes.cost is not None and (_test_read(cluster, 0.0) or 0.0) >= _MIN_SECONDS_TO_STATE_COST:
         text = (
             "kvtop's test read, averaged over the nodes"

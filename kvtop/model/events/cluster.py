@@ -146,6 +146,38 @@ class NodeProbes(Struct, frozen=True):
     """The number of test reads that got no response, or the HTTP status 429 or 5xx."""
 
 
+class Link(Struct, frozen=True):
+    """One direction of all TCP connections between two members, by the kernel's counters.
+
+    Only a local sender has segments and a send queue, and only a local receiver is seen to read.
+    """
+
+    sender: str
+    receiver: str
+    delivered_bytes: int = 0
+    """What has reached the receiver's host during the interval."""
+    read_bytes: int = 0
+    """What the receiver's process has read during the interval."""
+    segments: int = 0
+    """The segments with data that were sent during the interval, whether new or not."""
+    resent_segments: int = 0
+    """Those that replaced a lost one."""
+    unacknowledged_bytes: int = 0
+    """What the sender had written at the end of the interval, and was not yet delivered."""
+    unsent_bytes: int = 0
+    """The part of that which had not left the sender's host."""
+    unread_bytes: int = 0
+    """What lay in the receiver's sockets at the end of the interval."""
+
+
+class PeerLinks(Struct, frozen=True):
+    """The traffic between members in the ``interval`` seconds before ``time``, usually one."""
+
+    time: float
+    interval: float
+    links: tuple[Link, ...]
+
+
 class ClusterSettings(Struct, frozen=True):
     """The options that would start a cluster and its clients as they run from this time on.
 

@@ -16,6 +16,8 @@ class Role(StrEnum):
     LEADER = "leader"
     FOLLOWER = "follower"
     CANDIDATE = "candidate"
+    MEMBER = "member"
+    """A node of a cluster that has no description, and therefore no roles."""
     CLIENT = "client"
     """A stress client: one of kvtop's own load generators for a cluster."""
     OTHER = "other"

@@ -191,6 +191,12 @@ class ThreadInterval(Struct, frozen=True):
         return self.end - self.start - self.seconds > _ROUNDING_SECONDS
 
     @property
+    def is_at_work(self) -> bool:
+        """Whether the thread has or wants a CPU, or waits for a disk."""
+        wants_cpu = self.state in (KernelState.RUNNING, KernelState.RUNNABLE)
+        return wants_cpu or self.state in (KernelState.SYNC, KernelState.DISK)
+
+    @property
     def is_on_futex(self) -> bool:
         """Whether the thread is in futex(2), be it for a lock, for a condition or for work."""
         if self.state is KernelState.MUTEX:

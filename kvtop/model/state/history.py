@@ -25,6 +25,7 @@ from kvtop.model.events import (
     NodeProbes,
     NodeState,
     NodeStatus,
+    PeerLinks,
     Precision,
     ProcessActivity,
     ProcessUsage,
@@ -46,6 +47,7 @@ MAX_ROLE_CHANGES = 500
 """Per node. An election causes about three."""
 _MAX_READINGS = 300
 """Per node: some minutes, for saying what a figure was before a trouble."""
+_MAX_LINK_READINGS = 30
 _MAX_EXITED_PROCESSES = 50
 _MAX_ACTIVE_PROCESSES = 300
 """More than can be targets at once, or each round of readings would evict the one before."""
@@ -452,6 +454,7 @@ class ClusterHistory(Struct):
     syncs: dict[str, SyncHistory] = field(default_factory=dict)
     metrics: dict[str, NodeMetrics] = field(default_factory=dict)
     """The latest comparison, which may be old."""
+    links: deque[PeerLinks] = field(default_factory=lambda: deque(maxlen=_MAX_LINK_READINGS))
     has_test_reads: bool = False
     leader_changed_at: float | None = None
     """When a node last counted a new leader. That may be all that is known of an election."""
@@ -469,6 +472,11 @@ class ClusterHistory(Struct):
         ]
         leaders = [node for node in up if node.role is Role.LEADER and not node.partitioned]
         return self.newest_of(leaders).name if leaders else None
+
+    @property
+    def is_undescribed(self) -> bool:
+        """Whether the nodes are known only from their connections, and so have no roles."""
+        return any(node.role is Role.MEMBER for node in self.nodes.values())
 
     def newest_of(self, leaders: Sequence[NodeStatus]) -> NodeStatus:
         """Return the one that has replaced the others. A hung node still says that it leads."""
@@ -570,6 +578,11 @@ class ClusterHistory(Struct):
         """Add the durations of kvtop's own requests to a node."""
         self.probes.setdefault(probes.name, deque(maxlen=_MAX_READINGS)).append(probes)
         self.has_test_reads |= bool(probes.test_reads)
+        self.revision += 1
+
+    def add_links(self, links: PeerLinks) -> None:
+        """Add an interval of the traffic between the nodes."""
+        self.links.append(links)
         self.revision += 1
 
     def add_metrics(self, metrics: NodeMetrics) -> None:

@@ -7,6 +7,7 @@ from math import inf
 
 from msgspec.structs import replace
 
+from kvtop.analysis.cluster.links import link_figures
 from kvtop.analysis.cluster.node_figures import figures_by_node
 from kvtop.analysis.cluster.node_metrics import current_metrics
 from kvtop.analysis.functions.app_frames import AppFunction
@@ -15,8 +16,9 @@ from kvtop.analysis.functions.tables import listed_symbols, located_rows
 from kvtop.analysis.profiles import Measure, profile_of
 from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.routes import traffic_in
-from kvtop.analysis.run_metrics import client_totals
+from kvtop.analysis.run_metrics import client_totals, cpu_cores
 from kvtop.analysis.services import machine_means
+from kvtop.analysis.time_series import shown_labels
 from kvtop.diagnosis.explain import explain
 from kvtop.diagnosis.model import Diagnosis
 from kvtop.model.events import REQUEST_TRACER, Health
@@ -76,8 +78,18 @@ def make_report(session: Session, scope: Scope, diagnosis: Diagnosis | None = No
         source_line=_source_line(state, diagnosis),
         node_figures=figures_by_node(state),
         node_metrics=current_metrics(state),
+        links=link_figures(state),
+        cpu_cores=_cpu_cores(state, scope),
         machine=machine_means(state, start),
     )
+
+
+def _cpu_cores(state: RunState, scope: Scope) -> float | None:
+    start, end = scope.span(-inf, state.newest)
+    if state.info.starts_cluster:  # Like its diagnosis, this leaves out the first election.
+        start = max(start, state.throughput.began_at or start)
+    labels = shown_labels(state, {label for label, _ in state.all_targets}, None)
+    return cpu_cores(state, labels, start, end)
 
 
 def _source_line(state: RunState, diagnosis: Diagnosis) -> str:

@@ -72,6 +72,8 @@ def format_json(report: RunReport, is_full: bool) -> str:
         content["cluster"] = [
             _member(node, report.node_figures[node.name]) for node in report.nodes
         ]
+    if report.links:
+        content["links"] = [_fields(link) for link in report.links]
     if report.outcome is not None:
         content["run"] = _run(report.outcome)
     if is_full:

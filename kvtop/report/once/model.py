@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 
 from msgspec import Struct
 
+from kvtop.analysis.cluster.links import LinkFigures
 from kvtop.analysis.cluster.node_figures import NodeFigures
 from kvtop.analysis.wall_time.rows import BreakdownRow
 from kvtop.diagnosis.model import Diagnosis
@@ -111,6 +112,9 @@ class RunReport(Struct, frozen=True):
     """By name, for a cluster whose load is not traced."""
     node_metrics: Mapping[str, NodeMetrics] = {}
     """By name, for the nodes whose own metrics have just been compared."""
+    links: Sequence[LinkFigures] = ()
+    cpu_cores: float | None = None
+    """The mean CPU use of the program, without any clients that kvtop has started."""
     outcome: RunOutcome | None = None
     machine: MachineActivity | None = None
     """With ``--all``: the means of the machine, with all of its services."""

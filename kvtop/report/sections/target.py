@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from kvtop.analysis.cluster.links import link_figures
 from kvtop.analysis.cluster.node_figures import figures_by_node
 from kvtop.analysis.crashes import as_at_exit
 from kvtop.analysis.run_metrics import client_totals
@@ -9,7 +10,7 @@ from kvtop.model.events import Marker, MarkerKind, NodeState, Role
 from kvtop.model.state.run_state import RunState
 from kvtop.report.blocks import Block, Mark, Table, Text, code_columns, number_columns, text_columns
 from kvtop.report.inputs import RecordedRun
-from kvtop.report.tables.nodes import node_figure_table
+from kvtop.report.tables.nodes import link_table, node_figure_table
 from kvtop.util.formatting import (
     MISSING,
     duration_text,
@@ -82,10 +83,13 @@ def _nodes(state: RunState) -> list[Block]:
         *number_columns("Term", "Commit", "Keys"),
     ]
     rows = [_node_row(state, name) for name in sorted(state.cluster.nodes)]
-    tables: list[Block] = [Table(columns, rows, "Nodes")]
+    tables: list[Block] = [] if state.cluster.is_undescribed else [Table(columns, rows, "Nodes")]
     if figures := figures_by_node(state):
         nodes = [state.cluster.nodes[name] for name in figures]
-        tables.append(node_figure_table(nodes, figures, "Nodes in the last seconds"))
+        links = link_figures(state)
+        tables.append(node_figure_table(nodes, figures, links, "Nodes in the last seconds"))
+        if links:
+            tables.append(link_table(links, "Links in the last seconds"))
     return tables
 
 

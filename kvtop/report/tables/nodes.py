@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+from kvtop.analysis.cluster.links import LinkFigures, NodeLinks, links_of
 from kvtop.analysis.cluster.node_figures import NodeFigures
 from kvtop.model.events import NodeState, NodeStatus, Role
 from kvtop.report.blocks import Table, number_columns, text_columns
@@ -17,6 +18,8 @@ from kvtop.util.formatting import (
 )
 
 _FIGURES = (
+    "Term",
+    "Commit",
     "Lag",
     "Req/s",
     "Fail/s",
@@ -24,6 +27,10 @@ _FIGURES = (
     "Slowest",
     "CPU",
     "CPU wait",
+    "To peers",
+    "Unsent",
+    "Unread",
+    "Resent",
     "Ping",
     "Late",
     "Test read",
@@ -32,10 +39,19 @@ _FIGURES = (
 
 
 def node_figure_table(
-    nodes: Sequence[NodeStatus], figures: Mapping[str, NodeFigures], caption: str = ""
+    nodes: Sequence[NodeStatus],
+    figures: Mapping[str, NodeFigures],
+    links: Sequence[LinkFigures],
+    caption: str = "",
 ) -> Table:
     """Return one row for each node. A figure that none has gets no column."""
-    cells = [_cells(node, figures[node.name]) for node in nodes]
+    # A store that tells more than its term and commit index needs their room.
+    has_room = all(
+        node.round_trip is None and node.request_rate is None for node in figures.values()
+    )
+    cells = [
+        _cells(node, figures[node.name], links_of(node.name, links), has_room) for node in nodes
+    ]
     known = [index for index in range(len(_FIGURES)) if any(row[index] != MISSING for row in cells)]
     rows = [
         [node.name, _role(node, figures[node.name]), *(row[index] for index in known)]
@@ -43,6 +59,23 @@ def node_figure_table(
     ]
     columns = text_columns("Node", "Role") + number_columns(*(_FIGURES[index] for index in known))
     return Table(columns, rows, caption)
+
+
+def link_table(links: Sequence[LinkFigures], caption: str = "") -> Table:
+    """Return one row for each direction of each link."""
+    columns = text_columns("From", "To") + number_columns("Delivered", "Unsent", "Unread", "Resent")
+    rows = [[link.sender, link.receiver, *link_cells(link)] for link in links]
+    return Table(columns, rows, caption)
+
+
+def link_cells(links: LinkFigures | NodeLinks) -> list[str]:
+    """Return the rate, and what is unsent, unread and resent."""
+    return [
+        MISSING if links.byte_rate is None else f"{size_text(links.byte_rate)}/s",
+        size_text(links.unsent_bytes),
+        size_text(links.unread_bytes),
+        percent_text(links.resent_share),
+    ]
 
 
 def database_text(node: NodeStatus) -> str:
@@ -62,11 +95,13 @@ def _role(node: NodeStatus, figures: NodeFigures) -> str:
         return "no reply"
     if node.state is NodeState.UP:
         return role
-    return str(node.state) if node.role is Role.UNKNOWN else f"{role}, {node.state}"
+    return str(node.state) if node.role in (Role.UNKNOWN, Role.MEMBER) else f"{role}, {node.state}"
 
 
-def _cells(node: NodeStatus, figures: NodeFigures) -> list[str]:
+def _cells(node: NodeStatus, figures: NodeFigures, links: NodeLinks, has_room: bool) -> list[str]:
     return [
+        integer_text(node.term if has_room else None),
+        integer_text(node.commit if has_room else None),
         MISSING if node.role is Role.LEADER else integer_text(node.lag),
         MISSING if figures.request_rate is None else rounded_number(figures.request_rate),
         rounded_number(figures.failure_rate) if figures.failure_rate else MISSING,
@@ -74,6 +109,7 @@ def _cells(node: NodeStatus, figures: NodeFigures) -> list[str]:
         duration_text(figures.slowest_sync),
         percent_text(figures.cpu_cores, 0),
         percent_text(figures.runnable_threads, 0),
+        *link_cells(links),
         duration_text(figures.round_trip),
         percent_text(figures.late_share, 0),
         duration_text(figures.test_read),

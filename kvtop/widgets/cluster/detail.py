@@ -1,12 +1,15 @@
-"""What the Raft pane adds below its table when it is maximized: positions, charts and events."""
+"""What a maximized Raft pane adds below its table: links, positions, charts and events."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
 from kvtop.analysis import time_series
+from kvtop.analysis.cluster.links import link_figures
 from kvtop.model.events import NodeStatus
 from kvtop.model.state.run_state import RunState
+from kvtop.report.tables.nodes import link_table
+from kvtop.report.text import write_text
 from kvtop.util.formatting import clock, duration_text, integer_text, size_text
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.toolkit.line import Piece, width_of
@@ -34,11 +37,13 @@ def detail_lines(state: RunState, width: int, height: int, style_of: StyleOf) ->
     axis = run_span(state, width - NAME_CELLS - VALUE_CELLS)
     nodes = [node for _, node in sorted(state.cluster.nodes.items())]
     tracks = {node.name: list(_tracks(state, node.name, axis.start)) for node in nodes}
-    room = height - len(nodes) - _LINES_AROUND_CHARTS - _MIN_EVENT_LINES
+    links = write_text([link_table(link_figures(state))], width).splitlines()[: height // 2]
+    room = height - len(links) - len(nodes) - _LINES_AROUND_CHARTS - _MIN_EVENT_LINES
     rows = max(1, room // max(1, sum(map(len, tracks.values()))))
 
     markers = list(state.markers.items)
-    lines: list[list[Piece]] = [[(" " * NAME_CELLS, dim), *marker_row(markers, axis, style_of)]]
+    lines: list[list[Piece]] = [[(text, style_of(""))] for text in links]
+    lines.append([(" " * NAME_CELLS, dim), *marker_row(markers, axis, style_of)])
     for node in nodes:
         lines.append(
             [

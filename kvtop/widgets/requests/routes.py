@@ -185,7 +185,7 @@ class RoutesPane(LiveTable[RouteRow]):
             labels.append(text_label(method_text(traffic)))
         if self._viewer.label is not None:
             labels.append(text_label("all processes"))
-        others = "nodes" if self.state.info.has_cluster else "processes"
+        others = "nodes" if self.state.cluster.nodes else "processes"
         labels.append(key_label("P", others, "screen.toggle_processes"))
         return [*labels, key_label("r", "slowest", "app.open('requests')")]
 

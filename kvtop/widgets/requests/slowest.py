@@ -74,7 +74,7 @@ class RequestTable(LiveTable[Request]):
 
     @override
     def columns(self) -> Sequence[ColumnLayout]:
-        return _SERVER_COLUMNS if self.state.serves_requests else self.COLUMNS
+        return self.COLUMNS if self.state.info.starts_load else _SERVER_COLUMNS
 
     @override
     def data_revision(self) -> object:
@@ -113,7 +113,7 @@ class RequestTable(LiveTable[Request]):
             "longest": Cell(safe_text(step), is_request=True),
             "part": value_cell(duration_text, seconds),
             "kind": Cell(
-                safe_text(item.name), "" if self.state.serves_requests else "dim", is_request=True
+                safe_text(item.name), "dim" if self.state.info.starts_load else "", is_request=True
             ),
             "client": Cell(safe_text(item.client), "dim"),
             "time": Cell(clock_text(self.state.wall_time(item.began)), "dim", value=item.began),

@@ -87,7 +87,7 @@ def test_a_replaced_leader_that_still_claims_its_role_is_marked(cluster: Watched
     cluster.run(3)
 
     nodes = list(cluster.state.cluster.nodes.values())
-    table = node_figure_table(nodes, figures_by_node(cluster.state))
+    table = node_figure_table(nodes, figures_by_node(cluster.state), links=())
 
     assert [row[1] for row in table.rows] == ["follower", "ex-leader", "leader"]
 

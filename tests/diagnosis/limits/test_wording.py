@@ -44,6 +44,7 @@ from kvtop.diagnosis.searches.hangs import Stuck, Waiters
 from kvtop.diagnosis.searches.processes import latest_crash, stopped_process
 from kvtop.diagnosis.waiters import GONE, Wait
 from kvtop.model.events import (
+    Link,
     Marker,
     MarkerKind,
     MemoryLimit,
@@ -78,6 +79,7 @@ _OF_WATCHED_CLUSTER = (
     ProblemKind.SHORT_OF_CPU,
     ProblemKind.LARGE_READS,
     ProblemKind.FAR,
+    ProblemKind.BAD_LINKS,
     ProblemKind.DISK_STALL,
 )
 
@@ -159,6 +161,7 @@ def of_cluster() -> Iterator[Finding | None]:
     lost = NodeProblem("node0", ProblemKind.DOWN), NodeProblem("node1", ProblemKind.PAUSED, pid=42)
     details: dict[ProblemKind, dict[str, Any]] = {
         ProblemKind.PAUSED: {"pid": 42},
+        ProblemKind.HUNG: {"pid": 42},
         ProblemKind.ALARM: {"reason": "alarm:CORRUPT"},
         ProblemKind.SLOW_DISK: {"fdatasync_seconds": 0.05},
         ProblemKind.LAGGING: {"lag": Lag(1300, 12.0, LagTrend.STUCK)},
@@ -192,6 +195,10 @@ def of_watched_cluster() -> Iterator[Finding]:
     busy.slow_writes()
     busy.run()
     yield busy.shown[0]
+    lossy = Watched()
+    lossy.links = (Link("n0", "n1", 9000, segments=100, resent_segments=15),)
+    lossy.run()
+    yield lossy.shown[0]
     silent = {"state": NodeState.SILENT, "error": "10.0.0.1:2379: No route to host"}
     for nodes in (
         {"n1": Node(sync=0.125, pending=20, test_read=0.4)},

@@ -1,0 +1,1 @@
+g++ -O2 -g -pthread -o ../bin/store store.cpp

@@ -1,0 +1,178 @@
+"""Reduces the last seconds of the links between members to figures, and finds what is wrong.
+
+Where the data piles up tells whose fault it is:
+
+    the data is                          and                         conclusion
+    unread in the receiver's sockets     the receiver sends nothing  the receiver hangs
+    never acknowledged                   nothing is unread           the link is cut
+    sent again and again                                             the link loses packets
+    unsent on the sender's host          nothing is unread           the link is full
+
+TCP's round trip is left out. It includes delayed ACKs, so an idle link would look the slowest.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterator, Sequence
+from enum import StrEnum
+from statistics import median_low
+
+from msgspec import Struct
+
+from kvtop.analysis.cluster.node_figures import RECENT_SECONDS
+from kvtop.model.events import Link
+from kvtop.model.state.run_state import RunState
+
+MIN_READINGS = 3
+"""How many readings must show a trouble. Any busy link has data under way in one or two."""
+MIN_RESENT_SHARE = 0.02
+"""Healthy networks lose well under 1%."""
+
+
+class LinkTrouble(StrEnum):
+    """What is wrong with the network between two members."""
+
+    CUT = "cut"
+    LOSSY = "lossy"
+    FULL = "full"
+
+
+class LinkFigures(Struct, frozen=True):
+    """One direction of a link in the last seconds. A figure is None if its end is not local."""
+
+    sender: str
+    receiver: str
+    byte_rate: float
+    """The bytes per second that were delivered."""
+    unsent_bytes: int | None
+    """The median of the last readings of what had not left the sender's host."""
+    unread_bytes: int | None
+    """The same for what lay in the receiver's sockets."""
+    resent_share: float | None
+    """The share of the segments that replaced a lost one."""
+    trouble: LinkTrouble | None = None
+
+
+class NodeLinks(Struct, frozen=True):
+    """A node's own ends of all its links: what it sends, and what it leaves unread."""
+
+    byte_rate: float | None = None
+    unsent_bytes: int | None = None
+    unread_bytes: int | None = None
+    resent_share: float | None = None
+    """That of its worst link."""
+
+
+def link_figures(state: RunState) -> list[LinkFigures]:
+    """Return the links that exist now, in the order of their names."""
+    history, seconds = _recent(state)
+    nodes = state.cluster.nodes
+    is_all_local = state.cluster.is_undescribed
+
+    def is_local(name: str) -> bool:
+        return is_all_local or (name in nodes and nodes[name].pid is not None)
+
+    figures = []
+    for (sender, receiver), links in sorted(history.items()):
+        newest = links[-MIN_READINGS:]
+        figures.append(
+            LinkFigures(
+                sender,
+                receiver,
+                sum(link.delivered_bytes for link in links) / seconds,
+                median_low(link.unsent_bytes for link in newest) if is_local(sender) else None,
+                median_low(link.unread_bytes for link in newest) if is_local(receiver) else None,
+                _resent_share(links) if is_local(sender) else None,
+                _trouble_of(links),
+            )
+        )
+    return figures
+
+
+def links_of(name: str, links: Sequence[LinkFigures]) -> NodeLinks:
+    """Add up a node's links. A queue or a loss of zero is None, so that it needs no column."""
+    outgoing = [link for link in links if link.sender == name]
+    if not outgoing:
+        return NodeLinks()
+    return NodeLinks(
+        sum(link.byte_rate for link in outgoing),
+        sum(link.unsent_bytes or 0 for link in outgoing) or None,
+        sum(link.unread_bytes or 0 for link in links if link.receiver == name) or None,
+        max(link.resent_share or 0.0 for link in outgoing) or None,
+    )
+
+
+def hangs(state: RunState, name: str) -> bool:
+    """Return whether a node leaves its peers' data unread, and sends them nothing.
+
+    In a cluster that is silent altogether, such data may be a greeting that nobody needs.
+    """
+    history, _ = _recent(state)
+    newest = [link for links in history.values() for link in links[-MIN_READINGS:]]
+    reads = any(link.read_bytes for link in newest if link.receiver == name)
+    sends = any(link.segments for link in newest if link.sender == name)
+    unread = (
+        sum(link.unread_bytes > 0 for link in links[-MIN_READINGS:]) == MIN_READINGS
+        for (_, receiver), links in history.items()
+        if receiver == name
+    )
+    if reads or sends or not any(unread):
+        return False
+    return any(link.delivered_bytes for reading in state.cluster.links for link in reading.links)
+
+
+def troubled_links(
+    state: RunState, missing: Collection[str]
+) -> Iterator[tuple[str, tuple[LinkFigures, ...]]]:
+    """Yield the links with each trouble, after the node that has the most of them.
+
+    The links of the ``missing`` nodes are left out: they suffer because nobody answers.
+    """
+    by_trouble = defaultdict[LinkTrouble, list[LinkFigures]](list)
+    for link in link_figures(state):
+        if link.trouble and link.sender not in missing and link.receiver not in missing:
+            by_trouble[link.trouble].append(link)
+    for links in by_trouble.values():
+        ends = Counter(name for link in links for name in (link.sender, link.receiver))
+        members = (name for name, _ in ends.most_common() if name in state.cluster.nodes)
+        if node := next(members, ""):
+            yield node, tuple(links)
+
+
+def _recent(state: RunState) -> tuple[dict[tuple[str, str], list[Link]], float]:
+    """Return the recent readings of each current link, oldest first, and the time they cover."""
+    kept = [reading for reading in state.cluster.links if reading.interval > 0]
+    start = state.newest - RECENT_SECONDS
+    if not kept or kept[-1].time + kept[-1].interval < start:
+        return {}, 0.0
+    # A host with many sockets is read less often.
+    readings = kept[-max(MIN_READINGS, sum(reading.time > start for reading in kept)) :]
+    history = {(link.sender, link.receiver): list[Link]() for link in readings[-1].links}
+    for reading in readings:
+        for link in reading.links:
+            if (link.sender, link.receiver) in history:
+                history[link.sender, link.receiver].append(link)
+    return history, sum(reading.interval for reading in readings)
+
+
+def _resent_share(links: Sequence[Link]) -> float:
+    segments = sum(link.segments for link in links)
+    return min(1.0, sum(link.resent_segments for link in links) / segments) if segments else 0.0
+
+
+def _trouble_of(links: Sequence[Link]) -> LinkTrouble | None:
+    newest = links[-MIN_READINGS:]
+    # A receiver that does not keep up closes TCP's window, which is no fault of the network.
+    if len(newest) < MIN_READINGS or all(link.unread_bytes for link in newest):
+        return None
+    if all(link.unacknowledged_bytes and not link.delivered_bytes for link in newest):
+        return LinkTrouble.CUT
+    with_loss = sum(bool(link.resent_segments and link.delivered_bytes) for link in links)
+    if with_loss >= MIN_READINGS and _resent_share(links) >= MIN_RESENT_SHARE:
+        return LinkTrouble.LOSSY
+    # Data also waits behind a lost segment.
+    backlogs = [link for link in links if link.unsent_bytes and link.delivered_bytes]
+    if sum(not link.resent_segments for link in backlogs) >= MIN_READINGS:
+        return LinkTrouble.FULL
+    return None

@@ -1,0 +1,119 @@
+"""Measures whether a member's replies are in step with its calls to its peers.
+
+Heartbeats fall into requests that have nothing to do with them. So each request is compared with a
+period of the same length that ends at an arbitrary moment. With a call every 25 ms, 40% of all
+periods of 15 ms have none. If no request of 15 ms is without one, the requests wait for the calls.
+
+This only counts. `kvtop.analysis.requests.replication` judges the counts.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Sequence
+from itertools import accumulate
+from statistics import fmean
+
+from kvtop.collectors.bpf.pacing import is_front_request
+from kvtop.collectors.requests.records import Exchange
+from kvtop.model.events import Misses, PeerCalls
+
+_CHANCE_OF_LATE = 1 / 3
+"""A reply is late if only this share of all moments is further from a peer's last answer."""
+_MIN_SHARE_OF_TYPICAL = 1 / 3
+"""A request that is shorter than this, such as a local read among writes, is of another kind."""
+_SECONDS_OF_BATCH = 0.005
+"""Replies that leave this close together are one observation."""
+_EVEN_SHARES = [step * 0.6180339887 % 1 for step in range(200)]
+"""Steps of the golden ratio fall evenly into a rhythm of any period."""
+
+
+def measure_peer_calls(exchanges: Sequence[Exchange]) -> Iterator[PeerCalls]:
+    """Describe each target that has called several peers in an interval."""
+    calls_by_pid = defaultdict[int, list[Exchange]](list)
+    for call in exchanges:
+        if call.peer and not call.hop:
+            calls_by_pid[call.pid].append(call)
+    for pid, calls in calls_by_pid.items():
+        addresses = _main_addresses(calls)
+        if len(addresses) < 2:
+            continue
+        answered = [call for call in calls if call.endpoint in addresses and not call.is_unanswered]
+        requests = [
+            request
+            for request in exchanges
+            if request.pid == pid and is_front_request(request) and not request.is_unanswered
+        ]
+        count = sum(call.weight for call in answered)
+        # A call that the sampling has left out would look like a pause.
+        is_complete = len(answered) > len(addresses) and count == len(answered)
+        misses = _misses(requests, _Answers(answered)) if is_complete else ()
+        yield PeerCalls(pid, addresses, count, *misses)
+
+
+def _main_addresses(calls: Sequence[Exchange]) -> tuple[str, ...]:
+    """Return where each peer is called most often. It has one vote, however many ports it has."""
+    addresses: dict[str, str] = {}
+    for (peer, address), _ in Counter((call.peer, call.endpoint) for call in calls).most_common():
+        addresses.setdefault(peer, address)
+    return tuple(sorted(addresses.values()))
+
+
+class _Answers:
+    """When the peers have answered. Its methods take a moment from `first` to `last`."""
+
+    def __init__(self, calls: Sequence[Exchange]) -> None:
+        calls = sorted(calls, key=lambda call: call.responded)
+        self._answered = [call.responded for call in calls]
+        self._sent = list(accumulate((call.began for call in calls), max))
+        self.first, self.last = self._answered[0], self._answered[-1]
+
+    def since_answer(self, moment: float) -> float:
+        """Return the seconds since the last answer."""
+        return moment - self._answered[bisect_right(self._answered, moment) - 1]
+
+    def since_whole_call(self, moment: float) -> float:
+        """Return how long a period that ends now must be to contain a call and its answer."""
+        return moment - self._sent[bisect_right(self._answered, moment) - 1]
+
+
+def _misses(requests: Sequence[Exchange], answers: _Answers) -> tuple[Misses, Misses]:
+    """Return `PeerCalls.without_call` and `PeerCalls.out_of_step`."""
+    moments = [answers.first + share * (answers.last - answers.first) for share in _EVEN_SHARES]
+    needed_seconds = sorted(map(answers.since_whole_call, moments))
+    lags = sorted(map(answers.since_answer, moments))
+    late_seconds = lags[round((1 - _CHANCE_OF_LATE) * len(lags))]
+
+    covered = [
+        request for request in requests if answers.first <= request.responded <= answers.last
+    ]
+    observed = _independent(covered)
+    without_call, out_of_step, without_call_by_chance = 0, 0, 0.0
+    for request in observed:
+        seconds = _seconds_of(request)
+        lacks_call = answers.since_whole_call(request.responded) > seconds
+        without_call += lacks_call
+        out_of_step += lacks_call or answers.since_answer(request.responded) > late_seconds
+        without_call_by_chance += 1 - bisect_right(needed_seconds, seconds) / len(needed_seconds)
+    return (
+        Misses(without_call, without_call_by_chance),
+        Misses(out_of_step, _CHANCE_OF_LATE * len(observed)),
+    )
+
+
+def _independent(requests: Sequence[Exchange]) -> list[Exchange]:
+    """Return the longer requests, and of each batch only the shortest, which says the most."""
+    durations = list(map(_seconds_of, requests))
+    if sum(durations) <= 0:
+        return []
+    min_seconds = _MIN_SHARE_OF_TYPICAL * fmean(durations, weights=durations)
+    batches: dict[float, Exchange] = {}
+    for request in sorted(requests, key=_seconds_of):
+        if _seconds_of(request) >= min_seconds:
+            batches.setdefault(request.responded // _SECONDS_OF_BATCH, request)
+    return list(batches.values())
+
+
+def _seconds_of(request: Exchange) -> float:
+    return request.responded - request.read

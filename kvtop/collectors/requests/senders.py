@@ -1,0 +1,105 @@
+"""Sorts a cluster's traced requests by who has sent them, so that only the clients' are counted.
+
+A peer's request can explain a client's, so it is kept like one to a followed server. A monitor's
+request is dropped.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Sequence
+
+from kvtop.collectors.bpf.pacing import is_front_request
+from kvtop.collectors.peers.directory import PeerDirectory
+from kvtop.collectors.requests.records import Exchange
+from kvtop.model.events import PORT_PREFIX, UNIX_SOCKET
+from kvtop.util.bounded_dict import BoundedDict
+
+_MAX_REMEMBERED = 10_000
+_MONITORED_PAGES = re.compile(r"(GET|HEAD) /(metrics|healthz?|readyz?|livez?|status|version|ping)")
+"""By convention, these tell about a server, and none of them reads or writes its data."""
+
+
+class Senders:
+    """Applies the newest `PeerDirectory` to the exchanges of one interval after another."""
+
+    def __init__(self, directory: Callable[[], PeerDirectory]) -> None:
+        self._directory = directory
+        self._peers_by_socket = BoundedDict[int, str](_MAX_REMEMBERED)
+        self._members = BoundedDict[int, None](_MAX_REMEMBERED)
+        """The PIDs that have been seen with a peer."""
+        self._has_clients_at_status_port = self._has_clients_elsewhere = False
+
+    def sort(self, exchanges: Sequence[Exchange]) -> list[Exchange]:
+        """Return the exchanges without those of monitors, and with `Exchange.peer` filled in."""
+        directory = self._directory()
+        if not directory.groups:
+            return list(exchanges)
+        self._note_peers(exchanges, directory)
+        named = [self._with_peer(exchange, directory) for exchange in exchanges]
+        wanted = [exchange for exchange in named if not self._asks_for_status(exchange, directory)]
+        return self._without_monitors_port(wanted, directory)
+
+    def _note_peers(self, exchanges: Sequence[Exchange], directory: PeerDirectory) -> None:
+        """Add to the directory's sockets those whose messages were traced at both ends.
+
+        A connection that carries a single call is gone before the sockets are read again.
+        """
+        calls = {call.message_id: call for call in exchanges if call.is_call and call.message_id}
+        for exchange in exchanges:
+            if not (group := directory.group_of(exchange.pid)):
+                continue
+            if end := directory.ends.get(exchange.connection):
+                self._remember(exchange, end.peer, group[exchange.pid])
+            elif exchange.is_call and exchange.endpoint != UNIX_SOCKET:
+                if peer := directory.peer_at(exchange.pid, exchange.endpoint):
+                    self._remember(exchange, peer, group[exchange.pid])
+            elif (call := calls.get(exchange.message_id)) and not exchange.is_call:
+                caller = directory.servers.get(call.pid)
+                if call.pid in group and caller is not None and caller.addresses:
+                    self._remember(exchange, group[call.pid], group[exchange.pid])
+                    self._remember(call, group[exchange.pid], group[call.pid])
+
+    def _remember(self, exchange: Exchange, peer: str, own_name: str) -> None:
+        self._peers_by_socket[exchange.connection] = peer
+        if peer != own_name:
+            self._members[exchange.pid] = None
+
+    def _with_peer(self, exchange: Exchange, directory: PeerDirectory) -> Exchange:
+        peer = self._peers_by_socket.get(exchange.connection)
+        if peer is None:
+            return exchange
+        if not exchange.is_call:
+            return exchange._replace(hop=max(1, exchange.hop))
+        # A member may call itself, as etcd's HTTP gateway does.
+        is_own = peer == directory.group_of(exchange.pid).get(exchange.pid)
+        return exchange if is_own else exchange._replace(peer=peer)
+
+    def _asks_for_status(self, exchange: Exchange, directory: PeerDirectory) -> bool:
+        described = directory.described
+        if not is_front_request(exchange) or not (described or exchange.pid in self._members):
+            return False
+        if described is not None and exchange.name in described.status_requests:
+            return True
+        is_probe = exchange.connection in directory.probes
+        return is_probe or _MONITORED_PAGES.fullmatch(exchange.name) is not None
+
+    def _without_monitors_port(
+        self, exchanges: list[Exchange], directory: PeerDirectory
+    ) -> list[Exchange]:
+        """Leave out a status port from which pages are only fetched, if clients have another."""
+        if (described := directory.described) is None:
+            return exchanges
+
+        def is_at_status_port(exchange: Exchange) -> bool:
+            port = described.status_ports.get(exchange.pid)
+            return is_front_request(exchange) and exchange.endpoint == f"{PORT_PREFIX}{port}"
+
+        for request in filter(is_front_request, exchanges):
+            if not is_at_status_port(request):
+                self._has_clients_elsewhere = True
+            elif not request.name.startswith(("GET ", "HEAD ")):
+                self._has_clients_at_status_port = True
+        if self._has_clients_at_status_port or not self._has_clients_elsewhere:
+            return exchanges
+        return [exchange for exchange in exchanges if not is_at_status_port(exchange)]
