@@ -272,11 +272,16 @@ class Member:
                 await self._pause(_SECONDS_BETWEEN_PINGS)
 
     async def _test_read(self, address: Address) -> None:
-        """Use the first kind of test read that the member does not refuse."""
+        """Use the first kind of test read that the member does not refuse.
+
+        A learner gets none until it is promoted. It need not serve clients, and its refusal can
+        look like a failure: etcd's has the status 503.
+        """
         with closing(address.connection(self._description, self.budget)) as connection:
             requests = list(self._description.test_reads)
             while self._is_probed_at(address):
-                if requests and not await self._time_read(connection, requests[0]):
+                is_due = bool(requests) and not self.is_learner
+                if is_due and not await self._time_read(connection, requests[0]):
                     del requests[0]
                     continue
                 await self._pause(_SECONDS_BETWEEN_TEST_READS)

@@ -192,3 +192,7 @@ def test_a_description_for_version_3_0_keeps_its_milliseconds(tmp_path: Path) ->
     description = describe(tmp_path, DESCRIPTION + 'mean_sync_ms = "status: mean"')
 
     assert select_figures(description, {"status": Response(200, b'{"mean": 500}')}).mean_sync == 0.5
+
+
+def test_etcds_status_page_identifies_a_learner() -> None:
+    assert figures("etcd", status={"isLearner": True}).is_learner
