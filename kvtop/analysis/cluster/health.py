@@ -35,7 +35,7 @@ from kvtop.analysis.cluster import node_incidents, node_troubles
 from kvtop.analysis.cluster.links import LinkFigures, hangs, troubled_links
 from kvtop.analysis.cluster.node_figures import RECENT_SECONDS, NodeFigures, halves, node_figures
 from kvtop.analysis.cluster.node_troubles import CpuShortage
-from kvtop.model.events import FROZEN, Marker, MarkerKind, NodeState, NodeStatus, Role
+from kvtop.model.events import FROZEN, DiskSpace, Marker, MarkerKind, NodeState, NodeStatus, Role
 from kvtop.model.profile.scope import DEFAULT_WINDOW
 from kvtop.model.state.history import ClusterHistory
 from kvtop.model.state.leadership import Election
@@ -93,6 +93,8 @@ class ProblemKind(StrEnum):
     FAILED = "failed"
     """The node reports an error of its own, such as a full disk."""
     RESTARTING = "restarting"
+    NO_SPACE = "no-space"
+    """The node still runs, but a file system that it writes to is full."""
     FULL = "full"
     """The node's database has reached its limit, so it refuses writes."""
     ALARM = "alarm"
@@ -116,6 +118,7 @@ class ProblemKind(StrEnum):
         This is true for NOT_SERVING too, although `_classify` still counts that node's vote.
         """
         return not self.is_slowdown and self not in (
+            ProblemKind.NO_SPACE,
             ProblemKind.FULL,
             ProblemKind.ALARM,
             ProblemKind.LAGGING,
@@ -183,6 +186,8 @@ class NodeProblem(Struct, frozen=True):
     load, and with an injected disk delay."""
     db_limit: int | None = None
     """FULL: the limit of the database's size, in bytes."""
+    full_disk: DiskSpace | None = None
+    """NO_SPACE, and an outage beside a full disk: that disk."""
     is_role_known: bool = True
     """False if the node was missing before kvtop could tell whether it led."""
     host: str = ""
@@ -451,6 +456,8 @@ def _find_outage(state: RunState, node: NodeStatus) -> NodeProblem | None:
     last_connected = state.cluster.last_connected.get(node.name)
     if problem is None:
         return None
+    if not _only_fails_reads(problem):  # Such a node is checked for lesser problems too.
+        problem = replace(problem, full_disk=node_troubles.full_disk(state.cluster, node.name))
     if last_connected is None:
         return replace(problem, is_role_known=not state.info.watched)
     return replace(problem, is_leader=last_connected.role is Role.LEADER)
@@ -545,6 +552,10 @@ def _find_lesser_problems(
         replace(problem, is_leader=node is leader, host=node.host)
         for problem in _troubles(state, node)
     ]
+    if disk := node_troubles.full_disk(state.cluster, node.name):
+        problems.append(
+            NodeProblem(node.name, ProblemKind.NO_SPACE, node is leader, full_disk=disk)
+        )
     if problems or leader is None or node is leader:
         return problems
     lag = _measure_lag(state.cluster, node, leader)

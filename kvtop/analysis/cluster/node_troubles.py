@@ -31,7 +31,7 @@ from kvtop.analysis.cluster.node_figures import (
     newest_pings,
     sync_waits,
 )
-from kvtop.model.events import NodeStatus
+from kvtop.model.events import DiskSpace, NodeStatus
 from kvtop.model.state.history import ClusterHistory
 from kvtop.model.state.run_state import RunState
 
@@ -79,6 +79,10 @@ MIN_BYTES_PER_READ = 50e3
 FULL_SHARE = 0.9
 """The share of its size limit from which a database may be full. A store refuses the write that
 would take it over the limit."""
+MIN_FREE_BYTES, MIN_FREE_SHARE = 1 << 20, 0.01
+"""A disk with less than both has no space. Writes fail before the very last block is used."""
+MIN_USABLE_RESERVE_BYTES = 32 << 20
+"""Root can go on writing while the reserve is larger. ext4 keeps 16 MiB of it even from root."""
 
 Halves = tuple[NodeFigures, NodeFigures]
 """A node's figures for the older and the newer half of the recent time."""
@@ -218,6 +222,16 @@ def is_far(state: RunState, node: NodeStatus) -> bool:
 def _are_evenly_slow(pings: list[float]) -> bool:
     fastest = min(pings, default=0.0)
     return fastest >= MIN_DISTANCE_SECONDS and median(pings) <= MAX_SPREAD_OF_DISTANCE * fastest
+
+
+def full_disk(cluster: ClusterHistory, name: str) -> DiskSpace | None:
+    """Return a file system that a node writes to, and that is out of blocks or of inodes."""
+    for disk in cluster.disks[name].disks if name in cluster.disks else ():
+        is_used_up = disk.available_bytes < min(MIN_FREE_BYTES, MIN_FREE_SHARE * disk.total_bytes)
+        has_reserve = disk.reserved_bytes >= MIN_USABLE_RESERVE_BYTES
+        if (is_used_up and not has_reserve) or disk.available_inodes == 0:
+            return disk
+    return None
 
 
 def is_full(node: NodeStatus, figures: NodeFigures) -> bool:

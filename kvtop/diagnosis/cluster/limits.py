@@ -460,6 +460,7 @@ _NODES = (
         ProblemKind.FAILED,
         "A node reports an error of its own, such as a full disk.",
     ),
+    _node_limit("node-no-space", ProblemKind.NO_SPACE, "A disk that a node writes to is full."),
     _node_limit("node-alarm", ProblemKind.ALARM, "A node has raised an alarm, but still votes."),
     _node_limit(
         "node-restarting", ProblemKind.RESTARTING, "A node has been restarted and is not ready yet."

@@ -178,6 +178,31 @@ class PeerLinks(Struct, frozen=True):
     links: tuple[Link, ...]
 
 
+class DiskSpace(Struct, frozen=True):
+    """The space of a file system, from statvfs(3)."""
+
+    mount_point: str
+    """Where kvtop sees it, which need not be where a node in a container does."""
+    total_bytes: int
+    available_bytes: int
+    """What any user may still fill, as in the output of df."""
+    reserved_bytes: int = 0
+    """What is free beyond that, if the node runs as root."""
+    available_inodes: int | None = None
+    """None if their number has no limit."""
+
+
+class NodeDisks(Struct, frozen=True):
+    """The local file systems on which a node has had files open for writing.
+
+    The collector of disk space emits one per local node each second, even after the node's exit.
+    """
+
+    time: float
+    name: str
+    disks: tuple[DiskSpace, ...]
+
+
 class ClusterSettings(Struct, frozen=True):
     """The options that would start a cluster and its clients as they run from this time on.
 

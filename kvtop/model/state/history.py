@@ -21,6 +21,7 @@ from kvtop.model.events import (
     CounterReading,
     KernelState,
     MachineActivity,
+    NodeDisks,
     NodeMetrics,
     NodeProbes,
     NodeState,
@@ -455,6 +456,8 @@ class ClusterHistory(Struct):
     metrics: dict[str, NodeMetrics] = field(default_factory=dict)
     """The latest comparison, which may be old."""
     links: deque[PeerLinks] = field(default_factory=lambda: deque(maxlen=_MAX_LINK_READINGS))
+    disks: dict[str, NodeDisks] = field(default_factory=dict)
+    """The latest measurement of free space."""
     has_test_reads: bool = False
     leader_changed_at: float | None = None
     """When a node last counted a new leader. That may be all that is known of an election."""
@@ -583,6 +586,11 @@ class ClusterHistory(Struct):
     def add_links(self, links: PeerLinks) -> None:
         """Add an interval of the traffic between the nodes."""
         self.links.append(links)
+        self.revision += 1
+
+    def add_disks(self, disks: NodeDisks) -> None:
+        """Replace what is known about a node's free space."""
+        self.disks[disks.name] = disks
         self.revision += 1
 
     def add_metrics(self, metrics: NodeMetrics) -> None:

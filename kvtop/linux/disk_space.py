@@ -1,0 +1,105 @@
+"""Finds the file systems that a process writes to, and measures their free space.
+
+No path of the process is opened. /proc gives the mount of each of its open files, and that mount's
+device. The space is then read at kvtop's own mount of the device, which also works for a
+container's volume. All functions may block, so call them in a `kvtop.linux.scans.Scan`.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from contextlib import suppress
+from pathlib import Path
+
+from msgspec import Struct
+
+from kvtop.linux.procfs import MAX_DESCRIPTORS, descriptors, live_task, proc_bytes, proc_link
+
+_LOCAL_TYPES = frozenset(
+    {
+        "ext2",
+        "ext3",
+        "ext4",
+        "xfs",
+        "btrfs",
+        "zfs",
+        "f2fs",
+        "bcachefs",
+        "tmpfs",
+        "overlay",
+        "devtmpfs",
+    }
+)
+"""The writable file systems that never wait for a server or for a user's daemon.
+
+devtmpfs is on the way to /dev/shm.
+"""
+_MAX_MOUNTINFO_BYTES = 1 << 20
+"""Thousands of mounts. A process with a namespace of its own can make many more."""
+_FDINFO_BYTES = 256
+"""The flags and the mount come first. Any number of locks may follow."""
+_FDINFO = re.compile(rb"^flags:\s+([0-7]+)\nmnt_id:\s+(\d+)$", re.MULTILINE)
+# 36 25 8:1 / /var/lib rw,noatime shared:9 - ext4 /dev/sda1 rw
+_MOUNT = re.compile(rb"^(\d+) \d+ (\d+:\d+) [^ ]+ ([^ ]+) .*? - ([^ ]+) ", re.MULTILINE)
+_OCTAL_ESCAPE = re.compile(rb"\\([0-3][0-7]{2})")
+
+
+class Mount(Struct, frozen=True):
+    """A line of proc_pid_mountinfo(5)."""
+
+    id: int
+    device: bytes
+    path: str
+    is_local: bool
+
+
+def written_mounts(pid: int) -> list[Mount]:
+    """Return kvtop's mount of each local file system where a process has a file open to write."""
+    task, ids = live_task(pid), set[int]()
+    for descriptor in descriptors(task, MAX_DESCRIPTORS) or ():
+        if proc_link(f"{task}/fd/{descriptor}").startswith("/"):
+            fdinfo = proc_bytes(f"{task}/fdinfo/{descriptor}", _FDINFO_BYTES)
+            flags, mount_id = _flags_and_mount(fdinfo)
+            if flags & (os.O_WRONLY | os.O_RDWR):
+                ids.add(mount_id)
+    devices = {mount.device for mount in _mounts(task) if mount.id in ids}
+    own = _mounts("self")
+    others = [mount.path for mount in own if not mount.is_local]
+    by_device: dict[bytes, Mount] = {}
+    for mount in sorted(own, key=lambda mount: (mount.id not in ids, len(mount.path))):
+        is_wanted = mount.device in devices and mount.device not in by_device
+        # Even the way to a local mount must not lead through NFS or FUSE.
+        if is_wanted and not any(map(Path(mount.path).is_relative_to, others)):
+            by_device[mount.device] = mount
+    return list(by_device.values())
+
+
+def read_space(mount: Mount) -> os.statvfs_result | None:
+    """Return the space of one of kvtop's mounts; None if its path now leads somewhere else."""
+    with suppress(OSError):
+        descriptor = os.open(mount.path, os.O_PATH | os.O_NOFOLLOW)
+        try:
+            # `proc_bytes` may rest for its budget, while this descriptor would block umount.
+            _, mount_id = _flags_and_mount(Path(f"/proc/self/fdinfo/{descriptor}").read_bytes())
+            return os.statvfs(descriptor) if mount_id == mount.id else None
+        finally:
+            os.close(descriptor)
+    return None
+
+
+def _flags_and_mount(fdinfo: bytes) -> tuple[int, int]:
+    match = _FDINFO.search(fdinfo)
+    return (int(match[1], 8), int(match[2])) if match else (0, -1)
+
+
+def _mounts(task: str) -> list[Mount]:
+    table = proc_bytes(f"{task}/mountinfo", _MAX_MOUNTINFO_BYTES)
+    return [
+        Mount(int(mount_id), device, _unescape(path), os.fsdecode(kind) in _LOCAL_TYPES)
+        for mount_id, device, path, kind in _MOUNT.findall(table)
+    ]
+
+
+def _unescape(path: bytes) -> str:
+    return os.fsdecode(_OCTAL_ESCAPE.sub(lambda match: bytes([int(match[1], 8)]), path))
