@@ -34,7 +34,7 @@ from msgspec.structs import replace
 from kvtop.analysis.cluster import node_incidents, node_troubles
 from kvtop.analysis.cluster.links import LinkFigures, hangs, troubled_links
 from kvtop.analysis.cluster.node_figures import RECENT_SECONDS, NodeFigures, halves, node_figures
-from kvtop.analysis.cluster.node_troubles import CpuShortage
+from kvtop.analysis.cluster.node_troubles import CpuShortage, QuotaUse
 from kvtop.model.events import FROZEN, DiskSpace, Marker, MarkerKind, NodeState, NodeStatus, Role
 from kvtop.model.profile.scope import DEFAULT_WINDOW
 from kvtop.model.state.history import ClusterHistory
@@ -186,6 +186,8 @@ class NodeProblem(Struct, frozen=True):
     load, and with an injected disk delay."""
     db_limit: int | None = None
     """FULL: the limit of the database's size, in bytes."""
+    quota_use: QuotaUse | None = None
+    """FULL: the evidence, unless the node itself says that it refuses writes."""
     full_disk: DiskSpace | None = None
     """NO_SPACE, and an outage beside a full disk: that disk."""
     is_role_known: bool = True
@@ -587,8 +589,10 @@ def _troubles(state: RunState, node: NodeStatus) -> Iterator[NodeProblem]:
         slow_sync = None
     shortage = node_troubles.cpu_shortage(state, node, both_halves, slow_sync is not None)
     has_large_reads = node_troubles.serves_large_reads(both_halves)
-    if node_troubles.is_full(node, figures):
-        yield problem(ProblemKind.FULL, db_limit=node.db_limit)
+    refuses_writes = node_troubles.is_full(node, figures)
+    quota_use = None if refuses_writes else node_troubles.quota_use(state, node)
+    if refuses_writes or quota_use:
+        yield problem(ProblemKind.FULL, db_limit=node.db_limit, quota_use=quota_use)
     elif node.alarm:
         yield problem(ProblemKind.ALARM, reason=node.alarm)
     # The threads of a busy node queue behind each other, which makes its pings late too.

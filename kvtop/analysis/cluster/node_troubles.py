@@ -18,10 +18,12 @@ fastest ping of its group.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from enum import StrEnum
 from itertools import pairwise
 from statistics import median, median_high
+
+from msgspec import Struct
 
 from kvtop.analysis.cluster.node_figures import (
     MIN_SHARE_OF_LONG_WAITS,
@@ -79,6 +81,8 @@ MIN_BYTES_PER_READ = 50e3
 FULL_SHARE = 0.9
 """The share of its size limit from which a database may be full. A store refuses the write that
 would take it over the limit."""
+REACHED_SHARE = 0.99
+"""The share of its size limit from which a database has reached it, whatever else is known."""
 MIN_FREE_BYTES, MIN_FREE_SHARE = 1 << 20, 0.01
 """A disk with less than both has no space. Writes fail before the very last block is used."""
 MIN_USABLE_RESERVE_BYTES = 32 << 20
@@ -96,6 +100,14 @@ class CpuShortage(StrEnum):
     LATE_PINGS = "late pings"
     """Many pings are late. The kernel's evidence is missing, and packet loss would look the
     same."""
+
+
+class QuotaUse(Struct, frozen=True):
+    """How full a database is whose store reports neither an alarm nor refused writes."""
+
+    share: float
+    have_writes_stopped: bool
+    """Whether no node has counted a write, or else a commit, lately. False if that is unknown."""
 
 
 def slow_sync_seconds(cluster: ClusterHistory, node: NodeStatus) -> float | None:
@@ -239,3 +251,33 @@ def is_full(node: NodeStatus, figures: NodeFigures) -> bool:
     if node.db_size is None or not node.db_limit:
         return False
     return node.db_size >= FULL_SHARE * node.db_limit and bool(node.alarm or figures.refusal_rate)
+
+
+def quota_use(state: RunState, node: NodeStatus) -> QuotaUse | None:
+    """Return the evidence that a database is at its limit, for a store that does not say so.
+
+    Writes that succeed refute it. Commits do not, because a refusal can be an entry of the log.
+    """
+    if node.db_size is None or not node.db_limit or node.db_size < FULL_SHARE * node.db_limit:
+        return None
+    share = node.db_size / node.db_limit
+    if node.writes is None:
+        have_stopped = _stands_still(state, lambda status: status.commit)
+    elif not (have_stopped := _stands_still(state, lambda status: status.writes)):
+        return None
+    # A store that counts its refusals, and has none, is just idle.
+    may_refuse = have_stopped and node.refused_writes is None
+    return QuotaUse(share, have_stopped) if may_refuse or share >= REACHED_SHARE else None
+
+
+def _stands_still(state: RunState, total: Callable[[NodeStatus], int | None]) -> bool:
+    """Return whether a counter has been read for some seconds, and has risen on no node."""
+    start, is_measured = state.newest - RECENT_SECONDS, False
+    for readings in state.cluster.readings.values():
+        recent = [
+            status for status in readings if status.time >= start and total(status) is not None
+        ]
+        if len(set(map(total, recent))) > 1:
+            return False
+        is_measured |= bool(recent) and recent[-1].time - recent[0].time >= RECENT_SECONDS / 2
+    return is_measured

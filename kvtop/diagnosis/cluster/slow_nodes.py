@@ -81,6 +81,10 @@ class _SlowNodes(Measured):
     def trouble(self) -> ProblemKind:
         return self.node_problems[0].kind
 
+    @cached_property
+    def reports_no_refusal(self) -> bool:
+        return all(problem.quota_use for problem in self.node_problems)
+
     def headline(self, rule_text: str) -> str:
         return rule_text or words.headline(self.node_problems, self.health, self.cost)
 
@@ -141,6 +145,22 @@ def _full_database(nodes: _SlowNodes) -> str:
     return f"Writes are refused: the database is at its quota of {limit} on {names}"
 
 
+def _database_at_quota(nodes: _SlowNodes) -> str:
+    first = nodes.node_problems[0]
+    assert first.quota_use is not None
+    share, limit = percent_text(first.quota_use.share, 0), size_text(first.db_limit)
+    text = f"The database of {first.node} is at {share} of its quota of {limit}"
+    return f"{text}, and nothing is being written" if first.quota_use.have_writes_stopped else text
+
+
+def _database_at_quota_detail(nodes: _SlowNodes) -> str:
+    others = [problem.node for problem in nodes.node_problems[1:]]
+    return join_sentences(
+        f"It is at or near its quota on {listing(others)} too." if others else "",
+        "kvtop has not seen whether the store refuses writes.",
+    )
+
+
 def _unexplained(clients: _Clients) -> str:
     assert clients.cost is not None
     health = clients.cluster.health
@@ -171,6 +191,15 @@ def _what_is_unknown(clients: _Clients) -> str:
 
 
 _TROUBLES: tuple[Limit[_SlowNodes], ...] = (
+    Limit(
+        "database-full",
+        "The database is at or near its quota, and no write is seen to succeed.",
+        (one_of(_SlowNodes.trouble, ProblemKind.FULL), holds(_SlowNodes.reports_no_refusal)),
+        _database_at_quota,
+        "make room in the database, or raise its quota",
+        _database_at_quota_detail,
+        Kind.CLUSTER,
+    ),
     Limit(
         "database-full",
         "The database has reached its quota, so the store refuses writes.",
