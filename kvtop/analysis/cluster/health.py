@@ -425,14 +425,15 @@ def _find_unreplaced(cluster: ClusterHistory) -> tuple[str, ...]:
 def _find_unseen_leader(
     cluster: ClusterHistory, available: Iterable[NodeStatus], now: float
 ) -> str | None:
-    """Return the leader that followers name, if kvtop has no status of it."""
+    """Return the leader that followers name, if kvtop has no status or no role of it."""
     last_seen_at = cluster.leadership.last_seen_at
     if last_seen_at is not None and now - last_seen_at < STALE_LEADER_SECONDS:
         return None
     for node in available:
         named = cluster.nodes.get(node.leader or "")
         is_unseen = named is None or (named.state is NodeState.UNSEEN and not named.error)
-        if node.role is Role.FOLLOWER and node.leader and is_unseen:
+        lacks_role = named is not None and named.has_answered and named.role is Role.UNKNOWN
+        if node.role is Role.FOLLOWER and node.leader and (is_unseen or lacks_role):
             return node.leader
     return None
 

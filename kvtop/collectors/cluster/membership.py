@@ -28,10 +28,10 @@ from kvtop.collectors.cluster.local_ports import (
     name_in,
 )
 from kvtop.collectors.cluster.member import Member
-from kvtop.collectors.cluster.pages import Address
+from kvtop.collectors.cluster.pages import Address, NoRoleError
 from kvtop.linux.command_lines import read_command_lines
 from kvtop.linux.process_owner import FirstOwners, user_of
-from kvtop.linux.procfs import all_pids, read_stat
+from kvtop.linux.procfs import all_pids, process_exists, read_stat
 from kvtop.model.events import NodeState, Role
 from kvtop.util.http_client import Token
 
@@ -55,6 +55,8 @@ class Membership:
         self.members: dict[str, Member] = {}
         self.strangers: list[Member] = []
         """The selected processes and endpoints that belong to another cluster."""
+        self.without_role: dict[int, str] = {}
+        """The names, by PID, of the processes that were left out because they report no role."""
         self.certificates = certificates
         # The port's holder is checked instead: a certificate rarely names the loopback address.
         self._local_tls = certificates.context(checks_host_name=False) if certificates else None
@@ -276,6 +278,14 @@ class Membership:
         await asyncio.gather(
             *(_first_reading(candidate) for candidate in tried if candidate.can_be_read)
         )
+        self.without_role = {
+            pid: name
+            for pid, name in self.without_role.items()
+            if pid not in commands and process_exists(pid)
+        }
+        for member in tried:
+            if member.pid and isinstance(member.error, NoRoleError):
+                self.without_role[member.pid] = member.name or f"PID {member.pid}"
         return tried
 
     def _adopt(self, new: Member, is_selected: bool) -> bool:

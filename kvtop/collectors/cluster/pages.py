@@ -141,7 +141,10 @@ class PageReader:
             elif response.status < HTTPStatus.INTERNAL_SERVER_ERROR:
                 self._retry_at[name] = time.monotonic() + _SECONDS_UNTIL_RETRY
         figures = await asyncio.to_thread(self._select, bodies)
-        if self._role_pages and figures.role is None:
+        # A user's selector may miss one of the roles. A client or a proxy has no place in the log.
+        has_log = bool(figures.term or figures.commit)
+        is_member_anyway = has_log and not problem and not self._description.is_shipped
+        if self._role_pages and figures.role is None and not is_member_anyway:
             raise NoRoleError(f"{self.address}: {problem or self._missing_role()}")
         if scrape is not None:
             scrape.calls = figures.calls

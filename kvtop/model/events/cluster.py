@@ -126,7 +126,7 @@ class NodeStatus(Struct, frozen=True):
     @property
     def has_answered(self) -> bool:
         """Whether the node itself has reported this status."""
-        has_figures = self.role is not Role.UNKNOWN or self.term is not None
+        has_figures = self.role is not Role.UNKNOWN or self.term is not None or bool(self.commit)
         return self.state is NodeState.UP and has_figures
 
 

@@ -67,6 +67,7 @@ async def find_cluster(config: Config) -> ClusterCollector | None:
             raise UsageError(f"{error}.") from None
         _check_certificates(tried)
         _check_one_cluster(membership)
+        _check_some_role(membership)
         if _is_worth_watching(membership, config):
             await membership.follow_reports()
             await membership.search()
@@ -175,6 +176,16 @@ def _check_certificates(tried: Sequence[Member]) -> None:
     refusals = [member.error for member in tried if isinstance(member.error, TlsError)]
     if refusals and not any(member.figures for member in tried):
         raise UsageError(f"{refusals[0]}: give {FLAGS} as for the store's own client.")
+
+
+def _check_some_role(membership: Membership) -> None:
+    description = membership.description
+    readings = [member.figures for member in membership.members.values()]
+    has_none = all(figures is not None and figures.role is None for figures in readings)
+    if "role" in description.figures and readings and has_none:
+        raise UsageError(
+            f"no member has a role; check [pages] and role in {description.path.name}."
+        )
 
 
 def _check_one_cluster(membership: Membership) -> None:
