@@ -167,6 +167,8 @@ class NodeProblem(Struct, frozen=True):
     """Whether kvtop injected the problem. This is known for pauses, partitions and slow disks."""
     reason: str = ""
     """DOWN: how the process ended, if known. UNREACHABLE, FAILED, ALARM: the error."""
+    ended: Marker | None = None
+    """DOWN: the marker of the exit, which may have the node's last output."""
     pid: int | None = None
     """PAUSED, HUNG: the node's PID."""
     is_frozen: bool = False
@@ -471,7 +473,7 @@ def _classify_outage(state: RunState, node: NodeStatus) -> NodeProblem | None:
     name = node.name
     if node.state is NodeState.DOWN:
         ended = _latest_marker(state, name, (MarkerKind.KILL, MarkerKind.EXIT))
-        return NodeProblem(name, ProblemKind.DOWN, reason=ended.text if ended else "")
+        return NodeProblem(name, ProblemKind.DOWN, reason=ended.text if ended else "", ended=ended)
     injected_pause = node.state is NodeState.PAUSED
     if injected_pause or _process_status(state, node) == "stopped":
         return NodeProblem(name, ProblemKind.PAUSED, injected=injected_pause, pid=node.pid)

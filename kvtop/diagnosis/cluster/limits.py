@@ -41,6 +41,7 @@ from kvtop.analysis.functions.app_frames import AppFunction
 from kvtop.analysis.outline.tree import MIN_SHARE_OF_CAUSE
 from kvtop.analysis.requests.routes import Traffic
 from kvtop.analysis.run_metrics import ClientLoad
+from kvtop.diagnosis.cluster.last_output import with_last_output
 from kvtop.diagnosis.cluster.slow_nodes import SLOW_NODE_ROWS, slow_node_findings
 from kvtop.diagnosis.cluster.state import ClusterState
 from kvtop.diagnosis.cluster.store import SaturatedHost, StoreTimes
@@ -612,6 +613,7 @@ def cluster_findings(cluster: ClusterState, rule_log: RuleLog) -> list[Finding]:
     for name in health.restarted:
         findings += check_limits(_RESTARTS, _RestartedNode(health, name), rule_log)
     findings = _with_old_leader(findings, cluster)
+    findings = list(map(with_last_output, findings))
     is_cause_named = any(finding.function for finding in findings)
     load = _Load(cluster, None if is_cause_named else _cause_of_load(cluster))
     return findings + check_limits([_OVERLOADED], load, rule_log)

@@ -72,6 +72,10 @@ class Marker(Struct, frozen=True):
     unexpectedly. An `OOM_KILL` marker has neither this nor ``oom_kill``."""
     oom_kill: OomKill | None = None
     """What the kernel has logged, if the marker is for a process that the OOM killer ended."""
+    last_output: tuple[str, ...] = ()
+    """For the end of a node that kvtop has started: its last lines, with recent errors last."""
+    is_output_shared: bool = False
+    """Whether all nodes write to the same pipes, so that any of them may have printed a line."""
 
 
 class LogLine(Struct, frozen=True):

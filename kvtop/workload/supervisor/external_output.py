@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import time
+from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 
 from kvtop.util.user_regex import UserPattern
@@ -14,6 +15,22 @@ from kvtop.workload.supervisor.protocol import Event, Log, Output
 _ERROR_WORDS = re.compile(r"\b(error|fatal|panic|assert\w*|abort\w*|exception)\b", re.IGNORECASE)
 _MAX_ERROR_LINES_PER_SECOND = 5
 """Further error lines are dropped, so that a noisy store cannot flood the log pane."""
+_MAX_LAST_LINES, _MAX_LAST_ERRORS = 5, 3
+"""Enough for an assertion or an exception with some context, and few enough for the dashboard."""
+_MAX_ERROR_AGE_SECONDS = 5.0
+"""An older error gets no precedence at an exit. Dumping core can delay the exit by seconds."""
+
+
+class _Tail:
+    """The last lines of a child, each with its time.
+
+    Errors are kept apart. Where nodes share their pipes, the others would otherwise have displaced
+    the message of a crash before the exit is noticed.
+    """
+
+    def __init__(self) -> None:
+        self.lines = deque[tuple[float, str]](maxlen=_MAX_LAST_LINES)
+        self.errors = deque[tuple[float, str]](maxlen=_MAX_LAST_ERRORS)
 
 
 class ExternalOutput:
@@ -23,10 +40,19 @@ class ExternalOutput:
         self._patterns = list(map(UserPattern, patterns))
         self._emit = emit
         self._last_lines: dict[str, str] = {}
+        self._tails = defaultdict[str, _Tail](_Tail)
         self._recent_error_times: list[float] = []
 
     def started(self, name: str, kind: str) -> None:
-        """Do nothing."""
+        """Forget the output of an earlier child with this name."""
+        self._tails.pop(name, None)
+
+    def last_output(self, name: str, now: float) -> tuple[str, ...]:
+        """Return a child's last few lines, with its recent errors at the end."""
+        tail = self._tails[name]
+        errors = [(at, text) for at, text in tail.errors if now - at <= _MAX_ERROR_AGE_SECONDS]
+        others = [line for line in tail.lines if line not in errors]
+        return tuple(text for _, text in (*others, *errors))[-_MAX_LAST_LINES:]
 
     def ended(self, name: str) -> str:
         """Return the last line of a child that has exited, which may say why."""
@@ -37,18 +63,25 @@ class ExternalOutput:
 
     def output(self, name: str, line: bytes) -> None:
         """Handle a line from a child's standard output."""
+        self._handle(name, line, is_stderr=False)
+
+    def log(self, name: str, line: bytes) -> None:
+        """Handle a line from a child's standard error."""
+        self._handle(name, line, is_stderr=True)
+
+    def _handle(self, name: str, line: bytes, is_stderr: bool) -> None:
         now, text = time.monotonic(), decode_line(line)
+        has_error_word = _ERROR_WORDS.search(text) is not None
         if text:
             self._last_lines[name] = text
+            self._tails[name].lines.append((now, text))
+            if is_stderr or has_error_word:
+                self._tails[name].errors.append((now, text))
         is_client = name.startswith("client")
         if not is_client and any(pattern.search(text) for pattern in self._patterns):
             self._emit(Output(now, name, text))
-        elif _ERROR_WORDS.search(text):
+        elif has_error_word:
             self._emit_error_line(name or LAUNCHER, text, now)
-
-    def log(self, name: str, line: bytes) -> None:
-        """Handle a line from a child's standard error, in the same way."""
-        self.output(name, line)
 
     def _emit_error_line(self, source: str, text: str, now: float) -> None:
         self._recent_error_times = [at for at in self._recent_error_times if now - at < 1.0]

@@ -172,6 +172,10 @@ class Exited(_Event, frozen=True):
     signal: int | None = None
     reason: str = ""
     """Its last line of output, if it failed and no other event has that line."""
+    last_output: tuple[str, ...] = ()
+    """The last few lines of an external store's node, unless SIGKILL has ended it."""
+    is_output_shared: bool = False
+    """Whether those are from the pipes of a launcher, to which all of its nodes write."""
 
 
 class Paused(_Event, frozen=True):

@@ -11,13 +11,16 @@ import pytest
 
 from kvtop.cli.main import main
 from kvtop.config.settings import Config, UsageError
+from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.linux.procfs import process_exists
 from kvtop.model.events import PYTHON_SAMPLER, MarkerKind, NodeState, Role
+from kvtop.model.profile.scope import Scope
 from kvtop.session import make_session
 from kvtop.session.cluster.started import ClusterSession, stress_text
 from kvtop.session.cluster.supervisor import ChildStatus, SupervisorProcess
 from kvtop.workload.supervisor import children
 from kvtop.workload.supervisor.protocol import Kill, Pause, Restart, Resume
+from tests.collectors.cluster.stores import describe
 from tests.collectors.helpers import until
 from tests.environment import NOBODY, OTHER_USER, needs
 from tests.factories.session import config
@@ -138,3 +141,37 @@ def test_options_of_the_built_in_store_are_refused(store_file: Path) -> None:
 )
 def test_the_title_describes_the_stress_clients(config: Config, text: str) -> None:
     assert stress_text(config) == text
+
+
+CRASHING_NODE = r"""
+test $1 = 1 && echo 'node 1 当选 term 3'
+until test -e crash$1; do /bin/sleep 0.05; done
+printf 'bad index \033[2J password=hunter2 %0900d\n' 1 >&2
+for line in 1 2 3 4 5 6 7 8 9; do echo chatter $line; done
+exit 3
+"""
+
+
+@pytest.mark.live
+@pytest.mark.parametrize(
+    ("start", "source"), [("node.sh {n}", "node2 printed"), ("store.sh", "shared output")]
+)
+async def test_the_finding_about_a_crash_quotes_the_last_output(
+    store_file: Path, start: str, source: str
+) -> None:
+    store_file.with_name("node.sh").write_text(CRASHING_NODE)
+    store_file.with_name("store.sh").write_text(
+        "for n in 0 1 2; do /bin/sh node.sh $n & done; wait"
+    )
+    describe(store_file.parent, DESCRIPTION.replace("store.sh", start), start=True)
+    session = make_session(config("--cluster", str(store_file)))
+    async with started(session):
+        cluster = session.state.cluster
+        await until(lambda: cluster.leader == "node1" and len(cluster.nodes) == 3)
+        store_file.with_name("crash2").touch()
+        await until(lambda: cluster.nodes["node2"].state is NodeState.DOWN)
+        *chatter, error = Diagnoser(session.state).diagnosis(Scope(30)).shown[0].outline
+
+    assert [row.text for row in chatter] == [f'"chatter {line}"' for line in (6, 7, 8, 9)]
+    assert error.amount == source and error.text.startswith('"bad index')
+    assert "hunter2" not in error.text and error.text.isprintable() and len(error.text) < 400
