@@ -13,8 +13,10 @@ from kvtop.analysis.time_series import counter_rate
 from kvtop.app.screens.function import FunctionScreen
 from kvtop.diagnosis.model import Diagnosis, Finding, Kind, Severity
 from kvtop.model.events import (
+    CollectorStatus,
     CommandExit,
     CounterReading,
+    Health,
     Marker,
     MarkerKind,
     NodeState,
@@ -524,6 +526,27 @@ async def test_the_advice_to_restart_a_node_names_its_key(
         report(cluster, node, state=NodeState.DOWN, role=Role.UNKNOWN, pid=None)
 
         assert advice in await cluster.text()
+
+
+async def test_x_is_not_advised_if_it_would_restart_all_nodes(cluster: Run) -> None:
+    cluster.session.nodes_share_launcher = True
+    async with cluster.app.run_test(size=SIZE) as cluster.pilot:
+        await cluster.text()
+        report(cluster, "node1", state=NodeState.DOWN, role=Role.UNKNOWN, pid=None)
+        text = await cluster.text()
+
+    assert "x restart all nodes" in text and "press x" not in text
+
+
+async def test_x_is_not_advised_once_the_supervisor_has_ended(cluster: Run) -> None:
+    state = cluster.session.state
+    async with cluster.app.run_test(size=SIZE) as cluster.pilot:
+        await cluster.text()
+        state.apply(CollectorStatus(state.newest, "supervisor", Health.UNAVAILABLE, "It ended."))
+        report(cluster, "node1", state=NodeState.DOWN, role=Role.UNKNOWN, pid=None)
+        text = await cluster.text()
+
+    assert "restart node1" in text and "press x" not in text
 
 
 @pytest.mark.live
