@@ -49,6 +49,8 @@ class RoleTracker:
     def ended(self, name: str) -> None:
         """Forget a node that has exited."""
         self._nodes.pop(name, None)
+        if not self._nodes:
+            self._leader_term = 0  # A store that keeps no state counts from the start again.
 
     def figures(self, name: str) -> Figures:
         """Return what is known about a node."""

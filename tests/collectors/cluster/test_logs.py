@@ -153,3 +153,14 @@ async def test_collector_shows_a_hint_until_a_leader_is_found(
     assert hint in await next_reason(Health.DEGRADED)
     collector.read_output("node0", "a", lambda event: None)
     assert not await next_reason(Health.OK)
+
+
+def test_terms_may_begin_anew_once_all_nodes_have_ended(tmp_path: Path) -> None:
+    text = "programs = ['store']\n[log]\nfile = '{n}.log'\nleader = 'leads (?P<term>.)'"
+    tracker = RoleTracker(describe(tmp_path, text))
+    tracker.read("node0", "leads 5", ["node0"])
+    tracker.ended("node0")
+
+    tracker.read("node0", "leads 1", ["node0"])
+
+    assert tracker.leader == "node0"
