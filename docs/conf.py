@@ -13,7 +13,13 @@ html_theme_options = {"light_css_variables": {"code-font-size": "72%"}}  # Repor
 html_show_copyright = html_copy_source = False
 
 _NAVIGATION = {
-    "Start": ["docs/install", "docs/tutorial", "docs/perf-guide", "简体中文 <README.zh-CN>"],
+    "Start": [
+        "docs/install",
+        "docs/tutorial",
+        "docs/perf-guide",
+        "简体中文 <README.zh-CN>",
+        "docs/perf-guide.zh-CN",
+    ],
     "Find the cause": [
         "docs/profiling",
         "docs/requests",

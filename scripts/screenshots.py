@@ -71,6 +71,7 @@ PICTURES = {
         build="mkdir -p build && g++ -O2 -g -o build/access_log examples/access_log.cpp",
     ),
     "machine": Picture(Config(), case="machine-python-hog"),
+    "own-store": Picture(Config(), case="kvstorage"),
     "route": Picture(Config(), size=(120, 17), keys=("1", "enter"), case="redis-loop"),
     "tuning": Picture(Config(rate=100), keys=("T", "3"), seconds_after_keys=12.0),
 }

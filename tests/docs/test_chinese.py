@@ -28,8 +28,8 @@ def heading_levels(page: Path) -> list[int]:
     return [heading.level for heading in headings(page)]
 
 
-def test_the_readme_is_translated() -> None:
-    assert {english.name for english, _ in translations()} == {"README.md"}
+def test_the_readme_and_the_perf_guide_are_translated() -> None:
+    assert {english.name for english, _ in translations()} == {"README.md", "perf-guide.md"}
 
 
 @for_each_translation
