@@ -142,8 +142,10 @@ def _select_by_name(
         if hint := other_processes_hint():  # Only the host knows the other names.
             problem = f"no running program is called {shown}{hint}"
         raise UnclearService(word, problem, choices)
-    is_cluster = len(matches) > 1 and are_one_cluster([match.pids for match in matches.values()])
-    if is_cluster and (cluster := _select_all(word, finder, services, owners)):
+    # The store's client may be the same program.
+    servers = [match for match in matches.values() if any(map(finder.sockets_of, match.pids))]
+    is_cluster = len(servers) > 1 and are_one_cluster([server.pids for server in servers])
+    if is_cluster and (cluster := _select_all(word, finder, servers, owners)):
         return cluster
     several = f"running programs are called {shown}"
     if group.container and members and matches.keys().isdisjoint(members):

@@ -14,7 +14,7 @@ All functions here read /proc or the kernel's socket table, and block.
 from __future__ import annotations
 
 import os
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import suppress
 from io import FileIO
@@ -179,16 +179,21 @@ def _groups(keys: Mapping[int, Hashable]) -> Iterator[list[int]]:
 
 def _with_own_listener(stats: Sequence[ProcStat]) -> list[int]:
     """Return the processes that listen at an address which none of the others has."""
-    holders = defaultdict[tuple[str, str], set[int]](set)
+    addresses = defaultdict[int, set[tuple[str, str]]](set)
     for network, pids in _by_network(stat.pid for stat in stats).items():
         listeners = {listener.inode: listener.local for listener in tcp_listeners(pids[0])}
         for pid in pids if listeners else ():
-            for inode in socket_inodes(pid) & listeners.keys():
-                holders[network, listeners[inode]].add(pid)
-    # A launcher may keep the sockets that it has opened for its children.
-    parents = {stat.pid: stat.parent for stat in stats}
-    youngest = (pids - {parents[pid] for pid in pids} for pids in holders.values())
-    return sorted({pid for pids in youngest if len(pids) == 1 for pid in pids})
+            held = socket_inodes(pid) & listeners.keys()
+            addresses[pid] = {(network, listeners[inode]) for inode in held}
+    # A launcher may keep the sockets of all its children, whereas a worker has all of its master's.
+    launchers = {
+        stat.parent for stat in stats if set() < addresses[stat.pid] < addresses[stat.parent]
+    }
+    servers = addresses.keys() - launchers
+    holders = Counter(address for pid in servers for address in addresses[pid])
+    return sorted(
+        pid for pid in servers if any(holders[address] == 1 for address in addresses[pid])
+    )
 
 
 def _code_of(pid: int, invocation: Invocation, command: Sequence[str]) -> Hashable:

@@ -69,6 +69,15 @@ def test_connected_processes_get_members_and_links_but_no_leader(processes: Proc
     assert len(report["links"]) == 4
 
 
+@needs_bpf
+def test_a_member_that_serves_only_its_peers_is_not_idle(processes: Processes) -> None:
+    _, follower, _ = processes.cluster()
+
+    reports_until(
+        lambda reports: "come from peers" in str(reports[-1]["summary"]), *attach([follower])
+    )
+
+
 def test_a_member_that_stops_reading_hangs(processes: Processes) -> None:
     members = processes.cluster()
     members[2].tell("hang")

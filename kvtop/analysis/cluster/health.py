@@ -488,7 +488,7 @@ def _classify_outage(state: RunState, node: NodeStatus) -> NodeProblem | None:
     if node.state is NodeState.SILENT and _is_starved(state, node):
         return None
     # A stalled disk or a lack of CPU time says more than that the node hangs.
-    if hangs(state, name) and not any(_troubles(state, node)):
+    if node.pid and hangs(state, name) and not any(_troubles(state, node)):
         return NodeProblem(name, ProblemKind.HUNG, pid=node.pid)
     if node.error:
         kind = ProblemKind.FAILED if node.has_answered else ProblemKind.UNREACHABLE

@@ -104,22 +104,32 @@ def links_of(name: str, links: Sequence[LinkFigures]) -> NodeLinks:
 
 
 def hangs(state: RunState, name: str) -> bool:
-    """Return whether a node leaves its peers' data unread, and sends them nothing.
-
-    In a cluster that is silent altogether, such data may be a greeting that nobody needs.
-    """
+    """Return whether a node neither reads nor sends, although its peers' messages wait for it."""
     history, _ = _recent(state)
     newest = [link for links in history.values() for link in links[-MIN_READINGS:]]
-    reads = any(link.read_bytes for link in newest if link.receiver == name)
-    sends = any(link.segments for link in newest if link.sender == name)
-    unread = (
+    if not newest or _reads(name, newest) or _sends(name, newest):
+        return False
+    if state.served.items and any(
+        name in calls.overdue for calls in state.served.items[-1].peer_calls
+    ):
+        return True
+    has_unread = any(
         sum(link.unread_bytes > 0 for link in links[-MIN_READINGS:]) == MIN_READINGS
         for (_, receiver), links in history.items()
         if receiver == name
     )
-    if reads or sends or not any(unread):
-        return False
-    return any(link.delivered_bytes for reading in state.cluster.links for link in reading.links)
+    # The data may be a greeting in a silent cluster, or answers that the node has never read.
+    earlier = [link for reading in state.cluster.links for link in reading.links]
+    ignores_answers = _sends(name, earlier) and not _reads(name, earlier)
+    return has_unread and not ignores_answers and any(link.delivered_bytes for link in earlier)
+
+
+def _reads(name: str, links: Sequence[Link]) -> bool:
+    return any(link.read_bytes for link in links if link.receiver == name)
+
+
+def _sends(name: str, links: Sequence[Link]) -> bool:
+    return any(link.segments or link.delivered_bytes for link in links if link.sender == name)
 
 
 def troubled_links(

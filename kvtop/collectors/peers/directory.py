@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence, Set
 from typing import NamedTuple
 
 from msgspec import Struct
@@ -25,6 +25,7 @@ from kvtop.util.process_names import safe_name
 
 MAX_PROCESSES = 64
 """Of one group. The links grow with the square of their number."""
+_MEMBERS_OF_WHOLE_CLUSTER = 3
 
 Group = Mapping[int, str]
 """The processes that are peers as soon as they are connected: the name of each, by its PID."""
@@ -49,6 +50,7 @@ class End(NamedTuple):
     member: str
     peer: str
     connection: Connection
+    was_seen_before: bool
 
 
 class PeerDirectory(Struct, frozen=True):
@@ -103,11 +105,26 @@ def find_groups(search: Search) -> list[Group]:
     return [
         {
             pid: targets.get(pid) or default_label(safe_name(namesakes[pid].comm), pid)
-            for pid in pids
+            for pid in _without_clients(pids, targets.keys())
         }
         for pids in possible_peers(namesakes.values())
         if len(pids) <= MAX_PROCESSES and not targets.keys().isdisjoint(pids)
     ]
+
+
+def _without_clients(pids: Sequence[int], targets: Set[int]) -> Sequence[int]:
+    """Leave out a client that has an unused port, as for a debugger.
+
+    An idle leader can look the same, so this is done only if the user has selected a whole cluster.
+    """
+    if len(targets & set(pids)) < _MEMBERS_OF_WHOLE_CLUSTER:
+        return pids
+    clients = {
+        server.pid
+        for server in read_servers(set(pids) - targets)
+        if server.ports.isdisjoint(end.port for end in server.connections)
+    }
+    return [pid for pid in pids if pid not in clients]
 
 
 def read_directory(previous: PeerDirectory) -> PeerDirectory:
@@ -128,7 +145,7 @@ def read_directory(previous: PeerDirectory) -> PeerDirectory:
                 # A peer that has given up on a connection no longer holds its other end.
                 earlier = previous.ends[inode].peer if inode in previous.ends else ""
                 if peer := peer or remote.get(inode) or earlier:
-                    ends[inode] = End(group[server.pid], peer, connection)
+                    ends[inode] = End(group[server.pid], peer, connection, bool(earlier))
     probes = frozenset[int]().union(*(server.probes for server in servers.values()))
     return PeerDirectory(previous.groups, described, servers, ends, probes)
 

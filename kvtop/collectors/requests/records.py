@@ -123,7 +123,7 @@ class Exchange(NamedTuple):
     spans_pause: bool = False
     """Whether tracing has paused since it was read or sent."""
     peer: str = ""
-    """For a call to another member of the process's cluster: the name of that member."""
+    """The name of the process's peer that is at the other end, if that is known."""
 
     @property
     def seconds(self) -> float:

@@ -12,8 +12,10 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
-from itertools import accumulate
-from statistics import fmean
+from itertools import accumulate, pairwise
+from statistics import fmean, median
+
+from msgspec.structs import replace
 
 from kvtop.collectors.bpf.pacing import is_front_request
 from kvtop.collectors.requests.records import Exchange
@@ -24,7 +26,11 @@ _CHANCE_OF_LATE = 1 / 3
 _MIN_SHARE_OF_TYPICAL = 1 / 3
 """A request that is shorter than this, such as a local read among writes, is of another kind."""
 _SECONDS_OF_BATCH = 0.005
-"""Replies that leave this close together are one observation."""
+"""Replies or calls that leave this close together are one observation."""
+_MAX_JITTER = 0.25
+"""Of its period. Even on a busy host, most ticks of a timer are this punctual."""
+_OVERDUE_SECONDS = 2.0
+"""Longer than the usual timeouts of an election."""
 _EVEN_SHARES = [step * 0.6180339887 % 1 for step in range(200)]
 """Steps of the golden ratio fall evenly into a rhythm of any period."""
 
@@ -33,7 +39,7 @@ def measure_peer_calls(exchanges: Sequence[Exchange]) -> Iterator[PeerCalls]:
     """Describe each target that has called several peers in an interval."""
     calls_by_pid = defaultdict[int, list[Exchange]](list)
     for call in exchanges:
-        if call.peer and not call.hop:
+        if call.is_call and call.peer and not call.hop:
             calls_by_pid[call.pid].append(call)
     for pid, calls in calls_by_pid.items():
         addresses = _main_addresses(calls)
@@ -41,15 +47,44 @@ def measure_peer_calls(exchanges: Sequence[Exchange]) -> Iterator[PeerCalls]:
             continue
         answered = [call for call in calls if call.endpoint in addresses and not call.is_unanswered]
         requests = [
-            request
-            for request in exchanges
-            if request.pid == pid and is_front_request(request) and not request.is_unanswered
+            request for request in filter(is_front_request, exchanges) if request.pid == pid
         ]
-        count = sum(call.weight for call in answered)
+        overdue = {call.peer for call in calls if _is_overdue(call)}
+        measured = PeerCalls(
+            pid,
+            addresses,
+            count=sum(call.weight for call in answered),
+            overdue=tuple(sorted(overdue)) if any(map(_is_overdue, requests)) else (),
+        )
         # A call that the sampling has left out would look like a pause.
-        is_complete = len(answered) > len(addresses) and count == len(answered)
-        misses = _misses(requests, _Answers(answered)) if is_complete else ()
-        yield PeerCalls(pid, addresses, count, *misses)
+        if len(addresses) < len(answered) == measured.count:
+            replies = [request for request in requests if not request.is_unanswered]
+            without_call, out_of_step = _misses(replies, _Answers(answered))
+            are_regular = [
+                is_regular for address in addresses for is_regular in _gaps(answered, address)
+            ]
+            measured = replace(
+                measured,
+                without_call=without_call,
+                out_of_step=out_of_step,
+                gaps=len(are_regular),
+                regular_gaps=sum(are_regular),
+            )
+        yield measured
+
+
+def _is_overdue(exchange: Exchange) -> bool:
+    return exchange.is_unanswered and exchange.seconds >= _OVERDUE_SECONDS
+
+
+def _gaps(calls: Sequence[Exchange], address: str) -> list[bool]:
+    """Return for each gap between the calls to a peer whether it has about the typical length."""
+    sent = sorted(call.began for call in calls if call.endpoint == address)
+    gaps = [later - earlier for earlier, later in pairwise(sent)]
+    # One tick of a timer may send several calls.
+    gaps = [gap for gap in gaps if gap >= _SECONDS_OF_BATCH]
+    typical = median(gaps) if gaps else 0.0
+    return [abs(gap - typical) <= _MAX_JITTER * typical for gap in gaps]
 
 
 def _main_addresses(calls: Sequence[Exchange]) -> tuple[str, ...]:

@@ -7,6 +7,7 @@ request is dropped.
 from __future__ import annotations
 
 import re
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 
 from kvtop.collectors.bpf.pacing import is_front_request
@@ -16,6 +17,8 @@ from kvtop.model.events import PORT_PREFIX, UNIX_SOCKET
 from kvtop.util.bounded_dict import BoundedDict
 
 _MAX_REMEMBERED = 10_000
+_MIN_SHARE_OF_CALLS = 0.6
+"""Two samples of the same messages, one from each end, differ by less."""
 _MONITORED_PAGES = re.compile(r"(GET|HEAD) /(metrics|healthz?|readyz?|livez?|status|version|ping)")
 """By convention, these tell about a server, and none of them reads or writes its data."""
 
@@ -37,6 +40,8 @@ class Senders:
             return list(exchanges)
         self._note_peers(exchanges, directory)
         named = [self._with_peer(exchange, directory) for exchange in exchanges]
+        if any(exchange.weight > 1 for exchange in exchanges):
+            named = _with_unpaired_peers(named, directory)
         wanted = [exchange for exchange in named if not self._asks_for_status(exchange, directory)]
         return self._without_monitors_port(wanted, directory)
 
@@ -69,11 +74,10 @@ class Senders:
         peer = self._peers_by_socket.get(exchange.connection)
         if peer is None:
             return exchange
-        if not exchange.is_call:
-            return exchange._replace(hop=max(1, exchange.hop))
         # A member may call itself, as etcd's HTTP gateway does.
         is_own = peer == directory.group_of(exchange.pid).get(exchange.pid)
-        return exchange if is_own else exchange._replace(peer=peer)
+        hop = exchange.hop if exchange.is_call else max(1, exchange.hop)
+        return exchange._replace(hop=hop, peer="" if is_own else peer)
 
     def _asks_for_status(self, exchange: Exchange, directory: PeerDirectory) -> bool:
         described = directory.described
@@ -103,3 +107,33 @@ class Senders:
         if self._has_clients_at_status_port or not self._has_clients_elsewhere:
             return exchanges
         return [exchange for exchange in exchanges if not is_at_status_port(exchange)]
+
+
+def _with_unpaired_peers(exchanges: list[Exchange], directory: PeerDirectory) -> list[Exchange]:
+    """Give the peers a member's route if their calls on brief connections add up to it.
+
+    At high rates, each end of a message is sampled on its own, so few are seen at both.
+    """
+    lasting = {end.inode for server in directory.servers.values() for end in server.connections}
+
+    def route_of(exchange: Exchange) -> tuple[str, str, str] | None:
+        """Return the member that serves it, the port and the name."""
+        if exchange.connection in lasting:
+            return None
+        if exchange.is_call:
+            port = f"{PORT_PREFIX}{exchange.endpoint.rpartition(':')[2]}"
+            return (exchange.peer, port, exchange.label.name) if exchange.peer else None
+        member = directory.group_of(exchange.pid).get(exchange.pid)
+        return (member, exchange.endpoint, exchange.label.name) if member else None
+
+    called, served = defaultdict[object, float](float), defaultdict[object, float](float)
+    for exchange in exchanges:
+        if route := route_of(exchange):
+            (called if exchange.is_call else served)[route] += exchange.weight
+    of_peers = {route for route in called if called[route] >= _MIN_SHARE_OF_CALLS * served[route]}
+    return [
+        exchange._replace(hop=1)
+        if is_front_request(exchange) and route_of(exchange) in of_peers
+        else exchange
+        for exchange in exchanges
+    ]

@@ -98,6 +98,10 @@ class _Cluster(Measured):
         return self.health.leader is not None
 
     @cached_property
+    def has_roles(self) -> bool:
+        return self.health.has_roles
+
+    @cached_property
     def has_nodes_that_are_known_to_be_out(self) -> bool:
         return any(problem.kind is not ProblemKind.UNREACHABLE for problem in self.health.problems)
 
@@ -537,6 +541,13 @@ _RESTARTS: tuple[Limit[_RestartedNode], ...] = (
         (_HAS_LEADER,),
         _restart,
         detail=lambda node: words.availability(node.health),
+        kind=Kind.CLUSTER,
+    ),
+    Limit(
+        "node-restarted",
+        "A node has just been restarted, or a new process has taken its address.",
+        (lacks(_Cluster.has_roles),),
+        lambda node: f"A node has exited, and was restarted as {node.label}",
         kind=Kind.CLUSTER,
     ),
 )

@@ -8,9 +8,10 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from kvtop.analysis.requests.attribution import Attributor
+from kvtop.analysis.requests.replication import AwaitedPeers
 from kvtop.analysis.requests.stages import Phase
-from kvtop.model.events import KernelState, ObservedExchange, Precision, ThreadInterval
-from tests.factories.observed import PID, InState, Part, WaitingFor, observed
+from kvtop.model.events import Hop, KernelState, ObservedExchange, Precision, ThreadInterval
+from tests.factories.observed import PID, Calling, InState, Part, WaitingFor, observed
 
 SENDER, BYSTANDER = 20, 21
 POLLED = WaitingFor("applier", InState(KernelState.SLEEP, 0.024))
@@ -22,6 +23,8 @@ def phases(
     part: Part = POLLED,
     peers: str = "ab",
     meanwhile: KernelState = KernelState.EVENTS,
+    since: float = 0.0,
+    has_timer: bool = True,
 ) -> dict[Phase, int]:
     """``meanwhile`` is the state of an unrelated thread until the heartbeat."""
     report = observed("SET", [part], 0.0)
@@ -41,11 +44,11 @@ def phases(
         )
         for number, (peer, began, ended) in enumerate(calls, 10)
     ]
-    other = ThreadInterval(PID, BYSTANDER, 0.0, 0.018, 0.018, meanwhile, Precision.TRACED)
+    other = ThreadInterval(PID, BYSTANDER, since, 0.018, 0.018 - since, meanwhile, Precision.TRACED)
     report = replace(
         report, exchanges=(*report.exchanges, *exchanges), intervals=(*report.intervals, other)
     )
-    [request] = Attributor(report, peers={PID: tuple(peers)}).requests()
+    [request] = Attributor(report, peers={PID: AwaitedPeers(tuple(peers), has_timer)}).requests()
     sums = Counter[Phase]()
     for stage in request.stages:
         sums[stage.phase] += round(1e3 * stage.seconds)
@@ -84,3 +87,15 @@ def test_the_requests_own_computing_stays_what_it_is() -> None:
 
 def test_the_requests_own_sleep_stays_what_it_is() -> None:
     assert phases(part=InState(KernelState.SLEEP, 0.024)) == {Phase.WORKING: 24}
+
+
+def test_work_that_another_thread_begins_is_no_wait_for_the_heartbeat() -> None:
+    assert phases(meanwhile=KernelState.RUNNING, since=0.001)[Phase.HEARTBEAT] == 1
+
+
+def test_calls_that_leave_irregularly_are_no_heartbeats() -> None:
+    assert Phase.HEARTBEAT not in phases(has_timer=False)
+
+
+def test_a_request_that_is_passed_on_to_one_peer_is_not_replicated() -> None:
+    assert phases((), Calling(Hop("a", 0), seconds=0.024)) == {Phase.CALLING: 24}

@@ -17,7 +17,7 @@ from kvtop.collectors.peers.directory import (
 )
 from kvtop.collectors.peers.members import ConnectedMembers
 from kvtop.linux.process_owner import FirstOwners
-from kvtop.model.events import NodeState
+from kvtop.model.events import NodeState, NodeStatus
 from kvtop.targets.lookup import UnclearService, find_services
 from tests.collectors.peers.processes import Member, Processes
 
@@ -36,7 +36,7 @@ def labels(*targets: Member) -> dict[int, str]:
 
 def directory_of(*targets: Member, described: Described | None = None) -> PeerDirectory:
     groups = find_groups(Search(labels(*targets), described))
-    return read_directory(PeerDirectory(groups, described))
+    return read_directory(read_directory(PeerDirectory(groups, described)))
 
 
 def pairs_of(*targets: Member) -> set[str]:
@@ -123,14 +123,23 @@ def test_a_successor_at_the_same_address_replaces_a_member(processes: Processes)
     successor = processes.start(dead.port)
     successor.call(cluster[0])
 
-    statuses = list(members.update(directory_of(*cluster), labels(*cluster), 2.0))
+    events = members.update(directory_of(*cluster), labels(*cluster), 2.0)
+    statuses = [event for event in events if isinstance(event, NodeStatus)]
 
     assert (statuses[0].name, statuses[0].state) == ("n2", NodeState.REMOVED)
     assert {status.pid for status in statuses[1:]} == {*labels(*cluster), successor.pid}
 
 
-def test_a_name_stands_for_all_members(processes: Processes) -> None:
+def test_an_unused_port_does_not_make_a_client_a_peer(processes: Processes) -> None:
     members = processes.cluster()
+    processes.start().call(members[0])
+
+    assert pairs_of(*members) == {"n0 n1", "n0 n2"}
+
+
+def test_a_name_stands_for_all_members_and_not_their_client(processes: Processes) -> None:
+    members = processes.cluster()
+    processes.start("none").call(members[0])
 
     assert set(find_services([processes.script.name], FirstOwners()).pids) == set(labels(*members))
 

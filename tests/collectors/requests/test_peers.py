@@ -101,3 +101,36 @@ def test_requests_into_which_heartbeats_merely_fall_are_not_in_step(seconds: flo
     starts = [generator.uniform(0, 4.8) for _ in range(150)]
 
     assert not is_in_step((start, start + seconds) for start in starts)
+
+
+@pytest.mark.parametrize(("calls", "expected"), [(10, []), (2, ["POST /append"])])
+def test_sampled_brief_connections_are_told_by_their_sums(calls: int, expected: list[str]) -> None:
+    call = exchange("POST /append", is_call=True, pid=2, endpoint="127.0.0.1:1", weight=calls)
+
+    assert counted(call, exchange("POST /append", connection=2, weight=10)) == expected
+
+
+def test_calls_between_the_heartbeats_make_the_gaps_irregular() -> None:
+    times = [*(0.05 * beat for beat in range(20)), *(0.031 * write for write in range(32))]
+    [measured] = measure_peer_calls(
+        [
+            exchange("", sent, sent + 0.001, is_call=True, peer=peer, endpoint=peer)
+            for sent in times
+            for peer in "ab"
+        ]
+    )
+
+    assert measured.regular_gaps < measured.gaps / 2
+
+
+@pytest.mark.parametrize(("client_seconds", "expected"), [(3.0, ("a", "b")), (0.1, ())])
+def test_peers_are_overdue_only_while_a_client_waits(
+    client_seconds: float, expected: tuple[str, ...]
+) -> None:
+    calls = [
+        exchange(ended=3.0, is_call=True, peer=peer, endpoint=peer, is_unanswered=True)
+        for peer in "ab"
+    ]
+    [measured] = measure_peer_calls([*calls, exchange(ended=client_seconds, is_unanswered=True)])
+
+    assert measured.overdue == expected

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from kvtop.analysis.cluster.health import assess_cluster
 from kvtop.analysis.cluster.links import link_figures
-from kvtop.model.events import Link, NodeState
+from kvtop.model.events import Link, NodeState, PeerCalls, ServedRequests
 from tests.factories.watched_cluster import Watched
 
 HEALTHY = Link("n1", "n0", delivered_bytes=9000, read_bytes=9000, segments=100)
@@ -75,3 +75,18 @@ def test_what_only_another_host_knows_is_unknown_and_not_zero() -> None:
 
     assert (link.byte_rate, link.unread_bytes) == (9000, 0)
     assert (link.unsent_bytes, link.resent_share) == (None, None)
+
+
+def test_a_member_that_ignores_answers_does_not_hang_when_the_load_stops() -> None:
+    cluster = cluster_with(UNREAD, replace(HEALTHY, sender="n0", receiver="n1"))
+    cluster.links = (Link("n1", "n0", unread_bytes=50_000),)
+
+    assert cluster.headline_after(5).startswith("Healthy")
+
+
+def test_a_member_that_has_read_a_call_and_stays_silent_hangs() -> None:
+    cluster = cluster_with(Link("n1", "n0"))
+    calls = PeerCalls(1, ("a", "b"), 0, overdue=("n0",))
+    cluster.state.apply(ServedRequests(cluster.now, 1.0, 1.0, (), peer_calls=(calls,)))
+
+    assert cluster.shown[0].headline.startswith("Follower n0 hangs")

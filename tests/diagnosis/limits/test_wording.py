@@ -44,6 +44,7 @@ from kvtop.diagnosis.searches.hangs import Stuck, Waiters
 from kvtop.diagnosis.searches.processes import latest_crash, stopped_process
 from kvtop.diagnosis.waiters import GONE, Wait
 from kvtop.model.events import (
+    DiskSpace,
     Link,
     Marker,
     MarkerKind,
@@ -162,6 +163,7 @@ def of_cluster() -> Iterator[Finding | None]:
     details: dict[ProblemKind, dict[str, Any]] = {
         ProblemKind.PAUSED: {"pid": 42},
         ProblemKind.HUNG: {"pid": 42},
+        ProblemKind.NO_SPACE: {"full_disk": DiskSpace("/data", 10**9, available_bytes=0)},
         ProblemKind.ALARM: {"reason": "alarm:CORRUPT"},
         ProblemKind.SLOW_DISK: {"fdatasync_seconds": 0.05},
         ProblemKind.LAGGING: {"lag": Lag(1300, 12.0, LagTrend.STUCK)},
