@@ -145,18 +145,25 @@ class MachineMonitor:
 
     def _read_new_segments(self, pid: int) -> _TcpSegments:
         """Return the segments since the previous reading; zeros if ``pid`` changed or exited."""
-        # The file has one line "Tcp: NAME NAME ..." followed by one line "Tcp: VALUE VALUE ...".
-        tcp_lines = proc_bytes(f"{live_task(pid)}/net/snmp").partition(b"\nTcp: ")[2]
-        names, _, values = tcp_lines.partition(b"Tcp: ")
-        counters = dict(zip(names.split(), map(int, values.split()), strict=False))
-        current = _TcpSegments(counters.get(b"RetransSegs", 0), counters.get(b"OutSegs", 0))
+        counters = _network_counters(pid, "snmp", b"Tcp")
+        # A receiver that is short of CPU acknowledges late, and then reports the copy (RFC 2883).
+        needless = _network_counters(pid, "netstat", b"TcpExt").get(b"TCPDSACKRecvSegs", 0)
+        retransmitted = counters.get(b"RetransSegs", 0) - needless
+        current = _TcpSegments(retransmitted, counters.get(b"OutSegs", 0))
         previous, self._segments = self._segments, current
         previous_pid, self._network_pid = self._network_pid, pid
         if not counters or pid != previous_pid:
             return _TcpSegments()
         return _TcpSegments(
-            current.retransmitted - previous.retransmitted, current.sent - previous.sent
+            max(0, current.retransmitted - previous.retransmitted), current.sent - previous.sent
         )
+
+
+def _network_counters(pid: int, file: str, protocol: bytes) -> dict[bytes, int]:
+    """Read a line such as "Tcp: NAME NAME ..." and the next one, "Tcp: VALUE VALUE ..."."""
+    lines = proc_bytes(f"{live_task(pid)}/net/{file}").splitlines()
+    rows = [line.split()[1:] for line in lines if line.startswith(protocol + b":")]
+    return dict(zip(rows[0], map(int, rows[1]), strict=False)) if len(rows) > 1 else {}
 
 
 def _read_cpu_ticks() -> _CpuTicks:

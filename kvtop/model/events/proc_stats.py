@@ -276,8 +276,8 @@ class MachineActivity(Struct, frozen=True):
     swap_in_rate: float = 0.0
     """Pages per second read back from swap."""
     retransmit_rate: float = 0.0
-    """TCP segments per second retransmitted in the first target's network namespace. The machine
-    collector leaves this and ``segment_rate`` at 0."""
+    """TCP segments per second retransmitted in the first target's network namespace, without those
+    that had arrived after all. The machine collector leaves this and ``segment_rate`` at 0."""
     segment_rate: float = 0.0
     """TCP segments per second sent for the first time."""
     system_cores: float = 0.0

@@ -68,7 +68,7 @@ def test_a_stale_scan_is_not_compared_with(busy_pid: int) -> None:
     assert finder.find(200.0, all_except(busy_pid)) == TopProgram()
 
 
-def write_proc_files(proc: Path, step: int) -> None:
+def write_proc_files(proc: Path, step: int, needless: int = 0) -> None:
     """Write the counters of a machine with CPU steal, swapping and TCP retransmits."""
     (proc / "swaps").write_text("Filename Type\n/dev/sda2 partition\n")
     (proc / "stat").write_text(f"cpu  {50 * step} 0 0 {20 * step} 0 0 0 {30 * step} 0 0\n")
@@ -76,17 +76,18 @@ def write_proc_files(proc: Path, step: int) -> None:
     snmp = proc / str(NETWORK_PID) / "net" / "snmp"
     snmp.parent.mkdir(parents=True, exist_ok=True)
     snmp.write_text(f"Ip: 1\nTcp: OutSegs RetransSegs\nTcp: {50 * step} {3 * step}\nUdp: 1\n")
+    snmp.with_name("netstat").write_text(f"TcpExt: TCPDSACKRecvSegs\nTcpExt: {needless * step}\n")
 
 
-def second_interval(proc: Path, process_exits: bool = False) -> MachineActivity:
+def second_interval(proc: Path, process_exits: bool = False, needless: int = 0) -> MachineActivity:
     """Return the activity in the second interval of two seconds on a fake /proc."""
 
     def measure() -> MachineActivity | None:
-        write_proc_files(proc, step=1)
+        write_proc_files(proc, 1, needless)
         monitor = MachineMonitor()
-        write_proc_files(proc, step=2)
+        write_proc_files(proc, 2, needless)
         monitor.read(2.0, 2.0, frozenset(), NETWORK_PID)
-        write_proc_files(proc, step=3)
+        write_proc_files(proc, 3, needless)
         if process_exits:
             (proc / str(NETWORK_PID) / "net" / "snmp").unlink()
         return monitor.read(4.0, 2.0, frozenset(), NETWORK_PID)
@@ -103,6 +104,10 @@ def test_steal_swapping_and_retransmits_are_reported_as_rates(tmp_path: Path) ->
     assert activity.steal_cores / activity.cpus == pytest.approx(0.3)
     assert activity.swap_in_rate == 500
     assert (activity.segment_rate, activity.retransmit_rate) == (25, 1.5)
+
+
+def test_a_segment_that_had_arrived_after_all_is_no_loss(tmp_path: Path) -> None:
+    assert second_interval(tmp_path, needless=2).retransmit_rate == 0.5
 
 
 def test_tcp_rates_are_zero_once_the_process_has_exited(tmp_path: Path) -> None:
