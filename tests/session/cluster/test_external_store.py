@@ -170,8 +170,10 @@ async def test_the_finding_about_a_crash_quotes_the_last_output(
         await until(lambda: cluster.leader == "node1" and len(cluster.nodes) == 3)
         store_file.with_name("crash2").touch()
         await until(lambda: cluster.nodes["node2"].state is NodeState.DOWN)
-        *chatter, error = Diagnoser(session.state).diagnosis(Scope(30)).shown[0].outline
+        finding = Diagnoser(session.state).diagnosis(Scope(30)).shown[0]
 
+    *chatter, error = finding.outline
+    assert "chatter" not in finding.headline and "bad index" not in finding.headline
     assert [row.text for row in chatter] == [f'"chatter {line}"' for line in (6, 7, 8, 9)]
     assert error.amount == source and error.text.startswith('"bad index')
     assert "hunter2" not in error.text and error.text.isprintable() and len(error.text) < 400

@@ -53,3 +53,13 @@ def test_an_overlong_line_is_dropped_completely() -> None:
     os.close(source)
     os.close(sink)
     assert lines == [b"next"]
+
+
+def test_a_last_line_needs_no_line_break() -> None:
+    source, sink = os.pipe()
+    lines: list[bytes] = []
+    os.write(sink, b"applied\nFATAL")
+    os.close(sink)
+    LineReader(source, lines.append).drain()
+    os.close(source)
+    assert lines == [b"applied", b"FATAL"]
