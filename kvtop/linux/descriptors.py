@@ -9,6 +9,8 @@ from pathlib import Path
 
 from kvtop.linux.credentials import check_libc_result
 
+PERF_EVENT = "anon_inode:[perf_event]"
+"""The text of the link to a perf event."""
 _PIDFD_OPEN, _PIDFD_GETFD = 434, 438  # on every architecture
 _libc = ctypes.CDLL(None, use_errno=True)
 

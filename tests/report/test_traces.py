@@ -54,7 +54,7 @@ def rows(table: Table) -> list[list[str]]:
 def test_the_fullest_reading_is_shown_with_its_coverage(report: Report, name: str) -> None:
     description, _ = section(report, name)
     assert description == (
-        "Covers the 10 s up to +0:20 (traced for 25% of that time), at 1,234 events/s; "
+        "Covers the 10 s up to +0:20 (estimated from 25% of that time), at 1,234 events/s; "
         "12 events lost."
     )
 

@@ -24,6 +24,7 @@ from kvtop.widgets.keys import Key
 from kvtop.widgets.toolkit.table import Cell, ColumnLayout, LiveTable, Row, value_cell, widened
 
 _WINDOW_SECONDS = 10.0  # as in the views that have a collector
+_EXTRAPOLATED = "rate", "size", "total"
 _FULL_COVERAGE = 0.995  # would be shown as 100%
 _FORMAT_BY_UNIT: dict[str, Callable[[float | None], str]] = {
     "count": count,
@@ -80,9 +81,11 @@ class TraceTable(LiveTable[TraceLine]):
     def update_border(self) -> None:
         parts, coverage = [], self._coverage
         if coverage is not None:
-            parts.append(f"{span_text(round(coverage.seconds, 1))} recorded")
+            seconds = span_text(round(coverage.seconds, 1))
             if coverage.share < _FULL_COVERAGE:
-                parts.append(f"{percent_text(coverage.share, 0)} of the time")
+                parts.append(f"estimated from {percent_text(coverage.share, 0)} of {seconds}")
+            else:
+                parts.append(f"{seconds} recorded")
             if coverage.lost:
                 parts.append(f"LOST {coverage.lost:,}")
         self.set_subtitle(*parts, self.columns_spec.note)
@@ -121,6 +124,8 @@ class TraceTable(LiveTable[TraceLine]):
         assert self._coverage is not None
         unit, value = METRICS[key]
         cell = value_cell(_FORMAT_BY_UNIT[unit], value(line, self._coverage))
+        if key in _EXTRAPOLATED and cell.value and self._coverage.share < _FULL_COVERAGE:
+            return replace(cell, text=f"~{cell.text}")
         if key == "failed":
             texts = (f"{name} {count(times)}" for name, times in line.errors.most_common(1))
             return replace(cell, text=next(texts, ""))

@@ -16,7 +16,7 @@ from kvtop.collectors.bpf.program import (
     read_object,
     why_unavailable,
 )
-from kvtop.linux.descriptors import DescriptorsOf
+from kvtop.linux.descriptors import PERF_EVENT, DescriptorsOf
 from kvtop.linux.libbpf import BpfObject
 from kvtop.linux.procfs import start_of_stack
 
@@ -31,7 +31,6 @@ _STACK_HEADER = struct.Struct("=x?2xIQ")
 _PROCESS = struct.Struct("=29Q")
 _U32, _U64 = struct.Struct("=I"), struct.Struct("=Q")
 _PERF_EVENT_IOC_SET_BPF = 0x40042408
-_PERF_EVENT = "anon_inode:[perf_event]"
 _RING_BYTES_PER_CPU = 256 << 10
 """Two seconds of stacks that are 150 frames deep."""
 _MIN_RING_BYTES = 2 << 20
@@ -86,7 +85,7 @@ class PythonProgram:
         """
         program = self._object.program_fd(_PROGRAM)
         with closing(DescriptorsOf(perf_pid)) as descriptors:
-            for number in descriptors.linked_to(_PERF_EVENT):
+            for number in descriptors.linked_to(PERF_EVENT):
                 event = descriptors.borrow(number)
                 with suppress(OSError):
                     fcntl.ioctl(event, _PERF_EVENT_IOC_SET_BPF, program)

@@ -119,7 +119,6 @@ class _Recording(Stream):
         self.timer = DutyCycleControl(
             self._waits,
             _MAX_DWARF_STACKS if call_graph.startswith("dwarf") else _MAX_FP_STACKS,
-            shortest=0.05,
             begin=("enable",),
             on=tuple(f"enable {event}" for event in begins),
             off=tuple(f"disable {event}" for event in begins),

@@ -92,7 +92,7 @@ async def check_support() -> str:
 
 def explain_list(code: int, output: str) -> str:
     """Turn the result of ``perf mem record -e list`` into an error message, or "" if it works."""
-    if re.search(r"not supported", output):
+    if re.search(r"not supported|no PMU supports", output):
         return (
             "This machine cannot sample memory accesses: perf mem needs a CPU with PEBS, IBS or "
             "SPE, which virtual machines usually hide."

@@ -36,16 +36,16 @@ class TraceCoverage(Struct, frozen=True):
     time: float
     """When the reading was made, or the end of its time range, on the monotonic clock."""
     seconds: float
-    """The traced time that the rows summarize."""
+    """The time that the rows summarize."""
     share: float
-    """The traced share of wall time, 0..1."""
+    """The part of it that was traced, 0..1. Below 1, the rows' counts and totals are estimates."""
     event_rate: float
     """Events per traced second. A collector measures this only since its previous reading."""
     lost: int
     """Events that the kernel has dropped since the trace started."""
 
     def per_second(self, value: float) -> float | None:
-        """Convert a total to a rate per traced second. Return None if nothing was traced."""
+        """Convert a total to a rate per second. Return None if nothing was traced."""
         return value / self.seconds if self.seconds > 0 else None
 
 

@@ -67,7 +67,7 @@ def _describe_coverage(coverage: TraceCoverage, start: float) -> str:
         f"Covers the {span_text(round(coverage.seconds, 1))} up to {moment(coverage.time - start)}"
     )
     if coverage.share < _FULL_COVERAGE:
-        text += f" (traced for {percent_text(coverage.share, 0)} of that time)"
+        text += f" (estimated from {percent_text(coverage.share, 0)} of that time)"
     text += f", at {number(coverage.event_rate)} events/s"
     if coverage.lost:
         text += f"; {plural(coverage.lost, 'event')} lost"

@@ -12,11 +12,20 @@ def test_only_the_slices_in_the_window_count() -> None:
     rolling: RollingTotals[str] = RollingTotals()
     for second in range(WINDOW_SECONDS + 3):
         rolling.totals_for("a").add(second)
-        rolling.end_slice(0.5, 1.0)
+        rolling.end_slice(1.0, 1.0)
     totals = rolling.sums()["a"]
     assert (totals.count, totals.longest) == (WINDOW_SECONDS, WINDOW_SECONDS + 2)
-    assert rolling.recorded == 0.5 * WINDOW_SECONDS and rolling.share == 0.5
+    assert rolling.seconds == WINDOW_SECONDS
     assert RollingTotals().share == 1.0 and not rolling
+
+
+def test_a_partly_recorded_slice_weighs_as_much_as_a_whole_one() -> None:
+    rolling: RollingTotals[str] = RollingTotals()
+    for recorded, nanoseconds in (1.0, 1100), (0.1, 0):
+        rolling.totals_for("a").add(nanoseconds)
+        rolling.end_slice(recorded, 1.0)
+    totals = rolling.sums()["a"]
+    assert (totals.count, totals.total / totals.timed, rolling.share) == (11, 100, 0.55)
 
 
 @given(st.lists(st.tuples(st.none() | st.integers(0, 10**12), st.integers(0, 3)), max_size=40))
@@ -27,7 +36,7 @@ def test_merged_totals_equal_the_totals_of_all_events(added: list[tuple[int | No
         for totals in (whole, part):
             totals.add(duration)
             totals.breakdown[key] += 1
-        merged.merge(part)
+        merged.merge(part, scale=1)
     assert whole == merged
     timed = [duration for duration, _ in added if duration is not None]
     assert merged.latency.longest == (max(timed) / 1e9 if timed else None)

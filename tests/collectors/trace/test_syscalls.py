@@ -8,6 +8,7 @@ import re
 import socket
 import struct
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -20,7 +21,7 @@ from kvtop.collectors.trace.tracepoints import Field, TracepointFormat
 from kvtop.linux.syscall_names import names
 from kvtop.model.events import Event
 from kvtop.model.events.trace import SyscallRow, TraceReading
-from tests.collectors.helpers import processes, running, send_line, until
+from tests.collectors.helpers import of_kind, processes, running, send_line, until
 from tests.environment import TRACEPOINTS, needs
 
 ENTER, EXIT = 443, 442
@@ -170,7 +171,10 @@ async def test_every_call_of_a_known_program_is_counted(tmp_path: Path) -> None:
         async with running(collector, events.append):
             # From here on, recording is continuous.
             await until(
-                lambda: collector._stream is not None and collector._stream.timer.recorded > 1.5
+                lambda: (
+                    collector._stream is not None
+                    and collector._stream.timer.recorded_seconds(0, time.monotonic()) > 1.5
+                )
             )
             send_line(program, b"")
             await until(
@@ -182,3 +186,16 @@ async def test_every_call_of_a_known_program_is_counted(tmp_path: Path) -> None:
     written = results["write", str(path)]
     assert written.calls.count == written.calls.timed == 300 and not written.errors
     assert results["fsync", ""].errors == (("EBADF", 7),)
+
+
+@pytest.mark.live
+@needs(TRACEPOINTS)
+async def test_a_flood_of_calls_is_recorded_in_bursts_and_loses_nothing() -> None:
+    events: list[Event] = []
+    with processes([sys.executable, "-c", "import os\nwhile True: os.getppid()"]) as (program,):
+        async with running(Syscalls([program.pid]), events.append):
+            await until(lambda: len(of_kind(events, TraceReading)) >= 3)
+
+    coverage = of_kind(events, TraceReading)[-1].coverage
+    assert coverage.share < 0.5
+    assert not coverage.lost
