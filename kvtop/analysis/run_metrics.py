@@ -1,4 +1,4 @@
-"""Aggregates throughput, latency and CPU use over a time range.
+"""Aggregates the stress clients' throughput and latency, and syncs, over a time range.
 
 Reports, comparisons and the diagnosis of clusters share these functions. A *target* is a profiled
 process, and its *label* is its name, such as "node0". The *stress clients* are kvtop's own load
@@ -10,14 +10,13 @@ Times are monotonic seconds. By default, the range is the whole run.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
-from itertools import pairwise, takewhile
+from itertools import takewhile
 from math import inf
 from statistics import fmean, median
 
 from msgspec import Struct
 
-from kvtop.model.events import TASK_CLOCK, StressStats
-from kvtop.model.profile.series import Cumulative
+from kvtop.model.events import StressStats
 from kvtop.model.state.run_state import RunState
 
 
@@ -87,60 +86,6 @@ def client_totals(state: RunState, start: float = -inf, end: float = inf) -> Cli
     )
 
 
-def cpu_cores(
-    state: RunState, labels: Collection[str], start: float = -inf, end: float = inf
-) -> float | None:
-    """Return the mean number of cores that some targets use together; None if not measured.
-
-    The value comes from perf's task-clock counter, which includes child processes, or else from
-    /proc.
-    """
-    milliseconds_per_second = event_rate(state, labels, TASK_CLOCK, start, end)
-    if milliseconds_per_second is not None:
-        return milliseconds_per_second / 1000
-    return own_cpu_cores(state, labels, start, end)
-
-
-def own_cpu_cores(
-    state: RunState, labels: Collection[str], start: float = -inf, end: float = inf
-) -> float | None:
-    """Return the mean cores that some targets use together by /proc, without child processes."""
-    histories = state.processes.usage_over_time
-    readings = {
-        label: [(time, percent) for time, percent in history.cpu.since(start) if time <= end]
-        for label, history in histories.items()
-    }
-    cpu_seconds = [
-        (percent or 0.0) / 100 * (time - previous_time)
-        for label in labels
-        for (previous_time, _), (time, percent) in pairwise(readings.get(label, ()))
-    ]
-    seconds = _span([time for series in readings.values() for time, _ in series])
-    return sum(cpu_seconds) / seconds if cpu_seconds and seconds > 0 else None
-
-
-def event_rate(
-    state: RunState, labels: Iterable[str], event: str, start: float = -inf, end: float = inf
-) -> float | None:
-    """Return how often per second a perf event occurs in some targets; None if not counted.
-
-    Clock events count milliseconds.
-    """
-    counters = [counter for label in labels if (counter := state.counters.total(label, event))]
-    return combined_rate(counters, start, end)
-
-
-def combined_rate(
-    counters: Collection[Cumulative], start: float = -inf, end: float = inf
-) -> float | None:
-    """Return the increase of several counters per second, over the measured part of a range."""
-    seconds = _span([time for counter in counters for time in counter.known_ends(start, end)])
-    if seconds <= 0:
-        return None
-    increases = (counter.known(start, end) for counter in counters)
-    return sum(increase for increase, _ in increases) / seconds
-
-
 def fdatasync_p99(
     state: RunState, nodes: Collection[str], start: float = -inf, end: float = inf
 ) -> float | None:
@@ -152,7 +97,3 @@ def fdatasync_p99(
     )
     known = [p99 for p99 in medians if p99 is not None]
     return fmean(known) if known else None
-
-
-def _span(times: Collection[float]) -> float:
-    return max(times) - min(times) if times else 0.0

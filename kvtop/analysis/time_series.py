@@ -1,8 +1,8 @@
 """Metrics over time, added up over the processes that a view shows.
 
-Every pane takes a metric from here, so that a table, a chart and the timeline show the same
-number for it. Each metric comes as `Points` since ``start`` (monotonic seconds). ``label`` limits
-the result to one process; None means the whole target.
+These are the curves of the charts. The number beside a curve is not the mean of its points, but
+comes from `kvtop.analysis.rates`. Each metric comes as `Points` since ``start`` (monotonic
+seconds). ``label`` limits the result to one process; None means the whole target.
 
 `Points` are pairs of a time and a value, which is None where nothing was measured. Processes are
 read at different moments, so a reading counts until it is replaced or out of date:
@@ -133,24 +133,32 @@ def cpu_cores(state: RunState, start: float, label: str | None = None) -> Points
     task_clock = counter_rate(state, TASK_CLOCK, start, label)
     if any(value is not None for _, value in task_clock):
         return _scaled(task_clock, 1 / _MS_PER_SECOND)
+    return _cores_by_proc(state, start, label)
+
+
+def own_cpu_cores(state: RunState, start: float, label: str) -> Points:
+    """Return the CPU usage of one process without that of its children, in cores."""
+    query = _cores_by_proc if has_children(state, label) else cpu_cores
+    return query(state, start, label)
+
+
+def has_children(state: RunState, label: str) -> bool:
+    """Return whether a process is known to have had children. Its counters include theirs."""
+    targets = state.all_targets.values()
+    pids = {target.pid for target in targets if target.label == label}
+    readings = (reading for pid in pids for reading in state.activity.processes.get(pid, ()))
+    has_brief_ones = any(reading.child_processes.cpu_seconds for reading in readings)
+    return has_brief_ones or any(target.parent in pids for target in targets)
+
+
+def _cores_by_proc(state: RunState, start: float, label: str | None) -> Points:
     usage = state.processes.usage_over_time
     percent = _sum_series((usage[name].cpu for name in shown_labels(state, usage, label)), start)
     return _scaled(percent, 1 / 100)
 
 
-def process_cpu_cores(state: RunState, start: float, label: str) -> Points:
-    """Return the CPU usage of one process without that of its children, in cores."""
-    targets = state.all_targets.values()
-    pids = {target.pid for target in targets if target.label == label}
-    has_children = any(target.parent in pids for target in targets)
-    if not has_children:
-        return cpu_cores(state, start, label)
-    usage = state.processes.usage_over_time.get(label)  # perf's counters include the children
-    return () if usage is None else _scaled(usage.cpu.since(start), 1 / 100)
-
-
 def resident_bytes(state: RunState, start: float, label: str | None = None) -> Points:
-    """Return the sum of the resident set sizes. Shared pages count once for each process.
+    """Return the resident size of one process, or of all with their shared pages counted once.
 
     If the target is the whole machine and there is no ``label``, it is the machine's used memory.
     """
@@ -159,7 +167,8 @@ def resident_bytes(state: RunState, start: float, label: str | None = None) -> P
     if state.command_exit is not None:  # Before that, the process was kvtop's launcher.
         start = max(start, state.command_exit.started_at)
     usage = state.processes.usage_over_time
-    return _sum_series((usage[name].rss for name in shown_labels(state, usage, label)), start)
+    shown = [usage[name] for name in shown_labels(state, usage, label)]
+    return _sum_series((series.rss if label else series.pss for series in shown), start)
 
 
 def activity_metric(

@@ -110,18 +110,11 @@ class ProgramMetrics(Struct, frozen=True, dict=True):
 
     @cached_property
     def cpu_cores(self) -> float:
-        """The mean number of cores in use."""
-        return sum(process.cpu_cores for process in self.processes)
+        """The mean number of its threads that are on a CPU, for weighing their counters.
 
-    @cached_property
-    def overall_cpu_cores(self) -> float:
-        """The program's CPU time per second, as in top.
-
-        It divides by `seconds`, whereas `cpu_cores` adds up each process's mean over its own
-        lifetime, and so overstates processes that ran one after the other.
+        The program's CPU usage, which also has brief threads and children, is `Snapshot.cpu_cores`.
         """
-        cpu_seconds = sum(process.cpu_seconds for process in self.processes)
-        return ratio(cpu_seconds, self.seconds)
+        return sum(process.cpu_cores for process in self.processes)
 
     @property
     def kernel_cores(self) -> float:

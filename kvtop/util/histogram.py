@@ -9,7 +9,9 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
+from itertools import accumulate
 from math import ceil, exp, log, sqrt
+from operator import sub
 from typing import Any
 
 GROWTH = 1.03
@@ -49,6 +51,18 @@ class Histogram:
         self.buckets.update(other.buckets)
         self.count += other.count
         self.maximum = max(self.maximum, other.maximum)
+
+    def scaled(self, factor: float) -> Histogram:
+        """Return a copy in which each duration counts ``factor`` times, to the nearest whole."""
+        buckets = sorted(self.buckets, reverse=True)
+        # Rounding each bucket on its own would leave a tail of single durations unscaled.
+        totals = [
+            round(total * factor) for total in accumulate(map(self.buckets.__getitem__, buckets))
+        ]
+        counts = map(sub, totals, [0, *totals])
+        return Histogram.from_buckets(
+            zip(buckets, counts, strict=False), self.maximum, self.minimum
+        )
 
     def quantile(self, share: float) -> float | None:
         """Return the nearest-rank quantile for ``share`` (0..1), or None if there is no data."""

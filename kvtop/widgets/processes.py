@@ -9,9 +9,7 @@ from typing import ClassVar
 
 from typing_extensions import override
 
-from kvtop.analysis import time_series
 from kvtop.model.events import FROZEN, ProcessUsage
-from kvtop.model.profile.series import Points
 from kvtop.util.formatting import integer_text, plural, size_text
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets import tracks
@@ -35,7 +33,7 @@ class TargetTable(LiveTable[str]):
     def __init__(self, viewer: RunViewer) -> None:
         super().__init__(viewer.state)
         self.viewer = viewer
-        self._cpu_points: dict[str, Points] = {}
+        self._cpu: dict[str, Track] = {}
         self._trend_top = _MIN_TREND_TOP_CORES
         """All sparklines share one scale, so that rows can be compared."""
 
@@ -57,24 +55,21 @@ class TargetTable(LiveTable[str]):
     def read_cpu_usage(self, labels: Iterable[str]) -> None:
         """Read the CPU usage of these processes for `cpu_cores` and `usage_cells`."""
         start, _ = tracks.shown_time(self.viewer)
-        self._cpu_points = {
-            label: time_series.process_cpu_cores(self.state, start, label) for label in labels
-        }
-        all_points = chain.from_iterable(self._cpu_points.values())
+        self._cpu = {label: tracks.own_cpu(self.state, start, label) for label in labels}
+        all_points = chain.from_iterable(track.points for track in self._cpu.values())
         self._trend_top = max([_MIN_TREND_TOP_CORES, *(cores or 0.0 for _, cores in all_points)])
 
     def cpu_cores(self, label: str) -> float | None:
         """Return the CPU usage to show for a process; None if it does not run."""
         if self.usage(label) is None and tracks.is_live(self.viewer):
             return None
-        track = Track("CPU", tracks.cpu_text, self._cpu_points[label])
-        return tracks.shown_value(track, self.viewer)
+        return tracks.shown_value(self._cpu[label], self.viewer)
 
     def usage_cells(self, label: str, trend_style: str) -> Row:
         """Return the cells ``name``, ``cpu``, ``trend``, ``run_queue`` and ``rss``."""
         usage = self.usage(label)
         start, end = tracks.shown_time(self.viewer)
-        points = self._cpu_points[label]
+        points = self._cpu[label].points
         wait_percent = None if usage is None else self.state.activity.run_queue_percent(usage.pid)
         return {
             "name": Cell(safe_text(label), "accent bold" if label == self.viewer.label else "bold"),

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
-from itertools import pairwise
-from math import inf, nextafter
+from collections.abc import Callable
+from functools import partial
 
-from kvtop.analysis import time_series
+from msgspec.structs import replace
+
+from kvtop.analysis import rates, time_series
 from kvtop.analysis.cluster import node_figures
+from kvtop.analysis.load import load_between
 from kvtop.analysis.requests.routes import Route
-from kvtop.analysis.run_metrics import ClientLoad, client_totals
+from kvtop.analysis.run_metrics import ClientLoad
+from kvtop.model.events import MachineActivity
 from kvtop.model.state.run_state import RunState
 from kvtop.util.formatting import (
     MISSING,
@@ -37,7 +41,8 @@ def throughput(state: RunState, start: float) -> Track:
     name = "ops/s" if state.throughput.has_latencies else "commits/s"
     if state.serves_requests:
         name = "req/s"
-    return Track(name, rate_text, state.throughput.rate.since(start), "first")
+    rate = partial(rates.combined_rate, state, {"": state.throughput.operations})
+    return Track(name, rate_text, state.throughput.rate.since(start), rate_between=rate)
 
 
 def median_latency(state: RunState, start: float) -> Track:
@@ -57,7 +62,27 @@ def test_reads(state: RunState, start: float) -> Track:
 
 def cpu(state: RunState, start: float, label: str | None) -> Track:
     """Return the CPU usage in cores."""
-    return Track("CPU", cpu_text, time_series.cpu_cores(state, start, label), "first")
+    rate = partial(rates.cpu_cores, state, labels=only(label))
+    return Track("CPU", cpu_text, time_series.cpu_cores(state, start, label), rate_between=rate)
+
+
+def own_cpu(state: RunState, start: float, label: str) -> Track:
+    """Return the CPU usage of one process without its children, in cores."""
+    rate = partial(rates.own_cpu_cores, state, label)
+    return Track("CPU", cpu_text, time_series.own_cpu_cores(state, start, label), rate_between=rate)
+
+
+def of_machine(
+    state: RunState, start: float, track: Track, metric: Callable[[MachineActivity], float]
+) -> Track:
+    """Fill an empty track with a rate of the whole machine."""
+    points = time_series.machine_metric(state, metric, start)
+    return replace(track, points=points, rate_between=partial(rates.machine_rate, state, metric))
+
+
+def only(label: str | None) -> rates.Labels:
+    """Return the labels of a view that shows one process, or all for None."""
+    return None if label is None else [label]
 
 
 def memory(state: RunState, start: float, label: str | None) -> Track:
@@ -80,11 +105,13 @@ def all_tracks(state: RunState, start: float, label: str | None) -> list[Track]:
         Track("open files", integer_text, files, "third", peaks=True),
     ]
     if state.info.is_machine:  # Threads and files are known only of its busiest processes.
-        disk = time_series.machine_metric(state, lambda machine: machine.disk_busy_share, start)
-        network = time_series.machine_metric(state, lambda m: m.receive_rate + m.send_rate, start)
+        disk = Track("disk busy", cpu_text, (), "second")
+        network = Track("network/s", size_text, (), "counter")
         tracks[-2:] = [
-            Track("disk busy", cpu_text, disk, "second"),
-            Track("network/s", size_text, network, "counter"),
+            of_machine(state, start, disk, lambda machine: machine.disk_busy_share),
+            of_machine(
+                state, start, network, lambda machine: machine.receive_rate + machine.send_rate
+            ),
         ]
     return [track for track in tracks if track.has_values]
 
@@ -122,22 +149,19 @@ def shown_value(track: Track, viewer: RunViewer) -> float | None:
     """Return the mean of a rate in the time window. A level has its current value, or its peak."""
     if track.peaks and is_live(viewer):
         return time_series.latest(track.points, viewer.state.newest)
+    return shown_rate(track.value_between, viewer)
+
+
+def shown_rate(between: Callable[[float, float], float | None], viewer: RunViewer) -> float | None:
+    """Return a query's result for the time window."""
     start, end = shown_time(viewer)
-    # Readings can be seconds apart, and the first may be mostly of the time before the window.
-    for before, time in pairwise(time for time, _ in track.points[:-1]):
-        if before < start <= time and start - before > time - start:
-            start = nextafter(time, inf)
-            break
-    value = track.value_between(start, end)
-    if value is None and is_live(viewer):  # A young window can be shorter than their distance.
-        return track.value_between(end - time_series.MAX_AGE_SECONDS, end)
+    value = between(start, end)
+    if value is None and is_live(viewer):  # A young window can be without a reading.
+        return between(end - time_series.MAX_AGE_SECONDS, end)
     return value
 
 
 def shown_load(viewer: RunViewer) -> Route | ClientLoad | None:
     """Return the rate and the latencies in the time window, as the diagnosis quotes them."""
-    state, (start, end) = viewer.state, shown_time(viewer)
-    if not state.has_routes or state.info.watched:
-        return client_totals(state, start, end)
-    traffic = viewer.session.traffic(viewer.scope)
-    return None if traffic is None else traffic.total
+    traffic = partial(viewer.session.traffic, viewer.scope)
+    return load_between(viewer.state, *shown_time(viewer), traffic)

@@ -6,7 +6,7 @@ from kvtop.analysis.time_series import (
     cpu_cores,
     fdatasync_rate,
     latest,
-    process_cpu_cores,
+    own_cpu_cores,
     resident_bytes,
     sum_points,
 )
@@ -72,7 +72,7 @@ def test_a_single_process_has_the_same_cpu_usage_as_the_whole_target() -> None:
     count_cpu(state, "app", 0.5)
     read_proc(state, "app", 1, 0.53)
 
-    assert process_cpu_cores(state, START, "app") == cpu_cores(state, START)
+    assert own_cpu_cores(state, START, "app") == cpu_cores(state, START)
 
 
 def test_a_parent_is_not_charged_for_the_cpu_of_its_children() -> None:
@@ -82,7 +82,7 @@ def test_a_parent_is_not_charged_for_the_cpu_of_its_children() -> None:
     count_cpu(state, "master", 1.0)
     read_proc(state, "master", 1, 0.0)
 
-    assert process_cpu_cores(state, START, "master") == [(START + 1, 0.0)]
+    assert own_cpu_cores(state, START, "master") == [(START + 1, 0.0)]
 
 
 def test_readings_that_were_slowed_down_stay_valid_until_the_next_one() -> None:

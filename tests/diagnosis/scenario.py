@@ -19,6 +19,7 @@ from kvtop.model.events import (
     KernelState,
     MachineActivity,
     Precision,
+    ProcessActivity,
     Role,
     RuntimeSampleBatch,
     SampleBatch,
@@ -36,7 +37,7 @@ from kvtop.model.profile.scope import Scope
 from kvtop.model.profile.stacks import StackTable
 from kvtop.model.state.run_state import RunInfo, RunState
 from tests.diagnosis.stacks import app, asyncio_call
-from tests.factories.activity import PolledThread, polled, process_activity
+from tests.factories.activity import PolledThread, apply_activity, polled, process_activity
 
 PID = 7
 SECONDS = 30
@@ -85,7 +86,10 @@ class Scenario:
             self.event(replace(self._host, time=float(second)))
 
     def event(self, event: Event) -> Self:
-        self.state.apply(event)
+        if isinstance(event, ProcessActivity):
+            apply_activity(self.state, event)
+        else:
+            self.state.apply(event)
         return self
 
     def extend(self, seconds: int, *threads: Mapping[KernelState, int], **fields: Any) -> Self:

@@ -169,8 +169,9 @@ def test_the_cpu_usage_is_that_of_all_threads() -> None:
 
 
 def test_workers_that_replace_each_other_do_not_add_up() -> None:
-    scenario = light_server(0.0).process(IN_EPOLL, cpu=0.4, pid=20, until=15)
-    assert scenario.process(IN_EPOLL, cpu=0.4, pid=21, since=15).headline == "CPU 40%"
+    scenario = light_server(0.0).process(IN_EPOLL, cpu=0.4, pid=20, label="shop(20)", until=15)
+    scenario.process(IN_EPOLL, cpu=0.4, pid=21, label="shop(21)", since=15)
+    assert scenario.headline == "CPU 40%"
 
 
 def test_the_work_between_sleeps_is_named_if_it_has_enough_samples() -> None:

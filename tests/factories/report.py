@@ -169,6 +169,7 @@ def events(stacks: Stacks) -> Iterator[Event]:
                     batch += [(pid, stack)] * count
         if second == KILLED:
             yield Marker(STARTED + KILLED, MarkerKind.KILL, "node0 was killed", "node0")
+            yield TargetsChanged(STARTED + KILLED, targets[1:])
         step = 0.8 / len(batch)
         yield SampleBatch(
             tuple(

@@ -26,6 +26,7 @@ from kvtop.model.events import (
     ThreadActivity,
 )
 from kvtop.model.profile.scope import Scope
+from tests.factories.activity import apply_activity
 from tests.factories.run import START, make_state
 
 PID = 100
@@ -69,7 +70,9 @@ class Watched:
             thread = ThreadActivity(PID, "etcd", self.cores, self.run_queue, 100)
             cpu = CpuActivity(self.cores, quota_cores=0.04, throttled_seconds=self.throttled)
             if reads_proc:
-                self.state.apply(ProcessActivity(self.now, 1.0, "n0", PID, (thread,), cpu=cpu))
+                apply_activity(
+                    self.state, ProcessActivity(self.now, 1.0, "n0", PID, (thread,), cpu=cpu)
+                )
             if self.retransmits:
                 host = MachineActivity(self.now, 1.0, cpus=8, busy_cores=1.0, segment_rate=800)
                 self.state.apply(replace(host, retransmit_rate=self.retransmits))

@@ -17,10 +17,12 @@ from kvtop.analysis.requests.routes import served_traffic
 from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.model.events import (
     TASK_CLOCK,
+    ChildActivity,
     CounterReading,
     Event,
     Overhead,
     PipelineStats,
+    ProcessActivity,
     ProcessUsage,
     Role,
     StackIssue,
@@ -132,7 +134,8 @@ def test_cpu_and_memory_come_from_proc(report: Report) -> None:
     span = factory.SECONDS - 1
     usage = table(report, "metrics", "CPU")
     for name in (*NODES, "client0"):
-        assert row(usage, name)[1] == f"{100 * cpu_seconds(name) / span:.1f}%"
+        seconds_run = sum(factory.is_running(name, s) for s in SECONDS) - 1
+        assert row(usage, name)[1] == f"{100 * cpu_seconds(name) / seconds_run:.1f}%"
         peak = max(factory.cpu(name, s) for s in SECONDS if s > 0 and factory.is_running(name, s))
         assert row(usage, name)[2] == f"{peak:.1f}%"
         last = max(s for s in SECONDS if factory.is_running(name, s))
@@ -288,6 +291,8 @@ def test_the_mean_cpu_of_a_process_leaves_out_its_children_as_its_peak_does(tmp_
     for second in range(1, 4):
         events.append(ProcessUsage(now + second, "parent", 7, 2.0, 0, 1, "running"))
         events.append(CounterReading(now + second, 1.0, "parent", TASK_CLOCK, 500.0, "msec"))
+        children = ChildActivity(cpu_seconds=0.48)
+        events.append(ProcessActivity(now + second, 1.0, "parent", 7, child_processes=children))
     path = write(tmp_path / "parent.kvtop", events, StackTable(), META)
 
     usage = table(compose(open_input(str(path))), "metrics", "CPU")

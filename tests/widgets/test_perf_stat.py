@@ -100,12 +100,13 @@ async def test_a_multiplexed_counter_is_marked_as_an_estimate(tmp_path: Path) ->
     assert await rows(state, tmp_path) == ["all a b", "task-clock ~0.75 cores 0.50 ~0.25"]
 
 
-async def test_a_reading_that_is_mostly_from_before_the_window_is_left_out(tmp_path: Path) -> None:
+async def test_a_reading_counts_only_for_its_time_in_the_window(tmp_path: Path) -> None:
     state = state_with_targets("a")
-    for second, faults in ((1, 900), (11, 900), (20, 7)):
-        count(state, "a", "page-faults", faults, second=second)
+    state.apply(CounterReading(START + 11, 10.0, "a", "page-faults", 9000, ""))
+    for second in range(12, 21):
+        count(state, "a", "page-faults", 0, second=second)
 
-    assert await rows(state, tmp_path, Scope(since=WindowStart(START + 10))) == ["page-faults 7"]
+    assert await rows(state, tmp_path, Scope(since=WindowStart(START + 10))) == ["page-faults 90"]
 
 
 async def test_a_reading_from_before_the_window_is_neither_shown_nor_added(tmp_path: Path) -> None:
@@ -130,7 +131,7 @@ async def test_a_cluster_that_is_down_counts_nothing(
 
 @pytest.mark.parametrize(
     ("scope", "mean"),
-    [(Scope(30), "200"), (Scope(1.5), "250"), (Scope(range=TimeRange(START, START + 2.5)), "150")],
+    [(Scope(30), "200"), (Scope(1.5), "267"), (Scope(range=TimeRange(START, START + 2.5)), "180")],
 )
 async def test_a_rate_is_the_mean_of_the_shown_time(
     tmp_path: Path, scope: Scope, mean: str

@@ -27,6 +27,7 @@ from statistics import fmean, median
 
 from msgspec import Struct
 
+from kvtop.analysis.rates import own_cpu_cores
 from kvtop.analysis.requests.routes import served_traffic
 from kvtop.model.events import (
     KernelState,
@@ -158,7 +159,7 @@ def node_figures(
     ]
     activity = _activity(state, name, start, end)
     measured = sum(usage.interval for usage in activity)
-    cpu_seconds = sum(usage.cpu.user_seconds + usage.cpu.system_seconds for usage in activity)
+    cores = own_cpu_cores(state, name, start, end) if name in state.targets else None
     # What a store times as one sync may be several to the kernel.
     slowest_sync = cluster.slowest_sync(name, end - DEFAULT_WINDOW, end)
     return NodeFigures(
@@ -174,9 +175,7 @@ def node_figures(
         sync_seconds=sync_seconds,
         sync_share=sync_share,
         slowest_sync=max(slowest_sync.seconds, sync_seconds or 0.0) if slowest_sync else None,
-        cpu_cores=cpu_seconds / measured
-        if measured
-        else _rate(readings, lambda status: status.cpu_seconds),
+        cpu_cores=_rate(readings, lambda status: status.cpu_seconds) if cores is None else cores,
         round_trip=min(pings, default=None),
         late_share=late_share(pings) if pings else None,
         test_read=median(test_reads) if test_reads else None,

@@ -24,6 +24,7 @@ from kvtop.collectors.proc.growth import GrowthWatch
 from kvtop.collectors.proc.machine import MachineMonitor
 from kvtop.collectors.proc.overhead import OverheadMeter
 from kvtop.collectors.proc.process import CountStarted, ProcessMonitor
+from kvtop.collectors.proc.shared_memory import SharedMemory
 from kvtop.collectors.proc.sockets import Sockets
 from kvtop.collectors.proc.threads import ThreadMonitor
 from kvtop.collectors.quiet_threads import SECONDS_BETWEEN_READINGS
@@ -90,6 +91,7 @@ class ActivityCollector(StatusReporter):
         self._hurried_seconds = hurried_seconds
         self._hurried_at = 0.0
         self.growth = GrowthWatch()
+        self._shared_memory = SharedMemory()
         self._activity_job = Job(interval, _LONGEST_ACTIVITY_INTERVAL)
         self._quiet_job = Job(SECONDS_BETWEEN_READINGS, _LONGEST_ACTIVITY_INTERVAL)
         self._sockets_job = Job(_STEADY_POLL_PAUSE, _LONGEST_POLL_PAUSE, _STARTUP_POLL_PAUSE)
@@ -223,10 +225,12 @@ class ActivityCollector(StatusReporter):
         previous_stats, self._latest_stats = self._latest_stats, {}
         self.quiet_pids.clear()
         for target in self._targets:
-            stat = read_stat(target.pid)
-            if stat is None:
+            if (stat := read_stat(target.pid)) is not None:
+                self._latest_stats[target.pid] = stat
+        shared = self._shared_memory.poll(list(self._latest_stats.values()))
+        for target in self._targets:
+            if (stat := self._latest_stats.get(target.pid)) is None:
                 continue
-            self._latest_stats[target.pid] = stat
             if previous_stats.get(target.pid, stat).started != stat.started:
                 del previous_stats[target.pid]  # Another process has reused the PID.
                 self._processes.pop(target.pid, None)
@@ -236,7 +240,8 @@ class ActivityCollector(StatusReporter):
                 self.quiet_pids.add(target.pid)
             cpu = _cpu_percent(previous_stats.get(target.pid), stat, interval)
             status = FROZEN if process and not cpu and is_frozen(target.pid) else stat.state
-            emit(ProcessUsage(now, target.label, target.pid, cpu, stat.rss, stat.threads, status))
+            usage = ProcessUsage(now, target.label, target.pid, cpu, stat.rss, stat.threads, status)
+            emit(replace(usage, shared_bytes=shared.get(target.pid, 0)))
         overhead = self._overhead_meter.read(now, self._latest_stats)
         if overhead is not None:
             emit(overhead)

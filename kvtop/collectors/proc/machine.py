@@ -9,7 +9,7 @@ from typing import NamedTuple
 from msgspec import Struct
 
 from kvtop.collectors.proc.process_table import ProcessTable
-from kvtop.linux.procfs import live_task, proc_bytes
+from kvtop.linux.procfs import network_counters, proc_bytes
 from kvtop.model.events import MachineActivity
 from kvtop.util.process_names import safe_name
 
@@ -145,9 +145,9 @@ class MachineMonitor:
 
     def _read_new_segments(self, pid: int) -> _TcpSegments:
         """Return the segments since the previous reading; zeros if ``pid`` changed or exited."""
-        counters = _network_counters(pid, "snmp", b"Tcp")
+        counters = network_counters(pid, "snmp", b"Tcp")
         # A receiver that is short of CPU acknowledges late, and then reports the copy (RFC 2883).
-        needless = _network_counters(pid, "netstat", b"TcpExt").get(b"TCPDSACKRecvSegs", 0)
+        needless = network_counters(pid, "netstat", b"TcpExt").get(b"TCPDSACKRecvSegs", 0)
         retransmitted = counters.get(b"RetransSegs", 0) - needless
         current = _TcpSegments(retransmitted, counters.get(b"OutSegs", 0))
         previous, self._segments = self._segments, current
@@ -157,13 +157,6 @@ class MachineMonitor:
         return _TcpSegments(
             max(0, current.retransmitted - previous.retransmitted), current.sent - previous.sent
         )
-
-
-def _network_counters(pid: int, file: str, protocol: bytes) -> dict[bytes, int]:
-    """Read a line such as "Tcp: NAME NAME ..." and the next one, "Tcp: VALUE VALUE ..."."""
-    lines = proc_bytes(f"{live_task(pid)}/net/{file}").splitlines()
-    rows = [line.split()[1:] for line in lines if line.startswith(protocol + b":")]
-    return dict(zip(rows[0], map(int, rows[1]), strict=False)) if len(rows) > 1 else {}
 
 
 def _read_cpu_ticks() -> _CpuTicks:

@@ -18,15 +18,24 @@ MIN_UNANSWERED_SECONDS = 0.5
 """Any busy server has younger requests in progress."""
 
 
-def calibrate_weights(requests: Sequence[Exchange], responses: int) -> list[Exchange]:
-    """Scale the weights of sampled requests so that all add up to the kernel's exact count."""
+def calibrate_weights(
+    requests: Sequence[Exchange], responses: int, has_lost: bool = False
+) -> list[Exchange]:
+    """Scale the weights of sampled requests so that all add up to the kernel's exact count.
+
+    If the tracer ``has_lost`` records, the requests that it always reports are a sample too.
+    """
+
+    def is_sampled(request: Exchange) -> bool:
+        return request.weight > 1 or (has_lost and not request.is_abandoned)
+
     answered = [request for request in requests if not request.is_abandoned]
-    sampled = sum(request.weight for request in answered if request.weight > 1)
+    sampled = sum(request.weight for request in answered if is_sampled(request))
     if not sampled:
         return list(requests)
-    factor = max(0.0, responses - sum(request.weight == 1 for request in answered)) / sampled
+    factor = max(0.0, responses - sum(not is_sampled(request) for request in answered)) / sampled
     return [
-        request._replace(weight=request.weight * factor) if request.weight > 1 else request
+        request._replace(weight=request.weight * factor) if is_sampled(request) else request
         for request in requests
     ]
 

@@ -26,12 +26,13 @@ from msgspec import Struct
 from kvtop.analysis.changes import SETTLE_SECONDS, LastChange, last_change
 from kvtop.analysis.functions.app_frames import AppFunction
 from kvtop.analysis.functions.source_locations import SourceLocator
+from kvtop.analysis.rates import fdatasync_rate
 from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.routes import Route, Traffic, measure_traffic
 from kvtop.analysis.requests.stages import Phase
 from kvtop.analysis.requests.table import Reason, RouteTable
 from kvtop.analysis.requests.traces import MAX_REPORT_DELAY_SECONDS
-from kvtop.analysis.run_metrics import combined_rate, load_intervals
+from kvtop.analysis.run_metrics import load_intervals
 from kvtop.model.events import GET, PUT, StallKind
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.state.leadership import Election
@@ -228,7 +229,7 @@ def _writes_per_sync(state: RunState, start: float, end: float) -> float | None:
     write_rate = sum(stats.writes for stats in intervals) / sum(
         stats.interval for stats in intervals
     )
-    rates = (combined_rate([calls], start, end) for calls in state.cluster.fdatasyncs.values())
+    rates = (fdatasync_rate(state, start, end, [node]) for node in state.cluster.fdatasyncs)
     sync_rates = [rate for rate in rates if rate]
     return write_rate / median(sync_rates) if sync_rates else None
 

@@ -177,9 +177,7 @@ def _request_rows(routes: tuple[Route, ...], seconds: float) -> list[Row]:
         row["responses"] += responses
         row["abandoned"] += route.abandoned * scale
         row["max_seconds"] = max(row["max_seconds"], route.histogram.maximum)
-        histogram = histograms.setdefault(key, Counter())
-        for bucket, count in route.histogram.buckets.items():
-            histogram[bucket] += round(count * scale)
+        histograms.setdefault(key, Counter()).update(route.histogram.buckets)
     for (name, is_long_poll), row in rows.items():
         histogram = histograms[name, is_long_poll]
         buckets = sorted(histogram)

@@ -135,7 +135,7 @@ class RequestCounters:
         return Requests(
             routes={label: counter.totals() for label, counter in self._counters.items()},
             oldest_unanswered_seconds=max(ages, default=None),
-            traced_share=1 / self._latest.scale,
+            traced_share=self._latest.traced_share,
             lost_records=self._lost_records,
         )
 

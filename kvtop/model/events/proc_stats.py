@@ -38,6 +38,9 @@ class ProcessUsage(Struct, frozen=True):
     """The current number of threads."""
     status: str
     """The state of the process, such as "stopped", or `FROZEN`."""
+    shared_bytes: int = 0
+    """The part of ``rss`` that other processes account for, which is RSS less PSS (proc(5)). It is
+    measured only for targets that run the same program, and so may be each other's forks."""
 
 
 class ThreadActivity(Struct, frozen=True):

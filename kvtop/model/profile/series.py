@@ -120,7 +120,7 @@ class Cumulative:
 
     def between(self, start: float, end: float) -> float | None:
         """Return the amount between two times, or None if any part of it is unknown."""
-        first, last = self._interpolate(start), self._interpolate(end)
+        first, last = self._interpolate(start, is_start=True), self._interpolate(end)
         if first is None or last is None or end <= start:
             return None
         (first_total, first_segment), (last_total, last_segment) = first, last
@@ -128,17 +128,26 @@ class Cumulative:
 
     def known(self, start: float = -inf, end: float = inf) -> tuple[float, float]:
         """Return the measured amount between two times, and the seconds that were measured."""
-        amount = seconds = 0.0
-        for index in range(max(1, bisect_left(self._times, start)), len(self._times)):
-            interval_start, interval_end = self._times[index - 1], self._times[index]
-            if interval_start >= end:
-                break
-            if self._segments[index - 1] == self._segments[index]:
-                overlap = min(interval_end, end) - max(interval_start, start)
-                increase = self._totals[index] - self._totals[index - 1]
-                seconds += overlap
-                amount += increase * overlap / (interval_end - interval_start)
-        return amount, seconds
+        spans = self.spans(start, end)
+        amount = sum(self.between(first, last) or 0.0 for first, last in spans)
+        return amount, sum(last - first for first, last in spans)
+
+    def spans(self, start: float, end: float) -> list[tuple[float, float]]:
+        """Return the start and end of each measured part of a range, oldest first."""
+        spans = []
+        index = max(0, bisect_right(self._times, start) - 1)
+        while index < len(self._times) and self._times[index] < end:
+            following = bisect_right(self._segments, self._segments[index])
+            first, last = max(start, self._times[index]), min(end, self._times[following - 1])
+            if first < last:
+                spans.append((first, last))
+            index = following
+        return spans
+
+    @property
+    def last_interval(self) -> tuple[float, float] | None:
+        """The start and end of the newest interval, or None if there is none."""
+        return (self._times[-2], self._times[-1]) if len(self._times) > 1 else None
 
     def since(self, start: float) -> float:
         """Return the measured amount after ``start``."""
@@ -155,12 +164,6 @@ class Cumulative:
         first, last = bisect_left(self._times, start), bisect_right(self._times, end) - 1
         return [self._times[first], self._times[last]] if first <= last else []
 
-    def known_ends(self, start: float, end: float) -> list[float]:
-        """Return the first and last time that `known` covers, or [] if it covers nothing."""
-        edges = [time for time in (start, end) if self._interpolate(time) is not None]
-        times = edges + self.ends(start, end)
-        return [min(times), max(times)] if times else []
-
     def _is_out_of_order(self, time: float) -> bool:
         return bool(self._times) and time <= self._times[-1]
 
@@ -171,11 +174,16 @@ class Cumulative:
         if len(self._times) > self._maxlen:
             del self._times[0], self._totals[0], self._segments[0]
 
-    def _interpolate(self, time: float) -> tuple[float, int] | None:
-        """Return the running total and the segment at a time, or None outside of all segments."""
+    def _interpolate(self, time: float, is_start: bool = False) -> tuple[float, int] | None:
+        """Return the running total and the segment at a time, or None outside of all segments.
+
+        Where two segments meet, a range starts in the later one, and ends in the earlier one.
+        """
         index = bisect_left(self._times, time)
         if index == len(self._times):
             return None
+        if is_start and self._times[index + 1 : index + 2].count(time):
+            index += 1
         segment = self._segments[index]
         if self._times[index] == time:
             return self._totals[index], segment

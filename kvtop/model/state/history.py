@@ -266,7 +266,7 @@ class ThroughputHistory:
             return
         histogram = Histogram()
         for route in routes:
-            histogram.merge(route.histogram())
+            histogram.merge(served.latencies_of(route))
         responses = round(sum(map(served.responses_of, routes)))
         abandoned = sum(route.abandoned for route in routes)
         for route in routes:
@@ -379,13 +379,19 @@ class UsageSeries(Struct):
     """A process over time: CPU in percent of one core, resident bytes and number of threads."""
 
     cpu: Series
+    cpu_seconds: Cumulative
     rss: Series
+    pss: Series
+    """Its share of the resident bytes; see `ProcessUsage.shared_bytes`."""
     threads: Series
 
     def add(self, usage: ProcessUsage) -> None:
         """Append one point to each series."""
+        if usage.cpu_percent is not None and (since := self.cpu.last_time) is not None:
+            self.cpu_seconds.add(since, usage.time, usage.cpu_percent / 100 * (usage.time - since))
         self.cpu.append(usage.time, usage.cpu_percent)
         self.rss.append(usage.time, usage.rss)
+        self.pss.append(usage.time, max(0, usage.rss - usage.shared_bytes))
         self.threads.append(usage.time, usage.threads)
 
 
@@ -412,7 +418,11 @@ class ProcessHistory(Struct):
         self.usage[usage.label] = usage
         if usage.label not in self.usage_over_time:
             self.usage_over_time[usage.label] = UsageSeries(
-                cpu=Series(self.points), rss=Series(self.points), threads=Series(self.points)
+                cpu=Series(self.points),
+                cpu_seconds=Cumulative(self.points),
+                rss=Series(self.points),
+                pss=Series(self.points),
+                threads=Series(self.points),
             )
         self.usage_over_time[usage.label].add(usage)
         self.revision += 1
@@ -421,6 +431,7 @@ class ProcessHistory(Struct):
         """End a target's resident size, or a sum would add it to that of its successor."""
         if label in self.usage_over_time:
             self.usage_over_time[label].rss.append(time, None)
+            self.usage_over_time[label].pss.append(time, None)
 
     def forget_exited(self, live_labels: Collection[str], before: float) -> None:
         """Drop the usage of the processes that exited before a given time."""

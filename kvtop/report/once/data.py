@@ -14,11 +14,11 @@ from kvtop.analysis.functions.app_frames import AppFunction
 from kvtop.analysis.functions.source_locations import SourceLocator
 from kvtop.analysis.functions.tables import listed_symbols, located_rows
 from kvtop.analysis.profiles import Measure, profile_of
+from kvtop.analysis.rates import cpu_cores
 from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.routes import traffic_in
-from kvtop.analysis.run_metrics import client_totals, cpu_cores
+from kvtop.analysis.run_metrics import client_totals
 from kvtop.analysis.services import machine_means
-from kvtop.analysis.time_series import shown_labels
 from kvtop.diagnosis.explain import explain
 from kvtop.diagnosis.model import Diagnosis
 from kvtop.model.events import REQUEST_TRACER, Health
@@ -35,7 +35,12 @@ from kvtop.report.once.model import (
     RunOutcome,
     RunReport,
 )
-from kvtop.report.tables.functions import ReportedFunction, location_cell, reported_function
+from kvtop.report.tables.functions import (
+    ReportedFunction,
+    independent_share,
+    location_cell,
+    reported_function,
+)
 from kvtop.report.tables.route_table import RequestSummary, summarize_requests
 from kvtop.session.base import Session
 from kvtop.util.sanitize import safe_text
@@ -53,7 +58,7 @@ def make_report(session: Session, scope: Scope, diagnosis: Diagnosis | None = No
     """
     state = session.state
     diagnosis = diagnosis or session.diagnosis(scope)
-    start, _ = scope.span(-inf, state.newest)
+    start, end = scope.span(-inf, state.newest)
     return RunReport(
         unix_time=state.wall_time(session.now),
         target=state.report_title,
@@ -79,17 +84,9 @@ def make_report(session: Session, scope: Scope, diagnosis: Diagnosis | None = No
         node_figures=figures_by_node(state),
         node_metrics=current_metrics(state),
         links=link_figures(state),
-        cpu_cores=_cpu_cores(state, scope),
+        cpu_cores=cpu_cores(state, start, end),
         machine=machine_means(state, start),
     )
-
-
-def _cpu_cores(state: RunState, scope: Scope) -> float | None:
-    start, end = scope.span(-inf, state.newest)
-    if state.info.starts_cluster:  # Like its diagnosis, this leaves out the first election.
-        start = max(start, state.throughput.began_at or start)
-    labels = shown_labels(state, {label for label, _ in state.all_targets}, None)
-    return cpu_cores(state, labels, start, end)
 
 
 def _source_line(state: RunState, diagnosis: Diagnosis) -> str:
@@ -170,6 +167,7 @@ def _profile(session: Session, scope: Scope) -> ProfileSummary:
         runtime_samples=cpu.profile.runtime.samples,
         runtime_missed_percent=100 * cpu.profile.runtime.missed_share,
         hot_symbols=[_function_row(state, symbol) for symbol in symbols],
+        independent_share=independent_share(cpu.profile),
     )
 
 

@@ -59,6 +59,7 @@ def format_json(report: RunReport, is_full: bool) -> str:
         "no_findings": report.no_findings,
         "summary": _summary(diagnosis),
         "requests": _requests(report.requests, is_full) if report.requests else None,
+        "cpu_cores": report.cpu_cores,
         "profile": _profile(report.profile, is_full),
         "collectors": {
             name: {"health": status.health, "reason": status.text}
@@ -262,7 +263,9 @@ def _times(line: TableLine) -> dict[str, float]:
 
 def _profile(profile: ProfileSummary, is_full: bool) -> dict[str, Any]:
     if is_full:
-        return _fields(profile) | {"stream": _stream(profile.stream) if profile.stream else None}
+        fields = _fields(profile)
+        del fields["independent_share"]
+        return fields | {"stream": _stream(profile.stream) if profile.stream else None}
     return {
         "seconds": profile.seconds,
         "samples": profile.samples,

@@ -46,6 +46,8 @@ class ProfileSummary(Struct, frozen=True):
     runtime_samples: int
     runtime_missed_percent: float
     hot_symbols: Sequence[ReportedFunction]
+    independent_share: float = 1.0
+    """See `kvtop.report.tables.functions.independent_share`. The JSON does not have it."""
 
 
 class PercentileRange(Struct, frozen=True):

@@ -11,14 +11,19 @@ from kvtop.analysis.functions.source_locations import SourceLocator
 from kvtop.analysis.functions.tables import listed_functions, listed_symbols
 from kvtop.analysis.profiles import profile_of
 from kvtop.model.events import Role
-from kvtop.model.profile.model import Profile, Split
+from kvtop.model.profile.model import Split
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.profile.stacks import merge_counts
 from kvtop.model.profile.tree import Groups
 from kvtop.model.state.run_state import RunState
 from kvtop.report.blocks import Section, Table, Text
 from kvtop.report.inputs import ReportInput
-from kvtop.report.tables.functions import function_table, reported_function, with_enough_samples
+from kvtop.report.tables.functions import (
+    function_table,
+    independent_share,
+    reported_function,
+    with_enough_samples,
+)
 from kvtop.util.formatting import amount, integer_text
 
 _MAX_FUNCTIONS = 15
@@ -56,7 +61,7 @@ def _tables(source: ReportInput) -> list[Table]:
         functions = listed_functions(source.table, counts)
         if source.recorded is not None:
             functions = SourceLocator(source.recorded.state).locate(functions, counts)
-        total, independent = sum(counts.values()), _independent_share(source.profile)
+        total, independent = sum(counts.values()), independent_share(source.profile)
         tables.append(_function_table(source, name, functions, total, independent))
     counts = merge_counts(source.native.positive_groups(Split.NONE).values())
     name = "with libraries, kernel and runtime"
@@ -65,12 +70,6 @@ def _tables(source: ReportInput) -> list[Table]:
     if everything.rows and everything.rows != tables[0].rows:
         tables.append(everything)
     return tables
-
-
-def _independent_share(profile: Profile) -> float:
-    """Return how many observations a sample is worth. One of a runtime's may name several."""
-    named = profile.runtime.share * profile.total
-    return min(1.0, max(1, profile.runtime.effective_samples) / named) if named else 1.0
 
 
 def _groups_to_show(source: ReportInput) -> Groups:

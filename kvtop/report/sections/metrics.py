@@ -5,18 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from math import inf
 
-from msgspec.structs import replace
-
-from kvtop.analysis.requests.routes import served_traffic
+from kvtop.analysis.load import load_of_run
+from kvtop.analysis.rates import RATIOS, cpu_cores, event_rate, event_ratio, own_cpu_cores
+from kvtop.analysis.requests.routes import Route, served_traffic
 from kvtop.analysis.run_metrics import (
     ClientLoad,
     client_totals,
-    cpu_cores,
-    event_rate,
     fdatasync_p99,
-    own_cpu_cores,
 )
-from kvtop.analysis.services import machine_means
 from kvtop.formats.model import measures_cpu_time
 from kvtop.model.events import Role
 from kvtop.model.profile.scope import is_clock_event
@@ -84,32 +80,22 @@ def _per_operation(state: RunState, per_second: float | None) -> float | None:
 
     Totals cannot be divided: counters start before the first request is traced.
     """
-    if (traffic := served_traffic(state)) is not None:
-        rate = None if traffic.multiplexed else traffic.total.rate
-    else:
-        rate = clients.rate if (clients := client_totals(state)) else None
-    return per_second / rate if per_second is not None and rate else None
-
-
-def _client_load(state: RunState) -> ClientLoad | None:
-    """Return the run's totals, with the percentiles of all requests if those were recorded."""
-    clients, traffic = client_totals(state), served_traffic(state)
-    if clients is None or traffic is None:
-        return clients
-    p50, p99, p999 = map(traffic.total.histogram.quantile, (0.5, 0.99, 0.999))
-    return replace(clients, p50=p50, p99=p99, p999=p999)
+    traffic, load = served_traffic(state), load_of_run(state)
+    if per_second is None or load is None or (traffic is not None and traffic.multiplexed):
+        return None
+    return per_second / load.rate if load.rate else None
 
 
 def _client_tiles(state: RunState) -> list[Tile]:
-    clients = _client_load(state)
-    if clients is None:
+    clients, load = client_totals(state), load_of_run(state)
+    if clients is None or load is None:
         return []
-    throughput = f"{integer_text(clients.rate)}/s"
+    throughput = f"{integer_text(load.rate)}/s"
     result = [Tile("Throughput", throughput, f"{clients.operations:,} operations")]
-    if clients.p99 is not None:
+    if load.p99 is not None:
         worst = f"worst interval {duration_text(clients.worst_p99)}"
-        result.append(Tile("p99", duration_text(clients.p99), worst))
-    if (cost := _per_operation(state, cpu_cores(state, _server_labels(state)))) is not None:
+        result.append(Tile("p99", duration_text(load.p99), worst))
+    if (cost := _per_operation(state, cpu_cores(state))) is not None:
         result.append(Tile("CPU per operation", duration_text(cost), "all nodes together"))
     return result
 
@@ -129,7 +115,7 @@ def _request_tiles(state: RunState) -> list[Tile]:
         Tile("Throughput", f"{rounded_number(total.rate)} req/s", measured),
         Tile("p99", duration_text(total.p99), latencies),
     ]
-    cores = cpu_cores(state, _server_labels(state))
+    cores = cpu_cores(state)
     if (cost := _per_operation(state, cores)) is not None:
         note = f"{number(cores)} cores on average"
         result.append(Tile("CPU per request", duration_text(cost), note))
@@ -137,9 +123,7 @@ def _request_tiles(state: RunState) -> list[Tile]:
 
 
 def _cpu_tiles(state: RunState) -> list[Tile]:
-    cores = cpu_cores(state, _server_labels(state))
-    if (machine := machine_means(state)) is not None:
-        cores = machine.busy_cores
+    cores = cpu_cores(state)
     return [] if cores is None else [Tile("CPU", number(cores), "cores on average")]
 
 
@@ -222,9 +206,9 @@ def _load(recorded: RecordedRun) -> list[Block]:
             *_chart(recorded, "Throughput", "requests/s", number, [throughput]),
             *_chart(recorded, "Latency", axis_label, duration_text, percentiles, log_scale),
         ]
-    clients = _client_load(recorded.state)
+    clients, load = client_totals(recorded.state), load_of_run(recorded.state)
     return [
-        *([_client_table(recorded, clients)] if clients is not None else []),
+        *([_client_table(recorded, clients, load)] if clients and load else []),
         *_chart(recorded, "Throughput", "operations/s", number, [throughput], has_table=True),
         *_chart(
             recorded,
@@ -238,21 +222,21 @@ def _load(recorded: RecordedRun) -> list[Block]:
     ]
 
 
-def _client_table(recorded: RecordedRun, clients: ClientLoad) -> Table:
+def _client_table(recorded: RecordedRun, clients: ClientLoad, load: Route | ClientLoad) -> Table:
     worst_at = MISSING if clients.worst_at is None else moment(clients.worst_at - recorded.start)
     worst_p99 = f"worst {duration_text(clients.worst_p99)} at {worst_at}"
-    basis = "of all requests" if recorded.state.has_routes else "median of the intervals"
+    basis = "of all requests" if isinstance(load, Route) else "median of the intervals"
     requests = clients.operations + clients.errors
     error_rate = f"{percent_text(clients.errors / requests, 2)} of requests" if requests else ""
     rate_range = f"{integer_text(clients.min_rate)} to {integer_text(clients.max_rate)}"
     reads_and_writes = f"{clients.reads:,} reads, {clients.writes:,} writes"
     rows = [
         ("Operations", f"{clients.operations:,}", reads_and_writes),
-        ("Throughput", f"{integer_text(clients.rate)}/s", f"intervals range from {rate_range}"),
+        ("Throughput", f"{integer_text(load.rate)}/s", f"intervals range from {rate_range}"),
         ("Errors", f"{clients.errors:,}", error_rate),
-        ("p50", duration_text(clients.p50), basis),
-        ("p99", duration_text(clients.p99), f"{basis}; {worst_p99}"),
-        ("p99.9", duration_text(clients.p999), basis),
+        ("p50", duration_text(load.p50), basis),
+        ("p99", duration_text(load.p99), f"{basis}; {worst_p99}"),
+        ("p99.9", duration_text(load.p999), basis),
     ]
     return Table(text_columns("Clients") + number_columns("Value") + text_columns(""), rows)
 
@@ -271,7 +255,7 @@ def _cpu_and_memory(recorded: RecordedRun) -> list[Block]:
         rows.append(
             (
                 label,
-                percent_text(own_cpu_cores(state, [label])),
+                percent_text(own_cpu_cores(state, label)),
                 percent_text(_to_cores(usage.cpu.highest)),
                 size_text(usage.rss.highest),
                 integer_text(usage.threads.highest),
@@ -302,7 +286,7 @@ def _counters(recorded: RecordedRun) -> list[Block]:
     counted = [
         label
         for label in counters.labels
-        if any(event_rate(state, [label], event) for event in events)
+        if any(event_rate(state, event, labels=[label]) for event in events)
     ]
     if not counted:
         return []
@@ -326,7 +310,8 @@ def _counter_table(state: RunState, events: Sequence[str], labels: Sequence[str]
     columns = code_columns("Counter") + number_columns(*shown)
     rows = [[event, *(number(_rate(state, [label], event)) for label in shown)] for event in events]
     if "cycles" in events and "instructions" in events:
-        rows.append(["instructions per cycle", *(number(_ipc(state, label)) for label in shown)])
+        ratios = (event_ratio(state, RATIOS["IPC"], labels=[label]) for label in shown)
+        rows.append(["instructions per cycle", *map(number, ratios)])
     note = "Mean rates per second while each process ran. Clocks are in CPU seconds per second."
 
     costs = {event: _per_operation_text(state, labels, event) for event in events}
@@ -341,16 +326,10 @@ def _counter_table(state: RunState, events: Sequence[str], labels: Sequence[str]
 
 def _rate(state: RunState, labels: Sequence[str], event: str) -> float | None:
     """Return the events per second. Clocks are in seconds."""
-    rate = event_rate(state, labels, event)
+    rate = event_rate(state, event, labels=labels)
     return rate / 1e3 if rate is not None and is_clock_event(event) else rate
 
 
 def _per_operation_text(state: RunState, labels: Sequence[str], event: str) -> str:
     cost = _per_operation(state, _rate(state, labels, event))
     return duration_text(cost) if is_clock_event(event) else number(cost)
-
-
-def _ipc(state: RunState, label: str) -> float | None:
-    cycles = event_rate(state, [label], "cycles")
-    instructions = event_rate(state, [label], "instructions")
-    return instructions / cycles if cycles and instructions is not None else None

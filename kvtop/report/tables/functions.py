@@ -12,6 +12,7 @@ from kvtop.analysis.functions.app_frames import AppFunction
 from kvtop.model.profile.frames import FrameKind, short_file_name
 from kvtop.model.profile.labels import object_name
 from kvtop.model.profile.languages.javascript import V8_BUILTINS_FILE
+from kvtop.model.profile.model import Profile
 from kvtop.model.profile.stacks import StackTable
 from kvtop.report.blocks import Table, code_columns, number_columns
 from kvtop.util.formatting import integer_text
@@ -55,6 +56,12 @@ def reported_function(table: StackTable, function: AppFunction) -> ReportedFunct
         self_percent=100 * function.self_share,
         total_percent=100 * function.total_share,
     )
+
+
+def independent_share(profile: Profile) -> float:
+    """Return how many observations a sample is worth. One of a runtime's may name several."""
+    named = profile.runtime.share * profile.total
+    return min(1.0, max(1, profile.runtime.effective_samples) / named) if named else 1.0
 
 
 def with_enough_samples(

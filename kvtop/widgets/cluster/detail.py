@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from kvtop.analysis import time_series
 from kvtop.analysis.cluster.links import link_figures
 from kvtop.model.events import NodeStatus
 from kvtop.model.state.run_state import RunState
@@ -24,7 +23,7 @@ from kvtop.widgets.toolkit.plot import (
     run_span,
     time_axis,
 )
-from kvtop.widgets.tracks import cpu_text
+from kvtop.widgets.tracks import own_cpu
 
 _MIN_EVENT_LINES = 3
 _LINES_AROUND_CHARTS = 3
@@ -62,7 +61,7 @@ def detail_lines(state: RunState, width: int, height: int, style_of: StyleOf) ->
 
 
 def _tracks(state: RunState, node: str, start: float) -> Iterator[Track]:
-    cpu = Track("CPU", cpu_text, time_series.process_cpu_cores(state, start, node))
+    cpu = own_cpu(state, start, node)
     if cpu.has_values:
         yield cpu
     if (p99 := state.cluster.fdatasync_p99.get(node)) is not None:

@@ -88,6 +88,8 @@ class Track(Struct, frozen=True):
     points: Points
     style: str = "first"
     peaks: bool = False
+    rate_between: Callable[[float, float], float | None] | None = None
+    """For a rate: its query, because the points do not say how much time each of them covers."""
 
     @property
     def has_values(self) -> bool:
@@ -96,6 +98,8 @@ class Track(Struct, frozen=True):
 
     def value_between(self, start: float, end: float) -> float | None:
         """Return the maximum or the mean between two times, or None without values."""
+        if self.rate_between is not None:
+            return self.rate_between(start, end)
         values = [v for time, v in self.points if v is not None and start <= time <= end]
         return (max if self.peaks else fmean)(values) if values else None
 

@@ -22,6 +22,12 @@ def test_sampled_weights_are_scaled_to_the_exact_count() -> None:
     assert weights == pytest.approx([1, 10, 20])
 
 
+def test_after_lost_records_the_rest_stand_for_the_exact_count() -> None:
+    requests = calibrate_weights([request(1, 2), request(1, 3)], responses=10, has_lost=True)
+
+    assert [request.weight for request in requests] == pytest.approx([5, 5])
+
+
 def test_an_abandoned_request_is_not_one_of_the_responses() -> None:
     requests = [request(1, 2, is_abandoned=True), request(1, 1.1, weight=10)]
 

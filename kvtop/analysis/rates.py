@@ -1,0 +1,182 @@
+"""The one way from readings to a rate, for the panes, the reports and the diagnosis.
+
+A reading is an amount with the time that it covers. A rate is the sum of the amounts over the time
+that any of them covers. So an idle second lowers it, and a second without a reading does not::
+
+    second      0     1     2     3     4
+    process A   |  6  |  0  |     |  2  |
+    process B         |  1  |                   (6 + 0 + 2 + 1) / 3 s = 3 per second
+
+Times are monotonic seconds, and by default the range is the whole run. ``labels`` are the processes
+to add up; None means the whole target. A result is None if nothing was measured in the range.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping
+from itertools import takewhile
+from math import inf
+
+from msgspec import Struct
+
+from kvtop.analysis.time_series import has_children, shown_labels
+from kvtop.model.events import TASK_CLOCK, MachineActivity, ProcessActivity
+from kvtop.model.profile.series import Cumulative
+from kvtop.model.state.run_state import RunState
+
+Labels = Collection[str] | None
+_MS_PER_SECOND = 1000
+
+
+class Ratio(Struct, frozen=True):
+    """A metric that is one event's count divided by another's."""
+
+    numerator: str
+    denominator: str
+    is_share: bool = True
+
+
+RATIOS = {
+    "IPC": Ratio("instructions", "cycles", is_share=False),
+    "cache-miss rate": Ratio("cache-misses", "cache-references"),
+    "branch-miss rate": Ratio("branch-misses", "branches"),
+    # Intel's top-down method, level 1: what became of the pipeline slots.
+    "retiring": Ratio("topdown-retiring", "slots"),
+    "bad speculation": Ratio("topdown-bad-spec", "slots"),
+    "frontend bound": Ratio("topdown-fe-bound", "slots"),
+    "backend bound": Ratio("topdown-be-bound", "slots"),
+}
+
+
+def cpu_cores(
+    state: RunState, start: float = -inf, end: float = inf, labels: Labels = None
+) -> float | None:
+    """Return the mean number of cores in use, with child processes."""
+    if state.info.is_machine and labels is None:
+        return machine_rate(state, lambda machine: machine.busy_cores, start, end)
+    if (milliseconds := event_rate(state, TASK_CLOCK, start, end, labels)) is not None:
+        return milliseconds / _MS_PER_SECOND
+    command = state.command_exit
+    if command and labels is None and start <= command.started_at and command.time <= end:
+        return command.cores_used
+    return _cores_by_proc(state, start, end, labels)
+
+
+def own_cpu_cores(
+    state: RunState, label: str, start: float = -inf, end: float = inf
+) -> float | None:
+    """Return the mean number of cores that one process uses, without its children."""
+    query = _cores_by_proc if has_children(state, label) else cpu_cores
+    return query(state, start, end, [label])
+
+
+def _cores_by_proc(state: RunState, start: float, end: float, labels: Labels) -> float | None:
+    usage = state.processes.usage_over_time
+    seconds = {label: usage[label].cpu_seconds for label in _chosen(state, usage, labels)}
+    return combined_rate(state, seconds, start, end)
+
+
+def event_rate(
+    state: RunState, event: str, start: float = -inf, end: float = inf, labels: Labels = None
+) -> float | None:
+    """Return how often a perf event occurs per second. Clocks count milliseconds."""
+    counters = {
+        label: counter
+        for label in _chosen(state, state.counters.labels, labels)
+        if (counter := state.counters.total(label, event)) is not None
+    }
+    return combined_rate(state, counters, start, end)
+
+
+def event_ratio(
+    state: RunState, ratio: Ratio, start: float = -inf, end: float = inf, labels: Labels = None
+) -> float | None:
+    """Return one of `RATIOS`. It is also None if the denominator's event did not occur."""
+    numerator = event_rate(state, ratio.numerator, start, end, labels)
+    denominator = event_rate(state, ratio.denominator, start, end, labels)
+    return numerator / denominator if numerator is not None and denominator else None
+
+
+def fdatasync_rate(
+    state: RunState, start: float = -inf, end: float = inf, labels: Labels = None
+) -> float | None:
+    """Return the fdatasync calls per second that the nodes of a cluster report."""
+    calls = state.cluster.fdatasyncs
+    chosen = {label: calls[label] for label in _chosen(state, calls, labels)}
+    return combined_rate(state, chosen, start, end)
+
+
+def activity_rate(
+    state: RunState,
+    metric: Callable[[ProcessActivity], float | None],
+    start: float,
+    end: float,
+    labels: Labels = None,
+) -> float | None:
+    """Return the rate of something of which ``metric`` reads the rate in one reading of /proc."""
+    amounts: dict[str, Cumulative] = {}
+    processes = state.activity.processes.values()
+    included = set(_chosen(state, (readings[-1].label for readings in processes), labels))
+    for readings in sorted(processes, key=lambda readings: readings[-1].time):
+        if (label := readings[-1].label) in included:
+            recent = list(takewhile(lambda reading: reading.time > start, reversed(readings)))
+            for reading in reversed(recent):
+                if (rate := metric(reading)) is not None:
+                    counter = amounts.setdefault(label, Cumulative(2 * len(recent)))
+                    counter.add(
+                        reading.time - reading.interval, reading.time, rate * reading.interval
+                    )
+    return combined_rate(state, amounts, start, end)
+
+
+def machine_rate(
+    state: RunState, metric: Callable[[MachineActivity], float], start: float, end: float
+) -> float | None:
+    """Like `activity_rate`, for the whole machine."""
+    recent = list(takewhile(lambda reading: reading.time > start, reversed(state.activity.machine)))
+    amounts = Cumulative(2 * len(recent))
+    for reading in reversed(recent):
+        amounts.add(
+            reading.time - reading.interval, reading.time, metric(reading) * reading.interval
+        )
+    return combined_rate(state, {"": amounts}, start, end)
+
+
+def combined_rate(
+    state: RunState, counters: Mapping[str, Cumulative], start: float = -inf, end: float = inf
+) -> float | None:
+    """Return the increase per second of some counters together, which are keyed by label."""
+    load_began_at = state.throughput.began_at if state.info.starts_cluster else None
+    if load_began_at is not None and start <= state.info.started and load_began_at < end:
+        start = load_began_at  # Like its diagnosis, a whole run leaves out the first election.
+    if end >= state.newest:
+        end = inf  # The last readings of a run arrive after its time has stopped.
+    spans = sorted(span for counter in counters.values() for span in counter.spans(start, end))
+    if not spans:
+        return None
+    seconds, covered_until = 0.0, -inf
+    for first, last in spans:
+        seconds += max(0.0, last - max(first, covered_until))
+        covered_until = max(covered_until, last)
+    amount = 0.0
+    for label, counter in counters.items():
+        known, known_seconds = counter.known(start, end)
+        amount += known
+        if known_seconds and label in state.targets:
+            amount += known / known_seconds * _unread_seconds(counter, covered_until)
+    return amount / seconds
+
+
+def _unread_seconds(counter: Cumulative, covered_until: float) -> float:
+    """Return the time that a process's next reading will cover, and that of another already does.
+
+    Processes are read at different moments, and the one that is next has not been idle meanwhile.
+    """
+    began, ended = counter.last_interval or (0.0, 0.0)
+    return max(0.0, min(covered_until - ended, ended - began))
+
+
+def _chosen(state: RunState, known: Iterable[str], labels: Labels) -> list[str]:
+    if labels is None:
+        return shown_labels(state, known, None)
+    return [label for label in known if label in labels]
