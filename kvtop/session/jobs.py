@@ -85,10 +85,13 @@ async def check_options(config: Config) -> None:
     """Raise UsageError if perf cannot use the chosen events, or LBR call graphs."""
     if config.counted and (problem := await check_counting(config.counted)):
         raise UsageError(problem)
-    if config.event is None and config.call_graph != "lbr":
-        return
-    if problem := await sampling_problem(config.event, config):
+    if sampled_event(config) and (problem := await sampling_problem(config.event, config)):
         raise UsageError(problem)
+
+
+def sampled_event(config: Config) -> str | None:
+    """Return what perf must sample instead of the clock. Branch records need a hardware event."""
+    return config.event or ("cycles" if config.call_graph == "lbr" else None)
 
 
 async def sampling_problem(event: str | None, config: Config) -> str:

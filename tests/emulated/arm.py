@@ -139,3 +139,21 @@ def test_requests_in_go_have_the_calls_of_their_goroutines(work: Path) -> None:
     )
 
     assert sorted(calls_by_route(report).values()) == pytest.approx([2, 5])
+
+
+def test_a_processor_with_counters_is_sampled_by_the_clock_and_counts_cycles(work: Path) -> None:
+    subprocess.run(
+        ["aarch64-linux-gnu-gcc", "-g", "-O2", "-o", "native", "native.c"], cwd=work, check=True
+    )
+    script = start("target", "./native") + attach(
+        f"--json --full --duration {SECONDS} --no-requests"
+    )
+
+    output = run_emulated(Machine("aarch64", PLAIN_CPU, has_counters=True), work, script)
+
+    report = parse_valid(REPORT, output)
+    assert report["profile"]["event"] == "cpu-clock"
+    assert ";main;work;compute;" in stacks(work, SampleBatch)
+    totals = {total["event"]: total["value"] for total in report["totals"]}
+    assert totals["cycles"] == pytest.approx(totals["task-clock"] * 1e6, rel=0.3)
+    assert totals["instructions"] == pytest.approx(totals["cycles"], rel=0.05)

@@ -30,6 +30,8 @@ class Machine(Struct, frozen=True):
     """A version such as "6.1", if the system has several."""
     ns_per_instruction: int = 1
     """A power of two. It holds on the machine's clock, however slow or busy the host is."""
+    has_counters: bool = False
+    """Whether the processor counts one cycle and one instruction in each nanosecond."""
 
 
 def start(name: str, command: str) -> str:
@@ -87,7 +89,12 @@ def _boot(machine: Machine, disk: Path) -> None:
     board, console = _BOARDS_AND_CONSOLES[machine.architecture]
     _run_tool(
         *(f"qemu-system-{machine.architecture}", *_QEMU_OPTIONS),
-        *("-machine", board, "-cpu", f"{machine.cpu},pmu=off"),
+        *(
+            "-machine",
+            board,
+            "-cpu",
+            f"{machine.cpu},pmu={'on' if machine.has_counters else 'off'}",
+        ),
         *("-icount", f"shift={machine.ns_per_instruction.bit_length() - 1}"),
         *("-kernel", kernel, "-append", f"{_KERNEL_OPTIONS} console={console}"),
         *("-drive", f"id=root,if=none,format=raw,snapshot=on,file={image / 'root.ext4'}"),

@@ -12,7 +12,6 @@ import pytest
 
 from kvtop.collectors.bpf.python_stacks import PythonStacks
 from kvtop.collectors.perf.command import Sampling
-from kvtop.collectors.perf.errors import PerfSupport
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.runtime_sampler.collector import RuntimeDriver
 from kvtop.collectors.runtime_sampler.protocol import SamplerReport
@@ -58,7 +57,7 @@ class Profiler:
         self.record = PerfRecord(
             table,
             Sampling(tuple(pids), frequency, "auto"),
-            perf=PerfSupport("", hardware=not all_cpus),
+            prefers_all_cpus=all_cpus,
             python_stacks=self.python,
         )
         self.driver = RuntimeDriver(table, pids, python_stacks=self.python)

@@ -10,7 +10,7 @@ from kvtop.collectors.perf import pipe
 from kvtop.collectors.perf.machine_filter import MachineFilter, ProcessLog
 from kvtop.collectors.perf.pipe import MmapRecord, Record, as_record
 from kvtop.collectors.perf.synthetic_records import ROUND, make_mmap2
-from kvtop.collectors.perf.unwinding import Unwinding
+from kvtop.collectors.perf.unwinding import MAX_DWARF_STARTS_PER_SECOND, Unwinding
 from kvtop.linux.procfs import EVERY_PID
 from tests.collectors.perf.records import ATTR, event
 
@@ -65,5 +65,6 @@ def test_a_storm_ends_dwarf_unless_it_was_asked_for(
 
     started(log)([*forks, END])
 
-    assert unwinding.should_leave_dwarf(log.start_rate) == (mode == "fp")
+    is_storm = log.start_rate > MAX_DWARF_STARTS_PER_SECOND
+    assert (is_storm and unwinding.leave_dwarf()) == (mode == "fp")
     assert unwinding.begin([EVERY_PID]) == mode

@@ -15,10 +15,8 @@ import pytest
 from kvtop.collectors.perf.callchains import CallchainNames
 from kvtop.collectors.perf.pipe import (
     COMM,
-    EVENT_UPDATE,
     EXIT,
     FORK,
-    HEADER_ATTR,
     LOST,
     LOST_SAMPLES,
     MISC_EXEC,
@@ -115,20 +113,6 @@ def test_a_fork_that_arrives_after_its_exec_is_dropped(rewriter: Rewriter) -> No
     # The first FORK is synthetic, and makes perf forget the inherited mappings.
     assert kinds == [FORK, COMM, FORK]
     assert rewriter.feed([fork(7, 7, 30)], 0.0)
-
-
-def test_an_event_that_perf_does_not_name_is_marked(rewriter: Rewriter) -> None:
-    software, cpu_clock, size, event_id = 1, 0, 128, 55
-    attr = struct.pack("=IIQ", software, size, cpu_clock).ljust(size, b"\0")
-
-    forwarded = rewriter.feed([event(HEADER_ATTR, attr + struct.pack("=Q", event_id))], 0.0)
-
-    _, update = PipeReader().feed(PIPE_HEADER + forwarded)
-    assert update.type == EVENT_UPDATE
-    assert rewriter.sample_mark
-    assert (
-        struct.pack("=Q", event_id) + f"{rewriter.sample_mark}cpu-clock\0".encode() in update.data
-    )
 
 
 def test_new_threads_and_processes_are_counted_by_parent(rewriter: Rewriter) -> None:

@@ -11,13 +11,13 @@ FAST = StackSample(1.0, 7, 7, "app", "short_run:u", 2_500_000, 0)
 
 
 def test_a_short_run_gets_only_the_fast_samples_under_the_name_of_their_event() -> None:
-    run = ShortRun(has_cycles=False)
+    run = ShortRun()
     assert run.add([FAST, NORMAL, FAST]) == []
     assert run.decide(is_short=True) == 2 * [FAST._replace(event="cpu-clock:u")]
 
 
 def test_a_long_run_gets_only_the_normal_samples_even_if_fast_ones_arrive_late() -> None:
-    run = ShortRun(has_cycles=False)
+    run = ShortRun()
     run.add([FAST, NORMAL, FAST])
     assert run.decide(is_short=False) == [NORMAL]
     assert run.add([FAST, NORMAL]) == [NORMAL]
@@ -35,13 +35,13 @@ RAW_NORMAL, RAW_FAST = (
 
 
 def test_fast_samples_are_unwound_only_at_the_exit() -> None:
-    run = ShortRun(has_cycles=False)
+    run = ShortRun()
     assert run.postpone_fast_samples([ATTR, RAW_FAST, RAW_NORMAL]) == [ATTR, RAW_NORMAL]
     assert run.postpone_fast_samples([EXIT, RAW_FAST]) == [RAW_FAST, EXIT, RAW_FAST]
 
 
 def test_the_fast_samples_of_a_long_run_are_never_unwound() -> None:
-    run = ShortRun(has_cycles=False)
+    run = ShortRun()
     run.postpone_fast_samples([ATTR, RAW_FAST])
     run.decide(is_short=False)
     assert run.postpone_fast_samples([RAW_FAST, EXIT]) == [EXIT]

@@ -11,10 +11,9 @@ from unittest.mock import Mock
 import pytest
 
 from kvtop.collectors.perf.command import Sampling
-from kvtop.collectors.perf.errors import PerfSupport
 from kvtop.collectors.perf.pipe import FORK, SAMPLE, Record, as_record
 from kvtop.collectors.perf.record import PerfRecord
-from kvtop.collectors.perf.short_threads import ProcessTreeFilter, SampleCoverage
+from kvtop.collectors.perf.short_threads import ProcessTreeFilter, SampleCoverage, looks_crowded
 from kvtop.collectors.perf.synthetic_records import ROUND
 from kvtop.model.events import Health
 from kvtop.model.profile.stacks import StackTable
@@ -118,6 +117,39 @@ async def test_short_lived_threads_switch_perf_to_all_cpus(tmp_path: Path) -> No
     assert counts["light"] / (counts["light"] + counts["heavy"]) == pytest.approx(0.3, abs=0.12)
 
 
+@pytest.mark.live
+@needs_perf
+@needs(ALL_CPUS)
+@needs(LOCKED_MEMORY)
+@pytest.mark.parametrize("has_short_threads", [False, True])
+async def test_many_samples_of_other_programs_end_the_copying_of_their_stacks(
+    has_short_threads: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvtop.collectors.perf.record.looks_crowded", lambda frequency: False)
+    monkeypatch.setattr("kvtop.collectors.perf.short_threads.MAX_DWARF_SAMPLES_PER_SECOND", 10)
+    output = CollectedEvents()
+    with processes(("sleep", "60"), SPIN) as (target, _):
+        record = PerfRecord(
+            output.table, Sampling((target.pid,), 99, "auto"), prefers_all_cpus=True
+        )
+        record._needs_all_cpus = has_short_threads
+        async with running(record, output.events.append):
+            await until(lambda: not record.samples_all_cpus or record.call_graph == "fp")
+
+    assert record.samples_all_cpus is has_short_threads
+
+
+@pytest.mark.parametrize(("runnable", "expected"), [(2, False), (40, True)])
+def test_the_runnable_threads_predict_a_crowd_and_not_the_number_of_cpus(
+    runnable: int, expected: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("os.cpu_count", lambda: 64)
+    loadavg = f"0.50 0.40 0.30 {runnable}/900 4211"
+    monkeypatch.setattr("kvtop.collectors.perf.short_threads.proc_text", lambda path: loadavg)
+
+    assert looks_crowded(99) is expected
+
+
 PERF_THAT_REFUSES_ALL_CPUS = """
 import os, sys
 if "-a" in sys.argv:
@@ -136,9 +168,7 @@ async def test_a_refusal_to_sample_all_cpus_falls_back_to_threads(
     put_before_perf(tmp_path, PERF_THAT_REFUSES_ALL_CPUS, monkeypatch)
     output = CollectedEvents()
     with processes(SPIN) as (program,):
-        record = PerfRecord(
-            output.table, Sampling((program.pid,), 99, "fp"), perf=PerfSupport("", hardware=False)
-        )
+        record = PerfRecord(output.table, Sampling((program.pid,), 99, "fp"), prefers_all_cpus=True)
         async with running(record, output.events.append):
             await until(lambda: output.statuses)
     assert output.statuses[0].health is Health.OK, output.statuses

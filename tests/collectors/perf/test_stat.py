@@ -13,7 +13,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.collectors.perf.stat import PerfStat, StatParser, with_sampled
+from kvtop.collectors.perf.stat import PerfStat, with_sampled
+from kvtop.collectors.perf.stat_output import KERNEL_EVENTS, StatParser
+from kvtop.collectors.proc.counters import EVENTS as PROC_EVENTS
 from kvtop.model.events import CollectorStatus, CounterReading, Event, Health, Role, Target
 from tests.collectors.helpers import (
     FIXTURES,
@@ -197,6 +199,40 @@ def test_kernel_only_events_are_unsupported_for_an_ordinary_user() -> None:
     assert faults.value == 45
 
 
+def test_an_idle_interval_counts_as_zero() -> None:
+    (reading,) = parse(b"1.0;<not counted>;msec;task-clock;0;100.00;;\n", 100)
+
+    assert reading.value == 0
+
+
+def test_a_counter_that_never_got_its_turn_is_unknown() -> None:
+    (reading,) = parse(b"1.0;<not counted>;;cycles;0;0.00;;\n", 100)
+
+    assert reading.value is None
+
+
+@pytest.mark.parametrize("amount", [b"201.5;msec", b"201500000;", b"201500000;ns"])
+def test_a_clock_is_read_in_the_unit_that_perf_prints(amount: bytes) -> None:
+    (reading,) = parse(b"1.0;" + amount + b";task-clock;201500000;100.00;;\n", 100)
+
+    assert (reading.value, reading.unit) == (pytest.approx(201.5), "msec")
+
+
+@pytest.mark.live
+@needs_perf
+async def test_a_started_target_can_have_its_context_switches_from_proc() -> None:
+    """perf does not count them for an ordinary user."""
+    with processes(SPIN) as (program,):
+        stat = PerfStat([Target("node0", program.pid, Role.OTHER)], 0.1, from_proc=KERNEL_EVENTS)
+        events: list[Event] = []
+        async with running(stat, events.append):
+            wanted = {"task-clock", "context-switches"}
+            await until(lambda: wanted <= {each.event for each in of_kind(events, CounterReading)})
+            (perf,) = stat.child_pids
+
+            assert "context-switches" not in " ".join(psutil.Process(perf).cmdline())
+
+
 def test_timestamps_do_not_drift_when_output_is_read_late() -> None:
     parser = StatParser("node0")
     line = "     {}.0;7;;page-faults;1;100.00;;\n"
@@ -246,8 +282,10 @@ async def test_perf_stat_starts_only_when_proc_is_no_longer_accurate(short_lived
     """An attached perf event slows down every context switch of the target."""
     with processes((sys.executable, "-c", FAMILY)) as (program,):
         read_line(program)
-        stat = PerfStat([Target("node0", program.pid, Role.OTHER)], interval=0.1)
-        stat.uses_proc = True
+        stat = PerfStat(
+            [Target("node0", program.pid, Role.OTHER)], interval=0.1, from_proc=PROC_EVENTS
+        )
+        stat.has_hardware = False
         events: list[Event] = []
         readings = partial(of_kind, events, CounterReading)
 
@@ -279,8 +317,10 @@ async def test_a_child_that_has_just_exited_does_not_stop_the_counting(
     put_before_perf(tmp_path, LATE_PERF, monkeypatch)
     with processes((sys.executable, "-c", FAMILY)) as (program,):
         read_line(program)
-        stat = PerfStat([Target("node0", program.pid, Role.OTHER)], interval=0.1)
-        stat.uses_proc = True
+        stat = PerfStat(
+            [Target("node0", program.pid, Role.OTHER)], interval=0.1, from_proc=PROC_EVENTS
+        )
+        stat.has_hardware = False
         events: list[Event] = []
         async with running(stat, events.append):
             await until(lambda: events)
@@ -303,8 +343,8 @@ async def test_children_are_listed_beside_the_event_loop(monkeypatch: pytest.Mon
 
     monkeypatch.setattr("kvtop.collectors.perf.stat.started_since", list_children)
     with processes(("sleep", "60")) as (program,):
-        stat = PerfStat(interval=0.1)
-        stat.uses_proc = True
+        stat = PerfStat(interval=0.1, from_proc=PROC_EVENTS)
+        stat.has_hardware = False
         stat.retarget([Target("node0", program.pid, Role.OTHER)], parents=[program.pid])
         async with running(stat, lambda event: None):
             await until(lambda: threads)
