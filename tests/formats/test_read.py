@@ -5,6 +5,7 @@ from __future__ import annotations
 import gzip
 import re
 import struct
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -16,6 +17,7 @@ from kvtop.formats.write import OutputFormat, render
 from kvtop.model.events import PipelineStats, SampleBatch, StackSample
 from kvtop.model.profile.model import Profile, Split
 from kvtop.model.profile.stacks import StackTable
+from tests.environment import needs_perf
 from tests.factories.perf_data import perf_data, record
 from tests.factories.recordings import STARTED, write
 from tests.factories.stacks import symbols_of
@@ -334,19 +336,45 @@ def test_an_invalid_pprof_frame_filter_is_ignored_with_a_note(
     assert "drop_frames filter is ignored" in profile.notes[0]
 
 
-def test_uneven_periods_suggest_weighting_by_period(tmp_path: Path) -> None:
-    rare = perf("x 7/7 cycles;b").replace(b"250000", b"99000000")
-    name = write_file(tmp_path, "x", perf(*["x 7/7 cycles;a"] * 9) + rare)
-    (note,) = (note for note in open_profile(name).notes if "--weight" in note)
+@pytest.mark.live
+@needs_perf
+def test_a_perf_data_of_a_newer_perf_says_which_perf_it_needs(tmp_path: Path) -> None:
+    path = tmp_path / "perf.data"
+    record = "perf", "record", "-q", "-N", "--no-bpf-event", "-e", "cpu-clock:u", "-o", path, "true"
+    subprocess.run(record, check=True)
+    data = bytearray(path.read_bytes())
+    (first_attr,) = struct.unpack_from("=Q", data, 24)
+    struct.pack_into("=I", data, first_attr + 4, 4096)  # A future perf_event_attr is larger.
+    path.write_bytes(data)
+
+    with pytest.raises(ProfileError, match=r"written by perf \d+\.\d+, and .* too old"):
+        open_profile(str(path))
+
+
+def with_uneven_periods(directory: Path) -> str:
+    rare = perf("x 7/7 cycles;b").replace(b"250000", b"9000000")
+    return write_file(directory, "x", perf(*["x 7/7 cycles;a"] * 9) + rare)
+
+
+def test_samples_are_divided_by_their_periods_as_in_perf_report(tmp_path: Path) -> None:
+    profile = open_profile(with_uneven_periods(tmp_path))
+
+    assert (sorted(profile.counts.values()), profile.meta.unit) == ([2, 8], "samples")
+
+
+def test_counts_of_uneven_periods_suggest_weighting_by_period(tmp_path: Path) -> None:
+    profile = open_profile(with_uneven_periods(tmp_path), ReadOptions(keeps_counts=True))
+
+    assert sorted(profile.counts.values()) == [1, 9]
+    (note,) = (note for note in profile.notes if "--weight" in note)
     assert "different numbers of cycles" in note
-    assert not any(
-        "--weight" in note for note in open_profile(name, ReadOptions(weight_by_period=True)).notes
-    )
 
 
 def test_even_periods_do_not_suggest_weighting(tmp_path: Path) -> None:
     path = write_file(tmp_path, "y", perf(*["x 7/7 cycles;a"] * 9))
-    assert not any("--weight" in note for note in open_profile(path).notes)
+    assert not any(
+        "--weight" in note for note in open_profile(path, ReadOptions(keeps_counts=True)).notes
+    )
 
 
 @pytest.mark.live

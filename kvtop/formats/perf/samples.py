@@ -18,7 +18,7 @@ from kvtop.model.events import StackSample, core_pmu_of, parse_event
 from kvtop.model.profile.model import CountsByThread
 from kvtop.model.profile.ring import Origin
 from kvtop.model.profile.scope import is_clock_event
-from kvtop.model.profile.units import SAMPLES_UNIT
+from kvtop.model.profile.units import SAMPLES_UNIT, apportion
 from kvtop.util.sanitize import safe_text
 
 _MIN_PERIOD_EVENNESS = 0.5
@@ -34,8 +34,8 @@ class EventTotals(Struct):
     counts_by_thread: CountsByThread = field(default_factory=dict)
     samples_by_thread: CountsByThread = field(default_factory=dict)
     """Empty unless the weights are the nanoseconds of a clock event."""
-    nanoseconds_by_thread: CountsByThread = field(default_factory=dict)
-    """Empty unless the weights are the samples of a clock event."""
+    periods_by_thread: CountsByThread = field(default_factory=dict)
+    """Empty unless the weights are samples."""
     samples: int = 0
     period_sum: int = 0
     period_square_sum: int = 0
@@ -131,6 +131,15 @@ class PerfSamples:
                 raise unknown_event_error(wanted, self.events)
         return event, self.events[event]
 
+    def weights(self, event: str, totals: EventTotals) -> CountsByThread:
+        """Return an event's weights, in its `unit`."""
+        if self._weighs_by_period(event) or self._options.keeps_counts:
+            return totals.counts_by_thread
+        if totals.period_evenness in (0, 1):  # The periods are unknown, or all the same.
+            return totals.counts_by_thread
+        weights = apportion(totals.periods_by_thread, totals.samples)
+        return {origin: counts for origin, counts in weights.items() if counts}
+
     def unit(self, event: str) -> str:
         """Return the unit of an event's weights."""
         return unit_of_event(event, self._weighs_by_period(event))
@@ -166,8 +175,7 @@ class PerfSamples:
                 _add_weights(totals.samples_by_thread, counts)
         else:
             _add_weights(totals.counts_by_thread, counts)
-            if is_clock_event(event):
-                _add_weights(totals.nanoseconds_by_thread, period_sums)
+            _add_weights(totals.periods_by_thread, period_sums)
 
     def _first_event_of_pmu(self, wanted: str) -> str | None:
         """Find an event by the name of its PMU alone, such as ``cpu_atom`` or ``ibs_op``."""
@@ -187,7 +195,7 @@ class PerfSamples:
         return self._options.weight_by_period or _is_off_cpu(event)
 
     def _has_uneven_periods(self, event: str) -> bool:
-        if self._weighs_by_period(event):
+        if self._weighs_by_period(event) or not self._options.keeps_counts:
             return False
         return 0 < self.events[event].period_evenness < _MIN_PERIOD_EVENNESS
 
