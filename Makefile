@@ -25,6 +25,7 @@ UNMARKED := not (live or release)
 ALLOW_EMPTY = $(if $(ARGS),|| test $$? = 5)
 # Without bytecode files, each test process and each of its children would compile its modules again.
 unexport PYTHONDONTWRITEBYTECODE
+PERF_TESTS := tests/collectors/perf tests/collectors/trace tests/e2e/test_counters.py tests/faults/test_perf.py
 TEST_ALL_PASS = $(PYTEST) $(BY_FILE) --cov --cov-append --cov-report= $(ARGS)
 
 .PHONY: run install uninstall test lint test-all dist bench docs clean
@@ -57,6 +58,8 @@ test-all: .venv/test-all.stamp lint
 	$(TEST_ALL_PASS) -m 'live and not (alone or release)' -n $(LIVE_WORKERS) $(ALLOW_EMPTY)
 	$(TEST_ALL_PASS) -m 'alone and not release' -n 0 $(ALLOW_EMPTY)
 	$(BIN)/coverage report
+	scripts/with-newest-perf.sh $(PYTEST) $(BY_FILE) -n $(LIVE_WORKERS) \
+		-m 'live and not (slow or alone or release)' $(PERF_TESTS)
 
 dist:
 	@scripts/build-dist.sh

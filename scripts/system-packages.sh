@@ -106,6 +106,7 @@ if [ "$mode" = test-all ]; then
     want zsh zsh zsh zsh
     want fish fish fish fish
     want zopfli zopfli zopfli zopfli
+    want_if_packaged patchelf patchelf
     [ -d /usr/include/nlohmann ] || want nlohmann-json nlohmann-json3-dev json-devel nlohmann-json
     [ -f /usr/include/bpf/bpf_helpers.h ] || want libbpf-headers libbpf-dev libbpf-devel libbpf
     want_if_packaged puma puma
