@@ -57,8 +57,6 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _render(arguments: argparse.Namespace, formats: set[OutputFormat]) -> dict[OutputFormat, bytes]:
-    if OutputFormat.FOLDED in formats and arguments.weight is None:
-        arguments.weight = "samples"  # The counts of stackcollapse-perf.pl.
     profile = load_input(arguments)
     _print_notes(profile, formats)
     view = SvgView(

@@ -362,6 +362,12 @@ def test_samples_are_divided_by_their_periods_as_in_perf_report(tmp_path: Path) 
     assert (sorted(profile.counts.values()), profile.meta.unit) == ([2, 8], "samples")
 
 
+def test_folded_stacks_keep_the_counts_of_uneven_periods(tmp_path: Path) -> None:
+    folded = render(OutputFormat.FOLDED, open_profile(with_uneven_periods(tmp_path)))
+
+    assert sorted(line.split()[-1] for line in folded.splitlines()) == [b"1", b"9"]
+
+
 def test_counts_of_uneven_periods_suggest_weighting_by_period(tmp_path: Path) -> None:
     profile = open_profile(with_uneven_periods(tmp_path), ReadOptions(keeps_counts=True))
 

@@ -33,7 +33,7 @@ class EventTotals(Struct):
 
     counts_by_thread: CountsByThread = field(default_factory=dict)
     samples_by_thread: CountsByThread = field(default_factory=dict)
-    """Empty unless the weights are the nanoseconds of a clock event."""
+    """Empty unless the weights are the nanoseconds of a clock event, or are divided by period."""
     periods_by_thread: CountsByThread = field(default_factory=dict)
     """Empty unless the weights are samples."""
     samples: int = 0
@@ -131,14 +131,15 @@ class PerfSamples:
                 raise unknown_event_error(wanted, self.events)
         return event, self.events[event]
 
-    def weights(self, event: str, totals: EventTotals) -> CountsByThread:
-        """Return an event's weights, in its `unit`."""
+    def divide_by_period(self, event: str, totals: EventTotals) -> None:
+        """Give each stack its share of the periods as its share of the samples, if that differs."""
         if self._weighs_by_period(event) or self._options.keeps_counts:
-            return totals.counts_by_thread
+            return
         if totals.period_evenness in (0, 1):  # The periods are unknown, or all the same.
-            return totals.counts_by_thread
+            return
         weights = apportion(totals.periods_by_thread, totals.samples)
-        return {origin: counts for origin, counts in weights.items() if counts}
+        totals.samples_by_thread = totals.counts_by_thread
+        totals.counts_by_thread = {origin: counts for origin, counts in weights.items() if counts}
 
     def unit(self, event: str) -> str:
         """Return the unit of an event's weights."""
@@ -150,10 +151,10 @@ class PerfSamples:
         if others := [name for name in self.events if name != event]:
             notes.append(other_events_note(event, others))
         if event and self._has_uneven_periods(event):
-            notes.append(
-                f"its samples stand for very different numbers of {event}: use --weight period to "
-                "count those, as perf report does"
-            )
+            remedy = "they are weighted by those as in perf report, except in folded stacks"
+            if self._options.keeps_counts:
+                remedy = "use --weight period to count those, as perf report does"
+            notes.append(f"its samples stand for very different numbers of {event}: {remedy}")
         if len(pmus := sorted(self._core_pmus.get(event, ()))) > 1:
             kinds = safe_text(" and ".join(pmus), 400)
             notes.append(f"{event} is the sum of {kinds}; --event with such a name selects one")
@@ -195,7 +196,7 @@ class PerfSamples:
         return self._options.weight_by_period or _is_off_cpu(event)
 
     def _has_uneven_periods(self, event: str) -> bool:
-        if self._weighs_by_period(event) or not self._options.keeps_counts:
+        if self._weighs_by_period(event):
             return False
         return 0 < self.events[event].period_evenness < _MIN_PERIOD_EVENNESS
 
