@@ -115,12 +115,14 @@ def counter_rate(state: RunState, event: str, start: float, label: str | None = 
 
 
 def _until_stopped(state: RunState, label: str, rates: Points) -> Points:
-    """End the rates of a dead or paused cluster node with None.
+    """End with None the rates of a paused node, and of a process that has exited or called exec.
 
-    Otherwise its last rate would still count in the short time window that starts at the fault.
+    Otherwise its last rate would be added to that of its successor, or count after a fault.
     """
     node = state.cluster.nodes.get(label)
-    if not rates or node is None or node.state not in (NodeState.DOWN, NodeState.PAUSED):
+    is_stopped = node is not None and node.state in (NodeState.DOWN, NodeState.PAUSED)
+    is_gone = label not in state.targets and any(name == label for name, _ in state.all_targets)
+    if not rates or not (is_stopped or is_gone):
         return rates
     last_time, _ = rates[-1]
     return [*rates, (last_time + 2 * _SAME_ROUND_SECONDS, None)]

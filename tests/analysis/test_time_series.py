@@ -75,6 +75,15 @@ def test_a_single_process_has_the_same_cpu_usage_as_the_whole_target() -> None:
     assert own_cpu_cores(state, START, "app") == cpu_cores(state, START)
 
 
+def test_a_process_that_has_called_exec_is_not_added_to_itself() -> None:
+    state = make_state(has_cluster=False)
+    for second, label in enumerate(("sh", "xz"), 1):
+        state.apply(TargetsChanged(START + second - 1, (Target(label, 1, Role.OTHER),)))
+        state.apply(CounterReading(START + second, 1.0, label, "task-clock", 1000.0, "msec"))
+
+    assert max(cores or 0 for _, cores in cpu_cores(state, START)) == 1
+
+
 def test_a_parent_is_not_charged_for_the_cpu_of_its_children() -> None:
     state = make_state(has_cluster=False)
     targets = Target("master", 1, Role.OTHER), Target("worker", 2, Role.OTHER, parent=1)
