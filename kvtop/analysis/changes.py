@@ -27,7 +27,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from itertools import pairwise, takewhile
-from math import floor, inf
+from math import ceil, floor, inf
 from statistics import fmean
 from typing import NamedTuple
 
@@ -37,7 +37,7 @@ from kvtop.analysis.profiles import profile_of
 from kvtop.analysis.services import intervals_between
 from kvtop.model.events import Marker, MarkerKind, ServedRequests
 from kvtop.model.profile.ring import SampleFilter
-from kvtop.model.profile.scope import DEFAULT_WINDOW, TimeRange, WindowStart
+from kvtop.model.profile.scope import DEFAULT_WINDOW, MAX_LIVE_SAMPLES, TimeRange, WindowStart
 from kvtop.model.profile.series import Points
 from kvtop.model.state.run_state import RunState
 from kvtop.util.formatting import plural
@@ -445,7 +445,9 @@ def _shares_during(state: RunState, time: TimeRange) -> dict[object, float]:
             weights = {activity.service.pid: activity.cpu_cores for activity in interval.services}
         is_enough = sum(weights.values()) >= CPU_CORES.min_difference
     else:
-        profile = profile_of(state, SampleFilter(time.start, time.last))
+        # At the rate of a live view's selection, whose stacks are then analyzed only once.
+        limit = ceil(MAX_LIVE_SAMPLES * (time.end - time.start) / DEFAULT_WINDOW)
+        profile = profile_of(state, SampleFilter(time.start, time.last, max_samples=limit))
         weights = dict(self_samples(profile).items())
         samples = profile.runtime.effective_samples if profile.runtime.samples else profile.total
         is_enough = samples >= _MIN_SAMPLES_PER_READING

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Coroutine
 from math import inf
 from pathlib import Path
 
+from kvtop.analysis.profiles import profile_of
 from kvtop.analysis.services import default_split, grouped
 from kvtop.analysis.stacks.trim_stacks import trimmer_for
 from kvtop.app.base import ScreenApp
@@ -26,7 +27,6 @@ from kvtop.model.events import WALL_CLOCK
 from kvtop.model.profile.scope import shown_event
 from kvtop.model.profile.tree import TreeOptions, ViewOptions
 from kvtop.session.recorder import Recorder
-from kvtop.widgets.samples import shown_profile
 
 
 def save_flamegraph(run: ShownRun) -> None:
@@ -94,8 +94,8 @@ def _request(run: ShownRun) -> SaveRequest:
         counts, shown = screen.counts(), screen.shown()
         subject, event = f"one request to {screen.route}", WALL_CLOCK
     else:
-        scope, unit = run.scope, "samples"
-        profile = shown_profile(screen.viewer)
+        scope, unit = run.scope.with_all_samples(), "samples"
+        profile = profile_of(state, scope.filter(state.sampled_until, screen.viewer.label))
         counts, groups = profile.counts, grouped(state, profile, default_split(state))
         trimmed = {name: trimmer.trim(stacks, scope.all_frames) for name, stacks in groups.items()}
         shown = ViewOptions(trimmed, TreeOptions(), run.dashboard.flamegraph.state.search_text)

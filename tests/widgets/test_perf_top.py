@@ -8,8 +8,16 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
-from kvtop.model.events import KernelState, Overhead, SampleBatch, StackSample
+from kvtop.model.events import (
+    CollectorStatus,
+    Health,
+    KernelState,
+    Overhead,
+    SampleBatch,
+    StackSample,
+)
 from kvtop.widgets.perf_top import Mode, PerfTopPane, _SteadyWidth
 from tests.app.run import Run
 from tests.diagnosis.scenario import PID, SCOPE, SECONDS, Scenario, cpu_bound
@@ -17,6 +25,8 @@ from tests.diagnosis.stacks import app
 from tests.factories.stacks import stack
 from tests.widgets.app import WidgetApp
 from tests.widgets.render import style_of, widget_text
+
+PERF_RUNS = CollectorStatus(0.0, "perf_record", Health.OK)
 
 
 def with_samples(**counts: int) -> Scenario:
@@ -30,7 +40,7 @@ def with_samples(**counts: int) -> Scenario:
 @asynccontextmanager
 async def shown(scenario: Scenario, directory: Path, width: int = 80) -> AsyncIterator[PerfTopPane]:
     viewer = Run(directory, "--attach", str(PID), state=scenario.state).app.shown
-    viewer.scope = SCOPE
+    viewer.scope = replace(SCOPE, max_samples=viewer.scope.max_samples)
     pane = PerfTopPane(viewer)
     async with WidgetApp(pane).run_test(size=(width, 12)) as pilot:
         await pilot.pause()
@@ -84,6 +94,21 @@ async def test_the_border_names_an_event_that_is_not_cpu_time(tmp_path: Path) ->
     sample = StackSample(5.0, PID, PID, "shop", "page-faults", 1, stack(scenario.state.table, "f"))
     async with shown(scenario.event(SampleBatch((sample,) * 20)), tmp_path) as pane:
         assert "20 samples of page-faults" in widget_text(pane)
+
+
+async def test_the_border_says_how_many_of_how_many_samples_are_shown(tmp_path: Path) -> None:
+    async with shown(with_samples(send=6000), tmp_path) as pane:
+        assert re.search(r"[34],\d{3} of 6,000 samples", widget_text(pane))
+
+
+async def test_a_busy_program_is_not_said_to_have_no_samples(tmp_path: Path) -> None:
+    async with shown(cpu_bound().event(PERF_RUNS), tmp_path) as pane:
+        assert "Waiting for the first samples" in widget_text(pane)
+
+
+async def test_an_idle_program_has_no_samples(tmp_path: Path) -> None:
+    async with shown(cpu_bound(cpu=0.0).event(PERF_RUNS), tmp_path) as pane:
+        assert "No CPU samples" in widget_text(pane)
 
 
 @pytest.mark.parametrize(("waiting", "mode"), [(0.45, Mode.FUNCTIONS), (0.8, Mode.WAITS)])
