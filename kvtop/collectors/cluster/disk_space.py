@@ -57,12 +57,13 @@ class DiskSpaceCollector:
         """``names_by_pid`` returns the members that run now. It is called in the event loop."""
         self._names_by_pid = names_by_pid
         self._writers: dict[str, _Writer] = {}
-        """By name. Only the thread of the scan touches it."""
+        """By name. Only the thread of the scan changes it."""
         self._scan = Scan(self._measure)
 
     async def run(self, emit: Emit) -> None:
         """Measure until cancelled."""
-        while not self._names_by_pid():  # noqa: ASYNC110 (most targets never become a cluster)
+        # Most targets never become a cluster.
+        while not (self._writers or self._names_by_pid()):  # noqa: ASYNC110
             await asyncio.sleep(seconds_until_tick(_INTERVAL_SECONDS))
         while True:
             finished = await asyncio.to_thread(self._scan.poll, dict(self._names_by_pid()))
