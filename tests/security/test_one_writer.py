@@ -16,6 +16,7 @@ EXEMPT = {
     "workload/storage/": "the store's data, in a directory that was checked before it started",
     "workload/supervisor/": "the same directory",
     "workload/etcd/cluster.py": "the same directory",
+    "linux/disk_space.py": "nothing: it tests the flags of a target's descriptors",
     "util/process.py": "/proc/self/task/TID/comm",
     "linux/scheduling.py": "/proc/PID/autogroup",
     "cli/streams.py": "/dev/null and the standard streams",

@@ -340,8 +340,9 @@ def test_a_certain_request_outweighs_ambiguous_ones(inodes: list[int], expected:
 
 
 def test_a_nagle_delay_is_not_attributed_to_a_socket_missing_from_the_table() -> None:
-    # struct inet_diag_msg, then struct tcp_info with snd_mss=1400, unacked=1 and notsent_bytes=7.
-    message = bytes(72) + struct.pack("=HH16xI4xI116xI", 152, 2, 1400, 1, 7)
+    # struct inet_diag_msg, then struct tcp_info with snd_mss=1400, unacked=1, snd_cwnd=10 and
+    # notsent_bytes=7.
+    message = bytes(72) + struct.pack("=HH16xI4xI52xI60xI", 152, 2, 1400, 1, 10, 7)
     sockets = Sockets()
     sockets._namespace(PID).table = {5: Connection(message)}
 

@@ -85,7 +85,7 @@ async def test_a_broken_reader_costs_only_its_process_the_names(
     def command_with_fault(module: str) -> list[str]:
         *python, code = real_command(module)
         patch = BREAKS_THE_READER.format(pid=unlucky.pid, fault=fault)
-        return [*python, code.removesuffix("main()") + patch + "main()"]
+        return [*python, code.replace("main()", patch + "main()")]
 
     monkeypatch.setattr(gateway, "isolated_python_command", command_with_fault)
     with processes([sys.executable, "-c", WAITS], SPIN) as (unlucky, other):
@@ -128,7 +128,7 @@ async def test_many_slow_stacks_do_not_hold_up_other_processes(
     def slow_command(module: str) -> list[str]:
         *python, code = real_command(module)
         patch = SLOWS_THE_READER.format(tids=threads_of(hostile.pid))
-        return [*python, code.removesuffix("main()") + patch + "main()"]
+        return [*python, code.replace("main()", patch + "main()")]
 
     monkeypatch.setattr(gateway, "isolated_python_command", slow_command)
     with processes([sys.executable, "-c", MANY_THREADS], SPIN) as (hostile, other):
