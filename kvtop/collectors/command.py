@@ -136,7 +136,7 @@ class Command:
         self._times_at_exit: _Times | None = None
         self._machine_writes = MachineWrites.read()
         self._disk_read_bytes = self._disk_written_bytes = 0
-        self._exec_seen_at = inf
+        self._released_at = self._exec_seen_at = inf
         self._output = self._writer = -1
         self._partial_line = b""
         self._secrets = redact.secret_values(argv)
@@ -269,6 +269,7 @@ class Command:
 
     async def start_program(self) -> None:
         """Let the launcher exec the program. Raises AttachError if that fails."""
+        self._released_at = time.monotonic()
         with suppress(BrokenPipeError):
             os.write(self._start_pipe, b"g")
         # The pipe is close-on-exec, so end of file without an error number means success.
@@ -288,9 +289,14 @@ class Command:
             reason = "its interpreter does not exist; check its #! line, or its dynamic loader"
         raise AttachError(f"cannot start {safe_text(self.argv[0], 80)}: {reason}")
 
-    def within_run(self, reading: CounterReading) -> CounterReading:
-        """Cut off the time before the exec and after the exit, which would lower a rate."""
+    def within_run(self, reading: CounterReading) -> CounterReading | None:
+        """Cut off the time before the exec and after the exit, which would lower a rate.
+
+        Returns None for a reading of the launcher alone, while it waited for perf.
+        """
         start, end = reading.time - reading.interval, reading.time
+        if end <= self._released_at:
+            return None
         if self._times_at_exec is not None and start < self._times_at_exec.clock < end:
             start = self._times_at_exec.clock
         if self._times_at_exit is not None and start < self._times_at_exit.clock < end:

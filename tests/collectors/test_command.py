@@ -126,7 +126,21 @@ async def test_a_counter_covers_only_the_run_time() -> None:
 
     reading = command.within_run(CounterReading(ending.time + 1, 60.0, "true", "faults", 50, ""))
 
+    assert reading is not None
     assert (reading.time, reading.interval) == (ending.time, ending.wall_seconds)
+
+
+@pytest.mark.live
+async def test_the_wait_for_perf_is_not_counted_as_idle_time() -> None:
+    command = Command(["true"])
+    try:
+        await command.prepare()
+        waiting = CounterReading(time.monotonic(), 0.5, "true", "task-clock", 0, "msec")
+        await command.start_program()
+    finally:
+        await command.stop()
+
+    assert command.within_run(waiting) is None
 
 
 @pytest.mark.live
