@@ -38,6 +38,14 @@ int main() {
 """
 
 
+def build_target(directory: Path) -> Path:
+    """Compile the target, and return its path."""
+    program = directory / "documents"
+    program.with_suffix(".cpp").write_text(SOURCE)
+    subprocess.run(["g++", "-O2", "-g", "-o", program, f"{program}.cpp"], check=True)
+    return program
+
+
 def measure(program: Path, other: str, settle: float, seconds: float) -> Line:
     """Return the CPU time of both dashboards, in percent of one core."""
     with (
@@ -68,9 +76,7 @@ def main() -> None:
     options = parser.parse_args()
     compile_kvtop()
     with tempfile.TemporaryDirectory() as directory:
-        program = Path(directory, "documents")
-        program.with_suffix(".cpp").write_text(SOURCE)
-        subprocess.run(["g++", "-O2", "-g", "-o", program, f"{program}.cpp"], check=True)
+        program = build_target(Path(directory))
         times = options.settle, options.seconds
         rows = (measure(program, options.other, *times) for _ in range(options.rounds))
         show("The dashboard's CPU time on optimized C++", rows, options.json)

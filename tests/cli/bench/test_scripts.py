@@ -33,6 +33,12 @@ class Invocation(NamedTuple):
 
 
 INVOCATIONS = [
+    Invocation(
+        "busy_server",
+        f"--settle 3 --seconds 2 {Path(sys.executable).with_name('kvtop')}",
+        (*PERF, "g++"),
+        needs_root=True,
+    ),
     Invocation("command_cost", "--rounds 1", PERF),
     Invocation("first_paint", "--stacks 100 --rounds 1"),
     Invocation("large_hosts", "--settle 3 --seconds 1", (*PERF, "cc", "nginx"), needs_root=True),
