@@ -15,6 +15,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from kvtop.analysis.cluster.health import assess_cluster
+from kvtop.analysis.rates import cpu_cores
 from kvtop.analysis.timeline import timeline_of
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
 from kvtop.config.values import UNIT_BYTES, UNIT_SECONDS, parse_comparison
@@ -107,9 +108,11 @@ def _processes(state: RunState, since: float) -> list[ProcessTotals]:
 
 def _cpu(state: RunState, since: float) -> MetricValue | None:
     """Read the CPU use of all processes together, in percent of one core."""
-    processes = _processes(state, since)
-    share = sum(process.cpu_cores for process in processes)
-    return MetricValue(100 * share, percent_text(share, 0)) if processes else None
+    if not _processes(state, since):
+        return None
+    end = state.activity.machine[-1].time
+    cores = cpu_cores(state, min(since, end - _AVERAGING_SECONDS))
+    return None if cores is None else MetricValue(100 * cores, percent_text(cores, 0))
 
 
 def _cpu_wait(state: RunState, since: float) -> MetricValue | None:

@@ -93,6 +93,11 @@ def percent_text(share: float | None, places: int = 1) -> str:
     return MISSING if share is None else f"{share:.{places}%}"
 
 
+def cores_text(cores: float | None) -> str:
+    """Format a number of cores. It rounds as `percent_text` does: 1.485 is 1.48 beside 148%."""
+    return MISSING if cores is None else f"{round(100 * cores) / 100:.2f}"
+
+
 def amount(weight: int, unit: str) -> str:
     """Format the weight of a profile: 1 sample, or 1,500 ms for 1,500,000,000 ns.
 

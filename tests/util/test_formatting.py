@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from kvtop.util.formatting import (
     MISSING,
+    cores_text,
     count,
     duration_text,
     integer_text,
@@ -58,6 +59,10 @@ def test_a_size_uses_decimal_units(byte_count: float, text: str) -> None:
 
 def test_a_percentage_has_no_space_before_its_sign() -> None:
     assert percent_text(0.12345) == "12.3%"
+
+
+def test_cores_round_as_their_percentage_does() -> None:
+    assert (cores_text(1.485), percent_text(1.485, 0)) == ("1.48", "148%")
 
 
 @pytest.mark.parametrize(

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from math import inf
 
+from kvtop.analysis import time_series
 from kvtop.analysis.load import load_of_run
 from kvtop.analysis.rates import RATIOS, cpu_cores, event_rate, event_ratio, own_cpu_cores
 from kvtop.analysis.requests.routes import Route, served_traffic
@@ -249,14 +250,15 @@ def _cpu_and_memory(recorded: RecordedRun) -> list[Block]:
     rows, cpu_lines, memory_lines = [], [], []
     for label in sorted(history, key=lambda label: (label not in servers, label)):
         usage = history[label]
-        cores = ((time, _to_cores(percent)) for time, percent in usage.cpu.since(-inf))
+        cores = time_series.own_cpu_cores(state, -inf, label)
+        peak = max((value for _, value in cores if value is not None), default=None)
         cpu_lines.append(_line(recorded, label, cores))
         memory_lines.append(_line(recorded, label, usage.rss.since(-inf)))
         rows.append(
             (
                 label,
                 percent_text(own_cpu_cores(state, label)),
-                percent_text(_to_cores(usage.cpu.highest)),
+                percent_text(peak),
                 size_text(usage.rss.highest),
                 integer_text(usage.threads.highest),
             )
@@ -268,10 +270,6 @@ def _cpu_and_memory(recorded: RecordedRun) -> list[Block]:
         *_chart(recorded, "Memory", "RSS", size_text, memory_lines, has_table=True),
         Table(columns, rows, "CPU (100% is one core) and memory, without child processes"),
     ]
-
-
-def _to_cores(cpu_percent: float | None) -> float | None:
-    return None if cpu_percent is None else cpu_percent / 100
 
 
 def _disk(recorded: RecordedRun) -> list[Block]:

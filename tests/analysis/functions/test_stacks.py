@@ -45,7 +45,6 @@ def test_running_sums_do_not_depend_on_earlier_windows(windows: list[dict[int, i
         ("_start python3.13;PyType_Ready libpython3.13.so.1.0", "PyType_Ready"),
         ("PyType_Ready python3.11;[unknown] python3.11", "PyType_Ready"),
         ("deflate libz.so.1;[unknown] libz.so.1", "deflate"),
-        ("qsort libc.so.6;[unknown] stripped", "[unknown]"),
         ("kthread [kernel.kallsyms];kswapd [kernel.kallsyms]", "kswapd"),
     ],
 )
@@ -56,3 +55,15 @@ def test_a_stack_without_application_code_is_listed_as_a_function(stack: str, ro
     rows = listed_functions(profile.table, profile.counts)
 
     assert [(row.symbol, row.samples) for row in rows] == [("check", 96), (row, 4)]
+
+
+def test_a_callback_without_a_name_keeps_its_self_time_and_counts_in_its_callers_total() -> None:
+    frames = [make_frame("qsort", "libc.so.6"), make_frame("[unknown]", "stripped")]
+    profile = profile_of((96, [python("check")]), (4, frames)).merged
+
+    rows = listed_functions(profile.table, profile.counts)
+
+    assert [(row.symbol, row.samples, row.total_share) for row in rows[1:]] == [
+        ("[unknown]", 4, 0.04),
+        ("qsort", 0, 0.04),
+    ]
