@@ -8,7 +8,7 @@ from pathlib import Path
 
 from kvtop.analysis.profiles import profile_of
 from kvtop.analysis.services import default_split, grouped
-from kvtop.analysis.stacks.trim_stacks import trimmer_for
+from kvtop.analysis.stacks.trim_stacks import trim_stacks
 from kvtop.app.base import ScreenApp
 from kvtop.app.saved_files import (
     SaveError,
@@ -84,7 +84,6 @@ def _request_or_warn(run: ShownRun) -> SaveRequest | None:
 
 def _request(run: ShownRun) -> SaveRequest:
     state, screen = run.state, run.top
-    trimmer = trimmer_for(state.table)
     subject, event = run.label, shown_event(state.perf)
     if isinstance(screen, FlamegraphScreen) and screen.difference is None:
         scope, unit = screen.snapshot.scope, screen.flamegraph.unit
@@ -97,14 +96,17 @@ def _request(run: ShownRun) -> SaveRequest:
         scope, unit = run.scope.with_all_samples(), "samples"
         profile = profile_of(state, scope.filter(state.sampled_until, screen.viewer.label))
         counts, groups = profile.counts, grouped(state, profile, default_split(state))
-        trimmed = {name: trimmer.trim(stacks, scope.all_frames) for name, stacks in groups.items()}
+        trimmed = {
+            name: trim_stacks(state.table, stacks, scope.all_frames)
+            for name, stacks in groups.items()
+        }
         shown = ViewOptions(trimmed, TreeOptions(), run.dashboard.flamegraph.state.search_text)
     start, end = scope.bounds(state.newest)
     window = scope.window
     if start is not None and end is not None:
         window = round(end - max(start, state.info.started), 1)
     return SaveRequest(
-        trimmer.trim(counts, all_frames=True),
+        trim_stacks(state.table, counts, all_frames=True),
         window,
         until=end,
         label=subject,

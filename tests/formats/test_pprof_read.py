@@ -7,7 +7,7 @@ import gzip
 import pytest
 from hypothesis import given
 
-from kvtop.analysis.stacks.trim_stacks import trimmer_for
+from kvtop.analysis.stacks.trim_stacks import trim_stacks
 from kvtop.formats.pprof import InvalidPprofError, read_pprof, write_pprof
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.model import Profile, ProfileMeta
@@ -110,5 +110,5 @@ def test_lines_of_a_native_function_are_kept_and_shown_as_one_function() -> None
     profile = read(message.SerializeToString())
     table, counts = profile.table, profile.counts_by_thread[Origin()]
     assert {table.resolved(stack)[0].line: n for stack, n in counts.items()} == {11: 5, 12: 5}
-    assert list(trimmer_for(table).trim(counts, False).values()) == [10]
+    assert list(trim_stacks(table, counts, False).values()) == [10]
     assert profile.table.frame(0).file == "/srv/work.go"

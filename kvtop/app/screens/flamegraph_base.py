@@ -19,7 +19,7 @@ from typing_extensions import override
 from kvtop.analysis.functions.app_frames import AppFunction
 from kvtop.analysis.functions.source_locations import SourceLocator
 from kvtop.analysis.functions.tables import listed_functions, listed_symbols
-from kvtop.analysis.stacks.trim_stacks import trimmer_for
+from kvtop.analysis.stacks.trim_stacks import trim_stacks
 from kvtop.app.screens.base import ProfileScreen
 from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.neighbors import neighbors
@@ -188,9 +188,11 @@ class GraphScreen(ProfileScreen):
 
     def show_groups(self, graph: Flamegraph, groups: Groups, caption: list[str]) -> None:
         """Trim raw stacks and show them in a graph, and in the tables if they are linked to it."""
-        trimmer, all_frames = trimmer_for(self.state.table), self.viewer.scope.all_frames
+        table, all_frames = self.state.table, self.viewer.scope.all_frames
         trimmed = {
-            name: trimmer.trim(stacks, all_frames) for name, stacks in groups.items() if stacks
+            name: trim_stacks(table, stacks, all_frames)
+            for name, stacks in groups.items()
+            if stacks
         }
         self._raw_counts[graph] = merge_counts(groups.values())
         self._held.pin(stack for counts in self._raw_counts.values() for stack in counts)

@@ -8,7 +8,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from kvtop.analysis.profiles import profile_of
-from kvtop.analysis.stacks.trim_stacks import trimmer_for
+from kvtop.analysis.stacks.trim_stacks import trim_stacks
 from kvtop.model.events import Role
 from kvtop.model.profile.diff import Normalise, Side
 from kvtop.model.profile.model import Split
@@ -97,7 +97,7 @@ def compare(
 
 
 def _trimmed(viewer: RunViewer, named: NamedSide) -> NamedSide:
-    counts = trimmer_for(viewer.state.table).trim(named.side.counts, viewer.scope.all_frames)
+    counts = trim_stacks(viewer.state.table, named.side.counts, viewer.scope.all_frames)
     return replace(named, side=replace(named.side, counts=counts))
 
 

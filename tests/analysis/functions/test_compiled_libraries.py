@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvtop.analysis.functions.details import function_in
-from kvtop.analysis.stacks.trim_stacks import StackTrimmer
+from kvtop.analysis.stacks.trim_stacks import trim_stacks
 from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals
 from kvtop.analysis.wall_time.stack_traits import inspect_stack
 from kvtop.analysis.wall_time.thread_state import thread_state
@@ -36,7 +36,7 @@ def one_sample(stack: str) -> tuple[StackTable, dict[int, int]]:
 
 def drawn(stack: str, all_frames: bool = False) -> str:
     table, counts = one_sample(stack)
-    [trimmed] = StackTrimmer(table).trim(counts, all_frames)
+    [trimmed] = trim_stacks(table, counts, all_frames)
     return " ".join(frame.symbol for frame in table.resolved(trimmed))
 
 

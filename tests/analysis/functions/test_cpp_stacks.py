@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.analysis.stacks.trim_stacks import StackTrimmer
+from kvtop.analysis.stacks.trim_stacks import trim_stacks
 from kvtop.model.profile.stacks import StackTable
 
 BOUND = "std::_Bind<void (Pool::*(Pool*))()>"
@@ -32,6 +32,6 @@ def test_frames_that_forward_a_call_are_folded_away(adapter: str) -> None:
     table = StackTable()
     caller, between, callee = (table.frame_id(name, "shop") for name in ("run", adapter, "tick"))
 
-    trimmed = StackTrimmer(table).trim({table.stack_id([caller, between, callee]): 1})
+    trimmed = trim_stacks(table, {table.stack_id([caller, between, callee]): 1})
 
     assert trimmed == {table.stack_id([caller, callee]): 1}

@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
-from kvtop.analysis.functions.stacks import FunctionStacks
 from kvtop.analysis.functions.tables import listed_functions
 from kvtop.model.profile.frames import make_frame
 from tests.analysis.outline.stacks import package, profile_of
@@ -25,17 +22,6 @@ def test_a_function_of_a_package_takes_its_time_out_of_its_callers_row() -> None
         ("check", 0.2, 1.0),
         ("load", 0.1, 0.1),
     ]
-
-
-@given(st.lists(st.dictionaries(st.integers(0, 3), st.integers(1, 3)), min_size=1))
-def test_running_sums_do_not_depend_on_earlier_windows(windows: list[dict[int, int]]) -> None:
-    early, late, load = python("check", line=3), python("check", line=4), package("load")
-    table = profile_of((1, [early]), (1, [late]), (1, [late, load]), (1, [load])).table
-    stacks = FunctionStacks(table)
-
-    *_, last = map(stacks.functions, windows)
-
-    assert set(last) == set(FunctionStacks(table).functions(windows[-1]))
 
 
 @pytest.mark.parametrize(

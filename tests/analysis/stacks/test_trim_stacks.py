@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from hypothesis import given
 
-from kvtop.analysis.stacks.trim_stacks import StackTrimmer
+from kvtop.analysis.stacks.trim_stacks import trim_stacks
 from kvtop.model.profile.categories import Category, category
 from kvtop.model.profile.frames import KERNEL_OBJECT, Frame, make_frame, managed_frame
 from kvtop.model.profile.stacks import StackTable
@@ -39,7 +39,7 @@ def frame(text: str) -> Frame:
 def trimmed(stack: str, all_frames: bool = False) -> str:
     table = StackTable()
     stack_id = table.stack_id([table.intern(frame(text)) for text in stack.split()])
-    (result,) = StackTrimmer(table).trim({stack_id: 1}, all_frames)
+    (result,) = trim_stacks(table, {stack_id: 1}, all_frames)
     return " ".join(table.frame(frame_id).symbol for frame_id in table.frames(result))
 
 
@@ -106,7 +106,7 @@ def test_no_weight_is_lost(stacks: Stacks) -> None:
     table = StackTable()
     counts = stack_counts(table, stacks)
 
-    assert sum(StackTrimmer(table).trim(counts).values()) == sum(counts.values())
+    assert sum(trim_stacks(table, counts).values()) == sum(counts.values())
 
 
 @pytest.mark.parametrize(
@@ -145,6 +145,6 @@ def test_only_all_frames_show_addresses(all_frames: bool, names: list[str]) -> N
     calls = "redis:serve", "redis:[unknown 0x10]", "c:[unknown 0x20]", "c:[unknown 0x30]"
     stack = table.stack_id([table.intern(frame(call)) for call in calls])
 
-    [shown] = StackTrimmer(table).trim({stack: 1}, all_frames)
+    [shown] = trim_stacks(table, {stack: 1}, all_frames)
 
     assert [table.frame(frame_id).symbol for frame_id in table.frames(shown)] == names
