@@ -41,6 +41,8 @@ def fleet_run(reader: FleetReader, table: StackTable) -> Run:
     reason = _why_requests_are_ignored(reader, responses)
     if responses and reason:
         notes.append(f"requests are not compared, because {reason}")
+    if not reason:
+        notes.append("error responses are not compared, because ClickHouse does not have them")
     total = sum(sum(part.nanoseconds.values()) for part in slices)
     samples_per_weight = profile.sample_count / total
 

@@ -70,6 +70,17 @@ class RouteChange(Struct, frozen=True):
         return self.change.delta > 0
 
     @property
+    def is_own_wait(self) -> bool:
+        """Whether the row is a call, or a wait in a known function.
+
+        A queue or a phase of Raft only shows where the requests felt something else.
+        """
+        return any(
+            cost.state is not ThreadState.ON_CPU and (cost.calls or cost.function)
+            for cost in self.row
+        )
+
+    @property
     def mean_seconds(self) -> tuple[float, float]:
         """The mean latency, before and after."""
         before = sum(row.before.seconds for row in self.rows)

@@ -36,7 +36,7 @@ class Schema(Struct, frozen=True):
 
 REPORT = Schema("report", 3)
 """The output of ``kvtop --json``, with or without ``--once``."""
-DIFF = Schema("diff", 5)
+DIFF = Schema("diff", 6)
 """The output of ``kvtop diff --format json``."""
 DUMP = Schema("dump", 1)
 """The output of ``kvtop dump --json``."""
