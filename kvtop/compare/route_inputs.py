@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterator
+from collections.abc import Hashable, Iterator, Sequence
 from itertools import pairwise
 from math import inf, nextafter
 
@@ -13,7 +13,7 @@ from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.routes import Route, Traffic, measure_traffic
 from kvtop.analysis.requests.stages import Phase
 from kvtop.analysis.requests.table import RouteTable, Row
-from kvtop.compare.model import MAX_UNATTRIBUTED_SHARE, RouteBlock, RouteCost, RouteRun
+from kvtop.compare.model import MAX_UNATTRIBUTED_SHARE, RouteBlock, RouteCost, RouteRun, Run
 from kvtop.compare.time_blocks import MAX_BLOCKS
 from kvtop.diagnosis.wording.phrases import function_name
 from kvtop.diagnosis.wording.rows import is_query, row_phrase
@@ -38,10 +38,22 @@ def read_routes(state: RunState, start: float) -> dict[str, RouteRun]:
         routes[route.name] = RouteRun(
             _costs(route, functions.named(route.table)),
             [_costs(part, part.table) for part in parts if part is not None and _is_known(part)],
+            is_port=route.is_port,
             counts_calls=any(request.calls is not None for request in own),
             unattributed_share=_unattributed_share(route.table),
         )
     return routes
+
+
+def match_ports(runs: Sequence[Run]) -> None:
+    """If each run served one port, name all after the last. Several ports cannot be paired."""
+    ports = [[name for name, route in run.routes.items() if route.is_port] for run in runs]
+    if any(len(names) != 1 for names in ports):
+        return
+    for run in runs:
+        run.routes = {
+            ports[-1][0] if route.is_port else name: route for name, route in run.routes.items()
+        }
 
 
 def _blocks(state: RunState, start: float) -> Iterator[Traffic]:
