@@ -1,7 +1,7 @@
 """Compares two runs for ``kvtop diff``, and separates real changes from noise.
 
 `inputs` loads the files into the types of `model`. `metrics` and `functions` test each change with
-`profile.statistics`, `culprit` finds the function to name, and `gate` evaluates the
+`profile.statistics` or `ranks`, `culprit` finds the function to name, and `gate` evaluates the
 ``--fail-on`` conditions. `command_time` and `run_time` handle whole runs, and `route_inputs` and
 `routes` the tables of a server. `judge` calls each metric better, worse or neither, with the help
 of `host_load`, and `conclusion` derives the result from that. `comparison` is the entry point.

@@ -21,7 +21,7 @@ from kvtop.compare.metrics import MetricChange
 from kvtop.compare.model import CPU_TIME, RUN_TIME, Pair
 from kvtop.compare.run_time import RunTimeChange
 from kvtop.config.settings import UsageError
-from kvtop.model.profile.statistics import sample_size_factor
+from kvtop.model.profile.statistics import Difference, sample_size_factor
 from kvtop.util.sanitize import safe_text
 from kvtop.util.user_regex import Pattern
 
@@ -180,14 +180,16 @@ class Gate(Struct, frozen=True):
             raise _CannotEvaluate(
                 f"{name!r} is not measured on both sides (available: {available})"
             )
-        metric, change = by_name[name].metric, by_name[name].change
+        row = by_name[name]
+        metric, change = row.metric, row.change
+        # Medians hide a regression that strikes only some runs, and that must not pass.
+        if row.change_of_means and not condition.is_exceeded_by(_size(change, condition)):
+            change = row.change_of_means
         if condition.in_seconds and not metric.is_duration:
             raise _CannotEvaluate(f"{name} is not a time; give the limit in %")
         is_run_time = self.run_time is not None and name in (RUN_TIME, CPU_TIME)
         if change.p is not None or is_run_time:
-            if condition.in_seconds:
-                return change.delta, change.p
-            return (change.delta * inf if change.relative is None else change.relative), change.p
+            return _size(change, condition), change.p
         if metric.needs_several_runs:
             raise _CannotEvaluate(
                 "it varies from run to run; pass several runs per side, as A1,A2,A3 B1,B2,B3"
@@ -283,6 +285,13 @@ class Gate(Struct, frozen=True):
                 if function.by(condition.attribution).significant(self.alpha)
             ]
         return tuple(sorted(culprits, key=size, reverse=True)[:_MAX_LISTED_FUNCTIONS])
+
+
+def _size(change: Difference, condition: GateCondition) -> float:
+    """Return a metric's change in the unit of a condition's limit."""
+    if condition.in_seconds:
+        return change.delta
+    return change.delta * inf if change.relative is None else change.relative
 
 
 def _matches(pattern: Pattern, functions: Sequence[FunctionChange]) -> list[FunctionChange]:

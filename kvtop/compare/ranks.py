@@ -1,0 +1,59 @@
+"""Compares many runs by their ranks, as Go's benchstat does: the Mann-Whitney U test.
+
+One run that a hiccup made 40% slower inflates the variance so much that a t-test misses a true 5%.
+Among ranks, it is only the slowest. The test is a few lines, and SciPy would be kvtop's largest
+dependency. Source: Mann and Whitney, Annals of Mathematical Statistics 18, 1947.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import cache
+from itertools import product
+from math import ceil, comb
+from statistics import median
+
+from kvtop.model.profile.statistics import Difference, Estimate
+
+_MIN_RUNS = 8
+"""Per side. With fewer, one outlier hides a change from ranks too, at a confidence of 99%. And if
+one side varies more than the other, they raise more false alarms than a t-test."""
+
+
+def can_rank(runs_before: int, runs_after: int, alpha: float) -> bool:
+    """Return whether there are enough runs for ranks to be significant at this level."""
+    lowest_p = 2 / comb(runs_before + runs_after, runs_before)
+    return min(runs_before, runs_after) >= _MIN_RUNS and lowest_p < alpha
+
+
+def difference_of_medians(before: Sequence[float], after: Sequence[float]) -> Difference:
+    """Compare the values of whole runs. The result has a p-value, but no confidence interval."""
+    old, new = (Estimate(median(side), None, 0.0, len(side)) for side in (before, after))
+    if old.value == new.value:
+        return Difference(old, new, 0.0, p=1.0)
+    relative = new.value / old.value - 1 if old.value else None
+    return Difference(old, new, relative, p=_two_sided_p(before, after))
+
+
+def _two_sided_p(before: Sequence[float], after: Sequence[float]) -> float:
+    """Return the exact p-value. A tie counts as half, which makes it slightly too large."""
+    rises = sum((new > old) + (new == old) / 2 for old, new in product(before, after))
+    u = ceil(min(rises, len(before) * len(after) - rises))
+    orders = _orders_by_u(len(before), len(after))
+    return min(1.0, 2 * sum(orders[: u + 1]) / sum(orders))
+
+
+@cache
+def _orders_by_u(m: int, n: int) -> list[int]:
+    """Return, for each value of U, how many orders of m and n runs have it.
+
+    These are the coefficients of the Gaussian binomial: the product of (1 - q^(n+i)) / (1 - q^i)
+    for i from 1 to m.
+    """
+    counts = [1] + [0] * (m * n)
+    for i in range(1, m + 1):
+        for u in reversed(range(n + i, len(counts))):
+            counts[u] -= counts[u - n - i]
+        for u in range(i, len(counts)):
+            counts[u] += counts[u - i]
+    return counts
