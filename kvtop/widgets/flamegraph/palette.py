@@ -43,8 +43,8 @@ _MIN_LIGHTNESS_TO_DARKEN = 0.605
 FADED_OPACITY = 0.4
 _HOVER_LIGHTENING = 0.1
 _WHITE_ON_SELECTED_STACK = 0.5
-_DARKENING_ON_SELECTED_STACK = 0.18
-"""For a light background, on which a lighter color would recede."""
+_DEEPENING_ON_SELECTED_STACK = 0.12
+"""The lightness that is taken away on a light background, on which a lighter color would recede."""
 
 
 class FrameStyle(Struct, frozen=True):
@@ -103,6 +103,8 @@ class Palette:
             fill = color.rich_color
             style = Style(color="black", bgcolor=fill, bold=emphasis is Emphasis.HOVERED)
             return FrameStyle(style + Style(underline=is_on_stack), fill)
+        if is_on_stack and self._background.brightness > color.brightness:
+            return filled(_deepened(color))
         return self._emphasized(_shaded(color, shade), emphasis)
 
     def _emphasized(self, color: Color, emphasis: Emphasis) -> FrameStyle:
@@ -111,8 +113,6 @@ class Palette:
         if emphasis is Emphasis.HOVERED:
             return filled(color.lighten(_HOVER_LIGHTENING))
         if emphasis is Emphasis.ON_SELECTED_STACK:
-            if self._background.brightness > color.brightness:
-                return filled(color.darken(_DARKENING_ON_SELECTED_STACK))
             return filled(color.blend(WHITE, _WHITE_ON_SELECTED_STACK))
         return filled(color)
 
@@ -133,3 +133,9 @@ def _shaded(base: Color, shade: int) -> Color:
         min(1.0, saturation * saturation_factor),
         min(1.0, max(0.0, lightness + lightness_shift)),
     )
+
+
+def _deepened(base: Color) -> Color:
+    """Return a fuller color. A merely darker one turns olive or brown with 256 colors."""
+    hue, saturation, lightness = base.hsl
+    return Color.from_hsl(hue, min(1.0, 2 * saturation), lightness - _DEEPENING_ON_SELECTED_STACK)

@@ -106,6 +106,13 @@ async def test_the_heaviest_stack_is_listed() -> None:
         assert listed_stack(graph) == ["100.0% main", "70.0% beta", "50.0% hash"]
 
 
+async def test_the_heaviest_stack_ends_where_the_time_is() -> None:
+    stacks = {("main", "hash"): 96, ("main", "hash", "interrupt"): 4}
+
+    async with showing(stacks) as (graph, _):
+        assert listed_stack(graph) == ["100.0% main", "100.0% hash"]
+
+
 async def test_the_stack_leaves_the_whole_width_to_a_low_graph() -> None:
     async with showing({("main", "alpha"): 30}) as (graph, _):
         assert graph.state.layout.rows[0][0].x1 == graph.inner_width

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import pytest
-from textual.color import BLACK, Color
+from rich.color import ColorSystem
+from textual.color import BLACK, WHITE, Color
 
 from kvtop.model.profile.categories import Category
-from kvtop.widgets.flamegraph.palette import Palette
+from kvtop.widgets.flamegraph.palette import Emphasis, Palette
 
 
 def test_the_legend_shows_a_category_in_the_color_of_the_theme() -> None:
@@ -16,3 +17,14 @@ def test_the_legend_shows_a_category_in_the_color_of_the_theme() -> None:
     fill = palette.category_style(Category.KERNEL).fill
 
     assert Color.from_rich_color(fill).rgb == pytest.approx(purple.rgb, abs=1)
+
+
+@pytest.mark.parametrize("shade", range(7))
+def test_the_selected_stack_stays_orange_on_a_light_background_with_256_colors(shade: int) -> None:
+    palette = Palette({Category.APPLICATION: Color.parse("#f0bd66")}, WHITE, mono=False)
+
+    fill = palette.category_style(Category.APPLICATION, shade, Emphasis.ON_SELECTED_STACK).fill
+
+    assert fill is not None
+    hue, saturation, _ = Color.from_rich_color(fill.downgrade(ColorSystem.EIGHT_BIT)).hsl
+    assert 30 <= 360 * hue <= 45 and saturation > 0.9
