@@ -203,7 +203,7 @@ def choices_error(
     ]
     if not error.is_ambiguous and word in options and (program := _program_command(word)):
         index = options.index(word)
-        is_flagged = index > 0 and options[index - 1] in ("-p", "--attach")
+        is_flagged = index > 0 and options[index - 1] in ("-p", "--attach", "--pid")
         others = [*options[: index - is_flagged], *options[index + 1 :]]
         choices.insert(0, _Choice([*prog, *others, "--", *program], "start it"))
     if choices:

@@ -56,6 +56,8 @@ class Option(Struct, frozen=True):
     parse: Callable[[str], Any] = values.boolean
     """Converts the text from any source to the value, or raises ValueError."""
     short: str = ""
+    alias: str = ""
+    """Another long flag, by which perf's users know the option."""
     choices: tuple[str, ...] = ()
     """The values that shell completion offers. Validation is left to ``parse``."""
     implicit_value: str | None = None
@@ -70,8 +72,8 @@ class Option(Struct, frozen=True):
 
     @property
     def flags(self) -> tuple[str, ...]:
-        """The short flag, if there is one, and the long flag."""
-        return (self.short, self.flag) if self.short else (self.flag,)
+        """The short flag, the long flag and its alias, as far as they exist."""
+        return tuple(filter(None, (self.short, self.flag, self.alias)))
 
     @property
     def variable(self) -> str:

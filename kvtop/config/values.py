@@ -67,6 +67,20 @@ def number(low: float, high: float) -> Callable[[str], float]:
     return _bounded(float, low, high)
 
 
+def seconds(low: float, high: float) -> Callable[[str], float]:
+    """Return a parser for a time in the inclusive range: seconds, or ``30s``, ``5m`` and so on."""
+
+    def parse(text: str) -> float:
+        match = _QUANTITY.fullmatch(text)
+        if match is None or match["unit"] not in UNIT_SECONDS:
+            return number(low, high)(text)
+        if not low <= (value := duration(text)) <= high:
+            raise InvalidValue(f"must be from {_bound_text(low)} to {_bound_text(high)} seconds")
+        return value
+
+    return parse
+
+
 def _bounded(
     convert: Callable[[str], _Number], low: float, high: float
 ) -> Callable[[str], _Number]:

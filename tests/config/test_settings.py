@@ -218,9 +218,18 @@ def test_a_recording_needs_its_suffix(home: dict[str, str]) -> None:
         load(flags("-o", "run.svg"), home)
 
 
-@pytest.mark.parametrize("argv", [["42", "43"], ["-p", "42", "43"], ["--attach", "42,43"]])
+@pytest.mark.parametrize(
+    "argv", [["42", "43"], ["-p", "42", "43"], ["--attach", "42,43"], ["--pid", "42,43"]]
+)
 def test_pids_may_be_positional_or_follow_a_flag(home: dict[str, str], argv: list[str]) -> None:
     assert load(flags(*argv), home).attach == (42, 43)
+
+
+@pytest.mark.parametrize(
+    ("text", "seconds"), [("30", 30), ("30s", 30), ("2m", 120), ("500ms", 0.5)]
+)
+def test_a_duration_may_have_a_unit(home: dict[str, str], text: str, seconds: float) -> None:
+    assert load(flags("--duration", text), home).duration == seconds
 
 
 def test_range_errors_avoid_scientific_notation(home: dict[str, str]) -> None:
