@@ -79,7 +79,7 @@ usual 2/2  1.0:   1 cycles:\x20
 """
     (static, dynamic), parser = parse(text)
     assert symbols(parser, static) == ["__libc_start_call_main", "work"]
-    begin = ["__libc_start_main@@GLIBC_2.34", "__libc_start_call_main"]
+    begin = ["__libc_start_main", "__libc_start_call_main"]
     assert symbols(parser, dynamic) == [*begin, "work"]
     assert parser.truncated == 0
 

@@ -149,3 +149,16 @@ def test_the_neighbor_in_a_name_of_an_older_recording_is_dropped() -> None:
     frame = Frame("[unknown 0x1f20 near parse]", "nginx", FrameKind.UNKNOWN)
 
     assert frame.symbol == "[unknown 0x1f20]"
+
+
+@pytest.mark.parametrize(
+    ("symbol", "name"),
+    [
+        ("pthread_cond_wait@@GLIBC_2.3.2", "pthread_cond_wait"),
+        ("memcpy@GLIBC_2.2.5", "memcpy"),
+        ("__GI___libc_write", "__libc_write"),
+        ("write@plt", "write@plt"),
+    ],
+)
+def test_names_lose_glibcs_versions_and_aliases(symbol: str, name: str) -> None:
+    assert make_frame(symbol, "/lib/libc.so.6").symbol == name
