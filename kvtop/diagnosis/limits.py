@@ -31,7 +31,7 @@ from kvtop.diagnosis.searches.memory import find_leaks
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.units import percent
 from kvtop.diagnosis.wording.advice import RAISE_CPU_LIMIT, SET_NODELAY
-from kvtop.diagnosis.wording.phrases import NAGLE_DETAIL, cores_text, optional
+from kvtop.diagnosis.wording.phrases import NAGLE_DETAIL, optional, quota_text
 from kvtop.util.formatting import rounded_number, size_text
 
 RAISE_MEMORY_LIMIT = "raise the limit (docker --memory, MemoryMax=)"
@@ -161,7 +161,7 @@ _PROCESS_LIMITS: tuple[Limit[Process], ...] = (
             at_least(Process.share_of_throttled_periods, *MIN_THROTTLED),
             at_least(Process.runnable_threads, 0.01, "An idle process has only a busy neighbor."),
         ),
-        lambda process: f"CPU throttled at a limit of {cores_text(process.quota_cores)}",
+        lambda process: f"CPU throttled at a limit of {quota_text(process.quota_cores)}",
         RAISE_CPU_LIMIT,
         _cost_of_quota,
         Kind.CPU_LIMIT,

@@ -23,9 +23,11 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 from statistics import median_low
 
+import msgspec
+
 from kvtop.analysis.outline.call_paths import call_path
 from kvtop.analysis.outline.causes import causes, main_function
-from kvtop.analysis.outline.model import Outline, Part
+from kvtop.analysis.outline.model import Outline, Part, TimeCategory
 from kvtop.analysis.requests.observed import UNNAMED_PROCESS
 from kvtop.analysis.requests.outline import ReasonOfRow
 from kvtop.analysis.requests.stages import Phase
@@ -45,7 +47,7 @@ from kvtop.diagnosis.places import place_of
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.waiters import Wait
 from kvtop.diagnosis.wording.headlines import Clause
-from kvtop.diagnosis.wording.phrases import activity, optional
+from kvtop.diagnosis.wording.phrases import activity, named_thread, optional
 from kvtop.diagnosis.wording.rows import is_all_the_work, reason_phrase
 from kvtop.model.events import KernelState, OnSocket, ThreadState
 from kvtop.model.profile.code_origin import is_in_c_library
@@ -98,7 +100,9 @@ def wait_in(snapshot: Snapshot, state: ThreadState, slices: Collection[Slice]) -
 
 def _inside_of_row(cause: Cause) -> Clause | None:
     """Return the largest thing that was done while requests waited in a call, a queue or a lock."""
-    known = (part for part in cause.part.children if part.state is not ThreadState.UNOBSERVED)
+    known = (
+        part for part in _reasons_below(cause.part) if part.state is not ThreadState.UNOBSERVED
+    )
     largest = max(known, key=lambda part: part.weight, default=None)
     if largest is None or largest.weight < MIN_SHARE_OF_OTHER_SIDE * cause.part.weight:
         return None
@@ -124,6 +128,17 @@ def _inside_of_row(cause: Cause) -> Clause | None:
     table = cause.snapshot.profile.table
     place = place_of(table, largest.stacks, blamed, is_wait) if blamed else None
     return Clause(reason_phrase(row, reason), place)
+
+
+def _reasons_below(wait: Part) -> list[Part]:
+    """Return a wait's children. If those only divide it by function, return theirs, added up."""
+    reasons: dict[TimeCategory | None, Part] = {}
+    for child in wait.children:
+        for part in _reasons_below(child) if child.category == wait.category else [child]:
+            same = reasons.get(part.category)
+            weight = part.weight + (same.weight if same else 0.0)
+            reasons[part.category] = msgspec.structs.replace(same or part, weight=weight)
+    return list(reasons.values())
 
 
 def _inside_of_child(cause: Cause) -> Clause | None:
@@ -268,4 +283,15 @@ def _main_activity_clause(snapshot: Snapshot, who: str, work: Sequence[Slice]) -
     stacks = microseconds_by_stack(slices)
     function = main_function(table, stacks)
     place = function and place_of(table, stacks, function.frame, state is not ThreadState.ON_CPU)
-    return Clause(f"{who} {activity(wait)}", place)
+    return Clause(f"{_with_name(snapshot, who, slices)} {activity(wait)}", place)
+
+
+def _with_name(snapshot: Snapshot, who: str, slices: Sequence[Slice]) -> str:
+    """Add the name that the threads of most of some slices have, unless those are tasks."""
+    names = {
+        thread.tid: named_thread(who, thread.name, process.label)
+        for process in snapshot.program.processes
+        for thread in process.threads.values()
+        if thread.tid > 0
+    }
+    return majority(slices, lambda piece: not piece.task_count and names.get(piece.tid)) or who

@@ -94,16 +94,20 @@ class Header(Pane, can_focus=False):
         return items
 
     def _state(self) -> list[_Item]:
-        """Return the badge for the present state. Nothing is called healthy on a guess."""
-        session = self._viewer.session
+        """Return the badge for the shown time. Nothing is called healthy on a guess."""
+        session, scope = self._viewer.session, self._viewer.scope
         health = assess_cluster(self.state)
-        diagnosis = session.diagnosis(self._viewer.scope)
+        diagnosis = session.diagnosis(scope)
         if health is not None and not health.has_roles and (session.ended or not health.problems):
             health = None  # Too little is known of it to call it healthy.
         if health is not None and session.steps:
             return [_Item(*_CLUSTER_BADGES[ClusterCondition.STARTING])]
         if health is not None:
-            badge = cluster_badge(health.condition, diagnosis)
+            is_past = scope.range is not None and not is_whole_run(self.state, scope)
+            condition = diagnosis.cluster_condition if is_past else health.condition
+            if condition is None:
+                return []
+            badge = cluster_badge(condition, diagnosis)
             if health.unseen and badge == _CLUSTER_BADGES[ClusterCondition.HEALTHY]:
                 badge = "● no problem seen", "good bold"
             return [_Item(*badge)]

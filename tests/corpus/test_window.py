@@ -15,6 +15,7 @@ from corpus.case import Case, read_cases
 from kvtop.analysis.outline.call_paths import is_application
 from kvtop.app.app import KvtopApp
 from kvtop.app.dashboard_layout import Slot
+from kvtop.app.screens.timeline import TimelineScreen
 from kvtop.config.settings import Config
 from kvtop.diagnosis.model import Finding
 from kvtop.formats.recording.reader import Recording
@@ -44,6 +45,11 @@ class Replay:
         while self.session.now < min(time, self.session.player.end):
             self.session.seek(min(self.session.now + 1, time))
             self._app.tick()
+        await self._pilot.pause()
+
+    async def press(self, key: str) -> None:
+        await self._pilot.press(key)
+        self._app.tick()
         await self._pilot.pause()
 
     async def seconds(self) -> AsyncIterator[int]:
@@ -216,6 +222,38 @@ async def test_a_snapshot_follows_a_replay_back_to_before_a_change() -> None:
         snapshot = FlameSnapshot(replay.dashboard.viewer)
 
         assert snapshot.scope.range is not None and snapshot.scope.range.start < planted_at - 1
+
+
+async def choose_on_timeline(replay: Replay, time: float) -> None:
+    await replay.press("t")
+    screen = replay.dashboard.app.screen
+    assert isinstance(screen, TimelineScreen)
+    screen.timeline.end = time
+    await replay.press("enter")
+
+
+async def test_a_moment_on_the_timeline_has_the_diagnosis_that_it_had_live() -> None:
+    async with replay_of(CASES["demo-hotspot-ends"]) as replay:
+        slow_at = replay.time_of(MarkerKind.HOTSPOT) + 5
+        await replay.go_to(slow_at)
+        headlines = {replay.headline}
+        await replay.go_to(slow_at + 1)  # The timeline chooses whole seconds.
+        headlines.add(replay.headline)
+        await replay.go_to(replay.time_of(MarkerKind.HOTSPOT_REMOVED) + 6)
+
+        await choose_on_timeline(replay, slow_at)
+
+        assert replay.headline in headlines and "▲ overloaded" in replay.header
+        check_share(replay)
+
+
+async def test_a_moment_that_was_never_shown_is_not_called_healthy() -> None:
+    async with replay_of(CASES["demo-hotspot-ends"]) as replay:
+        replay.session.seek(replay.time_of(MarkerKind.HOTSPOT_REMOVED) + 6)
+
+        await choose_on_timeline(replay, replay.time_of(MarkerKind.HOTSPOT) + 5)
+
+        assert "esc: now" in replay.header and "healthy" not in replay.header
 
 
 async def test_the_rate_is_that_of_the_load_generator_after_three_seconds() -> None:

@@ -10,10 +10,12 @@ from msgspec.structs import replace
 from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.diagnosis.model import Diagnosis
 from kvtop.model.events import (
+    TASKS,
     CommandExit,
     KernelState,
     Precision,
     Role,
+    RuntimeSampleBatch,
     SampleBatch,
     StackSample,
     Target,
@@ -105,6 +107,15 @@ class CommandRun:
         activity = process_activity(time=end, interval=seconds, label="root", pid=pid)
         for event in polled(activity, PolledThread(tid, "", cpu_seconds, 0.0, 1, ((state, 1),))):
             self.state.apply(event)
+        return self
+
+    def has_task_in(self, *stack: Frame) -> Self:
+        """Add a coroutine or a goroutine that has been suspended in one stack until now."""
+        table, end = self.state.table, self._clocks[self._thread]
+        stack_id = table.stack_id([table.intern(frame) for frame in stack])
+        times = (end * tenth / 10 for tenth in range(1, 10))
+        samples = (StackSample(at, *self._thread, "task", TASKS, 1, stack_id) for at in times)
+        self.state.apply(RuntimeSampleBatch(tuple(samples)))
         return self
 
     def executes(self, command: str) -> Self:

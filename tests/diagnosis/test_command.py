@@ -444,3 +444,12 @@ def test_a_childs_code_without_symbols_is_quoted_with_the_time_of_its_row() -> N
     assert summary is not None
     assert summary.outline[1].seconds == pytest.approx(9)
     assert summary.headline.endswith("; 9 s of that is in code without symbols in sort")
+
+
+def test_a_go_command_that_waits_on_a_channel_has_its_goroutines_function() -> None:
+    names = "runtime.main", "main.saveUser", "runtime.chanrecv1", "runtime.gopark"
+    run = CommandRun("importer").waits(5, KernelState.EVENTS)
+    run.has_task_in(*(make_frame(name, "importer") for name in names))
+    assert run.parts() == {
+        "waiting for a timer or another task in main.saveUser → runtime.chanrecv1": 5
+    }

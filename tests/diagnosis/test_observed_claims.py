@@ -18,6 +18,7 @@ from kvtop.model.events import (
 )
 from tests.diagnosis.scenario import PID, SECONDS, SLOW_CLIENTS, Scenario
 from tests.diagnosis.stacks import CONDITION_WAIT, app
+from tests.factories.activity import PolledThread
 
 OTHER = PID + 1
 FUTEX = OnFutex(64)
@@ -114,3 +115,11 @@ def test_the_waits_of_a_process_for_each_request_count() -> None:
         life = ThreadStart(second, pid, pid, "shop", PID), ThreadExit(end, pid, pid)
         scenario.event(ThreadObservations(end, (wait,), life))
     assert scenario.rule_ids == ["file-lock"]
+
+
+def test_the_other_thread_has_its_name() -> None:
+    flusher = PolledThread(OTHER, "flusher", 0.001, 0.0, 50, ())
+    scenario = Scenario().process({}, cpu=0.001, more_threads=(flusher,))
+    scenario.waits(1, KernelState.FUTEX, app("book"), on=FUTEX)
+    scenario.waits(1, KernelState.SLEEP, app("book", 2), app("save"), tid=OTHER)
+    assert other_side(scenario) == "meanwhile another thread (flusher) sleeps in save (shop.py:1)"

@@ -658,3 +658,22 @@ def test_a_place_with_half_of_the_calls_does_not_get_all_their_time(
     headline = scenario.event(RuntimeSampleBatch(tuple(sorted(most + rest)))).headline
 
     assert ("price (shop.py:5)" in headline) is (": 53% " in headline)
+
+
+def test_a_quick_route_has_its_function_in_the_headline_without_a_warning() -> None:
+    scenario = serve(light_server(), InState(KernelState.RUNNING, 0.003))
+    during = samples(scenario, ON_CPU, [0.001, 0.002], app("show"), app("reopen_table", 9))
+
+    diagnosis = scenario.event(RuntimeSampleBatch(during)).diagnose()
+
+    assert not diagnosis.findings and diagnosis.summary is not None
+    assert diagnosis.summary.headline.endswith(": 100% in show → reopen_table (shop.py:9)")
+
+
+def test_requests_too_quick_to_examine_get_the_function_with_the_cpu_time() -> None:
+    scenario = serve(light_server(), fast=1000, fast_seconds=0.0001)
+
+    diagnosis = scenario.cpu_samples(200, app("encode", 4)).diagnose()
+
+    assert not diagnosis.findings and diagnosis.summary is not None
+    assert diagnosis.summary.headline.endswith(". encode (shop.py:4) uses 100% of CPU time")

@@ -25,6 +25,7 @@ from functools import cached_property, lru_cache
 
 from msgspec import Struct
 
+from kvtop.model.profile.code_origin import CodeOrigin, code_origin
 from kvtop.model.profile.frames import Frame, FrameKind, strip_clone_suffix
 from kvtop.model.profile.hotspots import StackTags, count_by_tags
 from kvtop.model.profile.languages import LANGUAGES, php
@@ -39,6 +40,13 @@ _MAX_NAME_LENGTH = 200
 quadratic time."""
 _VERSION_OR_PARAMETERS = re.compile(r"(?<=\w)[@(].*")
 """Matches the suffix of ``deflate@plt``, ``crypt_r@@XCRYPT_2.0`` and ``filesort(THD*)``."""
+_KNOWN_SERVER = re.compile(r"(redis|valkey|keydb)-[\w-]+|mysqld.*|mariadbd|postgres|postmaster")
+"""Matches the executables whose own functions `ACTIVITIES` lists."""
+_OF_LINKED_LIBRARY = re.compile(
+    r"(ZSTD|LZ4F?|BZ2|lzf|SSL|ossl|PKCS5|EVP|pcre2?|onig|yaml|cJSON|yajl|json_tokener|XML)_"
+    r"|sqlite3|Brotli|v8::|(de|in)flate_(fast|slow)"
+)
+"""Matches the prefixes by which a library's functions are known inside of any executable."""
 
 
 class NativeWork(Struct, frozen=True):
@@ -58,7 +66,8 @@ class Activity(Struct, frozen=True, eq=False, dict=True):
     description: str
     recommendation: str = ""
     """Advice for the user. Add advice only if following it fixes one of the test programs in
-    corpus/, and if it is wrong for none of them."""
+    corpus/, and if the activity itself is its premise. That keys expire does not show that many
+    do at once, so it gets no advice to add jitter."""
     functions: tuple[str, ...] = ()
     """Regexes, one for each code base, that match a function's whole name."""
     libraries: tuple[str, ...] = ()
@@ -136,11 +145,7 @@ ACTIVITIES = (
         functions=(r"evalGenericCommand|fcallCommandGeneric",),
     ),
     Activity("listing all keys", "use SCAN instead of KEYS", functions=(r"keysCommand",)),
-    Activity(
-        "expiring keys",
-        "add jitter to the expiry times, so that fewer keys expire at once",
-        functions=(r"activeExpireCycle",),
-    ),
+    Activity("expiring keys", functions=(r"activeExpireCycle",)),
     Activity(
         "evicting keys",
         functions=(r"performEvictions|freeMemoryIfNeeded",),
@@ -250,7 +255,6 @@ ACTIVITIES = (
     # These libraries work in both directions, and a truncated stack does not show in which.
     Activity(
         "compressing or decompressing data",
-        "lower the compression level, or cache the result",
         libraries=(r"libz|libz-ng|libzstd|liblz4|liblzma|libbz2",),
     ),
     Activity(
@@ -328,4 +332,7 @@ def _activities_of(frame: Frame) -> frozenset[Activity]:
     function = _VERSION_OR_PARAMETERS.sub("", symbol)
     name, is_library, _ = frame.object.partition(".so")
     library = name if is_library else ""
+    is_known = _KNOWN_SERVER.fullmatch(frame.object) or _OF_LINKED_LIBRARY.match(function)
+    if code_origin(frame) >= CodeOrigin.ENTRY_POINT and not is_known:
+        function = ""  # The application's `tree_traverse` is no garbage collector.
     return frozenset(activity for activity in ACTIVITIES if activity.matches(function, library))

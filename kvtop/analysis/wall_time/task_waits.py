@@ -102,6 +102,10 @@ def attribute_to_tasks(
     idle_tasks = [
         task for task in tasks if task.state is ThreadState.IDLE and task.stack not in blamed_stacks
     ]
+    if not idle_tasks and not blame.tasks and not process.is_server:
+        # Whether a channel or a future delays anybody is unknown, but where it is awaited is not.
+        awaiting = (task for task in tasks if task.state is ThreadState.TASK)
+        idle_tasks = [replace(task, state=ThreadState.IDLE) for task in awaiting]
     attributed = _distribute(seconds * blame.share, blame.tasks)
     attributed += _distribute(seconds * (1 - blame.share), idle_tasks)
     if not attributed:

@@ -210,9 +210,11 @@ class TimelineScreen(PaneScreen):
     @override
     def open_selection(self) -> None:
         """Apply the selected time window to all screens."""
-        chosen = None if self.timeline.end is None else self.timeline.chosen
+        scope = self.viewer.scope.limited_to(None)
+        if self.timeline.end is not None:
+            scope = self.viewer.session.recall(scope, self.timeline.chosen)
         self.dismiss()
-        self.viewer.set_scope(self.viewer.scope.limited_to(chosen))
+        self.viewer.set_scope(scope)
 
 
 def show(viewer: RunViewer, name: str) -> None:

@@ -15,6 +15,7 @@ from functools import cached_property
 from msgspec import Struct
 
 from kvtop.analysis.functions.native_work import GARBAGE_COLLECTION, NativeWork, recognize, share_of
+from kvtop.analysis.outline.call_paths import is_application
 from kvtop.analysis.outline.model import IMPORTING, Part
 from kvtop.analysis.requests.stages import Phase
 from kvtop.analysis.requests.table import Row
@@ -25,17 +26,17 @@ from kvtop.diagnosis.decision_table import ratio
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.model.events import ThreadState
 from kvtop.model.profile.code_origin import is_in_extension_module, is_in_runtime
-from kvtop.model.profile.frames import Frame
+from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.hotspots import leaves_of, share_with, system_calls
 from kvtop.model.profile.model import Profile
 
-_COPYING = (
-    r"_*(GI_|libc_|int_|[jtm][eci]_)*([mc]alloc|realloc|free|mem(cpy|move))\w*"
+_COPYING = re.compile(
+    r"_*(GI_|libc_|int_|[jtm][eci]_)*([mc]alloc|realloc|free|mem(cpy|move))(?P<variant>_\w+)?"
     r"|operator (new|delete).*|runtime\.(mallocgc|memmove|growslice)"
 )
 """Matches the functions that allocate, free or copy memory in C, C++ and Go."""
-_PAGE_FAULT = "asm_exc_page_fault|el0_da"  # x86-64 and arm64
-_SYSCALL_ENTRY = "do_syscall_64|el0_svc"
+_PAGE_FAULT = "asm_exc_page_fault", "el0_da"  # x86-64 and arm64
+_SYSCALL_ENTRY = "do_syscall_64", "el0_svc"
 _ALWAYS_INLINED = re.compile(
     r"<?(std|core|alloc|__gnu_cxx)::.*::"
     r"(operator\W+|begin|end|size|deref|index|next|add|sqrt|precondition_check)"
@@ -119,17 +120,17 @@ class CauseStacks(Struct, frozen=True, dict=True):
     @cached_property
     def share_of_copying(self) -> float:
         """The share of the cause's samples that allocate, free or copy memory."""
-        return share_with(self._native_samples, _COPYING)
+        return share_with(self._native_samples, _copies)
 
     @cached_property
     def share_of_page_faults(self) -> float:
         """The share of the cause's samples in the kernel's page fault handler."""
-        return share_with(self._native_samples, _PAGE_FAULT)
+        return share_with(self._native_samples, lambda frame: frame.symbol in _PAGE_FAULT)
 
     @cached_property
     def share_of_system_calls(self) -> float:
         """The share of the cause's samples inside system calls."""
-        return share_with(self._native_samples, _SYSCALL_ENTRY)
+        return share_with(self._native_samples, lambda frame: frame.symbol in _SYSCALL_ENTRY)
 
     @cached_property
     def system_calls(self) -> list[str]:
@@ -184,3 +185,12 @@ class CauseStacks(Struct, frozen=True, dict=True):
         """
         is_in_call = any(map(_DATABASE_CALL.search, self._traits.calls))
         return (self._traits.in_library and is_in_call) or is_sqlite_backoff(self.slices)
+
+
+def _copies(frame: Frame) -> bool:
+    """Return whether a function allocates, frees or copies memory.
+
+    An allocator can be linked into the program, but its ``free_slots`` is its own.
+    """
+    match = None if frame.kind is FrameKind.MANAGED else _COPYING.fullmatch(frame.symbol)
+    return match is not None and not (match["variant"] and is_application(frame))

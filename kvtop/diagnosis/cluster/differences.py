@@ -1,4 +1,4 @@
-"""Adds a store's unusual metrics to the first warning, or to a slow cluster's summary, as hints.
+"""Adds a store's unusual metrics to the first warning, or to a cluster's summary, as hints.
 
 A store such as etcd exports metrics of its own. A difference is one whose value on some node is far
 above its earlier value, or above its value on the other nodes. This module appends up to three to
@@ -34,24 +34,28 @@ _MAX_ROWS = 8
 def with_differences(
     findings: Sequence[Finding], summary: Finding | None, cluster: ClusterState, state: RunState
 ) -> tuple[list[Finding], Finding | None]:
-    """Add rows to the first warning, or else to a summary that calls the cluster slow.
+    """Add rows to the first warning, or else to the summary.
 
-    A critical finding counts as a warning here.
+    A critical finding counts as a warning here. A cluster under its limits gets only what has
+    changed, because its leader always differs from the other nodes.
     """
     result = list(findings)
     if cluster.has_traced_load:
         return result, summary
+    differences = cluster_differences(state)
     warning = next((finding for finding in findings if finding.severity is not Severity.INFO), None)
     if warning is not None:
-        result[result.index(warning)] = _with_rows(warning, state)
-    elif summary is not None and cluster.is_slow:
-        summary = _with_rows(summary, state)
+        result[result.index(warning)] = _with_rows(warning, differences, state)
+    elif summary is not None:
+        changes = [found for found in differences if found.reference is Reference.BEFORE]
+        summary = _with_rows(summary, differences if cluster.is_slow else changes, state)
     return result, summary
 
 
-def _with_rows(finding: Finding, state: RunState) -> Finding:
-    differences = cluster_differences(state)[:_MAX_DIFFERENCES]
-    rows = [_row(difference, state) for difference in differences]
+def _with_rows(
+    finding: Finding, differences: Sequence[MetricDifference], state: RunState
+) -> Finding:
+    rows = [_row(difference, state) for difference in differences[:_MAX_DIFFERENCES]]
     # A small screen drops an essential row last. A symptom is a metric that any slowness raises,
     # such as a latency, so it adds little to the headline.
     if differences and not differences[0].is_symptom:

@@ -692,6 +692,10 @@ def with_outline(finding: Finding, cluster: ClusterState) -> Finding:
     return replace(finding, outline=store_words.operation_rows(cluster.store))
 
 
+CLUSTER_HEALTHY = "cluster-healthy"
+"""The rule ID of the summary of a cluster that is under all of its limits."""
+
+
 def cluster_summary(cluster: ClusterState) -> Finding | None:
     """Return the cluster's summary, such as "Healthy: 500 ops/s, p50 2 ms, p99 9 ms".
 
@@ -713,7 +717,7 @@ def cluster_summary(cluster: ClusterState) -> Finding | None:
     term = "" if health.term is None else f" in term {health.term}"
     leads = f"{health.leader} leads{term}".replace(UNSEEN_LEADER, UNSEEN_LEADER.capitalize())
     detail = "" if rows else join_sentences(f"{leads}.", words.availability(health))
-    rule_id = "cluster-healthy" if is_healthy and not is_overloaded else "serving"
+    rule_id = CLUSTER_HEALTHY if is_healthy and not is_overloaded else "serving"
     if store.times is not None:
         is_fine = is_healthy and cluster.load_verdict is None
         headline = _operations_headline(store.times.traffic, cluster.load if is_fine else None)

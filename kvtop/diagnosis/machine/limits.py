@@ -33,7 +33,7 @@ from kvtop.diagnosis.resources import Host
 from kvtop.diagnosis.searches.memory import is_significant, is_steady
 from kvtop.diagnosis.units import percent
 from kvtop.diagnosis.wording.advice import RAISE_CPU_LIMIT
-from kvtop.diagnosis.wording.phrases import cores_text, join_sentences, optional
+from kvtop.diagnosis.wording.phrases import join_sentences, optional, quota_text
 from kvtop.diagnosis.wording.services import (
     rate_text,
     service_headline,
@@ -266,7 +266,7 @@ def _quota_detail(service: _Service) -> str:
     container, quota = service.activity.service.container, service.activity.quota_cores
     owner = f"Its container {container}" if container else "Its cgroup"
     return join_sentences(
-        f"{owner} has used up its CPU limit of {cores_text(quota)}.",
+        f"{owner} has used up its CPU limit of {quota_text(quota)}.",
         share_sentence(service.function, "its CPU time"),
     )
 

@@ -33,6 +33,8 @@ from kvtop.analysis.outline.call_paths import (
     is_call,
     is_closure,
     is_decorator,
+    is_framework,
+    is_library_work,
     library_entries,
 )
 from kvtop.analysis.outline.model import (
@@ -294,6 +296,7 @@ def _whole_chain(chain: Sequence[AppFunction]) -> list[int]:
         for index, function in enumerate(chain[: main + 1])
         if is_application(function.frame) or (index >= last_own and not _is_layer(function.frame))
         if _is_caller(chain, index, main) and not _only_passes_on(function.frame)
+        if not (is_call(function.frame) and "::" in function.symbol)
     ]
     return informative[-_MAX_FUNCTIONS_IN_CHAIN:]
 
@@ -322,6 +325,8 @@ def _by_importance(chain: Sequence[AppFunction], calls_server: bool) -> list[int
     last, first_call = len(chain) - 1, min(main + 1, len(chain) - 1)
     # In a standard library, the call that was written says more than its helpers.
     calls = [first_call] if chain[last].frame.language or "::" in chain[last].symbol else [last]
+    deepest = _last_index(chain, lambda function: is_library_work(function.frame))
+    calls[:0] = [index for index in deepest if index > main]
     since_own = range(own[0] + 1 if own else 0, main)
     by_package = groupby(since_own, key=lambda index: installed_package(chain[index].frame))
     package = installed_package(chain[main].frame)
@@ -342,7 +347,9 @@ def _is_caller(chain: Sequence[AppFunction], index: int, main: int) -> bool:
 
     A framework above the application is not, and neither is a program's entry point.
     """
-    if is_application(chain[main].frame) and not is_application(chain[index].frame):
+    own = (function.frame for function in reversed(chain[index : main + 1]))
+    innermost = next(filter(is_application, own), None)
+    if innermost is not None and is_framework(chain[index].frame, innermost):
         return False
     return chain[index].symbol.replace("::", ".").rpartition(".")[2] not in (
         "main",

@@ -5,11 +5,14 @@ from __future__ import annotations
 import pytest
 
 from kvtop.analysis.functions.details import function_in
+from kvtop.analysis.outline.model import Portion, TimeCategory, portions_of
+from kvtop.analysis.outline.tree import outline_of
 from kvtop.analysis.stacks.trim_stacks import trim_stacks
 from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals
 from kvtop.analysis.wall_time.stack_traits import inspect_stack
 from kvtop.analysis.wall_time.thread_state import thread_state
 from kvtop.diagnosis.places import place_of
+from kvtop.diagnosis.wording.outline import OutlineWriter
 from kvtop.model.events import KernelState, ThreadState
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.hotspots import leaves_of
@@ -23,6 +26,10 @@ def frame_of(text: str) -> Frame:
     name = text.removeprefix("+")
     if name.startswith(("pthread_", "start_thread")):
         return Frame(name, "libc.so.6", FrameKind.NATIVE)
+    if name.startswith("rocksdb::"):
+        return Frame(name, "librocksdb.so.7", FrameKind.NATIVE)
+    if name.startswith("muduo::"):  # It was built from source, beside the program.
+        return Frame(name, "shop", FrameKind.NATIVE, "/srv/muduo/net.cc", 7)
     library, has_scope, _ = name.replace("std::", "c++::").partition("::")
     file = f"/usr/include/{library}/all.h" if has_scope else "/srv/shop.cpp"
     file = "/srv/any.go" if "." in name else file
@@ -123,3 +130,44 @@ def test_an_inlined_accessor_is_no_leaf_and_so_no_sign_of_a_debug_build() -> Non
 )
 def test_a_shortened_method_keeps_its_type(symbol: str, short: str) -> None:
     assert shorten(symbol, 26) == short
+
+
+WRITE_STALL = "rocksdb::DB::Put rocksdb::DB::Write rocksdb::DB::DelayWrite"
+WAIT = "rocksdb::port::CondVar::Wait pthread_cond_wait"
+
+
+def rows_of(stack: str, state: ThreadState) -> list[str]:
+    table, counts = one_sample(stack)
+    # What is on every stack gets no row.
+    other = Portion(0.01, table.stack_id([table.intern(frame_of("idle"))]))
+    outline = outline_of(table, [*portions_of(counts, TimeCategory(state)), other])
+    culprits = frozenset(frame.function for frame in table.resolved(min(counts)))
+    writer = OutlineWriter(outline, lambda function, _: function, culprits=culprits)
+    return [row.text for row in writer.rows("")]
+
+
+def test_the_place_of_a_wait_follows_a_library_up_to_its_primitives_of_waiting() -> None:
+    place = place_of(*one_sample(f"store {WRITE_STALL} {WAIT}"), is_wait=True)
+    assert place is not None and place.main.symbol == "store"
+    assert [function.symbol for function in place.functions] == [
+        "store",
+        "rocksdb::DB::Put",
+        "rocksdb::DB::DelayWrite",
+    ]
+
+
+def test_the_row_of_a_wait_follows_a_library_up_to_its_primitives_of_waiting() -> None:
+    [row] = rows_of(f"store {WRITE_STALL} {WAIT}", ThreadState.THREAD)
+    assert "store (shop.cpp:7)" in row and row.endswith("rocksdb::DB::DelayWrite (librocksdb)")
+
+
+def test_a_librarys_own_thread_waits_in_a_named_function() -> None:
+    [row] = rows_of(
+        f"start_thread rocksdb::Flush rocksdb::Limiter::Request {WAIT}", ThreadState.TIMER
+    )
+    assert row.endswith("rocksdb::Limiter::Request (librocksdb)")
+
+
+def test_a_row_leaves_out_the_framework_above_the_users_functions() -> None:
+    stack = "muduo::net::Loop::loop muduo::net::Channel::handle on_message put"
+    assert rows_of(stack, ThreadState.ON_CPU) == ["on_message → put (shop.cpp:7)"]

@@ -15,7 +15,7 @@ def profile(stacks: dict[str, int]) -> Profile:
     table, counts = StackTable(), {}
     for stack, samples in stacks.items():
         names = (frame.partition(" in ") for frame in stack.split(";"))
-        frames = [make_frame(symbol, library or "server") for symbol, _, library in names]
+        frames = [make_frame(symbol, library or "mariadbd") for symbol, _, library in names]
         counts[table.stack_id([table.intern(frame) for frame in frames])] = samples
     return Profile.from_counts(table, counts)
 
@@ -62,6 +62,15 @@ def test_well_known_names_show_the_activity(stack: str, description: str) -> Non
 )
 def test_other_names_show_nothing(stack: str) -> None:
     assert described({stack: 10}) is None
+
+
+@pytest.mark.parametrize("function", ["tree_traverse", "gc_run", "end_write", "deflate", "fork"])
+def test_the_name_of_a_function_of_the_application_is_no_evidence(function: str) -> None:
+    assert described({f"{function} in shop": 10}) is None
+
+
+def test_a_library_that_is_linked_into_the_application_is_known_by_its_prefix() -> None:
+    assert described({"ZSTD_compressBlock_fast in shop": 10}) == ("compressing data", 1.0)
 
 
 def test_an_empty_profile_shows_nothing() -> None:

@@ -55,6 +55,16 @@ def test_an_old_comparison_is_not_listed() -> None:
 
 def test_a_difference_alone_is_no_finding() -> None:
     cluster = Watched()
-    healthy = cluster.shown
+    [healthy] = cluster.shown
     report_logins(cluster)
-    assert cluster.shown == healthy
+    assert [(shown.headline, shown.severity) for shown in cluster.shown] == [
+        (healthy.headline, Severity.INFO)
+    ]
+
+
+def test_a_cluster_under_its_limits_shows_what_has_changed_and_not_how_nodes_differ() -> None:
+    cluster = Watched()
+    report_logins(cluster)
+    assert [row.text for row in cluster.shown[0].outline] == [
+        "meanwhile on n1 and 1 more: calls_total Login"
+    ]

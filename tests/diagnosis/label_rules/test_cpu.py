@@ -271,3 +271,13 @@ def test_a_busy_jit_compiler_is_not_mistaken_for_code_without_symbols() -> None:
     assert scenario.rule_ids == ["jvm-overhead"]
     assert scenario.headline.startswith("The JVM itself uses")
     assert "JIT compiler" in scenario.text
+
+
+@pytest.mark.parametrize("function", ["freeSlots shop", "free_slots shop", "memcpy_rows shop"])
+def test_the_name_of_a_function_of_the_application_does_not_show_copying(function: str) -> None:
+    assert not with_share(0.9, function).matches("memory-copying")
+
+
+def test_keys_that_expire_get_no_advice_because_their_number_is_unknown() -> None:
+    finding = with_share(0.9, "activeExpireCycle redis-server").first
+    assert finding.headline.endswith("expiring keys") and not finding.recommendation

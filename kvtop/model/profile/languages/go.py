@@ -26,7 +26,9 @@ _STANDARD_LIBRARY = functions(
     r"|golang\.org/x|google\.golang\.org)(/[\w./-]+)?"
     r"\.(?![\w.-]*/)[A-Z(\[a-z].*"  # A domain such as go.etcd.io only starts like a package.
 )
-_MODULES = functions(in_object=r"\[\w[\w.-]*/.*\]") | functions(in_file="/pkg/mod/(?!.*toolchain@)")
+_MODULES = functions(in_object=r"\[\w[\w.-]*/.*\]") | functions(
+    in_file="/pkg/mod/(?!.*toolchain@)|^/usr/share/gocode/"
+)
 _SCHEDULER = functions(r"runtime\.(mcall|schedule|stopm|sysmon)")
 
 GO = Language(
