@@ -677,3 +677,17 @@ def test_requests_too_quick_to_examine_get_the_function_with_the_cpu_time() -> N
 
     assert not diagnosis.findings and diagnosis.summary is not None
     assert diagnosis.summary.headline.endswith(". encode (shop.py:4) uses 100% of CPU time")
+
+
+def test_the_rows_of_a_request_that_is_shorter_than_one_traced_wait_are_not_trusted() -> None:
+    scenario = serve(light_server(), InState(KernelState.SLEEP, 0.0001))
+    assert scenario.summary.outline == ()
+
+
+def test_a_function_that_also_waits_has_the_share_of_its_cpu_time_marked() -> None:
+    parts = InState(KernelState.RUNNING, 0.012), InState(KernelState.DISK, 0.008)
+    scenario = serve(light_server(), *parts)
+    computing = samples(scenario, ON_CPU, [0.002, 0.008], app("commit"))
+    waiting = samples(scenario, WALL_CLOCK, [0.014, 0.018], app("commit"))
+    scenario.event(RuntimeSampleBatch(tuple(sorted(computing + waiting))))
+    assert scenario.summary.headline.endswith("60% on CPU in commit (shop.py:1)")
