@@ -123,7 +123,9 @@ def test_a_path_in_debug_information_counts_as_its_programs(sandbox: Sandbox) ->
 async def test_a_path_in_gos_line_table_counts_as_its_programs(sandbox: Sandbox) -> None:
     secret, busy = sandbox.write_secret_file(), sandbox.directory / "busy"
     source = busy.with_suffix(".go")
-    source.write_text(f"package main\n//line {secret}:1\nfunc main() {{ for {{}} }}\n")
+    # Go gives the jump of an empty loop no line, and on some CPUs it gets all samples.
+    loop = "var n int; func main() { for n >= 0 { n++ } }"
+    source.write_text(f"package main\n//line {secret}:1\n{loop}\n")
     await output_of(["go", "build", "-ldflags=-w", "-o", str(busy), str(source)], within=200)
     busy.chmod(0o755)
     output = CollectedEvents()
