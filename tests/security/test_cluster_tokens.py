@@ -101,6 +101,24 @@ def test_a_local_process_with_tls_needs_the_users_ca(tmp_path: Path, is_verified
     assert (tmp_path / "received").exists() is is_verified
 
 
+@pytest.mark.slow
+def test_a_local_process_with_the_certificate_of_another_host_gets_none(tmp_path: Path) -> None:
+    other = make_certificates(tmp_path / "other", "DNS:wiki.example")
+    with member(tmp_path, other.cert, other.key) as (pid, _):
+        watch(tmp_path, "-p", pid, f"--cacert={other.ca}")
+
+    assert not (tmp_path / "received").exists()
+
+
+def test_a_process_cannot_choose_a_token_by_its_name(tmp_path: Path) -> None:
+    rename = "bash", "-c", 'exec -a vault "$@"', "-"
+    with processes([*rename, sys.executable, str(tmp_path / "guarded.py")]) as (process,):
+        address = f"127.0.0.1:{int(read_line(process))}"
+        kvtop(f"--endpoints={address}", "-p", str(process.pid), "--once", "--duration=2")
+
+    assert not (tmp_path / "received").exists()
+
+
 def test_an_endpoint_of_an_unknown_store_gets_none(tmp_path: Path) -> None:
     with member(tmp_path) as (_, address):
         kvtop(f"--endpoints={address}", "--once", "--duration=2")

@@ -58,11 +58,13 @@ class Membership:
         self.without_role: dict[int, str] = {}
         """The names, by PID, of the processes that were left out because they report no role."""
         self.certificates = certificates
-        # The port's holder is checked instead: a certificate rarely names the loopback address.
-        self._local_tls = certificates.context(checks_host_name=False) if certificates else None
         self._token = token
         # Any process can call itself a member, and get a certificate from a public CA.
         self._local_token = token if certificates.ca is not None else None
+        # A certificate rarely names the loopback address, so the port's holder is checked instead.
+        # That is not enough for a token: the CA also signs for clients and for other services.
+        checks_host_name = self._local_token is not None
+        self._local_tls = certificates.context(checks_host_name) if certificates else None
         self._started: dict[int, float] = {}
         """Tells each member's process from a later one with its PID."""
         self._rejected: set[tuple[int, float]] = set()

@@ -45,7 +45,7 @@ class Address(Struct, frozen=True):
     holder: int = 0
     """The process that must hold this loopback port, unless the user or kvtop has chosen it."""
     token: Token | None = None
-    """Only an address that the user gave has it, or one whose server the user's CA verifies."""
+    """Only an address that the user gave has it, or one in a certificate of the user's CA."""
 
     def __str__(self) -> str:
         return address_text(self.host, self.port)

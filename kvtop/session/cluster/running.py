@@ -60,9 +60,7 @@ async def find_cluster(config: Config) -> ClusterCollector | None:
     failures = []
     for name in names:
         try:
-            membership, tried = await _contact(
-                read_description(name), selected, config, is_guess=len(names) > 1
-            )
+            membership, tried = await _contact(read_description(name), selected, config)
         except CertificateError as error:
             raise UsageError(f"{error}.") from None
         _check_certificates(tried)
@@ -122,19 +120,17 @@ def _store_of(command: Sequence[str]) -> str:
 
 
 async def _contact(
-    description: Description, selected: Sequence[int], config: Config, is_guess: bool
+    description: Description, selected: Sequence[int], config: Config
 ) -> tuple[Membership, list[Member]]:
-    """Return the members that were found, and all addresses and processes that were tried.
-
-    ``is_guess`` means that the endpoints may be of another store, which must not get this token.
-    """
+    """Return the members that were found, and all addresses and processes that were tried."""
     from kvtop.collectors.cluster.certificates import Certificates, read_token
     from kvtop.collectors.cluster.membership import Membership
 
     certificates = Certificates(config.cacert, config.cert, config.key)
     if description.path == path_of("etcd"):
         certificates = certificates.or_else_etcdctls(os.environ)
-    token = None if is_guess else read_token(description.settings.token, os.environ)
+    # Unless the user has named the store, a process could choose the variable by its own name.
+    token = read_token(description.settings.token, os.environ) if config.names_store else None
     membership = Membership(description, certificates, token)
     tried = await membership.add_endpoints(config.endpoints)
     has_target = config.attaches or bool(config.endpoints)

@@ -95,8 +95,8 @@ class FakeMember:
         self._cleanup.close()
 
 
-def make_certificates(directory: Path) -> Certificates:
-    """Write a CA, and one certificate that serves for 127.0.0.1 and for clients."""
+def make_certificates(directory: Path, host: str = "IP:127.0.0.1") -> Certificates:
+    """Write a CA, and one certificate that serves for a host and for clients."""
     directory.mkdir(exist_ok=True)
 
     def make(name: str, *options: str) -> None:
@@ -107,7 +107,7 @@ def make_certificates(directory: Path) -> Certificates:
         )
 
     make("ca")
-    extensions = "-addext", "basicConstraints=CA:FALSE", "-addext", "subjectAltName=IP:127.0.0.1"
+    extensions = "-addext", "basicConstraints=CA:FALSE", "-addext", f"subjectAltName={host}"
     make("both", "-CA", "ca.crt", "-CAkey", "ca.key", *extensions)
     return Certificates(directory / "ca.crt", directory / "both.crt", directory / "both.key")
 
