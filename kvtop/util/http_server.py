@@ -52,20 +52,13 @@ def text_response(status: HTTPStatus, line: str) -> bytes:
 class HttpServer:
     """Serves pages from `start` until `stop`. It refuses the requests of other sites' web pages."""
 
-    def __init__(
-        self,
-        page: Callable[[bytes], bytes],
-        own_names: Collection[str] | None,
-        seconds_between_accepts: float = 0.0,
-    ) -> None:
+    def __init__(self, page: Callable[[bytes], bytes], own_names: Collection[str] | None) -> None:
         """``page`` returns the complete response for a path, such as ``b"/status"``.
 
         ``own_names`` are the DNS names that the Host header may have. None allows any.
-        ``seconds_between_accepts`` bounds the cost of a flood, but all clients wait behind it.
         """
         self._page = page
         self._own_names = own_names
-        self._seconds_between_accepts = seconds_between_accepts
         self._listeners: list[socket.socket] = []
         self._accepting: list[asyncio.Task[None]] = []
         self._connections: dict[asyncio.Task[None], None] = {}
@@ -97,6 +90,9 @@ class HttpServer:
 
     async def _accept_forever(self, listener: socket.socket) -> None:
         listener.setblocking(False)
+        # The kernel then keeps silent connections to itself, and a request is there to be read
+        # before further connections can push it out.
+        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, int(_CONNECTION_SECONDS))
         while True:
             try:
                 connection, _ = await asyncio.get_running_loop().sock_accept(listener)
@@ -104,7 +100,7 @@ class HttpServer:
                 await asyncio.sleep(_SECONDS_AFTER_FAILED_ACCEPT)
             else:
                 self._admit(connection)
-                await asyncio.sleep(self._seconds_between_accepts)
+                await asyncio.sleep(0)  # Accepting does not yield while connections are waiting.
 
     def _admit(self, connection: socket.socket) -> None:
         if len(self._connections) >= MAX_CONNECTIONS:

@@ -21,9 +21,6 @@ from kvtop.util.http_server import HttpServer, encode_response, text_response
 
 _log = logging.getLogger("kvtop.metrics")
 
-_SECONDS_BETWEEN_ACCEPTS = 0.01
-"""Prometheus connects every few seconds. A flood must not take the GIL from the run."""
-
 
 class MetricsServer:
     """Serves ``GET /metrics`` from its creation until `close`."""
@@ -38,7 +35,7 @@ class MetricsServer:
         self._loop.set_exception_handler(lambda loop, context: _log.error("%s", context))
         # On a public address, Prometheus may know this machine by any DNS name.
         own_names = () if ip_address(address.host).is_loopback else None
-        self._server = HttpServer(self._page, own_names, _SECONDS_BETWEEN_ACCEPTS)
+        self._server = HttpServer(self._page, own_names)
         try:
             self._server.start(address.host, address.port, self._loop)
         except OSError:

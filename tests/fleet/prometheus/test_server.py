@@ -99,9 +99,24 @@ def test_an_endless_request_is_cut_off(server: MetricsServer) -> None:
 def test_idle_connections_cannot_lock_a_scraper_out(server: MetricsServer) -> None:
     with ExitStack() as stack:
         idle = [stack.enter_context(connect(server)) for _ in range(MAX_CONNECTIONS)]
+        for connection in idle:
+            connection.sendall(b"GET")
 
         assert exchange(server, SCRAPE).startswith(b"HTTP/1.1 200 ")
         assert read_to_end(idle[0]) == b""
+
+
+@pytest.mark.live
+def test_silent_connections_do_not_push_out_a_scraper_that_is_slow(server: MetricsServer) -> None:
+    with ExitStack() as stack:
+        scraper = stack.enter_context(connect(server))
+        for _ in range(MAX_CONNECTIONS + 1):
+            stack.enter_context(connect(server))
+        exchange(server, SCRAPE)  # Connections are accepted in order.
+
+        scraper.sendall(SCRAPE)
+
+        assert read_to_end(scraper).startswith(b"HTTP/1.1 200 ")
 
 
 @pytest.mark.live
@@ -130,6 +145,7 @@ def test_an_idle_connection_times_out(
 def test_closing_does_not_wait_for_clients() -> None:
     server = MetricsServer(ANY_PORT, MetricsSnapshot)
     with connect(server) as idle:
+        idle.sendall(b"GET")
         exchange(server, SCRAPE)  # Connections are accepted in order.
 
         server.close()
