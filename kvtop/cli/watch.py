@@ -1,8 +1,8 @@
 """``kvtop watch``: a flight recorder that saves the minute around each incident.
 
-`Watch.run` checks the conditions once per second. When one is met, it follows the incident for half
-a minute and then saves a recording and a report. A session ends when its service exits, and
-`_watch_service` starts a new one when the service is back.
+`Watch.run` checks the conditions once per second. When one is met, it logs that at once, follows
+the incident for half a minute, and then saves a recording and a report. A session ends when its
+service exits, and `_watch_service` starts a new one when the service is back.
 
 Only bad options end it with an error. All work besides recording runs under a `Safeguard`.
 """
@@ -22,7 +22,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import replace
 from math import inf
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec import Struct, field
 
@@ -344,6 +344,14 @@ def _say(text: str) -> None:
     sys.stdout.write(f"{safe_text(text)}\n")
 
 
+class _LoggedLine(NamedTuple):
+    """A line of the incident log, by which a later one can replace it."""
+
+    unix_time: float
+    in_index: str
+    pushed_id: int | None
+
+
 class Watch(Struct):
     """Watches successive sessions and saves their incidents."""
 
@@ -355,6 +363,8 @@ class Watch(Struct):
     """The times of the latest saved incidents, for rate limiting."""
     sleep: Callable[[float], Awaitable[object]] = asyncio.sleep
     pusher: Pusher | None = None
+    first_line: _LoggedLine | None = None
+    """What was logged when the current incident began, in case kvtop is killed before its end."""
 
     async def run(self, session: Session, config: Config) -> int:
         """Record one session and save its incidents. Returns the exit code."""
@@ -422,6 +432,9 @@ class Watch(Struct):
         if (incident := incidents.poll(session.now)) is not None:
             await self._save_incident(session, incident)
         elif had_no_incident and incidents.current is not None:
+            unix_time = session.state.wall_time(incidents.current.time)
+            text = safe_text(incidents.current.text, _MAX_INCIDENT_LENGTH)
+            self.first_line = self._log(unix_time, f"{text} (not yet diagnosed)")
             session.collectors.boost_sampling()
 
     async def _save_incident(
@@ -429,9 +442,10 @@ class Watch(Struct):
     ) -> None:
         """Save the minute around an incident, and report it. It is logged, whatever fails."""
         now, unix_time = session.now, session.state.wall_time(incident.time)
+        first_line, self.first_line = self.first_line, None
         if self._is_rate_limited(now):
             reason = f"over {_MAX_SAVES_PER_HOUR} incidents in an hour"
-            self._log(unix_time, f"{incident.text} (not saved: {reason})")
+            self._log(unix_time, f"{incident.text} (not saved: {reason})", first_line)
             return
         self.recent_saves.append(now)
         scope = Scope(range=TimeRange(incident.time - _SECONDS_DIAGNOSED_BEFORE, now))
@@ -453,24 +467,31 @@ class Watch(Struct):
                         path = await write_report(path, title, diagnosis)
                         outcome = f"  {path.name}"
         finally:
-            self._log(unix_time, text + outcome)
+            self._log(unix_time, text + outcome, first_line)
 
     def _is_rate_limited(self, now: float) -> bool:
         if len(self.recent_saves) < _MAX_SAVES_PER_HOUR:
             return False
         return now - self.recent_saves[0] < _SECONDS_PER_HOUR
 
-    def _log(self, unix_time: float, text: str) -> None:
-        """Print a line, add it to the index, and push it."""
+    def _log(self, unix_time: float, text: str, replaced: _LoggedLine | None = None) -> _LoggedLine:
+        """Print a line, add it to the index, and push it. There, it may replace an earlier one."""
+        pushed_id = None
+        if replaced is not None:  # The wall clock may have been set since.
+            unix_time, pushed_id = replaced.unix_time, replaced.pushed_id
         _say(f"{clock(unix_time)} {text}")
         if self.pusher is not None:
-            self.pusher.add_incident(unix_time, text)
-        index = self.files.directory / INDEX
+            pushed_id = self.pusher.add_incident(unix_time, text, pushed_id)
         date = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(unix_time))
+        logged = _LoggedLine(unix_time, safe_text(f"{date} {text}"), pushed_id)
+        index = self.files.directory / INDEX
         with Safeguard(f"Cannot add the incident to {index}", _say):
-            before = _read_index(index.parent) if index.exists() else []
-            lines = [*before[1 - _MAX_INCIDENTS_IN_INDEX :], safe_text(f"{date} {text}")]
+            lines = _read_index(index.parent) if index.exists() else []
+            if replaced is not None and replaced.in_index in lines:
+                lines.remove(replaced.in_index)
+            lines = [*lines, logged.in_index][-_MAX_INCIDENTS_IN_INDEX:]
             write_file(index, "".join(f"{line}\n" for line in lines).encode())
+        return logged
 
 
 def _describe(incident: Incident, findings: Sequence[Finding]) -> str:

@@ -44,17 +44,20 @@ def fleet_run(reader: FleetReader, table: StackTable) -> Run:
     if not reason:
         notes.append("error responses are not compared, because ClickHouse does not have them")
     total = sum(sum(part.nanoseconds.values()) for part in slices)
-    samples_per_weight = profile.sample_count / total
+    if not total and reason:
+        raise reader.no_samples_error()
+    samples_per_weight = profile.sample_count / total if total else 1.0
 
     def block(parts: Sequence[TimeSlice]) -> Block:
-        seconds = sum(part.coverage.seconds for part in parts)
+        sampled_seconds = sum(part.coverage.seconds for part in parts)
+        seconds = sampled_seconds or sum(part.coverage.request_seconds for part in parts)
         counts = merge_counts(part.nanoseconds for part in parts)
         result = Block(
             seconds,
             Profile.from_counts(profile.table, counts, "ns"),
             samples_per_weight=samples_per_weight,
         )
-        if reader.event == CPU_EVENT:
+        if reader.event == CPU_EVENT and total:
             result.totals[CPU] = result.samples / _NS_PER_SECOND
         if not reason:
             _add_requests(result, parts)

@@ -157,8 +157,9 @@ def _subtitle(source: ReportInput) -> str:
 def _caveats(source: ReportInput) -> list[str]:
     caveats = [f"{note}." for note in source.notes]
     if source.fleet is not None:
-        return caveats
-    if source.recorded is None:
+        if not source.profile.counts:
+            caveats.append("No samples were pushed, so there are no functions or flamegraphs.")
+    elif source.recorded is None:
         caveats.append(
             "This file contains only stacks. For throughput, latency, counters, events and "
             "off-CPU time, use kvtop --once --record FILE."

@@ -44,7 +44,11 @@ def load_profile(
     if is_clickhouse_url(name):
         from kvtop.fleet.clickhouse.read import open_fleet  # slower than reading most files
 
-        return open_fleet(name, options).profile()
+        fleet = open_fleet(name, options)
+        profile = fleet.profile()
+        if needs_samples and not profile.total:
+            raise fleet.no_samples_error()
+        return profile
     if is_url(name):
         raise ProfileError("kvtop does not download profiles; pipe one in: curl -fsS URL | kvtop -")
     return open_profile(locate(name).name, options, sink, needs_samples, opened)

@@ -78,7 +78,7 @@ def test_an_incident_is_saved_with_its_cause(
 ) -> None:
     """The synthetic run has a p99 of 27 ms every 18 seconds."""
     run_watch(tmp_path, "p99>20ms", "p99>1s", seconds=30)
-    _, line, *more = capsys.readouterr().out.splitlines()
+    _, _, line, *more = capsys.readouterr().out.splitlines()
     assert not more
     match = re.fullmatch(r"[0-9:]{8} p99 27 ms; meanwhile: CPU .+ of CPU time  (.*)\.html", line)
     assert match is not None, line
@@ -106,16 +106,35 @@ def test_an_oom_kill_is_stated_once(tmp_path: Path, capsys: pytest.CaptureFixtur
 
     run_watch(tmp_path, "exit", seconds=10, state=state)
 
-    (line,) = capsys.readouterr().out.splitlines()[1:]
+    (line,) = capsys.readouterr().out.splitlines()[2:]
     assert re.match(r"[0-9:]{8} shop was killed at its memory limit", line)
     assert line.count("killed") == 1
+
+
+def test_an_incident_is_in_the_index_as_soon_as_it_begins(tmp_path: Path) -> None:
+    session, indexes = PlayedSession(config("--duration", "25"), make_state()), list[str]()
+
+    async def play_and_read(seconds: float) -> None:
+        if (tmp_path / INDEX).exists():
+            indexes.append((tmp_path / INDEX).read_text())
+        await session.play(seconds)
+
+    async def go() -> None:
+        await watcher.run(session, session.config)
+        await session.recorder.stop()
+
+    files, conditions = RecordingFiles(tmp_path, 1e9, 1e9), [parse_condition("p99>20ms")]
+    watcher = Watch(files, conditions, recent_saves=deque([START] * 10, 10), sleep=play_and_read)
+    asyncio.run(go())
+
+    assert indexes[0].endswith(" p99 26 ms (not yet diagnosed)\n")
 
 
 def test_incidents_over_the_hourly_limit_are_logged_but_not_saved(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     run_watch(tmp_path, "p99>20ms", seconds=40, recent_saves=[START] * 10)
-    (line,) = capsys.readouterr().out.splitlines()[1:]
+    (line,) = capsys.readouterr().out.splitlines()[2:]
     assert line.endswith("(not saved: over 10 incidents in an hour)")
     assert not list(tmp_path.glob("incident-*"))
 
@@ -294,7 +313,9 @@ def test_a_real_service_is_watched_across_a_restart(tmp_path: Path) -> None:
             first = service.pid
             service.kill()
             service.wait()
-            assert re.search(rf"\({first}\) exited; .*\.html$", kvtop.stdout.readline())
+            if (line := kvtop.stdout.readline()).endswith("(not yet diagnosed)\n"):
+                line = kvtop.stdout.readline()
+            assert re.search(rf"\({first}\) exited; .*\.html$", line)
             service = subprocess.Popen(program)
             while not (line := kvtop.stdout.readline()).startswith("Watching python"):
                 assert line.endswith("Waiting for it.\n")

@@ -60,7 +60,7 @@ def test_an_incident_is_logged_although_a_step_fails(
 
     run_watch(tmp_path, "p99>1us", seconds=2)
 
-    _, failure, incident = capsys.readouterr().out.splitlines()
+    _, _, failure, incident = capsys.readouterr().out.splitlines()
     assert "RecursionError: too deep" in failure
     assert incident.endswith(end_of_incident)
 
@@ -84,7 +84,7 @@ def test_a_report_that_costs_too_much_is_given_up(
 
     run_watch(tmp_path, "p99>1us", seconds=2)
 
-    _, failure, incident = capsys.readouterr().out.splitlines()
+    _, _, failure, incident = capsys.readouterr().out.splitlines()
     assert reason in failure
     assert incident.endswith(".kvtop")
 

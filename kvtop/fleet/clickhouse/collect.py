@@ -47,6 +47,10 @@ class BatchCutter:
         self._interval = interval
         self._start = state.info.started
 
+    def next_batch(self) -> RowBatch:
+        """Return an empty batch for the first interval that has not been cut."""
+        return RowBatch.empty(self._destination, self._state.info.host, self._unix_start())
+
     def complete_batches(self, now: float) -> Iterator[RowBatch]:
         """Yield the intervals that have become complete since the last call."""
         newest_sample = self._state.perf.last_time or -inf
@@ -67,7 +71,7 @@ class BatchCutter:
         return unix_end - self._state.info.wall_offset
 
     def _cut(self, end: float) -> Iterator[RowBatch]:
-        batch = RowBatch.empty(self._destination, self._state.info.host, self._unix_start())
+        batch = self.next_batch()
         start, self._start = self._start, end
         fill_batch(batch, self._state, start, nextafter(end, -inf))
         if batch.profiles:
@@ -165,7 +169,10 @@ def _profile_row(batch: RowBatch, state: RunState, profile: Profile) -> Row:
 
 
 def _request_rows(routes: tuple[Route, ...], seconds: float) -> list[Row]:
-    """Return a row for each route. A busy host traces part of the time, so counts are scaled."""
+    """Return a row for each route. A busy host traces part of the time, so counts are scaled.
+
+    A request counts in the batch in which it ends. Until then, its age only raises the maximum.
+    """
     rows: dict[tuple[str, bool], Row] = {}
     histograms: dict[tuple[str, bool], Counter[int]] = {}
     for rank, route in enumerate(routes):
@@ -177,7 +184,7 @@ def _request_rows(routes: tuple[Route, ...], seconds: float) -> list[Row]:
         row["responses"] += responses
         row["abandoned"] += route.abandoned * scale
         row["max_seconds"] = max(row["max_seconds"], route.histogram.maximum)
-        histograms.setdefault(key, Counter()).update(route.histogram.buckets)
+        histograms.setdefault(key, Counter()).update(route.ended.buckets)
     for (name, is_long_poll), row in rows.items():
         histogram = histograms[name, is_long_poll]
         buckets = sorted(histogram)

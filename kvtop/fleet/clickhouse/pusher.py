@@ -2,6 +2,10 @@
 
 One thread writes each batch to the spool. Another sends the oldest ones, and deletes them once the
 server has acknowledged them. The caller waits for neither the disk nor the network.
+
+What has not been cut into a batch is lost if kvtop is killed. So the spool also holds a notice with
+the time at which that gap would begin. A session that ends deletes it. If the next kvtop finds it,
+it prints that time, and pushes the notice as an incident.
 """
 
 from __future__ import annotations
@@ -12,6 +16,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from math import inf
 
 from kvtop.config.fault_isolation import Safeguard
@@ -41,6 +46,7 @@ _FIRST_RETRY_SECONDS, _MAX_RETRY_SECONDS = 1.0, 60.0
 _MAX_SPREAD_SHARE = 0.5
 """All hosts finish a batch at the same moment, so each waits up to this share of the interval."""
 _SECONDS_BETWEEN_EXPIRY_CHECKS = 3600.0
+_GAP_TEXT = "kvtop was killed, so its data from this time on is only in the host's recording"
 
 
 class Pusher:
@@ -67,6 +73,8 @@ class Pusher:
         self._notify = notify
         self._cutter: BatchCutter | None = None
         self._host = ""
+        self._gap_begins_at: int | None = None
+        self._has_found_gap = False
 
         self._writer = ThreadPoolExecutor(1, "kvtop-spool")
         self._sender = threading.Thread(target=self._keep_sending, name="kvtop-push", daemon=True)
@@ -92,29 +100,40 @@ class Pusher:
 
     def start(self) -> None:
         """Begin to send. The first attempt is made at once, so that a bad setup is reported."""
+        with suppress(OSError):  # The sender fails as well, and says why.
+            self._report_gap()
         self._sender.start()
 
     def begin_session(self, state: RunState) -> None:
         """Push this run from now on."""
         self._cutter = BatchCutter(state, self._destination, self._interval)
         self._host = state.info.host
+        self._renew_gap_notice(self._cutter)
 
     def poll(self, now: float) -> None:
         """Queue the intervals that are complete. Call this about once a second."""
         assert self._cutter is not None
         self._submit_all(self._cutter.complete_batches(now))
+        self._renew_gap_notice(self._cutter)
 
     def end_session(self, now: float) -> None:
         """Queue the rest of the run."""
         assert self._cutter is not None
         self._submit_all(self._cutter.remaining_batches(now))
-        self._cutter = None
+        self._cutter = self._gap_begins_at = None
+        self._writer.submit(self._store_gap_notice, None)
 
-    def add_incident(self, unix_time: float, text: str) -> None:
-        """Queue a line of the incident log."""
+    def add_incident(self, unix_time: float, text: str, replaced: int | None = None) -> int:
+        """Queue a line of the incident log, and return its ID.
+
+        ``replaced`` is the ID of an earlier line with the same time, which this one overwrites.
+        """
         batch = RowBatch.empty(self._destination, self._host, unix_time)
+        if replaced is not None:
+            batch.id = replaced
         batch.incidents.append({"text": safe_text(text)})
         self.submit(batch)
+        return batch.id
 
     def submit(self, batch: RowBatch) -> None:
         """Queue a batch, and return at once."""
@@ -131,6 +150,29 @@ class Pusher:
                 f"Not pushed yet: {plural(waiting, 'batch', 'batches')} in "
                 f"{self._spool.directory}, which the next kvtop watch --push will send."
             )
+
+    def _report_gap(self) -> None:
+        if (notice := self._spool.gap_notice()) is None:
+            return
+        self._has_found_gap = True
+        since = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(notice.time))
+        self._notify(
+            f"The last kvtop watch was killed, so its data from {since} on was not pushed. "
+            "It is only in the local recording."
+        )
+        self._spool.add(notice)
+        self._spool.set_gap_notice(None)
+
+    def _renew_gap_notice(self, cutter: BatchCutter) -> None:
+        notice = cutter.next_batch()
+        if notice.time != self._gap_begins_at:
+            self._gap_begins_at = notice.time
+            notice.incidents.append({"text": _GAP_TEXT})
+            self._writer.submit(self._store_gap_notice, notice)
+
+    def _store_gap_notice(self, notice: RowBatch | None) -> None:
+        with suppress(OSError):  # The batches fail as well, and say why.
+            self._spool.set_gap_notice(notice)
 
     def _submit_all(self, batches: Iterator[RowBatch]) -> None:
         with self._cutting:
@@ -220,5 +262,6 @@ class Pusher:
         lost = self._lost_batches - self._lost_before_last_delivery
         self._lost_before_last_delivery += lost
         if self._sending.has_failed:
-            subject = plural(lost, "batch was", "batches were") if lost else "nothing was"
+            nothing = "nothing else was" if self._has_found_gap else "nothing was"
+            subject = plural(lost, "batch was", "batches were") if lost else nothing
             self._notify(f"Pushing to {self._client.name} has resumed; {subject} lost.")

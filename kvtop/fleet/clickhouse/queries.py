@@ -49,6 +49,7 @@ class MatchedData(Struct, frozen=True):
     """About when the last batch ended."""
     seconds: float
     request_seconds: float
+    """For how long requests were measured. Only the CPU's profiles store this."""
     is_multiplexed: bool
     """Whether some requests could not be counted."""
 
@@ -95,7 +96,8 @@ def coverage(client: ClickHouseClient, query: Query, event: str) -> MatchedData:
     """Return how much data there is of an event."""
     rows = client.select(
         "SELECT count() AS batches, uniqExact(host) AS hosts, min(toUInt32(time)) AS first_time, "
-        "max(toUInt32(time)) AS last_time, max(toUInt32(time) + seconds) AS end_time, "
+        "max(toUInt32(time)) AS last_time, "
+        "max(toUInt32(time) + greatest(seconds, request_seconds)) AS end_time, "
         "sum(seconds) AS all_seconds, sum(request_seconds) AS all_request_seconds, "
         f"max(is_multiplexed) AS any_multiplexed {_from_profiles(client, query, event)}"
     )
@@ -289,7 +291,7 @@ def _route(name: str, row: Row, seconds: float) -> Route:
         count=round(responses),
         p50=histogram.quantile(0.5),
         p99=histogram.quantile(0.99),
-        max=histogram.maximum if histogram.count else None,
+        max=histogram.maximum or None,
         abandoned=round(_amount(row["all_abandoned"])),
         histogram=histogram,
     )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import threading
+import time
 from pathlib import Path
 from stat import S_ISREG
 
@@ -17,6 +18,7 @@ from kvtop.linux.output_files import (
 
 _FILE_NAME = re.compile(r"[0-9]{12}-[0-9a-f]{16}\.json\.gz")
 """Matches only the names that `Spool.add` generates: no other file may be sent or deleted."""
+_GAP_NOTICE = "gap-notice"
 
 
 class Spool:
@@ -56,11 +58,29 @@ class Spool:
     def add(self, batch: RowBatch) -> None:
         """Store a batch durably, even if that exceeds the limit. Raises OSError."""
         self.open()
-        name, data = f"{batch.time:012}-{batch.id:016x}.json.gz", batch.to_bytes()
+        # A batch that replaces another has its time and ID, and must be sent after it.
+        name, data = f"{batch.time:012}-{time.time_ns():016x}.json.gz", batch.to_bytes()
         with replace_durably(self.directory / name) as file:
             file.write(data)
         with self._lock:
             self._sizes[name] = len(data)
+
+    def set_gap_notice(self, batch: RowBatch | None) -> None:
+        """Store or delete the batch that is sent only if this process is killed. Raises OSError."""
+        self.open()
+        if batch is None:
+            remove_file(self.directory / _GAP_NOTICE)
+            return
+        with replace_durably(self.directory / _GAP_NOTICE) as file:
+            file.write(batch.to_bytes())
+
+    def gap_notice(self) -> RowBatch | None:
+        """Return what was last given to `set_gap_notice`, by any process. Raises OSError."""
+        self.open()
+        try:
+            return self.read(_GAP_NOTICE)
+        except (FileNotFoundError, ValueError):
+            return None
 
     def excess(self) -> list[str]:
         """Return the oldest batches that must go for the rest to fit the limit; never the last."""

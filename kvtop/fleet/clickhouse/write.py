@@ -14,7 +14,8 @@ def insert_batches(client: ClickHouseClient, batches: Sequence[RowBatch]) -> Non
     """Insert the stacks first, so that a reader finds those of every profile. Raises StoreError."""
     _insert_new_stacks(client, batches)
     requests, profiles, incidents = list[Row](), list[Row](), list[Row]()
-    for batch in batches:
+    # Old servers let a row replace only those of earlier inserts.
+    for batch in {(batch.time, batch.id): batch for batch in batches}.values():
         common = batch.common_columns
         requests += [common | row for row in batch.requests]
         profiles += [common | row for row in batch.profiles]

@@ -4,14 +4,19 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Iterator
+from datetime import datetime
 from pathlib import Path
 from typing import NoReturn
 
 import pytest
 
+from kvtop.fleet.clickhouse.address import parse_destination
+from kvtop.fleet.clickhouse.client import Login
+from kvtop.fleet.clickhouse.pusher import Pusher
 from kvtop.fleet.clickhouse.spool import Spool
+from tests.factories.run import START
 from tests.fleet.clickhouse.fake_server import fake_server
-from tests.fleet.clickhouse.hosts import batches_of, busy_host
+from tests.fleet.clickhouse.hosts import INTERVAL, SECONDS, batches_of, busy_host
 from tests.fleet.clickhouse.servers import wait_until
 from tests.fleet.clickhouse.test_push import PLENTY, running_pusher
 
@@ -78,3 +83,35 @@ def test_a_batch_that_cannot_be_built_is_counted(
         pusher.poll(state.newest)
 
     assert pusher.status().lost_batches == 1
+
+
+def test_the_next_run_names_the_gap_that_a_killed_one_has_left(
+    wrong_url: str, tmp_path: Path
+) -> None:
+    state, spool, lines = busy_host(["parse"], hertz=1), Spool(tmp_path, PLENTY), list[str]()
+    killed = Pusher(parse_destination(wrong_url), Login(), spool, INTERVAL, print)
+    killed.start()
+    killed.begin_session(state)
+    killed.poll(START + SECONDS)
+    killed.close()  # The session never ends.
+    pushed_until = spool.read(spool.oldest(int(PLENTY))[-1]).time + INTERVAL
+
+    with running_pusher(wrong_url, spool, lines):
+        pass
+
+    since = datetime.fromtimestamp(pushed_until)
+    assert f"was killed, so its data from {since} on was not pushed" in lines[0]
+    notice = spool.read(spool.oldest(int(PLENTY))[-1])
+    assert notice.time == pushed_until and "was killed" in notice.incidents[0]["text"]
+
+
+def test_a_run_that_has_ended_leaves_no_gap(wrong_url: str, tmp_path: Path) -> None:
+    state, lines = busy_host(["parse"], hertz=1), list[str]()
+    with running_pusher(wrong_url, Spool(tmp_path, PLENTY), []) as pusher:
+        pusher.begin_session(state)
+        pusher.end_session(START)
+
+    with running_pusher(wrong_url, Spool(tmp_path, PLENTY), lines):
+        pass
+
+    assert not any("killed" in line for line in lines)

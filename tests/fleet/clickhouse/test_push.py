@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -316,3 +317,24 @@ def test_a_single_server_with_tls_needs_a_trusted_certificate(tmp_path: Path) ->
     assert untrusted.returncode == 2
     assert "is not trusted" in untrusted.stderr
     assert ";parse (" in trusted.stdout
+
+
+@pytest.mark.parametrize("is_first_sent", [True, False], ids=["sent apart", "sent together"])
+def test_the_diagnosis_of_an_incident_replaces_its_first_line(
+    url: str, tmp_path: Path, is_first_sent: bool
+) -> None:
+    push(url, busy_host(["parse"], hertz=1))
+    spool, unix_time = Spool(tmp_path, PLENTY), time.time() - 60
+    pusher = Pusher(parse_destination(url), Login(), spool, 0.01, print)
+    first = pusher.add_incident(unix_time, "p99 1 s (not yet diagnosed)")
+    wait_until(lambda: len(spool) == 1)
+    if is_first_sent:
+        pusher.start()
+        wait_until(lambda: not len(spool))
+    pusher.add_incident(unix_time, "p99 2 s: it waits", first)
+    if not is_first_sent:
+        wait_until(lambda: len(spool) == 2)
+        pusher.start()
+    pusher.close(TIMEOUT_SECONDS)
+
+    assert [line.text for line in open_fleet(url).details().incidents] == ["p99 2 s: it waits"]

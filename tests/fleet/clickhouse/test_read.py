@@ -24,14 +24,18 @@ from kvtop.model.events import (
     WALL_CLOCK,
     KernelState,
     Precision,
+    RouteStats,
     RuntimeSampleBatch,
+    ServedRequests,
     StackSample,
     ThreadInterval,
     ThreadObservations,
     WaitBatch,
 )
 from kvtop.model.profile.model import Split
-from tests.factories.run import START
+from kvtop.model.state.run_state import RunState
+from kvtop.util.histogram import Histogram
+from tests.factories.run import START, make_state
 from tests.fleet.clickhouse.hosts import (
     NS_PER_SECOND,
     PID,
@@ -394,3 +398,77 @@ def test_asking_python_for_off_cpu_stacks_suggests_the_wall_clock(url: str) -> N
 
     with pytest.raises(StoreError, match="an interpreter or VM, use --event wall"):
         open_fleet(url, ReadOptions(event="off-cpu"))
+
+
+def test_a_request_that_spans_batches_counts_once(url: str) -> None:
+    state, ended = busy_host(["parse"]), Histogram()
+    ended.add(25.0)
+    for age in range(1, 25):
+        waiting = RouteStats("GET /export", (), 0.0, unanswered_seconds=(age,))
+        state.apply(ServedRequests(START + age + 0.5, 1.0, 1.0, (waiting,)))
+    answered = RouteStats("GET /export", tuple(ended.buckets.items()), 25.0)
+    state.apply(ServedRequests(START + 25.5, 1.0, 1.0, (answered,)))
+    push(url, state)
+
+    [route] = open_fleet(url).details().routes
+
+    assert (route.count, route.p50) == (1, pytest.approx(25, rel=0.02))
+
+
+def test_a_request_that_never_ends_shows_in_the_maximum(url: str) -> None:
+    state = busy_host(["parse"])
+    waiting = RouteStats("GET /export", (), 0.0, unanswered_seconds=(9.0,))
+    state.apply(ServedRequests(START + 10.5, 1.0, 1.0, (waiting,)))
+    push(url, state)
+
+    [route] = open_fleet(url).details().routes
+
+    assert (route.count, route.max) == (0, 9.0)
+
+
+def without_samples(latency: float) -> RunState:
+    state = make_state(has_cluster=False)
+    state.info = busy_host(["parse"], hertz=1).info
+    return serve(state, {"GET /": latency}, per_second=10)
+
+
+def test_a_service_without_samples_has_a_report_of_its_requests(
+    url: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    push(url, without_samples(0.01))
+
+    assert main([url, "--once"]) == 0
+
+    assert re.search(r"GET / +600 +10 ", capsys.readouterr().out)
+
+
+def test_a_service_without_samples_is_not_called_idle(
+    url: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    push(url, without_samples(0.01))
+
+    assert main(["flame", url, "-o", str(tmp_path / "fleet.svg")]) == 2
+
+    assert "has no samples in this range" in capsys.readouterr().err
+
+
+def test_the_latencies_of_services_without_samples_are_compared(
+    url: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    push(f"{url}&host=a", without_samples(0.01))
+    push(f"{url}&host=b", without_samples(0.02))
+
+    assert main(["diff", f"{url}&host=a", f"{url}&host=b"]) == 0
+
+    assert "20 ms" in capsys.readouterr().out.splitlines()[0]
+
+
+def test_the_rate_of_requests_is_the_same_with_any_event(url: str) -> None:
+    state, end = serve(busy_host(["parse"]), {"GET /": 0.01}, per_second=10), START + 2
+    wait = ThreadInterval(PID, PID, end - 1, end, 1.0, KernelState.SYNC, Precision.TRACED)
+    state.apply(ThreadObservations(end, (wait,)))
+    push(url, state)
+
+    [route] = open_fleet(url, ReadOptions(event="off-cpu")).details().routes
+
+    assert route.rate == pytest.approx(10)
