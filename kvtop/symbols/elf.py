@@ -30,7 +30,7 @@ _IDENTIFICATION = MAGIC + b"\x02\x01"  # ELFCLASS64, ELFDATA2LSB
 # The padding skips the members that are not used.
 _FILE_HEADER = struct.Struct("<32xQQ8xH2xHH")  # e_phoff, e_shoff, e_phnum, e_shnum, e_shstrndx
 _PROGRAM_HEADER = struct.Struct("<IIQQ8xQ16x")  # p_type, p_flags, p_offset, p_vaddr, p_filesz
-_SECTION_HEADER = struct.Struct("<II8xQQQ24x")  # sh_name, sh_type, sh_addr, sh_offset, sh_size
+_SECTION_HEADER = struct.Struct("<IIQQQQ24x")  # from sh_name to sh_size
 _SYMBOL = struct.Struct("<IB3xQQ")  # st_name, st_info, st_value, st_size
 _RELOCATION = struct.Struct("<Q8xq")  # r_offset, r_addend
 
@@ -38,6 +38,7 @@ _PT_LOAD = 1
 _PF_X = 1
 _SHT_RELA = 4
 _SHT_NOBITS = 8
+_SHF_COMPRESSED = 0x800
 _SYMBOL_TYPE_MASK = 0xF
 _STT_OBJECT = 1
 _STT_FUNC = 2
@@ -79,6 +80,12 @@ class ElfSection(Struct, frozen=True):
     address: int
     offset: int
     size: int
+    flags: int = 0
+
+    @property
+    def is_compressed(self) -> bool:
+        """Whether it is, in the standard way or in GNU's older one."""
+        return bool(self.flags & _SHF_COMPRESSED) or self.name.startswith(".zdebug")
 
     @property
     def end(self) -> int:
@@ -242,8 +249,8 @@ class ElfFile:
             *_, names_offset, names_size = headers[names_index]
             names = self._read_at(names_offset, min(names_size, _MAX_SECTION_NAMES_BYTES))
         return [
-            ElfSection(string_at(names, name_offset), section_type, address, offset, size)
-            for name_offset, section_type, address, offset, size in headers
+            ElfSection(string_at(names, name_offset), section_type, address, offset, size, flags)
+            for name_offset, section_type, flags, address, offset, size in headers
         ]
 
 

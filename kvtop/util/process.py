@@ -13,6 +13,7 @@ import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
+from importlib.util import find_spec
 from pathlib import Path
 
 from kvtop.util.signals import stop_ignoring
@@ -33,6 +34,24 @@ def module_command(module: str) -> list[str]:
     there would run with our privileges. ``-P`` leaves that directory out.
     """
     return [sys.executable, "-P", "-m", module]
+
+
+def isolated_python_command(module: str, *packages: str) -> list[str]:
+    """Return a command line that runs ``main()`` of a kvtop module in a bare interpreter.
+
+    It runs none of the start-up code in site-packages. Of other packages, it can count only on the
+    given ones, and on msgspec, which kvtop's events need.
+    """
+    specs = filter(None, map(find_spec, ("kvtop", "msgspec", *packages)))
+    locations = [str(Path(spec.origin).parents[1]) for spec in specs if spec.origin]
+    code = f"import os, sys; sys.path += {locations!r}; from {module} import main; main()"
+    code += "; sys.stdout.flush(); os._exit(0)"  # kvtop would wait while the modules are freed.
+    return [sys.executable, "-I", "-S", "-c", code]
+
+
+def isolated_python_environment() -> dict[str, str]:
+    """Return the environment for `isolated_python_command`: what some builds need to start."""
+    return {name: os.environ[name] for name in ["LD_LIBRARY_PATH"] if name in os.environ}
 
 
 def die_with_parent(parent: int, by: signal.Signals = signal.SIGKILL) -> None:

@@ -39,7 +39,7 @@ through a wrapper or two: ``os_fdatasync``, then ``fdatasync``."""
 _MAX_FUNCTIONS_WITH_LINES = 20_000
 """Above this many functions, the counts of lines start again. A program that generates code has
 ever new functions."""
-_CALLED_NAME = re.compile(r"(\w+)\(")
+_CALLED_NAME = re.compile(r"\b(\w++)\(")
 _DEFINITION = re.compile(r"\s*(async\s+)?def\s")
 _CallSite = tuple[int, int]
 """A frame ID and a line number, which is 0 if it is unknown."""

@@ -43,9 +43,11 @@ _MAX_FRAMES_OF_NATIVE_WAIT = 24
 
 # The first pattern that matches wins.
 _BY_LIBC_SYMBOL: dict[re.Pattern[str], KernelStates] = {
-    re.compile(r"_*(GI_)?_*(clock_)?nanosleep(@.*)?"): (KernelState.SLEEP,),
-    re.compile(r"_*(GI_)?_*(lll_lock_wait\w*|pthread_(mutex|rwlock)_\w*lock\w*)(@.*)?"): LOCK_WAITS,
-    re.compile(r"_*(GI_)?_*pthread_cond_\w*wait.*"): CONDITION_WAITS,
+    re.compile(r"_*+(GI_++)?(clock_)?nanosleep(@.*)?"): (KernelState.SLEEP,),
+    re.compile(
+        r"_*+(GI_++)?(lll_lock_wait\w*|pthread_(mutex|rwlock)_\w*lock\w*+)(@.*)?"
+    ): LOCK_WAITS,
+    re.compile(r"_*+(GI_++)?pthread_cond_\w*wait.*"): CONDITION_WAITS,
 }
 _BY_KERNEL_SYMBOL: dict[re.Pattern[str], KernelStates] = {
     re.compile(r"_*futex_wait\w*"): FUTEX_WAITS,

@@ -36,13 +36,13 @@ _POOL_CHECKOUT = re.compile(
     r"(?!.*thread).*pool\w*\.(_?(do_)?get\w*|borrow\w*|lease\w*|acquire\w*|connection)",
     re.IGNORECASE,
 )
-_DOTTED_CALL = re.compile(r"([A-Za-z_][\w.]*\.[A-Za-z_]\w*)\(")
+_DOTTED_CALL = re.compile(r"\b([A-Za-z_][\w.]{,200}\.[A-Za-z_]\w*+)\(")
 
 # These five patterns match calls that would tell a reader nothing: plain waits, and wrappers.
 _WAIT_CALL = re.compile(r".*\b(sleep|acquire|wait|join|get_\w+_loop)")
 _NATIVE_WAIT_PRIMITIVE = re.compile(
     # glibc
-    r"_*(GI_)?_*(syscall|lll_\w+|(clock_)?nanosleep|u?sleep|epoll_\w+|p?poll|p?select|futex\w*"
+    r"_*+(GI_++)?(syscall|lll_\w+|(clock_)?nanosleep|u?sleep|epoll_\w+|p?poll|p?select|futex\w*"
     r"|pthread_(mutex|cond|rwlock|join|clockjoin)\w*)(@.*)?"
     # musl
     r"|_*(pthread_timedjoin_np|syscall_cp\w*)|__(timedwait(_cp)?|wait|cp_\w+|futex\w+)|sccp"

@@ -28,7 +28,7 @@ _SAMPLE = re.compile(
     r"[ \t]++(?P<value>\S+)"
 )
 _LABEL = re.compile(r'\b(\w++)[ \t]*+=[ \t]*+"((?>[^"\\]+|\\.)*+)"')
-_MATCHER = r'\s*(\w+)\s*(=~|!~|!=|=)\s*"([^"]*)"\s*,?'
+_MATCHER = r'\s*+(\w++)\s*(=~|!~|!=|=)\s*"([^"]*)"\s*+,?'
 _SELECTOR = re.compile(
     rf"(?P<name>[a-zA-Z_:][\w:]*)\s*(?:\{{(?P<matchers>(?:{_MATCHER})*)\}})?"
     r"(?:\s*by\s*\(\s*(?P<by>\w+)\s*\))?"

@@ -162,7 +162,7 @@ _KERNEL_LOCKS = re.compile(
     r"|rtlock|_*percpu_|_*lock_|osq_|do_raw_|__bpf|bpf_|futex_"
 )
 _USER_LOCKS = re.compile(
-    r"_*(GI_)*_*(pthread_(mutex|rwlock|cond|spin|barrier|join|clockjoin)|lll_|futex|sem_|new_sem_)"
+    r"_*+(GI_++)*(pthread_(mutex|rwlock|cond|spin|barrier|join|clockjoin)|lll_|futex|sem_|new_sem_)"
     r"|do_futex|syscall$|_*libc_(lock|futex)|___pthread|PyThread_(acquire|release)_|take_gil"
     r"|_PySemaphore|_?PyMutex|_PyParkingLot|_PyRawMutex|_PyEvent|uv_(mutex|cond|sem|rwlock)_"
     r"|std::(__\w+::)?(mutex|condition_variable|recursive_mutex|shared_mutex|__atomic_futex)"

@@ -24,7 +24,7 @@ _FIELD = re.compile(
     r"\s*size:(?P<size>\d{1,6});\s*signed:(?P<signed>[01]);",
     re.MULTILINE,
 )
-_NAME = re.compile(r"(\w+)(?:\[\w*\])?\s*$", re.ASCII)
+_NAME = re.compile(r"\b(\w++)(?:\[\w*\])?\s*$", re.ASCII)
 _INTEGER_CODES = {1: "b", 2: "h", 4: "i", 8: "q"}
 _STRING_FIELDS = ("rwbs", "comm")
 """Character arrays whose size can be a multiple of 8, like that of an array of longs."""

@@ -36,7 +36,7 @@ _ROLE_LABELS = {
 _ROLES_WITH_SERIAL_NUMBER = "pw", "pf", "gb"
 _FUSED_TYPE = re.compile(r"__pyx_fuse_(\d+(?:_\d+)*)")
 _LAMBDA = re.compile(r"__pyx_lambda_funcdef_(lambda\d*)")
-_COMPILER_SUFFIX = re.compile(r"(\.\w+)+$")
+_COMPILER_SUFFIX = re.compile(r"(\.\w++){1,8}$")
 _ENCODED_DOT = "_dot_"
 
 

@@ -12,13 +12,13 @@ from functools import lru_cache
 _RUST_HASH = re.compile(r"::h[0-9a-f]{16}$")
 # The compiler's `.constprop.0`, the linker's `@@GLIBC_2.34` and Cython's ` [cdef]`.
 _SUFFIX = re.compile(
-    r"((\.(cold|isra|part|constprop|lto_priv|llvm)(\.\d+)?)+|@@?[\w.]+"
-    r"|\s?\[clone [^\]]*\]|\s\[[^\]]*\])+$"
+    r"(\.(cold|isra|part|constprop|lto_priv|llvm)(\.\d+)?|@@?[\w.]++"
+    r"|\s?\[clone [^\]]*+\]|\s\[(?!clone )[^\]]*+\]){1,8}$"
 )
 VERSION_NAMESPACE = r"(?<=::)(__cxx11|__1|_V2|lts_\d+|\w*_v\d+_\d[\d_]*)::"
 """A regex for the inline namespace with a C++ library's version, which no programmer writes."""
 _CXX_NOISE = re.compile(rf"\(anonymous namespace\)::|\[abi:\w+\]|{VERSION_NAMESPACE}")
-_QUALIFIERS = re.compile(r"(\s(const|volatile|noexcept|&&?))+$")
+_QUALIFIERS = re.compile(r"(\s(const|volatile|noexcept|&&?)){1,4}$")
 # The brackets in `operator()` and `operator<` do not enclose anything, so an operator's name is one
 # token. Every other character is a token by itself.
 _TOKEN = re.compile(
@@ -36,7 +36,7 @@ _RUST_IMPL = re.compile(r"(?<![\w:])[\w:]*<impl (?:[\w:]+ for )?([^<> ]+)>")
 _RUST_TYPE = re.compile(r"^<&?(?:mut )?([\w:]+)(?: as [^<>]+)?>(?=::)")
 """In ``<shop::Cart as core::fmt::Debug>::fmt``, the type says more than the trait."""
 _METHOD = re.compile(r"(?P<class>[A-Z][\w$]*)(?P<rest>(?:\.|::|#)[\w$?!=]+)")
-_SHARED_OBJECT_SUFFIX = re.compile(r"(\.(abi3|cpython-\w+)[\w-]*)?\.so(\.\d+)*$")
+_SHARED_OBJECT_SUFFIX = re.compile(r"(\.(abi3|cpython-\w)[\w-]*+)?\.so(\.\d+)*$")
 _PERF_MAP = re.compile(r"perf-\d+\.map")
 _KERNEL_NAMES = {"[kernel.kallsyms]": "[kernel]", "[guest.kernel.kallsyms]": "[guest kernel]"}
 _CLOSING_BRACKETS = {"<": ">", "(": ")", "{": "}", "[": "]"}
@@ -121,6 +121,8 @@ def _ever_shorter_names(symbol: str, width: int) -> Iterator[str]:
             if token == "/":  # Without a mark, the rest would look like another package's path.
                 yield f"…{name[index:]}"
             continue
+        if token == "@":  # The dots in a linker's version separate no scopes.
+            return
         ends_scope = token in "./\\#" or name.startswith("::", index - 1)
         tail = name[index + 1 :]
         if ends_scope and tail and not _ANONYMOUS_PART.match(tail):

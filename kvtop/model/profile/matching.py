@@ -17,13 +17,13 @@ from kvtop.model.profile.stacks import StackTable
 
 # The parts of a symbol that compilers, linkers and virtual machines generate anew for each build.
 _BUILD_SPECIFIC = re.compile(
-    r"::h[0-9a-f]{16}$|(\.(lto_priv|constprop|isra|part|cold|llvm)(\.\d+)*)+$|@@?[\w.]+$"
+    r"::h[0-9a-f]{16}$|(\.(lto_priv|constprop|isra|part|cold|llvm)(\.\d+)*+){1,8}$|@@?[\w.]+$"
     r"|(?<=0x)[0-9a-f]+|(?<=\$\$Lambda\$)\d+|(?<=MethodAccessor)\d+|(?<= at line )\d+"
 )
 _VERSION = re.compile(r"[-_.]?v?\d[\w.]*")
 _CONTENT_HASH = re.compile(r"(?<![^/._-])(?=[a-z]*\d)[0-9a-z]{8,}(?=[._-])", re.IGNORECASE)
 """In the file names of bundlers and of mypyc: ``main.3f2a9c1b.js``, ``chunk-XK4D2ZQ7.js``."""
-_INSTALL_PREFIX = re.compile(r".*/(?:site-packages|dist-packages|node_modules)/")
+_INSTALL_PREFIX = re.compile(r"^.*/(?:site-packages|dist-packages|node_modules)/")
 _PATH_COMPONENTS_PER_PASS = (None, 3, 2, 1, 0)
 """How many trailing path components each pass compares. None means the whole path."""
 

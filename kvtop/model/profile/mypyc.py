@@ -19,7 +19,7 @@ import re
 _SYMBOL = re.compile(r"CPy(?P<role>Def|Py)_(?P<path>\w+)(?P<suffix>(\.\w+)*)")
 _DOT = re.compile(r"___(?!3_)")
 _ESCAPED_UNDERSCORES = "___3_"
-_LAMBDA = re.compile(r"__mypyc_lambda__\d+_?(?P<owner>\w*)")
+_LAMBDA = re.compile(r"__mypyc_lambda__\d++_?(?P<owner>\w*)")
 _BODIES = {
     ("_gen", "__mypyc_generator_helper__"): "generator",
     ("_obj", "__call__"): "closure",

@@ -28,7 +28,7 @@ _NATIVE_RUNTIME_FUNCTION = re.compile(
     + "".join(f"|{runtime.startup}" for runtime in _RUNTIMES)
 )
 _BYTECODE_LOOP = re.compile("|".join(runtime.bytecode_loop for runtime in _RUNTIMES))
-_SUFFIX = re.compile(r"(@.*|\.(lto_priv|constprop|isra|part|cold)(\.\d+)?)+$")
+_SUFFIX = re.compile(r"(\.(lto_priv|constprop|isra|part|cold)(\.\d+)?){,8}(@.*)?$", re.DOTALL)
 
 
 @lru_cache(maxsize=8192)

@@ -7,6 +7,7 @@ One instruction of optimized code often belongs to several functions:
 
 DWARF records that. It comes from the target, and a large program has gigabytes of it, so each
 object is read by a helper process of its own. kvtop uses only `reader`, which starts and asks the
-helpers. In a helper, `helper` answers, `debug_info` finds the functions, `names` names them, and
-`libdw` calls the library of elfutils, with `zstd_sections` for what older versions cannot read.
+helpers, each with its share of `memory`. In a helper, `helper` answers over the `channel`,
+`debug_info` finds the functions, `names` names them, and `libdw` calls the library of elfutils,
+with `zstd_sections` for what older versions cannot read.
 """

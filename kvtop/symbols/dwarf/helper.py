@@ -1,8 +1,9 @@
 """The process that reads one object's DWARF, with no more rights than the target has.
 
-Each line of its input is a JSON list of link-time addresses, and gets a line with a list of
-answers. An answer is the list of the functions at an address, or a string that says why they are
-unknown. A damaged file may also crash or block it, which `kvtop.symbols.dwarf.reader` handles.
+It writes an empty list when it is ready. Then each line of its input is a list of link-time
+addresses, and gets a list of answers. An answer is the list of the functions at an address, or a
+string that says why they are unknown. Before the answers, it may write a mangled name, and read the
+demangled one. A damaged file may also end or block it, which `kvtop.symbols.dwarf.reader` handles.
 """
 
 from __future__ import annotations
@@ -10,19 +11,21 @@ from __future__ import annotations
 import json
 import resource
 import signal
+import struct
 import sys
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
 from kvtop.linux.credentials import Credentials, drop_privileges
-from kvtop.model.profile.demangle import demangle
-from kvtop.symbols.dwarf import libdw, zstd_sections
+from kvtop.symbols.dwarf import channel, libdw, zstd_sections
 from kvtop.symbols.dwarf.debug_info import DebugInfo, FunctionAtAddress
 from kvtop.util.process import die_with_parent
 
 _FIRST_TO_BE_KILLED = "1000"
 """As ``oom_score_adj``. If memory runs out, the kernel is to end this rather than the target."""
+_ERRORS_OF_FILE = MemoryError, ValueError, LookupError, OverflowError, RecursionError, struct.error
+"""What damaged or oversized debug information can raise."""
 _debug_info = cache(DebugInfo)
 
 
@@ -32,10 +35,9 @@ def main() -> None:
     _load_libraries()
     _confine(Credentials(*credentials), max_heap_bytes)
     die_with_parent(parent, signal.SIGKILL)  # Last, because changing the user cancels it.
-    for question in sys.stdin:
-        answers = [_answer(descriptor, address) for address in json.loads(question)]
-        sys.stdout.write(json.dumps(answers) + "\n")
-        sys.stdout.flush()
+    channel.send([])
+    while (addresses := channel.receive()) is not None:
+        channel.send([_answer(descriptor, address) for address in addresses])
 
 
 def _load_libraries() -> None:
@@ -43,7 +45,6 @@ def _load_libraries() -> None:
     with suppress(libdw.DwarfError):  # The answers will say that.
         libdw.library()
     zstd_sections.library()
-    demangle("_Z4mainv")
 
 
 def _confine(credentials: Credentials, max_heap_bytes: int) -> None:
@@ -62,3 +63,7 @@ def _answer(descriptor: int, address: int) -> list[FunctionAtAddress] | str:
         return _debug_info(descriptor).functions_at(address)
     except libdw.DwarfError as error:
         return str(error)
+    except _ERRORS_OF_FILE:
+        raise
+    except Exception as error:
+        return f"kvtop failed to read them ({type(error).__name__}); please report this bug"

@@ -18,8 +18,8 @@ from functools import cache
 from operator import attrgetter
 from typing import NamedTuple
 
-from kvtop.model.profile.demangle import demangle
 from kvtop.model.profile.labels import VERSION_NAMESPACE
+from kvtop.symbols.dwarf.channel import demangle
 from kvtop.symbols.dwarf.libdw import Attribute, Die, Tag
 
 MAX_LENGTH_WITH_TEMPLATE_ARGUMENTS = 120

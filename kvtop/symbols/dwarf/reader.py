@@ -9,22 +9,25 @@ from __future__ import annotations
 
 import json
 import os
+import signal
 import socket
 import subprocess
 import threading
 import time
 import weakref
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
 
 import msgspec
 
 from kvtop.linux import gateway
 from kvtop.linux.credentials import NOBODY
-from kvtop.linux.subprocesses import MAX_HEAP_BYTES, helper_process
+from kvtop.linux.subprocesses import helper_process
 from kvtop.model.events import SourceCall
+from kvtop.model.profile.demangle import demangle
 from kvtop.model.profile.source_calls import MAX_CALLS_PER_ADDRESS, valid_line
+from kvtop.symbols.dwarf.memory import TOTAL_BYTES, MemoryBudget, share_of
 from kvtop.symbols.elf import (
     ElfError,
     ElfFile,
@@ -34,6 +37,7 @@ from kvtop.symbols.elf import (
 )
 from kvtop.symbols.objects import CodeAddress, debug_file
 from kvtop.symbols.source_permissions import NAMED_FILES
+from kvtop.util.process import isolated_python_command, isolated_python_environment
 from kvtop.util.sanitize import safe_text
 
 MAX_SECONDS_PER_QUESTION = 60.0
@@ -45,35 +49,41 @@ MAX_NAME_BYTES = 16 << 20
 _ADDRESSES_PER_QUESTION = 32
 """So few that the hottest addresses do not wait for the others."""
 _MAX_ANSWER_BYTES = 4 << 20
+_SECONDS_TO_EXIT = 1.0
 _running_helpers = defaultdict[int, threading.Semaphore](lambda: threading.Semaphore(16))
 """By the target's user, so that helpers which one has blocked do not keep out another's."""
 _idle_helpers = threading.Semaphore(12)
 """Fewer, so that a program with more libraries than this gets the lines of all, in turn."""
+_memory = MemoryBudget(TOTAL_BYTES)
 
-_UNREADABLE = (
-    f"its debug information is damaged, or needs over {MAX_HEAP_BYTES >> 30} GB; "
-    "build it again, with -g1 if it is very large"
-)
+_TOO_MANY_NAMES = f"its names and paths need over {MAX_NAME_BYTES >> 20} MB"
+_KILLED = "their reader was killed, perhaps for lack of memory; start kvtop again"
+_NOT_STARTED = "kvtop could not start their reader"
 _TOO_SLOW = "their lookup did not finish; build it with -g1 if it is very large"
 _OVERWRITTEN = "its file has been overwritten; restart the program and kvtop"
 
 Calls = tuple[SourceCall, ...]
 """The function at an address, and then those inlined there. It is empty if they are unknown."""
 _Answer = list[tuple[str, str, int, bool]] | str
-_decode_answers = msgspec.json.Decoder(list[_Answer]).decode
+_decode_line = msgspec.json.Decoder(list[_Answer] | str).decode
+
+
+class _TooManyNamesError(Exception):
+    """An object has exceeded `MAX_NAME_BYTES`."""
 
 
 class DwarfReader:
     """The debug information of one object. Any thread may use it."""
 
-    def __init__(self, pid: int, descriptor: int, is_targets_own: bool) -> None:
-        """Take over an open file. It stays open, so a rebuild does not change the answers.
+    def __init__(self, pid: int, elf: ElfFile, is_targets_own: bool, heap_bytes: int) -> None:
+        """Keep a file open, so that a rebuild does not change the answers.
 
         Unless the target could open that file itself, the helper does not run as the target's user.
         """
         self.problem = ""
         """Why some addresses have no lines, and what to do; '' if nothing went wrong."""
-        self._descriptor = descriptor
+        self._descriptor = descriptor = os.dup(elf.fileno())
+        self._heap_bytes = heap_bytes
         weakref.finalize(self, os.close, descriptor)
         self._modified_at = os.fstat(descriptor).st_mtime_ns
         self._context = gateway.context_of(pid)
@@ -97,11 +107,13 @@ class DwarfReader:
             if (separate := debug_file(code)) is None:
                 with closing(ElfFile(open_debug_info(code.pid, code.path))) as elf:
                     if elf.has_lines():
-                        return cls(code.pid, os.dup(elf.fileno()), not is_held_by_kvtop(code.path))
+                        share = share_of(elf, is_from_distribution=False)
+                        return cls(code.pid, elf, not is_held_by_kvtop(code.path), share)
                     separate = system_debug_file(elf.build_id())
             with closing(ElfFile(separate)) as elf:
                 if elf.has_lines():
-                    return cls(code.pid, os.dup(elf.fileno()), is_targets_own=False)
+                    share = share_of(elf, is_from_distribution=True)
+                    return cls(code.pid, elf, is_targets_own=False, heap_bytes=share)
         return None
 
     @property
@@ -165,44 +177,77 @@ class DwarfReader:
     def _serve(self) -> None:
         """Run a helper until it is idle. The kernel kills it when this thread ends."""
         try:
-            with _running_helpers[self._context.credentials.uid], self._connect() as connection:
-                while addresses := self._next_question():
-                    answers = _exchange(connection, addresses)
-                    if self.notice_overwrite():
-                        return
-                    self._accept(dict(zip(addresses, map(self._calls_in, answers), strict=True)))
-        except TimeoutError:
-            self._give_up(_TOO_SLOW)
-        except (ConnectionError, ValueError, msgspec.DecodeError):
-            self._give_up(_UNREADABLE)
+            with (
+                _running_helpers[self._context.credentials.uid],
+                _memory.reserve(self._heap_bytes, self._wake_up),
+            ):
+                if not self._is_closed:
+                    self._run_helper()
         except OSError as error:
-            self._give_up(f"their reader cannot be started ({error.strerror})")
+            self._give_up(f"{_NOT_STARTED} ({error.strerror})")
+
+    def _wake_up(self) -> None:
+        with self._changed:
+            self._changed.notify_all()
+
+    def _run_helper(self) -> None:
+        with self._connect() as (process, connection):
+            is_ready = False
+            try:
+                _read_answers(connection)
+                is_ready = True
+                self._ask_until_idle(connection)
+            except TimeoutError:
+                self._give_up(_TOO_SLOW)
+            except _TooManyNamesError:
+                self._give_up(_TOO_MANY_NAMES)
+            except (ConnectionError, msgspec.DecodeError, ValueError):
+                self._give_up(self._why_ended(process) if is_ready else _NOT_STARTED)
+
+    def _ask_until_idle(self, connection: socket.socket) -> None:
+        while addresses := self._next_question():
+            _send(connection, addresses)
+            answers = _read_answers(connection)
+            if self.notice_overwrite():
+                return
+            self._accept(dict(zip(addresses, map(self._calls_in, answers), strict=True)))
+
+    def _why_ended(self, process: subprocess.Popen[bytes]) -> str:
+        with suppress(subprocess.TimeoutExpired):
+            if -process.wait(_SECONDS_TO_EXIT) in (signal.SIGKILL, signal.SIGTERM):
+                return _KILLED
+        return (
+            f"its debug information is damaged, or needs over {self._heap_bytes >> 20:,} MB; "
+            "build it again, with -g1 if it is very large"
+        )
 
     @contextmanager
-    def _connect(self) -> Iterator[socket.socket]:
-        arguments = json.dumps([os.getpid(), self._descriptor, MAX_HEAP_BYTES, self._credentials])
+    def _connect(self) -> Iterator[tuple[subprocess.Popen[bytes], socket.socket]]:
+        arguments = json.dumps([os.getpid(), self._descriptor, self._heap_bytes, self._credentials])
         ours, theirs = socket.socketpair()
         with ours, theirs:
             self._connection = ours
             process = subprocess.Popen(
-                [*gateway.isolated_python_command("kvtop.symbols.dwarf.helper"), arguments],
+                [*isolated_python_command("kvtop.symbols.dwarf.helper"), arguments],
                 stdin=theirs.fileno(),
                 stdout=theirs.fileno(),
                 stderr=subprocess.DEVNULL,
                 pass_fds=(self._descriptor,),
                 cwd="/",
-                env=gateway.isolated_python_environment(),
+                env=isolated_python_environment(),
                 start_new_session=True,
             )
             theirs.close()
             with helper_process(process):
-                yield ours
+                yield process, ours
 
     def _next_question(self) -> list[int]:
         """Return the most wanted addresses, or none if the helper is to end."""
         with self._changed:
             if not self._unanswered and _idle_helpers.acquire(blocking=False):
-                self._changed.wait_for(lambda: self.is_busy or self._is_closed, MAX_IDLE_SECONDS)
+                self._changed.wait_for(
+                    lambda: self.is_busy or self._is_closed or _memory.is_short, MAX_IDLE_SECONDS
+                )
                 _idle_helpers.release()
             if not self._unanswered:
                 self._thread = None
@@ -228,12 +273,12 @@ class DwarfReader:
         )
 
     def _intern(self, raw: str) -> str:
-        """Return the one sanitized copy of a name. Raises ValueError beyond `MAX_NAME_BYTES`."""
+        """Return the one sanitized copy of a name. Raises _TooManyNamesError."""
         name = safe_text(raw)
         if name not in self._names:
             self._name_bytes += len(name.encode())
             if self._name_bytes > MAX_NAME_BYTES:
-                raise ValueError("too many names")
+                raise _TooManyNamesError
         return self._names.setdefault(name, name)
 
 
@@ -242,11 +287,20 @@ def missing_lines_note(object_name: str, problem: str) -> str:
     return f"{safe_text(object_name.rpartition('/')[2], 40)} lacks source lines: {problem}."
 
 
-def _exchange(connection: socket.socket, addresses: Sequence[int]) -> list[_Answer]:
-    """Send a question. Raises TimeoutError, ConnectionError or msgspec.DecodeError."""
-    deadline = time.monotonic() + MAX_SECONDS_PER_QUESTION
+def _send(connection: socket.socket, value: object) -> None:
     connection.settimeout(MAX_SECONDS_PER_QUESTION)
-    connection.sendall(json.dumps(addresses).encode() + b"\n", socket.MSG_NOSIGNAL)
+    connection.sendall(json.dumps(value).encode() + b"\n", socket.MSG_NOSIGNAL)
+
+
+def _read_answers(connection: socket.socket) -> list[_Answer]:
+    """Demangle for a helper until it answers. Raises TimeoutError, ConnectionError, DecodeError."""
+    deadline = time.monotonic() + MAX_SECONDS_PER_QUESTION
+    while isinstance(line := _decode_line(_read_line(connection, deadline)), str):
+        _send(connection, demangle(line))
+    return list(line)
+
+
+def _read_line(connection: socket.socket, deadline: float) -> bytearray:
     line = bytearray()
     while not line.endswith(b"\n"):
         if (seconds_left := deadline - time.monotonic()) <= 0:
@@ -256,4 +310,4 @@ def _exchange(connection: socket.socket, addresses: Sequence[int]) -> list[_Answ
         if not data or len(line) > _MAX_ANSWER_BYTES:
             raise ConnectionError
         line += data
-    return _decode_answers(line)
+    return line

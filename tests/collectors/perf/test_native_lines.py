@@ -17,7 +17,6 @@ from kvtop.analysis.functions.details import function_in
 from kvtop.collectors.perf.late_lines import LateLines
 from kvtop.collectors.perf.script import ScriptParser
 from kvtop.collectors.perf.source_frames import SourceFrames
-from kvtop.linux import gateway
 from kvtop.model.events import Health
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.stacks import StackTable
@@ -247,9 +246,7 @@ def run_before_helper(code: str, monkeypatch: pytest.MonkeyPatch) -> None:
         "-c",
         f"from kvtop.symbols.dwarf import helper; {code}; helper.main()",
     ]
-    monkeypatch.setattr(
-        reader, "gateway", Mock(wraps=gateway, isolated_python_command=lambda module: command)
-    )
+    monkeypatch.setattr(reader, "isolated_python_command", lambda module: command)
 
 
 @pytest.mark.live

@@ -10,13 +10,14 @@ from pathlib import Path
 
 import pytest
 
+from kvtop.collectors.runtime_sampler import launch
 from kvtop.collectors.runtime_sampler.collector import RuntimeDriver
 from kvtop.collectors.runtime_sampler.lazy_start import RuntimeSearch
 from kvtop.collectors.runtime_sampler.recognition import Recognizer
-from kvtop.linux import gateway
 from kvtop.linux.procfs import Memory, proc_bytes, proc_text, threads_of
 from kvtop.model.events import ON_CPU, Health
 from kvtop.model.runtimes import PYTHON
+from kvtop.util.process import isolated_python_command
 from tests.collectors.helpers import SPIN, processes, read_line, running, until
 from tests.environment import KERNEL_SAMPLES, needs
 from tests.runtimes.samples import RuntimeSamples
@@ -80,14 +81,14 @@ PythonReader.capture = broken_capture
 async def test_a_broken_reader_costs_only_its_process_the_names(
     fault: str, reason: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    samples, real_command = RuntimeSamples(), gateway.isolated_python_command
+    samples, real_command = RuntimeSamples(), isolated_python_command
 
     def command_with_fault(module: str) -> list[str]:
         *python, code = real_command(module)
         patch = BREAKS_THE_READER.format(pid=unlucky.pid, fault=fault)
         return [*python, code.replace("main()", patch + "main()")]
 
-    monkeypatch.setattr(gateway, "isolated_python_command", command_with_fault)
+    monkeypatch.setattr(launch, "isolated_python_command", command_with_fault)
     with processes([sys.executable, "-c", WAITS], SPIN) as (unlucky, other):
         assert read_line(unlucky)
         driver = RuntimeDriver(samples.table, [unlucky.pid, other.pid])
@@ -123,14 +124,14 @@ print(flush=True)
 async def test_many_slow_stacks_do_not_hold_up_other_processes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    samples, real_command = RuntimeSamples(), gateway.isolated_python_command
+    samples, real_command = RuntimeSamples(), isolated_python_command
 
     def slow_command(module: str) -> list[str]:
         *python, code = real_command(module)
         patch = SLOWS_THE_READER.format(tids=threads_of(hostile.pid))
         return [*python, code.replace("main()", patch + "main()")]
 
-    monkeypatch.setattr(gateway, "isolated_python_command", slow_command)
+    monkeypatch.setattr(launch, "isolated_python_command", slow_command)
     with processes([sys.executable, "-c", MANY_THREADS], SPIN) as (hostile, other):
         assert read_line(hostile)
         async with running(RuntimeDriver(samples.table, [hostile.pid, other.pid]), samples.emit):

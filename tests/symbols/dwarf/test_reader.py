@@ -6,6 +6,7 @@ import asyncio
 import os
 import shutil
 import signal
+import sys
 from contextlib import ExitStack, closing
 from pathlib import Path
 
@@ -13,6 +14,7 @@ import pytest
 
 from kvtop.linux.subprocesses import running_children
 from kvtop.symbols.dwarf import reader
+from kvtop.symbols.dwarf.memory import MIN_SHARE_BYTES, MemoryBudget
 from kvtop.symbols.dwarf.reader import DwarfReader
 from kvtop.symbols.elf import ElfFile
 from tests.collectors.helpers import until
@@ -103,10 +105,55 @@ def test_a_missing_libdw_is_reported(program: Path, monkeypatch: pytest.MonkeyPa
     assert "libdw is missing" in problem_of(program)
 
 
-@pytest.mark.parametrize("limit", ["MAX_HEAP_BYTES", "MAX_NAME_BYTES"])
-def test_memory_is_limited(program: Path, monkeypatch: pytest.MonkeyPatch, limit: str) -> None:
-    monkeypatch.setattr(reader, limit, 10)
-    assert "needs over" in problem_of(program)
+def test_names_are_limited(program: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reader, "MAX_NAME_BYTES", 10)
+    assert "names and paths need over" in problem_of(program)
+
+
+@pytest.mark.parametrize("method", ["zlib", "zstd"])
+def test_a_small_file_cannot_unpack_to_much_memory(program: Path, method: str) -> None:
+    zeros = program.with_name("zeros")
+    zeros.write_bytes(bytes(2 * MIN_SHARE_BYTES))
+    output("objcopy", f"--update-section=.debug_info={zeros}", program)
+    output("objcopy", f"--compress-debug-sections={method}", program)
+    assert "needs over 6" in problem_of(program)
+
+
+def test_a_large_file_gets_the_memory_that_it_needs(program: Path) -> None:
+    macros = program.with_name("macros")
+    macros.write_bytes(b"".join(os.urandom(1 << 16) + bytes(7 << 16) for _ in range(200)))
+    output("objcopy", f"--add-section=.debug_macinfo={macros}", program)
+    output("objcopy", "--compress-debug-sections=zstd", program)
+    assert problem_of(program) == ""
+
+
+def test_helpers_take_turns_if_memory_is_short(
+    program: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reader, "MAX_IDLE_SECONDS", 10 * PATIENCE_SECONDS)
+    monkeypatch.setattr(reader, "_memory", MemoryBudget(int(1.5 * MIN_SHARE_BYTES)))
+    others = running_children()
+    with ExitStack() as stack:
+        for _ in range(3):
+            assert finds_inlined_line(stack.enter_context(closing(reader_of(program))), program)
+            assert len(running_children() - others) == 1
+
+
+@pytest.mark.parametrize(
+    ("fault", "problem"),
+    [
+        ("import absent", "kvtop could not start"),
+        ("helper._debug_info = lambda _: __import__('absent')", "kvtop failed"),
+        ("helper._debug_info = lambda _: os.kill(os.getpid(), 9)", "was killed"),
+    ],
+    ids=["at the start", "later", "killed"],
+)
+def test_a_file_is_not_blamed_for_a_failure_of_the_helper(
+    program: Path, monkeypatch: pytest.MonkeyPatch, fault: str, problem: str
+) -> None:
+    code = f"import os; from kvtop.symbols.dwarf import helper; {fault}; helper.main()"
+    monkeypatch.setattr(reader, "isolated_python_command", lambda _: [sys.executable, "-c", code])
+    assert problem in problem_of(program)
 
 
 async def test_a_helper_that_hangs_is_killed(

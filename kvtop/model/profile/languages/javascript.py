@@ -28,7 +28,7 @@ V8_BRIDGE = (
 )
 """They lead from JavaScript to the library that does the work."""
 V8_TRANSITION = (
-    r"\w*(Entry|Trampoline|Handler|Callback|Stub|(Load|Store)\w*IC)\w*"
+    r"(?>\w*?(Entry|Trampoline|Handler|Callback|Stub|(Load|Store)\w{,40}IC))\w*"
     r"|v8::internal::.*(HandleApiCall|FunctionCallback).*|(non-virtual thunk to )?node::.*"
 )
 """They only enter compiled code or look up a property."""

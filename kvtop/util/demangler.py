@@ -1,0 +1,112 @@
+"""Has names demangled in a process of their own, whose CPU time and memory are limited.
+
+A mangled name refers back to its own earlier parts, so that 200 characters can stand for gigabytes.
+No demangler can be interrupted. `kvtop.linux.demangler_worker` therefore dies of such a name, which
+stays mangled, and the next name gets a new worker.
+"""
+
+from __future__ import annotations
+
+import atexit
+import json
+import os
+import socket
+import subprocess
+import threading
+import time
+from contextlib import suppress
+
+from kvtop.util.bounded_dict import BoundedDict
+from kvtop.util.process import isolated_python_command, isolated_python_environment
+from kvtop.util.token_bucket import TokenBucket
+
+WORKER_MODULE = "kvtop.linux.demangler_worker"
+MAX_REPLY_BYTES = 1 << 16
+_USUAL_CPU_SECONDS = 0.001
+"""A real name takes a twentieth of this."""
+_SECONDS_PER_LOST_WORKER = 0.1
+"""Its CPU time, and that of starting another."""
+_SHARE_FOR_COSTLY_NAMES, _BURST_SECONDS_FOR_COSTLY_NAMES = 0.02, 2.0
+"""The caller waits for each name. So while thousands of costly ones arrive, none is demangled."""
+_TIMEOUT_SECONDS = 10.0
+"""For a worker that somebody has stopped."""
+_MAX_REFUSED_NAMES = 100
+
+
+class Demangler:
+    """The connection to the worker, which starts with the first name. Any thread may use it."""
+
+    def __init__(self) -> None:
+        self.forget()
+
+    def forget(self) -> None:
+        """Start from scratch. A forked process must not use the worker of its parent."""
+        self._lock = threading.Lock()
+        self._worker: tuple[subprocess.Popen[bytes], socket.socket] | None = None
+        self._budget = TokenBucket(_SHARE_FOR_COSTLY_NAMES, _BURST_SECONDS_FOR_COSTLY_NAMES)
+        self._refused = BoundedDict[str, None](_MAX_REFUSED_NAMES)
+
+    @property
+    def pids(self) -> tuple[int, ...]:
+        """That of the worker, if it runs."""
+        worker = self._worker
+        return () if worker is None else (worker[0].pid,)
+
+    def demangle(self, symbol: str, is_rust: bool) -> str:
+        """Return the readable name, or '' if the symbol is invalid or too costly."""
+        with self._lock:
+            if symbol in self._refused or not self._budget.has_tokens(time.monotonic()):
+                return ""
+            try:
+                name, cpu_seconds = self._ask(symbol, is_rust)
+                cost = max(0.0, cpu_seconds - _USUAL_CPU_SECONDS)
+            except (OSError, ValueError) as error:
+                self.stop()
+                is_stopped = isinstance(error, TimeoutError)
+                name, cost = "", _TIMEOUT_SECONDS if is_stopped else _SECONDS_PER_LOST_WORKER
+            self._budget.charge(cost, time.monotonic())
+            if not name and cost:
+                self._refused[symbol] = None
+            return name
+
+    def stop(self) -> None:
+        """End the worker. It also ends by itself when its socket closes, even after SIGKILL."""
+        worker, self._worker = self._worker, None
+        if worker is not None:
+            process, connection = worker
+            connection.close()
+            with suppress(PermissionError):  # It is nobody's, and root may lack CAP_KILL.
+                process.kill()
+                process.wait()
+
+    def _ask(self, symbol: str, is_rust: bool) -> tuple[str, float]:
+        """Return the name and its CPU time. Raises OSError or ValueError if the worker dies."""
+        if self._worker is not None and self._worker[0].poll() is not None:
+            self.stop()
+        if self._worker is None:
+            self._worker = _start_worker()
+        _, connection = self._worker
+        connection.send(json.dumps([symbol, is_rust]).encode(), socket.MSG_NOSIGNAL)
+        seconds, _, name = connection.recv(MAX_REPLY_BYTES).partition(b" ")
+        return name.decode(errors="replace"), float(seconds)
+
+
+def _start_worker() -> tuple[subprocess.Popen[bytes], socket.socket]:
+    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    with ours, theirs:
+        process = subprocess.Popen(
+            [*isolated_python_command(WORKER_MODULE, "multi_demangle"), str(MAX_REPLY_BYTES)],
+            stdin=theirs.fileno(),
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            cwd="/",
+            env=isolated_python_environment(),
+            process_group=0,  # Ctrl-C is for kvtop, which still names its last samples.
+        )
+        ours.settimeout(_TIMEOUT_SECONDS)
+        return process, ours.dup()
+
+
+DEMANGLER = Demangler()
+atexit.register(DEMANGLER.stop)
+os.register_at_fork(after_in_child=DEMANGLER.forget)
