@@ -14,10 +14,10 @@ time goes), and at most one recommendation. A diagnosis takes these steps, in th
    and leaks.
 6. `verdict` puts the findings in a fixed order. `subject_findings` and `summary` choose the words.
 
-`analyzer` does this whenever `schedule` says so, usually every 5 s. `diagnoser` is the entry point:
-on each call, it fills the latest numbers into the `finding_templates`, so that they agree with the
-dashboard's panes. `machine` and `cluster` have the rules for a whole machine and for a Raft
-cluster.
+The `analyzer` of a `program` does this whenever `schedule` says so, usually every 5 s. A `command`,
+a `cluster` and a `machine` have analyzers of their own, among which `kinds` chooses. Callers use a
+`diagnoser`: on each call, it fills the latest numbers into the `finding_templates`, so that they
+agree with the dashboard's panes.
 
 The package reads only the run's state, never /proc or a source file, so a replay gets the same
 diagnosis as the live run. CONTRIBUTING.md shows how to add a rule.

@@ -6,9 +6,8 @@ an answer, so the pause between analyses starts short. With one reading of /proc
     seconds since the change   1  2  4  8   10  12  14   19  24 ...
     pause                      doubles      2 s          5 s
 
-The pauses of 2 s are around the time at which a leak can first be confirmed. For a whole machine,
-the usual pause is 2 s. In a live run, expensive analyses stretch the pause up to 15 s. `diagnoser`
-has a schedule for each time window.
+The pauses of 2 s are around the time at which a leak can first be confirmed. In a live run,
+expensive analyses stretch the pause up to 15 s. `diagnoser` has a schedule for each time window.
 """
 
 from __future__ import annotations
@@ -21,8 +20,6 @@ from kvtop.util.scheduler import Job
 
 SECONDS_BETWEEN_ANALYSES = 5.0
 """The usual pause. During it, findings take their numbers from the tables of the panes."""
-SECONDS_BETWEEN_MACHINE_ANALYSES = 2.0
-"""The rules for a whole machine are cheaper, and new causes appear at any time."""
 MAX_SECONDS_BETWEEN_ANALYSES = 15.0
 """The longest pause, for a target that makes the rules expensive: half of the default window."""
 _MAX_PAUSE_PER_SECOND_UNCHANGED = 0.5
@@ -43,16 +40,20 @@ A fast leak is reported once it has lasted for 10 s, but the next regular analys
 class AnalysisSchedule:
     """The times at which one time window is analyzed, on the clock of the run's readings."""
 
-    def __init__(self, state: RunState, is_live: bool, changed_at: float) -> None:
+    def __init__(
+        self,
+        state: RunState,
+        is_live: bool,
+        changed_at: float,
+        usual_pause: float = SECONDS_BETWEEN_ANALYSES,
+    ) -> None:
         """Run the rules more often soon after ``changed_at``, when the window started.
 
         Only a live run is slowed down by their cost: a replay must not depend on the CPU.
         """
         self._state = state
         self._is_live = is_live
-        is_machine = state.info.is_machine
-        interval = SECONDS_BETWEEN_MACHINE_ANALYSES if is_machine else SECONDS_BETWEEN_ANALYSES
-        self._rules = Job(interval, MAX_SECONDS_BETWEEN_ANALYSES)
+        self._rules = Job(usual_pause, MAX_SECONDS_BETWEEN_ANALYSES)
         self._analyzed_until = -inf
         """The time of the last reading that was analyzed."""
         self._changed_at = changed_at

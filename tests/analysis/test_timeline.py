@@ -13,7 +13,7 @@ from kvtop.analysis.wall_profile import WaitOptions
 from kvtop.analysis.wall_time.accounts import account_for
 from kvtop.analysis.wall_time.measured_time import Span
 from kvtop.analysis.wall_time.slices import seconds_by
-from kvtop.diagnosis.diagnoser import Diagnoser
+from kvtop.diagnosis.kinds import new_diagnoser
 from kvtop.model.events import (
     OTHER_THREADS,
     QUIET_THREADS,
@@ -32,7 +32,7 @@ from kvtop.model.events import (
 )
 from kvtop.model.profile.ring import ALL_SAMPLES, SampleFilter
 from kvtop.model.profile.scope import WHOLE_RUN
-from tests.diagnosis.scenario import PID, SECONDS, SLEEPING, Scenario
+from tests.diagnosis.scenario import PID, SECONDS, SLEEPING, Scenario, waits_of
 from tests.diagnosis.stacks import app
 
 
@@ -240,7 +240,7 @@ def test_the_table_of_waits_and_the_off_cpu_profile_give_one_account() -> None:
         Scenario().process({}, SLEEPING, {}, runnable=0.1).waits(1, KernelState.SYNC, app("save"))
     )
 
-    rows = Diagnoser(scenario.state).wait_functions(WHOLE_RUN)
+    rows = waits_of(new_diagnoser(scenario.state), WHOLE_RUN)
     counts = profile_of(scenario.state, measure=Measure.WAIT).counts
 
     assert [row.seconds for row in rows] == pytest.approx([27, 9])

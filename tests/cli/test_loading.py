@@ -19,7 +19,7 @@ from kvtop.analysis.requests.selection import MIN_REPORTS
 from kvtop.cli.loading import loading
 from kvtop.cli.main import main
 from kvtop.config.settings import Config
-from kvtop.diagnosis.analyzer import Analyzer
+from kvtop.diagnosis.program import ProgramAnalyzer
 from kvtop.formats.recording.reader import Recording
 from kvtop.model.profile.scope import WHOLE_RUN
 from kvtop.session.replay import ReplaySession
@@ -76,7 +76,9 @@ def test_a_query_diagnoses_once_and_examines_only_some_reports(tmp_path: Path) -
     stretch(SHORT_RECORDING, tmp_path / "long.kvtop", 160)
 
     with (
-        patch.object(Analyzer, "analyze", autospec=True, side_effect=Analyzer.analyze) as analyze,
+        patch.object(
+            ProgramAnalyzer, "analyze", autospec=True, side_effect=ProgramAnalyzer.analyze
+        ) as analyze,
         patch.object(
             Attributor, "requests", autospec=True, side_effect=Attributor.requests
         ) as examine,
@@ -91,7 +93,7 @@ def test_the_routes_of_the_first_screen_need_no_second_diagnosis() -> None:
     session = ReplaySession(Config(), Recording.open(SHORT_RECORDING), start=inf)
     asyncio.run(session.start())
 
-    with patch.object(Analyzer, "analyze") as analyze:
+    with patch.object(ProgramAnalyzer, "analyze") as analyze:
         assert session.traffic(WHOLE_RUN.limited_to(session.whole_run)) is not None
 
     analyze.assert_not_called()

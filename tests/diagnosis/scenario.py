@@ -7,8 +7,10 @@ from typing import Any, Self
 
 from msgspec.structs import replace
 
+from kvtop.analysis.wall_time.rows import BreakdownRow
 from kvtop.diagnosis.catalog import TABLES
 from kvtop.diagnosis.diagnoser import Diagnoser
+from kvtop.diagnosis.kinds import new_diagnoser
 from kvtop.diagnosis.model import Diagnosis, Finding
 from kvtop.model.events import (
     BLOCKED,
@@ -192,7 +194,7 @@ class Scenario:
     def diagnose(self, scope: Scope = SCOPE, **options: Any) -> Diagnosis:
         """Return what a new `Diagnoser` with these options says."""
         self._flush_tasks()
-        diagnosis = Diagnoser(self.state, **options).diagnosis(scope)
+        diagnosis = new_diagnoser(self.state, **options).diagnosis(scope)
         assert "Internal error" not in diagnosis.pending, diagnosis.pending
         return diagnosis
 
@@ -299,3 +301,10 @@ def stalling_server(stall: Mapping[KernelState, int], cpu: float = 0.0) -> Scena
         scenario.process(IN_EPOLL, **SERVER, slow_latency=3.0, since=start + 3, until=start + 4)
         scenario.process(IN_EPOLL, **SERVER, since=start + 4, until=start + 10)
     return scenario
+
+
+def waits_of(
+    diagnoser: Diagnoser, scope: Scope, label: str | None = None
+) -> tuple[BreakdownRow, ...]:
+    """Return the table of waits as a session gets it."""
+    return diagnoser.tables.waits(scope, diagnoser.slices(scope), label)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvtop.diagnosis.diagnoser import Diagnoser
+from kvtop.diagnosis.kinds import new_diagnoser
 from kvtop.diagnosis.model import Kind
 from kvtop.model.events import KernelState
 from kvtop.model.profile.scope import Scope
@@ -46,7 +46,7 @@ def test_memory_that_rose_is_stated_beside_another_finding() -> None:
 def shown_after(*waits: KernelState) -> list[str]:
     """Return the first finding's ID after each phase of 5 s, which one analysis follows."""
     scenario = Scenario(0)
-    diagnoser, shown = Diagnoser(scenario.state), []
+    diagnoser, shown = new_diagnoser(scenario.state), []
     for wait in waits:
         scenario.extend(5, {wait: 20}, cpu=0.001)
         shown.append(diagnoser.diagnosis(RECENT).shown[0].rule_id)

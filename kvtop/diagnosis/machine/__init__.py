@@ -1,4 +1,4 @@
 """The findings about a whole machine, for `kvtop -a`.
 
-`snapshot` has the measurements of one time range, and `limits` has the rules that test them.
+`analyzer` takes a `snapshot` of one time range, and `limits` has the rules that test it.
 """

@@ -109,11 +109,11 @@ def end_of_program(state: RunState, scope: Scope) -> str:
     """Return a sentence for the summary if all processes that kvtop attached to have exited.
 
     The result is "" for a command that kvtop started, whose failure `with_exit_status` reports.
-    It is also "" for a fixed range, a cluster and a whole machine.
+    It is also "" for a fixed range.
     """
     if state.targets_exited_at == inf or state.command_exit or scope.range is not None:
         return ""
-    if not state.all_targets or state.info.has_cluster or state.info.is_machine:
+    if not state.all_targets:
         return ""
     if unlogged_kill_time(state) is None:
         return "The program has exited."

@@ -13,6 +13,7 @@ from kvtop.analysis.cluster.health import RECENT_RESTART_SECONDS
 from kvtop.analysis.functions.source_locations import SourceLocator
 from kvtop.diagnosis.cluster.state import ClientImpact, ClusterMonitor
 from kvtop.diagnosis.diagnoser import Diagnoser
+from kvtop.diagnosis.kinds import new_diagnoser
 from kvtop.diagnosis.model import Diagnosis, Severity
 from kvtop.model.events import MachineActivity, MarkerKind, SampleBatch, StackSample
 from kvtop.model.profile.scope import WHOLE_RUN, Scope
@@ -41,7 +42,7 @@ def first_line(diagnoser: Diagnoser) -> str:
 
 
 def headline(cluster: FakeCluster) -> str:
-    return first_line(Diagnoser(cluster.state))
+    return first_line(new_diagnoser(cluster.state))
 
 
 def test_a_healthy_cluster_is_described_without_waiting_for_samples() -> None:
@@ -51,7 +52,7 @@ def test_a_healthy_cluster_is_described_without_waiting_for_samples() -> None:
 @pytest.mark.parametrize(("inject", "verb"), OUTAGES)
 def test_a_fault_on_a_follower_is_named_at_once(inject: Inject, verb: str) -> None:
     cluster = FakeCluster()
-    diagnoser = Diagnoser(cluster.state)
+    diagnoser = new_diagnoser(cluster.state)
     first_line(diagnoser)
 
     inject(cluster, "node1")
@@ -126,7 +127,7 @@ def test_the_reason_why_a_node_exited_is_in_the_headline() -> None:
     ending = "exited with code 1: cannot listen on 127.0.0.1:7001: Address already in use"
     cluster.mark(MarkerKind.EXIT, "node1", ending)
 
-    finding = Diagnoser(cluster.state).diagnosis(WINDOW).findings[0]
+    finding = new_diagnoser(cluster.state).diagnosis(WINDOW).findings[0]
 
     assert finding.headline == f"NO QUORUM: node0 killed, node1 {ending}"
 
@@ -170,7 +171,7 @@ def test_an_outage_is_forgotten_while_it_is_still_in_the_time_window() -> None:
 @pytest.mark.live
 def test_the_verdict_stays_the_same_while_latency_and_rate_are_noisy() -> None:
     cluster, noise = FakeCluster(), random.Random(1)
-    diagnoser = Diagnoser(cluster.state)
+    diagnoser = new_diagnoser(cluster.state)
     cluster.p99 = 2 * MIN_SLOW_SECONDS
     cluster.run(30)
     verdicts = {first_line(diagnoser).partition(":")[0]}
@@ -186,7 +187,7 @@ def test_the_verdict_stays_the_same_while_latency_and_rate_are_noisy() -> None:
 
 def test_the_summary_follows_a_lasting_change_in_latency() -> None:
     cluster = FakeCluster()
-    diagnoser = Diagnoser(cluster.state)
+    diagnoser = new_diagnoser(cluster.state)
     first_line(diagnoser)
 
     cluster.p99 = 0.02
@@ -200,7 +201,7 @@ def test_a_slow_cluster_states_its_latency() -> None:
     cluster.p99 = 0.08
     cluster.run(30)
 
-    summary = Diagnoser(cluster.state).diagnosis(WINDOW).summary
+    summary = new_diagnoser(cluster.state).diagnosis(WINDOW).summary
 
     assert summary is not None
     assert summary.headline == "Slow, cause unknown: 1,000 ops/s, p50 20 ms, p99 80 ms"
@@ -212,7 +213,7 @@ def test_a_cluster_that_misses_its_target_rate_is_overloaded() -> None:
 
     cluster.run(2)
 
-    (finding,) = Diagnoser(cluster.state).diagnosis(WINDOW).findings
+    (finding,) = new_diagnoser(cluster.state).diagnosis(WINDOW).findings
     assert finding.headline == "Overloaded: the cluster cannot keep up with 10,000 ops/s"
     assert "ops/s" not in finding.detail, "the chart has the only measured rate"
 
@@ -222,7 +223,7 @@ def test_an_overload_is_reported_in_the_shortest_window_too() -> None:
     cluster.rate = 200
     cluster.run(5)
 
-    [finding] = Diagnoser(cluster.state).diagnosis(Scope(1)).findings
+    [finding] = new_diagnoser(cluster.state).diagnosis(Scope(1)).findings
 
     assert finding.rule_id == "overloaded"
 
@@ -341,7 +342,7 @@ def test_a_live_diagnosis_follows_a_hot_function_within_seconds(
     before: float, after: float, is_named: bool
 ) -> None:
     scenario, cluster = cluster_with_hot_function(before, RATE)
-    diagnoser = Diagnoser(scenario.state)
+    diagnoser = new_diagnoser(scenario.state)
     assert bool(diagnoser.diagnosis(WINDOW).findings) is not is_named
 
     cluster.run(4)
@@ -375,4 +376,4 @@ def test_an_overloaded_cluster_points_out_a_saturated_host() -> None:
 
     cluster.state.apply(MachineActivity(cluster.state.newest, 1.0, busy_cores=2.0, cpus=2))
 
-    assert "CPUs are saturated" in Diagnoser(cluster.state).diagnosis(WINDOW).findings[0].detail
+    assert "CPUs are saturated" in new_diagnoser(cluster.state).diagnosis(WINDOW).findings[0].detail

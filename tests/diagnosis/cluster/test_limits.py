@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvtop.analysis.changes import ChangeTracker
-from kvtop.diagnosis.diagnoser import Diagnoser
+from kvtop.diagnosis.kinds import new_diagnoser
 from kvtop.diagnosis.model import Severity
 from kvtop.model.events import (
     Marker,
@@ -36,7 +36,7 @@ def stop(scenario: Scenario, *names: str) -> Scenario:
 
 
 def reported(cluster: FakeCluster) -> list[tuple[str, Severity]]:
-    findings = Diagnoser(cluster.state).diagnosis(SCOPE).findings
+    findings = new_diagnoser(cluster.state).diagnosis(SCOPE).findings
     return [(finding.rule_id, finding.severity) for finding in findings]
 
 
@@ -46,7 +46,7 @@ def test_a_node_that_is_down_outranks_a_hot_function() -> None:
 
 def test_a_lost_quorum_is_shown_at_once_and_replaces_the_findings_about_nodes() -> None:
     scenario = busy_cluster()
-    diagnoser = Diagnoser(scenario.state)
+    diagnoser = new_diagnoser(scenario.state)
     breakdown = diagnoser.diagnosis(SCOPE).breakdown
 
     stop(scenario, "a", "b")
@@ -83,7 +83,7 @@ def test_an_election_is_reported_for_ten_seconds(seconds: int, expected: bool) -
 
 def test_an_undone_fault_takes_the_cached_findings_of_its_time_with_it() -> None:
     scenario = busy_cluster()
-    diagnoser = Diagnoser(scenario.state)
+    diagnoser = new_diagnoser(scenario.state)
     assert diagnoser.diagnosis(SCOPE).findings
 
     scenario.event(Marker(SECONDS, MarkerKind.DISK_RESTORED, "a disk restored", "a"))

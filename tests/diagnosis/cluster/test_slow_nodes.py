@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from kvtop.analysis.cluster.node_figures import figures_by_node
-from kvtop.diagnosis.diagnoser import Diagnoser
+from kvtop.diagnosis.kinds import new_diagnoser
 from kvtop.model.events import NodeState, Role
 from kvtop.model.profile.scope import Scope, TimeRange
 from kvtop.session.incidents import parse_condition
@@ -224,7 +224,8 @@ def test_a_trouble_is_an_incident_with_its_cause(cluster: Watched) -> None:
 
     assert parse_condition("node").check(cluster.state, cluster.now - 1) is not None
     assert (
-        "slow disk" in Diagnoser(cluster.state, is_final=True).diagnosis(incident).shown[0].headline
+        "slow disk"
+        in new_diagnoser(cluster.state, is_final=True).diagnosis(incident).shown[0].headline
     )
 
 

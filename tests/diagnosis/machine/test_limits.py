@@ -9,8 +9,8 @@ import pytest
 from msgspec.structs import replace
 
 from corpus.case import read_cases
-from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.diagnosis.explain import explain
+from kvtop.diagnosis.kinds import new_diagnoser
 from kvtop.diagnosis.machine.limits import MACHINE_ROWS
 from kvtop.diagnosis.model import Diagnosis
 from kvtop.formats.recording.reader import Recording
@@ -32,7 +32,7 @@ def diagnose(*services: ServiceActivity, growth: int = 0, **machine: Any) -> Dia
         grown = replace(first, memory=size, private_memory=size)
         time = state.info.started + second
         state.apply(replace(QUIET, time=time, services=(grown, *others), **machine))
-    return Diagnoser(state, is_final=True).diagnosis(WHOLE_RUN)
+    return new_diagnoser(state, is_final=True).diagnosis(WHOLE_RUN)
 
 
 @pytest.mark.parametrize(

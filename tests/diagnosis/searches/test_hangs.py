@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from corpus.case import RECORDINGS
-from kvtop.diagnosis.diagnoser import Diagnoser
+from kvtop.diagnosis.kinds import new_diagnoser
 from kvtop.diagnosis.model import Kind
 from kvtop.diagnosis.searches import hangs
 from kvtop.model.events import KernelState, OnSocket, QuietThreads
@@ -29,7 +29,7 @@ def calling(scenario: Scenario) -> Scenario:
 def test_a_hang_needs_five_seconds(window: float, is_stuck: bool) -> None:
     recorded = open_input(str(RECORDINGS / "silent-peer.kvtop")).recorded
     assert recorded is not None
-    findings = Diagnoser(recorded.state, is_final=True).diagnosis(Scope(window)).findings
+    findings = new_diagnoser(recorded.state, is_final=True).diagnosis(Scope(window)).findings
     assert any(finding.kind is Kind.HANG for finding in findings) is is_stuck
 
 

@@ -1,0 +1,33 @@
+"""Chooses the analyzer for a run. Nothing else in the diagnosis asks which kind of run it has."""
+
+from __future__ import annotations
+
+from kvtop.analysis.functions.shown_tables import FunctionTables
+from kvtop.diagnosis.analyzer import Analyzer
+from kvtop.diagnosis.cluster.analyzer import ClusterAnalyzer
+from kvtop.diagnosis.command import CommandAnalyzer
+from kvtop.diagnosis.diagnoser import Diagnoser
+from kvtop.diagnosis.machine.analyzer import MachineAnalyzer
+from kvtop.diagnosis.program import ProgramAnalyzer
+from kvtop.model.state.run_state import RunState
+
+
+def new_diagnoser(
+    state: RunState,
+    tables: FunctionTables | None = None,
+    *,
+    is_final: bool = False,
+    is_live: bool = False,
+) -> Diagnoser:
+    """Return a diagnoser for any run. ``tables`` are those of the panes, if there are any."""
+    tables = tables or FunctionTables(state)
+    return Diagnoser(state, tables, _kind_of_analyzer, is_final=is_final, is_live=is_live)
+
+
+def _kind_of_analyzer(state: RunState) -> type[Analyzer]:
+    """Return the kind for now: a command's exit, or a program's connections, can change it."""
+    if state.info.is_machine:
+        return MachineAnalyzer
+    if state.info.has_cluster or state.cluster.nodes:
+        return ClusterAnalyzer
+    return ProgramAnalyzer if state.command_exit is None else CommandAnalyzer

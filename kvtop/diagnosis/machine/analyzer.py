@@ -1,0 +1,45 @@
+"""The analyzer of a whole machine."""
+
+from __future__ import annotations
+
+from math import ceil
+
+from typing_extensions import override
+
+from kvtop.analysis.services import intervals_between
+from kvtop.diagnosis.analyzer import SECONDS_FOR_PROBLEMS, Analysis, Analyzer
+from kvtop.diagnosis.finding_templates import FindingTemplate
+from kvtop.diagnosis.machine.limits import machine_findings, machine_summary
+from kvtop.diagnosis.machine.snapshot import MachineSnapshot
+from kvtop.diagnosis.verdict import Verdict
+from kvtop.model.profile.scope import Scope
+
+
+class MachineAnalyzer(Analyzer):
+    """Judges the host's resources by service. Its stopped and exited processes are no problem."""
+
+    seconds_between_analyses = 2.0
+    """Its rules are cheaper than a program's, and new causes appear at any time."""
+
+    @override
+    def analyze(self, scope: Scope) -> Analysis:
+        state, analysis = self.state, Analysis(slices=None)
+        if not state.activity.machine:
+            return analysis
+        start, end = self.time_range(scope)
+        if intervals := intervals_between(state, start, end):
+            earlier_start = self._start_without_change(scope)
+            longer = () if earlier_start is None else intervals_between(state, earlier_start, end)
+            snapshot = MachineSnapshot(state, self.stacks, intervals, longer)
+            analysis.seconds = snapshot.machine.interval
+            if analysis.seconds >= self.seconds_for_problems(scope):
+                problems = machine_findings(snapshot, analysis.rule_log)
+                summary = machine_summary(snapshot, is_within_limits=not problems)
+                analysis.verdict = Verdict(
+                    list(map(FindingTemplate, problems)), FindingTemplate(summary)
+                )
+        return analysis
+
+    @override
+    def _progress(self, analysis: Analysis) -> str:
+        return f"Measuring ({max(1, ceil(SECONDS_FOR_PROBLEMS - analysis.seconds))} s left)"
