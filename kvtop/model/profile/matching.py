@@ -17,7 +17,7 @@ from kvtop.model.profile.stacks import StackTable
 
 # The parts of a symbol that compilers, linkers and virtual machines generate anew for each build.
 _BUILD_SPECIFIC = re.compile(
-    r"::h[0-9a-f]{16}$|(\.(lto_priv|constprop|isra|part|cold|llvm)(\.\d+)*+){1,8}$|@@?[\w.]+$"
+    r"::h[0-9a-f]{16}$|(\.(lto_priv|constprop|isra|part|cold|llvm)(?>\.\d+)*+){1,8}$|@@?[\w.]+$"
     r"|(?<=0x)[0-9a-f]+|(?<=\$\$Lambda\$)\d+|(?<=MethodAccessor)\d+|(?<= at line )\d+"
 )
 _VERSION = re.compile(r"[-_.]?v?\d[\w.]*")
