@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvtop.app.base import ScreenApp
 from kvtop.config.settings import Config
-from kvtop.session.base import Session
+from kvtop.session.base import Controls, Session
 from kvtop.session.errors import FaultError
 from kvtop.util.formatting import as_sentence
 from kvtop.widgets.dialogs import AskScreen
@@ -31,17 +31,20 @@ _QUESTIONS: dict[type, str] = {
 
 def inject(app: ScreenApp, session: Session, fault: Fault) -> None:
     """Inject a fault, or show why that is not possible."""
+    if (controls := session.controls) is None:
+        _refuse(app, session.why_no_controls)
+        return
     needs_confirmation = type(fault) in _QUESTIONS and not _is_throwaway(session.config)
-    if type(fault) not in session.supported_faults or not needs_confirmation:
-        _inject_now(app, session, fault)
+    if type(fault) not in controls.supported_faults or not needs_confirmation:
+        _inject_now(app, controls, fault)
         return
     question = _QUESTIONS[type(fault)].format(name=fault.name)
-    if isinstance(fault, Restart) and session.nodes_share_launcher:
+    if isinstance(fault, Restart) and controls.nodes_share_launcher:
         question = "Restart all nodes? One program starts all of them."
 
     def inject_if_confirmed(is_confirmed: bool | None) -> None:
         if is_confirmed:
-            _inject_now(app, session, fault)
+            _inject_now(app, controls, fault)
 
     app.push_screen(AskScreen(question, fault.name), inject_if_confirmed)
 
@@ -51,11 +54,12 @@ def _is_throwaway(config: Config) -> bool:
     return config.cluster in ("raft", "etcd") and config.dir is None
 
 
-def _inject_now(app: ScreenApp, session: Session, fault: Fault) -> None:
+def _inject_now(app: ScreenApp, controls: Controls, fault: Fault) -> None:
     try:
-        if session.why_no_faults:
-            raise FaultError(session.why_no_faults)
-        session.inject(fault)
+        controls.inject(fault)
     except FaultError as error:
-        message = as_sentence(str(error))
-        app.notify(message, title="No fault injected", severity="warning", markup=False)
+        _refuse(app, str(error))
+
+
+def _refuse(app: ScreenApp, reason: str) -> None:
+    app.notify(as_sentence(reason), title="No fault injected", severity="warning", markup=False)

@@ -136,6 +136,5 @@ def _empty_state(profile: Profile) -> RunState:
         perf_version="",
         started=0.0,
         wall_offset=0.0,
-        has_cluster=False,
     )
     return RunState(info, SampleRing(profile.table))

@@ -1,7 +1,9 @@
 """Runs one profiling session, live or replayed.
 
 A session finds or starts its targets, launches the collectors, and feeds their events into the run
-state. Screens and commands use it only through the interface in `base`.
+state. Screens and commands use it only through the interface in `base`. `make_session` is the one
+place that asks which kind of run the options mean: a `program`, a `command`, a `machine`, or a
+`cluster` that kvtop starts or watches.
 
 Imports inside functions are deliberate: they shorten the time to the first sample.
 """
@@ -22,14 +24,23 @@ def make_session(config: Config) -> LiveSession:
         from kvtop.session.machine import MachineSession
 
         return MachineSession(config)
-    description = None if config.attaches or config.endpoints else _store_to_start(config)
-    if description is None:
-        from kvtop.session.live import AttachedSession
+    if config.command:
+        from kvtop.session.command import CommandSession
 
-        return AttachedSession(config)
-    from kvtop.session.cluster.started import ClusterSession
+        return CommandSession(config)
+    if not (config.attaches or config.endpoints) and (description := _store_to_start(config)):
+        from kvtop.session.cluster.started import ClusterSession
 
-    return ClusterSession(config, description)
+        return ClusterSession(config, description)
+    from kvtop.session.cluster.running import may_be_cluster
+
+    if may_be_cluster(config):
+        from kvtop.session.cluster.watched import WatchedClusterSession
+
+        return WatchedClusterSession(config)
+    from kvtop.session.program import ProgramSession
+
+    return ProgramSession(config)
 
 
 def _store_to_start(config: Config) -> Description | None:

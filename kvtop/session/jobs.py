@@ -14,10 +14,15 @@ from kvtop.collectors.perf.stat import default_events, with_sampled
 from kvtop.config.settings import Config, UsageError
 from kvtop.linux.permissions import call_graph_options
 from kvtop.model.events import CollectorStatus, Emit, Health, LogLine, Marker, MarkerKind, Target
+from kvtop.util.scheduler import STARTUP_SECONDS
 
 _log = logging.getLogger("kvtop.collecting")
 RESTART_DELAYS = (0.5, 1.0, 2.0, 5.0, 10.0)
 """The seconds before each restart of a collector that keeps failing. The last one repeats."""
+
+
+_HURRIED_SECONDS_AT_FULL_RATES = 30.0
+"""A report cannot wait for later samples, as a live view does."""
 
 
 class Collector(Protocol):
@@ -107,3 +112,8 @@ async def sampling_problem(event: str | None, config: Config) -> str:
 def counted_events(event: str | None) -> tuple[str, ...]:
     """Return the events for perf stat: the defaults, plus those that the user has chosen."""
     return with_sampled(default_events(), split_events(event or ""))
+
+
+def hurried_seconds(config: Config) -> float:
+    """Return for how long the pollers work at their full rates after a start or a change."""
+    return _HURRIED_SECONDS_AT_FULL_RATES if config.keeps_rates else STARTUP_SECONDS

@@ -8,13 +8,16 @@ import time
 from msgspec.structs import replace
 
 from kvtop.collectors.perf.errors import probe
+from kvtop.collectors.perf.machine_filter import ProcessLog
 from kvtop.collectors.proc.machine_collector import MachineCollector
+from kvtop.config.settings import Config
 from kvtop.linux.permission_hints import permission_hint
 from kvtop.linux.permissions import may_sample_machine
 from kvtop.linux.process_tree import children_of
 from kvtop.linux.procfs import EVERY_PID
 from kvtop.model.events import (
     ALL_EXITED,
+    TASK_CLOCK,
     CollectorStatus,
     Event,
     Health,
@@ -24,9 +27,18 @@ from kvtop.model.events import (
 )
 from kvtop.session.jobs import check_options
 from kvtop.session.live import LiveSession
+from kvtop.session.plan import Plan
+from kvtop.session.sampler_budget import LOW_CPU_SHARE
 from kvtop.util.formatting import plural
 
 WHOLE_MACHINE = Target("machine", EVERY_PID, Role.OTHER, "every process")
+PLAN = Plan(
+    uncounted=frozenset([TASK_CLOCK]),  # Here, that clock also runs while a CPU is idle.
+    reads_host=False,  # `MachineCollector` does.
+    counts_objects=False,  # No rule for the services of a machine would use the result.
+    samples_tasks=False,
+    sampler_share=LOW_CPU_SHARE,  # Its start would otherwise load what it measures.
+)
 
 
 class MachineSession(LiveSession):
@@ -35,25 +47,28 @@ class MachineSession(LiveSession):
     Those are its targets. If perf may not sample the whole machine, it samples only them.
     """
 
-    _samples_all = False
+    def __init__(self, config: Config) -> None:
+        super().__init__(config)
+        self._samples_all = False
+        self._process_log = ProcessLog()
 
     async def start(self) -> None:
         """Launch the collectors."""
         await check_options(self.config)
-        machine, perf = MachineCollector(), await probe()
+        perf = await probe()
         self._samples_all = may_sample_machine()
+        machine = MachineCollector(self._process_log if self._samples_all and perf.works else None)
         title = f"the whole machine, {plural(os.cpu_count() or 1, 'core')}"
-        self._create_state(title, perf, is_machine=True)
+        self._create_state(title, perf, PLAN, is_machine=True)
         self.emit(TargetsChanged(time.monotonic(), ()))
         self._report_what_is_missing(machine.name, perf.problem)
-        self.collectors.launch(machine)
-        self.collectors.launch_perf(perf, (EVERY_PID,) if self._samples_all else ())
-        if self._samples_all and self.collectors.record is not None:
-            machine.services.log = self.collectors.record.process_log
+        self.collectors.tasks.launch(machine)
+        pids = (EVERY_PID,) if self._samples_all else ()
+        self.collectors.perf.launch(pids, process_log=self._process_log)
         await self._report_opened()
         self.collectors.launch_process_monitors()
-        if self.config.runtime_frames != "off":
-            self.collectors.launch_runtime_samplers()
+        if self._samples_runtimes:
+            self.collectors.runtimes.launch()
 
     def _report_what_is_missing(self, collector: str, perf_problem: str) -> None:
         status = CollectorStatus(time.monotonic(), collector, Health.OK)
@@ -73,12 +88,11 @@ class MachineSession(LiveSession):
     def _retarget(self, targets: tuple[Target, ...]) -> None:
         before = {target.pid for target in self.state.targets.values()}
         pids = tuple(target.pid for target in targets)
-        if self.collectors.record is not None:
-            self.collectors.record.process_log.watched = frozenset(pids)
+        self._process_log.watched = frozenset(pids)
         counted = (WHOLE_MACHINE,) if self._samples_all else ()
         if any(map(children_of, before.difference(pids))):
             # Only then does the runtime sampler let go of a former target's descendants.
             self.collectors.retarget((), counted)
         self.collectors.retarget(targets, counted)
         if not self._samples_all and not before.issuperset(pids):
-            self.collectors.attach(pids)
+            self.collectors.perf.attach(pids)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Protocol, TypeVar
 
 if TYPE_CHECKING:
@@ -9,6 +10,7 @@ if TYPE_CHECKING:
 
     from textual.screen import Screen
 
+    from kvtop.analysis.cluster.health import NodeProblem
     from kvtop.diagnosis.model import Finding
     from kvtop.model.events import Service
     from kvtop.model.profile.frames import Frame
@@ -95,3 +97,23 @@ class RunViewer(Viewer, Protocol):
 
     def follow_waits(self, on: bool) -> None:
         """Start or stop recording off-CPU time. It continues while anything needs it."""
+
+
+class FaultKeys(Protocol):
+    """What the diagnosis pane asks the pane of a cluster, in order to suggest a key."""
+
+    @property
+    def chosen(self) -> str | None:
+        """The node that the keys act on."""
+
+    def fault_of(self, key: str) -> Fault | None:
+        """Return what a key would do now; None while there are no nodes."""
+
+    def offers_fault(self, key: str) -> bool:
+        """Return whether this cluster supports the fault of a key."""
+
+    def invitation(self) -> str:
+        """Return a sentence that suggests the first faults to try, or ''."""
+
+    def remedy(self, problems: Sequence[NodeProblem]) -> str:
+        """Return which keys end these problems, or ''."""

@@ -8,7 +8,6 @@ from functools import partial
 from msgspec.structs import replace
 
 from kvtop.analysis import rates, time_series
-from kvtop.analysis.cluster import node_figures
 from kvtop.analysis.load import load_between
 from kvtop.analysis.requests.routes import Route
 from kvtop.analysis.run_metrics import ClientLoad
@@ -53,11 +52,6 @@ def median_latency(state: RunState, start: float) -> Track:
 def tail_latency(state: RunState, start: float) -> Track:
     """Return the p99 latency that the clients or the kernel measured."""
     return Track("p99", duration_text, state.throughput.p99.since(start), "second", peaks=True)
-
-
-def test_reads(state: RunState, start: float) -> Track:
-    """Return how long kvtop's test reads of a cluster took."""
-    return Track("test read", duration_text, node_figures.test_read_points(state, start), "first")
 
 
 def cpu(state: RunState, start: float, label: str | None) -> Track:

@@ -35,6 +35,7 @@ from tests.analysis.profiles import python
 from tests.app.run import Run
 from tests.diagnosis.scenario import Scenario, cpu_bound
 from tests.factories.run import START, filled, make_state
+from tests.factories.session import controls_of
 from tests.factories.store import TracedCluster
 from tests.widgets import golden
 from tests.widgets.conftest import _utc as _utc
@@ -529,7 +530,7 @@ async def test_the_advice_to_restart_a_node_names_its_key(
 
 
 async def test_x_is_not_advised_if_it_would_restart_all_nodes(cluster: Run) -> None:
-    cluster.session.nodes_share_launcher = True
+    controls_of(cluster.session).nodes_share_launcher = True
     async with cluster.app.run_test(size=SIZE) as cluster.pilot:
         await cluster.text()
         report(cluster, "node1", state=NodeState.DOWN, role=Role.UNKNOWN, pid=None)

@@ -11,7 +11,7 @@ from kvtop.config.settings import UsageError
 from kvtop.model.events import Marker, MarkerKind
 from kvtop.workload.tuning import OFF, Tuning
 from tests.app.run import Run
-from tests.factories.session import config
+from tests.factories.session import config, controls_of
 
 SIZE = 80, 24
 
@@ -25,26 +25,26 @@ async def test_a_number_changes_its_setting_and_closes_the_list(run: Run) -> Non
     async with run.app.run_test(size=SIZE) as run.pilot:
         assert "group commit      on " in await run.press("T")
         assert "Tune the store" not in await run.press("1")
-    assert run.session.tuning == Tuning(group_commit=OFF)
+    assert controls_of(run.session).tuning == Tuning(group_commit=OFF)
 
 
 async def test_enter_changes_the_selected_setting(run: Run) -> None:
     async with run.app.run_test(size=SIZE) as run.pilot:
         await run.press("T", "down", "enter")
-    assert run.session.tuning == Tuning(pipelining=OFF)
+    assert controls_of(run.session).tuning == Tuning(pipelining=OFF)
 
 
 async def test_escape_changes_nothing(run: Run) -> None:
     async with run.app.run_test(size=SIZE) as run.pilot:
         await run.press("T", "escape")
-    assert run.session.tuning == Tuning()
+    assert controls_of(run.session).tuning == Tuning()
 
 
 async def test_the_value_of_an_option_is_followed_by_the_default(tmp_path: Path) -> None:
     run = Run(tmp_path, "--heartbeat", "70")
     async with run.app.run_test(size=SIZE) as run.pilot:
         await run.press("T", "4")
-    assert run.session.tuning == Tuning()
+    assert controls_of(run.session).tuning == Tuning()
 
 
 async def test_the_panes_show_the_last_seconds_right_after_a_change(run: Run) -> None:

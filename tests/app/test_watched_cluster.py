@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from kvtop.model.events import CollectorStatus, Health
-from kvtop.widgets.charts import ReadLatencyChart
+from kvtop.widgets.cluster.charts import ReadLatencyChart
 from tests.app.run import Run
 from tests.factories.store_metrics import report_logins, slow_cluster
 from tests.factories.watched_cluster import Watched
@@ -54,7 +54,7 @@ async def test_enter_on_a_node_has_its_metrics_compared_and_explained(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run, keep_fresh = run_of(tmp_path, Watched()), Mock()
-    monkeypatch.setattr(run.session.collectors, "keep_metrics_fresh", keep_fresh)
+    monkeypatch.setattr(run.session, "keep_metrics_fresh", keep_fresh)
     async with run.app.run_test(size=SIZES[0]) as run.pilot:
         assert "enter what differs" in await run.press("tab")
         assert not keep_fresh.called

@@ -11,23 +11,23 @@ from tests.environment import needs_perf
 
 KVTOP_WITH_SIGNAL_AFTER_STEP = """
 import runpy, signal, sys
-from kvtop.session.collectors import LiveCollectors
+from kvtop.session.collectors import live
 
-name = sys.argv.pop(1)
-step = getattr(LiveCollectors, name)
+group = getattr(live, sys.argv.pop(1))
+step = group.launch
 
 def step_and_signal(*arguments, **options):
     step(*arguments, **options)
     signal.raise_signal(signal.SIGTERM)
 
-setattr(LiveCollectors, name, step_and_signal)
+group.launch = step_and_signal
 runpy.run_module("kvtop", run_name="__main__")
 """
 
 
 @pytest.mark.live
 @needs_perf
-@pytest.mark.parametrize("step", ["launch_process_monitors", "launch_tracer"])
+@pytest.mark.parametrize("step", ["ProcessMonitors", "Tracing"])
 def test_once_reports_what_it_has_measured(step: str) -> None:
     kvtop = [sys.executable, "-c", KVTOP_WITH_SIGNAL_AFTER_STEP, step]
     with processes(["sleep", "600"]) as (target,):

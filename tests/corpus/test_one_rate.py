@@ -12,7 +12,6 @@ from kvtop.report.inputs import open_input
 from kvtop.report.sections.metrics import tiles
 from kvtop.util.formatting import duration_text, number, rounded_number
 from kvtop.widgets import tracks
-from kvtop.widgets.perf_stat import counter_rows
 from tests.corpus.test_one_number import RECORDINGS, dashboard, json_report
 
 pytestmark = pytest.mark.live
@@ -37,7 +36,10 @@ async def test_the_cores(name: str, tmp_path: Path) -> None:
         chart = tracks.shown_value(
             tracks.cpu(viewer.state, viewer.state.info.started, None), viewer
         )
-        rows = {row.name: row for row in counter_rows(viewer, viewer.state.info.started, None)}
+        rows = {
+            row.name: row
+            for row in viewer.dashboard.perf_stat.counter_rows(viewer.state.info.started, None)
+        }
 
     assert chart == pytest.approx(cores)
     shown = tiles_of(path)

@@ -93,7 +93,7 @@ def test_another_users_process_is_refused_in_one_line(user: int, reason: str) ->
         # Python may be installed where others cannot read it, so import first, then drop root.
         code = (
             "import os, shutil, sys, kvtop.cli.start;"
-            "import kvtop.session.live, kvtop.session.collectors;"
+            "import kvtop.session.program, kvtop.session.collectors.live;"
             "import kvtop.session.cluster.running;"
             "kvtop.collectors.cluster.catalog.shipped_programs();"
             "from kvtop.cli.main import main;"

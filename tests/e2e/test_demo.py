@@ -23,7 +23,7 @@ from tests.e2e.terminal import Terminal
 from tests.e2e.test_journey import LEADER
 from tests.e2e.test_perf_guide import copy_test_conf
 from tests.environment import needs_perf
-from tests.factories.session import config
+from tests.factories.session import config, controls_of
 from tests.faults.helpers import started
 from tests.workload.harness import PATIENCE
 
@@ -45,7 +45,7 @@ async def test_a_planted_hotspot_is_named_with_its_line_until_it_is_removed() ->
         await until(lambda: names_the_hotspot(session), PATIENCE)
 
         [node] = (node for node in session.state.cluster.nodes.values() if node.hotspot)
-        session.inject(RemoveHotspot(node.name))
+        controls_of(session).inject(RemoveHotspot(node.name))
 
         await until(lambda: not names_the_hotspot(session), PATIENCE)
 
@@ -88,7 +88,7 @@ async def test_attaching_to_the_store_shows_its_nodes_and_requests(
         nodes = {state.targets[name].pid for name in state.cluster.nodes}
         assert {profiled.pid for profiled in state.targets.values()} == {pid, *nodes}
         assert state.cluster.leader is not None
-        assert not session.supported_faults
+        assert session.controls is None
 
 
 async def test_the_server_on_the_machine_screen_leads_to_its_cluster(server: int) -> None:

@@ -20,7 +20,7 @@ from tests.cli.test_start_order import compiled, needs_cc
 from tests.collectors.helpers import KVTOP, until
 from tests.e2e.terminal import Terminal
 from tests.environment import needs_perf
-from tests.factories.session import config
+from tests.factories.session import config, controls_of
 from tests.faults.helpers import hold_back_source_lines, started
 from tests.widgets.render import screen_text
 from tests.workload.harness import PATIENCE
@@ -42,7 +42,7 @@ main()
 NOTES_WHETHER_PANES_COME_FIRST = """
 import sys
 from kvtop.__main__ import main
-from kvtop.session.collectors import LiveCollectors
+from kvtop.session.collectors.tracing import Tracing
 from kvtop.widgets.perf_top import PerfTopPane
 
 painted = []
@@ -51,11 +51,11 @@ def render_lines(self, crop, original=PerfTopPane.render_lines):
     painted.append(self)
     return original(self, crop)
 
-def launch_tracer(self, original=LiveCollectors.launch_tracer, **options):
+def launch_tracer(self, original=Tracing.launch, **options):
     open("order", "w").write("panes first" if painted else "command first")
     original(self, **options)
 
-PerfTopPane.render_lines, LiveCollectors.launch_tracer = render_lines, launch_tracer
+PerfTopPane.render_lines, Tracing.launch = render_lines, launch_tracer
 main()
 """
 
@@ -98,8 +98,8 @@ async def test_the_diagnosis_shows_the_steps_until_the_load_has_begun() -> None:
     start = asyncio.create_task(session.start())
     try:
         await session.opened.wait()
-        assert session.collectors.record is not None
-        await session.collectors.record.attached.wait()
+        assert session.collectors.perf.record is not None
+        await session.collectors.perf.record.attached.wait()
         app = KvtopApp(session)
         async with app.run_test(size=(80, 24)):
             steps = "✓ perf   ○ 3 nodes   · electing a leader   · 8 clients"
@@ -149,7 +149,7 @@ async def test_a_restarted_node_is_profiled_once_it_answers() -> None:
     async with started(make_session(config())) as session:
         state = session.state
         await until(lambda: state.cluster.nodes["node0"].state is NodeState.UP, PATIENCE)
-        session.inject(Restart("node0"))
+        controls_of(session).inject(Restart("node0"))
         await until(lambda: state.cluster.nodes["node0"].state is NodeState.STARTING, PATIENCE)
         starting = state.cluster.nodes["node0"]
 

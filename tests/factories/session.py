@@ -10,6 +10,7 @@ from typing import get_args
 from msgspec.structs import replace
 
 from kvtop.cli.main import build_parser
+from kvtop.collectors.perf.errors import PerfSupport
 from kvtop.config.settings import Config, load
 from kvtop.linux.output_files import OutputDirectory
 from kvtop.model.events.trace import TraceView
@@ -17,9 +18,11 @@ from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.listing import Listing
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.state.run_state import RunState
-from kvtop.session.base import Session
-from kvtop.session.cluster.started import next_load
-from kvtop.session.collectors import LiveCollectors
+from kvtop.session.base import Controls, Session
+from kvtop.session.cluster.controls import next_load
+from kvtop.session.collectors.live import LiveCollectors
+from kvtop.session.collectors.tasks import CollectorTasks
+from kvtop.session.plan import Plan
 from kvtop.session.recorder import Recorder
 from kvtop.workload.supervisor.protocol import Fault
 from kvtop.workload.tuning import Tuning
@@ -37,7 +40,8 @@ class FakeCollectors(LiveCollectors):
     oldest_raw_sample_time: float | None = None
 
     def __init__(self, config: Config, state: RunState) -> None:
-        super().__init__(config, state, state.apply)
+        tasks = CollectorTasks(state.apply)
+        super().__init__(config, state, tasks, Plan(), support=PerfSupport(""))
         self.hurried = 0
         self.followed: list[bool] = []
         self.tools: list[TraceView | None] = []
@@ -51,11 +55,10 @@ class FakeCollectors(LiveCollectors):
 
     async def read_sources(self) -> None:
         """Read the source of all samples in the state, as a running session does."""
-        self._sources.note_samples(
-            item[0] for item in self._state.ring.iter_samples(SampleFilter())
-        )
-        async with running(self._sources, self._state.apply):
-            await self._sources.wait_until_idle(within=60)
+        sources = self.processes.sources
+        sources.note_samples(item[0] for item in self._state.ring.iter_samples(SampleFilter()))
+        async with running(sources, self._state.apply):
+            await sources.wait_until_idle(within=60)
 
     async def annotate(self, frame: Frame, start: float, end: float, label: str | None) -> Listing:
         """Return a final listing, because no further samples will arrive."""
@@ -71,6 +74,33 @@ class FakeCollectors(LiveCollectors):
         self.tools.append(tool)
 
 
+class FakeControls:
+    """Logs the faults that are injected."""
+
+    nodes_share_launcher = False
+
+    def __init__(self, config: Config, faults: list[str]) -> None:
+        self.supported_faults: frozenset[type] = frozenset(get_args(Fault))
+        self.load: int | None = None if config.attach else 1000
+        self.tuning = None if config.attach else config.tuning
+        self._faults = faults
+
+    def change_load(self, faster: bool) -> None:
+        if self.load is not None:
+            self.load = next_load(self.load, faster)
+
+    def tune(self, tuning: Tuning) -> None:
+        self.tuning = tuning
+
+    def inject(self, fault: Fault) -> None:
+        self._faults.append(f"{type(fault).__name__.lower()} {fault.name}")
+
+
+def controls_of(session: Session) -> Controls:
+    assert session.controls is not None, session.why_no_controls
+    return session.controls
+
+
 class FakeSession(Session):
     """Behaves like a running session. ``faults`` logs the faults that were injected."""
 
@@ -82,8 +112,8 @@ class FakeSession(Session):
         self.recorder = Recorder(self.state, config)
         self.is_example = has_cluster
         self.faults: list[str] = []
-        self._tuning = config.tuning
-        self._load = 1000 if has_cluster and not config.readonly else None
+        if self.state.info.has_cluster and not config.readonly:
+            self.controls = FakeControls(config, self.faults)
 
     async def start(self) -> None:
         """Do nothing, because there are no processes to start."""
@@ -95,27 +125,3 @@ class FakeSession(Session):
     def measured_until(self) -> float:
         """The time of the newest sample, because the synthetic run lies in the past."""
         return self.state.ring.last_time or 0.0
-
-    @property
-    def supported_faults(self) -> frozenset[type]:
-        if self.why_no_faults or not self.state.info.has_cluster:
-            return frozenset()
-        return frozenset(get_args(Fault))
-
-    @property
-    def load(self) -> int | None:
-        return self._load
-
-    def change_load(self, faster: bool) -> None:
-        if self._load is not None:
-            self._load = next_load(self._load, faster)
-
-    @property
-    def tuning(self) -> Tuning | None:
-        return None if self._load is None else self._tuning
-
-    def tune(self, tuning: Tuning) -> None:
-        self._tuning = tuning
-
-    def inject(self, fault: Fault) -> None:
-        self.faults.append(f"{type(fault).__name__.lower()} {fault.name}")

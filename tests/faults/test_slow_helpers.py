@@ -44,7 +44,7 @@ async def test_the_samples_of_a_slow_perf_are_waited_for(
     put_before_perf(tmp_path, SLOW_PERF_SCRIPT, monkeypatch)
     with processes(BUSY) as (busy,):
         async with attached(busy.pid, options=["--call-graph", "fp"]) as session:
-            record = session.collectors.record
+            record = session.collectors.perf.record
             assert record is not None
             await until(lambda: record.forwarded)
 
@@ -57,7 +57,7 @@ async def test_the_samples_of_a_slow_perf_are_waited_for(
 async def test_the_samples_of_a_stopped_perf_are_reported_as_missing() -> None:
     with processes(BUSY) as (busy,):
         async with attached(busy.pid) as session:
-            record = session.collectors.record
+            record = session.collectors.perf.record
             assert record is not None
             await until(lambda: samples_of(session))
             os.kill(record.child_pids[0], signal.SIGSTOP)

@@ -26,9 +26,7 @@ from kvtop.collectors.cluster.pages import Address, PageReader
 from kvtop.linux.procfs import arguments
 from kvtop.model.events import NodeState, NodeStatus
 from kvtop.session import make_session
-from kvtop.session.errors import FaultError
 from kvtop.util.http_client import HttpError, TlsError
-from kvtop.workload.supervisor.protocol import Kill
 from tests.collectors.cluster.stores import (
     FakeMember,
     describe,
@@ -248,8 +246,7 @@ async def test_an_idle_cluster_commits_nothing_and_gets_no_signal(tmp_path: Path
             probes = session.state.cluster.probes
             await until(lambda: sum(len(probe.test_reads) for probe in probes.get("n0", ())) >= 3)
 
-            with pytest.raises(FaultError, match="does not touch it"):
-                session.inject(Kill("n0"))
+            assert session.controls is None
 
         assert etcd.metric(0, "etcd_server_proposals_committed_total") == before
 

@@ -28,18 +28,17 @@ from kvtop.model.events import (
 )
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.session import make_session
-from kvtop.session.cluster.started import ClusterSession
 from kvtop.session.cluster.supervisor import SupervisorProcess
-from kvtop.session.collectors import LiveCollectors
+from kvtop.session.collectors.tasks import CollectorTasks
 from kvtop.session.errors import FaultError
-from kvtop.session.live import AttachedSession
+from kvtop.session.program import ProgramSession
 from kvtop.targets.attach import children
-from kvtop.workload.supervisor.protocol import Kill, Pause, Restart, Resume
+from kvtop.workload.supervisor.protocol import Kill
 from tests.collectors.helpers import processes, until
 from tests.collectors.requests.live import get, serving
 from tests.environment import PERF_JIT, needs, needs_bpf, needs_perf
 from tests.factories.run import make_state
-from tests.factories.session import config
+from tests.factories.session import config, controls_of
 from tests.faults.helpers import attached, started
 from tests.widgets.render import screen_text
 
@@ -192,7 +191,7 @@ async def test_the_death_of_the_supervisor_is_reported() -> None:
         assert "supervisor has ended" in state.health("supervisor").reason
         assert {member.state for member in session._cluster.children.values()} == {NodeState.DOWN}
         with pytest.raises(FaultError, match="node0 no longer exists"):
-            session.inject(Kill("node0"))
+            controls_of(session).inject(Kill("node0"))
 
 
 @pytest.mark.live
@@ -245,7 +244,7 @@ class Flaky:
 @pytest.mark.live
 async def test_a_failing_collector_is_restarted_and_the_gap_is_marked() -> None:
     state = make_state()
-    collectors = LiveCollectors(config(), state, state.apply)
+    collectors = CollectorTasks(state.apply)
     flaky = Flaky()
     collectors.launch(flaky)
     await until(lambda: flaky.runs == 3)
@@ -268,18 +267,12 @@ async def test_a_process_that_does_not_exist_is_a_usage_error(pid: int) -> None:
 @pytest.mark.live
 async def test_faults_are_refused_for_an_attached_process() -> None:
     session = make_session(config("--attach", "1"))
-    with pytest.raises(FaultError, match="did not start this target"):
-        session.inject(Kill("node0"))
+    assert session.controls is None and "did not start this target" in session.why_no_controls
 
 
-@pytest.mark.parametrize("fault", [Kill, Pause, Resume, Restart])
-async def test_readonly_refuses_every_fault(fault: type[Kill | Pause | Resume | Restart]) -> None:
+async def test_readonly_refuses_every_fault() -> None:
     session = make_session(config("--readonly"))
-    assert isinstance(session, ClusterSession)
-    session._cluster = SupervisorProcess(session.emit, lambda member: None)
-
-    with pytest.raises(FaultError, match="--readonly"):
-        session.inject(fault("node0"))
+    assert session.controls is None and "--readonly" in session.why_no_controls
 
 
 @pytest.mark.live
@@ -309,5 +302,5 @@ async def test_a_failed_start_leaves_no_task_behind() -> None:
     """A task that is still spawning a process would keep asyncio from shutting down."""
     before = asyncio.all_tasks()
     with pytest.raises(UsageError):
-        await AttachedSession(Config(attach=(1 << 22,))).start()
+        await ProgramSession(Config(attach=(1 << 22,))).start()
     assert asyncio.all_tasks() == before

@@ -12,6 +12,7 @@ from kvtop.model.profile.frames import Frame, make_frame, managed_frame
 from kvtop.model.profile.ring import SampleRing
 from kvtop.model.profile.stacks import StackTable
 from kvtop.model.state.run_state import RunInfo, RunState
+from kvtop.session.machine import PLAN
 from kvtop.session.sampler_budget import CPU_SHARE_FOR_WAITS, LOW_CPU_SHARE, SamplerBudget
 from tests.collectors.helpers import running
 
@@ -44,7 +45,7 @@ async def test_a_machine_begins_with_the_low_budget() -> None:
     info = RunInfo("machine", "lab", "6.1", "6.1", 0.0, 0.0, False, is_machine=True)
     state, shares = RunState(info, SampleRing(StackTable())), list[float]()
 
-    async with running(SamplerBudget(state, shares.append), state.apply):
+    async with running(SamplerBudget(state, shares.append, PLAN.sampler_share), state.apply):
         await asyncio.sleep(0)
 
     assert shares == [LOW_CPU_SHARE]

@@ -26,7 +26,8 @@ async def apply_steps(session):
         seconds, fault, role = step.split(":")
         await asyncio.sleep(started + float(seconds) - time.monotonic())
         if hasattr(protocol, fault):
-            session.inject(getattr(protocol, fault)(nodes[role]))
+            assert session.controls is not None
+            session.controls.inject(getattr(protocol, fault)(nodes[role]))
         else:
             node = cluster.children[nodes[role]]
             command = "sh", "-e", "outside.sh", fault, str(node.pid), str(node.status_port)

@@ -11,12 +11,18 @@ from kvtop.app.dashboard_layout import Slot, machine_layout
 from kvtop.app.screens.dashboard import DashboardPane, DashboardScreen
 from kvtop.widgets.dialogs import PromptScreen
 from kvtop.widgets.interfaces import RunViewer
+from kvtop.widgets.machine_stat import MachineStatPane
 from kvtop.widgets.resources import DiskChart, MachineCpuChart, MachineMemoryChart, NetworkChart
 from kvtop.widgets.services import ServicesPane
 
 
 class MachineScreen(DashboardScreen):
     """Has services in place of processes, and a chart for each of the four resources."""
+
+    PERF_STAT = MachineStatPane
+    WAY_BACK = "machine"
+    UNAVAILABLE_ACTIONS = "open('requests')", "open('threads')", "open('waits')"
+    """These need all threads of a service, which only attaching to it provides."""
 
     def __init__(self, viewer: RunViewer) -> None:
         super().__init__(viewer)
@@ -33,6 +39,11 @@ class MachineScreen(DashboardScreen):
             Slot.FLAMEGRAPH: self.flamegraph,
             Slot.SOURCE: self.source,
         }
+
+    @property
+    @override
+    def has_first_data(self) -> bool:
+        return bool(self.state.activity.machine)
 
     @override
     def _all_panes(self) -> Iterator[DashboardPane]:

@@ -8,10 +8,11 @@ from textual.app import ComposeResult
 from typing_extensions import override
 
 from kvtop.app.screens.base import PaneScreen
-from kvtop.app.screens.dashboard import DashboardPane, FlamegraphPane
+from kvtop.app.screens.dashboard import DashboardPane
 from kvtop.model.profile.scope import TimeRange
 from kvtop.report.dump import Dump
 from kvtop.widgets.dialogs import TextScreen
+from kvtop.widgets.flamegraph.pane import FlamegraphPane
 from kvtop.widgets.header import Header
 from kvtop.widgets.interfaces import RunViewer
 from kvtop.widgets.key_bar import KeyBar

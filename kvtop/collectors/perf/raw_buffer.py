@@ -49,14 +49,19 @@ class RawSampleBuffer:
     changes.
     """
 
-    def __init__(self, seconds: float = 60.0, max_bytes: int = _MAX_BYTES) -> None:
+    def __init__(
+        self,
+        seconds: float = 60.0,
+        max_bytes: int = _MAX_BYTES,
+        find_copy: Callable[[MmapRecord], Path | None] = lambda mapped: None,
+    ) -> None:
+        """``find_copy`` returns kvtop's copy of a file that is not reachable by its own path."""
         self.seconds = seconds
         self.max_bytes = max_bytes
         self.dropped = 0
         self.attr: EventAttr | None = None
         """The attributes of the first event, or None if nothing was recorded."""
-        self.find_copy: Callable[[MmapRecord], Path | None] = lambda mapped: None
-        """Returns the path of kvtop's copy of a file that is not reachable by its own path."""
+        self._find_copy = find_copy
         self._is_temporary = False
         """Whether only kvtop's own tools read the file. It then has the vDSO too, of which perf
         annotate would leave a copy in /tmp, and names other files as the live stream does."""
@@ -123,11 +128,10 @@ class RawSampleBuffer:
 
         ``wanted`` is called with at least the first KiB of each sample.
         """
-        cut = RawSampleBuffer(self.seconds, self.max_bytes)
+        cut = RawSampleBuffer(self.seconds, self.max_bytes, self._find_copy)
         cut.attr = self.attr
         cut._samples.extend(sample for sample in self._samples if wanted(sample[1][0]))
         cut._metadata = self._metadata.copy()
-        cut.find_copy = self.find_copy
         cut._is_temporary = True
         return cut
 
@@ -161,7 +165,7 @@ class RawSampleBuffer:
         mapped = pipe.read_mmap2(record.data) if record.type == pipe.MMAP2 else None
         if mapped is None:
             return record
-        source = self.find_copy(mapped)
+        source = self._find_copy(mapped)
         is_vdso = mapped.filename == b"[vdso]"
         if source is None or (is_vdso and not self._is_temporary):
             return record

@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 from msgspec.structs import replace
 
@@ -72,6 +72,9 @@ class ActivityCollector(StatusReporter):
         interval: float = INTERVAL,
         measures_machine: bool = True,
         hurried_seconds: float = STARTUP_SECONDS,
+        *,
+        is_gil: Callable[[int, int], bool] = lambda pid, address: False,
+        on_memory_growth: Callable[[int], None] = lambda pid: None,
     ) -> None:
         self.retarget(targets)
         self._count_started = started
@@ -84,13 +87,13 @@ class ActivityCollector(StatusReporter):
         self._processes: dict[int, ProcessMonitor] = {}
         self._read_at: dict[int, float] = {}
         """When each of the processes was last read, by PID."""
-        self.threads = ThreadMonitor(self._sockets)
+        self.threads = ThreadMonitor(self._sockets, is_gil)
         self.quiet_pids: set[int] = set()
         """The processes that can go without a reading, as of their latest `ProcessUsage`."""
         self._tally_due_at = self._sockets_due_at = 0.0
         self._hurried_seconds = hurried_seconds
         self._hurried_at = 0.0
-        self.growth = GrowthWatch()
+        self.growth = GrowthWatch(on_memory_growth)
         self._shared_memory = SharedMemory()
         self._activity_job = Job(interval, _LONGEST_ACTIVITY_INTERVAL)
         self._quiet_job = Job(SECONDS_BETWEEN_READINGS, _LONGEST_ACTIVITY_INTERVAL)

@@ -20,12 +20,12 @@ _MIN_BYTES_PER_SECOND = 1e6
 class GrowthWatch:
     """Compares the open files, threads and memory of each process with an earlier reading."""
 
-    def __init__(self) -> None:
-        self.on_memory_growth: Callable[[int], None] = lambda pid: None
-        """Is called with the PID whenever a process has grown by a few megabytes."""
+    def __init__(self, on_memory_growth: Callable[[int], None] = lambda pid: None) -> None:
+        """``on_memory_growth`` gets the PID whenever a process has grown by a few megabytes."""
+        self._on_memory_growth = on_memory_growth
         self._earlier: dict[int, ProcessActivity] = {}
         self._smallest: dict[int, ProcessActivity] = {}
-        """Since `on_memory_growth` was last called."""
+        """Since ``on_memory_growth`` was last called."""
         self._growing: set[int] = set()
 
     @property
@@ -55,7 +55,7 @@ class GrowthWatch:
         is_due = reading.time - smallest.time >= _SECONDS_BEFORE_CENSUS
         if is_due and growth >= _BYTES_BEFORE_CENSUS:
             self._smallest[reading.pid] = reading
-            self.on_memory_growth(reading.pid)
+            self._on_memory_growth(reading.pid)
         elif growth < 0:
             self._smallest[reading.pid] = reading
 

@@ -11,6 +11,7 @@ from heapq import nlargest
 from msgspec.structs import replace
 
 from kvtop.collectors.base import StatusReporter
+from kvtop.collectors.perf.machine_filter import ProcessLog
 from kvtop.collectors.proc.devices import DeviceMonitor
 from kvtop.collectors.proc.machine import MachineMonitor
 from kvtop.collectors.proc.services import ServiceMeter
@@ -47,8 +48,9 @@ class MachineCollector(StatusReporter):
 
     name = MACHINE_COLLECTOR
 
-    def __init__(self) -> None:
-        self.services = ServiceMeter()
+    def __init__(self, log: ProcessLog | None = None) -> None:
+        """Give a ``log`` only if perf sees every process."""
+        self.services = ServiceMeter(log)
         self._machine = MachineMonitor()
         self._devices = DeviceMonitor()
         self._read_at = time.monotonic()

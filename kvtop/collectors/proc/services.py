@@ -39,14 +39,14 @@ _T = TypeVar("_T")
 class ServiceMeter:
     """Adds the services to a `MachineActivity`. It blocks for milliseconds, so use a thread."""
 
-    def __init__(self) -> None:
+    def __init__(self, log: ProcessLog | None = None) -> None:
         self.table = ProcessTable()
         self.work: dict[int, ResourceUse] = {}
         """What each process other than kvtop's own did in the last interval, if it ran at all."""
         self.growth: dict[int, int] = {}
         """By how many bytes the private memory of these processes grew."""
-        self.log: ProcessLog | None = None
-        """Set it if perf sees every process."""
+        self._log = log
+        """None unless perf sees every process."""
         self.finder = ServiceFinder()
         self.tcp = TcpBytes()
         self._scans = 0
@@ -202,15 +202,15 @@ class ServiceMeter:
     def _read_log(self, main_pids: Mapping[int, int]) -> tuple[Counter[int], dict[int, list[int]]]:
         """Return how many processes each service started, and the sampled ones that are gone."""
         started, brief_pids = Counter[int](), defaultdict[int, list[int]](list)
-        if self.log is None:
+        if self._log is None:
             return started, brief_pids
         children = self._service_of_child
-        for fork in _drain(self.log.forks):
+        for fork in _drain(self._log.forks):
             children.pop(fork.child, None)
             if main := main_pids.get(fork.parent) or children.get(fork.parent):
                 started[main] += 1
                 children[fork.child] = main
-        for pid in set(_drain(self.log.sampled_pids)).difference(main_pids):
+        for pid in set(_drain(self._log.sampled_pids)).difference(main_pids):
             if pid in children:
                 brief_pids[children[pid]].append(pid)
         if len(children) > _MAX_REMEMBERED_CHILDREN:

@@ -45,9 +45,9 @@ _PAUSE_BETWEEN_FIRST_LOOKS = 0.1
 class ThreadMonitor:
     """Emits the sampled `ThreadObservations` of a run, and its WaitBatches."""
 
-    def __init__(self, sockets: Sockets) -> None:
-        self.is_gil: Callable[[int, int], bool] = lambda pid, address: False
-        """Tells whether a futex belongs to the GIL of a process."""
+    def __init__(self, sockets: Sockets, is_gil: Callable[[int, int], bool]) -> None:
+        """``is_gil`` tells whether a futex's address is that of the GIL of a process."""
+        self._is_gil = is_gil
         self.quiet_tids = frozenset[int]()
         self.due_at = 0.0
         """When to call `sample` next."""
@@ -155,7 +155,7 @@ class ThreadMonitor:
         if interval.state is KernelState.GIL:
             return interval
         match interval.waits_on:
-            case OnFutex(address) if self.is_gil(interval.pid, address):
+            case OnFutex(address) if self._is_gil(interval.pid, address):
                 return replace(interval, state=KernelState.GIL)
             case OnSocket(peer):
                 name = self._sockets.describe_server(interval.pid, peer)

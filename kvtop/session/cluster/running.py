@@ -20,7 +20,6 @@ from kvtop.targets.rules import members_of
 from kvtop.util.formatting import listing
 
 if TYPE_CHECKING:
-    from kvtop.collectors.cluster.collector import ClusterCollector
     from kvtop.collectors.cluster.description import Description
     from kvtop.collectors.cluster.member import Member
     from kvtop.collectors.cluster.membership import Membership
@@ -45,8 +44,14 @@ def programs_of_clusters(config: Config) -> set[str]:
     return {program for programs in shipped_programs().values() for program in programs}
 
 
-async def find_cluster(config: Config) -> ClusterCollector | None:
-    """Return the collector for the cluster that the options select, or None if they select none.
+def may_be_cluster(config: Config) -> bool:
+    """Return whether `find_cluster` would have anybody to ask. This blocks."""
+    _, stores = _candidates(config)
+    return bool(stores)
+
+
+async def find_cluster(config: Config) -> Membership | None:
+    """Return the members of the cluster that the options select, or None if they select none.
 
     Raises:
         UsageError: A certificate, an address or the description is wrong.
@@ -55,7 +60,6 @@ async def find_cluster(config: Config) -> ClusterCollector | None:
     if not names:
         return None
     from kvtop.collectors.cluster.certificates import CertificateError
-    from kvtop.collectors.cluster.collector import ClusterCollector
 
     failures = []
     for name in names:
@@ -69,7 +73,7 @@ async def find_cluster(config: Config) -> ClusterCollector | None:
         if _is_worth_watching(membership, config):
             await membership.follow_reports()
             await membership.search()
-            return ClusterCollector(membership)
+            return membership
         failures.append((membership, tried))
     if config.names_store or config.endpoints:
         # Only etcd is tried with etcdctl's variables, which may be what is wrong.

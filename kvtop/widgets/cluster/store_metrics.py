@@ -52,7 +52,7 @@ class _MetricsTable(LiveTable[Item]):
     @override
     def data_revision(self) -> object:
         if self.display:  # A hidden pane is refreshed too, when it is mounted.
-            self.viewer.session.collectors.keep_metrics_fresh()
+            self.viewer.session.keep_metrics_fresh()
         return current_metrics(self.state)
 
     def _why_empty(self, is_compared: bool, result: str) -> str:

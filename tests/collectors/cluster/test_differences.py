@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvtop.analysis.cluster import node_metrics
 from kvtop.collectors.cluster import prometheus
 from kvtop.collectors.cluster.catalog import path_of
 from kvtop.collectors.cluster.collector import ClusterCollector
@@ -22,11 +23,9 @@ from kvtop.diagnosis.wording.differences import series_text, values_text
 from kvtop.formats.recording.codec import Decoder, dump_line, field_names
 from kvtop.model.events import Event, NodeMetrics, NodeState
 from kvtop.model.events.store_metrics import MAX_DIFFERENCES, MetricDifference, Reference
-from kvtop.session.collectors import LiveCollectors
 from kvtop.util.async_tasks import cancel
 from tests.collectors.cluster.stores import membership_of
 from tests.collectors.helpers import of_kind, until
-from tests.factories.session import config
 from tests.factories.watched_cluster import Watched
 
 DESCRIPTION = load_description(path_of("etcd"))
@@ -57,12 +56,13 @@ class Store:
     def __init__(self, size: int = 1) -> None:
         self.members = [MadeUpMember(f"n{number}") for number in range(size)]
         self.n0 = self.members[0]
-        self.comparer = MetricComparer(DESCRIPTION)
+        self.is_troubled = False
+        self.comparer = MetricComparer(DESCRIPTION, lambda: self.is_troubled)
         self.events: list[Event] = []
 
     async def run(self, seconds: int = 8, is_troubled: bool = True) -> list[str]:
         """Return the rows of n0."""
-        self.comparer.is_troubled = lambda: is_troubled
+        self.is_troubled = is_troubled
         for _ in range(seconds // STEP):
             await self.comparer.update(self.members, self.n0.now, self.events.append)
         return [f"{values_text(found)} {series_text(found)}" for found in self.newest.differences]
@@ -269,13 +269,17 @@ async def test_a_session_has_the_served_pages_of_a_slow_cluster_compared(tmp_pat
     description = """ports = [1]
         pages.metrics = "/metrics"
         figures = {role = "metrics: leads", calls = "metrics: calls_total by (method)"}"""
-    collector = ClusterCollector(membership_of(tmp_path, description), is_started=True)
     slow, events = Watched(), list[Event]()
+    collector = ClusterCollector(
+        membership_of(tmp_path, description),
+        is_started=True,
+        is_troubled=lambda: node_metrics.is_troubled(slow.state),
+    )
     slow.slow_writes()
     slow.run()
     async with await asyncio.start_server(serve, "127.0.0.1") as server:
         collector.set_process("n0", 1, NodeState.UP, server.sockets[0].getsockname()[1])
-        task = LiveCollectors(config(), slow.state, events.append).launch_cluster(collector)
+        task = asyncio.create_task(collector.run(events.append))
         try:
             await until(lambda: any(event.call_rates for event in of_kind(events, NodeMetrics)))
         finally:

@@ -226,7 +226,7 @@ def test_a_saved_file_has_all_metadata_followed_by_the_recent_samples(tmp_path: 
 def test_the_vdso_is_copied_only_for_perf_annotate(tmp_path: Path) -> None:
     (tmp_path / "page").write_bytes(b"code")
     buffer = make_buffer()
-    buffer.find_copy = lambda mapped: tmp_path / "page" if mapped.filename == b"[vdso]" else None
+    buffer._find_copy = lambda mapped: tmp_path / "page" if mapped.filename == b"[vdso]" else None
     buffer.keep(mapping(7, b"[vdso]"), 0.0)
     names = []
     for name, saved in (("whole", buffer), ("cut", buffer.cut(lambda sample: True))):

@@ -49,7 +49,7 @@ def test_no_samples_are_expected_if_more_threads_ended_than_were_sampled(
     """Expecting them would mark a healthy perf as stale. The CPUs' own events miss no thread."""
     record = PerfRecord(StackTable(), Sampling((70,), 99, "fp"))
     record._stream = Mock(rewriter=Mock(forwarded=3, exited=exited))
-    record._sampling_since, record._all_cpus = 0.0, all_cpus
+    record._sampling_since, record._policy.all_cpus = 0.0, all_cpus
 
     assert record.expects_samples is is_expected
 
@@ -102,12 +102,12 @@ async def test_short_lived_threads_switch_perf_to_all_cpus(tmp_path: Path) -> No
 
     with processes([str(compiled(tmp_path, "short_threads.c", "-pthread"))]) as (program,):
         record = PerfRecord(output.table, Sampling((program.pid,), 299, "fp"))
-        record._may_sample_all_cpus = False
+        record._policy._may_sample_all_cpus = False
         async with running(record, output.events.append):
             await until(
                 lambda: any("too short-lived" in status.reason for status in output.statuses)
             )
-            record._may_sample_all_cpus = True
+            record._policy._may_sample_all_cpus = True
             await until(lambda: len(output.samples) >= 250)
             program.kill()
             program.wait()
@@ -125,14 +125,16 @@ async def test_short_lived_threads_switch_perf_to_all_cpus(tmp_path: Path) -> No
 async def test_many_samples_of_other_programs_end_the_copying_of_their_stacks(
     has_short_threads: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvtop.collectors.perf.record.looks_crowded", lambda frequency: False)
+    monkeypatch.setattr(
+        "kvtop.collectors.perf.sampling_policy.looks_crowded", lambda frequency: False
+    )
     monkeypatch.setattr("kvtop.collectors.perf.short_threads.MAX_DWARF_SAMPLES_PER_SECOND", 10)
     output = CollectedEvents()
     with processes(("sleep", "60"), SPIN) as (target, _):
         record = PerfRecord(
             output.table, Sampling((target.pid,), 99, "auto"), prefers_all_cpus=True
         )
-        record._needs_all_cpus = has_short_threads
+        record._policy._needs_all_cpus = has_short_threads
         async with running(record, output.events.append):
             await until(lambda: not record.samples_all_cpus or record.call_graph == "fp")
 

@@ -283,9 +283,11 @@ async def test_perf_stat_starts_only_when_proc_is_no_longer_accurate(short_lived
     with processes((sys.executable, "-c", FAMILY)) as (program,):
         read_line(program)
         stat = PerfStat(
-            [Target("node0", program.pid, Role.OTHER)], interval=0.1, from_proc=PROC_EVENTS
+            [Target("node0", program.pid, Role.OTHER)],
+            interval=0.1,
+            from_proc=PROC_EVENTS,
+            has_hardware=False,
         )
-        stat.has_hardware = False
         events: list[Event] = []
         readings = partial(of_kind, events, CounterReading)
 
@@ -318,9 +320,11 @@ async def test_a_child_that_has_just_exited_does_not_stop_the_counting(
     with processes((sys.executable, "-c", FAMILY)) as (program,):
         read_line(program)
         stat = PerfStat(
-            [Target("node0", program.pid, Role.OTHER)], interval=0.1, from_proc=PROC_EVENTS
+            [Target("node0", program.pid, Role.OTHER)],
+            interval=0.1,
+            from_proc=PROC_EVENTS,
+            has_hardware=False,
         )
-        stat.has_hardware = False
         events: list[Event] = []
         async with running(stat, events.append):
             await until(lambda: events)
@@ -343,8 +347,7 @@ async def test_children_are_listed_beside_the_event_loop(monkeypatch: pytest.Mon
 
     monkeypatch.setattr("kvtop.collectors.perf.stat.started_since", list_children)
     with processes(("sleep", "60")) as (program,):
-        stat = PerfStat(interval=0.1, from_proc=PROC_EVENTS)
-        stat.has_hardware = False
+        stat = PerfStat(interval=0.1, from_proc=PROC_EVENTS, has_hardware=False)
         stat.retarget([Target("node0", program.pid, Role.OTHER)], parents=[program.pid])
         async with running(stat, lambda event: None):
             await until(lambda: threads)

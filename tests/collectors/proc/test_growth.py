@@ -43,8 +43,8 @@ def test_a_process_that_has_exited_no_longer_grows() -> None:
 
 @pytest.mark.parametrize(("grown", "expected"), [(4_000_000, [1]), (2_000_000, [])])
 def test_growing_memory_is_announced_after_three_seconds(grown: int, expected: list[int]) -> None:
-    watch, announced = GrowthWatch(), list[int]()
-    watch.on_memory_growth = announced.append
+    announced = list[int]()
+    watch = GrowthWatch(announced.append)
     for time, rss in (100.0, 0), (101.0, grown), (103.0, grown):
         watch.add(process_activity(time, 1.0, "app", 1, threads=(), rss=rss))
 
@@ -52,8 +52,8 @@ def test_growing_memory_is_announced_after_three_seconds(grown: int, expected: l
 
 
 def test_slow_growth_of_memory_is_announced_once_it_has_added_up() -> None:
-    watch, announced = GrowthWatch(), list[int]()
-    watch.on_memory_growth = announced.append
+    announced = list[int]()
+    watch = GrowthWatch(announced.append)
     for second in range(40):
         watch.add(process_activity(100.0 + second, 1.0, "app", 1, threads=(), rss=100_000 * second))
 

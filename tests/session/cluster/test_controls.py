@@ -10,8 +10,9 @@ import pytest
 from kvtop.config.settings import DEFAULT_RATE, DEFAULT_RATE_ON_ONE_CPU
 from kvtop.model.events import NodeState
 from kvtop.session import make_session
-from kvtop.session.cluster.started import LOAD_STEPS, UNLIMITED, ClusterSession, next_load
-from kvtop.session.cluster.supervisor import ChildStatus, SupervisorProcess
+from kvtop.session.cluster.controls import LOAD_STEPS, UNLIMITED, next_load
+from kvtop.session.cluster.started import ClusterSession
+from kvtop.session.cluster.supervisor import ChildStatus
 from kvtop.session.errors import FaultError
 from kvtop.workload.supervisor.protocol import (
     Fault,
@@ -24,7 +25,7 @@ from kvtop.workload.supervisor.protocol import (
     Resume,
     SlowDisk,
 )
-from tests.factories.session import config
+from tests.factories.session import config, controls_of
 
 ALL_FAULTS = set(get_args(Fault))
 
@@ -42,13 +43,14 @@ ALL_FAULTS = set(get_args(Fault))
     ],
 )
 def test_supported_faults_depend_on_the_target(options: tuple[str, ...], faults: set[type]) -> None:
-    assert make_session(config(*options)).supported_faults == faults
+    controls = make_session(config(*options)).controls
+
+    assert (set() if controls is None else controls.supported_faults) == faults
 
 
 def session_with(child: ChildStatus, *options: str) -> ClusterSession:
     session = make_session(config(*options))
     assert isinstance(session, ClusterSession)
-    session._cluster = SupervisorProcess(session.emit, lambda child: None)
     session._cluster.children[child.name] = child
     return session
 
@@ -57,7 +59,7 @@ def test_etcd_refuses_a_partition() -> None:
     session = session_with(ChildStatus("node0", "node", 1, NodeState.UP, 1), "--cluster", "etcd")
 
     with pytest.raises(FaultError, match="does not support"):
-        session.inject(Partition("node0"))
+        controls_of(session).inject(Partition("node0"))
 
 
 @pytest.mark.parametrize(
@@ -75,7 +77,7 @@ def test_a_fault_that_does_not_apply_is_refused(
     session = session_with(ChildStatus("node0", "node", 1, state, 1))
 
     with pytest.raises(FaultError, match=reason):
-        session.inject(fault)
+        controls_of(session).inject(fault)
 
 
 @pytest.mark.live
@@ -86,7 +88,8 @@ def test_a_fault_that_does_not_apply_is_refused(
 def test_load_is_none_where_it_cannot_be_changed(options: tuple[str, ...]) -> None:
     session = make_session(config(*options))
 
-    session.change_load(faster=True)
+    if session.controls is not None:
+        session.controls.change_load(faster=True)
 
     assert session.load is None
 

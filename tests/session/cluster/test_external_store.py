@@ -23,7 +23,7 @@ from kvtop.workload.supervisor.protocol import Kill, Pause, Restart, Resume
 from tests.collectors.cluster.stores import describe
 from tests.collectors.helpers import until
 from tests.environment import NOBODY, OTHER_USER, needs
-from tests.factories.session import config
+from tests.factories.session import config, controls_of
 from tests.faults.helpers import started
 from tests.machine import on_machine
 from tests.programs import PYTHON_IN_SHELL
@@ -66,7 +66,7 @@ async def test_nodes_of_a_shared_launcher_can_be_paused_killed_and_restarted(
     with store_file.with_name("store.sh").open("a") as script:
         script.write(last_command)
     session = make_session(config("--cluster", str(store_file)))
-    assert isinstance(session, ClusterSession) and session.nodes_share_launcher
+    assert isinstance(session, ClusterSession) and controls_of(session).nodes_share_launcher
     async with started(session):
         state = session.state
         nodes = state.cluster.nodes
@@ -75,13 +75,13 @@ async def test_nodes_of_a_shared_launcher_can_be_paused_killed_and_restarted(
         await until(lambda: len(nodes) == 3 and "client0" in state.targets)
         await until(lambda: nodes["node2"].role is Role.FOLLOWER)
         await until(lambda: PYTHON_SAMPLER in state.collectors)  # the client is a Python program
-        session.inject(Pause("node2"))
+        controls_of(session).inject(Pause("node2"))
         await until(lambda: nodes["node2"].state is NodeState.PAUSED)
-        session.inject(Resume("node2"))
-        session.inject(Kill("node0"))
+        controls_of(session).inject(Resume("node2"))
+        controls_of(session).inject(Kill("node0"))
         await until(lambda: nodes["node0"].state is NodeState.DOWN)
         before = nodes["node1"].pid
-        session.inject(Restart("node0"))
+        controls_of(session).inject(Restart("node0"))
         await until(lambda: nodes["node0"].state is NodeState.UP and nodes["node1"].pid != before)
         await until(lambda: state.cluster.leader == "node1")
         kinds = [marker.kind for marker in state.markers.items if marker.label == "node0"]

@@ -30,7 +30,7 @@ from kvtop.workload.supervisor.protocol import (
 )
 from tests.collectors.helpers import until
 from tests.environment import needs_tool
-from tests.factories.session import config
+from tests.factories.session import config, controls_of
 from tests.faults.helpers import put_before_perf, started
 from tests.workload.harness import PATIENCE
 
@@ -125,10 +125,10 @@ ROLES = pytest.mark.parametrize(
 async def test_kill_and_restart(cluster: Observer, role: str, consequence: str) -> None:
     node = cluster.pick(role)
 
-    cluster.session.inject(Kill(node))
+    controls_of(cluster.session).inject(Kill(node))
     await cluster.wait_for_headline(f"{role} {node} killed; {consequence}")
 
-    cluster.session.inject(Restart(node))
+    controls_of(cluster.session).inject(Restart(node))
     await cluster.wait_for_headline(rf"(Follower )?{node} restarted.*")
     await cluster.wait_for_catch_up(node)
 
@@ -138,10 +138,10 @@ async def test_kill_and_restart(cluster: Observer, role: str, consequence: str) 
 async def test_pause_and_resume(cluster: Observer, role: str, consequence: str) -> None:
     node = cluster.pick(role)
 
-    cluster.session.inject(Pause(node))
+    controls_of(cluster.session).inject(Pause(node))
     await cluster.wait_for_headline(f"{role} {node} paused; {consequence}")
 
-    cluster.session.inject(Resume(node))
+    controls_of(cluster.session).inject(Resume(node))
     await cluster.wait_for_catch_up(node)
     assert "paused" not in cluster.headline()
 
@@ -151,7 +151,7 @@ async def test_pause_and_resume(cluster: Observer, role: str, consequence: str) 
 async def test_partition_and_heal(cluster: Observer, role: str, consequence: str) -> None:
     node = cluster.pick(role)
 
-    cluster.session.inject(Partition(node))
+    controls_of(cluster.session).inject(Partition(node))
     await cluster.wait_for_headline(f"{role} {node} partitioned; {consequence}")
     # Its status port shows that it hears no leader, and that nobody answers its pre-votes.
     await cluster.wait(lambda: cluster.status(node).role is Role.CANDIDATE)
@@ -163,7 +163,7 @@ async def test_partition_and_heal(cluster: Observer, role: str, consequence: str
         cut_off.term,
     )
 
-    cluster.session.inject(Heal(node))
+    controls_of(cluster.session).inject(Heal(node))
     await cluster.wait_for_catch_up(node)
     assert "partitioned" not in cluster.headline()
     assert cluster.marker_texts(MarkerKind.HEAL) == [f"{node} reconnected"]
@@ -174,7 +174,7 @@ async def test_partition_and_heal(cluster: Observer, role: str, consequence: str
 async def test_slow_disk_and_restore(cluster: Observer, role: str) -> None:
     node = cluster.pick(role)
 
-    cluster.session.inject(SlowDisk(node))
+    controls_of(cluster.session).inject(SlowDisk(node))
     await cluster.wait_for_headline(rf"{role} {node} has a slow disk: fdatasync takes about \d+ ms")
 
     def measured_seconds() -> float:
@@ -185,7 +185,7 @@ async def test_slow_disk_and_restore(cluster: Observer, role: str) -> None:
     await cluster.wait(lambda: measured_seconds() >= SLOW_DISK_DELAY)
     assert cluster.status(node).disk_delay == SLOW_DISK_DELAY
 
-    cluster.session.inject(RestoreDisk(node))
+    controls_of(cluster.session).inject(RestoreDisk(node))
     await cluster.wait_for_catch_up(node)
     assert "slow disk" not in cluster.headline()
 
@@ -198,7 +198,7 @@ async def test_a_restart_right_after_a_kill(cluster: Observer) -> None:
     supervisor.suspend()
     try:
         await until(lambda: supervisor.status() == psutil.STATUS_STOPPED)
-        session.inject(Restart(node))
+        controls_of(session).inject(Restart(node))
         process.kill()
         await until(lambda: process.status() == psutil.STATUS_ZOMBIE and process.num_threads() == 1)
     finally:
@@ -210,11 +210,11 @@ async def test_a_restart_right_after_a_kill(cluster: Observer) -> None:
 @pytest.mark.slow
 async def test_restarting_a_node_removes_its_injected_faults(cluster: Observer) -> None:
     node = cluster.pick("follower")
-    cluster.session.inject(Partition(node))
-    cluster.session.inject(SlowDisk(node))
+    controls_of(cluster.session).inject(Partition(node))
+    controls_of(cluster.session).inject(SlowDisk(node))
     await cluster.wait(lambda: cluster.status(node).disk_delay)
 
-    cluster.session.inject(Restart(node))
+    controls_of(cluster.session).inject(Restart(node))
 
     await cluster.wait_for_catch_up(node)
     assert (cluster.status(node).partitioned, cluster.status(node).disk_delay) == (False, 0.0)
@@ -223,11 +223,11 @@ async def test_restarting_a_node_removes_its_injected_faults(cluster: Observer) 
 @pytest.mark.slow
 async def test_an_outage_shows_no_quorum_and_ends_without_a_burst(cluster: Observer) -> None:
     first = cluster.pick("leader")
-    cluster.session.inject(Kill(first))
+    controls_of(cluster.session).inject(Kill(first))
     await cluster.wait_for_headline(f"Leader {first} killed; {ELECTED}")
     second = cluster.pick("leader")
 
-    cluster.session.inject(Pause(second))
+    controls_of(cluster.session).inject(Pause(second))
     await cluster.wait_for_headline(f"NO QUORUM: {first} killed, {second} paused")
     await cluster.wait_for_stats(lambda stats: stats.operations == 0)
     stalled = cluster.state.throughput.intervals[-1]
@@ -235,7 +235,7 @@ async def test_an_outage_shows_no_quorum_and_ends_without_a_burst(cluster: Obser
     outage_end = cluster.state.throughput.intervals[-1]
     assert outage_end.total_operations == stalled.total_operations
 
-    cluster.session.inject(Restart(first))
+    controls_of(cluster.session).inject(Restart(first))
     await cluster.wait_for_headline(f"Leader {second} paused; {ELECTED}")
     await cluster.wait_for_stats(
         lambda stats: stats.total_operations > stalled.total_operations + 2 * RATE
@@ -250,7 +250,7 @@ async def test_an_outage_shows_no_quorum_and_ends_without_a_burst(cluster: Obser
 async def test_the_load_changes_without_restarting_the_clients(cluster: Observer) -> None:
     pids = {label: target.pid for label, target in cluster.state.targets.items()}
 
-    cluster.session.change_load(faster=True)
+    controls_of(cluster.session).change_load(faster=True)
 
     load = cluster.session.load
     assert load is not None and load > RATE
@@ -277,7 +277,7 @@ async def test_etcd_reports_a_killed_leader() -> None:
     async with running_cluster("--cluster", "etcd") as cluster:
         leader = cluster.pick("leader")
 
-        cluster.session.inject(Kill(leader))
+        controls_of(cluster.session).inject(Kill(leader))
 
         await cluster.wait_for_headline(f"Leader {leader} killed; {APPROXIMATELY_ELECTED}")
 
@@ -307,7 +307,7 @@ async def test_endpoints_reveal_a_fault_by_measurement_alone(
         await outside.wait_for_headline("Healthy.*")
         node = cluster.pick("follower")
 
-        session.inject(fault(node))
+        controls_of(session).inject(fault(node))
 
         await outside.wait_for_headline(f"(The follower|Follower) {node} {symptom}")
 

@@ -129,9 +129,9 @@ class ScrapeHistory:
 class MetricComparer:
     """Emits `NodeMetrics`. All work on a member's pages is charged to its budget."""
 
-    def __init__(self, description: Description) -> None:
-        self.is_troubled: Callable[[], bool] = lambda: False
-        """The session sets this, since it also knows what the other collectors have seen."""
+    def __init__(self, description: Description, is_troubled: Callable[[], bool]) -> None:
+        """``is_troubled`` asks the session, which also knows what other collectors have seen."""
+        self._is_troubled = is_troubled
         self._histories: dict[Member, ScrapeHistory] = {}
         self._updated_at = self._shown_at = -inf
         self._metrics_of_raft = {
@@ -154,7 +154,7 @@ class MetricComparer:
         scrapes = {member: scrape for member in members if (scrape := member.take_scrape())}
         if not scrapes:
             return
-        self._updated_at, is_troubled = now, self.is_troubled()
+        self._updated_at, is_troubled = now, self._is_troubled()
         for member, scrape in scrapes.items():
             if member not in self._histories:
                 self._histories[member] = ScrapeHistory(scrape)

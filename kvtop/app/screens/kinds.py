@@ -1,0 +1,20 @@
+"""Chooses the dashboard for a run."""
+
+from __future__ import annotations
+
+from kvtop.app.screens.cluster import ClusterScreen, WatchedClusterScreen
+from kvtop.app.screens.dashboard import DashboardScreen
+from kvtop.app.screens.program import ProgramScreen
+from kvtop.widgets.interfaces import RunViewer
+
+
+def new_dashboard(viewer: RunViewer) -> DashboardScreen:
+    """Return the dashboard of a machine, a cluster, or else a program or a command."""
+    info = viewer.state.info
+    if info.is_machine:
+        from kvtop.app.screens.machine import MachineScreen  # Most runs start sooner without.
+
+        return MachineScreen(viewer)
+    if info.has_cluster:
+        return WatchedClusterScreen(viewer) if info.watched else ClusterScreen(viewer)
+    return ProgramScreen(viewer)

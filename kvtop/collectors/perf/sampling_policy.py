@@ -1,0 +1,164 @@
+"""Decides from what perf has delivered whether it should sample in another way.
+
+Each check returns a `Restart` or nothing. `PerfRecord` then starts perf again, and asks the policy
+how. `stack_checks` does the same for the quality of the stacks.
+"""
+
+from __future__ import annotations
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from kvtop.collectors.perf.command import Sampling
+from kvtop.collectors.perf.frequency import FrequencyChoice
+from kvtop.collectors.perf.machine_filter import ProcessLog
+from kvtop.collectors.perf.rewriter import Rewriter
+from kvtop.collectors.perf.script_memory import ScriptMemory
+from kvtop.collectors.perf.short_run import (
+    MAX_SECONDS,
+)
+from kvtop.collectors.perf.short_threads import (
+    SampleCoverage,
+    is_crowded,
+    looks_crowded,
+)
+from kvtop.collectors.perf.unwinding import (
+    MAX_DWARF_STARTS_PER_SECOND,
+    Unwinding,
+)
+from kvtop.linux.permissions import has_unlimited_mlock, may_sample_machine
+from kvtop.linux.procfs import (
+    EVERY_PID,
+    can_be_sampled,
+    cpu_seconds_with_children,
+    private_memory,
+)
+
+CHECK_INTERVAL = 1.0
+"""The seconds between two checks."""
+_ALL_CPUS_NOTE = "switched to sampling all CPUs: most threads are too short-lived to be sampled"
+_THREADS_NOTE = "switched to sampling only the targets: other programs keep many CPUs busy"
+_CROWDED_NOTE = "switched to frame pointers: many CPUs are busy"
+_STORM_NOTE = "switched to frame pointers: many processes start"
+_MEMORY_NOTE = "restarted perf to free its memory"
+
+
+class Restart(Struct, frozen=True):
+    """A reason to start perf again, for the timeline, and the options to start it with."""
+
+    note: str
+    options: Sampling
+
+
+class SamplingPolicy:
+    """Chooses the frequency, between threads and CPUs, and when DWARF costs too much."""
+
+    def __init__(
+        self,
+        options: Sampling,
+        unwinding: Unwinding,
+        process_log: ProcessLog,
+        *,
+        prefers_all_cpus: bool,
+        has_short_run: bool,
+    ) -> None:
+        """``has_short_run`` says that a fast event adds samples in the first seconds."""
+        self._unwinding = unwinding
+        self._process_log = process_log
+        self._has_short_run = has_short_run
+        self._usual_frequency = options.frequency
+        self._frequency_choice = FrequencyChoice(options.frequency, options.frequency)
+        self._may_sample_all_cpus = may_sample_machine() and has_unlimited_mlock()
+        is_cheap = not looks_crowded(options.frequency)
+        self.all_cpus = prefers_all_cpus and self._may_sample_all_cpus and is_cheap
+        """Whether perf samples CPUs instead of threads, so that it sees short-lived ones."""
+        self._needs_all_cpus = options.pids == (EVERY_PID,)
+        self._unbounded_samples_before = 0.0, 0.0
+        """The seconds that the current stream had sampled at the last check, and its count then."""
+        self.coverage = SampleCoverage()
+        self._script_memory = ScriptMemory()
+
+    def begin_stream(self, options: Sampling) -> None:
+        """Forget what the previous perf has delivered."""
+        self.coverage = SampleCoverage()
+        self._unbounded_samples_before = 0.0, 0.0
+        self._frequency_choice = FrequencyChoice(self._usual_frequency, options.frequency)
+        self._script_memory = ScriptMemory()
+
+    def forbid_all_cpus(self) -> None:
+        """Sample only threads from now on."""
+        self.all_cpus = self._may_sample_all_cpus = False
+
+    def check_frequency(
+        self, options: Sampling, rewriter: Rewriter, sampled_seconds: float
+    ) -> Restart | None:
+        """Restart perf if the targets keep many more cores busy than before, or many fewer."""
+        if not options.may_lower_frequency:
+            return None
+        samples = rewriter.forwarded * (1 + rewriter.lost / max(1, rewriter.records))
+        frequency = self._frequency_choice.update(sampled_seconds, samples)
+        if self._has_short_run and sampled_seconds < MAX_SECONDS:
+            return None  # Its fast samples would be taken for those of more cores.
+        if frequency == options.frequency or not has_live_target(options):
+            return None
+        note = f"switched to {frequency} Hz, which suits the number of busy cores"
+        return Restart(note, replace(options, frequency=frequency))
+
+    def check_coverage(self, options: Sampling, rewriter: Rewriter) -> Restart | None:
+        """Switch to sampling all CPUs if most threads exit before their first sample."""
+        attr = rewriter.attr
+        if self.all_cpus or not samples_cpu_time(options) or attr is None:
+            return None
+        if not rewriter.exited:
+            return None  # Samples may be missing, but not for this reason.
+        cpu_seconds = sum(
+            cpu_seconds_with_children(pid, attr.exclude_kernel) for pid in options.pids
+        )
+        self.coverage.add(cpu_seconds, (rewriter.forwarded + rewriter.lost) / options.frequency)
+        if not self.coverage.is_poor or not self._may_sample_all_cpus:
+            return None
+        self.all_cpus = self._needs_all_cpus = True
+        return Restart(_ALL_CPUS_NOTE, options)
+
+    def check_crowding(
+        self, options: Sampling, rewriter: Rewriter, sampled_seconds: float
+    ) -> Restart | None:
+        """Copy fewer stacks if many samples arrive that `check_frequency` does not bound."""
+        is_fixed_machine = EVERY_PID in options.pids and not options.may_lower_frequency
+        unbounded = rewriter.samples - (0 if is_fixed_machine else rewriter.forwarded)
+        samples = unbounded * (1 + rewriter.lost / max(1, rewriter.records))
+        seconds_before, samples_before = self._unbounded_samples_before
+        self._unbounded_samples_before = sampled_seconds, samples
+        if self._has_short_run and seconds_before < MAX_SECONDS:
+            return None  # Its fast samples would be taken for those of more CPUs.
+        rate = (samples - samples_before) / max(sampled_seconds - seconds_before, CHECK_INTERVAL)
+        if not is_crowded(rate) or not has_live_target(options):
+            return None
+        if self._needs_all_cpus:
+            return Restart(_CROWDED_NOTE, options) if self._unwinding.leave_dwarf() else None
+        if self.all_cpus and samples_cpu_time(options):
+            self.all_cpus = False
+            return Restart(_THREADS_NOTE, options)
+        return None
+
+    def check_process_starts(self, options: Sampling) -> Restart | None:
+        """Stop using DWARF on a whole machine once that costs too much for each new process."""
+        is_storm = self._process_log.start_rate > MAX_DWARF_STARTS_PER_SECOND
+        return Restart(_STORM_NOTE, options) if is_storm and self._unwinding.leave_dwarf() else None
+
+    def check_script_memory(
+        self, options: Sampling, script_pid: int, sampled_seconds: float
+    ) -> Restart | None:
+        """Restart perf once perf script has grown too much."""
+        self._script_memory.add(sampled_seconds, private_memory(script_pid))
+        return Restart(_MEMORY_NOTE, options) if self._script_memory.needs_restart else None
+
+
+def samples_cpu_time(options: Sampling) -> bool:
+    """Return whether the number of samples should match the CPU time of specific processes."""
+    return not options.event and not options.period and options.pids != (EVERY_PID,)
+
+
+def has_live_target(options: Sampling) -> bool:
+    """Return whether a restart is safe. It would lose the last samples of exited targets."""
+    return any(map(can_be_sampled, options.pids))

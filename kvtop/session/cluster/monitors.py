@@ -1,0 +1,55 @@
+"""Runs the collectors that concern a cluster as a whole."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import TYPE_CHECKING
+
+from kvtop.collectors.cluster.disk_space import DiskSpaceCollector
+from kvtop.collectors.peers.collector import PeerCollector
+from kvtop.collectors.peers.directory import PeerDirectory
+from kvtop.collectors.peers.members import ConnectedMembers
+from kvtop.model.state.run_state import RunState
+from kvtop.session.collectors.tasks import CollectorTasks
+
+if TYPE_CHECKING:
+    from kvtop.collectors.cluster.collector import ClusterCollector
+
+
+class ClusterMonitors:
+    """Polls the members' status pages, connections and disks. Any program may have peers."""
+
+    def __init__(self, state: RunState, tasks: CollectorTasks) -> None:
+        self._state = state
+        self._tasks = tasks
+        self._status: ClusterCollector | None = None
+        self._peers: PeerCollector | None = None
+        self._peers_task: asyncio.Task[None] | None = None
+
+    def launch_status(self, status: ClusterCollector) -> asyncio.Task[None]:
+        """Poll the members of a cluster that has a description."""
+        self._status = status
+        return self._tasks.launch(status)
+
+    def launch_peers(self, members: ConnectedMembers | None = None) -> None:
+        """Follow the members' connections and disks. Call this after any `launch_status`."""
+        describe = self._status.describe if self._status else lambda: None
+        self._peers = PeerCollector(self._state, describe, members)
+        self._peers_task = self._tasks.launch(self._peers)
+        if known := self._status.membership if self._status else members:
+            self._tasks.launch(DiskSpaceCollector(lambda: known.names_by_pid))
+
+    def peers(self) -> PeerDirectory:
+        """Return which connections are known to lead to other members."""
+        return PeerDirectory() if self._peers is None else self._peers.directory
+
+    def keep_metrics_fresh(self) -> None:
+        """Compare the store's metrics for the next seconds, even without a trouble."""
+        if self._status is not None:
+            self._status.comparer.keep_fresh(time.monotonic())
+
+    def finish(self) -> None:
+        """Stop following the connections."""
+        if self._peers_task is not None:
+            self._peers_task.cancel()

@@ -1,0 +1,275 @@
+"""Makes the groups of collectors, and passes on what concerns several of them."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Collection
+from functools import partial
+from typing import TYPE_CHECKING
+
+from kvtop.collectors.peers.directory import PeerDirectory
+from kvtop.collectors.perf.errors import PerfSupport
+from kvtop.collectors.perf.stream import write_script_text
+from kvtop.config.settings import Config
+from kvtop.linux import gateway
+from kvtop.linux.output_files import OutputDirectory
+from kvtop.model.events import (
+    REQUEST_TRACER,
+    Event,
+    Health,
+    QuietThreads,
+    Role,
+    Target,
+    is_cpu_time,
+    is_user_time,
+)
+from kvtop.model.events.trace import TraceView
+from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.state.run_state import RunState
+from kvtop.session import collector_liveness
+from kvtop.session.base import Collectors
+from kvtop.session.collectors.perf import PerfCollectors
+from kvtop.session.collectors.processes import ProcessMonitors
+from kvtop.session.collectors.runtimes import RuntimeSamplers
+from kvtop.session.collectors.tasks import CollectorTasks
+from kvtop.session.collectors.trace_views import TraceViews
+from kvtop.session.collectors.tracing import Tracing
+from kvtop.session.plan import Plan
+from kvtop.session.staleness import StaleWatch
+from kvtop.util.async_tasks import set_within
+
+if TYPE_CHECKING:
+    from kvtop.model.profile.listing import Listing
+
+
+class LiveCollectors(Collectors):
+    """The collectors of a live run. `stop` leaves no child process behind."""
+
+    def __init__(
+        self,
+        config: Config,
+        state: RunState,
+        tasks: CollectorTasks,
+        plan: Plan,
+        *,
+        support: PerfSupport,
+        peers: Callable[[], PeerDirectory] = PeerDirectory,
+    ) -> None:
+        """``peers`` tells which connections lead to other members of a cluster."""
+        self._state = state
+        self._plan = plan
+        self.tasks = tasks
+        self.runtimes: RuntimeSamplers = RuntimeSamplers(
+            config,
+            state,
+            tasks,
+            plan,
+            take_over=lambda seen: self.processes.activity.threads.from_runtime(seen),
+        )
+        self.processes: ProcessMonitors = ProcessMonitors(
+            config,
+            state,
+            tasks,
+            plan,
+            runtimes=self.runtimes,
+            peers=peers,
+            count_started=lambda pid, processes: self.perf.count_started(pid, processes),
+        )
+        self.perf: PerfCollectors = PerfCollectors(
+            config,
+            state,
+            tasks,
+            plan,
+            support=support,
+            python_stacks=self.runtimes.python_stacks,
+            activity=self.processes.activity,
+        )
+        self.tracing = Tracing(config, state, tasks, sources=self.processes.sources, peers=peers)
+        self._trace_views = TraceViews(config, state, tasks, self.perf)
+        self._stale = StaleWatch(state)
+        self._stale_task: asyncio.Task[None] | None = None
+
+    # Starting and stopping
+
+    def launch_process_monitors(self) -> None:
+        """Start the `processes`, by whose readings the other collectors are found to be stale."""
+        self.processes.launch()
+        for expectation in (
+            collector_liveness.perf_samples(
+                self._pids_sampled_by_perf, lambda: self.perf.frequency, self._samples_kernel
+            ),
+            collector_liveness.counts(
+                partial(self._pids_once_working, "perf_stat"),
+                self.perf.stat.interval,
+                self.perf.stat.labels_with_perf,
+            ),
+            collector_liveness.runtime_stacks(self.runtimes.sampled_pids),
+            collector_liveness.request_counts(partial(self._pids_once_working, REQUEST_TRACER)),
+            collector_liveness.stress_stats(self._stress_client_pids),
+        ):
+            self._stale.expect(expectation)
+        self._stale_task = self.tasks.launch(self._stale)
+
+    def _pids_sampled_by_perf(self) -> Collection[int]:
+        record = self.perf.record
+        return self._state.target_pids if record is not None and record.expects_samples else ()
+
+    def _samples_kernel(self) -> bool:
+        pipeline = self._state.pipeline
+        return (
+            pipeline is not None
+            and is_cpu_time(pipeline.event)
+            and not is_user_time(pipeline.event)
+        )
+
+    def _pids_once_working(self, collector: str) -> Collection[int]:
+        is_starting = self._state.health(collector).health is Health.STARTING
+        return () if is_starting else self._state.target_pids
+
+    def _pids_traced_for(self, view: TraceView) -> Collection[int]:
+        return self._pids_once_working(view) if self._trace_views.is_open(view) else ()
+
+    def _stress_client_pids(self) -> Collection[int]:
+        if self._state.throughput.last is None:
+            return ()
+        return [target.pid for target in self._state.targets.values() if target.role is Role.CLIENT]
+
+    async def wait_for_tracer(self, within: float) -> None:
+        """Wait until new threads are traced from their start, if they can be traced at all."""
+        if self.tracing.tracer is not None:
+            await set_within(self.tracing.tracer.settled, within)
+        if self.runtimes.python_stacks is not None:
+            await self.runtimes.python_stacks.wait_until_loaded()
+
+    async def finish(self, within: float) -> None:
+        """Stop perf, and wait up to ``within`` seconds for its last data."""
+        if self._stale_task is not None:
+            self._stale_task.cancel()
+        self.perf.finish()
+        self.processes.finish()
+        await self.tracing.finish()
+        if self.runtimes.driver is not None:
+            await self.runtimes.driver.finish(within)
+        self.processes.activity.threads.report(self.tasks.emit, is_last=True)
+        await self.perf.wait_for_last_data(within)
+        if self.tracing.upstreams is not None:
+            await self.tracing.upstreams.finish()
+
+    async def stop(self) -> None:
+        """Cancel all collectors, and wait until their child processes have exited."""
+        await self.tasks.stop()
+        if self.perf.record is not None:
+            self.perf.record.sources.close()
+        for collector in (self.runtimes.python_stacks, self.tracing.upstreams):
+            if collector is not None:
+                await collector.close()
+        gateway.stop_worker()
+
+    # Changes during the run
+
+    def note_activity(self, event: Event) -> None:
+        """Learn from an event which threads are quiet, and which collectors deliver."""
+        self._stale.note(event)
+        self.processes.note_activity(event)
+        if isinstance(event, QuietThreads):
+            if self.tracing.tracer is not None:
+                self.tracing.tracer.quiet_tids = frozenset(event.tids)
+            if self.runtimes.driver is not None:
+                self.runtimes.driver.set_quiet(event.tids)
+
+    def retarget(self, targets: tuple[Target, ...], counted: tuple[Target, ...]) -> None:
+        """Follow these targets from now on. Those in ``counted`` get their own perf stat."""
+        self.perf.stat.retarget(counted, {target.parent for target in targets})
+        for collector in (self.processes.activity, self._trace_views, self.tracing.tracer):
+            if collector is not None:
+                collector.retarget(targets)
+        if self.runtimes.driver is not None:
+            self.runtimes.driver.follow(target.pid for target in targets)
+
+    def reduce_overhead(self) -> None:
+        """Keep no raw samples, and lower the budgets of the tracer and of the samplers."""
+        if self.tracing.tracer is not None:
+            self.tracing.tracer.reduce_overhead()
+        if self.perf.record is not None:
+            self.perf.record.window.seconds = 0.0
+        self.runtimes.reduce_overhead()
+
+    def hurry(self) -> None:
+        """Read the processes often, as at the start."""
+        self.processes.activity.hurry()
+        if self.perf.record is not None and self._plan.hurries_perf:
+            self.perf.record.hurry()
+
+    def boost_sampling(self) -> None:
+        """Refill the runtime sampler's CPU budget."""
+        if self.runtimes.driver is not None:
+            self.runtimes.driver.sample_faster()
+
+    # What screens ask for
+
+    def follow_waits(self, on: bool) -> None:
+        """Sample waits faster, or stop doing so."""
+        self.processes.activity.threads.set_watched(on)
+        if on and self.perf.require_record("off_cpu") is not None:
+            self.tasks.report("off_cpu", Health.OK)
+
+    def follow_tool(self, tool: TraceView | None) -> None:
+        """Switch to recording for another trace view, or stop for None."""
+        self._trace_views.follow(tool)
+        # The view of memory works in long steps, with time limits.
+        if tool is not None and tool is not TraceView.MEMORY:
+            pids = partial(self._pids_traced_for, tool)
+            self._stale.expect(collector_liveness.trace_readings(pids, tool))
+
+    async def wait_for_sources(self) -> None:
+        """Wait, for a few seconds at most, until all queued source files have been read."""
+        await self.processes.sources.wait_until_idle(gateway.TIMEOUT_SECONDS)
+
+    async def annotate(self, frame: Frame, start: float, end: float, label: str | None) -> Listing:
+        """Return a function's source or instructions, with the samples of a time range."""
+        from kvtop.collectors.perf.annotate.perf_data import AnnotateError, SampleRange
+        from kvtop.collectors.perf.annotate.runtime_lines import (
+            SAMPLER_IS_OFF,
+            function_source,
+            with_samples_of,
+        )
+
+        span = SampleRange(start, end, _pids_to_annotate(self._state, frame, start, end, label))
+        # A function that did not run within the span still has its source shown.
+        readers = span.pids or self.processes.sources.readers_of(frame.file)
+        if frame.kind is FrameKind.MANAGED:
+            if self.runtimes.driver is None:
+                return await function_source(frame, readers, SAMPLER_IS_OFF)
+            source = await function_source(frame, readers)
+            return with_samples_of(self._state, frame, span, source, self.runtimes.driver.problem)
+        if frame.is_script:
+            return await function_source(frame, readers, "Samples per line are not available.")
+        if self.perf.record is None:
+            raise AnnotateError("perf is not running.")
+        return await self.perf.record.annotate(frame, span)
+
+    @property
+    def oldest_raw_sample_time(self) -> float | None:
+        """The time of the oldest raw sample that is still held."""
+        return None if self.perf.record is None else self.perf.record.window.oldest
+
+    async def save_perf_data(self, directory: OutputDirectory, window: float) -> None:
+        """Write perf.data and perf.unfold with the samples of the last ``window`` seconds."""
+        if self.perf.record is None:
+            raise ValueError("perf is not running, so there is no perf.data to save")
+        self.perf.record.window.write(directory, time.monotonic() - window)
+        await write_script_text(directory)
+
+
+def _pids_to_annotate(
+    state: RunState, frame: Frame, start: float, end: float, label: str | None
+) -> frozenset[int] | None:
+    """Return the processes whose samples make up a function's annotation; None means all."""
+    if frame.is_script:
+        from kvtop.model.profile.hotspots import pids_with_function
+
+        return pids_with_function((state.ring, state.runtime_samples), frame, start, end, label)
+    if label is None:
+        return None
+    return frozenset(origin.pid for origin in state.ring.origins if origin.label == label)

@@ -1,0 +1,168 @@
+"""Runs ``perf record`` for perf top and the flamegraph, and ``perf stat`` for the counters."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+from msgspec.structs import replace
+
+from kvtop.collectors.bpf.python_stacks import PythonStacks
+from kvtop.collectors.perf.command import Sampling
+from kvtop.collectors.perf.errors import PerfSupport
+from kvtop.collectors.perf.machine_filter import ProcessLog
+from kvtop.collectors.perf.record import Launch, PerfRecord
+from kvtop.collectors.perf.short_run import MIN_BUFFER_BYTES, ShortRun
+from kvtop.collectors.perf.stat import PerfStat
+from kvtop.collectors.proc.collector import ActivityCollector
+from kvtop.config.settings import Config
+from kvtop.linux.permissions import buffer_size
+from kvtop.linux.subprocesses import wait_while_working
+from kvtop.model.events import (
+    Health,
+    LogLine,
+)
+from kvtop.model.state.run_state import RunState
+from kvtop.session.collectors.tasks import CollectorTasks
+from kvtop.session.jobs import counted_events, sampled_event
+from kvtop.session.plan import Plan
+
+
+class PerfCollectors:
+    """Both perf collectors of a run."""
+
+    def __init__(
+        self,
+        config: Config,
+        state: RunState,
+        tasks: CollectorTasks,
+        plan: Plan,
+        *,
+        support: PerfSupport,
+        python_stacks: PythonStacks | None,
+        activity: ActivityCollector,
+    ) -> None:
+        """``activity`` knows which processes are quiet, and has stacks that perf can name."""
+        self._config = config
+        self._state = state
+        self._tasks = tasks
+        self._plan = plan
+        self.support = support
+        self._activity = activity
+        self._python_stacks = python_stacks
+        self.record: PerfRecord | None = None
+        """None before `launch`, and if perf does not work."""
+        counted = counted_events(config.counted or config.event)
+        self.stat = PerfStat(
+            interval=max(1.0, config.refresh),
+            events=[event for event in counted if event not in plan.uncounted],
+            delay=config.delay,
+            from_proc=plan.counters_from_proc,
+            has_hardware=support.hardware,
+            quiet_pids=activity.quiet_pids,
+        )
+        self._running: list[asyncio.Task[None]] = []
+
+    def launch(
+        self,
+        pids: tuple[int, ...],
+        launch: Launch | None = None,
+        starts_python: bool = False,
+        process_log: ProcessLog | None = None,
+    ) -> None:
+        """Attach perf to some processes. If it cannot work, report why and continue without it.
+
+        ``starts_python`` says that the program of the ``launch`` is Python.
+        """
+        config, perf = self._config, self.support
+        health = Health.STARTING if perf.works else Health.UNAVAILABLE
+        self.report(health, perf.problem)
+        if not perf.works:
+            self._tasks.emit(LogLine(time.monotonic(), "perf", "error", perf.problem))
+            return
+        polls_python = starts_python and self._python_stacks is None
+        if launch is not None and not polls_python and self._may_sample_faster():
+            launch = replace(launch, short_run=ShortRun())
+        options = Sampling(
+            pids,
+            config.frequency,
+            call_graph=config.call_graph,
+            event=sampled_event(config),
+            period=config.period,
+            delay_ms=config.delay,
+            may_lower_frequency=not self._has_explicit_rate(),
+        )
+        self.record = PerfRecord(
+            self._state.table,
+            options,
+            perf=perf,
+            launch=launch,
+            python_stacks=self._python_stacks,
+            prefers_all_cpus=True,
+            process_log=process_log,
+        )
+        # A thread's events are inherited, and with them BPF. Those of a CPU need not be.
+        may_inherit = self._plan.may_fork_python and not self.record.samples_all_cpus
+        if self._python_stacks is not None and (starts_python or may_inherit):
+            self._python_stacks.load()
+        self._running = [self._tasks.launch(self.record), self._tasks.launch(self.stat)]
+        self._activity.threads.read_stacks(self.record.callchains)
+
+    def _may_sample_faster(self) -> bool:
+        """Return whether to prepare for a short command, whose samples nobody reads meanwhile."""
+        config = self._config
+        if not config.reports_whole_command or config.delay or self._has_explicit_rate():
+            return False
+        return buffer_size() >= MIN_BUFFER_BYTES
+
+    def _has_explicit_rate(self) -> bool:
+        config = self._config
+        return (
+            bool(sampled_event(config) or config.period) or config.frequency != Config().frequency
+        )
+
+    def report(self, health: Health, reason: str) -> None:
+        """Report the same status for perf record and perf stat."""
+        for name in (PerfRecord.name, PerfStat.name):
+            self._tasks.report(name, health, reason)
+
+    def attach(self, pids: tuple[int, ...]) -> None:
+        """Restart perf with these PIDs, because some are not descendants of those it follows."""
+        if self.record is not None:
+            self.record.retarget(pids)
+        elif self.support.works:  # There was nothing to attach to before.
+            self.launch(pids)
+
+    def require_record(self, collector: str) -> PerfRecord | None:
+        """Return `record` for a collector that depends on it, and report that one's status."""
+        if self.record is None:
+            reason = self._state.health(PerfRecord.name).reason
+            self._tasks.report(collector, Health.UNAVAILABLE, reason)
+        else:
+            self._tasks.report(collector, Health.STARTING)
+        return self.record
+
+    @property
+    def frequency(self) -> int:
+        """The samples per second and busy CPU that perf takes now."""
+        return self._config.frequency if self.record is None else self.record.options.frequency
+
+    def count_started(self, pid: int, processes: bool) -> int | None:
+        """Count the threads or child ``processes`` that a process has started under perf."""
+        return None if self.record is None else self.record.started(pid, processes)
+
+    def finish(self) -> None:
+        """Stop sampling and counting. The last data arrives during `wait_for_last_data`."""
+        if self.record is not None:
+            self.record.finish()
+        self.stat.finish()
+
+    async def wait_for_last_data(self, within: float) -> None:
+        """Wait up to ``within`` seconds for perf to exit, and then for the samples' lines."""
+        await wait_while_working(self._running, within)
+        if self.record is None:
+            return
+        if self.record.child_pids:
+            reason = "The last samples are missing: perf did not deliver them in time."
+            self._tasks.report(self.record.name, Health.DEGRADED, reason)
+        await self.record.late_lines.finish(self._tasks.emit)

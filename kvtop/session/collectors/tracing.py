@@ -1,0 +1,101 @@
+"""Traces threads and requests with BPF, and profiles the servers that slow requests wait for."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
+
+from kvtop.collectors.peers.directory import PeerDirectory
+from kvtop.collectors.source_code import SourceCollector
+from kvtop.config.settings import Config
+from kvtop.model.events import (
+    Health,
+)
+from kvtop.model.state.run_state import RunState
+from kvtop.session.collectors.tasks import CollectorTasks
+
+if TYPE_CHECKING:
+    from kvtop.collectors.bpf.collector import BpfCollector
+    from kvtop.session.upstreams import UpstreamProfiler
+
+
+class Tracing:
+    """The BPF tracer, and the profiler of the servers that it finds."""
+
+    def __init__(
+        self,
+        config: Config,
+        state: RunState,
+        tasks: CollectorTasks,
+        *,
+        sources: SourceCollector,
+        peers: Callable[[], PeerDirectory],
+    ) -> None:
+        self._config = config
+        self._state = state
+        self._tasks = tasks
+        self._sources = sources
+        self._peers = peers
+        self.tracer: BpfCollector | None = None
+        """None before `launch`, and with ``--no-bpf``."""
+        self._task: asyncio.Task[None] | None = None
+        self.upstreams: UpstreamProfiler | None = None
+
+    def launch(
+        self,
+        *,
+        requests: bool,
+        launcher: int = 0,
+        unprofiled_pids: Sequence[int] = (),
+    ) -> None:
+        """Start tracing the targets' threads, and those that the process ``launcher`` leads to.
+
+        With ``requests``, also measure those, and profile the servers that they wait for.
+        ``unprofiled_pids`` were too many to become targets, but their requests count.
+        """
+        # Imported only now, so that perf starts sooner.
+        from kvtop.collectors.bpf.collector import BpfCollector
+
+        config, targets = self._config, tuple(self._state.targets.values())
+        if requests and (config.no_bpf or config.no_requests):
+            option = "--no-bpf" if config.no_bpf else "--no-requests"
+            reason = f"Requests are not measured: {option} is set."
+            self._tasks.report(BpfCollector.name, Health.UNAVAILABLE, reason)
+        if config.no_bpf:
+            return
+        max_hops = config.hops if requests and config.traces_requests else None
+        self.tracer = BpfCollector(
+            targets,
+            max_hops,
+            self._profile_upstreams,
+            launcher=launcher,
+            unprofiled_pids=unprofiled_pids,
+            may_lower_rates=not config.keeps_rates,
+            peers=self._peers,
+        )
+        self._task = self._tasks.launch(self.tracer)
+
+    def _profile_upstreams(self, pids: Sequence[int]) -> None:
+        from kvtop.session.upstreams import UpstreamProfiler
+
+        # A peer may be a target already.
+        pids = [pid for pid in pids if pid not in self._state.target_pids]
+        if not pids:
+            return
+        if self.upstreams is None:
+            self.upstreams = UpstreamProfiler(
+                self._state,
+                self._config,
+                self._tasks.launch,
+                self._tasks.emit,
+                self._sources.note_samples,
+            )
+        self.upstreams.add(pids)
+
+    async def finish(self) -> None:
+        """Deliver the last records and stop, unless a very short command still has no reading."""
+        if self.tracer is not None:
+            await self.tracer.flush()
+        if self._task is not None and self._state.activity.machine:
+            self._task.cancel()

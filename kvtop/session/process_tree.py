@@ -1,0 +1,70 @@
+"""What the sessions of a running program and of a command share: they follow children."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from importlib import import_module
+from typing import TypeVar
+
+from typing_extensions import override
+
+from kvtop.collectors.perf.errors import PerfSupport, probe
+from kvtop.collectors.target_watch import TargetWatch
+from kvtop.config.settings import Config, NoTargetError
+from kvtop.model.events import (
+    Event,
+    SampleBatch,
+    Target,
+    ThreadObservations,
+)
+from kvtop.session.jobs import check_options
+from kvtop.session.live import LiveSession
+from kvtop.targets.attach import AttachError
+
+_COLLECTORS_MODULE = "kvtop.session.collectors.live"
+_Found = TypeVar("_Found")
+
+
+class ProcessTreeSession(LiveSession):
+    """Profiles some processes and their descendants, which become targets as they appear."""
+
+    def __init__(self, config: Config) -> None:
+        super().__init__(config)
+        self._watch: TargetWatch | None = None
+
+    async def _probe_perf_during(
+        self, find: Callable[[], Coroutine[None, None, _Found]]
+    ) -> tuple[PerfSupport, _Found]:
+        """Check the options, and learn what perf can do while ``find`` looks for the targets."""
+        await check_options(self.config)
+        # The imports take about as long as the start of perf and of a command's launcher.
+        probing = asyncio.gather(probe(), asyncio.to_thread(import_module, _COLLECTORS_MODULE))
+        try:
+            found = await find()
+        except AttachError as error:
+            raise NoTargetError(f"{error}.") from None
+        finally:
+            # Await it even after an error: asyncio hangs at exit if a process is being spawned.
+            perf, _ = await probing
+        return perf, found
+
+    def emit(self, event: Event) -> None:
+        """Apply an event. Samples and traced forks also reveal new child processes."""
+        if isinstance(event, SampleBatch) and self._watch is not None:
+            self._watch.add_sampled(event.samples)
+        super().emit(event)
+        if isinstance(event, ThreadObservations) and self._watch is not None:
+            self._watch.add_life_events(event.life_events)
+
+    @override
+    def _retarget(self, targets: tuple[Target, ...]) -> None:
+        self.ended = self._has_ended(targets)
+        if (record := self.collectors.perf.record) is not None:
+            record.remember_targets([target.pid for target in targets])
+        # perf stat counts children with their parents.
+        roots = tuple(target for target in targets if target.parent is None)
+        self.collectors.retarget(targets, roots)
+
+    def _has_ended(self, targets: tuple[Target, ...]) -> bool:
+        return not targets

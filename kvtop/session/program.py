@@ -1,0 +1,124 @@
+"""The session of ``--attach``: programs that are running already."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Container, Sequence
+
+from msgspec.structs import replace
+
+from kvtop.collectors.peers.members import ConnectedMembers
+from kvtop.collectors.proc.counters import EVENTS as PROC_EVENTS
+from kvtop.collectors.target_watch import TargetWatch
+from kvtop.config.settings import Config
+from kvtop.model.events import (
+    TARGETS,
+    Batch,
+    CollectorStatus,
+    Event,
+    Health,
+    LogLine,
+    StackSample,
+    Target,
+    TargetsChanged,
+    UpstreamBatch,
+)
+from kvtop.session.base import Step
+from kvtop.session.plan import Plan
+from kvtop.session.process_tree import ProcessTreeSession
+from kvtop.session.selection import select_targets, selection
+from kvtop.util.formatting import plural
+
+PLAN = Plan(counters_from_proc=PROC_EVENTS)
+_MAX_LABELS_IN_TITLE = 3
+
+
+class ProgramSession(ProcessTreeSession):
+    """Profiles the selected processes. If they are connected, they may turn out to be a cluster."""
+
+    def __init__(self, config: Config) -> None:
+        super().__init__(config)
+        self._strangers: Container[int] = ()
+        self._unprofiled_pids: tuple[int, ...] = ()
+        self._warnings: list[str] = []
+
+    async def start(self) -> None:
+        """Find the targets, and launch the collectors."""
+        perf, targets = await self._probe_perf_during(self._select_targets)
+        title = _title([target for target in targets if not target.is_prior_child])
+        self._create_state(title, perf, PLAN)
+        members = ConnectedMembers()
+        self._watch = watch = TargetWatch(
+            targets,
+            selection(self.config),
+            self.collectors.perf.attach,
+            self._strangers,
+            members=lambda: members.names_by_pid,
+        )
+        self.emit(TargetsChanged(time.monotonic(), targets))
+        await self._launch_samplers(targets)
+        self.cluster_monitors.launch_peers(members)
+        await self._launch_monitors(watch, traces_requests=True)
+
+    async def _select_targets(self) -> tuple[Target, ...]:
+        selected = select_targets(self.config, self._warnings.append)
+        targets, self._strangers, self._unprofiled_pids = selected
+        return targets
+
+    async def _launch_samplers(self, targets: Sequence[Target]) -> None:
+        """Start perf and the samplers of runtimes."""
+        runtimes = self.collectors.runtimes
+        # What perf samples before the first runtime sample stays without function names. That
+        # would skew a report on the whole run, whereas a live view soon moves past it.
+        if self._samples_runtimes and self.config.once:
+            runtimes.launch()
+            await runtimes.wait_until_ready()
+        self._launch_perf(tuple(target.pid for target in targets))
+        if self._samples_runtimes and not self.config.once:
+            runtimes.launch()
+
+    def _launch_perf(self, pids: tuple[int, ...]) -> None:
+        self.collectors.perf.launch(pids)
+
+    async def _launch_monitors(self, watch: TargetWatch, traces_requests: bool) -> None:
+        """Start the rest. Only a thread that no runtime's sampler has taken is read from /proc."""
+        self.collectors.launch_process_monitors()
+        self.is_measuring = True
+        await self._report_opened()
+        self.collectors.tracing.launch(
+            requests=traces_requests, unprofiled_pids=self._unprofiled_pids
+        )
+        self.collectors.tasks.launch(watch)
+
+    @property
+    def steps(self) -> Sequence[Step]:
+        """The processes and perf, until there is data."""
+        state = self.state
+        found = Step(plural(len(state.targets), "process", "processes"), is_done=True)
+        has_data = state.activity.machine or not state.is_perf_starting
+        return () if has_data else [found, *self._perf_steps]
+
+    def emit(self, event: Event) -> None:
+        """Apply an event, without the samples of strangers."""
+        if isinstance(event, Batch) and not isinstance(event, UpstreamBatch):
+            event = replace(event, samples=self._without_strangers(event.samples))
+        super().emit(event)
+        if self._warnings:
+            text = " ".join(self._warnings)
+            self._warnings.clear()
+            super().emit(LogLine(time.monotonic(), TARGETS, "warning", text))
+            # A report has no log, and the diagnosis must not call a parent idle.
+            super().emit(CollectorStatus(time.monotonic(), TARGETS, Health.DEGRADED, text))
+
+    def _without_strangers(self, samples: tuple[StackSample, ...]) -> tuple[StackSample, ...]:
+        """Drop what perf and the samplers took of them, so that their source is not read either."""
+        own = {pid for pid in {sample.pid for sample in samples} if pid not in self._strangers}
+        return tuple(sample for sample in samples if sample.pid in own)
+
+
+def _title(selected: Sequence[Target]) -> str:
+    # After a comma, the header would take the others for details, which it drops for lack of room.
+    title = " + ".join(target.label for target in selected[:_MAX_LABELS_IN_TITLE])
+    if len(selected) > _MAX_LABELS_IN_TITLE:
+        title += f" and {len(selected) - _MAX_LABELS_IN_TITLE} more"
+    return title

@@ -1,0 +1,61 @@
+"""perf top, perf stat and the flamegraph, as far as they differ for a cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import partial
+
+from typing_extensions import override
+
+from kvtop.analysis import rates, time_series
+from kvtop.util.formatting import (
+    MISSING,
+    integer_text,
+)
+from kvtop.widgets import tracks
+from kvtop.widgets.flamegraph.pane import FlamegraphPane
+from kvtop.widgets.perf_stat import CounterRow, PerfStatPane
+from kvtop.widgets.perf_top import PerfTopPane
+
+
+class NodesTopPane(PerfTopPane):
+    """Stays with the functions: nodes always wait, whatever the diagnosis blames."""
+
+    FOLLOWS_DIAGNOSIS = False
+
+
+class SyncsStatPane(PerfStatPane):
+    """Also counts how often the members of a cluster sync their disks, once there are any."""
+
+    @override
+    def other_rows(self, since: float, label: str | None) -> Iterator[CounterRow]:
+        state = self.state
+        if state.cluster.fdatasyncs:
+            points = time_series.fdatasync_rate(state, since, label)
+            query = partial(rates.fdatasync_rate, state, labels=tracks.only(label))
+            rate = tracks.shown_rate(query, self.viewer)
+            yield CounterRow("fdatasync", rate, integer_text, points)
+        yield from super().other_rows(since, label)
+
+
+class NodesStatPane(SyncsStatPane):
+    """Shows no values while all local nodes are down. Unlike a program, they may come back."""
+
+    @override
+    def number_text(self, row: CounterRow, label: str | None) -> str:
+        return super().number_text(row, label) if self.state.targets else MISSING
+
+
+class NodesFlamegraphPane(FlamegraphPane):
+    """Leaves ``h`` to the cluster's faults, and ``n`` unless there is a search."""
+
+    @override
+    def check_action(self, action: str, parameters: tuple[object, ...]) -> bool:
+        return not self._is_key_of_fault(action)
+
+    @override
+    def offers(self, action: str) -> bool:
+        return not self._is_key_of_fault(action) and super().offers(action)
+
+    def _is_key_of_fault(self, action: str) -> bool:
+        return action == "left" or (action.startswith("match") and self.state.pattern is None)
