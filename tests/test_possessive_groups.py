@@ -29,7 +29,9 @@ CANNOT_FAIL_HALFWAY = {"ANY", "IN", "LITERAL", "NOT_LITERAL", "ATOMIC_GROUP"}
 def nested(value: object) -> Iterator[object]:
     """Yield a value and everything in it."""
     yield value
-    if isinstance(value, tuple | list | _parser.SubPattern):
+    if isinstance(value, dict):
+        yield from nested(list(value.items()))
+    elif isinstance(value, tuple | list | _parser.SubPattern):
         for part in value:
             yield from nested(part)
 
@@ -52,7 +54,8 @@ def test_an_affected_pattern_is_recognized(pattern: str, expected: bool) -> None
 
 @pytest.mark.parametrize("module", MODULES)
 def test_a_group_that_repeats_possessively_is_atomic(module: str) -> None:
-    constants = list(vars(importlib.import_module(module)).values())
+    names = vars(importlib.import_module(module))
+    constants = [value for name, value in names.items() if not name.startswith("__")]
     patterns = [constant for constant in nested(constants) if isinstance(constant, re.Pattern)]
 
     assert patterns

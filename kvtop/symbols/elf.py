@@ -83,11 +83,6 @@ class ElfSection(Struct, frozen=True):
     flags: int = 0
 
     @property
-    def is_compressed(self) -> bool:
-        """Whether it is, in the standard way or in GNU's older one."""
-        return bool(self.flags & _SHF_COMPRESSED) or self.name.startswith(".zdebug")
-
-    @property
     def end(self) -> int:
         """The address after its last byte."""
         return self.address + self.size
@@ -134,6 +129,14 @@ class ElfFile:
     def section(self, *names: str) -> ElfSection | None:
         """Return the first section that has one of these names."""
         return next((section for section in self.sections if section.name in names), None)
+
+    def unpacked_size(self, section: ElfSection) -> int:
+        """Return the bytes that a compressed section claims to have, or 0 for a plain one."""
+        if section.flags & _SHF_COMPRESSED:
+            return int.from_bytes(self._read_at(section.offset + 8, 8), "little")  # ch_size
+        if section.name.startswith(".zdebug"):  # GNU's older way: "ZLIB", and then the size.
+            return int.from_bytes(self._read_at(section.offset + 4, 8), "big")
+        return 0
 
     def read(self, section: ElfSection) -> bytes:
         """Return a section's contents. Raises ElfError if they are missing, cut or too large."""

@@ -22,6 +22,8 @@ from kvtop.util.cross_origin import refusal
 MAX_CONNECTIONS = 64
 """Beyond this the oldest is closed, so idle clients cannot lock others out."""
 MAX_HEADER_BYTES = 8192
+_MAX_HEADER_LINES = 50
+"""A browser sends twenty. To parse the thousands that would fit takes many milliseconds."""
 _MAX_READS_PER_REQUEST = 16
 """A program sends its request at once. Even a person with netcat needs only a few lines."""
 _READ_BYTES = 64 << 10
@@ -132,8 +134,11 @@ class HttpServer:
 async def _read_request(connection: socket.socket) -> h11.Request | None:
     """Return the request, or None if it is malformed, too long or in too many pieces."""
     parser, bytes_left = h11.Connection(h11.SERVER), MAX_HEADER_BYTES
+    lines = 0
     for _ in range(_MAX_READS_PER_REQUEST):
         data = await asyncio.get_running_loop().sock_recv(connection, _READ_BYTES)
+        if (lines := lines + data.count(b"\n")) > _MAX_HEADER_LINES:
+            return None
         parser.receive_data(data[:bytes_left])
         bytes_left -= len(data)
         try:

@@ -151,12 +151,14 @@ def _drop_argument_lists(name: str, brackets: str) -> str:
     The groups in ``<module>``, ``.(*T)`` and ``<T as U>`` do not, so they are kept.
     """
     tokens = [match[0].rstrip() or " " for match in _TOKEN.finditer(name)]
+    ends = _ends_of_groups(tokens)
+    end_if_unclosed = len(tokens) if len(tokens) >= _MIN_TOKENS_IF_TRUNCATED else None
     kept = []
     index = 0
     while index < len(tokens):
         end = None
         if index > 0 and tokens[index] in brackets and _ends_identifier(tokens[index - 1]):
-            end = _end_of_group(tokens, index)
+            end = ends.get(index, end_if_unclosed)
         if end is None:
             kept.append(tokens[index])
             index += 1
@@ -170,18 +172,16 @@ def _ends_identifier(token: str) -> bool:
     return is_operator or token.isalnum() or token in "_~>"
 
 
-def _end_of_group(tokens: list[str], start: int) -> int | None:
-    """Return the index after the bracket that closes the one at ``start``, or None."""
-    opening, closing = tokens[start], _CLOSING_BRACKETS[tokens[start]]
-    depth = 0
-    for index in range(start, len(tokens)):
-        if tokens[index] == opening:
-            depth += 1
-        elif tokens[index] == closing and tokens[index - 1] != "-":  # `->` closes nothing.
-            depth -= 1
-            if depth == 0:
-                return index + 1
-    return len(tokens) if len(tokens) >= _MIN_TOKENS_IF_TRUNCATED else None
+def _ends_of_groups(tokens: list[str]) -> dict[int, int]:
+    """Map the index of each opening bracket to the index after the one that closes it."""
+    unclosed: dict[str, list[int]] = {closing: [] for closing in _CLOSING_BRACKETS.values()}
+    ends = {}
+    for index, token in enumerate(tokens):
+        if token in _CLOSING_BRACKETS:
+            unclosed[_CLOSING_BRACKETS[token]].append(index)
+        elif unclosed.get(token) and tokens[index - 1] != "-":  # `->` closes nothing.
+            ends[unclosed[token].pop()] = index + 1
+    return ends
 
 
 def _top_level_tokens(name: str) -> Iterator[tuple[int, str]]:

@@ -58,10 +58,11 @@ class DebugInfo:
     def __init__(self, descriptor: int) -> None:
         """Index the units of an open ELF file. Raises DwarfError, or ValueError if it has none."""
         self._file = decompressed_copy(descriptor) or descriptor
-        # Clang writes no .debug_aranges, so each unit is asked for its addresses.
-        spans = [(span, unit) for unit in read_units(self._file) for span in unit.header.ranges()]
-        if not spans:
+        units = list(read_units(self._file))
+        if not any(unit.header.tag for unit in units):
             raise ValueError("no unit can be read")
+        # Clang writes no .debug_aranges, so each unit is asked for its addresses.
+        spans = [(span, unit) for unit in units for span in unit.header.ranges()]
         self._units = _AddressIndex(spans)
 
     def functions_at(self, address: int) -> list[FunctionAtAddress]:

@@ -1,7 +1,7 @@
 """Divides one budget of memory among all helpers.
 
 A helper reserves its share before it starts, and cannot exceed it. The share follows the size of
-its file, so 22 kB that unpack to gigabytes get no more than any other small library.
+its file, so 22 kB that unpack to gigabytes get hardly more than any small library.
 """
 
 from __future__ import annotations
@@ -17,18 +17,19 @@ TOTAL_BYTES = 4 << 30
 MAX_SHARE_BYTES = 3 << 30
 """This leaves room for the libraries of a very large program."""
 MIN_SHARE_BYTES = 64 << 20
-_BYTES_PER_PLAIN_BYTE, _BYTES_PER_COMPRESSED_BYTE = 4, 16
-"""Plain sections are only mapped, and what is parsed of them is on the heap. Compressed ones are
-unpacked there too."""
+_BYTES_PER_BYTE_OF_FILE, _BYTES_PER_UNPACKED_BYTE = 4, 2
+"""For what is parsed, and for compressed sections. Large programs have needed about half."""
+_MAX_COMPRESSION_RATIO = 100
+"""It is usually 4. The names of nested templates have reached 46 with zstd."""
 _BYTES_FOR_DWZ_FILE = 256 << 20
 """A distribution moves what the files of a package have in common into another file."""
 
 
 def share_of(elf: ElfFile, is_from_distribution: bool) -> int:
     """Return the bytes of heap that the helper of a file gets."""
-    is_compressed = any(section.is_compressed for section in elf.sections)
-    factor = _BYTES_PER_COMPRESSED_BYTE if is_compressed else _BYTES_PER_PLAIN_BYTE
-    share = MIN_SHARE_BYTES + factor * os.fstat(elf.fileno()).st_size
+    size = os.fstat(elf.fileno()).st_size
+    unpacked = min(sum(map(elf.unpacked_size, elf.sections)), _MAX_COMPRESSION_RATIO * size)
+    share = MIN_SHARE_BYTES + _BYTES_PER_BYTE_OF_FILE * size + _BYTES_PER_UNPACKED_BYTE * unpacked
     if is_from_distribution and elf.section(".gnu_debugaltlink") is not None:
         share += _BYTES_FOR_DWZ_FILE
     return min(share, MAX_SHARE_BYTES)

@@ -79,6 +79,7 @@ def test_outdated_values_are_not_served() -> None:
         (b"GET /etc/passwd HTTP/1.1\r\nHost: localhost", 404),
         (b"POST /metrics HTTP/1.1\r\nHost: localhost", 400),
         (b"\x16\x03\x01\x02", 400),
+        pytest.param(b"GET /metrics HTTP/1.0" + b"\r\na:" * 1000, 400, id="many headers"),
     ],
 )
 def test_other_requests_are_refused(

@@ -105,6 +105,17 @@ def test_a_missing_libdw_is_reported(program: Path, monkeypatch: pytest.MonkeyPa
     assert "libdw is missing" in problem_of(program)
 
 
+def test_a_program_whose_only_unit_has_no_code_is_not_damaged(tmp_path: Path) -> None:
+    data, code, program = (tmp_path / name for name in ("data.c", "code.c", "program"))
+    data.write_text("int version = 1;")
+    code.write_text("int main(void) {}")
+    output("gcc", "-g", "-c", data, "-o", data.with_suffix(".o"))
+    output("gcc", code, data.with_suffix(".o"), "-o", program)
+    dwarf = reader_of(program)
+    dwarf.read_once(functions_of(program)["main"], PATIENCE_SECONDS)
+    assert dwarf.problem == ""
+
+
 def test_names_are_limited(program: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reader, "MAX_NAME_BYTES", 10)
     assert "names and paths need over" in problem_of(program)
@@ -113,15 +124,15 @@ def test_names_are_limited(program: Path, monkeypatch: pytest.MonkeyPatch) -> No
 @pytest.mark.parametrize("method", ["zlib", "zstd"])
 def test_a_small_file_cannot_unpack_to_much_memory(program: Path, method: str) -> None:
     zeros = program.with_name("zeros")
-    zeros.write_bytes(bytes(2 * MIN_SHARE_BYTES))
+    zeros.write_bytes(bytes(3 * MIN_SHARE_BYTES))
     output("objcopy", f"--update-section=.debug_info={zeros}", program)
     output("objcopy", f"--compress-debug-sections={method}", program)
-    assert "needs over 6" in problem_of(program)
+    assert "needs over" in problem_of(program)
 
 
 def test_a_large_file_gets_the_memory_that_it_needs(program: Path) -> None:
     macros = program.with_name("macros")
-    macros.write_bytes(b"".join(os.urandom(1 << 16) + bytes(7 << 16) for _ in range(200)))
+    macros.write_bytes(b"".join(os.urandom(1 << 13) + bytes(50 << 13) for _ in range(200)))
     output("objcopy", f"--add-section=.debug_macinfo={macros}", program)
     output("objcopy", "--compress-debug-sections=zstd", program)
     assert problem_of(program) == ""
