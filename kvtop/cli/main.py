@@ -24,7 +24,7 @@ from typing import NoReturn
 from msgspec import Struct
 
 from kvtop import __version__
-from kvtop.cli import removed, streams, targets
+from kvtop.cli import streams, targets
 from kvtop.cli.global_options import apply_global_options
 from kvtop.cli.streams import OutputError
 from kvtop.config.settings import UsageError, add_options, load, options_missing_from
@@ -129,7 +129,6 @@ class _Parser(argparse.ArgumentParser):
             flags = invalid["flags"]
             message = f"argument {flags}: {invalid['value']} {self._requirement(flags)}"
         elif unknown := _UNKNOWN_FLAG.match(message):
-            removed.reject_option(self.prog, unknown["flag"])
             hint = _did_you_mean(unknown["flag"], self._option_string_actions)
             if hint:
                 raise UsageError(f"{message}{hint}")
@@ -271,8 +270,6 @@ def _dispatch(argv: Sequence[str], program: str) -> int:
 
 def _run_on_target(argv: Sequence[str], perf_command: str | None = None) -> int:
     parser = build_parser()
-    if perf_command is None:
-        removed.reject_command(parser, argv)
     if targets.names_file(parser, argv):
         targets.reject_live_options(parser, command_parser(FILE), argv)
         return _run_command(FILE, argv)

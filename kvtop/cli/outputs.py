@@ -39,7 +39,6 @@ def add_output_arguments(parser: argparse.ArgumentParser, command: str, default_
     )
     parser.add_argument(
         "--format",
-        *(["--to"] if command == "flame" else []),  # Scripts for 2.1 use this name.
         type=lambda name: _own_format(command, name),
         choices=formats,
         metavar="FORMAT",
@@ -68,8 +67,6 @@ def write_files(contents_by_path: Mapping[str, bytes], are_named_by_user: bool) 
 def _format_of(command: str, path: str, chosen: OutputFormat | None) -> OutputFormat:
     implied = _FORMATS_BY_COMMAND[command][0] if path == STDOUT else format_for_filename(path)
     output_format = chosen or implied
-    if output_format is None and path.endswith(".trace.json"):
-        raise UsageError("the Perfetto export was removed; use kvtop FILE, and press H or r.")
     if output_format is None:
         raise UsageError(f"{path!r} must end in {_suffixes(command)}, or add --format.")
     if path == STDOUT and sys.stdout.isatty() and output_format not in _FOR_TERMINALS:

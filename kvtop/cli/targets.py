@@ -113,13 +113,6 @@ def names_file(parser: ArgumentParser, argv: Sequence[str]) -> bool:
     return _is_profile(argv[index], has_file_option)
 
 
-def starts_with_only_target(parser: ArgumentParser, argv: Sequence[str]) -> bool:
-    """Return whether the first word is a file or a running program, and only options follow."""
-    return list(_operands(parser, argv)) == [0] and (
-        _is_profile(argv[0]) or bool(_running(argv[0]))
-    )
-
-
 def reject_live_options(live: ArgumentParser, of_file: ArgumentParser, argv: Sequence[str]) -> None:
     """Raise UsageError if the command that opens a file has an option that only ``live`` takes."""
     live_only = live._option_string_actions.keys() - of_file._option_string_actions.keys()

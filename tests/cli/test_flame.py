@@ -66,7 +66,7 @@ def test_perf_script_through_a_pipe_becomes_an_svg() -> None:
     assert result.returncode == 0, result.stderr
     assert any(title.startswith("leaf (1 sample, 100.00%)") for title in titles(result.stdout))
     # The command is at the root, as stackcollapse-perf.pl puts it.
-    folded = flame("--to", "folded", stdin=HEADS["default"] + FRAMES)
+    folded = flame("--format", "folded", stdin=HEADS["default"] + FRAMES)
     assert folded.stdout == b"my prog;main;leaf 1\n"
 
 
