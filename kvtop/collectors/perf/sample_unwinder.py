@@ -27,6 +27,7 @@ from kvtop.symbols.gopclntab import GO_TABLE_SECTIONS
 from kvtop.symbols.machine_code import IS_X86
 from kvtop.symbols.musl import uses_musl
 from kvtop.util.bounded_dict import BoundedDict
+from kvtop.util.token_bucket import TokenBucket
 
 _MAX_KNOWN = 4096
 _MAX_UNWOUND_PROCESSES = 64
@@ -94,7 +95,8 @@ class SampleUnwinder:
         self._by_path: dict[tuple[str, str], _Program] = {}
         """By mount namespace and path."""
         self._code = BoundedDict[int, _CodeMemory](_MAX_UNWOUND_PROCESSES)
-        self._second, self._cpu_seconds_left = 0, _MAX_SAVED_CPU_SECONDS
+        self._budget = TokenBucket(_MAX_CPU_SECONDS_PER_SECOND, _MAX_SAVED_CPU_SECONDS)
+        """It can be in debt, because indexing a large program cannot stop at the deadline."""
 
     def update(self, record: Record) -> None:
         """Forget a process whose code has changed."""
@@ -113,10 +115,11 @@ class SampleUnwinder:
         program = self._by_pid.get(pid)
         if program is not None and program.obstacle is None:
             return None
-        self._renew_budget(int(now))
+        self._budget.charge(0.0, int(now))  # This adds what whole seconds have earned.
         addresses: tuple[int, ...] = ()
-        if self._cpu_seconds_left > 0:
-            deadline = time.thread_time() + self._cpu_seconds_left
+        if self._budget.balance > 0:
+            cpu_before = time.thread_time()
+            deadline = cpu_before + self._budget.balance
             with suppress(OSError):
                 program = self._program_of(pid)
                 if IS_X86 and program.obstacle and (state := pipe.user_state(sample, attr)):
@@ -124,18 +127,12 @@ class SampleUnwinder:
                     copy = StackCopy(now, state.stack, *registers, state.instruction_pointer)
                     code = self._code_of(pid)
                     addresses = code.unwinder.unwind_copy(code, copy, deadline)
-            self._cpu_seconds_left = deadline - time.thread_time()
+            self._budget.charge(time.thread_time() - cpu_before, int(now))
         if len(addresses) > 1:
             return replace_stack_copy(sample, attr, addresses)
         if program is not None and program.obstacle is Obstacle.STATIC_WITHOUT_INDEX:
             self.left_without_index[program.name] = None
         return None
-
-    def _renew_budget(self, second: int) -> None:
-        """Carry a debt over, because indexing a large program cannot stop at the deadline."""
-        earned = (second - self._second) * _MAX_CPU_SECONDS_PER_SECOND
-        self._cpu_seconds_left = min(self._cpu_seconds_left + earned, _MAX_SAVED_CPU_SECONDS)
-        self._second = second
 
     def _program_of(self, pid: int) -> _Program:
         if pid not in self._by_pid:

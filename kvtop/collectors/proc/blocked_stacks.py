@@ -13,6 +13,7 @@ from kvtop.linux.blocked_call import BlockedCall, read_blocked_call
 from kvtop.linux.process_memory import LocalMemory
 from kvtop.linux.procfs import Memory, proc_bytes
 from kvtop.util.bounded_dict import BoundedDict
+from kvtop.util.scheduler import rest_after
 
 _FIRST_COPY_BYTES = 4096
 _MAX_PROCESSES = 256
@@ -70,7 +71,7 @@ class BlockedStacks:
                 return process
         cpu_before = time.thread_time()
         unwinder = NativeUnwinder(tid)
-        pause = (time.thread_time() - cpu_before) / _MAX_CPU_SHARE_OF_REREADING_MAPS
+        pause = rest_after(cpu_before, _MAX_CPU_SHARE_OF_REREADING_MAPS)
         self._processes[pid] = _Process(unwinder, now if process is None else now + pause)
         return self._processes[pid]
 

@@ -39,6 +39,8 @@ from kvtop.linux.sock_diag import CONTROL_FRAME_SECONDS, Connection
 from kvtop.util.bounded_dict import BoundedDict
 from kvtop.util.connections import SLOW_SECONDS
 from kvtop.util.process_names import safe_name
+from kvtop.util.scheduler import rest_after
+from kvtop.util.token_bucket import TokenBucket
 
 MAX_PROGRAM_NAME_LENGTH = 40
 
@@ -127,8 +129,9 @@ class Sockets:
         self._namespaces_by_pid = BoundedDict[int, _Namespace](_MAX_CACHE_ENTRIES)
         self._programs_by_address = BoundedDict[str, _Program](_MAX_CACHE_ENTRIES)
         self._owner_scan = Scan(_find_owner)
-        self._searches_paid_at = 0.0
-        """When the budget will have covered the searches for servers so far."""
+        self._search_budget = TokenBucket(
+            _HIGH_CPU_BUDGET, burst=_HIGH_CPU_BUDGET * _BURST_OF_SEARCHES_SECONDS
+        )
 
     @property
     def has_too_many(self) -> bool:
@@ -370,14 +373,13 @@ class Sockets:
     def _find_server(self, pid: int, address: str) -> None:
         """Search all processes, unless that has been done too often: a target has many peers."""
         now = time.monotonic()
-        if self._searches_paid_at > now + _BURST_OF_SEARCHES_SECONDS:
+        if not self._search_budget.has_tokens(now):
             return
         found = self._owner_scan.poll(_Server(address, self._server_inodes(pid, address)))
         if found is None:
             return
         self._programs_by_address[found.subject.address] = found.result
-        cost = found.cpu_seconds / _HIGH_CPU_BUDGET
-        self._searches_paid_at = max(now, self._searches_paid_at) + cost
+        self._search_budget.charge(found.cpu_seconds, now)
 
     def forget_server_if_exited(self, address: str) -> None:
         """Let `describe_server` search again: another process may have the address or the PID."""
@@ -508,7 +510,7 @@ class _Namespace:
             self.netlink = sock_diag.open_netlink(pid)
         except OSError:
             pass
-        pause = max(_MIN_REFRESH_INTERVAL, (time.thread_time() - cpu_before) / budget)
+        pause = max(_MIN_REFRESH_INTERVAL, rest_after(cpu_before, budget))
         self.read_at, self._next_read_at = now, now + pause
 
     def _replace_table(self, connections: list[Connection]) -> None:

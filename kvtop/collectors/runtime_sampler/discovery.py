@@ -21,6 +21,7 @@ from kvtop.model.runtimes import Runtime
 from kvtop.runtimes.interface import FrameListReader, InconsistentReadError, LoadedProgram
 from kvtop.runtimes.readers import ATTACH_BY_RUNTIME
 from kvtop.util.bounded_dict import BoundedDict
+from kvtop.util.scheduler import rest_after
 
 _MAX_PROCESSES = 1024
 _MAX_MAPS_BYTES = 8 << 20
@@ -253,7 +254,7 @@ class ProcessTree:
         if process.starting_since is not None:
             pause = _PAUSE_PER_SECOND_OF_STARTING * (now - process.starting_since)
         elif now - process.program_seen_at > _STARTUP_SECONDS:
-            pause = (time.thread_time() - cpu_before) / _MAX_CPU_SHARE_OF_INSPECTIONS
+            pause = rest_after(cpu_before, _MAX_CPU_SHARE_OF_INSPECTIONS)
         process.inspection_due_at = max(process.inspection_due_at, now + pause)
 
     def _inspect(self, process: _Process, now: float) -> None:

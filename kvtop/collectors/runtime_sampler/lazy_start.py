@@ -12,6 +12,7 @@ from kvtop.collectors.runtime_sampler.recognition import Recognizer, suspected_r
 from kvtop.linux.process_tree import children_of
 from kvtop.linux.procfs import Memory, proc_bytes
 from kvtop.model.runtimes import Runtime
+from kvtop.util.scheduler import rest_after
 
 _MAX_PROCESSES = 1024
 _MIN_PAUSE_SECONDS = 0.1
@@ -49,7 +50,7 @@ class RuntimeSearch:
                 family += set(children_of(pid)).difference(family, [os.getpid()])
         self._sizes = sizes
         wanted = _PAUSE_PER_SECOND_OF_AGE * (time.monotonic() - self._started_at)
-        affordable = (time.thread_time() - cpu_before) / _MAX_CPU_SHARE
+        affordable = rest_after(cpu_before, _MAX_CPU_SHARE)
         self.pause_seconds = max(_MIN_PAUSE_SECONDS, min(wanted, _STEADY_PAUSE_SECONDS), affordable)
         return None
 

@@ -33,6 +33,7 @@ from kvtop.runtimes.interface import (
 from kvtop.runtimes.python.code_objects import CodeObjects
 from kvtop.runtimes.python.interpreter import Interpreter, find_interpreter
 from kvtop.runtimes.python.stack_reader import POINTER_TAG_BITS
+from kvtop.util.scheduler import rest_after
 
 _MAX_CPU_SHARE_OF_HEAP_SCANS = 0.003
 _MAX_COROUTINES = 3000
@@ -239,8 +240,7 @@ class CoroutineReader:
             for block in islice(self._resident_heap_blocks(pagemap), _MAX_BLOCKS)
             if any(self._candidates_in(heap, block))
         ]
-        cpu_seconds = time.thread_time() - cpu_before
-        self._scan_due_at = time.monotonic() + cpu_seconds / _MAX_CPU_SHARE_OF_HEAP_SCANS
+        self._scan_due_at = time.monotonic() + rest_after(cpu_before, _MAX_CPU_SHARE_OF_HEAP_SCANS)
 
     def _resident_heap_blocks(self, pagemap: PageMap) -> Iterator[int]:
         """Yield the addresses of the heap blocks that start in RAM."""
