@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from kvtop.cli.main import main
-from kvtop.collectors.cluster.budget import CpuBudget
+from kvtop.collectors.cluster.budget import MemberBudget
 from kvtop.collectors.cluster.catalog import SHIPPED, path_of
 from kvtop.collectors.cluster.certificates import Certificates
 from kvtop.collectors.cluster.collector import ClusterCollector
@@ -188,7 +188,7 @@ async def test_a_redirect_is_not_followed(tmp_path: Path) -> None:
     async with serving(victim) as port:
         location = b"302 Found\r\nLocation: http://127.0.0.1:%d/status" % port
         async with serving(CannedServer(sized(b"", location))) as hostile:
-            reader = PageReader(describe(tmp_path), Address("127.0.0.1", hostile), CpuBudget())
+            reader = PageReader(describe(tmp_path), Address("127.0.0.1", hostile), MemberBudget())
             with closing(reader), pytest.raises(HttpError, match="302"):
                 await reader.read()
 

@@ -27,7 +27,7 @@ _SECONDS_RESERVED_FOR_STATUS = 0.1
 _Result = TypeVar("_Result")
 
 
-class CpuBudget:
+class MemberBudget:
     """The CPU seconds that may still be spent on a member. Any thread may use it."""
 
     def __init__(self) -> None:

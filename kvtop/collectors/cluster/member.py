@@ -12,7 +12,7 @@ from http import HTTPStatus
 
 from msgspec import Struct
 
-from kvtop.collectors.cluster.budget import CpuBudget
+from kvtop.collectors.cluster.budget import MemberBudget
 from kvtop.collectors.cluster.certificates import FLAGS
 from kvtop.collectors.cluster.description import Description, Request
 from kvtop.collectors.cluster.differences.series import Scrape
@@ -58,7 +58,7 @@ class Member:
         self.name = name
         self.log_name = name
         """Its name in the path of its log: from its command line or from kvtop, never a page."""
-        self.budget = CpuBudget()
+        self.budget = MemberBudget()
         self.id = ""
         self.is_learner = False
         self.host = ""

@@ -16,7 +16,7 @@ from itertools import count, islice
 from ssl import SSLContext
 from urllib.parse import urlsplit
 
-from kvtop.collectors.cluster.budget import CpuBudget
+from kvtop.collectors.cluster.budget import MemberBudget
 from kvtop.collectors.cluster.catalog import runs_one_of
 from kvtop.collectors.cluster.certificates import Certificates
 from kvtop.collectors.cluster.description import Description
@@ -71,7 +71,7 @@ class Membership:
         self._users: set[int | None] = set()
         self._owners = FirstOwners()
         self._names: set[str] = set()
-        self._search_budget = CpuBudget()
+        self._search_budget = MemberBudget()
         """For the processes that look like members, until they are."""
 
     @cached_property

@@ -16,7 +16,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from kvtop.collectors.cluster import prometheus
-from kvtop.collectors.cluster.budget import CpuBudget
+from kvtop.collectors.cluster.budget import MemberBudget
 from kvtop.collectors.cluster.description import Description, Request, Source
 from kvtop.collectors.cluster.differences.series import Scrape
 from kvtop.collectors.cluster.figures import BAD_VALUE, CONVERTERS, Figures
@@ -50,7 +50,7 @@ class Address(Struct, frozen=True):
     def __str__(self) -> str:
         return address_text(self.host, self.port)
 
-    def connection(self, description: Description, budget: CpuBudget) -> HttpConnection:
+    def connection(self, description: Description, budget: MemberBudget) -> HttpConnection:
         """Return a connection that is opened by its first request."""
         check = None
         if self.holder:
@@ -82,7 +82,7 @@ def token_advice(description: Description, address: Address) -> str:
 async def send(
     connection: HttpConnection,
     request: Request,
-    budget: CpuBudget,
+    budget: MemberBudget,
     seconds: float = TIMEOUT_SECONDS,
 ) -> Response:
     """Send one of a description's requests. No redirect is followed. Raises HttpError."""
@@ -93,7 +93,7 @@ async def send(
 class PageReader:
     """Reads the pages of one address, over one connection. Only the role's page is required."""
 
-    def __init__(self, description: Description, address: Address, budget: CpuBudget) -> None:
+    def __init__(self, description: Description, address: Address, budget: MemberBudget) -> None:
         self.address = address
         self.scrape: Scrape | None = None
         """The newest page of metrics. It is set at once, even if the next page takes seconds."""

@@ -19,7 +19,7 @@ def interval_at(age_seconds: float, steady_interval: float) -> float:
     return min(steady_interval, MIN_INTERVAL_SECONDS * max(1.0, age_seconds / _YOUNG_SECONDS))
 
 
-class CpuBudget(TokenBucket):
+class SamplingBudget(TokenBucket):
     """A bucket of CPU seconds that also tells how often a repeated job can be afforded."""
 
     MAX_SHARE_IN_BURST = 0.15
@@ -81,9 +81,11 @@ class CpuRoundsBudget:
     _SECONDS_BETWEEN_CHECKS = 0.5
     """The kernel counts idle time in hundredths of a second."""
 
-    def __init__(self, ordinary: CpuBudget, idle_seconds: Callable[[], float], now: float) -> None:
+    def __init__(
+        self, ordinary: SamplingBudget, idle_seconds: Callable[[], float], now: float
+    ) -> None:
         self._ordinary = ordinary
-        self._own = CpuBudget(self._PART_TO_BORROW * ordinary.rate, 0.0, now)
+        self._own = SamplingBudget(self._PART_TO_BORROW * ordinary.rate, 0.0, now)
         self._idle_seconds = idle_seconds
         self._checked_at, self._idle_before = now, idle_seconds()
         self._has_idle_cpu = False

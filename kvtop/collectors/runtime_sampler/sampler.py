@@ -35,8 +35,8 @@ from kvtop.collectors.runtime_sampler.pacing import (
     JITTER,
     MIN_INTERVAL_SECONDS,
     STEADY_INTERVAL_SECONDS,
-    CpuBudget,
     CpuRoundsBudget,
+    SamplingBudget,
     interval_at,
 )
 from kvtop.collectors.runtime_sampler.polled import PolledProcess
@@ -94,9 +94,9 @@ class Sampler:
         self._samples: list[Sample] = []
         self._tree = ProcessTree(Tools(self._samples, watchdog, helper, self._copies))
         self._censuses = Censuses(self._tree.sampled, watchdog)
-        self._budget = CpuBudget(CPU_SHARE, _BURST_CPU_SECONDS, now)
+        self._budget = SamplingBudget(CPU_SHARE, _BURST_CPU_SECONDS, now)
         self._cpu_rounds_budget = CpuRoundsBudget(self._budget, idle_cpu_seconds, now)
-        self._discovery_budget = CpuBudget(
+        self._discovery_budget = SamplingBudget(
             _MAX_CPU_SHARE_OF_DISCOVERY, _BURST_CPU_SECONDS_OF_DISCOVERY, now
         )
         self._parsing_budget = TokenBucket(_MAX_CPU_SHARE_OF_PARSING, _BURST_CPU_SECONDS)

@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 
-from kvtop.collectors.runtime_sampler.pacing import CpuBudget
+from kvtop.collectors.runtime_sampler.pacing import SamplingBudget
 from kvtop.linux.stack_sampler import MIN_BUFFER_BYTES, StackBuffer, StackCopy, set_period
 
 MAX_LOCKED_BYTES = 64 << 20
@@ -61,7 +61,7 @@ class StackCopies:
     def __init__(self, cpu_share: float, control: int) -> None:
         """``control`` is a descriptor that ends the wait for copies when it becomes readable."""
         now = time.monotonic()
-        self.budget = CpuBudget(cpu_share, _BURST_CPU_SECONDS, now)
+        self.budget = SamplingBudget(cpu_share, _BURST_CPU_SECONDS, now)
         self._epoll = select.epoll()
         # It cannot be the other way around: polling this epoll would use up the events' wake-ups.
         self._epoll.register(control, select.EPOLLIN)

@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from kvtop.collectors.cluster.budget import CpuBudget
+from kvtop.collectors.cluster.budget import MemberBudget
 from kvtop.collectors.cluster.pages import TIMEOUT_SECONDS, Address, PageReader
 from kvtop.util.http_client import HttpConnection, TimedOutError
 from tests.collectors.cluster.stores import describe
@@ -26,7 +26,7 @@ async def test_a_blocked_page_does_not_hold_up_the_others(
     page = Mock(status=200, body=b"leads 1\nkeys 5", seconds=seconds_of_page)
     request = AsyncMock(side_effect=[page, TimedOutError("blocked"), page])
     monkeypatch.setattr(HttpConnection, "request", request)
-    reader = PageReader(describe(tmp_path, DESCRIPTION), Address("127.0.0.1", 1), CpuBudget())
+    reader = PageReader(describe(tmp_path, DESCRIPTION), Address("127.0.0.1", 1), MemberBudget())
 
     _, figures = await reader.read()
 

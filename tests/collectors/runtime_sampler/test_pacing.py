@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.collectors.runtime_sampler.pacing import CpuBudget, CpuRoundsBudget, interval_at
+from kvtop.collectors.runtime_sampler.pacing import CpuRoundsBudget, SamplingBudget, interval_at
 
 STEADY_INTERVAL = 0.01
 SHARE, BURST_SECONDS = 0.04, 0.5
@@ -18,7 +18,7 @@ def test_a_young_run_is_sampled_faster() -> None:
 
 @pytest.mark.parametrize("cost", [0.001, 0.03, 0.5])
 def test_expensive_rounds_use_the_budget_and_no_more(cost: float) -> None:
-    budget = CpuBudget(SHARE, BURST_SECONDS, now=0.0)
+    budget = SamplingBudget(SHARE, BURST_SECONDS, now=0.0)
     now = cpu_seconds = 0.0
 
     while now < 3600:
@@ -30,7 +30,7 @@ def test_expensive_rounds_use_the_budget_and_no_more(cost: float) -> None:
 
 
 def test_a_lower_share_does_not_wait_for_the_rest_of_the_burst() -> None:
-    budget = CpuBudget(SHARE, BURST_SECONDS, now=0.0)
+    budget = SamplingBudget(SHARE, BURST_SECONDS, now=0.0)
 
     budget.limit(SHARE / 10)
     budget.charge(BURST_SECONDS / 5, now=0.0)
@@ -41,7 +41,7 @@ def test_a_lower_share_does_not_wait_for_the_rest_of_the_burst() -> None:
 
 
 def test_a_refill_allows_another_burst() -> None:
-    budget = CpuBudget(SHARE, BURST_SECONDS, now=0.0)
+    budget = SamplingBudget(SHARE, BURST_SECONDS, now=0.0)
     budget.charge(2 * BURST_SECONDS, now=0.0)
     exhausted_interval = budget.min_interval
 
@@ -51,7 +51,7 @@ def test_a_refill_allows_another_burst() -> None:
 
 
 def test_the_budget_holds_soon_after_rare_rounds_have_become_expensive() -> None:
-    budget = CpuBudget(SHARE, burst_seconds=0.0, now=0.0)
+    budget = SamplingBudget(SHARE, burst_seconds=0.0, now=0.0)
     now, cost = 0.0, 0.1
 
     for _ in range(8):
@@ -64,7 +64,7 @@ def test_the_budget_holds_soon_after_rare_rounds_have_become_expensive() -> None
 def shares_of_cpu_rounds(idle_cores: float) -> tuple[float, float]:
     """Return how much of a core they use in a minute, and how much of it is borrowed."""
     now, cost, rounds = 0.0, 0.001, 0
-    budget = CpuRoundsBudget(CpuBudget(SHARE, 0.0, now), lambda: idle_cores * now, now)
+    budget = CpuRoundsBudget(SamplingBudget(SHARE, 0.0, now), lambda: idle_cores * now, now)
     while now < 60:
         budget.charge(cost, now)
         now, rounds = now + budget.min_interval, rounds + 1
