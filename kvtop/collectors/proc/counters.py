@@ -11,10 +11,9 @@ from collections.abc import Mapping
 from msgspec import Struct
 from msgspec.structs import replace
 
+from kvtop.linux import stat_file
 from kvtop.linux.procfs import proc_bytes, process_exists, threads_of
 
-_FAULT_COLUMNS = slice(7, 11)
-"""minflt, cminflt, majflt and cmajflt in /proc/PID/stat, counting from the state column."""
 _CPUCLOCK_SCHED = 2
 
 
@@ -68,17 +67,19 @@ def read_counts(pid: int) -> Counts | None:
 
 def read_totals(pid: int) -> Counts | None:
     """Return only the counters that the kernel adds up over all threads."""
-    columns = proc_bytes(f"{pid}/stat").rpartition(b")")[2].split()
-    if len(columns) < _FAULT_COLUMNS.stop:
+    fields = stat_file.fields(proc_bytes(f"{pid}/stat"))
+    if len(fields) <= stat_file.CHILDREN_MAJOR_FAULTS:
         return None
     if not process_exists(pid):
         return None
-    minor, children_minor, major, children_major = map(int, columns[_FAULT_COLUMNS])
+    faults = int(fields[stat_file.MINOR_FAULTS]) + int(fields[stat_file.MAJOR_FAULTS])
+    children_faults = int(fields[stat_file.CHILDREN_MINOR_FAULTS])
+    children_faults += int(fields[stat_file.CHILDREN_MAJOR_FAULTS])
     try:
         clock = time.clock_gettime(cpu_clock_id(pid)) * 1000
     except OSError:
         return None
-    return Counts(clock, minor + major, children_minor + children_major, {})
+    return Counts(clock, faults, children_faults, {})
 
 
 def cpu_clock_id(pid: int) -> int:

@@ -23,6 +23,7 @@ from kvtop.collectors.blocking_calls import (
     classify,
 )
 from kvtop.collectors.proc.sockets import Sockets
+from kvtop.linux import stat_file
 from kvtop.linux.blocked_call import BlockedCall
 from kvtop.linux.cgroups import is_frozen
 from kvtop.linux.process_tree import children_of
@@ -253,7 +254,7 @@ def _read_struct(tid: int, address: int, layout: struct.Struct) -> tuple[int, ..
 def _read_sleep(pid: int, tid: int) -> Sleep | None:
     """Return how a thread is blocked, if it still is. State D means a disk or a kernel lock."""
     thread = f"{pid}/task/{tid}"
-    state = proc_bytes(f"{thread}/stat").rpartition(b")")[2].lstrip()[:1]
+    state = stat_file.state(proc_bytes(f"{thread}/stat"))
     if state == b"D":
         is_lock = _KERNEL_LOCK_FUNCTIONS.search(proc_bytes(f"{thread}/wchan"))
         return Sleep.UNINTERRUPTIBLE if is_lock else Sleep.IO

@@ -15,6 +15,7 @@ from kvtop.collectors.runtime_sampler.protocol import MAX_SAMPLED_PROCESSES, Pro
 from kvtop.collectors.runtime_sampler.recognition import Recognizer, suspected_runtime
 from kvtop.collectors.runtime_sampler.unwound import UnwoundProcess
 from kvtop.collectors.runtime_sampler.watchdog import ReaderError
+from kvtop.linux import stat_file
 from kvtop.linux.process_tree import TaskCreationWatch, children_of
 from kvtop.linux.procfs import Memory, proc_bytes, threads_of
 from kvtop.model.runtimes import Runtime
@@ -36,10 +37,6 @@ _MAX_SECONDS_TO_START = 10.0
 _SECONDS_TO_EXPECT_FORKS = 10.0
 _MAX_FORKING_PARENTS = _MAX_FORKING_THREADS = 8
 """Their children are listed in every round, which takes some microseconds for each thread."""
-
-# Counted from the state (proc_pid_stat(5)).
-_STAT_PARENT, _STAT_FLAGS, _STAT_START_TIME, _STAT_VSIZE = 1, 6, 19, 20
-_PF_FORKNOEXEC = 0x40
 
 AnyProcess = PolledProcess | UnwoundProcess
 
@@ -195,13 +192,13 @@ class ProcessTree:
         process.inspected_size, process.inspection_due_at = b"", 0.0
 
     def _check(self, process: _Process, now: float, forks_only: bool = False) -> None:
-        head, _, tail = proc_bytes(f"{process.pid}/stat").rpartition(b")")
-        fields = tail.split()
-        if not fields or fields[0] in b"ZX":
+        content = proc_bytes(f"{process.pid}/stat")
+        fields = stat_file.fields(content)
+        if not fields or fields[stat_file.STATE] in b"ZX":
             self._remove(process.pid)
             return
-        is_forked_copy = bool(int(fields[_STAT_FLAGS]) & _PF_FORKNOEXEC)
-        program = _Program(head.partition(b"(")[2], is_forked_copy, fields[_STAT_START_TIME])
+        is_forked_copy = bool(int(fields[stat_file.FLAGS]) & stat_file.PF_FORKNOEXEC)
+        program = _Program(stat_file.comm(content), is_forked_copy, fields[stat_file.START_TICKS])
         if process.program is not None and process.program.started_at != program.started_at:
             self._remove(process.pid)
             return
@@ -211,13 +208,14 @@ class ProcessTree:
             process.program, process.program_seen_at = program, now
         if process.sampled is not None or process.is_waiting_for_kvtop:
             return
-        if fields[_STAT_VSIZE] == process.inspected_size or now < process.inspection_due_at:
+        size = fields[stat_file.VIRTUAL_BYTES]
+        if size == process.inspected_size or now < process.inspection_due_at:
             return
-        parent = self.sampled.get(int(fields[_STAT_PARENT])) if is_forked_copy else None
+        parent = self.sampled.get(int(fields[stat_file.PARENT])) if is_forked_copy else None
         if isinstance(parent, UnwoundProcess):
             return  # Such a runtime needs its threads, so the copy is about to call execve(2).
         if not (parent and self._attach_to_fork(process, parent, now)) and not forks_only:
-            self._inspect_within_budget(process, fields[_STAT_VSIZE], now)
+            self._inspect_within_budget(process, size, now)
 
     def _attach_to_fork(self, process: _Process, parent: PolledProcess, now: float) -> bool:
         """Return whether a forked copy could be given a reader like its parent's."""
