@@ -77,11 +77,11 @@ class _Cursor(Generic[_T]):
 
     def __init__(self, events: deque[_T]) -> None:
         self._events = events
-        self._revision = 0
+        self._read_count = 0
 
-    def unread(self, revision: int) -> list[_T]:
-        """Return the new events, oldest first. ``revision`` counts all that were ever added."""
-        count, self._revision = revision - self._revision, revision
+    def unread(self, added_count: int) -> list[_T]:
+        """Return the new events, oldest first. ``added_count`` includes the dropped ones."""
+        count, self._read_count = added_count - self._read_count, added_count
         return list(islice(reversed(self._events), count))[::-1]
 
 
@@ -105,11 +105,11 @@ class SessionReader:
         A counter that nothing feeds is left out, because it would read as a rate of 0.
         """
         state, counters, now = self._state, self._counters, self._session.now
-        for served in self._served.unread(state.served.revision):
+        for served in self._served.unread(state.served.added_count):
             counters.requests.add(served)
-        for stats in self._stress.unread(state.throughput.revision):
+        for stats in self._stress.unread(state.throughput.added_count):
             counters.stress.add(stats)
-        for marker in self._markers.unread(state.markers.revision):
+        for marker in self._markers.unread(state.markers.added_count):
             counters.raft.add_marker(marker)
         if now - self._analyzed_at >= SECONDS_BETWEEN_ANALYSES:
             self._analyzed_at = now

@@ -1,6 +1,6 @@
 """The parts of `RunState`: one bounded history per subject, such as counters or node statuses.
 
-Where a part has a ``revision``, it increases whenever the part's data changes.
+Where a part has a ``revision``, it increases whenever the part's data changes: see `revisions`.
 """
 
 from __future__ import annotations
@@ -39,6 +39,7 @@ from kvtop.model.events import (
 from kvtop.model.events.trace import TraceReading, TraceView
 from kvtop.model.profile.series import Cumulative, Series
 from kvtop.model.state.leadership import LeaderTracker
+from kvtop.model.state.revisions import next_revision
 from kvtop.model.state.sync_history import Sync, SyncHistory
 from kvtop.util.histogram import Histogram
 
@@ -64,12 +65,15 @@ class EventList(Generic[_T]):
 
     def __init__(self, max_length: int) -> None:
         self.items: deque[_T] = deque(maxlen=max_length)
-        self.revision = 0
+        self.added_count = 0
+        """Includes the events that have been dropped."""
+        self.revision = next_revision()
 
     def add(self, event: _T) -> None:
         """Append an event, dropping the oldest if the list is full."""
         self.items.append(event)
-        self.revision += 1
+        self.added_count += 1
+        self.revision = next_revision()
 
 
 class KeptReport:
@@ -117,14 +121,14 @@ class ObservedRequests:
 
     def __init__(self, seconds: float) -> None:
         self.items: list[KeptReport] = []
-        self.revision = 0
+        self.revision = next_revision()
         self._seconds = seconds
         self._size = 0
 
     def add(self, report: RequestObservations) -> None:
         """Append a report, and drop others as needed."""
         self.items.append(KeptReport(report))
-        self.revision += 1
+        self.revision = next_revision()
         self._size += report.size
         while self.items[0].time < report.time - self._seconds:
             self._drop(self.items[0])
@@ -146,7 +150,7 @@ class CounterHistory:
     """Time series of perf counters, by label (a target, thread or core) and event name."""
 
     def __init__(self, points: int) -> None:
-        self.revision = 0
+        self.revision = next_revision()
         self._last: dict[tuple[str, str], CounterReading] = {}
         self._rates: dict[tuple[str, str], Series] = defaultdict(partial(Series, points))
         self._totals: dict[tuple[str, str], Cumulative] = defaultdict(partial(Cumulative, points))
@@ -170,7 +174,7 @@ class CounterHistory:
         rates.append(reading.time, rate)
         self._last[key] = reading
         self.last_time = reading.time
-        self.revision += 1
+        self.revision = next_revision()
 
     @property
     def labels(self) -> list[str]:
@@ -224,11 +228,13 @@ class ThroughputHistory:
     """The throughput and latency of the stress clients, or of measured requests, over time."""
 
     def __init__(self, points: int) -> None:
-        self.revision = 0
+        self.revision = next_revision()
         self.began_at: float | None = None
         """The start of the first interval with operations."""
         self.last: StressStats | None = None
         self.intervals: deque[StressStats] = deque(maxlen=points)
+        self.added_count = 0
+        """Includes the intervals that have been dropped."""
         self.has_latencies = True
         """False if the operations are not kvtop's own, but derived from the commit index."""
         self.operations = Cumulative(points)
@@ -243,6 +249,7 @@ class ThroughputHistory:
             return
         self.last = stats
         self.intervals.append(stats)
+        self.added_count += 1
         if stats.counts_commits:
             self.has_latencies = False
         if stats.operations:
@@ -254,7 +261,7 @@ class ThroughputHistory:
         self.p50.append(stats.time, stats.p50)
         self.p99.append(stats.time, stats.p99)
         self.p999.append(stats.time, stats.p999)
-        self.revision += 1
+        self.revision = next_revision()
 
     def add_served(self, served: ServedRequests) -> None:
         """Add the totals of an interval's requests, without long polls.
@@ -408,7 +415,7 @@ class ProcessHistory(Struct):
     """The CPU and memory usage of the targets, by label."""
 
     points: int
-    revision: int = 0
+    revision: int = field(default_factory=next_revision)
     usage: dict[str, ProcessUsage] = field(default_factory=dict)
     """The latest reading."""
     usage_over_time: dict[str, UsageSeries] = field(default_factory=dict)
@@ -425,7 +432,7 @@ class ProcessHistory(Struct):
                 threads=Series(self.points),
             )
         self.usage_over_time[usage.label].add(usage)
-        self.revision += 1
+        self.revision = next_revision()
 
     def add_exit(self, label: str, time: float) -> None:
         """End a target's resident size, or a sum would add it to that of its successor."""
@@ -447,7 +454,7 @@ class ClusterHistory(Struct):
     """
 
     points: int
-    revision: int = 0
+    revision: int = field(default_factory=next_revision)
     nodes: dict[str, NodeStatus] = field(default_factory=dict)
     """The latest status."""
     fdatasyncs: dict[str, Cumulative] = field(default_factory=dict)
@@ -521,7 +528,7 @@ class ClusterHistory(Struct):
         """Add a node's status, and update everything that is derived from it."""
         if status.state is NodeState.REMOVED:
             self.nodes.pop(status.name, None)
-            self.revision += 1
+            self.revision = next_revision()
             return
         previous = self.nodes.get(status.name)
         self.nodes[status.name] = status
@@ -539,7 +546,7 @@ class ClusterHistory(Struct):
             self.leadership.add_no_leader()
         elif leader == status.name:
             self.leadership.add_leader(status, (previous or status).time)
-        self.revision += 1
+        self.revision = next_revision()
 
     def _add_role(self, status: NodeStatus, previous: NodeStatus | None) -> None:
         seconds = self.role_seconds.setdefault(status.name, {})
@@ -592,22 +599,22 @@ class ClusterHistory(Struct):
         """Add the durations of kvtop's own requests to a node."""
         self.probes.setdefault(probes.name, deque(maxlen=_MAX_READINGS)).append(probes)
         self.has_test_reads |= bool(probes.test_reads)
-        self.revision += 1
+        self.revision = next_revision()
 
     def add_links(self, links: PeerLinks) -> None:
         """Add an interval of the traffic between the nodes."""
         self.links.append(links)
-        self.revision += 1
+        self.revision = next_revision()
 
     def add_disks(self, disks: NodeDisks) -> None:
         """Replace what is known about a node's free space."""
         self.disks[disks.name] = disks
-        self.revision += 1
+        self.revision = next_revision()
 
     def add_metrics(self, metrics: NodeMetrics) -> None:
         """Replace what is known to differ on a node."""
         self.metrics[metrics.name] = metrics
-        self.revision += 1
+        self.revision = next_revision()
 
     def _has_counted_election(self, before: NodeStatus, status: NodeStatus) -> bool:
         """Return False in an unchanged term: etcd also counts a leader that it hears from again."""

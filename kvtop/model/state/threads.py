@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable
-from itertools import groupby, islice, pairwise
+from itertools import groupby, pairwise, takewhile
 from math import inf
 from operator import itemgetter
 
@@ -27,6 +27,7 @@ from kvtop.model.events import (
 )
 from kvtop.model.events.proc_stats import MAX_AGE_OF_THREAD_NAME
 from kvtop.model.state.intervals import IntervalList
+from kvtop.model.state.revisions import next_revision
 
 MAX_INTERVALS = 200_000
 """They take 10 MB."""
@@ -133,13 +134,15 @@ class ThreadHistory:
         self._quiet_tids = frozenset[int]()
         self.quiet_thread_blocked_at = -inf
         """When `QuietThreads.newly_blocked` last reported one."""
-        self.revision = 0
+        self.revision = next_revision()
         self._seconds = seconds
         self._max_intervals = max_intervals
         self._max_threads = max_threads
         self._interval_count = 0
         self._expired_until = -inf
-        self._changes = deque[float](maxlen=_MAX_REMEMBERED_CHANGES)
+        self._changes = deque([(self.revision, inf)], maxlen=1 + _MAX_REMEMBERED_CHANGES)
+        """Each revision, and the time from which it changed something. The first entry only marks
+        the revision since which all changes are remembered."""
 
     def was_short_lived(self, tid: int) -> bool:
         """Return whether a thread ended soon after its start, or lived between two polls."""
@@ -208,15 +211,16 @@ class ThreadHistory:
 
     def note_change(self, time: float) -> None:
         """Take note that more is known about the threads from a time on."""
-        self._changes.append(time)
-        self.revision += 1
+        self.revision = next_revision()
+        self._changes.append((self.revision, time))
 
     def earliest_change_since(self, revision: int) -> float:
         """Return the time up to which nothing has changed since an earlier `revision`."""
-        count = self.revision - revision
-        if not 0 <= count <= len(self._changes):
+        remembered_since, _ = self._changes[0]
+        if not remembered_since <= revision <= self.revision:
             return -inf
-        return min(islice(reversed(self._changes), count), default=inf)
+        newer = takewhile(lambda change: change[0] > revision, reversed(self._changes))
+        return min((time for _, time in newer), default=inf)
 
     def was_seen_in(self, pid: int, state: KernelState, seconds: float) -> bool:
         """Return whether a thread was in a state during a process's last seconds."""

@@ -57,6 +57,13 @@ def test_all_parts_of_a_long_wait_get_its_waker() -> None:
     assert history.earliest_change_since(revision) == 1
 
 
+def test_everything_has_changed_since_a_revision_of_a_replaced_history() -> None:
+    revision = ThreadHistory(60).revision
+    history = ThreadHistory(60)
+    add_wait(history, 1, 2)
+    assert history.earliest_change_since(revision) == -inf
+
+
 def test_old_intervals_expire() -> None:
     history = ThreadHistory(10)
     for second in range(100):
