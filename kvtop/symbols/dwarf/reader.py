@@ -23,6 +23,7 @@ import msgspec
 
 from kvtop.linux import gateway
 from kvtop.linux.credentials import NOBODY
+from kvtop.linux.helper_start import start_helper
 from kvtop.linux.subprocesses import helper_process
 from kvtop.model.events import SourceCall
 from kvtop.model.profile.demangle import demangle
@@ -37,7 +38,7 @@ from kvtop.symbols.elf import (
 )
 from kvtop.symbols.objects import CodeAddress, debug_file
 from kvtop.symbols.source_permissions import NAMED_FILES
-from kvtop.util.process import isolated_python_command, isolated_python_environment
+from kvtop.util.process import isolated_python_command
 from kvtop.util.sanitize import safe_text
 
 MAX_SECONDS_PER_QUESTION = 60.0
@@ -227,15 +228,9 @@ class DwarfReader:
         ours, theirs = socket.socketpair()
         with ours, theirs:
             self._connection = ours
-            process = subprocess.Popen(
-                [*isolated_python_command("kvtop.symbols.dwarf.helper"), arguments],
-                stdin=theirs.fileno(),
-                stdout=theirs.fileno(),
-                stderr=subprocess.DEVNULL,
-                pass_fds=(self._descriptor,),
-                cwd="/",
-                env=isolated_python_environment(),
-                start_new_session=True,
+            command = [*isolated_python_command("kvtop.symbols.dwarf.helper"), arguments]
+            process = start_helper(
+                command, theirs, answers_on_stdout=True, pass_fds=[self._descriptor]
             )
             theirs.close()
             with helper_process(process):

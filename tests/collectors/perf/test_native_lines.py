@@ -281,7 +281,7 @@ def test_a_failed_line_lookup_does_not_raise(
     sources: SourceFrames, program: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     failure = OSError(errno.ENOMEM, "Cannot allocate memory")
-    monkeypatch.setattr(reader, "subprocess", Mock(Popen=Mock(side_effect=failure)))
+    monkeypatch.setattr(reader, "start_helper", Mock(side_effect=failure))
 
     assert frames_of(sources, program, address_of(program, " main")) == without_line(program)
     assert "Cannot allocate memory" in sources.problem
