@@ -16,13 +16,10 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from kvtop.linux.procfs import Memory
+from kvtop.symbols import eh_frame_hdr
 from kvtop.symbols.dynamic_symbols import DynamicSymbols
 
 FRAME_POINTER, _STACK_POINTER = (29, 31) if platform.machine() == "aarch64" else (6, 7)
-_INDEX_HEADER = struct.Struct("<4s4xI")  # version and three encodings, fde_count
-_INDEX_ENTRY = struct.Struct("<ii")  # a function and its FDE, relative to the header
-_USUAL_ENCODINGS = b"\x01\x1b\x03\x3b"
-"""All linkers use these: 32-bit numbers and offsets."""
 _FDE_HEADER = struct.Struct("<IiI")  # CIE pointer, PC begin, PC range
 _MAX_RECORD_BYTES = 32 << 10
 _MAX_LEB128_BITS = 70
@@ -75,9 +72,8 @@ class CallFrames:
         """
         loaded = DynamicSymbols(memory, start)
         self._index = loaded.eh_frame_hdr
-        header = memory.at(self._index, _INDEX_HEADER.size).ljust(_INDEX_HEADER.size)
-        encodings, count = _INDEX_HEADER.unpack(header)
-        self._count: int = count if encodings == _USUAL_ENCODINGS else 0
+        header = memory.at(self._index, eh_frame_hdr.HEADER.size)
+        self._count = eh_frame_hdr.entry_count(header) or 0
         searched = range(0) if self._index else loaded.constants[-max_searched_bytes:]
         self._listed_from = searched.start
         self._listed = (
@@ -98,8 +94,8 @@ class CallFrames:
             if self._listed:
                 function, fde = divmod(self._listed[number], _FDE_OFFSETS)
                 return self._listed_from + function, self._listed_from + fde
-            at = self._index + _INDEX_HEADER.size + number * _INDEX_ENTRY.size
-            function, fde = _INDEX_ENTRY.unpack(memory.at(at, _INDEX_ENTRY.size))
+            at = self._index + eh_frame_hdr.HEADER.size + number * eh_frame_hdr.ENTRY.size
+            function, fde = eh_frame_hdr.ENTRY.unpack(memory.at(at, eh_frame_hdr.ENTRY.size))
             return self._index + function, self._index + fde
 
         following = bisect_right(range(self._count), address, key=lambda number: entry(number)[0])

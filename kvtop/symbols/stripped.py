@@ -12,7 +12,6 @@ import ctypes
 import lzma
 import os
 import re
-import struct
 import sys
 from array import array
 from bisect import bisect_left, bisect_right
@@ -26,6 +25,7 @@ from msgspec import Struct
 from kvtop.linux.memfd import memfd_create
 from kvtop.linux.procfs import read_mappings
 from kvtop.model.profile.frames import unsymbolized_name
+from kvtop.symbols import eh_frame_hdr
 from kvtop.symbols.elf import (
     MAX_DECODED_NAMES,
     STT_GNU_IFUNC,
@@ -35,12 +35,6 @@ from kvtop.symbols.elf import (
     string_at,
     symbol_table,
 )
-
-# version, eh_frame_ptr_enc (skipped), fde_count_enc, table_enc, eh_frame_ptr (skipped), fde_count
-_EH_FRAME_HDR = struct.Struct("<BxBB4xI")
-_SUPPORTED_ENCODING = 1, 0x03, 0x3B
-"""What all linkers write: version 1, DW_EH_PE_udata4, and DW_EH_PE_datarel | DW_EH_PE_sdata4."""
-_TABLE_ENTRY_BYTES = 8  # the function's address and the address of its FDE
 
 _UNDEFINED_RETURN_ADDRESS = re.compile(rb"\0\x07[\x10\x1e]")
 """An FDE's empty augmentation, then DW_CFA_undefined for rip (x86-64) or x30 (AArch64)."""
@@ -79,17 +73,19 @@ class FunctionStarts(Struct, frozen=True):
 def function_starts(elf: ElfFile) -> FunctionStarts | None:
     """Load the functions in ``.eh_frame_hdr``. Return None if it is missing or unsupported."""
     section = elf.section(".eh_frame_hdr")
-    if section is None or section.size < _EH_FRAME_HDR.size:
+    if section is None:
         return None
     try:
         data = elf.read(section)
     except ElfError:
         return None
-    *encoding, count = _EH_FRAME_HDR.unpack_from(data)
-    table_end = _EH_FRAME_HDR.size + _TABLE_ENTRY_BYTES * count
-    if tuple(encoding) != _SUPPORTED_ENCODING or table_end > len(data):
+    count = eh_frame_hdr.entry_count(data)
+    if count is None:
         return None
-    table = array("i", data[_EH_FRAME_HDR.size : table_end])
+    table_end = eh_frame_hdr.HEADER.size + eh_frame_hdr.ENTRY.size * count
+    if table_end > len(data):
+        return None
+    table = array("i", data[eh_frame_hdr.HEADER.size : table_end])
     if sys.byteorder == "big":
         table.byteswap()
     starts = table[::2]
