@@ -11,7 +11,7 @@ from datetime import UTC, date, datetime, timedelta
 from hashlib import blake2b
 from math import inf
 
-from msgspec import Struct, field
+from msgspec import Struct, ValidationError, convert, field
 from msgspec.structs import asdict
 
 from kvtop.fleet.clickhouse.address import Destination
@@ -68,7 +68,7 @@ def utc_day(unix_time: float) -> date:
     return datetime.fromtimestamp(unix_time, UTC).date()
 
 
-class RowBatch(Struct):
+class RowBatch(Struct, forbid_unknown_fields=True):
     """Rows without the columns in `common_columns`. It includes all stacks that it refers to."""
 
     service: str
@@ -131,25 +131,11 @@ class RowBatch(Struct):
         chunks = gunzip(io.BytesIO(data).read, max_ratio=inf, max_bytes=_MAX_UNPACKED_BYTES)
         text = b"".join(chunk.data for chunk in chunks)
         try:
-            batch = cls(**load_json(text, max_values=len(text)))
-            batch._validate()
-        except (KeyError, TypeError, OverflowError, OSError) as error:
+            batch = convert(load_json(text, max_values=len(text)), cls)
+            # kvtop computes with these values, or puts them into SQL. The server checks the others.
+            for row in batch.stacks:
+                to_counter(convert(row["hash"], int), MAX_HASH)
+            date.fromisoformat(batch.expires)  # This needs a valid time and retention.
+        except (ValidationError, KeyError, OverflowError, OSError) as error:
             raise ValueError("it is damaged") from error
         return batch
-
-    def _validate(self) -> None:
-        """Check the values that kvtop computes with or puts into SQL. The server checks others."""
-        _require_type(self.service, str)
-        for rows in self.stacks, self.profiles, self.requests, self.incidents:
-            _require_type(rows, list)
-            for row in rows:
-                _require_type(row, dict)
-        for row in self.stacks:
-            _require_type(row["hash"], int)
-            to_counter(row["hash"], MAX_HASH)
-        date.fromisoformat(self.expires)  # This needs a valid time and retention.
-
-
-def _require_type(value: object, expected: type) -> None:
-    if type(value) is not expected:
-        raise TypeError(f"a value is not of the type {expected.__name__}")
