@@ -20,7 +20,6 @@ from kvtop.config.values import MAX_PORT, integer
 from kvtop.util.process import NODE_MODULE, module_command
 from kvtop.util.signals import not_ignored, stop_ignoring
 from kvtop.workload.clerk.clerk import ClerkError, discover
-from kvtop.workload.node.removed_operations import RemovedOperation, check_directory, check_snapshot
 from kvtop.workload.rpc.peers import NodeAddress, read_addresses
 from kvtop.workload.storage.backup import restore
 from kvtop.workload.storage.directory import Identity, lock_directory, read_identity
@@ -104,15 +103,11 @@ def run(arguments: argparse.Namespace) -> int:
     _check_not_running(directory, nodes)
     commands = {node: _node_command(arguments, config, node, directory) for node in nodes}
     try:
-        for node in nodes:
-            check_directory(directory / f"node{node}", arguments.skip_entry)
         if arguments.restore:
             _restore(arguments.restore, config, directory, nodes)
         # A node that has joined before only needs to restart.
         if arguments.join and read_identity(directory / f"node{arguments.node}") is None:
             commands[arguments.node] += asyncio.run(_join_options(config, arguments.node))
-    except RemovedOperation as error:
-        raise UsageError(str(error)) from None
     except (ClerkError, DamagedSnapshot, OSError, ValueError) as error:
         return fail(error)
     return _run_nodes(commands)
@@ -160,7 +155,6 @@ def _cluster_id(text: str) -> int:
 
 def _restore(path: Path, config: ClusterConfig, directory: Path, nodes: list[int]) -> None:
     backup = open_snapshot(path)
-    check_snapshot(backup)
     # A new cluster ID keeps nodes with the old data from joining.
     cluster = _cluster_id(f"{_format_peers(config.addresses)} {backup.checksum}")
     voters = tuple(sorted(config.nodes))

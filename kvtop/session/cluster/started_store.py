@@ -27,8 +27,6 @@ def prepare_store(config: Config, nodes: int) -> tuple[str, Config]:
         UsageError: The store is not available.
     """
     if config.cluster == "raft":
-        if config.dir is not None:
-            _check_old_data(config.dir)
         return f"{nodes}-node Raft cluster", config
     if config.cluster == "etcd":
         # perf attaches to the supervisor, which is Python, and would choose DWARF for it. That
@@ -42,18 +40,6 @@ def prepare_store(config: Config, nodes: int) -> tuple[str, Config]:
 def store_directory(config: Config) -> Path:
     """Return where a description's commands run: in ``--dir``, or else beside the file."""
     return (config.dir or Path(config.cluster).parent).absolute()
-
-
-def _check_old_data(directory: Path) -> None:
-    """Refuse the data of all nodes before the supervisor or any node writes to the directory."""
-    # Imported only now, because most runs have no --dir.
-    from kvtop.workload.node.removed_operations import RemovedOperation, check_directory
-
-    try:
-        for node_directory in sorted(directory.glob("node*")):
-            check_directory(node_directory, skip_entry=0)
-    except RemovedOperation as error:
-        raise UsageError(str(error)) from None
 
 
 def find_etcd_version() -> str:

@@ -6,7 +6,8 @@ event loop for longer than an election timeout would depose one leader after ano
 
 from __future__ import annotations
 
-from kvtop.workload.node.removed_operations import is_removed
+from google.protobuf.unknown_fields import UnknownFieldSet
+
 from kvtop.workload.rpc import kv_pb2 as kv
 
 MAX_KEY_BYTES = 64 << 10
@@ -33,10 +34,21 @@ def may_share_entry(command: kv.Command) -> bool:
     return command.operation != kv.APPEND and not _operation_error(command)
 
 
+def is_supported(command: kv.Command) -> bool:
+    """Return whether a command can be applied without ignoring any part of it."""
+    if command.operation == kv.LEGACY_CLOCK:
+        return True
+    if command.operation == kv.LEGACY_DELETE:
+        return len(command.legacy_keys) == 1
+    if command.operation == kv.DELETE and command.HasField("expected"):
+        return False
+    return command.operation in _CLIENT_OPERATIONS and len(UnknownFieldSet(command)) == 0
+
+
 def _operation_error(command: kv.Command) -> str:
     if not command.HasField("operation"):
         return "the command has no operation"
-    if command.operation not in _CLIENT_OPERATIONS or is_removed(command):
+    if command.operation not in _CLIENT_OPERATIONS or not is_supported(command):
         return "clients may not use this operation"
     if not command.client:
         return ""

@@ -25,8 +25,8 @@ import uvloop
 from kvtop.util.process import die_with_parent, raise_open_file_limit
 from kvtop.util.signals import not_ignored
 from kvtop.workload.node.kvserver import KvServer, Options
-from kvtop.workload.node.removed_operations import RemovedOperation
 from kvtop.workload.node.service import KvService
+from kvtop.workload.node.state_machine import UnsupportedData
 from kvtop.workload.node.status_server import StatusServer, build_report, request_totals
 from kvtop.workload.raft.core import Raft
 from kvtop.workload.raft.types import RaftRole
@@ -255,7 +255,7 @@ async def _run(arguments: argparse.Namespace) -> int:
         await node.start()
     except (DamagedLog, DamagedSnapshot, OSError, ValueError) as error:
         logger.error("%s", error)
-        return 2 if isinstance(error, (DirectoryInUse, RemovedOperation)) else 1
+        return 2 if isinstance(error, (DirectoryInUse, UnsupportedData)) else 1
     if arguments.trace:
         # A client's typical request need not be in the first batch: other clients send theirs too.
         node.server.trace(RequestTracer(write_trace, max_rows=50, min_rows=40, rows_per_slot=4))

@@ -11,12 +11,11 @@ from __future__ import annotations
 
 import struct
 from collections import OrderedDict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from itertools import chain, islice
 from typing import ClassVar
 
-from kvtop.workload.node.limits import MAX_VALUE_BYTES
-from kvtop.workload.node.removed_operations import RemovedOperation, has_expiring_keys, is_removed
+from kvtop.workload.node.limits import MAX_VALUE_BYTES, is_supported
 from kvtop.workload.rpc import kv_pb2 as kv
 from kvtop.workload.storage.pairs import decode_pairs, encode_pairs
 from kvtop.workload.storage.skiplist import SkipList
@@ -26,8 +25,8 @@ MAX_SESSIONS = 10_000
 _INT64 = range(-(2**63), 2**63)
 _MAX_INT64_LENGTH = len(str(_INT64.start))
 
-_SNAPSHOT_HEADER = struct.Struct("<8xI4x")
-"""The number of sessions. The padding is where kvtop 2.1 described expiry times."""
+_SNAPSHOT_HEADER = struct.Struct("<8xII")
+"""The numbers of sessions and of keys that expire. Only kvtop 2.1 had the latter."""
 _U64_BYTES = 8
 
 _OK = kv.Result(status=kv.OK).SerializeToString()
@@ -37,6 +36,24 @@ _MISMATCH = kv.Result(status=kv.MISMATCH).SerializeToString()
 
 _Session = tuple[int, bytes]
 """The sequence number and the serialized result of a client's latest command."""
+
+
+class UnsupportedData(ValueError):
+    """A log entry or a snapshot needs an operation that the store does not have."""
+
+    def __init__(self) -> None:
+        super().__init__(
+            "the data uses key expiry, transactions or other Redis commands that only kvtop 2.1 "
+            "has. Run it with that version, or use another --dir."
+        )
+
+
+def parse_batch(data: bytes) -> Sequence[kv.Command]:
+    """Return the commands of a log entry. Raises DecodeError or UnsupportedData."""
+    commands = kv.Batch.FromString(data).commands
+    if not all(map(is_supported, commands)):
+        raise UnsupportedData
+    return commands
 
 
 class StateMachine:
@@ -56,12 +73,9 @@ class StateMachine:
     def apply_batch(self, data: bytes) -> list[bytes]:
         """Apply the serialized ``kv.Batch`` of a log entry and return one result per command.
 
-        Raises RemovedOperation, which only a leader that runs kvtop 2.1 can cause.
+        Raises UnsupportedData, which only a leader that runs kvtop 2.1 can cause.
         """
-        commands = kv.Batch.FromString(data).commands
-        if any(map(is_removed, commands)):
-            raise RemovedOperation("the entry")
-        return [self.apply_command(command) for command in commands]
+        return [self.apply_command(command) for command in parse_batch(data)]
 
     def apply_command(self, command: kv.Command) -> bytes:
         """Apply one command, unless it is a retry, and return its result."""
@@ -93,11 +107,11 @@ class StateMachine:
 
     @classmethod
     def from_snapshot(cls, data: bytes) -> StateMachine:
-        """Build a state machine from the joined output of `snapshot_chunks`."""
-        if has_expiring_keys(data):
-            raise RemovedOperation("the snapshot")
+        """Build a machine from the joined output of `snapshot_chunks`. Raises UnsupportedData."""
+        session_count, expiring_keys = _SNAPSHOT_HEADER.unpack_from(data)
+        if expiring_keys:
+            raise UnsupportedData
         machine = cls()
-        (session_count,) = _SNAPSHOT_HEADER.unpack_from(data)
         pairs = decode_pairs(memoryview(data)[_SNAPSHOT_HEADER.size :])
         for client, session in islice(pairs, session_count):
             sequence = int.from_bytes(session[:_U64_BYTES])
@@ -194,7 +208,7 @@ def _encode_snapshot(
     sessions: list[tuple[int, _Session]], values: dict[bytes, bytes]
 ) -> Iterator[bytes]:
     """Yield the header, then the sessions and the values, both as pairs."""
-    yield _SNAPSHOT_HEADER.pack(len(sessions))
+    yield _SNAPSHOT_HEADER.pack(len(sessions), 0)
     session_pairs = (
         (client.to_bytes(_U64_BYTES), sequence.to_bytes(_U64_BYTES) + result)
         for client, (sequence, result) in sessions

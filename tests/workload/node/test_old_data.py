@@ -1,4 +1,4 @@
-"""Data of kvtop 2.1 is either applied as 2.1 did, or refused and left unchanged."""
+"""Data of kvtop 2.1 is either applied as 2.1 did, or refused."""
 
 from __future__ import annotations
 
@@ -7,12 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.config.settings import Config, UsageError
-from kvtop.session.cluster.started_store import prepare_store
 from kvtop.workload.node.kvserver import KvServer, Options
 from kvtop.workload.node.limits import may_share_entry, rejection_reason
-from kvtop.workload.node.removed_operations import RemovedOperation, check_directory
-from kvtop.workload.node.state_machine import StateMachine
+from kvtop.workload.node.state_machine import StateMachine, UnsupportedData
 from kvtop.workload.raft.entries import EntryCodec
 from kvtop.workload.raft.types import Configuration, Entry, EntryKind, SnapshotMeta
 from kvtop.workload.rpc import kv_pb2 as kv
@@ -40,13 +37,13 @@ def batch(*commands: bytes) -> bytes:
 
 
 def write_log(directory: Path, data: bytes) -> None:
-    """Write one entry, followed by a torn batch that recovery would erase."""
+    """Write a log with one entry."""
     (directory / "log").mkdir()
     segment = wal.create_segment(directory / "log", 1, None, 4096)
     record = entries_record(1, 1, EntryCodec().pack((Entry(1, 1, EntryKind.NORMAL, data),)))
     with segment.path.open("r+b") as file:
         file.seek(wal.FIRST_BATCH)
-        file.write(wal.encode_batch(segment.salt, 1, record) + b"torn")
+        file.write(wal.encode_batch(segment.salt, 1, record))
 
 
 def write_snapshot(directory: Path, expiry_count: int) -> None:
@@ -59,29 +56,33 @@ def contents(directory: Path) -> dict[Path, bytes]:
     return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
 
 
+def recover(directory: Path) -> KvServer:
+    return KvServer(Options(0, {0: ANY_PORT}, (0,), directory), lambda: None)
+
+
 @each_removed
 async def test_a_log_is_refused_and_left_unchanged(tmp_path: Path, command: bytes) -> None:
     write_log(tmp_path, batch(SET_A, command))
-    before = contents(tmp_path)
+    before = contents(tmp_path / "log")
 
-    with pytest.raises(RemovedOperation):
-        KvServer(Options(0, {0: ANY_PORT}, (0,), tmp_path), lambda: None)
+    with pytest.raises(UnsupportedData, match=r"only kvtop 2\.1"):
+        recover(tmp_path)
 
-    assert contents(tmp_path) == before
+    assert contents(tmp_path / "log") == before
 
 
-def test_a_snapshot_with_expiry_times_is_refused(tmp_path: Path) -> None:
+async def test_a_snapshot_with_expiry_times_is_refused(tmp_path: Path) -> None:
     write_snapshot(tmp_path, expiry_count=1)
 
-    with pytest.raises(RemovedOperation):
-        check_directory(tmp_path, skip_entry=0)
+    with pytest.raises(UnsupportedData):
+        recover(tmp_path)
 
 
-def test_an_entry_that_a_snapshot_covers_does_not_matter(tmp_path: Path) -> None:
+async def test_an_entry_that_a_snapshot_covers_does_not_matter(tmp_path: Path) -> None:
     write_log(tmp_path, batch(REMOVED["MULTI"]))
     write_snapshot(tmp_path, expiry_count=0)
 
-    check_directory(tmp_path, skip_entry=0)
+    assert not recover(tmp_path).recovered.entries
 
 
 def test_what_was_logged_for_plain_commands_is_still_applied() -> None:
@@ -94,7 +95,7 @@ def test_what_was_logged_for_plain_commands_is_still_applied() -> None:
 
 @each_removed
 def test_a_follower_stops_instead_of_diverging_from_an_old_leader(command: bytes) -> None:
-    with pytest.raises(RemovedOperation):
+    with pytest.raises(UnsupportedData):
         StateMachine().apply_batch(batch(command))
 
 
@@ -104,11 +105,3 @@ def test_a_client_cannot_put_a_removed_operation_into_the_log(command: bytes) ->
 
     assert not may_share_entry(parsed)
     assert rejection_reason(parsed, len(command))
-
-
-def test_the_demo_refuses_a_directory_before_it_starts_anything(tmp_path: Path) -> None:
-    (tmp_path / "node2").mkdir()
-    write_log(tmp_path / "node2", batch(REMOVED["SET PX"]))
-
-    with pytest.raises(UsageError, match="node2 uses key expiry"):
-        prepare_store(Config(dir=tmp_path), nodes=3)
