@@ -24,7 +24,8 @@ from threading import Thread
 from typing import NamedTuple, TypeVar
 
 from kvtop.linux.procfs import live_task, proc_text
-from kvtop.util.connections import DNS_PORT_SUFFIX, SLOW_SECONDS
+from kvtop.util.connections import DNS_PORT_SUFFIX
+from kvtop.util.latency import SLOW_SECONDS
 
 CONTROL_FRAME_SECONDS = 0.01
 """Data that a client sends this soon after a response is a control frame, as in HTTP/2."""

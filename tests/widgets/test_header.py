@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.analysis.cluster.client_load import MIN_SLOW_SECONDS
 from kvtop.analysis.cluster.health import ClusterCondition
 from kvtop.diagnosis.kinds import new_diagnoser
 from kvtop.diagnosis.model import Diagnosis, Finding, Kind, Severity
 from kvtop.model.events import MarkerKind
 from kvtop.model.profile.scope import Scope
+from kvtop.util.latency import SLOW_SECONDS
 from kvtop.widgets.header import cluster_badge
 from tests.factories.cluster import FakeCluster
 
 
-@pytest.mark.parametrize(("p99", "verdict"), [(0.003, "healthy"), (2 * MIN_SLOW_SECONDS, "slow")])
+@pytest.mark.parametrize(("p99", "verdict"), [(0.003, "healthy"), (2 * SLOW_SECONDS, "slow")])
 def test_the_badge_of_a_cluster_has_the_verdict_of_its_summary(p99: float, verdict: str) -> None:
     cluster = FakeCluster()
     cluster.p99 = p99

@@ -19,8 +19,8 @@ from msgspec import Struct
 
 from kvtop.analysis.run_metrics import load_intervals
 from kvtop.model.events import StressStats
-from kvtop.model.events.cluster import MIN_SLOW_SECONDS
 from kvtop.model.state.run_state import RunState
+from kvtop.util.latency import SLOW_SECONDS
 
 MIN_INTERVALS = 3
 """The fewest reports to judge by. The median of three ignores one bad interval, such as the first
@@ -30,7 +30,7 @@ MIN_SHARE_OF_TARGET = 0.9
 RECOVERED_SHARE_OF_TARGET = 0.97
 """An overloaded cluster has recovered when it reaches this share of the target rate."""
 RECOVERED_SLOW_SECONDS = 0.025
-"""A cluster is slow from a typical p99 of `MIN_SLOW_SECONDS` on, until that falls below this,
+"""A cluster is slow from a typical p99 of `SLOW_SECONDS` on, until that falls below this,
 which is still far above that of a healthy local cluster."""
 
 SPIKE_SECONDS = 0.025
@@ -85,8 +85,7 @@ def summarize_load(
     return LoadSummary(
         target_rate=target,
         is_overloaded=best_rate < needed_share * target,
-        is_slow=_typical_p99(intervals)
-        > (RECOVERED_SLOW_SECONDS if was_slow else MIN_SLOW_SECONDS),
+        is_slow=_typical_p99(intervals) > (RECOVERED_SLOW_SECONDS if was_slow else SLOW_SECONDS),
     )
 
 

@@ -38,10 +38,10 @@ from kvtop.model.events import (
     ProcessActivity,
     ThreadInterval,
 )
-from kvtop.model.events.cluster import MIN_SLOW_SECONDS
 from kvtop.model.profile.scope import DEFAULT_WINDOW
 from kvtop.model.profile.series import Points
 from kvtop.model.state.run_state import RunState
+from kvtop.util.latency import SLOW_SECONDS
 
 RECENT_SECONDS = 6.0
 """The time that figures normally cover. It is enough for six readings, and short enough that ten
@@ -287,7 +287,7 @@ def best_cost(of_nodes: Cost | None, traced: Cost | None) -> Cost | None:
     """
     if of_nodes is None or traced is None:
         return of_nodes or traced
-    misses_delay = of_nodes.seconds < MIN_SLOW_SECONDS <= traced.seconds
+    misses_delay = of_nodes.seconds < SLOW_SECONDS <= traced.seconds
     return traced if misses_delay or of_nodes.source is CostSource.TEST_READ else of_nodes
 
 

@@ -20,10 +20,10 @@ from kvtop.analysis.cluster.node_figures import (
     traced_cost,
 )
 from kvtop.analysis.cluster.node_incidents import slowdown_of_reads
-from kvtop.model.events.cluster import MIN_SLOW_SECONDS
 from kvtop.model.events.store_metrics import MAX_DIFFERENCES, MetricDifference, NodeMetrics
 from kvtop.model.metric_repetitions import without_repetitions
 from kvtop.model.state.run_state import RunState
+from kvtop.util.latency import SLOW_SECONDS
 
 _MAX_AGE_SECONDS = 8.0
 """The age at which a comparison is out of date. If one of the URLs that kvtop polls on a node
@@ -46,7 +46,7 @@ def is_troubled(state: RunState) -> bool:
     latencies = [node.test_read or 0.0 for node in nodes]
     costs = cost_of(nodes, MIN_PENDING_WRITES / 2), traced_cost(state)
     latencies += [cost.seconds for cost in costs if cost]
-    return max(latencies, default=0.0) >= MIN_SLOW_SECONDS
+    return max(latencies, default=0.0) >= SLOW_SECONDS
 
 
 def current_metrics(state: RunState) -> dict[str, NodeMetrics]:

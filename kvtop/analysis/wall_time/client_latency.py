@@ -28,7 +28,7 @@ from msgspec import Struct
 from kvtop.analysis.requests.long_polls import are_long_polls, long_poll_routes
 from kvtop.model.events import ObservedExchange, ServedRequests
 from kvtop.model.state.run_state import RunState
-from kvtop.util.connections import SLOW_SECONDS
+from kvtop.util.latency import SLOW_SECONDS
 
 
 class ClientWaits(Struct, frozen=True):

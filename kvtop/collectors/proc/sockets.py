@@ -37,7 +37,7 @@ from kvtop.linux.procfs import (
 from kvtop.linux.scans import Scan
 from kvtop.linux.sock_diag import CONTROL_FRAME_SECONDS, Connection
 from kvtop.util.bounded_dict import BoundedDict
-from kvtop.util.connections import SLOW_SECONDS
+from kvtop.util.latency import SLOW_SECONDS
 from kvtop.util.process_names import safe_name
 from kvtop.util.scheduler import rest_after
 from kvtop.util.token_bucket import TokenBucket

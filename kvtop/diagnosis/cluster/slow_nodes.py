@@ -42,8 +42,8 @@ from kvtop.diagnosis.units import percent
 from kvtop.diagnosis.wording import links as link_words
 from kvtop.diagnosis.wording import slow_nodes as words
 from kvtop.diagnosis.wording.phrases import function_location, join_sentences
-from kvtop.model.events.cluster import MIN_SLOW_SECONDS
 from kvtop.util.formatting import duration_text, listing, percent_text, size_text
+from kvtop.util.latency import SLOW_SECONDS
 from kvtop.util.sanitize import safe_text
 
 _MIN_SECONDS_TO_STATE_COST = 0.008
@@ -237,7 +237,7 @@ _TROUBLES: tuple[Limit[_SlowNodes], ...] = (
 )
 _KEEPS_BEING_SLOW = (
     holds(_Clients.cost),
-    at_least(_Clients.lasting_latency, MIN_SLOW_SECONDS, "Ten times that of a healthy cluster."),
+    at_least(_Clients.lasting_latency, SLOW_SECONDS, "Ten times that of a healthy cluster."),
 )
 _BUSY: Limit[_Clients] = Limit(
     "node-busy",

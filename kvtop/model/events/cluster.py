@@ -34,8 +34,6 @@ class NodeState(StrEnum):
 
 UNSEEN_LEADER = "an unseen node"
 """The value of `NodeStatus.leader` for a follower that has a leader, but does not say which."""
-MIN_SLOW_SECONDS = 0.05
-"""The latency from which a cluster is slow: ten times that of healthy writes and test reads."""
 
 
 class NodeStatus(Struct, frozen=True):

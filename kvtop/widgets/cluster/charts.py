@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing_extensions import override
 
 from kvtop.analysis.cluster.node_figures import node_figures, test_read_points, test_read_seconds
-from kvtop.model.events.cluster import MIN_SLOW_SECONDS
 from kvtop.util.formatting import duration_text
+from kvtop.util.latency import SLOW_SECONDS
 from kvtop.widgets import tracks
 from kvtop.widgets.charts import LatencyChart
 from kvtop.widgets.toolkit.plot import (
@@ -19,7 +19,7 @@ class ClusterLatencyChart(LatencyChart):
 
     @override
     def is_bad(self, value: float | None) -> bool:
-        return value is not None and value >= MIN_SLOW_SECONDS
+        return value is not None and value >= SLOW_SECONDS
 
 
 class ReadLatencyChart(ClusterLatencyChart):

@@ -8,7 +8,7 @@ from collections.abc import Callable
 import pytest
 
 from kvtop.analysis.changes import ChangeTracker
-from kvtop.analysis.cluster.client_load import MIN_SLOW_SECONDS, MIN_STALL_SECONDS, SPIKE_SECONDS
+from kvtop.analysis.cluster.client_load import MIN_STALL_SECONDS, SPIKE_SECONDS
 from kvtop.analysis.cluster.health import RECENT_RESTART_SECONDS
 from kvtop.analysis.functions.source_locations import SourceLocator
 from kvtop.diagnosis.cluster.state import ClientImpact, ClusterMonitor
@@ -17,6 +17,7 @@ from kvtop.diagnosis.kinds import new_diagnoser
 from kvtop.diagnosis.model import Diagnosis, Severity
 from kvtop.model.events import MachineActivity, MarkerKind, SampleBatch, StackSample
 from kvtop.model.profile.scope import WHOLE_RUN, Scope
+from kvtop.util.latency import SLOW_SECONDS
 from tests.diagnosis.scenario import Scenario
 from tests.diagnosis.stacks import app
 from tests.factories.cluster import POLL_SECONDS, RATE, FakeCluster
@@ -172,12 +173,12 @@ def test_an_outage_is_forgotten_while_it_is_still_in_the_time_window() -> None:
 def test_the_verdict_stays_the_same_while_latency_and_rate_are_noisy() -> None:
     cluster, noise = FakeCluster(), random.Random(1)
     diagnoser = new_diagnoser(cluster.state)
-    cluster.p99 = 2 * MIN_SLOW_SECONDS
+    cluster.p99 = 2 * SLOW_SECONDS
     cluster.run(30)
     verdicts = {first_line(diagnoser).partition(":")[0]}
 
     for _ in range(600):
-        cluster.p99 = MIN_SLOW_SECONDS * noise.lognormvariate(0, 0.5)
+        cluster.p99 = SLOW_SECONDS * noise.lognormvariate(0, 0.5)
         cluster.rate = round(RATE * noise.uniform(0.9, 1.1))
         cluster.run(POLL_SECONDS)
         verdicts.add(first_line(diagnoser).partition(":")[0])
