@@ -1,11 +1,10 @@
-"""A node's status report, and how to fetch it.
+"""A node's status report.
 
 Times are in seconds and sizes in bytes. A metric that has no value yet is None.
 """
 
 from __future__ import annotations
 
-from http import HTTPStatus
 from typing import Annotated, Any
 
 from msgspec import Meta, Struct, ValidationError, convert, to_builtins
@@ -119,20 +118,3 @@ class RequestTotals(Struct, frozen=True):
     latencies: tuple[tuple[str, int], ...]
     """A histogram of both, from their arrival in the node to their response. As in Prometheus, it
     has upper bounds in seconds, up to "inf", each with the number of requests up to there."""
-
-
-async def fetch_status(host: str, port: int, timeout: float = 1.0) -> NodeReport:
-    """Fetch the report of a node. Raises HttpError."""
-    from kvtop.util.http_client import HttpConnection, HttpError  # h11 is slow to import.
-
-    # A node refuses Host names that it does not know, and ours may be a DNS alias.
-    connection = HttpConnection(host, port, host_header="localhost")
-    try:
-        response = await connection.get("/status", timeout)
-        if response.status != HTTPStatus.OK:
-            raise ValueError(f"HTTP status {response.status}")
-        return NodeReport.from_json(response.json())
-    except ValueError as error:
-        raise HttpError(f"no report from {connection}: {error}") from None
-    finally:
-        connection.close()

@@ -16,9 +16,10 @@ import pytest
 
 from kvtop.util.http_client import HttpError
 from kvtop.util.http_fetch import fetch
-from kvtop.workload.status import NodeReport, fetch_status
+from kvtop.workload.status import NodeReport
 from tests.security.measured import MB
 from tests.workload.conftest import start_node
+from tests.workload.fetch_status import fetch_status
 
 
 @contextmanager

@@ -18,7 +18,6 @@ from kvtop.app.app import KvtopApp
 from kvtop.collectors.perf.errors import perf_missing
 from kvtop.config.settings import Config, UsageError
 from kvtop.model.events import (
-    PYTHON_SAMPLER,
     Emit,
     Event,
     Health,
@@ -91,7 +90,7 @@ async def test_once_launches_perf_when_the_runtime_is_being_sampled(
 ) -> None:
     monkeypatch.setattr("kvtop.collectors.runtime_sampler.collector._SECONDS_TO_ATTACH", 60)
     async with attached(busy.pid, options=["--once"]) as session:
-        python, perf = map(session.state.health, (PYTHON_SAMPLER, "perf_record"))
+        python, perf = map(session.state.health, ("python", "perf_record"))
         assert python.health is Health.OK
         assert python.time < perf.time
 

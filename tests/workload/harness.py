@@ -13,7 +13,7 @@ from kvtop.linux.procfs import process_exists
 from kvtop.util.http_client import HttpError
 from kvtop.workload.clerk.clerk import Cluster
 from kvtop.workload.rpc.peers import NodeAddress
-from kvtop.workload.status import NodeReport, fetch_status
+from kvtop.workload.status import NodeReport
 from kvtop.workload.supervisor.protocol import (
     Command,
     Event,
@@ -25,6 +25,7 @@ from kvtop.workload.supervisor.protocol import (
     to_json,
 )
 from tests.collectors.helpers import of_kind, until
+from tests.workload.fetch_status import fetch_status
 
 E = TypeVar("E", bound=Event)
 PATIENCE = 40.0

@@ -14,7 +14,8 @@ import pytest
 from kvtop.util.http_client import HttpError
 from kvtop.workload.clerk.clerk import Clerk
 from kvtop.workload.node.main import Node
-from kvtop.workload.status import NodeReport, fetch_status
+from kvtop.workload.status import NodeReport
+from tests.workload.fetch_status import fetch_status
 from tests.workload.node.exchange import exchange
 
 

@@ -28,8 +28,6 @@ ON_CPU = "on-cpu"
 BLOCKED = "blocked"
 """The event name of the samples in a `WaitBatch`."""
 
-PYTHON_SAMPLER = "python"
-"""The name of the collector that reads Python stacks."""
 SOURCE_LINES = "source_lines"
 """The name of the collector that finds the lines of compiled functions."""
 

@@ -377,14 +377,6 @@ class LiveTable(Pane, Generic[Item]):
         """Move the cursor to the last row if ``last`` is 1, or to the first."""
         self.move_cursor_to(len(self.shown) - 1 if last else 0)
 
-    def action_sort_by(self, step: int) -> None:
-        """Sort by the next or the previous visible column."""
-        keys = [c.key for c, _ in self.fitting_columns()]
-        if not self.SORTABLE or not keys:
-            return
-        index = keys.index(self.sort_key) if self.sort_key in keys else (-1 if step > 0 else 0)
-        self.sort_by(keys[(index + step) % len(keys)])
-
     def sort_by(self, key: str) -> None:
         """Sort by a column, or reverse the order if the table is sorted by it already."""
         if key == self.sort_key:

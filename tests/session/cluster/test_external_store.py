@@ -13,7 +13,7 @@ from kvtop.cli.main import main
 from kvtop.config.settings import Config, UsageError
 from kvtop.diagnosis.kinds import new_diagnoser
 from kvtop.linux.procfs import process_exists
-from kvtop.model.events import PYTHON_SAMPLER, MarkerKind, NodeState, Role
+from kvtop.model.events import MarkerKind, NodeState, Role
 from kvtop.model.profile.scope import Scope
 from kvtop.session import make_session
 from kvtop.session.cluster.started import ClusterSession, stress_text
@@ -74,7 +74,7 @@ async def test_nodes_of_a_shared_launcher_can_be_paused_killed_and_restarted(
         assert nodes["node1"].term == 3
         await until(lambda: len(nodes) == 3 and "client0" in state.targets)
         await until(lambda: nodes["node2"].role is Role.FOLLOWER)
-        await until(lambda: PYTHON_SAMPLER in state.collectors)  # the client is a Python program
+        await until(lambda: "python" in state.collectors)  # the client is a Python program
         controls_of(session).inject(Pause("node2"))
         await until(lambda: nodes["node2"].state is NodeState.PAUSED)
         controls_of(session).inject(Resume("node2"))
