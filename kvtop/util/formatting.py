@@ -1,6 +1,7 @@
 """Format numbers for people: ``57%``, ``4.9 ms``, ``34 MB``.
 
-Each kind of quantity has one format, which the screens, the diagnosis and the reports share.
+The screens, the diagnosis and the reports share these formats. A few places keep the unit of their
+source instead, such as the KiB of a kernel's limit, or the ``us`` of a profile's weights.
 Functions that accept None show it as `MISSING`, because a value that was not measured is not 0.
 """
 

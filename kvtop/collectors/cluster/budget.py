@@ -2,8 +2,8 @@
 
 A member decides how large its pages are, in how many chunks a ping is answered, and how fast its
 log grows. A limit on each of these would still add up to a whole core. So all work for a member is
-measured and charged to one budget, and no more begins until that is repaid. For example, a response
-that takes 0.15 s to parse is followed by 3 s without a request.
+measured and charged to one budget, and no more begins until that is repaid. For example, once the
+burst of 0.25 s is spent, a response that takes 0.15 s to parse is followed by 3 s without requests.
 """
 
 from __future__ import annotations
