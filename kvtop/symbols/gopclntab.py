@@ -115,7 +115,8 @@ class _Function(NamedTuple):
     """An offset in `GoTable.funcdata`."""
 
 
-_decoding_budget = TokenBucket(rate=0.05, burst=2.0)
+_CPU_SHARE_OF_DECODING, _BURST_CPU_SECONDS_OF_DECODING = 0.05, 2.0
+_decoding_budget = TokenBucket(_CPU_SHARE_OF_DECODING, _BURST_CPU_SECONDS_OF_DECODING)
 """CPU seconds for decoding, which every sample can ask for if its tables are forged. There is one
 for all programs, because a target can run any number of them."""
 
