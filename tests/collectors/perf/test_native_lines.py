@@ -270,7 +270,8 @@ async def test_a_missing_libdw_is_reported_once(
 def test_a_malformed_answer_costs_only_the_lines(
     sources: SourceFrames, program: Path, monkeypatch: pytest.MonkeyPatch, answer: str
 ) -> None:
-    run_before_helper(f"input(); print({answer!r}, flush=True)", monkeypatch)
+    say_ready = "print('[]', flush=True)"
+    run_before_helper(f"{say_ready}; input(); print({answer!r}, flush=True)", monkeypatch)
 
     assert frames_of(sources, program, address_of(program, " main")) == without_line(program)
     assert "damaged" in sources.problem
