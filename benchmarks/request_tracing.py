@@ -193,7 +193,7 @@ def trace(pid: int, seconds: float) -> RunState:
 
 def _covered_seconds(state: RunState) -> float:
     # The first interval is incomplete, and comes late on a busy machine.
-    return sum(part.interval for part in list(state.served.items)[1:])
+    return sum(part.interval for part in list(state.requests.served.items)[1:])
 
 
 def measure_accuracy(name: str, server: Server, seconds: float) -> Line:
@@ -209,7 +209,7 @@ def measure_accuracy(name: str, server: Server, seconds: float) -> Line:
         state = trace(pid, seconds)
         stop.set()
         responses = load.get()
-    first, *_, last = list(state.served.items)[1:]
+    first, *_, last = list(state.requests.served.items)[1:]
     traffic = measure_traffic(state, first.time, last.time)
     assert traffic is not None and traffic.total.p50 and traffic.total.p99
     start = first.time - first.interval
@@ -283,7 +283,7 @@ def measure_cost(name: str, server: Server, is_watched: bool, rounds: int) -> Li
             before, started_at = responses(), time.monotonic()
             loss = 1 - statistics.median(measure_hooks(watched, responses, rounds))
             rate = (responses() - before) / (time.monotonic() - started_at)
-            intervals = list(trace(watched, COLLECTOR_SECONDS).served.items)[1:]
+            intervals = list(trace(watched, COLLECTOR_SECONDS).requests.served.items)[1:]
     traced_share = sum(part.traced_seconds for part in intervals)
     traced_share /= sum(part.interval for part in intervals)
     return {

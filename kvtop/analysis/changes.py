@@ -282,7 +282,7 @@ class ChangeTracker:
 
     def _start_after_mixed_report(self, changed_by: float) -> float:
         """Move a window's start past the report of requests that may straddle the change."""
-        served = self._state.served.items
+        served = self._state.requests.served.items
         return next((report.time for report in served if report.time >= changed_by), changed_by)
 
     def _resumed_phase(self, change: WindowStart, now: float) -> int | None:
@@ -311,7 +311,9 @@ class ChangeTracker:
 
     def _was_stalled(self, start: float, end: float) -> bool:
         """Return whether requests waited and none was answered, for most of a time."""
-        intervals = [report for report in self._state.served.items if start < report.time < end]
+        intervals = [
+            report for report in self._state.requests.served.items if start < report.time < end
+        ]
         return 2 * sum(map(_is_stall, intervals)) > len(intervals)
 
     def _resembles_phase(self, start: float, end: float, now: float) -> bool:
@@ -428,7 +430,7 @@ def _request_rates(state: RunState, start: float) -> Points:
     if state.info.has_cluster:
         return rates  # They are the nodes' own counts, and not the traced requests.
     first_time = rates[0][0] if rates else inf
-    idle = (report for report in state.served.items if start <= report.time < first_time)
+    idle = (report for report in state.requests.served.items if start <= report.time < first_time)
     return [*((report.time, 0.0) for report in idle), *rates]
 
 

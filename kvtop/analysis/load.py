@@ -18,7 +18,7 @@ def load_between(
     If each request was timed, that is all of the range's ``traffic``. A running cluster has its
     own reports on the load, which include the members that kvtop cannot trace.
     """
-    if not state.has_routes or state.info.watched:
+    if not state.requests.has_routes or state.info.watched:
         return client_totals(state, start, end)
     measured = traffic()
     return None if measured is None else measured.total

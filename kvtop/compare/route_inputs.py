@@ -58,7 +58,9 @@ def match_ports(runs: Sequence[Run]) -> None:
 
 def _blocks(state: RunState, start: float) -> Iterator[Traffic]:
     """Cut the run at the ends of intervals, so that ten seconds give enough blocks for a test."""
-    times = sorted(interval.time for interval in state.served.items if interval.time >= start)
+    times = sorted(
+        interval.time for interval in state.requests.served.items if interval.time >= start
+    )
     count = min(len(times), MAX_BLOCKS)
     starts = [times[index * len(times) // count] for index in range(count)]
     for first, following in pairwise([*starts, inf]):

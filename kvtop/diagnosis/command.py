@@ -50,7 +50,7 @@ class CommandAnalyzer(ProgramAnalyzer):
             self._account = revision, account_for_run(self.state)
         _, account = self._account
         awaits_work = account is not None and account.is_mostly_idle
-        return None if awaits_work and self.state.serves_requests else account
+        return None if awaits_work and self.state.requests.are_seen_by_kernel else account
 
     def _run_revision(self) -> object:
         """Return a value that changes as samples and source lines arrive after the exit."""

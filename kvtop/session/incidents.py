@@ -61,7 +61,9 @@ def _highest_latency(series: Callable[[RunState], Series]) -> Reader:
 def _latency_by_route(state: RunState, since: float, quantile: float) -> dict[str, float]:
     """Return the highest value of a quantile in any interval, for each measured route."""
     highest: dict[str, float] = {}
-    for served in takewhile(lambda served: served.time >= since, reversed(state.served.items)):
+    for served in takewhile(
+        lambda served: served.time >= since, reversed(state.requests.served.items)
+    ):
         for route in served.routes:
             histogram = route.histogram()
             for age in route.unanswered_seconds:
@@ -75,7 +77,7 @@ def _latency_by_route(state: RunState, since: float, quantile: float) -> dict[st
 def _slowest_request(state: RunState, since: float) -> MetricValue | None:
     """Read the latency of the slowest measured or traced request."""
     slowest = max(_latency_by_route(state, since, 1.0).values(), default=0.0)
-    for trace in reversed(state.requests.items):
+    for trace in reversed(state.requests.traces.items):
         if trace.time < since:
             break
         durations = [request.seconds for request in trace.requests]
@@ -88,7 +90,7 @@ def _error_rate(state: RunState, since: float) -> MetricValue | None:
     if last is None or last.time < since or not last.interval:
         return None
     rate = last.errors / last.interval
-    kind = " (requests closed without a response)" if state.serves_requests else ""
+    kind = " (requests closed without a response)" if state.requests.are_seen_by_kernel else ""
     return MetricValue(rate, f"{number(rate)} per second{kind}")
 
 

@@ -141,7 +141,7 @@ class ProcessesPane(TargetTable):
         labels = []
         if len(self.state.targets) > 1:
             labels.append(text_label(plural(len(self.state.targets), "process", "processes")))
-        if self.state.serves_requests:
+        if self.state.requests.are_seen_by_kernel:
             labels.append(key_label("P", "requests", "screen.toggle_processes"))
         return labels
 

@@ -38,7 +38,7 @@ def rate_text(rate: float | None) -> str:
 def throughput(state: RunState, start: float) -> Track:
     """Return the operations per second of a cluster, or the responses per second of a server."""
     name = "ops/s" if state.throughput.has_latencies else "commits/s"
-    if state.serves_requests:
+    if state.requests.are_seen_by_kernel:
         name = "req/s"
     rate = partial(rates.combined_rate, state, {"": state.throughput.operations})
     return Track(name, rate_text, state.throughput.rate.since(start), rate_between=rate)

@@ -61,7 +61,7 @@ async def test_a_new_load_is_shown_without_waiting_for_the_next_refresh(tmp_path
     run.session.is_live = True
     async with run.app.run_test(size=SIZE) as run.pilot:
         await run.text()
-        for event in islice(served([ITEMS], start=state.served.items[-1].time), 2):
+        for event in islice(served([ITEMS], start=state.requests.served.items[-1].time), 2):
             state.apply(event)
 
         await until(lambda: "since throughput rose" in screen_text(run.app), seconds=8)

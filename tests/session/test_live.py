@@ -144,7 +144,7 @@ async def test_the_requests_of_a_worker_beyond_the_target_limit_are_counted(
 
             def send_and_check() -> bool:
                 worker.exchange(get("/"))
-                return any(served.routes for served in session.state.served.items)
+                return any(served.routes for served in session.state.requests.served.items)
 
             await until(send_and_check)
 

@@ -109,8 +109,8 @@ def hangs(state: RunState, name: str) -> bool:
     newest = [link for links in history.values() for link in links[-MIN_READINGS:]]
     if not newest or _reads(name, newest) or _sends(name, newest):
         return False
-    if state.served.items and any(
-        name in calls.overdue for calls in state.served.items[-1].peer_calls
+    if state.requests.served.items and any(
+        name in calls.overdue for calls in state.requests.served.items[-1].peer_calls
     ):
         return True
     has_unread = any(

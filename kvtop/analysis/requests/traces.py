@@ -161,7 +161,7 @@ the other processes' reports about that time must have arrived."""
 
 def store_requests(state: RunState, start: float, end: float) -> list[Request]:
     """Return the traced requests to our Raft store that ended in a time range."""
-    traces = state.requests.items
+    traces = state.requests.traces.items
     if not traces:
         return []
     joined = _JOINED.setdefault(state, {})

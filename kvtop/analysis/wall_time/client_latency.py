@@ -49,11 +49,11 @@ def traced_client_waits(state: RunState, start: float, end: float) -> dict[int, 
     """
     intervals = [
         interval
-        for interval in state.served.items
+        for interval in state.requests.served.items
         if interval.time > start and interval.time - interval.interval < end
     ]
     traced_seconds = sum(interval.traced_seconds for interval in intervals)
-    if not state.serves_requests or traced_seconds <= 0:
+    if not state.requests.are_seen_by_kernel or traced_seconds <= 0:
         return None
     # These ports have multiplexed connections whose requests could not be timed.
     if any(interval.multiplexed for interval in intervals):
@@ -97,7 +97,7 @@ def _observed_in_detail(
     """Return the slow requests in the reports of a range, and their calls."""
     reports = [
         report
-        for report in state.observed_requests.items
+        for report in state.requests.observed.items
         if first <= report.time <= last and report.longest >= SLOW_SECONDS
     ]
     requests: list[ObservedExchange] = []

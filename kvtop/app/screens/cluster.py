@@ -75,7 +75,7 @@ class ClusterScreen(DashboardScreen):
 
     @override
     def _requests_or_targets(self) -> DashboardPane:
-        return self.routes if self.state.has_routes and self._is_toggled else self.nodes
+        return self.routes if self.state.requests.has_routes and self._is_toggled else self.nodes
 
     @override
     def _refreshed_while_hidden(self) -> Sequence[DashboardPane]:

@@ -31,4 +31,4 @@ class ProgramScreen(DashboardScreen):
     def _requests_or_targets(self) -> DashboardPane:
         if not self.state.cluster.is_undescribed:
             return super()._requests_or_targets()
-        return self.routes if self.state.has_routes and self._is_toggled else self.members
+        return self.routes if self.state.requests.has_routes and self._is_toggled else self.members

@@ -71,7 +71,7 @@ class RouteScreen(PaneScreen):
         if key.key == "enter":
             function = self.table.function
             return "" if function is None else open_label(function.frame)
-        if key.label == "r" and not self.state.has_routes:
+        if key.label == "r" and not self.state.requests.has_routes:
             return ""  # Polls see no single request.
         return super().footer_label(key)
 

@@ -34,7 +34,7 @@ class ProgressLine:
         else:
             parts.append(plural(state.pipeline.samples, "sample"))
         if state.throughput.last is not None:
-            unit = "req/s" if state.serves_requests else "ops/s"
+            unit = "req/s" if state.requests.are_seen_by_kernel else "ops/s"
             parts.append(f"{state.throughput.last.rate:,.0f} {unit}")
         if self._session.recorder is not None and (recorded := self._session.recorder.current):
             parts.append(f"{recorded.size_text} recorded")

@@ -262,7 +262,7 @@ def longest_election_timeout(state: RunState) -> float:
 
     Each node picks a random timeout between the configured one and twice that.
     """
-    *_, milliseconds = state.cluster_options.get("--election-timeout", ["inf"])
+    *_, milliseconds = state.cluster.options.get("--election-timeout", ["inf"])
     try:
         return 2 * float(milliseconds) / 1000
     except ValueError:

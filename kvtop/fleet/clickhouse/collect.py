@@ -82,7 +82,9 @@ def fill_batch(batch: RowBatch, state: RunState, start: float, last: float) -> N
     """Add what was measured between two monotonic times, both inclusive."""
     request_seconds = 0.0
     if (traffic := measure_traffic(state, start, last)) is not None:
-        intervals = (served for served in state.served.items if start <= served.time <= last)
+        intervals = (
+            served for served in state.requests.served.items if start <= served.time <= last
+        )
         request_seconds = sum(served.interval for served in intervals)
         batch.requests = _request_rows(traffic.routes, request_seconds)
     cpu = _cpu(state, start, last)

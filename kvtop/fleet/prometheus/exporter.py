@@ -92,7 +92,7 @@ class SessionReader:
         self._session = session
         self._state = session.state
         self._counters = counters
-        self._served = _Cursor(session.state.served.items)
+        self._served = _Cursor(session.state.requests.served.items)
         self._stress = _Cursor(session.state.throughput.intervals)
         self._markers = _Cursor(session.state.markers.items)
         self._breakdowns = BreakdownReader(session.state)
@@ -105,7 +105,7 @@ class SessionReader:
         A counter that nothing feeds is left out, because it would read as a rate of 0.
         """
         state, counters, now = self._state, self._counters, self._session.now
-        for served in self._served.unread(state.served.added_count):
+        for served in self._served.unread(state.requests.served.added_count):
             counters.requests.add(served)
         for stats in self._stress.unread(state.throughput.added_count):
             counters.stress.add(stats)
@@ -156,11 +156,11 @@ class SessionReader:
 
     def _measures_requests(self) -> bool:
         state = self._state
-        if not state.targets or not state.served.items:
+        if not state.targets or not state.requests.served.items:
             return False
         if state.health(REQUEST_TRACER).health is Health.UNAVAILABLE:
             return False
-        return self._is_recent(state.served.items[-1].time)
+        return self._is_recent(state.requests.served.items[-1].time)
 
     def _measures_stress(self) -> bool:
         last = self._state.throughput.last

@@ -18,6 +18,7 @@ from msgspec import Struct, field
 from msgspec.structs import astuple, replace
 
 from kvtop.model.events import (
+    ClusterSettings,
     CounterReading,
     KernelState,
     MachineActivity,
@@ -38,7 +39,7 @@ from kvtop.model.events import (
 )
 from kvtop.model.events.trace import TraceReading, TraceView
 from kvtop.model.profile.series import Cumulative, Series
-from kvtop.model.state.leadership import LeaderTracker
+from kvtop.model.state.leadership import Election, LeaderTracker
 from kvtop.model.state.revisions import next_revision
 from kvtop.model.state.sync_history import Sync, SyncHistory
 from kvtop.util.histogram import Histogram
@@ -49,6 +50,8 @@ MAX_ROLE_CHANGES = 500
 """Per node. An election causes about three."""
 _MAX_READINGS = 300
 """Per node: some minutes, for saying what a figure was before a trouble."""
+_MAX_VALUES_OF_OPTION = 10
+"""More than any key steps through. A recording may claim any number."""
 _MAX_LINK_READINGS = 30
 _MAX_EXITED_PROCESSES = 50
 _MAX_ACTIVE_PROCESSES = 300
@@ -484,6 +487,8 @@ class ClusterHistory(Struct):
     leaderless_since: dict[str, float] = field(default_factory=dict)
     """For the nodes that report a term but no leader: since when they have done so."""
     leadership: LeaderTracker = field(default_factory=LeaderTracker)
+    options: dict[str, list[str]] = field(default_factory=dict)
+    """The values that each of the `ClusterSettings` has had, the current one last."""
 
     @property
     def leader(self) -> str | None:
@@ -524,13 +529,19 @@ class ClusterHistory(Struct):
         seconds, _ = self.fdatasync_seconds[node].known(start, end)
         return seconds / calls if calls else None
 
-    def add_status(self, status: NodeStatus) -> None:
-        """Add a node's status, and update everything that is derived from it."""
+    def add_settings(self, settings: ClusterSettings) -> None:
+        """Note the values that the options have from now on."""
+        self.options = {
+            flag: _with_value(self.options.get(flag, []), value) for flag, value in settings.options
+        }
+
+    def add_status(self, status: NodeStatus) -> Election | None:
+        """Add a node's status and what follows from it. Return the election, if it ends one."""
         if status.state is NodeState.REMOVED:
             self.nodes.pop(status.name, None)
             self.revision = next_revision()
-            return
-        previous = self.nodes.get(status.name)
+            return None
+        previous, previous_election = self.nodes.get(status.name), self.leadership.election
         self.nodes[status.name] = status
         self._add_reading(status, previous)
         if status.silent_seconds is not None:
@@ -547,6 +558,8 @@ class ClusterHistory(Struct):
         elif leader == status.name:
             self.leadership.add_leader(status, (previous or status).time)
         self.revision = next_revision()
+        election = self.leadership.election
+        return None if election is previous_election else election
 
     def _add_role(self, status: NodeStatus, previous: NodeStatus | None) -> None:
         seconds = self.role_seconds.setdefault(status.name, {})
@@ -639,3 +652,8 @@ def _has_committed_as_follower(before: NodeStatus, after: NodeStatus) -> bool:
     if before.commit is None or after.commit is None:
         return False
     return after.role is Role.FOLLOWER and after.commit > before.commit
+
+
+def _with_value(values: list[str], current: str) -> list[str]:
+    """Return the different values that an option has had, with the current one last."""
+    return [*(value for value in values if value != current), current][-_MAX_VALUES_OF_OPTION:]

@@ -67,7 +67,7 @@ def make_report(session: Session, scope: Scope, diagnosis: Diagnosis | None = No
         leader=state.cluster.leader,
         nodes=[node for _, node in sorted(state.cluster.nodes.items())],
         usage=list(state.processes.usage.values()),
-        stress=None if state.serves_requests else state.throughput.last,
+        stress=None if state.requests.are_seen_by_kernel else state.throughput.last,
         requests=_requests(session, scope, diagnosis),
         counters=[
             reading
@@ -111,7 +111,7 @@ def run_outcome(state: RunState, seconds: float, interrupted: bool) -> RunOutcom
 
 def _load(state: RunState) -> LoadTotals | None:
     clients, history = client_totals(state), state.throughput
-    if clients is None or history.last is None or state.serves_requests:
+    if clients is None or history.last is None or state.requests.are_seen_by_kernel:
         return None
     if history.last.counts_commits:  # They are no operations, and their errors are unknown.
         return None
@@ -133,7 +133,7 @@ def _percentile_range(median: float | None, worst: float | None) -> PercentileRa
 def _requests(session: Session, scope: Scope, diagnosis: Diagnosis) -> RequestSummary | None:
     """Return a server's requests, or why they are unknown; None without a server."""
     state = session.state
-    if state.has_routes and (traffic := traffic_in(state, scope)) is not None:
+    if state.requests.has_routes and (traffic := traffic_in(state, scope)) is not None:
         start, _ = scope.span(state.info.started, state.newest)
         functions = FunctionFinder(state, SampleFilter(start))
         findings = diagnosis.findings

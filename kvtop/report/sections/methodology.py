@@ -83,14 +83,14 @@ def _describe_sampling(source: ReportInput, state: RunState) -> Iterator[str]:
         yield "Throughput is the growth of the commit index, so it has no reads."
     elif intervals and state.info.watched:
         yield "Throughput and latency were measured by the nodes."
-    elif intervals and not state.serves_requests:
+    elif intervals and not state.requests.are_seen_by_kernel:
         clients = max(interval.clients for interval in intervals)
         length = median_of_known(interval.interval for interval in intervals)
         text = (
             f"Throughput and latency were measured by {plural(clients, 'client')}, in intervals of "
             f"{number(length)} s."
         )
-        if not state.has_routes:
+        if not state.requests.has_routes:
             text += (
                 " Percentiles cannot be merged, so the p99 of the run is the median of the "
                 "intervals' p99."

@@ -65,7 +65,9 @@ def tiles(source: ReportInput) -> list[Tile]:
     if source.recorded is None:
         return [_samples_tile(source)]
     state = source.recorded.state
-    load_tiles = _request_tiles(state) if state.serves_requests else _client_tiles(state)
+    load_tiles = (
+        _request_tiles(state) if state.requests.are_seen_by_kernel else _client_tiles(state)
+    )
     return [*(load_tiles or _cpu_tiles(state)), *_fdatasync_tiles(state), _samples_tile(source)]
 
 
@@ -202,7 +204,7 @@ def _load(recorded: RecordedRun) -> list[Block]:
     latencies = [value for percentile in percentiles for value in percentile.values if value]
     log_scale = bool(latencies) and max(latencies) > _MAX_LINEAR_LATENCY_RANGE * min(latencies)
     axis_label = "latency, log scale" if log_scale else "latency"
-    if recorded.state.serves_requests:
+    if recorded.state.requests.are_seen_by_kernel:
         return [
             *_chart(recorded, "Throughput", "requests/s", number, [throughput]),
             *_chart(recorded, "Latency", axis_label, duration_text, percentiles, log_scale),
@@ -314,7 +316,7 @@ def _counter_table(state: RunState, events: Sequence[str], labels: Sequence[str]
 
     costs = {event: _per_operation_text(state, labels, event) for event in events}
     if any(cost != MISSING for cost in costs.values()):
-        unit = "request" if state.serves_requests else "operation"
+        unit = "request" if state.requests.are_seen_by_kernel else "operation"
         columns += number_columns(f"per {unit}")
         for row in rows:
             row.append(costs.get(row[0], MISSING))

@@ -149,7 +149,7 @@ def _events(recorded: RecordedRun) -> list[Block]:
         ]
         for marker in shown
     ]
-    if recorded.state.throughput.intervals and not recorded.state.serves_requests:
+    if recorded.state.throughput.intervals and not recorded.state.requests.are_seen_by_kernel:
         columns += _IMPACT_COLUMNS
         caption += f", with the {_IMPACT_SECONDS:.0f} s before and after each"
         for row, marker in zip(rows, shown, strict=True):

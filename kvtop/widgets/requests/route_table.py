@@ -83,7 +83,7 @@ class RouteTablePane(LiveTable[_Line]):
     @override
     def data_revision(self) -> object:
         state = self.state
-        readings = state.served.items
+        readings = state.requests.served.items
         newest = readings[-1].time if readings else None
         return newest, state.ended, state.table.rename_count, self._viewer.scope
 

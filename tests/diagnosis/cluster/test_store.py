@@ -217,4 +217,4 @@ def test_an_option_that_was_changed_back_keeps_both_of_its_values() -> None:
     cluster = TracedCluster()
     for value in "on", "off", "on":
         cluster.state.apply(ClusterSettings(cluster.now, (("--pipelining", value),)))
-    assert cluster.state.cluster_options == {"--pipelining": ["off", "on"]}
+    assert cluster.state.cluster.options == {"--pipelining": ["off", "on"]}

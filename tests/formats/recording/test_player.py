@@ -112,8 +112,8 @@ def test_revisions_never_repeat_when_seeking_backwards(recording_path: Path) -> 
 def test_seeking_backwards_gives_the_observed_requests_a_new_revision(recording_path: Path) -> None:
     player = Player(Recording.open(recording_path))
     player.seek(player.start + 20)
-    revision = player.state.observed_requests.revision
+    revision = player.state.requests.observed.revision
 
     player.seek(player.start + 10)
 
-    assert player.state.observed_requests.revision > revision
+    assert player.state.requests.observed.revision > revision

@@ -184,7 +184,7 @@ async def test_only_the_clients_requests_are_traced(tmp_path: Path) -> None:
             client = "import sys, time, urllib.request as u\nwhile True: "
             client += 'u.urlopen(sys.argv[1], b\'{"key":"YQ=="}\').close(); time.sleep(0.05)'
             with processes([sys.executable, "-c", client, url]):
-                served = session.state.served.items
+                served = session.state.requests.served.items
                 await until(lambda: sum(bool(report.routes) for report in served) >= 4)
 
             assert {route.name for report in served for route in report.routes} == {

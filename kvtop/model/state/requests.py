@@ -1,0 +1,34 @@
+"""The part of the run state that is about requests."""
+
+from __future__ import annotations
+
+from kvtop.model.events import RequestTrace, ServedRequests
+from kvtop.model.state.history import EventList, ObservedRequests
+
+
+class RequestHistory:
+    """The latencies of all requests, and the details of a few."""
+
+    def __init__(self, seconds: float, max_served: int, max_traces: int) -> None:
+        """Keep details for ``seconds``, as long as the samples that explain them."""
+        self._seconds = seconds
+        self.served = EventList[ServedRequests](max_served)
+        """The requests by route, for ten minutes. The kernel or the stress clients time them."""
+        self.observed = ObservedRequests(seconds)
+        """The single requests that the kernel has followed."""
+        self.traces = EventList[RequestTrace](max_traces)
+        """Those that kvtop's own store has traced."""
+        self.has_routes = False
+        self.are_seen_by_kernel = False
+        """Whether the kernel has seen a request yet, even one that cannot be measured."""
+
+    def add_served(self, served: ServedRequests) -> None:
+        """Add the requests of about one second."""
+        self.served.add(served)
+        self.has_routes |= bool(served.routes or served.multiplexed)
+
+    def add_trace(self, trace: RequestTrace) -> None:
+        """Add a trace, and drop those that are too old."""
+        self.traces.add(trace)
+        while self.traces.items[0].time < trace.time - self._seconds:
+            self.traces.items.popleft()
