@@ -189,8 +189,8 @@ def _pane_that_raised(error: Exception) -> LineWidget | None:
 
     Textual does not tell: it runs the actions of all keys, and all workers, as the application.
     """
-    owners = (frame.f_locals.get("self") for frame, _ in walk_tb(error.__traceback__))
-    panes = [owner for owner in owners if isinstance(owner, LineWidget)]
+    selves = (frame.f_locals.get("self") for frame, _ in walk_tb(error.__traceback__))
+    panes = [each for each in selves if isinstance(each, LineWidget)]
     return panes[-1] if panes else None
 
 

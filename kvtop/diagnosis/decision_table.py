@@ -74,10 +74,10 @@ class Condition(Struct, frozen=True):
 
     def check(self, facts: object) -> Check:
         """Take the measurement, and compare it."""
-        value = getattr(self._owner_in(facts), self.name)
+        value = getattr(self._instance_in(facts), self.name)
         return Check(self.text, value_text(value), _COMPARISONS[self.comparison](value, self.limit))
 
-    def _owner_in(self, facts: object) -> object:
+    def _instance_in(self, facts: object) -> object:
         """Return the object that has the measurement: the facts, or one of their groups."""
         if not isinstance(facts, GroupedFacts):
             return facts

@@ -180,7 +180,7 @@ def function_in(table: StackTable, counts: Mapping[int, int], function: Frame) -
     and so are the wrappers through which the standard library of C++ or Rust calls back.
     """
     function = function.function
-    min_owner = min(code_origin(function), CodeOrigin.LIBRARY)
+    min_origin = min(code_origin(function), CodeOrigin.LIBRARY)
 
     frames_by_stack = {stack: table.frames(stack) for stack in counts}
     calls = {
@@ -193,9 +193,9 @@ def function_in(table: StackTable, counts: Mapping[int, int], function: Frame) -
     def is_listed_as_caller(frame: int) -> bool:
         if frame in table.interpreter_frames or not table.frame(frame).symbol:
             return False
-        if min_owner is CodeOrigin.LIBRARY and is_in_standard_library(table.frame(frame)):
+        if min_origin is CodeOrigin.LIBRARY and is_in_standard_library(table.frame(frame)):
             return is_in_standard_library(function)
-        return code_origin(table.frame(frame)) >= min_owner
+        return code_origin(table.frame(frame)) >= min_origin
 
     paths, lines = Counter[tuple[int, ...]](), Counter[int]()
     for stack, weight in counts.items():

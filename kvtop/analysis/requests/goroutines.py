@@ -93,17 +93,17 @@ def match_calls(
     candidates = {
         call.id: [request for request in requests if _spans(request, call)] for call in calls
     }
-    owners, uncertain = _last_calls(calls, candidates), set[int]()
+    request_of, uncertain = _last_calls(calls, candidates), set[int]()
     for call in calls:
         spanning = candidates[call.id]
         # The tracer's choice of a parent stands if the times allow it.
-        if call.id in owners or any(request.id == call.parent for request in spanning):
+        if call.id in request_of or any(request.id == call.parent for request in spanning):
             continue
         if len(spanning) == 1:
-            owners[call.id] = spanning[0]
+            request_of[call.id] = spanning[0]
         else:
             uncertain.update(request.id for request in spanning)
-    return owners, uncertain
+    return request_of, uncertain
 
 
 def _spans(request: ObservedExchange, call: ObservedExchange) -> bool:

@@ -21,7 +21,7 @@ from itertools import pairwise
 
 from msgspec.structs import replace
 
-from kvtop.analysis.requests.stages import NO_OWNER, Phase, Stage, Work, measured_stage
+from kvtop.analysis.requests.stages import NO_THREAD, Phase, Stage, Work, measured_stage
 from kvtop.model.events import ThreadState
 
 MIN_RESPONSES_OF_FLOOD, SECONDS_OF_FLOOD = 10, 0.05
@@ -47,7 +47,7 @@ def without_floods(
             is_in_flood = bounds_passed % 2 == 1
             if is_in_flood:
                 unknown = Work(ThreadState.UNOBSERVED, stage.work.process, stage.work.pid)
-                yield measured_stage(Phase.UNKNOWN, (), unknown, span, NO_OWNER)
+                yield measured_stage(Phase.UNKNOWN, (), unknown, span, NO_THREAD)
             else:
                 yield replace(stage, began=span[0], ended=span[1])
 

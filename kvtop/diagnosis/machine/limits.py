@@ -264,9 +264,9 @@ def _attach_to(service: _Machine) -> str:
 
 def _quota_detail(service: _Service) -> str:
     container, quota = service.activity.service.container, service.activity.quota_cores
-    owner = f"Its container {container}" if container else "Its cgroup"
+    limited = f"Its container {container}" if container else "Its cgroup"
     return join_sentences(
-        f"{owner} has used up its CPU limit of {quota_text(quota)}.",
+        f"{limited} has used up its CPU limit of {quota_text(quota)}.",
         share_sentence(service.function, "its CPU time"),
     )
 

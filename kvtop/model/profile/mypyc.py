@@ -19,7 +19,7 @@ import re
 _SYMBOL = re.compile(r"CPy(?P<role>Def|Py)_(?P<path>\w+)(?P<suffix>(\.\w+)*)")
 _DOT = re.compile(r"___(?!3_)")
 _ESCAPED_UNDERSCORES = "___3_"
-_LAMBDA = re.compile(r"__mypyc_lambda__\d++_?(?P<owner>\w*)")
+_LAMBDA = re.compile(r"__mypyc_lambda__\d++_?(?P<enclosing>\w*)")
 _BODIES = {
     ("_gen", "__mypyc_generator_helper__"): "generator",
     ("_obj", "__call__"): "closure",
@@ -58,4 +58,4 @@ def _source_name(name: str) -> str:
     match = _LAMBDA.fullmatch(name)
     if match is None:
         return name
-    return f"{match['owner']}.<lambda>" if match["owner"] else "<lambda>"
+    return f"{match['enclosing']}.<lambda>" if match["enclosing"] else "<lambda>"

@@ -28,7 +28,7 @@ ProcessNamer = Callable[[int, str], str]
 class TraceLine(Struct):
     """The sum of the rows that have the same texts in the grouping columns.
 
-    Times are in seconds, except for memory accesses, owner ``total`` is a percentage.
+    Times are in seconds, except for memory accesses, whose ``total`` is a percentage.
     """
 
     texts: dict[str, str]
@@ -95,8 +95,8 @@ def _texts(row: Row, name_process: ProcessNamer) -> dict[str, str]:
     match row:
         case SyscallRow():
             thread = f"{row.comm} {row.tid}" if row.tid else row.comm
-            owner = {"who": name_process(row.pid, row.comm), "thread": thread}
-            return {**owner, "call": row.call, "file": row.file}
+            caller = {"who": name_process(row.pid, row.comm), "thread": thread}
+            return {**caller, "call": row.call, "file": row.file}
         case LockRow():
             where = {"caller": row.caller, "object": object_name(row.object)}
             return {"who": name_process(row.pid, row.comm), "kind": row.kind, **where}

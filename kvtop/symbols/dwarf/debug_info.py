@@ -25,7 +25,7 @@ MAX_LINES_OF_ONE_LINER = 3
 _MAX_BYTES_OF_ONE_LINER = 256
 _BYTES_BETWEEN_PROBES = 4
 """The lines of a short function are looked up at this distance, which is about one instruction."""
-_Owner = TypeVar("_Owner")
+_Value = TypeVar("_Value")
 
 
 class FunctionAtAddress(NamedTuple):
@@ -37,19 +37,19 @@ class FunctionAtAddress(NamedTuple):
     is_one_liner: bool = False
 
 
-class _AddressIndex(Generic[_Owner]):
+class _AddressIndex(Generic[_Value]):
     """Finds the one of several units or functions that has an address."""
 
-    def __init__(self, ranges: Iterable[tuple[range, _Owner]]) -> None:
+    def __init__(self, ranges: Iterable[tuple[range, _Value]]) -> None:
         self._ranges = sorted(ranges, key=lambda entry: entry[0].start)
         self._starts = [addresses.start for addresses, _ in self._ranges]
 
-    def find(self, address: int) -> _Owner | None:
+    def find(self, address: int) -> _Value | None:
         index = bisect_right(self._starts, address) - 1
         if index < 0:
             return None
-        addresses, owner = self._ranges[index]
-        return owner if address in addresses else None
+        addresses, value = self._ranges[index]
+        return value if address in addresses else None
 
 
 class DebugInfo:

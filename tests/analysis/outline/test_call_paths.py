@@ -20,23 +20,23 @@ class Path:
         path, frame = call_path(profile.table, stack_id), profile.table.frame
         self.names = [frame(function).symbol for function in path.functions]
         self.lines = [path.lines.get(function) for function in path.functions]
-        self.owner = None if path.owner is None else frame(path.owner).symbol
+        self.blamed = None if path.blamed is None else frame(path.blamed).symbol
         self.imports = [module_name(frame(body)) for body in path.imports]
 
 
 def test_a_package_works_for_the_applications_function_that_calls_it() -> None:
     path = Path(MAIN, python("check", line=4), package("find", line=9))
-    assert (path.names, path.lines, path.owner) == (["main", "check", "find"], [3, 4, 9], "check")
+    assert (path.names, path.lines, path.blamed) == (["main", "check", "find"], [3, 4, 9], "check")
 
 
 def test_a_package_that_only_main_calls_works_for_itself() -> None:
-    assert Path(MAIN, package("validate"), package("find")).owner == "find"
+    assert Path(MAIN, package("validate"), package("find")).blamed == "find"
 
 
 def test_the_standard_library_counts_for_its_caller() -> None:
     search = python("search", f"{STDLIB}/re/__init__.py")
     path = Path(package("check_lines"), search, "sre_match python3.13")
-    assert (path.names, path.owner) == (["check_lines", "search"], "check_lines")
+    assert (path.names, path.blamed) == (["check_lines", "search"], "check_lines")
 
 
 def test_a_recursive_function_is_on_the_path_once() -> None:
@@ -55,7 +55,7 @@ def test_an_expression_counts_for_the_function_that_contains_it(name: str) -> No
 def test_imports_are_listed_from_the_outermost_one() -> None:
     outer, inner = package("<module>", "dates/__init__.py"), package("<module>", "dates/zones.py")
     path = Path(python("<module>"), IMPORTLIB, outer, IMPORTLIB, inner, package("build"))
-    assert (path.imports, path.owner) == (["dates", "dates.zones"], "build")
+    assert (path.imports, path.blamed) == (["dates", "dates.zones"], "build")
 
 
 def test_a_module_that_runs_as_the_program_is_no_import() -> None:
@@ -78,4 +78,4 @@ def test_code_without_a_name_counts_for_its_named_caller() -> None:
 
 def test_a_stripped_program_gets_the_names_of_its_library() -> None:
     path = Path("[unknown] shop", "sqlite3_step libsqlite3.so.0", "memcpy libc.so.6")
-    assert (path.names, path.owner) == (["sqlite3_step", "memcpy"], "sqlite3_step")
+    assert (path.names, path.blamed) == (["sqlite3_step", "memcpy"], "sqlite3_step")

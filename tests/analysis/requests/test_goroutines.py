@@ -73,8 +73,8 @@ def taking_turns(count: int) -> list[ObservedExchange]:
     return requests + [exchange(101 + turn, turn + 0.0002, turn + 1, True) for turn in range(count)]
 
 
-def owners(exchanges: Sequence[ObservedExchange]) -> dict[int, int]:
-    return {number: owner.id for number, owner in match_calls(exchanges)[0].items()}
+def request_ids(exchanges: Sequence[ObservedExchange]) -> dict[int, int]:
+    return {number: request.id for number, request in match_calls(exchanges)[0].items()}
 
 
 def parked_row(*stacks: Sequence[str]) -> tuple[str, Row]:
@@ -136,7 +136,7 @@ def test_calls_are_not_counted_if_one_may_be_another_requests() -> None:
 
 
 def test_a_call_belongs_to_the_request_that_responds_right_after_it() -> None:
-    assert owners(taking_turns(3)) == {101: 1, 102: 2, 103: 3}
+    assert request_ids(taking_turns(3)) == {101: 1, 102: 2, 103: 3}
 
 
 def test_a_response_right_after_a_call_overrules_the_kernels_parent() -> None:
@@ -145,7 +145,7 @@ def test_a_response_right_after_a_call_overrules_the_kernels_parent() -> None:
         for exchange in taking_turns(3)
     ]
 
-    assert owners(exchanges) == {101: 1, 102: 2, 103: 3}
+    assert request_ids(exchanges) == {101: 1, 102: 2, 103: 3}
 
 
 def test_a_parent_of_another_route_keeps_its_call() -> None:
@@ -155,17 +155,17 @@ def test_a_parent_of_another_route_keeps_its_call() -> None:
         for exchange in taking_turns(3)
     ]
 
-    assert owners([parent, *exchanges]) == {}
+    assert request_ids([parent, *exchanges]) == {}
 
 
-def test_a_call_that_two_responses_follow_has_no_owner() -> None:
-    assert 101 not in owners([*taking_turns(3), exchange(9, 0, 1.0002)])
+def test_a_call_that_two_responses_follow_has_no_request() -> None:
+    assert 101 not in request_ids([*taking_turns(3), exchange(9, 0, 1.0002)])
 
 
 def test_a_response_that_follows_a_call_by_chance_does_not_own_it() -> None:
     sleepers = [exchange(number, 0, number + 0.5) for number in range(4, 10)]
 
-    assert owners([*taking_turns(3), *sleepers]) == {}
+    assert request_ids([*taking_turns(3), *sleepers]) == {}
 
 
 def test_parked_requests_wait_for_a_lock_if_all_handlers_outside_of_calls_do() -> None:

@@ -123,7 +123,7 @@ def test_no_weight_is_lost(stacks: Stacks) -> None:
         ("redis:[unknown]", Category.UNSYMBOLIZED),
     ],
 )
-def test_the_category_follows_ownership_not_language(text: str, expected: Category) -> None:
+def test_the_category_follows_the_origin_not_the_language(text: str, expected: Category) -> None:
     assert category(frame(text)) is expected
 
 
