@@ -34,7 +34,7 @@ from typing import NamedTuple
 from kvtop.analysis import time_series
 from kvtop.analysis.functions.trends import self_samples
 from kvtop.analysis.profiles import profile_of
-from kvtop.analysis.services import intervals_between
+from kvtop.analysis.services import activity_between
 from kvtop.model.events import Marker, MarkerKind, ServedRequests
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.profile.scope import DEFAULT_WINDOW, MAX_LIVE_SAMPLES, TimeRange, WindowStart
@@ -443,7 +443,7 @@ def _shares_during(state: RunState, time: TimeRange) -> dict[object, float]:
     """Return each function's or service's share of the CPU time; {} if too little was measured."""
     weights: dict[object, float] = {}
     if state.info.is_machine:
-        for interval in intervals_between(state, time.start, time.end)[-1:]:
+        for interval in activity_between(state, time.start, time.end)[-1:]:
             weights = {activity.service.pid: activity.cpu_cores for activity in interval.services}
         is_enough = sum(weights.values()) >= CPU_CORES.min_difference
     else:

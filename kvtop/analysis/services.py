@@ -44,7 +44,7 @@ _SERVICE_RATES = (
 """The fields of `ServiceActivity` that are averaged over time."""
 
 
-def intervals_between(state: RunState, start: float, end: float) -> list[MachineActivity]:
+def activity_between(state: RunState, start: float, end: float) -> list[MachineActivity]:
     """Return the intervals that end after ``start`` and up to ``end``, oldest first."""
     recent = takewhile(lambda interval: interval.time > start, reversed(state.activity.machine))
     return [interval for interval in recent if interval.time <= end and interval.interval > 0][::-1]
@@ -69,7 +69,7 @@ def mean_activity(state: RunState, intervals: Sequence[MachineActivity]) -> Mach
 
 def machine_means(state: RunState, start: float = -inf) -> MachineActivity | None:
     """Return the `mean_activity` since a time; None unless the machine is the target."""
-    intervals = intervals_between(state, start, inf) if state.info.is_machine else []
+    intervals = activity_between(state, start, inf) if state.info.is_machine else []
     return mean_activity(state, intervals) if intervals else None
 
 

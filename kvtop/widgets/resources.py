@@ -8,7 +8,7 @@ from typing import ClassVar
 from textual.strip import Strip
 from typing_extensions import override
 
-from kvtop.analysis.services import intervals_between
+from kvtop.analysis.services import activity_between
 from kvtop.model.events import MachineActivity, ServiceActivity
 from kvtop.util.formatting import count, percent_text, plural, size_text
 from kvtop.util.sanitize import safe_text
@@ -80,7 +80,7 @@ class ResourceChart(ChartPane):
 
     @override
     def read_tracks(self, start: float) -> list[Track]:
-        intervals = intervals_between(self.state, start, self.state.newest)
+        intervals = activity_between(self.state, start, self.state.newest)
         if intervals:  # The first reading stands for the time before it, too.
             intervals = [intervals[0], *intervals]
         times = [interval.time for interval in intervals]

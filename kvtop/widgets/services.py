@@ -118,7 +118,7 @@ class ServicesPane(LiveTable[ServiceActivity]):
 
     def _read_intervals(self, start: float, end: float) -> list[ServiceActivity]:
         """Update the trends and `machine`, and return the means of the services."""
-        intervals = services.intervals_between(self.state, start, end)
+        intervals = services.activity_between(self.state, start, end)
         self._times = [interval.time for interval in intervals]
         self._cpu_points = {}
         for interval in intervals:

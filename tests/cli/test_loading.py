@@ -15,7 +15,7 @@ import pytest
 
 from benchmarks.query_time import SHORT_RECORDING, stretch
 from kvtop.analysis.requests.attribution import Attributor
-from kvtop.analysis.requests.selection import MIN_REPORTS
+from kvtop.analysis.requests.selection import MIN_BATCHES
 from kvtop.cli.loading import loading
 from kvtop.cli.main import main
 from kvtop.config.settings import Config
@@ -86,7 +86,7 @@ def test_a_query_diagnoses_once_and_examines_only_some_reports(tmp_path: Path) -
         assert main([str(tmp_path / "long.kvtop"), "--json"]) == 0
 
     assert analyze.call_count == 1
-    assert MIN_REPORTS <= examine.call_count < 80  # of 120
+    assert MIN_BATCHES <= examine.call_count < 80  # of 120
 
 
 def test_the_routes_of_the_first_screen_need_no_second_diagnosis() -> None:

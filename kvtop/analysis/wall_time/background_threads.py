@@ -10,7 +10,7 @@ that it serves. Over 10 s in which no request took more than 0.2 s:
     13       4.0 s    no                  may be a handler
 
 If thread 11 slept in the same stack as 12 or 13, it would count as a handler too. The timeline
-applies this correction to its *slices*: a thread's time in one state with one stack. A *report* has
+applies this correction to its *slices*: a thread's time in one state with one stack. A *batch* has
 the requests that were observed in detail during about one second.
 
 A *poll* is one of kvtop's periodic looks at a process's sockets. Where requests are not traced,
@@ -26,7 +26,7 @@ from msgspec.structs import replace
 from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals
 from kvtop.analysis.wall_time.slices import Slice, seconds_by
 from kvtop.model.events import OTHER_THREADS, ThreadState
-from kvtop.model.state.history import KeptReport
+from kvtop.model.state.history import KeptBatch
 
 MIN_SHARE_ASLEEP = 0.9
 """The share of its time that a background thread sleeps at least. A thread that sleeps less may
@@ -34,11 +34,11 @@ wait for requests in the rest."""
 
 
 def background_threads(
-    process: ProcessTotals, slices: Sequence[Slice], reports: Sequence[KeptReport]
+    process: ProcessTotals, slices: Sequence[Slice], batches: Sequence[KeptBatch]
 ) -> set[int]:
     """Return the threads whose sleep no request waits for.
 
-    ``slices`` and ``reports`` must cover the same time range.
+    ``slices`` and ``batches`` must cover the same time range.
     """
     if not process.is_server:
         return set()
@@ -54,7 +54,7 @@ def background_threads(
     if process.traced_waits is None:
         tids = {thread.tid for thread in sleepers if _sleeps_while_no_client_waits(thread, process)}
     else:
-        tids = _unseen_in(reports, sleepers)
+        tids = _unseen_in(batches, sleepers)
     # Few requests are observed, so a thread that sleeps in the same stack as a handler is one too.
     handler_stacks = {piece.stack for piece in sleeps if piece.tid not in tids}
     handler_stacks.discard(None)
@@ -88,10 +88,10 @@ def _may_be_pause(piece: Slice, process: ProcessTotals) -> bool:
     return process.receives_requests or not traits.in_library
 
 
-def _unseen_in(reports: Sequence[KeptReport], threads: Sequence[ThreadTotals]) -> set[int]:
+def _unseen_in(batches: Sequence[KeptBatch], threads: Sequence[ThreadTotals]) -> set[int]:
     """Return the threads that no request depended on, and that clearly outlived every request."""
-    awaited = {tid for report in reports for tid in report.tids}
-    longest = max((report.longest for report in reports), default=0.0)
+    awaited = {tid for batch in batches for tid in batch.tids}
+    longest = max((batch.longest for batch in batches), default=0.0)
     return {
         thread.tid
         for thread in threads

@@ -13,7 +13,7 @@ latency of 4 s, clients are estimated to have waited for 3 s, which is a share o
 
 A request is slow if it takes at least `SLOW_SECONDS` (50 ms). A *long poll* is a request that waits
 for news on purpose, such as Redis's BLPOP. An *exchange* is either a request that a process served,
-or a *call* that it made to another server. A *report* is one batch of exchanges observed in detail.
+or a *call* that it made to another server. A *batch* is one batch of exchanges observed in detail.
 """
 
 from __future__ import annotations
@@ -94,23 +94,23 @@ def _seconds_of_slow_requests(intervals: Sequence[ServedRequests]) -> float:
 def _observed_in_detail(
     state: RunState, first: float, last: float
 ) -> tuple[list[ObservedExchange], list[ObservedExchange]]:
-    """Return the slow requests in the reports of a range, and their calls."""
-    reports = [
-        report
-        for report in state.requests.observed.items
-        if first <= report.time <= last and report.longest >= SLOW_SECONDS
+    """Return the slow requests in the batches of a range, and their calls."""
+    batches = [
+        batch
+        for batch in state.requests.observed.items
+        if first <= batch.time <= last and batch.longest >= SLOW_SECONDS
     ]
     requests: list[ObservedExchange] = []
     calls: list[ObservedExchange] = []
-    for report in reports:
+    for batch in batches:
         slow = {
             request.id: request
-            for request in report.exchanges
+            for request in batch.exchanges
             if not request.is_call and request.seconds >= SLOW_SECONDS
-            if not request.is_unanswered or report is reports[-1]
+            if not request.is_unanswered or batch is batches[-1]
         }
         requests += slow.values()
-        calls += (call for call in report.exchanges if call.is_call and call.parent in slow)
+        calls += (call for call in batch.exchanges if call.is_call and call.parent in slow)
     return requests, calls
 
 

@@ -6,7 +6,7 @@ from math import ceil
 
 from typing_extensions import override
 
-from kvtop.analysis.services import intervals_between
+from kvtop.analysis.services import activity_between
 from kvtop.diagnosis.analyzer import SECONDS_FOR_PROBLEMS, Analysis, Analyzer
 from kvtop.diagnosis.finding_templates import FindingTemplate
 from kvtop.diagnosis.machine.limits import machine_findings, machine_summary
@@ -27,9 +27,9 @@ class MachineAnalyzer(Analyzer):
         if not state.activity.machine:
             return analysis
         start, end = self.time_range(scope)
-        if intervals := intervals_between(state, start, end):
+        if intervals := activity_between(state, start, end):
             earlier_start = self._start_without_change(scope)
-            longer = () if earlier_start is None else intervals_between(state, earlier_start, end)
+            longer = () if earlier_start is None else activity_between(state, earlier_start, end)
             snapshot = MachineSnapshot(state, self.stacks, intervals, longer)
             analysis.seconds = snapshot.machine.interval
             if analysis.seconds >= self.seconds_for_problems(scope):

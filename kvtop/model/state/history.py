@@ -79,39 +79,39 @@ class EventList(Generic[_T]):
         self.revision = next_revision()
 
 
-class KeptReport:
+class KeptBatch:
     """A `RequestObservations` whose part about threads, which is most of it, can be compressed."""
 
-    def __init__(self, report: RequestObservations) -> None:
-        self.time = report.time
-        self.size = report.size
-        self.exchanges = report.exchanges
-        wanted = set(report.requests)
-        self.requests = [exchange for exchange in report.exchanges if exchange.id in wanted]
-        """The exchanges that the report is about. The others explain them."""
-        self.longest = max((exchange.seconds for exchange in report.exchanges), default=0.0)
+    def __init__(self, batch: RequestObservations) -> None:
+        self.time = batch.time
+        self.size = batch.size
+        self.exchanges = batch.exchanges
+        wanted = set(batch.requests)
+        self.requests = [exchange for exchange in batch.exchanges if exchange.id in wanted]
+        """The exchanges that the batch is about. The others explain them."""
+        self.longest = max((exchange.seconds for exchange in batch.exchanges), default=0.0)
         """The seconds of the slowest exchange."""
-        self.tids = frozenset(interval.tid for interval in report.intervals)
+        self.tids = frozenset(interval.tid for interval in batch.intervals)
         """The threads that served the requests, and those that these waited for."""
-        self._report = report
+        self._batch = batch
         self._compressed = b""
 
     def compress(self) -> None:
         """Shrink the intervals and the names of the threads to about a tenth."""
-        report = self._report
+        batch = self._batch
         if not self._compressed:
             # Tuples are pickled several times as fast as records.
-            threads = list(map(astuple, report.intervals)), report.thread_names
+            threads = list(map(astuple, batch.intervals)), batch.thread_names
             self._compressed = zlib.compress(pickle.dumps(threads), level=1)
-            self._report = replace(report, intervals=(), thread_names=())
+            self._batch = replace(batch, intervals=(), thread_names=())
 
     def whole(self) -> RequestObservations:
-        """Return the report as it was added."""
+        """Return the batch as it was added."""
         if not self._compressed:
-            return self._report
+            return self._batch
         rows, names = pickle.loads(zlib.decompress(self._compressed))
         intervals = tuple(starmap(ThreadInterval, rows))
-        return replace(self._report, intervals=intervals, thread_names=names)
+        return replace(self._batch, intervals=intervals, thread_names=names)
 
 
 class ObservedRequests:
@@ -120,22 +120,22 @@ class ObservedRequests:
     MAX_SIZE = 150_000
     """Exchanges and intervals: a minute at the collector's limit."""
     RECENT_SECONDS = 30.0
-    """Older reports are compressed, and those with the slowest requests are kept longest."""
+    """Older batches are compressed, and those with the slowest requests are kept longest."""
 
     def __init__(self, seconds: float) -> None:
-        self.items: list[KeptReport] = []
+        self.items: list[KeptBatch] = []
         self.revision = next_revision()
         self._seconds = seconds
         self._size = 0
 
-    def add(self, report: RequestObservations) -> None:
-        """Append a report, and drop others as needed."""
-        self.items.append(KeptReport(report))
+    def add(self, batch: RequestObservations) -> None:
+        """Append a batch, and drop others as needed."""
+        self.items.append(KeptBatch(batch))
         self.revision = next_revision()
-        self._size += report.size
-        while self.items[0].time < report.time - self._seconds:
+        self._size += batch.size
+        while self.items[0].time < batch.time - self._seconds:
             self._drop(self.items[0])
-        old = [item for item in self.items if item.time < report.time - self.RECENT_SECONDS]
+        old = [item for item in self.items if item.time < batch.time - self.RECENT_SECONDS]
         while self._size > self.MAX_SIZE and len(self.items) > 1:
             dropped = min(old, key=lambda item: item.longest, default=self.items[0])
             old = [item for item in old if item is not dropped]
@@ -144,7 +144,7 @@ class ObservedRequests:
             for item in old:
                 item.compress()
 
-    def _drop(self, item: KeptReport) -> None:
+    def _drop(self, item: KeptBatch) -> None:
         self.items.remove(item)
         self._size -= item.size
 

@@ -11,7 +11,7 @@ from kvtop.analysis.requests.attribution import (
     measured_requests,
     slowest_requests,
 )
-from kvtop.analysis.requests.selection import MIN_REPORTS, representative
+from kvtop.analysis.requests.selection import MIN_BATCHES, representative
 from kvtop.model.events import KernelState
 from kvtop.model.state.run_state import RunState
 from tests.factories.observed import InState, observed
@@ -21,7 +21,7 @@ USUAL = "GET /", 0.02, "200"
 
 
 def served(*requests: tuple[str, float, str]) -> RunState:
-    """Return a run with a report for each route, latency and status."""
+    """Return a run with a batch for each route, latency and status."""
     state = make_state()
     for second, (name, seconds, status) in enumerate(requests):
         state.apply(observed(name, [InState(KernelState.RUNNING, seconds)], second, status=status))
@@ -34,13 +34,13 @@ def examined(state: RunState) -> list[tuple[str, float, str]]:
 
 
 def test_a_short_range_is_examined_whole() -> None:
-    assert len(examined(served(*[USUAL] * MIN_REPORTS))) == MIN_REPORTS
+    assert len(examined(served(*[USUAL] * MIN_BATCHES))) == MIN_BATCHES
 
 
 def test_a_long_range_is_sampled_all_over() -> None:
     requests = measured_requests(served(*[USUAL] * 500), -inf, inf, representative)
 
-    assert MIN_REPORTS <= len(requests) < 100
+    assert MIN_BATCHES <= len(requests) < 100
     assert {selected.began // 100 for selected in requests} == {0, 1, 2, 3, 4}
 
 

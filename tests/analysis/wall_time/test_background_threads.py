@@ -13,7 +13,7 @@ from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals
 from kvtop.analysis.wall_time.slices import Slice
 from kvtop.analysis.wall_time.stack_traits import StackTraits
 from kvtop.model.events import Hop, KernelState, ThreadState
-from kvtop.model.state.history import KeptReport
+from kvtop.model.state.history import KeptBatch
 from tests.diagnosis.scenario import PID, SERVER, SLEEPING, Scenario
 from tests.diagnosis.stacks import FLASK, app, stdlib
 from tests.factories.activity import process_activity
@@ -40,9 +40,9 @@ def sleep(tid: int = SLEEPER, share: float = 1.0, **traits: Any) -> Slice:
     return Slice(PID, tid, 1.0, ThreadState.SLEEP, share * SECONDS, *where)
 
 
-def request_on(tid: int, seconds: float = 0.1) -> list[KeptReport]:
+def request_on(tid: int, seconds: float = 0.1) -> list[KeptBatch]:
     parts = [InState(KernelState.SLEEP, seconds)]
-    return [KeptReport(observed("GET /", parts, 0.0, server=Hop("shop", tid)))]
+    return [KeptBatch(observed("GET /", parts, 0.0, server=Hop("shop", tid)))]
 
 
 @pytest.mark.parametrize(("serving", "expected"), [(HANDLER, {SLEEPER}), (SLEEPER, set())])
