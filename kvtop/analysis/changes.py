@@ -4,9 +4,8 @@ The *window* is the recent time that the tables and the diagnosis describe. If i
 across a change, it would mix two behaviors. The session asks `ChangeTracker` where it starts.
 
 A change is either known or measured. A known one is an idle worker that blocks, or a *fault*: an
-event in a cluster, such as a kill, an election or a new load, which left a *marker* on the run's
-timeline. A measured one is a metric whose newest readings all lie far outside the range of those
-since the last change:
+event in a cluster, such as a kill, an election or a new load, which left a `Marker`. A measured one
+is a metric whose newest readings all lie far outside the range of those since the last change:
 
     second      1     2     3     4     5     6
     CPU cores   0.2   0.3   0.2   0.6   0.9   1.0

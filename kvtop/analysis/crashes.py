@@ -1,9 +1,9 @@
 """Corrects the time and the process name in the marker of a crash, for the diagnosis and reports.
 
-A *marker* is a note on the run's timeline. That of a crash comes from a poll of /proc, which
-notices an exit late, and misses an execve(2) just before it. The recorded exits and renames of
-threads are more exact. If ``sh`` executes ``server``, which crashes at 4.1 s, a marker for
-``sh(42)`` at 4.5 s becomes one for ``server(42)`` at 4.1 s.
+The `Marker` of a crash comes from a poll of /proc, which notices an exit late, and misses an
+execve(2) just before it. The recorded exits and renames of threads are more exact. If ``sh``
+executes ``server``, which crashes at 4.1 s, a marker for ``sh(42)`` at 4.5 s becomes one for
+``server(42)`` at 4.1 s.
 """
 
 from __future__ import annotations

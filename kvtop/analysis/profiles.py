@@ -3,8 +3,8 @@
 `profile_of` takes the run state, a filter (a time range, and some processes or threads) and a
 `Measure`. It returns a `Profile`: the weight of each stack, by thread.
 
-The *targets* are the profiled processes. An *upstream* is a local server that they call, such as
-their database. Its samples are kept apart, so that they never count in the targets' profiles.
+The samples of an upstream server, such as the targets' database, are kept apart, so that they never
+count in the targets' profiles.
 """
 
 from __future__ import annotations

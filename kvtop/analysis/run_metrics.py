@@ -1,8 +1,7 @@
 """Aggregates the stress clients' throughput and latency, and syncs, over a time range.
 
-Reports, comparisons and the diagnosis of clusters share these functions. A *target* is a profiled
-process, and its *label* is its name, such as "node0". The *stress clients* are kvtop's own load
-generators for a cluster, which report their totals at regular intervals.
+Reports, comparisons and the diagnosis of clusters share these functions. The stress clients report
+their totals at regular intervals, as `StressStats`.
 
 Times are monotonic seconds. By default, the range is the whole run.
 """

@@ -1,7 +1,7 @@
 """Builds wall-clock and off-CPU profiles from the timeline, for `analysis.profiles`.
 
-The timeline supplies *slices*: the time of one thread in one state with one stack. Each becomes a
-stack that is weighted in nanoseconds, with pseudo frames for what the real frames do not show:
+Each `Slice` of the timeline becomes a stack that is weighted in nanoseconds, with pseudo frames for
+what the real frames do not show:
 
     slice                                  stack in the profile
     2 s on CPU in render                   render               (left out of an off-CPU profile)

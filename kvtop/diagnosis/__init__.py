@@ -1,7 +1,7 @@
 """Explains why a program is slow, from what was observed.
 
-The result is a list of findings. Each has a headline, often an outline (a short tree of where the
-time goes), and at most one recommendation. A diagnosis takes these steps, in this order:
+The result is a list of findings. Each has a headline, often an `Outline`, and at most one
+recommendation. A diagnosis takes these steps, in this order:
 
 1. `snapshot` collects the measurements of one time range.
 2. `subjects` makes the outline of what somebody waits for: a command's run, slow requests, or the

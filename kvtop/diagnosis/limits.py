@@ -1,10 +1,10 @@
 """The rules about exhausted resources, such as a CPU quota, a Java heap or file descriptors.
 
 Such a rule is called a limit. `verdict` has them checked for each process, for the host, and for
-each route (one kind of request). A limit that applies makes a finding, but all processes together
-get at most one for each resource. For example, a process that is throttled in 40% of its cgroup's
-periods, with 0.3 threads runnable on average, meets both conditions of "cpu-throttled", and gets
-"CPU throttled at a limit of 0.5 cores".
+each route. A limit that applies makes a finding, but all processes together get at most one for
+each resource. For example, a process that is throttled in 40% of its cgroup's periods, with 0.3
+threads runnable on average, meets both conditions of "cpu-throttled", and gets "CPU throttled at a
+limit of 0.5 cores".
 
 The arguments of a `Limit` are its ID, its description, its conditions, the headline, the advice,
 the detail and the kind. The last argument of a numeric condition is the reason for its threshold.

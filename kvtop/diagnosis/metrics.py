@@ -1,11 +1,8 @@
 """The kernel's counters for a program and its host, under the names that rules use.
 
 The collectors read /proc and poll the sockets, and report an interval about once a second for each
-process and for the host. The classes here add up the intervals of one diagnosed time range. A
-program is all profiled processes together, and an upstream is a server that it calls. Rates are per
-second of wall time, and shares are between 0 and 1.
-
-A *slice* is the total time that one thread spent in one state with one stack.
+process and for the host. The classes here add up the intervals of one diagnosed time range. Rates
+are per second of wall time, and shares are between 0 and 1.
 """
 
 from __future__ import annotations

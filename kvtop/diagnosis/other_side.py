@@ -1,7 +1,7 @@
 """Finds what the other side of a wait did: a lock's holder, a worker, a server or a child.
 
-The input is a cause, the part of a program's time that stands out. If it is a wait, the result is
-the second clause of the headline, for `subject_findings`. For example:
+The input is a `Cause`. If it is a wait, the result is the second clause of the headline, for
+`subject_findings`. For example:
 
     ms         0                              80
     thread 1   | waits for a lock in pay      | woken by thread 2
@@ -10,10 +10,7 @@ the second clause of the headline, for `subject_findings`. For example:
 If the scheduler was traced, the wake-up identifies thread 2, and the clause is "the holder waits
 for disk I/O in save". Otherwise it is known only that thread 2 did so for long enough, and the
 clause begins with "meanwhile another thread". For traced requests and for a command's children, the
-other side is read from the nodes (parts) below the cause in the outline, the tree of time.
-
-A slice is the time that one thread spent in one state with one stack. A task is a coroutine or a
-goroutine. A place is the short call path by which a headline names some stacks.
+other side is read from the parts below the cause in the outline.
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
 """The diagnosis of a profile that has stacks but no other measurements, such as a folded file.
 
-Without thread states, counters or requests, no rule can run. What is left is to build the outline
-(the short tree of where the time goes), and to name the call path that stands out in it: "build_csv
-(slow.py:17) uses 57% of CPU time". If none does, the result is only a summary.
+Without thread states, counters or requests, no rule can run. What is left is to build the
+`Outline`, and to name the call path that stands out in it: "build_csv (slow.py:17) uses 57% of CPU
+time". If none does, the result is only a summary.
 
-The *cause* is the node of the outline that stands out, and its *place* is that call path. A
-finding's text is filled in from `Panes`, normally the data on the dashboard, and here the profile.
+A finding's text is filled in from `Panes`, normally the data on the dashboard, and here the
+profile.
 """
 
 from __future__ import annotations

@@ -7,10 +7,9 @@ There are three kinds of subject:
   of the slowest ones if only the tail is slow.
 - The program's work: all time in which its threads run or are blocked, but not idle.
 
-Each has an outline, a short tree that divides its time by thread state and function. `verdict`
-builds the subjects from a snapshot of the measurements, and then looks for a cause in them. A
-request's phases are steps such as queuing, working and sending. ``route.row`` is the main component
-of a route's latency, and its hops are calls to other servers.
+Each has an `Outline`, which divides its time by thread state and function. `verdict` builds the
+subjects from a snapshot of the measurements, and then looks for a cause in them. ``route.row`` is
+the main component of a route's latency.
 """
 
 from __future__ import annotations
@@ -31,7 +30,11 @@ _GUESSED_PHASES = Phase.SENDING, Phase.UNKNOWN
 
 
 class Subject(Struct, frozen=True):
-    """Some time, and where it goes. Without a run or a route, it is the program's work."""
+    """What somebody waits for, and where that time goes.
+
+    It is a command's run, the requests of a slow route, or else the *program's work*: all time in
+    which its threads run or are blocked, but are not idle.
+    """
 
     outline: Outline
     """The tree of weights in which a cause is looked for. It is put into words later."""

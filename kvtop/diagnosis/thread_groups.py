@@ -1,7 +1,7 @@
 """Groups the threads and tasks that wait alike, so that a finding needs one sentence for each.
 
-Threads are alike if they are in the same application function and the same state. Tasks (coroutines
-and goroutines) get groups of their own. For example:
+Threads are alike if they are in the same application function and the same state. Tasks get groups
+of their own. For example:
 
     thread 11   pay    lock    ┐ 2 threads in pay (shop.py:9) wait for a lock.
     thread 12   pay    lock    ┘

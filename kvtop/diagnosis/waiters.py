@@ -4,8 +4,8 @@ The input is a thread's current stack, with the kind of wait that the kernel sho
 whoever holds what it waits for. The result is a `Wait`, such as a lock and "thread 4211". ``kvtop
 dump`` and the findings about hangs put that into words.
 
-The *holder* is whoever can end the wait: a lock's owner, a joined thread, or the other end of a
-pipe. Its TID is 0 if only its process is known, and its PID is 0 if it no longer exists.
+The other side is a `Holder`. Its TID is 0 if only its process is known, and its PID is 0 if it no
+longer exists.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """What the statuses, probes and metrics of a cluster's nodes say about its health.
 
-A *status* is what a Raft node reports about itself, *probes* are kvtop's own timed requests to it,
-and *metrics* are the series on its Prometheus page.
+The inputs are each node's `NodeStatus`, `NodeProbes` and `NodeMetrics`.
 
 1. `node_figures` reduces the last seconds to one number for each figure.
 2. `node_troubles` finds lasting slowdowns in those, and `node_incidents` finds brief ones.

@@ -1,4 +1,4 @@
-"""Assesses how well a cluster serves the stress clients, which are kvtop's own load generators.
+"""Assesses how well a cluster serves the stress clients.
 
 The input is the clients' periodic reports, and the diagnosis uses the verdicts. Each verdict has
 hysteresis, so that noise does not change it. With a target of 1,000 operations per second:
@@ -6,8 +6,8 @@ hysteresis, so that noise does not change it. With a target of 1,000 operations 
     rate         950   880   950   980
     overloaded   no    yes   yes   no       it begins below 90%, and ends at 97%
 
-Each rate in this example sums up several reports. An *interval* is one report, which covers all
-clients for about half a second.
+Each rate in this example sums up several reports. One report (`StressStats`) covers all clients for
+about half a second.
 """
 
 from __future__ import annotations

@@ -11,14 +11,11 @@ condition follows from who is left:
     down       paused                follower   no quorum
 
 A *watched* cluster is one that kvtop did not start, so a node that does not answer may still be
-well. A *test read* is a linearizable read that kvtop sends to a node. A *marker* is a note on the
-run's timeline, such as a kill. The load is *traced* if kvtop's own store times each request.
-A SILENT node has stopped answering, whereas the status of an UNSEEN one has never been read.
+well. The load is *traced* if kvtop's own store times each request. A SILENT node has stopped
+answering, whereas the status of an UNSEEN one has never been read.
 
 `assess_cluster` takes the present time from the run's events and not from a clock, so a replay
 gives the same result. The package `diagnosis.cluster` puts that result into words.
-
-The *store* is the key-value server that the nodes run, such as etcd.
 """
 
 from __future__ import annotations

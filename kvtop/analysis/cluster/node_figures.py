@@ -3,9 +3,8 @@
 The Raft pane, the reports and the diagnosis all quote these. Durations are in seconds, rates are
 per second, and None means that a figure was not measured.
 
-A *status*, or reading, has the cumulative counters that a node reports. *Probes* are kvtop's own
-requests: *pings*, which need neither the disk nor a peer, and linearizable *test reads*. For a node
-on this machine, the kernel's counters and scheduler traces are used too.
+The inputs are the cumulative counters of each `NodeStatus`, or reading, and the `NodeProbes`. For a
+node on this machine, the kernel's counters and scheduler traces are used too.
 
     status at   writes   write_seconds   fdatasyncs   fdatasync_seconds
     10 s        1,000    5.0             500          1.0
@@ -13,8 +12,6 @@ on this machine, the kernel's counters and scheduler traces are used too.
 
 This node has 100 writes per second. A sync takes 10 ms, and syncs take half of the time. The
 *cost*, which is how long a client waits, is 12 s for 600 writes, or 20 ms.
-
-The *store* is the key-value server that the nodes run, such as etcd.
 """
 
 from __future__ import annotations

@@ -3,8 +3,8 @@
 A disk that stalls for 0.8 s once in ten seconds raises the mean of 800 syncs from 1 ms to 2 ms, and
 yet delays every twelfth write.
 
-The evidence is each node's own counters, and kvtop's *probes* of it: *pings*, which need neither
-the disk nor a peer, and linearizable *test reads*. Pings tell a stalled disk from a stalled node:
+The evidence is each node's own counters, and its `NodeProbes`. Pings tell a stalled disk from a
+stalled node:
 
     slowest sync   pings meanwhile     conclusion
     0.8 s          all about 1 ms      the disk stalled

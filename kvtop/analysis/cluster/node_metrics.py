@@ -2,11 +2,9 @@
 
 A store such as etcd serves a page of Prometheus metrics on each node. While `is_troubled` holds, a
 collector compares each series with its own past and with the other nodes, and reports those that
-are much higher as *differences*. If the same series is 40 times higher on node0 and 5 times higher
-on node1, `cluster_differences` lists it once, for node0, and `other_nodes_with` returns node1.
-
-A *test read* is a linearizable read that kvtop itself sends to a node. A *cost* is the clients'
-latency, measured or estimated.
+are much higher as differences (`NodeMetrics`). If the same series is 40 times higher on node0 and 5
+times higher on node1, `cluster_differences` lists it once, for node0, and `other_nodes_with`
+returns node1.
 """
 
 from __future__ import annotations

@@ -11,9 +11,7 @@ a local node, the kernel says which it is. For another, pings do: they need a CP
 Most tests take *halves*: the node's figures for each half of the last six seconds. What shows in
 both is no hiccup. `kvtop.analysis.cluster.health` combines the tests into a node's problems.
 
-The *store* is the key-value server that the nodes run, such as etcd. A *poll* is one of kvtop's
-periodic requests for a node's status. A ping is *late* if it takes over 10 ms more than twice the
-fastest ping of its group.
+Here, a ping counts as late if it takes over 10 ms more than twice the fastest ping of its group.
 """
 
 from __future__ import annotations

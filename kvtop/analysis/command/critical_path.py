@@ -11,9 +11,9 @@ Take a run of 10 s, in which the main thread joins a worker that runs a child pr
 The result is 3 s of the main thread, 3 s of the worker and 4 s of the child, each by state.
 `kvtop.analysis.command.path_slices` then adds the stacks.
 
-The input is the *family* (the command and its descendants; any other process is a *stranger*), each
-thread's *intervals* (periods in one kernel state, such as a futex wait), and its *slices* (totals
-by state and stack). Slices supply the *cause* of a wait, such as a lock or a join.
+The input is the command's `Family` (any other process is a *stranger*), and each thread's intervals
+and slices. A `ThreadInterval` says when a thread waited, and a `Slice` for what, such as a lock or
+a join.
 
 The run is cut into short steps. Each step starts out as the main thread's. The time in which a
 thread waits for another one is passed on to that one, and so on. The other thread is, in this

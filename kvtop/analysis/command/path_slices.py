@@ -1,8 +1,8 @@
 """Adds stacks to the critical path of a command.
 
-The *critical path* says for how long the run waited for each thread, by kernel state, but has no
-stacks. A *slice* is the time of one thread in one state with one stack, and its ``channel`` is the
-kernel state. The path's seconds are divided in the proportions of the matching slices:
+The critical path says for how long the run waited for each thread, by kernel state, but has no
+stacks. A `Slice` has both: a stack, and the kernel state as its ``channel``. The path's seconds are
+divided in the proportions of the matching slices:
 
     on the path           the thread's slices      result
     2 s running           3 s running in parse     1.5 s in parse

@@ -1,9 +1,8 @@
 """The types that say where the wall-clock time of a finished command went.
 
 `kvtop.analysis.command.account` computes a `RunAccount`, and the diagnosis puts it into words. Its
-core is an *outline*: a short tree whose nodes, the *parts*, divide the time of the critical path
-among functions, waits and child commands. The *critical path* is the chain of work and waits,
-across threads and processes, that the exit had to wait for.
+core is an `Outline`, which divides the time of the critical path (see `critical_path`) among
+functions, waits and child commands.
 """
 
 from __future__ import annotations

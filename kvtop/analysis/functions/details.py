@@ -8,7 +8,7 @@ For the function ``price``:
     1         preview > price, line 12              lines: 6 in line 10, 4 in line 12
 
 A function whose main state is a wait is measured in wall-clock time instead of CPU samples. One
-that has no time in the profiled processes is looked up in the *upstream* servers that they call.
+that has no time in the profiled processes is looked up in the upstream servers.
 
 ``all_frames`` is the user's choice to see library, kernel and interpreter frames as well as the
 application's.

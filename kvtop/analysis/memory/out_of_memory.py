@@ -1,9 +1,9 @@
 """Finds the processes that the kernel's OOM killer has ended, for the diagnosis.
 
 A kill is certain if the kernel has logged it. Without the log, kvtop only knows that the host's
-count of OOM kills rose when a *target* (a profiled process) exited. Both arrive as *markers*, the
-notes on a run's timeline. An exited target is then a probable victim if it may have died of
-SIGKILL, and its last readings of /proc show that it was about to fill its cgroup:
+count of OOM kills rose when a target exited. Each of the two arrives as a `Marker`. An exited
+target is then a probable victim if it may have died of SIGKILL, and its last readings of /proc show
+that it was about to fill its cgroup:
 
     reading        resident   left in the cgroup
     last but one   400 MB     112 MB

@@ -3,7 +3,7 @@
 The first write to a new page is a page fault. With ``-e page-faults``, every sample is one.
 
 In a language like Python, perf's stack may show only the interpreter. The function names come from
-a *runtime sampler*, which reads the thread's stack at other moments. A fault takes the stack of the
+a runtime sampler, which reads the thread's stack at other moments. A fault takes the stack of the
 nearest such sample, if that is within 5 ms:
 
     ms                0      10     20     30     40

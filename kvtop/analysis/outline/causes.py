@@ -1,8 +1,7 @@
 """Picks the parts of an outline that explain its time.
 
-An *outline* is a short tree that summarizes a profile, and a *part* is one of its nodes. A part
-*stands out* if it is one thing, such as one function or one wait. A *cause* is a part that stands
-out and has at least 20% of the working time, which is the time outside of the run queue:
+A `Part` is picked as a cause if it stands out as one thing, such as one function or one wait, and
+has at least 20% of the working time (see `tree`):
 
     75%  on CPU           passed over, because one cause below it has most of its time
       60%  checkout       passed over for the same reason

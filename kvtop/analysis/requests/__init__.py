@@ -1,9 +1,8 @@
 """Explains where the time of a server's requests goes.
 
-A *route* is a kind of request, such as ``GET /users`` or one SQL statement. The latency of every
-traced request is counted in its route's histogram. In addition, the slowest requests and some
-typical ones are observed in detail, with what the scheduler did with their threads. Each of these
-is divided into *stages*: consecutive periods that have one cause each (see `stages`).
+The latency of every traced request is counted in its route's histogram. In addition, the slowest
+requests and some typical ones are observed in detail, with what the scheduler did with their
+threads. Each of these is divided into stages (see `Stage`).
 
 For a server whose requests the kernel has timed, the steps are:
 

@@ -1,6 +1,6 @@
 """Adds up the counters of the local server that a slow route mostly waits for.
 
-If the profiled program calls a server on the same machine, such as postgres, kvtop *follows* the
+If the profiled program calls a server on the same machine, such as postgres, kvtop follows the
 calls and observes that server too. The diagnosis uses these totals to examine it.
 """
 

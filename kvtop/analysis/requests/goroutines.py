@@ -1,10 +1,10 @@
 """Infers what the kernel cannot see of a Go server: whom a call is for, and waits for a mutex.
 
-A *call* is a request that the server sends to another server, and its *parent* is the incoming
-request that the kernel's tracer attributes it to. The client of ``net/http`` writes and reads in
-two goroutines of the connection, so the tracer often finds no parent, or a wrong one. Snapshots of
-the goroutines' stacks show that handlers wait for such calls, but they are rare and do not say
-which request a goroutine serves. So `match_calls` goes by the times:
+A call's ``parent`` is the incoming request that the kernel's tracer attributes it to. The client of
+``net/http`` writes and reads in two goroutines of the connection, so the tracer often finds no
+parent, or a wrong one. Snapshots of the goroutines' stacks show that handlers wait for such calls,
+but they are rare and do not say which request a goroutine serves. So `match_calls` goes by the
+times:
 
     ms          0    10    20    30    40    50    60    70
     request A   |----------------------------|
@@ -16,8 +16,8 @@ Only A spans call 1, so that call is A's. Both span call 2, but A is answered wi
 response. So it is A's too, provided that 60% of the requests of A's route that span a call, and at
 least three, end like that.
 
-A goroutine that waits leaves its thread idle, and its request is then called *parked*.
-`mutex_waits` and `may_have_run` tell what such requests were really doing.
+A goroutine that waits leaves its thread idle, so its request is parked. `mutex_waits` and
+`may_have_run` tell what such requests were really doing.
 """
 
 from __future__ import annotations

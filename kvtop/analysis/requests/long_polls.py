@@ -1,9 +1,9 @@
 """Decides which routes are long polls, whose requests wait by design and so are not slow.
 
-`collectors.requests.long_polls` judges each route anew in every interval of about a second, and can
-be wrong. So a vote is taken among the intervals in which the route had a *long wait*: a request
-that was unanswered, or took at least 0.1 s. An interval that was judged a long poll stays one,
-whatever the vote. For a route with ten such intervals:
+`collectors.requests.long_polls` judges each route anew in every interval of about a second (one
+`ServedRequests`), and can be wrong. So a vote is taken among the intervals in which the route had a
+*long wait*: a request that was unanswered, or took at least 0.1 s. An interval that was judged a
+long poll stays one, whatever the vote. For a route with ten such intervals:
 
     judged a long poll in    treated as a long poll in
     8 of 10 intervals        all 10

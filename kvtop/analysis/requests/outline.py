@@ -1,8 +1,7 @@
-"""Turns a route's table into an outline: the short tree that shows where its latency goes.
+"""Turns a route's table into an `Outline` of where its latency goes.
 
-The table has measured *rows*, such as CPU time or one kind of call. A row's *reasons* say what the
-awaited thread or server did meanwhile, and the ``places`` of both are weights of sampled stacks.
-Each row's time is divided in the proportions of its stacks, and its reasons go below it. In
+The times of each `Row` and `Reason` are measured, and their ``places`` are weights of sampled
+stacks. Each row's time is divided in the proportions of its stacks, and its reasons go below it. In
 schematic form, for a route of 100 ms:
 
     60 ms  on CPU                   a row with 60 samples

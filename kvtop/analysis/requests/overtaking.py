@@ -9,8 +9,8 @@ During the flood, the request may wait for a timer, or compute a little in each 
 loop that is never idle does not show which. Nor do the stacks: only a sample of a flood's requests
 is recorded, so their work would seem to be done for the one request that is always open.
 
-`attribution` applies this to the stages (periods with one cause) of each request that is read and
-answered by the same thread.
+`attribution` applies this to the stages of each request that is read and answered by the same
+thread.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Chooses the batches whose requests are examined in a long time range.
 
-A *batch* has the requests that were observed in detail during about one second. Examining a
-request takes over a millisecond, and ten minutes have thousands.
+A batch of `RequestObservations` covers about one second. Examining a request takes over a
+millisecond, and ten minutes have thousands.
 
 Leaving out common requests does not bias a route's table. The table takes all latencies from a
 histogram, and uses the examined requests only to divide similar latencies among their causes.

@@ -12,7 +12,7 @@ share a clock, because they run on the same host. For a write of 30 ms:
     phase      | TO_LEADER | REPLICATION               | APPLY   |
 
 The times of the client and the leader cut the request into phases. Each phase is then cut into
-*stages* by the stalls of the processes that it depends on. Here, replication has three stages, and
+stages by the stalls of the processes that it depends on. Here, replication has three stages, and
 the middle one charges 20 ms to the disk of the follower that completed the quorum.
 
 `store_requests` returns the same model as `attribution` does for other servers, so the same tables

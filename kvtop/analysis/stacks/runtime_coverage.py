@@ -3,8 +3,7 @@
 That is before it found the process, after it lost it, and whenever it was held up in between. The
 runtime's stacks say nothing about those times, so they must not be used to describe them.
 
-A *runtime sampler* is kvtop's reader of a language's own stacks, such as Python's. With a sample
-every 10 ms:
+For a runtime sampler that takes a sample every 10 ms:
 
     s                 0       1       2       3       4
     perf              |||||||||||||||||||||||||||||||||

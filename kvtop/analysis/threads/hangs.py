@@ -1,9 +1,8 @@
 """Finds the threads that are stuck, and follows who waits for whom as far as that was observed.
 
-The input is one `ThreadStack` for each thread, and for each group of equal *tasks* (coroutines or
-goroutines). A thread is *still* if it stayed in one wait for the whole time range, and *stuck* if
-that wait is in the middle of some work. The *holder* of a wait is whoever can end it, such as a
-lock's owner. Following the holders gives chains:
+The input is one `ThreadStack` for each thread, and for each group of equal tasks. A thread is
+*stuck* if it is still (see `stacks`), and its wait is in the middle of some work. Following the
+`Holder` of each wait gives chains:
 
     A --lock--> B --lock--> C, in fsync        a hang with the end C, and the waiters A and B
     D --lock--> E --lock--> D                  a deadlock with the ends D and E
@@ -12,11 +11,7 @@ Two kinds of hang have no holders, and are recognized by their stacks: waits for
 worker is left to produce, and waits for a class whose initializer stands still. Where workers are
 concerned, as in `_has_no_task`, a task is a job in a pool, and not a coroutine.
 
-A stack's ``traits`` are what its frames reveal, its ``channel`` is its kernel state, and it is
-*managed* if it has a runtime's frames, such as Python's. The diagnosis and the thread dump use
-this.
-
-A *long poll* is a request that waits for news on purpose, such as Redis's BLPOP.
+The diagnosis and the thread dump use this module.
 """
 
 from __future__ import annotations

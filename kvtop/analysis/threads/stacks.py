@@ -1,15 +1,15 @@
 """Reduces each thread to one stack and one state, as a thread dump shows it.
 
-The input is a thread dump, or the *slices* of a time range: a thread's total time in one state with
-one stack. The longest slice of the main kernel state stands for the thread, except that one with a
-runtime's stack, or with any stack, is preferred. Over 10 s:
+The input is a thread dump, or the slices of a time range. The longest slice of the main kernel
+state stands for the thread, except that one with a runtime's stack, or with any stack, is
+preferred. Over 10 s:
 
     thread   slices                                    result
     1        7 s on CPU in parse, 3 s in recv          on CPU in parse
     2        10 s waiting for a lock in save           waiting in save, and still
 
-A thread is *still* if it never left its wait. *Tasks*, which are suspended coroutines or
-goroutines, get one entry for each distinct stack. The search for hangs builds on these results.
+A thread is *still* if it never left its wait. Suspended tasks get one entry for each distinct
+stack. The search for hangs builds on these results.
 """
 
 from __future__ import annotations

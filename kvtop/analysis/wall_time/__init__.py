@@ -1,19 +1,19 @@
 """Accounts for every second of every thread: on a CPU, held up by something, or idle.
 
 `kvtop.analysis.timeline` runs these modules to turn scheduler events, counters and stack samples
-into *slices*. A slice is the total time that one thread spent in one state with one stack:
+into a `Slice` for each thread, state and stack:
 
     what the kernel saw   stack                      slice
     2 s running           render                     2 s on CPU
     3 s in recv           checkout > requests.post   3 s waiting for a response
     5 s in futex          worker > Queue.get         5 s idle
 
-Once for each *span*, which is about one second of a process:
+Once for each `Span`:
 
 1. `measured_time` takes each thread's time by kernel state from the best source.
 2. `wait_samples` joins stack samples with the waits in which they were taken.
-3. `accounts` combines the two into an *account*: a thread's seconds by kernel state and stack.
-   `running_totals` caches the accounts, and adds them up over a time range.
+3. `accounts` combines the two into a `ThreadAccount`. `running_totals` caches the accounts, and
+   adds them up over a time range.
 
 For each query of a time range, starting in `process_time`:
 

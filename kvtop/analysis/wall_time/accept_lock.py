@@ -8,8 +8,8 @@ the lock in the same function, and are as idle as it is:
     thread 3   serve > pthread_mutex_lock   10 s waiting for a lock, corrected to idle
 
 Otherwise, a server without any clients would seem to suffer from lock contention. The timeline
-applies this correction to its slices (a thread's time in one state with one stack), but only if
-these threads never ran and no client was kept waiting.
+applies this correction to its slices, but only if these threads never ran and no client was kept
+waiting.
 """
 
 from __future__ import annotations

@@ -1,21 +1,18 @@
 """Combines the measured time of a process's threads with the stacks that were sampled meanwhile.
 
-A *span* is about one second of a process. A thread's *account* lists its seconds in a span by
-kernel state, awaited object, waker and stack. Measurements decide how long a wait took, and samples
-only divide that time:
+The result is a `ThreadAccount` for each thread in a `Span`. Measurements decide how long a wait
+took, and samples only divide that time:
 
     measured        samples in that state        entries of the account
     0.4 s running                                0.4 s running
     0.6 s futex     0.2 s in get, 0.1 s in put   0.4 s futex in get, 0.2 s futex in put
 
-Time is *traced* if the scheduler reported each change of state. For *untraced* time, counters give
-only the total of all waits, so the samples also decide the states. CPU time gets its stacks later,
-in `process_time`.
+For time that the scheduler did not trace, counters give only the total of all waits, so the samples
+also decide the states. CPU time gets its stacks later, in `process_time`.
 
 Two shortcuts keep processes with many threads cheap. *Dormant* threads, which stay in one wait
-throughout a span, reuse a cached account. *Quiet* threads, which a collector has found not to stand
-out, are summed under the pseudo TID `QUIET_THREADS`. Threads that were never told apart are under
-`OTHER_THREADS`.
+throughout a span, reuse a cached account. `QuietThreads` are summed under the pseudo TID
+`QUIET_THREADS`. Threads that were never told apart are under `OTHER_THREADS`.
 
 The timeline calls `account_for`, and `running_totals` adds the results up.
 """
@@ -97,7 +94,10 @@ class _SingleWait(Struct, frozen=True):
 
 
 class ThreadAccount(Struct, eq=False):
-    """The time of one thread. Accounts of different times, or of a pool's threads, can be added."""
+    """The seconds of one thread by kernel state, awaited object, waker and stack.
+
+    Accounts of different times, or of a pool's threads, can be added.
+    """
 
     seconds: dict[AccountEntry, float] = field(default_factory=dict)
     """The seconds of each entry. They add up to the thread's lifetime within the spans."""

@@ -1,10 +1,9 @@
 """Gives states and stacks to those waits of a thread in which no sample was taken.
 
-The input is a thread's *account* of a whole time range: its seconds by kernel state, awaited
-object, waker and stack. Each such combination is an *entry*. At first, a wait gets a stack only
-from a sample of the same second. But a thread that blocks for 10 ms in every second is rarely
-sampled while it does, so most of its waits have no stack. They now get the stacks of the samples
-that did find the same thread in the same state, on the same object if possible:
+The input is the `ThreadAccount` of a whole time range. At first, a wait gets a stack only from a
+sample of the same second. But a thread that blocks for 10 ms in every second is rarely sampled
+while it does, so most of its waits have no stack. They now get the stacks of the samples that did
+find the same thread in the same state, on the same object if possible:
 
     without a stack   samples in the whole range       result
     0.6 s in fsync    two in save, and one in rotate   0.4 s in save, 0.2 s in rotate

@@ -10,11 +10,9 @@ that it serves. Over 10 s in which no request took more than 0.2 s:
     13       4.0 s    no                  may be a handler
 
 If thread 11 slept in the same stack as 12 or 13, it would count as a handler too. The timeline
-applies this correction to its *slices*: a thread's time in one state with one stack. A *batch* has
-the requests that were observed in detail during about one second.
+applies this correction to its slices.
 
-A *poll* is one of kvtop's periodic looks at a process's sockets. Where requests are not traced,
-polls give an estimate of how long clients waited.
+Where requests are not traced, polls of the sockets give an estimate of how long clients waited.
 """
 
 from __future__ import annotations

@@ -1,11 +1,10 @@
 """The wall-time breakdown of a run: every second of every thread, by state and stack.
 
-A breakdown consists of *slices*, each the total time of one thread in one state with one stack.
-Four threads that are watched for 10 s have slices that add up to 40 s. The timeline makes the
-breakdown, and the diagnosis and the exporters read it.
+A breakdown has a `Slice` for each thread, state and stack. Four threads that are watched for 10 s
+have slices that add up to 40 s. The timeline makes the breakdown, and the diagnosis and the
+exporters read it.
 
-Two pseudo TIDs stand for groups: `OTHER_THREADS` for threads that are not told apart, and
-`QUIET_THREADS` for those that do not stand out and so are only summed.
+The slices of the pseudo TIDs `OTHER_THREADS` and `QUIET_THREADS` stand for several threads.
 """
 
 from __future__ import annotations

@@ -11,9 +11,7 @@ overlapped. The few requests that were observed in detail show both:
 These 2 s of latency cover 1.5 s of wall time. If 10 s of tracing found slow requests with a total
 latency of 4 s, clients are estimated to have waited for 3 s, which is a share of 0.3.
 
-A request is slow if it takes at least `SLOW_SECONDS` (50 ms). A *long poll* is a request that waits
-for news on purpose, such as Redis's BLPOP. An *exchange* is either a request that a process served,
-or a *call* that it made to another server. A *batch* is one batch of exchanges observed in detail.
+A request is slow if it takes at least `SLOW_SECONDS` (50 ms).
 """
 
 from __future__ import annotations

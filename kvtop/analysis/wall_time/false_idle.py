@@ -16,11 +16,8 @@ the visible waits of its threads cover half of the clients' wait, there is no hi
 `ProcessTotals.slow_request_share` is the share of the time in which clients wait. It is measured
 where requests are traced, and is otherwise estimated from periodic readings of the sockets.
 
-The timeline applies this correction to each process's *slices*: a thread's time in one state with
-one stack. A slice's ``channel`` is its class of system call. *Upstream* means a called server.
-
-Two pseudo TIDs stand for several threads: `OTHER_THREADS` for threads that are not told apart, and
-`QUIET_THREADS` for a crowd that idles in the same wait.
+The timeline applies this correction to each process's slices, including those of the pseudo TIDs
+`OTHER_THREADS` and `QUIET_THREADS`.
 """
 
 from __future__ import annotations

@@ -4,8 +4,7 @@ Such a thread is blocked, often on a socket or a lock, but nothing is delayed by
 ``work > Redis.blpop > recv`` is idle, whereas ``work > Redis.get > recv`` waits for a response.
 
 The evidence is the names of library functions: those that each language lists in its `Waits`, and
-some that are common to all. *Managed* frames are those that a runtime such as Python names itself.
-Frames are ordered from the root. `stack_traits` combines these tests.
+some that are common to all. Frames are ordered from the root. `stack_traits` combines these tests.
 """
 
 from __future__ import annotations

@@ -9,8 +9,7 @@ reader would recognize:
     Session.request   kept, as requests.Session.request
     _send             left out, because its whole name begins with an underscore
 
-The module `stack_traits` stores the results for each stack. *Managed* frames are those that a
-runtime such as Python names itself, as opposed to native ones.
+The module `stack_traits` stores the results for each stack.
 """
 
 from __future__ import annotations

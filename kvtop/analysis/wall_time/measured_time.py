@@ -1,17 +1,15 @@
-"""Measures the time of a process's threads by kernel state, for one *span* of about a second.
+"""Measures the time of a process's threads by kernel state, for one `Span`.
 
-*Traced* intervals, in which the scheduler reported each change of state, count where they exist.
-For the rest of a thread's life, the counters in /proc give the time on a CPU and in the run queue,
-or perf's samples do if the thread has no counters. What then remains is blocked time. For a thread
-that was traced for 0.4 s of one second:
+Traced intervals count where they exist. For the rest of a thread's life, the counters in /proc give
+the time on a CPU and in the run queue, or perf's samples do if the thread has no counters. What
+then remains is blocked time. For a thread that was traced for 0.4 s of one second:
 
                   counters   traced   so in the untraced 0.6 s
     on a CPU      0.3 s      0.1 s    0.2 s
     run queue     0.1 s      0.0 s    0.1 s
     blocked                  0.3 s    0.3 s
 
-`accounts` then divides the untraced blocked time by the *sampled* intervals, in which a poll saw
-the thread's state at one moment.
+`accounts` then divides the untraced blocked time by the sampled intervals.
 
 A *reading* is one poll of the process's counters. It has those of the *listed* threads one by one,
 and may have a sum for the *unlisted* ones under the pseudo TID `OTHER_THREADS`.
@@ -38,7 +36,7 @@ RESOLUTION_SECONDS = 1e-5
 
 
 class Span(Struct, frozen=True):
-    """A time range, and the reading of the process's counters that covers it, if there is one."""
+    """About one second of a process, and the reading of its counters that covers it, if any."""
 
     start: float
     end: float

@@ -1,8 +1,8 @@
 """Condenses a wall-time breakdown into table rows, one for each function and thread state.
 
-The input is *slices*: the time of one thread in one state with one stack. If two threads wait for a
-lock in ``checkout`` for 3 s each, they become one row of 6 s and two threads, even if its callers
-differ. The dashboard and the text and JSON reports show these rows.
+Each row adds up slices. If two threads wait for a lock in ``checkout`` for 3 s each, they become
+one row of 6 s and two threads, even if its callers differ. The dashboard and the text and JSON
+reports show these rows.
 """
 
 from __future__ import annotations

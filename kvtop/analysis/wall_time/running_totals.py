@@ -1,8 +1,8 @@
 """Caches the account of each second of a process, so that a moving window is a running sum.
 
-A *span* is about one second of a process, usually the time between two *readings* of its counters.
-Its *account* has each thread's seconds by state and stack. On every refresh, the timeline needs the
-sum of the accounts in a window that has hardly moved:
+A `Span` is usually the time between two readings of a process's counters, and has one
+`SpanAccount`. On every refresh, the timeline needs the sum of the accounts in a window that has
+hardly moved:
 
     span           1  2  3  ...  30  31
     last window    |--------------|

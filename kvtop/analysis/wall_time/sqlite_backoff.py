@@ -2,8 +2,8 @@
 
 SQLite retries after sleeps of growing length, which would pass for idle pauses. Their durations
 give them away: a stack that sleeps for 1, 2, 5 and 10 ms is in SQLite's busy handler, whereas one
-that always sleeps for 100 ms is not. The timeline corrects such slices (a thread's time in one
-state with one stack), and the diagnosis names the cause.
+that always sleeps for 100 ms is not. The timeline corrects such slices, and the diagnosis names the
+cause.
 """
 
 from __future__ import annotations

@@ -12,11 +12,11 @@ epoll, throughout which clients wait:
 If clients waited for only half of the time, the first two would get half as much. The other 5 s
 would be idle time, with the heartbeat's stack.
 
-The timeline passes in the loop's *slices* (a thread's time in one state with one stack), and gets
-back slices with the tasks' stacks and the same total. Before that, `false_idle` has estimated from
-the sockets alone how much of the loop's time is a *hidden wait* and not idle. That estimate is used
-for tasks whose stacks do not show whether they delay anybody: those that sleep, and those that
-await a *bare future*, one with no known lock, pool or client around it.
+The timeline passes in the loop's slices, and gets back slices with the tasks' stacks and the same
+total. Before that, `false_idle` has estimated from the sockets alone how much of the loop's time is
+a hidden wait and not idle. That estimate is used for tasks whose stacks do not show whether they
+delay anybody: those that sleep, and those that await a *bare future*, one with no known lock, pool
+or client around it.
 
 A task is taken for a request handler if a library or a server has called its application code
 (`StackTraits.is_callback`). Other tasks are *background* tasks.

@@ -1,8 +1,7 @@
 """Joins stack samples with the waits in which they were taken, by thread and time.
 
-Stacks and thread states are recorded separately. A state comes as an *interval*, which is either
-*sampled* (a poll saw it) or *traced* (the scheduler reported its start and end). Like a sampled
-interval, a stack sample stands for the time before it:
+Stacks and thread states are recorded separately. A state comes as a `ThreadInterval`, which is
+either sampled or traced. Like a sampled interval, a stack sample stands for the time before it:
 
     ms                 0         10        20        30
     stack samples                A                   B     each stands for 10 ms
@@ -13,9 +12,9 @@ A has the same end and length as the sampled interval, so the two were read toge
 `sampled_waits` pairs them. B has no such *twin*, so `join_with_trace` looks up the traced interval
 around it. The result is 10 ms of futex in A, and 10 ms of fsync in B.
 
-`accounts` uses the paired samples to divide the measured waits of a *span*, which is about one
-second of a process. `attribution` later uses both kinds for the waits that still lack a stack. A
-wait's *object* is the futex, socket, file, child or timer that it is on.
+`accounts` uses the paired samples to divide the measured waits of a `Span`. `attribution` later
+uses both kinds for the waits that still lack a stack. A wait's *object* is the futex, socket, file,
+child or timer that it is on.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Decodes the records of ``threads.h`` and ``scheduler.h``.
 
-A slice is a period in which a thread was active, and the wait that followed. Times are rounded to
-microseconds, as in a recording.
+The tracer's ``slice`` record is not a `Slice`. It has a period in which a thread was active, and
+the wait that followed. Times are rounded to microseconds, as in a recording.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The cause of slowness: the part of a program's time that stands out, and its measurements.
 
-`selection` picks that part from an outline, the short tree of where the time goes. The result is a
-`cause.Cause`, which says which thread state and which functions the time is in. It holds five
-groups of measurements, which the rules in `label_rules` test:
+`selection` picks that part from an `Outline`. The result is a `cause.Cause`, which says which
+thread state and which functions the time is in. It holds five groups of measurements, which the
+rules in `label_rules` test:
 
 - `stacks`: what the sampled functions reveal, such as garbage collection or copying.
 - `code`: whose code runs if no function has a name, such as a stripped library.

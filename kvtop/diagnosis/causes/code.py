@@ -1,8 +1,8 @@
 """Says whose code a cause runs, if it is in no function of the application.
 
-A cause is the part of a program's time that stands out. Its code may be the kernel, a stripped
-file, JIT-compiled code without a perf map, an interpreter, or a runtime's own threads. The headline
-then names that code, and `label_rules` may say how to get function names.
+The code of a `Cause` may be the kernel, a stripped file, JIT-compiled code without a perf map, an
+interpreter, or a runtime's own threads. The headline then names that code, and `label_rules` may
+say how to get function names.
 """
 
 from __future__ import annotations

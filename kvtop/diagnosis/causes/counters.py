@@ -1,8 +1,8 @@
 """Rates and shares of a whole program that may explain a cause: CPU, I/O, threads and children.
 
-A cause is the part of a program's time that stands out. Its stacks may show only that ``write`` is
-hot. The kernel's counters add that there are 400,000 calls per CPU second with 12 bytes each, which
-lets a rule in `label_rules` say "unbuffered I/O". All values cover the diagnosed time range.
+The stacks of a `Cause` may show only that ``write`` is hot. The kernel's counters add that there
+are 400,000 calls per CPU second with 12 bytes each, which lets a rule in `label_rules` say
+"unbuffered I/O". All values cover the diagnosed time range.
 """
 
 from __future__ import annotations

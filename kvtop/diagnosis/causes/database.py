@@ -1,11 +1,10 @@
 """Finds the database queries behind a cause, and measures their waits for locks.
 
-A cause is the part of a program's time that stands out. The program may be the client of a
-database, or the database itself. kvtop periodically looks up (*polls*) which query the client
-awaits or the database runs. If a database's requests are traced, each SQL statement is also a
-`Route`, with a rate and latencies. The rules in `label_rules` use both to quote a query, and to
-tell many short transactions that queue for the same table row from one long transaction that blocks
-the others.
+The program may be the client of a database, or the database itself. kvtop polls which query the
+client awaits or the database runs. If a database's requests are traced, each SQL statement is also
+a `Route`, with a rate and latencies. The rules in `label_rules` use both to quote a query, and to
+tell many short transactions that queue for the same table row from one long transaction that
+blocks the others.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Measures the calls to other servers, and the responses to clients, that belong to a cause.
 
-A cause is the part of a program's time that stands out. The rules in `label_rules` use these
-measurements to recognize N+1 queries, large results or timeouts. There are two sources. Traced
-requests give numbers per request, which are 0 if the cause is not one of requests. Periodic polls
-of the program's sockets give rougher numbers for any program.
+The rules in `label_rules` use these measurements to recognize N+1 queries, large results or
+timeouts. There are two sources. Traced requests give numbers per request, which are 0 if the cause
+is not one of requests. Periodic polls of the program's sockets give rougher numbers for any
+program.
 """
 
 from __future__ import annotations

@@ -1,22 +1,19 @@
 """Picks the one part of a program's time that the headline will be about.
 
-The input is a subject: what somebody waits for (a command's run, the requests of a slow route, or
-the program's work), with its outline, the tree of where that time goes. The nodes of the tree are
-called parts. `verdict` gets the chosen part as a `Cause`. For example:
+The input is a `Subject` with its `Outline`. `verdict` gets the chosen part as a `Cause`. For
+example:
 
     10 s  a command's run
     ├ 4.5 s  waiting for input in read_job
     ├ 4.0 s  on CPU in render
     └ 1.5 s  other
 
-A part *stands out* if it is one thing, such as one function or one wait. It is a candidate if it
-also has at least 20% of the *working time*, which is the time outside of the run queue.
+A part is a candidate if it is one thing (`Part.stands_out`), and has at least 20% of the time
+outside of the run queue.
 
 The candidates are tried in order of size, except that in the program's work, waits for another
 thread go first. A wait for input may be by design, so it is passed over unless it has more than
 half of the time. The cause is therefore ``render``.
-
-The *program's work* is all time in which its threads run or are blocked, but are not idle.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Recognizes kinds of work by the functions on the stacks of a cause.
 
-A cause is the part of a program's time that stands out. If 120 of its 200 samples have ``memcpy``
-or ``malloc`` on their stack, `share_of_copying` is 0.6. The rules in `label_rules` compare such
-measurements with their thresholds. All shares are between 0 and 1.
+If 120 of the 200 samples of a `Cause` have ``memcpy`` or ``malloc`` on their stack,
+`share_of_copying` is 0.6. The rules in `label_rules` compare such measurements with their
+thresholds. All shares are between 0 and 1.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 A store such as etcd exports metrics of its own. A difference is one whose value on some node is far
 above its earlier value, or above its value on the other nodes. This module appends up to three to
-the outline, the rows below a headline. Here the series of ``calls_total`` for Login has risen:
+the outline. Here the series of ``calls_total`` for Login has risen:
 
     0 → 17/s  meanwhile on n1: calls_total Login
 

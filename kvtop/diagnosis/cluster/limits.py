@@ -13,11 +13,7 @@ its description, its conditions, the headline, the advice, the detail and the ki
 
 A watched cluster ran before kvtop came. Otherwise kvtop has started it, and loads it with stress
 clients. kvtop's own store traces its requests, and reports the stalls that hold them up, such as an
-fdatasync. An outline is the rows below a headline.
-
-The *store* is the key-value server that the nodes run, such as etcd.
-
-A *test read* is a linearizable read that kvtop itself sends to a node.
+fdatasync.
 """
 
 from __future__ import annotations

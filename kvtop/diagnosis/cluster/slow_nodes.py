@@ -8,13 +8,13 @@ module makes one finding for all nodes with the same trouble, for `cluster.limit
     2 ms → 110 ms  one fdatasync on n1
 
 The cost is the best available measure of the clients' latency. From 8 ms on, the first headline
-begins with it, unless that headline is about a past stall. The cost may come from a test read, a
-small request that kvtop sends itself. The rows below, the outline, show the evidence with its
-earlier value. If the cluster stays slow although no node has a trouble and this host loses no
-packets, the busy nodes are named, or else the cause is called unknown.
+begins with it, unless that headline is about a past stall. The cost may come from a test read. The
+rows below, the outline, show the evidence with its earlier value. If the cluster stays slow
+although no node has a trouble and this host loses no packets, the busy nodes are named, or else the
+cause is called unknown.
 
-The *store* is the key-value server that the nodes run, such as etcd. A node is *seen* if it answers
-kvtop, and *unseen* if kvtop knows it only from the reports of the others.
+A node is *seen* if it answers kvtop, and *unseen* if kvtop knows it only from the reports of the
+others.
 """
 
 from __future__ import annotations

@@ -2,13 +2,12 @@
 
 These are events and present states, and need no measuring over time. So `diagnoser` asks on every
 refresh, and puts a finding such as "worker crashed with SIGSEGV" before those about the time
-window. A target is a process that kvtop watches. A scope is the moving time window, or the fixed
-range, that is shown.
+window.
 
-A crash is read from a marker, a note on the run's timeline, that names a fatal signal. The
-collector `target_watch` writes those for OOM victims and for child processes that die unexpectedly.
-Signals that ask a process to end, such as SIGTERM and SIGINT, do not count. The end of the program
-itself is added to another finding, by `end_of_program` or `with_exit_status`.
+A crash is read from a `Marker` that names a fatal signal. The collector `target_watch` writes those
+for OOM victims and for child processes that die unexpectedly. Signals that ask a process to end,
+such as SIGTERM and SIGINT, do not count. The end of the program itself is added to another finding,
+by `end_of_program` or `with_exit_status`.
 """
 
 from __future__ import annotations

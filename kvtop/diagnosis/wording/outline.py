@@ -1,7 +1,6 @@
-"""Turns an outline, the short tree of where some time goes, into the rows that views print.
+"""Turns an `Outline` into the rows that views print.
 
-Each node of an outline is a part. It has a weight (its time), a category such as "on CPU" or a wait
-for one server, and a chain: the calls that nearly all of its time passes through. For example:
+A row shows the weight, the category and the chain of one `Part`. For example:
 
     100%  active time
      60%  ├ on CPU in handle → export (shop.py:17) → json.dumps

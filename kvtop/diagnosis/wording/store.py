@@ -1,9 +1,9 @@
 """The words for the requests and the elections of kvtop's own Raft store, for `cluster.limits`.
 
-Most of this module prints the outline, the tree below a headline. It lists a request's phases in
-their order, and below each phase the stalls that held it up. After a change, such as a fault, there
-is a column for the time before and one for the time since. Rows are matched across the columns by
-their path, which is shown on the right:
+Most of this module prints the outline. It lists a request's phases in their order, and below each
+phase the stalls that held it up. After a change, such as a fault, there is a column for the time
+before and one for the time since. Rows are matched across the columns by their path, which is shown
+on the right:
 
     4 ms → 40 ms  mean Put before → after ...            ()
     1 ms →  1 ms  ├ reaching the leader and queuing      (TO_LEADER,)
@@ -12,8 +12,7 @@ their path, which is shown on the right:
     1 ms →  1 ms  │ └ AppendEntries and its reply        (REPLICATION, None)
     1 ms →  1 ms  └ apply and reply                      (APPLY,)
 
-A *stall* is a period in which a thread of the store could not make progress, as during a garbage
-collection. In a path, None stands for the time of a phase that no stall explains.
+In a path, None stands for the time of a phase that no stall explains.
 
 ``is_tail`` selects the mean of the slowest requests instead of the mean of all.
 """

@@ -1,10 +1,8 @@
 """The status of a cluster's nodes, and the load that stress clients put on it.
 
-A cluster is a replicated store, such as kvtop's own Raft store or etcd. The *stress clients* are
-kvtop's own load generators. Times are monotonic seconds, and durations are in seconds. An optional
-field is None if the store does not report it.
-
-A *test read* is a linearizable read that kvtop itself sends to a node.
+The *store* is the key-value server that a cluster's nodes run, such as kvtop's own Raft store or
+etcd. The *stress clients* are kvtop's own load generators. Times are monotonic seconds, and
+durations are in seconds. An optional field is None if the store does not report it.
 """
 
 from __future__ import annotations
@@ -131,7 +129,8 @@ class NodeStatus(Struct, frozen=True):
 class NodeProbes(Struct, frozen=True):
     """How long kvtop's own requests to a node took, in seconds, since the previous event.
 
-    The cluster collector emits one per probed node after a round of polling, about once a second.
+    There are two kinds of probe: *pings* and *test reads*. The cluster collector emits one event
+    per probed node after a round of polling, about once a second.
     """
 
     time: float

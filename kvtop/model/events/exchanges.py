@@ -103,7 +103,8 @@ class NamedThread(NamedTuple):
 class RequestObservations(Struct, frozen=True):
     """All that was seen of the slowest requests of about a second, and of some typical ones.
 
-    The BPF request tracer emits this about once a second while the profiled processes get requests.
+    The BPF request tracer emits one such *batch* about once a second while the profiled processes
+    get requests.
     """
 
     time: float

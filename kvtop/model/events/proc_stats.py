@@ -2,9 +2,8 @@
 
 Unless a field says otherwise, counts and seconds are the increase during the interval.
 
-``time`` is the end of the interval in monotonic seconds, and ``interval`` is its length. A *target*
-is a profiled process, and its ``label`` is a name such as "nginx(42)". *Polls* are looks at a
-process's sockets, threads or memory, of which an interval can have several.
+``time`` is the end of the interval in monotonic seconds, and ``interval`` is its length. *Polls*
+are looks at a process's sockets, threads or memory, of which an interval can have several.
 """
 
 from __future__ import annotations
@@ -247,7 +246,8 @@ class ProcessActivity(Struct, frozen=True):
 class UpstreamActivity(Struct, frozen=True):
     """The counters of a process that is no target, but that the targets' slow requests wait for.
 
-    `kvtop.collectors.proc.upstreams` emits one per such process, every 1 to 10 s.
+    A server that the targets call, such as their database, is an *upstream*.
+    `kvtop.collectors.proc.upstreams` emits one event per such process, every 1 to 10 s.
     """
 
     time: float

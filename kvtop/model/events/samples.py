@@ -1,8 +1,7 @@
 """Stack samples, statistics about the streams that carry them, and counter readings.
 
-Samples come from perf, and from *runtime samplers*, which read the stacks of a language such as
-Python or Java from the process. Both use `StackSample`, and the type of the batch tells them apart.
-A *target* is a profiled process. Points in time are monotonic seconds.
+Samples come from perf, and from runtime samplers (see `RuntimeSampleBatch`). Both use
+`StackSample`, and the type of the batch tells them apart. Points in time are monotonic seconds.
 """
 
 from __future__ import annotations
@@ -78,8 +77,9 @@ class SampleBatch(Struct, frozen=True):
 class RuntimeSampleBatch(Struct, frozen=True):
     """Stacks reported by a language runtime (Python, Java, Node.js, Go) rather than by perf.
 
-    A sample's ``period`` is the nanoseconds of the thread's time that it stands for. Sampling rates
-    vary, so shares must be weighted by the period.
+    A *runtime sampler* reads these stacks from the process. A sample's ``period`` is the
+    nanoseconds of the thread's time that it stands for. Sampling rates vary, so shares must be
+    weighted by the period.
 
     The runtime sampler emits a batch about five times a second. The collector of asynchronous tasks
     emits one per poll, at most twice a second.

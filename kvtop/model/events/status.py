@@ -1,7 +1,6 @@
 """Events about the run itself: timeline markers, log lines and the health of data sources.
 
-A *collector* reads one data source, such as perf or /proc. A *target* is a profiled process. Times
-are monotonic seconds.
+Times are monotonic seconds.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The *targets*, which are the processes that kvtop profiles, and the end of a command it ran.
+"""The processes that kvtop profiles, and the end of a command it ran.
 
 Points in time are monotonic seconds.
 """

@@ -169,6 +169,9 @@ class ThreadInterval(Struct, frozen=True):
     That is all of the time, unless the thread changed its state too often to report each change.
     Then several intervals have the same range, and their ``seconds`` add up to its length. A long
     wait is reported in consecutive parts, so that it is known before it ends.
+
+    An interval is *traced* if the scheduler reported its start and end, and *sampled* if a poll saw
+    the state at one moment.
     """
 
     pid: int
