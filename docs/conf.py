@@ -29,7 +29,7 @@ _NAVIGATION = {
     ],
     "Go further": ["docs/recordings", "docs/fleet", "docs/store"],
     "Look up": ["docs/reference", "BENCHMARKS", "SECURITY", "CHANGELOG"],
-    "Develop": ["CONTRIBUTING", "docs/architecture", "corpus/README"],
+    "Develop": ["CONTRIBUTING", "docs/architecture", "docs/glossary", "corpus/README"],
 }
 
 
