@@ -49,6 +49,8 @@ def read_report(data: Path, *options: str) -> dict[Name, list[float]]:
         if match is not None and not re.fullmatch(r"(0x)?[0-9a-f]{16}", match["symbol"]):
             # A stack that was unwound wrongly may end in a variable, which perf gives an offset.
             symbol = re.sub(r"\+0x[0-9a-f]+$", "", match["symbol"])
+            # kvtop names glibc's functions without their version and internal prefix.
+            symbol = re.sub(r"^__GI_|@+GLIBC_.*$", "", symbol)
             shares[match["dso"], symbol].append(float(match["share"]))
     return shares
 
