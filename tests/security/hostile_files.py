@@ -112,6 +112,12 @@ CAUGHT_BY_READERS: Files = {
     "digits.folded": lambda: b"a;b 1\n" + b"1 " * 150_000 + b"x\n",
     "spaces.perf.txt": lambda: b"app 7/7 1.0: 1 cycles: \n\t1 f (/a)\n\n" + b"a " * 150_000 + b"\n",
     "frame.perf.txt": lambda: b"app 7/7 1.0: 1 cycles: \n\t1 " + b" (/" * 100_000 + b"x\n\n",
+    "clones.folded": lambda: b"a;a" + b".cold" * 60_000 + b"x 1\n",
+    "javascript.folded": lambda: b"a;JS:" + b" /" * 150_000 + b" 1\n",
+    "long-brackets.perf.txt.gz": lambda: gzip.compress(
+        b"app 7/7 1.0: 1 cycles: \n\t1 f (/a)\n\t1 f" + b" [clone " * 120_000 + b"\n\n"
+    ),
+    "brackets.perf.txt": lambda: b"app 7/7 1.0: 1 cycles: \n\t1 f" + b" [clone " * 40_000 + b"\n\n",
 }
 """Files that a reader's own checks refuse, or that are cheap to read."""
 
@@ -126,11 +132,5 @@ CAUGHT_BY_BUDGET: Files = {
     ),
     "inlined.pb.gz": lambda: gzip.compress(_pprof(inlined=30_000, depth=30_000)),
     "empty-samples.pb.gz": lambda: gzip.compress(_pprof() + b"\x12\0" * (7 * MB)),
-    "clones.folded": lambda: b"a;a" + b".cold" * 60_000 + b"x 1\n",
-    "javascript.folded": lambda: b"a;JS:" + b" /" * 150_000 + b" 1\n",
-    "long-brackets.perf.txt.gz": lambda: gzip.compress(
-        b"app 7/7 1.0: 1 cycles: \n\t1 f (/a)\n\t1 f" + b" [clone " * 120_000 + b"\n\n"
-    ),
-    "brackets.perf.txt": lambda: b"app 7/7 1.0: 1 cycles: \n\t1 f" + b" [clone " * 40_000 + b"\n\n",
 }
 """Files that pass those checks. Each uses up the whole CPU or memory budget."""
