@@ -20,6 +20,7 @@ from kvtop.collectors.perf.pipe import (
     FINISHED_ROUND,
     FORK,
     HEADER_ATTR,
+    KSYMBOL,
     LOST,
     LOST_SAMPLES,
     MISC_EXEC,
@@ -103,6 +104,23 @@ def test_payloads_after_records_are_not_parsed_as_records() -> None:
     parsed = PipeReader().feed(PIPE_HEADER + tracing + aux + record(SAMPLE, b"z" * 8))
     assert [r.type for r in parsed] == [TRACING_DATA, AUXTRACE, SAMPLE]
     assert parsed[0].data == tracing and parsed[1].data == aux
+
+
+@pytest.mark.parametrize("excess", [b"", b"left in the ring buffer."])
+def test_a_kernel_symbol_ends_with_its_events_id(excess: bytes) -> None:
+    def event(sample_type: int, flags: int) -> bytes:
+        return record(HEADER_ATTR, struct.pack("=I20xQ8xQ", 1, sample_type, flags))
+
+    sample_id_all, ksymbol = 1 << 18, 1 << 29
+    other_event = event(TID | TIME | ID | IDENTIFIER, sample_id_all)
+    reporting_event = event(TID | TIME | IDENTIFIER, sample_id_all | ksymbol)
+    symbol = struct.pack("=QIHH16s", 0xFFFFFFFFC0007468, 20, 1, 0, b"bpf_prog")
+    body = symbol + struct.pack("=IIQQ", 7, 7, 99, 100191)
+    stream = PIPE_HEADER + other_event + reporting_event + record(KSYMBOL, body + excess)
+
+    *_, parsed = PipeReader().feed(stream)
+
+    assert parsed.data == record(KSYMBOL, body)
 
 
 def test_losses_are_counted() -> None:
