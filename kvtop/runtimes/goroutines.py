@@ -71,7 +71,9 @@ class GoroutineReader:
         """Return None unless the process runs a Go program."""
         path = proc_link(f"{pid}/exe")
         starts = (mapping.start for mapping in read_mappings(pid) if mapping.file == path)
-        loaded_at = next(starts, 0)
+        loaded_at = next(starts, None)
+        if loaded_at is None:  # The process is in the middle of an exec.
+            return None
 
         def from_elf(elf: ElfFile) -> GoroutineReader | None:
             table = go_table(elf)
