@@ -30,6 +30,7 @@ from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.stacks import StackTable
 from kvtop.symbols import debuginfod
 from kvtop.symbols.dwarf import reader as dwarf_reader
+from kvtop.symbols.dwarf.memory import MIN_SHARE_BYTES
 from kvtop.symbols.dwarf.reader import DwarfReader
 from kvtop.symbols.elf import symbol_table
 from kvtop.symbols.objects import CodeAddress, ObjectSymbols
@@ -198,12 +199,15 @@ def test_the_dwarf_helper_inherits_only_its_file_and_its_socket(
             assert helper.cwd() == "/"
 
 
-def test_the_dwarf_helper_has_a_limit_on_its_memory(work: CodeAddress) -> None:
+def test_the_dwarf_helper_of_a_small_file_has_a_small_limit_on_its_memory(
+    work: CodeAddress,
+) -> None:
     with helper_of(DwarfReader.open(work), work) as helper:
         limits = proc_text(f"{helper.pid}/limits")
 
     soft, hard, *_ = limits.partition("Max data size")[2].split()
-    assert soft == hard == str(subprocesses.MAX_HEAP_BYTES)
+    assert soft == hard
+    assert MIN_SHARE_BYTES < int(hard) < MIN_SHARE_BYTES + (1 << 20)
 
 
 async def test_a_dwarf_helper_that_its_user_has_stopped_is_timed_out_and_ended(
