@@ -10,6 +10,8 @@ import pytest
 from kvtop.collectors.perf.drain import Drain
 from kvtop.collectors.perf.pipe import FINISHED_ROUND, HEAD, PIPE_HEADER, PipeFormatError
 
+pytestmark = pytest.mark.live
+
 ROUND = HEAD.pack(FINISHED_ROUND, 0, HEAD.size)
 
 
