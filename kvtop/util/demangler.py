@@ -17,7 +17,8 @@ import time
 from contextlib import suppress
 
 from kvtop.util.bounded_dict import BoundedDict
-from kvtop.util.process import isolated_python_command, isolated_python_environment
+from kvtop.util.helper_start import start_helper
+from kvtop.util.process import isolated_python_command
 from kvtop.util.token_bucket import TokenBucket
 
 WORKER_MODULE = "kvtop.linux.demangler_worker"
@@ -94,15 +95,8 @@ class Demangler:
 def _start_worker() -> tuple[subprocess.Popen[bytes], socket.socket]:
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with ours, theirs:
-        process = subprocess.Popen(
-            [*isolated_python_command(WORKER_MODULE, "multi_demangle"), str(MAX_REPLY_BYTES)],
-            stdin=theirs.fileno(),
-            stdout=subprocess.DEVNULL,
-            stderr=subprocess.DEVNULL,
-            cwd="/",
-            env=isolated_python_environment(),
-            process_group=0,  # Ctrl-C is for kvtop, which still names its last samples.
-        )
+        command = isolated_python_command(WORKER_MODULE, "multi_demangle")
+        process = start_helper([*command, str(MAX_REPLY_BYTES)], theirs)
         ours.settimeout(_TIMEOUT_SECONDS)
         return process, ours.dup()
 

@@ -23,7 +23,6 @@ import msgspec
 
 from kvtop.linux import gateway
 from kvtop.linux.credentials import NOBODY
-from kvtop.linux.helper_start import start_helper
 from kvtop.linux.subprocesses import helper_process
 from kvtop.model.events import SourceCall
 from kvtop.model.profile.demangle import demangle
@@ -38,6 +37,7 @@ from kvtop.symbols.elf import (
 )
 from kvtop.symbols.objects import CodeAddress, debug_file
 from kvtop.symbols.source_permissions import NAMED_FILES
+from kvtop.util.helper_start import start_helper
 from kvtop.util.process import isolated_python_command
 from kvtop.util.sanitize import safe_text
 
