@@ -95,7 +95,7 @@ class SamplingPolicy:
         """Restart perf if the targets keep many more cores busy than before, or many fewer."""
         if not options.may_lower_frequency:
             return None
-        samples = rewriter.forwarded * (1 + rewriter.lost / max(1, rewriter.records))
+        samples = _with_lost(rewriter.forwarded, rewriter)
         frequency = self._frequency_choice.update(sampled_seconds, samples)
         if self._has_short_run and sampled_seconds < MAX_SECONDS:
             return None  # Its fast samples would be taken for those of more cores.
@@ -126,7 +126,7 @@ class SamplingPolicy:
         """Copy fewer stacks if many samples arrive that `check_frequency` does not bound."""
         is_fixed_machine = EVERY_PID in options.pids and not options.may_lower_frequency
         unbounded = rewriter.samples - (0 if is_fixed_machine else rewriter.forwarded)
-        samples = unbounded * (1 + rewriter.lost / max(1, rewriter.records))
+        samples = _with_lost(unbounded, rewriter)
         seconds_before, samples_before = self._unbounded_samples_before
         self._unbounded_samples_before = sampled_seconds, samples
         if self._has_short_run and seconds_before < MAX_SECONDS:
@@ -152,6 +152,11 @@ class SamplingPolicy:
         """Restart perf once perf script has grown too much."""
         self._script_memory.add(sampled_seconds, private_memory(script_pid))
         return Restart(_MEMORY_NOTE, options) if self._script_memory.needs_restart else None
+
+
+def _with_lost(samples: int, rewriter: Rewriter) -> float:
+    """Return a count of samples, plus its share of the records that the kernel has dropped."""
+    return samples * (1 + rewriter.lost / max(1, rewriter.records))
 
 
 def samples_cpu_time(options: Sampling) -> bool:
