@@ -1,4 +1,4 @@
-"""Chooses the analyzer for a run. Nothing else in the diagnosis asks which kind of run it has."""
+"""Chooses the analyzer for a run."""
 
 from __future__ import annotations
 
