@@ -27,12 +27,12 @@ from kvtop.model.events import (
 )
 from kvtop.session.jobs import check_options
 from kvtop.session.live import LiveSession
-from kvtop.session.plan import Plan
+from kvtop.session.plan import CollectorPlan
 from kvtop.session.sampler_budget import LOW_CPU_SHARE
 from kvtop.util.formatting import plural
 
 WHOLE_MACHINE = Target("machine", EVERY_PID, Role.OTHER, "every process")
-PLAN = Plan(
+PLAN = CollectorPlan(
     uncounted=frozenset([TASK_CLOCK]),  # Here, that clock also runs while a CPU is idle.
     reads_host=False,  # `MachineCollector` does.
     counts_objects=False,  # No rule for the services of a machine would use the result.

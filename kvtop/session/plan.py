@@ -7,7 +7,7 @@ from msgspec import Struct
 from kvtop.collectors.runtime_sampler.protocol import CPU_SHARE
 
 
-class Plan(Struct, frozen=True, kw_only=True):
+class CollectorPlan(Struct, frozen=True, kw_only=True):
     """The choices in which sessions differ."""
 
     counters_from_proc: frozenset[str] = frozenset()

@@ -24,12 +24,12 @@ from kvtop.model.events import (
     UpstreamBatch,
 )
 from kvtop.session.base import Step
-from kvtop.session.plan import Plan
+from kvtop.session.plan import CollectorPlan
 from kvtop.session.process_tree import ProcessTreeSession
 from kvtop.session.selection import select_targets, selection
 from kvtop.util.formatting import plural
 
-PLAN = Plan(counters_from_proc=PROC_EVENTS)
+PLAN = CollectorPlan(counters_from_proc=PROC_EVENTS)
 _MAX_LABELS_IN_TITLE = 3
 
 

@@ -22,7 +22,7 @@ from kvtop.session.base import Controls, Session
 from kvtop.session.cluster.controls import next_load
 from kvtop.session.collectors.live import LiveCollectors
 from kvtop.session.collectors.tasks import CollectorTasks
-from kvtop.session.plan import Plan
+from kvtop.session.plan import CollectorPlan
 from kvtop.session.recorder import Recorder
 from kvtop.workload.supervisor.protocol import Fault
 from kvtop.workload.tuning import Tuning
@@ -41,7 +41,7 @@ class FakeCollectors(LiveCollectors):
 
     def __init__(self, config: Config, state: RunState) -> None:
         tasks = CollectorTasks(state.apply)
-        super().__init__(config, state, tasks, Plan(), support=PerfSupport(""))
+        super().__init__(config, state, tasks, CollectorPlan(), support=PerfSupport(""))
         self.hurried = 0
         self.followed: list[bool] = []
         self.tools: list[TraceView | None] = []

@@ -35,7 +35,7 @@ from kvtop.session.collectors.runtimes import RuntimeSamplers
 from kvtop.session.collectors.tasks import CollectorTasks
 from kvtop.session.collectors.trace_views import TraceViews
 from kvtop.session.collectors.tracing import Tracing
-from kvtop.session.plan import Plan
+from kvtop.session.plan import CollectorPlan
 from kvtop.session.staleness import StaleWatch
 from kvtop.util.async_tasks import set_within
 
@@ -51,7 +51,7 @@ class LiveCollectors(Collectors):
         config: Config,
         state: RunState,
         tasks: CollectorTasks,
-        plan: Plan,
+        plan: CollectorPlan,
         *,
         support: PerfSupport,
         peers: Callable[[], PeerDirectory] = PeerDirectory,

@@ -25,7 +25,7 @@ from kvtop.model.events import (
 from kvtop.model.state.run_state import RunState
 from kvtop.session.collectors.tasks import CollectorTasks
 from kvtop.session.jobs import counted_events, sampled_event
-from kvtop.session.plan import Plan
+from kvtop.session.plan import CollectorPlan
 
 
 class PerfCollectors:
@@ -36,7 +36,7 @@ class PerfCollectors:
         config: Config,
         state: RunState,
         tasks: CollectorTasks,
-        plan: Plan,
+        plan: CollectorPlan,
         *,
         support: PerfSupport,
         python_stacks: PythonStacks | None,
