@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import struct
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -16,6 +17,7 @@ from kvtop.workload.rpc import kv_pb2 as kv
 from kvtop.workload.storage import wal
 from kvtop.workload.storage.snapshots import save_snapshot
 from kvtop.workload.storage.wal_records import entries_record
+from tests.collectors.helpers import KVTOP
 from tests.workload.conftest import ANY_PORT
 
 # Commands as kvtop 2.1 serialized them.
@@ -83,6 +85,20 @@ async def test_an_entry_that_a_snapshot_covers_does_not_matter(tmp_path: Path) -
     write_snapshot(tmp_path, expiry_count=0)
 
     assert not recover(tmp_path).recovered.entries
+
+
+@pytest.mark.live
+def test_the_demo_refuses_such_data_with_one_error(tmp_path: Path) -> None:
+    for node in "node0", "node1", "node2":
+        (tmp_path / node).mkdir()
+        write_log(tmp_path / node, batch(REMOVED["SET PX"]))
+
+    command = [*KVTOP, "--once", "--dir", str(tmp_path)]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+
+    [error] = result.stderr.splitlines()
+    assert error.endswith("only kvtop 2.1 has. Run it with that version, or use another --dir.")
+    assert result.returncode == 2
 
 
 def test_what_was_logged_for_plain_commands_is_still_applied() -> None:
