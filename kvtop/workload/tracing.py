@@ -34,7 +34,7 @@ from kvtop.workload.rpc.frames import FrameReader
 REPORT_SECONDS = 1.0
 _FIRST_REPORT_SECONDS, _HURRIED_SECONDS = 0.09, 1.5
 """A new process reports often, because the first headline waits for its traces."""
-SLOW_SECONDS = 0.01
+NOTABLE_SECONDS = 0.01
 """A request that takes this long is reported even if it is not among the slowest few."""
 MIN_STALL_SECONDS = 0.002
 """Shorter stalls are not reported."""
@@ -110,7 +110,7 @@ class SlowestRows:
         rows, self._heap = sorted(self._heap, reverse=True), []
         # Restarting from 0 would build many rows only to drop them again.
         self.threshold = min(_THRESHOLD_DECAY * self.threshold, _ALWAYS_RECORDED_SECONDS)
-        other_slow_rows = [row for seconds, row in rows[min_rows:] if seconds >= SLOW_SECONDS]
+        other_slow_rows = [row for seconds, row in rows[min_rows:] if seconds >= NOTABLE_SECONDS]
         return [row for _, row in rows[:min_rows]] + other_slow_rows
 
 
@@ -220,7 +220,7 @@ class RequestTracer:
             self._typical_stalls.add((StallReason.FDATASYNC, began, ended, in_loop))
         delay = self._loop_delay if in_loop else self._disk_delay
         assert delay is not None
-        was_starved = seconds >= SLOW_SECONDS and delay.seconds_since(began) > seconds / 2
+        was_starved = seconds >= NOTABLE_SECONDS and delay.seconds_since(began) > seconds / 2
         self.record_stall(
             StallReason.NO_CPU if was_starved else StallReason.FDATASYNC, began, ended, in_loop
         )
@@ -231,7 +231,7 @@ class RequestTracer:
 
     def tick(self, due: float, now: float) -> None:
         """Explain why the timer that was due at ``due`` is late, if it is, and send due reports."""
-        if now - due - self._explained_seconds >= SLOW_SECONDS:
+        if now - due - self._explained_seconds >= NOTABLE_SECONDS:
             self._explain_late_timer(due, now)
         self._explained_seconds = 0.0
         self._last_tick = now
@@ -267,7 +267,7 @@ class RequestTracer:
             self.record_stall(StallReason.GIL, due, now)
         elif loop_cpu + run_queue_delay < late / 2:
             self.record_stall(StallReason.BLOCKED, due, now)
-        elif loop_cpu - (due - self._last_tick) >= SLOW_SECONDS:
+        elif loop_cpu - (due - self._last_tick) >= NOTABLE_SECONDS:
             self.record_stall(StallReason.CODE, due, now)
         else:
             self.record_stall(StallReason.NO_CPU, max(due, now - run_queue_delay), now)

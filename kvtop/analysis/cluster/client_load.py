@@ -52,7 +52,7 @@ class LoadSummary(Struct, frozen=True):
     """The operations per second that the clients aim for; 0 is unlimited."""
     is_overloaded: bool
     """Whether the throughput stays below the target rate."""
-    is_slow: bool = False
+    has_slow_p99: bool = False
     """Whether the p99 latency of a typical interval is too high."""
 
 
@@ -81,11 +81,12 @@ def summarize_load(
     # At a low rate, whether one more operation falls into an interval is a matter of rounding.
     rounding = intervals[0].clients / sum(stats.interval for stats in intervals)
     best_rate = max(rate, _mean_rate(intervals) + rounding)
-    was_slow = previous is not None and previous.is_slow
+    was_slow = previous is not None and previous.has_slow_p99
+    p99_limit = RECOVERED_SLOW_SECONDS if was_slow else SLOW_SECONDS
     return LoadSummary(
         target_rate=target,
         is_overloaded=best_rate < needed_share * target,
-        is_slow=_typical_p99(intervals) > (RECOVERED_SLOW_SECONDS if was_slow else SLOW_SECONDS),
+        has_slow_p99=_typical_p99(intervals) > p99_limit,
     )
 
 
@@ -105,7 +106,7 @@ def _typical_p99(intervals: Sequence[StressStats]) -> float:
     return median(p99s)
 
 
-def has_latency_problem(intervals: Sequence[StressStats], had_problem: bool) -> bool:
+def has_spikes_or_stall(intervals: Sequence[StressStats], had_problem: bool) -> bool:
     """Return whether the clients saw a long stall or frequent spikes.
 
     Some requests are always the slowest. Without this test, the diagnosis of a healthy cluster

@@ -234,7 +234,9 @@ class _Load(_Cluster):
     def keeps_up(self) -> bool:
         """Whether the stress clients are known to get their rate and a low latency."""
         load = self.load
-        return load is not None and not (self.is_full_load or load.is_slow or load.is_overloaded)
+        return load is not None and not (
+            self.is_full_load or load.has_slow_p99 or load.is_overloaded
+        )
 
 
 class _Operations(Measured):
@@ -263,7 +265,7 @@ class _Operations(Measured):
 
     @cached_property
     def are_slow(self) -> bool:
-        return self._cluster.load is not None and self._cluster.load.is_slow
+        return self._cluster.load is not None and self._cluster.load.has_slow_p99
 
     @cached_property
     def have_spikes(self) -> bool:
@@ -729,7 +731,7 @@ def cluster_summary(cluster: ClusterState) -> Finding | None:
     elif cluster.load is None or cluster.totals is None:
         headline = _with_health_verdict(cluster, leads)
         detail = words.availability(health)
-    elif cluster.load_verdict is not None and not cluster.load.is_slow:
+    elif cluster.load_verdict is not None and not cluster.load.has_slow_p99:
         headline = _counted_load_headline(cluster, cluster.totals)
     else:
         headline = _throughput_headline(cluster.load, cluster.totals)
@@ -792,7 +794,8 @@ def _at_load(load: LoadSummary) -> str:
 
 def _throughput_headline(load: LoadSummary, totals: ClientLoad) -> str:
     """Give the clients' totals, for a store that does not trace its requests."""
-    verdict = f"Slow{_at_load(load)}, cause unknown" if load.is_slow else f"Healthy{_at_load(load)}"
+    at_load = _at_load(load)
+    verdict = f"Slow{at_load}, cause unknown" if load.has_slow_p99 else f"Healthy{at_load}"
     text = f"{verdict}: {totals.rate:,.0f} ops/s"
     if totals.p50 is not None and totals.p99 is not None:
         text += f", p50 {duration_text(totals.p50)}, p99 {duration_text(totals.p99)}"

@@ -11,7 +11,7 @@ from kvtop.workload.node.pending import PendingRead, Proposal
 from kvtop.workload.raft.types import AppendEntries, RaftMessage
 from kvtop.workload.rpc.provider import PendingCall
 from kvtop.workload.status import node_name
-from kvtop.workload.tracing import SLOW_SECONDS, RequestTracer
+from kvtop.workload.tracing import NOTABLE_SECONDS, RequestTracer
 
 Requests = Sequence[Proposal] | Sequence[PendingRead]
 
@@ -48,7 +48,7 @@ class OpenBatches:
         while self._batches and self._batches[0].number <= number:
             _, started_at, requests, is_typical = self._batches.popleft()
             arrived_at = requests[0].received_at or started_at
-            if started_at - tracer.stall_ended < SLOW_SECONDS:
+            if started_at - tracer.stall_ended < NOTABLE_SECONDS:
                 # The requests may have been waiting in their sockets for the whole stall.
                 arrived_at = min(arrived_at, tracer.stall_began)
             if is_typical or now - arrived_at > tracer.slowest.threshold:
