@@ -89,7 +89,8 @@ def test_large_requests_are_not_called_small() -> None:
 
 def test_syscall_overhead_names_the_calls() -> None:
     scenario = cpu_bound().cpu_samples(900, *NATIVE_READ, SYSCALL, "ksys_read [kernel.kallsyms]")
-    assert scenario.first.detail == "100% of that is in system calls, mostly read."
+    expected = "100% of the time in main is in system calls, mostly read."
+    assert scenario.first.detail == expected
     assert "read (libc" in scenario.text
 
 
