@@ -12,10 +12,7 @@ from kvtop.cli.streams import STDOUT
 from kvtop.formats.detect import INPUT_FORMATS_HELP
 from kvtop.formats.model import WriteOptions
 from kvtop.formats.svg.write import SvgView
-from kvtop.formats.write import (
-    OutputFormat,
-    render,
-)
+from kvtop.formats.write import OutputFormat, render
 from kvtop.model.profile.model import Profile, Split
 from kvtop.model.profile.units import SAMPLES_UNIT, split_unit
 

@@ -8,11 +8,7 @@ from collections.abc import Iterable, Mapping
 
 from kvtop.cli.streams import STDOUT, write_output
 from kvtop.config.settings import UsageError
-from kvtop.formats.write import (
-    OutputFormat,
-    format_for_filename,
-    preferred_suffix,
-)
+from kvtop.formats.write import OutputFormat, format_for_filename, preferred_suffix
 from kvtop.util.sanitize import safe_text
 
 _DOCUMENTS = (OutputFormat.HTML, OutputFormat.MARKDOWN)

@@ -7,11 +7,7 @@ import sys
 from pathlib import Path
 
 from kvtop.cli.input_limits import with_input_limits
-from kvtop.cli.inputs import (
-    add_input_arguments,
-    load_input,
-    reject_filters_of_recording,
-)
+from kvtop.cli.inputs import add_input_arguments, load_input, reject_filters_of_recording
 from kvtop.cli.outputs import add_output_arguments, formats_by_path, write_files
 from kvtop.cli.streams import STDOUT
 from kvtop.config.settings import UsageError
@@ -19,10 +15,7 @@ from kvtop.formats.detect import INPUT_FORMATS_HELP
 from kvtop.formats.model import RecordedProfile
 from kvtop.formats.read import STDIN
 from kvtop.formats.url import is_clickhouse_url
-from kvtop.formats.write import (
-    OutputFormat,
-    preferred_suffix,
-)
+from kvtop.formats.write import OutputFormat, preferred_suffix
 from kvtop.linux.output_files import unused_path
 from kvtop.model.profile.model import Profile
 from kvtop.report.loader import is_directory, locate

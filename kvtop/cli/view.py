@@ -11,9 +11,7 @@ from dataclasses import replace
 from math import inf
 from typing import TYPE_CHECKING
 
-from kvtop.cli.inputs import (
-    load_input,
-)
+from kvtop.cli.inputs import load_input
 from kvtop.cli.loading import loading
 from kvtop.cli.shutdown import Shutdown, print_saved_paths
 from kvtop.cli.streams import is_dumb_terminal

@@ -12,12 +12,8 @@ from kvtop.analysis.command.time_breakdown import RunAccount
 from kvtop.diagnosis.analyzer import Analysis, short_run_caveat
 from kvtop.diagnosis.model import Diagnosis, Finding
 from kvtop.diagnosis.program import ProgramAnalyzer
-from kvtop.diagnosis.schedule import (
-    SECONDS_BETWEEN_ANALYSES,
-)
-from kvtop.diagnosis.searches.processes import (
-    with_exit_status,
-)
+from kvtop.diagnosis.schedule import SECONDS_BETWEEN_ANALYSES
+from kvtop.diagnosis.searches.processes import with_exit_status
 from kvtop.model.events import CommandExit
 from kvtop.model.profile.scope import Scope
 

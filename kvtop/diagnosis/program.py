@@ -27,11 +27,7 @@ from kvtop.analysis.wall_time.process_totals import ProcessTotals
 from kvtop.diagnosis.analyzer import Analysis, Analyzer, awaited_language, has_restarted
 from kvtop.diagnosis.finding_templates import Panes
 from kvtop.diagnosis.model import Finding
-from kvtop.diagnosis.searches.processes import (
-    end_of_program,
-    stopped_process,
-    stopped_targets,
-)
+from kvtop.diagnosis.searches.processes import end_of_program, stopped_process, stopped_targets
 from kvtop.diagnosis.snapshot import Snapshot, take_snapshot
 from kvtop.diagnosis.verdict import Verdict, judge
 from kvtop.model.profile.scope import Scope

@@ -14,13 +14,7 @@ from itertools import pairwise
 from math import isfinite
 
 from kvtop.formats.detect import AUSTIN_FULL_METRICS, FOLDED_WEIGHT
-from kvtop.model.profile.frames import (
-    NO_STACK,
-    Frame,
-    FrameKind,
-    managed_frame,
-    strip_clone_suffix,
-)
+from kvtop.model.profile.frames import NO_STACK, Frame, FrameKind, managed_frame, strip_clone_suffix
 from kvtop.model.profile.languages import language_of_file
 from kvtop.model.profile.languages.python import PYTHON, PYTHON_FILE
 from kvtop.model.profile.stacks import StackTable

@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import os
 
-from kvtop.linux.permissions import (
-    Permissions,
-    read_permissions,
-)
+from kvtop.linux.permissions import Permissions, read_permissions
 from kvtop.linux.procfs import has_host_pids
 
 _SECCOMP_OPTION = "--security-opt seccomp=unconfined"

@@ -19,8 +19,6 @@ from kvtop.util.scheduler import STARTUP_SECONDS
 _log = logging.getLogger("kvtop.collecting")
 RESTART_DELAYS = (0.5, 1.0, 2.0, 5.0, 10.0)
 """The seconds before each restart of a collector that keeps failing. The last one repeats."""
-
-
 _HURRIED_SECONDS_AT_FULL_RATES = 30.0
 """A report cannot wait for later samples, as a live view does."""
 

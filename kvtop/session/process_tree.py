@@ -12,12 +12,7 @@ from typing_extensions import override
 from kvtop.collectors.perf.errors import PerfSupport, probe
 from kvtop.collectors.target_watch import TargetWatch
 from kvtop.config.settings import Config, NoTargetError
-from kvtop.model.events import (
-    Event,
-    SampleBatch,
-    Target,
-    ThreadObservations,
-)
+from kvtop.model.events import Event, SampleBatch, Target, ThreadObservations
 from kvtop.session.jobs import check_options
 from kvtop.session.live import LiveSession
 from kvtop.targets.attach import AttachError

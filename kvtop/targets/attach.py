@@ -17,14 +17,7 @@ from msgspec.structs import replace
 from kvtop.linux import gateway
 from kvtop.linux.permission_hints import other_processes_hint, permission_hint
 from kvtop.linux.permissions import may_profile
-from kvtop.linux.procfs import (
-    arguments,
-    descendants,
-    live_task,
-    proc_link,
-    proc_text,
-    read_stat,
-)
+from kvtop.linux.procfs import arguments, descendants, live_task, proc_link, proc_text, read_stat
 from kvtop.model.events import Role, Target
 from kvtop.symbols.perf_map import has_perf_map
 from kvtop.util import redact

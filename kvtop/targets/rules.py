@@ -23,13 +23,7 @@ from kvtop.linux.listeners import ListeningSocket
 from kvtop.linux.permission_hints import permission_hint
 from kvtop.linux.permissions import read_permissions
 from kvtop.linux.process_owner import FirstOwners
-from kvtop.linux.procfs import (
-    MAX_COMM_LENGTH,
-    all_pids,
-    ancestors,
-    proc_lines,
-    read_stat,
-)
+from kvtop.linux.procfs import MAX_COMM_LENGTH, all_pids, ancestors, proc_lines, read_stat
 from kvtop.targets.attach import AttachError, attachable
 from kvtop.targets.invocation import SHELLS
 from kvtop.util.sanitize import safe_text

@@ -9,10 +9,7 @@ from typing_extensions import override
 
 from kvtop.analysis import rates, time_series
 from kvtop.model.events import MachineActivity
-from kvtop.util.formatting import (
-    integer_text,
-    size_text,
-)
+from kvtop.util.formatting import integer_text, size_text
 from kvtop.widgets import tracks
 from kvtop.widgets.perf_stat import CounterRow, PerfStatPane, Show
 

@@ -13,11 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.bpf.program import (
-    EXCHANGE_LISTING,
-    UNANSWERED_CHECK,
-    request_hooks,
-)
+from kvtop.collectors.bpf.program import EXCHANGE_LISTING, UNANSWERED_CHECK, request_hooks
 from kvtop.collectors.bpf.tracer import Tracer
 from kvtop.collectors.perf.errors import probe
 from kvtop.targets.program import may_run_runtime

@@ -15,16 +15,10 @@ import pytest
 from kvtop.collectors.async_tasks import TaskStack, read_task_stacks, task_reader
 from kvtop.linux.pagemap import MAX_SCANNED_ADDRESS_SPACE_BYTES
 from kvtop.model.profile.code_origin import CodeOrigin, code_origin
-from kvtop.runtimes.python.coroutines import (
-    MAX_LINE_TABLE_BYTES_PER_READ,
-)
+from kvtop.runtimes.python.coroutines import MAX_LINE_TABLE_BYTES_PER_READ
 from tests.collectors.helpers import processes, read_line, until
 from tests.environment import needs_tool
-from tests.runtimes.python.interpreters import (
-    installed_pythons,
-    is_free_threaded,
-    version_of,
-)
+from tests.runtimes.python.interpreters import installed_pythons, is_free_threaded, version_of
 from tests.runtimes.reservations import RESERVE, page_table_kb
 
 pytestmark = pytest.mark.live

@@ -5,10 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from kvtop.model.events import (
-    RouteStats,
-    ServedRequests,
-)
+from kvtop.model.events import RouteStats, ServedRequests
 from kvtop.util.histogram import Histogram
 from tests.diagnosis.scenario import IN_EPOLL, SERVER, Scenario
 from tests.factories.observed import Part, observed

@@ -10,10 +10,7 @@ from msgspec.structs import replace
 
 from kvtop.diagnosis.impact import AWAITED
 from kvtop.diagnosis.model import Kind, Severity
-from kvtop.model.events import (
-    KernelState,
-    ThreadState,
-)
+from kvtop.model.events import KernelState, ThreadState
 from kvtop.model.profile.frames import Frame, managed_frame
 from kvtop.runtimes.python.simple_queue import SIMPLE_QUEUE_GET
 from tests.diagnosis.scenario import (

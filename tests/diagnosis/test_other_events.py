@@ -12,21 +12,10 @@ import pytest
 
 from kvtop.analysis.profiles import profile_of
 from kvtop.diagnosis.profile_only import diagnose_event
-from kvtop.model.events import (
-    ON_CPU,
-    WALL_CLOCK,
-    RuntimeSampleBatch,
-    SampleBatch,
-    StackSample,
-)
+from kvtop.model.events import ON_CPU, WALL_CLOCK, RuntimeSampleBatch, SampleBatch, StackSample
 from kvtop.model.profile.frames import Frame, make_frame
 from tests.diagnosis.checked import MB, sleeper
-from tests.diagnosis.scenario import (
-    PID,
-    SECONDS,
-    Scenario,
-    cpu_bound,
-)
+from tests.diagnosis.scenario import PID, SECONDS, Scenario, cpu_bound
 from tests.diagnosis.stacks import app
 
 LEAK = {"rss": 20 * MB}

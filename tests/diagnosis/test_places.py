@@ -6,13 +6,7 @@ import pytest
 
 from kvtop.diagnosis.model import Kind
 from kvtop.formats.svg.write import write_svg
-from kvtop.model.events import (
-    KernelState,
-    Role,
-    SourceExcerpt,
-    Target,
-    TargetsChanged,
-)
+from kvtop.model.events import KernelState, Role, SourceExcerpt, Target, TargetsChanged
 from kvtop.model.profile.frames import Frame, FrameKind, make_frame
 from kvtop.model.profile.model import ProfileMeta
 from tests.diagnosis.scenario import (

@@ -6,22 +6,9 @@ from typing import Any
 
 import pytest
 
-from kvtop.model.events import (
-    TARGETS,
-    CollectorStatus,
-    Health,
-    KernelState,
-    SourceExcerpt,
-)
+from kvtop.model.events import TARGETS, CollectorStatus, Health, KernelState, SourceExcerpt
 from kvtop.model.profile.frames import Frame
-from tests.diagnosis.scenario import (
-    IN_EPOLL,
-    PARKED,
-    PID,
-    SERVER,
-    SLEEPING,
-    Scenario,
-)
+from tests.diagnosis.scenario import IN_EPOLL, PARKED, PID, SERVER, SLEEPING, Scenario
 from tests.diagnosis.served import serve
 from tests.diagnosis.stacks import (
     AIOHTTP,

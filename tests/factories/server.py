@@ -6,13 +6,7 @@ from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
-from kvtop.model.events import (
-    Event,
-    Hop,
-    KernelState,
-    RouteStats,
-    ServedRequests,
-)
+from kvtop.model.events import Event, Hop, KernelState, RouteStats, ServedRequests
 from kvtop.model.state.run_state import RunState
 from kvtop.util.histogram import Histogram
 from tests.factories.observed import Calling, InState, observed

@@ -12,13 +12,7 @@ from hypothesis import strategies as st
 from kvtop.formats.model import ReadOptions
 from kvtop.formats.perf.samples import PerfSamples
 from kvtop.formats.read import open_profile
-from kvtop.model.events import (
-    ON_CPU,
-    Batch,
-    RuntimeSampleBatch,
-    SampleBatch,
-    StackSample,
-)
+from kvtop.model.events import ON_CPU, Batch, RuntimeSampleBatch, SampleBatch, StackSample
 from kvtop.model.profile.stacks import StackTable
 from tests.factories.recordings import STARTED, write
 

@@ -12,12 +12,7 @@ from hypothesis import strategies as st
 
 from kvtop.model.events import ON_CPU, WALL_CLOCK, Health, KernelState
 from kvtop.model.runtimes import RUBY
-from kvtop.runtimes.interface import (
-    TRUNCATED,
-    FrameListReader,
-    Stack,
-    UnsupportedRuntimeError,
-)
+from kvtop.runtimes.interface import TRUNCATED, FrameListReader, Stack, UnsupportedRuntimeError
 from kvtop.runtimes.readers import ATTACH_BY_RUNTIME
 from kvtop.runtimes.ruby.objects import MAX_TEXT_BYTES
 from kvtop.runtimes.ruby.stack_reader import MAX_DEPTH

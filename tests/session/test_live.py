@@ -17,14 +17,7 @@ from kvtop.analysis.cpu_profile import native_profile
 from kvtop.app.app import KvtopApp
 from kvtop.collectors.perf.errors import perf_missing
 from kvtop.config.settings import Config, UsageError
-from kvtop.model.events import (
-    Emit,
-    Event,
-    Health,
-    LogLine,
-    MarkerKind,
-    NodeState,
-)
+from kvtop.model.events import Emit, Event, Health, LogLine, MarkerKind, NodeState
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.session import make_session
 from kvtop.session.cluster.supervisor import SupervisorProcess

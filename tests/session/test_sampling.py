@@ -11,10 +11,7 @@ import pytest
 from kvtop.collectors.perf.command import Sampling
 from kvtop.collectors.perf.stat import EVENTS
 from kvtop.config import settings
-from kvtop.model.events import (
-    Health,
-    PipelineStats,
-)
+from kvtop.model.events import Health, PipelineStats
 from kvtop.session.jobs import counted_events
 from tests.collectors.helpers import SPIN, kvtop, processes, sampled_name, until
 from tests.environment import needs_perf

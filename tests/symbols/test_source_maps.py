@@ -13,13 +13,7 @@ from hypothesis import strategies as st
 
 from kvtop.symbols import source_maps
 from kvtop.symbols.source_maps import ScriptFunction, SourceMap, SourceMapError
-from tests.symbols.bundles import (
-    COLUMN_OF_PARAMETERS,
-    MAP,
-    SCRIPT,
-    bundle,
-    needs_esbuild,
-)
+from tests.symbols.bundles import COLUMN_OF_PARAMETERS, MAP, SCRIPT, bundle, needs_esbuild
 
 MINIFIED = ScriptFunction("w", "/dist/shop.js", 1, COLUMN_OF_PARAMETERS)
 ORIGINAL = ScriptFunction("priceBasket", "../src/shop.ts", 2)

@@ -6,13 +6,7 @@ import re
 
 import pytest
 
-from kvtop.widgets.dialogs import (
-    AskScreen,
-    Pattern,
-    PromptScreen,
-    TextScreen,
-    compile_pattern,
-)
+from kvtop.widgets.dialogs import AskScreen, Pattern, PromptScreen, TextScreen, compile_pattern
 from kvtop.widgets.key_bar import KeyBar, hint_of
 from kvtop.widgets.keys import Key
 from tests.widgets.app import WidgetApp

@@ -15,9 +15,7 @@ from functools import cached_property
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvtop.analysis.wall_time.process_totals import (
-    ProcessTotals,
-)
+from kvtop.analysis.wall_time.process_totals import ProcessTotals
 from kvtop.analysis.wall_time.slices import Slice, concurrent_threads, total_seconds
 from kvtop.model.events import OTHER_THREADS, QUIET_THREADS, ThreadState
 

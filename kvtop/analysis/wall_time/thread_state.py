@@ -23,17 +23,11 @@ from __future__ import annotations
 
 from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals
 from kvtop.analysis.wall_time.stack_traits import StackTraits
-from kvtop.analysis.wall_time.wait_classifier import (
-    WaitEvidence,
-    blocks_in_builtin,
-    classify_wait,
-)
+from kvtop.analysis.wall_time.wait_classifier import WaitEvidence, blocks_in_builtin, classify_wait
 from kvtop.model.events import KernelState, OnFile, WaitObject
 from kvtop.model.events import ThreadState as ThreadState
 from kvtop.model.profile.code_origin import CodeOrigin
-from kvtop.model.profile.languages.language import (
-    CONDITION_WAITS,
-)
+from kvtop.model.profile.languages.language import CONDITION_WAITS
 
 MIN_BUSY_SHARE = 0.3
 """A thread's sleeps count as delays, wherever they are, if it computes for this share of its time.

@@ -13,16 +13,10 @@ from kvtop.app.dashboard_layout import Slot, without_profile
 from kvtop.app.screens.dashboard import DashboardPane, DashboardScreen
 from kvtop.model.events import Health
 from kvtop.session.base import Controls
-from kvtop.widgets.charts import (
-    ThroughputChart,
-)
+from kvtop.widgets.charts import ThroughputChart
 from kvtop.widgets.cluster.charts import ClusterLatencyChart, ReadLatencyChart
 from kvtop.widgets.cluster.nodes import ClusterPane
-from kvtop.widgets.cluster.perf_panes import (
-    NodesFlamegraphPane,
-    NodesStatPane,
-    NodesTopPane,
-)
+from kvtop.widgets.cluster.perf_panes import NodesFlamegraphPane, NodesStatPane, NodesTopPane
 from kvtop.widgets.cluster.store_metrics import CallsPane, DifferencesPane
 from kvtop.widgets.diagnosis import DiagnosisPane
 from kvtop.widgets.dialogs import PromptScreen

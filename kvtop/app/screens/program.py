@@ -8,9 +8,7 @@ from typing_extensions import override
 
 from kvtop.app.screens.dashboard import DashboardPane, DashboardScreen
 from kvtop.widgets.cluster.nodes import MembersPane
-from kvtop.widgets.cluster.perf_panes import (
-    SyncsStatPane,
-)
+from kvtop.widgets.cluster.perf_panes import SyncsStatPane
 from kvtop.widgets.interfaces import RunViewer
 
 

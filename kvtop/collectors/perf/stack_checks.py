@@ -11,14 +11,8 @@ from kvtop.collectors.perf.rewriter import Rewriter
 from kvtop.collectors.perf.sampling_policy import CHECK_INTERVAL, Restart, has_live_target
 from kvtop.collectors.perf.script import ScriptParser
 from kvtop.collectors.perf.stream_stats import StreamStats
-from kvtop.collectors.perf.unwinding import (
-    COPIES_MORE_NOTE,
-    Unwinding,
-)
-from kvtop.model.events import (
-    ENOUGH_SAMPLES,
-    StackSample,
-)
+from kvtop.collectors.perf.unwinding import COPIES_MORE_NOTE, Unwinding
+from kvtop.model.events import ENOUGH_SAMPLES, StackSample
 from kvtop.model.profile.stacks import StackTable
 
 _MIN_SAMPLES_TO_SWITCH_UNWINDER = 20

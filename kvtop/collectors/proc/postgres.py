@@ -15,13 +15,7 @@ from msgspec import Struct
 
 from kvtop.linux.process_owner import owner_of
 from kvtop.linux.process_tree import children_of
-from kvtop.linux.procfs import (
-    Memory,
-    process_title,
-    read_mappings,
-    read_stat,
-    socket_inodes,
-)
+from kvtop.linux.procfs import Memory, process_title, read_mappings, read_stat, socket_inodes
 from kvtop.linux.sock_diag import Connection
 from kvtop.model.profile.request_labels import shorten_request
 from kvtop.util import redact

@@ -27,13 +27,7 @@ from msgspec import Struct
 from kvtop.collectors.proc.postgres import PendingQuery
 from kvtop.linux import sock_diag
 from kvtop.linux.process_owner import within_budget
-from kvtop.linux.procfs import (
-    all_pids,
-    live_task,
-    proc_text,
-    read_stat,
-    socket_inodes,
-)
+from kvtop.linux.procfs import all_pids, live_task, proc_text, read_stat, socket_inodes
 from kvtop.linux.scans import Scan
 from kvtop.linux.sock_diag import CONTROL_FRAME_SECONDS, Connection
 from kvtop.util.bounded_dict import BoundedDict

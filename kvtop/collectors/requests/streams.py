@@ -18,14 +18,7 @@ from msgspec import Struct, field
 from kvtop.collectors.requests.protocols import http2
 from kvtop.collectors.requests.protocols.base import CONTROL, DecodingBudget, Outcome, RequestLabel
 from kvtop.collectors.requests.protocols.http2 import GapError, Http2Frame, Http2Reader
-from kvtop.collectors.requests.records import (
-    CERTAIN,
-    NS,
-    OPEN,
-    SAMPLED,
-    Exchange,
-    endpoint_name,
-)
+from kvtop.collectors.requests.records import CERTAIN, NS, OPEN, SAMPLED, Exchange, endpoint_name
 from kvtop.collectors.requests.responses import MAX_SECONDS_OF_UNKNOWN_RESPONSE, MIN_PAUSE_SECONDS
 
 RECORD_FRAMES = 7

@@ -14,11 +14,7 @@ from functools import cached_property
 from msgspec import Struct
 
 from kvtop.analysis.outline.model import Part
-from kvtop.analysis.requests.outline import (
-    Statement,
-    blocked_statements,
-    typical_lock_wait,
-)
+from kvtop.analysis.requests.outline import Statement, blocked_statements, typical_lock_wait
 from kvtop.analysis.requests.routes import Route, Traffic
 from kvtop.analysis.requests.table import Row
 from kvtop.diagnosis.metrics import ProgramMetrics

@@ -30,11 +30,7 @@ from kvtop.model.events import (
     StressStats,
 )
 from kvtop.model.events.store_metrics import MetricDifference
-from kvtop.report.once.model import (
-    ProfileSummary,
-    RunOutcome,
-    RunReport,
-)
+from kvtop.report.once.model import ProfileSummary, RunOutcome, RunReport
 from kvtop.report.schemas import REPORT, finding_keys, source_location
 from kvtop.report.tables.route_table import RequestSummary, TableLine, TableOfRoute
 from kvtop.report.tables.routes import RouteRow

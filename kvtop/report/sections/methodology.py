@@ -13,15 +13,7 @@ from kvtop.model.profile.interpreters import is_about_runtime_code
 from kvtop.model.state.run_state import RunState
 from kvtop.report.blocks import Block, Table, Text, code_columns, number_columns, text_columns
 from kvtop.report.inputs import RecordedRun, ReportInput
-from kvtop.util.formatting import (
-    amount,
-    listing,
-    moment,
-    number,
-    percent_text,
-    plural,
-    span_text,
-)
+from kvtop.util.formatting import amount, listing, moment, number, percent_text, plural, span_text
 
 _MAX_STACK_ISSUES = 8
 

@@ -9,11 +9,7 @@ from kvtop.analysis import time_series
 from kvtop.analysis.load import load_of_run
 from kvtop.analysis.rates import RATIOS, cpu_cores, event_rate, event_ratio, own_cpu_cores
 from kvtop.analysis.requests.routes import Route, served_traffic
-from kvtop.analysis.run_metrics import (
-    ClientLoad,
-    client_totals,
-    fdatasync_p99,
-)
+from kvtop.analysis.run_metrics import ClientLoad, client_totals, fdatasync_p99
 from kvtop.formats.model import measures_cpu_time
 from kvtop.model.events import Role
 from kvtop.model.profile.scope import is_clock_event

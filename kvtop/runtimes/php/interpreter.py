@@ -7,11 +7,7 @@ import struct
 from typing import NamedTuple
 
 from kvtop.model.runtimes import PHP
-from kvtop.runtimes.interface import (
-    InconsistentReadError,
-    LoadedProgram,
-    UnsupportedRuntimeError,
-)
+from kvtop.runtimes.interface import InconsistentReadError, LoadedProgram, UnsupportedRuntimeError
 from kvtop.runtimes.php.layout_table import LAYOUT_TABLE
 from kvtop.runtimes.structs import read_exactly
 

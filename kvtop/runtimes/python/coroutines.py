@@ -25,11 +25,7 @@ from msgspec import Struct
 from kvtop.linux.pagemap import PageMap, ResidentMemory
 from kvtop.linux.procfs import Memory, proc_bytes, read_mappings
 from kvtop.model.profile.frames import TRUNCATED_FRAME, Frame, managed_frame
-from kvtop.runtimes.interface import (
-    InconsistentReadError,
-    LoadedProgram,
-    UnsupportedRuntimeError,
-)
+from kvtop.runtimes.interface import InconsistentReadError, LoadedProgram, UnsupportedRuntimeError
 from kvtop.runtimes.python.code_objects import CodeObjects
 from kvtop.runtimes.python.interpreter import Interpreter, find_interpreter
 from kvtop.runtimes.python.stack_reader import POINTER_TAG_BITS

@@ -13,13 +13,7 @@ from functools import cached_property, partial
 
 from kvtop.linux.procfs import Memory
 from kvtop.runtimes.frame_chain import PAGE_BYTES, follow_frames
-from kvtop.runtimes.interface import (
-    TRUNCATED,
-    InconsistentReadError,
-    Location,
-    RawFrames,
-    Stack,
-)
+from kvtop.runtimes.interface import TRUNCATED, InconsistentReadError, Location, RawFrames, Stack
 from kvtop.runtimes.pthreads import possible_tids
 from kvtop.runtimes.python.caches import BYTES_PER_ENTRY, CACHES, Cache
 from kvtop.runtimes.python.code_objects import CodeObjects

@@ -8,11 +8,7 @@ from typing import NamedTuple
 
 from kvtop.linux.procfs import Memory
 from kvtop.model.runtimes import RUBY
-from kvtop.runtimes.interface import (
-    InconsistentReadError,
-    LoadedProgram,
-    UnsupportedRuntimeError,
-)
+from kvtop.runtimes.interface import InconsistentReadError, LoadedProgram, UnsupportedRuntimeError
 from kvtop.runtimes.ruby.layout_table import LAYOUT_TABLE
 
 Steps = tuple[int, ...]

@@ -9,13 +9,7 @@ from msgspec.structs import asdict
 
 from kvtop.collectors.cluster.description import Description
 from kvtop.config.settings import Config
-from kvtop.model.events import (
-    ClusterSettings,
-    Emit,
-    Marker,
-    MarkerKind,
-    NodeState,
-)
+from kvtop.model.events import ClusterSettings, Emit, Marker, MarkerKind, NodeState
 from kvtop.session.cluster.supervisor import ChildStatus, SupervisorProcess
 from kvtop.session.errors import FaultError
 from kvtop.workload.supervisor.protocol import (

@@ -15,13 +15,7 @@ from kvtop.collectors.target_watch import TargetWatch
 from kvtop.config.settings import Config, NoTargetError
 from kvtop.linux.permission_hints import permission_hint
 from kvtop.linux.subprocesses import MAX_SECONDS_TO_FINISH
-from kvtop.model.events import (
-    Event,
-    Health,
-    NodeStatus,
-    Target,
-    TargetsChanged,
-)
+from kvtop.model.events import Event, Health, NodeStatus, Target, TargetsChanged
 from kvtop.session.cluster.running import find_cluster
 from kvtop.session.program import PLAN, ProgramSession
 from kvtop.session.selection import cluster_targets

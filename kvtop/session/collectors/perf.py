@@ -18,10 +18,7 @@ from kvtop.collectors.proc.collector import ActivityCollector
 from kvtop.config.settings import Config
 from kvtop.linux.permissions import buffer_size
 from kvtop.linux.subprocesses import wait_while_working
-from kvtop.model.events import (
-    Health,
-    LogLine,
-)
+from kvtop.model.events import Health, LogLine
 from kvtop.model.state.run_state import RunState
 from kvtop.session.collectors.tasks import CollectorTasks
 from kvtop.session.jobs import counted_events, sampled_event

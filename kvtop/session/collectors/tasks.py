@@ -5,11 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 
-from kvtop.model.events import (
-    CollectorStatus,
-    Emit,
-    Health,
-)
+from kvtop.model.events import CollectorStatus, Emit, Health
 from kvtop.session.jobs import Collector, keep_running
 from kvtop.util.async_tasks import cancel
 

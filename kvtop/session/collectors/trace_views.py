@@ -6,9 +6,7 @@ from typing import TYPE_CHECKING
 
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.config.settings import Config
-from kvtop.model.events import (
-    Target,
-)
+from kvtop.model.events import Target
 from kvtop.model.events.trace import TraceView
 from kvtop.model.state.run_state import RunState
 from kvtop.session.collectors.perf import PerfCollectors

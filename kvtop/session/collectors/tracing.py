@@ -9,9 +9,7 @@ from typing import TYPE_CHECKING
 from kvtop.collectors.peers.directory import PeerDirectory
 from kvtop.collectors.source_code import SourceCollector
 from kvtop.config.settings import Config
-from kvtop.model.events import (
-    Health,
-)
+from kvtop.model.events import Health
 from kvtop.model.state.run_state import RunState
 from kvtop.session.collectors.tasks import CollectorTasks
 

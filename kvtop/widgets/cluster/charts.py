@@ -9,9 +9,7 @@ from kvtop.util.formatting import duration_text
 from kvtop.util.latency import SLOW_SECONDS
 from kvtop.widgets import tracks
 from kvtop.widgets.charts import LatencyChart
-from kvtop.widgets.toolkit.plot import (
-    Track,
-)
+from kvtop.widgets.toolkit.plot import Track
 
 
 class ClusterLatencyChart(LatencyChart):

@@ -8,10 +8,7 @@ from functools import partial
 from typing_extensions import override
 
 from kvtop.analysis import rates, time_series
-from kvtop.util.formatting import (
-    MISSING,
-    integer_text,
-)
+from kvtop.util.formatting import MISSING, integer_text
 from kvtop.widgets import tracks
 from kvtop.widgets.flamegraph.pane import FlamegraphPane
 from kvtop.widgets.perf_stat import CounterRow, PerfStatPane

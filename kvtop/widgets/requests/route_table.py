@@ -15,12 +15,7 @@ from kvtop.analysis.requests.routes import Route
 from kvtop.analysis.requests.table import RouteTable
 from kvtop.model.events import PORT_PREFIX, REQUEST_TRACER, UNIX_SOCKET
 from kvtop.model.profile.request_labels import shorten_request
-from kvtop.report.tables.route_table import (
-    ShownTable,
-    TableLine,
-    route_title,
-    shown_table,
-)
+from kvtop.report.tables.route_table import ShownTable, TableLine, route_title, shown_table
 from kvtop.report.tables.routes import RouteRow, errors_text, route_row
 from kvtop.util.formatting import duration_text, rounded_number
 from kvtop.util.sanitize import safe_text

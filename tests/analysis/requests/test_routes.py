@@ -6,12 +6,7 @@ import pytest
 
 from kvtop.analysis.requests.attribution import renamed_routes
 from kvtop.analysis.requests.routes import CPU, FOR_WORKER, Traffic, measure_traffic
-from kvtop.model.events import (
-    Hop,
-    KernelState,
-    RouteStats,
-    ServedRequests,
-)
+from kvtop.model.events import Hop, KernelState, RouteStats, ServedRequests
 from kvtop.model.events.requests import MIN_LONG_POLL_SECONDS
 from tests.diagnosis.scenario import Scenario
 from tests.diagnosis.served import SLOW_ROUTE, route, serve

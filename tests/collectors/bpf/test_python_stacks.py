@@ -25,11 +25,7 @@ from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.stacks import StackTable
 from tests.collectors.helpers import processes, read_line, running, send_line, until
 from tests.environment import needs_bpf, needs_linux
-from tests.runtimes.python.interpreters import (
-    installed_pythons,
-    is_free_threaded,
-    version_of,
-)
+from tests.runtimes.python.interpreters import installed_pythons, is_free_threaded, version_of
 
 pytestmark = [
     pytest.mark.live,

@@ -14,9 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.bpf.tracer import (
-    Tracer,
-)
+from kvtop.collectors.bpf.tracer import Tracer
 from kvtop.collectors.privacy import Privacy
 from kvtop.collectors.requests.intervals import IntervalAnalyzer, IntervalResult, Period
 from tests.collectors.helpers import processes, read_line, send_line

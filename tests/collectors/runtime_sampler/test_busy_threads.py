@@ -15,12 +15,7 @@ from kvtop.collectors.runtime_sampler import polled
 from kvtop.collectors.runtime_sampler.helper import serve
 from kvtop.collectors.runtime_sampler.helper_client import HelperClient
 from kvtop.collectors.runtime_sampler.polled import PolledProcess
-from kvtop.collectors.runtime_sampler.process import (
-    Quiet,
-    Round,
-    Sample,
-    Tools,
-)
+from kvtop.collectors.runtime_sampler.process import Quiet, Round, Sample, Tools
 from kvtop.collectors.runtime_sampler.protocol import CPU_SHARE
 from kvtop.collectors.runtime_sampler.stack_copies import StackCopies
 from kvtop.collectors.runtime_sampler.watchdog import Watchdog

@@ -7,14 +7,7 @@ import pytest
 from kvtop.analysis.changes import ChangeTracker
 from kvtop.diagnosis.kinds import new_diagnoser
 from kvtop.diagnosis.model import Severity
-from kvtop.model.events import (
-    Marker,
-    MarkerKind,
-    NodeState,
-    NodeStatus,
-    Role,
-    StressStats,
-)
+from kvtop.model.events import Marker, MarkerKind, NodeState, NodeStatus, Role, StressStats
 from kvtop.model.profile.scope import Scope, TimeRange
 from tests.diagnosis.scenario import SCOPE, SECONDS, Scenario, cpu_bound
 from tests.diagnosis.stacks import app

@@ -4,26 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.model.events import (
-    PipelineStats,
-    StackIssue,
-    StackIssueKind,
-)
+from kvtop.model.events import PipelineStats, StackIssue, StackIssueKind
 from kvtop.model.profile.frames import javascript_frame, managed_frame
 from kvtop.model.profile.interpreters import interpreters_in
-from tests.diagnosis.scenario import (
-    IN_EPOLL,
-    PID,
-    SERVER,
-    Scenario,
-    cpu_bound,
-    with_share,
-)
+from tests.diagnosis.scenario import IN_EPOLL, PID, SERVER, Scenario, cpu_bound, with_share
 from tests.diagnosis.served import serve
-from tests.diagnosis.stacks import (
-    NATIVE_READ,
-    app,
-)
+from tests.diagnosis.stacks import NATIVE_READ, app
 
 SYSCALL = "do_syscall_64 [kernel.kallsyms]"
 JIT_CODE = "[unknown] /tmp/perf-7.map"

@@ -4,19 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.model.events import (
-    KernelState,
-)
-from tests.diagnosis.scenario import (
-    IN_EPOLL,
-    SERVER,
-    Scenario,
-    blocked,
-)
-from tests.diagnosis.stacks import (
-    app,
-    asyncio_call,
-)
+from kvtop.model.events import KernelState
+from tests.diagnosis.scenario import IN_EPOLL, SERVER, Scenario, blocked
+from tests.diagnosis.stacks import app, asyncio_call
 
 
 @pytest.mark.parametrize(("sync_polls", "expected"), [(11, True), (9, False)])

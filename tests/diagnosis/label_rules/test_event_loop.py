@@ -6,10 +6,7 @@ from typing import Any
 
 import pytest
 
-from kvtop.model.events import (
-    Hop,
-    KernelState,
-)
+from kvtop.model.events import Hop, KernelState
 from tests.diagnosis.scenario import (
     IN_EPOLL,
     PEER,
@@ -20,14 +17,7 @@ from tests.diagnosis.scenario import (
     blocked,
 )
 from tests.diagnosis.served import SLOW_ROUTE, serve
-from tests.diagnosis.stacks import (
-    COMMUNICATE,
-    EVENT_LOOP,
-    HTTP_POST,
-    SELECT,
-    app,
-    package,
-)
+from tests.diagnosis.stacks import COMMUNICATE, EVENT_LOOP, HTTP_POST, SELECT, app, package
 from tests.factories.observed import Calling, InState, Queued
 
 

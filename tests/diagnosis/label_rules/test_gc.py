@@ -4,22 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.model.events import (
-    HeapActivity,
-    KernelState,
-)
+from kvtop.model.events import HeapActivity, KernelState
 from kvtop.model.profile.frames import Frame, FrameKind
-from tests.diagnosis.scenario import (
-    PARKED,
-    PID,
-    SLOW_CLIENTS,
-    Scenario,
-    with_share,
-)
-from tests.diagnosis.stacks import (
-    JAVA_PARK,
-    java,
-)
+from tests.diagnosis.scenario import PARKED, PID, SLOW_CLIENTS, Scenario, with_share
+from tests.diagnosis.stacks import JAVA_PARK, java
 from tests.factories.activity import PolledThread
 
 

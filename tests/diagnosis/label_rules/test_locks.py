@@ -6,25 +6,10 @@ from collections.abc import Sequence
 
 import pytest
 
-from kvtop.model.events import (
-    KernelState,
-)
+from kvtop.model.events import KernelState
 from kvtop.model.profile.frames import Frame
-from tests.diagnosis.scenario import (
-    PID,
-    RUNNING,
-    Scenario,
-    blocked,
-)
-from tests.diagnosis.stacks import (
-    CONDITION_WAIT,
-    HTTP_POST,
-    JAVA_PARK,
-    app,
-    java,
-    package,
-    stdlib,
-)
+from tests.diagnosis.scenario import PID, RUNNING, Scenario, blocked
+from tests.diagnosis.stacks import CONDITION_WAIT, HTTP_POST, JAVA_PARK, app, java, package, stdlib
 
 
 def test_threads_that_wait_for_a_mutex_are_named_by_their_function() -> None:

@@ -11,10 +11,7 @@ from kvtop.diagnosis.decision_table import RuleLog
 from kvtop.diagnosis.label_rules import LABEL_RULES
 from kvtop.diagnosis.model import Kind
 from kvtop.diagnosis.subjects import requests_of, work_of
-from kvtop.model.events import (
-    Hop,
-    KernelState,
-)
+from kvtop.model.events import Hop, KernelState
 from tests.diagnosis.checked import snapshot_of
 from tests.diagnosis.command_run import CommandRun
 from tests.diagnosis.scenario import (
@@ -30,13 +27,7 @@ from tests.diagnosis.scenario import (
     proxy,
 )
 from tests.diagnosis.served import serve
-from tests.diagnosis.stacks import (
-    CELERY_WORKER,
-    DB_CONNECT,
-    HTTP_POST,
-    NATIVE_READ,
-    app,
-)
+from tests.diagnosis.stacks import CELERY_WORKER, DB_CONNECT, HTTP_POST, NATIVE_READ, app
 from tests.factories.observed import Calling
 
 

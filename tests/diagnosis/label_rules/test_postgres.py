@@ -10,10 +10,7 @@ from kvtop.analysis.functions.native_work import SORTING_ROWS, TABLE_SCAN, TEMPO
 from kvtop.analysis.outline import model
 from kvtop.analysis.requests.outline import Statement, blocked_statements, by_statement
 from kvtop.analysis.requests.routes import measure_traffic
-from kvtop.model.events import (
-    KernelState,
-    ThreadState,
-)
+from kvtop.model.events import KernelState, ThreadState
 from tests.diagnosis.scenario import (
     CALLS_UPSTREAM,
     PID,
@@ -26,11 +23,7 @@ from tests.diagnosis.scenario import (
     with_share,
 )
 from tests.diagnosis.served import serve
-from tests.diagnosis.stacks import (
-    HTTP_POST,
-    app,
-    java,
-)
+from tests.diagnosis.stacks import HTTP_POST, app, java
 from tests.factories.observed import InState, WaitingFor
 
 QUERY = "delete from cart"

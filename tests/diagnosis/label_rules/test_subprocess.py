@@ -23,12 +23,7 @@ from tests.diagnosis.scenario import (
     cpu_bound,
     with_share,
 )
-from tests.diagnosis.stacks import (
-    COMMUNICATE,
-    app,
-    package,
-    stdlib,
-)
+from tests.diagnosis.stacks import COMMUNICATE, app, package, stdlib
 from tests.factories.activity import process_activity
 
 POLL = stdlib("_PollLikeSelector.select", "selectors.py")

@@ -4,16 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.model.events import (
-    HeapActivity,
-    KernelState,
-)
+from kvtop.model.events import HeapActivity, KernelState
 from tests.diagnosis.checked import matches
-from tests.diagnosis.scenario import (
-    RUNNING,
-    Scenario,
-    with_share,
-)
+from tests.diagnosis.scenario import RUNNING, Scenario, with_share
 from tests.diagnosis.served import light_server, serve
 from tests.factories.observed import InState, WaitingFor
 

@@ -7,19 +7,10 @@ from typing import Any
 import pytest
 
 from kvtop.diagnosis.units import percent
-from kvtop.model.events import (
-    KernelState,
-    MachineActivity,
-    Overhead,
-)
+from kvtop.model.events import KernelState, MachineActivity, Overhead
 from tests.diagnosis.checked import finding_of, matches, sentences_of
-from tests.diagnosis.scenario import (
-    RUNNING,
-    Scenario,
-)
-from tests.diagnosis.stacks import (
-    app,
-)
+from tests.diagnosis.scenario import RUNNING, Scenario
+from tests.diagnosis.stacks import app
 from tests.factories.activity import PolledThread
 
 

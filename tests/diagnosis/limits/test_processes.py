@@ -13,18 +13,8 @@ from kvtop.diagnosis.limits import host_limits, process_limits
 from kvtop.diagnosis.searches.memory import rise_of_memory
 from kvtop.model.profile.scope import Scope, WindowStart
 from tests.diagnosis.checked import MB, matches, sentences_of, sleeper, snapshot_of
-from tests.diagnosis.scenario import (
-    IN_EPOLL,
-    PID,
-    RUNNING,
-    SECONDS,
-    SERVER,
-    SLEEPING,
-    Scenario,
-)
-from tests.diagnosis.stacks import (
-    app,
-)
+from tests.diagnosis.scenario import IN_EPOLL, PID, RUNNING, SECONDS, SERVER, SLEEPING, Scenario
+from tests.diagnosis.stacks import app
 
 
 def test_throttling_is_reported_instead_of_host_saturation() -> None:

@@ -3,14 +3,7 @@
 from __future__ import annotations
 
 from kvtop.diagnosis.model import Kind, Severity
-from kvtop.model.events import (
-    Marker,
-    MarkerKind,
-    ProcessUsage,
-    Role,
-    Target,
-    TargetsChanged,
-)
+from kvtop.model.events import Marker, MarkerKind, ProcessUsage, Role, Target, TargetsChanged
 from kvtop.model.profile.scope import Scope, WindowStart
 from tests.diagnosis.scenario import PID, SECONDS, SLEEPING, Scenario
 from tests.diagnosis.stacks import EVENT_LOOP, app

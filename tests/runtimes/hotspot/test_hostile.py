@@ -18,11 +18,7 @@ from kvtop.linux.procfs import Memory, proc_bytes
 from kvtop.linux.stack_sampler import StackCopy
 from kvtop.runtimes.hotspot.unwinder import MAX_DEPTH, attach
 from kvtop.runtimes.hotspot.vm import Vm
-from kvtop.runtimes.interface import (
-    InconsistentReadError,
-    LoadedProgram,
-    UnsupportedRuntimeError,
-)
+from kvtop.runtimes.interface import InconsistentReadError, LoadedProgram, UnsupportedRuntimeError
 from tests.collectors.helpers import processes
 from tests.environment import needs_perf
 from tests.runtimes.forged_memory import ForgedMemory, corrupted

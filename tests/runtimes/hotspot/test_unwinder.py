@@ -13,15 +13,7 @@ from kvtop.runtimes.hotspot.unwinder import MONITOR_WAIT
 from kvtop.runtimes.interface import TRUNCATED, Location, Stack
 from tests.collectors.helpers import read_line, send_line
 from tests.environment import needs_perf
-from tests.runtimes.hotspot.jvms import (
-    JDKS,
-    Jvm,
-    command,
-    first,
-    functions,
-    source_lines,
-    started,
-)
+from tests.runtimes.hotspot.jvms import JDKS, Jvm, command, first, functions, source_lines, started
 
 pytestmark = [pytest.mark.live, needs_perf]
 

@@ -21,11 +21,7 @@ from kvtop.runtimes.python.reader import attach
 from tests.collectors.helpers import processes, read_line, send_line
 from tests.runtimes.forged_memory import ForgedMemory
 from tests.runtimes.interpreters import loaded
-from tests.runtimes.python.interpreters import (
-    is_free_threaded,
-    version_of,
-    with_every_python,
-)
+from tests.runtimes.python.interpreters import is_free_threaded, version_of, with_every_python
 from tests.runtimes.reservations import RESERVE, page_table_kb
 
 pytestmark = pytest.mark.live

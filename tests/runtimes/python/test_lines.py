@@ -18,14 +18,7 @@ from kvtop.collectors.perf.annotate import runtime_lines
 from kvtop.collectors.perf.annotate.perf_data import AnnotateError, SampleRange
 from kvtop.collectors.perf.annotate.runtime_lines import LineSamples, function_source, line_samples
 from kvtop.collectors.runtime_sampler.collector import RuntimeDriver
-from kvtop.model.events import (
-    ON_CPU,
-    WALL_CLOCK,
-    Event,
-    Role,
-    RuntimeSampleBatch,
-    StackSample,
-)
+from kvtop.model.events import ON_CPU, WALL_CLOCK, Event, Role, RuntimeSampleBatch, StackSample
 from kvtop.model.profile.frames import Frame, make_frame, managed_frame
 from kvtop.model.profile.listing import Listing
 from kvtop.model.profile.ring import ALL_SAMPLES, SampleRing

@@ -9,10 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvtop.workload.raft.entries import EntryCodec, pack_entries, unpack_entries
-from kvtop.workload.raft.types import (
-    Entry,
-    EntryKind,
-)
+from kvtop.workload.raft.types import Entry, EntryKind
 
 contents = st.lists(
     st.tuples(st.integers(0, 2**63), st.sampled_from(EntryKind), st.binary(max_size=30)),

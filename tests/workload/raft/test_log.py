@@ -7,22 +7,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvtop.workload.raft.log import LogCorrupted, RaftLog
-from kvtop.workload.raft.membership import (
-    has_quorum,
-    quorum_index,
-)
-from kvtop.workload.raft.types import (
-    AppendEntries,
-    Heartbeat,
-    SnapshotMeta,
-)
-from tests.workload.raft.harness import (
-    append_entries,
-    deliver,
-    entries,
-    make_node,
-    terms_of,
-)
+from kvtop.workload.raft.membership import has_quorum, quorum_index
+from kvtop.workload.raft.types import AppendEntries, Heartbeat, SnapshotMeta
+from tests.workload.raft.harness import append_entries, deliver, entries, make_node, terms_of
 
 terms = st.lists(st.integers(1, 5), max_size=12).map(sorted)
 

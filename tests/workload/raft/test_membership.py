@@ -10,10 +10,7 @@ from hypothesis import strategies as st
 
 from kvtop.workload.raft.core import Raft, Settings, bootstrap
 from kvtop.workload.raft.log import EntriesLost
-from kvtop.workload.raft.membership import (
-    decode_configuration,
-    encode_configuration,
-)
+from kvtop.workload.raft.membership import decode_configuration, encode_configuration
 from kvtop.workload.raft.types import (
     AppendEntries,
     AppendEntriesReply,

@@ -4,21 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.workload.raft.types import (
-    Heartbeat,
-    HeartbeatReply,
-    NotLeader,
-    RaftRole,
-    ReadState,
-)
-from tests.workload.raft.harness import (
-    acks,
-    deliver,
-    drain,
-    make_leader,
-    make_node,
-    tick,
-)
+from kvtop.workload.raft.types import Heartbeat, HeartbeatReply, NotLeader, RaftRole, ReadState
+from tests.workload.raft.harness import acks, deliver, drain, make_leader, make_node, tick
 
 
 def test_a_read_needs_heartbeat_replies_from_a_quorum() -> None:
