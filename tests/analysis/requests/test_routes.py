@@ -6,7 +6,7 @@ import pytest
 
 from kvtop.analysis.requests.attribution import renamed_routes
 from kvtop.analysis.requests.routes import CPU, FOR_WORKER, Traffic, measure_traffic
-from kvtop.model.events import Hop, KernelState, RouteStats, ServedRequests
+from kvtop.model.events import Hop, KernelState, RouteStats, ServedRequests, TargetsChanged
 from kvtop.model.events.requests import MIN_LONG_POLL_SECONDS
 from tests.diagnosis.scenario import Scenario
 from tests.diagnosis.served import SLOW_ROUTE, route, serve
@@ -30,6 +30,15 @@ def test_the_rate_of_a_partly_traced_interval_is_extrapolated() -> None:
 
     assert (traffic.total.rate, traffic.total.count, traffic.traced_share) == (400, 100, 0.25)
     assert scenario.state.throughput.last is not None and scenario.state.throughput.last.rate == 400
+
+
+def test_the_rate_of_a_server_does_not_fall_after_its_exit() -> None:
+    scenario = serve(Scenario().process(), InState(KernelState.RUNNING, 0.01))
+    rate, exited_at = traffic_of(scenario).total.rate, scenario.state.newest
+
+    scenario.event(TargetsChanged(exited_at, ())).event(ServedRequests(exited_at + 1, 1.0, 1.0))
+
+    assert traffic_of(scenario).total.rate == rate
 
 
 def test_an_unanswered_request_counts_once_with_its_latest_age() -> None:
