@@ -117,6 +117,8 @@ _GC_THRESHOLDS = (50_000, 10, 10)
 """Modules, stacks and frames are many and long-lived. With the defaults, GC took 5% of our CPU."""
 _ENVIRONMENT_ERRNOS = EACCES, EROFS, ENOSPC, EDQUOT, ENAMETOOLONG, ELOOP
 """File errors that are not bugs in kvtop, such as a full disk."""
+_MIN_TYPO_SIMILARITY = 0.7
+"""Two swapped letters in four are a typo, but "once" is none of "json"."""
 _INVALID_VALUE = re.compile(r"argument (?P<flags>\S+): invalid \w+ value: (?P<value>.*)", re.DOTALL)
 _UNKNOWN_FLAG = re.compile(r"unrecognized arguments: .*?(?P<flag>--?[a-z][^ =]*)", re.DOTALL)
 
@@ -154,8 +156,10 @@ def _did_you_mean(word: str, candidates: Iterable[str]) -> str:
     """Return a suggestion to append to an error message, or '' if nothing is similar."""
     from difflib import get_close_matches  # needed only after a typo
 
-    matches = get_close_matches(word, candidates, n=1)
-    return f"; did you mean {matches[0]}?" if matches else ""
+    # With their dashes, any two options would look alike.
+    by_name = {candidate.lstrip("-"): candidate for candidate in candidates}
+    matches = get_close_matches(word.lstrip("-"), by_name, n=1, cutoff=_MIN_TYPO_SIMILARITY)
+    return f"; did you mean {by_name[matches[0]]}?" if matches else ""
 
 
 def build_parser() -> _MainParser:

@@ -93,6 +93,7 @@ def test_without_a_terminal_it_suggests_batch_mode() -> None:
         (["--color"], "unrecognized arguments: --color"),
         (["--onec"], "did you mean --once?"),
         (["watch", "--lsit"], "did you mean --list?"),
+        (["watch", "--dir", "x"], "--dir; see kvtop watch --help"),
         (["frobnicate"], "no running program, container or unit is called frobnicate"),
         (["report", "x.kvtop", "-o", "x.pdf"], "must end in .html, .md, or add"),
         (["diff", "a.kvtop", "b.kvtop", "-o", "x.sgv"], "must end in .json, .md, .svg, .txt"),
