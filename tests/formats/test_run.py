@@ -147,3 +147,23 @@ def test_a_time_range_is_rejected_for_a_format_without_times(tmp_path: Path) -> 
     path.write_text("main;work 3\n")
     with pytest.raises(ProfileError, match="folded format, from which kvtop reads no timestamps"):
         open_profile(str(path), ReadOptions(start=1))
+
+
+@pytest.mark.parametrize(
+    ("event", "native"), [("cpu-clock", "C and the kernel"), ("cpu-clock:u", "C functions")]
+)
+def test_kernel_frames_are_offered_only_if_the_event_has_them(
+    event: str, native: str, tmp_path: Path
+) -> None:
+    table = StackTable()
+    python = table.stack_id([table.frame_id(name, "a.py") for name in PYTHON])
+    interpreter = table.stack_id([table.frame_id("_PyEval_EvalFrameDefault", "/usr/bin/python3")])
+    times = [1 + tenth / 10 for tenth in range(30)]
+    events: list[Event] = [
+        SampleBatch(tuple(make_sample(time, 10, event, interpreter) for time in times)),
+        RuntimeSampleBatch(tuple(make_sample(time, 10, ON_CPU, python) for time in times)),
+    ]
+
+    (note,) = open_profile(str(write(tmp_path / "a", events, table))).notes
+
+    assert note.endswith(f"--event {event} has {native}")
