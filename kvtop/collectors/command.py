@@ -80,7 +80,8 @@ if os.read(gate, 1) != b"g":
 for fd in gate, status:
     os.set_inheritable(fd, False)
 used = resource.getrusage(resource.RUSAGE_SELF)
-os.write(status, b"%f %f %f %d;" % (time.monotonic(), *used[:3]))
+counts = used.ru_minflt + used.ru_majflt, used.ru_nvcsw + used.ru_nivcsw
+os.write(status, b"%f %f %f %d %d %d;" % (time.monotonic(), *used[:3], *counts))
 try:
     os.execv(sys.argv[5], sys.argv[6:])
 except OSError as error:
@@ -95,13 +96,15 @@ on Ctrl-C. It also sets LC_CTYPE if the locale is C (PEP 538), so the launcher r
 
 
 class _Times(Struct, frozen=True):
-    """The monotonic clock, and the CPU seconds and memory that the process had used by then."""
+    """The monotonic clock, and the resources that the process had used by then."""
 
     clock: float
     user: float
     system: float
     max_rss_kib: float
     """The peak so far. It survives fork and exec, so it starts at the size of kvtop itself."""
+    page_faults: float
+    context_switches: float
 
 
 class Command:
@@ -261,7 +264,14 @@ class Command:
     def _note_exit(self, exited_at: float, status: int, usage: struct_rusage) -> None:
         assert self._process is not None
         self.returncode = self._process.returncode = os.waitstatus_to_exitcode(status)
-        self._times_at_exit = _Times(exited_at, usage.ru_utime, usage.ru_stime, usage.ru_maxrss)
+        self._times_at_exit = _Times(
+            exited_at,
+            usage.ru_utime,
+            usage.ru_stime,
+            usage.ru_maxrss,
+            page_faults=usage.ru_minflt + usage.ru_majflt,
+            context_switches=usage.ru_nvcsw + usage.ru_nivcsw,
+        )
         self._disk_read_bytes = _BLOCK_BYTES * usage.ru_inblock
         written = _BLOCK_BYTES * usage.ru_oublock
         self._disk_written_bytes = MachineWrites.read().limit(written, self._machine_writes)
@@ -302,6 +312,21 @@ class Command:
         if self._times_at_exit is not None and start < self._times_at_exit.clock < end:
             end = self._times_at_exit.clock
         return replace(reading, time=end, interval=end - start)
+
+    def counter_totals(self) -> dict[str, float]:
+        """Return the exited program's resource usage (wait4(2)), by perf's name for each event.
+
+        It includes all descendants that were waited for. Clocks are in milliseconds.
+        """
+        start, end = self._times_at_exec, self._times_at_exit
+        assert start is not None and end is not None
+        cpu_ms = 1000 * (end.user + end.system - start.user - start.system)
+        return {
+            "task-clock": cpu_ms,
+            "cpu-clock": cpu_ms,
+            "page-faults": end.page_faults - start.page_faults,
+            "context-switches": end.context_switches - start.context_switches,
+        }
 
     def is_of_launcher(self, sample: StackSample) -> bool:
         """Return whether a sample is from before the exec, which also replaces the thread name."""

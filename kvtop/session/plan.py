@@ -10,8 +10,8 @@ from kvtop.collectors.runtime_sampler.protocol import CPU_SHARE
 class CollectorPlan(Struct, frozen=True, kw_only=True):
     """The choices in which sessions differ."""
 
-    counters_from_proc: frozenset[str] = frozenset()
-    """The counters that are not left to perf stat."""
+    is_attached: bool = False
+    """Whether the targets were running before kvtop. Their counters then come from /proc."""
     uncounted: frozenset[str] = frozenset()
     """The events that would mean nothing for these targets."""
     reads_host: bool = True

@@ -8,7 +8,6 @@ from collections.abc import Container, Sequence
 from msgspec.structs import replace
 
 from kvtop.collectors.peers.members import ConnectedMembers
-from kvtop.collectors.proc.counters import EVENTS as PROC_EVENTS
 from kvtop.collectors.target_watch import TargetWatch
 from kvtop.config.settings import Config
 from kvtop.model.events import (
@@ -29,7 +28,7 @@ from kvtop.session.process_tree import ProcessTreeSession
 from kvtop.session.selection import select_targets, selection
 from kvtop.util.formatting import plural
 
-PLAN = CollectorPlan(counters_from_proc=PROC_EVENTS)
+PLAN = CollectorPlan(is_attached=True)
 _MAX_LABELS_IN_TITLE = 3
 
 

@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 
 from kvtop.collectors.perf.stat import ALL_TARGETS, PerfStat
-from kvtop.collectors.proc.counters import EVENTS as PROC_EVENTS
 from kvtop.model.events import CounterReading, Event, Role, Target
 from kvtop.report.schemas import REPORT
 from tests.collectors.helpers import (
@@ -174,7 +173,7 @@ def test_a_large_machine_only_adds_rows_to_the_demo(counters: Counters) -> None:
 async def test_many_workers_share_one_perf_stat(counters: Counters) -> None:
     with processes(SPIN, *[("sleep", "60")] * 7) as workers:
         targets = [Target(f"worker{worker.pid}", worker.pid, Role.OTHER) for worker in workers]
-        stat, events = PerfStat(targets, interval=0.1, from_proc=PROC_EVENTS), list[Event]()
+        stat, events = PerfStat(targets, interval=0.1, is_attached=True), list[Event]()
 
         def labels_with(event: str) -> set[str]:
             readings = of_kind(events, CounterReading)

@@ -132,7 +132,7 @@ def check_paranoid(paranoid: int | None, permissions: Permissions) -> Check:
         return replace(check, detail=f"{setting}: kernel frames of your own processes")
     return check.degraded(
         f"{setting}: user space only",
-        impact="no kernel frames, no context-switches counter",
+        impact="no kernel frames",
         fix=_LOWER_PARANOID,
         needs_root=True,
     )

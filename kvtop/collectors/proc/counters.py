@@ -1,85 +1,186 @@
-"""Reads a process's software counters from /proc, as a free substitute for ``perf stat``.
+"""Reads a process's software counters from /proc, as a substitute for ``perf stat``.
 
-Every perf event attached to a process adds microseconds to each of its context switches.
+Every perf event attached to a process adds microseconds to each of its context switches, whereas
+/proc costs the process nothing. It also needs neither perf nor a permission.
+
+The kernel keeps the CPU time and page faults of exited threads and reaped children. It does not
+show their context switches and migrations, so those are missing after a thread's last reading.
 """
 
 from __future__ import annotations
 
+import os
 import time
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
+from typing import NamedTuple
 
 from msgspec import Struct
-from msgspec.structs import replace
 
 from kvtop.linux import stat_file
+from kvtop.linux.process_tree import children_of
 from kvtop.linux.procfs import proc_bytes, process_exists, threads_of
-
-_CPUCLOCK_SCHED = 2
-
-
-class Counts(Struct, frozen=True):
-    """The cumulative counters of a process."""
-
-    clock: float
-    """CPU time in milliseconds."""
-    faults: int
-    children_faults: int
-    """Page faults of the children that it has reaped."""
-    threads: Mapping[int, tuple[int, int]]
-    """The CPU migrations and context switches of each live thread, if those were read."""
-
-    def since(self, previous: Counts) -> dict[str, float]:
-        """Return the increase of each counter, under perf's name for the event."""
-        total_migrations = total_switches = 0
-        for tid, (migrations, switches) in self.threads.items():
-            old_migrations, old_switches = previous.threads.get(tid, (0, 0))
-            if switches < old_switches:  # A new thread has reused the ID.
-                old_migrations = old_switches = 0
-            total_migrations += migrations - old_migrations
-            total_switches += switches - old_switches
-        clock = self.clock - previous.clock
-        totals = {
-            "task-clock": clock,
-            "cpu-clock": clock,
-            "page-faults": self.faults - previous.faults,
-        }
-        if not self.threads:
-            return totals
-        return totals | {"context-switches": total_switches, "cpu-migrations": total_migrations}
-
 
 EVENTS = frozenset(("task-clock", "cpu-clock", "page-faults", "context-switches", "cpu-migrations"))
 """The names of the perf events that this module can replace."""
+_CPUCLOCK_SCHED = 2
+_TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
+_MS_PER_SECOND = 1000
+_MAX_PROCESSES = 1024
+"""The most processes that one reading covers, because a target can start any number."""
 
 
-def read_counts(pid: int) -> Counts | None:
-    """Return the counters, or None if the process has exited or the kernel does not expose them."""
-    threads = {}
-    for tid in threads_of(pid):
-        sched = proc_bytes(f"{pid}/task/{tid}/sched")
-        migrations = _sched_value(sched, b"se.nr_migrations")
-        switches = _sched_value(sched, b"nr_switches")
-        if migrations is not None and switches is not None:
-            threads[tid] = migrations, switches
-    totals = read_totals(pid) if threads else None
-    return None if totals is None else replace(totals, threads=threads)
+class Increments(Struct, frozen=True):
+    """What happened between two readings."""
+
+    by_event: Mapping[str, float]
+    """The increase of each counter, under perf's name for the event. Clocks are in milliseconds.
+    Context switches and migrations are left out if the threads could not be read."""
+    share_in_live_threads: float
+    """The share (0..1) of the CPU time that was used by threads which are still alive. The context
+    switches and migrations of the other threads are missing."""
+    exited_threads: int
+    has_reaped_children: bool
 
 
-def read_totals(pid: int) -> Counts | None:
-    """Return only the counters that the kernel adds up over all threads."""
-    fields = stat_file.fields(proc_bytes(f"{pid}/stat"))
-    if len(fields) <= stat_file.CHILDREN_MAJOR_FAULTS:
-        return None
-    if not process_exists(pid):
-        return None
-    faults = int(fields[stat_file.MINOR_FAULTS]) + int(fields[stat_file.MAJOR_FAULTS])
-    children_faults = int(fields[stat_file.CHILDREN_MINOR_FAULTS])
-    children_faults += int(fields[stat_file.CHILDREN_MAJOR_FAULTS])
-    try:
-        clock = time.clock_gettime(cpu_clock_id(pid)) * 1000
-    except OSError:
-        return None
-    return Counts(clock, faults, children_faults, {})
+class _Usage(NamedTuple):
+    cpu_ms: float = 0.0
+    faults: int = 0
+
+    def plus(self, other: _Usage) -> _Usage:
+        return _Usage(self.cpu_ms + other.cpu_ms, self.faults + other.faults)
+
+    def minus(self, other: _Usage) -> _Usage:
+        """Return the difference, or 0 where it would be negative."""
+        return _Usage(max(0.0, self.cpu_ms - other.cpu_ms), max(0, self.faults - other.faults))
+
+
+class _Thread(NamedTuple):
+    cpu_ms: float = 0.0
+    migrations: int = 0
+    switches: int = 0
+
+
+class _Process(Struct):
+    """The cumulative counters of a process."""
+
+    started: float = 0.0
+    """The start time in CLOCK_BOOTTIME seconds."""
+    thread_count: int = 0
+    own: _Usage = _Usage()
+    reaped: _Usage = _Usage()
+    """The usage of the children that the process has waited for, and of their reaped children."""
+    is_counted: bool = True
+    has_too_many_threads: bool = False
+    threads: dict[int, _Thread] = {}
+    """By thread ID. Empty if the threads were not read."""
+    cpu_ms_after_threads: float = 0.0
+    """The CPU time once the threads had been read. `own` has the CPU time before that."""
+
+
+_Family = dict[tuple[int, float], _Process]
+"""A process and its descendants, keyed by (PID, start time)."""
+
+
+class ProcCounter:
+    """Counts the events of a process, and optionally those of its new descendants, as perf does."""
+
+    def __init__(self, pid: int, max_threads: int, children_since: float | None = None) -> None:
+        """Take the first reading.
+
+        With over ``max_threads``, only CPU time and page faults are counted. Descendants are
+        counted if they started at ``children_since`` (CLOCK_BOOTTIME seconds) or later.
+        """
+        self._pid = pid
+        self._max_threads = max_threads
+        self._children_since = children_since
+        self._awaiting_reaping = _Usage()
+        """The usage of processes that had gone at the last reading, but was in no parent's sum."""
+        self._family: _Family = {}
+        self._family = self._read_family(excluded=())
+
+    def read(self, excluded: Container[int] = ()) -> Increments | None:
+        """Return the increments since the previous reading, or None once the process has exited.
+
+        ``excluded`` are the PIDs of descendants that are counted elsewhere.
+        """
+        before, now = self._family, self._read_family(excluded)
+        if not before or not now:
+            return None
+        self._family = now
+        own = reaped = _Usage()
+        migrations = switches = exited_threads = 0
+        ms_in_exited_threads = 0.0
+        for key, process in now.items():
+            if not process.is_counted:
+                continue
+            old = before.get(key, _Process())
+            threads = _thread_increments(process, old)
+            own = own.plus(process.own.minus(old.own))
+            reaped = reaped.plus(process.reaped.minus(old.reaped))
+            migrations += threads.migrations
+            switches += threads.switches
+            exited_threads += len(old.threads.keys() - process.threads.keys())
+            # This interval lies within that of each thread, so a slow reading adds nothing here.
+            certain_ms = process.own.cpu_ms - old.cpu_ms_after_threads
+            ms_in_exited_threads += max(0.0, certain_ms - threads.cpu_ms)
+
+        unseen = self._unseen_part(reaped, before, now)
+        total = own.plus(unseen)
+        by_event = {
+            "task-clock": total.cpu_ms,
+            "cpu-clock": total.cpu_ms,
+            "page-faults": total.faults,
+        }
+        if _has_threads(before) and _has_threads(now):
+            by_event |= {"context-switches": switches, "cpu-migrations": migrations}
+        missed_share = (ms_in_exited_threads + unseen.cpu_ms) / (total.cpu_ms or 1.0)
+        return Increments(by_event, max(0.0, 1 - missed_share), exited_threads, reaped.faults > 0)
+
+    def _unseen_part(self, reaped: _Usage, before: _Family, now: _Family) -> _Usage:
+        """Return the part of the reaped children's usage that no earlier reading has seen.
+
+        Reaping adds a child's whole life to its parent's sum. If the child was reaped just after
+        its parent was read, that shows only in the next reading.
+        """
+        if self._children_since is None:
+            return _Usage()
+        seen = _Usage()
+        for key in before.keys() - now.keys():
+            seen = seen.plus(before[key].own).plus(before[key].reaped)
+        reaped = reaped.minus(self._awaiting_reaping)
+        self._awaiting_reaping = seen.minus(reaped)
+        return reaped.minus(seen)
+
+    def _read_family(self, excluded: Container[int]) -> _Family:
+        """Return nothing if the process has exited."""
+        if not process_exists(self._pid):
+            return {}
+        family: _Family = {}
+        # A known descendant stays in the family when its parent exits.
+        known = {pid: started for (pid, started), each in self._family.items() if each.is_counted}
+        pending, visited = [*known, self._pid], set[int]()
+        threads_left = self._max_threads
+        while pending and len(visited) < _MAX_PROCESSES:
+            pid = pending.pop()
+            if pid in visited:
+                continue
+            visited.add(pid)
+            process = _read_process(pid)
+            if process is None or known.get(pid, process.started) != process.started:
+                continue
+            family[pid, process.started] = process
+            if pid != self._pid and self._children_since is not None:
+                process.is_counted = process.started >= self._children_since and pid not in excluded
+            if not process.is_counted:
+                continue  # It was read only so that `_unseen_part` can subtract its usage.
+            threads_left -= process.thread_count
+            process.has_too_many_threads = threads_left < 0
+            if not process.has_too_many_threads:
+                process.threads = _read_threads(pid)
+                process.cpu_ms_after_threads = _cpu_ms(pid) or process.own.cpu_ms
+            if self._children_since is not None:
+                pending += children_of(pid, process.threads or [pid])
+        return family
 
 
 def cpu_clock_id(pid: int) -> int:
@@ -87,7 +188,69 @@ def cpu_clock_id(pid: int) -> int:
     return ~pid << 3 | _CPUCLOCK_SCHED
 
 
-def _sched_value(sched: bytes, name: bytes) -> int | None:
-    """Return the number in the line ``name : number``, or None if there is no such line."""
-    words = sched.partition(b"\n" + name + b" ")[2].split(None, 2)
-    return int(words[1]) if len(words) > 1 else None
+def _has_threads(family: _Family) -> bool:
+    if any(process.has_too_many_threads for process in family.values()):
+        return False
+    return any(process.threads for process in family.values())
+
+
+def _thread_increments(process: _Process, before: _Process) -> _Thread:
+    """Return the sum of what the live threads have counted since an earlier reading."""
+    cpu_ms, migrations, switches = _Thread()
+    for tid, thread in process.threads.items():
+        old = before.threads.get(tid)
+        if old is None or thread.switches < old.switches:  # A new thread may reuse an ID.
+            old = _Thread()
+        cpu_ms += thread.cpu_ms - old.cpu_ms
+        migrations += thread.migrations - old.migrations
+        switches += thread.switches - old.switches
+    return _Thread(cpu_ms, migrations, switches)
+
+
+def _read_process(pid: int) -> _Process | None:
+    """Return the counters that the kernel adds up over all threads. A zombie still has them."""
+    fields = stat_file.fields(proc_bytes(f"{pid}/stat"))
+    cpu_ms = _cpu_ms(pid)
+    if len(fields) <= stat_file.START_TICKS or cpu_ms is None:
+        return None
+
+    def total(*indexes: int) -> int:
+        return sum(int(fields[index]) for index in indexes)
+
+    reaped_ticks = total(stat_file.CHILDREN_USER_TICKS, stat_file.CHILDREN_SYSTEM_TICKS)
+    return _Process(
+        started=total(stat_file.START_TICKS) / _TICKS_PER_SECOND,
+        thread_count=total(stat_file.THREADS),
+        own=_Usage(cpu_ms, total(stat_file.MINOR_FAULTS, stat_file.MAJOR_FAULTS)),
+        reaped=_Usage(
+            reaped_ticks * _MS_PER_SECOND / _TICKS_PER_SECOND,
+            total(stat_file.CHILDREN_MINOR_FAULTS, stat_file.CHILDREN_MAJOR_FAULTS),
+        ),
+    )
+
+
+def _cpu_ms(pid: int) -> float | None:
+    try:
+        return time.clock_gettime(cpu_clock_id(pid)) * _MS_PER_SECOND
+    except OSError:
+        return None
+
+
+def _read_threads(pid: int) -> dict[int, _Thread]:
+    threads = {}
+    for tid in threads_of(pid):
+        sched = proc_bytes(f"{pid}/task/{tid}/sched")
+        cpu_ms = _sched_value(sched, b"se.sum_exec_runtime")
+        migrations = _sched_value(sched, b"se.nr_migrations")
+        switches = _sched_value(sched, b"nr_switches")
+        if cpu_ms and migrations and switches:
+            threads[tid] = _Thread(float(cpu_ms), int(migrations), int(switches))
+    return threads
+
+
+def _sched_value(sched: bytes, name: bytes) -> bytes:
+    """Return the number in the line ``name : number``, or b"" if there is no such line."""
+    # The last match is the kernel's: the first line has the thread's name, which may be anything.
+    _, found, rest = sched.rpartition(b"\n" + name + b" ")
+    words = rest.split(None, 2)
+    return words[1] if found and len(words) > 1 else b""

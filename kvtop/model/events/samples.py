@@ -229,4 +229,8 @@ class CounterReading(Struct, frozen=True):
     supported: bool = True
     """False if the machine does not have this event at all."""
     running: float = 1.0
-    """The share of the interval (0..1) in which the counter was scheduled on the hardware."""
+    """The share of the interval (0..1) in which the counter was scheduled on the hardware.
+
+    For context switches and migrations from /proc, it is the share of the CPU time that was used
+    by threads which could still be read. The count of the other threads is missing.
+    """

@@ -13,10 +13,10 @@ from kvtop.collectors.perf.errors import PerfSupport
 from kvtop.collectors.perf.machine_filter import ProcessLog
 from kvtop.collectors.perf.record import Launch, PerfRecord
 from kvtop.collectors.perf.short_run import MIN_BUFFER_BYTES, ShortRun
-from kvtop.collectors.perf.stat import PerfStat
+from kvtop.collectors.perf.stat import PerfAccess, PerfStat
 from kvtop.collectors.proc.collector import ActivityCollector
 from kvtop.config.settings import Config
-from kvtop.linux.permissions import buffer_size
+from kvtop.linux.permissions import buffer_size, may_sample_kernel
 from kvtop.linux.subprocesses import wait_while_working
 from kvtop.model.events import Health, LogLine
 from kvtop.model.state.run_state import RunState
@@ -54,7 +54,8 @@ class PerfCollectors:
             interval=max(1.0, config.refresh),
             events=[event for event in counted if event not in plan.uncounted],
             delay=config.delay,
-            from_proc=plan.counters_from_proc,
+            is_attached=plan.is_attached,
+            access=_access(support),
             has_hardware=support.hardware,
             quiet_pids=activity.quiet_pids,
         )
@@ -76,6 +77,7 @@ class PerfCollectors:
         self.report(health, perf.problem)
         if not perf.works:
             self._tasks.emit(LogLine(time.monotonic(), "perf", "error", perf.problem))
+            self._running = [self._tasks.launch(self.stat)]  # It reads /proc instead.
             return
         polls_python = starts_python and self._python_stacks is None
         if launch is not None and not polls_python and self._may_sample_faster():
@@ -163,3 +165,9 @@ class PerfCollectors:
             reason = "The last samples are missing: perf did not deliver them in time."
             self._tasks.report(self.record.name, Health.DEGRADED, reason)
         await self.record.late_lines.finish(self._tasks.emit)
+
+
+def _access(support: PerfSupport) -> PerfAccess:
+    if not support.works:
+        return PerfAccess.NONE
+    return PerfAccess.FULL if may_sample_kernel() else PerfAccess.USER_SPACE

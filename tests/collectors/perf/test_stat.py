@@ -13,9 +13,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.collectors.perf.stat import PerfStat, with_sampled
-from kvtop.collectors.perf.stat_output import KERNEL_EVENTS, StatParser
-from kvtop.collectors.proc.counters import EVENTS as PROC_EVENTS
+from kvtop.collectors.perf.stat import PerfAccess, PerfStat, with_sampled
+from kvtop.collectors.perf.stat_output import StatParser
 from kvtop.model.events import CollectorStatus, CounterReading, Event, Health, Role, Target
 from tests.collectors.helpers import (
     FIXTURES,
@@ -223,7 +222,9 @@ def test_a_clock_is_read_in_the_unit_that_perf_prints(amount: bytes) -> None:
 async def test_a_started_target_can_have_its_context_switches_from_proc() -> None:
     """perf does not count them for an ordinary user."""
     with processes(SPIN) as (program,):
-        stat = PerfStat([Target("node0", program.pid, Role.OTHER)], 0.1, from_proc=KERNEL_EVENTS)
+        stat = PerfStat(
+            [Target("node0", program.pid, Role.OTHER)], 0.1, access=PerfAccess.USER_SPACE
+        )
         events: list[Event] = []
         async with running(stat, events.append):
             wanted = {"task-clock", "context-switches"}
@@ -231,6 +232,29 @@ async def test_a_started_target_can_have_its_context_switches_from_proc() -> Non
             (perf,) = stat.child_pids
 
             assert "context-switches" not in " ".join(psutil.Process(perf).cmdline())
+
+
+@pytest.mark.live
+async def test_an_ordinary_user_keeps_the_context_switches_of_a_program_with_children() -> None:
+    """Root would get them from perf by then."""
+    with processes((sys.executable, "-c", FAMILY)) as (program,):
+        read_line(program)
+        stat = PerfStat(
+            interval=0.1, is_attached=True, access=PerfAccess.USER_SPACE, has_hardware=False
+        )
+        stat.retarget([Target("node0", program.pid, Role.OTHER)], parents=[program.pid])
+        events: list[Event] = []
+
+        def switches() -> float:
+            readings = of_kind(events, CounterReading)
+            return sum(each.value or 0 for each in readings if each.event == "context-switches")
+
+        async with running(stat, events.append):
+            await until(lambda: events)
+            send_line(program, b"child\nturn")
+            await until(lambda: switches() >= 500)
+
+            assert not stat.child_pids
 
 
 def test_timestamps_do_not_drift_when_output_is_read_late() -> None:
@@ -285,7 +309,7 @@ async def test_perf_stat_starts_only_when_proc_is_no_longer_accurate(short_lived
         stat = PerfStat(
             [Target("node0", program.pid, Role.OTHER)],
             interval=0.1,
-            from_proc=PROC_EVENTS,
+            is_attached=True,
             has_hardware=False,
         )
         events: list[Event] = []
@@ -322,7 +346,7 @@ async def test_a_child_that_has_just_exited_does_not_stop_the_counting(
         stat = PerfStat(
             [Target("node0", program.pid, Role.OTHER)],
             interval=0.1,
-            from_proc=PROC_EVENTS,
+            is_attached=True,
             has_hardware=False,
         )
         events: list[Event] = []
@@ -347,7 +371,7 @@ async def test_children_are_listed_beside_the_event_loop(monkeypatch: pytest.Mon
 
     monkeypatch.setattr("kvtop.collectors.perf.stat.started_since", list_children)
     with processes(("sleep", "60")) as (program,):
-        stat = PerfStat(interval=0.1, from_proc=PROC_EVENTS, has_hardware=False)
+        stat = PerfStat(interval=0.1, is_attached=True, has_hardware=False)
         stat.retarget([Target("node0", program.pid, Role.OTHER)], parents=[program.pid])
         async with running(stat, lambda event: None):
             await until(lambda: threads)
