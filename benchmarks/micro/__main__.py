@@ -1,32 +1,24 @@
 """Microbenchmarks of kvtop's own code: ``python -m benchmarks.micro --list``.
 
-It takes the same options as ``kvtop bench``. pyperf runs this module again, with ``--worker``, for
-each of its worker processes.
+This is ``kvtop bench`` with other benchmarks.
 """
 
 from __future__ import annotations
 
 import argparse
 import sys
-from functools import partial
 
 from benchmarks.micro.profile import profile_benchmarks
 from benchmarks.micro.store import STORE
-from kvtop.cli.store.bench import __main__ as bench
+from kvtop.cli.store.bench.benchmark import Suite
 from kvtop.cli.store.bench.command import add_arguments, run
 from kvtop.config.settings import UsageError
+from kvtop.util.process import module_command
 
 BENCHMARKS = {benchmark.name: benchmark for benchmark in (*STORE, *profile_benchmarks())}
-measure = partial(bench.measure, module="benchmarks.micro", benchmarks=BENCHMARKS)
 
 
 def main(argv: list[str]) -> int:
-    if "--worker" in argv:
-        try:
-            measure(argv)
-        except OSError as error:
-            sys.exit(f"ERROR: {error}")
-        return 0
     separator = argv.index("--") if "--" in argv else len(argv)
     parser = argparse.ArgumentParser()
     add_arguments(parser)
@@ -34,7 +26,7 @@ def main(argv: list[str]) -> int:
         argv[:separator], argparse.Namespace(command=argv[separator + 1 :])
     )
     try:
-        return run(arguments, "benchmarks.micro")
+        return run(arguments, Suite(module_command("benchmarks.micro"), BENCHMARKS))
     except UsageError as error:
         parser.error(str(error))
 

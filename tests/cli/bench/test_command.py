@@ -11,8 +11,9 @@ import pytest
 
 from benchmarks.micro.__main__ import BENCHMARKS
 from kvtop.cli.main import main
-from kvtop.cli.store.bench.__main__ import BENCHMARKS as CLUSTER_BENCHMARKS
+from kvtop.cli.store.bench.benchmark import CLUSTER
 from kvtop.cli.store.bench.command import compare, select_benchmarks
+from tests.collectors.helpers import installed
 from tests.environment import needs_perf
 
 pytestmark = pytest.mark.live
@@ -60,6 +61,17 @@ def test_a_real_run_writes_a_result_that_serves_as_a_baseline(tmp_path: Path) ->
     assert result.returncode == 0, result.stderr
 
 
+def test_the_default_run_measures_every_benchmark(tmp_path: Path) -> None:
+    saved = tmp_path / "all.json"
+    brief = "--processes=1", "--values=1", "--warmups=0", "--loops=16"
+    command = [installed("kvtop"), "bench", "--", *brief, "-o", str(saved)]
+
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+
+    assert (result.returncode, result.stderr) == (0, "")
+    assert pyperf.BenchmarkSuite.load(str(saved)).get_benchmark_names() == list(CLUSTER.benchmarks)
+
+
 def test_slower_than_allowed_fails(tmp_path: Path, capfd: Capture) -> None:
     before = fake_results(tmp_path / "before.json", {"same": 1.0, "slow": 1.0, "fast": 1.0})
     now = fake_results(tmp_path / "now.json", {"same": 1.0, "slow": 1.2, "fast": 0.5})
@@ -93,7 +105,7 @@ def test_invalid_pyperf_options_give_no_traceback() -> None:
 def test_list_prints_the_selected_benchmarks(capfd: Capture) -> None:
     assert main(["bench", "--list"]) == 0
     assert [line.split()[0] for line in capfd.readouterr().out.splitlines()] == list(
-        CLUSTER_BENCHMARKS
+        CLUSTER.benchmarks
     )
     assert main(["bench", "--list", "cluster.read"]) == 0
     assert all(line.startswith("cluster.read.") for line in capfd.readouterr().out.splitlines())

@@ -16,8 +16,7 @@ from benchmarks.micro.__main__ import BENCHMARKS
 from benchmarks.micro.profile import make_text, profile_benchmarks
 from benchmarks.micro.store import STORE
 from kvtop.cli.main import command_parser
-from kvtop.cli.store.bench.__main__ import BENCHMARKS as CLUSTER_BENCHMARKS
-from kvtop.cli.store.bench.benchmark import Benchmark
+from kvtop.cli.store.bench.benchmark import CLUSTER, Benchmark
 from kvtop.cli.store.bench.command import select_benchmarks
 from kvtop.collectors.perf.script import ScriptParser
 from kvtop.model.profile.stacks import StackTable
@@ -57,8 +56,8 @@ def test_cluster_benchmarks_leave_no_process_behind(name: str) -> None:
 
 RUN_ONE = """
 import psutil, sys
-from kvtop.cli.store.bench.__main__ import BENCHMARKS
-timer = BENCHMARKS[sys.argv[1]].prepare()
+from kvtop.cli.store.bench.benchmark import CLUSTER
+timer = CLUSTER.benchmarks[sys.argv[1]].prepare()
 # Many more operations take longer, however many clients share them.
 assert 0 < timer(64) < timer(1920)
 print(*(child.pid for child in psutil.Process().children(recursive=True)))
@@ -88,4 +87,4 @@ def commands(path: Path) -> list[str]:
 )
 def test_documented_commands_select_existing_benchmarks(command: str) -> None:
     arguments = command_parser("bench").parse_args(shlex.split(command.partition(" -- ")[0]))
-    assert select_benchmarks(arguments.names, [*BENCHMARKS, *CLUSTER_BENCHMARKS])
+    assert select_benchmarks(arguments.names, [*BENCHMARKS, *CLUSTER.benchmarks])

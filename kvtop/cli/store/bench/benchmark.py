@@ -1,4 +1,4 @@
-"""Defines benchmarks, which ``__main__`` passes to pyperf.
+"""Defines benchmarks, which `runner` passes to pyperf.
 
 The cluster benchmarks measure from the clients' side. Every pyperf worker starts a fresh cluster.
 """
@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import atexit
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
 from msgspec import Struct
 
 from kvtop.util.formatting import plural
+from kvtop.util.process import module_command
 from kvtop.workload.clerk.load import Mix
 from kvtop.workload.clerk.stress_worker import StressFailed, run_load
 from kvtop.workload.supervisor.protocol import Start
@@ -40,6 +41,14 @@ class Benchmark(Struct, frozen=True):
     operations: int = 1
 
 
+class Suite(Struct, frozen=True):
+    """Benchmarks by name, and the command line that runs them."""
+
+    command: Sequence[str]
+    """It begins with the Python interpreter, and takes the arguments of ``kvtop bench``."""
+    benchmarks: Mapping[str, Benchmark]
+
+
 def _prepare(operation: str, clients: int) -> Timer:
     cluster = TemporaryCluster(Start(no_stress=True)).__enter__()
     atexit.register(cluster.close)
@@ -59,11 +68,15 @@ def _load(cluster: TemporaryCluster, operation: str, clients: int, operations: i
     return float(result["seconds"]) * operations / int(result["operations"])
 
 
-CLUSTER = tuple(
+_CLUSTER_BENCHMARKS = tuple(
     Benchmark(
         f"cluster.{operation}.{clients}",
         f"one {operation} on three nodes, with {plural(clients, 'client')}",
         partial(_prepare, operation, clients),
     )
     for operation, clients in (("write", 1), ("write", 8), ("write", 64), ("read", 64))
+)
+CLUSTER = Suite(
+    (*module_command("kvtop"), "bench"),
+    {benchmark.name: benchmark for benchmark in _CLUSTER_BENCHMARKS},
 )

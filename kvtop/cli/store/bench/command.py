@@ -8,9 +8,9 @@ import sys
 import tempfile
 from collections.abc import Sequence
 from fnmatch import fnmatchcase
-from importlib import import_module
 from pathlib import Path
 
+from kvtop.cli.store.bench.benchmark import CLUSTER, Suite
 from kvtop.config.settings import UsageError
 from kvtop.config.values import number
 from kvtop.linux.output_files import unused_path, write_new_file
@@ -18,6 +18,8 @@ from kvtop.report.blocks import Item, Items
 from kvtop.report.text import print_blocks
 from kvtop.util.process import module_command
 from kvtop.util.sanitize import safe_text
+from kvtop.workload.clerk.stress_worker import StressFailed
+from kvtop.workload.supervisor.temporary_cluster import ClusterError
 
 TAKES_COMMAND = True  # The arguments after -- are passed to pyperf.
 _DESCRIPTION = """\
@@ -48,25 +50,28 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--profile", type=Path, metavar="DIR", help="also save a recording and flamegraph here")
 
 
-def run(arguments: argparse.Namespace, module: str = "kvtop.cli.store.bench") -> int:
+def run(arguments: argparse.Namespace, suite: Suite = CLUSTER) -> int:
     """Measure, profile and compare; return the exit code. Raises UsageError."""
-    suite = import_module(f"{module}.__main__")
+    from kvtop.cli.store.bench.runner import measure  # --help must not wait for pyperf
+
     if arguments.fail_on is not None and arguments.baseline is None:
         raise UsageError("--fail-on needs --baseline FILE.")
-    names = select_benchmarks(arguments.names, list(suite.BENCHMARKS))
+    names = select_benchmarks(arguments.names, list(suite.benchmarks))
     if arguments.list:
-        print_blocks(Items([Item(name, suite.BENCHMARKS[name].description) for name in names]))
+        print_blocks(Items([Item(name, suite.benchmarks[name].description) for name in names]))
         return 0
     if arguments.baseline is not None:
         _check_baseline(arguments.baseline)  # Fail now, not after half an hour of measuring.
     try:
-        measured = suite.measure([*names, *getattr(arguments, "command", ())])
-    except RuntimeError as error:
+        measured = measure(suite, names, arguments.command)
+    except (RuntimeError, OSError, ClusterError, StressFailed) as error:
         print(f"kvtop: a benchmark failed: {error}.", file=sys.stderr)
         return 1
+    if measured is None:  # This is one of pyperf's workers.
+        return 0
     if arguments.profile is not None:
         for name in names:
-            _profile(module, name, arguments.profile)
+            _profile(suite, name, arguments.profile)
     if arguments.baseline is None:
         return 0
     with tempfile.TemporaryDirectory(prefix="kvtop-bench-") as scratch:
@@ -105,14 +110,14 @@ def _check_baseline(baseline: Path) -> None:
         raise UsageError(f"{baseline} is not a pyperf result.") from error
 
 
-def _profile(module: str, name: str, directory: Path) -> None:
+def _profile(suite: Suite, name: str, directory: Path) -> None:
     """Profile a benchmark in a run of its own: sampling would slow the measured one down."""
     recording = directory / f"{name}.kvtop"
     flamegraph = unused_path(directory / name, ".svg")
     kvtop = module_command("kvtop")
     # Doubles the number of rounds until they take a second.
     calibration = ("--worker", "--calibrate-loops", "--warmups=0", "--min-time=1")
-    worker = (*module_command(module), name, *calibration)
+    worker = (*suite.command, name, "--", *calibration)
     subprocess.run([*kvtop, "--once", "--record", recording, "--", *worker], check=False)
     flame = subprocess.run([*kvtop, "flame", recording], stdout=subprocess.PIPE, check=False)
     if flame.returncode == 0:

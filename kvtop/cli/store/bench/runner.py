@@ -1,6 +1,7 @@
-"""The pyperf script: ``python -m kvtop.cli.store.bench NAME ... [PYPERF OPTIONS]``.
+"""Measures benchmarks with pyperf's runner.
 
-pyperf runs it again in each worker process, to calibrate, warm up and measure.
+pyperf starts worker processes to calibrate, warm up and measure. Each worker runs the same command
+as the user did, with the same benchmarks and with pyperf's own options after ``--``.
 """
 
 from __future__ import annotations
@@ -8,9 +9,8 @@ from __future__ import annotations
 import argparse
 import os
 import signal
-import sys
 import tempfile
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache
 from pathlib import Path
@@ -18,42 +18,36 @@ from pathlib import Path
 import pyperf  # type: ignore[import-untyped]
 
 from kvtop import __version__
-from kvtop.cli.store.bench.benchmark import CLUSTER, Benchmark
+from kvtop.cli.store.bench.benchmark import Suite
 from kvtop.linux.output_files import open_own_file, write_file, write_new_file
 from kvtop.util.process import die_with_parent
-from kvtop.workload.clerk.stress_worker import StressFailed
-from kvtop.workload.supervisor.temporary_cluster import ClusterError
-
-BENCHMARKS = {benchmark.name: benchmark for benchmark in CLUSTER}
 
 
 def measure(
-    argv: Sequence[str],
-    module: str = "kvtop.cli.store.bench",
-    benchmarks: Mapping[str, Benchmark] = BENCHMARKS,
-) -> pyperf.BenchmarkSuite:
-    """Run the benchmarks named in ``argv``, in workers that pyperf starts as ``python -m module``.
+    suite: Suite, names: Sequence[str], pyperf_options: Sequence[str]
+) -> pyperf.BenchmarkSuite | None:
+    """Run some benchmarks, and return their results.
 
-    Raises RuntimeError if a benchmark fails, and SystemExit for an invalid option.
+    A worker measures only one of the benchmarks and sends the result to its parent, so this returns
+    None in a worker. Raises RuntimeError if a worker fails, and SystemExit for an invalid option.
     """
+    _, *program_args = suite.command
     runner = pyperf.Runner(
-        program_args=("-P", "-m", module),
-        add_cmdline_args=_pass_names,
-        metadata={"kvtop_version": __version__},
+        program_args=(*program_args, *names, "--"), metadata={"kvtop_version": __version__}
     )
-    if "--help" not in argv:
+    if "--help" not in pyperf_options:
         # Keep the error for an invalid option short.
         runner.argparser.usage = "kvtop bench NAME ... -- [pyperf options, see --help]"
-    runner.argparser.add_argument("names", nargs="+", choices=benchmarks, metavar="NAME")
+    runner.argparser.prog = "kvtop bench"
     runner.argparser.set_defaults(inherit_environ=["TMPDIR"])
-    if runner.parse_args(argv).worker:
+    if runner.parse_args(list(pyperf_options)).worker:
         # Turn SIGTERM into an exception, so that files and clusters are cleaned up.
         signal.signal(signal.SIGTERM, signal.default_int_handler)
         die_with_parent(os.getppid(), signal.SIGTERM)
     with _redirected(runner.args, "output"), _redirected(runner.args, "append"):
         results = []
-        for name in runner.args.names:
-            benchmark = benchmarks[name]
+        for name in names:
+            benchmark = suite.benchmarks[name]
             # Prepare lazily and once, so that only workers build the test data.
             prepared = cache(benchmark.prepare)
             results.append(
@@ -64,7 +58,7 @@ def measure(
                     metadata={"description": benchmark.description},
                 )
             )
-    return pyperf.BenchmarkSuite(results)
+    return None if runner.args.worker else pyperf.BenchmarkSuite(results)
 
 
 @contextmanager
@@ -88,14 +82,3 @@ def _redirected(arguments: argparse.Namespace, option: str) -> Iterator[None]:
         finally:
             if copy.exists():
                 write_file(path, copy.read_bytes())
-
-
-def _pass_names(command: list[str], arguments: argparse.Namespace) -> None:
-    command += arguments.names
-
-
-if __name__ == "__main__":
-    try:
-        measure(sys.argv[1:])
-    except (OSError, ClusterError, StressFailed) as error:
-        sys.exit(f"ERROR: {error}")
