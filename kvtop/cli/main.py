@@ -12,7 +12,7 @@ import os
 import re
 import signal
 import sys
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from enum import Enum
@@ -131,8 +131,10 @@ class _Parser(argparse.ArgumentParser):
             flags = invalid["flags"]
             message = f"argument {flags}: {invalid['value']} {self._requirement(flags)}"
         elif unknown := _UNKNOWN_FLAG.match(message):
-            hint = _did_you_mean(unknown["flag"], self._option_string_actions)
-            if hint:
+            # With their dashes, any two options would look alike.
+            flags_by_name = {flag.lstrip("-"): flag for flag in self._option_string_actions}
+            name = unknown["flag"].lstrip("-")
+            if hint := targets.typo_hint(name, flags_by_name, _MIN_TYPO_SIMILARITY):
                 raise UsageError(f"{message}{hint}")
         raise UsageError(f"{message}; see {self.prog} --help.")
 
@@ -150,16 +152,6 @@ class _MainParser(_Parser):
 
     def print_help(self, file: object = None) -> None:
         sys.stdout.write(SHORT_HELP)
-
-
-def _did_you_mean(word: str, candidates: Iterable[str]) -> str:
-    """Return a suggestion to append to an error message, or '' if nothing is similar."""
-    from difflib import get_close_matches  # needed only after a typo
-
-    # With their dashes, any two options would look alike.
-    by_name = {candidate.lstrip("-"): candidate for candidate in candidates}
-    matches = get_close_matches(word.lstrip("-"), by_name, n=1, cutoff=_MIN_TYPO_SIMILARITY)
-    return f"; did you mean {by_name[matches[0]]}?" if matches else ""
 
 
 def build_parser() -> _MainParser:
@@ -274,6 +266,7 @@ def _dispatch(argv: Sequence[str], program: str) -> int:
 
 def _run_on_target(argv: Sequence[str], perf_command: str | None = None) -> int:
     parser = build_parser()
+    targets.reject_other_commands(parser, argv)
     if targets.names_file(parser, argv):
         targets.reject_live_options(parser, command_parser(FILE), argv)
         return _run_command(FILE, argv)

@@ -14,6 +14,7 @@ import shutil
 from argparse import ArgumentParser, Namespace
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -57,6 +58,19 @@ _MAX_CHOICES = 12
 _MAX_DESCRIPTION_LENGTH = 100
 _MIN_TYPO_SIMILARITY = 0.8
 """Two swapped letters in six are a typo, but "redis-bench" is none of "bench"."""
+_TYPE_IN_HELP = 'Then press ?, type "{}" and press enter.'
+_ADVICE_FOR_OTHER_COMMANDS = {
+    "trace": ("To trace system calls", _TYPE_IN_HELP.format("perf trace")),
+    "lock": ("To trace lock contention", _TYPE_IN_HELP.format("perf lock")),
+    "mem": ("To sample memory accesses", _TYPE_IN_HELP.format("perf mem")),
+    "annotate": ("To see a function's lines", "Then select it in perf top and press enter."),
+    "attach": ("To profile a running program", ""),
+    "view": ("To open a recording or a profile", ""),
+}
+"""Commands of other profilers that kvtop lacks: each one's purpose, and the keys for its view."""
+_PERF_SUBCOMMANDS = "record", "report", "contention", "info", "script"
+"""They follow ``perf trace``, ``perf lock`` or ``perf mem``."""
+_ATTACH_FLAGS = "-p", "--attach", "--pid"
 
 
 class _Choice(Struct, frozen=True):
@@ -111,6 +125,49 @@ def names_file(parser: ArgumentParser, argv: Sequence[str]) -> bool:
         return False
     has_file_option = any(word.partition("=")[0] in _FILE_OPTIONS_WITH_VALUE for word in argv)
     return _is_profile(argv[index], has_file_option)
+
+
+def reject_other_commands(parser: ArgumentParser, argv: Sequence[str]) -> None:
+    """Raise UsageError for a command of another profiler, and say how kvtop does its job.
+
+    If a running program or a profile has that name, and no operand follows, it is the target.
+    """
+    operands = list(_operands(parser, argv))
+    if not operands or (word := argv[operands[0]]) not in _ADVICE_FOR_OTHER_COMMANDS:
+        return
+    first, *others = operands
+    if not others and (_running(word) or _is_profile(word)):
+        return
+    rest = argv[first + 1 :]
+    arguments: Sequence[str]
+    if word == "view":
+        arguments = [*argv[:first], *rest] if others else ["FILE"]
+    elif word == "attach" and others:
+        arguments = [*argv[:first], *argv[first + 1 : others[0]], "-p", *argv[others[0] :]]
+    else:
+        # The operand of perf annotate is a function.
+        arguments = _target_of_perf_command(parser, rest, takes_program=word != "annotate")
+    purpose, keys = _ADVICE_FOR_OTHER_COMMANDS[word]
+    advice = f"{purpose}, run: {_shell_text(['kvtop', *arguments])}"
+    raise UsageError(f"{word} is not a command of kvtop. {advice}\n{keys}".rstrip())
+
+
+def _target_of_perf_command(
+    parser: ArgumentParser, argv: Sequence[str], takes_program: bool
+) -> Sequence[str]:
+    """Return kvtop's arguments for the target that the arguments of a perf command name."""
+    if argv and argv[0] in _PERF_SUBCOMMANDS:
+        argv = argv[1:]
+    program_at = next(_operands(parser, argv), None) if takes_program else None
+    options, command = split_command(argv)
+    if program_at is not None:
+        options, command = argv[:program_at], argv[program_at:]
+    for flag, value in pairwise(options):
+        if flag in _ATTACH_FLAGS:
+            return "-p", value
+    if command and _PIDS_OR_PORTS.fullmatch(command[0]):
+        return "-p", command[0]
+    return ("--", *command) if command and "-a" not in options else ("-p", "PID")
 
 
 def reject_live_options(live: ArgumentParser, of_file: ArgumentParser, argv: Sequence[str]) -> None:
@@ -196,12 +253,13 @@ def choices_error(
     ]
     if not error.is_ambiguous and word in options and (program := _program_command(word)):
         index = options.index(word)
-        is_flagged = index > 0 and options[index - 1] in ("-p", "--attach", "--pid")
+        is_flagged = index > 0 and options[index - 1] in _ATTACH_FLAGS
         others = [*options[: index - is_flagged], *options[index + 1 :]]
         choices.insert(0, _Choice([*prog, *others, "--", *program], "start it"))
     if choices:
         return _listing(error.problem, choices)
-    hint = _typo_hint(word, {name: name for name in commands}) or _typo_hint(word, program_names())
+    hint = typo_hint(word, {name: name for name in commands}, _MIN_TYPO_SIMILARITY)
+    hint = hint or typo_hint(word, program_names(), _MIN_TYPO_SIMILARITY)
     problem = error.problem
     if _is_missing_file(word):
         problem = f"there is no file {word}, and {problem}"
@@ -364,8 +422,9 @@ def _shell_text(command: Sequence[str]) -> str:
     return shlex.join(redact.arguments(command))
 
 
-def _typo_hint(word: str, names_by_spelling: Mapping[str, str]) -> str:
+def typo_hint(word: str, names_by_spelling: Mapping[str, str], min_similarity: float) -> str:
+    """Return a suggestion to append to an error message, or '' if no spelling is similar."""
     from difflib import get_close_matches  # needed only after a typo
 
-    matches = get_close_matches(word, names_by_spelling, n=1, cutoff=_MIN_TYPO_SIMILARITY)
+    matches = get_close_matches(word, names_by_spelling, n=1, cutoff=min_similarity)
     return f"; did you mean {shlex.quote(names_by_spelling[matches[0]])}?" if matches else ""

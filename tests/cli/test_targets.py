@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gzip
 import shlex
+import shutil
 import subprocess
 import sys
 import time
@@ -277,3 +278,46 @@ def test_a_misspelled_name_suggests_the_running_program() -> None:
 
 def test_the_machine_with_a_name_is_refused_in_the_words_that_were_typed() -> None:
     assert refusal("-a redis").startswith("the whole machine (-a) and the target redis")
+
+
+@pytest.mark.live
+@pytest.mark.parametrize(
+    ("line", "command", "keys"),
+    [
+        ("trace", "kvtop -p PID", '"perf trace"'),
+        ("trace -p 123", "kvtop -p 123", '"perf trace"'),
+        ("trace -s ls -l", "kvtop -- ls -l", '"perf trace"'),
+        ("lock record", "kvtop -p PID", '"perf lock"'),
+        ("lock record -p 123 -- sleep 3", "kvtop -p 123", '"perf lock"'),
+        ("mem record -- ./prog x", "kvtop -- ./prog x", '"perf mem"'),
+        ("annotate build_csv", "kvtop -p PID", "in perf top"),
+        ("attach 123", "kvtop -p 123", ""),
+        ("attach nginx --once", "kvtop -p nginx --once", ""),
+        ("view a.folded", "kvtop a.folded", ""),
+    ],
+)
+def test_a_command_of_another_profiler_gets_the_way_to_its_view(
+    line: str, command: str, keys: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main(line.split()) == 2
+
+    first_line, _, second_line = capsys.readouterr().err.partition("\n")
+    assert first_line.endswith(f", run: {command}")
+    assert keys in second_line
+
+
+@pytest.mark.live
+def test_a_running_program_called_trace_is_a_target() -> None:
+    Path("trace").symlink_to(shutil.which("sleep") or "sleep")
+    with processes(["./trace", "60"]):
+        Path("trace").unlink()
+
+        targets.reject_other_commands(build_parser(), ["trace", "--once"])
+
+
+@pytest.mark.live
+def test_a_profile_called_trace_is_opened(capsys: pytest.CaptureFixture[str]) -> None:
+    Path("a.folded").rename("trace")
+
+    assert main(["trace", "--once"]) == 0
+    assert "work" in capsys.readouterr().out
