@@ -65,6 +65,8 @@ def run(arguments: argparse.Namespace, suite: Suite = CLUSTER) -> int:
     try:
         measured = measure(suite, names, arguments.command)
     except (RuntimeError, OSError, ClusterError, StressFailed) as error:
+        if isinstance(error, OSError) and error.filename:
+            raise  # A file that the user has named, which is bad usage.
         print(f"kvtop: a benchmark failed: {error}.", file=sys.stderr)
         return 1
     if measured is None:  # This is one of pyperf's workers.
