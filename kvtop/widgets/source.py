@@ -13,6 +13,7 @@ from textual.strip import Strip
 from typing_extensions import override
 
 from kvtop.model.profile.listing import Instruction, Listing, SourceFile
+from kvtop.model.profile.locations import short_path
 from kvtop.widgets.keys import NEXT_MATCH_HELP, Key
 from kvtop.widgets.samples import share_text
 from kvtop.widgets.toolkit.line import Piece, clip_middle, fit, strip_of, wrap
@@ -335,7 +336,7 @@ class SourceView(LineWidget):
 
 
 def _location(instruction: Instruction) -> str:
-    return f"{instruction.file.rpartition('/')[2]}:{instruction.line}" if instruction.line else ""
+    return f"{short_path(instruction.file)}:{instruction.line}" if instruction.line else ""
 
 
 def describe_listing(listing: Listing) -> list[str]:

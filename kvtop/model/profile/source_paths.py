@@ -28,6 +28,7 @@ _DIRECTORIES_OF_LIBRARIES = (
     # What CMake, Meson and Bazel fetch, and what a project has copied
     r"/(?:_deps|subprojects|extern(?:als?)?|deps|vendor(?:ed)?|(?i:(?:third|3rd)[_-]?party))",
 )
+_RUST_STANDARD_CRATE = re.compile(r"/library/(\w+/src/.*)")
 _LIBRARY = re.compile(rf"(?:{'|'.join(_DIRECTORIES_OF_LIBRARIES)})/([^/]+)")
 
 
@@ -42,3 +43,13 @@ def library_of(file: str) -> str:
         return STANDARD_LIBRARY
     libraries: list[str] = _LIBRARY.findall(path)
     return libraries[-1] if libraries else ""
+
+
+def path_in_library(file: str) -> str:
+    """Return the end of a file's path that begins with its library, or '' for the application."""
+    library = library_of(file)
+    if library == STANDARD_LIBRARY:
+        crate = _RUST_STANDARD_CRATE.search(file)
+        return crate[1] if crate else f"{library}/{file.rpartition('/')[2]}"
+    libraries = list(_LIBRARY.finditer(path := f"/{file}"))
+    return path[libraries[-1].start(1) :] if libraries else ""

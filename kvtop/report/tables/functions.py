@@ -9,9 +9,10 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from kvtop.analysis.functions.app_frames import AppFunction
-from kvtop.model.profile.frames import FrameKind, short_file_name
+from kvtop.model.profile.frames import FrameKind
 from kvtop.model.profile.labels import object_name
 from kvtop.model.profile.languages.javascript import V8_BUILTINS_FILE
+from kvtop.model.profile.locations import short_path
 from kvtop.model.profile.model import Profile
 from kvtop.model.profile.stacks import StackTable
 from kvtop.report.blocks import Table, code_columns, number_columns
@@ -24,7 +25,7 @@ _MIN_SELF_PERCENT = 0.5
 """Nobody would act on less, and without decimals it would be printed as 0%."""
 _MIN_SAMPLES_FOR_DECIMAL = 1000
 """With fewer, a single sample is more than a tenth of a percent."""
-_MAX_FILE_NAME_LENGTH = 40
+_MAX_FILE_NAME_LENGTH = 60
 _Z_95 = 1.96
 
 
@@ -129,5 +130,5 @@ def location_cell(file: str, line: int, object_file: str = "") -> str:
         return ""
     if not file:
         return safe_text(object_name(object_file).strip("[]"), _MAX_FILE_NAME_LENGTH)
-    name = safe_text(short_file_name(file), _MAX_FILE_NAME_LENGTH)
+    name = safe_text(short_path(file), _MAX_FILE_NAME_LENGTH)
     return f"{name}:{line}" if line else name

@@ -19,16 +19,26 @@ from kvtop.model.profile.languages.language import (
 _RUNTIME = functions(
     r"runtime[./].*|((memeq|cmp|index|indexbyte|count|aeshash)body|gcWriteBarrier\w*|gogo)(\.abi0)?"
 )
-_STANDARD_LIBRARY = functions(
-    r"(archive|bufio|bytes|cmp|compress|container|context|crypto|database|debug|encoding|errors"
+_STANDARD_PACKAGES = (
+    r"archive|bufio|bytes|cmp|compress|container|context|crypto|database|debug|encoding|errors"
     r"|expvar|fmt|go|hash|html|image|internal|io|iter|log|maps|math|mime|net|os|path|reflect|regexp"
     r"|slices|sort|strconv|strings|sync|syscall|text|time|unicode|unique|vendor|weak"
-    r"|golang\.org/x|google\.golang\.org)(/[\w./-]+)?"
+    r"|golang\.org/x|google\.golang\.org"
+)
+_STANDARD_LIBRARY = functions(
+    rf"({_STANDARD_PACKAGES})(/[\w./-]+)?"
     r"\.(?![\w.-]*/)[A-Z(\[a-z].*"  # A domain such as go.etcd.io only starts like a package.
 )
 _MODULES = functions(in_object=r"\[\w[\w.-]*/.*\]") | functions(
     in_file="/pkg/mod/(?!.*toolchain@)|^/usr/share/gocode/"
 )
+_LIBRARY_FILE = (
+    r".*@v\d|.*/vendor/|/usr/share/gocode/"
+    # With -trimpath, the path of a standard package does not begin with GOROOT.
+    rf"|(?:.*/(?:go|golang)[\d.-]*/src/)?(?:runtime|{_STANDARD_PACKAGES})/"
+)
+_LAST_DIRECTORY_AND_FILE = r"[^/]+(?:/v\d+@[^/]+)?/[^/]+$"
+"""A package is named after its own directory, unless that is a major version such as v5."""
 _SCHEDULER = functions(r"runtime\.(mcall|schedule|stopm|sysmon)")
 
 GO = Language(
@@ -38,6 +48,7 @@ GO = Language(
     symbols=_RUNTIME | _MODULES | functions(r"[a-z\d][\w.%-]*(/[\w.%~-]+)*\.[A-Za-z(].*"),
     library=_STANDARD_LIBRARY | _MODULES,
     packages=_MODULES,
+    library_root=rf"(?={_LIBRARY_FILE})(?:.*?/)??(?={_LAST_DIRECTORY_AND_FILE})",
     runtime=_RUNTIME,
     startup=functions(r"runtime\.(goexit|main|mstart[01]?)(\.abi0)?"),
     thread_starts=functions(r"runtime\.goexit"),

@@ -42,6 +42,10 @@ _FRAMEWORKS = (
     "|io.(netty|micrometer|vertx|undertow|quarkus|micronaut|grpc|reactivex|opentelemetry)"
     f"|net.bytebuddy|reactor|akka|okio|freemarker|{_DRIVERS}"
 )
+_ORGANIZATION = (
+    r"(?:(?:org/(?:apache|eclipse)|com/(?:google|fasterxml|zaxxer)|ch/qos|org|com|io|net)/)?"
+)
+"""The directories before a library's own name, if there are any."""
 
 
 def _in_packages(packages: str) -> Functions:
@@ -72,8 +76,8 @@ JAVA = Language(
     | functions(r"(\w+/)+[A-Z][\w$]*(\.|::).*"),
     library=_LIBRARY,
     packages=_PACKAGES,
-    package_name=r"(?!java/)(?:(?:org/(?:apache|eclipse)|com/(?:google|fasterxml|zaxxer)|ch/qos"
-    r"|org|com|io|net)/)?(\w+)/",
+    package_name=rf"(?!java/){_ORGANIZATION}(\w+)/",
+    library_root=rf"(?=(?:{_STANDARD}|{_FRAMEWORKS})/){_ORGANIZATION}",
     startup=_CALL_ADAPTERS,
     call_adapters=_CALL_ADAPTERS,
     thread_starts=functions(in_file=r"^java/.*/Thread\.java$"),

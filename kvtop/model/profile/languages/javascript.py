@@ -44,6 +44,7 @@ JAVASCRIPT = Language(
     library=_PACKAGES | functions(in_file="^node:|^<"),
     packages=_PACKAGES,
     package_name=r"(?:.*/)?node_modules/((?:@[^/]+/)?[^/]+)",
+    library_root=r"(?:.*/)?node_modules/|(?:file://)?/usr/(?:share|lib)/nodejs/|(?=node:)",
     # The timers, the tick queue and the module loader.
     startup=functions(in_file="^node:internal/(timers|process/|m)"),
     anonymous=_ANONYMOUS,

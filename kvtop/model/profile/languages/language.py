@@ -228,6 +228,8 @@ class Language(Struct, frozen=True, eq=False):
     """Third-party code. Unlike the standard library, it has self time of its own."""
     package_name: str = NEVER
     """A regex that matches the start of a path in `packages`. Its group is the package's name."""
+    library_root: str = NEVER
+    """A regex that matches the start of a library's path, up to the directory of its package."""
     qualifier: str = NEVER
     """A regex whose group, found in a library's path, belongs before the names of its functions."""
     runtime: Functions = NOTHING

@@ -46,6 +46,7 @@ PHP = Language(
     library=_PACKAGES | functions(in_file=NO_FILE),
     packages=_PACKAGES,
     package_name=r"(?:.*/)?vendor/([^/]+/[^/]+)/",
+    library_root=r"(?:.*/)?vendor/|/usr/(?:share|local/lib)/(?:php|pear)/",
     entry_points=functions(r"[<{](main|script|include|require)[>}]"),
     anonymous=functions(r"(.*(::|\\))?\{closure.*"),
     event_loops=functions(

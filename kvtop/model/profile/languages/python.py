@@ -66,6 +66,7 @@ PYTHON = Language(
     library=functions(in_file=_LIBRARY),
     packages=functions(in_file=_PACKAGES),
     package_name=r".*/(?:site|dist)-packages/([^/.]+)",
+    library_root=r".*/(?:(?:site|dist)-packages|lib(?:64)?/python3[\d.]*t?)/",
     qualifier=r"/(?:(?:site|dist)-packages|python3[\d.]*)/(?!(?:site|dist)-packages)([^/.]+)",
     runtime=functions("<module>", r"/bin/[^/.]+$"),  # A launcher that pip generates.
     startup=functions(in_file=_STARTUP),

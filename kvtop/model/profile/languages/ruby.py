@@ -48,6 +48,9 @@ RUBY = Language(
     library=_GEMS | _STANDARD_LIBRARY | _GENERATED | functions(in_file=_CORE),
     packages=_GEMS,
     package_name=r".*/gems/([^/]+?)-[\da-f][\w.]*(?:-[\w-]*linux[\w-]*)?/",
+    # What follows is the path that a program gives to require.
+    library_root=r".*/(?:gems/[^/]+-[\da-f][^/]*/lib|gems(?=/[^/]+-[\da-f])"
+    r"|(?:vendor|site)_ruby(?:/\d[\d.]*)?|ruby/\d[\d.]*)/",
     # The launchers that RubyGems and Bundler generate.
     runtime=functions(r"<main>|<top \(required\)>", r"/bin/[^/.]+$"),
     entry_points=functions(r"<(main|top \(required\)|(class|module):.*)>"),

@@ -1,0 +1,49 @@
+"""Shortens the path of a source file for panes, printed tables and findings.
+
+A file of the application has only its base name. A library's file also has its package, because
+names such as ``app.py`` and ``util.py`` occur everywhere::
+
+    /srv/shop/views/orders.py                           orders.py
+    /venv/lib/python3.12/site-packages/flask/app.py     flask/app.py
+    /srv/node_modules/express/lib/router/layer.js       express/…/layer.js
+"""
+
+from __future__ import annotations
+
+import re
+from functools import lru_cache
+
+from kvtop.model.profile.code_origin import RAFT_STORE_DIRECTORY
+from kvtop.model.profile.frames import short_file_name
+from kvtop.model.profile.languages import NO_LANGUAGE, language_of_file
+from kvtop.model.profile.source_paths import path_in_library
+
+_PACKAGE_AND_REST = re.compile(r"(?P<package>(?:@[^/]+/)?[^/]+)/(?P<rest>.+)")
+"""The name of a scoped npm package has two parts, as in ``@babel/core``."""
+_VERSION = re.compile(r"(/v\d+)?@v\d[^/]*|-\d+\.\d+\.\d[^/]*(?=/)")
+"""As in Go's ``chi/v5@v5.0.8/mux.go`` and Rust's ``tokio-1.24.2/src/lib.rs``."""
+_MAX_PATH_LENGTH = 500
+"""Only this much of a path's end is searched, because a target can invent paths of any length."""
+
+
+@lru_cache(maxsize=4096)
+def short_path(file: str) -> str:
+    """Return the name under which a source file is shown.
+
+    Between a library's package and its file, one directory is kept. More are replaced by "…".
+    """
+    base_name = short_file_name(file)
+    in_library = _VERSION.sub("", _path_from_package(file[-_MAX_PATH_LENGTH:]))
+    parts = _PACKAGE_AND_REST.fullmatch(in_library)
+    if parts is None:
+        return base_name
+    return in_library if parts["rest"].count("/") <= 1 else f"{parts['package']}/…/{base_name}"
+
+
+def _path_from_package(file: str) -> str:
+    """Return the part of a library's path that begins with its package, or "" for other files."""
+    language = language_of_file(file)
+    if language is NO_LANGUAGE:
+        return path_in_library(file)
+    root = re.match(language.library_root, file)
+    return "" if root is None or RAFT_STORE_DIRECTORY in file else file[root.end() :]
