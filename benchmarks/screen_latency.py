@@ -19,7 +19,7 @@ from benchmarks.terminal_run import KVTOP, SAMPLES_SHOWN, TerminalRun, compile_k
 STEPS = (
     ("pause", b" ", "PAUSED"),
     ("resume", b" ", "q quit"),
-    ("maximize perf top", b"4", "4 perf top"),
+    ("maximize perf top", b"2", "2 perf top"),
     ("restore", b"4", "1 Raft"),
     ("open the flamegraph", b"f", "snapshot at"),
     ("close it (esc)", b"\x1b", "1 Raft"),

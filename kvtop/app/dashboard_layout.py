@@ -1,181 +1,206 @@
-"""Decides where each pane of the dashboard goes in a terminal of a given size. Pure geometry.
+"""Decides where each pane of the dashboard goes in a terminal of a given size.
 
-From the top down::
+The profile is in the left column, and the panes with a time axis are in the right column::
 
     diagnosis
     targets (Raft nodes, a server's requests, processes or the command's output)
-    left chart   | right chart
-    perf top     | source (from 160 columns) | perf stat
-    flamegraph (from 36 lines, if the targets leave room)
+    perf top   | first chart
+               | second chart
+    flamegraph | perf stat
+
+A wide terminal also shows the source beside perf top, and its right column starts at the top.
+A short terminal has no flamegraph and no second chart. A narrow terminal has no right column.
+
+The machine screen has its own layout, because its four charts and its table of services need the
+full width.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from enum import Enum
+from collections.abc import Mapping, Sequence
+from enum import Enum, auto
 
-from msgspec import Struct
-from msgspec.structs import replace
 from textual.geometry import Region
 
 
 class Slot(Enum):
     """A place on the dashboard."""
 
-    DIAGNOSIS = 0
-    TARGETS = 1
-    LEFT_CHART = 2
-    RIGHT_CHART = 3
-    PERF_TOP = 4
-    PERF_STAT = 5
-    FLAMEGRAPH = 6
-    SOURCE = 7
-    DISK_CHART = 8
-    """Like the next, only the machine screen has it."""
-    NETWORK_CHART = 9
+    DIAGNOSIS = auto()
+    TARGETS = auto()
+    PERF_TOP = auto()
+    SOURCE = auto()
+    FLAMEGRAPH = auto()
+    FIRST_CHART = auto()
+    SECOND_CHART = auto()
+    PERF_STAT = auto()
+    DISK_CHART = auto()
+    """The third chart of the machine screen."""
+    NETWORK_CHART = auto()
+    """The fourth chart of the machine screen."""
 
 
-MIN_WIDTH_FOR_TWO_COLUMNS = 60
-MIN_WIDTH_FOR_SOURCE = 160
-_MIN_WIDTH_OF_RESOURCE_CHART = 19
-_MIN_SERVICE_ROWS = 5
+Layout = dict[Slot, Region]
+"""The region of each pane that is shown. Line 0 is the first line below the header."""
+
+# Widths are in cells and heights in lines. Both include the panes' frames.
 _FRAME_LINES = 2
+_MIN_WIDTH_FOR_TWO_COLUMNS = 60
+_MIN_WIDTH_FOR_SOURCE = 180
+_RIGHT_COLUMN_WIDTH = 39
+"""The width that perf stat needs for its names, its values and ten cells of graph."""
+_MIN_WIDTH_OF_MACHINE_CHART = 19
+_MIN_HEIGHT_OF_TALL_LAYOUT = 34
+"""The height from which the flamegraph and the second chart are shown."""
+_MIN_PERF_TOP_HEIGHT = 5
+_MIN_PERF_STAT_HEIGHT = 7
+_MIN_CHART_HEIGHT = 4
+_MIN_FLAMEGRAPH_HEIGHT = 7
+_PERF_TOP_SHARE_OF_SCREEN = 0.39
+"""The share of the height that gives perf top 12 rows at 120x40, and 16 rows at 200x50."""
+_MIN_TARGET_ROWS = 4
+_MIN_SERVICE_ROWS = 5
 
 
-class _Band(Struct, frozen=True):
-    """A row of panes: its minimum height, and its share of the lines that are left over."""
-
-    slots: dict[Slot, int]
-    """The panes from left to right, with their relative widths."""
-    min_height: int
-    growth: int = 0
-
-
-def dashboard_layout(width: int, height: int, target_rows: int) -> dict[Slot, Region]:
-    """Return the region of each pane that fits.
+def dashboard_layout(width: int, height: int, target_rows: int, has_profile: bool = True) -> Layout:
+    """Return the layout for a program, a command or a cluster.
 
     Args:
         width: Columns of the terminal.
         height: Lines between the header and the footer.
         target_rows: Lines that the targets pane would need inside its frame.
+        has_profile: Whether there can be samples. If not, the slot of perf top also gets the room
+            of the source and the flamegraph.
     """
-    diagnosis, *others = bands = _bands_that_fit(width, height, target_rows)
-    # An outline takes only spare lines, so that no pane has to go.
-    spare_lines = height - sum(band.min_height for band in bands)
-    lines = min(_outline_lines(height), spare_lines) if len(others) > 1 else 0
-    diagnosis = replace(diagnosis, min_height=diagnosis.min_height + lines)
-    return _regions([diagnosis, *others], width, height)
+    left_width = width - _right_column_width(width)
+    is_wide = width >= _MIN_WIDTH_FOR_SOURCE
+    is_tall = height >= _MIN_HEIGHT_OF_TALL_LAYOUT
+
+    heights = {Slot.DIAGNOSIS: _FRAME_LINES + _diagnosis_lines(height)}
+    targets_height = _FRAME_LINES + min(target_rows, max(_MIN_TARGET_ROWS, height // 6))
+    if heights[Slot.DIAGNOSIS] + targets_height + _MIN_PERF_TOP_HEIGHT <= height:
+        heights[Slot.TARGETS] = targets_height
+    top = min(height, sum(heights.values()))
+    layout = _stacked(Region(0, 0, left_width if is_wide else width, top), heights)
+
+    left = Region(0, top, left_width, height - top)
+    if is_tall and has_profile:
+        layout |= _profile_column(left, height)
+    else:
+        layout[Slot.PERF_TOP] = left
+    if is_wide and has_profile:
+        layout |= _side_by_side(layout[Slot.PERF_TOP], {Slot.PERF_TOP: 8, Slot.SOURCE: 7})
+
+    if left_width < width:
+        right_top = 0 if is_wide else top
+        right = Region(left_width, right_top, width - left_width, height - right_top)
+        layout |= _time_column(right, is_tall)
+    return layout
 
 
-def without_profile(layout: dict[Slot, Region], width: int) -> dict[Slot, Region]:
-    """Give all the room of perf's panes to the first two slots, for a store's own metrics."""
-    top, bottom = layout[Slot.PERF_TOP].y, max(region.bottom for region in layout.values())
-    regions = {slot: region for slot, region in layout.items() if region.y < top}
-    left, right = _split(width, [5, 2]) if Slot.PERF_STAT in layout else (width, 0)
-    regions[Slot.PERF_TOP] = Region(0, top, left, bottom - top)
-    if right:
-        regions[Slot.PERF_STAT] = Region(left, top, right, bottom - top)
-    return regions
-
-
-def machine_layout(width: int, height: int, service_rows: int) -> dict[Slot, Region]:
-    """Like `dashboard_layout`, for the machine screen. Its services come below its four charts."""
-    chart_slots = [Slot.LEFT_CHART, Slot.RIGHT_CHART, Slot.DISK_CHART, Slot.NETWORK_CHART]
-    fitting = chart_slots[: max(1, width // _MIN_WIDTH_OF_RESOURCE_CHART)]
-    diagnosis = _Band({Slot.DIAGNOSIS: 1}, _FRAME_LINES + _diagnosis_lines(height))
-    charts = _Band(dict.fromkeys(fitting, 1), min_height=5, growth=2)
-    services = _Band({Slot.TARGETS: 1}, min_height=7, growth=4)
-    perf = _Band(_perf_slots(width), min_height=6, growth=2)
-    flamegraph = _Band({Slot.FLAMEGRAPH: 1}, min_height=7, growth=2)
-    choices = [
-        [
-            diagnosis,
-            replace(charts, min_height=7),
-            services,
-            replace(perf, min_height=7),
-            flamegraph,
-        ],
-        [diagnosis, charts, services, perf],
-        [diagnosis, replace(services, min_height=4), replace(perf, min_height=4)],
-    ]
-    enough = (bands for bands in choices if sum(band.min_height for band in bands) <= height)
-    bands = next(enough, [diagnosis, replace(perf, min_height=0)])
-    regions = _regions(bands, width, height)
-    needed = _FRAME_LINES + max(service_rows, _MIN_SERVICE_ROWS)
-    if Slot.TARGETS not in regions or regions[Slot.TARGETS].height <= needed:
-        return regions
-    all_rows = _Band(services.slots, needed)
-    return _regions([all_rows if Slot.TARGETS in b.slots else b for b in bands], width, height)
-
-
-def _regions(bands: Sequence[_Band], width: int, height: int) -> dict[Slot, Region]:
-    spare_lines = height - sum(band.min_height for band in bands)
-    extra_lines = _split(spare_lines, [band.growth for band in bands])
-    regions = {}
-    y = 0
-    for band, extra in zip(bands, extra_lines, strict=True):
-        x = 0
-        band_height = max(0, band.min_height + extra)
-        for slot, cells in zip(band.slots, _split(width, [*band.slots.values()]), strict=True):
-            regions[slot] = Region(x, y, cells, band_height)
-            x += cells
-        y += band_height
-    return regions
-
-
-def _bands_that_fit(width: int, height: int, target_rows: int) -> list[_Band]:
-    """Return the bands from the top down. In a small terminal the least important are left out."""
-    is_narrow = width < MIN_WIDTH_FOR_TWO_COLUMNS
-    max_target_rows = max(4, height // 6)
-    diagnosis = _Band({Slot.DIAGNOSIS: 1}, _FRAME_LINES + _diagnosis_lines(height))
-    targets = _Band({Slot.TARGETS: 1}, _FRAME_LINES + min(target_rows, max_target_rows))
-    chart_slots = {Slot.LEFT_CHART: 1} if is_narrow else {Slot.LEFT_CHART: 1, Slot.RIGHT_CHART: 1}
-    charts = _Band(chart_slots, min_height=5, growth=2)
-    perf = _Band(_perf_slots(width), min_height=7, growth=3)
-    flamegraph = _Band({Slot.FLAMEGRAPH: 1}, min_height=7, growth=3)
-    choices = [
-        [diagnosis, targets, charts, perf],
-        [diagnosis, targets, replace(perf, min_height=5)],
-    ]
-    if height >= 34:
-        choices.insert(
-            0,
-            [
-                diagnosis,
-                targets,
-                replace(charts, min_height=6),
-                replace(perf, min_height=9),
-                flamegraph,
-            ],
-        )
-    for bands in choices:
-        if sum(band.min_height for band in bands) <= height:
-            return bands
-    return [diagnosis, replace(perf, min_height=0)]
+def _right_column_width(width: int) -> int:
+    if width < _MIN_WIDTH_FOR_TWO_COLUMNS:
+        return 0
+    if width >= _MIN_WIDTH_FOR_SOURCE:
+        return width // 3
+    return max(min(_RIGHT_COLUMN_WIDTH, width // 2), 2 * width // 5)
 
 
 def _diagnosis_lines(height: int) -> int:
-    """Return the lines of text in the diagnosis pane. It is fixed, to keep the layout steady."""
+    """Return the lines of text in the diagnosis pane.
+
+    The number does not depend on the diagnosis, so that the other panes never move.
+    """
     if height >= 44:
+        return 8
+    if height >= 36:
+        return 6
+    if height >= 26:
         return 4
-    return 3 if height >= 26 else 2
+    return 3 if height >= 20 else 2
 
 
-def _outline_lines(height: int) -> int:
-    """Return the further lines for an outline. A large terminal shows nearly all of it."""
-    if height >= 44:
-        return 5
-    return 3 if height >= 36 else 1
+def _profile_column(region: Region, screen_height: int) -> Layout:
+    """Place perf top above the flamegraph.
+
+    A long table of targets shortens the flamegraph first, and perf top only after that.
+    """
+    wanted = max(round(_PERF_TOP_SHARE_OF_SCREEN * screen_height), region.height // 2)
+    perf_top = min(wanted, region.height - _MIN_FLAMEGRAPH_HEIGHT)
+    return _stacked(region, {Slot.PERF_TOP: perf_top, Slot.FLAMEGRAPH: region.height - perf_top})
 
 
-def _perf_slots(width: int) -> dict[Slot, int]:
-    if width < MIN_WIDTH_FOR_TWO_COLUMNS:
-        return {Slot.PERF_TOP: 1}
-    if width < 110:
-        return {Slot.PERF_TOP: 21, Slot.PERF_STAT: 19}
-    if width < MIN_WIDTH_FOR_SOURCE:
-        return {Slot.PERF_TOP: 3, Slot.PERF_STAT: 2}
-    return {Slot.PERF_TOP: 8, Slot.SOURCE: 7, Slot.PERF_STAT: 5}
+def _time_column(region: Region, is_tall: bool) -> Layout:
+    """Place the charts that fit above perf stat."""
+    if is_tall:
+        # The charts grow more slowly than perf stat, which has a graph for each counter.
+        chart = min(region.height // 8 + _MIN_CHART_HEIGHT + 1, 3 * region.height // 10)
+        charts = dict.fromkeys((Slot.FIRST_CHART, Slot.SECOND_CHART), chart)
+        return _stacked(region, charts | {Slot.PERF_STAT: region.height - 2 * chart})
+    fits_chart = region.height >= _MIN_CHART_HEIGHT + _MIN_PERF_STAT_HEIGHT
+    if fits_chart and region.width >= _RIGHT_COLUMN_WIDTH:
+        return _stacked(region, {Slot.FIRST_CHART: 2, Slot.PERF_STAT: 3})
+    return {Slot.PERF_STAT: region}
+
+
+def machine_layout(width: int, height: int, service_rows: int) -> Layout:
+    """Return the layout of the machine screen, in which each row of panes has the full width.
+
+    From the top down, the rows are the diagnosis, the charts, the services, perf top with perf
+    stat, and the flamegraph. The arguments are like those of `dashboard_layout`.
+    """
+    layout = _stacked(Region(0, 0, width, height), _machine_row_heights(height, service_rows))
+    if Slot.FIRST_CHART in layout:
+        charts = [Slot.FIRST_CHART, Slot.SECOND_CHART, Slot.DISK_CHART, Slot.NETWORK_CHART]
+        fitting = charts[: max(1, width // _MIN_WIDTH_OF_MACHINE_CHART)]
+        layout |= _side_by_side(layout[Slot.FIRST_CHART], dict.fromkeys(fitting, 1))
+    if right := _right_column_width(width):
+        widths = {Slot.PERF_TOP: width - right, Slot.PERF_STAT: right}
+        layout |= _side_by_side(layout[Slot.PERF_TOP], widths)
+    if width >= _MIN_WIDTH_FOR_SOURCE:
+        layout |= _side_by_side(layout[Slot.PERF_TOP], {Slot.PERF_TOP: 8, Slot.SOURCE: 7})
+    return layout
+
+
+def _machine_row_heights(height: int, service_rows: int) -> dict[Slot, int]:
+    """Return the height of each row that fits, keyed by the row's first slot."""
+    diagnosis = _FRAME_LINES + (4 if height >= 44 else 3 if height >= 26 else 2)
+    choices = [
+        {Slot.FIRST_CHART: 7, Slot.TARGETS: 7, Slot.PERF_TOP: 7, Slot.FLAMEGRAPH: 7},
+        {Slot.FIRST_CHART: 5, Slot.TARGETS: 7, Slot.PERF_TOP: 6},
+        {Slot.TARGETS: 4, Slot.PERF_TOP: 4},
+    ]
+    fitting = (rows for rows in choices if diagnosis + sum(rows.values()) <= height)
+    rows = next(fitting, {Slot.PERF_TOP: 0})
+    spare = max(0, height - diagnosis - sum(rows.values()))
+    # The services get a double share of the spare lines, as far as they need them.
+    if Slot.TARGETS in rows:
+        needed = _FRAME_LINES + max(service_rows, _MIN_SERVICE_ROWS) - rows[Slot.TARGETS]
+        extra = min(needed, 2 * spare // (len(rows) + 1))
+        rows[Slot.TARGETS] += extra
+        spare -= extra
+    others = [slot for slot in rows if slot is not Slot.TARGETS]
+    for slot, extra in zip(others, _split(spare, [1] * len(others)), strict=True):
+        rows[slot] += extra
+    return {Slot.DIAGNOSIS: diagnosis, **rows}
+
+
+def _stacked(region: Region, weights: Mapping[Slot, int]) -> Layout:
+    """Divide a region from the top down, in proportion to the weights."""
+    layout, y = {}, region.y
+    for slot, lines in zip(weights, _split(region.height, [*weights.values()]), strict=True):
+        layout[slot] = Region(region.x, y, region.width, lines)
+        y += lines
+    return layout
+
+
+def _side_by_side(region: Region, weights: Mapping[Slot, int]) -> Layout:
+    """Divide a region from left to right, in proportion to the weights."""
+    layout, x = {}, region.x
+    for slot, cells in zip(weights, _split(region.width, [*weights.values()]), strict=True):
+        layout[slot] = Region(x, region.y, cells, region.height)
+        x += cells
+    return layout
 
 
 def _split(total: int, weights: Sequence[int]) -> list[int]:

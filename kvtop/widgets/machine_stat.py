@@ -9,16 +9,15 @@ from typing_extensions import override
 
 from kvtop.analysis import rates, time_series
 from kvtop.model.events import MachineActivity
-from kvtop.util.formatting import integer_text, size_text
 from kvtop.widgets import tracks
-from kvtop.widgets.perf_stat import CounterRow, PerfStatPane, Show
+from kvtop.widgets.perf_stat import CounterRow, PerfStatPane, Show, byte_rate_text, count_rate_text
 
 _METRICS: Mapping[str, tuple[Callable[[MachineActivity], float], Show]] = {
-    "context-switches": (lambda machine: machine.context_switch_rate, integer_text),
-    "forks": (lambda machine: machine.fork_rate, integer_text),
-    "disk read": (lambda machine: machine.disk_read_rate, size_text),
-    "disk written": (lambda machine: machine.disk_write_rate, size_text),
-    "swap-ins": (lambda machine: machine.swap_in_rate, integer_text),
+    "context-switches": (lambda machine: machine.context_switch_rate, count_rate_text),
+    "forks": (lambda machine: machine.fork_rate, count_rate_text),
+    "disk read": (lambda machine: machine.disk_read_rate, byte_rate_text),
+    "disk written": (lambda machine: machine.disk_write_rate, byte_rate_text),
+    "swap-ins": (lambda machine: machine.swap_in_rate, count_rate_text),
 }
 
 

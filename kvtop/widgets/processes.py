@@ -14,8 +14,11 @@ from kvtop.util.formatting import integer_text, plural, size_text
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets import tracks
 from kvtop.widgets.interfaces import RunViewer
+from kvtop.widgets.time_axis import shown_axis
 from kvtop.widgets.toolkit.border import Label, key_label, text_label
-from kvtop.widgets.toolkit.plot import Track, trend
+from kvtop.widgets.toolkit.glyphs import sparkline
+from kvtop.widgets.toolkit.line import Span
+from kvtop.widgets.toolkit.plot import Track
 from kvtop.widgets.toolkit.table import Cell, ColumnLayout, LiveTable, Row, value_cell, widened
 
 _MIN_TREND_TOP_CORES = 0.25
@@ -33,6 +36,7 @@ class TargetTable(LiveTable[str]):
     def __init__(self, viewer: RunViewer) -> None:
         super().__init__(viewer.state)
         self.viewer = viewer
+        self._axis = shown_axis(viewer)
         self._cpu: dict[str, Track] = {}
         self._trend_top = _MIN_TREND_TOP_CORES
         """All sparklines share one scale, so that rows can be compared."""
@@ -54,7 +58,8 @@ class TargetTable(LiveTable[str]):
 
     def read_cpu_usage(self, labels: Iterable[str]) -> None:
         """Read the CPU usage of these processes for `cpu_cores` and `usage_cells`."""
-        start, _ = tracks.shown_time(self.viewer)
+        self._axis = shown_axis(self.viewer)
+        start = self._axis.first_reading
         self._cpu = {label: tracks.own_cpu(self.state, start, label) for label in labels}
         all_points = chain.from_iterable(track.points for track in self._cpu.values())
         self._trend_top = max([_MIN_TREND_TOP_CORES, *(cores or 0.0 for _, cores in all_points)])
@@ -68,20 +73,19 @@ class TargetTable(LiveTable[str]):
     def usage_cells(self, label: str, trend_style: str) -> Row:
         """Return the cells ``name``, ``cpu``, ``trend``, ``run_queue`` and ``rss``."""
         usage = self.usage(label)
-        start, end = tracks.shown_time(self.viewer)
-        points = self._cpu[label].points
         wait_percent = None if usage is None else self.state.activity.run_queue_percent(usage.pid)
         return {
             "name": Cell(safe_text(label), "accent bold" if label == self.viewer.label else "bold"),
             "cpu": value_cell(tracks.cpu_text, self.cpu_cores(label)),
-            "trend": Cell(
-                "", draw=partial(trend, points, start, end, trend_style, min_top=self._trend_top)
-            ),
+            "trend": Cell("", draw=partial(self._cpu_graph, self._cpu[label], trend_style)),
             "run_queue": value_cell(
                 tracks.cpu_text, None if wait_percent is None else wait_percent / 100
             ),
             "rss": value_cell(size_text, None if usage is None else usage.rss),
         }
+
+    def _cpu_graph(self, track: Track, style: str, width: int) -> list[Span]:
+        return [(sparkline(self._axis.values(track, width), self._trend_top), style)]
 
     def filter_label(self) -> Label:
         """Return the hint for the enter key."""

@@ -39,6 +39,7 @@ class ResourceChart(ChartPane):
     """
 
     SCALE_WIDTH = 4
+    IS_FILLED = True
     SERIES: ClassVar[Sequence[tuple[Metric, str]]] = ()
     """With their styles. Later ones are drawn over earlier ones, so each includes the next."""
     MIN_AMOUNT: ClassVar[float] = 1e3
@@ -89,6 +90,10 @@ class ResourceChart(ChartPane):
             Track(self.NAME, str, list(zip(times, map(metric, intervals), strict=True)), style)
             for metric, style in self.SERIES
         ]
+
+    @override
+    def value_labels(self) -> list[Label]:
+        return []  # The values are in the frame, and in the lines below the plot.
 
     @override
     def status_labels(self) -> Sequence[Label]:

@@ -399,8 +399,8 @@ async def test_pausing_changes_nothing_but_the_footer(run: Run) -> None:
         run.advance()
 
         run.app.action_pause()  # At once: a timer would show the new data first.
-        await run.press("4")
-        *after, _ = (await run.press("4", "1", "1", "shift+tab")).splitlines()
+        await run.press("2")
+        *after, _ = (await run.press("2", "1", "1", "shift+tab")).splitlines()
 
     changed = [line for line in after if line not in before]
     assert [line.split()[2] for line in changed] == ["Flamegraph"], "it is no longer live"

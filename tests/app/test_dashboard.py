@@ -31,6 +31,7 @@ from kvtop.model.events import (
 from kvtop.model.events.trace import BlockRow, Latency, TraceCoverage, TraceReading, TraceView
 from kvtop.model.profile.frames import managed_frame
 from kvtop.widgets.dialogs import AskScreen
+from kvtop.widgets.time_axis import LEGEND_WIDTH
 from tests.analysis.profiles import python
 from tests.app.run import Run
 from tests.diagnosis.scenario import Scenario, cpu_bound
@@ -44,8 +45,8 @@ from tests.widgets.render import screen_text, widget_text
 SIZE = (120, 40)
 SIZES = [(80, 24), (120, 40), (200, 50)]
 PANES = [
-    ("0", "Diagnosis"), ("1", "Raft"), ("2", "Throughput"), ("3", "Latency"), ("4", "perf top"),
-    ("5", "perf stat"), ("6", "Flamegraph"), ("7", "Source"),
+    ("0", "Diagnosis"), ("1", "Raft"), ("2", "perf top"), ("3", "Flamegraph"), ("4", "Throughput"),
+    ("5", "Latency"), ("6", "perf stat"),
 ]  # fmt: skip
 
 
@@ -106,13 +107,13 @@ async def test_perf_top_and_perf_stat_are_shown_in_small_terminals(
     async with cluster.app.run_test(size=size) as cluster.pilot:
         text = await cluster.text()
 
-    assert re.search(r"4 perf top.*5 perf stat", text)
+    assert re.search(r"(?s)2 perf top.*6 perf stat", text)
     assert "append_entries" in text and "task-clock" in text
 
 
 async def test_a_target_without_requests_charts_cpu_and_memory(service: Run) -> None:
     async with service.app.run_test(size=SIZE) as service.pilot:
-        assert re.search(r"2 CPU.*3 Memory", await service.text())
+        assert re.search(r"(?s)4 CPU.*5 Memory", await service.text())
 
 
 @pytest.mark.live
@@ -125,10 +126,10 @@ async def test_a_number_maximizes_its_pane(cluster: Run, key: str, title: str) -
     assert text.splitlines()[-2].startswith("╰")
 
 
-@pytest.mark.parametrize("key", ["4", "escape"])
+@pytest.mark.parametrize("key", ["2", "escape"])
 async def test_a_maximized_pane_is_restored(cluster: Run, key: str) -> None:
     async with cluster.app.run_test(size=SIZE) as cluster.pilot:
-        assert "1 Raft" in await cluster.press("4", key)
+        assert "1 Raft" in await cluster.press("2", key)
 
 
 async def test_a_click_on_a_title_maximizes_the_pane(cluster: Run) -> None:
@@ -143,23 +144,47 @@ async def test_a_click_on_a_title_maximizes_the_pane(cluster: Run) -> None:
 
 
 def plot_and_axis(chart: Widget) -> tuple[str, str]:
-    """Return the lowest line of a chart's plot, and its time axis."""
-    *_, lowest, axis = widget_text(chart).splitlines()
-    return lowest[8:-2], axis
+    """Return a character for each cell of a chart's width, "#" or " ", and its time axis."""
+    _, *lines, axis = widget_text(chart).splitlines()
+    columns = zip(*(line[2 + LEGEND_WIDTH : -2] for line in lines), strict=True)
+    return "".join(" " if set(column) == {" "} else "#" for column in columns), axis
 
 
 @pytest.mark.live
-@pytest.mark.parametrize(("seconds", "length"), [(6.5, "-6 s"), (35.5, "-35 s"), (150, "-2 min")])
-async def test_the_time_axis_grows_with_the_run(
-    tmp_path: Path, seconds: float, length: str
+@pytest.mark.parametrize(("seconds", "filled_share"), [(6.5, 0.1), (35.5, 0.6), (150, 1)])
+async def test_a_young_run_fills_only_its_part_of_the_time_axis(
+    tmp_path: Path, seconds: float, filled_share: float
 ) -> None:
     run = Run(tmp_path, "--attach", "4242", state=filled(seconds, has_cluster=False))
     async with run.app.run_test(size=SIZE) as run.pilot:
         await run.text()
         plot, axis = plot_and_axis(run.app.shown.dashboard.cpu)
 
-    assert length in axis
-    assert " " not in plot
+    assert "-60 s" in axis
+    assert re.fullmatch(" *#+", plot)
+    assert plot.count("#") == pytest.approx(filled_share * len(plot), abs=1.5)
+
+
+@pytest.mark.parametrize("size", SIZES, ids=size_id)
+async def test_the_charts_and_perf_stat_have_the_same_time_axis(
+    service: Run, size: tuple[int, int]
+) -> None:
+    async with service.app.run_test(size=size) as service.pilot:
+        await service.text()
+        dashboard = service.app.shown.dashboard
+        panes = dashboard.cpu, dashboard.memory, dashboard.perf_stat
+        axes = [widget_text(pane).splitlines()[-1] for pane in panes if pane.display]
+
+    assert len(axes) > 1
+    assert len({(axis.index("-60 s"), axis.index("now")) for axis in axes}) == 1
+
+
+async def test_a_small_terminal_shows_the_latencies_beside_the_throughput(cluster: Run) -> None:
+    async with cluster.app.run_test(size=(80, 24)) as cluster.pilot:
+        await cluster.text()
+        text = widget_text(cluster.app.shown.dashboard.throughput)
+
+    assert re.search(r"(?s)\d ops/s.*p99 [\d.]+ ms.*p50 [\d.]+ ms", text)
 
 
 async def test_a_short_command_fills_the_time_axis(tmp_path: Path) -> None:
@@ -174,7 +199,7 @@ async def test_a_short_command_fills_the_time_axis(tmp_path: Path) -> None:
         plot, axis = plot_and_axis(run.app.shown.dashboard.cpu)
 
     assert re.search(r"-0.5 s .* exit", axis)
-    assert set(plot) == {"⣿"}
+    assert set(plot) == {"#"}
 
 
 async def test_a_fault_is_marked_on_the_time_axis(cluster: Run) -> None:
@@ -183,7 +208,7 @@ async def test_a_fault_is_marked_on_the_time_axis(cluster: Run) -> None:
         await cluster.text()
         axis = widget_text(cluster.app.shown.dashboard.throughput).splitlines()[-1]
 
-    assert re.search(r"-60 s .*node0 paused ▲.* now", axis)
+    assert re.search(r"node0 paused ▲.* now", axis)
 
 
 async def test_the_throughput_is_that_since_the_last_fault(cluster: Run) -> None:
@@ -253,7 +278,7 @@ async def test_the_machines_panes_are_numbered_in_reading_order(tmp_path: Path) 
 
 async def test_perf_top_switches_from_functions_to_raw_symbols(cluster: Run) -> None:
     async with cluster.app.run_test(size=SIZE) as cluster.pilot:
-        functions = await cluster.press("4")
+        functions = await cluster.press("2")
         symbols = await cluster.press("right")
 
     assert "Persister.flush" in functions and "ext4_sync_file" not in functions
@@ -293,7 +318,7 @@ async def test_perf_top_names_the_call_with_most_of_the_self_time(
 @pytest.mark.live
 async def test_enter_opens_the_source_of_the_hottest_function(cluster: Run) -> None:
     async with cluster.app.run_test(size=SIZE) as cluster.pilot:
-        await cluster.press("4", "enter")
+        await cluster.press("2", "enter")
 
         assert isinstance(cluster.app.screen, FunctionScreen)
         hottest = cluster.session.cpu_functions(cluster.app.shown.scope).functions[0]
@@ -319,7 +344,7 @@ async def test_one_stray_sample_has_its_count_and_no_percentage(tmp_path: Path) 
     state.apply(ProcessUsage(START + 2, "app", 7, 0.0, 1, 1, "sleeping"))
     run = Run(tmp_path, "--attach", "7", state=state)
     async with run.app.run_test(size=SIZE) as run.pilot:
-        text = await run.press("4")
+        text = await run.press("2")
 
     assert re.search(r" 1 +1 .* tick", text) and "1 sample" in text
     assert "%" not in text
@@ -332,7 +357,7 @@ async def test_the_call_that_runs_a_native_event_loop_is_named_as_that(tmp_path:
     state.apply(SampleBatch((StackSample(START + 1, 7, 7, "app", "cpu-clock", 1, stack),) * 50))
     run = Run(tmp_path, "--attach", "7", state=state)
     async with run.app.run_test(size=SIZE) as run.pilot:
-        assert re.search(r"100% .* the event loop", await run.press("4"))
+        assert re.search(r"100% .* the event loop", await run.press("2"))
 
 
 # The Raft pane
@@ -394,7 +419,7 @@ async def test_the_same_key_undoes_a_fault_after_another_node_was_elected(
 
 async def test_the_footer_offers_the_hotspot_in_every_pane(cluster: Run) -> None:
     async with cluster.app.run_test(size=(80, 24)) as cluster.pilot:
-        text = await cluster.press("4")
+        text = await cluster.press("2")
 
     assert "h hotspot" in text.splitlines()[-1]
 
@@ -416,9 +441,9 @@ async def test_a_pane_has_the_same_number_at_every_size(
         text = await cluster.text()
 
     shown = set(re.findall(r"╭ (\d [A-Za-z]+(?: top| stat)?) ", text))
-    assert {"0 Diagnosis", "4 perf top"} <= shown
+    assert {"0 Diagnosis", "2 perf top"} <= shown
     assert shown <= {f"{key} {title}" for key, title in PANES}
-    assert "0-7 maximize" in text
+    assert "0-6 maximize" in text
 
 
 async def test_the_maximized_raft_pane_has_a_chart_for_each_node_and_the_events(
@@ -460,7 +485,7 @@ async def test_the_fault_keys_work_in_every_pane(cluster: Run, pane: str) -> Non
 @pytest.mark.live
 async def test_n_selects_the_next_match_while_the_flamegraph_is_searched(cluster: Run) -> None:
     async with cluster.app.run_test(size=SIZE) as cluster.pilot:
-        await cluster.press("6", "slash", *"flush", "enter")
+        await cluster.press("3", "slash", *"flush", "enter")
         await cluster.press("n")
 
     assert not cluster.session.faults
@@ -468,7 +493,7 @@ async def test_n_selects_the_next_match_while_the_flamegraph_is_searched(cluster
 
 async def test_a_fault_key_hits_the_new_leader_while_the_raft_pane_is_hidden(cluster: Run) -> None:
     async with cluster.app.run_test(size=SIZE) as cluster.pilot:
-        await cluster.press("4")
+        await cluster.press("2")
         report(cluster, "node1", role=Role.FOLLOWER, term=8)
         report(cluster, "node0", role=Role.LEADER, term=8)
         await cluster.text()

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
 from itertools import combinations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from textual.geometry import Region
 
-from kvtop.app.dashboard_layout import Slot, dashboard_layout
+from kvtop.app.dashboard_layout import Slot, dashboard_layout, machine_layout
 
 DASHBOARD_SLOTS = set(Slot) - {Slot.DISK_CHART, Slot.NETWORK_CHART}  # These are the machine's.
-ALWAYS_SHOWN = DASHBOARD_SLOTS - {Slot.FLAMEGRAPH, Slot.SOURCE}
+ALWAYS_SHOWN = DASHBOARD_SLOTS - {Slot.FLAMEGRAPH, Slot.SOURCE, Slot.SECOND_CHART}
 TARGET_ROWS = st.integers(1, 100)
 
 
@@ -34,9 +37,34 @@ def test_a_wide_terminal_also_shows_the_source() -> None:
     assert set(layout(200, 50, 4)) == DASHBOARD_SLOTS
 
 
-@given(st.integers(1, 400), st.integers(6, 120), TARGET_ROWS)
-def test_the_panes_tile_the_screen(columns: int, lines: int, rows: int) -> None:
-    regions = list(layout(columns, lines, rows).values())
+@pytest.mark.parametrize("target_rows", [2, 4, 100])
+@pytest.mark.parametrize(("columns", "lines", "rows"), [(80, 24, 8), (120, 40, 11), (200, 50, 16)])
+def test_perf_top_has_room_for_its_rows(
+    columns: int, lines: int, rows: int, target_rows: int
+) -> None:
+    frame_and_titles = 3
 
-    assert sum(region.area for region in regions) == columns * (lines - 2)
+    assert layout(columns, lines, target_rows)[Slot.PERF_TOP].height >= frame_and_titles + rows
+
+
+@given(st.integers(120, 400), st.integers(40, 120), TARGET_ROWS)
+def test_the_panes_with_a_time_axis_form_one_column(columns: int, lines: int, rows: int) -> None:
+    regions = layout(columns, lines, rows)
+
+    slots = Slot.FIRST_CHART, Slot.SECOND_CHART, Slot.PERF_STAT
+    assert {regions[slot].column_span for slot in slots} == {(regions[slots[0]].x, columns)}
+
+
+@pytest.mark.parametrize(
+    "lay_out",
+    [dashboard_layout, partial(dashboard_layout, has_profile=False), machine_layout],
+    ids=["dashboard", "without a profile", "machine"],
+)
+@given(st.integers(1, 400), st.integers(1, 120), TARGET_ROWS)
+def test_the_panes_tile_the_screen(
+    lay_out: Callable[[int, int, int], dict[Slot, Region]], width: int, height: int, rows: int
+) -> None:
+    regions = list(lay_out(width, height, rows).values())
+
+    assert sum(region.area for region in regions) == width * height
     assert not any(a.intersection(b).area for a, b in combinations(regions, 2))

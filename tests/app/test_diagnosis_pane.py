@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.app.dashboard_layout import Slot
 from kvtop.app.screens.function import FunctionScreen
 from tests.app.run import Run
 from tests.diagnosis.scenario import Scenario, cpu_bound
@@ -119,7 +118,7 @@ async def test_the_cursor_stays_on_its_function_when_the_rows_change_places(tmp_
 async def test_enter_right_after_maximizing_opens_the_function(tmp_path: Path) -> None:
     async with dashboard(shop(), tmp_path, SMALL) as run:
         screen = run.app.shown.dashboard
-        screen.action_maximize_pane(Slot.DIAGNOSIS.value)
+        screen.action_maximize_pane(0)
         screen.diagnosis.open_selection()
 
         assert (await run.text()).startswith("╭ price ")

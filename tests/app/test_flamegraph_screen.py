@@ -130,7 +130,7 @@ async def test_a_snapshot_stays_when_the_load_changes(
 async def test_perf_top_ranks_a_flat_profile_with_many_samples(tmp_path: Path) -> None:
     flat = {f"main step{number}": 2 for number in range(100)}
     async with dashboard(tmp_path, c_program(flat)) as run:
-        assert re.search(r"1\.0%.*step", await run.press("4"))
+        assert re.search(r"1\.0%.*step", await run.press("2"))
 
 
 async def test_a_snapshot_outlives_the_samples_in_the_ring(tmp_path: Path) -> None:
@@ -365,7 +365,7 @@ async def test_a_refresh_may_come_before_the_screen_has_its_panes(tmp_path: Path
         assert "memmove" in await run.press()
 
 
-@pytest.mark.parametrize("keys", ["", "6"])
+@pytest.mark.parametrize("keys", ["", "3"])
 async def test_the_count_is_that_of_the_stacks_behind_the_names(tmp_path: Path, keys: str) -> None:
     async with dashboard(tmp_path, python_without_perf_support()) as run:
         assert set(re.findall(r"(\d+) samples", await run.press(*keys))) == {"20"}

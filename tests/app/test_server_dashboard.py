@@ -87,7 +87,9 @@ async def test_r_leads_with_the_finding_about_the_slow_route(tmp_path: Path) -> 
 
 
 async def test_the_charts_show_requests_per_second_and_latency(tmp_path: Path) -> None:
-    assert re.search(r"2 Throughput.* 400 req/s.*3 Latency", await screen(tmp_path, server_state()))
+    assert re.search(
+        r"(?s)4 Throughput.* 400 req/s.*5 Latency", await screen(tmp_path, server_state())
+    )
 
 
 async def test_partial_tracing_is_disclosed(tmp_path: Path) -> None:
@@ -110,7 +112,7 @@ async def test_a_multiplexed_port_has_no_numbers_and_no_charts(tmp_path: Path) -
     text = await screen(tmp_path, server_state([], (HTTP2_PORT,)))
 
     assert re.search(rf"{re.escape(HTTP2_PORT)} +not measurable", text)
-    assert re.search(r"2 CPU.*3 Memory", text)
+    assert re.search(r"(?s)4 CPU.*5 Memory", text)
 
 
 async def test_control_characters_in_a_route_are_escaped(tmp_path: Path) -> None:

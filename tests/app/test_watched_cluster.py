@@ -31,7 +31,7 @@ async def test_without_a_profile_the_metrics_take_the_place_of_perf(
 ) -> None:
     run = run_of(tmp_path, Watched(), is_profiled=False)
     async with run.app.run_test(size=size) as run.pilot:
-        text = await run.press("6")  # There is no such pane.
+        text = await run.press("7")  # There is no such pane.
     assert re.search(r"0 → 17/s +n1 +calls_total Login", text)
     assert re.search(r"30 +Put.*\n.*21 +Login", text)
     assert "perf top" not in text and "Flamegraph" not in text
@@ -88,5 +88,5 @@ async def test_a_slow_test_read_has_the_color_of_a_warning(tmp_path: Path, is_sl
     run = run_of(tmp_path, slow_cluster() if is_slow else Watched())
     async with run.app.run_test(size=SIZES[1]) as run.pilot:
         await run.text()
-        (label,) = run.app.screen.query_one(ReadLatencyChart).status_labels()
+        (label,) = run.app.screen.query_one(ReadLatencyChart).value_labels()
     assert any("warn" in style for _, style in label.spans) is is_slow

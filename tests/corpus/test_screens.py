@@ -125,7 +125,7 @@ async def test_a_function_of_a_followed_server_has_its_callers(tmp_path: Path) -
     ("case", "keys"),
     [
         pytest.param("chain-random", ("down", "down"), id="outline"),
-        pytest.param("redis-server", ("4",), id="perf top"),
+        pytest.param("redis-server", ("2",), id="perf top"),
         pytest.param("redis-server", ("f", "tab"), id="f"),
         pytest.param("redis-server", ("H", "down"), id="threads"),
     ],
@@ -225,6 +225,6 @@ async def test_a_headline_without_room_for_its_end_says_so() -> None:
     await session.start()
     app = ReplayApp(session)
 
-    async with app.run_test(size=(80, 24)) as pilot:
+    async with app.run_test(size=(80, 20)) as pilot:
         await pilot.pause()
         assert "the event loop …" in screen_text(app)

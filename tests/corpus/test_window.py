@@ -14,7 +14,6 @@ from textual.pilot import Pilot
 from corpus.case import Case, read_cases
 from kvtop.analysis.outline.call_paths import is_application
 from kvtop.app.app import KvtopApp
-from kvtop.app.dashboard_layout import Slot
 from kvtop.app.screens.timeline import TimelineScreen
 from kvtop.config.settings import Config
 from kvtop.diagnosis.model import Finding
@@ -187,7 +186,7 @@ async def test_all_panes_give_one_number_for_one_thing_at_every_second(case: Cas
 async def test_a_flamegraph_with_numbers_has_the_samples_of_perf_top_at_every_second() -> None:
     async with replay_of(CASES["new-hot-function"]) as replay:
         dashboard = replay.dashboard
-        dashboard.action_maximize_pane(Slot.FLAMEGRAPH.value)
+        dashboard.action_maximize_pane(3)
         async for _ in replay.seconds():
             table = replay.session.cpu_functions(dashboard.viewer.scope)
 

@@ -78,7 +78,7 @@ def test_an_idle_program_shows_no_percentages(tmp_path: Path) -> None:
     ):
         terminal.wait_for(headline)
 
-        assert "100%" not in terminal.text().partition("4 perf top")[2]
+        assert "100%" not in terminal.text().partition("2 perf top")[2]
 
 
 @needs(OTHER_USER)

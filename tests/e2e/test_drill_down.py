@@ -70,8 +70,8 @@ def test_a_user_drills_down_from_the_flamegraph_to_the_hot_instruction(
 
         # Open the hottest function, its main caller, and then its annotated source.
         terminal.keys("Escape")
-        terminal.wait_for("4 perf top")
-        terminal.keys("4", "Enter")
+        terminal.wait_for("2 perf top")
+        terminal.keys("2", "Enter")
         terminal.wait_for(r"\d%  right[\s\S]*\d%  left")
         terminal.keys("Enter")
         terminal.wait_for(r"100\.0%  main")

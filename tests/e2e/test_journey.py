@@ -45,10 +45,10 @@ def test_a_new_user_kills_the_leader_opens_source_and_saves_the_svg(tmp_path: Pa
         terminal.wait_for(rf"{leader} +down")
 
         terminal.wait_for(r"\d% .*\.py")
-        terminal.keys("4", "Enter")
+        terminal.keys("2", "Enter")
         terminal.wait_for(r"caller[\s\S]*Source")
         terminal.keys("Escape")
-        terminal.wait_for("4 perf top")
+        terminal.wait_for("2 perf top")
 
         terminal.keys("s")
         saved = terminal.wait_for(SVG_FILE)[0]
@@ -63,7 +63,7 @@ def test_a_snapshot_of_a_running_program_is_saved_with_its_hot_function(tmp_path
     with processes([sys.executable, "shop.py"], cwd=tmp_path) as (program,):
         read_line(program)
         with Terminal([*KVTOP, "--attach", str(program.pid)], 80, 24, tmp_path) as terminal:
-            terminal.wait_for(r"4 perf top[\s\S]*\d% .*count_stock")
+            terminal.wait_for(r"2 perf top[\s\S]*\d% .*count_stock")
 
             terminal.keys("f")
             terminal.wait_for(r"Flamegraph .*snapshot[\s\S]*count_stock")

@@ -13,7 +13,7 @@ from tests.e2e.terminal import Terminal
 from tests.environment import needs_perf
 
 pytestmark = pytest.mark.live
-DASHBOARD = "4 perf top"
+DASHBOARD = "2 perf top"
 TRUE_COLOR = "\x1b[38;2;"
 
 
@@ -58,7 +58,7 @@ def test_ctrl_z_returns_to_the_shell_and_fg_to_the_dashboard(
 
         terminal.keys("fg", "Enter")
         terminal.wait_for(DASHBOARD)
-        terminal.keys("5")
+        terminal.keys("6")
         terminal.wait_for("esc restore")
 
 

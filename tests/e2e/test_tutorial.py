@@ -49,7 +49,7 @@ def select_node(terminal: Terminal, name: str) -> None:
 
 
 def read_the_dashboard(terminal: Terminal) -> None:
-    terminal.wait_for(r"(?s)0 Diagnosis.*1 Raft.*2 Throughput.*3 Latency.*4 perf top.*5 perf stat")
+    terminal.wait_for(r"(?s)0 Diagnosis.*1 Raft.*2 perf top.*4 Throughput.*5 Latency.*6 perf stat")
     terminal.keys("0")
     terminal.wait_for(
         r"(?s)reaching the leader.*replication to a majority.*apply and reply.*restore"

@@ -26,6 +26,8 @@ from tests.factories.run import START, make_state
 from tests.widgets.app import WidgetApp
 from tests.widgets.render import position_of, widget_text
 
+CURVE = "[\u2801-\u28ff]"
+
 
 def state_with_targets(*labels: str, has_cluster: bool = False) -> RunState:
     state = make_state(has_cluster)
@@ -42,14 +44,14 @@ def count(
 
 
 async def rows(state: RunState, directory: Path, scope: Scope | None = None) -> list[str]:
-    """Return the text of each row of the maximized pane, without its sparkline."""
+    """Return the text of each row of the maximized pane, without its graph."""
     run = Run(directory, state=state)
     run.app.shown.scope = scope or run.app.shown.scope
     async with run.app.run_test(size=(120, 12)) as run.pilot:
-        await run.press("5")
+        await run.press("6")
         lines = widget_text(run.app.shown.dashboard.perf_stat).splitlines()[1:-1]
-    texts = (" ".join(line.strip("│ ▁▂▃▄▅▆▇█").split()) for line in lines)
-    return [text for text in texts if text]
+    texts = (" ".join(re.sub(f"│|{CURVE}", " ", line).split()) for line in lines)
+    return [text for text in texts if text and not text.endswith("┐")]
 
 
 @pytest.mark.parametrize(
@@ -89,7 +91,7 @@ async def test_billions_fit_into_the_column_of_a_process(tmp_path: Path) -> None
     count(state, "a", "cycles", 3_412_345_678, running=0.5)
     count(state, "b", "cycles", 999_999, running=0.5)
 
-    assert (await rows(state, tmp_path))[1] == "cycles ~3.41G ~3.41G ~999,999"
+    assert (await rows(state, tmp_path))[1] == "cycles ~3.41G/s ~3.41G/s ~1M/s"
 
 
 async def test_a_multiplexed_counter_is_marked_as_an_estimate(tmp_path: Path) -> None:
@@ -97,7 +99,10 @@ async def test_a_multiplexed_counter_is_marked_as_an_estimate(tmp_path: Path) ->
     count(state, "a", "task-clock", 500)
     count(state, "b", "task-clock", 250, running=0.5)
 
-    assert await rows(state, tmp_path) == ["all a b", "task-clock ~0.75 cores 0.50 ~0.25"]
+    assert await rows(state, tmp_path) == [
+        "all a b",
+        "task-clock ~0.75 cores 0.50 cores ~0.25 cores",
+    ]
 
 
 async def test_a_reading_counts_only_for_its_time_in_the_window(tmp_path: Path) -> None:
@@ -106,7 +111,7 @@ async def test_a_reading_counts_only_for_its_time_in_the_window(tmp_path: Path) 
     for second in range(12, 21):
         count(state, "a", "page-faults", 0, second=second)
 
-    assert await rows(state, tmp_path, Scope(since=WindowStart(START + 10))) == ["page-faults 90"]
+    assert await rows(state, tmp_path, Scope(since=WindowStart(START + 10))) == ["page-faults 90/s"]
 
 
 async def test_a_reading_from_before_the_window_is_neither_shown_nor_added(tmp_path: Path) -> None:
@@ -114,10 +119,10 @@ async def test_a_reading_from_before_the_window_is_neither_shown_nor_added(tmp_p
     count(state, "a", "page-faults", 1430, second=1)
     count(state, "b", "page-faults", 7, second=40)
 
-    assert (await rows(state, tmp_path))[1] == "page-faults 7 – 7"
+    assert (await rows(state, tmp_path))[1] == "page-faults 7/s – 7/s"
 
 
-@pytest.mark.parametrize(("is_down", "expected"), [(False, "143"), (True, "–")])
+@pytest.mark.parametrize(("is_down", "expected"), [(False, "143/s"), (True, "–")])
 async def test_a_cluster_that_is_down_counts_nothing(
     tmp_path: Path, is_down: bool, expected: str
 ) -> None:
@@ -140,7 +145,7 @@ async def test_a_rate_is_the_mean_of_the_shown_time(
     for second in 1, 2, 3:
         count(state, "a", "page-faults", 100 * second, second)
 
-    assert await rows(state, tmp_path, scope) == [f"page-faults {mean}"]
+    assert await rows(state, tmp_path, scope) == [f"page-faults {mean}/s"]
 
 
 async def test_waiting_threads_come_before_page_faults_and_dirtied_pages(tmp_path: Path) -> None:
@@ -151,8 +156,30 @@ async def test_waiting_threads_come_before_page_faults_and_dirtied_pages(tmp_pat
         process_activity(START + 1, 1.0, "a", 1, threads=(waiting,), disk_written_bytes=1_900_000)
     )
 
-    expected = ["waiting for a CPU 0.5 threads", "page-faults 7", "pages dirtied 1.9 MB"]
+    expected = ["run queue 0.5 threads", "page-faults 7/s", "pages dirtied 1.9 MB/s"]
     assert (await rows(state, tmp_path))[:3] == expected
+
+
+async def test_a_socket_server_is_not_said_to_make_no_reads_and_writes(tmp_path: Path) -> None:
+    """The kernel counts neither send(2) nor recv(2) among a process's reads and writes."""
+    state = state_with_targets("a")
+    state.apply(process_activity(START + 1, 1.0, "a", 1, calls=0, total_bytes=0))
+
+    assert [row.split()[0] for row in await rows(state, tmp_path)] == ["run", "pages", "disk"]
+
+
+@pytest.mark.parametrize("factor", [0.6, 1.4])
+async def test_a_change_is_visible_in_a_graph_of_one_line(tmp_path: Path, factor: float) -> None:
+    state = state_with_targets("a")
+    for second in range(1, 61):
+        count(state, "a", "page-faults", 1000 * (factor if second > 50 else 1), second)
+    pane = PerfStatPane(Run(tmp_path, state=state).app.shown)
+    async with WidgetApp(pane).run_test(size=(48, 3)) as pilot:
+        await pilot.pause()
+        curve = re.findall(CURVE, widget_text(pane))
+
+    assert len(set(curve[1:10])) == 1
+    assert curve[-1] != curve[1]
 
 
 async def test_a_finished_command_has_totals(tmp_path: Path) -> None:
@@ -201,6 +228,7 @@ async def test_a_click_on_a_title_does_not_sort_the_counters(tmp_path: Path) -> 
     count(state, "a", "cycles", 400)
     count(state, "b", "cycles", 600)
     pane = PerfStatPane(Run(tmp_path, state=state).app.shown)
+    pane.fills_screen = True
     async with WidgetApp(pane).run_test() as pilot:
         await pilot.pause()
 

@@ -6,10 +6,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any
 
-from textual.geometry import Region
 from typing_extensions import override
 
-from kvtop.app.dashboard_layout import Slot, without_profile
+from kvtop.app.dashboard_layout import Slot
 from kvtop.app.screens.dashboard import DashboardPane, DashboardScreen
 from kvtop.model.events import Health
 from kvtop.session.base import Controls
@@ -125,15 +124,12 @@ class WatchedClusterScreen(ClusterScreen):
         return is_unavailable and not state.is_perf_starting
 
     @override
-    def _profile_panes(self) -> Mapping[Slot, DashboardPane]:
+    def _panes_by_slot(self) -> Mapping[Slot, DashboardPane]:
+        panes = dict(super()._panes_by_slot())
         if self._has_only_metrics():
-            return {Slot.PERF_TOP: self.differences, Slot.PERF_STAT: self.calls}
-        return super()._profile_panes()
-
-    @override
-    def _lay_out(self, width: int, height: int) -> dict[Slot, Region]:
-        layout = super()._lay_out(width, height)
-        return without_profile(layout, width) if self._has_only_metrics() else layout
+            del panes[Slot.SOURCE], panes[Slot.FLAMEGRAPH]
+            panes |= {Slot.PERF_TOP: self.differences, Slot.PERF_STAT: self.calls}
+        return panes
 
     @override
     def _searchable_tables(self) -> Sequence[LiveTable[Any]]:

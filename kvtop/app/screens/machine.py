@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 
-from textual.geometry import Region
 from typing_extensions import override
 
-from kvtop.app.dashboard_layout import Slot, machine_layout
+from kvtop.app.dashboard_layout import Layout, Slot, machine_layout
 from kvtop.app.screens.dashboard import DashboardPane, DashboardScreen
 from kvtop.widgets.dialogs import PromptScreen
 from kvtop.widgets.interfaces import RunViewer
@@ -29,15 +28,15 @@ class MachineScreen(DashboardScreen):
         self.services = ServicesPane(viewer)
         self._panes: dict[Slot, DashboardPane] = {
             Slot.DIAGNOSIS: self.diagnosis,
-            Slot.LEFT_CHART: MachineCpuChart(viewer, self.services),
-            Slot.RIGHT_CHART: MachineMemoryChart(viewer, self.services),
+            Slot.FIRST_CHART: MachineCpuChart(viewer, self.services),
+            Slot.SECOND_CHART: MachineMemoryChart(viewer, self.services),
             Slot.DISK_CHART: DiskChart(viewer, self.services),
             Slot.NETWORK_CHART: NetworkChart(viewer, self.services),
             Slot.TARGETS: self.services,
             Slot.PERF_TOP: self.perf_top,
+            Slot.SOURCE: self.source,
             Slot.PERF_STAT: self.perf_stat,
             Slot.FLAMEGRAPH: self.flamegraph,
-            Slot.SOURCE: self.source,
         }
 
     @property
@@ -58,10 +57,14 @@ class MachineScreen(DashboardScreen):
         return self.services
 
     @override
-    def _lay_out(self, width: int, height: int) -> dict[Slot, Region]:
+    def _lay_out(self, width: int, height: int) -> Layout:
         self.services.refresh_data()
         self._target_rows = max(self._target_rows, self.services.rows_needed())
         return machine_layout(width, height, self._target_rows)
+
+    @override
+    def _connect_charts(self, shown: Collection[DashboardPane]) -> None:
+        """Leave the charts alone, because they stand side by side on this screen."""
 
     @override
     def _enter_label(self) -> str:

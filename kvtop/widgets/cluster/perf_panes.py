@@ -8,10 +8,10 @@ from functools import partial
 from typing_extensions import override
 
 from kvtop.analysis import rates, time_series
-from kvtop.util.formatting import MISSING, integer_text
+from kvtop.util.formatting import MISSING
 from kvtop.widgets import tracks
 from kvtop.widgets.flamegraph.pane import FlamegraphPane
-from kvtop.widgets.perf_stat import CounterRow, PerfStatPane
+from kvtop.widgets.perf_stat import CounterRow, PerfStatPane, count_rate_text
 from kvtop.widgets.perf_top import PerfTopPane
 
 
@@ -31,7 +31,7 @@ class SyncsStatPane(PerfStatPane):
             points = time_series.fdatasync_rate(state, since, label)
             query = partial(rates.fdatasync_rate, state, labels=tracks.only(label))
             rate = tracks.shown_rate(query, self.viewer)
-            yield CounterRow("fdatasync", rate, integer_text, points)
+            yield CounterRow("fdatasync", rate, count_rate_text, points)
         yield from super().other_rows(since, label)
 
 
@@ -39,8 +39,8 @@ class NodesStatPane(SyncsStatPane):
     """Shows no values while all local nodes are down. Unlike a program, they may come back."""
 
     @override
-    def number_text(self, row: CounterRow, label: str | None) -> str:
-        return super().number_text(row, label) if self.state.targets else MISSING
+    def value_text(self, row: CounterRow, label: str | None) -> str:
+        return super().value_text(row, label) if self.state.targets else MISSING
 
 
 class NodesFlamegraphPane(FlamegraphPane):

@@ -174,7 +174,7 @@ def _shortest_gap(points: Points) -> float:
     return min(max(_GAP_SECONDS, 2 * regular), MAX_SLOWED_AGE_SECONDS)
 
 
-def trend_values(points: Points, start: float, end: float, width: int) -> list[float | None]:
+def _trend_values(points: Points, start: float, end: float, width: int) -> list[float | None]:
     """Return one value for each cell of a sparkline between two times."""
     if points and 0 < end - points[-1][0] < _MAX_READING_DELAY:
         end = points[-1][0]  # else the newest cell would be empty until the next reading
@@ -187,11 +187,11 @@ def trend(
     points: Points, start: float, end: float, style: str, width: int, min_top: float = 0.0
 ) -> list[Span]:
     """Draw a metric between two times as a sparkline. Its scale reaches ``min_top`` at least."""
-    numbers = trend_values(points, start, end, width)
-    return [(sparkline(numbers, max(trend_top(numbers), min_top)), style)]
+    numbers = _trend_values(points, start, end, width)
+    return [(sparkline(numbers, max(_trend_top(numbers), min_top)), style)]
 
 
-def trend_top(numbers: Sequence[float | None]) -> float:
+def _trend_top(numbers: Sequence[float | None]) -> float:
     """Return the top of a sparkline's scale. It cuts off a peak that would flatten the rest."""
     known = sorted(number for number in numbers if number is not None) or [0.0]
     upper_quartile = known[3 * (len(known) - 1) // 4]

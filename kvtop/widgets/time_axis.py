@@ -1,0 +1,92 @@
+"""The time axis that all graphs on the dashboard share.
+
+The axis has a fixed length, so a curve moves to the left and is never stretched. In the dashboard's
+right column, all graphs also start at the same cell, so one moment is one vertical line::
+
+    ╭ 4 Throughput ──────────────────────────────╮
+    │ 400 ops/s            500 ⠒⠒⠒⠒⠒⠒⠒⡄⡖⠒⠒⠒⠒⠒⠒⠒⠒ │
+    ╰───────────────────────── -60 s ▲ ───── now ╯
+    ╭ 6 perf stat ───────────────────────────────╮
+    │ task-clock    0.39 cores ⠒⠒⠒⠒⠒⠒⠒⡄⡖⠒⠒⠒⠒⠒⠒⠒⠒ │
+    ╰───────────────────────── -60 s ─────── now ╯
+"""
+
+from __future__ import annotations
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from kvtop.analysis.time_series import latest
+from kvtop.widgets import tracks
+from kvtop.widgets.interfaces import RunViewer
+from kvtop.widgets.toolkit.border import PlacedLabel, text_label
+from kvtop.widgets.toolkit.plot import (
+    LONGEST_SPAN,
+    TimeSpan,
+    Track,
+    axis_length_text,
+    time_span,
+    values,
+)
+
+LEGEND_WIDTH = 25
+"""The cells to the left of each graph in the right column, which hold names and values."""
+CONTENT_OFFSET = 2
+"""The cells between a frame's left corner and its content: the border and the padding."""
+_DEFAULT_SECONDS = 60.0
+"""The length of the axis, unless the user has chosen a longer time window."""
+_READ_AHEAD_SECONDS = 3.0
+"""How far before the axis readings are fetched. The previous reading says how much time the first
+visible reading covers."""
+
+
+class TimeAxis(Struct, frozen=True):
+    """The ``seconds`` before ``end``, which is in monotonic seconds."""
+
+    end: float
+    seconds: float
+    run_start: float
+    """The start of the run, or of a cluster's load. Nothing before it is drawn."""
+    has_exited: bool
+    """Whether the axis ends at the program's exit, instead of now."""
+
+    @property
+    def first_reading(self) -> float:
+        """The time from which a graph needs readings."""
+        return max(self.run_start, self.end - self.seconds - _READ_AHEAD_SECONDS)
+
+    def span(self, columns: int) -> TimeSpan:
+        """Return the axis divided into columns."""
+        return time_span(self.end, self.seconds, columns)
+
+    def values(self, track: Track, columns: int) -> list[float | None]:
+        """Return a metric's value in each column, or None where nothing was measured.
+
+        The newest reading lasts until the next one is due, so that a curve reaches the right edge.
+        """
+        newest = latest(track.points, self.end)
+        if newest is not None and track.points[-1][0] < self.end:
+            track = replace(track, points=[*track.points, (self.end, newest)])
+        return values(track, self.span(columns))
+
+    def end_labels(self, graph_start: int, frame_width: int) -> list[PlacedLabel]:
+        """Return the labels of both ends for a pane's bottom line, or none if they do not fit.
+
+        ``graph_start`` is the graph's first cell, counted from the frame's left corner.
+        """
+        end_text = "exit" if self.has_exited else "now"
+        left = PlacedLabel(graph_start, text_label(f"-{axis_length_text(self.seconds)}"))
+        right = PlacedLabel(frame_width - CONTENT_OFFSET - len(end_text), text_label(end_text))
+        return [left, right] if left.end < right.column else []
+
+
+def shown_axis(viewer: RunViewer) -> TimeAxis:
+    """Return the axis for the viewer's time window. After an exit, a short run fills the axis."""
+    start, end = tracks.run_time(viewer.state)
+    seconds = max(_DEFAULT_SECONDS, viewer.scope.window)
+    if viewer.scope.range is not None:
+        seconds = max(seconds, end - viewer.scope.range.start)
+    has_exited = tracks.has_exited(viewer.state)
+    if has_exited and start < end:
+        seconds = min(seconds, end - start)
+    return TimeAxis(end, min(seconds, LONGEST_SPAN), start, has_exited)
