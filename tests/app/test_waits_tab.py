@@ -17,4 +17,4 @@ async def test_run_queue_delay_without_a_function_is_called_ready_to_run(tmp_pat
     scenario.event(Overhead(float(scenario.seconds), 0.0, 0.0, 0))
     run = Run(tmp_path, "--attach", "1", state=scenario.state)
     async with run.app.run_test(size=(120, 40)) as run.pilot:
-        assert re.search(r"\(ready to run\).*a CPU", await run.text())
+        assert re.search(r"a CPU +\(ready to run\)", await run.text())

@@ -18,7 +18,7 @@ from kvtop.model.events import (
     SampleBatch,
     StackSample,
 )
-from kvtop.widgets.perf_top import Mode, PerfTopPane, _SteadyWidth
+from kvtop.widgets.perf_top import Mode, PerfTopPane
 from tests.app.run import Run
 from tests.diagnosis.scenario import PID, SCOPE, SECONDS, Scenario, cpu_bound
 from tests.diagnosis.stacks import app
@@ -111,8 +111,8 @@ async def test_an_idle_program_has_no_samples(tmp_path: Path) -> None:
         assert "No CPU samples" in widget_text(pane)
 
 
-@pytest.mark.parametrize(("waiting", "mode"), [(0.45, Mode.FUNCTIONS), (0.8, Mode.WAITS)])
-async def test_the_pane_opens_with_waits_only_if_they_take_most_of_the_time(
+@pytest.mark.parametrize(("waiting", "mode"), [(0.8, Mode.FUNCTIONS), (0.95, Mode.WAITS)])
+async def test_the_pane_opens_with_waits_only_if_the_program_hardly_computes(
     tmp_path: Path, waiting: float, mode: Mode
 ) -> None:
     scenario = Scenario().process({}, cpu=1 - waiting).cpu_samples(300, app("put", 8))
@@ -122,12 +122,12 @@ async def test_the_pane_opens_with_waits_only_if_they_take_most_of_the_time(
         assert pane.mode is mode
 
 
-def test_a_column_shrinks_only_long_after_its_width_was_last_needed() -> None:
-    width = _SteadyWidth()
-    for now in 0, 10:
-        width.fit(["long name"], now)
+@pytest.mark.parametrize("name", ["f", "a_function_with_a_name_that_fills_nearly_all_of_the_pane"])
+async def test_the_columns_do_not_depend_on_the_names(tmp_path: Path, name: str) -> None:
+    async with shown(with_samples(**{name: 100}), tmp_path, width=72) as pane:
+        titles = widget_text(pane).splitlines()[1]
 
-    assert [width.fit(["f"], now) for now in (20, 30)] == [9, 1]
+    assert titles.strip("│ ").split() == ["self", "total", "function", "location"]
 
 
 async def test_a_filter_finds_a_function_beyond_the_last_row(

@@ -342,10 +342,14 @@ class LiveTable(Pane, Generic[Item]):
             pieces.append((" " * COLUMN_GAP, Style.null()))
         return self.line(pieces[:-1])
 
+    def column_widths_of(self, row: Row) -> list[tuple[ColumnLayout, int]]:
+        """Return the width of each cell of a row. By default, all rows have the same widths."""
+        return self._column_widths
+
     def _row_strip(self, row: Row, cursor: bool, width: int) -> Strip:
         base = self.plain + self.style("cursor") if cursor else self.plain
         spans: list[Span] = []
-        for column, cells in self._column_widths:
+        for column, cells in self.column_widths_of(row):
             spans += _cell_spans(row.get(column.key, _EMPTY_CELL), column, cells)
             spans.append((" " * COLUMN_GAP, ""))
         if base.reverse:
