@@ -52,12 +52,11 @@ _RIGHT_COLUMN_WIDTH = 39
 _MIN_WIDTH_OF_MACHINE_CHART = 19
 _MIN_HEIGHT_OF_TALL_LAYOUT = 34
 """The height from which the flamegraph and the second chart are shown."""
+_MIN_HEIGHT_OF_LARGE_SCREEN = 44
 _MIN_PERF_TOP_HEIGHT = 5
 _MIN_PERF_STAT_HEIGHT = 7
 _MIN_CHART_HEIGHT = 4
 _MIN_FLAMEGRAPH_HEIGHT = 7
-_PERF_TOP_SHARE_OF_SCREEN = 0.39
-"""The share of the height that gives perf top 12 rows at 120x40, and 16 rows at 200x50."""
 _MIN_TARGET_ROWS = 4
 _MIN_SERVICE_ROWS = 5
 
@@ -111,7 +110,7 @@ def _diagnosis_lines(height: int) -> int:
 
     The number does not depend on the diagnosis, so that the other panes never move.
     """
-    if height >= 44:
+    if height >= _MIN_HEIGHT_OF_LARGE_SCREEN:
         return 8
     if height >= 36:
         return 6
@@ -123,9 +122,10 @@ def _diagnosis_lines(height: int) -> int:
 def _profile_column(region: Region, screen_height: int) -> Layout:
     """Place perf top above the flamegraph.
 
+    perf top gets at least 11 rows, or 16 on a large screen, besides its frame and its titles.
     A long table of targets shortens the flamegraph first, and perf top only after that.
     """
-    wanted = max(round(_PERF_TOP_SHARE_OF_SCREEN * screen_height), region.height // 2)
+    wanted = max(19 if screen_height >= _MIN_HEIGHT_OF_LARGE_SCREEN else 14, region.height // 2)
     perf_top = min(wanted, region.height - _MIN_FLAMEGRAPH_HEIGHT)
     return _stacked(region, {Slot.PERF_TOP: perf_top, Slot.FLAMEGRAPH: region.height - perf_top})
 
@@ -164,7 +164,9 @@ def machine_layout(width: int, height: int, service_rows: int) -> Layout:
 
 def _machine_row_heights(height: int, service_rows: int) -> dict[Slot, int]:
     """Return the height of each row that fits, keyed by the row's first slot."""
-    diagnosis = _FRAME_LINES + (4 if height >= 44 else 3 if height >= 26 else 2)
+    diagnosis = _FRAME_LINES + (
+        4 if height >= _MIN_HEIGHT_OF_LARGE_SCREEN else 3 if height >= 26 else 2
+    )
     choices = [
         {Slot.FIRST_CHART: 7, Slot.TARGETS: 7, Slot.PERF_TOP: 7, Slot.FLAMEGRAPH: 7},
         {Slot.FIRST_CHART: 5, Slot.TARGETS: 7, Slot.PERF_TOP: 6},

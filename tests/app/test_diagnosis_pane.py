@@ -154,7 +154,9 @@ async def test_a_long_chain_keeps_the_calling_line_and_its_last_function(tmp_pat
     scenario = cpu_bound().cpu_samples(900, app("load", 4), *calls, package("find", "schema/a.py"))
 
     async with dashboard(scenario, tmp_path, SMALL) as run:
-        assert re.search(r"load \(shop.py:4\) → .*check_level_5 → find \(a.py:9\)", pane_text(run))
+        text = pane_text(run)
+
+    assert re.search(r"load \(shop.py:4\) → .*check_level_5 → find \(schema/a.py:9\)", text)
 
 
 async def test_a_hostile_name_in_an_outline_is_shown_as_text(tmp_path: Path) -> None:
