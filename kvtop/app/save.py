@@ -8,7 +8,7 @@ from pathlib import Path
 
 from kvtop.analysis.profiles import profile_of
 from kvtop.analysis.services import default_split, grouped
-from kvtop.analysis.stacks.trim_stacks import trim_stacks
+from kvtop.analysis.stacks.trim_stacks import trim_groups, trim_stacks
 from kvtop.app.base import ScreenApp
 from kvtop.app.saved_files import (
     SaveError,
@@ -96,11 +96,9 @@ def _request(run: ShownRun) -> SaveRequest:
         scope, unit = run.scope.with_all_samples(), "samples"
         profile = profile_of(state, scope.filter(state.sampled_until, screen.viewer.label))
         counts, groups = profile.counts, grouped(state, profile, default_split(state))
-        trimmed = {
-            name: trim_stacks(state.table, stacks, scope.all_frames)
-            for name, stacks in groups.items()
-        }
-        shown = ViewOptions(trimmed, TreeOptions(), run.dashboard.flamegraph.state.search_text)
+        search = run.dashboard.flamegraph.state.search_text
+        untrimmed = trim_groups(state.table, groups, all_frames=True)
+        shown = ViewOptions(untrimmed, TreeOptions(), search, scope.all_frames)
     start, end = scope.bounds(state.newest)
     window = scope.window
     if start is not None and end is not None:

@@ -13,11 +13,11 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from kvtop import __version__
+from kvtop.analysis.stacks.trim_stacks import trim_groups
 from kvtop.formats.folded import write_folded
-from kvtop.formats.svg.diff import DiffMeta, write_svg_delta, write_svg_diff
+from kvtop.formats.svg.diff import DiffMeta, write_svg_diff
 from kvtop.formats.svg.write import SvgView, write_svg
 from kvtop.linux.output_files import OutputDirectory, new_directory, unused_path, write_new_file
-from kvtop.model.profile.delta_profiles import is_difference
 from kvtop.model.profile.model import ProfileMeta
 from kvtop.model.profile.scope import shown_event
 from kvtop.model.profile.stacks import StackTable
@@ -40,7 +40,7 @@ class SaveRequest(Struct, frozen=True):
     """The untrimmed stack ``counts`` (stack ID -> weight) of ``window`` seconds.
 
     The window ends at ``until``, in monotonic seconds; None means now. A ``label`` limits it to
-    one target. ``shown`` has the same samples as the flamegraph draws them.
+    one target. ``shown`` has the same samples, grouped as on the screen.
     """
 
     counts: Mapping[int, int]
@@ -62,10 +62,13 @@ async def save_view(
     directory: Path, shown: ViewOptions, table: StackTable, meta: ProfileMeta
 ) -> Path:
     """Write stacks to a new SVG file in ``directory`` and return its path."""
-    view = SvgView(callers=shown.options.inverted, search=shown.search)
-    write = write_svg_delta if is_difference(shown.groups) else write_svg
-    svg = await asyncio.to_thread(write, shown.groups, table, meta, view)
-    return _save_text(directory, ".svg", svg)
+    return _save_text(directory, ".svg", await _draw(shown, table, meta))
+
+
+async def _draw(shown: ViewOptions, table: StackTable, meta: ProfileMeta) -> str:
+    view = SvgView(callers=shown.options.inverted, all_frames=shown.all_frames, search=shown.search)
+    trimmed = trim_groups(table, shown.groups)
+    return await asyncio.to_thread(write_svg, shown.groups, table, meta, view, trimmed)
 
 
 async def save_all_files(session: Session, request: SaveRequest) -> Path:
@@ -76,7 +79,8 @@ async def save_all_files(session: Session, request: SaveRequest) -> Path:
     the window until now. They are written only for CPU time.
     """
     table = session.state.table
-    svg = await asyncio.to_thread(write_svg, {"": request.counts}, table, _meta(session, request))
+    shown = ViewOptions({"": request.counts}, TreeOptions(), all_frames=request.shown.all_frames)
+    svg = await _draw(shown, table, _meta(session, request))
     texts = {"perf.folded": write_folded(request.counts, table), "perf.svg": svg}
     path = timestamped_path(session.config.output_dir, "")
     try:
@@ -127,9 +131,10 @@ async def save_diff_file(session: Session, shown: FlameDifference, search: str =
     window = "  ·  ".join(filter(None, (shown.time_text, shown.before.remark, shown.after.remark)))
     meta = _meta_of_run(state, " → ".join(names), window)
     diff = DiffMeta(*names, (before.seconds, after.seconds), shown.normalise)
-    view = SvgView(callers=shown.options.inverted, search=search)
+    view = SvgView(callers=shown.options.inverted, all_frames=shown.all_frames, search=search)
     folds = {"": before.counts}, {"": after.counts}
-    text = await asyncio.to_thread(write_svg_diff, *folds, state.table, meta, diff, view)
+    trimmed = [trim_groups(state.table, side) for side in folds]
+    text = await asyncio.to_thread(write_svg_diff, *folds, state.table, meta, diff, view, trimmed)
     return _save_text(session.config.output_dir, ".diff.svg", text)
 
 

@@ -42,7 +42,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     add("--inverted", action="store_true", help="SVG: draw the root at the top (icicle graph)")
     add("--reverse", action="store_true", help="SVG: merge stacks from the leaf, to show callers")
-    add("--all-frames", action="store_true", help="SVG: show start-up and interpreter frames")
+    add(
+        "--all-frames",
+        action="store_true",
+        help="SVG: show start-up, interpreter and wrapper frames; other formats always have them",
+    )
 
 
 @with_input_limits
@@ -59,8 +63,7 @@ def _render(arguments: argparse.Namespace, formats: set[OutputFormat]) -> dict[O
     view = SvgView(
         inverted=arguments.inverted,
         callers=arguments.reverse,
-        show_interpreter=arguments.all_frames,
-        show_runtime=arguments.all_frames,
+        all_frames=arguments.all_frames,
     )
     options = WriteOptions(arguments.split, view)
     return {output_format: render(output_format, profile, options) for output_format in formats}

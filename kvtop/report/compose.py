@@ -90,7 +90,7 @@ def _sections(
 ) -> Iterator[Section]:
     recorded = source.recorded
     if with_flamegraphs:
-        yield Section("flamegraph", "Flamegraph", flamegraphs.application(source), collapsed=False)
+        yield Section("flamegraph", "Flamegraph", flamegraphs.on_cpu(source), collapsed=False)
     if source.profile.counts:
         yield from functions.function_sections(source)
     if recorded is not None:

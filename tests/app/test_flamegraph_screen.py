@@ -404,9 +404,18 @@ async def test_s_saves_the_displayed_flamegraph_from_any_screen(tmp_path: Path, 
 
         (path,) = run.session.saved_paths
         assert saved_stacks(path) == {
-            names.removeprefix("_start ").replace("k:", ""): count
-            for names, count in PROFILE.items()
+            names.replace("k:", ""): count for names, count in PROFILE.items()
         }
+
+
+@pytest.mark.parametrize(("keys", "has_all_frames"), [("s", False), ("as", True), ("fas", True)])
+async def test_a_saved_flamegraph_opens_with_the_frames_of_the_screen(
+    tmp_path: Path, keys: str, has_all_frames: bool
+) -> None:
+    async with dashboard(tmp_path, c_program()) as run:
+        await run.press(*keys)
+
+        assert ("<title>_start (" in run.session.saved_paths[0].read_text()) is has_all_frames
 
 
 async def test_s_saves_the_snapshot_not_the_newest_samples(tmp_path: Path) -> None:

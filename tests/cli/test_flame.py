@@ -101,7 +101,7 @@ def test_svg_options_are_applied(tmp_path: Path) -> None:
     root = ET.fromstring(result.stdout)
     data = json.loads(root.find("{http://www.w3.org/2000/svg}metadata").text or "")  # type: ignore[union-attr]
     assert data["meta"]["title"] == "a <title>"
-    view = {"inverted": True, "callers": True, "show_interpreter": False, "show_runtime": False}
+    view = {"inverted": True, "callers": True, "all_frames": False}
     assert data["view"] == view | {"search": ""}
     assert "main (40 ms, 88.89%)" not in titles(result.stdout)
     assert "malloc (30 ms, 66.67%)" in titles(result.stdout)

@@ -98,7 +98,6 @@ def test_a_plain_profile_gets_fewer_sections(tmp_path: Path) -> None:
     assert sections == {
         "flamegraph",
         "functions",
-        "more-flamegraphs",
         "environment",
         "methodology",
         "reproduce",
@@ -140,8 +139,8 @@ def test_a_recording_of_one_process_gets_a_cpu_tile_and_a_finding(tmp_path: Path
     assert report.diagnosis.findings[0].text == "hot uses 100% of CPU time"
     tiles = [(tile.name, tile.value) for tile in report.tiles]
     assert tiles == [("CPU", "0.5"), ("Samples", "300")]
-    flames = next(section for section in report.sections if section.id == "more-flamegraphs").blocks
-    assert [getattr(block, "title", "") for block in flames] == ["On-CPU: all frames"]
+    flames = next(section for section in report.sections if section.id == "flamegraph").blocks
+    assert [getattr(block, "title", "") for block in flames] == ["On-CPU"]
 
 
 def test_idle_time_counts_towards_the_duration(tmp_path: Path) -> None:

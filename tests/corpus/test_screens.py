@@ -102,11 +102,18 @@ def test_the_flamegraphs_of_a_report_merge_the_workers() -> None:
     source = open_input(str(RECORDINGS / "ok-django.kvtop"))
     workers = "gunicorn(46)", "gunicorn(52)"
 
-    blocks = [*flamegraphs.application(source), *flamegraphs.others(source)]
+    blocks = [*flamegraphs.on_cpu(source), *flamegraphs.others(source)]
 
     graphs = [block.svg for block in blocks if isinstance(block, EmbeddedSvg)]
-    assert len(graphs) == 3 and '"gunicorn"' in graphs[-1]
+    assert len(graphs) == 2 and '"gunicorn"' in graphs[-1]
     assert not any(f'"{label}"' in svg for label in workers for svg in graphs)
+
+
+def test_a_report_has_native_frames_if_a_runtime_has_named_the_others() -> None:
+    blocks = flamegraphs.others(open_input(str(RECORDINGS / "ok-tomcat.kvtop")))
+
+    assert isinstance(blocks[0], EmbeddedSvg)
+    assert blocks[0].title == "On-CPU: native and kernel frames"
 
 
 async def test_java_that_is_named_needs_no_perf_map(tmp_path: Path) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from hypothesis import strategies as st
 
-from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.lazy_tree import LazyTree
 from kvtop.model.profile.stacks import StackTable
 from kvtop.model.profile.tree import ROOT, CallTree
@@ -13,11 +12,6 @@ ANY_TEXT = st.text(st.characters(exclude_categories=()))
 Stacks = dict[tuple[str, ...], int]
 INTERPRETER_FUNCTION = "_PyEval_EvalFrameDefault"
 PYTHON = "c"
-
-
-def is_interpreter(frame: Frame) -> bool:
-    """Return whether the terminal's flamegraphs hide a frame."""
-    return frame.kind is FrameKind.INTERPRETER
 
 
 def with_python(names: list[str]) -> tuple[str, ...]:

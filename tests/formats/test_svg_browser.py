@@ -133,7 +133,7 @@ def test_click_zooms_in_and_escape_reset_and_the_root_zoom_out(
 ) -> None:
     all_names = names(page)
     page.locator(box(page, "medium")).click()
-    assert names(page) == ["all", "_start", "main", "medium"]
+    assert names(page) == ["all", "main", "medium"]
     assert share(page, box(page, "medium")) == pytest.approx(1, abs=0.01)
     page.keyboard.press("Escape")
     assert "heavy" in names(page) and "light" not in names(page)
@@ -195,10 +195,10 @@ def test_search_marks_boxes_and_counts_nested_matches_once(page: Page, example_s
 
 def test_interpreter_frames_can_be_toggled(page: Page, example_shown: None) -> None:
     assert "_PyEval_EvalFrameDefault" not in names(page)
-    page.locator("#interpreter").click()
-    assert page.locator("#interpreter").get_attribute("aria-pressed") == "true"
+    page.locator("#allFrames").click()
+    assert page.locator("#allFrames").get_attribute("aria-pressed") == "true"
     assert any(name.startswith("_PyEval") for name in names(page))
-    page.keyboard.press("g")
+    page.keyboard.press("a")
     assert not any(name.startswith("_PyEval") for name in names(page))
 
 
@@ -221,23 +221,40 @@ def test_icicle_puts_the_root_at_the_top(page: Page, example_shown: None) -> Non
     assert page.locator(root).evaluate(top) < page.locator(medium).evaluate(top)
 
 
-@pytest.mark.parametrize("show_runtime", [True, False])
-def test_startup_frames_can_be_toggled(page: Page, tmp_path: Path, show_runtime: bool) -> None:
+@pytest.mark.parametrize("all_frames", [True, False])
+def test_startup_frames_can_be_toggled(page: Page, tmp_path: Path, all_frames: bool) -> None:
     table = StackTable()
-    view = SvgView(show_runtime=show_runtime)
+    view = SvgView(all_frames=all_frames)
     visit(page, tmp_path / "profile.svg", write_svg({"": example(table)}, table, META, view))
-    assert ("_start" in names(page)) is show_runtime
+    assert ("_start" in names(page)) is all_frames
 
     page.keyboard.press("a")
 
-    assert ("_start" in names(page)) is not show_runtime
+    assert ("_start" in names(page)) is not all_frames
     assert share(page, box(page, "main")) == pytest.approx(0.9, abs=0.01)
     page.reload()
-    assert ("_start" in names(page)) is not show_runtime
+    assert ("_start" in names(page)) is not all_frames
+
+
+def test_the_page_says_that_it_hides_frames_while_it_does(page: Page, example_shown: None) -> None:
+    notes = page.locator("text.note")
+    assert "frames are hidden" in " ".join(notes.all_text_contents())
+
+    page.keyboard.press("a")
+
+    assert "frames are hidden" not in " ".join(notes.all_text_contents())
+
+
+def test_the_zoom_stays_when_all_frames_are_shown(page: Page, example_shown: None) -> None:
+    page.locator(box(page, "medium")).click()
+
+    page.keyboard.press("a")
+
+    assert share(page, box(page, "medium")) == pytest.approx(1, abs=0.01)
 
 
 def test_arrow_keys_move_the_selection_and_enter_zooms(page: Page, example_shown: None) -> None:
-    for key in ("ArrowUp", "ArrowUp", "ArrowUp"):
+    for key in ("ArrowUp", "ArrowUp"):
         page.keyboard.press(key)
     assert "heavy" in (page.locator("#details").text_content() or "")
     page.keyboard.press("ArrowRight")
@@ -288,7 +305,7 @@ def test_the_url_keeps_zoom_search_and_view(page: Page, example_shown: None) -> 
     assert page.evaluate("location.hash") == "#view=icicle"
     page.goto("about:blank")
     page.goto(link)
-    assert names(page) == ["all", "_start", "main", "medium"]
+    assert names(page) == ["all", "main", "medium"]
     assert page.locator("#search").evaluate("element => element.value") == "me.*um"
     assert page.locator("g.box.hit").count() == 1
     assert page.locator("#icicle").get_attribute("aria-pressed") == "true"
@@ -332,9 +349,9 @@ def test_the_theme_can_be_switched_and_survives_a_reload(page: Page, example_sho
 def test_the_svg_opens_in_the_requested_view(page: Page, tmp_path: Path) -> None:
     table = StackTable()
     groups = {"node0": example(table)}
-    view = SvgView(inverted=True, callers=True, show_interpreter=True)
+    view = SvgView(inverted=True, callers=True, all_frames=True)
     visit(page, tmp_path / "profile.svg", write_svg(groups, table, META, view))
-    for button in ("icicle", "reverse", "interpreter"):
+    for button in ("icicle", "reverse", "allFrames"):
         assert page.locator(f"#{button}").get_attribute("aria-pressed") == "true"
     # The group stays at the root although the stacks are reversed.
     assert names(page)[:2] == ["all", "node0"]
@@ -348,9 +365,9 @@ def test_the_svg_opens_in_the_requested_view(page: Page, tmp_path: Path) -> None
     [
         SvgView(),
         SvgView(callers=True),
-        SvgView(inverted=True, show_interpreter=True),
-        SvgView(show_runtime=False),
-        SvgView(callers=True, show_runtime=False),
+        SvgView(inverted=True, all_frames=True),
+        SvgView(all_frames=True),
+        SvgView(callers=True, all_frames=True),
     ],
 )
 def test_the_script_draws_the_same_boxes_as_the_static_svg(
@@ -388,7 +405,7 @@ def test_the_svg_works_when_inlined_in_an_html_page(page: Page, tmp_path: Path) 
     text = write_svg({"": example(table)}, table, META).partition("?>")[2]
     visit(page, tmp_path / "page.html", f"<!doctype html><meta charset=utf-8><p>report</p>{text}")
     page.locator(box(page, "medium")).click()
-    assert names(page) == ["all", "_start", "main", "medium"]
+    assert names(page) == ["all", "main", "medium"]
 
 
 def test_a_very_deep_stack_opens_at_its_root(page: Page, tmp_path: Path) -> None:

@@ -9,6 +9,7 @@ import xml.etree.ElementTree as ET
 import pytest
 from hypothesis import given, settings
 
+from kvtop.analysis.stacks.trim_stacks import trim_stacks
 from kvtop.formats.svg.diff import DiffMeta, write_svg_delta, write_svg_diff
 from kvtop.model.profile.diff import Side, color_level
 from kvtop.model.profile.model import ProfileMeta
@@ -106,7 +107,7 @@ def test_weights_and_colors_match_the_terminal_and_read_back_as_deltas(
 ) -> None:
     table = StackTable()
     before, after = stack_counts(table, stacks_before), stack_counts(table, stacks_after)
-    sides = Side(before, 5.0), Side(after, 7.0)
+    sides = Side(trim_stacks(table, before), 5.0), Side(trim_stacks(table, after), 7.0)
     text = write_svg_diff({"": before}, {"": after}, table, META, TIMED)
     state = DiffState(table, TreeOptions())
     state.set_sides(*sides)

@@ -55,8 +55,8 @@ def flamegraph(page: Page, number: int) -> FrameLocator:
 
 @pytest.mark.slow
 def test_every_flamegraph_zooms_and_searches(page: Page) -> None:
-    assert page.locator("iframe").count() == 3
-    for number, symbol in enumerate(("KVServer", "json_encode", "do_futex")):
+    assert page.locator("iframe").count() == 2
+    for number, symbol in enumerate(("KVServer", "do_futex")):
         frame = flamegraph(page, number)
         boxes = frame.locator("g.box")
         boxes.first.wait_for()
@@ -77,7 +77,7 @@ def test_every_flamegraph_zooms_and_searches(page: Page) -> None:
 def test_frames_are_as_tall_as_their_graphs_and_fit_the_page(page: Page) -> None:
     for width in (1280, 390, 360):
         page.set_viewport_size({"width": width, "height": 800})
-        for number in range(3):
+        for number in range(2):
             svg = flamegraph(page, number).locator("svg.kvtop")
             page.wait_for_function(
                 """n => { const frame = document.querySelectorAll("iframe")[n];
@@ -138,6 +138,6 @@ def test_printing_expands_every_section(page: Page) -> None:
     page.evaluate("document.querySelectorAll('details').forEach(part => { part.open = false; })")
     page.evaluate("dispatchEvent(new Event('beforeprint'))")
     assert page.locator("details:not([open])").count() == 0
-    for number in range(3):
+    for number in range(2):
         flamegraph(page, number).locator("g.box").first.wait_for()
     assert len(page.pdf(format="A4")) > 20_000

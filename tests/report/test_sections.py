@@ -265,15 +265,15 @@ def test_charts_have_every_interval_and_every_mark(report: Report) -> None:
         assert chart.marks[1].time == pytest.approx(factory.KILLED)
 
 
-def test_there_are_application_full_and_off_cpu_flamegraphs(report: Report) -> None:
+def test_there_are_on_cpu_and_off_cpu_flamegraphs(report: Report) -> None:
     (first,) = blocks(report, "flamegraph")
-    assert isinstance(first, EmbeddedSvg) and first.title == "On-CPU: application frames"
+    assert isinstance(first, EmbeddedSvg) and first.title == "On-CPU"
     titles = [
         block.title
         for block in blocks(report, "more-flamegraphs")
         if isinstance(block, EmbeddedSvg)
     ]
-    assert titles == ["On-CPU: all frames", "Off-CPU"]
+    assert titles == ["Off-CPU"]
 
 
 def test_environment_and_reproduction_steps_are_listed(report: Report, path: Path) -> None:

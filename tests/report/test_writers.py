@@ -149,7 +149,7 @@ def test_the_csp_lists_exactly_the_inline_styles_and_scripts(report: Report) -> 
     assert "unsafe" not in policy and "http" not in policy
     listed = set(re.findall(r"'sha256-([^']+)'", policy))
     needed = {kind: list(texts) for kind, texts in page.inline.items()}
-    assert len(page.frames) == 3
+    assert len(page.frames) == 2
     for frame in page.frames:
         for kind, inside in re.findall(r"<(style|script)>(.*?)</\1>", frame, re.DOTALL):
             needed[kind].append(inside.removeprefix("<![CDATA[").removesuffix("]]>"))

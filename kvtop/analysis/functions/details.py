@@ -25,7 +25,7 @@ from msgspec.structs import replace
 
 from kvtop.analysis.functions.tables import shown_stacks
 from kvtop.analysis.profiles import Measure, profile_of, upstream_counts, upstream_profile
-from kvtop.analysis.stacks.trim_stacks import trim_stacks
+from kvtop.analysis.stacks.trim_stacks import is_hidden, trim_stacks
 from kvtop.analysis.timeline import timeline_of
 from kvtop.analysis.wall_profile import WaitOptions
 from kvtop.analysis.wall_time.slices import seconds_by, slices_within
@@ -153,7 +153,7 @@ def callees_of(
     table: StackTable, counts: Mapping[int, int], frame: Frame, all_frames: bool = False
 ) -> Counter[int]:
     """Return the weights of the named functions that a function calls, by frame ID."""
-    trimmed = trim_stacks(table, counts, all_frames)
+    trimmed = trim_stacks(table, counts, all_frames or is_hidden(frame))
     function = table.intern(frame.function)
     named = Counter[int]()
     for stack, weight in trimmed.items():

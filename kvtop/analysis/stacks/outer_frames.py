@@ -1,16 +1,13 @@
-"""Cuts the outer frames off stacks, so that a flamegraph of a few rows begins where they differ.
+"""Chooses further functions to hide in a flamegraph of a few rows, so that it begins at the work.
 
-A server's stacks begin with a thread's entry point, a framework and its middleware. These frames
-can be recognized in any language, because they pass their time on to one callee. With two rows, ::
+A server's stacks begin with ``main``, a framework and its middleware. These *outer functions* can
+be recognized in any language, because they pass their time on to one callee. With two rows, ::
 
     serve, middleware, checkout, price
     serve, middleware, checkout, render
 
-become ``checkout, price`` and ``checkout, render``. No frame is removed from the middle of a stack.
-
-A library's frame whose heaviest path leads to the application is cut even if it divides its time
-among several callees, and the application's last function stays. So does any frame that has much
-self time, or whose tower already fits.
+become ``checkout, price`` and ``checkout, render``. As in `trim_stacks`, a function is hidden in
+all stacks or in none, so the totals of the other functions stay the same.
 
 The dashboard's live flamegraph uses this. A *tower* is a frame with everything that it calls, and
 its height is measured along the heaviest callees.
@@ -19,85 +16,135 @@ its height is measured along the heaviest callees.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Set
-from itertools import pairwise
-from typing import NamedTuple
+from collections.abc import Iterator, Mapping
+from itertools import filterfalse, pairwise
 
+from kvtop.analysis.stacks.trim_stacks import stack_of_visible
 from kvtop.model.profile.categories import category
+from kvtop.model.profile.code_origin import CodeOrigin, code_origin, is_anonymous
 from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.lazy_tree import LazyTree
-from kvtop.model.profile.stacks import StackTable
-from kvtop.model.profile.tree import ROOT, group_frame
+from kvtop.model.profile.stacks import StackTable, merge_counts
+from kvtop.model.profile.tree import ROOT, Groups
 
 _MIN_SHARE_PASSED_ON = 0.8
-"""A frame only passes its time on if its heaviest callee has this share of it."""
+"""A frame only passes its time on if its heaviest callee has this share of that time."""
 _MAX_SELF_SHARE = 0.1
 """A frame whose self time is above this share of its total does work of its own, and stays."""
-_MARGIN_FOR_NOISE = 0.1
-"""The two shares above are relaxed by this much for a frame that the previous refresh has cut.
-Otherwise a live view would flip between layouts."""
-_MIN_SHARE_OF_TOWER = 0.005
-"""A tower below this share of all time is not cut. It is at most one cell wide anyway."""
+_MIN_SHARE_OF_TOWER = 0.02
+"""A tower below this share of all time is not shortened, because it is too narrow for labels."""
 _CHAIN_OF_WRAPPERS = 5
 """The most levels of callees that are examined below a frame that divides its time, however tall
 the pane is. If each only passes its time on to the next, the frame counts as a thread's entry."""
-_CUT_FRAMES = group_frame("[outer frames]")
-"""The pseudo frame that gets the self time of the frames that were cut. Under their own names, they
-would stand beside the functions that they call."""
+_MAX_CHANGE_OF_SHARE = 0.25
+"""The load has changed if a function's share of all samples has moved by more than this. Between
+two profiles of `_MIN_SAMPLES_TO_KEEP_CHOICE` samples, that is over 3.5 standard errors."""
+_MIN_SAMPLES_TO_KEEP_CHOICE = 100
+"""A choice that was based on fewer samples is made again once their number has doubled."""
 
 
-class InnerStacks(NamedTuple):
-    """The weight of each shortened stack, and the frames that were cut off some of them."""
+class OuterFunctions:
+    """The outer functions of one live view.
 
-    counts: dict[int, int]
-    cut: set[Frame]
-
-
-def without_outer_frames(
-    table: StackTable, counts: Mapping[int, int], rows: int, cut_before: Set[Frame] = frozenset()
-) -> InnerStacks:
-    """Shorten the towers that are higher than ``rows``. The total weight stays the same.
-
-    ``cut_before`` is the `InnerStacks.cut` of a live view's previous refresh. Those frames are cut
-    more readily, so that the layout stays steady.
+    They are chosen once, and again only when the load changes. Choosing them for every refresh
+    would let sampling noise move functions across the thresholds, and the graph would jump.
     """
-    tree = LazyTree({"": counts}, table)
-    inner, cut = Counter[int](), set[Frame]()
-    pending = [ROOT]
+
+    def __init__(self, table: StackTable, rows: int) -> None:
+        self._table = table
+        self._rows = rows
+        self._hidden: frozenset[int] = frozenset()
+        """The frame IDs of the outer functions."""
+        self._samples_at_choice = 0
+        self._shares_at_choice: Mapping[int, float] = {}
+        """Each function's total share when the choice was made, keyed by frame ID."""
+
+    @property
+    def functions(self) -> set[Frame]:
+        """The functions that the last call of `hide_in` has hidden."""
+        return set(map(self._table.frame, self._hidden))
+
+    def hide_in(self, groups: Groups) -> Groups:
+        """Remove the outer functions from trimmed stacks. The total weight stays the same."""
+        counts = merge_counts(groups.values())
+        samples = sum(counts.values())
+        totals = self._table.sums(_distinct_frames, counts)
+        shares = {function: total / samples for function, total in totals.items()}
+        if self._is_outdated(samples, shares):
+            rows = self._rows - 1 if any(groups) else self._rows  # The groups' names take a row.
+            self._hidden = _choose(LazyTree({"": counts}, self._table), totals, max(1, rows))
+            self._samples_at_choice, self._shares_at_choice = samples, shares
+        if not self._hidden:
+            return groups
+        return {name: self._without_hidden(stacks) for name, stacks in groups.items()}
+
+    def _is_outdated(self, samples: int, shares: Mapping[int, float]) -> bool:
+        before = self._shares_at_choice
+        was_early = self._samples_at_choice < _MIN_SAMPLES_TO_KEEP_CHOICE
+        if was_early and samples >= 2 * self._samples_at_choice:
+            return True
+        return any(
+            abs(shares.get(function, 0) - before.get(function, 0)) > _MAX_CHANGE_OF_SHARE
+            for function in shares.keys() | before.keys()
+        )
+
+    def _without_hidden(self, counts: Mapping[int, int]) -> dict[int, int]:
+        inner = Counter[int]()
+        for stack, weight in counts.items():
+            visible = list(filterfalse(self._hidden.__contains__, self._table.frames(stack)))
+            inner[stack_of_visible(self._table, visible)] += weight
+        return dict(inner)
+
+
+def _distinct_frames(table: StackTable, stack: int) -> tuple[int, ...]:
+    return tuple(set(table.frames(stack)))
+
+
+def _choose(tree: LazyTree, totals: Mapping[int, int], rows: int) -> frozenset[int]:
+    """Return the IDs of the functions that spend at least half of their total in outer frames."""
+    weight_as_outer = Counter[int]()
+    for node in _outer_nodes(tree, rows):
+        callers = tree.path(node)[:-1]
+        if all(tree.frame[caller] != tree.frame[node] for caller in callers):  # Not a recursion.
+            weight_as_outer[tree.frame[node]] += tree.total[node]
+    return frozenset(
+        function for function, weight in weight_as_outer.items() if 2 * weight >= totals[function]
+    )
+
+
+def _outer_nodes(tree: LazyTree, rows: int) -> Iterator[int]:
+    """Yield the outer frames. All callers of an outer frame are outer frames too."""
+    pending = list(tree.children(ROOT))
     while pending:
         node = pending.pop()
-        frame = tree.frame_at(node)
-        if node == ROOT or _is_outer(tree, node, rows, frame in cut_before):
-            cut.add(frame)
+        if _is_outer(tree, node, rows):
+            yield node
             pending += tree.children(node)
-            if self_weight := tree.weight_of(tree.self_stacks(node)):
-                inner[table.stack_id([table.intern(_CUT_FRAMES)])] += self_weight
-        else:
-            for packed, weight in tree.tails(node):
-                inner[table.packed_id(packed)] += weight
-    return InnerStacks(dict(inner), cut)
 
 
-def _is_outer(tree: LazyTree, node: int, rows: int, was_cut: bool) -> bool:
-    """Return whether to cut a frame: its tower is too high, and it only leads to the work."""
+def _is_outer(tree: LazyTree, node: int, rows: int) -> bool:
+    """Return whether a frame's tower is too high, and the frame only leads to the work."""
     total = tree.total[node]
     if total < _MIN_SHARE_OF_TOWER * tree.total[ROOT]:
         return False
     callees = list(tree.heaviest_callees(node))
     if len(callees) < rows:
         return False
-    margin = _MARGIN_FOR_NOISE if was_cut else 0.0
-    if tree.weight_of(tree.self_stacks(node)) > (_MAX_SELF_SHARE + margin) * total:
+    if tree.weight_of(tree.self_stacks(node)) > _MAX_SELF_SHARE * total:
         return False
+    frame = tree.frame_at(node)
+    if code_origin(frame) is CodeOrigin.ENTRY_POINT and not is_anonymous(frame):
+        return True  # That `main` calls everything says nothing.
     # Categories are ordered: the application is lowest, followed by libraries and the kernel.
-    own_category = category(tree.frame_at(node))
+    own_category = category(frame)
     best_below = min(category(tree.frame_at(callee)) for callee in callees)
     if best_below != own_category:
         # A framework that leads to the application goes. The application's last function stays.
         return best_below < own_category
-    min_share = _MIN_SHARE_PASSED_ON - margin
     chain = callees[: min(rows, _CHAIN_OF_WRAPPERS)]
     totals = [total, *(tree.total[callee] for callee in chain)]
-    passes_on, *callees_pass_on = (below >= min_share * above for above, below in pairwise(totals))
+    passes_on, *callees_pass_on = (
+        below >= _MIN_SHARE_PASSED_ON * above for above, below in pairwise(totals)
+    )
     # Java's Thread.run divides its time among several pools, so only its callees pass theirs on.
     return passes_on or all(callees_pass_on)

@@ -226,7 +226,10 @@ class FlamegraphScreen(GraphScreen):
         if self.comparison is not None:
             options = self.diff.state.options
             self.difference = diff = compare(self.viewer, self.snapshot, self.comparison, options)
-            self.diff.set_sides(diff.before.side, diff.after.side, diff.caption)
+            self._held.pin([*diff.before.side.counts, *diff.after.side.counts])  # For saving.
+            before, after = diff.drawn_sides(self.state.table)
+            self.diff.hides_frames = not diff.all_frames
+            self.diff.set_sides(before, after, diff.caption)
             self.show_hints()
             return
         groups, native_groups = self._groups()

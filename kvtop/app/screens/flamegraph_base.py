@@ -19,7 +19,7 @@ from typing_extensions import override
 from kvtop.analysis.functions.app_frames import AppFunction
 from kvtop.analysis.functions.source_locations import SourceLocator
 from kvtop.analysis.functions.tables import listed_functions, listed_symbols
-from kvtop.analysis.stacks.trim_stacks import trim_stacks
+from kvtop.analysis.stacks.trim_stacks import is_hidden, trim_groups, trim_stacks
 from kvtop.app.screens.base import ProfileScreen
 from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.neighbors import neighbors
@@ -76,7 +76,7 @@ class GraphScreen(ProfileScreen):
         self.flamegraph.locate = partial(location, viewer, detailed=True)
         self.graph = self.flamegraph
         """The graph that the tables are linked to, and that the keys act on."""
-        self._raw_counts: dict[Flamegraph, dict[int, int]] = {}
+        self._raw_groups: dict[Flamegraph, Groups] = {}
         self._held = PinnedStacks(self.state.table)
         self._locator = SourceLocator(self.state)
         self.functions = TopFunctions(viewer)
@@ -132,7 +132,7 @@ class GraphScreen(ProfileScreen):
     @override
     def forget(self) -> None:
         super().forget()
-        self._raw_counts.clear()
+        self._raw_groups.clear()
         self._held.release()
         self._locator = SourceLocator(self.state)
         self.graph = self.flamegraph
@@ -189,14 +189,12 @@ class GraphScreen(ProfileScreen):
     def show_groups(self, graph: Flamegraph, groups: Groups, caption: list[str]) -> None:
         """Trim raw stacks and show them in a graph, and in the tables if they are linked to it."""
         table, all_frames = self.state.table, self.viewer.scope.all_frames
-        trimmed = {
-            name: trim_stacks(table, stacks, all_frames)
-            for name, stacks in groups.items()
-            if stacks
-        }
-        self._raw_counts[graph] = merge_counts(groups.values())
-        self._held.pin(stack for counts in self._raw_counts.values() for stack in counts)
+        self._raw_groups[graph] = {name: stacks for name, stacks in groups.items() if stacks}
+        all_counts = (counts for raw in self._raw_groups.values() for counts in raw.values())
+        self._held.pin(stack for counts in all_counts for stack in counts)
+        trimmed = trim_groups(table, self._raw_groups[graph], all_frames)
         parts = [*caption, "all frames" if all_frames else ""]
+        graph.hides_frames = not all_frames
         graph.set_groups(trimmed or {"": {}}, " · ".join(filter(None, parts)))
         if graph is not self.graph:
             return
@@ -212,7 +210,7 @@ class GraphScreen(ProfileScreen):
     @property
     def raw_counts(self) -> Mapping[int, int]:
         """The stacks of the active graph before they were trimmed."""
-        return self._raw_counts.get(self.graph, {})
+        return merge_counts(self._raw_groups.get(self.graph, {}).values())
 
     def function_rows(self) -> list[AppFunction]:
         """Return the functions of the active graph, or with all frames its symbols."""
@@ -223,8 +221,10 @@ class GraphScreen(ProfileScreen):
 
     def shown(self) -> ViewOptions:
         """Return the stacks in the active graph, for saving."""
-        state = self.graph.state
-        return ViewOptions(state.groups, state.options, state.search_text)
+        state, raw = self.graph.state, self._raw_groups.get(self.graph, {})
+        untrimmed = trim_groups(self.state.table, raw, all_frames=True)
+        all_frames = self.viewer.scope.all_frames
+        return ViewOptions(untrimmed, state.options, state.search_text, all_frames)
 
     @override
     def on_scope_changed(self) -> None:
@@ -287,6 +287,8 @@ class GraphScreen(ProfileScreen):
         if function is None and self.functions.chosen is not None:
             function = self.functions.chosen.frame
         table, counts = self.state.table, merge_counts(self.graph.state.groups.values())
+        if function is not None and is_hidden(function):  # The table may list it.
+            counts = trim_stacks(table, self.raw_counts, all_frames=True)
         callers, callees = (
             neighbors(table, counts, table.intern(function)) if function else ({}, {})
         )

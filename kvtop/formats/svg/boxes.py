@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import colorsys
-from collections.abc import Sequence
 from functools import cache
 from itertools import accumulate
 from typing import NamedTuple
@@ -13,7 +12,7 @@ from msgspec import Struct
 
 from kvtop.model.profile.categories import Category, category
 from kvtop.model.profile.frames import Frame
-from kvtop.model.profile.tree import ROOT, CallTree
+from kvtop.model.profile.tree import CallTree
 
 _SHADES = 8
 """The number of colors per category."""
@@ -71,50 +70,6 @@ def layout_boxes(tree: CallTree, min_weight: float) -> list[SvgBox]:
         )
         ancestor_weight_at_depth[depth + 1] = ancestor_weight + self_weights[node]
     return boxes
-
-
-def layout_visible_boxes(
-    tree: CallTree, is_hidden: Sequence[bool], min_weight: float
-) -> list[SvgBox]:
-    """Like `layout_boxes`, but merge hidden frames into their callers.
-
-    ``is_hidden`` has an entry for each of the tree's ``frames``. Narrow subtrees are never visited,
-    so this is much faster than building a second tree.
-    """
-    totals = tree.total
-    if totals[ROOT] < min_weight:
-        return []
-    boxes = []
-    # A box can stand for several nodes, which differ only in the hidden frames on their paths.
-    pending = [(SvgBox(tree.frame[ROOT], 0, 0, totals[ROOT]), [ROOT])]
-    while pending:
-        box, nodes = pending.pop()
-        boxes.append(box)
-        children = _visible_children(tree, nodes, is_hidden)
-        weight_on_left = box.weight_on_left
-        for frame in sorted(children):
-            weight = sum([totals[node] for node in children[frame]])
-            if weight >= min_weight:
-                child_box = SvgBox(frame, box.depth + 1, weight_on_left, weight)
-                pending.append((child_box, children[frame]))
-            weight_on_left += weight
-    return boxes
-
-
-def _visible_children(
-    tree: CallTree, nodes: list[int], is_hidden: Sequence[bool]
-) -> dict[int, list[int]]:
-    """Return the nearest visible descendants of some nodes, by frame index."""
-    children: dict[int, list[int]] = {}
-    parents = nodes.copy()
-    while parents:
-        for child in tree.children(parents.pop()):
-            frame = tree.frame[child]
-            if is_hidden[frame]:
-                parents.append(child)
-            else:
-                children.setdefault(frame, []).append(child)
-    return children
 
 
 def shade(frame: Frame) -> int:

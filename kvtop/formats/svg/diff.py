@@ -9,15 +9,18 @@ two variants:
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from operator import add
 
 from msgspec import Struct
 from msgspec.structs import replace
 
+from kvtop.analysis.stacks.trim_stacks import trim_groups
 from kvtop.formats.svg.boxes import layout_boxes
 from kvtop.formats.svg.static import Page, min_drawn_weight
 from kvtop.formats.svg.write import (
     DEFAULT_VIEW,
+    HIDDEN_FRAMES_NOTE,
     NOTE_SEPARATOR,
     SvgView,
     embedded_profile,
@@ -25,6 +28,7 @@ from kvtop.formats.svg.write import (
     render_document,
     sanitize_meta,
     sanitize_tree,
+    tree_columns,
 )
 from kvtop.model.profile.delta_profiles import decreases_and_increases
 from kvtop.model.profile.diff import (
@@ -126,10 +130,11 @@ def write_svg_diff(
     meta: ProfileMeta,
     diff: DiffMeta,
     view: SvgView = DEFAULT_VIEW,
+    trimmed: Sequence[Groups] = (),
 ) -> str:
     """Return the SVG file that compares two profiles, both in ``meta.unit``.
 
-    The boxes are as wide as they are in ``after``.
+    The boxes are as wide as they are in ``after``. ``trimmed`` has both sides; see `write_svg`.
     """
     meta = sanitize_meta(meta)
     are_counts = meta.unit == SAMPLES_UNIT and not diff.is_delta
@@ -140,7 +145,18 @@ def write_svg_diff(
     before_tree, after_tree = map(sanitize_tree, aligned_trees(before, after, table))
     totals = before_tree.total[ROOT], after_tree.total[ROOT]
     notes = _delta_notes(meta, *totals) if diff.is_delta else _diff_notes(meta, totals, diff, noise)
-    drawn_trees = aligned_trees(before, after, table, view.hides, view.callers)
+    profile = embedded_profile(after_tree, meta, notes, view)
+    profile["before"] = before_tree.self_weight
+    profile["diff"] = _diff_settings(diff, normalise, noise)
+    trimmed_before, trimmed_after = trimmed or (
+        trim_groups(table, side) for side in (before, after)
+    )
+    if (trimmed_before, trimmed_after) != (before, after):
+        old, new = map(sanitize_tree, aligned_trees(trimmed_before, trimmed_after, table))
+        profile["trimmed"] = tree_columns(new) | {"before": old.self_weight}
+        if not view.all_frames:
+            before, after, notes = trimmed_before, trimmed_after, [*notes, HIDDEN_FRAMES_NOTE]
+    drawn_trees = aligned_trees(before, after, table, view.callers)
     drawn_before, drawn_after = map(sanitize_tree, drawn_trees)
     widths = _sum_of_trees(drawn_before, drawn_after) if diff.is_delta else drawn_after
     min_weight = min_drawn_weight(widths.total[ROOT])
@@ -169,9 +185,6 @@ def write_svg_diff(
         box_styles=box_styles,
         legend=_legend(noise),
     )
-    profile = embedded_profile(after_tree, meta, notes, view)
-    profile["before"] = before_tree.self_weight
-    profile["diff"] = _diff_settings(diff, normalise, noise)
     return render_document(page, profile)
 
 

@@ -14,15 +14,13 @@
   const MIN_BOX_WIDTH = 0.4;
 
   const KEY_HELP = "keys: / search  ·  n N next, previous match  ·  arrows select  ·  enter zoom  ·  "
-    + "esc back  ·  0 reset  ·  c copy name  ·  i icicle  ·  r reverse  ·  a hide startup  ·  t theme";
+    + "esc back  ·  0 reset  ·  c copy name  ·  i icicle  ·  r reverse  ·  a all frames  ·  t theme";
   const DIFF_KEY_HELP = "  ·  w widths of before or after  ·  p shares or rates";
 
   // Indexed by FrameKind (model/profile/frames.py) and Category (model/profile/categories.py).
   const KIND_NAMES = ["managed", "native", "kernel", "interpreter", "unsymbolized", ""];
   const CATEGORY_NAMES = ["application", "library", "kernel", "interpreter", "unsymbolized", ""];
-  const KIND_INTERPRETER = 3;
   const KIND_GROUP = 5;
-  const CATEGORY_INTERPRETER = 3;
 
   const NO_NODE = -1;
 
@@ -36,20 +34,17 @@
   const diff = profile.diff ?? null;
   const comparesTwoProfiles = diff !== null && !diff.isDelta;
 
-  // Frames are sorted by name. The last one is the root's.
-  const frames = profile.frames.map(([symbol, object, kind, file, line, shade, isRuntime, category]) =>
-    ({ symbol, object, kind, file, line, shade, isRuntime, category }));
-  const ROOT_FRAME = frames.length - 1;
-  const stacks = readStacks(profile);
-  const hasInterpreterFrames = frames.some((frame) => frame.kind === KIND_INTERPRETER);
-  const hasStartupFrames = frames.some((frame) => frame.isRuntime && frame.kind !== KIND_INTERPRETER);
+  // The file has a second, trimmed tree if there are frames to hide.
+  const completeProfile = readProfile(profile);
+  const trimmedProfile = profile.trimmed ? readProfile(profile.trimmed) : null;
+  // The frames of the tree that is shown, sorted by name. The last one is the root's.
+  let frames = [];
 
   // The options that can be toggled. Their names are also button IDs, and appear in the URL.
   const initialOptions = {
     icicle: profile.view.inverted,
     reverse: profile.view.callers,
-    interpreter: profile.view.show_interpreter,
-    hideStartup: !profile.view.show_runtime,
+    allFrames: profile.view.all_frames,
     widthBefore: false,
     rates: diff?.rates ?? false,
   };
@@ -61,6 +56,16 @@
   };
   let nodes = [];
   let search = { matches: null, isInvalid: false };
+
+  function readProfile(columns) {
+    return {
+      frames: columns.frames.map(([symbol, object, kind, file, line, shade, category]) =>
+        ({ symbol, object, kind, file, line, shade, category })),
+      stacks: readStacks(columns),
+    };
+  }
+
+  const hidesFrames = () => trimmedProfile !== null && !state.allFrames;
 
   // Converts the depth-first columns of model/profile/tree.py back into stacks.
   function readStacks({ depth, frame, self, before = [] }) {
@@ -77,7 +82,7 @@
   }
 
   // Returns the nodes of the call tree for the current options. The root is first, and every node
-  // comes after its parent.
+  // comes after its parent. This also sets `frames`.
   function buildTree() {
     const tree = [];
     function addNode(frame, parent) {
@@ -89,14 +94,14 @@
       return node;
     }
 
-    const root = addNode(ROOT_FRAME, null);
-    const isVisible = frames.map(isFrameVisible);
-    for (const { path, weight, weightBefore } of stacks) {
-      const visiblePath = path.filter((frame) => isVisible[frame]);
+    const shown = hidesFrames() ? trimmedProfile : completeProfile;
+    frames = shown.frames;
+    const root = addNode(frames.length - 1, null);
+    for (const { path, weight, weightBefore } of shown.stacks) {
       let node = root;
       node.total += weight;
       node.totalBefore += weightBefore;
-      for (const frame of state.reverse ? reverseBelowGroups(visiblePath) : visiblePath) {
+      for (const frame of state.reverse ? reverseBelowGroups(path) : path) {
         node.childByFrame ??= new Map();
         let child = node.childByFrame.get(frame);
         if (!child) {
@@ -120,11 +125,6 @@
     return tree;
   }
 
-  function isFrameVisible(frame) {
-    if (frame.kind === KIND_INTERPRETER) return state.interpreter;
-    return !(state.hideStartup && frame.isRuntime);
-  }
-
   // Reverses a stack, but keeps the process or thread that it is grouped under at the root.
   function reverseBelowGroups(path) {
     const firstFunction = path.findIndex((frame) => frames[frame].kind !== KIND_GROUP);
@@ -144,13 +144,20 @@
     return path;
   }
 
-  // Follows a path of frames from the root for as long as it exists.
+  // Returns the node for a path of frames from the other tree, which may have more or fewer frames.
+  // Each frame is searched for below the previous one, and skipped if it is not there.
   function findNode(path) {
     let node = nodes[0];
-    for (const frame of path) {
-      const child = node.children.find((candidate) => candidate.frame === frame);
-      if (!child) break;
-      node = child;
+    for (const { symbol, object, file } of path) {
+      const isWanted = (frame) => frame.symbol === symbol && frame.object === object && frame.file === file;
+      const matches = [];
+      const pending = [...node.children];
+      while (pending.length) {
+        const candidate = pending.pop();
+        if (isWanted(frames[candidate.frame])) matches.push(candidate);
+        else for (const child of candidate.children) pending.push(child);
+      }
+      node = widestOf(matches) ?? node;
     }
     return node;
   }
@@ -170,7 +177,7 @@
     if (!state.pattern) return;
     try {
       const frameMatches = matchFrames(state.pattern);
-      frameMatches[ROOT_FRAME] = false;
+      frameMatches[nodes[0].frame] = false;
       search.matches = Uint8Array.from(nodes, (node) => frameMatches[node.frame]);
     } catch {
       search.isInvalid = true;
@@ -559,8 +566,7 @@
   addButton("reset", "reset", "clear the zoom and the search (0)", reset);
   addToggle("icicle", "icicle", "draw the root at the top (i)");
   addToggle("reverse", "reverse", "start at the leaf functions and show their callers (r)");
-  if (hasInterpreterFrames) addToggle("interpreter", "interpreter", "show CPython's call machinery (g)");
-  if (hasStartupFrames) addToggle("hideStartup", "hide startup", "hide startup and event loop frames (a)");
+  if (trimmedProfile) addToggle("allFrames", "all frames", "show start-up, interpreter and wrapper frames (a)");
   if (comparesTwoProfiles) {
     addToggle("widthBefore", "width: before", "size the boxes by their weight before (w)");
     const rateLabel = diff.rateSuffix === "/s" ? "per second" : `in${diff.rateSuffix}`;
@@ -726,7 +732,6 @@
     if (diff) return diff.legend;
     return [...new Set(frames.map((frame) => frame.category))]
       .filter((category) => CATEGORY_NAMES[category])
-      .filter((category) => category !== CATEGORY_INTERPRETER || state.interpreter)
       .sort()
       .map((category) => [`k${category}s3`, CATEGORY_NAMES[category]]);
   }
@@ -749,7 +754,8 @@
     y += 32;
     const maxLength = Math.max(20, Math.floor(contentWidth() / NOTE_CHARACTER_WIDTH));
     const keyHelp = comparesTwoProfiles ? KEY_HELP + DIFF_KEY_HELP : KEY_HELP;
-    const paragraphs = [...profile.notes.map((note) => [note, "note"]), [keyHelp, "note keys"]];
+    const notes = hidesFrames() ? [...profile.notes, profile.hiddenFramesNote] : profile.notes;
+    const paragraphs = [...notes.map((note) => [note, "note"]), [keyHelp, "note keys"]];
     for (const [text, cssClass] of paragraphs) {
       for (const line of wrap(text, maxLength)) {
         addElement(footer, "text", { class: cssClass, x: MARGIN, y }, line);
@@ -935,12 +941,12 @@
     zoomTo(nodes[0]);
   }
 
-  const OPTIONS_THAT_CHANGE_THE_TREE = ["reverse", "interpreter", "hideStartup"];
+  const OPTIONS_THAT_CHANGE_THE_TREE = ["reverse", "allFrames"];
 
   function toggle(option) {
     state[option] = !state[option];
     if (OPTIONS_THAT_CHANGE_THE_TREE.includes(option)) {
-      const zoomedPath = pathTo(nodes[state.zoomed]).slice(1).map((node) => node.frame);
+      const zoomedPath = pathTo(nodes[state.zoomed]).slice(1).map((node) => frames[node.frame]);
       nodes = buildTree();
       // A path has no counterpart in the reversed tree.
       state.zoomed = option === "reverse" ? 0 : findNode(zoomedPath).id;
@@ -1036,8 +1042,7 @@
     c: copyName,
     i: () => toggle("icicle"),
     r: () => toggle("reverse"),
-    g: () => toggleIfAvailable("interpreter"),
-    a: () => toggleIfAvailable("hideStartup"),
+    a: () => toggleIfAvailable("allFrames"),
     w: () => toggleIfAvailable("widthBefore"),
     p: () => toggleIfAvailable("rates"),
     ArrowUp: () => (state.icicle ? selectParent() : selectWidestChild()),

@@ -5,13 +5,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Literal
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.stacks import StackTable
 from kvtop.model.profile.statistics import (
     DEFAULT_CONFIDENCE,
@@ -103,7 +102,6 @@ def aligned_trees(
     before: Groups,
     after: Groups,
     table: StackTable,
-    hides: Callable[[Frame], bool] = lambda frame: False,
     reverse: bool = False,
 ) -> tuple[CallTree, CallTree]:
     """Return the call trees of both sides, with identical nodes and different weights.
@@ -116,7 +114,7 @@ def aligned_trees(
             group = combined.setdefault(name, {})
             for stack, weight in counts.items():
                 group[stack] = group.get(stack, 0) + (weight << shift)
-    tree = call_tree(combined, table, hides, reverse)
+    tree = call_tree(combined, table, reverse)
     before_tree = replace(
         tree,
         self_weight=[weight >> _AFTER_BITS for weight in tree.self_weight],

@@ -15,7 +15,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Set
 from functools import cached_property
 from heapq import heappop, heappush
-from itertools import accumulate, filterfalse
+from itertools import accumulate
 from operator import itemgetter
 
 from kvtop.model.profile.frames import Frame
@@ -37,9 +37,8 @@ _ROOT_FRAME_ID = (1 << 8 * _BYTES_PER_FRAME) - 1
 class LazyTree:
     """A call tree. A node is an index into the lists, which grow when `children` is called.
 
-    Each named group gets a node below the root, in the order given. Interpreter frames are hidden,
-    and their time counts toward their callers. ``reverse`` puts the leaf functions first. The
-    stacks must stay in the table for as long as the tree is used.
+    Each named group gets a node below the root, in the order given. ``reverse`` puts the leaf
+    functions first. The stacks must stay in the table for as long as the tree is used.
     """
 
     def __init__(self, groups: Groups, table: StackTable, reverse: bool = False) -> None:
@@ -49,7 +48,7 @@ class LazyTree:
         paths: list[bytes] = []
         weights: list[int] = []
         for name, counts in groups.items():
-            stacks = _shown_stacks(table, counts, reverse)
+            stacks = _packed_stacks(table, counts, reverse)
             if name:
                 frame = group_frame(name)
                 frame_id = group_ids.setdefault(frame, _ROOT_FRAME_ID - 1 - len(group_ids))
@@ -110,12 +109,6 @@ class LazyTree:
         while children := self.children(node):
             node = max(children, key=self.total.__getitem__)
             yield node
-
-    def tails(self, node: int) -> Iterator[tuple[bytes, int]]:
-        """Yield the packed frames from a node on, and the weight, for each of its stacks."""
-        offset = max(0, self.depth[node] - 1) * _BYTES_PER_FRAME
-        for stack in self.stacks[node]:
-            yield self._paths[stack][offset:], self.weight_of(range(stack, stack + 1))
 
     def _position(self, frame_id: int) -> tuple[object, ...]:
         """Put groups in the order given, and functions in name order."""
@@ -226,17 +219,6 @@ def _frame_ids(packed: bytes) -> array[int]:
     return array(FRAME_CODE, packed)
 
 
-def _shown_stacks(table: StackTable, stacks: Iterable[int], reverse: bool) -> Iterable[bytes]:
-    """Return stacks in packed form, without their hidden frames."""
-    hidden = table.interpreter_frames
-
-    def without_hidden(packed: bytes) -> bytes:
-        frames = _frame_ids(packed)
-        if hidden.isdisjoint(frames):
-            return packed
-        return pack(list(filterfalse(hidden.__contains__, frames)))
-
-    paths: Iterable[bytes] = map(table.packed, stacks)
-    if hidden:
-        paths = map(without_hidden, paths)
+def _packed_stacks(table: StackTable, stacks: Iterable[int], reverse: bool) -> Iterable[bytes]:
+    paths = map(table.packed, stacks)
     return (_frame_ids(path)[::-1].tobytes() for path in paths) if reverse else paths

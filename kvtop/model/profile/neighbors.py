@@ -18,14 +18,13 @@ class Neighbors(NamedTuple):
 
 
 def neighbors(table: StackTable, counts: Mapping[int, int], frame_id: int) -> Neighbors:
-    """Find the neighbors of a frame in stack counts, skipping the interpreter's call machinery."""
+    """Find the neighbors of a frame in stack counts."""
     callers, callees = Counter[int](), Counter[int]()
     packed_frame = pack([frame_id])
     for stack, weight in counts.items():
         if packed_frame not in table.packed(stack):  # Rules out most stacks without unpacking them.
             continue
-        frames = [frame for frame in table.frames(stack) if frame not in table.interpreter_frames]
-        calls = list(pairwise(frames))
+        calls = list(pairwise(table.frames(stack)))
         for caller in {caller for caller, callee in calls if callee == frame_id}:
             callers[caller] += weight
         for callee in {callee for caller, callee in calls if caller == frame_id}:

@@ -17,7 +17,7 @@ not share with the previous one.
 from __future__ import annotations
 
 from array import array
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from functools import cached_property
 from itertools import accumulate, repeat
 from operator import attrgetter
@@ -35,8 +35,6 @@ ROOT = 0
 
 ROOT_FRAME = Frame("all", "", FrameKind.GROUP)
 NAME_ORDER = attrgetter("symbol", "object", "file", "line", "kind")
-_HIDDEN = chr(0x10FFFF)
-"""The character that encodes hidden frames. No profile has enough frames to need it."""
 
 
 class TreeOptions(Struct, frozen=True):
@@ -47,11 +45,12 @@ class TreeOptions(Struct, frozen=True):
 
 
 class ViewOptions(Struct, frozen=True):
-    """What a flamegraph shows: the stack counts, and how they are turned into a tree."""
+    """What a flamegraph shows: the untrimmed stack counts, and how they are turned into a tree."""
 
     groups: Groups
     options: TreeOptions
     search: str = ""
+    all_frames: bool = False
 
 
 class CallTree(Struct, dict=True):
@@ -109,15 +108,9 @@ def group_frame(name: str) -> Frame:
     return Frame(safe_text(name), "", FrameKind.GROUP)
 
 
-def call_tree(
-    groups: Groups,
-    table: StackTable,
-    hides: Callable[[Frame], bool] = lambda frame: False,
-    reverse: bool = False,
-) -> CallTree:
+def call_tree(groups: Groups, table: StackTable, reverse: bool = False) -> CallTree:
     """Build the call tree of grouped stack counts. Each named group gets a node below the root.
 
-    Frames for which ``hides`` returns True are omitted, and their time counts toward their callers.
     ``reverse`` puts the leaf functions first, with their callers below them.
     """
     # Profiles have up to half a million frame occurrences, so all stacks are encoded in one pass
@@ -135,9 +128,8 @@ def call_tree(
     # Looking frame IDs up in a list is twice as fast as in a dict.
     character_by_id = [""] * (max(frames_by_id, default=0) + 1)
     for frame_id, frame in frames_by_id.items():
-        character_by_id[frame_id] = _HIDDEN if hides(frame) else characters[frame]
+        character_by_id[frame_id] = characters[frame]
     encoded = "".join(map(character_by_id.__getitem__, frame_ids))
-    has_hidden_frames = _HIDDEN in encoded
 
     stack_ends = accumulate(len(stack) // frame_ids.itemsize for stack in packed_stacks)
     paths: list[tuple[str, int]] = []
@@ -147,8 +139,6 @@ def call_tree(
         for weight, end in zip(counts.values(), stack_ends, strict=False):
             path = encoded[start:end]
             start = end
-            if has_hidden_frames:
-                path = path.replace(_HIDDEN, "")
             paths.append((prefix + (path[::-1] if reverse else path), weight))
     paths.sort()
     return _tree_from_paths([*frames, ROOT_FRAME], paths)

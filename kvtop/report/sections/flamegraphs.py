@@ -1,40 +1,36 @@
-"""The flamegraphs of a report: application frames, all frames, and off-CPU time."""
+"""The flamegraphs of a report: CPU time, native stacks, and off-CPU time."""
 
 from __future__ import annotations
 
 from msgspec.structs import replace
 
-from kvtop.analysis.functions.tables import shown_stacks
 from kvtop.analysis.profiles import Measure
 from kvtop.formats.svg.write import SvgView, write_svg
 from kvtop.model.profile.model import ProfileMeta, Split
 from kvtop.model.profile.scope import to_milliseconds
-from kvtop.model.profile.stacks import remap_counts
 from kvtop.model.profile.tree import Groups
 from kvtop.report.blocks import Block, EmbeddedSvg
 from kvtop.report.inputs import ReportInput
 
-_VIEW = SvgView(inverted=True, show_runtime=False)
+_VIEW = SvgView(inverted=True)
 """The root is at the top, because a page is read downwards."""
 _ON_CPU_CAPTION = "A frame's width is its share. Click to zoom, / to search, Esc to go back."
 _OFF_CPU_CAPTION = "Where threads waited, other than while idle, weighted by time."
 
 
-def application(source: ReportInput) -> list[Block]:
-    """Return the on-CPU flamegraph, reduced to application frames."""
+def on_cpu(source: ReportInput) -> list[Block]:
+    """Return the on-CPU flamegraph."""
     if not source.profile.counts:
         return []
-    shown = shown_stacks(source.table, source.profile.counts)
-    by_command = source.profile.positive_groups(Split.COMMAND)
-    groups = {name: remap_counts(counts, shown) for name, counts in by_command.items()}
-    return [_on_cpu(source, "On-CPU: application frames", groups)]
+    return [_on_cpu(source, "On-CPU", source.profile.positive_groups(Split.COMMAND))]
 
 
 def others(source: ReportInput) -> list[Block]:
-    """Return the on-CPU flamegraph with all frames, and the off-CPU flamegraph."""
+    """Return the flamegraph of perf's own stacks if those differ, and the off-CPU flamegraph."""
+    if not source.native.counts or source.native.counts == source.profile.counts:
+        return _off_cpu(source)
     groups = source.native.positive_groups(Split.COMMAND)
-    all_frames = [_on_cpu(source, "On-CPU: all frames", groups)] if groups else []
-    return [*all_frames, *_off_cpu(source)]
+    return [_on_cpu(source, "On-CPU: native and kernel frames", groups), *_off_cpu(source)]
 
 
 def _on_cpu(source: ReportInput, title: str, groups: Groups) -> EmbeddedSvg:

@@ -14,6 +14,7 @@ from kvtop.model.profile.diff import Normalise, Side
 from kvtop.model.profile.model import Split
 from kvtop.model.profile.ring import SampleFilter, SampleIndex
 from kvtop.model.profile.scope import Scope
+from kvtop.model.profile.stacks import StackTable
 from kvtop.model.profile.tree import TreeOptions
 from kvtop.model.state.run_state import RunState
 from kvtop.util.sanitize import safe_text
@@ -82,22 +83,31 @@ class FlameDifference(Struct, frozen=True):
     time_text: str
     caption: str
     options: TreeOptions
+    all_frames: bool = False
+
+    def drawn_sides(self, table: StackTable) -> list[Side]:
+        """Return both sides with the stacks that the flamegraph draws."""
+        return [
+            replace(side, counts=trim_stacks(table, side.counts, self.all_frames))
+            for side in (self.before.side, self.after.side)
+        ]
 
 
 def compare(
     viewer: RunViewer, snapshot: FlameSnapshot, comparison: ProfilePair, options: TreeOptions
 ) -> FlameDifference:
-    """Collect the trimmed stacks of both sides, for the time of a snapshot."""
-    before = _trimmed(viewer, _select(viewer, snapshot, comparison.before))
-    after = _trimmed(viewer, _select(viewer, snapshot, comparison.after))
+    """Collect the untrimmed stacks of both sides, for the time of a snapshot."""
+    before = _without_lines(viewer, _select(viewer, snapshot, comparison.before))
+    after = _without_lines(viewer, _select(viewer, snapshot, comparison.after))
     names = " → ".join(f"{side.name} ({side.side.weight:,} samples)" for side in (before, after))
     window = snapshot.window_text
     caption = " · ".join(filter(None, (names, window, before.remark, after.remark)))
-    return FlameDifference(before, after, "share", window, safe_text(caption), options)
+    all_frames = viewer.scope.all_frames
+    return FlameDifference(before, after, "share", window, safe_text(caption), options, all_frames)
 
 
-def _trimmed(viewer: RunViewer, named: NamedSide) -> NamedSide:
-    counts = trim_stacks(viewer.state.table, named.side.counts, viewer.scope.all_frames)
+def _without_lines(viewer: RunViewer, named: NamedSide) -> NamedSide:
+    counts = trim_stacks(viewer.state.table, named.side.counts, all_frames=True)
     return replace(named, side=replace(named.side, counts=counts))
 
 

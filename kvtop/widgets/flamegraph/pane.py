@@ -6,9 +6,14 @@ from collections.abc import Sequence
 
 from typing_extensions import override
 
+from kvtop.model.profile.tree import ROOT
+from kvtop.util.formatting import plural
 from kvtop.widgets.flamegraph.live import LiveFlamegraph
+from kvtop.widgets.samples import has_too_few_samples, hidden_frames_label
 from kvtop.widgets.toolkit.border import Label, key_label, text_label
 from kvtop.widgets.tracks import is_live
+
+_LABEL_MARGIN_CELLS = 4
 
 
 class FlamegraphPane(LiveFlamegraph):
@@ -24,12 +29,30 @@ class FlamegraphPane(LiveFlamegraph):
 
     @override
     def footer_labels(self) -> Sequence[Label]:
-        labels = [
+        samples = self.state.tree.total[ROOT]
+        labels = self._selection_labels()
+        if samples and self.first_row and has_too_few_samples(samples):
+            labels.append(text_label(f"only {plural(samples, 'sample')}"))
+        if self.hides_outer_frames:
+            maximize = f"screen.maximize_pane({self.number})"
+            labels.append(hidden_frames_label("outer", str(self.number), maximize))
+        elif self.hides_frames and samples:
+            labels.append(hidden_frames_label("runtime", "a", "screen.toggle_all_frames"))
+        if self.has_focus:
+            labels.append(key_label("enter", "zoom", "app.open_selection"))
+        return [
+            *labels,
             key_label("f", "snapshot", "app.open('flamegraph')"),
             key_label("s", "save SVG", "app.save"),
         ]
-        if self.has_focus:
-            labels.insert(0, key_label("enter", "zoom", "app.open_selection"))
-        if self.hides_outer_frames:
-            labels.insert(0, text_label("outer frames hidden"))
-        return labels
+
+    def _selection_labels(self) -> list[Label]:
+        """Return the selected frame's name and shares, if the pane has no line for details."""
+        if self.footer_height or not self._shows_selection:
+            return []
+        state, node = self.state, self.state.selected
+        spans = [("  total ", "dim"), (self._share(state.tree.total[node]), "")]
+        if not state.options.inverted:
+            spans += [("  self ", "dim"), (self._share(state.self_weight(node)), "")]
+        free_cells = self.size.width - _LABEL_MARGIN_CELLS - Label(tuple(spans)).width
+        return [Label(((state.label(node, max(1, free_cells)), "bold"), *spans))]

@@ -30,6 +30,8 @@ _MIN_SHARE_OF_WIDE_FRAME = 0.05
 """A narrower frame has no label. Its name may be shortened, and its row may need scrolling."""
 _MIN_WIDTH_FOR_STACK_BESIDE = 60
 """In a narrower pane, the stack would take more than half of the width from the graph."""
+_MIN_WIDTH_FOR_STACK_IN_LOW_PANE = 100
+"""The dashboard's small pane is there for the graph, which needs about 70 cells for its labels."""
 _MAX_SHARE_OF_LINES = 0.3
 """For a stack below the graph. One that needs more scrolls with the selection."""
 
@@ -47,6 +49,8 @@ class StackPlace(Struct, frozen=True):
 def place_stack(state: FlameState, width: int, lines: int, before: StackPlace) -> StackPlace:
     """Divide ``lines`` of a pane. ``before`` is the place for earlier data, or the default.
 
+    ``lines`` is 0 for a pane that is too low for a stack below the graph.
+
     With new data, the stack only grows, and moves only if it must. So a live graph comes to rest.
     """
     cells = max(before.cells, _cells_needed(state, width))
@@ -56,7 +60,8 @@ def place_stack(state: FlameState, width: int, lines: int, before: StackPlace) -
         wanted = max(wanted, before.lines_below)
         if _labeled_rows(state, width) + wanted <= lines:
             return StackPlace(width, min(cells, width), wanted)
-    return StackPlace(width - cells if width >= _MIN_WIDTH_FOR_STACK_BESIDE else width, cells)
+    min_width = _MIN_WIDTH_FOR_STACK_BESIDE if lines else _MIN_WIDTH_FOR_STACK_IN_LOW_PANE
+    return StackPlace(width - cells if width >= min_width else width, cells)
 
 
 def graph_rows(state: FlameState, width: int) -> int:

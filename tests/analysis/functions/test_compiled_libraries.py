@@ -51,7 +51,7 @@ def drawn(stack: str, all_frames: bool = False) -> str:
     ("stack", "shown"),
     [
         ("rank +std::sort std::__introsort +std::_Comp +by_price", "rank std::sort by_price"),
-        ("add +std::push_back +std::emplace std::_M_grow", "add std::push_back std::_M_grow"),
+        ("add +std::push_back +std::emplace std::_M_grow", "add std::push_back std::emplace"),
         ("start_thread std::thread::_State_impl::_M_run +std::__invoke +work", "work"),
         ("serve +std::function::operator() std::_Function_handler::_M_invoke +get", "serve get"),
     ],

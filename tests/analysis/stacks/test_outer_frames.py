@@ -5,18 +5,18 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.analysis.stacks.outer_frames import without_outer_frames
-from kvtop.model.profile.frames import Frame
+from kvtop.analysis.stacks.outer_frames import OuterFunctions
 from kvtop.model.profile.stacks import StackTable
 from tests.factories.stacks import STACKS, Stacks, stack, stack_counts, symbols_of
 
 
 def shortened(*profiles: dict[str, int], rows: int = 2) -> dict[str, int]:
     """Return what a live view shows after each of the profiles in turn."""
-    table, cut = StackTable(), set[Frame]()
+    table = StackTable()
+    outer = OuterFunctions(table, rows)
     for profile in profiles:
         counts = {stack(table, *names.split()): weight for names, weight in profile.items()}
-        inner, cut = without_outer_frames(table, counts, rows, cut)
+        inner = outer.hide_in({"": counts})[""]
     return {" ".join(symbols_of(table, stack)): weight for stack, weight in inner.items()}
 
 
@@ -49,7 +49,37 @@ def test_a_function_with_work_of_its_own_stays() -> None:
 def test_a_frame_does_not_come_back_for_a_slight_change() -> None:
     before, after = ({"serve": own, "serve parse token": 100 - own} for own in (8, 15))
 
-    assert shortened(before, after) == {"[outer frames]": 15, "parse token": 85}
+    assert shortened(before, after) == {"[hidden frames]": 15, "parse token": 85}
+
+
+def test_a_frame_comes_back_when_the_load_changes() -> None:
+    before, after = ({"serve": own, "serve parse token": 100 - own} for own in (8, 50))
+
+    assert shortened(before, after) == after
+
+
+def test_a_choice_from_few_samples_is_made_again() -> None:
+    before, after = {"serve parse token": 10}, {"serve": 3, "serve parse token": 17}
+
+    assert shortened(before, after) == after
+
+
+def test_an_outer_function_is_hidden_in_short_stacks_too() -> None:
+    profile = {"wrap serve parse": 8, "timer wrap": 2}
+
+    assert shortened(profile) == {"serve parse": 8, "timer": 2}
+
+
+def test_a_function_that_is_mostly_called_elsewhere_stays_in_all_stacks() -> None:
+    profile = {"wrap serve parse": 2, "timer wrap": 8}
+
+    assert shortened(profile) == profile
+
+
+def test_main_goes_even_if_it_divides_its_time() -> None:
+    profile = {"main serve parse": 3, "main serve render": 3, "main flush": 4}
+
+    assert shortened(profile) == {"serve parse": 3, "serve render": 3, "flush": 4}
 
 
 @given(STACKS, st.integers(1, 4))
@@ -57,4 +87,6 @@ def test_no_weight_is_lost(stacks: Stacks, rows: int) -> None:
     table = StackTable()
     counts = stack_counts(table, stacks)
 
-    assert sum(without_outer_frames(table, counts, rows).counts.values()) == sum(counts.values())
+    inner = OuterFunctions(table, rows).hide_in({"": counts})[""]
+
+    assert sum(inner.values()) == sum(counts.values())

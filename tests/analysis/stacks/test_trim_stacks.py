@@ -46,19 +46,19 @@ def trimmed(stack: str, all_frames: bool = False) -> str:
 def test_native_and_kernel_frames_stay_below_a_c_program() -> None:
     stack = f"redis:_start redis:main redis:aeMain redis:reply c:write {SYSCALL} k:vfs_write"
 
-    assert trimmed(stack) == "reply write vfs_write"
+    assert trimmed(stack) == "main aeMain reply write vfs_write"
 
 
-def test_a_kernel_entry_frame_keeps_its_self_time() -> None:
-    assert trimmed(f"redis:reply c:write {SYSCALL}") == "reply write do_syscall_64"
+def test_the_self_time_of_a_hidden_function_goes_to_its_caller() -> None:
+    assert trimmed(f"redis:reply c:write {SYSCALL}") == "reply write"
 
 
-def test_frames_above_the_event_loop_are_removed() -> None:
-    assert trimmed("app:main asyncio:run_forever asyncio:_run_once app:handle") == "handle"
+def test_an_event_loop_is_hidden_but_not_its_caller() -> None:
+    assert trimmed("app:main asyncio:run_forever asyncio:_run_once app:handle") == "main handle"
 
 
 def test_interpreter_frames_between_python_functions_are_removed() -> None:
-    stack = f"app:handle {EVAL} cpython:gen_send app:query {EVAL} json:encode"
+    stack = f"app:handle {EVAL} cpython:gen_send_ex app:query {EVAL} json:encode"
 
     assert trimmed(stack) == "handle query encode"
 
@@ -74,7 +74,7 @@ def test_bytecode_work_is_the_self_time_of_the_python_function() -> None:
 def test_nameless_frames_of_a_stripped_interpreter_are_removed() -> None:
     stack = "cpython:Py_RunMain cpython:[unknown] cpython:[unknown] c:memmove"
 
-    assert trimmed(stack) == "Py_RunMain memmove"
+    assert trimmed(stack) == "memmove"
 
 
 def test_a_built_in_function_stays_below_its_python_caller() -> None:
@@ -87,14 +87,12 @@ def test_bytecode_work_that_reaches_a_library_stays() -> None:
     assert trimmed(stack) == "handle PyUnicode_Concat memmove"
 
 
-def test_the_event_loop_is_shown_when_no_callback_runs() -> None:
-    assert trimmed("redis:main redis:aeMain c:epoll_wait k:ep_poll") == "aeMain epoll_wait ep_poll"
+def test_a_stack_of_only_hidden_functions_gets_a_bracketed_name() -> None:
+    assert trimmed(f"cpython:Py_RunMain {EVAL}") == "[hidden frames]"
 
 
-def test_a_stack_without_python_frames_starts_at_the_innermost_interpreter_loop() -> None:
-    stack = f"cpython:Py_RunMain {EVAL} cpython:builtin_sum {EVAL} c:memmove"
-
-    assert trimmed(stack) == "_PyEval_EvalFrameDefault memmove"
+def test_a_function_of_the_runtime_that_the_program_calls_stays() -> None:
+    assert trimmed("asyncio:run app:handle asyncio:sleep asyncio:_set_result") == "handle sleep"
 
 
 def test_all_frames_keeps_the_start_up_frames() -> None:

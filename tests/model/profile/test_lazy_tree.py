@@ -13,11 +13,9 @@ from kvtop.model.profile.lazy_tree import LazyTree
 from kvtop.model.profile.stacks import StackTable
 from kvtop.model.profile.tree import ROOT, CallTree, call_tree
 from tests.factories.stacks import (
-    INTERPRETER_FUNCTION,
     PYTHON,
     STACKS,
     Stacks,
-    is_interpreter,
     nodes_of,
     stack_counts,
 )
@@ -39,7 +37,7 @@ def both_trees(draw: st.DrawFn) -> tuple[LazyTree, CallTree]:
     table = table_with(*draw(st.permutations(["a", "b", f"py::{PYTHON}:x"])))
     groups = {name: stack_counts(table, stacks) for name, stacks in draw(GROUPS).items()}
     reverse = draw(st.booleans())
-    full = call_tree(groups, table, is_interpreter, reverse)
+    full = call_tree(groups, table, reverse)
     return LazyTree(groups, table, reverse), full
 
 
@@ -112,7 +110,7 @@ def test_depth_has_no_limit() -> None:
 def test_a_selection_is_found_again_after_frames_are_hidden_or_shown() -> None:
     table = StackTable()
     others: Stacks = {("a", "b"): 1, ("b",): 5}
-    trimmed = tree_of(table, {("a", INTERPRETER_FUNCTION, "c", "b"): 2, **others})
+    trimmed = tree_of(table, {("a", "c", "b"): 2, **others})
     complete = tree_of(table, {("a", "adapter", "c", "b"): 2, **others})
     selected = max(nodes_of(trimmed), key=lambda node: trimmed.depth[node])
 

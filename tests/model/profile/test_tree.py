@@ -11,10 +11,8 @@ from kvtop.model.profile.frames import FrameKind
 from kvtop.model.profile.stacks import StackTable
 from kvtop.model.profile.tree import CallTree, TreeOptions, call_tree
 from tests.factories.stacks import (
-    INTERPRETER_FUNCTION,
     STACKS,
     Stacks,
-    is_interpreter,
     paths_of,
     stack_counts,
 )
@@ -26,7 +24,7 @@ def expected_weights(stacks: Stacks, options: TreeOptions) -> Counter[tuple[str,
     """Return the weight of each path, computed directly from the stacks."""
     weights: Counter[tuple[str, ...]] = Counter()
     for stack, weight in stacks.items():
-        path = [symbol for symbol in stack if symbol != INTERPRETER_FUNCTION]
+        path = list(stack)
         weights[tuple(path[::-1] if options.inverted else path)] += weight
     return weights
 
@@ -42,7 +40,7 @@ def test_tree_has_the_weights_of_its_stacks_and_a_consistent_structure(
 ) -> None:
     table = StackTable()
     groups = {"": stack_counts(table, ungrouped), "node\x1b1": stack_counts(table, grouped)}
-    tree = call_tree(groups, table, is_interpreter, options.inverted)
+    tree = call_tree(groups, table, options.inverted)
     expected = expected_weights(ungrouped, options)
     expected.update(
         {("node\\x1b1", *path): n for path, n in expected_weights(grouped, options).items()}

@@ -143,13 +143,21 @@ async def test_a_thin_tower_can_be_read_without_a_zoom() -> None:
         assert listed_stack(graph) == ["4.0% thin_tower", "4.0% second", "4.0% third"]
 
 
-async def test_the_gray_box_leads_to_the_heaviest_of_its_frames() -> None:
+async def test_the_arrow_keys_skip_the_gray_box() -> None:
     narrow = {(f"tiny{number}",): 1 for number in range(26)}
 
     async with showing({("wide",): 970, ("small", "hash"): 4, **narrow}) as (graph, pilot):
         await pilot.press("j", "l")
 
-        assert listed_stack(graph) == ["0.4% small", "0.4% hash"]
+        assert listed_stack(graph) == ["97.0% wide"]
+
+
+@pytest.mark.parametrize("key", ["down", "pagedown", "end"])
+async def test_the_keys_do_not_descend_to_a_frame_that_is_too_narrow(key: str) -> None:
+    async with showing({("wide",): 999, ("wide", "tiny"): 1}) as (graph, pilot):
+        await pilot.press("down", key)
+
+        assert graph.state.tree.frame_at(graph.state.selected).symbol == "wide"
 
 
 @pytest.mark.parametrize(("depth", "marks"), [(20, 0), (21, 1)])
