@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import locale
 import os
+import sys
 from codecs import getincrementaldecoder
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,6 +12,7 @@ from select import select
 from traceback import walk_tb
 from typing import Any, ClassVar, TypeVar
 
+from rich.console import Console
 from rich.text import Text
 from textual import constants, events, on
 from textual._context import active_message_pump
@@ -56,6 +58,8 @@ class BaseApp(App[Result]):
             theme, os.environ["NO_COLOR"] = "mono", "1"
         else:
             os.environ.pop("NO_COLOR", None)  # Textual would honour even an empty value.
+        if theme == "auto" and _has_only_16_colors():
+            theme = "ansi"
         # Textual picks its color filter from ansi_color. Without it, mono is black on black.
         super().__init__(ansi_color=True if theme == "mono" else None)
         self.register_theme(DARK)
@@ -83,6 +87,13 @@ class BaseApp(App[Result]):
         if self._exception is not None:
             raise self._exception
         return result
+
+
+def _has_only_16_colors() -> bool:
+    """Return whether Textual would round each color to one of 16, which makes many look alike."""
+    if constants.COLOR_SYSTEM != "auto":
+        return constants.COLOR_SYSTEM == "standard"
+    return Console(file=sys.__stderr__).color_system == "standard"
 
 
 class ScreenApp(SurvivesErrors, HasKeys, BaseApp[int]):

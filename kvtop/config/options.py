@@ -29,7 +29,10 @@ THEMES = {
     "solarized-light": "solarized-light",
     "tokyo-night": "tokyo-night",
 }
-"""Maps the names that ``--theme`` accepts to Textual's. "auto" also honours NO_COLOR."""
+"""Maps the names that ``--theme`` accepts to Textual's.
+
+"auto" becomes "mono" if NO_COLOR is set, and "ansi" on a terminal with only 16 colors.
+"""
 
 
 class Group(StrEnum):
