@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 from collections.abc import Iterator
 from pathlib import Path
@@ -89,6 +90,28 @@ def test_no_color_counts_only_if_it_is_not_empty(
         terminal.wait_for(DASHBOARD)
 
         assert (TRUE_COLOR in terminal.text(with_styles=True)) is has_color
+
+
+@pytest.mark.parametrize(
+    ("term", "options", "is_ansi"),
+    [
+        ("xterm", [], True),
+        ("linux", [], True),
+        ("xterm", ["--theme", "dark"], False),
+        ("xterm-256color", [], False),
+    ],
+)
+def test_a_terminal_with_16_colors_gets_the_ansi_theme_unless_one_was_chosen(
+    tmp_path: Path, term: str, options: list[str], is_ansi: bool
+) -> None:
+    (tmp_path / "a.folded").write_text("work 30\nwork;write_[k] 30\n")
+    command = ["env", "-u", "COLORTERM", f"TERM={term}", *KVTOP, "a.folded", *options]
+    with Terminal(command, 100, 30, tmp_path) as terminal:
+        terminal.wait_for("application +kernel")
+
+        # In the legend, the kernel has the terminal's own magenta as its background.
+        has_magenta = re.search(r"\x1b\[45m[^\n]*kernel", terminal.text(with_styles=True))
+        assert bool(has_magenta) is is_ansi
 
 
 @needs_perf

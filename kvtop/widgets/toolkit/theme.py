@@ -135,6 +135,8 @@ class StyledWidget(ScrollView):
             & > .pane--head, & > .pane--faint { color: ansi_default; text-style: dim; }
             & > .pane--sorted { color: ansi_default; text-style: bold; }
             & > .pane--counter { color: ansi_cyan; }
+            & > .pane--app { color: ansi_yellow; }
+            & > .pane--native { color: ansi_cyan; }
             & > .pane--kernel { color: ansi_magenta; }
             & > .pane--muted { color: ansi_blue; }
             & > .pane--cursor { background: ansi_default; text-style: bold; }
