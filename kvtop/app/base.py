@@ -20,6 +20,7 @@ from textual._xterm_parser import XTermParser
 from textual.app import App, ComposeResult
 from textual.await_complete import AwaitComplete
 from textual.binding import Binding, BindingType
+from textual.command import Command as PaletteRow
 from textual.command import CommandList, CommandPalette, DiscoveryHit, Hit, Hits, Provider
 from textual.dom import NoScreen
 from textual.driver import Driver
@@ -31,6 +32,7 @@ from typing_extensions import override
 from kvtop.app.screens.base import Command, ProfileScreen
 from kvtop.config.options import THEMES
 from kvtop.widgets.dialogs import DismissesOnce
+from kvtop.widgets.keys import Key, Task
 from kvtop.widgets.toolkit.errors import SurvivesErrors, report_survived
 from kvtop.widgets.toolkit.pane import ERROR_SECONDS, HasKeys, LineWidget
 from kvtop.widgets.toolkit.theme import DARK, LIGHT
@@ -181,6 +183,10 @@ class ScreenApp(SurvivesErrors, HasKeys, BaseApp[int]):
         """Search on the top screen."""
         self.top.search()
 
+    def action_copy_location(self) -> None:
+        """Copy the source location of what is selected on the top screen."""
+        self.top.copy_location()
+
     def action_help(self) -> None:
         """Open the searchable list of commands."""
         placeholder = "Search commands; enter runs the selected one"
@@ -203,6 +209,10 @@ def _pane_that_raised(error: Exception) -> LineWidget | None:
     selves = (frame.f_locals.get("self") for frame, _ in walk_tb(error.__traceback__))
     panes = [each for each in selves if isinstance(each, LineWidget)]
     return panes[-1] if panes else None
+
+
+class _Heading(DiscoveryHit):
+    """A row of the list that names a group of commands, and cannot be selected."""
 
 
 class _CommandList(CommandList):
@@ -235,6 +245,15 @@ class _Palette(DismissesOnce, CommandPalette):
         return any(options.scrollable_content_region for options in self.query(CommandList))
 
     @override
+    def _refresh_command_list(
+        self, command_list: CommandList, commands: list[PaletteRow], clear_current: bool
+    ) -> None:
+        for row in commands:
+            row.disabled = isinstance(row.hit, _Heading)
+        super()._refresh_command_list(command_list, commands, clear_current)
+        command_list.action_first()
+
+    @override
     async def _message_loop_exit(self) -> None:
         self.workers.cancel_node(
             self
@@ -242,8 +261,9 @@ class _Palette(DismissesOnce, CommandPalette):
         await super()._message_loop_exit()
 
 
-def _palette_row(key: str, text: str) -> Text:
-    return Text.assemble((f"{key:>6}", "bold"), f"  {text}", no_wrap=True, overflow="ellipsis")
+def _palette_row(key: Key) -> Text:
+    label = f"{key.label:>6}", "bold"
+    return Text.assemble(label, f"  {key.text}", no_wrap=True, overflow="ellipsis")
 
 
 class _CommandProvider(Provider):
@@ -255,16 +275,21 @@ class _CommandProvider(Provider):
 
     @override
     async def discover(self) -> Hits:
-        for key, text, run in self._commands():
-            yield DiscoveryHit(_palette_row(key, text), run, text)
+        commands = list(self._commands())
+        for task in Task:
+            of_task = [(key, run) for key, run in commands if key.task is task]
+            if of_task:
+                yield _Heading(Text(task.value), lambda: None)
+            for key, run in of_task:
+                yield DiscoveryHit(_palette_row(key), run, key.text)
 
     @override
     async def search(self, query: str) -> Hits:
         matcher = self.matcher(query)
-        for key, text, run in self._commands():
-            score = 1.0 if query == key else matcher.match(text)
+        for key, run in self._commands():
+            score = 1.0 if query == key.label else matcher.match(key.text)
             if score > 0:
-                yield Hit(score, _palette_row(key, text), run, text)
+                yield Hit(score, _palette_row(key), run, key.text)
 
 
 class _TerminalDriver(LinuxDriver):

@@ -11,7 +11,7 @@ from kvtop.app.app import KvtopApp
 from kvtop.model.events.trace import TraceView
 from kvtop.session.base import Session
 from kvtop.session.replay import ReplaySession
-from kvtop.widgets.keys import Key
+from kvtop.widgets.keys import Key, Task
 
 FRAME_SECONDS = 0.1
 _MAX_SECONDS_PER_FRAME = 1.0
@@ -23,13 +23,14 @@ REPLAY_KEYS = (
         "skip 5 s",
         rank=1,
         shown=", .",
+        task=Task.TIME,
     ),
-    Key("", "skip(-60)", "Skip a minute back"),
-    Key("", "skip(60)", "Skip a minute forward"),
-    Key("", "speed(0)", "Play slower"),
-    Key("", "speed(1)", "Play faster"),
-    Key("", "edge(0)", "Go to the start"),
-    Key("", "edge(1)", "Go to the end"),
+    Key("", "skip(-60)", "Skip a minute back", task=Task.TIME),
+    Key("", "skip(60)", "Skip a minute forward", task=Task.TIME),
+    Key("", "speed(0)", "Play slower", task=Task.TIME),
+    Key("", "speed(1)", "Play faster", task=Task.TIME),
+    Key("", "edge(0)", "Go to the start", task=Task.TIME),
+    Key("", "edge(1)", "Go to the end", task=Task.TIME),
 )
 _LIVE_ONLY_ACTIONS = {"toggle_recording", "wakers", "again", "attach", "open_machine"}
 

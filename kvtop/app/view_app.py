@@ -21,10 +21,19 @@ from kvtop.model.profile.stacks import merge_counts
 from kvtop.model.state.run_state import RunInfo, RunState
 from kvtop.util.formatting import amount, as_sentence
 from kvtop.widgets.dialogs import TextScreen
-from kvtop.widgets.keys import KEYS, Key
+from kvtop.widgets.keys import KEYS, SECONDARY_KEYS, Key
 from kvtop.widgets.samples import location
 
-_FILE_ACTIONS = ("open_selection", "back", "search", "focus_next", "save", "help", "quit")
+_FILE_ACTIONS = (
+    "open_selection",
+    "back",
+    "search",
+    "focus_next",
+    "save",
+    "copy_location",
+    "help",
+    "quit",
+)
 _REPLAY_HINT = "For this recording's waits and diagnosis, run kvtop FILE without filters."
 
 
@@ -74,7 +83,7 @@ class ViewApp(ScreenApp):
     """Shows one profile. The s key saves to ``directory``."""
 
     KEYS: ClassVar[tuple[Key, ...]] = (
-        *(key for key in KEYS if key.action in _FILE_ACTIONS),
+        *(key for key in (*KEYS, *SECONDARY_KEYS) if key.action in _FILE_ACTIONS),
         Key("shift+tab", "focus_previous"),
         Key("ctrl+c", "quit"),
         Key("w", "mention_replay"),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Protocol, TypeVar
+from typing import TYPE_CHECKING, Protocol, TypeVar, runtime_checkable
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -97,6 +97,15 @@ class RunViewer(Viewer, Protocol):
 
     def follow_waits(self, on: bool) -> None:
         """Start or stop recording off-CPU time. It continues while anything needs it."""
+
+
+@runtime_checkable
+class SelectsFunction(Protocol):
+    """A pane whose selection can be a place in the source code."""
+
+    @property
+    def selected_frame(self) -> Frame | None:
+        """The selected function, with the line that the pane shows for it."""
 
 
 class FaultKeys(Protocol):

@@ -5,6 +5,8 @@ Screens and panes add keys in their own ``KEYS``. Commands without a key are lis
 
 from __future__ import annotations
 
+from enum import Enum
+
 from msgspec import Struct
 
 _SYMBOL_BY_NAME = {
@@ -13,6 +15,19 @@ _SYMBOL_BY_NAME = {
     "left_square_bracket": "[", "right_square_bracket": "]",
     "less_than_sign": "<", "greater_than_sign": ">",
 }  # fmt: skip
+
+
+class Task(Enum):
+    """The headings under which ``?`` lists the commands, in this order."""
+
+    THIS_VIEW = "In this view"
+    NAVIGATE = "Move around"
+    OPEN_VIEW = "Open another view"
+    TIME = "Choose the time"
+    SAVE = "Save and copy"
+    CLUSTER = "Experiment with the cluster"
+    TRACE = "Trace and annotate"
+    GENERAL = "General"
 
 
 class Key(Struct, frozen=True):
@@ -29,6 +44,7 @@ class Key(Struct, frozen=True):
     """Where the footer is too narrow, the highest ranks are dropped first."""
     shown: str = ""
     """Overrides how the key itself is displayed."""
+    task: Task = Task.THIS_VIEW
 
     @property
     def label(self) -> str:
@@ -45,41 +61,54 @@ class Key(Struct, frozen=True):
 
 
 KEYS = (
-    Key("enter", "open_selection", "Open the selection: source, evidence or request", "open"),
-    Key("escape", "back", "Go back", "back"),
-    Key("f", "open('flamegraph')", "Take a flamegraph snapshot of CPU time", "flamegraph"),
-    Key("s", "save", "Save the flamegraph as SVG", "save SVG"),
-    Key("m", "open_machine", "Show the whole machine; escape comes back", "machine", rank=1),
-    Key("H", "open('threads')", "Show each thread's states over time", "threads", rank=1),
-    Key("r", "open('requests')", "Show the slowest requests", "requests", rank=3),
-    Key("t", "open('time')", "Show the timeline and choose a moment", "timeline", rank=4),
-    Key("w", "open('waits')", "Show a flamegraph of off-CPU time", "waits", rank=5),
+    Key("enter", "open_selection", "Open the selection: source, evidence or request", "open",
+        task=Task.NAVIGATE),
+    Key("escape", "back", "Go back", "back", task=Task.NAVIGATE),
+    Key("f", "open('flamegraph')", "Take a flamegraph snapshot of CPU time", "flamegraph",
+        task=Task.OPEN_VIEW),
+    Key("s", "save", "Save the flamegraph as SVG", "save SVG", task=Task.SAVE),
+    Key("m", "open_machine", "Show the whole machine; escape comes back", "machine", rank=1,
+        task=Task.OPEN_VIEW),
+    Key("H", "open('threads')", "Show each thread's states over time", "threads", rank=1,
+        task=Task.OPEN_VIEW),
+    Key("r", "open('requests')", "Show the slowest requests", "requests", rank=3,
+        task=Task.OPEN_VIEW),
+    Key("t", "open('time')", "Show the timeline and choose a moment", "timeline", rank=4,
+        task=Task.TIME),
+    Key("w", "open('waits')", "Show a flamegraph of off-CPU time", "waits", rank=5,
+        task=Task.OPEN_VIEW),
     Key("plus,equals_sign minus", "change_load(True) change_load(False)",
-        "Raise or lower the load on the cluster", "load", rank=2, shown="+/-"),
-    Key("tab", "focus_next", "Go to the next pane", "next pane", rank=6),
-    Key("slash", "search", "Search by name (a regular expression)", "search", rank=7),
-    Key("space", "pause", "Pause or resume the display", "pause", rank=6),
-    Key("question_mark", "help", "List and search all commands", "help", rank=-1),
-    Key("q", "quit", "Quit", "quit", rank=-1),
+        "Raise or lower the load on the cluster", "load", rank=2, shown="+/-", task=Task.CLUSTER),
+    Key("tab", "focus_next", "Go to the next pane", "next pane", rank=6, task=Task.NAVIGATE),
+    Key("slash", "search", "Search by name (a regular expression)", "search", rank=7,
+        task=Task.NAVIGATE),
+    Key("space", "pause", "Pause or resume the display", "pause", rank=6, task=Task.TIME),
+    Key("question_mark", "help", "List and search all commands", "help", rank=-1,
+        task=Task.GENERAL),
+    Key("q", "quit", "Quit", "quit", rank=-1, task=Task.GENERAL),
 )  # fmt: skip
 """The keys that work on every screen, in the order of the footer."""
 SECONDARY_KEYS = (
     Key("left_square_bracket right_square_bracket", "window(-1) window(1)",
-        "Shorten or lengthen the time window", "time window", rank=8),
+        "Shorten or lengthen the time window", "time window", rank=8, task=Task.TIME),
     Key("shift+tab", "focus_previous"),
     Key("ctrl+c", "quit_at_once"),
+    Key("c", "copy_location", "Copy the selection's file:line to the clipboard", task=Task.SAVE),
     Key("R", "toggle_recording",
-        "Start or stop a recording, which includes the last 10 minutes"),
-    Key("S", "save_all", "Save perf.data, perf.unfold, perf.folded and perf.svg"),
-    Key("", "show_quality", "Profile quality: missing symbols and stacks, and how to fix them"),
-    Key("", "trace('syscalls')", "Trace system calls: count, errors and time (perf trace)"),
-    Key("", "trace('locks')", "Trace lock contention (perf lock)"),
-    Key("", "trace('run_queue')", "Trace run-queue delay (perf sched)"),
-    Key("", "trace('block_io')", "Trace disk requests and their latency"),
-    Key("", "trace('memory')", "Sample slow memory loads and stores (perf mem)"),
-    Key("", "annotate", "Show the lines of the function selected in perf top (perf annotate)"),
-    Key("", "change_theme", "Choose a color theme"),
-    Key("", "next_event", "Show the next sampled event (--event a,b)"),
+        "Start or stop a recording, which includes the last 10 minutes", task=Task.SAVE),
+    Key("S", "save_all", "Save perf.data, perf.unfold, perf.folded and perf.svg", task=Task.SAVE),
+    Key("", "show_quality", "Profile quality: missing symbols and stacks, and how to fix them",
+        task=Task.OPEN_VIEW),
+    Key("", "trace('syscalls')", "Trace system calls: count, errors and time (perf trace)",
+        task=Task.TRACE),
+    Key("", "trace('locks')", "Trace lock contention (perf lock)", task=Task.TRACE),
+    Key("", "trace('run_queue')", "Trace run-queue delay (perf sched)", task=Task.TRACE),
+    Key("", "trace('block_io')", "Trace disk requests and their latency", task=Task.TRACE),
+    Key("", "trace('memory')", "Sample slow memory loads and stores (perf mem)", task=Task.TRACE),
+    Key("", "annotate", "Show the lines of perf top's selected function (perf annotate)",
+        task=Task.TRACE),
+    Key("", "change_theme", "Choose a color theme", task=Task.GENERAL),
+    Key("", "next_event", "Show the next sampled event (--event a,b)", task=Task.OPEN_VIEW),
 )  # fmt: skip
 """Further commands of every screen."""
 ALL_FRAMES_HELP = "Show or hide raw symbols: the runtime, system libraries and the kernel"

@@ -12,6 +12,7 @@ from textual.geometry import Size
 from textual.strip import Strip
 from typing_extensions import override
 
+from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.listing import Instruction, Listing, SourceFile
 from kvtop.model.profile.locations import short_path
 from kvtop.widgets.keys import NEXT_MATCH_HELP, Key
@@ -101,6 +102,17 @@ class SourceView(LineWidget):
         """The file that is shown, or None if the function has no source."""
         files = self.listing.files
         return files[self._file_index % len(files)] if files else None
+
+    @property
+    def selected_frame(self) -> Frame | None:
+        """A frame with the file and line under the cursor. The file is empty if it is unknown."""
+        file, line = self.file.name if self.file else "", 0
+        if self.by_instruction:
+            instruction = self.listing.instructions[self.cursor]
+            file, line = instruction.file, instruction.line
+        elif self._line_numbers:
+            line = self._line_numbers[self.cursor]
+        return Frame("The selection", "", FrameKind.NATIVE, file, line)
 
     def weights(self) -> list[int]:
         """Return the samples of each row, including those of its callees if they are known."""

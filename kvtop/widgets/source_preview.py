@@ -91,6 +91,11 @@ class SourcePreview(Pane):
             return [key_label("enter", "open", "app.open_selection")]
         return []
 
+    @property
+    def selected_frame(self) -> Frame | None:
+        """The function that is selected in perf top."""
+        return self._perf_top.selected_frame
+
     @override
     def open_selection(self) -> None:
         self._perf_top.open_selection()

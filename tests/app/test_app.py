@@ -337,8 +337,18 @@ async def test_the_run_queue_view_needs_no_collector(run: Run) -> None:
 
 
 @pytest.mark.live
+async def test_the_command_list_groups_the_keys_by_task(run: Run) -> None:
+    async with run.app.run_test(size=(80, 60)) as run.pilot:
+        text = await run.press("question_mark")
+
+        assert re.search(r"Save and copy\s+s  Save the flamegraph as SVG\s+c  Copy", text)
+        assert re.search(r"Experiment with the cluster\s+h  Plant", text)
+        assert "Profile quality: missing symbols and stacks, and how to fix them" in text
+
+
+@pytest.mark.live
 async def test_the_command_list_finds_and_runs_a_command(run: Run) -> None:
-    async with run.app.run_test(size=SIZE) as run.pilot:
+    async with run.app.run_test(size=(120, 60)) as run.pilot:
         text = await run.press("question_mark")
         assert all(key.text in text for key in KEYS if key.key not in ("enter", "escape"))
         await run.press(*"lock contention")

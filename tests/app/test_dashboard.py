@@ -250,7 +250,7 @@ async def test_a_paused_node_has_no_cpu_usage(cluster: Run) -> None:
 @pytest.mark.parametrize("name", ["trace", "lock", "mem", "sched", "annotate"])
 async def test_the_help_knows_the_commands_of_perf(cluster: Run, name: str) -> None:
     async with cluster.app.run_test(size=SIZE):
-        assert any(f"(perf {name})" in text for _, text, _ in cluster.app.top.commands())
+        assert any(f"(perf {name})" in key.text for key, _ in cluster.app.top.commands())
 
 
 async def test_a_working_disk_has_no_errors_and_a_failing_one_a_whole_count(cluster: Run) -> None:

@@ -63,11 +63,11 @@ async def test_paging_in_a_list_of_commands_without_room_does_nothing(tmp_path: 
     async with run.app.run_test(size=(7, 3)) as run.pilot:
         await run.pilot.press("question_mark")
         commands = run.app.screen.query_one(CommandList)
-        await until(lambda: commands.highlighted == 0)
+        await until(lambda: commands.highlighted == 1)
 
         await run.pilot.press("pagedown")
 
-        assert commands.highlighted == 0
+        assert commands.highlighted == 1
 
 
 async def test_keys_that_still_wait_on_exit_are_dropped(tmp_path: Path) -> None:

@@ -84,7 +84,7 @@ def send_random_input(app: KvtopApp, random: Random) -> None:
 
 
 def run_command(app: KvtopApp, position: float) -> None:
-    commands = [run for key, _, run in app.top.commands() if not key]
+    commands = [run for key, run in app.top.commands() if not key.label]
     if commands and app.screen is app.top:
         app.call_next(commands[int(position * len(commands))])
 

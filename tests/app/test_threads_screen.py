@@ -164,5 +164,5 @@ async def test_enter_opens_the_function_of_the_row(run: Run) -> None:
 async def test_the_list_of_commands_mentions_threads(run: Run) -> None:
     async with run.app.run_test(size=SIZE) as run.pilot:
         assert "H" in [
-            key for key, text, _ in run.app.shown.dashboard.commands() if "thread" in text
+            key.label for key, _ in run.app.shown.dashboard.commands() if "thread" in key.text
         ]

@@ -12,12 +12,17 @@ from textual.app import ComposeResult
 from textual.screen import Screen
 from typing_extensions import override
 
+from kvtop.model.profile.code_origin import MAX_NAME_LENGTH
+from kvtop.model.profile.labels import shorten
+from kvtop.model.profile.languages.javascript import V8_BUILTINS_FILE
 from kvtop.model.state.run_state import RunState
+from kvtop.util.sanitize import safe_text
 from kvtop.util.scheduler import HURRIED_SHARE, Job
 from kvtop.widgets.dialogs import DismissesOnce, PromptScreen
-from kvtop.widgets.interfaces import Viewer
+from kvtop.widgets.interfaces import SelectsFunction, Viewer
 from kvtop.widgets.key_bar import KeyBar, KeyHint, hint_of
 from kvtop.widgets.keys import Key
+from kvtop.widgets.samples import location
 from kvtop.widgets.toolkit.errors import SurvivesErrors
 from kvtop.widgets.toolkit.pane import HasKeys, LineWidget, Pane
 
@@ -31,7 +36,8 @@ SCREENS = {
 }
 """Name of a screen -> module in this package, whose ``show(viewer, name)`` opens it."""
 LONGEST_REFRESH_INTERVAL = 4.0  # seconds
-Command = tuple[str, str, Callable[[], object]]  # key, text, and what it runs
+Command = tuple[Key, Callable[[], object]]
+"""A key, and a function that runs its action."""
 
 
 class ProfileScreen(SurvivesErrors, DismissesOnce, HasKeys, Screen[None]):
@@ -118,7 +124,7 @@ class ProfileScreen(SurvivesErrors, DismissesOnce, HasKeys, Screen[None]):
             for key in node.KEYS:
                 if key.text and self.FOOTER_LABELS.get(key.label) != "" and self._offers(node, key):
                     _, action = key.actions[-1]
-                    yield key.label, key.text, partial(node.run_action, action)
+                    yield key, partial(node.run_action, action)
 
     # Hooks for screens that are kept for their next use (`RunViewer.open_kept`)
 
@@ -139,6 +145,22 @@ class ProfileScreen(SurvivesErrors, DismissesOnce, HasKeys, Screen[None]):
 
     def open_selection(self) -> None:
         """Handle enter: open what is under the cursor."""
+
+    def copy_location(self) -> None:
+        """Send the selection's ``file:line`` to the terminal, which never confirms the copy."""
+        focused = self.focused
+        frame = focused.selected_frame if isinstance(focused, SelectsFunction) else None
+        if frame is None:
+            self.notify("Select a function first, for example in perf top.", timeout=3)
+        elif not frame.file or frame.file == V8_BUILTINS_FILE:
+            name = shorten(safe_text(frame.symbol), MAX_NAME_LENGTH)
+            self.notify(f"{name} has no source location.", timeout=3, markup=False)
+        else:
+            # The target chooses the path. A line break in it would run a command in a shell.
+            text = safe_text(location(self.viewer, frame, detailed=True))
+            self.app.copy_to_clipboard(text)
+            message = f"{text}\nThis needs a terminal that supports OSC 52."
+            self.notify(message, title="Copied", timeout=4, markup=False)
 
     def narrowed(self, name: str) -> ProfileScreen | None:
         """Return one of the `SCREENS` for only this screen's subject, or None for the usual one."""

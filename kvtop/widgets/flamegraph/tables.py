@@ -16,7 +16,7 @@ from kvtop.model.profile.hotspots import Hotspot
 from kvtop.util.formatting import plural
 from kvtop.widgets.interfaces import Viewer
 from kvtop.widgets.keys import Key
-from kvtop.widgets.samples import function_name, location, name_style, share_text
+from kvtop.widgets.samples import function_name, location, name_style, place_cell, share_text
 from kvtop.widgets.toolkit.line import shorten
 from kvtop.widgets.toolkit.table import Cell, ColumnLayout, LiveTable, Row
 
@@ -74,10 +74,17 @@ class FunctionTable(LiveTable[Hotspot]):
             "self": Cell(share_text(item.self_weight, self._total, self._unit)),
             "total": Cell(share_text(item.total, self._total, self._unit)),
             "function": Cell("", style, function=function_name(self.state.table, item.frame)),
-            "location": Cell(
-                location(self._viewer, self.with_lines.get(item.frame, item.frame)), "dim"
+            "location": place_cell(
+                location(self._viewer, self.with_lines.get(item.frame, item.frame))
             ),
         }
+
+    @property
+    def selected_frame(self) -> Frame | None:
+        """The function under the cursor, with its most-sampled line if that is known."""
+        if self.chosen is None:
+            return None
+        return self.with_lines.get(self.chosen.frame, self.chosen.frame)
 
     @override
     def open_selection(self) -> None:

@@ -14,6 +14,7 @@ from kvtop.analysis.functions.app_frames import AppFunction
 from kvtop.analysis.requests.routes import Route
 from kvtop.analysis.requests.table import RouteTable
 from kvtop.model.events import PORT_PREFIX, REQUEST_TRACER, UNIX_SOCKET
+from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.request_labels import shorten_request
 from kvtop.report.tables.route_table import ShownTable, TableLine, route_title, shown_table
 from kvtop.report.tables.routes import RouteRow, errors_text, route_row
@@ -211,6 +212,11 @@ class RouteTablePane(LiveTable[_Line]):
         if self.items:
             return super().empty_text(width)
         return ["This route has no requests in this time window"]
+
+    @property
+    def selected_frame(self) -> Frame | None:
+        """The frame of `function`, with its line."""
+        return None if self.function is None else self.function.located_frame
 
     @override
     def open_selection(self) -> None:

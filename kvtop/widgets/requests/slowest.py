@@ -15,6 +15,7 @@ from kvtop.analysis.functions.app_frames import AppFunction
 from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.stages import Request
 from kvtop.model.events import REQUEST_TRACER, Health
+from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.report.tables.waterfall import Bar, bars, longest_step, render_rows, title, wrapped
 from kvtop.util.formatting import duration_text
@@ -189,6 +190,11 @@ class Waterfall(Pane):
     @override
     def offers(self, action: str) -> bool:
         return len(self._functions) > 1
+
+    @property
+    def selected_frame(self) -> Frame | None:
+        """The frame of `function`, with its line."""
+        return None if self.function is None else self.function.located_frame
 
     @override
     def open_selection(self) -> None:

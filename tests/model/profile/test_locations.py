@@ -8,7 +8,7 @@ from kvtop.model.profile.frames import managed_frame
 from kvtop.model.profile.locations import short_path
 from kvtop.model.state.source_code import SourceIndex
 from kvtop.report.tables.functions import location_cell
-from kvtop.widgets.samples import place
+from kvtop.widgets.samples import place, place_cell
 
 PACKAGES = "/srv/venv/lib/python3.12/site-packages"
 
@@ -67,3 +67,16 @@ def test_panes_and_printed_tables_show_the_same_location() -> None:
     frame = managed_frame("Flask.wsgi_app", f"{PACKAGES}/flask/app.py", 12)
 
     assert place(SourceIndex(), frame) == location_cell(frame.file, frame.line) == "flask/app.py:12"
+
+
+@pytest.mark.parametrize(
+    ("width", "shown"),
+    [(27, "gunicorn/workers/sync.py:30"), (26, "gunicorn/…/sync.py:30"), (20, "sync.py:30")],
+)
+def test_a_narrow_column_keeps_the_file_and_line(width: int, shown: str) -> None:
+    draw = place_cell("gunicorn/workers/sync.py:30").draw
+    assert draw is not None
+
+    ((text, _),) = draw(width)
+
+    assert text.rstrip() == shown
