@@ -26,7 +26,7 @@ def in_package() -> Scenario:
 def test_the_headline_names_the_caller_of_a_package_and_its_function() -> None:
     finding = in_package().first
     assert finding.headline == "check (shop.py:4) → find uses 70% of CPU time"
-    assert rows(finding) == ["100% └ check (shop.py:4)", "70%   └ find (rules.py:9)"]
+    assert rows(finding) == ["100% └ check (shop.py:4)", "70%   └ find (schema/rules.py:9)"]
 
 
 def test_a_function_that_many_modules_call_is_one_finding() -> None:
