@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Coroutine
-from math import inf
+from math import floor, inf
 from pathlib import Path
+
+from msgspec.structs import replace
 
 from kvtop.analysis.profiles import profile_of
 from kvtop.analysis.services import default_split, grouped
@@ -24,9 +26,11 @@ from kvtop.app.screens.route import RouteGraphScreen
 from kvtop.app.shown_run import ShownRun
 from kvtop.formats.recording.meta import RecordingError
 from kvtop.model.events import WALL_CLOCK
-from kvtop.model.profile.scope import shown_event
+from kvtop.model.profile.scope import Scope, shown_event
 from kvtop.model.profile.tree import TreeOptions, ViewOptions
 from kvtop.session.recorder import Recorder
+from kvtop.util.formatting import plural, span_text
+from kvtop.widgets.samples import shown_scope
 
 
 def save_flamegraph(run: ShownRun) -> None:
@@ -35,43 +39,66 @@ def save_flamegraph(run: ShownRun) -> None:
     if isinstance(screen, FlamegraphScreen) and screen.difference is not None:
         saving = save_diff_file(run.session, screen.difference, screen.diff.state.search_text)
         _run_in_background(run, report_saved(run.app, saving))
-    elif (request := _request_or_warn(run)) is not None:
-        _run_in_background(run, report_saved(run.app, save_svg_file(run.session, request)))
+    elif (request := _request_or_warn(run, shown_scope(run))) is not None:
+        contents = _contents_text(run, request)
+        _run_in_background(
+            run, report_saved(run.app, save_svg_file(run.session, request), contents)
+        )
 
 
 def save_all(run: ShownRun) -> None:
-    """Save perf.data, perf.unfold, perf.folded and perf.svg."""
-    request = _request_or_warn(run)
+    """Save perf.data, perf.unfold, perf.folded and perf.svg.
+
+    On the flamegraph screen, the files have that graph's samples. Elsewhere they have the whole
+    time window, including the time before a change, because raw data cannot be recorded again.
+    """
+    request = _request_or_warn(run, replace(shown_scope(run), since=None))
     if request is not None:
         _run_in_background(run, _save_all(run, request))
 
 
 async def _save_all(run: ShownRun, request: SaveRequest) -> None:
-    warning = perf_data_warning(run.session, request)
-    is_saved = await report_saved(run.app, save_all_files(run.session, request))
+    warning, contents = perf_data_warning(run.session, request), _contents_text(run, request)
+    is_saved = await report_saved(run.app, save_all_files(run.session, request), contents)
     if is_saved and warning:
         run.app.notify(warning, severity="warning", timeout=8, markup=False)
+
+
+def _contents_text(run: ShownRun, request: SaveRequest) -> str:
+    """Return how much a saved file covers, and how to get more if a change has cut that short."""
+    state, seconds = run.state, span_text(request.window)
+    text = f"It covers {seconds}."
+    if request.unit == "samples":
+        text = f"It covers {seconds} and has {plural(sum(request.counts.values()), 'sample')}."
+    is_short = request.window < floor(min(run.scope.window, state.newest - state.info.started))
+    if is_short and run.scope.starts_at_change(state.sampled_until):
+        text += " A recent change has shortened the time window. To save more, press ] first."
+    return text
 
 
 def _run_in_background(run: ShownRun, saving: Coroutine[None, None, object]) -> None:
     run.app.run_worker(saving, group="save")
 
 
-async def report_saved(app: ScreenApp, saving: Awaitable[Path]) -> bool:
-    """Wait for a file to be written, and show its path or the error. Return whether it worked."""
+async def report_saved(app: ScreenApp, saving: Awaitable[Path], contents: str = "") -> bool:
+    """Wait for a file to be written, and show its path or the error. Return whether it worked.
+
+    ``contents`` is a sentence about the file, which is shown below its path.
+    """
     try:
         path = await saving
     except SaveError as error:
         app.notify(str(error), title="Not saved", severity="error", markup=False)
         return False
     app.saved_paths.append(path)
-    app.notify(f"{path.name}\nin {path.parent}", title="Saved", timeout=5, markup=False)
+    text = f"{path.name}\nin {path.parent}\n{contents}".rstrip()
+    app.notify(text, title="Saved", timeout=8, markup=False)
     return True
 
 
-def _request_or_warn(run: ShownRun) -> SaveRequest | None:
+def _request_or_warn(run: ShownRun, live_scope: Scope) -> SaveRequest | None:
     """Return what to save, or show a warning and return None if there are no samples."""
-    request = _request(run)
+    request = _request(run, live_scope)
     if request.counts:
         return request
     oldest = run.state.perf.first_time
@@ -82,18 +109,19 @@ def _request_or_warn(run: ShownRun) -> SaveRequest | None:
     return None
 
 
-def _request(run: ShownRun) -> SaveRequest:
+def _request(run: ShownRun, live_scope: Scope) -> SaveRequest:
+    """Return the graph on the screen, or else the CPU samples in ``live_scope``."""
     state, screen = run.state, run.top
     subject, event = run.label, shown_event(state.perf)
     if isinstance(screen, FlamegraphScreen) and screen.difference is None:
-        scope, unit = screen.snapshot.scope, screen.flamegraph.unit
+        scope, unit = screen.shown_scope, screen.flamegraph.unit
         counts, shown = screen.counts(), screen.shown()
     elif isinstance(screen, RouteGraphScreen):
         scope, unit = screen.scope, screen.flamegraph.unit
         counts, shown = screen.counts(), screen.shown()
         subject, event = f"one request to {screen.route}", WALL_CLOCK
     else:
-        scope, unit = run.scope.with_all_samples(), "samples"
+        scope, unit = live_scope.with_all_samples(), "samples"
         profile = profile_of(state, scope.filter(state.sampled_until, screen.viewer.label))
         counts, groups = profile.counts, grouped(state, profile, default_split(state))
         search = run.dashboard.flamegraph.state.search_text

@@ -33,7 +33,7 @@ def time_text(state: RunState, scope: Scope) -> str:
         return "whole run"
     if scope.range is not None:
         return range_text(scope.range, state.info.wall_offset)
-    start, end = scope.span(state.info.started, state.newest)
+    start, end = scope.span(state.info.started, state.sampled_until)
     return f"last {span_text(max(1, round(end - start)))}"
 
 

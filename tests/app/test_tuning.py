@@ -47,6 +47,27 @@ async def test_the_value_of_an_option_is_followed_by_the_default(tmp_path: Path)
     assert controls_of(run.session).tuning == Tuning()
 
 
+async def message_of_saving_after_a_change(run: Run, key: str) -> str:
+    state = run.session.state
+    async with run.app.run_test(size=(120, 40)) as run.pilot:
+        state.apply(Marker(state.newest, MarkerKind.RESUME, "node0 resumed", "node0"))
+        await run.text()
+        await run.press(key)
+        return run.toasts()
+
+
+async def test_a_flamegraph_saved_right_after_a_change_is_said_to_be_short(run: Run) -> None:
+    message = await message_of_saving_after_a_change(run, "s")
+
+    assert re.search(r"It covers 1.5 s and has \d{3} samples\. .* To save more, press \]", message)
+
+
+async def test_the_raw_data_saved_right_after_a_change_has_the_whole_window(run: Run) -> None:
+    message = await message_of_saving_after_a_change(run, "S")
+
+    assert re.search(r"It covers 30 s and has [\d,]{5} samples\.$", message)
+
+
 async def test_the_panes_show_the_last_seconds_right_after_a_change(run: Run) -> None:
     state = run.session.state
     async with run.app.run_test(size=(120, 40)) as run.pilot:

@@ -7,6 +7,7 @@ import re
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from itertools import count
+from math import inf
 
 import pytest
 from textual.pilot import Pilot
@@ -20,10 +21,12 @@ from kvtop.diagnosis.model import Finding
 from kvtop.formats.recording.reader import Recording
 from kvtop.model.events import MarkerKind
 from kvtop.model.profile.code_origin import CodeOrigin, code_origin
+from kvtop.model.profile.scope import TimeRange
 from kvtop.model.profile.tree import ROOT
 from kvtop.session.replay import ReplaySession
 from kvtop.widgets.flamegraph.snapshot import FlameSnapshot
 from kvtop.widgets.perf_top import Mode
+from kvtop.widgets.samples import own_time_text, shown_scope
 from tests.widgets.render import widget_text
 
 pytestmark = pytest.mark.live
@@ -36,19 +39,19 @@ class Replay:
     """The dashboard of a recording, which moves only when it is told to."""
 
     def __init__(self, session: ReplaySession, app: KvtopApp, pilot: Pilot[int]) -> None:
-        self.session, self._app, self._pilot = session, app, pilot
+        self.session, self.app, self._pilot = session, app, pilot
         self.dashboard = app.shown.dashboard
 
     async def go_to(self, time: float) -> None:
         """Play up to a time, with the refreshes of a live run on the way."""
         while self.session.now < min(time, self.session.player.end):
             self.session.seek(min(self.session.now + 1, time))
-            self._app.tick()
+            self.app.tick()
         await self._pilot.pause()
 
     async def press(self, key: str) -> None:
         await self._pilot.press(key)
-        self._app.tick()
+        self.app.tick()
         await self._pilot.pause()
 
     async def seconds(self) -> AsyncIterator[int]:
@@ -131,6 +134,12 @@ def check_outline(replay: Replay) -> None:
                 assert row.amount == f"{shares[row.function.frame]:.0%}"
 
 
+def check_own_time(replay: Replay, own_time: str) -> None:
+    """If perf top covers another time than the diagnosis does, it names that time."""
+    top = replay.dashboard.perf_top
+    assert top.mode is Mode.WAITS or own_time in widget_text(top)
+
+
 def check_load(replay: Replay) -> None:
     """The summary's rate and latencies are those in the frames of the charts."""
     pattern = rf"([\d.,]+) (?:req|ops)/s[:,] p50 ({DURATION}), p99 ({DURATION})"
@@ -179,7 +188,12 @@ TYPICAL_CASES = "n-plus-one", "redis-rounds", "new-hot-function", "demo-hotspot-
 async def test_all_panes_give_one_number_for_one_thing_at_every_second(case: Case) -> None:
     async with replay_of(case) as replay:
         async for _ in replay.seconds():
-            for check in (check_share, check_outline, check_load, check_routes, check_cpu):
+            if own_time := own_time_text(replay.dashboard.viewer):
+                check_own_time(replay, own_time)
+            else:
+                check_share(replay)
+                check_outline(replay)
+            for check in (check_load, check_routes, check_cpu):
                 check(replay)
 
 
@@ -188,9 +202,37 @@ async def test_a_flamegraph_with_numbers_has_the_samples_of_perf_top_at_every_se
         dashboard = replay.dashboard
         dashboard.action_maximize_pane(3)
         async for _ in replay.seconds():
-            table = replay.session.cpu_functions(dashboard.viewer.scope)
+            table = replay.session.cpu_functions(shown_scope(dashboard.viewer))
 
             assert dashboard.flamegraph.state.tree.total[ROOT] == table.profile.total
+
+
+async def test_a_kill_does_not_wipe_the_profile() -> None:
+    async with replay_of(CASES["demo-kill-two"]) as replay:
+        await replay.go_to(inf)
+        top, graph = map(widget_text, (replay.dashboard.perf_top, replay.dashboard.flamegraph))
+
+        assert "last 4 s, since the kill" in replay.header
+        assert "last 6 s  100 samples" in top
+        assert "last 6 s" in graph
+
+
+async def test_a_pause_keeps_the_profile_that_reaches_back() -> None:
+    async with replay_of(CASES["demo-kill-two"]) as replay:
+        await replay.go_to(inf)
+        replay.app.shown.toggle_pause()
+
+        assert FlameSnapshot(replay.dashboard.viewer).cpu.total == 100
+
+
+async def test_a_range_that_the_user_chose_is_not_lengthened() -> None:
+    async with replay_of(CASES["demo-kill"]) as replay:
+        killed_at = replay.time_of(MarkerKind.KILL)
+        await replay.go_to(killed_at + 3)
+        viewer = replay.dashboard.viewer
+        viewer.set_scope(viewer.scope.limited_to(TimeRange(killed_at + 1, killed_at + 2)))
+
+        assert shown_scope(viewer) == viewer.scope
 
 
 async def test_a_hotspot_leads_perf_top_and_the_headline_after_five_seconds() -> None:

@@ -23,7 +23,7 @@ from kvtop.app.screens.function import FunctionScreen
 from kvtop.model.events import Health
 from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.model import Split
-from kvtop.model.profile.scope import to_milliseconds
+from kvtop.model.profile.scope import Scope, to_milliseconds
 from kvtop.model.profile.stacks import merge_counts
 from kvtop.model.profile.tree import ROOT, Groups
 from kvtop.util.formatting import plural
@@ -272,7 +272,8 @@ class FlamegraphScreen(GraphScreen):
         """Return milliseconds off the CPU, and for the wall clock also those on it."""
         measure = Measure.WAIT if self.clock is Clock.OFF_CPU else Measure.WALL
         options = WaitOptions(self._includes_idle, native, self._shows_wakers)
-        profile = profile_of(self.state, self.snapshot.filter, measure, waits=options)
+        window = self.snapshot.wait_scope.filter(None, self.viewer.label)
+        profile = profile_of(self.state, window, measure, waits=options)
         if grouping is Split.THREAD:
             profile = with_pools_merged(profile)
         groups = grouped(self.state, profile, grouping)
@@ -292,6 +293,11 @@ class FlamegraphScreen(GraphScreen):
             }
             for name, counts in self._wait_groups(grouping, native=True).items()
         }
+
+    @property
+    def shown_scope(self) -> Scope:
+        """The time of the main graph, as a fixed range."""
+        return self.snapshot.scope if self.clock is Clock.CPU else self.snapshot.wait_scope
 
     def counts(self) -> Mapping[int, int]:
         """Return the untrimmed, ungrouped stacks of the main graph."""
@@ -315,7 +321,9 @@ class FlamegraphScreen(GraphScreen):
             grouping = "by service"
         shows_idle = self._includes_idle and self.clock is not Clock.CPU
         return [
-            self.snapshot.window_text,
+            self.snapshot.window_text
+            if self.clock is Clock.CPU
+            else self.snapshot.wait_window_text,
             "" if label is None else f"only {label}",
             grouping,
             "including idle waits" if shows_idle else "",

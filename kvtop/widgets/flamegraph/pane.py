@@ -9,7 +9,7 @@ from typing_extensions import override
 from kvtop.model.profile.tree import ROOT
 from kvtop.util.formatting import plural
 from kvtop.widgets.flamegraph.live import LiveFlamegraph
-from kvtop.widgets.samples import has_too_few_samples, hidden_frames_label
+from kvtop.widgets.samples import has_too_few_samples, hidden_frames_label, own_time_text
 from kvtop.widgets.toolkit.border import Label, key_label, text_label
 from kvtop.widgets.tracks import is_live
 
@@ -21,11 +21,13 @@ class FlamegraphPane(LiveFlamegraph):
 
     @override
     def status_labels(self) -> Sequence[Label]:
+        own_time = own_time_text(self._viewer)
+        labels = [text_label(own_time, "accent")] if own_time else []
         if not is_live(self._viewer) or self._viewer.paused:
-            return []
+            return labels
         if self._viewer.state.has_stale_samples:
-            return [text_label("stale", "warn")]
-        return [text_label("live", "good")]
+            return [*labels, text_label("stale", "warn")]
+        return [*labels, text_label("live", "good")]
 
     @override
     def footer_labels(self) -> Sequence[Label]:

@@ -1,0 +1,66 @@
+"""Decides which time the profile panes cover just after a change.
+
+The time window starts again when the run's behavior changes (see `kvtop.analysis.changes`). For a
+few seconds it then holds too few samples for a profile. So perf top, the flamegraph and the source
+view reach back before the change, until they have about `ENOUGH_SAMPLES`. They say so. The
+diagnosis never reaches back, because it would blame what the program did before the change.
+"""
+
+from __future__ import annotations
+
+from functools import lru_cache
+
+from msgspec.structs import replace
+
+from kvtop.analysis.profiles import profile_of
+from kvtop.model.profile.ring import SampleFilter
+from kvtop.model.profile.scope import Scope, TimeRange, WindowStart
+from kvtop.model.state.run_state import RunState
+
+ENOUGH_SAMPLES = 100
+"""The number of samples from which one sample is at most one percent of a profile."""
+
+
+def profile_scope(state: RunState, scope: Scope, label: str | None) -> Scope:
+    """Return the scope for a CPU profile of one process, or of all processes for None.
+
+    The result starts earlier than ``scope`` only if a change has left too few samples in the
+    window. It is never longer than ``scope.window``.
+    """
+    if not scope.starts_at_change(state.sampled_until):
+        return scope
+    return _reaching_back(state, scope, label, state.sampled_until, state.sample_revision)
+
+
+@lru_cache(maxsize=2)
+def _reaching_back(
+    state: RunState, scope: Scope, label: str | None, newest: float, revision: object
+) -> Scope:
+    """Compute `profile_scope` once for all panes, until the ``revision`` of the samples changes."""
+    since_change = scope.filter(newest, label)
+    assert since_change.start is not None and since_change.end is not None
+    if profile_of(state, since_change).total >= ENOUGH_SAMPLES:
+        return scope
+    whole_window = replace(since_change, start=since_change.end - scope.window)
+    start = _start_of_enough_samples(state, whole_window)
+    if start is None or start >= since_change.start:
+        return scope
+    if scope.range is not None:
+        return scope.limited_to(TimeRange(start, scope.range.end))
+    return replace(scope, since=WindowStart(start))
+
+
+def _start_of_enough_samples(state: RunState, window: SampleFilter) -> float | None:
+    """Return the time from which a window has enough samples, or else that of its first sample.
+
+    A profile may count fewer samples than perf took, if a runtime's sampler has named them. So the
+    search goes on with twice as many of perf's samples. The result is None without any samples.
+    """
+    all_samples = replace(window, max_samples=None)
+    times = state.perf.times(all_samples) or state.runtime_samples.times(all_samples)
+    count = ENOUGH_SAMPLES
+    while count < len(times):
+        if profile_of(state, replace(window, start=times[-count])).total >= ENOUGH_SAMPLES:
+            return times[-count]
+        count *= 2
+    return times[0] if times else None
