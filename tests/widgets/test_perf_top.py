@@ -21,7 +21,7 @@ from kvtop.model.events import (
 from kvtop.widgets.perf_top import Mode, PerfTopPane
 from tests.app.run import Run
 from tests.diagnosis.scenario import PID, SCOPE, SECONDS, Scenario, cpu_bound
-from tests.diagnosis.stacks import app
+from tests.diagnosis.stacks import app, package
 from tests.factories.stacks import stack
 from tests.widgets.app import WidgetApp
 from tests.widgets.render import style_of, widget_text
@@ -128,6 +128,18 @@ async def test_the_columns_do_not_depend_on_the_names(tmp_path: Path, name: str)
         titles = widget_text(pane).splitlines()[1]
 
     assert titles.strip("│ ").split() == ["self", "total", "function", "location"]
+
+
+@pytest.mark.parametrize(
+    ("width", "place"),
+    [(80, "gunicorn/workers/sync.py:9"), (68, "gunicorn/…/sync.py:9"), (60, " sync.py:9")],
+)
+async def test_a_long_location_keeps_its_package_if_that_fits(
+    tmp_path: Path, width: int, place: str
+) -> None:
+    function = package("SyncWorker.handle_request", "gunicorn/workers/sync.py")
+    async with shown(cpu_bound().cpu_samples(100, function), tmp_path, width) as pane:
+        assert place in widget_text(pane)
 
 
 async def test_a_filter_finds_a_function_beyond_the_last_row(
