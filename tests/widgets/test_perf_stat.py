@@ -182,6 +182,17 @@ async def test_a_change_is_visible_in_a_graph_of_one_line(tmp_path: Path, factor
     assert curve[-1] != curve[1]
 
 
+async def test_the_scale_of_a_tall_graph_is_not_below_the_mean(tmp_path: Path) -> None:
+    state = state_with_targets("a")
+    for second in range(1, 31):
+        count(state, "a", "page-faults", 2710 if second == 20 else 10, second)
+    pane = PerfStatPane(Run(tmp_path, state=state).app.shown)
+    async with WidgetApp(pane).run_test(size=(60, 5)) as pilot:
+        await pilot.pause()
+
+        assert re.search(r"100/s ┐.*\n.*page-faults +100/s", widget_text(pane))
+
+
 async def test_a_finished_command_has_totals(tmp_path: Path) -> None:
     state = state_with_targets("a")
     for second in 1, 2, 3:
