@@ -40,7 +40,8 @@ _MAX_CHANGE_OF_SHARE = 0.25
 """The load has changed if a function's share of all samples has moved by more than this. Between
 two profiles of `_MIN_SAMPLES_TO_KEEP_CHOICE` samples, that is over 3.5 standard errors."""
 _MIN_SAMPLES_TO_KEEP_CHOICE = 100
-"""A choice that was based on fewer samples is made again once their number has doubled."""
+"""A choice that was based on fewer samples is made again once their number has doubled. Fewer
+samples also cannot overturn a choice that was based on this many."""
 
 
 class OuterFunctions:
@@ -53,16 +54,11 @@ class OuterFunctions:
     def __init__(self, table: StackTable, rows: int) -> None:
         self._table = table
         self._rows = rows
-        self._hidden: frozenset[int] = frozenset()
-        """The frame IDs of the outer functions."""
+        self.functions: frozenset[Frame] = frozenset()
+        """The functions that the last call of `hide_in` has hidden."""
         self._samples_at_choice = 0
         self._shares_at_choice: Mapping[int, float] = {}
         """Each function's total share when the choice was made, keyed by frame ID."""
-
-    @property
-    def functions(self) -> set[Frame]:
-        """The functions that the last call of `hide_in` has hidden."""
-        return set(map(self._table.frame, self._hidden))
 
     def hide_in(self, groups: Groups) -> Groups:
         """Remove the outer functions from trimmed stacks. The total weight stays the same."""
@@ -72,9 +68,10 @@ class OuterFunctions:
         shares = {function: total / samples for function, total in totals.items()}
         if self._is_outdated(samples, shares):
             rows = self._rows - 1 if any(groups) else self._rows  # The groups' names take a row.
-            self._hidden = _choose(LazyTree({"": counts}, self._table), totals, max(1, rows))
+            chosen = _choose(LazyTree({"": counts}, self._table), totals, max(1, rows))
+            self.functions = frozenset(map(self._table.frame, chosen))
             self._samples_at_choice, self._shares_at_choice = samples, shares
-        if not self._hidden:
+        if not self.functions:
             return groups
         return {name: self._without_hidden(stacks) for name, stacks in groups.items()}
 
@@ -83,15 +80,17 @@ class OuterFunctions:
         was_early = self._samples_at_choice < _MIN_SAMPLES_TO_KEEP_CHOICE
         if was_early and samples >= 2 * self._samples_at_choice:
             return True
+        if not was_early and samples < _MIN_SAMPLES_TO_KEEP_CHOICE:
+            return False
         return any(
             abs(shares.get(function, 0) - before.get(function, 0)) > _MAX_CHANGE_OF_SHARE
             for function in shares.keys() | before.keys()
         )
 
     def _without_hidden(self, counts: Mapping[int, int]) -> dict[int, int]:
-        inner = Counter[int]()
+        hidden, inner = set(map(self._table.intern, self.functions)), Counter[int]()
         for stack, weight in counts.items():
-            visible = list(filterfalse(self._hidden.__contains__, self._table.frames(stack)))
+            visible = list(filterfalse(hidden.__contains__, self._table.frames(stack)))
             inner[stack_of_visible(self._table, visible)] += weight
         return dict(inner)
 

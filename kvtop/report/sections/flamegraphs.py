@@ -14,7 +14,10 @@ from kvtop.report.inputs import ReportInput
 
 _VIEW = SvgView(inverted=True)
 """The root is at the top, because a page is read downwards."""
-_ON_CPU_CAPTION = "A frame's width is its share. Click to zoom, / to search, Esc to go back."
+_ON_CPU_CAPTION = (
+    "A frame's width is its share. Click to zoom, / to search, Esc to go back. "
+    "Start-up, interpreter and wrapper frames are hidden until you press a."
+)
 _OFF_CPU_CAPTION = "Where threads waited, other than while idle, weighted by time."
 
 

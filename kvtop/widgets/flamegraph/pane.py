@@ -57,4 +57,8 @@ class FlamegraphPane(LiveFlamegraph):
         if not state.options.inverted:
             spans += [("  self ", "dim"), (self._share(state.self_weight(node)), "")]
         free_cells = self.size.width - _LABEL_MARGIN_CELLS - Label(tuple(spans)).width
-        return [Label(((state.label(node, max(1, free_cells)), "bold"), *spans))]
+        labels = [Label(((state.label(node, max(1, free_cells)), "bold"), *spans))]
+        call_paths = state.tree.call_count(state.tree.frame[node])
+        if call_paths > 1:  # perf top shows the sum of all of them.
+            labels.append(text_label(f"on one of {call_paths:,} paths"))
+        return labels

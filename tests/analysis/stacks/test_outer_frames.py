@@ -58,6 +58,12 @@ def test_a_frame_comes_back_when_the_load_changes() -> None:
     assert shortened(before, after) == after
 
 
+def test_a_few_samples_do_not_overturn_a_choice() -> None:
+    before, after = {"serve parse token": 100}, {"serve": 5, "serve parse token": 5}
+
+    assert shortened(before, after) == {"[hidden frames]": 5, "parse token": 5}
+
+
 def test_a_choice_from_few_samples_is_made_again() -> None:
     before, after = {"serve parse token": 10}, {"serve": 3, "serve parse token": 17}
 

@@ -55,6 +55,22 @@ async def test_a_short_pane_shows_where_the_time_divides(tmp_path: Path) -> None
         assert "parse" in last_row and "render" in last_row
 
 
+async def test_a_short_pane_has_no_row_for_the_root_even_with_few_samples(tmp_path: Path) -> None:
+    state = make_state(has_cluster=False)
+    add_samples(state, START, {"serve parse": 2})
+
+    async with shown(Run(tmp_path, state=state), height=6) as (graph, _):
+        assert "serve" in widget_text(graph).splitlines()[1]
+
+
+async def test_up_does_not_leave_the_first_row_of_a_short_pane(tmp_path: Path) -> None:
+    async with shown(Run(tmp_path, state=state_with_long_trunk()), height=4) as (graph, pilot):
+        graph.focus()
+        await pilot.press("down", "up")
+
+        assert graph.state.selected_row == 1
+
+
 async def test_a_tall_pane_leaves_nothing_out(tmp_path: Path) -> None:
     async with shown(Run(tmp_path, state=state_with_long_trunk()), height=14) as (graph, _):
         assert "trunk0" in widget_text(graph).splitlines()[1]
