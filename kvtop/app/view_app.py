@@ -114,7 +114,7 @@ class ViewApp(ScreenApp):
         """Show the call paths to a function. A profile file contains no source code."""
         unit = self.file_screen.profile.meta.unit
         counts = merge_counts(self.file_screen.shown().groups.values())
-        function = function_in(self.state.table, counts, frame)
+        function = function_in(self.state.table, counts, frame, self.scope.all_frames)
         own = self_stacks(
             self.state.table, self.file_screen.raw_counts, frame, self.scope.all_frames
         )

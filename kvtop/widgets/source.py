@@ -23,7 +23,6 @@ from kvtop.widgets.toolkit.syntax import highlight_lines
 
 _MIN_HOT_SHARE = 0.1
 _MIN_WARM_SHARE = 0.01
-_COLUMN_HEADINGS = f"{'total':>7} {'self':>7} {'count':>6}"
 _SHARE_CELLS, _COUNT_CELLS = 7, 6
 _ADDRESS_CELLS, _LOCATION_CELLS = 9, 24
 
@@ -74,7 +73,7 @@ class SourceView(LineWidget):
         self._file_index = 0
         self._cursor_was_moved = False
         self.by_instruction = self.by_instruction and bool(listing.instructions)
-        if not listing.files and listing.instructions:
+        if not listing.has_text and listing.instructions:
             self.by_instruction = True
         self._reset_cursor()
 
@@ -94,6 +93,8 @@ class SourceView(LineWidget):
         self.redraw()
 
     def _has_same_text(self, listing: Listing) -> bool:
+        if bool(listing.instructions) != bool(self.listing.instructions) and not listing.has_text:
+            return False
         shown = [(file.name, file.lines) for file in self.listing.files]
         return shown == [(file.name, file.lines) for file in listing.files]
 
@@ -207,7 +208,12 @@ class SourceView(LineWidget):
     def _header_lines(self) -> list[str]:
         width = max(20, self.inner_width - 2)
         lines = [line for text in self.notes for line in wrap(text, width)[:3]]
-        return [*lines, _COLUMN_HEADINGS] if self._total and self.file else lines
+        if not self._all_samples or not (self.file or self.by_instruction):
+            return lines
+        shares = ["total", "self"] if self._total else ["self"]
+        headings = [*(name.rjust(_SHARE_CELLS) for name in shares), "count".rjust(_COUNT_CELLS)]
+        headings.append("address  instruction" if self.by_instruction else "  line")
+        return [*lines, " ".join(headings)]
 
     @override
     def draw(self, width: int, height: int) -> list[Strip]:
@@ -379,4 +385,5 @@ def describe_missing_text(listing: Listing) -> list[str]:
         return []
     if file.excerpt:
         return ["Only the lines with samples were recorded."]
-    return [f"No source for {file.name.rpartition('/')[2]}; showing line numbers only."]
+    missing = f"No source for {file.name.rpartition('/')[2]}"
+    return [f"{missing}." if listing.instructions else f"{missing}; showing line numbers only."]

@@ -14,7 +14,7 @@ from textual.widgets import Input
 from kvtop.app.screens.flamegraph import FlamegraphScreen
 from kvtop.app.screens.function import FunctionScreen
 from kvtop.model.events import ON_CPU, ProcessUsage, RuntimeSampleBatch, SampleBatch, StackSample
-from kvtop.model.profile.frames import Frame, make_frame, managed_frame
+from kvtop.model.profile.frames import UNSAMPLED_KERNEL, Frame, make_frame, managed_frame
 from kvtop.model.profile.scope import WindowStart
 from kvtop.model.profile.stacks import StackTable
 from kvtop.model.profile.tree import ROOT
@@ -257,6 +257,39 @@ async def test_callers_and_callees_follow_the_selection(tmp_path: Path) -> None:
 
         assert re.search(r"55.0% +main", widget_text(screen.callers))
         assert re.search(r"35.0% +vfs_write.*\n.*20.0% +hash", widget_text(screen.callees))
+
+
+async def test_the_selected_frame_has_its_total_and_self_share(tmp_path: Path) -> None:
+    async with flamegraph(tmp_path, c_program()) as (run, _):
+        assert re.search(
+            r"parse +total 45.0% .* self 5.0%", await run.press("down", "down", "left")
+        )
+
+
+async def test_the_small_pane_gives_the_shares_of_the_selected_frame(tmp_path: Path) -> None:
+    async with dashboard(tmp_path, c_program()) as run:
+        await run.text()
+        run.app.shown.dashboard.flamegraph.focus()
+
+        assert re.search(r"parse +total 45.0% +self 5.0%", await run.press("down", "down", "left"))
+
+
+@pytest.mark.parametrize(("size", "has_list"), [((120, 40), False), ((200, 50), True)])
+async def test_only_a_wide_pane_has_the_list_beside_the_graph(
+    tmp_path: Path, size: tuple[int, int], has_list: bool
+) -> None:
+    async with dashboard(tmp_path, c_program(), size) as run:
+        await run.text()
+
+        assert ("55.0% render" in widget_text(run.app.shown.dashboard.flamegraph)) is has_list
+
+
+async def test_the_unsampled_kernel_says_how_to_see_its_functions(tmp_path: Path) -> None:
+    async with dashboard(tmp_path, c_program()) as run:
+        await run.text()
+        run.app.shown.show_function(UNSAMPLED_KERNEL)
+
+        assert "Run kvtop with sudo" in await run.text()
 
 
 async def test_enter_on_a_caller_selects_it(tmp_path: Path) -> None:

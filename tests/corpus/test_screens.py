@@ -151,6 +151,23 @@ async def test_a_callee_of_a_function_without_source_can_be_opened(tmp_path: Pat
     assert text.startswith("╭ processInputBuffer")
 
 
+async def test_a_function_with_only_line_numbers_lists_its_callees(tmp_path: Path) -> None:
+    assert "Callees" in await function_screen("ok-tomcat", tmp_path, "CoyoteAdapter.service")
+
+
+async def test_a_caller_without_a_name_is_skipped_for_the_named_one(tmp_path: Path) -> None:
+    text = await function_screen("small-commands", tmp_path, "__libc_write")
+
+    assert re.search(r"% +_writeToClient", text)
+    assert "[unknown" not in text and "frames hidden: a shows" in text
+
+
+async def test_all_frames_show_a_caller_without_a_name(tmp_path: Path) -> None:
+    text = await function_screen("small-commands", tmp_path, "__libc_write", "a")
+
+    assert re.search(r"% +\[unknown 0x", text)
+
+
 async def test_a_function_with_source_has_no_table_of_callees(tmp_path: Path) -> None:
     assert "Callees" not in await screen("node-source-map", tmp_path, "enter")
 

@@ -160,16 +160,22 @@ async def test_an_empty_listing_shows_its_remark_and_tolerates_keys() -> None:
             await harness.pilot.press(key)
 
 
+async def test_without_source_text_the_instructions_are_shown() -> None:
+    listing = Listing(10, (SourceFile("/gone/x.c", (), 3, {7: 9}),), INSTRUCTIONS)
+
+    async with showing(listing) as harness:
+        assert "div    %rsi" in harness.text
+
+
 async def test_an_unreadable_file_is_shown_as_line_numbers() -> None:
-    async with showing(
-        Listing(10, (SourceFile("/gone/x.c", (), 3, {7: 9, 5: 1}),), INSTRUCTIONS)
-    ) as harness:
+    async with showing(Listing(10, (SourceFile("/gone/x.c", (), 3, {7: 9, 5: 1}),))) as harness:
         assert "No source for x.c" in harness.text
+        assert "self  count   line" in harness.text
         assert "▶  90.0%      9      7" in harness.text
         # The cursor stays on its line when rows are inserted above it.
         for cursor, samples in (1, {7: 9, 5: 1}), (2, {7: 9, 5: 1, 2: 3}):
             file = SourceFile("/gone/x.c", (), 3, samples)
-            harness.view.update(Listing(10, (file,), INSTRUCTIONS))
+            harness.view.update(Listing(10, (file,)))
             assert harness.view.cursor == cursor
         harness.view.cursor = 0
         harness.view.show(harness.view.listing)

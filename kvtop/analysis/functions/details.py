@@ -36,7 +36,7 @@ from kvtop.model.profile.code_origin import (
     is_in_standard_library,
     is_placeholder,
 )
-from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.frames import Frame, FrameKind, is_interpreter_call
 from kvtop.model.profile.model import Profile
 from kvtop.model.profile.neighbors import neighbors
 from kvtop.model.profile.ring import SampleFilter
@@ -114,14 +114,14 @@ def function_details(
     else:
         like_the_states = WaitOptions(includes_idle=True, includes_run_queue=False)
         counts = profile_of(state, window, Measure.WALL, waits=like_the_states).counts
-    weights, upstream = function_in(table, counts, frame), None
+    weights, upstream = function_in(table, counts, frame, all_frames), None
     if not weights.total:
         of_all = replace(window, labels=None)
         for measure, stacks in (
             (Measure.WALL, upstream_counts(state, of_all)),
             (Measure.CPU, upstream_profile(state, of_all).counts),
         ):
-            if (in_upstream := function_in(table, stacks, frame)).total:
+            if (in_upstream := function_in(table, stacks, frame, all_frames)).total:
                 weights, upstream, counts = in_upstream, measure, stacks
                 break
     return FunctionDetails(
@@ -172,12 +172,15 @@ def _is_named(table: StackTable, frame_id: int) -> bool:
     return frame_id not in table.interpreter_frames and not is_placeholder(table.frame(frame_id))
 
 
-def function_in(table: StackTable, counts: Mapping[int, int], function: Frame) -> FunctionWeights:
+def function_in(
+    table: StackTable, counts: Mapping[int, int], function: Frame, all_frames: bool = False
+) -> FunctionWeights:
     """Sum a function's weights, callers and lines over stack counts (stack ID -> weight).
 
     In a recursion, the callers are those of the outermost call and the line is that of the
-    innermost. Runtime and system frames are skipped as callers of application and library code,
-    and so are the wrappers through which the standard library of C++ or Rust calls back.
+    innermost. Unless ``all_frames`` is set, the interpreter is not listed as a caller. The callers
+    of application and library code then also leave out the runtime, the system's libraries, and
+    the standard library of C++ or Rust, which only call back.
     """
     function = function.function
     min_origin = min(code_origin(function), CodeOrigin.LIBRARY)
@@ -191,7 +194,11 @@ def function_in(table: StackTable, counts: Mapping[int, int], function: Frame) -
 
     @cache
     def is_listed_as_caller(frame: int) -> bool:
-        if frame in table.interpreter_frames or not table.frame(frame).symbol:
+        if not table.frame(frame).symbol:
+            return False
+        if all_frames:
+            return True
+        if is_interpreter_call(table.frame(frame)):
             return False
         if min_origin is CodeOrigin.LIBRARY and is_in_standard_library(table.frame(frame)):
             return is_in_standard_library(function)
@@ -204,10 +211,23 @@ def function_in(table: StackTable, counts: Mapping[int, int], function: Frame) -
             continue
         depths = [depth for depth, frame in enumerate(frames) if frame in calls]
         outermost, innermost = depths[0], depths[-1]
-        paths[tuple(filter(is_listed_as_caller, frames[:outermost]))] += weight
+        callers = tuple(filter(is_listed_as_caller, frames[:outermost]))
+        paths[callers if all_frames else _without_unnamed(table, callers)] += weight
         lines[table.frame(frames[innermost]).line] += weight
     del lines[0]  # samples without a line
     return FunctionWeights(paths.total(), sum(counts.values()), _callers(table, paths), lines)
+
+
+def _without_unnamed(table: StackTable, callers: tuple[int, ...]) -> tuple[int, ...]:
+    """Remove the functions without a name that a named function of the same object has called."""
+    kept: list[int] = []
+    for frame_id in callers:
+        if kept and is_placeholder(frame := table.frame(frame_id)):
+            caller = table.frame(kept[-1])
+            if caller.object == frame.object and not is_placeholder(caller):
+                continue
+        kept.append(frame_id)
+    return tuple(kept)
 
 
 def self_stacks(

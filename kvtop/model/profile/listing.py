@@ -59,3 +59,8 @@ class Listing(Struct, frozen=True):
     """The samples including callees."""
     more: bool = False
     """Whether sampling is still in progress, so that a later request will return more."""
+
+    @property
+    def has_text(self) -> bool:
+        """Whether any source text is known, and not only line numbers."""
+        return any(file.lines or file.excerpt for file in self.files)
