@@ -21,6 +21,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 import uvloop
@@ -36,6 +37,9 @@ from kvtop.workload.rpc.peers import NodeAddress
 _QUANTILES = {"p50": 0.5, "p90": 0.9, "p99": 0.99, "p99.9": 0.999, "p99.99": 0.9999}
 _CONNECT_DEADLINE_SECONDS = 10.0
 _OPERATION_DEADLINE_SECONDS = 5.0
+
+_SECONDS_TO_EXIT = 5.0
+"""How long a worker that has reported its result may take to exit before it is killed."""
 
 
 class StressFailed(Exception):
@@ -58,7 +62,12 @@ def run_load(addresses: Mapping[int, NodeAddress], mix: Mix) -> dict[str, Any]:
             assert worker.stdin is not None
             worker.stdin.write(b"go\n")
             worker.stdin.flush()
-        return _combine([json.loads(_read_line(worker)) for worker in workers])
+        results = [json.loads(_read_line(worker)) for worker in workers]
+        for worker in workers:
+            # If it were killed now, a profile of this process would report that as a failure.
+            with suppress(subprocess.TimeoutExpired):
+                worker.wait(_SECONDS_TO_EXIT)
+        return _combine(results)
     finally:
         for worker in workers:
             worker.kill()

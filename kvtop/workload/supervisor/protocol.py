@@ -139,7 +139,10 @@ class Tune(Tuning, _Command, frozen=True):
 
 
 class Stop(_Command, frozen=True):
-    """Kill all children, delete the temporary files and exit."""
+    """End all children, delete the temporary files and exit."""
+
+    grace_seconds: float = 0.0
+    """How long the children may take to exit after SIGTERM. With 0, they are killed at once."""
 
 
 SignalFault = Kill | Pause | Resume | Restart

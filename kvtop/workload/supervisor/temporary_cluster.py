@@ -16,9 +16,13 @@ from kvtop.workload.supervisor.protocol import (
     Serving,
     Start,
     Started,
+    Stop,
     event_from_json,
     to_json,
 )
+
+_GRACE_SECONDS = 2.0
+"""How long the nodes may take to exit. A profile would report killed nodes as failures."""
 
 
 class ClusterError(Exception):
@@ -83,6 +87,9 @@ class TemporaryCluster:
 
     def close(self) -> None:
         """Stop the cluster, and wait until its processes and files are gone."""
+        if not self._commands.closed:
+            with suppress(BrokenPipeError):
+                self.send(Stop(_GRACE_SECONDS))
         with suppress(BrokenPipeError):
             self._commands.close()
         self._events.read()
