@@ -103,7 +103,7 @@ def _block(block: Block) -> Iterator[str]:
         case Tree():
             yield _fenced(block.lines(), "text") if block.rows else ""
         case Table():
-            if block.caption:
+            if block.caption and block.rows:
                 yield f"**{_text(block.caption)}**"
             yield _table(block)
         case Chart(has_table=False):
