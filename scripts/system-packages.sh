@@ -96,6 +96,7 @@ if [ "$mode" = aarch64 ] || [ "$mode" = x86_64 ]; then
 fi
 if [ "$mode" = test-all ]; then
     want strace strace strace strace
+    want jq jq jq jq
     want chromium chromium chromium chromium
     want npm npm npm npm
     want debuginfod-find debuginfod elfutils-debuginfod-client debuginfod

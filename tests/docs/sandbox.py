@@ -39,6 +39,7 @@ _SECONDS_FOR_NODES_TO_CONNECT = 2.0
 _SECONDS_BEFORE_QUITTING = 2.0
 _ENTER_ALTERNATE_SCREEN = b"\x1b[?1049h"
 _LEAVE_ALTERNATE_SCREEN = b"\x1b[?1049l"
+_ESCAPE_SEQUENCE = re.compile(r"\x1b\[[0-?]*[ -/]*[@-~]")
 
 _BUSY_PROGRAM = """import os, time
 parent = os.getppid()
@@ -62,6 +63,7 @@ _SHORTER_RUNS = (
     (re.compile(r"--skip[ =]\d+"), "--skip 1"),
     (re.compile(r"-n 10\b"), "-n 2"),
     (re.compile(r"\bsleep \d+"), "sleep 1"),
+    (re.compile(r"--start 0:20 --end 0:40"), "--start 0:01 --end 0:03"),
 )
 _GATE_COMMAND = re.compile(
     r"^(kvtop [^#|\n]*--fail-on (?:'[^']*'|[^#|\s])+[^#|\n]*?)(?=\s*(?:#|$))", re.MULTILINE
@@ -79,13 +81,15 @@ class Sandbox:
     pids: dict[str, int] = field(default_factory=dict)
     """The real PID for each example PID."""
     children: list[subprocess.Popen[bytes]] = field(default_factory=list)
+    gates_may_fail: bool = True
+    """On runs this short, a gate may well fail (1) or be inconclusive (2)."""
 
     def adapt(self, script: str) -> str:
         """Return a script with real PIDs, free ports and short runs."""
         for pattern, shorter in _SHORTER_RUNS:
             script = pattern.sub(shorter, script)
-        # On runs this short, a gate may well fail (1) or be inconclusive (2).
-        script = _GATE_COMMAND.sub(r"\1 || test $? -le 2", script)
+        if self.gates_may_fail:
+            script = _GATE_COMMAND.sub(r"\1 || test $? -le 2", script)
         # Ports first, because a real PID may look like an example port.
         script = re.sub(r"\b700(\d)\b", rf"{self.port_prefix}\1", script)
         return re.sub(r"\b421[12]\b", lambda match: str(self.pids[match[0]]), script)
@@ -111,8 +115,13 @@ class Sandbox:
             time.sleep(_POLL_SECONDS)
         time.sleep(_SECONDS_FOR_NODES_TO_CONNECT)
 
-    def run(self, script: str, timeout: float = 90.0) -> tuple[int, str]:
-        """Run a script in a terminal, and return its exit code and output."""
+    def run(
+        self, script: str, timeout: float = 90.0, quit_on: tuple[str, str] | None = None
+    ) -> tuple[int, str]:
+        """Run a script in a terminal, and return its exit code and its output without styles.
+
+        ``quit_on`` is a regex, and the key to press once the output matches it.
+        """
         terminal, child_end = pty.openpty()
         size = struct.pack("HHHH", _TERMINAL_LINES, _TERMINAL_COLUMNS, 0, 0)
         fcntl.ioctl(child_end, termios.TIOCSWINSZ, size)
@@ -130,7 +139,7 @@ class Sandbox:
         self.children.append(child)
         deadline = time.monotonic() + timeout
         try:
-            output = _read_until_closed(terminal, deadline)
+            output = _read_until_closed(terminal, deadline, quit_on)
             with suppress(subprocess.TimeoutExpired):
                 child.wait(max(1.0, deadline - time.monotonic()))
         finally:
@@ -232,8 +241,11 @@ def _make_stdin_the_controlling_terminal() -> None:
     fcntl.ioctl(0, termios.TIOCSCTTY, 0)
 
 
-def _read_until_closed(terminal: int, deadline: float) -> str:
-    """Return a terminal's output, and press q whenever a full-screen UI has been open a while."""
+def _read_until_closed(terminal: int, deadline: float, quit_on: tuple[str, str] | None) -> str:
+    """Return a terminal's output, and press q whenever a full-screen UI has been open a while.
+
+    With ``quit_on``, no key is pressed until the output matches its regex.
+    """
     output = bytearray()
     quit_at = None
     while time.monotonic() < deadline:
@@ -246,14 +258,23 @@ def _read_until_closed(terminal: int, deadline: float) -> str:
                 break
             output += data
         is_ui_open = output.rfind(_ENTER_ALTERNATE_SCREEN) > output.rfind(_LEAVE_ALTERNATE_SCREEN)
-        if not is_ui_open:
+        if quit_on:
+            pattern, key = quit_on
+            if re.search(pattern, _plain_text(output)):
+                os.write(terminal, key.encode())
+                quit_on = None
+        elif not is_ui_open:
             quit_at = None
         elif quit_at is None:
             quit_at = time.monotonic() + _SECONDS_BEFORE_QUITTING
         elif time.monotonic() > quit_at:
             os.write(terminal, b"q")
             quit_at = None
-    return output.decode(errors="replace")
+    return _plain_text(output)
+
+
+def _plain_text(output: bytearray) -> str:
+    return _ESCAPE_SEQUENCE.sub("", output.decode(errors="replace")).replace("\r", "")
 
 
 def _free_port_prefix() -> str:
