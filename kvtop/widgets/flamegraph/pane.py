@@ -35,7 +35,7 @@ class FlamegraphPane(LiveFlamegraph):
         labels = self._selection_labels()
         if samples and self.first_row and has_too_few_samples(samples):
             labels.append(text_label(f"only {plural(samples, 'sample')}"))
-        if self.hides_outer_frames:
+        if self.hidden_outer_functions:
             maximize = f"screen.maximize_pane({self.number})"
             labels.append(hidden_frames_label("outer", str(self.number), maximize))
         elif self.hides_frames and samples:
