@@ -18,7 +18,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from benchmarks.native_cost import build_target
+from benchmarks.dashboard_cost import build_target
 from benchmarks.tables import Line, show
 from benchmarks.targets import running
 from benchmarks.terminal_run import KVTOP, TerminalRun, compile_kvtop

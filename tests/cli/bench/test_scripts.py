@@ -44,7 +44,7 @@ INVOCATIONS = [
     Invocation("large_hosts", "--settle 3 --seconds 1", (*PERF, "cc", "nginx"), needs_root=True),
     Invocation("micro", "--list"),
     Invocation(
-        "native_cost",
+        "dashboard_cost",
         f"--rounds 1 --settle 3 --seconds 2 {Path(sys.executable).with_name('kvtop')}",
         (*PERF, "g++"),
         needs_root=True,
