@@ -159,7 +159,7 @@ async def test_a_caller_without_a_name_is_skipped_for_the_named_one(tmp_path: Pa
     text = await function_screen("small-commands", tmp_path, "__libc_write")
 
     assert re.search(r"% +_writeToClient", text)
-    assert "[unknown" not in text and "frames hidden: a shows" in text
+    assert "[unknown" not in text and "frames hidden (a: show)" in text
 
 
 async def test_all_frames_show_a_caller_without_a_name(tmp_path: Path) -> None:
