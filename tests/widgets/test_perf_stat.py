@@ -105,6 +105,17 @@ async def test_a_multiplexed_counter_is_marked_as_an_estimate(tmp_path: Path) ->
     ]
 
 
+@pytest.mark.parametrize(("seconds", "value"), [(10, "~100/s"), (40, "100/s")])
+async def test_a_mean_is_an_estimate_while_its_window_has_an_inexact_reading(
+    tmp_path: Path, seconds: int, value: str
+) -> None:
+    state = state_with_targets("a")
+    for second in range(1, seconds + 1):
+        count(state, "a", "context-switches", 100, second, running=0.5 if second == 3 else 1.0)
+
+    assert await rows(state, tmp_path) == [f"context-switches {value}"]
+
+
 async def test_a_reading_counts_only_for_its_time_in_the_window(tmp_path: Path) -> None:
     state = state_with_targets("a")
     state.apply(CounterReading(START + 11, 10.0, "a", "page-faults", 9000, ""))

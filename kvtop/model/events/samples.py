@@ -234,3 +234,5 @@ class CounterReading(Struct, frozen=True):
     For context switches and migrations from /proc, it is the share of the CPU time that was used
     by threads which could still be read. The count of the other threads is missing.
     """
+    completes_total: bool = False
+    """Whether ``value`` includes all that earlier readings have missed, so the total is exact."""

@@ -44,8 +44,8 @@ from kvtop.model.state.revisions import next_revision
 from kvtop.model.state.sync_history import Sync, SyncHistory
 from kvtop.util.histogram import Histogram
 
-MIN_SHARE_NOT_MULTIPLEXED = 0.99
-"""A counter that ran for a smaller share of its interval was multiplexed, and is an estimate."""
+_MIN_SHARE_OF_EXACT_READING = 0.99
+"""A reading that covers less than this share is an estimate. See `CounterReading.running`."""
 MAX_ROLE_CHANGES = 500
 """Per node. An election causes about three."""
 _MAX_READINGS = 300
@@ -157,7 +157,8 @@ class CounterHistory:
         self._last: dict[tuple[str, str], CounterReading] = {}
         self._rates: dict[tuple[str, str], Series] = defaultdict(partial(Series, points))
         self._totals: dict[tuple[str, str], Cumulative] = defaultdict(partial(Cumulative, points))
-        self._multiplexed: set[tuple[str, str]] = set()
+        self._last_estimate: dict[tuple[str, str], float] = {}
+        """The time of each counter's newest inexact reading, keyed by (label, event)."""
         self.last_time: float | None = None
         """That of the newest reading."""
 
@@ -172,8 +173,10 @@ class CounterHistory:
             if reading.interval > 0:
                 rate = reading.value / reading.interval
             self._totals[key].add(reading.time - reading.interval, reading.time, reading.value)
-            if reading.running < MIN_SHARE_NOT_MULTIPLEXED:
-                self._multiplexed.add(key)
+            if reading.completes_total:
+                self._last_estimate.pop(key, None)
+            elif reading.running < _MIN_SHARE_OF_EXACT_READING:
+                self._last_estimate[key] = reading.time
         rates.append(reading.time, rate)
         self._last[key] = reading
         self.last_time = reading.time
@@ -207,9 +210,12 @@ class CounterHistory:
         """Return a counter's running total over time, or None before its first value."""
         return self._totals.get((label, event))
 
-    def was_multiplexed(self, label: str, event: str) -> bool:
-        """Return whether a counter was ever on the hardware for only part of an interval."""
-        return (label, event) in self._multiplexed
+    def is_estimate(self, label: str, event: str, since: float = -inf) -> bool:
+        """Return whether a count is inexact from ``since`` (monotonic seconds) on.
+
+        That is so if perf has multiplexed the counter, or /proc has missed threads that exited.
+        """
+        return self._last_estimate.get((label, event), -inf) > since
 
     def forget_exited(self, live_labels: Collection[str], before: float) -> None:
         """Drop the processes that exited before a given time, except for the most recent few."""
@@ -224,7 +230,7 @@ class CounterHistory:
             del self._last[key]
             self._rates.pop(key, None)
             self._totals.pop(key, None)
-            self._multiplexed.discard(key)
+            self._last_estimate.pop(key, None)
 
 
 class ThroughputHistory:

@@ -101,18 +101,12 @@ def run_outcome(state: RunState, seconds: float, interrupted: bool) -> RunOutcom
     """Return the totals of a run that has ended."""
     counters = state.counters
     totals = [
-        CounterTotal(label, event, total.amount, _is_estimate(state, label, event))
+        CounterTotal(label, event, total.amount, counters.is_estimate(label, event))
         for label in counters.labels
         for event in counters.events
         if (total := counters.total(label, event)) is not None
     ]
     return RunOutcome(state.info, seconds, interrupted, _load(state), totals)
-
-
-def _is_estimate(state: RunState, label: str, event: str) -> bool:
-    if event == "context-switches" and state.command_exit is not None:
-        return False  # The command's resource usage has supplied what /proc missed.
-    return state.counters.was_multiplexed(label, event)
 
 
 def _load(state: RunState) -> LoadTotals | None:

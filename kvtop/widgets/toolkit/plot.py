@@ -193,9 +193,14 @@ def trend(
 
 def _trend_top(numbers: Sequence[float | None]) -> float:
     """Return the top of a sparkline's scale. It cuts off a peak that would flatten the rest."""
-    known = sorted(number for number in numbers if number is not None) or [0.0]
-    upper_quartile = known[3 * (len(known) - 1) // 4]
-    return min(known[-1], _MAX_TOP_IN_UPPER_QUARTILES * upper_quartile or known[-1])
+    known = [number for number in numbers if number is not None]
+    peak = max(known, default=0.0)
+    return min(peak, _MAX_TOP_IN_UPPER_QUARTILES * upper_quartile(known) or peak)
+
+
+def upper_quartile(numbers: Sequence[float]) -> float:
+    """Return the number that three quarters of the numbers do not exceed, or 0 without any."""
+    return sorted(numbers)[3 * (len(numbers) - 1) // 4] if numbers else 0.0
 
 
 def curve(
