@@ -34,7 +34,8 @@ class Increments(Struct, frozen=True):
 
     by_event: Mapping[str, float]
     """The increase of each counter, under perf's name for the event. Clocks are in milliseconds.
-    Context switches and migrations are left out if the threads could not be read."""
+    Context switches and migrations are left out if the threads could not be read. All events are
+    left out if there were too many processes."""
     share_in_live_threads: float
     """The share (0..1) of the CPU time that was used by threads which are still alive. The context
     switches and migrations of the other threads are missing."""
@@ -107,6 +108,8 @@ class ProcCounter:
         if not before or not now:
             return None
         self._family = now
+        if max(len(before), len(now)) >= _MAX_PROCESSES:
+            return Increments({}, 0.0, 0, has_reaped_children=False)
         own = reaped = _Usage()
         migrations = switches = exited_threads = 0
         ms_in_exited_threads = 0.0
@@ -120,7 +123,8 @@ class ProcCounter:
             migrations += threads.migrations
             switches += threads.switches
             exited_threads += len(old.threads.keys() - process.threads.keys())
-            # This interval lies within that of each thread, so a slow reading adds nothing here.
+            # Measure from after the previous reading of the threads to before this one, so that the
+            # time spent on reading is not attributed to exited threads.
             certain_ms = process.own.cpu_ms - old.cpu_ms_after_threads
             ms_in_exited_threads += max(0.0, certain_ms - threads.cpu_ms)
 
@@ -152,7 +156,7 @@ class ProcCounter:
         return reaped.minus(seen)
 
     def _read_family(self, excluded: Container[int]) -> _Family:
-        """Return nothing if the process has exited."""
+        """Read the process and its descendants. The result is empty if the process has exited."""
         if not process_exists(self._pid):
             return {}
         family: _Family = {}
@@ -160,7 +164,7 @@ class ProcCounter:
         known = {pid: started for (pid, started), each in self._family.items() if each.is_counted}
         pending, visited = [*known, self._pid], set[int]()
         threads_left = self._max_threads
-        while pending and len(visited) < _MAX_PROCESSES:
+        while pending and len(family) < _MAX_PROCESSES:
             pid = pending.pop()
             if pid in visited:
                 continue

@@ -135,3 +135,14 @@ def test_too_many_threads_leave_the_context_switches_unknown(program: Program) -
     ask(program, "work")
 
     assert set(read(counter).by_event) == {"task-clock", "cpu-clock", "page-faults"}
+
+
+def test_too_many_processes_leave_all_counts_unknown(
+    program: Program, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvtop.collectors.proc.counters._MAX_PROCESSES", 2)
+    counter = family_counter(program)
+
+    ask(program, "start child")
+
+    assert not read(counter).by_event
