@@ -6,8 +6,6 @@ from collections.abc import Awaitable, Coroutine
 from math import floor, inf
 from pathlib import Path
 
-from msgspec.structs import replace
-
 from kvtop.analysis.profiles import profile_of
 from kvtop.analysis.services import default_split, grouped
 from kvtop.analysis.stacks.trim_stacks import trim_groups, trim_stacks
@@ -52,7 +50,7 @@ def save_all(run: ShownRun) -> None:
     On the flamegraph screen, the files have that graph's samples. Elsewhere they have the whole
     time window, including the time before a change, because raw data cannot be recorded again.
     """
-    request = _request_or_warn(run, replace(shown_scope(run), since=None))
+    request = _request_or_warn(run, run.scope.across_change(run.state.sampled_until))
     if request is not None:
         _run_in_background(run, _save_all(run, request))
 

@@ -47,12 +47,12 @@ async def test_the_value_of_an_option_is_followed_by_the_default(tmp_path: Path)
     assert controls_of(run.session).tuning == Tuning()
 
 
-async def message_of_saving_after_a_change(run: Run, key: str) -> str:
+async def message_of_saving_after_a_change(run: Run, *keys: str) -> str:
     state = run.session.state
     async with run.app.run_test(size=(120, 40)) as run.pilot:
         state.apply(Marker(state.newest, MarkerKind.RESUME, "node0 resumed", "node0"))
         await run.text()
-        await run.press(key)
+        await run.press(*keys)
         return run.toasts()
 
 
@@ -62,8 +62,11 @@ async def test_a_flamegraph_saved_right_after_a_change_is_said_to_be_short(run: 
     assert re.search(r"It covers 1.5 s and has \d{3} samples\. .* To save more, press \]", message)
 
 
-async def test_the_raw_data_saved_right_after_a_change_has_the_whole_window(run: Run) -> None:
-    message = await message_of_saving_after_a_change(run, "S")
+@pytest.mark.parametrize("keys", [("S",), ("space", "S")], ids=["live", "paused"])
+async def test_the_raw_data_saved_right_after_a_change_has_the_whole_window(
+    run: Run, keys: tuple[str, ...]
+) -> None:
+    message = await message_of_saving_after_a_change(run, *keys)
 
     assert re.search(r"It covers 30 s and has [\d,]{5} samples\.$", message)
 
