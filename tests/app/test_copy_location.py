@@ -71,7 +71,21 @@ async def test_a_path_is_copied_without_its_control_characters(run: Run) -> None
         await run.press("c")
 
         assert run.app.clipboard.isprintable()
-        assert run.app.clipboard.startswith("/srv/[b]a.py") and run.app.clipboard.endswith(":7")
+        assert run.app.clipboard.startswith("'/srv/[b]a.py") and run.app.clipboard.endswith(":7'")
+
+
+@pytest.mark.parametrize(
+    ("path", "copied"),
+    [("/srv/$(id);a.py", "'/srv/$(id);a.py:7'"), ("/srv/商店.py", "/srv/商店.py:7")],
+)
+async def test_only_a_path_with_shell_syntax_is_quoted(run: Run, path: str, copied: str) -> None:
+    diagnose(run, path, 7)
+    async with run.app.run_test(size=SIZE) as run.pilot:
+        await run.text()
+
+        await run.press("c")
+
+        assert run.app.clipboard == copied
 
 
 @pytest.mark.parametrize(

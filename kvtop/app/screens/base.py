@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+import shlex
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any, ClassVar, cast
@@ -35,6 +37,8 @@ SCREENS = {
     "threads": "threads",
 }
 """Name of a screen -> module in this package, whose ``show(viewer, name)`` opens it."""
+_PLAIN_LOCATION = re.compile(r"[\w@%+=:,./-]+")
+"""Matches a location that a shell takes literally. Unlike `shlex.quote`, it accepts any letters."""
 LONGEST_REFRESH_INTERVAL = 4.0  # seconds
 Command = tuple[Key, Callable[[], object]]
 """A key, and a function that runs its action."""
@@ -156,8 +160,10 @@ class ProfileScreen(SurvivesErrors, DismissesOnce, HasKeys, Screen[None]):
             name = shorten(safe_text(frame.symbol), MAX_NAME_LENGTH)
             self.notify(f"{name} has no source location.", timeout=3, markup=False)
         else:
-            # The target chooses the path. A line break in it would run a command in a shell.
+            # The target chooses the path, and the user may paste it into a root shell.
             text = safe_text(location(self.viewer, frame, detailed=True))
+            if not _PLAIN_LOCATION.fullmatch(text):
+                text = shlex.quote(text)
             self.app.copy_to_clipboard(text)
             message = f"{text}\nThis needs a terminal that supports OSC 52."
             self.notify(message, title="Copied", timeout=4, markup=False)
