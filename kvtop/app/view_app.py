@@ -34,6 +34,7 @@ _FILE_ACTIONS = (
     "help",
     "quit",
 )
+_CALLERS_WITHOUT_RUNTIME = "Callers (runtime frames are hidden; go back and press a to show them)"
 _REPLAY_HINT = "For this recording's waits and diagnosis, run kvtop FILE without filters."
 
 
@@ -119,7 +120,8 @@ class ViewApp(ScreenApp):
             self.state.table, self.file_screen.raw_counts, frame, self.scope.all_frames
         )
         total, self_weight = amount(function.total, unit), amount(sum(own.values()), unit)
-        lines = [f"total {total}, self {self_weight}", "", "Callers"]
+        title = "Callers" if self.scope.all_frames else _CALLERS_WITHOUT_RUNTIME
+        lines = [f"total {total}, self {self_weight}", "", title]
         for caller in function.callers:
             weight, symbol = amount(caller.weight, unit), caller.frame.symbol
             path = "".join(f" ← {outer.symbol}" for outer in caller.callers)
