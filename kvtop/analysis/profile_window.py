@@ -18,7 +18,7 @@ from kvtop.model.profile.scope import Scope, TimeRange, WindowStart
 from kvtop.model.state.run_state import RunState
 
 ENOUGH_SAMPLES = 100
-"""The number of samples from which one sample is at most one percent of a profile."""
+"""The number of samples that the profile panes aim for. One sample is then at most 1%."""
 
 
 def profile_scope(state: RunState, scope: Scope, label: str | None) -> Scope:

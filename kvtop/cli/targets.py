@@ -69,7 +69,7 @@ _ADVICE_FOR_OTHER_COMMANDS = {
 }
 """Commands of other profilers that kvtop lacks: each one's purpose, and the keys for its view."""
 _PERF_SUBCOMMANDS = "record", "report", "contention", "info", "script"
-"""They follow ``perf trace``, ``perf lock`` or ``perf mem``."""
+"""The subcommands of ``perf trace``, ``perf lock`` and ``perf mem``."""
 _ATTACH_FLAGS = "-p", "--attach", "--pid"
 
 

@@ -133,7 +133,7 @@ def _is_outer(tree: LazyTree, node: int, rows: int) -> bool:
         return False
     frame = tree.frame_at(node)
     if code_origin(frame) is CodeOrigin.ENTRY_POINT and not is_anonymous(frame):
-        return True  # That `main` calls everything says nothing.
+        return True  # `main` is on nearly every stack, so its row adds no information.
     # Categories are ordered: the application is lowest, followed by libraries and the kernel.
     own_category = category(frame)
     best_below = min(category(tree.frame_at(callee)) for callee in callees)

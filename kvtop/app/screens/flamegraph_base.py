@@ -287,7 +287,8 @@ class GraphScreen(ProfileScreen):
         if function is None and self.functions.chosen is not None:
             function = self.functions.chosen.frame
         table, counts = self.state.table, merge_counts(self.graph.state.groups.values())
-        if function is not None and is_hidden(function):  # The table may list it.
+        if function is not None and is_hidden(function):
+            # The table can list a function that the graph hides.
             counts = trim_stacks(table, self.raw_counts, all_frames=True)
         callers, callees = (
             neighbors(table, counts, table.intern(function)) if function else ({}, {})

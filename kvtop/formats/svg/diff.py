@@ -134,7 +134,8 @@ def write_svg_diff(
 ) -> str:
     """Return the SVG file that compares two profiles, both in ``meta.unit``.
 
-    The boxes are as wide as they are in ``after``. ``trimmed`` has both sides; see `write_svg`.
+    The boxes are as wide as they are in ``after``. ``trimmed`` has the stacks of ``before`` and of
+    ``after`` without their hidden frames; see `write_svg`.
     """
     meta = sanitize_meta(meta)
     are_counts = meta.unit == SAMPLES_UNIT and not diff.is_delta

@@ -23,7 +23,7 @@ _PACKAGE_AND_REST = re.compile(r"(?P<package>(?:@[^/]+/)?[^/]+)/(?P<rest>.+)")
 _VERSION = re.compile(r"(/v\d+)?@v\d[^/]*|-\d+\.\d+\.\d[^/]*(?=/)")
 """As in Go's ``chi/v5@v5.0.8/mux.go`` and Rust's ``tokio-1.24.2/src/lib.rs``."""
 _MAX_PATH_LENGTH = 500
-"""Only this much of a path's end is searched, because a target can invent paths of any length."""
+"""The number of characters at a path's end that are searched. A target can invent any length."""
 
 
 @lru_cache(maxsize=4096)

@@ -45,7 +45,8 @@ class Suite(Struct, frozen=True):
     """Benchmarks by name, and the command line that runs them."""
 
     command: Sequence[str]
-    """It begins with the Python interpreter, and takes the arguments of ``kvtop bench``."""
+    """The command line that runs the suite. It starts with the Python interpreter, and accepts the
+    arguments of ``kvtop bench``."""
     benchmarks: Mapping[str, Benchmark]
 
 
