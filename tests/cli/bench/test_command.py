@@ -96,6 +96,19 @@ def test_profile_saves_a_recording_and_a_flamegraph(tmp_path: Path) -> None:
     assert main(["diff", str(recording), str(recording), "-o", str(tmp_path / "diff.svg")]) == 0
 
 
+def test_a_profile_that_cannot_be_written_is_an_error() -> None:
+    result = bench("codec.frame", "--profile", "/proc/nowhere", *QUICK)
+
+    assert result.returncode == 2
+    assert result.stderr.count("/proc/nowhere") == 1
+
+
+def test_each_benchmark_is_announced_before_it_is_measured() -> None:
+    result = bench("codec.frame", *(option for option in QUICK if option != "-q"))
+
+    assert result.stdout.startswith("Measuring codec.frame (1 of 1) in 2 processes\n")
+
+
 def test_invalid_pyperf_options_give_no_traceback() -> None:
     assert "unrecognized arguments: --fsat" in bench("codec.frame", "--", "--fsat").stderr
     result = bench("codec.frame", "--", "--affinity", "99999")

@@ -24,6 +24,7 @@ from kvtop.workload.supervisor.temporary_cluster import ClusterError
 TAKES_COMMAND = True  # The arguments after -- are passed to pyperf.
 _DESCRIPTION = """\
 Benchmark the store from its clients' side, with pyperf. Options after -- go to pyperf.
+A full run takes several minutes. With -- --fast, it takes about half as long.
 
   kvtop bench --list
   kvtop bench 'cluster.write.*' -- --fast -o before.json
@@ -73,7 +74,8 @@ def run(arguments: argparse.Namespace, suite: Suite = CLUSTER) -> int:
         return 0
     if arguments.profile is not None:
         for name in names:
-            _profile(suite, name, arguments.profile)
+            if exit_code := _profile(suite, name, arguments.profile):
+                return exit_code
     if arguments.baseline is None:
         return 0
     with tempfile.TemporaryDirectory(prefix="kvtop-bench-") as scratch:
@@ -112,18 +114,24 @@ def _check_baseline(baseline: Path) -> None:
         raise UsageError(f"{baseline} is not a pyperf result.") from error
 
 
-def _profile(suite: Suite, name: str, directory: Path) -> None:
-    """Profile a benchmark in a run of its own: sampling would slow the measured one down."""
+def _profile(suite: Suite, name: str, directory: Path) -> int:
+    """Profile a benchmark, and return the exit code of the first step that failed, or 0.
+
+    The profile is of a separate run, because sampling would slow the measured run down.
+    """
     recording = directory / f"{name}.kvtop"
     flamegraph = unused_path(directory / name, ".svg")
     kvtop = module_command("kvtop")
     # Doubles the number of rounds until they take a second.
     calibration = ("--worker", "--calibrate-loops", "--warmups=0", "--min-time=1")
     worker = (*suite.command, name, "--", *calibration)
-    subprocess.run([*kvtop, "--once", "--record", recording, "--", *worker], check=False)
+    record = subprocess.run([*kvtop, "--once", "--record", recording, "--", *worker], check=False)
+    if record.returncode:
+        return record.returncode
     flame = subprocess.run([*kvtop, "flame", recording], stdout=subprocess.PIPE, check=False)
     if flame.returncode == 0:
         write_new_file(flamegraph, flame.stdout)
+    return flame.returncode
 
 
 def compare(before: Path, current: Path, percent: float | None) -> int:

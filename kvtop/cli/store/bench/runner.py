@@ -20,6 +20,7 @@ import pyperf  # type: ignore[import-untyped]
 from kvtop import __version__
 from kvtop.cli.store.bench.benchmark import Suite
 from kvtop.linux.output_files import open_own_file, write_file, write_new_file
+from kvtop.util.formatting import plural
 from kvtop.util.process import die_with_parent
 
 
@@ -46,8 +47,12 @@ def measure(
         die_with_parent(os.getppid(), signal.SIGTERM)
     with _redirected(runner.args, "output"), _redirected(runner.args, "append"):
         results = []
-        for name in names:
+        for number, name in enumerate(names, 1):
             benchmark = suite.benchmarks[name]
+            if not (runner.args.worker or runner.args.quiet):
+                # pyperf prints only a dot for each of its worker processes.
+                processes = plural(runner.args.processes, "process", "processes")
+                print(f"Measuring {name} ({number} of {len(names)}) in {processes}", flush=True)
             # Prepare lazily and once, so that only workers build the test data.
             prepared = cache(benchmark.prepare)
             results.append(
