@@ -71,6 +71,7 @@ _ADVICE_FOR_OTHER_COMMANDS = {
 _PERF_SUBCOMMANDS = "record", "report", "contention", "info", "script"
 """The subcommands of ``perf trace``, ``perf lock`` and ``perf mem``."""
 _ATTACH_FLAGS = "-p", "--attach", "--pid"
+_JOINED_ATTACH_OPTION = re.compile(r"(?:-p|--attach=|--pid=)(?P<target>.+)")
 
 
 class _Choice(Struct, frozen=True):
@@ -165,6 +166,9 @@ def _target_of_perf_command(
     for flag, value in pairwise(options):
         if flag in _ATTACH_FLAGS:
             return "-p", value
+    for option in options:
+        if joined := _JOINED_ATTACH_OPTION.fullmatch(option):
+            return "-p", joined["target"]
     if command and _PIDS_OR_PORTS.fullmatch(command[0]):
         return "-p", command[0]
     return ("--", *command) if command and "-a" not in options else ("-p", "PID")

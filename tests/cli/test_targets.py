@@ -286,6 +286,8 @@ def test_the_machine_with_a_name_is_refused_in_the_words_that_were_typed() -> No
     [
         ("trace", "kvtop -p PID", '"perf trace"'),
         ("trace -p 123", "kvtop -p 123", '"perf trace"'),
+        ("trace -p123", "kvtop -p 123", '"perf trace"'),
+        ("attach --pid=123", "kvtop -p 123", ""),
         ("trace -s ls -l", "kvtop -- ls -l", '"perf trace"'),
         ("lock record", "kvtop -p PID", '"perf lock"'),
         ("lock record -p 123 -- sleep 3", "kvtop -p 123", '"perf lock"'),
