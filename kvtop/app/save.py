@@ -11,6 +11,7 @@ from kvtop.analysis.services import default_split, grouped
 from kvtop.analysis.stacks.trim_stacks import trim_groups, trim_stacks
 from kvtop.app.base import ScreenApp
 from kvtop.app.saved_files import (
+    PartlySaved,
     SaveError,
     SaveRequest,
     perf_data_warning,
@@ -85,6 +86,9 @@ async def report_saved(app: ScreenApp, saving: Awaitable[Path], contents: str = 
     """
     try:
         path = await saving
+    except PartlySaved as error:
+        app.notify(str(error), title="Partly saved", severity="warning", markup=False)
+        return False
     except SaveError as error:
         app.notify(str(error), title="Not saved", severity="error", markup=False)
         return False

@@ -36,6 +36,10 @@ class SaveError(Exception):
     """A file could not be written. The message gives the path and the reason."""
 
 
+class PartlySaved(SaveError):
+    """Only some of the files were written. The message says which, and why."""
+
+
 class SaveRequest(Struct, frozen=True):
     """The untrimmed stack ``counts`` (stack ID -> weight) of ``window`` seconds.
 
@@ -102,7 +106,9 @@ async def _save_raw_samples(
     try:
         await session.collectors.save_perf_data(directory, request.window + max(0.0, seconds_ago))
     except (OSError, ValueError) as error:
-        raise SaveError(f"{directory.path} has perf.svg and perf.folded only: {error}.") from error
+        raise PartlySaved(
+            f"{directory.path} has perf.svg and perf.folded only: {error}."
+        ) from error
 
 
 def perf_data_warning(session: Session, request: SaveRequest) -> str:
