@@ -40,6 +40,7 @@ _MONO_STYLES = {
 }
 _MIN_LIGHTNESS_TO_DARKEN = 0.605
 """Darker shades of a dark color would need white labels among the black ones."""
+_BRIGHT_ANSI_OFFSET = 8
 FADED_OPACITY = 0.4
 _HOVER_LIGHTENING = 0.1
 _WHITE_ON_SELECTED_STACK = 0.5
@@ -66,8 +67,8 @@ class Emphasis(Enum):
 class Palette:
     """Frame styles for one theme.
 
-    ``colors`` has the base color of each category. ANSI colors cannot be shaded and are used as
-    they are. With ``mono``, no color is used at all.
+    ``colors`` has the base color of each category. An ANSI color has only two shades, normal and
+    bright. With ``mono``, no color is used at all.
     """
 
     def __init__(self, colors: Mapping[Category, Color], background: Color, mono: bool) -> None:
@@ -100,7 +101,12 @@ class Palette:
             return FrameStyle(style + _MONO_STYLES.get(frame_category), None)
         color = self._colors[frame_category]
         if color.ansi is not None:
-            fill = color.rich_color
+            is_bright = shade % 2 == 1 and 0 <= color.ansi < _BRIGHT_ANSI_OFFSET
+            fill = (
+                RichColor.from_ansi(color.ansi + _BRIGHT_ANSI_OFFSET)
+                if is_bright
+                else color.rich_color
+            )
             style = Style(color="black", bgcolor=fill, bold=emphasis is Emphasis.HOVERED)
             return FrameStyle(style + Style(underline=is_on_stack), fill)
         if is_on_stack and self._background.brightness > color.brightness:

@@ -28,3 +28,11 @@ def test_the_selected_stack_stays_orange_on_a_light_background_with_256_colors(s
     assert fill is not None
     hue, saturation, _ = Color.from_rich_color(fill.downgrade(ColorSystem.EIGHT_BIT)).hsl
     assert 30 <= 360 * hue <= 45 and saturation > 0.9
+
+
+def test_an_ansi_color_has_a_normal_and_a_bright_shade() -> None:
+    palette = Palette({Category.APPLICATION: Color.parse("ansi_yellow")}, BLACK, mono=False)
+
+    fills = (palette.category_style(Category.APPLICATION, shade).fill for shade in (0, 1))
+
+    assert [fill.number for fill in fills if fill] == [3, 11]
