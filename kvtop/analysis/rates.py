@@ -21,6 +21,7 @@ from msgspec import Struct
 
 from kvtop.analysis.time_series import has_children, shown_labels
 from kvtop.model.events import TASK_CLOCK, MachineActivity, ProcessActivity
+from kvtop.model.events.perf_names import KERNEL_EVENTS
 from kvtop.model.profile.series import Cumulative
 from kvtop.model.state.run_state import RunState
 
@@ -46,6 +47,15 @@ RATIOS = {
     "frontend bound": Ratio("topdown-fe-bound", "slots"),
     "backend bound": Ratio("topdown-be-bound", "slots"),
 }
+
+
+def estimate_mark(event: str) -> str:
+    """Return the character that stands before an inexact count of an event.
+
+    A count of context switches or migrations is a lower bound, because /proc has missed threads.
+    Any other count was scaled up by perf, and may be too high or too low.
+    """
+    return "≥" if event in KERNEL_EVENTS else "~"
 
 
 def cpu_cores(

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from textual.strip import Strip
 from typing_extensions import override
 
-from kvtop.analysis.functions.details import Caller, FunctionWeights, function_in
+from kvtop.analysis.functions.details import Caller, FunctionWeights, callees_of, function_in
 from kvtop.analysis.profiles import Measure
 from kvtop.analysis.wall_time.slices import microseconds_by_stack
 from kvtop.model.profile.frames import Frame, FrameKind
@@ -41,9 +41,14 @@ class _Source:
             self.lines = ("",) * (recorded.first_line - 1) + recorded.lines
             self.line = self.line or recorded.first_line
 
+    @property
+    def is_available(self) -> bool:
+        """Whether there is a line to show."""
+        return bool(self.lines and self.line)
+
 
 class SourcePreview(Pane):
-    """Follows the cursor of perf top. Without source code it lists all callers."""
+    """Follows the cursor of perf top. Without source code, it lists the callers and callees."""
 
     NAME = "Source"
     DEFAULT_CSS = "SourcePreview { padding: 0 1; }"
@@ -55,6 +60,8 @@ class SourcePreview(Pane):
         self._frame: Frame | None = None
         self._function: FunctionWeights | None = None
         self._source: _Source | None = None
+        self._callees: list[tuple[Frame, int]] = []
+        """The weight of each callee, the heaviest first. It is empty if there is source code."""
 
     @override
     def data_revision(self) -> object:
@@ -76,7 +83,11 @@ class SourcePreview(Pane):
         else:
             counts = shown_profile(viewer).counts
         self._function = function_in(self.state.table, counts, frame)
-        self._source = _Source(self.state.sources, frame)
+        self._source, self._callees = _Source(self.state.sources, frame), []
+        if not self._source.is_available:
+            table = self.state.table
+            callees = callees_of(table, counts, frame, viewer.scope.all_frames).most_common()
+            self._callees = [(table.frame(callee), weight) for callee, weight in callees]
 
     @override
     def status_labels(self) -> Sequence[Label]:
@@ -105,16 +116,33 @@ class SourcePreview(Pane):
         function, source = self._function, self._source
         if function is None or source is None:
             return self.message_lines("Shows the function that is selected in perf top")
-        lines = [self._caller_line(function, caller) for caller in function.callers[:height]]
-        if not source.lines or not source.line:
-            if not lines:
-                return self.message_lines("No source code and no callers are known")
-            return [*lines, self.line_of(("The source code is not available", "dim"))][:height]
-        del lines[_MAX_CALLERS_ABOVE_SOURCE:]
+        if not source.is_available:
+            return self._call_graph_lines(function, height)
+        callers = function.callers[:_MAX_CALLERS_ABOVE_SOURCE]
+        lines = [self._caller_line(function, caller) for caller in callers]
         return [*self._source_lines(function, source, height - len(lines)), *lines]
 
-    def _caller_line(self, function: FunctionWeights, caller: Caller) -> Strip:
-        outer = "".join(f" ← {frame.symbol}" for frame in caller.callers[:_MAX_OUTER_CALLERS])
+    def _call_graph_lines(self, function: FunctionWeights, height: int) -> list[Strip]:
+        """List the callees, and then the callers with the heaviest path to the first caller."""
+        if not function.callers and not self._callees:
+            return self.message_lines("No source code and no callers are known")
+        lines = [self.line_of(("The source code is not available", "dim"))]
+        for callee, weight in self._callees[: height // 3]:
+            share = f"{weight / function.total:>4.0%}"
+            lines.append(self.line_of((share, "bold"), (" in ", "dim"), (callee.symbol, "")))
+        callers = function.callers[: height // 3 or 1]
+        free_lines = max(0, height - len(lines) - len(callers))
+        for caller in callers:
+            lines.append(self._caller_line(function, caller, outer_callers=0))
+            if caller is callers[0]:
+                path = caller.callers[:free_lines]
+                lines += (self.line_of((f"{'←':>9} {frame.symbol}", "dim")) for frame in path)
+        return lines
+
+    def _caller_line(
+        self, function: FunctionWeights, caller: Caller, outer_callers: int = _MAX_OUTER_CALLERS
+    ) -> Strip:
+        outer = "".join(f" ← {frame.symbol}" for frame in caller.callers[:outer_callers])
         return self.line_of(
             (f"{caller.weight / function.total:>4.0%}", "bold"),
             (" from ", "dim"),

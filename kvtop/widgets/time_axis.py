@@ -7,7 +7,7 @@ right column, all graphs also start at the same cell, so one moment is one verti
     │ 400 ops/s            500 ⠒⠒⠒⠒⠒⠒⠒⡄⡖⠒⠒⠒⠒⠒⠒⠒⠒ │
     ╰───────────────────────── -60 s ▲ ───── now ╯
     ╭ 6 perf stat ───────────────────────────────╮
-    │ task-clock    0.39 cores ⠒⠒⠒⠒⠒⠒⠒⡄⡖⠒⠒⠒⠒⠒⠒⠒⠒ │
+    │ task-clock    0.39 cores ▄▄▄▄▄▄▄▁▃▄▄▄▄▄▄▄▄ │
     ╰───────────────────────── -60 s ─────── now ╯
 """
 
@@ -35,6 +35,8 @@ CONTENT_OFFSET = 2
 """The cells between a frame's left corner and its content: the border and the padding."""
 _DEFAULT_SECONDS = 60.0
 """The length of the axis, unless the user has chosen a longer time window."""
+_SHORTEST_SECONDS = 1.0
+"""The length of the axis for a recording that ends before its first reading."""
 _READ_AHEAD_SECONDS = 3.0
 """How far before the axis readings are fetched. The previous reading says how much time the first
 visible reading covers."""
@@ -81,11 +83,12 @@ class TimeAxis(Struct, frozen=True):
 
 
 def shown_axis(viewer: RunViewer) -> TimeAxis:
-    """Return the axis for the viewer's time window. After an exit, a short run fills the axis."""
+    """Return the axis for the viewer's time window. A short run that is over fills the axis."""
     start, end = tracks.run_time(viewer.state)
     seconds = max(_DEFAULT_SECONDS, viewer.scope.window)
     if viewer.scope.range is not None:
         seconds = max(seconds, end - viewer.scope.range.start)
+    seconds = min(seconds, max(_SHORTEST_SECONDS, viewer.session.recorded_seconds))
     has_exited = tracks.has_exited(viewer.state)
     if has_exited and start < end:
         seconds = min(seconds, end - start)

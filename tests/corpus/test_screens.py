@@ -21,7 +21,7 @@ from kvtop.report.sections import flamegraphs
 from kvtop.session.replay import ReplaySession
 from kvtop.widgets.services import ServicesPane
 from tests.corpus.test_one_number import RECORDINGS, dashboard
-from tests.widgets.render import screen_text
+from tests.widgets.render import screen_text, widget_text
 
 pytestmark = pytest.mark.live
 
@@ -252,3 +252,25 @@ async def test_a_headline_without_room_for_its_end_says_so() -> None:
     async with app.run_test(size=(80, 20)) as pilot:
         await pilot.pause()
         assert "the event loop …" in screen_text(app)
+
+
+async def test_a_short_recording_fills_the_time_axis() -> None:
+    session = ReplaySession(Config(), Recording.open(RECORDINGS / "redis-server.kvtop"), start=inf)
+    await session.start()
+    app = ReplayApp(session)
+
+    async with app.run_test(size=(120, 40)) as pilot:
+        await pilot.pause()
+        assert " -14 s " in widget_text(app.shown.dashboard.perf_stat)
+
+
+async def test_the_source_pane_of_a_stripped_function_has_callees_and_callers() -> None:
+    session = ReplaySession(Config(), Recording.open(RECORDINGS / "redis-server.kvtop"), start=inf)
+    await session.start()
+    app = ReplayApp(session)
+
+    async with app.run_test(size=(200, 50)) as pilot:
+        await pilot.pause()
+        text = widget_text(app.shown.dashboard.source)
+
+    assert re.search(r"(?s)\d% in \w+.*\d% from \w+.*← aeMain", text)

@@ -26,7 +26,7 @@ from tests.factories.run import START, make_state
 from tests.widgets.app import WidgetApp
 from tests.widgets.render import position_of, widget_text
 
-CURVE = "[\u2801-\u28ff]"
+CURVE = "[▁▂▃▄▅▆▇█]"
 
 
 def state_with_targets(*labels: str, has_cluster: bool = False) -> RunState:
@@ -51,7 +51,7 @@ async def rows(state: RunState, directory: Path, scope: Scope | None = None) -> 
         await run.press("6")
         lines = widget_text(run.app.shown.dashboard.perf_stat).splitlines()[1:-1]
     texts = (" ".join(re.sub(f"│|{CURVE}", " ", line).split()) for line in lines)
-    return [text for text in texts if text and not text.endswith("┐")]
+    return [text for text in texts if text and not text.startswith("scale to")]
 
 
 @pytest.mark.parametrize(
@@ -105,7 +105,7 @@ async def test_a_multiplexed_counter_is_marked_as_an_estimate(tmp_path: Path) ->
     ]
 
 
-@pytest.mark.parametrize(("seconds", "value"), [(10, "~100/s"), (40, "100/s")])
+@pytest.mark.parametrize(("seconds", "value"), [(10, "≥100/s"), (40, "100/s")])
 async def test_a_mean_is_an_estimate_while_its_window_has_an_inexact_reading(
     tmp_path: Path, seconds: int, value: str
 ) -> None:
@@ -179,7 +179,7 @@ async def test_a_socket_server_is_not_said_to_make_no_reads_and_writes(tmp_path:
     assert [row.split()[0] for row in await rows(state, tmp_path)] == ["run", "pages", "disk"]
 
 
-@pytest.mark.parametrize("factor", [0.6, 1.4])
+@pytest.mark.parametrize("factor", [0.8, 1.2])
 async def test_a_change_is_visible_in_a_graph_of_one_line(tmp_path: Path, factor: float) -> None:
     state = state_with_targets("a")
     for second in range(1, 61):
@@ -201,7 +201,7 @@ async def test_the_scale_of_a_tall_graph_is_not_below_the_mean(tmp_path: Path) -
     async with WidgetApp(pane).run_test(size=(60, 5)) as pilot:
         await pilot.pause()
 
-        assert re.search(r"100/s ┐.*\n.*page-faults +100/s", widget_text(pane))
+        assert re.search(r"page-faults +100/s.*\n.*scale to 100/s", widget_text(pane))
 
 
 async def test_a_finished_command_has_totals(tmp_path: Path) -> None:

@@ -21,7 +21,7 @@ from kvtop.model.events import (
 from kvtop.widgets.perf_top import Mode, PerfTopPane
 from tests.app.run import Run
 from tests.diagnosis.scenario import PID, SCOPE, SECONDS, Scenario, cpu_bound
-from tests.diagnosis.stacks import app, package
+from tests.diagnosis.stacks import app, package, stdlib
 from tests.factories.stacks import stack
 from tests.widgets.app import WidgetApp
 from tests.widgets.render import style_of, widget_text
@@ -104,6 +104,18 @@ async def test_the_border_says_how_many_of_how_many_samples_are_shown(tmp_path: 
 async def test_a_busy_program_is_not_said_to_have_no_samples(tmp_path: Path) -> None:
     async with shown(cpu_bound().event(PERF_RUNS), tmp_path) as pane:
         assert "Waiting for the first samples" in widget_text(pane)
+
+
+async def test_nothing_is_awaited_from_a_perf_that_is_not_available(tmp_path: Path) -> None:
+    missing = CollectorStatus(0.0, "perf_record", Health.UNAVAILABLE, "perf is not installed")
+    async with shown(cpu_bound().event(missing), tmp_path) as pane:
+        assert "no samples, because perf is not available" in widget_text(pane)
+
+
+async def test_a_call_into_the_standard_library_of_python_is_named(tmp_path: Path) -> None:
+    calls = stdlib("dumps", "json/__init__.py"), stdlib("JSONEncoder.encode", "json/encoder.py")
+    async with shown(cpu_bound().cpu_samples(100, app("etag"), *calls), tmp_path) as pane:
+        assert "etag → dumps" in widget_text(pane)
 
 
 async def test_an_idle_program_has_no_samples(tmp_path: Path) -> None:

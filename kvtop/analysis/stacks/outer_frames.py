@@ -136,6 +136,9 @@ def _is_outer(tree: LazyTree, node: int, rows: int) -> bool:
         return True  # `main` is on nearly every stack, so its row adds no information.
     # Categories are ordered: the application is lowest, followed by libraries and the kernel.
     own_category = category(frame)
+    caller = tree.parent[node]
+    if caller != ROOT and own_category < category(tree.frame_at(caller)):
+        return False  # What a framework calls, such as a route's handler, names the work.
     best_below = min(category(tree.frame_at(callee)) for callee in callees)
     if best_below != own_category:
         # A framework that leads to the application goes. The application's last function stays.

@@ -14,11 +14,10 @@ from msgspec import Struct
 
 from kvtop.collectors.perf.errors import NO_EVENT
 from kvtop.model.events import CounterReading, parse_event
+from kvtop.model.events.perf_names import KERNEL_EVENTS
 from kvtop.util.sanitize import safe_text
 
 SEPARATOR = ";"
-KERNEL_EVENTS = frozenset(("context-switches", "cpu-migrations"))
-"""These happen only in the kernel, so a count that is restricted to user space is always 0."""
 _TIME = re.compile(r"[0-9]{1,10}\.[0-9]{1,9}")
 _NUMBER = re.compile(r"[0-9]{1,20}(\.[0-9]{1,9})?")
 _SHARE_STEP = 0.01

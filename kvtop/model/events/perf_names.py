@@ -16,6 +16,8 @@ from msgspec import Struct
 
 EVENT_MODIFIERS = re.compile(r":([ukhHGIpPSDWeb]+)$")
 """Matches the modifiers after an event name, such as ``:u`` in ``cycles:u`` (perf-list(1))."""
+KERNEL_EVENTS = frozenset(("context-switches", "cpu-migrations"))
+"""The events that happen only in the kernel. A count that is restricted to user space is 0."""
 
 _WITH_TERMS = re.compile(r"([\w.-]+)/([^/]+)/:?([a-zA-Z]*)")
 """Matches ``PMU/terms/modifiers`` and ``event/terms/modifiers``."""

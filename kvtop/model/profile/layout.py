@@ -9,8 +9,9 @@ from msgspec import Struct
 from kvtop.model.profile.lazy_tree import LazyTree
 from kvtop.model.profile.tree import ROOT
 
-_MIN_CELLS = 0.5
-"""A narrower frame would be exaggerated more than twofold if it were rounded up to a cell."""
+MIN_CELLS = 0.5
+"""The default width from which a frame gets a box of its own. A narrower frame would be exaggerated
+more than twofold if it were rounded up to a cell."""
 
 
 class Box(NamedTuple):
@@ -43,11 +44,14 @@ class FlameLayout(Struct, frozen=True):
         return next((box for box in self.boxes_in(row) if box.x0 <= x < box.x1), None)
 
 
-def layout(tree: LazyTree, width: int, zoom: int = ROOT) -> FlameLayout:
+def layout(
+    tree: LazyTree, width: int, zoom: int = ROOT, min_cells: float = MIN_CELLS
+) -> FlameLayout:
     """Lay out a tree across ``width`` cells, with ``zoom`` and its ancestors at full width.
 
-    Siblings are in name order, so a box keeps its position between refreshes. Those that are too
-    narrow follow in one merged box, so the gap that remains is their caller's self time. Each edge
+    Siblings are in name order, so a box keeps its position between refreshes. Those narrower
+    than ``min_cells`` follow in one merged box,
+    so the gap that remains is their caller's self time. Each edge
     is at the cell boundary nearest to its exact place. Only drawn nodes' children are visited.
     """
     rows: list[tuple[Box, ...]] = [
@@ -55,7 +59,7 @@ def layout(tree: LazyTree, width: int, zoom: int = ROOT) -> FlameLayout:
     ]
     if tree.total[zoom] <= 0 or width <= 0:
         return FlameLayout(tuple(rows))
-    placer = _Placer(tree, zoom, width / tree.total[zoom])
+    placer = _Placer(tree, zoom, width / tree.total[zoom], min_cells)
     while True:
         callers = [box.node for box in rows[-1] if not box.merged]
         boxes = tuple(box for caller in callers for box in placer.place_callees(caller))
@@ -67,7 +71,10 @@ def layout(tree: LazyTree, width: int, zoom: int = ROOT) -> FlameLayout:
 class _Placer:
     """Keeps positions as weights, so that the errors of rounding them to cells do not add up."""
 
-    def __init__(self, tree: LazyTree, zoom: int, cells_per_weight: float) -> None:
+    def __init__(
+        self, tree: LazyTree, zoom: int, cells_per_weight: float, min_cells: float
+    ) -> None:
+        self._min_cells = min_cells
         self._tree = tree
         self._cells_per_weight = cells_per_weight
         self._weight_on_left = {zoom: 0}
@@ -80,7 +87,7 @@ class _Placer:
         for callee in self._tree.children(caller):
             weight = totals[callee]
             x0, x1 = self._edges(left, weight)
-            if x1 > x0 and weight * self._cells_per_weight >= _MIN_CELLS:
+            if x1 > x0 and weight * self._cells_per_weight >= self._min_cells:
                 boxes.append(Box(callee, row, x0, x1))
                 self._weight_on_left[callee] = left
                 left += weight

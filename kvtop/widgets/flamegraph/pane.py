@@ -49,8 +49,11 @@ class FlamegraphPane(LiveFlamegraph):
         ]
 
     def _selection_labels(self) -> list[Label]:
-        """Return the selected frame's name and shares, if the pane has no line for details."""
-        if self.footer_height or not self._shows_selection:
+        """Return the selected frame's name and shares, if the pane has no line for details.
+
+        A frame that only follows the cursor of perf top has its shares there.
+        """
+        if self.footer_height or not (self.has_focus and self._shows_selection):
             return []
         state, node = self.state, self.state.selected
         spans = [("  total ", "dim"), (self._share(state.tree.total[node]), "")]

@@ -15,6 +15,7 @@ from rich.style import Style
 from textual.strip import Strip
 
 from kvtop.model.profile.layout import Box
+from kvtop.util.formatting import plural
 from kvtop.widgets.flamegraph.palette import FrameStyle
 from kvtop.widgets.toolkit.line import fit, width_of
 
@@ -55,7 +56,10 @@ def draw_row(
 
 def _label(box: Box, label_of: Callable[[int, int], str]) -> str:
     cells = box.x1 - box.x0 - 1
-    if box.merged or cells < _MIN_LABEL_CELLS:
+    if box.merged:
+        texts = plural(len(box.merged), "small frame"), f"{len(box.merged)} more"
+        return next((text for text in texts if len(text) <= cells), "")
+    if cells < _MIN_LABEL_CELLS:
         return ""
     label = label_of(box.node, cells)
     return "" if "…" in label and cells < _MIN_CELLS_OF_CUT_LABEL else label

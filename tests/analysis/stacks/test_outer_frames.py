@@ -7,6 +7,7 @@ from hypothesis import strategies as st
 
 from kvtop.analysis.stacks.outer_frames import OuterFunctions
 from kvtop.model.profile.stacks import StackTable
+from tests.diagnosis.stacks import app, package
 from tests.factories.stacks import STACKS, Stacks, stack, stack_counts, symbols_of
 
 
@@ -96,3 +97,13 @@ def test_no_weight_is_lost(stacks: Stacks, rows: int) -> None:
     inner = OuterFunctions(table, rows).hide_in({"": counts})[""]
 
     assert sum(inner.values()) == sum(counts.values())
+
+
+def test_the_handler_that_a_framework_calls_stays() -> None:
+    table = StackTable()
+    frames = package("dispatch", "flask/app.py"), app("items"), app("etag"), app("digest")
+    counts = {table.stack_id(list(map(table.intern, frames))): 9}
+
+    [inner] = OuterFunctions(table, rows=2).hide_in({"": counts})[""]
+
+    assert list(symbols_of(table, inner)) == ["items", "etag", "digest"]
