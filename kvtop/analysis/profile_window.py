@@ -19,6 +19,9 @@ from kvtop.model.state.run_state import RunState
 
 ENOUGH_SAMPLES = 100
 """The number of samples that the profile panes aim for. One sample is then at most 1%."""
+_MIN_GAIN = 1.25
+"""The factor by which reaching back must raise the number of samples. A smaller gain is not worth
+it, because the panes' percentages then no longer equal those of the diagnosis."""
 
 
 def profile_scope(state: RunState, scope: Scope, label: str | None) -> Scope:
@@ -39,11 +42,14 @@ def _reaching_back(
     """Compute `profile_scope` once for all panes, until the ``revision`` of the samples changes."""
     since_change = scope.filter(newest, label)
     assert since_change.start is not None and since_change.end is not None
-    if profile_of(state, since_change).total >= ENOUGH_SAMPLES:
+    worthwhile_samples = _MIN_GAIN * profile_of(state, since_change).total
+    if worthwhile_samples > ENOUGH_SAMPLES:
         return scope
     whole_window = replace(since_change, start=since_change.end - scope.window)
     start = _start_of_enough_samples(state, whole_window)
     if start is None or start >= since_change.start:
+        return scope
+    if profile_of(state, replace(since_change, start=start)).total < worthwhile_samples:
         return scope
     if scope.range is not None:
         return scope.limited_to(TimeRange(start, scope.range.end))
