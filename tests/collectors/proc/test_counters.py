@@ -40,6 +40,8 @@ for line in sys.stdin:
         thread = threading.Thread(target=work)
         thread.start()
         thread.join()
+        while len(os.listdir("/proc/self/task")) > 1:  # join() returns before the thread exits.
+            time.sleep(0.001)
     elif line == "start child\\n":
         child = start_child()
     elif line == "reap child\\n":
