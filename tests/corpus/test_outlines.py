@@ -40,7 +40,8 @@ ROW = re.compile(r"^│? +([\d.,]+(?:%| [µm]?s))  ([│├└ ]*)(.*?) *│?$",
 
 
 def rows_in(text: str) -> list[tuple[str, int, str]]:
-    """Return the amount, the depth and the text of each row."""
+    """Return the amount, the depth and the text of each row. A long row is wrapped at an arrow."""
+    text = re.sub(r"→\n[ │]+", "→ ", text)
     return [(amount, len(branch) // 2, words) for amount, branch, words in ROW.findall(text)]
 
 
@@ -62,7 +63,7 @@ async def test_every_output_has_the_same_outline(case: str) -> None:
     markdown, html = await asyncio.to_thread(documents_of, path)
     application = ReplayApp(session)
     application.shown.scope = Scope(600)
-    async with application.run_test(size=(124, 40)) as pilot:
+    async with application.run_test(size=(144, 40)) as pilot:
         await pilot.press("0")
         pane = widget_text(application.shown.dashboard.diagnosis)
 

@@ -78,7 +78,9 @@ def test_an_idle_program_shows_no_percentages(tmp_path: Path) -> None:
     ):
         terminal.wait_for(headline)
 
-        assert "100%" not in terminal.text().partition("2 perf top")[2]
+        lines = terminal.text().partition("2 perf top")[2].splitlines()[1:]
+        rows_of_perf_top = [line.split("│")[1] for line in lines if line.startswith("│")]
+        assert rows_of_perf_top and "100%" not in "".join(rows_of_perf_top)
 
 
 @needs(OTHER_USER)
