@@ -157,14 +157,17 @@ async def test_a_young_window_is_followed_on_each_tick(tmp_path: Path) -> None:
         assert graph.state.revision > revision
 
 
-async def test_highlighting_brings_back_a_function_that_was_left_out(tmp_path: Path) -> None:
+async def test_highlighting_a_hidden_function_leaves_the_graph_as_it_is(tmp_path: Path) -> None:
     state = state_with_long_trunk()
     (function,) = state.table.resolved(stack(state.table, "trunk2"))
     async with shown(Run(tmp_path, state=state), height=4) as (graph, _):
-        graph.highlight(function)
+        before = graph.state.groups
 
-        assert graph.state.tree.total[graph.state.selected] == 20
-        assert graph.selected_function == function
+        graph.highlight(function)
+        graph.refresh_data()
+
+        assert graph.state.groups == before
+        assert graph.selected_function is None
 
 
 async def test_the_graph_follows_the_selected_target(tmp_path: Path) -> None:
