@@ -213,7 +213,7 @@ async def test_a_kill_does_not_wipe_the_profile() -> None:
         top, graph = map(widget_text, (replay.dashboard.perf_top, replay.dashboard.flamegraph))
 
         assert "last 4 s, since the kill" in replay.header
-        assert "last 6 s  100 samples" in top
+        assert "last 6 s  100 samples  including time before the change" in top
         assert "last 6 s" in graph
 
 

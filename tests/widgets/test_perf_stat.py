@@ -51,7 +51,7 @@ async def rows(state: RunState, directory: Path, scope: Scope | None = None) -> 
         await run.press("6")
         lines = widget_text(run.app.shown.dashboard.perf_stat).splitlines()[1:-1]
     texts = (" ".join(re.sub(f"│|{CURVE}", " ", line).split()) for line in lines)
-    return [text for text in texts if text and not text.startswith("scale to")]
+    return [text for text in texts if text and not text.startswith("graph: 0 to")]
 
 
 @pytest.mark.parametrize(
@@ -167,7 +167,7 @@ async def test_waiting_threads_come_before_page_faults_and_dirtied_pages(tmp_pat
         process_activity(START + 1, 1.0, "a", 1, threads=(waiting,), disk_written_bytes=1_900_000)
     )
 
-    expected = ["run queue 0.5 threads", "page-faults 7/s", "pages dirtied 1.9 MB/s"]
+    expected = ["run queue 0.50 threads", "page-faults 7/s", "pages dirtied 1.9 MB/s"]
     assert (await rows(state, tmp_path))[:3] == expected
 
 
@@ -201,7 +201,7 @@ async def test_the_scale_of_a_tall_graph_is_not_below_the_mean(tmp_path: Path) -
     async with WidgetApp(pane).run_test(size=(60, 5)) as pilot:
         await pilot.pause()
 
-        assert re.search(r"page-faults +100/s.*\n.*scale to 100/s", widget_text(pane))
+        assert re.search(r"page-faults +100/s.*\n.*graph: 0 to 100/s", widget_text(pane))
 
 
 async def test_a_finished_command_has_totals(tmp_path: Path) -> None:
