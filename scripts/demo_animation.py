@@ -35,7 +35,7 @@ class Scene(NamedTuple):
 
 
 SCRIPT = (
-    Scene((), frames=9, seconds_between_frames=2.0, shown_seconds_per_frame=0.4),  # time lapse
+    Scene((), frames=9, seconds_between_frames=5.0, shown_seconds_per_frame=0.4),  # time lapse
     Scene(("x",), frames=2, seconds_between_frames=0.3),  # kill the leader
     Scene((), frames=4),
     Scene(("x",), frames=4),  # start it again
