@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from tests.environment import KERNEL_SAMPLES, needs, needs_bpf, needs_tool
+from tests.environment import KERNEL_SAMPLES, needs, needs_tool
 
 SERVICE = "@SERVICE@"
 """Stands for a running program whose name no other test uses."""
@@ -203,7 +203,9 @@ HELP_EXAMPLES = {
     "kvtop run.kvtop --start 0:20 --end 0:40": _shown(r"(?s)Flamegraph.*build_csv"),
     "kvtop run.kvtop --once": Expected(r"build_csv \(shop\.py:\d+\)"),
     "kvtop run.kvtop --route 'GET /orders'": Expected(
-        r"(?s)GET /orders.*build_csv", marks=[needs_bpf]
+        r"(?s)GET /books.*calls to postgres.*describe \(books\.py:7\)",
+        replace={"/orders": "/books"},
+        recording="long_recording",
     ),
     "kvtop run.kvtop --function build_csv": Expected(r"(?s)CALLER.*do_GET.*text \+="),
     "kvtop perf.data": _shown(r"(?s)Flamegraph.*render"),

@@ -114,7 +114,7 @@ def command_recording(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def long_recording() -> Path:
-    """A server's run that is long enough for a gate on its requests."""
+    """A server's run with enough requests for a gate, and enough samples for a route's table."""
     return ROOT / "corpus/recordings/n-plus-one.kvtop"
 
 
