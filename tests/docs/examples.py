@@ -272,8 +272,12 @@ GUIDE_EXAMPLES = {
     "kvtop stat -e cycles,cache-misses,branch-misses simple_stress_test": Expected(
         r"(?s)(?=.*task-clock)(?=.*cycles)(?=.*cache-misses).*branch-misses"
     ),
-    "kvtop -F 199 -- simple_stress_test --operations 8000": _shown(
-        rf"(?s)199 Hz.*({_STRESS_FUNCTION})"
+    "kvtop -F 199 -- simple_stress_test --operations 8000": Expected(
+        rf"(?s)199 Hz.*({_STRESS_FUNCTION})",
+        quit_key="qq",  # The second key confirms the end of a command that still runs.
+        # The quotes keep the sandbox from shortening the run. After an exit, a narrow header has
+        # no room for the sampling rate.
+        replace={"8000": "'8000'"},
     ),
     "kvtop diff before.kvtop after.kvtop --fail-on 'cpu/op>5%'": Expected(
         "PASS  cpu/op>5%", recording="long_recording"
