@@ -109,6 +109,7 @@ def test_idle_connections_cannot_lock_a_scraper_out(server: MetricsServer) -> No
 
 @pytest.mark.live
 def test_silent_connections_do_not_push_out_a_scraper_that_is_slow(server: MetricsServer) -> None:
+    exchange(server, SCRAPE)  # The server sets TCP_DEFER_ACCEPT only when it begins to accept.
     with ExitStack() as stack:
         scraper = stack.enter_context(connect(server))
         for _ in range(MAX_CONNECTIONS + 1):
