@@ -252,14 +252,18 @@ GUIDE_EXAMPLES = {
         beside=_RAFT_SERVER,
         marks=[SLOW],
     ),
-    "./bin/kv_stress_test --threads=8 --operations=10000": Expected("1,600 operations"),
+    # Without a server in its own directory, kv_stress_test would load that of another test.
+    "./bin/kv_stress_test --threads=8 --operations=10000": Expected(
+        r"(?s)running cluster of \S*/work/test\.conf.*1,600 operations", beside=_RAFT_SERVER
+    ),
     "perf record -F 99 -g ./bin/kv_stress_test": Expected(
         _PERF_WROTE,
         replace={"kv_stress_test": "kv_stress_test --operations 200"},
+        beside=_RAFT_SERVER,
         marks=[NEEDS_KERNEL, SLOW],
     ),
     "kvtop -F 99 -g -- kv_stress_test": _shown(
-        r"(?s)kv_stress_test.*(Clerk|Channel|KvServer)\.", marks=[SLOW]
+        r"(?s)kv_stress_test.*(Clerk|Channel|KvServer)\.", beside=_RAFT_SERVER, marks=[SLOW]
     ),
     "kvtop -e cache-misses -- simple_stress_test": _shown(
         # Most virtual machines lack the event, as the guide says.
