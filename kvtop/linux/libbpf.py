@@ -49,6 +49,13 @@ _PROTOTYPES = {
 """The result type and the argument types of each function."""
 
 
+class OldLibbpfError(OSError):
+    """The installed libbpf cannot parse the running kernel's type information (BTF).
+
+    Linux 6.0 added a kind of type, ENUM64, that libbpf only knows from version 1.0 on.
+    """
+
+
 @cache
 def load_library() -> ctypes.CDLL | None:
     """Return libbpf, or None if it is not installed."""
@@ -63,6 +70,11 @@ def load_library() -> ctypes.CDLL | None:
         library.libbpf_set_print(None)  # It would write into the middle of the screen.
         return library
     return None
+
+
+def _is_version_1(library: ctypes.CDLL) -> bool:
+    """Return whether libbpf is version 1.0 or newer, which added this function."""
+    return hasattr(library, "btf__add_enum64")
 
 
 def _next_map(library: ctypes.CDLL, bpf_object: int, previous: int) -> int:
@@ -137,6 +149,8 @@ class BpfObject:
         code = 0 if maps_of is None else self._share_maps(maps_of)
         if code := code or library.bpf_object__load(self._object):
             self.close()
+            if code == -errno.ESRCH and not _is_version_1(library):
+                raise OldLibbpfError(-code, "needs libbpf 1.0 or newer on this kernel")
             raise _os_error(-code, "load the BPF program")
 
     def _share_maps(self, owner: BpfObject) -> int:

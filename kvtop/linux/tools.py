@@ -1,23 +1,64 @@
 """Finds the programs that kvtop runs for itself, such as perf and objdump.
 
-The portable build brings its own. They are not in PATH, which a profiled command would inherit.
+They are not always in PATH: the portable build brings its own, and Ubuntu keeps perf in a directory
+for each kernel. kvtop leaves its PATH unchanged, because a profiled command inherits it.
 """
 
 from __future__ import annotations
 
 import os
+import re
 import shutil
+import subprocess
 import sys
+from functools import cache
 from pathlib import Path
 
+UBUNTU_TOOLS = Path("/usr/lib/linux-tools")
+"""Has a subdirectory with perf for each installed version of Ubuntu's linux-tools."""
 _BUNDLED_TOOLS = Path(sys.executable).with_name("kvtop-tools")
 """Only the portable build has this directory: see scripts/build-portable.sh."""
+_VERSION_TIMEOUT_SECONDS = 10.0
 
 
 def tool_search_path() -> str:
     """Return the PATH for kvtop's own children."""
     path = os.environ.get("PATH", os.defpath)
-    return f"{_BUNDLED_TOOLS}{os.pathsep}{path}" if _BUNDLED_TOOLS.is_dir() else path
+    first = _BUNDLED_TOOLS if _BUNDLED_TOOLS.is_dir() else _fallback_perf_directory(path)
+    return path if first is None else f"{first}{os.pathsep}{path}"
+
+
+@cache
+def _fallback_perf_directory(path: str) -> Path | None:
+    """Return the directory of Ubuntu's newest working perf, unless the perf in ``path`` works.
+
+    Ubuntu's /usr/bin/perf is a wrapper that only runs the perf of exactly the running kernel. WSL2,
+    containers and some cloud kernels have no such perf, although any other version works on them.
+    """
+    installed = sorted(UBUNTU_TOOLS.glob("*/perf"), key=_kernel_version, reverse=True)
+    if not installed or _runs(shutil.which("perf", path=path)):
+        return None
+    return next((perf.parent for perf in installed if _runs(perf)), None)
+
+
+def _kernel_version(perf: Path) -> list[int]:
+    return [int(number) for number in re.findall(r"\d+", perf.parent.name)]
+
+
+def _runs(perf: Path | str | None) -> bool:
+    if perf is None:
+        return False
+    try:
+        subprocess.run(
+            [perf, "--version"],
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            timeout=_VERSION_TIMEOUT_SECONDS,
+            check=True,
+        )
+    except (OSError, subprocess.SubprocessError):
+        return False
+    return True
 
 
 def portable_launcher() -> Path | None:

@@ -68,7 +68,8 @@ async def perf_checks(permissions: Permissions) -> list[Check]:
             check_hardware(await _unsupported_hardware_events()),
             check_tracepoints(permissions),
         ]
-    return [*checks, check_unwinding(await _build_options())]
+    build_options = await _build_options()
+    return [*checks, check_libtraceevent(build_options), check_unwinding(build_options)]
 
 
 def adapt_fix(check: Check, permissions: Permissions) -> Check:
@@ -354,6 +355,21 @@ async def _build_options() -> str:
     except (OSError, TimeoutError):
         return ""
     return stdout
+
+
+def check_libtraceevent(build_options: str) -> Check:
+    """Check for tracepoint support in the output of ``perf version --build-options``.
+
+    Before version 6.2, perf included the library, and did not list it.
+    """
+    check = ok(Area.EVENTS, "libtraceevent", "perf supports tracepoints")
+    if not re.search(r"^\s*libtraceevent: \[ OFF", build_options, re.MULTILINE):
+        return check
+    return check.degraded(
+        perf_errors.NO_LIBTRACEEVENT,
+        impact="no tracepoints in -e",
+        fix=perf_errors.libtraceevent_fix(),
+    )
 
 
 def check_unwinding(build_options: str) -> Check:

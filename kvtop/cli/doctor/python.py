@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from kvtop.cli.doctor.check import Area, Check, ok
-from kvtop.collectors.bpf.program import NEEDS_ROOT
+from kvtop.collectors.bpf.program import NEEDS_ROOT, why_loading_failed
 from kvtop.collectors.bpf.python_program import PythonProgram, why_not_in_kernel
 
 _IMPACT = "Python's stacks lack native frames, and threads that seldom run have no names"
@@ -26,5 +26,6 @@ def check_python_frames(
     try:
         load().close()
     except OSError as error:
-        return check.degraded(f"polled, without BPF: kvtop {error.strerror or error}", _IMPACT)
+        reason, fix = why_loading_failed(error)
+        return check.degraded(f"polled, without BPF: {reason}", _IMPACT, fix)
     return check

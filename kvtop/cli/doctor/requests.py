@@ -6,7 +6,7 @@ from collections.abc import Callable
 from contextlib import closing
 
 from kvtop.cli.doctor.check import Area, Check, ok
-from kvtop.collectors.bpf.program import NEEDS_ROOT, why_unavailable
+from kvtop.collectors.bpf.program import NEEDS_ROOT, why_loading_failed, why_unavailable
 from kvtop.collectors.bpf.tracer import Tracer
 from kvtop.model.events import REQUEST_TRACER
 
@@ -27,6 +27,7 @@ def check_request_tracer(
         with closing(load()) as tracer:
             tracer.load_request_hooks()
     except OSError as error:
-        fix = _FIX_FOR_REFUSAL if isinstance(error, PermissionError) else ""
-        return check.degraded(f"kvtop {error.strerror or error}", _NOT_MEASURED, fix)
+        general_fix = _FIX_FOR_REFUSAL if isinstance(error, PermissionError) else ""
+        reason, fix = why_loading_failed(error, general_fix)
+        return check.degraded(reason, _NOT_MEASURED, fix)
     return check

@@ -13,7 +13,13 @@ from difflib import get_close_matches
 from functools import partial
 from itertools import pairwise
 
-from kvtop.collectors.perf.errors import count_once, explain, perf_missing, unknown_event
+from kvtop.collectors.perf.errors import (
+    count_once,
+    explain,
+    lacks_libtraceevent,
+    perf_missing,
+    unknown_event,
+)
 from kvtop.linux.subprocesses import output_of
 from kvtop.util.sanitize import safe_text
 
@@ -114,7 +120,7 @@ def _explain(event: str, error: str) -> str:
         return NO_LBR
     if "system wide" in error:
         return f"{shown} can only be counted system-wide: choose another event from perf list."
-    if _is_unknown_event(error):
+    if _is_unknown_event(error) and not lacks_libtraceevent(error):
         return unknown_event(event)
     if re.search(r"is not supported|sample_period|Invalid argument|sampling", error):
         return f"{shown} cannot be sampled on this machine: choose another event from perf list."

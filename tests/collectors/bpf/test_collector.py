@@ -12,6 +12,7 @@ from unittest.mock import Mock
 import pytest
 
 from kvtop.collectors.bpf.collector import BpfCollector
+from kvtop.linux.libbpf import OldLibbpfError
 from kvtop.model.events import (
     CollectorStatus,
     Event,
@@ -60,6 +61,16 @@ async def test_a_program_that_the_kernel_rejects_is_reported() -> None:
     [status] = of_kind(events, CollectorStatus)
     assert status.health is Health.UNAVAILABLE
     assert status.text.endswith("kvtop cannot load the BPF program; run kvtop doctor.")
+
+
+@needs_bpf
+async def test_an_old_libbpf_is_reported_with_its_own_fix() -> None:
+    load = Mock(side_effect=OldLibbpfError(errno.ESRCH, "needs libbpf 1.0"))
+    with serving() as server:
+        events = await collect(BpfCollector(targets(server.pid), 0, load=load), bool)
+
+    [status] = of_kind(events, CollectorStatus)
+    assert "kvtop needs libbpf 1.0; build libbpf" in status.text
 
 
 @needs(BPF_KERNEL)
