@@ -10,8 +10,9 @@
 # CONTRIBUTING.md has the commands for rarer jobs.
 .DEFAULT_GOAL := run
 SHELL := /bin/bash
-PYTHON ?= $(shell scripts/find-python.sh $(PREFERENCE))
-run bench: PREFERENCE := fast
+# To choose the interpreter of a new environment: make run PYTHON=python3.12
+export PYTHON
+run bench: PYTHON_PREFERENCE := fast
 BIN := .venv/bin
 PYTEST := $(BIN)/python -m pytest
 # The number of test processes: one for each CPU, or 0 for none. A file's tests never overlap.
@@ -74,8 +75,9 @@ docs: .venv/docs.stamp
 
 .venv/run.stamp: pyproject.toml
 	@scripts/system-packages.sh run
+	@test -x $(BIN)/pip && PYTHON=$(BIN)/python scripts/find-python.sh >/dev/null 2>&1 || \
+		scripts/create-venv.sh .venv $(PYTHON_PREFERENCE)
 	@echo "Installing kvtop and what it needs into .venv (about a minute, only this once)"
-	@test -x $(BIN)/python || $(PYTHON) -m venv .venv
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable .
 	@echo "Compiling its modules"
 	@$(BIN)/python -m compileall -q kvtop  # or the first start would wait for it

@@ -6,7 +6,7 @@
 set -eu
 cd "$(dirname "$0")/.."
 dist=$(realpath -m "${1:-dist}")
-python=${PYTHON:-$(scripts/find-python.sh)}
+python=$(scripts/find-python.sh)
 scratch=$(mktemp -d)
 trap 'rm -rf "$scratch"' EXIT
 pip_install="-I -m pip install --quiet --disable-pip-version-check"

@@ -39,7 +39,7 @@ test_installation() {
     apt-get -qq update
     apt-get -qq install sudo gcc libc6-dev "$1" "$1-venv" >/dev/null
     # The installer prefers a Python that an earlier run may have left here to the default one.
-    [ "$(/srv/kvtop/scripts/find-python.sh)" = "$1" ] || export PYTHON=$1
+    [ "$(/srv/kvtop/scripts/find-python.sh)" = "/usr/bin/$1" ] || export PYTHON=$1
     for user in guest admin; do
         id $user >/dev/null 2>&1 || useradd --create-home --shell /bin/bash $user
         rm -rf /home/$user/kvtop

@@ -14,7 +14,8 @@ if [ -n "${PREFIX:-}" ]; then
 elif [ "$(id -u)" != 0 ]; then
     # sudo prompts on the terminal, so hiding stderr only hides its "not in sudoers" message.
     if command -v sudo >/dev/null && sudo -v -p "Password for %p, to install in /usr/local: " 2>/dev/null; then
-        exec sudo -H PYTHON="${PYTHON:-}" "$0" "$@"
+        exec sudo -H PYTHON="${PYTHON:-}" \
+            ${UV_PYTHON_INSTALL_MIRROR:+"UV_PYTHON_INSTALL_MIRROR=$UV_PYTHON_INSTALL_MIRROR"} "$0" "$@"
     fi
     prefix=$HOME/.local
 fi
@@ -36,11 +37,10 @@ if [ "${1:-}" = remove ]; then
     exit
 fi
 scripts/system-packages.sh run
-"${PYTHON:-$(scripts/find-python.sh fast)}" -I -m venv --clear "$venv"
-interpreter=$(readlink -f "$venv/bin/python")
-if [ "$(id -u)" = 0 ] && [ "$(stat -c %u "$interpreter")" != 0 ]; then
-    echo "Warning: $interpreter belongs to $(stat -c %U "$interpreter"), who can make sudo kvtop run anything." >&2
-    echo "To use the system's Python instead: PYTHON=/usr/bin/python3 make install" >&2
+if [ "$(id -u)" = 0 ]; then
+    scripts/create-venv.sh "$venv" fast root-owned
+else
+    scripts/create-venv.sh "$venv" fast
 fi
 "$venv/bin/python" -I -m pip install --disable-pip-version-check .
 mkdir -p "$bin" "${man%/*}" "${bash%/*}" "${zsh%/*}" "${fish%/*}"

@@ -6,29 +6,38 @@
 #   scripts/system-packages.sh test-all   also compilers, runtimes, servers, shells and Chromium
 #   scripts/system-packages.sh aarch64    the compilers and runtimes, and QEMU and a compiler for AArch64
 #   scripts/system-packages.sh x86_64     those of test, and QEMU and a compiler for x86-64
+#   scripts/system-packages.sh python     only a Python that is new enough, if the distribution has one
 #
-# Without root or sudo, it prints what to install and still succeeds.
+# It always succeeds. Without root or sudo, it prints what to install. A package that this system
+# does not offer is left out, and does not prevent the installation of the others.
 set -u
 mode=${1:-run}
-missing=""
-optional=""
+wanted=""
 
-# Usage: want COMMAND APT_PACKAGE DNF_PACKAGE PACMAN_PACKAGE
-want() {
-    command -v "$1" >/dev/null 2>&1 && return
+# Usage: need NAME APT_PACKAGES [DNF_PACKAGE PACMAN_PACKAGE]
+# If apt's name for a package differs between releases, list the names in order of preference: a|b.
+need() {
     case $manager in
-    apt-get) missing="$missing $2" ;;
-    dnf) missing="$missing $3" ;;
-    pacman) missing="$missing $4" ;;
-    *) missing="$missing $1" ;;
+    apt-get) wanted="$wanted $2" ;;
+    dnf) wanted="$wanted ${3:-}" ;;
+    pacman) wanted="$wanted ${4:-}" ;;
+    *) wanted="$wanted $1" ;;
     esac
 }
 
-# Usage: want_if_packaged COMMAND APT_PACKAGE
-# For a program that some releases lack. Its tests are skipped there.
-want_if_packaged() {
-    command -v "$1" >/dev/null 2>&1 && return
-    [ "$manager" = apt-get ] && optional="$optional $2"
+# Usage: want COMMAND APT_PACKAGES [DNF_PACKAGE PACMAN_PACKAGE]
+# Does what `need` does, unless the command is installed.
+want() {
+    command -v "$1" >/dev/null 2>&1 || need "$@"
+}
+
+# Ubuntu's /usr/bin/perf is a wrapper, which fails unless there is a perf for exactly this kernel.
+# kvtop then uses the perf of another kernel.
+has_working_perf() {
+    for perf in perf /usr/lib/linux-tools/*/perf; do
+        "$perf" --version >/dev/null 2>&1 && return
+    done
+    return 1
 }
 
 # Usage: has_library PATTERN
@@ -42,21 +51,98 @@ may_install_servers() {
     [ -n "${CI:-}" ] || ! [ -d /run/systemd/system ]
 }
 
+# Usage: apt_offers PACKAGE
+# A version with ~a, ~b or ~rc is a pre-release, such as Ubuntu 22.04's python3.11 (3.11.0~rc1).
+apt_offers() {
+    candidate=$(LC_ALL=C apt-cache policy "$1" 2>/dev/null | grep -m 1 'Candidate: [0-9]') || return
+    case "$1 $candidate" in
+    python3.*~a[0-9]* | python3.*~b[0-9]* | python3.*~rc*) return 1 ;;
+    esac
+}
+
+# Divides $wanted into $available and $unavailable, and chooses among alternative names.
+choose_packages() {
+    available="" unavailable=""
+    for names in $wanted; do
+        chosen=""
+        # shellcheck disable=SC2086 # split at each |
+        for name in $(IFS='|' && printf '%s ' $names); do
+            if [ "$manager" != apt-get ] || apt_offers "$name"; then
+                chosen=$name
+                break
+            fi
+        done
+        [ -n "$chosen" ] && available="$available $chosen" || unavailable="$unavailable ${names%%|*}"
+    done
+}
+
+# Usage: install_packages PACKAGE...
+install_packages() {
+    # shellcheck disable=SC2086 # a command with its options
+    $sudo env DEBIAN_FRONTEND=noninteractive $install "$@" >/dev/null
+}
+
+# Installs $wanted, and exits.
+install_wanted() {
+    # shellcheck disable=SC2086 # This removes the spaces that absent names have left.
+    set -- $wanted
+    [ $# -gt 0 ] || exit 0
+    if [ -z "$manager" ]; then
+        echo "To use all features of kvtop, install: $*." >&2
+        exit 0
+    fi
+    if [ "$(id -u)" = 0 ]; then
+        sudo=""
+    elif command -v sudo >/dev/null 2>&1 && sudo -v -p "Password for %p, to install system packages: " 2>/dev/null; then
+        sudo=sudo
+    else
+        choose_packages
+        # A fresh image has no package lists, so apt knows none of the packages.
+        [ -n "$available" ] || [ "$mode" = python ] || available=$unavailable
+        [ -z "$available" ] || echo "To use all features of kvtop, run as root: $install$available" >&2
+        exit 0
+    fi
+
+    [ "$manager" != apt-get ] || $sudo apt-get update -qq
+    choose_packages
+    [ -z "$unavailable" ] || [ "$mode" = python ] || echo "This system does not offer:$unavailable" >&2
+    [ -n "$available" ] || exit 0
+    echo "Installing:$available" >&2
+    # shellcheck disable=SC2086 # a list of packages
+    install_packages $available 2>/dev/null && exit 0
+    failed=""
+    for package in $available; do
+        install_packages "$package" || failed="$failed $package"
+    done
+    [ -z "$failed" ] || echo "Could not install:$failed. kvtop doctor shows what that affects." >&2
+    exit 0
+}
+
 manager=""
 for candidate in apt-get dnf pacman; do
     command -v $candidate >/dev/null 2>&1 && manager=$candidate && break
 done
-perf_apt=linux-perf
-. /etc/os-release 2>/dev/null && [ "${ID:-}" = ubuntu ] && perf_apt="linux-tools-generic linux-tools-$(uname -r)"
+case $manager in
+apt-get) install="apt-get install -y --no-install-recommends" ;;
+dnf) install="dnf install -y" ;;
+pacman) install="pacman -S --noconfirm" ;;
+esac
 
-want perf "$perf_apt" perf perf
+if [ "$mode" = python ]; then
+    need python3.13 "python3.13-venv|python3.14-venv|python3.12-venv|python3.11-venv" python3.12 python
+    install_wanted
+fi
+
+# Ubuntu has had linux-perf since 25.10. Before that, linux-tools-generic exists for every release,
+# while the package for the running kernel does not exist under WSL2 or in a container.
+has_working_perf || need perf "linux-perf|linux-tools-generic" perf perf
 want objdump binutils binutils binutils
-has_library 'libbpf\.so\.[01]' || want libbpf libbpf1 libbpf libbpf
-# It brings libelf. Debian 13 and Ubuntu 24.04 call it libdw1t64, which apt finds by this name too.
-has_library 'libdw\.so\.1' || want libdw libdw1 elfutils-libs libelf
-has_library 'libzstd\.so\.1' || want libzstd libzstd1 libzstd zstd
+has_library 'libbpf\.so\.[01]' || need libbpf "libbpf1|libbpf0" libbpf libbpf
+# libdw brings libelf.
+has_library 'libdw\.so\.1' || need libdw "libdw1|libdw1t64" elfutils-libs libelf
+has_library 'libzstd\.so\.1' || need libzstd libzstd1 libzstd zstd
 if [ "$manager" = apt-get ] && ! python3 -I -c 'import ensurepip' 2>/dev/null; then
-    missing="$missing python3-venv"
+    wanted="$wanted python3-venv"
 fi
 PATH="$PATH:/usr/sbin"
 if [ "$mode" != run ]; then
@@ -73,12 +159,12 @@ if [ "$mode" != run ] && [ "$mode" != test ] && [ "$mode" != x86_64 ]; then
     want go golang-go golang go
     want javac default-jdk-headless java-latest-openjdk-devel jdk-openjdk
     want node nodejs nodejs nodejs
-    want_if_packaged esbuild esbuild
+    want esbuild esbuild
     want php php-cli php-cli php
     want ruby ruby ruby ruby
     want openssl openssl openssl openssl
     if may_install_servers; then
-        want_if_packaged clickhouse-server clickhouse-server
+        want clickhouse-server clickhouse-server
         want etcd etcd-server etcd etcd
     fi
 fi
@@ -97,64 +183,29 @@ fi
 if [ "$mode" = test-all ]; then
     want strace strace strace strace
     want jq jq jq jq
+    [ -f /usr/share/i18n/locales/en_US ] || need locales locales glibc-locale-source glibc
     want chromium chromium chromium chromium
     want npm npm npm npm
     want debuginfod-find debuginfod elfutils-debuginfod-client debuginfod
     want redis-cli redis-tools redis redis
-    want_if_packaged promtool promtool # Before Debian 13, it is part of prometheus.
+    want promtool promtool # Before Debian 13, it is part of prometheus.
     want groff groff-base groff-base groff
     want tc iproute2 iproute-tc iproute2
     want zsh zsh zsh zsh
     want fish fish fish fish
     want zopfli zopfli zopfli zopfli
-    want_if_packaged patchelf patchelf
-    [ -d /usr/include/nlohmann ] || want nlohmann-json nlohmann-json3-dev json-devel nlohmann-json
-    [ -f /usr/include/bpf/bpf_helpers.h ] || want libbpf-headers libbpf-dev libbpf-devel libbpf
-    want_if_packaged puma puma
+    want patchelf patchelf
+    [ -d /usr/include/nlohmann ] || need nlohmann-json nlohmann-json3-dev json-devel nlohmann-json
+    [ -f /usr/include/bpf/bpf_helpers.h ] || need libbpf-headers libbpf-dev libbpf-devel libbpf
+    want puma puma
     want podman "podman netavark iptables nftables" podman podman
     want runc runc runc runc
     want musl-gcc musl-tools musl-gcc musl
     if may_install_servers; then
         want redis-server redis-server redis redis
-        want_if_packaged prometheus prometheus
+        want prometheus prometheus
         want nginx nginx nginx nginx
-        ls /usr/sbin/php-fpm* >/dev/null 2>&1 || want php-fpm php-fpm php-fpm php-fpm
+        ls /usr/sbin/php-fpm* >/dev/null 2>&1 || need php-fpm php-fpm php-fpm php-fpm
     fi
 fi
-# Fresh images have no package lists yet, so the optional packages are looked up again below.
-add_packaged() {
-    unknown=""
-    for package in $optional; do
-        if LC_ALL=C apt-cache policy "$package" 2>/dev/null | grep -q 'Candidate: [0-9]'; then
-            missing="$missing $package"
-        else
-            unknown="$unknown $package"
-        fi
-    done
-    optional=$unknown
-}
-add_packaged
-
-case $manager in
-apt-get) install="apt-get install -y --no-install-recommends" ;;
-dnf) install="dnf install -y" ;;
-pacman) install="pacman -S --noconfirm" ;;
-*) install="" ;;
-esac
-
-[ -z "$missing" ] && exit 0
-if [ "$(id -u)" = 0 ]; then
-    sudo=""
-elif command -v sudo >/dev/null 2>&1 && sudo -v -p "Password for %p, to install$missing: " 2>/dev/null; then
-    sudo="sudo"
-else
-    echo "To use all features of kvtop, install:$missing (for example: sudo ${install:-install}$missing)." >&2
-    exit 0
-fi
-[ -z "$install" ] && { echo "To use all features of kvtop, install:$missing." >&2; exit 0; }
-echo "Installing:$missing" >&2
-[ "$manager" = apt-get ] && $sudo apt-get update -qq
-add_packaged
-# shellcheck disable=SC2086 # a list of packages
-DEBIAN_FRONTEND=noninteractive $sudo $install $missing >/dev/null ||
-    echo "Could not install:$missing. kvtop still runs, and reports which features are unavailable." >&2
+install_wanted
