@@ -12,8 +12,8 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-python@v5
+      - uses: actions/checkout@v7
+      - uses: actions/setup-python@v7
         with:
           python-version: "3.13"
       - name: Check the tag against the version and the changelog
@@ -29,7 +29,7 @@ jobs:
       # As root, because a skipped test fails here.
       - run: sudo --preserve-env env "PATH=$PATH" "PYTHON=$pythonLocation/bin/python" .ci/run
       - run: PYTHON="$pythonLocation/bin/python" scripts/build-dist.sh release/dist
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: release
           path: release
@@ -45,12 +45,12 @@ jobs:
           apt-get update -q
           apt-get upgrade -q -y
           apt-get install -q -y --no-install-recommends ca-certificates gcc libbpf1 linux-perf
-      - uses: actions/checkout@v4
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: actions/checkout@v7
+      - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
       - run: scripts/build-portable.sh
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: portable
           path: dist
@@ -62,11 +62,11 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-python@v5
+      - uses: actions/checkout@v7
+      - uses: actions/setup-python@v7
         with:
           python-version: "3.13"
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v8
         with:
           name: portable
           path: dist
@@ -86,7 +86,7 @@ jobs:
       - run: |
           apt-get update -q
           apt-get install -q -y --no-install-recommends ca-certificates clang libbpf-dev llvm
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - name: Compare the BPF objects with a rebuild
         run: |
           rebuilt=$(mktemp -d)
@@ -103,10 +103,10 @@ jobs:
       id-token: write
       attestations: write
     steps:
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v8
         with:
           name: release
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v8
         with:
           name: portable
           path: dist
@@ -115,7 +115,7 @@ jobs:
           (cd dist && sha256sum -- *) > SHA256SUMS
           mv SHA256SUMS dist
       - name: Attest the files
-        uses: actions/attest-build-provenance@v3
+        uses: actions/attest-build-provenance@v4
         with:
           subject-path: dist/*
       - name: Create the GitHub release

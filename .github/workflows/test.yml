@@ -26,8 +26,8 @@ jobs:
       matrix:
         python: ["3.11", "3.12", "3.13", "3.14"]
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-python@v5
+      - uses: actions/checkout@v7
+      - uses: actions/setup-python@v7
         with:
           python-version: ${{ matrix.python }}
       - name: Install perf and allow profiling
@@ -47,8 +47,8 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-python@v5
+      - uses: actions/checkout@v7
+      - uses: actions/setup-python@v7
         with:
           python-version: "3.13"
       - run: python -m pip install -e .
@@ -59,14 +59,23 @@ jobs:
           echo "Seeds $first to $((first + seeds - 1))"
           python -m tests.sim --first "$first" --seeds "$seeds"
 
-  # The README's commands where root may neither mount nor use perf, with Python 3.11.2.
+  # The README's commands, in containers in which root may neither mount nor use perf. Debian 12 has
+  # Python 3.11.2. Ubuntu 22.04 has only Python 3.10, so make has to download a newer one.
   container:
     runs-on: ubuntu-24.04
-    timeout-minutes: 20
-    container: debian:12
+    timeout-minutes: 30
+    strategy:
+      fail-fast: false
+      matrix:
+        image: ["debian:12", "ubuntu:22.04", "ubuntu:24.04"]
+    container: ${{ matrix.image }}
+    env:
+      DEBIAN_FRONTEND: noninteractive
     steps:
       - run: |
           apt-get update -q
           apt-get install -q -y make python3-venv
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
+      - run: make run ARGS="--once --duration 5"
       - run: make test
+      - run: make install && kvtop --version
