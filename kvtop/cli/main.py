@@ -28,6 +28,7 @@ from kvtop.cli import streams, targets
 from kvtop.cli.global_options import apply_global_options
 from kvtop.cli.streams import OutputError
 from kvtop.config.settings import UsageError, add_options, load, options_missing_from
+from kvtop.util import resources
 from kvtop.util.sanitize import safe_text
 
 
@@ -44,6 +45,7 @@ class Subcommand(Struct, frozen=True):
     summary: str
     profiles: bool = False
     """Whether it runs beside a target, and so must not take CPU time from it."""
+    needs: resources.Needs = resources.ANY_COMMAND
 
     def load(self) -> ModuleType:
         """Import the command's module."""
@@ -54,12 +56,16 @@ COMMANDS = {
     "record": Subcommand("record", "save a run to a file"),
     "stat": Subcommand("stat", "count a command's events, like perf stat"),
     "top": Subcommand("top", "show the machine or a process live, like perf top"),
-    "dump": Subcommand("dump", "print every thread's stack"),
-    "watch": Subcommand("watch", "record continuously, and save incidents", profiles=True),
+    "dump": Subcommand("dump", "print every thread's stack", needs=resources.PROFILING),
+    "watch": Subcommand(
+        "watch", "record continuously, and save incidents", profiles=True, needs=resources.PROFILING
+    ),
     "flame": Subcommand("flame", "write a profile as SVG, folded stacks, speedscope or pprof"),
     "report": Subcommand("report", "write a report as HTML or Markdown"),
     "diff": Subcommand("diff", "compare two runs"),
-    "doctor": Subcommand("doctor.command", "check that this machine can profile"),
+    "doctor": Subcommand(
+        "doctor.command", "check that this machine can profile", needs=resources.TRIAL_RUN
+    ),
     "kv": Subcommand("store.kv", "read and write the demo store"),
     "bench": Subcommand("store.bench.command", "benchmark the demo store"),
     "completion": Subcommand("completion", "print a completion script for bash, zsh or fish"),
@@ -72,7 +78,11 @@ PROGRAMS = {
 """These are installed beside kvtop. As its first word, such a name means the running process."""
 FILE = "FILE"
 """Stands for ``kvtop FILE`` where a command's name is expected, as in ``kvtop help FILE``."""
-_ENTRY_POINTS = {**COMMANDS, **PROGRAMS, FILE: Subcommand("open_file", "open a file")}
+_ENTRY_POINTS = {
+    **COMMANDS,
+    **PROGRAMS,
+    FILE: Subcommand("open_file", "open a file", needs=resources.SCREEN),
+}
 _COMMAND_LINES = "\n".join(f"  {name:<12}{entry.summary}" for name, entry in COMMANDS.items())
 SUMMARY = "Find out why a Linux program is slow."
 SHORT_HELP = f"""\
@@ -236,6 +246,9 @@ def main(argv: Sequence[str] | None = None, program: str = "kvtop") -> int:
 
 
 def _report_unexpected(error: Exception) -> int:
+    if shortage := resources.explain_shortage(error):
+        print(f"kvtop: {shortage}", file=sys.stderr)
+        return 2
     if isinstance(error, OSError) and error.errno in _ENVIRONMENT_ERRNOS and error.filename:
         name = safe_text(os.fsdecode(error.filename))
         print(f"kvtop: cannot use {name}: {error.strerror}.", file=sys.stderr)
@@ -249,6 +262,7 @@ def _report_unexpected(error: Exception) -> int:
 def _dispatch(argv: Sequence[str], program: str) -> int:
     if not sys.platform.startswith("linux"):
         raise UsageError("kvtop runs on Linux only, because it depends on Linux perf.")
+    resources.require_working_directory()
     if program in PROGRAMS:
         return _run_command(program, argv)
     if argv[:2] == ["help", "all"]:
@@ -271,6 +285,7 @@ def _run_on_target(argv: Sequence[str], perf_command: str | None = None) -> int:
         targets.reject_live_options(parser, command_parser(FILE), argv)
         return _run_command(FILE, argv)
     arguments = targets.parse_with_target(parser, argv)
+    resources.require(resources.PROFILING)
     with _beside_a_target():
         return _profile(arguments, perf_command)
 
@@ -291,6 +306,7 @@ def _profile(arguments: argparse.Namespace, perf_command: str | None) -> int:
 
 
 def _run_command(name: str, argv: Sequence[str]) -> int:
+    resources.require(_ENTRY_POINTS[name].needs)
     with _beside_a_target() if _ENTRY_POINTS[name].profiles else nullcontext():
         module = _ENTRY_POINTS[name].load()
         takes_command = hasattr(module, "TAKES_COMMAND")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import signal
 import sys
@@ -12,10 +13,11 @@ from collections.abc import Callable, Coroutine, Iterable
 from contextlib import suppress
 from pathlib import Path
 from types import FrameType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from kvtop.linux.terminal import is_in_foreground
 from kvtop.util import budget
+from kvtop.util.resources import explain_shortage
 from kvtop.util.sanitize import safe_text
 from kvtop.util.signals import not_ignored
 
@@ -24,6 +26,7 @@ if TYPE_CHECKING:
 
     from kvtop.session.base import Session
 
+_log = logging.getLogger("kvtop.run")
 _SIGNAL_GRACE_SECONDS = 4.0
 """``--once`` may still have to import the analysis, fetch the last samples, and report."""
 _THREAD_JOIN_SECONDS = 4.0
@@ -46,6 +49,8 @@ class Shutdown:
         self._forced_exit: threading.Timer | None = None
         self._is_command_running: Callable[[], bool] = lambda: False
         self._loop = asyncio.get_running_loop()
+        self._loop.set_exception_handler(_handle_error_of_loop)
+        threading.excepthook = _handle_error_of_thread
         for number in not_ignored(signal.SIGTERM, signal.SIGHUP, signal.SIGINT):
             signal.signal(number, self._handle_signal)
 
@@ -106,6 +111,23 @@ class Shutdown:
         while os.isatty(0):
             time.sleep(_TERMINAL_POLL_SECONDS)
         self._handle_signal(signal.SIGHUP, None)
+
+
+def _handle_error_of_loop(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    if not _log_if_shortage(context.get("exception")):
+        loop.default_exception_handler(context)
+
+
+def _handle_error_of_thread(failure: threading.ExceptHookArgs) -> None:
+    if not _log_if_shortage(failure.exc_value):
+        threading.__excepthook__(failure)
+
+
+def _log_if_shortage(error: BaseException | None) -> bool:
+    """Log a lack of resources instead of printing its traceback. The collectors will report it."""
+    if shortage := explain_shortage(error):
+        _log.info("%s", shortage, exc_info=error)
+    return bool(shortage)
 
 
 def print_saved_paths(paths: Iterable[Path]) -> None:

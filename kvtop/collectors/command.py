@@ -24,7 +24,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from math import inf
 from pathlib import Path
-from resource import struct_rusage
+from resource import RLIMIT_NOFILE, setrlimit, struct_rusage
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -44,6 +44,7 @@ from kvtop.targets.attach import AttachError, program_names
 from kvtop.util import redact
 from kvtop.util.async_tasks import set_within
 from kvtop.util.process import signal_name
+from kvtop.util.resources import OPEN_FILE_LIMITS_AT_START, raise_if_shortage
 from kvtop.util.sanitize import DEFAULT_LIMIT, safe_text
 from kvtop.util.signals import IGNORED_AT_START
 
@@ -221,6 +222,7 @@ class Command:
             self._process = self._spawn_launcher(child_fds)
             self._dead_man_switch = DeadManSwitch(self._process.pid)
         except OSError as error:
+            raise_if_shortage(error)
             raise AttachError(f"cannot start {self.name}: {error.strerror}") from error
         finally:
             _close(*child_fds, self._writer)
@@ -468,6 +470,8 @@ def _close(*fds: int) -> None:
 
 def _prepare_launcher() -> None:
     restore_priority()
+    with suppress(ValueError):  # Somebody has lowered the hard limit since.
+        setrlimit(RLIMIT_NOFILE, OPEN_FILE_LIMITS_AT_START)
     for number in IGNORED_AT_START:  # kvtop or Textual may have needed some, such as SIGCHLD.
         signal.signal(number, signal.SIG_IGN)
 

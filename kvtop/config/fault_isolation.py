@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 from kvtop.config.crash_log import report_crash
 from kvtop.config.settings import UsageError
+from kvtop.util.resources import explain_shortage
 
 
 class Safeguard:
@@ -44,6 +45,8 @@ def describe_failure(error: Exception) -> str:
     """Return the reason, with a final period. The traceback of a bug goes to the crash log."""
     if isinstance(error, UsageError):
         return f"{str(error).removesuffix('.')}."
+    if shortage := explain_shortage(error):
+        return shortage
     if isinstance(error, OSError) and error.strerror:
         return f"{error.strerror}."
     return f"internal error: {report_crash(error)}"

@@ -14,6 +14,7 @@ from kvtop.collectors.perf.stat import default_events, with_sampled
 from kvtop.config.settings import Config, UsageError
 from kvtop.linux.permissions import call_graph_options
 from kvtop.model.events import CollectorStatus, Emit, Health, LogLine, Marker, MarkerKind, Target
+from kvtop.util.resources import explain_shortage
 from kvtop.util.scheduler import STARTUP_SECONDS
 
 _log = logging.getLogger("kvtop.collecting")
@@ -77,8 +78,11 @@ async def keep_running(collector: Collector, emit: Emit) -> None:
         except Exception as error:
             now = time.monotonic()
             reason = f"{collector.name} failed ({error!r}); trying again in {delay:g} s."
+            health = Health.DEGRADED
+            if shortage := explain_shortage(error):
+                health, reason = Health.UNAVAILABLE, shortage
             _log.exception("%s failed", collector.name)
-            emit(CollectorStatus(now, collector.name, Health.DEGRADED, reason))
+            emit(CollectorStatus(now, collector.name, health, reason))
             emit(LogLine(now, collector.name, "error", reason))
             emit(Marker(now, MarkerKind.GAP, f"{collector.name} failed"))
             await asyncio.sleep(delay)

@@ -22,6 +22,7 @@ from kvtop.model.events import Role, Target
 from kvtop.symbols.perf_map import has_perf_map
 from kvtop.util import redact
 from kvtop.util.process_names import safe_name
+from kvtop.util.resources import raise_if_shortage
 from kvtop.util.sanitize import safe_text
 
 _PYTHON = re.compile(r"(?:^|/)(?:python|pypy)[\d.]*[a-z]*$")
@@ -84,7 +85,8 @@ def target_of(pid: int) -> Target:
     try:
         status = Path(f"/proc/{pid}/status").read_text(errors="replace")
         owner = Path(f"/proc/{pid}").stat().st_uid
-    except OSError:
+    except OSError as error:
+        raise_if_shortage(error)
         raise AttachError(f"there is no process {pid}{other_processes_hint()}; see ps -e") from None
     fields = dict(re.findall(r"^(\w+):\s*([^\n]*)$", status, re.MULTILINE))
     stat, comm = read_stat(pid), comm_of(pid)

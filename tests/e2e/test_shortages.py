@@ -1,0 +1,157 @@
+"""With too few files or threads, or too little memory, kvtop works or ends with one clear error."""
+
+from __future__ import annotations
+
+import os
+import resource
+import shlex
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from kvtop.linux import procfs
+from kvtop.targets.attach import target_of
+from kvtop.util import resources
+from tests.collectors.helpers import KVTOP, SPIN, processes
+from tests.environment import NOBODY, needs_perf
+from tests.machine import on_machine
+
+pytestmark = pytest.mark.live
+RUNS_OUT_OF_FILES_WHEN_PERF_STARTS = """
+import resource, sys
+from kvtop.__main__ import main
+from kvtop.collectors.perf.stream import RecordStream
+
+async def run(self, original=RecordStream.run):
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (3, limits[1]))
+    try:
+        return await original(self)
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+
+RecordStream.run = run
+sys.exit(main())
+"""
+RUNS_OUT_OF_THREADS_BEFORE_THE_COMMAND = """
+import sys
+from kvtop.__main__ import main
+from kvtop.session import process_tree
+
+async def probe():
+    raise RuntimeError("can't start new thread")
+
+process_tree.probe = probe
+sys.exit(main())
+"""
+
+
+@pytest.fixture
+def attach() -> Iterator[list[str]]:
+    with processes(SPIN) as (target,):
+        yield ["--once", "--duration", "1", "--attach", str(target.pid)]
+
+
+def run_after(preparation: str, *command: str) -> subprocess.CompletedProcess[str]:
+    """Run a command in a shell that has first run ``preparation``."""
+    line = f"{preparation} && exec {shlex.join(command)}"
+    return subprocess.run(
+        ["bash", "-c", line], stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=120
+    )
+
+
+def assert_refused(result: subprocess.CompletedProcess[str], remedy: str) -> None:
+    assert (result.returncode, result.stdout) == (2, ""), result.stderr
+    (line,) = result.stderr.splitlines()
+    assert remedy in line
+
+
+@pytest.mark.parametrize("limit", ["-n 8", "-n 20", "-n 22", "-v 60000", "-v 200000", "-d 200000"])
+def test_a_limit_that_is_too_low_is_named(limit: str, attach: list[str]) -> None:
+    result = run_after(f"ulimit {limit}", *KVTOP, *attach)
+
+    assert_refused(result, f"ulimit {limit.split()[0]}")
+
+
+def test_the_demo_needs_more_files_than_attaching_does() -> None:
+    assert_refused(run_after("ulimit -n 48", *KVTOP, "--once"), "limit of 48 open files")
+
+
+@needs_perf
+@pytest.mark.parametrize("files", [46, 48])
+def test_a_few_dozen_files_are_enough_for_a_profile(files: int, attach: list[str]) -> None:
+    result = run_after(f"ulimit -n {files}", *KVTOP, *attach)
+
+    assert result.returncode == 0, result.stderr
+    assert "SELF CPU" in result.stdout
+    assert "has exited" not in result.stdout
+    assert "failed" not in result.stdout
+
+
+@needs_perf
+def test_a_low_soft_limit_is_raised_for_kvtop_but_not_for_the_command() -> None:
+    result = run_after("ulimit -Sn 20", *KVTOP, "stat", "--", "sh", "-c", "ulimit -Sn")
+
+    assert (result.returncode, result.stdout) == (0, "20\n"), result.stderr
+
+
+def test_a_deleted_working_directory_is_named(attach: list[str], tmp_path: Path) -> None:
+    directory = shlex.quote(str(tmp_path / "gone"))
+    preparation = f"mkdir {directory} && cd {directory} && rmdir {directory}"
+
+    assert_refused(run_after(preparation, *KVTOP, *attach), "working directory has been deleted")
+
+
+@needs_perf
+def test_the_start_ends_if_perf_cannot_get_descriptors(attach: list[str]) -> None:
+    result = run_after("true", sys.executable, "-c", RUNS_OUT_OF_FILES_WHEN_PERF_STARTS, *attach)
+
+    assert_refused(result, "limit of open files")
+
+
+def test_a_shortage_before_the_command_starts_is_the_only_message() -> None:
+    script = RUNS_OUT_OF_THREADS_BEFORE_THE_COMMAND
+
+    result = run_after("true", sys.executable, "-c", script, "--once", "--", "true")
+
+    assert_refused(result, "ulimit -u")
+
+
+def explanation_under_limit(kind: int, function: Callable[[], object], user: int = 0) -> str:
+    """Call a function in a child that has none of a resource left, and explain its error."""
+
+    def run() -> str:
+        resource.setrlimit(kind, (0, 0))
+        try:
+            function()
+        except Exception as error:
+            return resources.explain_shortage(error)
+        return "no error"
+
+    return on_machine({}, run, user)
+
+
+@pytest.mark.parametrize(
+    ("function", "expected"),
+    [
+        (lambda: resources.require(resources.PROFILING), "can start only 0"),
+        (lambda: threading.Thread().start(), "ulimit -u"),
+        (lambda: subprocess.run(["true"]), "ulimit -u"),
+    ],
+    ids=["check", "thread", "process"],
+)
+def test_too_few_threads_are_explained(function: Callable[[], object], expected: str) -> None:
+    assert expected in explanation_under_limit(resource.RLIMIT_NPROC, function, NOBODY)
+
+
+@pytest.mark.parametrize(
+    "read", [procfs.process_exists, procfs.can_be_sampled, procfs.threads_of, target_of]
+)
+def test_a_lack_of_descriptors_is_not_taken_for_an_exit(read: Callable[[int], object]) -> None:
+    explanation = explanation_under_limit(resource.RLIMIT_NOFILE, lambda: read(os.getppid()))
+
+    assert "limit of open files" in explanation
