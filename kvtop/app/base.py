@@ -1,14 +1,11 @@
-"""Base classes of kvtop's applications: themes, help, error handling and the terminal driver."""
+"""Base classes of kvtop's applications: themes, help and error handling."""
 
 from __future__ import annotations
 
-import locale
 import os
 import sys
-from codecs import getincrementaldecoder
 from collections.abc import Iterator
 from pathlib import Path
-from select import select
 from traceback import walk_tb
 from typing import Any, ClassVar, TypeVar
 
@@ -16,7 +13,6 @@ from rich.console import Console
 from rich.text import Text
 from textual import constants, events, on
 from textual._context import active_message_pump
-from textual._xterm_parser import XTermParser
 from textual.app import App, ComposeResult
 from textual.await_complete import AwaitComplete
 from textual.binding import Binding, BindingType
@@ -30,6 +26,7 @@ from textual.worker import WorkerFailed
 from typing_extensions import override
 
 from kvtop.app.screens.base import Command, ProfileScreen
+from kvtop.app.terminal_driver import TerminalDriver
 from kvtop.config.options import THEMES
 from kvtop.widgets.dialogs import DismissesOnce
 from kvtop.widgets.keys import Key, Task
@@ -38,11 +35,6 @@ from kvtop.widgets.toolkit.pane import ERROR_SECONDS, HasKeys, LineWidget
 from kvtop.widgets.toolkit.theme import DARK, LIGHT
 
 Result = TypeVar("Result")
-_ESCAPE_DELAY_SECONDS = 0.025
-"""An ESC byte is the Escape key if nothing follows it for this long. ESCDELAY overrides it.
-
-A terminal writes an escape sequence at once, and Textual's 100 ms make the key feel slow.
-"""
 
 
 class BaseApp(App[Result]):
@@ -71,12 +63,17 @@ class BaseApp(App[Result]):
     @override
     def get_driver_class(self) -> type[Driver]:
         driver = super().get_driver_class()
-        return _TerminalDriver if driver is LinuxDriver else driver
+        return TerminalDriver if driver is LinuxDriver else driver
 
     @override
     def _fatal_error(self) -> None:
         # Textual's implementation prints a traceback with local variables.
         self._close_messages_no_wait()
+
+    @override
+    def action_suspend_process(self) -> None:
+        if isinstance(self._driver, TerminalDriver):
+            self._driver.suspend_job()
 
     @on(Driver.SignalResume)
     def action_redraw(self) -> None:
@@ -290,76 +287,3 @@ class _CommandProvider(Provider):
             score = 1.0 if query == key.label else matcher.match(key.text)
             if score > 0:
                 yield Hit(score, _palette_row(key), run, key.text)
-
-
-class _TerminalDriver(LinuxDriver):
-    """Textual's driver with two changes.
-
-    The input thread blocks until there is input, whereas Textual's wakes up ten times a second.
-
-    SIGCONT resumes the application after Ctrl-Z and ``fg``. But the kernel also sends it, at any
-    time, to a process that loses its terminal, and those signals are ignored. Textual restarts its
-    input thread on each one, so a signal during shutdown would keep the process alive.
-    """
-
-    _has_screen = False
-    _is_suspended = False
-    """Whether the shell has the terminal until ``fg``."""
-
-    def __init__(self, *arguments: Any, **options: Any) -> None:
-        super().__init__(*arguments, **options)
-        self._stop_fd = os.eventfd(0)
-        """Becomes readable when the input thread should exit."""
-        if "ESCDELAY" not in os.environ:
-            constants.ESCAPE_DELAY = _ESCAPE_DELAY_SECONDS  # type: ignore[misc]
-
-    @override
-    def run_input_thread(self) -> None:
-        parser = XTermParser(self._debug)
-        decode = getincrementaldecoder(locale.getpreferredencoding())("replace").decode
-        may_be_pending = False
-        while not self.exit_event.is_set():
-            timeout = constants.ESCAPE_DELAY if may_be_pending else None
-            readable, _, _ = select((self.fileno, self._stop_fd), (), (), timeout)
-            may_be_pending = self.fileno in readable
-            if may_be_pending:
-                data = os.read(self.fileno, 4096)
-                if not data:
-                    return
-                if text := decode(data):
-                    for event in parser.feed(text):
-                        self.process_message(event)
-            for event in parser.tick():
-                self.process_message(event)
-
-    @override
-    def disable_input(self) -> None:
-        os.eventfd_write(self._stop_fd, 1)
-        super().disable_input()
-        os.eventfd_read(self._stop_fd)
-
-    @override
-    def start_application_mode(self) -> None:
-        super().start_application_mode()  # type: ignore[no-untyped-call]
-        self._has_screen = True
-
-    @override
-    def stop_application_mode(self) -> None:
-        self._has_screen = False
-        super().stop_application_mode()
-
-    @override
-    def suspend_application_mode(self) -> None:
-        if self._has_screen:
-            super().suspend_application_mode()
-            self._is_suspended = True
-
-    @override
-    def resume_application_mode(self) -> None:
-        if self._has_screen and os.isatty(self.fileno):
-            # SIGSTOP cannot be caught, so application mode was never left.
-            self.suspend_application_mode()
-            self.send_message(self.SignalResume())
-        if self._is_suspended:
-            self._is_suspended = False
-            super().resume_application_mode()

@@ -20,6 +20,7 @@ from kvtop.cli.metrics import serving_metrics
 from kvtop.cli.shutdown import Shutdown, print_saved_paths, run_event_loop, stop_recording
 from kvtop.cli.streams import open_stdout_substitute, show_status
 from kvtop.config.settings import Config, UsageError
+from kvtop.linux.terminal import is_background_job
 from kvtop.session import make_session
 from kvtop.session.errors import StartError
 from kvtop.session.head_start import head_start
@@ -208,7 +209,7 @@ async def _wait_until_opened(session: Session, start: asyncio.Task[None]) -> Non
 
 
 async def _print_slow_start(session: Session) -> None:
-    while sys.stderr.isatty():
+    while sys.stderr.isatty() and not is_background_job(2):
         await asyncio.sleep(1.0)
         if session.is_waiting_for_perf:
             print("kvtop: starting perf ...", file=sys.stderr)

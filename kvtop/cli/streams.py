@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from kvtop.linux.output_files import UnsafePathError, open_replacement, write_file, write_new_file
+from kvtop.linux.terminal import is_background_job
 from kvtop.util import ascii_fallback
 from kvtop.util.formatting import plural
 from kvtop.util.sanitize import safe_text
@@ -162,8 +163,12 @@ def write_output(name: str, data: bytes, *, may_replace: bool = True) -> bool:
 
 
 def show_status(text: str) -> None:
-    """Replace the terminal's current line. Erase it with "" before anything else is printed."""
-    print(f"\r\x1b[K{text}", end="", file=sys.stderr, flush=True)
+    """Replace the terminal's current line. Erase it with "" before anything else is printed.
+
+    In the background this does nothing, because the line then belongs to the shell.
+    """
+    if not is_background_job(2):
+        print(f"\r\x1b[K{text}", end="", file=sys.stderr, flush=True)
 
 
 def is_dumb_terminal() -> bool:

@@ -21,7 +21,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from math import inf
 from pathlib import Path
 from resource import RLIMIT_NOFILE, setrlimit, struct_rusage
@@ -34,6 +34,7 @@ from kvtop.linux import gateway
 from kvtop.linux.output_files import open_for_append
 from kvtop.linux.procfs import MachineWrites
 from kvtop.linux.scheduling import request_prompt_wakeups, restore_priority
+from kvtop.linux.stop_guard import stop_guard
 from kvtop.linux.subprocesses import big_pipe, read_to_end, wait_readable
 from kvtop.linux.terminal import has_controlling_terminal
 from kvtop.linux.termination import DeadManSwitch, ProcessFamily
@@ -136,6 +137,7 @@ class Command:
         self._stdout_to_stderr = stdout_to_stderr
         self._process: subprocess.Popen[bytes] | None = None
         self._dead_man_switch: DeadManSwitch | None = None
+        self._output_guard = AsyncExitStack()
         self._times_at_exec: _Times | None = None
         self._times_at_exit: _Times | None = None
         self._machine_writes = MachineWrites.read()
@@ -230,6 +232,8 @@ class Command:
         self.pid = self._process.pid
         loop = asyncio.get_running_loop()
         threading.Thread(target=self._reap, args=(loop,), name="command", daemon=True).start()
+        if self._output >= 0:
+            await self._output_guard.enter_async_context(stop_guard(drained_pipe=self._output))
         # Once the launcher is ready it only waits, so none of its own work gets sampled.
         await wait_readable(self._ready)
         # Capture its credentials now: a short command may be gone when its files are read.
@@ -372,7 +376,8 @@ class Command:
             emit(LogLine(time.monotonic(), self.name, "info", safe_text(text)))
             return
         while await wait_readable(self._output):
-            data = _drain(self._output)
+            if (data := _drain(self._output)) is None:
+                continue  # The guard has read it.
             texts = self._lines(data)
             now = time.monotonic()
             for text in texts[-_MAX_LINES_PER_READ:]:
@@ -419,9 +424,10 @@ class Command:
             await self._terminate()
         if self._dead_man_switch is not None:
             self._dead_man_switch.close()
+        await self._output_guard.aclose()
         if self._output >= 0:
             # Keep what the program wrote while it was shutting down.
-            self._lines(_drain(self._output))
+            self._lines(_drain(self._output) or b"")
             self._lines(b"")
         # A launcher that is still waiting exits when these are closed.
         _close(self._start_pipe, self._ready, self._status, self._writer, self._output)
@@ -430,6 +436,7 @@ class Command:
     async def _terminate(self) -> None:
         family = ProcessFamily(self.pid, is_reaped=self.ended.is_set())
         family.send(signal.SIGTERM)
+        family.send(signal.SIGCONT)  # A stopped process would not act on that.
         deadline = time.monotonic() + _GRACE_SECONDS
         # Poll, because descendants can outlive the program, and nothing signals their end.
         while family.send(0) and time.monotonic() < deadline:  # noqa: ASYNC110
@@ -476,12 +483,15 @@ def _prepare_launcher() -> None:
         signal.signal(number, signal.SIG_IGN)
 
 
-def _drain(fd: int) -> bytes:
-    """Read up to 1 MiB of the available data. The result is empty at end of file."""
+def _drain(fd: int) -> bytes | None:
+    """Read up to 1 MiB. The result is empty at end of file, and None if no data is available."""
     parts: list[bytes] = []
-    with suppress(BlockingIOError):
+    try:
         while len(parts) < _MAX_CHUNKS_PER_READ and (part := os.read(fd, _CHUNK_BYTES)):
             parts.append(part)
+    except BlockingIOError:
+        if not parts:
+            return None
     return b"".join(parts)
 
 

@@ -15,6 +15,14 @@ def is_in_foreground() -> bool:
     return _foreground_group() == os.getpgrp()
 
 
+def is_background_job(descriptor: int) -> bool:
+    """Return whether a descriptor is our controlling terminal, and another job is using it."""
+    try:
+        return os.tcgetpgrp(descriptor) != os.getpgrp()
+    except OSError:
+        return False
+
+
 def _foreground_group() -> int | None:
     try:
         descriptor = os.open("/dev/tty", os.O_RDONLY | os.O_NONBLOCK)

@@ -1,0 +1,174 @@
+"""Textual's terminal driver, with job control and an input thread that does not poll.
+
+The driver uses the terminal only while kvtop is the shell's foreground job. In the background, the
+application runs on, but the driver reads no keys and discards all output. So a recording continues
+after ``bg``, and ``kill %1`` can end kvtop without being stopped by SIGTTOU.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import locale
+import os
+import signal
+import termios
+from codecs import getincrementaldecoder
+from contextlib import suppress
+from select import select
+from typing import Any
+
+from textual import constants
+from textual._xterm_parser import XTermParser
+from textual.drivers.linux_driver import LinuxDriver
+from typing_extensions import override
+
+from kvtop.linux.terminal import is_background_job, is_in_foreground
+from kvtop.util.signals import IGNORED_AT_START
+
+_ESCAPE_DELAY_SECONDS = 0.025
+"""An ESC byte is the Escape key if nothing follows it for this long. ESCDELAY overrides it.
+
+A terminal writes an escape sequence at once, and Textual's 100 ms make the key feel slow.
+"""
+_FOREGROUND_CHECK_SECONDS = 0.2
+"""How often a background job looks for ``fg``. bash sends no signal to a job that is running."""
+
+
+class TerminalDriver(LinuxDriver):
+    """Takes the terminal while the application runs in the foreground, and releases it otherwise.
+
+    The signal handlers leave their work to the event loop, because a signal can interrupt a write.
+    """
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self._is_app_running = False
+        self._has_terminal = False
+        self._is_muted = True
+        """Whether output is discarded."""
+        self._original_modes: list[Any] | None = None
+        """The terminal's modes before their first change. After SIGSTOP, ours may still be set."""
+        self._foreground_check: asyncio.TimerHandle | None = None
+        self._stop_fd = os.eventfd(0)
+        """Becomes readable when the input thread should exit."""
+        if "ESCDELAY" not in os.environ:
+            constants.ESCAPE_DELAY = _ESCAPE_DELAY_SECONDS  # type: ignore[misc]
+        if signal.SIGTSTP in IGNORED_AT_START:
+            signal.signal(signal.SIGTSTP, signal.SIG_IGN)
+
+    @override
+    def start_application_mode(self) -> None:
+        self._is_app_running = True
+        self._take_terminal_in_foreground()
+
+    @override
+    def stop_application_mode(self) -> None:
+        self._is_app_running = False
+        self._release_terminal()
+
+    @override
+    def close(self) -> None:
+        self.stop_application_mode()
+        signal.signal(signal.SIGCONT, signal.SIG_DFL)
+        if signal.SIGTSTP not in IGNORED_AT_START:
+            signal.signal(signal.SIGTSTP, signal.SIG_DFL)
+
+    @override
+    def write(self, data: str) -> None:
+        if not self._is_muted:
+            super().write(data)
+
+    def suspend_job(self) -> None:
+        """Do what the terminal would do on Ctrl-Z: stop all processes of the foreground job.
+
+        If only kvtop stopped, the shell would go on waiting for a parent such as make.
+        """
+        self._suspend(0 if is_in_foreground() else os.getpid())
+
+    @override
+    def _sigtstp_application(self, *_: object) -> None:
+        self._loop.call_soon_threadsafe(self._suspend, os.getpid())
+
+    @override
+    def _sigcont_application(self, *_: object) -> None:
+        self._is_muted = self._is_muted or is_background_job(self.fileno)
+        self._loop.call_soon_threadsafe(self._resume)
+
+    def _suspend(self, pid: int) -> None:
+        """Release the terminal, and send SIGTSTP to kvtop, or to its process group for PID 0."""
+        if signal.SIGTSTP in IGNORED_AT_START:
+            return
+        self._release_terminal()
+        handler = signal.signal(signal.SIGTSTP, signal.SIG_DFL)
+        os.kill(pid, signal.SIGTSTP)
+        signal.signal(signal.SIGTSTP, handler)
+        # Without a shell that could continue the job, the kernel has discarded the signal.
+        self._loop.call_soon(self._resume)
+
+    def _resume(self) -> None:
+        """Set the terminal up again if we may. After SIGSTOP, it has not been released yet."""
+        # The kernel also sends SIGCONT to a process whose terminal has been closed.
+        if self._is_app_running and os.isatty(self.fileno):
+            self._release_terminal()
+            self._take_terminal_in_foreground()
+            if self._has_terminal:
+                self.send_message(self.SignalResume())
+
+    def _take_terminal_in_foreground(self) -> None:
+        if is_background_job(self.fileno):
+            self._foreground_check = self._loop.call_later(_FOREGROUND_CHECK_SECONDS, self._resume)
+            return
+        self._has_terminal, self._is_muted = True, False
+        super().start_application_mode()  # type: ignore[no-untyped-call]
+        self._original_modes = self._original_modes or self.attrs_before
+
+    def _release_terminal(self) -> None:
+        if self._foreground_check is not None:
+            self._foreground_check.cancel()
+        if not self._has_terminal:
+            return
+        # After SIGSTOP, the shell has taken the terminal back, and has set its own modes. Only the
+        # alternate screen and the mouse reports remain to be switched off.
+        self.attrs_before = None if is_background_job(self.fileno) else self._original_modes
+        self._is_muted = False
+        handler = signal.signal(signal.SIGTTOU, signal.SIG_IGN)  # for ``stty tostop``
+        super().stop_application_mode()
+        super().close()
+        signal.signal(signal.SIGTTOU, handler)
+        self._has_terminal, self._is_muted = False, True
+
+    @override
+    def disable_input(self) -> None:
+        if self._key_thread is None:
+            return
+        signal.signal(signal.SIGWINCH, signal.SIG_DFL)
+        self._disable_mouse_support()
+        os.eventfd_write(self._stop_fd, 1)
+        self._key_thread.join()
+        self._key_thread = None
+        os.eventfd_read(self._stop_fd)
+        if not is_background_job(self.fileno):  # Otherwise, the pending input is the shell's.
+            with suppress(termios.error):
+                termios.tcflush(self.fileno, termios.TCIFLUSH)
+
+    @override
+    def run_input_thread(self) -> None:
+        """Block until there is input. Textual's thread wakes up ten times a second."""
+        parser = XTermParser(self._debug)
+        decode = getincrementaldecoder(locale.getpreferredencoding())("replace").decode
+        may_be_pending = False
+        while True:
+            timeout = constants.ESCAPE_DELAY if may_be_pending else None
+            readable, _, _ = select((self.fileno, self._stop_fd), (), (), timeout)
+            if self._stop_fd in readable or is_background_job(self.fileno):
+                return
+            may_be_pending = self.fileno in readable
+            if may_be_pending:
+                data = os.read(self.fileno, 4096)
+                if not data:
+                    return
+                if text := decode(data):
+                    for event in parser.feed(text):
+                        self.process_message(event)
+            for event in parser.tick():
+                self.process_message(event)
