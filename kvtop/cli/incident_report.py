@@ -79,4 +79,7 @@ def _main() -> str | None:
 
 
 if __name__ == "__main__":
-    sys.exit(_main())
+    if reason := _main():
+        print(reason, file=sys.stderr, flush=True)
+        # The reason must be the last line. Without memory, Python's clean-up would print errors.
+        os._exit(1)
