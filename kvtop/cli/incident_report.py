@@ -29,6 +29,8 @@ MAX_HEAP_MB = 400
 """The systemd unit allows 1 GB, which the recorder and perf need too."""
 MAX_SECONDS = 60.0
 """No conditions are checked meanwhile. An ordinary report takes a few seconds."""
+_OUT_OF_MEMORY = 3
+"""The child's exit code when it has no memory left. Even printing a message could then fail."""
 _NO_FLAMEGRAPHS = "The flamegraphs need too much memory. To get them, use kvtop report."
 
 
@@ -47,6 +49,8 @@ async def write_report(recording: Path, title: str, diagnosis: Diagnosis | None)
             exit_code = await child.wait()
     except TimeoutError:
         raise UsageError(f"it takes more than {MAX_SECONDS:g} s; use kvtop report.") from None
+    if exit_code == _OUT_OF_MEMORY:
+        raise UsageError(f"it needs more than {MAX_HEAP_MB} MB of memory; use kvtop report.")
     if exit_code:
         raise UsageError(child.stderr.strip().rpartition("\n")[2] or "its process was killed.")
     return report
@@ -60,7 +64,6 @@ def _main() -> str | None:
     from kvtop.report.inputs import open_input
 
     heap_mb, recording, report, title, diagnosis = pickle.load(sys.stdin.buffer)
-    out_of_memory = f"it needs more than {heap_mb} MB of memory; use kvtop report."
     lower_limit(resource.RLIMIT_DATA, heap_mb << 20)
     try:
         source = open_input(str(recording))
@@ -72,14 +75,14 @@ def _main() -> str | None:
             page = write_html(replace(plain, caveats=[*plain.caveats, _NO_FLAMEGRAPHS])).encode()
         write_new_file(report, page)
     except MemoryError:
-        return out_of_memory
+        os._exit(_OUT_OF_MEMORY)
     except Exception as error:
         return describe_failure(error)
     return None
 
 
 if __name__ == "__main__":
-    if reason := _main():
-        print(reason, file=sys.stderr, flush=True)
-        # The reason must be the last line. Without memory, Python's clean-up would print errors.
-        os._exit(1)
+    try:
+        sys.exit(_main())
+    except MemoryError:
+        os._exit(_OUT_OF_MEMORY)
