@@ -157,7 +157,7 @@ def test_a_crash_of_the_user_interface_leaves_nothing_behind(tmp_path: Path) -> 
             if len(current.processes) > len(footprint.processes):
                 footprint = current
             time.sleep(0.02)
-        assert terminal.wait_exit() == 1
+        assert terminal.wait_exit() == 2  # A lack of memory is not a bug.
         assert len(footprint.processes) > 4
         without_shell = footprint.processes[1:]
         Footprint(without_shell, footprint.directories).assert_gone()
