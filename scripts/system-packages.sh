@@ -34,6 +34,7 @@ want() {
 # Ubuntu's /usr/bin/perf is a wrapper, which fails unless there is a perf for exactly this kernel.
 # kvtop then uses the perf of another kernel.
 has_working_perf() {
+    command -v perf >/dev/null 2>&1 || return
     for perf in perf /usr/lib/linux-tools/*/perf; do
         "$perf" --version >/dev/null 2>&1 && return
     done

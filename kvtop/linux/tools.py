@@ -16,6 +16,8 @@ from pathlib import Path
 
 UBUNTU_TOOLS = Path("/usr/lib/linux-tools")
 """Has a subdirectory with perf for each installed version of Ubuntu's linux-tools."""
+WRAPPER_ERROR = "perf not found for kernel"
+"""What Ubuntu's /usr/bin/perf prints if it has no perf to run."""
 _BUNDLED_TOOLS = Path(sys.executable).with_name("kvtop-tools")
 """Only the portable build has this directory: see scripts/build-portable.sh."""
 _VERSION_TIMEOUT_SECONDS = 10.0
@@ -30,35 +32,36 @@ def tool_search_path() -> str:
 
 @cache
 def _fallback_perf_directory(path: str) -> Path | None:
-    """Return the directory of Ubuntu's newest working perf, unless the perf in ``path`` works.
+    """Return the directory of Ubuntu's newest working perf, if the wrapper in ``path`` fails.
 
     Ubuntu's /usr/bin/perf is a wrapper that only runs the perf of exactly the running kernel. WSL2,
     containers and some cloud kernels have no such perf, although any other version works on them.
     """
     installed = sorted(UBUNTU_TOOLS.glob("*/perf"), key=_kernel_version, reverse=True)
-    if not installed or _runs(shutil.which("perf", path=path)):
+    in_path = shutil.which("perf", path=path)
+    if not installed or in_path is None or WRAPPER_ERROR not in _version_output(in_path):
         return None
-    return next((perf.parent for perf in installed if _runs(perf)), None)
+    working = (perf for perf in installed if "perf version" in _version_output(perf))
+    return next((perf.parent for perf in working), None)
 
 
 def _kernel_version(perf: Path) -> list[int]:
     return [int(number) for number in re.findall(r"\d+", perf.parent.name)]
 
 
-def _runs(perf: Path | str | None) -> bool:
-    if perf is None:
-        return False
+def _version_output(perf: Path | str) -> str:
+    """Return all that ``perf --version`` prints, or "" if it cannot be run."""
     try:
-        subprocess.run(
+        result = subprocess.run(
             [perf, "--version"],
             stdin=subprocess.DEVNULL,
-            capture_output=True,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
             timeout=_VERSION_TIMEOUT_SECONDS,
-            check=True,
         )
-    except (OSError, subprocess.SubprocessError):
-        return False
-    return True
+    except (OSError, subprocess.TimeoutExpired):
+        return ""
+    return result.stdout.decode(errors="replace")
 
 
 def portable_launcher() -> Path | None:

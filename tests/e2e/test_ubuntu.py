@@ -20,6 +20,7 @@ from tests.scripted_programs import UBUNTU_PERF_WRAPPER, write_script
 
 pytestmark = [pytest.mark.live, needs_perf]
 
+WORKING_PERF = "echo perf version 6.8"
 REAL_PERF = shutil.which("perf")
 PERF_WITHOUT_LIBTRACEEVENT = f"""case "$*" in
 *--build-options*) {REAL_PERF} "$@" | grep -v libtraceevent
@@ -62,16 +63,16 @@ def test_the_perf_of_another_kernel_is_used_if_the_wrapper_fails(linux_tools: Pa
 
 
 def test_the_newest_perf_that_runs_is_chosen(linux_tools: Path) -> None:
-    write_script(linux_tools / "6.8.0-51-generic/perf", "true")
-    newest = write_script(linux_tools / "6.11.0-9-generic/perf", "true")
+    write_script(linux_tools / "6.8.0-51-generic/perf", WORKING_PERF)
+    newest = write_script(linux_tools / "6.11.0-9-generic/perf", WORKING_PERF)
     write_script(linux_tools / "6.14.0-1-generic/perf", "exit 127")
 
     assert tools.find_tool("perf") == str(newest)
 
 
 def test_a_working_perf_in_path_is_kept(linux_tools: Path, tmp_path: Path) -> None:
-    write_script(linux_tools / "6.8.0-51-generic/perf", "true")
-    in_path = write_script(tmp_path / "bin/perf", "true")
+    write_script(linux_tools / "6.8.0-51-generic/perf", WORKING_PERF)
+    in_path = write_script(tmp_path / "bin/perf", WORKING_PERF)
 
     assert tools.find_tool("perf") == str(in_path)
 
