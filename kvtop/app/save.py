@@ -29,6 +29,7 @@ from kvtop.model.profile.scope import Scope, shown_event
 from kvtop.model.profile.tree import TreeOptions, ViewOptions
 from kvtop.session.recorder import Recorder
 from kvtop.util.formatting import plural, span_text
+from kvtop.util.sanitize import safe_text
 from kvtop.widgets.samples import shown_scope
 
 
@@ -93,7 +94,7 @@ async def report_saved(app: ScreenApp, saving: Awaitable[Path], contents: str = 
         app.notify(str(error), title="Not saved", severity="error", markup=False)
         return False
     app.saved_paths.append(path)
-    text = f"{path.name}\nin {path.parent}\n{contents}".rstrip()
+    text = f"{path.name}\nin {safe_text(str(path.parent))}\n{contents}".rstrip()
     app.notify(text, title="Saved", timeout=8, markup=False)
     return True
 
@@ -164,7 +165,7 @@ def _start_recording(run: ShownRun, recorder: Recorder) -> None:
         run.app.notify(f"{error}.", title="Not recorded", severity="error", markup=False)
         return
     run.app.saved_paths.append(path)
-    text = f"{path.name}\nin {path.parent}\nPress R to stop."
+    text = f"{path.name}\nin {safe_text(str(path.parent))}\nPress R to stop."
     run.app.notify(text, title="Recording", timeout=5, markup=False)
 
 

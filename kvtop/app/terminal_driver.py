@@ -8,7 +8,6 @@ after ``bg``, and ``kill %1`` can end kvtop without being stopped by SIGTTOU.
 from __future__ import annotations
 
 import asyncio
-import locale
 import os
 import signal
 import termios
@@ -23,6 +22,7 @@ from textual.drivers.linux_driver import LinuxDriver
 from typing_extensions import override
 
 from kvtop.linux.terminal import is_background_job, is_in_foreground
+from kvtop.util.path_text import legacy_encoding
 from kvtop.util.signals import IGNORED_AT_START
 
 _ESCAPE_DELAY_SECONDS = 0.025
@@ -155,7 +155,7 @@ class TerminalDriver(LinuxDriver):
     def run_input_thread(self) -> None:
         """Block until there is input. Textual's thread wakes up ten times a second."""
         parser = XTermParser(self._debug)
-        decode = getincrementaldecoder(locale.getpreferredencoding())("replace").decode
+        decode = getincrementaldecoder(legacy_encoding() or "utf-8")("replace").decode
         may_be_pending = False
         while True:
             timeout = constants.ESCAPE_DELAY if may_be_pending else None

@@ -16,6 +16,7 @@ from kvtop.linux.output_files import UnsafePathError, open_replacement, write_fi
 from kvtop.linux.terminal import is_background_job
 from kvtop.util import ascii_fallback
 from kvtop.util.formatting import plural
+from kvtop.util.path_text import legacy_encoding
 from kvtop.util.sanitize import safe_text
 
 if TYPE_CHECKING:
@@ -88,14 +89,14 @@ class _RawLog(io.FileIO):
 def lossy_output() -> Iterator[None]:
     """Within the block, printing neither fails nor hangs, whatever becomes of the output."""
     with (
-        redirect_stdout(_open_log(1, sys.__stdout__)),
-        redirect_stderr(_open_log(2, sys.__stderr__)),
+        redirect_stdout(_open_log(1)),
+        redirect_stderr(_open_log(2)),
     ):
         yield
 
 
-def _open_log(descriptor: int, original: io.TextIOWrapper | None) -> io.TextIOWrapper:
-    stream = _wrap(_RawLog(descriptor, "w", closefd=False), original, line_buffering=True)
+def _open_log(descriptor: int) -> io.TextIOWrapper:
+    stream = _wrap(_RawLog(descriptor, "w", closefd=False), sys.__stdout__, line_buffering=True)
     if stream.isatty():
         ascii_fallback.use_for(stream)
     return stream
@@ -113,6 +114,10 @@ def prepare() -> None:
             os.open(os.devnull, mode)  # open() returns the lowest free descriptor.
     if sys.stdin is None:
         sys.stdin = os.fdopen(0, closefd=False)
+    if legacy_encoding() and "PYTHONIOENCODING" not in os.environ:
+        # UTF-8 mode is meant for paths only. The terminal still has the locale's encoding.
+        for original in filter(None, (sys.__stdout__, sys.__stderr__)):
+            original.reconfigure(encoding=legacy_encoding(), errors=original.errors)
     if sys.stderr is None or sys.stderr is sys.__stderr__:
         sys.stderr = _wrap(_RawStderr(2, "w", closefd=False), sys.stderr, line_buffering=True)
     if sys.stdout is None or sys.stdout is sys.__stdout__:

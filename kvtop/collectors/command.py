@@ -240,7 +240,7 @@ class Command:
         gateway.context_of(self.pid)
 
     def _spawn_launcher(self, child_fds: tuple[int, ...]) -> subprocess.Popen[bytes]:
-        launcher = [sys.executable, "-I", "-S", "-c", _LAUNCHER, *map(str, child_fds)]
+        launcher = [sys.executable, "-I", "-S", "-Xutf8", "-c", _LAUNCHER, *map(str, child_fds)]
         stdout = stderr = self._writer if self._writer >= 0 else None
         if stdout is None and self._stdout_to_stderr:
             stdout = _STDERR
@@ -398,7 +398,7 @@ class Command:
         if not data and rest:
             lines, rest = [rest], b""
         self._partial_line = rest[-_CHUNK_BYTES:]
-        texts = [line.decode(errors="replace") for line in lines]
+        texts = [os.fsdecode(line) for line in lines]
         self._new_lines.extend(texts)
         return texts
 

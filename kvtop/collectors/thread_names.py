@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import struct
 import time
 from math import inf
@@ -64,7 +65,7 @@ class ThreadNames:
         """Learn from a COMM or FORK record. This covers threads that exit before /proc is read."""
         data = record.data
         if record.type == COMM and len(data) > _NAME_OFFSET_IN_COMM:
-            name = data[_NAME_OFFSET_IN_COMM:].partition(b"\0")[0].decode(errors="replace")
+            name = os.fsdecode(data[_NAME_OFFSET_IN_COMM:].partition(b"\0")[0])
             self.learn(int.from_bytes(data[12:16], "little"), safe_name(name))
         elif record.type == FORK and len(data) >= _FORK_RECORD.size:
             _, parent_pid, tid, parent_tid = _FORK_RECORD.unpack_from(data)

@@ -168,6 +168,9 @@ class KernelReadable(Protocol):
     def kernel_layout(self) -> Sequence[int] | None:
         """Return where the kernel finds the frames, or None if it cannot read this version."""
 
+    def path_of(self, file: str) -> str:
+        """Convert a file name that the kernel has copied to kvtop's convention for paths."""
+
 
 Attach = Callable[[LoadedProgram], FrameListReader | Unwinder | None]
 """Returns a runtime's reader, or None for another program. Raises `InconsistentReadError` while the

@@ -308,7 +308,7 @@ def string_at(data: bytes, offset: int, max_length: int = 1000) -> str:
         return ""
     limit = offset + max_length
     end = data.find(b"\0", offset, limit)
-    return data[offset : end if end >= 0 else limit].decode(errors="replace")
+    return os.fsdecode(data[offset : end if end >= 0 else limit])
 
 
 class SymbolTable(Struct, frozen=True):

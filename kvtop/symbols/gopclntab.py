@@ -16,6 +16,7 @@ Before Go 1.18, only the names are read. See ``runtime/symtab.go`` in Go's sourc
 from __future__ import annotations
 
 import dataclasses
+import os
 import re
 import struct
 import time
@@ -452,6 +453,6 @@ def _dependencies(pid: int, path: str) -> frozenset[str]:
         if info is None or info.size > _MAX_BUILD_INFO_BYTES:
             return frozenset()
         names = _DEPENDENCY.findall(elf.read(info))[:_MAX_DEPENDENCIES]
-        return frozenset(name.decode(errors="replace") for name in names)
+        return frozenset(os.fsdecode(name) for name in names)
 
     return read_object(pid, path, read) or frozenset()

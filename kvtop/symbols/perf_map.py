@@ -116,7 +116,7 @@ class PerfMap:
         if not containing:
             return None
         _, name = max(containing)  # Where ranges overlap, the newest line wins.
-        return name.decode(errors="replace")
+        return os.fsdecode(name)
 
     def _clear(self) -> None:
         self._bytes_read = 0

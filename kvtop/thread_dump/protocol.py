@@ -6,11 +6,14 @@ target's PID namespace.
 
 from __future__ import annotations
 
-from msgspec import Struct
+import json
+
+from msgspec import Struct, convert, to_builtins
 
 from kvtop.linux.blocked_call import BlockedCall
 from kvtop.linux.stack_sampler import StackCopy
 from kvtop.runtimes.interface import Stack
+from kvtop.util.bounded_decoders import load_json
 
 
 class AskRuntime(Struct, tag=True):
@@ -48,3 +51,12 @@ class Answer(Struct, omit_defaults=True):
     thread_name: str = ""
     awaits_interpreter_lock: bool = False
     owners: dict[int, int] = {}
+
+    def encode(self) -> bytes:
+        """Return the line to send. msgspec's own JSON refuses the surrogates of a path."""
+        return json.dumps(to_builtins(self)).encode() + b"\n"
+
+    @classmethod
+    def decode(cls, line: bytes) -> Answer:
+        """Parse a line, and check its types. Raises ValueError or DecodeError."""
+        return convert(load_json(line), cls, str_keys=True)

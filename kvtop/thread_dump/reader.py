@@ -100,5 +100,5 @@ def main() -> None:
             if not is_open:
                 break
             answer = readers.answer(decoder.decode(lines.readline()), descriptors)
-            connection.sendall(json.encode(answer) + b"\n")
+            connection.sendall(answer.encode())
     watchdog.stop()

@@ -1,6 +1,7 @@
 """Replaces characters that a terminal's encoding lacks, as with a Latin-1 locale.
 
-Each replacement is as wide as the original, so tables and frames stay aligned.
+Each replacement is as wide as the original, so tables and frames stay aligned. GBK has the
+characters of frames and charts, but draws them in two cells, so those are replaced too.
 """
 
 from __future__ import annotations
@@ -8,6 +9,7 @@ from __future__ import annotations
 import codecs
 import io
 import unicodedata
+from functools import lru_cache, partial
 from typing import TextIO
 
 _ERROR_HANDLER = "kvtop.ascii_fallback"
@@ -51,19 +53,33 @@ def replacement_for(character: str) -> str:
         return "#" if dots > _MAX_DOTS_OF_LINE else "."
     if unicodedata.combining(character):
         return ""
-    return "??" if unicodedata.east_asian_width(character) in "WF" else "?"
+    return "??" if _is_wide(character) else "?"
+
+
+def _is_wide(character: str) -> bool:
+    return unicodedata.east_asian_width(character) in "WF"
 
 
 def use_for(stream: TextIO | None) -> None:
     """Make a stream write lookalikes for characters that its encoding lacks. UTF-8 lacks none."""
     if not isinstance(stream, io.TextIOWrapper):
         return
-    if codecs.lookup(stream.encoding).name != "utf-8":
-        codecs.register_error(_ERROR_HANDLER, _replace)
-        stream.reconfigure(errors=_ERROR_HANDLER)
+    encoding = codecs.lookup(stream.encoding).name
+    if encoding != "utf-8":
+        handler = f"{_ERROR_HANDLER}.{encoding}"
+        codecs.register_error(handler, partial(_replace, encoding))
+        stream.reconfigure(encoding="ascii", errors=handler)  # The handler encodes the rest.
 
 
-def _replace(error: UnicodeError) -> tuple[str, int]:
+def _replace(encoding: str, error: UnicodeError) -> tuple[bytes, int]:
     if not isinstance(error, UnicodeEncodeError):
         raise error
-    return "".join(map(replacement_for, error.object[error.start : error.end])), error.end
+    characters = error.object[error.start : error.end]
+    return b"".join(_encode(character, encoding) for character in characters), error.end
+
+
+@lru_cache(maxsize=1024)
+def _encode(character: str, encoding: str) -> bytes:
+    encoded = character.encode(encoding, "ignore")
+    keeps_width = len(encoded) == 1 or (encoded and _is_wide(character))
+    return encoded if keeps_width else replacement_for(character).encode()

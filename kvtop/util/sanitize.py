@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from kvtop.util.path_text import decode_legacy_names
+
 DEFAULT_LIMIT = 1024
+_MAX_BYTES_PER_CHARACTER = 4
 
 
 def safe_text(raw: str, limit: int = DEFAULT_LIMIT) -> str:
@@ -11,12 +14,15 @@ def safe_text(raw: str, limit: int = DEFAULT_LIMIT) -> str:
     Every character that ``str.isprintable`` rejects is replaced by its escape, such as ``\x1b`` or
     ``\u202e``. That covers control characters (and so ANSI sequences), bidirectional and zero-width
     controls, line separators, lone surrogates and unusual spaces. Truncated text ends with ``…``.
+    Before that, the bytes of a path are decoded if they are in the locale's encoding.
 
     This does not escape terminal markup, HTML or XML.
     """
     if limit < 1:
         return ""
     text = raw[: limit + 1]
+    if not text.isascii():
+        text = decode_legacy_names(raw[: _MAX_BYTES_PER_CHARACTER * (limit + 1)])[: limit + 1]
     if not text.isprintable():
         escaped = (c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)
         text = "".join(escaped)

@@ -28,3 +28,7 @@ def test_a_wide_character_keeps_its_width() -> None:
 
 def test_utf_8_is_left_alone() -> None:
     assert written("╭─╮", "utf-8") == "╭─╮"
+
+
+def test_gbk_keeps_chinese_but_not_the_frames_that_it_would_draw_twice_as_wide() -> None:
+    assert written("─ 目录 │", "gbk") == "- 目录 |"

@@ -88,6 +88,11 @@ class PolledProcess(SampledProcess[_Thread]):
         self._cpu_sampled_at = self.sampled_at
         """The time of the last round of either kind."""
 
+    def path_of(self, file: str) -> str:
+        """Convert a file name that the kernel has copied. Raises ReaderError."""
+        reader = self.reader
+        return self._call(reader.path_of, file) if isinstance(reader, KernelReadable) else file
+
     @property
     def is_busy(self) -> bool:
         """Whether `sample_running` is likely to find a thread."""

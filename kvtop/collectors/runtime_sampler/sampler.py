@@ -56,7 +56,7 @@ from kvtop.linux.pagemap import PageMap
 from kvtop.linux.procfs import proc_bytes
 from kvtop.linux.scheduling import idle_cpu_seconds, request_prompt_wakeups
 from kvtop.linux.thread_probe import Wakeup, WakeupClock
-from kvtop.runtimes.interface import Location, Stack
+from kvtop.runtimes.interface import Location, ParsedCode, Stack
 from kvtop.runtimes.python.kernel_copies import parse_code_records
 from kvtop.util.process import die_with_parent
 from kvtop.util.token_bucket import TokenBucket
@@ -200,10 +200,20 @@ class Sampler:
         self._parsing_budget.charge(0.0, time.monotonic())
         with FileIO(descriptor) as file:
             file.seek(0)
-            parsed = list(parse_code_records(file.readall(), self._parsing_budget.balance))
+            records = parse_code_records(file.readall(), self._parsing_budget.balance)
+            parsed = list(map(self._with_converted_path, records))
         sys.stdout.buffer.write(SamplerReport(parsed_code=parsed).encode())
         sys.stdout.buffer.flush()
         self._parsing_budget.charge(time.thread_time() - cpu_before, time.monotonic())
+
+    def _with_converted_path(self, code: ParsedCode) -> ParsedCode:
+        process = None if code.file.isascii() else self._tree.sampled.get(code.supplier)
+        if isinstance(process, PolledProcess):
+            try:
+                return code._replace(file=process.path_of(code.file))
+            except ReaderError as error:
+                self._tree.give_up(process.pid, str(error))
+        return code
 
     def _wait_for_command(self, due_at: float) -> bool:
         """Return False if none has come in time. Stack copies are read meanwhile."""

@@ -6,6 +6,7 @@ the wait that followed. Times are rounded to microseconds, as in a recording.
 
 from __future__ import annotations
 
+import os
 import struct
 from collections.abc import Iterator
 
@@ -167,5 +168,5 @@ def decode_life_events(data: bytes) -> tuple[LifeEvent, ...]:
 
 def _command_line(data: bytes) -> str:
     # An argument that was cut off is left out: the part that marks it as a secret may be missing.
-    *arguments, _ = data.decode(errors="replace").split("\0")
+    *arguments, _ = os.fsdecode(data).split("\0")
     return safe_text(redact.command_line(arguments, _MAX_COMMAND_LENGTH), _MAX_COMMAND_LENGTH)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import socket
 import struct
 from enum import IntEnum
@@ -78,7 +79,7 @@ def decode_name(data: bytes) -> str:
 
     It is redacted: a thread may be named after its process's title, and a download after its URL.
     """
-    return safe_text(redact.text(data.partition(b"\0")[0].decode(errors="replace")))
+    return safe_text(redact.text(os.fsdecode(data.partition(b"\0")[0])))
 
 
 def format_address(family: int, address: bytes, port: int) -> str:

@@ -8,6 +8,7 @@ interrupts on an idle CPU.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import cache
@@ -128,4 +129,4 @@ def operation(rwbs: str) -> str:
 
 
 def _c_string(raw: bytes) -> str:
-    return raw.partition(b"\0")[0].decode(errors="replace")
+    return os.fsdecode(raw.partition(b"\0")[0])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -140,7 +141,7 @@ class StackReader:
         if type_info & _TYPE_MASK != _TYPE_STRING:
             raise InconsistentReadError
         # The name of an anonymous class continues after a zero byte.
-        return data[start : start + length].partition(b"\0")[0].decode(errors="replace")
+        return os.fsdecode(data[start : start + length].partition(b"\0")[0])
 
 
 def attach(program: LoadedProgram) -> StackReader | None:

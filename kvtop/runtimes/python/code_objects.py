@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import codecs
+import os
 from sys import getsizeof
 from typing import NamedTuple
 
@@ -115,6 +116,7 @@ class CodeObjects:
             return known
         name = self.string(memory, _number(header, layout.code_name), MAX_NAME_LENGTH)
         file = self.string(memory, _number(header, layout.code_file), MAX_FILE_LENGTH)
+        file = self._interpreter.path_of(memory, file)
         table = self._bytes(memory, _number(header, layout.code_line_table), _MAX_LINE_TABLE_BYTES)
         is_resumable = bool(_number(header, layout.code_flags, 4) & _RESUMABLE_FLAGS)
         code = _Code(identity, Location(name, file, first_line), is_resumable, table, {}, set())
@@ -150,7 +152,7 @@ class CodeObjects:
     def string(self, memory: Memory, address: int, max_length: int) -> str:
         """Return the start of a ``str``. Raises InconsistentReadError."""
         if self._interpreter.version < (3, 0):
-            return self._bytes(memory, address, max_length).decode(errors="replace")
+            return os.fsdecode(self._bytes(memory, address, max_length))
         layout = self._layout
         header = _read_exactly(memory, address, layout.string_ascii_data)
         bits = int.from_bytes(header, "little")
@@ -172,7 +174,12 @@ class CodeObjects:
 def decode_string(data: bytes, character_size: int) -> str:
     """Return the text of a string's characters, or "" if CPython has none of that size."""
     decode = _DECODE_BY_CHARACTER_SIZE.get(character_size)
-    return "" if decode is None else decode(data, "replace")[0]
+    if decode is None:
+        return ""
+    try:
+        return decode(data, "surrogatepass")[0]  # A path may have undecodable bytes.
+    except UnicodeDecodeError:
+        return decode(data, "replace")[0]
 
 
 def valid_line(line: int) -> int:

@@ -12,6 +12,7 @@ from typing import NamedTuple
 from kvtop.linux.procfs import Memory
 from kvtop.runtimes.interface import LoadedProgram, UnsupportedRuntimeError
 from kvtop.runtimes.python.layout_table import LAYOUT_TABLE
+from kvtop.util.path_text import from_encoding
 
 Version = tuple[int, int]
 
@@ -37,6 +38,9 @@ _LOAD_RIP_RELATIVE = re.compile(rb"\x48\x8b\x05(.{4})", re.DOTALL)  # x86-64: mo
 _LOAD_ARGUMENT = re.compile(rb"\x48\x8b[\x05\x3d](.{4})", re.DOTALL)  # the same, or into rdi
 _SEMAPHORE_BYTES = 32
 _ACCESSOR_BYTES = 16
+_LEGACY_ENCODING = re.compile(rb"(?:gb|big5|euc|shift|iso8859|koi8|cp|tis)[\w-]*(?=\0)")
+"""The codecs of locales. The target must not choose among the others, some of which are slow."""
+_MAX_ENCODING_BYTES = 16
 
 
 class Layout(NamedTuple):
@@ -103,6 +107,16 @@ class Interpreter(NamedTuple):
     """The interpreter's own state. It contains the GIL, and none of the program's locks."""
     gil_pointer: int
     """Python 2 allocates its GIL when the first thread starts, and stores the address here."""
+    file_encoding_pointer: int
+    """``Py_FileSystemDefaultEncoding``, the name of the codec that has decoded the file names."""
+
+    def path_of(self, memory: Memory, file: str) -> str:
+        """Convert a code object's ``co_filename`` to kvtop's convention for paths."""
+        if file.isascii() or self.version < (3, 0):  # Python 2 keeps the bytes.
+            return file
+        name = memory.at(memory.number(self.file_encoding_pointer), _MAX_ENCODING_BYTES)
+        encoding = _LEGACY_ENCODING.match(name)
+        return from_encoding(file, encoding[0].decode()) if encoding else file
 
     def find_gil(self, memory: Memory) -> range:
         """Return the addresses whose futexes belong to the GIL."""
@@ -141,7 +155,14 @@ def find_interpreter(program: LoadedProgram) -> Interpreter | None:
     if version == (2, 7):
         gil_pointer = _variable_loaded_by(memory, address_of("PyEval_ReleaseLock"), _LOAD_ARGUMENT)
     return Interpreter(
-        version, layout, first_interpreter, code_type, coroutine_type, gil_addresses, gil_pointer
+        version,
+        layout,
+        first_interpreter,
+        code_type,
+        coroutine_type,
+        gil_addresses,
+        gil_pointer,
+        address_of("Py_FileSystemDefaultEncoding"),
     )
 
 

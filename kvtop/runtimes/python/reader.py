@@ -77,6 +77,10 @@ class PythonReader:
         """Return where the kernel finds the frames, or None if it cannot read this version."""
         return kernel_layout(self._interpreter)
 
+    def path_of(self, file: str) -> str:
+        """Convert a file name that the kernel has copied to kvtop's convention for paths."""
+        return self._interpreter.path_of(self._memory, file)
+
     def capture(self, tid: int) -> RawFrames:
         """Copy a thread's frames."""
         now = monotonic()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 
 from kvtop.linux.procfs import Memory
@@ -39,7 +40,7 @@ class Objects:
             if mask := layout.string_embedded_length_mask:
                 length = (flags & mask) >> layout.string_embedded_length_shift
         data = read_exactly(self._memory, start, min(length, MAX_TEXT_BYTES))
-        return data.decode(errors="replace")
+        return os.fsdecode(data)
 
     def path(self, address: int) -> str:
         """Return an iseq's file. It is a String, or an Array of a path and a real path or nil."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from ctypes import (
     CDLL,
@@ -254,7 +255,7 @@ def _number_in(value: _Value) -> int:
 
 
 def _decode(text: bytes | None) -> str:
-    return (text or b"").decode(errors="replace")
+    return os.fsdecode(text or b"")
 
 
 @cache

@@ -18,6 +18,7 @@ import weakref
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
+from typing import cast
 
 import msgspec
 
@@ -37,6 +38,7 @@ from kvtop.symbols.elf import (
 )
 from kvtop.symbols.objects import CodeAddress, debug_file
 from kvtop.symbols.source_permissions import NAMED_FILES
+from kvtop.util.bounded_decoders import load_json
 from kvtop.util.helper_start import start_helper
 from kvtop.util.process import isolated_python_command
 from kvtop.util.sanitize import safe_text
@@ -66,7 +68,7 @@ _OVERWRITTEN = "its file has been overwritten; restart the program and kvtop"
 Calls = tuple[SourceCall, ...]
 """The function at an address, and then those inlined there. It is empty if they are unknown."""
 _Answer = list[tuple[str, str, int, bool]] | str
-_decode_line = msgspec.json.Decoder(list[_Answer] | str).decode
+_Message = list[_Answer] | str
 
 
 class _TooManyNamesError(Exception):
@@ -293,6 +295,14 @@ def _read_answers(connection: socket.socket) -> list[_Answer]:
     while isinstance(line := _decode_line(_read_line(connection, deadline)), str):
         _send(connection, demangle(line))
     return list(line)
+
+
+def _decode_line(line: bytearray) -> _Message:
+    """Parse a helper's message. msgspec's own parser refuses the surrogates of a path."""
+    try:
+        return cast(_Message, msgspec.convert(load_json(bytes(line)), _Message))
+    except ValueError as error:
+        raise msgspec.DecodeError(str(error)) from None
 
 
 def _read_line(connection: socket.socket, deadline: float) -> bytearray:
