@@ -17,7 +17,7 @@ from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.stacks import StackTable
 from kvtop.runtimes.goroutines import GoroutineReader
 from kvtop.runtimes.python.coroutines import CoroutineReader
-from kvtop.util.scheduler import STARTUP_SECONDS, Job
+from kvtop.util.scheduler import Job, StartupPhase
 
 _MIN_INTERVAL_SECONDS = 0.5
 _JITTER = 0.5
@@ -37,18 +37,17 @@ class TaskStacks(StatusReporter):
         self,
         table: StackTable,
         pids: Callable[[], Iterable[int]],
-        hurried_seconds: float = STARTUP_SECONDS,
+        startup: StartupPhase,
     ) -> None:
         """``pids`` returns the processes that currently have an event loop, or run Go."""
-        self._hurried_seconds = hurried_seconds
+        self._startup = startup
         self._table = table
         self._pids = pids
 
     async def run(self, emit: Emit) -> None:
         """Sample until cancelled."""
         readers: dict[int, TaskReader | None] = {}
-        job = Job(_MIN_INTERVAL_SECONDS, inf)
-        job.hurry(self._hurried_seconds)
+        job = Job(_MIN_INTERVAL_SECONDS, inf, startup=self._startup)
         while True:
             started_at, cpu_before = time.monotonic(), time.thread_time()
             pids = list(self._pids())

@@ -15,7 +15,7 @@ from kvtop.config.settings import Config, UsageError
 from kvtop.linux.permissions import call_graph_options
 from kvtop.model.events import CollectorStatus, Emit, Health, LogLine, Marker, MarkerKind, Target
 from kvtop.util.resources import explain_shortage
-from kvtop.util.scheduler import STARTUP_SECONDS
+from kvtop.util.scheduler import StartupPhase
 
 _log = logging.getLogger("kvtop.collecting")
 RESTART_DELAYS = (0.5, 1.0, 2.0, 5.0, 10.0)
@@ -116,6 +116,6 @@ def counted_events(event: str | None) -> tuple[str, ...]:
     return with_sampled(default_events(), split_events(event or ""))
 
 
-def hurried_seconds(config: Config) -> float:
-    """Return for how long the pollers work at their full rates after a start or a change."""
-    return _HURRIED_SECONDS_AT_FULL_RATES if config.keeps_rates else STARTUP_SECONDS
+def startup_of_pollers(config: Config, startup: StartupPhase) -> StartupPhase:
+    """Return the phase in which pollers work at their full rates. A report gets a longer one."""
+    return StartupPhase(_HURRIED_SECONDS_AT_FULL_RATES) if config.keeps_rates else startup

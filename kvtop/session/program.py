@@ -53,6 +53,7 @@ class ProgramSession(ProcessTreeSession):
             self.collectors.perf.attach,
             self._strangers,
             members=lambda: members.names_by_pid,
+            startup=self.startup,
         )
         self.emit(TargetsChanged(time.monotonic(), targets))
         await self._launch_samplers(targets)

@@ -24,6 +24,7 @@ from kvtop.session.collectors.live import LiveCollectors
 from kvtop.session.collectors.tasks import CollectorTasks
 from kvtop.session.plan import CollectorPlan
 from kvtop.session.recorder import Recorder
+from kvtop.util.scheduler import StartupPhase
 from kvtop.workload.supervisor.protocol import Fault
 from kvtop.workload.tuning import Tuning
 from tests.collectors.helpers import running
@@ -40,7 +41,7 @@ class FakeCollectors(LiveCollectors):
     oldest_raw_sample_time: float | None = None
 
     def __init__(self, config: Config, state: RunState) -> None:
-        tasks = CollectorTasks(state.apply)
+        tasks = CollectorTasks(state.apply, StartupPhase())
         super().__init__(config, state, tasks, CollectorPlan(), support=PerfSupport(""))
         self.hurried = 0
         self.followed: list[bool] = []

@@ -9,6 +9,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from dataclasses import replace
+from math import inf
 from pathlib import Path
 
 import pytest
@@ -25,6 +26,7 @@ from kvtop.session.collectors.tasks import CollectorTasks
 from kvtop.session.errors import FaultError
 from kvtop.session.program import ProgramSession
 from kvtop.targets.attach import children
+from kvtop.util.scheduler import StartupPhase
 from kvtop.workload.supervisor.protocol import Kill
 from tests.collectors.helpers import processes, until
 from tests.collectors.requests.live import get, serving
@@ -74,6 +76,19 @@ async def test_an_attached_process_is_sampled_counted_and_polled_until_it_exits(
             MarkerKind.EXIT
         ]
         assert sum(native_profile(session.state).counts.values()) > 50
+
+
+@pytest.mark.live
+@needs_perf
+async def test_the_first_headline_ends_the_startup_phase(busy: subprocess.Popen[bytes]) -> None:
+    async with attached(busy.pid) as session:
+        session.startup.max_seconds = inf
+        activity = session.collectors.processes.activity
+        assert activity.threads.job.is_hurried
+
+        await until(lambda: session.diagnosis(session.window()).shown and not session.steps)
+
+        assert not activity.threads.job.is_hurried
 
 
 @pytest.mark.live
@@ -236,7 +251,7 @@ class Flaky:
 @pytest.mark.live
 async def test_a_failing_collector_is_restarted_and_the_gap_is_marked() -> None:
     state = make_state()
-    collectors = CollectorTasks(state.apply)
+    collectors = CollectorTasks(state.apply, StartupPhase())
     flaky = Flaky()
     collectors.launch(flaky)
     await until(lambda: flaky.runs == 3)

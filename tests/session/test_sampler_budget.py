@@ -14,6 +14,7 @@ from kvtop.model.profile.stacks import StackTable
 from kvtop.model.state.run_state import RunInfo, RunState
 from kvtop.session.machine import PLAN
 from kvtop.session.sampler_budget import CPU_SHARE_FOR_WAITS, LOW_CPU_SHARE, SamplerBudget
+from kvtop.util.scheduler import StartupPhase
 from tests.collectors.helpers import running
 
 NATIVE_FRAME = make_frame("serve", "app")
@@ -30,7 +31,7 @@ def shares_after(
     )
     state.apply(TargetsChanged(0.0, (Target("app", 1, Role.OTHER, python_frames=python_frames),)))
     stack = table.stack_id([table.intern(frame)])
-    budget = SamplerBudget(state, shares.append)
+    budget = SamplerBudget(state, shares.append, StartupPhase())
     for phase, rate in enumerate(rates):
         for number in range(10 * rate):
             sample = StackSample(10 * phase + number / rate, 1, 1, "app", ON_CPU, 1, stack)
@@ -44,8 +45,9 @@ def shares_after(
 async def test_a_machine_begins_with_the_low_budget() -> None:
     info = RunInfo("machine", "lab", "6.1", "6.1", 0.0, 0.0, False, is_machine=True)
     state, shares = RunState(info, SampleRing(StackTable())), list[float]()
+    budget = SamplerBudget(state, shares.append, StartupPhase(), PLAN.sampler_share)
 
-    async with running(SamplerBudget(state, shares.append, PLAN.sampler_share), state.apply):
+    async with running(budget, state.apply):
         await asyncio.sleep(0)
 
     assert shares == [LOW_CPU_SHARE]

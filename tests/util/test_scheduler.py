@@ -7,7 +7,7 @@ from math import inf
 import pytest
 
 from kvtop.util import scheduler
-from kvtop.util.scheduler import CPU_SHARE, HURRIED_SHARE, Job, seconds_until_tick
+from kvtop.util.scheduler import CPU_SHARE, HURRIED_SHARE, Job, StartupPhase, seconds_until_tick
 
 
 class Clocks:
@@ -65,6 +65,29 @@ def test_a_hurried_job_gets_a_larger_share(clocks: Clocks) -> None:
     clocks.runs(job, cost=0.06, seconds=50)
 
     assert job.interval == pytest.approx(0.06 / HURRIED_SHARE)
+
+
+def test_a_job_slows_down_when_the_startup_phase_is_ended(clocks: Clocks) -> None:
+    startup = StartupPhase()
+    job = Job(1.0, inf, hurried_interval=0.1, startup=startup)
+    at_first = job.interval
+
+    startup.end()
+
+    assert (at_first, job.interval) == (0.1, 1.0)
+
+
+@pytest.mark.parametrize(("seconds", "is_active"), [(7.9, True), (8.1, False)])
+def test_a_startup_phase_that_nobody_ends_is_bounded(
+    clocks: Clocks, seconds: float, is_active: bool
+) -> None:
+    startup = StartupPhase(max_seconds=8)
+    clocks.now += 5
+    startup.begin()
+
+    clocks.now += seconds
+
+    assert startup.is_active is is_active
 
 
 @pytest.mark.parametrize(("now", "delay"), [(10.2, 0.8), (10.7, 1.3)])

@@ -34,7 +34,7 @@ from kvtop.linux.permissions import read_permissions
 from kvtop.linux.procfs import MachineWrites, ProcStat, read_stat
 from kvtop.linux.sock_diag import MAX_SOCKETS
 from kvtop.model.events import FROZEN, Emit, Health, ProcessActivity, ProcessUsage, Role, Target
-from kvtop.util.scheduler import STARTUP_SECONDS, Job
+from kvtop.util.scheduler import Job, StartupPhase
 
 INTERVAL = 1.0
 """Seconds between two events about a process."""
@@ -71,12 +71,13 @@ class ActivityCollector(StatusReporter):
         sockets: Sockets | None = None,
         interval: float = INTERVAL,
         measures_machine: bool = True,
-        hurried_seconds: float = STARTUP_SECONDS,
+        startup: StartupPhase | None = None,
         *,
         is_gil: Callable[[int, int], bool] = lambda pid, address: False,
         on_memory_growth: Callable[[int], None] = lambda pid: None,
     ) -> None:
         self.retarget(targets)
+        self._startup = startup = startup or StartupPhase()
         self._count_started = started
         self._overhead_meter = overhead_meter or OverheadMeter()
         self._sockets = sockets or Sockets()
@@ -87,17 +88,18 @@ class ActivityCollector(StatusReporter):
         self._processes: dict[int, ProcessMonitor] = {}
         self._read_at: dict[int, float] = {}
         """When each of the processes was last read, by PID."""
-        self.threads = ThreadMonitor(self._sockets, is_gil)
+        self.threads = ThreadMonitor(self._sockets, is_gil, startup)
         self.quiet_pids: set[int] = set()
         """The processes that can go without a reading, as of their latest `ProcessUsage`."""
         self._tally_due_at = self._sockets_due_at = 0.0
-        self._hurried_seconds = hurried_seconds
         self._hurried_at = 0.0
         self.growth = GrowthWatch(on_memory_growth)
         self._shared_memory = SharedMemory()
-        self._activity_job = Job(interval, _LONGEST_ACTIVITY_INTERVAL)
+        self._activity_job = Job(interval, _LONGEST_ACTIVITY_INTERVAL, startup=startup)
         self._quiet_job = Job(SECONDS_BETWEEN_READINGS, _LONGEST_ACTIVITY_INTERVAL)
-        self._sockets_job = Job(_STEADY_POLL_PAUSE, _LONGEST_POLL_PAUSE, _STARTUP_POLL_PAUSE)
+        self._sockets_job = Job(
+            _STEADY_POLL_PAUSE, _LONGEST_POLL_PAUSE, _STARTUP_POLL_PAUSE, startup=startup
+        )
 
     @property
     def _poll_pause(self) -> float:
@@ -110,14 +112,13 @@ class ActivityCollector(StatusReporter):
     def hurry(self) -> None:
         """Read the processes often for a while, because a diagnosis starts from nothing."""
         self._hurried_at = time.monotonic()
-        self._activity_job.hurry(self._hurried_seconds)
+        self._activity_job.hurry(self._startup.max_seconds)
 
     async def run(self, emit: Emit) -> None:
         """Poll and emit events until cancelled."""
         started_at = usage_emitted_at = activity_emitted_at = time.monotonic()
-        self.hurry()
-        for job in (self._sockets_job, self.threads.job):
-            job.hurry(self._hurried_seconds)
+        self._hurried_at = started_at
+        self._startup.begin()
         self._emit_usage(emit, started_at, interval=0.0)
         with self._activity_job:
             self._emit_activity(emit, started_at, interval=0.0)

@@ -31,7 +31,7 @@ from kvtop.model.events import (
     WaitBatch,
     WaitHolders,
 )
-from kvtop.util.scheduler import Job
+from kvtop.util.scheduler import Job, StartupPhase
 
 _MIN_INTERVAL_SECONDS = 0.005
 _INTERVAL_PER_SECOND_OF_AGE = 0.02
@@ -45,7 +45,12 @@ _PAUSE_BETWEEN_FIRST_LOOKS = 0.1
 class ThreadMonitor:
     """Emits the sampled `ThreadObservations` of a run, and its WaitBatches."""
 
-    def __init__(self, sockets: Sockets, is_gil: Callable[[int, int], bool]) -> None:
+    def __init__(
+        self,
+        sockets: Sockets,
+        is_gil: Callable[[int, int], bool],
+        startup: StartupPhase | None = None,
+    ) -> None:
         """``is_gil`` tells whether a futex's address is that of the GIL of a process."""
         self._is_gil = is_gil
         self.quiet_tids = frozenset[int]()
@@ -57,7 +62,7 @@ class ThreadMonitor:
         self._holders = HolderSearch(sockets)
         self._sampler.runtime_threads = self._handover.runtime_threads
         self._creation = TaskCreationWatch()
-        self.job = Job(_MIN_INTERVAL_SECONDS, inf)
+        self.job = Job(_MIN_INTERVAL_SECONDS, inf, startup=startup)
         self._discovery = Job(_MIN_INTERVAL_SECONDS, inf)
         self._started_at: float | None = None
         self._interval = _MIN_INTERVAL_SECONDS

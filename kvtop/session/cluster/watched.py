@@ -55,6 +55,7 @@ class WatchedClusterSession(ProgramSession):
             self.collectors.perf.attach,
             members=lambda: membership.names_by_pid,
             outlives_targets=True,
+            startup=self.startup,
         )
         self.emit(TargetsChanged(time.monotonic(), targets))
         self._status_task = self.cluster_monitors.launch_status(status)

@@ -99,6 +99,7 @@ class PerfCollectors:
             python_stacks=self._python_stacks,
             prefers_all_cpus=True,
             process_log=process_log,
+            startup=self._tasks.startup,
         )
         # A thread's events are inherited, and with them BPF. Those of a CPU need not be.
         may_inherit = self._plan.may_fork_python and not self.record.samples_all_cpus

@@ -8,14 +8,17 @@ import time
 from kvtop.model.events import CollectorStatus, Emit, Health
 from kvtop.session.jobs import Collector, keep_running
 from kvtop.util.async_tasks import cancel
+from kvtop.util.scheduler import StartupPhase
 
 
 class CollectorTasks:
     """The running collectors of a session. One that fails is started again."""
 
-    def __init__(self, emit: Emit) -> None:
+    def __init__(self, emit: Emit, startup: StartupPhase) -> None:
         self.emit = emit
         """The session's handler of events."""
+        self.startup = startup
+        """The session's start-up phase."""
         self._tasks: list[asyncio.Task[None]] = []
 
     def launch(self, collector: Collector, emit: Emit | None = None) -> asyncio.Task[None]:

@@ -69,7 +69,7 @@ class Tracing:
             self._profile_upstreams,
             launcher=launcher,
             unprofiled_pids=unprofiled_pids,
-            may_lower_rates=not config.keeps_rates,
+            lower_rates_after=None if config.keeps_rates else self._tasks.startup,
             peers=self._peers,
         )
         self._task = self._tasks.launch(self.tracer)

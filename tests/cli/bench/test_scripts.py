@@ -34,6 +34,13 @@ class Invocation(NamedTuple):
 
 INVOCATIONS = [
     Invocation(
+        "attach_cost",
+        f"--rounds 1 --seconds 4 {Path(sys.executable).with_name('kvtop')}",
+        PERF,
+        traces_requests=True,
+        needs_free_cpu=True,
+    ),
+    Invocation(
         "busy_server",
         f"--settle 3 --seconds 2 {Path(sys.executable).with_name('kvtop')}",
         (*PERF, "g++"),
