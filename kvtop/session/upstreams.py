@@ -107,7 +107,7 @@ class UpstreamProfiler:
             Sampling(self._pids, self._config.frequency, "auto"),
             python_stacks=self._python_stacks,
         )
-        self._record.window.seconds = 0.0  # Nothing annotates these samples.
+        self._record.window.disable()  # Nothing annotates these samples.
         self._launch(self._record, self._forward)
         self._launch(self._counters, self._forward)
         if self._config.runtime_frames != "off":

@@ -92,6 +92,22 @@ async def test_the_first_headline_ends_the_startup_phase(busy: subprocess.Popen[
 
 
 @pytest.mark.live
+@needs_perf
+async def test_a_watched_process_leaves_no_raw_records_in_memory(
+    busy: subprocess.Popen[bytes],
+) -> None:
+    async with attached(busy.pid) as session:
+        session.collectors.reduce_overhead()
+        record = session.collectors.perf.record
+        assert record is not None
+        forwarded = record.forwarded
+
+        await until(lambda: record.forwarded > forwarded)
+
+        assert record.window.size == 0
+
+
+@pytest.mark.live
 @pytest.mark.usefixtures("no_perf")
 async def test_once_launches_perf_when_the_runtime_is_being_sampled(
     busy: subprocess.Popen[bytes], monkeypatch: pytest.MonkeyPatch

@@ -61,6 +61,7 @@ class RawSampleBuffer:
         self.dropped = 0
         self.attr: EventAttr | None = None
         """The attributes of the first event, or None if nothing was recorded."""
+        self._is_disabled = False
         self._find_copy = find_copy
         self._is_temporary = False
         """Whether only kvtop's own tools read the file. It then has the vDSO too, of which perf
@@ -91,8 +92,15 @@ class RawSampleBuffer:
         self._sample_bytes = self._metadata_bytes = 0
         self._metadata_limit = self._next_metadata_limit()
 
+    def disable(self) -> None:
+        """Drop all records and keep no more, for a run that never saves or annotates them."""
+        self._is_disabled = True
+        self.clear()
+
     def keep(self, record: Record, now: float) -> None:
         """Add a record that arrived at ``now``, and evict what is too old or does not fit."""
+        if self._is_disabled:
+            return
         if record.type in (pipe.SAMPLE, pipe.LOST, pipe.LOST_SAMPLES):
             self._samples.append((now, self._split_and_intern(record.data)))
             self._sample_bytes += len(record.data)

@@ -192,7 +192,7 @@ class LiveCollectors(Collectors):
         if self.tracing.tracer is not None:
             self.tracing.tracer.reduce_overhead()
         if self.perf.record is not None:
-            self.perf.record.window.seconds = 0.0
+            self.perf.record.window.disable()
         self.runtimes.reduce_overhead()
 
     def hurry(self) -> None:
