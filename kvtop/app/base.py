@@ -41,7 +41,6 @@ class BaseApp(App[Result]):
     """An application that raises its errors to the caller instead of printing a traceback."""
 
     BINDINGS: ClassVar[list[BindingType]] = [
-        Binding("ctrl+z", "suspend_process", show=False, priority=True),
         Binding("ctrl+l", "redraw", show=False, priority=True),
     ]
 
@@ -69,11 +68,6 @@ class BaseApp(App[Result]):
     def _fatal_error(self) -> None:
         # Textual's implementation prints a traceback with local variables.
         self._close_messages_no_wait()
-
-    @override
-    def action_suspend_process(self) -> None:
-        if isinstance(self._driver, TerminalDriver):
-            self._driver.suspend_job()
 
     @on(Driver.SignalResume)
     def action_redraw(self) -> None:

@@ -16,7 +16,7 @@ from contextlib import suppress
 from select import select
 from typing import Any
 
-from textual import constants
+from textual import constants, events
 from textual._xterm_parser import XTermParser
 from textual.drivers.linux_driver import LinuxDriver
 from typing_extensions import override
@@ -78,7 +78,7 @@ class TerminalDriver(LinuxDriver):
         if not self._is_muted:
             super().write(data)
 
-    def suspend_job(self) -> None:
+    def _suspend_job(self) -> None:
         """Do what the terminal would do on Ctrl-Z: stop all processes of the foreground job.
 
         If only kvtop stopped, the shell would go on waiting for a parent such as make.
@@ -98,8 +98,10 @@ class TerminalDriver(LinuxDriver):
         """Release the terminal, and send SIGTSTP to kvtop, or to its process group for PID 0."""
         if signal.SIGTSTP in IGNORED_AT_START:
             return
+        # Once the terminal is released, a further Ctrl-Z is a signal. It must not stop kvtop twice.
+        handler = signal.signal(signal.SIGTSTP, signal.SIG_IGN)
         self._release_terminal()
-        handler = signal.signal(signal.SIGTSTP, signal.SIG_DFL)
+        signal.signal(signal.SIGTSTP, signal.SIG_DFL)
         os.kill(pid, signal.SIGTSTP)
         signal.signal(signal.SIGTSTP, handler)
         # Without a shell that could continue the job, the kernel has discarded the signal.
@@ -169,6 +171,15 @@ class TerminalDriver(LinuxDriver):
                     return
                 if text := decode(data):
                     for event in parser.feed(text):
+                        if _suspends(event):
+                            self._loop.call_soon_threadsafe(self._suspend_job)
+                            return  # A second Ctrl-Z would suspend kvtop again right after ``fg``.
                         self.process_message(event)
             for event in parser.tick():
                 self.process_message(event)
+
+
+def _suspends(event: object) -> bool:
+    """Return whether an event is the key that suspends kvtop."""
+    is_ctrl_z = isinstance(event, events.Key) and event.key == "ctrl+z"
+    return is_ctrl_z and signal.SIGTSTP not in IGNORED_AT_START

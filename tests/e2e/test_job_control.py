@@ -105,6 +105,20 @@ async def test_the_dashboard_returns_after_each_bg_and_fg(
         await shell.assert_terminal_is_sane()
 
 
+async def test_two_quick_presses_of_ctrl_z_suspend_only_once(tmp_path: Path) -> None:
+    (tmp_path / "x.folded").write_text("main;compute 3\n")
+    with open_shell(BASH, tmp_path) as shell:
+        await shell.start(shlex.join([*KVTOP, "x.folded"]))
+        shell.foreground("compute")
+        shell.keys("\x1a\x1a")
+        await shell.until_stopped()
+
+        shell.foreground("compute")
+        shell.keys("q")
+
+        await shell.until_job_has_ended()
+
+
 async def test_a_viewer_returns_after_bg_and_fg(tmp_path: Path) -> None:
     (tmp_path / "x.folded").write_text("main;compute 3\n")
     with open_shell(BASH, tmp_path) as shell:
