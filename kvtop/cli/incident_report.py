@@ -31,6 +31,8 @@ MAX_SECONDS = 60.0
 """No conditions are checked meanwhile. An ordinary report takes a few seconds."""
 _OUT_OF_MEMORY = 3
 """The child's exit code when it has no memory left. Even printing a message could then fail."""
+_FAILED_ALLOCATION = (MemoryError, SystemError)
+"""After some failed allocations, CPython raises "error return without exception set"."""
 _NO_FLAMEGRAPHS = "The flamegraphs need too much memory. To get them, use kvtop report."
 
 
@@ -68,13 +70,13 @@ def _main() -> str | None:
     try:
         source = open_input(str(recording))
         page = b""
-        with suppress(MemoryError):  # A target with huge names can blow up the flamegraphs.
+        with suppress(*_FAILED_ALLOCATION):  # A target with huge names can blow up the flamegraphs.
             page = write_html(compose(source, title, diagnosis=diagnosis)).encode()
         if not page:
             plain = compose(source, title, with_flamegraphs=False, diagnosis=diagnosis)
             page = write_html(replace(plain, caveats=[*plain.caveats, _NO_FLAMEGRAPHS])).encode()
         write_new_file(report, page)
-    except MemoryError:
+    except _FAILED_ALLOCATION:
         os._exit(_OUT_OF_MEMORY)
     except Exception as error:
         return describe_failure(error)
@@ -84,5 +86,5 @@ def _main() -> str | None:
 if __name__ == "__main__":
     try:
         sys.exit(_main())
-    except MemoryError:
+    except _FAILED_ALLOCATION:
         os._exit(_OUT_OF_MEMORY)

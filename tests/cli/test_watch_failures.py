@@ -89,6 +89,25 @@ def test_a_report_that_costs_too_much_is_given_up(
     assert incident.endswith(".kvtop")
 
 
+def test_an_allocation_that_fails_with_a_system_error_counts_as_a_lack_of_memory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    script = """
+import runpy, sys
+from kvtop.report import inputs
+def open_input(path):
+    raise SystemError("error return without exception set")
+inputs.open_input = open_input
+runpy.run_module(sys.argv[1], run_name="__main__")
+"""
+    command = [sys.executable, "-c", script]
+    monkeypatch.setattr(incident_report, "module_command", lambda module: [*command, module])
+
+    run_watch(tmp_path, "p99>1us", seconds=2)
+
+    assert "MB of memory" in capsys.readouterr().out
+
+
 @pytest.mark.parametrize("part", ["IncidentTracker.poll", "FlightRecorder._should_rotate"])
 def test_a_step_that_fails_every_second_is_logged_once(
     part: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
