@@ -9,10 +9,12 @@ import time
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from kvtop.collectors.perf.callchains import CallchainNames
+from kvtop.collectors.perf.command import Sampling
 from kvtop.collectors.perf.pipe import (
     COMM,
     EXIT,
@@ -82,6 +84,24 @@ def test_a_lower_frequency_is_advised_only_if_samples_fill_the_buffers(
 
     [issue] = stats.issues()
     assert ("--frequency" in issue.hint) == is_advised
+
+
+@pytest.mark.parametrize(("gap", "is_suspended"), [(1, False), (60, True)])
+def test_a_loss_just_after_a_suspension_is_blamed_on_it(
+    rewriter: Rewriter, gap: int, is_suspended: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = SimpleNamespace(monotonic=lambda: 100)
+    monkeypatch.setattr("kvtop.collectors.perf.stream_stats.time", clock)
+    stats = StreamStats(ScriptParser(StackTable()), Unwinding("fp"))
+    stats.begin(rewriter)
+    stats.read(Sampling((7,), 99), now=100, seconds=1)
+    clock.monotonic = lambda: 100 + gap
+    rewriter.feed([*map(sample, range(9)), lost(20)], now=1)
+
+    [issue] = stats.read(Sampling((7,), 99), now=100 + gap, seconds=1 + gap).stack_issues
+
+    assert ("suspended" in issue.text) == is_suspended
+    assert ("--frequency" in issue.text) != is_suspended
 
 
 def test_a_loss_that_perf_repeats_at_exit_is_counted_once(rewriter: Rewriter) -> None:
