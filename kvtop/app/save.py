@@ -158,12 +158,13 @@ def toggle_recording(run: ShownRun) -> None:
 
 
 def _start_recording(run: ShownRun, recorder: Recorder) -> None:
-    path = timestamped_path(run.session.config.output_dir, ".kvtop").absolute()
+    path = timestamped_path(run.session.config.output_dir, ".kvtop")
     try:
         recorder.start(path, past_seconds=inf)
     except RecordingError as error:
         run.app.notify(f"{error}.", title="Not recorded", severity="error", markup=False)
         return
+    path = path.absolute()  # This would fail if the working directory had been deleted.
     run.app.saved_paths.append(path)
     text = f"{path.name}\nin {safe_text(str(path.parent))}\nPress R to stop."
     run.app.notify(text, title="Recording", timeout=5, markup=False)

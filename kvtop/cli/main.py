@@ -262,7 +262,6 @@ def _report_unexpected(error: Exception) -> int:
 def _dispatch(argv: Sequence[str], program: str) -> int:
     if not sys.platform.startswith("linux"):
         raise UsageError("kvtop runs on Linux only, because it depends on Linux perf.")
-    resources.require_working_directory()
     if program in PROGRAMS:
         return _run_command(program, argv)
     if argv[:2] == ["help", "all"]:
@@ -285,6 +284,7 @@ def _run_on_target(argv: Sequence[str], perf_command: str | None = None) -> int:
         targets.reject_live_options(parser, command_parser(FILE), argv)
         return _run_command(FILE, argv)
     arguments = targets.parse_with_target(parser, argv)
+    resources.require_working_directory()
     resources.require(resources.PROFILING)
     with _beside_a_target():
         return _profile(arguments, perf_command)
@@ -318,6 +318,7 @@ def _run_command(name: str, argv: Sequence[str]) -> int:
             arguments.command = command
         else:
             arguments = command_parser(name).parse_args(argv)
+        resources.require_working_directory()
         return int(module.run(arguments))
 
 

@@ -488,6 +488,21 @@ async def test_a_recording_includes_the_samples_from_before_it_started(run: Run)
         assert recording.load_state().ring.stack_counts() == run.session.state.ring.stack_counts()
 
 
+@pytest.mark.live
+async def test_a_recording_in_a_deleted_working_directory_is_refused(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "gone").mkdir()
+    monkeypatch.chdir(tmp_path / "gone")
+    run.session.config = dataclasses.replace(run.session.config, output_dir=Path())
+    async with run.app.run_test(size=SIZE) as run.pilot:
+        (tmp_path / "gone").rmdir()
+
+        await run.press("R")
+
+        assert [note.title for note in run.app._notifications] == ["Not recorded"]
+
+
 async def test_capital_s_saves_perf_data_and_the_files_derived_from_it(run: Run) -> None:
     async with run.app.run_test(size=SIZE) as run.pilot:
         await run.press("S")

@@ -106,6 +106,16 @@ def test_a_deleted_working_directory_is_named(attach: list[str], tmp_path: Path)
     assert_refused(run_after(preparation, *KVTOP, *attach), "working directory has been deleted")
 
 
+@pytest.mark.parametrize("arguments", ["--version", "--help", "help dump"])
+def test_help_needs_no_working_directory(arguments: str, tmp_path: Path) -> None:
+    directory = shlex.quote(str(tmp_path / "gone"))
+    preparation = f"mkdir {directory} && cd {directory} && rmdir {directory}"
+
+    result = run_after(preparation, *KVTOP, *arguments.split())
+
+    assert (result.returncode, result.stderr) == (0, "")
+
+
 @needs_perf
 def test_the_start_ends_if_perf_cannot_get_descriptors(attach: list[str]) -> None:
     result = run_after("true", sys.executable, "-c", RUNS_OUT_OF_FILES_WHEN_PERF_STARTS, *attach)
