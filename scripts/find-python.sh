@@ -14,8 +14,8 @@ options=" $* "
 names="python3.13 python3.14 python3.12 python3.11 python3.15 python3"
 
 # Usage: only_root_can_change PATH
-# Checks the path, what it links to, and every directory above both. In a sticky directory such as
-# /tmp, other users can add files but cannot replace those of root.
+# Checks the path, each link on the way to its file, and every directory above them. In a sticky
+# directory such as /tmp, other users can add files but cannot replace those of root.
 only_root_can_change() {
     for path in "$(realpath -s "$1")" "$(realpath "$1")"; do
         while [ -n "$path" ]; do
@@ -24,6 +24,7 @@ only_root_can_change() {
             path=${path%/*}
         done
     done
+    [ ! -L "$1" ] || only_root_can_change "$(cd -P "$(dirname "$1")" && realpath -s "$(readlink "$1")")"
 }
 
 # Usage: is_root_owned PYTHON
@@ -68,6 +69,8 @@ print_first_suitable() {
 }
 
 if [ -n "${PYTHON:-}" ]; then
+    # zsh and dash do not expand the tilde in: make run PYTHON=~/bin/python3
+    [ "${PYTHON#\~/}" = "$PYTHON" ] || PYTHON=$HOME/${PYTHON#\~/}
     problem=$(problem_of "$PYTHON")
     [ -z "$problem" ] && command -v "$PYTHON" && exit 0
     echo "PYTHON=$PYTHON $problem. Choose another Python, or leave out PYTHON to let make choose." >&2

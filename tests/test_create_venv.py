@@ -20,7 +20,7 @@ pytestmark = pytest.mark.live
 ROOT = Path(__file__).parents[1]
 TOO_OLD = 'case "$*" in *version_info*) exit 1;; esac'
 """Stands in for Python 3.10: it fails the check of its version."""
-UNIX_TOOLS = "cat chmod dirname find grep id mkdir mktemp realpath rm sed sort tail ln"
+UNIX_TOOLS = "cat chmod dirname find grep id mkdir mktemp realpath rm sed sort tail ln readlink"
 
 
 class OldSystem:
@@ -130,3 +130,31 @@ def test_root_does_not_get_a_python_that_another_user_can_change(
     os.chown(system.directory / changeable, NOBODY, NOBODY)
 
     assert system.run(*find).returncode == 1
+
+
+@needs(OTHER_USER)
+def test_root_does_not_get_a_python_through_a_link_that_another_user_can_change(
+    system: OldSystem,
+) -> None:
+    library = write_script(system.directory / "lib/os.py", "")
+    python = write_script(
+        system.directory / "python", f'case "$*" in *print*) echo {library};; esac'
+    )
+    links = system.directory / "links"
+    links.mkdir(mode=0o755)
+    (links / "python").symlink_to(python)
+    (system.programs / "python3.12").symlink_to("../links/python")
+    find = ROOT / "scripts/find-python.sh", "root-owned"
+    assert system.run(*find).returncode == 0
+
+    os.chown(links, NOBODY, NOBODY)
+
+    assert system.run(*find).returncode == 1
+
+
+def test_a_tilde_in_the_chosen_python_is_expanded(system: OldSystem) -> None:
+    python = write_script(system.directory / "mine", "true")
+
+    result = system.run(ROOT / "scripts/find-python.sh", PYTHON="~/mine", HOME=str(python.parent))
+
+    assert result.stdout == f"{python}\n"
