@@ -13,7 +13,7 @@ from kvtop.util.formatting import listing
 from kvtop.util.wrapping import wrap_text
 
 if TYPE_CHECKING:
-    from kvtop.diagnosis.model import Diagnosis, Finding, OutlineRow
+    from kvtop.diagnosis.model import Diagnosis, OutlineRow
 
 _MIN_WIDTH_OF_ROW = 20
 _WIDTH_IN_DOCUMENT = 120
@@ -245,7 +245,7 @@ class Report(Struct, frozen=True):
         findings = self.diagnosis.findings
         ranks_by_action: dict[str, list[str]] = {}
         for rank, finding in enumerate(findings, 1):
-            if advice := finding.recommendation or _advice_on_function(finding):
+            if advice := finding.recommendation:
                 action = f"{advice[0].upper()}{advice[1:]}."
                 ranks_by_action.setdefault(action, []).append(str(rank))
         return [
@@ -267,14 +267,3 @@ class Report(Struct, frozen=True):
 
 def _reason(ranks: Sequence[str]) -> str:
     return f"For {'findings' if len(ranks) > 1 else 'finding'} {listing(ranks)}."
-
-
-def _advice_on_function(finding: Finding) -> str:
-    """Return advice for a hot function, so that a lesser finding's does not come first."""
-    # Imported only now, because tables and texts are also printed without a diagnosis.
-    from kvtop.diagnosis.model import Kind
-    from kvtop.diagnosis.wording.phrases import function_location
-
-    if finding.kind is not Kind.CPU or finding.function is None:
-        return ""
-    return f"speed up {function_location(finding.function)}, or call it less often"

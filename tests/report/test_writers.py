@@ -219,14 +219,16 @@ def test_a_report_opens_with_each_recommendation_once(write: Callable[[Report], 
     assert "For findings 1 and 3." in opening
 
 
-def test_a_hot_function_is_recommended_before_a_lesser_findings_advice() -> None:
+def test_a_finding_without_a_known_cure_gets_no_recommendation() -> None:
     checksum = AppFunction(app("checksum").function, "shop.py", 4)
     findings = (
         Finding("a", Kind.CPU, Severity.WARNING, "checksum uses 90%", function=checksum),
         Finding("b", Kind.GC, Severity.WARNING, "GC pauses", recommendation="allocate less"),
     )
     opening = text_before_sections(write_markdown, Diagnosis(findings))
-    assert "1. **Speed up checksum (shop.py:4)" in opening
+    recommendations = opening.partition("## Recommendations")[2]
+    assert "checksum" not in recommendations
+    assert re.search(r"Allocate less.*For finding 2\.", recommendations, re.DOTALL)
 
 
 @pytest.mark.parametrize("write", [page_text, write_markdown])
