@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from kvtop.analysis.requests.stages import Phase
 from kvtop.compare.model import MAX_UNATTRIBUTED_SHARE, Pair, RouteBlock, RouteCost, RouteRun
+from kvtop.diagnosis.wording.phrases import function_name
 from kvtop.model.events import ThreadState
 from kvtop.model.profile.statistics import (
     Difference,
@@ -46,6 +47,19 @@ class RowChange(NamedTuple):
     def added_seconds(self) -> float:
         """Per request; negative if it is faster."""
         return self.after.seconds - self.before.seconds
+
+    @property
+    def larger(self) -> RouteCost:
+        """The side with more time, whose title and function say what was added or saved."""
+        return self.before if self.added_seconds < 0 else self.after
+
+    @property
+    def title(self) -> str:
+        """A title that is true of both sides. It names a function only if both have that one."""
+        title, function = self.larger.title, self.larger.function
+        if function is None or self.before.title == self.after.title:
+            return title
+        return title.removesuffix(f" in {function_name(function)}")
 
 
 class RouteChange(Struct, frozen=True):
@@ -251,17 +265,18 @@ def _rows_on_both_sides(
         total = pool([_observation(run.whole, [key], value) for run in side])
         return total.amount / total.exposure
 
-    newest = {key: cost for run in (*before, *after) for key, cost in run.whole.costs.items()}
-    for key, cost in newest.items():
-        old, new = (
-            replace(
-                cost,
-                seconds=mean(side, key, lambda run_cost: run_cost.seconds),
-                calls=mean(side, key, lambda run_cost: run_cost.calls),
-            )
-            for side in (before, after)
+    def on_side(side: Sequence[RouteRun], key: Hashable, elsewhere: RouteCost) -> RouteCost:
+        """Return a side's own row. If it lacks the row, it borrows the other side's title."""
+        own = (run.whole.costs[key] for run in reversed(side) if key in run.whole.costs)
+        return replace(
+            next(own, elsewhere),
+            seconds=mean(side, key, lambda run_cost: run_cost.seconds),
+            calls=mean(side, key, lambda run_cost: run_cost.calls),
         )
-        yield key, RowChange(old, new)
+
+    costs = {key: cost for run in (*before, *after) for key, cost in run.whole.costs.items()}
+    for key, cost in costs.items():
+        yield key, RowChange(on_side(before, key, cost), on_side(after, key, cost))
 
 
 def _deepest_call(side: Sequence[RouteRun]) -> int:
