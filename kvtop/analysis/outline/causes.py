@@ -117,7 +117,7 @@ def _responsible_for(cause: Part, outline: Outline) -> Part:
         return cause
     around = [part for part in walk(outline.parts) if part.chain and _contains(part, cause)]
     large = (step for step in reversed(around[1:]) if step.weight > outline.working / 2)
-    step = next((step for step in large if _can_be_named(step.chain[-1])), None)
+    step = next((step for step in large if _can_be_named(step)), None)
     if step is None or cause.function.total_share * outline.total > step.weight / 2:
         return cause
     return replace(step, function=step.chain[-1]._replace(total_share=step.weight / outline.total))
@@ -127,8 +127,10 @@ def _contains(part: Part, other: Part) -> bool:
     return any(descendant is other for descendant in walk([part]))
 
 
-def _can_be_named(function: AppFunction) -> bool:
-    return not is_call(function.frame) and not is_anonymous(function.frame)
+def _can_be_named(caller: Part) -> bool:
+    """Return whether a caller may be the cause. A framework never replaces the user's code."""
+    frame = caller.chain[-1].frame
+    return not (caller.calls_back or is_call(frame) or is_anonymous(frame))
 
 
 def _is_more_of_the_same(part: Part, child: Part) -> bool:

@@ -159,6 +159,8 @@ class OutlineWriter(Struct, frozen=True):
 
     def _located_chain(self, part: Part) -> list[AppFunction]:
         """Return the functions that may be named for a part, with source lines where shown."""
+        if part.only_dispatches and part.category is not None:
+            return []
         chain = list(part.chain[-1:] if part.calls_back else part.chain)
         for index in _located_indices(chain):
             chain[index] = self.locate(chain[index], part.stacks)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvtop.analysis.outline.causes import causes, is_spread_out
-from kvtop.analysis.outline.model import Portion, TimeCategory, portions_of
+from kvtop.analysis.outline.model import Outline, Portion, TimeCategory, portions_of, shown
 from kvtop.analysis.outline.tree import outline_of
 from kvtop.model.events import ThreadState
 from kvtop.model.profile.frames import Frame
@@ -15,6 +15,7 @@ from tests.analysis.outline.stacks import (
     MAIN,
     Samples,
     blamed,
+    names,
     outline,
     outline_in,
     package,
@@ -53,6 +54,25 @@ def test_the_step_with_most_of_the_time_answers_for_its_helper() -> None:
         *scattered(18),
     )
     assert blamed(found) == ["build_menu"]
+
+
+def flask_app() -> Outline:
+    """Return the outline of a framework that spends 62% of the time in handlers."""
+    serve, dispatch = package("serve"), package("dispatch")
+    return outline(
+        (25, [serve, dispatch, python("dedupe")]),
+        *spread(37, serve, dispatch),
+        *((1, [serve, package(f"parse_{n}")]) for n in range(20)),
+        *((1, [package(f"accept_{n}")]) for n in range(18)),
+    )
+
+
+def test_a_framework_does_not_replace_the_users_function_as_the_cause() -> None:
+    assert blamed(flask_app()) == ["dedupe"]
+
+
+def test_a_framework_that_only_dispatches_has_no_row() -> None:
+    assert [names(part) for part in shown(flask_app().parts)] == [["dedupe"]]
 
 
 def test_a_function_with_many_callers_is_one_cause() -> None:
