@@ -12,7 +12,7 @@ from typing import Any
 
 from kvtop.diagnosis.cluster.limits import CLUSTER_ROWS
 from kvtop.diagnosis.decision_table import Row
-from kvtop.diagnosis.impact import AWAITED, ORDINARY, SLOW
+from kvtop.diagnosis.impact import AWAITED, DISTINCT_TAIL, ORDINARY, SLOW
 from kvtop.diagnosis.label_rules import FLAT_PROFILE, LABEL_RULES, SLOW_ENDPOINT, UNLABELED
 from kvtop.diagnosis.limits import LIMITS
 from kvtop.diagnosis.machine.limits import MACHINE_ROWS
@@ -29,6 +29,7 @@ _TABLES_WITH_FINDINGS: Mapping[str, Sequence[Row[Any]]] = {
 }
 """The tables whose IDs appear in findings. The others only decide whether there is a problem."""
 TABLES: Mapping[str, Sequence[Row[Any]]] = {
+    "When the tail is explained, and not the typical request": DISTINCT_TAIL,
     "When the program's work is a problem": AWAITED,
     "When a route is a problem": (*SLOW, ORDINARY),
     **_TABLES_WITH_FINDINGS,

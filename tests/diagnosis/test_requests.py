@@ -35,6 +35,7 @@ from kvtop.model.events import (
 from kvtop.model.profile.frames import Frame, make_frame
 from tests.diagnosis.checked import snapshot_of
 from tests.diagnosis.scenario import (
+    CALLS_UPSTREAM,
     IN_EPOLL,
     PID,
     RUNNING,
@@ -215,6 +216,16 @@ def test_a_tail_begins_at_twenty_milliseconds(seconds: float, expected: bool) ->
 
 @pytest.mark.parametrize(("median", "expected"), [(0.011, True), (0.013, False)])
 def test_a_tail_is_five_times_the_median(median: float, expected: bool) -> None:
+    scenario = serve(indexing(), COMPUTING, fast=19, fast_seconds=median)
+    assert [finding.route for finding in scenario.diagnose().findings] == (
+        [SLOW_ROUTE] if expected else []
+    )
+
+
+@pytest.mark.parametrize(("median", "expected"), [(0.005, True), (0.007, False)])
+def test_a_tail_with_little_of_all_latency_is_ten_times_the_median(
+    median: float, expected: bool
+) -> None:
     scenario = serve(indexing(), COMPUTING, fast=99, fast_seconds=median)
     assert [finding.route for finding in scenario.diagnose().findings] == (
         [SLOW_ROUTE] if expected else []
@@ -470,6 +481,15 @@ def test_the_stacks_of_tasks_explain_a_tail_in_which_no_thread_works() -> None:
 
     assert scenario.first.function is not None and scenario.first.function.symbol == "handle"
     assert SLOW_ROUTE in scenario.first.headline
+
+
+def test_the_waits_of_goroutines_fill_a_gap_in_typical_requests() -> None:
+    fetching = "runtime.goexit", "main.fetch", "net/http.(*Client).Do", "runtime.gopark"
+    scenario = async_server(**CALLS_UPSTREAM).tasks(3, *fetching)
+    serve(scenario, InState(KernelState.EVENTS, 0.3))
+
+    assert scenario.first.headline.startswith(SLOW_ROUTE)
+    assert "main.fetch" in scenario.first.headline
 
 
 POLLING = package("next_connection", "server/loop.py"), SELECT

@@ -1,0 +1,90 @@
+"""Answers "where does the time go?" once, for every view of a diagnosis.
+
+Whether that is a problem is a separate question, which `verdict` answers afterwards. So a query
+gets the same explanation whether it takes 5 ms or 500 ms. The cause is looked for in the first of
+these that kvtop has measured:
+
+1. The run of a command that has ended.
+2. A server's slowest requests, if they are a distinct tail, far slower than the others.
+3. Its typical requests.
+4. The program's work, which is all time in which its threads are not idle.
+
+The breakdown of requests can have a gap. For example, a goroutine waits while its thread is idle,
+so the tracer sees a request on which nobody works. If the cause in the program's work is a known
+wait, and has enough time to account for the gap, it fills the gap. Likewise, the function that
+computes explains why requests wait for Python's global interpreter lock (GIL).
+"""
+
+from __future__ import annotations
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from kvtop.analysis.command.time_breakdown import RunAccount
+from kvtop.analysis.requests.slow_route import SlowRoute
+from kvtop.diagnosis.causes.cause import Cause
+from kvtop.diagnosis.causes.selection import cause_of
+from kvtop.diagnosis.decision_table import RuleLog
+from kvtop.diagnosis.impact import DISTINCT_TAIL, SlowRequests
+from kvtop.diagnosis.snapshot import Snapshot
+from kvtop.diagnosis.subjects import Subject, requests_of, work_of
+from kvtop.model.events import ThreadState
+
+MIN_SHARE_OF_GAP = 0.5
+"""The share of a gap in the requests' time that a cause in the program's work needs to fill it.
+
+A background thread that waits for less time than that cannot be what they wait for.
+"""
+
+
+class Choice(Struct, frozen=True):
+    """Where a program's time goes."""
+
+    cause: Cause | None
+    """The cause that the diagnosis names. None if the program has done nothing at all."""
+    of_work: Cause | None
+    """The cause in the program's work. It is `cause` too, unless there is a run or a request."""
+    is_of_tail: bool = False
+    """Whether `cause` is that of a distinct tail of slow requests."""
+
+
+def choose_cause(snapshot: Snapshot, run: RunAccount | None, rule_log: RuleLog) -> Choice:
+    """Choose the cause of a program's time. ``run`` is set for a command that ran to its end."""
+    work = work_of(snapshot)
+    of_work = cause_of(snapshot, work)
+    if run is not None:
+        return Choice(cause_of(snapshot, Subject(run.outline, run)), of_work)
+
+    tail = snapshot.tail_route
+    is_of_tail = tail is not None and rule_log.first(DISTINCT_TAIL, SlowRequests(tail)) is not None
+    route = tail if is_of_tail else snapshot.typical_route
+    if route is None:
+        return Choice(of_work, of_work)
+    return Choice(_cause_of_requests(snapshot, route, work, of_work), of_work, is_of_tail)
+
+
+def _cause_of_requests(
+    snapshot: Snapshot, route: SlowRoute, work: Subject, of_work: Cause | None
+) -> Cause | None:
+    cause = cause_of(snapshot, requests_of(snapshot, route, work))
+    if cause is not None and of_work is not None and _fills_gap(of_work, cause):
+        return cause_of(snapshot, replace(work, route=route))
+    return cause
+
+
+def _fills_gap(of_work: Cause, of_requests: Cause) -> bool:
+    """Return whether the cause in the program's work explains what that of requests does not."""
+    subject, route = of_requests.subject, of_requests.subject.route
+    # The program's work says little about a tail, which has only a few of the requests.
+    if route is None or route.is_tail or not subject.is_of_requests:
+        return False
+    if of_requests.has_function or not of_work.has_function:
+        return False
+    if of_requests.part.state is ThreadState.GIL:
+        return of_work.state is ThreadState.ON_CPU  # Whoever computes holds the GIL.
+    is_known_wait = of_work.state is not ThreadState.ON_CPU and not of_work.is_unexplained
+    gap_seconds = route.total_seconds * of_requests.part.weight / subject.outline.total
+    # Requests overlap, and one wait can hold up all of them.
+    gap_seconds = min(gap_seconds, of_work.snapshot.program.seconds)
+    is_large = of_work.around_work.weight >= MIN_SHARE_OF_GAP * gap_seconds
+    return of_requests.is_unexplained and is_known_wait and is_large
