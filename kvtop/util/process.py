@@ -64,7 +64,7 @@ def restart_in_utf8_mode(program: str) -> None:
         words = Path("/proc/self/cmdline").read_bytes().split(b"\0")[:-1]
         arguments = words[len(words) - len(sys.argv) + 1 :]
         command = _command_in_utf8_mode("kvtop", f"-Xprogram={program}")
-        os.execv(sys.executable, [*map(os.fsencode, command), *arguments])
+        os.execv(command[0], [*map(os.fsencode, command), *arguments])
 
 
 def isolated_python_command(module: str, *packages: str) -> list[str]:
