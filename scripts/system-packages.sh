@@ -184,7 +184,7 @@ fi
 if [ "$mode" = test-all ]; then
     want strace strace strace strace
     want jq jq jq jq
-    [ -f /usr/share/i18n/locales/en_US ] || need locales locales glibc-locale-source glibc
+    want sudo sudo sudo sudo
     want chromium chromium chromium chromium
     want npm npm npm npm
     want debuginfod-find debuginfod elfutils-debuginfod-client debuginfod

@@ -21,7 +21,7 @@ from textual._xterm_parser import XTermParser
 from textual.drivers.linux_driver import LinuxDriver
 from typing_extensions import override
 
-from kvtop.linux.terminal import is_background_job, is_in_foreground
+from kvtop.linux.terminal import is_background_job, is_behind_foreground_sudo, is_in_foreground
 from kvtop.util.path_text import legacy_encoding
 from kvtop.util.signals import IGNORED_AT_START
 
@@ -117,6 +117,10 @@ class TerminalDriver(LinuxDriver):
                 self.send_message(self.SignalResume())
 
     def _take_terminal_in_foreground(self) -> None:
+        if is_background_job(self.fileno) and is_behind_foreground_sudo():
+            # sudo does not notice ``fg`` either. When its command stops for lack of the terminal,
+            # sudo hands the terminal over, and continues the command.
+            os.kill(0, signal.SIGTTOU)
         if is_background_job(self.fileno):
             self._foreground_check = self._loop.call_later(_FOREGROUND_CHECK_SECONDS, self._resume)
             return

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 
+from kvtop.linux.procfs import proc_text, read_stat
+
 
 def has_controlling_terminal() -> bool:
     """Return whether this process belongs to a terminal's session, as under a shell."""
@@ -21,6 +23,20 @@ def is_background_job(descriptor: int) -> bool:
         return os.tcgetpgrp(descriptor) != os.getpgrp()
     except OSError:
         return False
+
+
+def is_behind_foreground_sudo() -> bool:
+    """Return whether our terminal was made by a sudo that is its own shell's foreground job.
+
+    With ``use_pty``, which is the default, sudo starts a second sudo as the leader of a new
+    session, and that one runs the command.
+    """
+    leader = read_stat(os.getsid(0))
+    if leader is None or not leader.comm.startswith("sudo"):
+        return False
+    # The fields after the name are state, ppid, pgrp, session, tty_nr and tpgid (proc_pid_stat(5)).
+    fields = proc_text(f"{leader.parent}/stat").rpartition(")")[2].split()
+    return bool(fields) and fields[2] == fields[5]
 
 
 def _foreground_group() -> int | None:

@@ -17,13 +17,14 @@ import pytest
 from tests.collectors.helpers import KVTOP, kvtop, processes, until
 from tests.e2e.leftovers import Footprint
 from tests.e2e.terminal import Terminal
-from tests.environment import needs_perf, needs_tool
+from tests.environment import Feature, needs, needs_perf, needs_tool, succeeds
 
 pytestmark = pytest.mark.live
 DASHBOARD = "2 perf top"
 BASH = "env", "HISTFILE=/dev/null", "bash", "--norc", "-i"
 ZSH = "zsh", "-f", "-i"
 SHELLS = [pytest.param(BASH, id="bash"), pytest.param(ZSH, id="zsh", marks=needs_tool("zsh"))]
+SUDO = Feature("sudo without a password", lambda: succeeds("sudo", "-n", "true"))
 LIGHT_LOAD = "import time\nwhile True: sum(range(200_000)); time.sleep(0.02)"
 
 
@@ -103,6 +104,20 @@ async def test_the_dashboard_returns_after_each_bg_and_fg(
 
         await shell.until_job_has_ended()
         await shell.assert_terminal_is_sane()
+
+
+@needs(SUDO)
+async def test_the_dashboard_returns_after_bg_under_sudo(attach: str, tmp_path: Path) -> None:
+    with open_shell(BASH, tmp_path) as shell:
+        await shell.start(f"sudo {attach}")
+        shell.foreground()
+        await shell.suspend()
+        shell.run("bg; clear")
+
+        shell.foreground()
+
+        shell.keys("q")
+        await shell.until_job_has_ended()
 
 
 async def test_two_quick_presses_of_ctrl_z_suspend_only_once(tmp_path: Path) -> None:
