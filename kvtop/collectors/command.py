@@ -408,7 +408,7 @@ class Command:
         if code is None or self._has_exec_failed:
             return ""
         if self._stopped and code < 0:
-            return f"{self.label} was stopped when kvtop exited"
+            return f"{self.label} was terminated when kvtop exited"
         if code >= 0:
             return f"{self.label} exited with code {code}"
         return f"{self.label} was killed by {signal_name(-code)}"

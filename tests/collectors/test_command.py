@@ -216,7 +216,7 @@ async def test_stopping_kills_the_whole_process_group() -> None:
     following.cancel()
     await command.stop()
     assert command.returncode == -signal.SIGKILL
-    assert command.describe_exit() == f"sh({command.pid}) was stopped when kvtop exited"
+    assert command.describe_exit() == f"sh({command.pid}) was terminated when kvtop exited"
     assert not psutil.pid_exists(command.pid)
     assert not psutil.pid_exists(child) or psutil.Process(child).status() == "zombie"
 
@@ -229,7 +229,7 @@ async def test_stopping_before_the_start_leaves_nothing_behind(tmp_path: Path) -
     await command.prepare()
     await command.stop()
     await command.stop()
-    assert command.describe_exit() == f"touch({command.pid}) was stopped when kvtop exited"
+    assert command.describe_exit() == f"touch({command.pid}) was terminated when kvtop exited"
     assert not marker_file.exists()
     assert not psutil.pid_exists(command.pid)
     assert descriptors() == before

@@ -43,7 +43,7 @@ def test_a_command_is_profiled_with_its_children_and_terminated_on_quit(
         terminal.wait_for("Quit and terminate sh")
         terminal.keys("y")
         assert terminal.wait_exit() == 0
-        terminal.wait_for(r"kvtop: sh\([0-9]+\) was stopped when kvtop exited\.")
+        terminal.wait_for(r"kvtop: sh\([0-9]+\) was terminated when kvtop exited\.")
         Footprint(tuple(children)).assert_gone()
 
 
