@@ -17,8 +17,8 @@ uv_requirement='uv>=0.8,<1'
 fail() {
     cat >&2 <<EOF
 kvtop needs Python 3.11 or newer, and could not get it: $1.
-Install one yourself, and name it as in: make run PYTHON=/usr/bin/python3.12
-docs/install.md describes other ways, such as a mirror for the download (UV_PYTHON_INSTALL_MIRROR).
+Set UV_PYTHON_INSTALL_MIRROR to a mirror that you can reach, or get a Python from conda or pyenv and
+name it: make run PYTHON=/path/to/python3. docs/install.md has an example.
 EOF
     exit 2
 }
@@ -42,7 +42,7 @@ download_python() {
     # The variables keep uv from writing into the home directory.
     UV_PYTHON_INSTALL_BIN=0 UV_NO_CACHE=1 "$uv" python install --no-config --quiet \
         --install-dir "$venv/python" "$version" >"$scratch/log" 2>&1 ||
-        fail "uv could not download Python $version ($(tail -n 1 "$scratch/log" | sed 's/^ *//; s/^cause: //'))"
+        fail "uv could not download Python $version from ${UV_PYTHON_INSTALL_MIRROR:-GitHub} ($(tail -n 1 "$scratch/log" | sed 's/^ *//; s/^cause: //'))"
     chmod -R go-w "$venv/python"
     python=$(printf '%s\n' "$venv/python/cpython-$version".*/bin/"python$version" | sort -V | tail -n 1)
 }

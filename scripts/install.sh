@@ -42,7 +42,8 @@ if [ "$(id -u)" = 0 ]; then
 else
     scripts/create-venv.sh "$venv" fast
 fi
-"$venv/bin/python" -I -m pip install --disable-pip-version-check .
+echo "Installing kvtop and what it needs into $venv (about a minute)"
+"$venv/bin/python" -I -m pip install --quiet --disable-pip-version-check .
 mkdir -p "$bin" "${man%/*}" "${bash%/*}" "${zsh%/*}" "${fish%/*}"
 ln -sf "$venv/bin/kvtop" "$bin/kvtop"
 for name in $store_commands; do
