@@ -36,6 +36,8 @@ class Expected:
     """A script that creates the example's input."""
     beside: str = ""
     """A script that runs in another terminal."""
+    ready: str = ""
+    """A script that returns once `beside` is ready for the example."""
     then: str = ""
     """A script that runs afterwards in the same shell, to show the example's effect."""
     recording: str = "recording"
@@ -53,6 +55,7 @@ _SHOP_SVG = r"(?s)<svg.*build_csv"
 _APP_SVG = r"(?s)<svg.*render"
 _FOLD = "perf script > perf.unfold; kvtop flame perf.unfold -o perf.folded"
 _RAFT_SERVER = "echo $$ > server.pid; exec raft_server --config=test.conf"
+_UNTIL_ELECTED = "kvtop kv --deadline 60 --config test.conf put ready 1"
 _BRIEFLY = "--processes=2 --values=2 --warmups=0 --loops=16 --quiet"
 _BENCHMARKS = "cluster.write.1", "cluster.write.8", "cluster.write.64", "cluster.read.64"
 _WATCH = {"kvtop watch": "kvtop watch --output-dir data"}
@@ -254,16 +257,22 @@ GUIDE_EXAMPLES = {
     ),
     # Without a server in its own directory, kv_stress_test would load that of another test.
     "./bin/kv_stress_test --threads=8 --operations=10000": Expected(
-        r"(?s)running cluster of \S*/work/test\.conf.*1,600 operations", beside=_RAFT_SERVER
+        r"(?s)running cluster of \S*/work/test\.conf.*1,600 operations",
+        beside=_RAFT_SERVER,
+        ready=_UNTIL_ELECTED,
     ),
     "perf record -F 99 -g ./bin/kv_stress_test": Expected(
         _PERF_WROTE,
         replace={"kv_stress_test": "kv_stress_test --operations 200"},
         beside=_RAFT_SERVER,
+        ready=_UNTIL_ELECTED,
         marks=[NEEDS_KERNEL, SLOW],
     ),
     "kvtop -F 99 -g -- kv_stress_test": _shown(
-        r"(?s)kv_stress_test.*(Clerk|Channel|KvServer)\.", beside=_RAFT_SERVER, marks=[SLOW]
+        r"(?s)kv_stress_test.*(Clerk|Channel|KvServer)\.",
+        beside=_RAFT_SERVER,
+        ready=_UNTIL_ELECTED,
+        marks=[SLOW],
     ),
     "kvtop -e cache-misses -- simple_stress_test": _shown(
         # Most virtual machines lack the event, as the guide says.

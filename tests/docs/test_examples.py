@@ -177,6 +177,9 @@ def test_an_example_does_what_it_says(
             assert exit_code == 0, output
         if expected.beside:
             sandbox.start(expected.beside)
+        if expected.ready:
+            exit_code, output = sandbox.run(expected.ready)
+            assert exit_code == 0, output
 
         quit_on = (expected.output, expected.quit_key) if expected.quit_key else None
         exit_code, output = sandbox.run(script, quit_on=quit_on)
