@@ -157,6 +157,7 @@ async def test_a_dashboard_in_the_background_runs_without_writing(tmp_path: Path
 
 
 @needs_perf
+@pytest.mark.alone  # On a loaded machine, the grace period after the signal may be too short.
 @pytest.mark.parametrize("by_key", [True, False], ids=["Ctrl-Z", "SIGSTOP"])
 async def test_kill_ends_a_stopped_kvtop_cleanly(by_key: bool, attach: str, tmp_path: Path) -> None:
     with open_shell(BASH, tmp_path) as shell:
