@@ -11,6 +11,11 @@ scripts=$(dirname "$0")
 venv=$(realpath -m "$1")
 shift
 version=$(cat "$scripts/../.python-version")
+# For root's installation, neither uv nor the Python that fetches uv may come from a user's home.
+case " $* " in
+*" root-owned "*) download_path=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin ;;
+*) download_path=$PATH ;;
+esac
 uv_requirement='uv>=0.8,<1'
 
 # Usage: fail REASON
@@ -37,7 +42,7 @@ get_uv() {
 
 # Downloads Python into $venv/python, and sets $python.
 download_python() {
-    uv=$(get_uv)
+    uv=$(PATH=$download_path && get_uv)
     echo "Downloading Python $version with uv, into $venv/python" >&2
     # The variables keep uv from writing into the home directory.
     UV_PYTHON_INSTALL_BIN=0 UV_NO_CACHE=1 "$uv" python install --no-config --quiet \
