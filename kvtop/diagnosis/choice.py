@@ -1,11 +1,13 @@
 """Answers "where does the time go?" once, for every view of a diagnosis.
 
 Whether that is a problem is a separate question, which `verdict` answers afterwards. So a query
-gets the same explanation whether it takes 5 ms or 500 ms. The cause is looked for in the first of
+gets the same explanation whether it takes 20 ms or 200 ms. The cause is looked for in the first of
 these that kvtop has measured:
 
 1. The run of a command that has ended.
 2. A server's slowest requests, if they are a distinct tail, far slower than the others.
+   Two absolute times tell such a tail from noise: it takes at least 20 ms, and a single request
+   suffices if it takes a second.
 3. Its typical requests.
 4. The program's work, which is all time in which its threads are not idle.
 
@@ -33,7 +35,7 @@ from kvtop.model.events import ThreadState
 MIN_SHARE_OF_GAP = 0.5
 """The share of a gap in the requests' time that a cause in the program's work needs to fill it.
 
-A background thread that waits for less time than that cannot be what they wait for.
+A background thread that waits for less time than that cannot be the requests' cause.
 """
 
 
@@ -73,7 +75,7 @@ def _cause_of_requests(
 
 
 def _fills_gap(of_work: Cause, of_requests: Cause) -> bool:
-    """Return whether the cause in the program's work explains what that of requests does not."""
+    """Return whether the cause in the program's work explains what tracing left unexplained."""
     subject, route = of_requests.subject, of_requests.subject.route
     # The program's work says little about a tail, which has only a few of the requests.
     if route is None or route.is_tail or not subject.is_of_requests:

@@ -7,7 +7,7 @@ There are three kinds of subject:
   of the slowest ones if only the tail is slow.
 - The program's work: all time in which its threads run or are blocked, but not idle.
 
-Each has an `Outline`, which divides its time by thread state and function. `verdict` builds the
+Each has an `Outline`, which divides its time by thread state and function. `choice` builds the
 subjects from a snapshot of the measurements, and then looks for a cause in them. ``route.row`` is
 the main component of a route's latency.
 """

@@ -58,7 +58,10 @@ class Needs(NamedTuple):
 ANY_COMMAND = Needs(files=8, threads=0, memory_mb=128)
 SCREEN = Needs(files=16, threads=8, memory_mb=256)
 PROFILING = Needs(files=40, threads=32, memory_mb=256)
-"""The files do not include those of the BPF tracer, which stays off if the limit is low."""
+"""What profiling a program or the machine needs.
+
+The files do not include those of the BPF tracer, which stays off if the limit is low.
+"""
 TRIAL_RUN = Needs(files=40, threads=40, memory_mb=256)
 STARTED_CLUSTER = Needs(files=64, threads=72, memory_mb=384)
 

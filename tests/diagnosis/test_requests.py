@@ -33,6 +33,7 @@ from kvtop.model.events import (
     UpstreamBatch,
 )
 from kvtop.model.profile.frames import Frame, make_frame
+from kvtop.util.histogram import Histogram
 from tests.diagnosis.checked import snapshot_of
 from tests.diagnosis.scenario import (
     CALLS_UPSTREAM,
@@ -490,6 +491,21 @@ def test_the_waits_of_goroutines_fill_a_gap_in_typical_requests() -> None:
 
     assert scenario.first.headline.startswith(SLOW_ROUTE)
     assert "main.fetch" in scenario.first.headline
+
+
+def test_a_slow_median_is_reported_although_the_route_to_blame_is_mostly_quick() -> None:
+    scenario = light_server()
+    for second in range(1, scenario.seconds + 1):
+        mixed = Histogram()
+        mixed.add(0.005, 33)
+        mixed.add(0.3, 27)
+        routes = RouteStats(SLOW_ROUTE, tuple(mixed.buckets.items()), 0.3), route("GET /", 0.1, 40)
+        for name, seconds in (SLOW_ROUTE, 0.3), ("GET /", 0.1):
+            parts = [InState(KernelState.SLEEP, seconds)]
+            scenario.event(observed(name, parts, second - 1.0 + seconds, time=second))
+        scenario.event(ServedRequests(second, 1.0, 1.0, routes))
+
+    assert scenario.matches("slow-requests")
 
 
 POLLING = package("next_connection", "server/loop.py"), SELECT

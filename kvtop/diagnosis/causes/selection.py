@@ -1,6 +1,6 @@
 """Picks the one part of a program's time that the headline will be about.
 
-The input is a `Subject` with its `Outline`. `verdict` gets the chosen part as a `Cause`. For
+The input is a `Subject` with its `Outline`. `choice` gets the chosen part as a `Cause`. For
 example:
 
     10 s  a command's run
