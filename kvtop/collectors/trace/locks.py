@@ -22,10 +22,10 @@ from kvtop.collectors.perf.stream import Stream
 from kvtop.collectors.perf.substitute_files import SubstituteFiles
 from kvtop.collectors.perf.unwinding import choose_call_graph
 from kvtop.collectors.trace.base import RollingTotals, TraceCollector
-from kvtop.collectors.trace.lock_waits import FUTEX, LockPoint, LockWaits, split_period
+from kvtop.collectors.trace.lock_waits import FUTEX, MUTEX_FUTEX, LockPoint, LockWaits, split_period
 from kvtop.collectors.trace.tracepoints import TracepointError, TracepointFormat, read_formats
 from kvtop.model.events import StackSample
-from kvtop.model.events.trace import LockRow, TraceView
+from kvtop.model.events.trace import CONDITION, USER_MUTEX, LockRow, TraceView
 from kvtop.model.profile.code_origin import is_in_standard_library
 from kvtop.model.profile.frames import UNKNOWN_SYMBOL, Frame, FrameKind
 from kvtop.model.profile.stacks import StackTable
@@ -42,12 +42,12 @@ _WAIT_OPCODES = [
     operation | flags for operation in _WAIT_OPERATIONS for flags in _FLAG_COMBINATIONS
 ]
 _FILTER = " || ".join(f"op == {op}" for op in _WAIT_OPCODES)
+_UNKNOWN_CALLER = Frame(UNKNOWN_SYMBOL, "", FrameKind.UNKNOWN)
 
 
 class _Key(NamedTuple):
     kind: str
-    caller: str
-    object: str
+    caller: Frame
     pid: int
     comm: str
 
@@ -76,9 +76,10 @@ class Locks(TraceCollector):
 
     def prepare(self, formats: dict[str, TracepointFormat]) -> None:
         """Look up the futex tracepoints, and those for kernel locks if this kernel has them."""
+        arguments = formats[_ENTER].reader("uaddr", "op", "val", "utime")
         self._points = {
-            formats[_ENTER].id: LockPoint(True, None),
-            formats[_EXIT].id: LockPoint(False, None),
+            formats[_ENTER].id: LockPoint(True, arguments, is_futex=True),
+            formats[_EXIT].id: LockPoint(False, None, is_futex=True),
         }
         try:
             kernel = read_formats((_BEGIN, _END))
@@ -97,8 +98,11 @@ class Locks(TraceCollector):
         )
 
     def rows(self) -> tuple[LockRow, ...]:
-        """Return one row per kind of lock, caller, process and thread name."""
-        return tuple(LockRow(*key, totals.latency) for key, totals in self._totals.sums().items())
+        """Return one row per kind of lock, calling line, process and thread name."""
+        return tuple(
+            LockRow(kind, at.symbol, at.object, pid, comm, totals.latency, at.file, at.line)
+            for (kind, at, pid, comm), totals in self._totals.sums().items()
+        )
 
 
 class _Recording(Stream):
@@ -135,16 +139,12 @@ class _Recording(Stream):
         for sample in samples:
             length, flags = split_period(sample.period)
             stack = self._table.resolved(sample.stack)
-            if flags == FUTEX:
-                kind, caller = futex_caller(stack)
+            if flags in (FUTEX, MUTEX_FUTEX):
+                kind, caller = futex_caller(stack, is_mutex=flags == MUTEX_FUTEX)
             else:
                 kind, caller = kernel_kind(flags), kernel_caller(stack)
-            name, object_name = UNKNOWN_SYMBOL, ""
-            if caller is not None:
-                name, object_name = caller.symbol, caller.object
-            self._totals.totals_for(_Key(kind, name, object_name, sample.pid, sample.comm)).add(
-                length
-            )
+            key = _Key(kind, caller or _UNKNOWN_CALLER, sample.pid, sample.comm)
+            self._totals.totals_for(key).add(length)
 
 
 def locks_command(pids: Sequence[int], call_graph: str, kernel: bool) -> list[str]:
@@ -168,6 +168,7 @@ _USER_LOCKS = re.compile(
     r"|std::(__\w+::)?(mutex|condition_variable|recursive_mutex|shared_mutex|__atomic_futex)"
     r"|(std::sys|parking_lot|std::sync)|runtime\.(futex|lock|note|sema|gopark|mPark|stopm)"
 )
+_CONDITION_WAIT = re.compile(r"_*+(GI_++)*pthread_cond_|std::.*(condition_variable|Condvar)")
 
 
 def kernel_kind(flags: int) -> str:
@@ -196,10 +197,20 @@ def kernel_caller(stack: Sequence[Frame]) -> Frame | None:
     return stack[-1] if stack else None
 
 
-def futex_caller(stack: Sequence[Frame]) -> tuple[str, Frame | None]:
-    """Return the kind of futex wait and its caller, preferring a Python function."""
+def futex_caller(stack: Sequence[Frame], is_mutex: bool = False) -> tuple[str, Frame | None]:
+    """Return the kind of futex wait and its caller, preferring a Python function.
+
+    ``is_mutex`` says that the arguments of futex(2) were those of a contended mutex.
+    """
     user_frames = [frame for frame in stack if frame.kind is not FrameKind.KERNEL]
-    kind = "GIL (futex)" if any(frame.symbol == "take_gil" for frame in user_frames) else "futex"
+    if any(frame.symbol == "take_gil" for frame in user_frames):
+        kind = "GIL (futex)"
+    elif is_mutex:
+        kind = USER_MUTEX
+    elif any(_CONDITION_WAIT.match(frame.symbol) for frame in user_frames):
+        kind = CONDITION
+    else:
+        kind = "futex"
     callers = [frame for frame in user_frames if not _is_part_of_lock(frame)]
     python = [frame for frame in callers if frame.kind is FrameKind.MANAGED]
     named = [frame for frame in callers if frame.kind is not FrameKind.UNKNOWN]

@@ -77,11 +77,18 @@ class SyscallRow(Struct, frozen=True):
     """The number of failures by errno name, such as EAGAIN."""
 
 
+USER_MUTEX = "user mutex"
+"""The kind of lock of a mutex in user space, as of pthreads, C++ or Rust."""
+CONDITION = "condition"
+"""The kind of lock of a condition variable, on which idle threads wait for work."""
+
+
 class LockRow(Struct, frozen=True):
     """The waits of one process for one kind of lock at one call site."""
 
     kind: str
-    """For example "futex", "mutex", "rwsem read" or "spinlock"."""
+    """`USER_MUTEX`, `CONDITION`, "futex" for other waits in user space, or the name of a kernel
+    lock, such as "mutex", "rwsem, read" or "spinlock"."""
     caller: str
     """The function that asked for the lock."""
     object: str
@@ -89,6 +96,10 @@ class LockRow(Struct, frozen=True):
     pid: int
     comm: str
     waits: Latency
+    file: str = ""
+    """The source file of ``caller``; empty if it is unknown."""
+    line: int = 0
+    """The line that asked for the lock; 0 if it is unknown."""
 
 
 class QueueRow(Struct, frozen=True):

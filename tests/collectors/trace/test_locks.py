@@ -12,10 +12,10 @@ from hypothesis import strategies as st
 
 from kvtop.collectors.perf.pipe import HEADER_ATTR, LOST, SAMPLE, Record
 from kvtop.collectors.perf.substitute_files import SubstituteFiles
-from kvtop.collectors.trace.lock_waits import FUTEX, LockPoint, LockWaits, split_period
+from kvtop.collectors.trace.lock_waits import FUTEX, MUTEX_FUTEX, LockPoint, LockWaits, split_period
 from kvtop.collectors.trace.locks import Locks, futex_caller, kernel_caller, kernel_kind
 from kvtop.model.events import Event
-from kvtop.model.events.trace import LockRow, TraceReading
+from kvtop.model.events.trace import CONDITION, USER_MUTEX, LockRow, TraceReading
 from kvtop.model.profile.frames import Frame, make_frame
 from kvtop.model.profile.stacks import StackTable
 from tests.collectors.helpers import processes, running, until
@@ -26,8 +26,8 @@ FIELDS = 1 << 16 | 1 | 2 | 4 | 1 << 7 | 1 << 8 | 1 << 10
 POINTS = {
     BEGIN: LockPoint(True, struct.Struct("=8xQI")),
     END: LockPoint(False, struct.Struct("=8xQ")),
-    ENTER: LockPoint(True, None),
-    EXIT: LockPoint(False, None),
+    ENTER: LockPoint(True, struct.Struct("=8xQQQQ"), is_futex=True),
+    EXIT: LockPoint(False, None, is_futex=True),
 }
 MS = 1_000_000
 
@@ -44,8 +44,11 @@ def declare_events(waits: LockWaits) -> list[int]:
     return [int.from_bytes(record.data[16:24], "little") for record in forwarded]
 
 
-def event(point: int, time_ns: int, tid: int, lock: int = 0, flags: int = 0) -> Record:
-    raw = struct.pack("=8xQI", lock, flags)
+def event(
+    point: int, time_ns: int, tid: int, lock: int = 0, flags: int = 0, value: int = 0
+) -> Record:
+    """For a futex, ``flags`` is the operation, and ``value`` is what the futex must hold."""
+    raw = struct.pack("=8xQQQQ", lock, flags, value, 0)
     body = struct.pack("=QQIIQQQI", point, 0, 1, tid, time_ns, 0, 1, len(raw)) + raw
     return Record(SAMPLE, 2, struct.pack("=IHH", SAMPLE, 2, 8 + len(body)) + body)
 
@@ -124,6 +127,20 @@ def test_a_wait_for_the_gil_is_attributed_to_the_python_function() -> None:
     kind, caller = futex_caller(frames)
 
     assert (kind, caller and caller.symbol) == ("GIL (futex)", "put")
+
+
+@pytest.mark.parametrize(("value", "flags"), [(2, MUTEX_FUTEX), (0, FUTEX)])
+def test_a_mutex_is_known_by_the_arguments_of_its_futex(value: int, flags: int) -> None:
+    waits = LockWaits(POINTS)
+    declare_events(waits)
+    records = [event(ENTER, MS, 7, lock=64, flags=128, value=value), event(EXIT, 3 * MS, 7)]
+    ended = waits.feed(records, 10_000 * MS) + waits.feed([], 20_000 * MS)
+    assert decode(ended) == [(7, 3 * MS, 2 * MS, flags)]
+
+
+@pytest.mark.parametrize(("is_mutex", "kind"), [(False, CONDITION), (True, USER_MUTEX)])
+def test_a_condition_is_apart_from_the_mutex_that_it_retakes(is_mutex: bool, kind: str) -> None:
+    assert futex_caller(stack("main", "pthread_cond_wait"), is_mutex)[0] == kind
 
 
 def test_an_empty_stack_has_no_caller() -> None:
