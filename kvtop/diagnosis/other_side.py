@@ -9,7 +9,8 @@ The input is a `Cause`. If it is a wait, the result is the second clause of the 
 
 If the scheduler was traced, the wake-up identifies thread 2, and the clause is "the holder waits
 for disk I/O in save". Otherwise it is known only that thread 2 did so for long enough, and the
-clause begins with "meanwhile another thread". For traced requests and for a command's children, the
+clause begins with "meanwhile another thread". The holder of a native mutex is never guessed in that
+way: it is either seen, or said to be unknown. For traced requests and for a command's children, the
 other side is read from the parts below the cause in the outline.
 """
 
@@ -29,6 +30,8 @@ from kvtop.analysis.requests.observed import UNNAMED_PROCESS
 from kvtop.analysis.requests.outline import ReasonOfRow
 from kvtop.analysis.requests.stages import Phase
 from kvtop.analysis.requests.table import outlasts_one_sleep
+from kvtop.analysis.threads.lock_holders import holders_work
+from kvtop.analysis.wall_time.mutex_holders import waits_on_mutex
 from kvtop.analysis.wall_time.process_totals import most_common_name
 from kvtop.analysis.wall_time.slices import (
     Slice,
@@ -72,6 +75,8 @@ def other_side(cause: Cause) -> Clause | None:
             if cause.subject.run is None
             else _inside_of_child(cause)
         )
+    if cause.state is ThreadState.LOCK and majority(cause.slices, waits_on_mutex):
+        return _activity_of_mutex_holders(cause)
     if cause.state in _ENDED_BY_A_THREAD and cause.slices:
         return _activity_of_wakers(cause) or _concurrent_activity(cause)
     return None
@@ -191,6 +196,17 @@ def _activity_of_children(snapshot: Snapshot) -> Clause | None:
     return Clause(f"the children run {listing(commands)}", place)
 
 
+def _activity_of_mutex_holders(cause: Cause) -> Clause | None:
+    """Return what the holders of a native mutex did while they held it, or that this is unknown."""
+    snapshot, waits = cause.snapshot, list(filter(waits_on_mutex, cause.slices))
+    timeline, table = snapshot.stacks.timeline, snapshot.profile.table
+    if work := holders_work(timeline, table, snapshot.span, waits, snapshot.breakdown.slices):
+        return _main_activity_clause(snapshot, "the holder", work)
+    if not timeline.holders(snapshot.span).keys().isdisjoint(piece.tid for piece in waits):
+        return None  # The waits last, and the finding about the hang names their holder.
+    return _unknown(snapshot, "the holder is unknown")
+
+
 def _activity_of_wakers(cause: Cause) -> Clause | None:
     """Return what the threads that ended the waits did during them, if the scheduler was traced."""
     snapshot, waits = cause.snapshot, cause.slices
@@ -205,7 +221,7 @@ def _activity_of_wakers(cause: Cause) -> Clause | None:
     if total_seconds(delaying) <= total_seconds(own_turn) / 2:
         return None
     if snapshot.program.is_server and _may_poll(cause, delaying):
-        return _unknown_cause(snapshot)
+        return _unknown(snapshot, "cause unknown")
     who = "the holder" if cause.state in LOCK_STATES else "another thread"
     return _main_activity_clause(snapshot, who, delaying)
 
@@ -237,7 +253,7 @@ def _concurrent_activity(cause: Cause) -> Clause | None:
         ]
         if others and total_seconds(others) >= enough:
             if _may_poll(cause, others):
-                return _unknown_cause(snapshot)
+                return _unknown(snapshot, "cause unknown")
             return _main_activity_clause(
                 snapshot, f"meanwhile another {'task' if tasks else 'thread'}", others
             )
@@ -260,9 +276,9 @@ def _may_poll(cause: Cause, others: Sequence[Slice]) -> bool:
     return not (waits and sleeps) or outlasts_one_sleep(median_low(waits), sleeps)
 
 
-def _unknown_cause(snapshot: Snapshot) -> Clause:
+def _unknown(snapshot: Snapshot, text: str) -> Clause:
     fix = snapshot.why_untraced.fix if snapshot.why_untraced else ""
-    return Clause(f"cause unknown{optional(': to see more, ', fix)}")
+    return Clause(f"{text}{optional(': to see more, ', fix)}")
 
 
 def _may_delay_others(piece: Slice) -> bool:

@@ -183,8 +183,8 @@ def test_the_line_that_waits_is_named_even_if_another_is_sampled_more_often() ->
 
 
 def contended(holder_does: KernelState, *holder_stack: Frame) -> str:
-    """Return what the headline says about the other side of a wait for a lock."""
-    scenario = blocked(KernelState.MUTEX, threads=3).process({holder_does: 20}, pid=99)
+    """Return what the headline says about the other side of a wait for a Python lock."""
+    scenario = blocked(KernelState.FUTEX, threads=3).process({holder_does: 20}, pid=99)
     return other_side(scenario.wall_samples(900, *holder_stack, pid=99))
 
 
@@ -209,13 +209,13 @@ def test_a_brief_sleep_does_not_explain_a_long_wait_for_a_lock() -> None:
     scenario = Scenario().process({}, {}, cpu=0.0)
     for tid in PID, PID + 1:
         scenario.waits(0.05, KernelState.SLEEP, app("sell", 3), tid=tid)
-        scenario.waits(0.95, KernelState.MUTEX, app("sell", 4), tid=tid)
+        scenario.waits(0.95, KernelState.FUTEX, app("sell", 4), tid=tid)
     assert scenario.headline == "sell (shop.py:4) waits for a lock"
 
 
 def test_the_only_waiters_own_sleep_does_not_explain_its_wait_for_a_lock() -> None:
     scenario = Scenario().process({}, cpu=0.0).waits(0.4, KernelState.SLEEP, app("sell", 3))
-    scenario.waits(0.6, KernelState.MUTEX, app("sell", 4))
+    scenario.waits(0.6, KernelState.FUTEX, app("sell", 4))
     assert scenario.headline == "sell (shop.py:4) waits for a lock"
 
 

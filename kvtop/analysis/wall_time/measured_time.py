@@ -18,7 +18,7 @@ and may have a sum for the *unlisted* ones under the pseudo TID `OTHER_THREADS`.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 
 from msgspec import Struct, field
 
@@ -31,6 +31,9 @@ from kvtop.model.events import (
 )
 from kvtop.model.state.threads import ObservedProcess, ObservedThread
 
+MAX_EXAMINED_WAITS = 100
+"""How many waits are sampled. Spread evenly over the waiting time, they give shares to within about
+five percentage points."""
 RESOLUTION_SECONDS = 1e-5
 """Shorter times are the rounding errors of timestamps."""
 
@@ -89,6 +92,16 @@ def traced_intervals(thread: ObservedThread, start: float, end: float) -> list[T
     """Return what the scheduler reported about a range, without the times that it missed."""
     intervals = thread.overlapping(Precision.TRACED, start, end)
     return [interval for interval in intervals if interval.state is not KernelState.UNOBSERVED]
+
+
+def evenly_spread(waits: Sequence[ThreadInterval]) -> list[ThreadInterval]:
+    """Pick waits in proportion to their lengths. A long one may be picked several times."""
+    total, so_far = sum(wait.seconds for wait in waits), 0.0
+    picked: list[ThreadInterval] = []
+    for wait in waits:
+        so_far += wait.seconds
+        picked += [wait] * (round(MAX_EXAMINED_WAITS * so_far / total) - len(picked))
+    return picked
 
 
 def measure(

@@ -43,6 +43,7 @@ _MAX_LOCKS_BYTES = 512 << 10
 _GLIBC_MUTEX = struct.Struct("=IIiIi")
 """``__lock``, ``__count``, ``__owner``, ``__nusers`` and ``__kind`` of bits/struct_mutex.h."""
 _MAX_MUTEX_KIND = 1 << 10
+_MAX_MUTEX_USERS = 1 << 16
 _MUSL_TYPES_WITH_OWNER = 1, 2
 """Recursive and error-checking. The type precedes the futex. A plain mutex records no owner."""
 _MUSL_JOINABLE = 2
@@ -153,8 +154,7 @@ class _Lookup:
                 has_owner = memory.number(address - 4, 4) in _MUSL_TYPES_WITH_OWNER
                 thread = self._thread(pid, memory.number(address, 4) & _FUTEX_TID_MASK)
                 return Holder(tid, pid, thread) if has_owner and thread else None
-            _, _, owner, users, kind = _GLIBC_MUTEX.unpack(memory.at(address, _GLIBC_MUTEX.size))
-            if 0 < owner <= pid_max() and users == 1 and 0 <= kind < _MAX_MUTEX_KIND:
+            if owner := glibc_mutex_owner(memory, address, max_users=1):
                 # Without such a thread, it has exited, or a fork has copied its parent's mutex.
                 thread = self._thread(pid, owner)
                 return Holder(tid, pid if thread else 0, thread)
@@ -177,11 +177,30 @@ class _Lookup:
     def _thread(self, pid: int, inner_tid: int) -> int:
         """Return the TID of the thread that has an ID in its process's PID namespace, or 0."""
         if pid not in self._tids_by_pid:
-            tids = threads_of(pid)
-            is_nested = namespace_pid(str(pid)) != pid
-            inner = (namespace_pid(f"{pid}/task/{tid}") or 0 for tid in tids) if is_nested else tids
-            self._tids_by_pid[pid] = dict(zip(inner, tids, strict=True))
+            self._tids_by_pid[pid] = tids_by_inner_id(pid)
         return self._tids_by_pid[pid].get(inner_tid, 0)
+
+
+def glibc_mutex_owner(memory: Memory, address: int, max_users: int = _MAX_MUTEX_USERS) -> int:
+    """Return the owner's thread ID in its PID namespace; 0 unless this is a locked glibc mutex.
+
+    The users of a mutex are its owner, and the threads that wait on a condition variable with it.
+    Raises OSError.
+    """
+    data = memory.at(address, _GLIBC_MUTEX.size)
+    if len(data) < _GLIBC_MUTEX.size:
+        return 0
+    lock, _, owner, users, kind = _GLIBC_MUTEX.unpack(data)
+    is_mutex = lock and 1 <= users <= max_users and 0 <= kind < _MAX_MUTEX_KIND
+    return int(owner) if is_mutex and 0 < owner <= pid_max() else 0
+
+
+def tids_by_inner_id(pid: int) -> dict[int, int]:
+    """Return the TIDs of a process's threads, keyed by their IDs in the process's PID namespace."""
+    tids = threads_of(pid)
+    is_nested = namespace_pid(str(pid)) != pid
+    inner = (namespace_pid(f"{pid}/task/{tid}") or 0 for tid in tids) if is_nested else tids
+    return dict(zip(inner, tids, strict=True))
 
 
 def file_lock_holders() -> dict[int, int]:

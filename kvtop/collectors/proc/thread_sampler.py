@@ -18,6 +18,7 @@ from msgspec import Struct, field
 
 from kvtop.collectors.proc.blocked_stacks import BlockedStacks, Callchain
 from kvtop.collectors.proc.holders import LastingWait
+from kvtop.collectors.proc.mutex_owners import OwnerSampler
 from kvtop.collectors.proc.thread_state import RUNNING, PolledWait, WaitClassifier
 from kvtop.collectors.thread_names import ThreadNames, read_command
 from kvtop.linux.blocked_call import BlockedCall, read_blocked_call
@@ -98,6 +99,7 @@ class ThreadSampler:
         """How many threads the last discovery has left out, because there are too many."""
         self.has_unseen_threads = False
         """Whether the last round ended before every new thread had its first sample."""
+        self.owners = OwnerSampler(classifier)
         self._stacks = BlockedStacks()
         self._cpu_deadline = 0.0
         self._classifier = classifier
@@ -146,6 +148,9 @@ class ThreadSampler:
         idle = (thread for thread in due if thread.is_idle)
         chosen = nlargest(_MAX_IDLE_THREADS_PER_ROUND, idle, key=attrgetter("wait_read_at"))
         cpu_seconds = self._sample_each(active + chosen, interval)
+        cpu_before = time.thread_time()
+        self.owners.sample(_waits_of(active + chosen))
+        cpu_seconds += time.thread_time() - cpu_before
         first_looks = self._sample_each(new, interval)
         self.has_unseen_threads = first_looks > _MAX_CPU_SECONDS_OF_ROUND
         # A pool starts all at once, but a program may also start a few threads before every round.
@@ -178,8 +183,7 @@ class ThreadSampler:
 
     def latest_waits(self) -> list[tuple[int, int, PolledWait]]:
         """Return the PID, the TID and the most recent sample of each thread."""
-        threads = self._threads.values()
-        return [(thread.pid, thread.tid, thread.wait) for thread in threads if thread.wait]
+        return _waits_of(self._threads.values())
 
     def lasting_waits(self) -> list[LastingWait]:
         """Return the waits of the threads that did not run between their last two samples."""
@@ -309,6 +313,10 @@ class ThreadSampler:
     def _note_exit(self, thread: _Thread, now: float, wait_status: int | None = None) -> None:
         thread.has_exited, thread.wait, thread.due_at = True, None, inf
         self._life_events.append(ThreadExit(now, thread.pid, thread.tid, wait_status))
+
+
+def _waits_of(threads: Iterable[_Thread]) -> list[tuple[int, int, PolledWait]]:
+    return [(thread.pid, thread.tid, thread.wait) for thread in threads if thread.wait]
 
 
 def _has_news(thread: _Thread) -> bool:

@@ -140,8 +140,10 @@ class ThreadMonitor:
         life_events = tuple(self._sampler.take_life_events())
         if intervals or life_events:
             emit(ThreadObservations(now, intervals, life_events))
-        if holders := self._holders.of(self._sampler.lasting_waits()):
-            emit(WaitHolders(now, holders))
+        holders = self._holders.of(self._sampler.lasting_waits())
+        owners = self._sampler.owners.take_samples()
+        if holders or owners:
+            emit(WaitHolders(now, holders, owners))
         if self._callchains is None:
             return
         for sample in samples:

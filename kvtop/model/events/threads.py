@@ -312,6 +312,22 @@ class Holder(Struct, frozen=True):
     """The name of the process, which need not be a target. It may be empty if `tid` is known."""
 
 
+class OwnerSample(Struct, frozen=True):
+    """A poll found threads waiting for a glibc mutex, and read which thread owned the mutex."""
+
+    time: float
+    pid: int
+    mutex: OnFutex
+    waiters: int
+    """How many threads waited for the mutex."""
+    owner: int
+    """The TID of the owner."""
+    state: KernelState
+    """The state of the owner while it held the mutex."""
+    waits_on: WaitObject | None = None
+    """The futex or the timer of the owner's own wait. Files and peers are left out."""
+
+
 class WaitHolders(Struct, frozen=True):
     """Who can end the waits of the threads that stay blocked.
 
@@ -320,3 +336,5 @@ class WaitHolders(Struct, frozen=True):
 
     time: float
     holders: tuple[Holder, ...]
+    owners: tuple[OwnerSample, ...] = ()
+    """The samples since the previous report. They cover short waits for mutexes too."""

@@ -15,7 +15,7 @@ from tests.diagnosis.stacks import CONDITION_WAIT, HTTP_POST, JAVA_PARK, app, ja
 def test_threads_that_wait_for_a_mutex_are_named_by_their_function() -> None:
     scenario = blocked(KernelState.MUTEX, threads=3)
     assert scenario.rule_ids == ["lock-contention"]
-    assert scenario.first.headline == "sell (shop.py:4) waits for a lock"
+    assert scenario.first.headline == "sell (shop.py:4) waits for a lock; the holder is unknown"
 
 
 def test_a_parked_java_thread_waits_for_its_lock() -> None:

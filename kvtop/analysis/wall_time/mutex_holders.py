@@ -1,0 +1,327 @@
+"""Finds which thread held a contended mutex at each moment of a wait, and what that thread did.
+
+A thread that releases a contended mutex wakes one waiter. So the wake-ups on one futex divide its
+time into *holds*, and each hold belongs to the thread whose wake-up ends it:
+
+    ms         0                          8    9
+    thread 1   | computes in persist      | sleeps
+    thread 2     | waits                  | runs | sleeps      woken by thread 1
+    thread 3        | waits                      | runs        woken by thread 2
+
+    holds        | thread 1               | 2    |
+
+Thread 3 was woken by thread 2, but it waited for thread 1 nearly all of the time.
+
+That needs waits which the scheduler has reported one by one, because a sum of short waits does not
+say when they ended. There are none without root, and few once a busy program has been watched for a
+while. The second source is then the `OwnerSample`s, which only glibc's mutexes have.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
+from math import inf
+from operator import attrgetter
+from typing import NamedTuple
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from kvtop.analysis.wall_time.accounts import divide
+from kvtop.analysis.wall_time.measured_time import evenly_spread, traced_intervals
+from kvtop.analysis.wall_time.slices import Slice, seconds_by, total_seconds
+from kvtop.analysis.wall_time.wait_samples import NOT_BLOCKED
+from kvtop.model.events import KernelState, OnFutex, OwnerSample, ThreadInterval, WaitObject
+from kvtop.model.state.threads import ObservedThread, ThreadHistory
+
+MIN_SHARE_WITH_HOLDER = 0.25
+"""The share of the waiting time whose holder must be known to stand for all of that time."""
+MIN_OBSERVATIONS = 10
+"""So many waits or polls with a known holder are enough too, as a sample of the waiting time."""
+_SECONDS_AROUND_SAMPLE = 0.001
+"""A CPU sample this near to a poll of the owner is taken to lie within the same hold."""
+_MIN_CPU_SAMPLES = 5
+"""How many such CPU samples are needed to name the function in which an owner computes."""
+_MIN_SHARE_OF_CPU_TIME = 0.6
+"""With fewer, all of an owner's CPU samples are used if it owned the mutex for this share of its
+CPU time."""
+_MAX_SHARE_OF_OTHER_PATHS = 0.25
+"""They are also used if the owner nearly always computes in one call path, so that all other paths
+could fill only this share of the holds. Otherwise the owner's function is unknown."""
+
+_START, _END = attrgetter("start"), attrgetter("end")
+
+CpuSamples = Callable[[int], Iterable[tuple[int, float, int]]]
+"""Returns the TID, time and stack of each CPU sample of a process, given its PID."""
+_Mutex = tuple[int, WaitObject | None]
+"""A PID, and the futex of a mutex in that process."""
+_Activity = tuple[int, int, KernelState, WaitObject | None]
+"""The PID and the TID of a holder, its state, and the object of its own wait."""
+
+
+class Hold(NamedTuple):
+    """A period in which a thread held a mutex, or had been woken to take it."""
+
+    tid: int
+    start: float
+    end: float
+
+
+def waits_on_mutex(piece: Slice) -> bool:
+    """Return whether a slice is a thread's wait on the futex of a native mutex."""
+    return piece.channel is KernelState.MUTEX and not piece.task_count
+
+
+class _Evidence(NamedTuple):
+    """What one source has seen of the holders."""
+
+    weights: Mapping[_Activity, float]
+    """The relative share of each activity in the waiting time."""
+    cpu_stacks: Mapping[int, Mapping[int, float]]
+    """By TID, the weight of each stack on a CPU during the holds. It is 0 for a stack that ran only
+    at other times. A thread without an entry computes only while it holds the mutex."""
+
+
+class MutexHolderSearch(Struct, frozen=True):
+    """Matches waits for mutexes with the activity of their holders, in a time range."""
+
+    history: ThreadHistory
+    start: float
+    end: float
+    cpu_samples: CpuSamples
+    owner_samples: Callable[[], Iterable[OwnerSample]]
+    application_path: Callable[[int], Hashable]
+    """Returns the application's functions on a stack."""
+
+    def during(self, waits: Collection[Slice], slices: Collection[Slice]) -> dict[Slice, float]:
+        """Divide the seconds of ``waits`` among the ``slices`` of the holders; empty if unknown.
+
+        The seconds are those of the waiters: if five threads wait for one sleep of 1 s, its slice
+        gets 5 s.
+        """
+        evidence = self._traced(waits, slices) or self._sampled(waits, slices)
+        if evidence is None:
+            return {}
+        slices_by_thread = defaultdict[tuple[int, int], list[Slice]](list)
+        for piece in slices:
+            slices_by_thread[piece.pid, piece.tid].append(piece)
+        caused = defaultdict[Slice, float](float)
+        for (pid, tid, state, waits_on), seconds in divide(total_seconds(waits), evidence.weights):
+            # A thread without slices of its own shares those of a group of threads.
+            group = self.history.processes[pid].group_of(tid)
+            own = slices_by_thread[pid, tid] or slices_by_thread[pid, group]
+            if weights := _weights_of_slices(own, state, waits_on, evidence.cpu_stacks.get(tid)):
+                for piece, part in divide(seconds, weights):
+                    caused[piece] += part
+        return {piece: seconds for piece, seconds in caused.items() if seconds}
+
+    def _traced(self, waits: Collection[Slice], slices: Collection[Slice]) -> _Evidence | None:
+        """Return what the scheduler's wake-ups show, or None if they explain too few waits."""
+        waits_by_mutex = self._waits_by_mutex({piece.pid for piece in waits}, slices)
+        single_waits = self._waits_behind(waits, waits_by_mutex)
+        examined = evenly_spread(single_waits)
+        holds = {
+            mutex: holds_of(waits_by_mutex[mutex])
+            for mutex in {(wait.pid, wait.waits_on) for wait in examined}
+        }
+        shares, explained = defaultdict[_Activity, float](float), set[ThreadInterval]()
+        for wait in examined:
+            for holder, interval, overlap in self._activity(wait, holds[wait.pid, wait.waits_on]):
+                activity = holder.pid, holder.tid, interval.state, interval.waits_on
+                shares[activity] += overlap / wait.seconds / len(examined)
+                explained.add(wait)
+        known_share = sum(shares.values())
+        known_seconds = known_share * sum(wait.seconds for wait in single_waits)
+        is_enough = known_seconds > MIN_SHARE_WITH_HOLDER * total_seconds(waits) or (
+            len(explained) >= MIN_OBSERVATIONS and known_share > MIN_SHARE_WITH_HOLDER
+        )
+        return _Evidence(shares, self._samples_in_holds(holds)) if shares and is_enough else None
+
+    def _sampled(self, waits: Collection[Slice], slices: Collection[Slice]) -> _Evidence | None:
+        """Return what the polls of the mutexes' owners show, or None if there are too few."""
+        waited = seconds_by(waits, lambda piece: (piece.pid, piece.waits_on))
+        samples = [
+            sample for sample in self.owner_samples() if (sample.pid, sample.mutex) in waited
+        ]
+        weights = defaultdict[_Activity, float](float)
+        for sample in samples:
+            activity = sample.pid, sample.owner, sample.state, sample.waits_on
+            weights[activity] += max(1, sample.waiters)
+        if len(samples) < MIN_OBSERVATIONS:
+            return None
+
+        # A poll finds that an owner is running, but not where. The CPU samples have to show that.
+        around_polls = defaultdict[_Mutex, list[Hold]](list)
+        for sample in sorted(samples, key=attrgetter("time")):
+            times = sample.time - _SECONDS_AROUND_SAMPLE, sample.time + _SECONDS_AROUND_SAMPLE
+            around_polls[sample.pid, sample.mutex].append(Hold(sample.owner, *times))
+        stacks_in_holds = self._samples_in_holds(around_polls)
+        unblocked = (piece for piece in slices if piece.channel in NOT_BLOCKED)
+        cpu_demand = seconds_by(unblocked, lambda piece: piece.tid)
+        seconds_per_poll = total_seconds(waits) / sum(weights.values())
+        polls = Counter(sample.owner for sample in samples if sample.state is KernelState.RUNNING)
+        cpu_stacks = {}
+        for tid, count in polls.items():
+            stacks = stacks_in_holds[tid]
+            if stacks.total() >= _MIN_CPU_SAMPLES:
+                cpu_stacks[tid] = stacks
+                continue
+            held_seconds = count * seconds_per_poll
+            held_share = held_seconds / max(held_seconds, cpu_demand.get(tid, 0.0))
+            if not self._has_typical_stacks(tid, held_share, slices):
+                cpu_stacks[tid] = Counter(dict.fromkeys(stacks, 0))
+        return _Evidence(weights, cpu_stacks)
+
+    def _has_typical_stacks(self, tid: int, held_share: float, slices: Iterable[Slice]) -> bool:
+        """Return whether all CPU stacks of a thread can stand for those during its holds.
+
+        ``held_share`` is the share of the thread's CPU time in which it held the mutex.
+        """
+        running = (p for p in slices if p.tid == tid and p.channel is KernelState.RUNNING)
+        paths = seconds_by(
+            running, lambda p: p.stack is not None and self.application_path(p.stack)
+        )
+        main_share = max(paths.values(), default=0.0) / (sum(paths.values()) or 1.0)
+        has_one_path = 1 - main_share < _MAX_SHARE_OF_OTHER_PATHS * held_share
+        return held_share >= _MIN_SHARE_OF_CPU_TIME or has_one_path
+
+    def _waits_by_mutex(
+        self, pids: Collection[int], slices: Iterable[Slice]
+    ) -> dict[_Mutex, list[ThreadInterval]]:
+        """Return the single waits of all threads of some processes, by mutex."""
+        waiters = {(piece.pid, piece.tid) for piece in slices if waits_on_mutex(piece)}
+        waits = defaultdict[_Mutex, list[ThreadInterval]](list)
+        for pid in pids:
+            process = self.history.processes[pid]
+            has_groups = any(tid <= 0 for waiter_pid, tid in waiters if waiter_pid == pid)
+            for thread in process.threads.values():
+                if has_groups or (pid, thread.tid) in waiters:
+                    for wait in _whole_waits(traced_intervals(thread, self.start, self.end)):
+                        waits[pid, wait.waits_on].append(wait)
+        return waits
+
+    def _waits_behind(
+        self, waits: Collection[Slice], waits_by_mutex: Mapping[_Mutex, list[ThreadInterval]]
+    ) -> list[ThreadInterval]:
+        """Return the single waits that some slices add up. A pseudo TID matches any thread."""
+        wanted = {(piece.pid, piece.waits_on, max(0, piece.tid)) for piece in waits}
+        return [
+            wait
+            for mutex, intervals in waits_by_mutex.items()
+            for wait in intervals
+            if (*mutex, wait.tid) in wanted or (*mutex, 0) in wanted
+        ]
+
+    def _activity(
+        self, wait: ThreadInterval, holds: Sequence[Hold]
+    ) -> Iterator[tuple[ObservedThread, ThreadInterval, float]]:
+        """Yield each holder during a wait, an interval of that holder, and their common seconds."""
+        first = bisect_right(holds, wait.start, key=_END)
+        for hold in holds[first : bisect_left(holds, wait.end, key=_START)]:
+            if (holder := self.history.by_tid.get(hold.tid)) is None:
+                continue
+            start, end = max(hold.start, wait.start), min(hold.end, wait.end)
+            for interval, seconds in _certain_seconds(holder, start, end):
+                # A thread that waits for the mutex does not hold it: a wake-up was not reported.
+                if interval.waits_on != wait.waits_on:
+                    yield holder, interval, seconds
+
+    def _samples_in_holds(self, holds: Mapping[_Mutex, list[Hold]]) -> dict[int, Counter[int]]:
+        """Return how often each stack was sampled on a CPU during a hold, by TID.
+
+        The stacks that were sampled only at other times have a count of 0.
+        """
+        counts = defaultdict[int, Counter[int]](Counter)
+        holds_by_tid = defaultdict[int, list[Hold]](list)
+        for hold in sorted((hold for periods in holds.values() for hold in periods), key=_END):
+            holds_by_tid[hold.tid].append(hold)
+        for pid in {pid for pid, _ in holds}:
+            for tid, time, stack in self.cpu_samples(pid):
+                if tid in holds_by_tid:
+                    counts[tid][stack] += _is_within(holds_by_tid[tid], time)
+        return counts
+
+
+def holds_of(waits: Collection[ThreadInterval]) -> list[Hold]:
+    """Return the holds of one mutex in the order of time, given all waits for the mutex.
+
+    A thread that was woken has the mutex from then on. Any other thread has taken the mutex at an
+    unknown time, so its hold begins when the next waiter finds the mutex locked.
+    """
+    starts = sorted(map(_START, waits))
+    holds = []
+    released_at, woken = -inf, 0
+    for wait in sorted((wait for wait in waits if wait.waker), key=_END):
+        if wait.waker == woken:
+            holds.append(Hold(wait.waker, released_at, wait.end))
+        else:
+            index = bisect_left(starts, released_at)
+            if index < len(starts) and starts[index] < wait.end:
+                holds.append(Hold(wait.waker, starts[index], wait.end))
+        released_at, woken = wait.end, wait.tid
+    return holds
+
+
+def _is_within(holds: Sequence[Hold], time: float) -> bool:
+    index = bisect_right(holds, time, key=_END)
+    return index < len(holds) and holds[index].start <= time
+
+
+def _whole_waits(intervals: Iterable[ThreadInterval]) -> list[ThreadInterval]:
+    """Return a thread's single waits for mutexes, with the parts of each long wait joined."""
+    waits: list[ThreadInterval] = []
+    for part in intervals:
+        is_mutex = part.state is KernelState.MUTEX and isinstance(part.waits_on, OnFutex)
+        if not is_mutex or part.is_sum or part.seconds <= 0:
+            continue
+        if waits and waits[-1].end == part.start and waits[-1].waits_on == part.waits_on:
+            earlier = waits.pop()
+            part = replace(part, start=earlier.start, seconds=earlier.seconds + part.seconds)
+        waits.append(part)
+    return waits
+
+
+def _certain_seconds(
+    thread: ObservedThread, start: float, end: float
+) -> Iterator[tuple[ThreadInterval, float]]:
+    """Yield a thread's intervals, each with the seconds that must lie between two times.
+
+    A sum does not say when in its range it was. The time on a CPU and the time in the run queue
+    alternate quickly, so they are treated as one sum, and then divided in proportion.
+    """
+    groups = defaultdict[object, list[ThreadInterval]](list)
+    for interval in traced_intervals(thread, start, end):
+        wait = None if interval.state in NOT_BLOCKED else (interval.state, interval.waits_on)
+        groups[interval.start, interval.end, wait].append(interval)
+    for group in groups.values():
+        seconds = sum(interval.seconds for interval in group)
+        outside = max(0.0, start - group[0].start) + max(0.0, group[0].end - end)
+        if seconds > outside:
+            for interval in group:
+                yield interval, interval.seconds * (1 - outside / seconds)
+
+
+def _weights_of_slices(
+    slices: Iterable[Slice],
+    state: KernelState,
+    waits_on: WaitObject | None,
+    samples: Mapping[int, float] | None,
+) -> dict[Slice, float]:
+    """Return the slices of a holder that stand for its time in one state, with their weights.
+
+    A holder may also compute while it does not hold the mutex, so its time on a CPU is divided like
+    the ``samples`` that were taken during its holds, if those are given.
+    """
+    in_state = [piece for piece in slices if piece.channel is state and piece.seconds > 0]
+    if state is KernelState.RUNNING and samples:
+        sampled = {
+            piece: float(samples[piece.stack])
+            for piece in in_state
+            if piece.stack is not None and piece.stack in samples
+        }
+        if sampled:
+            return sampled if any(sampled.values()) else {in_state[0].without_stack(): 1.0}
+    matching = [piece for piece in in_state if waits_on in (None, piece.waits_on)] or in_state
+    return {piece: piece.seconds for piece in matching}
