@@ -78,8 +78,8 @@ def test_system_calls_by_process(report: Report) -> None:
 def test_locks_and_block_io(report: Report) -> None:
     _, locks = section(report, "locks")
     assert rows(locks) == [
-        ["node2", "futex", "Queue.get", "queue.py", "2", "2 s", "100 ms", "500 ms"],
-        ["node2", "spinlock", "__schedule", "[kernel]", "0.9", "9 ms", "1 ms", "4 ms"],
+        ["node2", "futex", "Queue.get", "queue.py", "", "2", "2 s", "100 ms", "500 ms"],
+        ["node2", "spinlock", "__schedule", "[kernel]", "", "0.9", "9 ms", "1 ms", "4 ms"],
     ]
     _, block = section(report, "blockio")
     figures = ["10", "41 kB", "failed 3", "20 ms", "200 µs", "4 ms"]

@@ -11,16 +11,19 @@ from typing import ClassVar
 from msgspec.structs import replace
 from typing_extensions import override
 
+from kvtop.analysis.threads.lock_holders import holders_of_rows
 from kvtop.analysis.threads.run_queue import run_queue_table
 from kvtop.app.screens.base import PaneScreen
 from kvtop.model.events import Health
 from kvtop.model.events.trace import TraceCoverage, TraceReading, TraceView
+from kvtop.model.profile.frames import Frame
 from kvtop.model.state.run_state import default_label
 from kvtop.report.tables.trace_tables import LAYOUTS, METRICS, TEXT_COLUMNS, TraceLine, merged
 from kvtop.util.formatting import count, duration_text, percent_text, size_text, span_text
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.interfaces import RunViewer
 from kvtop.widgets.keys import Key
+from kvtop.widgets.samples import open_label
 from kvtop.widgets.toolkit.table import Cell, ColumnLayout, LiveTable, Row, value_cell, widened
 
 _WINDOW_SECONDS = 10.0  # as in the views that have a collector
@@ -67,9 +70,21 @@ class TraceTable(LiveTable[TraceLine]):
             return safe_text(labels.get(pid) or default_label(comm, pid), 60)
 
         self._coverage = None if reading is None else reading.coverage
-        self.update_items(
-            merged(() if reading is None else reading.rows, self.grouping, name_process)
-        )
+        if reading is None:
+            self.update_items([])
+            return
+        holders = holders_of_rows(self.state, reading) if "holder" in self.grouping else {}
+        self.update_items(merged(reading.rows, self.grouping, name_process, holders))
+
+    @property
+    def selected_frame(self) -> Frame | None:
+        """The function that waits for the selected lock, at the line that asks for the lock."""
+        line = self.chosen
+        return line.caller if line is not None and "caller" in self.grouping else None
+
+    @override
+    def _sorted(self, items: list[TraceLine], key: str) -> list[TraceLine]:
+        return sorted(super()._sorted(items, key), key=lambda line: line.is_idle)
 
     @override
     def collector_warning(self) -> str:
@@ -143,7 +158,6 @@ class TraceTable(LiveTable[TraceLine]):
 class TraceScreen(PaneScreen):
     """Shows one trace view, and runs its collector while it is open."""
 
-    FOOTER_LABELS: ClassVar[dict[str, str]] = {"enter": ""}
     KEYS: ClassVar[tuple[Key, ...]] = (Key("g", "group", "Change how rows are grouped", "group"),)
     DEFAULT_CSS = "TraceScreen > TraceTable { height: 1fr; }"
     viewer: RunViewer
@@ -160,6 +174,27 @@ class TraceScreen(PaneScreen):
     def on_unmount(self) -> None:
         """Stop tracing."""
         self.viewer.session.collectors.follow_tool(None)
+
+    @override
+    def refresh_data(self) -> None:
+        super().refresh_data()
+        self.show_hints()
+
+    def on_live_table_cursor_moved(self) -> None:
+        """Show what enter opens for the newly selected row."""
+        self.show_hints()
+
+    @override
+    def footer_label(self, key: Key) -> str:
+        if key.key == "enter":
+            frame = self.table.selected_frame
+            return "" if frame is None else open_label(frame)
+        return super().footer_label(key)
+
+    @override
+    def open_selection(self) -> None:
+        if (frame := self.table.selected_frame) is not None:
+            self.viewer.show_function(frame.function)
 
     def action_group(self) -> None:
         """Switch to the next way of grouping the rows."""

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 
+from kvtop.analysis.threads.lock_holders import holders_of_rows
 from kvtop.analysis.threads.run_queue import run_queue_table
 from kvtop.model.events.trace import QueueRow, TraceCoverage, TraceReading, TraceView
-from kvtop.model.state.run_state import default_label
+from kvtop.model.state.run_state import RunState, default_label
 from kvtop.report.blocks import Section, Table, Text, code_columns, number_columns
 from kvtop.report.inputs import RecordedRun
 from kvtop.report.tables.trace_tables import (
@@ -48,7 +49,7 @@ def trace_sections(recorded: RecordedRun) -> Iterator[Section]:
             description = _describe_coverage(reading.coverage, recorded.start)
             if layout.note:
                 description += f" {_capitalize(layout.note)}."
-            blocks = Text(description), _table(reading, labels, layout)
+            blocks = Text(description), _table(recorded.state, reading, labels, layout)
             yield Section(str(view).replace("_", ""), layout.name, blocks)
 
 
@@ -74,13 +75,16 @@ def _describe_coverage(coverage: TraceCoverage, start: float) -> str:
     return f"{text}."
 
 
-def _table(reading: TraceReading, labels: Mapping[int, str], layout: TraceLayout) -> Table:
+def _table(
+    state: RunState, reading: TraceReading, labels: Mapping[int, str], layout: TraceLayout
+) -> Table:
     def process_name(pid: int, comm: str) -> str:
         return labels.get(pid) or default_label(comm, pid)
 
     keys = max(layout.groupings, key=len)  # the most detailed grouping
-    lines = merged(reading.rows, keys, process_name)
+    lines = merged(reading.rows, keys, process_name, holders_of_rows(state, reading))
     lines.sort(key=lambda line: (-line.total, -line.count, *(line.texts[key] for key in keys)))
+    lines.sort(key=lambda line: line.is_idle)
     rows = [
         [line.texts[key] for key in keys]
         + [_format_metric(line, metric, reading.coverage) for metric in layout.metrics]

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple
 
 from msgspec import Struct, field
+from msgspec.structs import replace
 
+from kvtop.analysis.threads.lock_holders import MutexHolder
 from kvtop.model.events.trace import (
+    CONDITION,
+    USER_MUTEX,
     BlockRow,
     Latency,
     LockRow,
@@ -19,7 +23,9 @@ from kvtop.model.events.trace import (
     TraceCoverage,
     TraceView,
 )
-from kvtop.model.profile.labels import object_name
+from kvtop.model.profile.frames import Frame, make_frame
+from kvtop.model.profile.labels import object_name, strip_arguments
+from kvtop.model.profile.locations import short_path
 
 ProcessNamer = Callable[[int, str], str]
 """Returns the label of a process, given its PID and command name."""
@@ -43,6 +49,13 @@ class TraceLine(Struct):
     errors: Counter[str] = field(default_factory=Counter)
     files: Counter[str] = field(default_factory=Counter)
     """Nanoseconds by file."""
+    caller: Frame | None = None
+    """The function that waits for a lock."""
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the line has waits on a condition variable, which are listed after all locks."""
+        return self.texts.get("kind") == CONDITION
 
     @property
     def average(self) -> float | None:
@@ -59,6 +72,7 @@ class TraceLine(Struct):
                     self.files[row.file] += round(row.calls.total * 1e9)
             case LockRow():
                 self._add(row.waits)
+                self.caller = self.caller or _caller_of(row)
             case QueueRow():
                 self._add(Latency(row.timeslices, row.timeslices, row.wait_seconds, row.longest))
                 self.uncounted += row.wait_seconds - row.counted_wait_seconds
@@ -78,12 +92,20 @@ class TraceLine(Struct):
             self.longest = max(self.longest or 0.0, latency.longest)
 
 
-def merged(rows: Iterable[Row], keys: Iterable[str], name_process: ProcessNamer) -> list[TraceLine]:
-    """Add up the rows that agree in the text columns named by ``keys``."""
+def merged(
+    rows: Iterable[Row],
+    keys: Iterable[str],
+    name_process: ProcessNamer,
+    holders: Mapping[LockRow, MutexHolder] | None = None,
+) -> list[TraceLine]:
+    """Add up the rows that agree in the text columns named by ``keys``.
+
+    ``holders`` is the result of `holders_of_rows`.
+    """
     keys = tuple(keys)
     lines: dict[tuple[str, ...], TraceLine] = {}
     for row in rows:
-        texts = _texts(row, name_process)
+        texts = _texts(row, name_process, holders or {})
         identity = tuple(texts[key] for key in keys)
         if identity not in lines:
             lines[identity] = TraceLine(texts)
@@ -91,14 +113,20 @@ def merged(rows: Iterable[Row], keys: Iterable[str], name_process: ProcessNamer)
     return list(lines.values())
 
 
-def _texts(row: Row, name_process: ProcessNamer) -> dict[str, str]:
+def _texts(
+    row: Row, name_process: ProcessNamer, holders: Mapping[LockRow, MutexHolder]
+) -> dict[str, str]:
     match row:
         case SyscallRow():
             thread = f"{row.comm} {row.tid}" if row.tid else row.comm
             caller = {"who": name_process(row.pid, row.comm), "thread": thread}
             return {**caller, "call": row.call, "file": row.file}
         case LockRow():
-            where = {"caller": row.caller, "object": object_name(row.object)}
+            where = {
+                "caller": row.caller,
+                "location": _location(row.file, row.line) or object_name(row.object),
+                "holder": _holder_text(holders.get(row)) if row.kind == USER_MUTEX else "",
+            }
             return {"who": name_process(row.pid, row.comm), "kind": row.kind, **where}
         case QueueRow():
             return {
@@ -112,6 +140,23 @@ def _texts(row: Row, name_process: ProcessNamer) -> dict[str, str]:
             return {"access": row.access, **where}
 
 
+def _caller_of(row: LockRow) -> Frame:
+    frame = make_frame(row.caller, row.object)
+    return replace(frame, symbol=row.caller, file=row.file, line=row.line)
+
+
+def _location(file: str, line: int) -> str:
+    return f"{short_path(file)}:{line}" if file and line else short_path(file)
+
+
+def _holder_text(holder: MutexHolder | None) -> str:
+    """Return a text such as ``saver 4213 in persist``."""
+    if holder is None:
+        return "unknown"
+    who = f"{holder.thread.name} {holder.thread.tid}" if holder.thread else "threads"
+    return f"{who} in {strip_arguments(holder.function.symbol)}" if holder.function else who
+
+
 class TextColumn(NamedTuple):
     """The title, minimum width and share of the spare width of a text column."""
 
@@ -123,11 +168,13 @@ class TextColumn(NamedTuple):
 TEXT_COLUMNS = {
     "access": TextColumn("served by", 22),
     "call": TextColumn("call", 15),
-    "caller": TextColumn("caller", 24, grow=2),
+    "caller": TextColumn("caller", 13, grow=2),
     "comm": TextColumn("issued by", 15, grow=1),
     "device": TextColumn("device", 9),
     "file": TextColumn("file", 16, grow=1),
+    "holder": TextColumn("holder", 16, grow=2),
     "kind": TextColumn("lock", 11),
+    "location": TextColumn("location", 13, grow=1),
     "object": TextColumn("object", 14, grow=1),
     "operation": TextColumn("operation", 19, grow=1),
     "symbol": TextColumn("function", 22, grow=2),
@@ -148,6 +195,7 @@ METRICS: dict[str, Metric] = {
     "failed": ("count", lambda line, coverage: line.errors.total()),
 }
 """The unit of each numeric column, and the function that computes its value."""
+_LOCK_SITE = "kind", "caller", "location", "holder"
 _TIMES = {"total": "total", "average": "mean", "longest": "max"}
 
 
@@ -172,9 +220,9 @@ LAYOUTS = {
     ),
     TraceView.LOCKS: TraceLayout(
         "Locks",
-        (("kind", "caller", "object"), ("who", "kind", "caller", "object"), ("kind",)),
+        (_LOCK_SITE, ("who", *_LOCK_SITE), ("kind",)),
         {"rate": "waits/s"} | _TIMES,
-        "futex: user-space lock; the others are kernel locks",
+        "user mutex, condition and futex are in user space; conditions come last",
     ),
     TraceView.RUN_QUEUE: TraceLayout(
         "Run queue",
