@@ -111,7 +111,7 @@ class ViewApp(ScreenApp):
         if isinstance(self.file_screen.profile, RecordedProfile):
             self.notify(_REPLAY_HINT, markup=False)
 
-    def show_function(self, frame: Frame) -> None:
+    def show_function(self, frame: Frame, line: int = 0) -> None:
         """Show the call paths to a function. A profile file contains no source code."""
         unit = self.file_screen.profile.meta.unit
         counts = merge_counts(self.file_screen.shown().groups.values())

@@ -1,14 +1,16 @@
 """Has the kernel copy the registers and the stack of a running thread, without stopping it.
 
 This is what ``perf record --call-graph dwarf`` does, for callers that must look at the thread's
-heap right after each sample. Source: perf_event_open(2).
+heap right after each sample, or that need the stack at a tracepoint. Source: perf_event_open(2).
 """
 
 from __future__ import annotations
 
 import ctypes
+import errno
 import fcntl
 import mmap
+import os
 import platform
 import struct
 from collections.abc import Iterator
@@ -21,8 +23,11 @@ MIN_BUFFER_BYTES = 128 << 10  # three samples
 
 _SYSCALL_NUMBER = {"x86_64": 298, "aarch64": 241}.get(platform.machine(), -1)
 _PERF_TYPE_SOFTWARE = 1
+_PERF_TYPE_TRACEPOINT = 2
 _PERF_COUNT_SW_TASK_CLOCK = 1
+_PERF_SAMPLE_TID = 1 << 1
 _PERF_SAMPLE_TIME = 1 << 2
+_PERF_SAMPLE_RAW = 1 << 10
 _PERF_SAMPLE_REGS_USER = 1 << 12
 _PERF_SAMPLE_STACK_USER = 1 << 13
 _EXCLUDE_KERNEL = 1 << 5
@@ -30,6 +35,7 @@ _USE_CLOCKID = 1 << 25
 _CLOCK_MONOTONIC = 1
 _PERF_FLAG_FD_CLOEXEC = 1 << 3
 _PERF_EVENT_IOC_PERIOD = 0x40082404
+_PERF_EVENT_IOC_SET_FILTER = 0x40082406
 _PERF_RECORD_SAMPLE = 9
 _PERF_SAMPLE_REGS_ABI_64 = 2
 
@@ -52,6 +58,8 @@ _ARM_REGISTERS = {
     "program_counter": 32,
 }
 _REGISTER_NUMBERS = _ARM_REGISTERS if platform.machine() == "aarch64" else _X86_REGISTERS
+ALL_REGISTERS = (1 << 33) - 1 if platform.machine() == "aarch64" else 0xFF0FFF
+"""The mask of the registers that perf's unwinder may ask for."""
 _REGISTERS_IN_SAMPLE = sorted(_REGISTER_NUMBERS, key=_REGISTER_NUMBERS.__getitem__)
 
 # struct perf_event_attr, up to clockid: type, size, config, sample_period, sample_type,
@@ -99,6 +107,34 @@ def open_event(tid: int, period_seconds: float) -> int:
         return _open_event(tid, period_seconds, flags=_USE_CLOCKID | _EXCLUDE_KERNEL)
 
 
+def open_tracepoint(tracepoint_id: int, condition: str) -> Iterator[int]:
+    """Yield an event for each CPU, which copies the stack whenever a tracepoint meets a condition.
+
+    A sample has the PID and TID, the time, the payload, `ALL_REGISTERS` and the stack. It is
+    dropped while the event has no `StackBuffer`. Raises OSError.
+    """
+    fields = _PERF_SAMPLE_TID | _PERF_SAMPLE_RAW
+    attr = _pack_attr(_PERF_TYPE_TRACEPOINT, tracepoint_id, 1, fields, _USE_CLOCKID, ALL_REGISTERS)
+    for cpu in range(os.sysconf("SC_NPROCESSORS_CONF")):
+        try:
+            event = _perf_event_open(attr, tid=-1, cpu=cpu)
+        except OSError as error:
+            if error.errno == errno.ENODEV:  # The CPU is offline.
+                continue
+            raise
+        try:
+            fcntl.ioctl(event, _PERF_EVENT_IOC_SET_FILTER, condition.encode() + b"\0")
+        except OSError:
+            os.close(event)
+            raise
+        yield event
+
+
+def register_index(name: str) -> int:
+    """Return the position of a register, such as "stack_pointer", among `ALL_REGISTERS`."""
+    return (ALL_REGISTERS & (1 << _REGISTER_NUMBERS[name]) - 1).bit_count()
+
+
 def set_period(event: int, seconds: float) -> None:
     """Change an event's period. Read its buffer first: copies do not say which period they had."""
     fcntl.ioctl(event, _PERF_EVENT_IOC_PERIOD, struct.pack("=Q", round(seconds * 1e9)))
@@ -117,10 +153,11 @@ class StackBuffer:
 
     def read(self) -> list[StackCopy]:
         """Return the samples since the last call, the oldest first."""
-        samples = (_parse_sample(record) for record in self._records())
+        samples = (_parse_sample(record) for record in self.records())
         return [sample for sample in samples if sample is not None]
 
-    def _records(self) -> Iterator[bytes]:
+    def records(self) -> Iterator[bytes]:
+        """Yield the same samples as `read`, but as the kernel wrote them."""
         (head,) = _POSITION.unpack_from(self._buffer, _DATA_HEAD_OFFSET)
         (tail,) = _POSITION.unpack_from(self._buffer, _DATA_TAIL_OFFSET)
         while tail < head:
@@ -138,15 +175,27 @@ class StackBuffer:
 
 
 def _open_event(tid: int, period_seconds: float, flags: int) -> int:
-    attr = _ATTR.pack(
-        *(_PERF_TYPE_SOFTWARE, _ATTR.size, _PERF_COUNT_SW_TASK_CLOCK, round(period_seconds * 1e9)),
-        _PERF_SAMPLE_TIME | _PERF_SAMPLE_REGS_USER | _PERF_SAMPLE_STACK_USER,
+    registers = sum(1 << number for number in _REGISTER_NUMBERS.values())
+    period = round(period_seconds * 1e9)
+    attr = _pack_attr(_PERF_TYPE_SOFTWARE, _PERF_COUNT_SW_TASK_CLOCK, period, 0, flags, registers)
+    return _perf_event_open(attr, tid, cpu=-1)
+
+
+def _pack_attr(
+    kind: int, config: int, period: int, more_fields: int, flags: int, registers: int
+) -> bytes:
+    return _ATTR.pack(
+        *(kind, _ATTR.size, config, period),
+        _PERF_SAMPLE_TIME | _PERF_SAMPLE_REGS_USER | _PERF_SAMPLE_STACK_USER | more_fields,
         *(0, flags, 1, 0, 0, 0, 0),
-        sum(1 << number for number in _REGISTER_NUMBERS.values()),
-        *(STACK_BYTES, _CLOCK_MONOTONIC),
+        *(registers, STACK_BYTES, _CLOCK_MONOTONIC),
     )
-    any_cpu = no_group = -1
-    arguments = map(ctypes.c_long, (tid, any_cpu, no_group, _PERF_FLAG_FD_CLOEXEC))
+
+
+def _perf_event_open(attr: bytes, tid: int, cpu: int) -> int:
+    """Open an event. -1 stands for any thread, or for any CPU."""
+    no_group = -1
+    arguments = map(ctypes.c_long, (tid, cpu, no_group, _PERF_FLAG_FD_CLOEXEC))
     descriptor: int = _libc.syscall(_SYSCALL_NUMBER, ctypes.create_string_buffer(attr), *arguments)
     check_libc_result(descriptor)
     return descriptor

@@ -14,6 +14,7 @@ from kvtop.model.events import (
     TARGETS,
     Batch,
     CollectorStatus,
+    CrashStack,
     Event,
     Health,
     LogLine,
@@ -100,6 +101,8 @@ class ProgramSession(ProcessTreeSession):
 
     def emit(self, event: Event) -> None:
         """Apply an event, without the samples of strangers."""
+        if isinstance(event, CrashStack) and event.pid in self._strangers:
+            return
         if isinstance(event, Batch) and not isinstance(event, UpstreamBatch):
             event = replace(event, samples=self._without_strangers(event.samples))
         super().emit(event)

@@ -88,7 +88,9 @@ class ElfSection(Struct, frozen=True):
         return self.address + self.size
 
 
-class _CodeSegment(NamedTuple):
+class Segment(NamedTuple):
+    """A part of a file that is loaded into memory. ``address`` is the link-time address."""
+
     offset: int
     address: int
     size: int
@@ -197,14 +199,14 @@ class ElfFile:
 
     def address(self, offset: int) -> int | None:
         """Convert a file offset to an address. Return None if it is not in a code segment."""
-        for segment in self._code_segments:
+        for segment in self.code_segments:
             if segment.offset <= offset < segment.offset + segment.size:
                 return offset - segment.offset + segment.address
         return None
 
     def has_code(self, address: int) -> bool:
         """Return whether an address is in a code segment."""
-        return any(start <= address < start + size for _, start, size in self._code_segments)
+        return any(start <= address < start + size for _, start, size in self.code_segments)
 
     def relocated(self, address: int) -> int | None:
         """Return the pointer that a relocation stores at an address, or None if there is none."""
@@ -233,16 +235,21 @@ class ElfFile:
         )
         if max(segment_count, section_count) > _MAX_HEADERS:
             raise ElfError("too many headers")
-        self._code_segments = self._read_code_segments(segments_offset, segment_count)
+        self.code_segments, self.data_segments = self._read_segments(segments_offset, segment_count)
         self.sections = self._read_sections(sections_offset, section_count, names_index)
 
-    def _read_code_segments(self, table_offset: int, count: int) -> list[_CodeSegment]:
+    def _read_segments(self, table_offset: int, count: int) -> tuple[list[Segment], list[Segment]]:
+        """Return the executable segments, and the other loaded ones."""
         table = self._read_at(table_offset, count * _PROGRAM_HEADER.size)
-        return [
-            _CodeSegment(offset, address, size)
+        loaded = [
+            (flags, Segment(offset, address, size))
             for segment_type, flags, offset, address, size in _PROGRAM_HEADER.iter_unpack(table)
-            if segment_type == _PT_LOAD and flags & _PF_X
+            if segment_type == _PT_LOAD
         ]
+        return (
+            [segment for flags, segment in loaded if flags & _PF_X],
+            [segment for flags, segment in loaded if not flags & _PF_X],
+        )
 
     def _read_sections(self, table_offset: int, count: int, names_index: int) -> list[ElfSection]:
         table = self._read_at(table_offset, count * _SECTION_HEADER.size)

@@ -20,6 +20,8 @@ from kvtop.util.signals import stop_ignoring
 
 NODE_MODULE = "kvtop.workload.node.main"
 """The module that a node of the store runs. Its command line has this name."""
+CRASH_SIGNALS = signal.SIGSEGV, signal.SIGBUS, signal.SIGABRT, signal.SIGILL, signal.SIGFPE
+"""The signals with which a bug ends a process."""
 _PR_SET_PDEATHSIG = 1  # prctl(2)
 _PR_SET_CHILD_SUBREAPER = 36
 _COMMAND_NOT_FOUND = 127  # the exit code that a shell uses

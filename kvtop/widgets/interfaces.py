@@ -38,8 +38,8 @@ class Viewer(Protocol):
     def offers(self, action: str) -> bool:
         """Return whether a key's action is currently available."""
 
-    def show_function(self, frame: Frame) -> None:
-        """Open the source and the callers of a function."""
+    def show_function(self, frame: Frame, line: int = 0) -> None:
+        """Open the source and the callers of a function, at a line or else at its hottest."""
 
 
 class RunViewer(Viewer, Protocol):

@@ -51,8 +51,10 @@ class SourceView(LineWidget):
     }
     """
 
-    def __init__(self, *, id: str | None = None) -> None:
+    def __init__(self, *, id: str | None = None, start_line: int = 0) -> None:
+        """Start with the cursor on ``start_line`` if that is given, and not on the hottest row."""
         super().__init__(id=id)
+        self._start_line = start_line
         self.listing = Listing()
         self.notes: tuple[str, ...] = ()
         self.by_instruction = False
@@ -141,6 +143,8 @@ class SourceView(LineWidget):
         self.cursor = weights.index(max(weights)) if weights else 0
         if file is not None and not any(weights):
             self._put_cursor_on(file.first)
+        if self._start_line and not self._file_index and not self.by_instruction:
+            self._put_cursor_on(self._start_line)
         self._fit_height()
         self.update_border()
         self.redraw()

@@ -410,7 +410,7 @@ def test_time_in_the_kernel_that_was_not_sampled_reads_as_a_place() -> None:
 
 @pytest.mark.parametrize("seconds", [0.01, 2], ids=["summary", "finding"])
 @pytest.mark.parametrize(
-    ("signal", "status", "words"), [("", 2, "Exit status 2"), ("SIGSEGV", 139, "Killed by SIGSEGV")]
+    ("signal", "status", "words"), [("", 2, "Exit status 2"), ("SIGXCPU", 152, "Killed by SIGXCPU")]
 )
 def test_the_first_headline_begins_with_how_a_command_failed(
     seconds: float, signal: str, status: int, words: str

@@ -46,8 +46,10 @@ class Harness:
 
 
 @asynccontextmanager
-async def showing(listing: Listing, height: int = 20) -> AsyncIterator[Harness]:
-    view = SourceView()
+async def showing(
+    listing: Listing, height: int = 20, start_line: int = 0
+) -> AsyncIterator[Harness]:
+    view = SourceView(start_line=start_line)
     async with WidgetApp(view).run_test(size=(100, height)) as pilot:
         view.focus()
         await pilot.pause()
@@ -64,6 +66,11 @@ async def test_the_hottest_line_is_marked_and_scrolled_into_view() -> None:
         assert "▶  89.1%     90     60     total += table[60]" in line
         assert harness.cursor_line == 60
         assert "Lines are from perf, over 30 s; 1.0% had no line number." in harness.text
+
+
+async def test_a_given_line_is_preferred_to_the_hottest() -> None:
+    async with showing(LISTING, start_line=45) as harness:
+        assert harness.cursor_line == 45
 
 
 async def test_n_visits_the_lines_with_samples_and_arrows_visit_all() -> None:

@@ -6,7 +6,7 @@ problems take a search through threads, samples or events, so each has a module 
 
 SEARCHES = {
     "process-crashed": (
-        "A child process was ended by a signal that is no request to stop, such as SIGSEGV."
+        "A process has crashed with a signal such as SIGSEGV, or a child process was killed."
     ),
     "out-of-memory": (
         "The kernel's log says that the OOM killer ended a process. Without that log, a process "

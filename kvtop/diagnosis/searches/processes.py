@@ -4,10 +4,9 @@ These are events and present states, and need no measuring over time. So `diagno
 refresh, and puts a finding such as "worker crashed with SIGSEGV" before those about the time
 window.
 
-A crash is read from a `Marker` that names a fatal signal. The collector `target_watch` writes those
-for OOM victims and for child processes that die unexpectedly. Signals that ask a process to end,
-such as SIGTERM and SIGINT, do not count. The end of the program itself is added to another finding,
-by `end_of_program` or `with_exit_status`.
+`kvtop.analysis.crashes` lists the crashes. Signals that ask a process to end, such as SIGTERM and
+SIGINT, do not count. Any other end of the program itself is added to another finding, by
+`end_of_program` or `with_exit_status`.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from math import inf
 
 from msgspec.structs import replace
 
-from kvtop.analysis.crashes import as_at_exit
+from kvtop.analysis.crashes import Crash, all_crashes, crash_site, is_exit_after
 from kvtop.analysis.memory.out_of_memory import (
     OomVictim,
     oom_victims,
@@ -27,12 +26,17 @@ from kvtop.diagnosis.findings import make_finding
 from kvtop.diagnosis.limits import RAISE_MEMORY_LIMIT
 from kvtop.diagnosis.model import Finding, Kind, Severity
 from kvtop.diagnosis.searches.memory import has_grown, rise_until_exit, what_grew
+from kvtop.diagnosis.wording.crashes import how_to_get_stack, place_text, stack_rows
 from kvtop.diagnosis.wording.phrases import join_sentences, optional
-from kvtop.model.events import FROZEN, ProcessUsage
+from kvtop.model.events import CRASH_STACKS, FROZEN, Health, ProcessUsage
 from kvtop.model.profile.scope import Scope
 from kvtop.model.state.run_state import RunState
 from kvtop.util.formatting import duration_text, size_text
 from kvtop.util.sanitize import safe_text
+
+_SECONDS_TO_PASS_ON = 2.0
+"""Of crashes that are this close, the first is shown. A wrapper such as timeout(1) ends itself with
+the signal of its child."""
 
 
 def latest_crash(state: RunState, scope: Scope) -> Finding | None:
@@ -45,26 +49,65 @@ def latest_crash(state: RunState, scope: Scope) -> Finding | None:
     # them.
     if victims := oom_victims(state, start, end):
         return _out_of_memory(state, victims)
-    crashes = [
-        marker for marker in state.markers.items if marker.signal and start <= marker.time < end
-    ]
+    if scope.range is None and state.command_exit is not None and state.command_exit.signal:
+        start = min(start, state.command_exit.started_at)  # The window may move on without it.
+    crashes = [crash for crash in all_crashes(state) if start <= crash.time < end]
     if not crashes:
         return None
-    crash = as_at_exit(state, crashes[-1])
+    crash = _most_telling(crashes)
     # kvtop's own start-up is no part of a command's run.
     started = state.command_exit.started_at if state.command_exit else state.info.started
     detail = f"That was seen {duration_text(max(0.0, crash.time - started))} into the run."
     if len(crashes) > 1:
         detail += f" There were {len(crashes):,} such exits in all."
+    status = state.health(CRASH_STACKS)
+    site = None if crash.stack is None else crash_site(crash.stack)
     if crash.signal == "SIGKILL":
         headline = f"{crash.label} was killed by SIGKILL"
         advice = "check dmesg for the OOM killer, and the parent's log for a timeout"
     else:
-        headline = f"{crash.label} crashed with {crash.signal}"
-        advice = "read its error output, or open its core dump (ulimit -c, coredumpctl)"
-    return make_finding(
-        "process-crashed", Kind.CRASH, headline, detail, advice, severity=Severity.CRITICAL
+        headline = f"{crash.label} crashed with {crash.signal}{place_text(site) if site else ''}"
+        advice = "" if site and site.culprit else how_to_get_stack(status)
+        if status.health is Health.UNAVAILABLE and not status.fix:
+            detail += f" Its stack was not recorded. {status.reason}"
+    if site and site.is_from_outside:
+        detail += " The stack shows only what one thread was doing at that time."
+    elif site and site.culprit is None:
+        detail += " Its stack could not be unwound."
+    finding = make_finding(
+        "process-crashed",
+        Kind.CRASH,
+        headline,
+        detail,
+        advice,
+        severity=Severity.CRITICAL,
+        function=site.culprit if site else None,
     )
+    return replace(finding, outline=stack_rows(site) if site else ())
+
+
+def _most_telling(crashes: list[Crash]) -> Crash:
+    """Return the latest crash, but prefer one of the same signal that has a stack.
+
+    Stacks arrive late, and only for some of the workers that crash in a loop.
+    """
+    alike = [crash for crash in crashes if crash.stack and crash.signal == crashes[-1].signal]
+    if not alike:
+        return crashes[-1]
+    return next(crash for crash in alike if alike[-1].time - crash.time < _SECONDS_TO_PASS_ON)
+
+
+def with_place_of_crash(finding: Finding, state: RunState) -> Finding:
+    """Add the place to a headline that says that a node has ended, if it has crashed."""
+    for ended in filter(None, (problem.ended for problem in finding.node_problems)):
+        stacks = (stack for stack in state.crash_stacks.items if is_exit_after(state, stack, ended))
+        if (stack := max(stacks, key=lambda stack: stack.time, default=None)) is None:
+            continue
+        site = crash_site(stack)
+        text = safe_text(f"{ended.label} crashed: {stack.signal}{place_text(site)}")
+        headline = finding.headline.replace(ended.text, text, 1)
+        finding = replace(finding, headline=headline, function=finding.function or site.culprit)
+    return finding
 
 
 def _out_of_memory(state: RunState, victims: list[OomVictim]) -> Finding:
@@ -115,7 +158,10 @@ def end_of_program(state: RunState, scope: Scope) -> str:
     if not state.all_targets:
         return ""
     if unlogged_kill_time(state) is None:
-        return "The program has exited."
+        # Many kernels tell only root how a process has ended.
+        fix = "" if all_crashes(state) else state.health(CRASH_STACKS).fix
+        hint = optional("To see whether and where it crashes, ", fix, ".")
+        return join_sentences("The program has exited.", hint)
     return (
         "The program has exited, and the kernel has killed a process for lack of memory: see dmesg."
     )

@@ -67,7 +67,7 @@ class Marker(Struct, frozen=True):
     label: str = ""
     """The target concerned, or "" for the whole run."""
     signal: str = ""
-    """The name of the fatal signal, in the `EXIT` marker of an OOM victim or of a child that ended
+    """The name of the fatal signal, for a crash, an OOM victim or a child that ended
     unexpectedly. An `OOM_KILL` marker has neither this nor ``oom_kill``."""
     oom_kill: OomKill | None = None
     """What the kernel has logged, if the marker is for a process that the OOM killer ended."""

@@ -139,6 +139,8 @@ class LiveCollectors(Collectors):
         """Wait until new threads are traced from their start, if they can be traced at all."""
         if self.tracing.tracer is not None:
             await set_within(self.tracing.tracer.settled, within)
+        if self.perf.crashes is not None:
+            await set_within(self.perf.crashes.settled, within)
         if self.runtimes.python_stacks is not None:
             await self.runtimes.python_stacks.wait_until_loaded()
 

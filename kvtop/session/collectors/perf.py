@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from kvtop.collectors.bpf.python_stacks import PythonStacks
 from kvtop.collectors.perf.command import Sampling
+from kvtop.collectors.perf.crashes import CrashStacks
 from kvtop.collectors.perf.errors import PerfSupport
 from kvtop.collectors.perf.machine_filter import ProcessLog
 from kvtop.collectors.perf.record import Launch, PerfRecord
@@ -60,6 +61,9 @@ class PerfCollectors:
             quiet_pids=activity.quiet_pids,
         )
         self._running: list[asyncio.Task[None]] = []
+        self.crashes: CrashStacks | None = None
+        """None without `record`, and for the whole machine."""
+        self._reporting_crashes: list[asyncio.Task[None]] = []
 
     def launch(
         self,
@@ -107,6 +111,9 @@ class PerfCollectors:
             self._python_stacks.load()
         self._running = [self._tasks.launch(self.record), self._tasks.launch(self.stat)]
         self._activity.threads.read_stacks(self.record.callchains)
+        if not self._state.info.is_machine:
+            self.crashes = CrashStacks(self.record)
+            self._reporting_crashes = [self._tasks.launch(self.crashes)]
 
     def _may_sample_faster(self) -> bool:
         """Return whether to prepare for a short command, whose samples nobody reads meanwhile."""
@@ -155,6 +162,8 @@ class PerfCollectors:
         """Stop sampling and counting. The last data arrives during `wait_for_last_data`."""
         if self.record is not None:
             self.record.finish()
+        if self.crashes is not None:
+            self.crashes.finish()
         self.stat.finish()
 
     async def wait_for_last_data(self, within: float) -> None:
@@ -165,6 +174,9 @@ class PerfCollectors:
         if self.record.child_pids:
             reason = "The last samples are missing: perf did not deliver them in time."
             self._tasks.report(self.record.name, Health.DEGRADED, reason)
+        if self.crashes is not None:
+            self.crashes.note_end_of_perf()
+            await wait_while_working(self._reporting_crashes, within)
         await self.record.late_lines.finish(self._tasks.emit)
 
 

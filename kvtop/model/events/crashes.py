@@ -1,0 +1,40 @@
+"""The stack of a thread at the moment when a signal ended its process."""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+CRASH_STACKS = "crash_stacks"
+"""The name of the collector. Its status says why there can be no stacks, if that is so."""
+SIGNAL_HANDLER = "[signal handler]"
+"""The symbol of the frame between a signal handler and the code that the signal interrupted."""
+
+
+class CrashFrame(Struct, frozen=True):
+    """One call on the stack of a crash. The fields are those of a profile's `Frame`."""
+
+    symbol: str
+    object: str
+    file: str = ""
+    line: int = 0
+    has_symbol: bool = True
+
+
+class CrashStack(Struct, frozen=True):
+    """A process is dying of a signal such as SIGSEGV, for which it has no handler.
+
+    `kvtop.collectors.perf.crashes` emits this a second or two after ``time``.
+    """
+
+    time: float
+    pid: int
+    tid: int
+    signal: str
+    """The signal's name, such as "SIGSEGV"."""
+    frames: tuple[CrashFrame, ...]
+    """The stack of the thread that received the signal, outermost first. It may be empty."""
+    is_fault: bool = True
+    """Whether an instruction caused the signal. Otherwise a function such as abort(3) sent it."""
+    is_for_any_thread: bool = False
+    """Whether the signal was sent to the whole process, as by kill(2). The kernel then chooses a
+    thread, which may have nothing to do with the cause."""
