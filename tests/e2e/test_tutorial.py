@@ -18,7 +18,9 @@ from tests.e2e.test_journey import LEADER, SVG_FILE
 pytestmark = [pytest.mark.live, pytest.mark.alone]
 
 Start = Callable[..., Terminal]
-SERVING = r"Throughput.* [1-9][\d,]* ops/s"
+BEFORE_RATE = r"Throughput(?: ─+|.*\n.*││) "
+"""The rate is in the border of a small chart, and in the first row of a larger one."""
+SERVING = rf"{BEFORE_RATE}[1-9][\d,]* ops/s"
 STEADY = r"\A.*last ([6-9]|\d\d) s"
 """The header, once there is something to compare the next change with."""
 
@@ -49,7 +51,8 @@ def select_node(terminal: Terminal, name: str) -> None:
 
 
 def read_the_dashboard(terminal: Terminal) -> None:
-    terminal.wait_for(r"(?s)0 Diagnosis.*1 Raft.*2 perf top.*4 Throughput.*5 Latency.*6 perf stat")
+    # On a small screen, the latencies share a pane with the throughput.
+    terminal.wait_for(r"(?s)0 Diagnosis.*1 Raft.*2 perf top.*4 Throughput.*p99 \d.*6 perf stat")
     terminal.keys("0")
     terminal.wait_for(
         r"(?s)reaching the leader.*replication to a majority.*apply and reply.*restore"
@@ -93,7 +96,7 @@ def kill_the_leader(terminal: Terminal) -> None:
     terminal.keys("Tab")
     select_node(terminal, successor)
     terminal.keys("p")
-    terminal.wait_for(r"\A.*NO QUORUM[\s\S]*Throughput\D* 0 ops/s")
+    terminal.wait_for(rf"\A.*NO QUORUM[\s\S]*{BEFORE_RATE}0 ops/s")
     terminal.keys("p")
     terminal.wait_for(SERVING)
     select_node(terminal, killed)
