@@ -27,6 +27,8 @@ ALLOW_EMPTY = $(if $(ARGS),|| test $$? = 5)
 # Without bytecode files, each test process and each of its children would compile its modules again.
 unexport PYTHONDONTWRITEBYTECODE
 PERF_TESTS := tests/collectors/perf tests/collectors/trace tests/e2e/test_counters.py tests/faults/test_perf.py
+# These are slow, but the addresses in a crash's stack differ between versions of perf.
+CRASH_TESTS := tests/e2e/test_crashes.py
 TEST_ALL_PASS = $(PYTEST) $(BY_FILE) --cov --cov-append --cov-report= $(ARGS)
 
 .PHONY: run install uninstall test lint test-all dist bench docs clean
@@ -61,6 +63,7 @@ test-all: .venv/test-all.stamp lint
 	$(BIN)/coverage report
 	scripts/with-newest-perf.sh $(PYTEST) $(BY_FILE) -n $(LIVE_WORKERS) \
 		-m 'live and not (slow or alone or release)' $(PERF_TESTS)
+	scripts/with-newest-perf.sh $(PYTEST) -m live $(CRASH_TESTS)
 
 dist:
 	@scripts/build-dist.sh

@@ -75,7 +75,8 @@ async def crash_frames(
         command = "perf", "script", "-i", "-", *_SCRIPT_OPTIONS
         _, text, _ = await output_of(command, _SECONDS_FOR_PERF, stdin=stream)
         lines = [line for line in reversed(text.split("\n")) if line.startswith("\t")]
-        lines = await asyncio.to_thread(_with_signal_handlers, pid, lines[-_MAX_DEPTH:])
+        lines = _with_file_offsets(lines[-_MAX_DEPTH:], mappings)
+        lines = await asyncio.to_thread(_with_signal_handlers, pid, lines)
 
         table, sources = StackTable(), resources.enter_context(closing(SourceFrames()))
         parser = FrameParser(table, names, _MAX_DEPTH, substitutes.new_symbols(), sources)
@@ -175,6 +176,26 @@ def _sample(fatal: FatalSignal, mappings: Sequence[MmapRecord]) -> bytes:
     size = struct.pack("=Q", len(stack))
     body = start + struct.pack(f"={len(registers)}Q", *registers) + size + stack + size
     return _record(pipe.SAMPLE, _USER_MODE, body)
+
+
+def _with_file_offsets(lines: list[str], mappings: Sequence[MmapRecord]) -> list[str]:
+    """Replace virtual addresses, which perf prints from version 6.4 on, by file offsets.
+
+    The lines are returned unchanged if any address lies outside of the process's code, because perf
+    has then printed offsets already.
+    """
+    converted = []
+    for line in lines:
+        parts = _FRAME_LINE.fullmatch(line)
+        if parts is None or not parts[3].startswith("/"):
+            converted.append(line)
+            continue
+        address = int(parts[1], 16)
+        around = (code for code in reversed(mappings) if 0 <= address - code.address < code.length)
+        if (code := next(around, None)) is None:
+            return lines
+        converted.append(f"\t{address - code.address + code.offset:16x} {parts[2]} ({parts[3]})")
+    return converted
 
 
 def _with_signal_handlers(pid: int, lines: list[str]) -> list[str]:
