@@ -152,7 +152,9 @@ HELP_EXAMPLES = {
         )
     ),
     # diff. Both sides are the same run, so every gate must pass.
-    "kvtop diff before.kvtop after.kvtop": Expected("No significant change"),
+    "kvtop diff before.kvtop after.kvtop": Expected(
+        "No significant change", recording="long_recording"
+    ),
     "kvtop diff before.kvtop after.kvtop --fail-on 'time>20%' --fail-on 'total:parse>100ms'": (
         Expected(r"(?s)PASS  time>20%.*PASS  total:parse>100ms", recording="command_recording")
     ),
@@ -164,7 +166,9 @@ HELP_EXAMPLES = {
     ),
     "kvtop diff before.kvtop after.kvtop -o diff.svg": Expected("", {"diff.svg": _SHOP_SVG}),
     "kvtop diff before.kvtop after.kvtop --format markdown > comment.md": Expected(
-        "", {"comment.md": r"\A### No significant change\n\n- \*\*before"}
+        "",
+        {"comment.md": r"\A### No significant change\n\n- \*\*before"},
+        recording="long_recording",
     ),
     # doctor and completion
     "kvtop doctor": Expected("Ready"),
