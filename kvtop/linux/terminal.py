@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 
-from kvtop.linux.procfs import proc_text, read_stat
+from kvtop.linux import stat_file
+from kvtop.linux.procfs import proc_bytes, read_stat
 
 
 def has_controlling_terminal() -> bool:
@@ -34,9 +35,8 @@ def is_behind_foreground_sudo() -> bool:
     leader = read_stat(os.getsid(0))
     if leader is None or not leader.comm.startswith("sudo"):
         return False
-    # The fields after the name are state, ppid, pgrp, session, tty_nr and tpgid (proc_pid_stat(5)).
-    fields = proc_text(f"{leader.parent}/stat").rpartition(")")[2].split()
-    return bool(fields) and fields[2] == fields[5]
+    fields = stat_file.fields(proc_bytes(f"{leader.parent}/stat"))
+    return bool(fields) and fields[stat_file.PROCESS_GROUP] == fields[stat_file.FOREGROUND_GROUP]
 
 
 def _foreground_group() -> int | None:
