@@ -123,15 +123,22 @@ def _route_stats(name: str, is_long_poll: bool, requests: Sequence[Exchange]) ->
             total_weight += request.weight
             if count := round(total_weight) - histogram.count:
                 histogram.add(request.seconds, count)
+    ended = [request for request in requests if not request.is_unanswered]
+    answered = [request for request in ended if not request.is_abandoned]
+
+    def count_of(some: Iterable[Exchange]) -> int:
+        return min(histogram.count, round(sum(request.weight for request in some)))
+
     return RouteStats(
         name,
         latencies=tuple(sorted(histogram.buckets.items())),
         min_seconds=histogram.minimum,
         max_seconds=histogram.maximum,
-        abandoned=sum(request.is_abandoned for request in requests),
+        abandoned=count_of(request for request in ended if request.is_abandoned),
         unanswered_seconds=tuple(request.seconds for request in requests if request.is_unanswered),
         is_long_poll=is_long_poll,
-        errors=min(
-            histogram.count, round(sum(served.weight for served in requests if served.is_error))
+        errors=count_of(request for request in answered if request.is_error),
+        unseen=count_of(
+            request for request in answered if not request.is_error and not request.status
         ),
     )

@@ -6,7 +6,14 @@ import pytest
 
 from kvtop.analysis.requests.attribution import renamed_routes
 from kvtop.analysis.requests.routes import CPU, FOR_WORKER, Traffic, measure_traffic
-from kvtop.model.events import Hop, KernelState, RouteStats, ServedRequests, TargetsChanged
+from kvtop.model.events import (
+    Hop,
+    KernelState,
+    Outcomes,
+    RouteStats,
+    ServedRequests,
+    TargetsChanged,
+)
 from kvtop.model.events.requests import MIN_LONG_POLL_SECONDS
 from tests.diagnosis.scenario import Scenario
 from tests.diagnosis.served import SLOW_ROUTE, route, serve
@@ -30,6 +37,25 @@ def test_the_rate_of_a_partly_traced_interval_is_extrapolated() -> None:
 
     assert (traffic.total.rate, traffic.total.count, traffic.traced_share) == (400, 100, 0.25)
     assert scenario.state.throughput.last is not None and scenario.state.throughput.last.rate == 400
+
+
+def test_outcomes_are_counted_as_measured_and_estimated_for_untraced_time() -> None:
+    healthy = route("GET /", 0.001, 100)
+    failing = route("GET /", 0.001, 10, errors=3, abandoned=2, unseen=1)
+    scenario = Scenario().event(ServedRequests(1.0, 1.0, 1.0, (healthy,)))
+
+    total = traffic_of(scenario.event(ServedRequests(2.0, 1.0, 0.1, (failing,)))).total
+
+    assert total.outcomes == Outcomes(succeeded=104, failed=5, unseen=1)
+    assert total.estimated_outcomes.failed_share == pytest.approx(50 / 200)
+
+
+def test_a_recording_without_counts_of_unseen_statuses_has_no_successes_inside_tls() -> None:
+    encrypted = route("port 443 (TLS)", 0.001, 10, abandoned=1)
+
+    total = traffic_of(Scenario().event(ServedRequests(1.0, 1.0, 1.0, (encrypted,)))).total
+
+    assert total.outcomes == Outcomes(failed=1, unseen=9)
 
 
 def test_the_rate_of_a_server_does_not_fall_after_its_exit() -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from kvtop.collectors.requests.records import Exchange
 from kvtop.collectors.requests.route_stats import MAX_ROUTES, calibrate_weights, count_routes
-from kvtop.model.events import OTHER_ROUTES, RouteStats
+from kvtop.model.events import OTHER_ROUTES, Outcomes, RouteStats
 from tests.collectors.requests.synthetic import request
 
 
@@ -51,6 +51,18 @@ def test_each_route_has_its_own_count_and_maximum() -> None:
 
     assert (routes["a"].count, routes["a"].max_seconds, routes["a"].abandoned) == (2, 3, 1)
     assert (routes["b"].count, routes["b"].max_seconds, routes["b"].abandoned) == (1, 2, 0)
+
+
+def test_each_ended_request_has_one_outcome_and_one_in_progress_has_none() -> None:
+    route = routes_of(
+        request(1, 2, status="200", weight=4),
+        request(1, 2, status="500", is_error=True, weight=2),
+        request(1, 2, is_abandoned=True),
+        request(1, 2, weight=5),
+        request(1, 2, status="500", is_error=True, is_unanswered=True),
+    )["GET /"]
+
+    assert route.outcomes == Outcomes(succeeded=4, failed=3, unseen=5)
 
 
 def test_only_old_unanswered_requests_are_listed_and_none_is_counted() -> None:
