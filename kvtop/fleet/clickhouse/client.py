@@ -30,6 +30,7 @@ from kvtop.fleet.clickhouse.errors import (
     ResultTooLargeError,
     StoreError,
     UnavailableError,
+    UnknownSettingError,
 )
 from kvtop.util import budget, redact
 from kvtop.util.bounded_decoders import load_json
@@ -55,8 +56,11 @@ _SETTINGS = {
     "insert_distributed_sync": 1,  # An insert is acknowledged only once the shards have it.
     "wait_end_of_query": 1,  # Otherwise an error can follow the status 200.
 }
+_WAIT_FOR_ASYNC_INSERT = {"wait_for_async_insert": 1}
+"""Without this, a user's profile can make the server acknowledge rows that are only in memory."""
 
 # From ClickHouse's ErrorCodes.cpp.
+_UNKNOWN_SETTING_CODE = 115
 _CREDENTIAL_CODES = frozenset((192, 193, 194, 195, 516))
 _PERMISSION_CODES = frozenset((164, 291, 497))
 _SHARD_CODES = frozenset((32, 198, 209, 210, 279, 369, 519))
@@ -182,8 +186,17 @@ class ClickHouseClient(Struct, frozen=True):
 
     def post(self, body: bytes, statement: str = "") -> bytes:
         """Send SQL, or the data for an INSERT ``statement``, and return the response's body."""
+        if not statement:
+            return self._post(body, _SETTINGS)
+        parameters = {**_SETTINGS, "query": statement}
+        try:
+            return self._post(body, parameters | _WAIT_FOR_ASYNC_INSERT)
+        except UnknownSettingError:  # This server, like Debian 12's, has no asynchronous inserts.
+            return self._post(body, parameters)
+
+    def _post(self, body: bytes, parameters: Mapping[str, object]) -> bytes:
         scheme = "https" if self.address.uses_tls else "http"
-        parameters = {**_SETTINGS, "query": statement} if statement else _SETTINGS
+        is_insert = "query" in parameters
         try:
             response = fetch(
                 f"{scheme}://{self.address.servers[0]}/?{urlencode(parameters)}",
@@ -197,7 +210,7 @@ class ClickHouseClient(Struct, frozen=True):
                 body=gzip.compress(body, compresslevel=1),
             )
         except StatusError as error:
-            raise self._refusal(error, is_insert=bool(statement)) from None
+            raise self._refusal(error, is_insert) from None
         except ResponseTooLargeError as error:
             raise ResultTooLargeError(f"{self.name}: {error}; select less data.") from None
         except (OSError, IncompleteRead) as error:
@@ -207,7 +220,7 @@ class ClickHouseClient(Struct, frozen=True):
         # Check for an error despite status 200, because a proxy may drop wait_end_of_query. The
         # ``in`` test is much faster than the regex.
         if b"Code: " in response and _ERROR_START.search(response):
-            raise self._refusal(StatusError(HTTPStatus.OK, response), is_insert=bool(statement))
+            raise self._refusal(StatusError(HTTPStatus.OK, response), is_insert)
         return response
 
     def _require_empty(self, body: bytes) -> None:
@@ -284,7 +297,8 @@ class ClickHouseClient(Struct, frozen=True):
             )
         if code in _OVERLOAD_CODES:
             return UnavailableError(f"{self.name} is overloaded ({reason}); try again later.")
-        return StoreError(f"{self.name} refused a statement ({reason}); see the server's log.")
+        error_type = UnknownSettingError if code == _UNKNOWN_SETTING_CODE else StoreError
+        return error_type(f"{self.name} refused a statement ({reason}); see the server's log.")
 
     @staticmethod
     def _is_missing_on_shard(code: int, text: str) -> bool:

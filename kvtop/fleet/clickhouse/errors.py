@@ -19,3 +19,7 @@ class RejectedDataError(StoreError):
 
 class ResultTooLargeError(StoreError):
     """A query's result exceeds the client's size limit. A smaller query may succeed."""
+
+
+class UnknownSettingError(StoreError):
+    """The server is too old to know one of a request's settings."""

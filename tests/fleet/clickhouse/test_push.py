@@ -338,3 +338,16 @@ def test_the_diagnosis_of_an_incident_replaces_its_first_line(
     pusher.close(TIMEOUT_SECONDS)
 
     assert [line.text for line in open_fleet(url).details().incidents] == ["p99 2 s: it waits"]
+
+
+def test_an_insert_waits_until_an_asynchronous_insert_is_stored() -> None:
+    requests = list[Request]()
+
+    def acknowledge(request: Request) -> Response:
+        requests.append(request)
+        return 200, b""
+
+    with fake_server(acknowledge) as server:
+        client_for(f"clickhouse://{server}?service=shop").insert("profiles", [{"batch": 1}])
+
+    assert [request.settings["wait_for_async_insert"] for request in requests] == ["1"]
